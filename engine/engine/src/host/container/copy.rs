@@ -429,7 +429,7 @@ fn as_owner<T: Send>(owner: u32, work: impl FnOnce() -> T + Send) -> io::Result<
     on_own_thread(|| kernel::user::make_files_as(owner, owner).map(|()| work()))
 }
 
-/// Runs `work` on a new thread whose stack has room for a deep tree.
+/// Runs `work` on a new thread whose stack is large enough for a deep tree.
 fn on_own_thread<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     std::thread::scope(|scope| {
         let thread = std::thread::Builder::new().stack_size(crate::WALK_STACK_BYTES).spawn_scoped(scope, work)?;
