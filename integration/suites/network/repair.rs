@@ -16,6 +16,10 @@ fn monitors_restore_deleted_filters_and_doctor_reports_missing_ones() {
         words.sort();
         words
     };
+    let create = "network create -o com.docker.network.bridge.name=anew --subnet 172.29.7.0/24 \
+                  -o com.docker.network.bridge.enable_ip_masquerade=false anew";
+    let _ = host.shoal(create.split(' ')).ok();
+    let anew = run(&host, &["--network", "anew"]);
     let whole = listed();
     let removed = run(&host, &["-p", "8081:80"]);
     let _ = host.shoal(["network", "create", "gone"]).ok();
@@ -29,19 +33,24 @@ fn monitors_restore_deleted_filters_and_doctor_reports_missing_ones() {
         let _ = host.cmd("nft").arg(command).ok();
         eventually(&format!("the table is whole after `{command}`"), PATIENCE, || (listed() == whole).then_some(()));
     };
+    // An earlier network with this bridge name and subnet had other settings.
+    for former in ["routed { anew }", "internal { anew }", "masq4 { 172.29.7.0/24 }"] {
+        delete(&format!("add element inet shoal {former}; flush chain inet shoal forward"));
+    }
     delete("flush ruleset");
     delete("add table inet shoal { flags dormant; }");
     delete("flush chain inet shoal forward");
     let forward = host.cmd("nft").args(["-a", "list chain inet shoal forward"]).ok();
     let (_, handle) = forward.lines().find_map(|line| line.split_once("iifname @internal drop # ")).expect("a rule");
     delete(&format!("replace rule inet shoal forward {handle} iifname @internal accept"));
-    // The other monitor takes over.
+    // Another monitor takes over.
     let _ = host.shoal(["rm", "-f", &first.id]).ok();
     delete("flush set inet shoal bridges");
     delete("delete element inet shoal port4 { tcp . 8080 }");
     assert!(ask(&client.netns_path(), address, 8080).is_some());
 
-    let _ = host.shoal(["rm", "-f", &web.id]).ok();
+    let _ = host.shoal(["rm", "-f", &web.id, &anew.id]).ok();
+    let _ = host.shoal(["network", "rm", "anew"]).ok();
     let _ = host.cmd("nft").arg("flush chain inet shoal forward").ok();
     let report = host.shoal(["system", "doctor"]).run().expect_code(1).stdout;
     assert!(report.contains("missing: rules of table inet shoal"), "{report}");

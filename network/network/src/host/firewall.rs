@@ -15,6 +15,7 @@ use kernel::nftables::{self, Batch, INET, SUBSYSTEM, encode_elements, octets};
 use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
+use std::ops::Range;
 use table::{ForeignInterfaces, GENERATION, NetworkRules, PortElement, TABLE, apart_elements, network_elements};
 
 const GETTABLE: u16 = SUBSYSTEM | 1;
@@ -126,7 +127,7 @@ impl Firewall {
         Ok(rules_by_chain(&found) != rules_by_chain(&written) && !self.is_newer()?)
     }
 
-    /// Returns true if the sets have all entries of a network.
+    /// Returns true if the sets have all entries of a network, and none of other settings.
     pub(crate) fn has_network(&mut self, rules: &NetworkRules) -> io::Result<bool> {
         for (set, elements) in network_elements(rules) {
             // A second element is the end of a range.
@@ -134,7 +135,37 @@ impl Firewall {
                 return Ok(false);
             }
         }
-        Ok(true)
+        Ok(self.former_settings(rules)?.is_empty())
+    }
+
+    /// Returns the entries that contradict a network's settings. A saved ruleset can have them from
+    /// an earlier network with the same bridge name or subnet. Those that allow traffic come first.
+    fn former_settings(&mut self, rules: &NetworkRules) -> io::Result<Vec<(&'static str, Vec<nftables::Element>)>> {
+        let mut former = Vec::new();
+        for subnet in rules.subnets.iter().filter(|_| rules.internal || !rules.masquerade) {
+            let set = if subnet.addr().is_ipv4() { "masq4" } else { "masq6" };
+            let range = range_of(subnet);
+            if self.ranges(set)?.contains(&range) {
+                former.push((set, nftables::Element::range(range.start, Some(range.end))));
+            }
+        }
+        for (set, is_wanted) in [("routed", rules.routed), ("internal", rules.internal)] {
+            let bridge = vec![nftables::Element::key(nftables::ifname(&rules.bridge))];
+            if !is_wanted && self.find(set, &bridge)?.is_some() {
+                former.push((set, bridge));
+            }
+        }
+        Ok(former)
+    }
+
+    /// Lists a set's address ranges.
+    fn ranges(&mut self, set: &str) -> io::Result<Vec<Range<Vec<u8>>>> {
+        let mut bounds = self.keys(set)?;
+        // `nft` adds an end at address zero.
+        bounds.retain(|key| key.iter().any(|byte| *byte != 0));
+        bounds.sort();
+        let pairs = bounds.iter().zip(bounds.iter().skip(1)).step_by(2);
+        Ok(pairs.map(|(start, end)| start.clone()..end.clone()).collect())
     }
 
     /// Returns true if each of the ports is forwarded to its target.
@@ -147,7 +178,8 @@ impl Firewall {
         commit(&mut self.socket, batch)
     }
 
-    /// Adds a network's bridge name and subnets to the nftables sets. Calling it twice is harmless.
+    /// Adds a network's bridge name and subnets to the nftables sets, and removes them from the
+    /// sets of other settings. Calling it twice is harmless.
     pub(crate) fn network_add(&mut self, rules: &NetworkRules) -> io::Result<()> {
         let mut batch = Batch::new(TABLE);
         for (set, elements) in network_elements(rules) {
@@ -163,16 +195,21 @@ impl Firewall {
                     batch.add(set, &elements, false);
                     tolerate(self.commit(batch), &[libc::EEXIST])?;
                 }
-                Ok(())
             }
-            other => other,
+            other => other?,
         }
+        let former = self.former_settings(rules)?;
+        self.remove_each(former)
     }
 
     /// Removes a network's bridge name and subnets from the nftables sets. Missing entries are
     /// ignored.
     pub(crate) fn network_remove(&mut self, rules: &NetworkRules) -> io::Result<()> {
-        for (set, elements) in network_elements(rules) {
+        self.remove_each(network_elements(rules))
+    }
+
+    fn remove_each(&mut self, entries: Vec<(&'static str, Vec<nftables::Element>)>) -> io::Result<()> {
+        for (set, elements) in entries {
             let mut batch = Batch::new(TABLE);
             batch.remove(set, &elements);
             tolerate(self.commit(batch), &[libc::ENOENT])?;
@@ -185,12 +222,7 @@ impl Firewall {
     pub(crate) fn remove_orphans(&mut self) -> io::Result<()> {
         let mut ranges = Vec::new();
         for set in ["nets4", "nets6", "masq4", "masq6"] {
-            let mut bounds = self.keys(set)?;
-            // `nft` adds an end at address zero.
-            bounds.retain(|key| key.iter().any(|byte| *byte != 0));
-            bounds.sort();
-            let pairs = bounds.iter().zip(bounds.iter().skip(1)).step_by(2);
-            ranges.extend(pairs.map(|(start, end)| (set, start.clone()..end.clone())));
+            ranges.extend(self.ranges(set)?.into_iter().map(|range| (set, range)));
         }
         let mut host = Socket::open(Family::Route)?;
         let mut live: Vec<ipnet::IpNet> = Vec::new();
@@ -204,7 +236,7 @@ impl Firewall {
             }
         }
         for net in &live {
-            let used = octets(net.network())..table::after(net.broadcast()).unwrap_or_default();
+            let used = range_of(net);
             ranges.retain(|(_, range)| *range != used);
         }
         for (set, range) in ranges {
@@ -385,6 +417,10 @@ impl Firewall {
         });
         Ok(found)
     }
+}
+
+fn range_of(net: &ipnet::IpNet) -> Range<Vec<u8>> {
+    octets(net.network())..table::after(net.broadcast()).unwrap_or_default()
 }
 
 /// Returns true if a table of this name has the flag `dormant`, which turns off all its rules.
