@@ -29,7 +29,7 @@ const VERSION: u8 = 2;
 
 /// The only protocols with which a node calls a worker. A request of any other protocol could hand
 /// it a key or foreign data, or its answer would be believed.
-pub const TO_WORKERS: [&str; 7] = [
+pub const TO_WORKERS: [&str; 8] = [
     "/shoal/scheduler/1",
     "/shoal/exec/1",
     "/shoal/terminal/1",
@@ -37,6 +37,7 @@ pub const TO_WORKERS: [&str; 7] = [
     "/shoal/counters/1",
     "/shoal/volume/1",
     "/shoal/volumes/1",
+    "/shoal/network-check/1",
 ];
 
 /// Maximum frame size in bytes. It fits one row of maximum size, or a full batch.

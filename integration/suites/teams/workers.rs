@@ -53,6 +53,11 @@ fn a_worker_runs_its_service_and_has_no_power() {
     eventually("the replica reaches db by name", PATIENCE, || {
         (!inside(member, "timeout 2 wget -q -O - http://db:8000/").is_empty()).then_some(())
     });
+    for (port, finding) in [(8000, "accepts connections"), (8001, "refuses connections")] {
+        eventually(&format!("the worker finds that db {finding}"), PATIENCE, || {
+            shoal(member, &format!("network check web db:{port}")).run().stdout.contains(finding).then_some(())
+        });
+    }
     eventually("the member has the log", PATIENCE, || {
         shoal(member, "service logs web").ok().contains("printed").then_some(())
     });

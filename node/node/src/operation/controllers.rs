@@ -18,6 +18,7 @@ pub(crate) fn start(context: &Arc<Context>, tasks: &mut Supervisor) {
     tasks.spawn("backup schedule", schedule::run(backup_schedule(Arc::clone(context))));
     tasks.spawn("project quotas", super::quotas::follow_projects(Arc::clone(context)));
     tasks.spawn("forgotten members", super::losses::follow_forgotten(Arc::clone(context)));
+    tasks.spawn("network checks", super::network_check::answer_peers(Arc::clone(context)));
     tasks.spawn("leases", super::leases::run(Arc::clone(context)));
     tasks.spawn("service keys", super::service_keys::run(Arc::clone(context)));
     tasks.spawn("sessions", super::consistent::end_failed_sessions(Arc::clone(context)));

@@ -1,9 +1,10 @@
 //! Tries the path from a container to a service or another container, and names what stops it.
 //!
-//! The node of the sender asks DNS and connects from inside the sender's network namespace.
+//! The node of the sender asks DNS and connects from inside the sender's network namespace. The
+//! caller's node chooses the sender, because a worker has no accounts.
 
 use super::context::{Call, Context, Operation};
-use super::member_api;
+use crate::calls;
 use crate::network::rows;
 use access::rights::owns;
 use client::view::{CheckStep, PathCheck};
@@ -11,26 +12,56 @@ use client::{Problem, request};
 use container::overlay::directory::Target;
 use container::overlay::{Egress, NETWORK};
 use network::dns::{self, kind};
+use p2p::mesh::{Handler, Refusal};
+use scheduler::condition::one_line;
 use scheduler::core::Core;
 use scheduler::discovery::names::domain;
 use scheduler::discovery::parts::Part;
 use scheduler::discovery::topology::Member;
 use scheduler::discovery::traffic::Traffic;
+use serde::{Deserialize, Serialize};
+use serve::limiter::{Limiter, Party};
 use service::{DOMAIN, NodeId, NodeLiveness, Path, Phase, STACK_LABEL, check_name};
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 /// The time that the resolver and the receiver each have to answer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 /// The port that is tried if the user names none. A refusal proves the path too.
 const DISCARD_PORT: u16 = 9;
+/// A request is a [`Check`] as JSON, and the answer a [`PathCheck`].
+const PROTOCOL: &str = "/shoal/network-check/1";
+/// The most checks that run for other nodes, and the operators' reserve. Each holds two threads.
+const CHECKS_MAX: usize = 24;
+const CHECKS_RESERVED: usize = 4;
+/// The most characters that are taken from each text of another node.
+const TEXT_CHARS_MAX: usize = 2_000;
+
+/// The work for the node of the sender.
+#[derive(Debug, Serialize, Deserialize)]
+struct Check {
+    sender: Sender,
+    to: String,
+    port: Option<u16>,
+    /// The name of the caller's [`Party`].
+    party: String,
+}
+
+impl Check {
+    async fn run_here(&self, context: &Context) -> Result<PathCheck, Problem> {
+        let mut report = Report::default();
+        report.pass("sender", self.sender.description.clone());
+        report.follow(context, &self.sender, &self.to, self.port).await?;
+        Ok(report.0)
+    }
+}
 
 /// The container from which the path is tried.
-#[derive(Debug)]
+#[derive(Debug, Serialize, Deserialize)]
 struct Sender {
     node: NodeId,
     container: String,
@@ -52,7 +83,7 @@ impl Sender {
 }
 
 /// The object that decides on the networks of a sender, with its name.
-#[derive(Debug)]
+#[derive(Debug, Serialize, Deserialize)]
 enum Owner {
     Stack(String),
     Service(String),
@@ -124,7 +155,6 @@ fn find_sender(core: &Core, members: &[Member], name: &str, me: &NodeId, project
 
 impl Operation for request::NetworkCheck {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<PathCheck, Problem> {
-        // Another node gets this request with a reader's rights, so the request names the project.
         let project = match call.rights.mesh {
             Some(_) => self.project.clone(),
             None => Some(call.rights.project_of(&self.from).unwrap_or_default().to_owned()),
@@ -153,21 +183,48 @@ impl Operation for request::NetworkCheck {
             report.fail("sender", finding, remedy);
             return Ok(report.0);
         };
+        let party = crate::party::party(&call.rights).name();
+        let check = Check { sender, to: self.to.to_ascii_lowercase(), port, party };
+        let sender = &check.sender;
         if sender.node == NodeId::new(context.id()) {
-            report.pass("sender", sender.description.clone());
-            report.follow(context, &sender, &self.to.to_ascii_lowercase(), port).await?;
-            return Ok(report.0);
+            return check.run_here(context).await;
         }
         let failed = |error: &dyn std::fmt::Display| {
-            Problem::unreachable(format!("failed to ask the node of {}: {error}", sender.description))
+            let cause = one_line(&error.to_string(), TEXT_CHARS_MAX);
+            Problem::unreachable(format!("failed to ask the node of {}: {cause}", sender.description))
         };
-        let node =
-            sender.node.parse().ok().filter(|_| !self.local).ok_or_else(|| failed(&"the container has moved"))?;
-        let answer = member_api::call(context, node, &Self { local: true, project, ..self })
-            .await
-            .map_err(|error| failed(&error))?;
-        let detail = answer["detail"].as_str().unwrap_or("its answer is malformed").to_owned();
-        serde_json::from_value(answer).map_err(|_| failed(&detail))
+        let node = sender.node.parse::<p2p::NodeId>().ok().filter(|_| !self.local);
+        let node = node.ok_or_else(|| failed(&"the request allows only a sender on this node"))?;
+        calls::call(&context.mesh, node, PROTOCOL, &check).await.map(printable).map_err(|error| failed(&error))
+    }
+}
+
+/// Replaces the control characters in a report, which may come from a worker.
+fn printable(mut report: PathCheck) -> PathCheck {
+    for CheckStep { step, finding, remedy } in &mut report.steps {
+        for text in [step, finding].into_iter().chain(remedy.as_mut()) {
+            *text = one_line(text.as_str(), TEXT_CHARS_MAX);
+        }
+    }
+    report
+}
+
+async fn answer(context: Weak<Context>, slots: Limiter, bytes: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+    let context = context.upgrade().ok_or_else(Problem::ending)?;
+    let check: Check = calls::read(&bytes)?;
+    let busy = || Refusal::new("your share of its checks is in use; try again");
+    let _permit = slots.try_acquire(&Party::named(&check.party)).ok_or_else(busy)?;
+    Ok(serde_json::to_vec(&check.run_here(&context).await?)?)
+}
+
+/// Runs the checks that members ask for. It ends only if it cannot begin.
+pub(super) async fn answer_peers(context: Arc<Context>) {
+    let weak = Arc::downgrade(&context);
+    let slots = Limiter::new(CHECKS_MAX, CHECKS_RESERVED);
+    let handler: Handler = Arc::new(move |_, bytes| Box::pin(answer(Weak::clone(&weak), slots.clone(), bytes)));
+    match context.mesh.serve(PROTOCOL, handler).await {
+        Ok(()) => std::future::pending().await,
+        Err(error) => tracing::warn!("failed to serve the network checks of other nodes: {error}"),
     }
 }
 
@@ -388,5 +445,15 @@ mod tests {
         egress.allowed.entry("test".to_owned()).or_default().insert("10.1.0.0/16".parse().unwrap());
         let targets = ["9.9.9.9:53", "10.1.0.2:22", "10.1.0.1:22", "10.2.0.1:22"];
         assert_eq!(targets.map(|to| is_filtered(&egress, "test", to.parse().unwrap())), [false, false, true, true]);
+    }
+
+    #[test]
+    fn the_report_of_another_node_has_no_control_characters() {
+        let report = |text: &str| {
+            let mut report = Report::default();
+            report.fail(text, text.to_owned(), text);
+            report.0
+        };
+        assert_eq!(printable(report("a\nb")), report("a b"));
     }
 }
