@@ -18,10 +18,12 @@ use tokio::time::Instant;
 const UNUSED_MIN: Duration = Duration::from_secs(1);
 /// A connection with an open request or tunnel is safe for this time after its last traffic.
 const SILENT_MIN: Duration = Duration::from_secs(10);
-/// One pass closes at most one of this many connections.
+/// One pass looks at one of this many connections, or at the excess if that is more.
 const BATCH_DIVISOR: usize = 32;
 /// The shortest time between two passes, each of which reads all connections.
-const PASS_INTERVAL: Duration = Duration::from_millis(40);
+pub(crate) const PASS_INTERVAL: Duration = Duration::from_millis(40);
+/// The longest wait of a new connection for a place. It outlasts the safe time of unused ones.
+pub(crate) const ADMISSION_WITHIN: Duration = UNUSED_MIN.saturating_mul(2);
 /// The connections that one address may have once two thirds of all are in use. The descriptors
 /// then still suffice for one backend connection each.
 const CROWDED_ADDRESS_MAX: usize = 64;
@@ -83,6 +85,11 @@ impl Streams {
         connections.saturating_add(self.open.load(Relaxed) / 2)
     }
 
+    /// Returns the [`excess_percent`] of the connections with their requests.
+    pub(crate) fn excess_percent(&self, snapshot: &Snapshot, client: IpAddr, connections: usize) -> Option<usize> {
+        excess_percent(snapshot, SocketAddr::new(client, 0), self.with_connections(connections), self.connections_max)
+    }
+
     /// Counts a new request, unless the proxy is crowded and `client` has its share.
     pub(crate) fn admit(
         self: &Arc<Self>,
@@ -110,13 +117,18 @@ pub(crate) fn is_limited(snapshot: &Snapshot, peer: SocketAddr, open: usize, max
     let ip = peer.ip().to_canonical();
     let senders = snapshot.entry_points.iter().flat_map(|entry_point| &entry_point.proxy_protocol);
     let mut proxies = senders.chain(&snapshot.settings.trusted_proxies);
-    open >= max / 3 * 2 && !ip.is_loopback() && !proxies.any(|network| network.contains(&ip))
+    open >= threshold(max) && !ip.is_loopback() && !proxies.any(|network| network.contains(&ip))
 }
 
-/// Returns true shortly before [`is_limited`] does. Unused connections should then be closed, so
-/// that they do not keep out an address with many clients.
-pub(crate) fn is_nearly_limited(snapshot: &Snapshot, peer: SocketAddr, open: usize, max: usize) -> bool {
-    is_limited(snapshot, peer, open, max - max / 10)
+fn threshold(max: usize) -> usize {
+    max / 3 * 2
+}
+
+/// Returns the percentage of `open` to close, from shortly before [`is_limited`] is true. Unused
+/// connections must not keep out an address with many clients.
+pub(crate) fn excess_percent(snapshot: &Snapshot, peer: SocketAddr, open: usize, max: usize) -> Option<usize> {
+    let lower = max - max / 10;
+    is_limited(snapshot, peer, open, lower).then(|| (open - threshold(lower)).saturating_mul(100).div_ceil(open.max(1)))
 }
 
 /// Connections that one thread serves and that count towards the same limit.
@@ -153,24 +165,29 @@ impl Clients {
         self.open.borrow_mut().insert(id, (activity, task.abort_handle()));
     }
 
+    /// Returns the number of connections that no pass has closed.
+    pub(crate) fn count(&self) -> usize {
+        self.open.borrow().len()
+    }
+
     /// Closes some of the connections that have been idle longest.
     pub(crate) fn close_idle(&self) {
-        self.close(true);
+        self.close(true, 0);
     }
 
-    /// Like [`Self::close_idle`], but spares all open requests and tunnels.
-    pub(crate) fn close_unused(&self) {
-        self.close(false);
+    /// Closes about `percent` of the connections, but spares all open requests and tunnels.
+    pub(crate) fn close_unused(&self, percent: usize) {
+        self.close(false, percent);
     }
 
-    fn close(&self, silent_too: bool) {
+    fn close(&self, silent_too: bool, percent: usize) {
         let now = Instant::now();
         if self.last_pass.get().is_some_and(|last| now < last + PASS_INTERVAL) {
             return;
         }
         self.last_pass.set(Some(now));
         let all = self.open.borrow().iter().map(|(id, (activity, _))| (activity.idle(), *id)).collect();
-        for id in select(all, now, silent_too) {
+        for id in select(all, now, silent_too, percent) {
             let removed = self.open.borrow_mut().remove(&id);
             if let Some((_, task)) = removed {
                 task.abort();
@@ -181,8 +198,8 @@ impl Clients {
 
 /// Returns the ids of the connections to close. Silent requests and tunnels are closed only if
 /// hardly any connection is unused.
-fn select(mut all: Vec<(Idle, u64)>, now: Instant, silent_too: bool) -> impl Iterator<Item = u64> {
-    let batch = all.len().div_ceil(BATCH_DIVISOR);
+fn select(mut all: Vec<(Idle, u64)>, now: Instant, silent_too: bool, percent: usize) -> impl Iterator<Item = u64> {
+    let batch = all.len().div_ceil(BATCH_DIVISOR).max(all.len() * percent / 100);
     if batch < all.len() {
         all.select_nth_unstable(batch);
     }
@@ -201,7 +218,7 @@ mod tests {
         let now = Instant::now() + Duration::from_secs(100);
         let unused = |seconds| Idle::Unused(now - Duration::from_secs(seconds));
         let silent = |seconds| Idle::Silent(now - Duration::from_secs(seconds));
-        let closed = |all: &[Idle]| select(all.iter().copied().zip(0..).collect(), now, true).next();
+        let closed = |all: &[Idle]| select(all.iter().copied().zip(0..).collect(), now, true, 0).next();
         assert_eq!(closed(&[silent(90), unused(2), unused(5)]), Some(2));
         assert_eq!(closed(&[silent(90), unused(0)]), None);
         assert_eq!(closed(&[silent(20), silent(90)]), Some(1));
@@ -233,9 +250,17 @@ mod tests {
     fn only_unused_connections_are_closed_before_an_address_is_limited() {
         let snapshot = Snapshot::default();
         let peer = SocketAddr::from(([10, 0, 0, 1], 1));
-        assert!(is_nearly_limited(&snapshot, peer, 360, 600) && !is_limited(&snapshot, peer, 399, 600));
+        assert!(excess_percent(&snapshot, peer, 360, 600).is_some() && !is_limited(&snapshot, peer, 399, 600));
         let since = Instant::now();
-        let closed = |idle: Idle| select(vec![(idle, 0)], since + SILENT_MIN, false).count();
+        let closed = |idle: Idle| select(vec![(idle, 0)], since + SILENT_MIN, false, 0).count();
         assert_eq!([Idle::Unused(since), Idle::Silent(since)].map(closed), [1, 0]);
+    }
+
+    #[test]
+    fn one_pass_closes_the_whole_excess() {
+        let percent = excess_percent(&Snapshot::default(), SocketAddr::from(([10, 0, 0, 1], 1)), 600, 600).unwrap();
+        let since = Instant::now();
+        let all = (0..600).map(|id| (Idle::Unused(since), id)).collect();
+        assert_eq!(select(all, since + UNUSED_MIN, false, percent).count(), 600 - 360);
     }
 }

@@ -119,12 +119,19 @@ impl Listener {
             return drop(incoming.retry());
         }
         let peer = incoming.remote_address();
-        let open = self.endpoint.open_connections();
-        if clients::is_nearly_limited(&self.proxy.config().snapshot, peer, open, CONNECTIONS_MAX) {
-            self.clients.close_unused();
+        let config = self.proxy.config();
+        if let Some(percent) = clients::excess_percent(&config.snapshot, peer, self.clients.count(), CONNECTIONS_MAX) {
+            self.clients.close_unused(percent);
         }
-        let is_limited = clients::is_limited(&self.proxy.config().snapshot, peer, open, CONNECTIONS_MAX);
-        let Some(admitted) = self.addresses.admit(peer, is_limited) else { return incoming.refuse() };
+        // The endpoint still counts closed connections. They matter only if it is nearly full.
+        let all = self.endpoint.open_connections();
+        let open = if all >= CLOSE_IDLE_FROM { all } else { self.clients.count() };
+        let is_limited = clients::is_limited(&config.snapshot, peer, open, CONNECTIONS_MAX);
+        let Some(admitted) = self.addresses.admit(peer, is_limited) else {
+            // The client repeats an ignored packet, and the closed connections are gone by then.
+            let stays_limited = clients::is_limited(&config.snapshot, peer, self.clients.count(), CONNECTIONS_MAX);
+            return if stays_limited { incoming.refuse() } else { incoming.ignore() };
+        };
         let Ok(crypto) = handshake::settings(self.proxy.config()) else { return };
         let mut settings = self.base.clone();
         settings.crypto = crypto;

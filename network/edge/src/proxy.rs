@@ -93,6 +93,9 @@ impl Proxy {
         }
         if matches!(verdict, Verdict::Pass(_)) && matches!(request.head.version, Version::HTTP_2 | Version::HTTP_3) {
             let connections = usize::try_from(self.totals.connections_open.load(Relaxed)).unwrap_or(usize::MAX);
+            if let Some(percent) = self.totals.streams.excess_percent(&config.snapshot, origin.address, connections) {
+                self.clients.close_unused(percent);
+            }
             record.stream = self.totals.streams.admit(&config.snapshot, origin.address, connections);
             if record.stream.is_none() {
                 record.attempts.error = Some("the client has too many open requests");

@@ -7,22 +7,26 @@ use crate::clients::{self, Addresses, Admitted, Streams};
 use crate::config::Config;
 use crate::proxy::Proxy;
 use crate::stats::{OpenConnection, Totals};
+use std::cell::Cell;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::net::TcpStream;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::time::Instant;
 
 /// The most messages that wait for one worker. Further connections wait in the listen backlog.
 const QUEUE_MAX: usize = 1_024;
+/// For this many connections of the limit, one more may wait for a place. Each has a descriptor.
+const WAITING_DIVISOR: usize = 32;
 
 enum Message {
     Connection { tcp: std::net::TcpStream, peer: SocketAddr, port: u16, open: Open },
     Configure(Arc<Config>),
     Ping(oneshot::Sender<()>),
     CloseIdle,
-    CloseUnused,
+    CloseUnused { percent: usize },
     Close,
 }
 
@@ -47,6 +51,10 @@ pub(super) struct Workers {
     /// The open connections of each worker, starting with the first.
     loads: Vec<Arc<AtomicUsize>>,
     addresses: Addresses,
+    /// Bounds the connections that wait for a place.
+    waiting: Arc<Semaphore>,
+    /// Keeps the attempts of waiting connections from filling the queues of the workers.
+    next_pass: Cell<Instant>,
 }
 
 impl Workers {
@@ -83,6 +91,8 @@ impl Workers {
             others,
             loads,
             addresses: Addresses::default(),
+            waiting: Arc::new(Semaphore::new(connections_max.div_ceil(WAITING_DIVISOR))),
+            next_pass: Cell::new(Instant::now()),
         })
     }
 
@@ -113,17 +123,45 @@ impl Workers {
         }
     }
 
-    /// Gives a new connection to the worker that has the fewest, unless its address has too many.
-    pub(super) async fn dispatch(&self, tcp: TcpStream, peer: SocketAddr, port: u16, connections_max: usize) {
-        let used = self.first.totals.streams.with_connections(self.tcp_connections());
-        if clients::is_nearly_limited(&self.first.config().snapshot, peer, used, connections_max) {
-            self.first.clients.close_unused();
-            for worker in &self.others {
-                let _ = worker.try_send(Message::CloseUnused);
-            }
+    /// Serves a new connection. If its address has too many, it waits for unused ones to close.
+    pub(super) async fn dispatch(self: &Rc<Self>, tcp: TcpStream, peer: SocketAddr, port: u16, connections_max: usize) {
+        if let Some(admitted) = self.admit(peer, connections_max) {
+            return self.assign(tcp, peer, port, admitted).await;
         }
-        let is_limited = clients::is_limited(&self.first.config().snapshot, peer, used, connections_max);
-        let Some(admitted) = self.addresses.admit(peer, is_limited) else { return };
+        let Ok(permit) = Arc::clone(&self.waiting).try_acquire_owned() else { return };
+        let workers = Rc::clone(self);
+        tokio::task::spawn_local(async move {
+            let _permit = permit;
+            let deadline = Instant::now() + clients::ADMISSION_WITHIN;
+            let mut pause = clients::PASS_INTERVAL;
+            while Instant::now() < deadline {
+                tokio::time::sleep(pause).await;
+                pause += clients::PASS_INTERVAL;
+                if let Some(admitted) = workers.admit(peer, connections_max) {
+                    return workers.assign(tcp, peer, port, admitted).await;
+                }
+            }
+        });
+    }
+
+    /// Counts a connection unless its address has too many. A crowded proxy also starts a pass.
+    fn admit(&self, peer: SocketAddr, connections_max: usize) -> Option<Admitted> {
+        let config = self.first.config();
+        let used = self.first.totals.streams.with_connections(self.tcp_connections());
+        if let Some(percent) = clients::excess_percent(&config.snapshot, peer, used, connections_max)
+            && self.next_pass.get() <= Instant::now()
+        {
+            self.first.clients.close_unused(percent);
+            for worker in &self.others {
+                let _ = worker.try_send(Message::CloseUnused { percent });
+            }
+            self.next_pass.set(Instant::now() + clients::PASS_INTERVAL);
+        }
+        self.addresses.admit(peer, clients::is_limited(&config.snapshot, peer, used, connections_max))
+    }
+
+    /// Gives a connection to the worker that has the fewest.
+    async fn assign(&self, tcp: TcpStream, peer: SocketAddr, port: u16, admitted: Admitted) {
         let least = (0..self.loads.len()).min_by_key(|at| self.loads[*at].load(Ordering::Relaxed)).unwrap_or(0);
         let open = Open {
             load: self.loads[least].clone(),
@@ -167,7 +205,7 @@ async fn work(proxy: Rc<Proxy>, mut messages: mpsc::Receiver<Message>) {
             Message::Configure(config) => proxy.reconfigure(config),
             Message::Ping(sender) => drop(sender),
             Message::CloseIdle => proxy.clients.close_idle(),
-            Message::CloseUnused => proxy.clients.close_unused(),
+            Message::CloseUnused { percent } => proxy.clients.close_unused(percent),
             Message::Close => proxy.closing.set(true),
         }
     }
@@ -179,4 +217,31 @@ fn spawn(proxy: &Rc<Proxy>, tcp: TcpStream, peer: SocketAddr, port: u16, open: O
         accept::serve(handler, tcp, peer, port, activity).await;
         drop(open);
     });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    #[test]
+    fn the_first_connection_after_a_burst_displaces_unused_ones() {
+        const LIMIT: usize = 99;
+        let folder = tempfile::tempdir().unwrap();
+        crate::process::runtime().unwrap().block_on(async {
+            let config = Arc::new(Config::new(routes::Snapshot::default(), None));
+            let workers = Rc::new(Workers::start(2, LIMIT, &config, &AccessLog::open(folder.path())).unwrap());
+            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let mut streams = Vec::new();
+            for _ in 0..67 {
+                streams.push(TcpStream::connect(listener.local_addr().unwrap()).await.unwrap());
+                let (tcp, _) = listener.accept().await.unwrap();
+                workers.dispatch(tcp, SocketAddr::from(([10, 0, 0, 1], 1)), 80, LIMIT).await;
+            }
+            assert!(workers.tcp_connections() <= 66, "the address is limited");
+            let last = streams.last_mut().unwrap();
+            last.write_all(b"GET / HTTP/1.1\r\nHost: example.com\r\n\r\n").await.unwrap();
+            assert_eq!(last.read_u8().await.unwrap(), b'H');
+        });
+    }
 }
