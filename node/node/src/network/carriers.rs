@@ -63,14 +63,16 @@ pub(super) struct Carriers {
     status: Option<Status>,
     has_reviewed: bool,
     pub(super) ways: Arc<Ways>,
+    /// The workers that have answered at their announced address in a LAN of this host.
+    pub(super) lan_workers: BTreeMap<NodeId, IpAddr>,
     /// The reason why the tunnel does not work.
     pub(super) error: Option<String>,
 }
 
 impl Carriers {
     pub(super) fn new(key: Key, probes: Probes) -> Self {
-        let (seen, tunnels, links, ways) = Default::default();
-        Self { key, probes, seen, tunnels, links, status: None, has_reviewed: false, ways, error: None }
+        let (seen, tunnels, links, ways, lan_workers) = Default::default();
+        Self { key, probes, seen, tunnels, links, status: None, has_reviewed: false, ways, lan_workers, error: None }
     }
 
     /// Replaces the key if that is due, and returns true if it did. It waits while a peer's
@@ -150,6 +152,22 @@ impl Carriers {
         }
         note_changes(&self.ways, &ways);
         (self.links, self.ways) = (links, Arc::new(ways));
+        self.lan_workers = self.find_lan_workers(own.lans);
+    }
+
+    /// A matching subnet proves nothing: two sites can use the same one, and a worker can lie.
+    fn find_lan_workers(&self, lans: &BTreeSet<IpNet>) -> BTreeMap<NodeId, IpAddr> {
+        let mut found = BTreeMap::new();
+        for (node, peer) in self.seen.iter().filter(|(_, peer)| peer.is_worker) {
+            let address = IpAddr::V4(peer.announced);
+            let is_known = self.lan_workers.get(node) == Some(&address);
+            if lans.iter().any(|lan| lan.contains(&address))
+                && (is_known || (peer.is_alive && self.probes.challenge(peer.key, peer.announced)))
+            {
+                found.insert(node.clone(), address);
+            }
+        }
+        found
     }
 
     /// Applies the configuration. A node whose peers are all plain needs no device.

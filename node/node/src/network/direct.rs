@@ -34,6 +34,14 @@ pub(super) struct Answer {
     pub(super) bytes: usize,
 }
 
+/// A probe whose nonce goes to one address only.
+#[derive(Debug, Clone, Copy)]
+struct Challenge {
+    address: Ipv4Addr,
+    nonce: [u8; 8],
+    is_answered: bool,
+}
+
 #[derive(Debug, Default)]
 struct State {
     socket: Option<Arc<UdpSocket>>,
@@ -42,6 +50,7 @@ struct State {
     shared: BTreeMap<[u8; 32], hmac::Key>,
     /// The peers that were asked in this round, each with the nonce and its first answer.
     pending: BTreeMap<[u8; 32], ([u8; 8], Option<Answer>)>,
+    challenges: BTreeMap<[u8; 32], Challenge>,
 }
 
 /// The probes of this node.
@@ -65,7 +74,9 @@ impl Probes {
         if state.key.replace(public) != Some(public) {
             known.clear();
         }
+        let mut challenges = std::mem::take(&mut state.challenges);
         for peer in peers {
+            state.challenges.extend(challenges.remove_entry(&peer.0));
             let key = known.remove(&peer.0).unwrap_or_else(|| {
                 hmac::Key::new(hmac::HMAC_SHA256, &blake3::derive_key("shoal path probes 2", &own.shared_with(peer)))
             });
@@ -80,6 +91,22 @@ impl Probes {
         let (nonce, _) = *state.pending.entry(peer.0).or_insert_with(|| (kernel::random::bytes(), None));
         let Some(probe) = state.seal(REQUEST, &peer.0, nonce, bytes.saturating_sub(HEADER_BYTES)) else { return };
         let _ = state.socket.as_ref().map(|socket| socket.try_send_to(&probe, to.into()));
+    }
+
+    /// Returns true once the peer has shown that it receives at `address`. Otherwise asks it again.
+    pub(super) fn challenge(&self, peer: PublicKey, address: Ipv4Addr) -> bool {
+        let mut state = self.state();
+        let known = state.challenges.get(&peer.0).copied().filter(|known| known.address == address);
+        let challenge =
+            known.unwrap_or_else(|| Challenge { address, nonce: kernel::random::bytes(), is_answered: false });
+        state.challenges.insert(peer.0, challenge);
+        if !challenge.is_answered
+            && let Some(probe) = state.seal(REQUEST, &peer.0, challenge.nonce, 0)
+            && let Some(socket) = &state.socket
+        {
+            let _ = socket.try_send_to(&probe, SocketAddr::from((address, PORT)));
+        }
+        challenge.is_answered
     }
 
     /// Answers the probes of peers and records their answers, until the node stops.
@@ -124,6 +151,9 @@ impl State {
         if kind == REQUEST {
             return self.seal(ANSWER, peer, *nonce, datagram.len());
         }
+        if let Some(challenge) = self.challenges.get_mut(peer) {
+            challenge.is_answered |= kind == ANSWER && challenge.nonce == *nonce;
+        }
         let (_, answer) = self.pending.get_mut(peer).filter(|(sent, _)| kind == ANSWER && sent == nonce)?;
         answer.get_or_insert(Answer { from, bytes: datagram.len() + HEADER_BYTES });
         None
@@ -164,5 +194,24 @@ mod tests {
         }
         state.receive(from, &answer);
         assert_eq!(state.pending[&id.0].1, Some(Answer { from, bytes: 128 }));
+    }
+
+    #[test]
+    fn an_answer_proves_only_the_address_that_got_its_nonce() {
+        let [own, other] = [SecretKey::generate(), SecretKey::generate()];
+        let [asker, peer] = [Probes::default(), Probes::default()];
+        let id = other.public();
+        asker.collect(&own, std::iter::once(id));
+        peer.collect(&other, std::iter::once(own.public()));
+        let [real, claimed] = [2, 3].map(|last| Ipv4Addr::new(192, 0, 2, last));
+        assert!(!asker.challenge(id, real));
+        let nonce = asker.state().challenges[&id.0].nonce;
+        let answer = peer.state().seal(ANSWER, &own.public().0, nonce, 0).unwrap();
+        for address in [real, claimed] {
+            assert!(!asker.challenge(id, address));
+            asker.state().receive(SocketAddrV4::new(address, PORT), &answer);
+            asker.collect(&own, std::iter::once(id));
+            assert_eq!(asker.challenge(id, address), address == real);
+        }
     }
 }

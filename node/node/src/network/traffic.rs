@@ -476,6 +476,7 @@ impl DataPath {
             carriers.tunnels = tunnels::review(&carriers.tunnels, &carriers.seen, &remotes, own.underlay, now);
             let Context { engine, me: id, facts, .. } = context;
             carriers.review(&Own { engine, id, subnet: own.subnet, vni, lans: &facts.lans, now }).await;
+            context.edge.set_lan_workers(&carriers.lan_workers);
         }
         Some(true)
     }

@@ -41,7 +41,7 @@ pub(super) struct Follower {
     pub(super) cluster: Cluster,
     /// The addresses at which members have seen the hosts of workers.
     pub(super) confirmed: BTreeMap<NodeId, IpAddr>,
-    /// The remote addresses of this node's own connections to those workers.
+    /// The addresses at which this node's own probes or connections have reached workers.
     pub(super) direct: BTreeMap<NodeId, IpAddr>,
     /// The ids of the members whose proxies may run with outdated backends.
     pub(super) absent: BTreeSet<String>,
@@ -130,7 +130,7 @@ impl Cluster {
 }
 
 impl Follower {
-    /// Prefers the address that a worker announces, if this node is connected to it there. The
+    /// Prefers the address that a worker announces, if this node has reached it there. The
     /// confirming member may be beyond a NAT, and see only the gateway.
     fn confirm_directly(&mut self, node: &Node) {
         let announced = node.facts.overlay.map(|facts| IpAddr::V4(facts.underlay));

@@ -4,7 +4,9 @@ use super::plan::Plan;
 use super::served::Served;
 use kernel::sync::locked;
 use routes::demand::{Demand, Signal};
+use service::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -32,6 +34,7 @@ struct Shared {
     invalidations: AtomicU64,
     state: watch::Sender<Option<Arc<State>>>,
     registry_port: std::sync::OnceLock<u16>,
+    lan_workers: Mutex<BTreeMap<NodeId, IpAddr>>,
     /// The sum of the requests in each service's signals, and the time of the last one.
     signals: Mutex<BTreeMap<String, (u64, Instant)>>,
 }
@@ -71,6 +74,19 @@ impl Edge {
 
     pub(super) fn registry_port(&self) -> Option<u16> {
         self.0.registry_port.get().copied()
+    }
+
+    /// Records the addresses at which workers have answered in the LANs of this host.
+    pub(crate) fn set_lan_workers(&self, workers: &BTreeMap<NodeId, IpAddr>) {
+        let mut known = locked(&self.0.lan_workers);
+        if *known != *workers {
+            known.clone_from(workers);
+            self.wake();
+        }
+    }
+
+    pub(super) fn lan_workers(&self) -> BTreeMap<NodeId, IpAddr> {
+        locked(&self.0.lan_workers).clone()
     }
 
     /// Starts a round soon.

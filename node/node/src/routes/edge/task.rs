@@ -271,6 +271,7 @@ impl Task {
             let all = remotes.into_iter().map(|(node, address)| (NodeId::new(node), address.to_canonical()));
             self.follower.direct = all.filter(|(node, _)| self.follower.confirmed.contains_key(node)).collect();
         }
+        self.follower.direct.extend(self.context.edge.lan_workers());
         let mut follower = std::mem::take(&mut self.follower);
         let query = self
             .context
