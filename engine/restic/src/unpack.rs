@@ -9,6 +9,7 @@ use crate::job::Job;
 use crate::node;
 use crate::repository::{Indexed, blob, damage, nodes, walk};
 use backup::{Error, ErrorKind};
+use engine::host::volume::check_reserve;
 use kernel::sync::locked;
 use rustic_core::DataId;
 use rustic_core::repofile::{BlobType, Node, NodeType};
@@ -29,8 +30,6 @@ use std::sync::{Arc, Mutex, mpsc};
 const BLOCK: [u8; 4096] = [0; 4096];
 /// The number of blobs that wait for a writer. Each may hold a file and its directory open.
 const QUEUED_MAX: usize = 32;
-/// A restore leaves this much of the disk to the containers, or a twentieth of a small disk.
-const RESERVE_BYTES: u64 = 256 << 20;
 const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
 /// The part of a tree to write.
@@ -139,6 +138,7 @@ impl Walker<'_> {
     fn visit(&mut self, depth: usize, path: &[u8], node: &Node) -> Result<(), Error> {
         self.job.check()?;
         self.leave(depth)?;
+        check_reserve(&self.top, 0).map_err(failed(node))?;
         let folder = self.open.last().map_or(&self.top, |(folder, _)| folder).clone();
         let name = node.name();
         if node.meta.links > 1 && !node.is_dir() {
@@ -199,7 +199,7 @@ impl Walker<'_> {
 fn write(indexed: &Indexed, job: &Job, piece: Piece) -> Result<(), Error> {
     match blob(indexed, BlobType::Data, &piece.id) {
         Ok(bytes) if bytes.len() == piece.length as usize => {
-            check_space(&piece.to.file, bytes.len() as u64).map_err(failed(&piece.to.node))?;
+            check_reserve(&piece.to.file, bytes.len() as u64).map_err(failed(&piece.to.node))?;
             write_sparse(&piece.to.file, piece.offset, &bytes).map_err(failed(&piece.to.node))?;
             job.advance(bytes.len());
         }
@@ -207,17 +207,6 @@ fn write(indexed: &Indexed, job: &Job, piece: Piece) -> Result<(), Error> {
         Err(error) => piece.to.tolerate(error)?,
     }
     finish(job, piece.to)
-}
-
-/// Fails if `length` more bytes would take the disk's reserve.
-fn check_space(file: &File, length: u64) -> io::Result<()> {
-    let disk = fs::fstatvfs(file)?;
-    let [size, free] = [disk.f_blocks, disk.f_bavail].map(|blocks| blocks.saturating_mul(disk.f_frsize));
-    // Some FUSE file systems report no size.
-    if size > 0 && free.saturating_sub(RESERVE_BYTES.min(size / 20)) < length {
-        return Err(io::Error::other("this host's disk is nearly full; free space for a whole copy of the volume"));
-    }
-    Ok(())
 }
 
 /// Writes `bytes` into a new file, except for the blocks that hold only zeros.

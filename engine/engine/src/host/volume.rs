@@ -10,11 +10,13 @@ pub mod local;
 mod mount;
 mod nfs;
 mod replace;
+mod reserve;
 mod standby;
 mod unpack;
 
 pub use content::Usage;
 pub(crate) use hold::Hold;
+pub use reserve::{ReserveGuard, check_reserve};
 
 use crate::container::record::Record;
 use crate::host::copy;

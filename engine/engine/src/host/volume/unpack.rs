@@ -5,6 +5,7 @@
 //! entries into place. A bad archive or a full disk fails before the first rename. The marker
 //! [`MIXED`] tells of an import that has not got past its last rename.
 
+use super::reserve::ReserveGuard;
 use crate::host::copy::{self, DIRECTORY, Merge};
 use crate::host::rootfs::Rootfs;
 use image::layer::extract::{Extractor, Filter, Options, Whiteouts};
@@ -147,7 +148,7 @@ fn proc_path(directory: &OwnedFd) -> PathBuf {
 pub(super) fn unpack(folder: OwnedFd, input: &mut (dyn Read + Send), filter: Filter) -> io::Result<Extractor> {
     let options = Options { whiteouts: Whiteouts::Keep, owners: nix::unistd::geteuid().is_root() };
     let (plain, _) = compression::plain(input)?;
-    let mut reader = tar::Reader::new(Tail { inner: plain, zeros: 0 });
+    let mut reader = tar::Reader::new(Tail { inner: ReserveGuard::new(plain, folder.try_clone()?), zeros: 0 });
     let mut extractor = Extractor::new(folder, options);
     extractor.filtered_layer(&mut reader, filter).map_err(|error| io::Error::other(text::error::chain(&error)))?;
     // Read to the end of the stream even though the tar archive is complete. `input` may verify a
