@@ -113,6 +113,7 @@ pub enum Kind {
     NodeStopped,
     DiskFull,
     DiskFailing,
+    DiskShareExceeded,
     DiskLow,
     InventoryFailing,
     ProjectLimitsFailing,

@@ -45,7 +45,7 @@ pub use ingest::Ingest;
 pub use layout::Layout;
 pub use names::ImageRecord;
 pub use partial::{Claim, Partial};
-pub use usage::bytes_below;
+pub use usage::{bytes_and_inodes, bytes_below};
 
 use crate::sys;
 use kernel::sync::locked;

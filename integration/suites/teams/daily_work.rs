@@ -2,7 +2,7 @@
 
 use crate::mesh::rig::{IMAGE, Mesh, PATIENCE};
 use crate::page::client::Client;
-use integration::{Cmd, eventually};
+use integration::{Cmd, Host, eventually};
 
 const API: &[&str] = &["--api", "0.0.0.0:8443"];
 const FOREIGN: &str = "not a name of a project";
@@ -96,9 +96,56 @@ fn a_developer_restores_only_the_backups_of_the_project() {
     });
 }
 
+#[test]
+fn a_project_that_fills_the_disk_is_stopped_until_it_removes_the_data() {
+    let team = Team::on(Mesh::of(vec![(Host::new("node").with_disk(512), API)]));
+    let node = &team.mesh.nodes[0];
+    let create = |project: &str| {
+        let flags =
+            format!("--container-label shoal.project={project} --mount type=volume,src={project}_data,dst=/data");
+        let flags = format!("{flags} --network none --stop-grace-period 0s");
+        team.operator(&format!("service create -d --name {project}_db {flags} {IMAGE} sleep 600"));
+    };
+    let running = |project: &str| team.operator(&format!("ps -q --filter name={project}_db"));
+    let started =
+        |project: &str| eventually("the replica runs", PATIENCE, || Some(running(project)).filter(|id| !id.is_empty()));
+    create("prod");
+    create("test");
+    let [innocent, _] = ["prod", "test"].map(started);
+
+    // Less than a twentieth stays free, but more than on a full disk.
+    let filler = node.host.disk().path().join("volumes/test_data/_data/filler");
+    let free = Cmd::new("stat").args(["-f", "-c", "%a"]).arg(node.host.disk().path()).ok();
+    let length = free.trim().parse::<u64>().unwrap() * 4096 - (20 << 20);
+    let _ = Cmd::new("fallocate").arg(format!("--length={length}")).arg(&filler).ok();
+    eventually("the project is stopped, and its member learns the way out", PATIENCE, || {
+        let report = team.developer("service explain test_db").run().stdout;
+        (report.contains("shoal volume rm n1:VOLUME") && running("test").is_empty()).then_some(())
+    });
+    assert_eq!(std::fs::metadata(&filler).unwrap().len(), length);
+
+    let archive = team.mesh.client.root().join("empty.tar");
+    std::fs::write(&archive, [0_u8; 1024]).unwrap();
+    let import = format!("volume import n1:test_more {}", archive.display());
+    team.refused(&import, "nearly full");
+
+    let _ = team.developer("service rm test_db").ok();
+    eventually("the volume is removed", PATIENCE, || {
+        team.developer("volume rm n1:test_data").run().status.success().then_some(())
+    });
+    node.host.disk().flush();
+    let _ = team.developer(&import).ok();
+    create("test");
+    started("test");
+    assert_eq!(running("prod"), innocent);
+}
+
 impl Team {
     fn start(nodes: &[&[&str]]) -> Self {
-        let mesh = Mesh::with(nodes);
+        Self::on(Mesh::with(nodes))
+    }
+
+    fn on(mesh: Mesh) -> Self {
         let shoal = |line: &str| mesh.nodes[0].shoal(line.split(' ')).ok();
         let _ = (shoal("project create test"), shoal("project create prod"));
         let token = shoal("robot create test/ci --role developer").trim().to_owned();

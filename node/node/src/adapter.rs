@@ -5,6 +5,7 @@
 
 mod cgroups;
 mod cleanups;
+mod disk_shares;
 pub(crate) mod exec;
 mod files;
 mod former_ports;
@@ -29,6 +30,7 @@ use cgroups::ProjectCgroups;
 use cleanups::Cleanups;
 use container::overlay::{Audience, NETWORK};
 use container::{ContainerConfig, Mount};
+use disk_shares::DiskShares;
 use files::Files;
 use former_ports::FormerPorts;
 use image::pull::PullOptions;
@@ -61,6 +63,7 @@ pub struct Host {
     cgroups: ProjectCgroups,
     user_namespaces: UserNamespaces,
     cleanups: Cleanups,
+    disk_shares: DiskShares,
     former_ports: FormerPorts,
     files: Files,
     tracker: Arc<Tracker>,
@@ -114,6 +117,7 @@ impl Host {
             cgroups: ProjectCgroups::new(roots),
             user_namespaces: UserNamespaces::default(),
             cleanups: Cleanups::new(roots),
+            disk_shares: DiskShares::default(),
             former_ports: FormerPorts::default(),
             files: Files::new(&roots.run),
             tracker: Arc::new(Tracker::new().map_err(HostError::of)?),
@@ -243,6 +247,9 @@ impl Containers for Host {
         files: &[FileContent],
         policy: &ContainerPolicy,
     ) -> Result<String, StartError> {
+        if let Some(id) = container::overlay::owner_id(&instance.service.spec.template.container) {
+            self.disk_shares.admit(&id)?;
+        }
         let protected = self.files.protect();
         let files = self.files.write(&instance.instance.id, files).map_err(HostError::of)?;
         // Reuse a container with this name: it was created for this instance before the node
@@ -272,6 +279,10 @@ impl Containers for Host {
 
     fn missing_user_namespace(&self) -> Option<String> {
         self.user_namespaces.missing(&self.engine)
+    }
+
+    fn enforce_disk_shares(&self) -> Result<BTreeSet<String>, HostError> {
+        self.disk_shares.enforce(&self.engine).map_err(HostError::of)
     }
 
     fn limit_projects(&self, policies: &Policies) -> Result<(), HostError> {

@@ -62,6 +62,11 @@ pub enum HostError {
     ProjectVolume { name: String },
     #[error("the project has its {max} volumes on this node; remove one with `shoal volume rm`")]
     TooManyVolumes { max: usize },
+    #[error(
+        "the project has used up its share of this node's nearly full disk; remove data with `shoal service rm` and \
+         `shoal volume rm`"
+    )]
+    DiskShare,
     /// Every candidate subnet for this node's containers is already in use on this host.
     #[error("no subnet is free")]
     NoSubnet,

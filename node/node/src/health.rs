@@ -54,6 +54,7 @@ struct Context {
     certificates: Certificates,
     /// The current problems of the task that maintains container networking.
     network: watch::Receiver<Vec<Symptom>>,
+    disk_shares: watch::Receiver<Vec<Symptom>>,
     nfs: watch::Receiver<Vec<Symptom>>,
     project_limits: watch::Receiver<Vec<Symptom>>,
     intake: crate::intake::Problems,
@@ -90,6 +91,9 @@ pub(crate) async fn start(
     let folder = node.options.mesh.dir.clone();
     let disk = disk::Monitor::new(&node.mesh, &node.handle, node.clock, &folder, node.engine.roots()).await?;
     node.defer("disk monitor", disk.run());
+    let (stopped, disk_shares) = watch::channel(Vec::new());
+    let guard = crate::project_policies::guard_disks(node.engine.clone(), stopped);
+    node.defer("disk shares", guard);
     let (servers, nfs) = watch::channel(Vec::new());
     let volumes = node.engine.roots().map(|roots| engine::host::volume::Volumes::new(&roots));
     node.defer("NFS monitor", nfs::follow(volumes, servers));
@@ -104,6 +108,7 @@ pub(crate) async fn start(
         edge: routes.edge.clone(),
         certificates: routes.certificates.clone(),
         network,
+        disk_shares,
         nfs,
         project_limits,
         intake,
@@ -146,6 +151,7 @@ impl Context {
         let folder = self.folder.clone();
         let mut symptoms = routes.check(&self.edge, self.clock.now()).await;
         symptoms.extend(self.network.borrow().iter().cloned());
+        symptoms.extend(self.disk_shares.borrow().iter().cloned());
         symptoms.extend(self.nfs.borrow().iter().cloned());
         symptoms.extend(self.project_limits.borrow().iter().cloned());
         symptoms.extend(self.intake.symptoms());

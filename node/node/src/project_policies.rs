@@ -22,6 +22,8 @@ use tokio::sync::{mpsc, watch};
 pub(crate) const KEY: &str = "/policies";
 /// Interval at which unused cgroups are removed, and limits that were changed by hand are restored.
 const REPAIR_EVERY: Duration = Duration::from_secs(3);
+/// Interval at which the free space is read. A project can exceed its share for this long.
+const DISK_CHECK_EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct PolicyRow {
@@ -82,6 +84,26 @@ pub(crate) async fn follow(mesh: Mesh, handle: Handle, engine: Arc<dyn Engine>, 
                 () = tokio::time::sleep(REPAIR_EVERY) => {}
             }
         }
+    }
+}
+
+/// Stops the projects that fill a disk, and stores them in `health`. A measurement can take long,
+/// so [`follow`] does not wait for it.
+pub(crate) async fn guard_disks(engine: Arc<dyn Engine>, health: watch::Sender<Vec<Symptom>>) {
+    let mut has_failed = false;
+    loop {
+        let host = Arc::clone(&engine);
+        let enforced = crate::blocking(move || host.enforce_disk_shares()).await;
+        let had_failed = std::mem::replace(&mut has_failed, enforced.is_err());
+        match enforced {
+            Ok(ids) => {
+                health.send_replace(ids.into_iter().map(|project_id| Symptom::DiskShare { project_id }).collect());
+            }
+            Err(_) if had_failed => {}
+            // Only listings fail, and the inventory makes that a condition.
+            Err(error) => tracing::warn!("failed to measure the disk usage of projects: {error}"),
+        }
+        tokio::time::sleep(DISK_CHECK_EVERY).await;
     }
 }
 

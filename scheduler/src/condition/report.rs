@@ -50,6 +50,8 @@ pub enum Symptom {
     Alone { text: String },
     /// This node has started from a table that was older than the collected tombstones.
     TableOutdated { text: String },
+    /// A project is filling a disk, so this node runs none of its containers.
+    DiskShare { project_id: String },
     /// The data directory is running out of bytes or inodes.
     DiskLow { inodes: bool },
     /// The engine fails to list some of the host's images, networks, volumes or addresses.

@@ -27,6 +27,9 @@ struct LimitFlags {
     #[arg(long, value_name = "RANGES", value_delimiter = ',')]
     egress: Option<Vec<String>>,
     /// Safeguards to turn off: no-new-privileges, no-raw-sockets, user-namespace, or `none`
+    ///
+    /// Without a user namespace, replicas can use up the kernel's limits for the host's users, such
+    /// as inotify instances.
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     relax: Option<Vec<String>>,
     /// Maximum number of CPUs of all replicas together, or `none`

@@ -2,7 +2,7 @@
 
 use rustix::fs::{AtFlags, CWD, Dir, FileType, Mode, OFlags, Statx, StatxFlags};
 use rustix::path::Arg;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::ffi::CString;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
@@ -23,6 +23,21 @@ pub(crate) struct Usage {
 #[must_use]
 pub fn bytes_below(directory: &Path) -> u64 {
     of(std::fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())).total
+}
+
+/// Returns the bytes and the number of inodes that a directory and its entries take.
+#[must_use]
+pub fn bytes_and_inodes(directory: &Path) -> [u64; 2] {
+    let mut bytes = stat(CWD, directory).map_or(0, |top| top.stx_blocks * 512);
+    let mut inodes = 1;
+    let mut linked = HashSet::new();
+    walk(directory, &mut |file: &Statx| {
+        if is_directory(file) || file.stx_nlink <= 1 || linked.insert(inode(file)) {
+            bytes += file.stx_blocks * 512;
+            inodes += 1;
+        }
+    });
+    [bytes, inodes]
 }
 
 /// Measures `paths` and their contents, ignoring missing and unreadable entries.

@@ -3,6 +3,8 @@
 
 mod mirrors;
 
+pub(super) use mirrors::project_mirrors;
+
 use super::Host;
 use crate::error::HostError;
 use crate::host::traits::{
@@ -11,7 +13,7 @@ use crate::host::traits::{
 use crate::volumes::VOLUMES_MAX;
 use crate::volumes::moves::MOVE;
 use crate::volumes::protocol::{Arrival, Control, SILENCE_MAX, Transfer};
-use ::engine::host::volume::Volumes;
+use ::engine::host::volume::{ReserveGuard, Volumes};
 use ::engine::volume::{ANONYMOUS, MOVED, MOVED_AT, SERVICE};
 use ::engine::{Engine, EngineError};
 use client::view::VolumeDetails;
@@ -270,7 +272,8 @@ fn answer(engine: &Engine, talk: &mut Transfer<UnixStream>, stream: &UnixStream)
             refuse_running()?;
             ::engine::volume::check_name(&volume)?;
             let mut archive = temporary_file(engine)?;
-            let _ = io::copy(&mut talk.receive(), &mut archive)?;
+            let disk = archive.try_clone()?.into();
+            let _ = io::copy(&mut ReserveGuard::new(talk.receive(), disk), &mut archive)?;
             archive.rewind()?;
             refuse_running()?;
             let input = Unpacked { archive, talk, at: 0, punched: 0 };

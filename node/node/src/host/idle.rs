@@ -131,6 +131,9 @@ impl Containers for Idle {
     fn missing_user_namespace(&self) -> Option<String> {
         None
     }
+    fn enforce_disk_shares(&self) -> Result<BTreeSet<String>, HostError> {
+        Ok(BTreeSet::new())
+    }
     fn limit_projects(&self, _: &Policies) -> Result<(), HostError> {
         Ok(())
     }

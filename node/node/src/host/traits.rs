@@ -127,6 +127,8 @@ pub trait Containers: Send + Sync + 'static {
     ) -> Result<String, StartError>;
     /// Returns the reason if a container runs without the user namespace that its project requires.
     fn missing_user_namespace(&self) -> Option<String>;
+    /// Kills the containers of the projects that are filling a disk, and returns the projects' ids.
+    fn enforce_disk_shares(&self) -> Result<BTreeSet<String>, HostError>;
     /// Brings the parent cgroups of projects up to date, and removes those without containers.
     fn limit_projects(&self, policies: &Policies) -> Result<(), HostError>;
     /// Sends the container its stop signal, then SIGKILL after `grace_ms`. Also succeeds if the

@@ -13,6 +13,10 @@ impl Diagnosis<'_> {
     pub(super) fn examine_findings(&mut self) {
         let mut merged: BTreeMap<_, (Condition, Vec<&str>)> = BTreeMap::new();
         for (node, finding) in self.findings() {
+            if let Symptom::DiskShare { project_id } = &finding.symptom {
+                let stopped = self.stopped_services(node, project_id);
+                self.found.extend(stopped.into_iter().map(|condition| condition.since(finding.since_ms)));
+            }
             let Some(condition) = self.describe(node, &finding.symptom) else { continue };
             let identity = (condition.key(), condition.cause.clone());
             let (condition, observers) = merged.entry(identity).or_insert_with(|| (condition, Vec::new()));
@@ -25,6 +29,25 @@ impl Diagnosis<'_> {
             }
             self.found.push(condition);
         }
+    }
+
+    /// Describes the services on `node` of a project that has exceeded its share of the disk.
+    fn stopped_services(&self, node: &Node, project_id: &str) -> Vec<Condition> {
+        let name = node.name();
+        let cause = format!("{name} runs no replica of the project, whose data has nearly filled its disk");
+        let remedy = format!(
+            "find the data: shoal volume ls; save it: shoal volume export; remove it: shoal service rm SERVICE, \
+             then shoal volume rm {name}:VOLUME"
+        );
+        let mut found = Vec::new();
+        for (row, _) in self.core.services().filter(|(row, _)| row.spec.project_id() == Some(project_id)) {
+            if self.core.instances_of(&row.id).any(|instance| instance.node == node.id) {
+                let subject = SubjectType::Service.named(&row.spec.name);
+                let condition = Condition::new(Kind::DiskShareExceeded, subject, &cause).remedy(&remedy);
+                found.push(self.failing(condition, [&row.spec.name]));
+            }
+        }
+        found
     }
 
     /// Returns a condition if the other members refuse this node.
@@ -74,6 +97,8 @@ impl Diagnosis<'_> {
             Symptom::TableOutdated { text } => about(node, Kind::TableDamaged, text).remedy(&format!(
                 "the volumes on {name} may be as old: compare them with their backups (shoal volume snapshots NAME)"
             )),
+            // Each of the project's services has its own condition.
+            Symptom::DiskShare { .. } => return None,
             Symptom::DiskLow { inodes } => {
                 let resource = if *inodes { "inodes" } else { "space" };
                 about(node, Kind::DiskLow, &format!("the data directory of {name} is running out of {resource}"))
@@ -88,7 +113,10 @@ impl Diagnosis<'_> {
                     .remedy("enable the cgroup controllers memory and pids; if a quota was lowered, restart the project's replicas")
             }
             Symptom::UserNamespace { reason } => {
-                let summary = format!("{name} runs a project's replica without a user namespace: {reason}");
+                let summary = format!(
+                    "{name} runs a project's replica without a user namespace, so it shares the limits of the host's \
+                     users, such as inotify instances: {reason}"
+                );
                 about(node, Kind::UserNamespaceMissing, &summary)
                     .remedy("correct that, or add user-namespace to the project's --relax; then replace the replicas")
             }

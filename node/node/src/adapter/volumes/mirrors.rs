@@ -8,6 +8,7 @@ use crate::volumes::protocol::{Arrival, Control, MirrorRequest, Sum, Transfer};
 use ::engine::Engine;
 use ::engine::host::volume::Volumes;
 use ::engine::volume::SERVICE;
+use container::overlay::PROJECT_ID_LABEL;
 use serde::{Deserialize, Serialize};
 use snapshot::mirror::{self, Mirror, Pass, Sent};
 use std::collections::BTreeMap;
@@ -231,6 +232,16 @@ pub(super) fn list(volumes: &Volumes) -> Vec<MirrorSeen> {
         Some(MirrorSeen { id, as_of_ms: found.as_of_ms, is_standby: found.is_kept, bytes: found.bytes })
     };
     Mirror::list(&volumes.mirrors()).into_iter().filter_map(seen).collect()
+}
+
+/// Lists the folders of the mirrors whose volumes all belong to one project, each with its id.
+pub(crate) fn project_mirrors(volumes: &Volumes) -> Vec<(String, PathBuf)> {
+    let owned = |(path, found): (PathBuf, mirror::Summary)| {
+        let About { labels, .. } = serde_json::from_value(found.about).ok()?;
+        let id = labels.first()?.get(PROJECT_ID_LABEL)?;
+        labels.iter().all(|own| own.get(PROJECT_ID_LABEL) == Some(id)).then(|| (id.clone(), path))
+    };
+    Mirror::list(&volumes.mirrors()).into_iter().filter_map(owned).collect()
 }
 
 pub(super) fn discard(volumes: &Volumes, id: &MirrorId, keep_standby: bool) -> Result<(), Failure> {
