@@ -93,7 +93,8 @@ async fn keys(request: &Request) -> Answer {
 
 /// Returns the index of the keys below `prefix`. Those of other projects do not change it.
 fn prefix_index(state: &State, rights: &Rights, prefix: &str) -> u64 {
-    if rights.mesh.is_some() || rights.projects.keys().any(|project| confinement::owns_prefix(project, prefix)) {
+    let is_own = |project: &String| confinement::resolve(project, confinement::Reference::KeyPrefix, prefix).is_ok();
+    if rights.mesh.is_some() || rights.projects.keys().any(is_own) {
         return state.prefix_index(prefix);
     }
     let of_project = |project: &String| {

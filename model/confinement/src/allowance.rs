@@ -1,6 +1,6 @@
 //! The rules for the shared things that a project takes: ports, host names and capacity.
 
-use crate::{Verdict, forbid, numbers, require, require_own};
+use crate::{Reference, Verdict, forbid, numbers, require, resolve};
 use access::directory::covers_host;
 use routes::Route;
 use routes::route::Tls;
@@ -42,7 +42,7 @@ impl Allowance {
         spec.ports.iter().filter(|port| !before.ports.contains(port)).try_for_each(|port| self.check_port(port))?;
         let is_new = |job: &&String| before.schedule.as_ref().is_none_or(|schedule| !schedule.after.contains(*job));
         let mut jobs = spec.schedule.iter().flat_map(|schedule| &schedule.after).filter(is_new);
-        jobs.try_for_each(|job| require_own(&self.project, "schedule.after", job))?;
+        jobs.try_for_each(|job| resolve(&self.project, Reference::Job, job))?;
         let kept = self.routes_of(before);
         self.routes_of(spec).iter().filter(|route| !kept.contains(route)).try_for_each(|route| self.check_route(route))
     }
@@ -81,7 +81,7 @@ impl Allowance {
         require(!hosts.is_empty(), "routes.rule", reason)?;
         hosts.into_iter().chain(domains.iter().map(String::as_str)).try_for_each(|host| self.check_host(host))?;
         entry_points.iter().try_for_each(|name| self.check_entry_point(name))?;
-        targets.iter().try_for_each(|target| require_own(&self.project, "routes.service", &target.endpoint.service))
+        targets.iter().try_for_each(|target| resolve(&self.project, Reference::Backend, &target.endpoint.service))
     }
 
     fn check_host(&self, host: &str) -> Verdict {

@@ -1,6 +1,6 @@
 //! The rules for the options of a container.
 
-use crate::{Verdict, forbid, require, require_own};
+use crate::{Reference, Verdict, forbid, require, resolve};
 use container::conversion::capability;
 use container::{ContainerConfig, Limits, LogConfig, Mount, MountKind, NamespaceMode, Resources, SecurityOption};
 use service::{Placeholder, ServiceSpec, walk_placeholders};
@@ -242,7 +242,7 @@ fn check_mount(project: &str, spec: &ServiceSpec, mount: &Mount) -> Verdict {
         MountKind::Volume => {
             let name = volume_name(spec, source).unwrap_or_default();
             require(!name.is_empty(), "mounts", format_args!("{source:?} is not the name of a volume"))?;
-            require_own(project, "mounts", &name)?;
+            resolve(project, Reference::Volume, &name)?;
         }
     }
     forbid(&[("mounts.driver", !["", "local"].contains(&driver.as_str()))])?;

@@ -21,7 +21,7 @@ mod tests;
 pub use admitted::Admitted;
 pub use allowance::Allowance;
 pub use containers::is_public_address;
-pub use names::{own_name, owns_check, owns_prefix, steers_proxy};
+pub use names::{Reference, own_name, resolve, steers_proxy};
 pub use networks::{check_network, default_network};
 pub use numbers::STOP_GRACE_MS_MAX;
 pub use route::{backends, check_backends};
@@ -48,10 +48,4 @@ fn require(holds: bool, field: &'static str, reason: impl ToString) -> Verdict {
 fn forbid(fields: &[(&'static str, bool)]) -> Verdict {
     let reason = "only an operator may set this; remove it, or ask an operator to deploy it";
     fields.iter().try_for_each(|(field, is_set)| require(!is_set, field, reason))
-}
-
-/// Refuses a name of another project, whether or not such an object exists.
-fn require_own(project: &str, field: &'static str, name: &str) -> Verdict {
-    let reason = format_args!("{name:?} is not a name of project {project}; use one that begins with {project}_");
-    require(access::rights::owns(project, name), field, reason)
 }

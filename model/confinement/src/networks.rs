@@ -1,6 +1,6 @@
 //! The rules for the networks of a project.
 
-use crate::{Verdict, require, require_own};
+use crate::{Reference, Verdict, require, resolve};
 use container::overlay::Overlay;
 use service::STACK_LABEL;
 
@@ -25,8 +25,8 @@ pub fn check_network(project: &str, network: &Overlay) -> Verdict {
         id: _,
         created_ms: _,
     } = network;
-    require_own(project, "name", name)?;
-    labels.get(STACK_LABEL).into_iter().try_for_each(|stack| require_own(project, "labels", stack))?;
+    resolve(project, Reference::Itself, name)?;
+    labels.get(STACK_LABEL).into_iter().try_for_each(|stack| resolve(project, Reference::Stack, stack))?;
     let reason = format_args!(
         "every host would route these addresses to the project; remove the subnet, or ask an operator to run `shoal \
          network create -d overlay --subnet SUBNET {name}`"

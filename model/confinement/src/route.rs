@@ -1,6 +1,6 @@
 //! The rules for the servers to which a route sends requests.
 
-use crate::{Verdict, require, require_own};
+use crate::{Reference, Verdict, require, resolve};
 use routes::Route;
 use routes::middleware::{ErrorPage, ForwardAuth, Middleware, Page};
 use routes::upstream::{Endpoint, Target};
@@ -56,7 +56,7 @@ fn server_of(auth: &ForwardAuth) -> Option<&Endpoint> {
 /// Checks that a route whose names are resolved leads only to services of the project.
 pub fn check_backends(project: &str, route: &Route) -> Verdict {
     backends(route).try_for_each(|backend| match backend {
-        Some(Endpoint { service, port: _ }) => require_own(project, "routes.service", service),
+        Some(Endpoint { service, port: _ }) => resolve(project, Reference::Backend, service),
         None => require(false, "routes.forward_auth", format_args!("name a service of project {project} as the host")),
     })
 }

@@ -1,8 +1,7 @@
 //! The rules that keep the replicas of a service inside their project.
 
-use crate::names::owns_prefix;
 use crate::networks::default_network;
-use crate::{Verdict, containers, forbid, require, require_own};
+use crate::{Reference, Verdict, containers, forbid, require, resolve};
 use container::overlay::{Membership, NETWORK};
 use container::{MountKind, NetworkRef};
 use service::{FileRef, ONE_OFF_LABEL, PROJECT_ID_LABEL, PROJECT_LABEL, Rendering, STACK_LABEL, ServiceSpec, Template};
@@ -96,7 +95,7 @@ pub fn check_service(project: &str, spec: &ServiceSpec) -> Verdict {
         restart: _,
         force: _,
     } = template;
-    require_own(project, "name", name)?;
+    resolve(project, Reference::Itself, name)?;
     require(extra.is_empty() && unknown.is_empty(), "spec", "this node does not know one of its fields")?;
     forbid(&[("generic_resources", !generic_resources.is_empty())])?;
     [labels, &container.labels].into_iter().try_for_each(|labels| check_labels(project, labels))?;
@@ -107,7 +106,7 @@ pub fn check_service(project: &str, spec: &ServiceSpec) -> Verdict {
 
 fn check_labels(project: &str, labels: &BTreeMap<String, String>) -> Verdict {
     labels.iter().try_for_each(|(key, value)| match key.as_str() {
-        STACK_LABEL => require_own(project, "labels", value),
+        STACK_LABEL => resolve(project, Reference::Stack, value),
         PROJECT_LABEL => require(value == project || value.is_empty(), "labels", format_args!("remove {key}")),
         // The node compares the id with that of the project.
         PROJECT_ID_LABEL | ONE_OFF_LABEL | container::DECLARED_NAMES => Ok(()),
@@ -120,31 +119,20 @@ fn check_labels(project: &str, labels: &BTreeMap<String, String>) -> Verdict {
 
 /// A network of one host can be its LAN, so only overlay networks and `none` pass.
 fn check_networks(project: &str, local: &[NetworkRef], overlays: &BTreeMap<String, Membership>) -> Verdict {
-    let check = |is_own: bool, name: &dyn std::fmt::Display| {
-        let advice = format_args!("create one with `shoal network create -d overlay {project}_NAME`");
-        require(is_own, "networks", format_args!("{name} is not an overlay network of project {project}; {advice}"))
-    };
-    local.iter().try_for_each(|network| check(*network == NetworkRef::None, network))?;
-    check(!overlays.is_empty() || !local.is_empty(), &NETWORK)?;
+    let check = |is_overlay: bool, name: &str| resolve(project, Reference::Network { is_overlay }, name);
+    local.iter().filter(|it| **it != NetworkRef::None).try_for_each(|it| check(false, &it.to_string()))?;
+    (overlays.is_empty() && local.is_empty()).then_some(NETWORK).map_or(Ok(()), |implied| check(true, implied))?;
     // Fixed addresses exist only in the subnets that an operator has given to the project.
-    overlays.iter().try_for_each(|(name, Membership { aliases: _, ip: _, ip6: _ })| {
-        check(name != NETWORK && access::rights::owns(project, name), name)
-    })
+    overlays.iter().try_for_each(|(name, Membership { aliases: _, ip: _, ip6: _ })| check(true, name))
 }
 
 fn check_file(project: &str, file: &FileRef) -> Verdict {
     // A version is looked up below its source. A Go template sees only the service's other files.
     let FileRef { kind, source, rendering, version: _, templated: _, target, uid: _, gid: _, mode: _ } = file;
-    let field = match kind {
-        service::FileKind::Secret => "secrets",
-        service::FileKind::Config => "configs",
-    };
-    require_own(project, field, source)?;
+    let field = if *kind == service::FileKind::Secret { "secrets" } else { "configs" };
+    resolve(project, Reference::File(*kind), source)?;
     require(containers::is_plain_target(&file.path()), field, format_args!("choose another target than {target:?}"))?;
     // The check runs in the container, and the node shows the template only the project's services.
     let Some(Rendering { keys, check: _, on_change: _ }) = rendering else { return Ok(()) };
-    keys.iter().try_for_each(|prefix| {
-        let reason = format_args!("{prefix:?} covers keys of other projects; use a prefix that begins with {project}/");
-        require(owns_prefix(project, prefix.trim_start_matches('/')), "configs.keys", reason)
-    })
+    keys.iter().try_for_each(|prefix| resolve(project, Reference::KeyPrefix, prefix.trim_start_matches('/')))
 }

@@ -171,8 +171,9 @@ fn a_replica_without_the_mark_of_its_project_has_no_volume() {
 
 #[test]
 fn the_ids_of_checks_belong_to_their_services() {
-    assert!(["test-a", "service:test", "service:test:2", "service:test_a:1"].iter().all(|id| owns_check("test", id)));
-    assert!(!["serfHealth", "service:testing", "service:prod:test"].iter().any(|id| owns_check("test", id)));
+    let is_own = |id: &str| resolve("test", Reference::ConsulCheck, id).is_ok();
+    assert!(["test-a", "service:test", "service:test:2", "service:test_a:1"].into_iter().all(is_own));
+    assert!(!["serfHealth", "service:testing", "service:prod:test"].into_iter().any(is_own));
 }
 
 #[test]

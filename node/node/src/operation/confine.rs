@@ -16,7 +16,7 @@ use access::ProjectRole;
 use access::rights::owns;
 use client::Problem;
 use client::view::StackDefinition;
-use confinement::{Allowance, Refusal, default_network};
+use confinement::{Allowance, Reference, Refusal, default_network, resolve};
 use container::NetworkRef;
 use container::overlay::Overlay;
 use p2p::table::{Body, Key, Table};
@@ -114,7 +114,7 @@ pub(super) async fn admit_stack(
         resolve_image: _,
     } = definition;
     let mut names = files.iter().map(|file| &file.name).chain(networks.iter().map(|network| &network.name));
-    if let Some(name) = names.find(|name| !owns(project, name)) {
+    if let Some(name) = names.find(|name| resolve(project, Reference::Itself, name).is_err()) {
         return Err(Problem::forbidden(format!("{name:?} is not a name of project {project}; begin it with {stack}_")));
     }
     check_new_networks(context, project, networks).await?;

@@ -35,10 +35,11 @@ impl Principal {
             if verb.writes() {
                 check_writable(key)?;
             }
+            let is_own = |project: &str| confinement::resolve(project, confinement::Reference::KeyPrefix, key).is_ok();
             // No project owns the empty name.
             let is_too_short = matches!(verb, Verb::DeleteTree | Verb::GetTree)
                 && !self.rights.allows(role, "")
-                && !self.rights.project_of(key).is_some_and(|project| confinement::owns_prefix(project, key));
+                && !self.rights.project_of(key).is_some_and(is_own);
             if is_too_short {
                 return Err(Problem::forbidden(format!("{key:?} also begins the keys of other projects; use {key}/")));
             }

@@ -48,7 +48,12 @@ async fn check_image(context: &Context, call: &Call, image: &str) -> Result<Opti
     let reference = image.parse::<Reference>().ok().filter(|_| !is_id(image));
     let reference = reference.ok_or_else(|| refused("expected the name of an image, and not its id"))?;
     let directory = context.fleet.identity().directory();
-    let may_pull = |repository: &str| call.rights.sees(repository) || is_public(&directory, repository) == Some(true);
+    let may_pull = |name: &str| {
+        let is_own = |project: &String| confinement::resolve(project, confinement::Reference::Repository, name).is_ok();
+        call.rights.mesh.is_some()
+            || call.rights.projects.keys().any(is_own)
+            || is_public(&directory, name) == Some(true)
+    };
     let foreign = || refused("it is not in a repository of your projects; `shoal registry ls` lists those");
     if let Some(repository) = context.registry.repository_of(&reference) {
         return if may_pull(&repository) { Ok(None) } else { Err(foreign()) };

@@ -13,7 +13,7 @@ use std::sync::Arc;
 async fn admit(fleet: &Fleet, call: &Call, request: &ProjectAdopt, node: &str) -> Result<String, Problem> {
     let ProjectAdopt { project, node: _, volume } = request;
     let id = current(fleet).await?.project(project).map_err(refused)?.id.clone();
-    if !access::rights::owns(project, volume) {
+    if confinement::resolve(project, confinement::Reference::Volume, volume).is_err() {
         return Err(Problem::refused(format!(
             "{volume} is not a name of project {project}; copy it to {project}_NAME with `shoal volume copy`"
         )));

@@ -55,7 +55,7 @@ pub(super) fn check(rights: &Rights, by: &Owner, change: &AgentChange, rows: &[R
 
 fn check_definition(rights: &Rights, by: &Owner, check: &CheckDefinition) -> Result<(), Problem> {
     let mut projects = rights.projects.iter().filter(|(_, role)| **role >= ProjectRole::Developer);
-    if !projects.any(|(project, _)| confinement::owns_check(project, &check.id)) {
+    if !projects.any(|(own, _)| confinement::resolve(own, confinement::Reference::ConsulCheck, &check.id).is_ok()) {
         return Err(Problem::forbidden(format!("begin the ID of check {:?} with your project's name", check.id)));
     }
     // Only the probes of a container's checks run in that container's network.
