@@ -49,7 +49,7 @@ impl Team {
         let first = Host::new("node");
         let _ = first.shoal("user create root --role administrator --password-stdin".split(' ')).input(PASSWORD).ok();
         let _ = first.shoal(["volume", "create", "test_old"]).ok();
-        let created = first.shoal("project create test --replicas 5".split(' ')).run().expect_success();
+        let created = first.shoal("project create test --adopt --replicas 5".split(' ')).run().expect_success();
         assert!(created.stderr.contains("volume test_old"), "{}", created.stderr);
         let mut mesh = Mesh::of(vec![(first, &API), (Host::new("node"), &API)]);
         let worker = Host::new("worker");
@@ -60,7 +60,7 @@ impl Team {
         let _ = team.on("root", "user create anna --password-stdin").input(PASSWORD).ok();
         let _ = team.on("root", "user import -").input("ben:{SHA}5en6G6MezRroT3XKqkdPOmY/BfQ=\n").ok();
         let _ = team.on("root", "secret create prod_key -").input("value").ok();
-        team.says(team.on("root", "project create prod"), true, "secret prod_key");
+        team.says(team.on("root", "project create prod --adopt"), true, "secret prod_key");
         let _ = team.on("root", "project member add test anna --role administrator").ok();
         let _ = team.log_in("anna", "anna", 0, PASSWORD).ok();
         let _ = team.on("anna", "project member add test ben --role developer").ok();

@@ -19,7 +19,7 @@ fn shoal(node: &Node, line: &str) -> String {
 
 /// Creates the project `test`, and returns the clients of an operator and of a developer.
 fn clients(node: &Node) -> [Client; 2] {
-    shoal(node, "project create test");
+    shoal(node, "project create test --adopt");
     let anonymous = Client::tls(&node.host, PORT, &node.host.root().join("data/api/certificate.pem"));
     ["mesh token create --api --role operator", "robot create test/ci --role developer"].map(|line| {
         let bearer = format!("Bearer {}", shoal(node, line).split_whitespace().last().unwrap());
@@ -333,6 +333,15 @@ fn an_operator_shares_nothing_silently_and_adopts_by_command() {
     };
     service("test_web");
     assert!(stderr("project create --dry-run test").contains("shoal project adopt test --service test_web"));
+    shoal(node, "registry enable --plain-http registry.example.com");
+    shoal(node, "stack quota set test --replicas 9");
+    for name in ["registry.example.com/test/old", "test/built", "outside.example.com/test/app"] {
+        shoal(node, &format!("tag {IMAGE} {name}"));
+    }
+    let objects = "(4): image registry.example.com/test/old, image test/built, quota of stack test, service test_web;";
+    eventually("the refusal names the objects", PATIENCE, || {
+        node.shoal(["project", "create", "test"]).run().expect_failure().stderr.contains(objects).then_some(())
+    });
     let [operator, developer] = clients(node);
     shoal(node, "volume create test_data");
     let omits = || developer.get("/v1/observe/logs").body.contains("not confined");

@@ -52,7 +52,7 @@ struct LimitFlags {
 /// Create a project, which owns all objects with its name
 ///
 /// The project `shop` owns the stacks, services, secrets, volumes, routes and repositories called
-/// `shop`, `shop_*`, `shop-*`, `shop.*` and `shop/*`, also those that exist already.
+/// `shop`, `shop_*`, `shop-*`, `shop.*` and `shop/*`. If some exist already, this needs --adopt.
 ///
 /// Example: shoal project create shop --domains '*.shop.example.com' --memory 8g
 #[derive(Debug, Args)]
@@ -63,6 +63,9 @@ pub(crate) struct Create {
     /// Only list the existing objects that the project would own
     #[arg(long)]
     dry_run: bool,
+    /// Give the existing objects with its name to the project
+    #[arg(long)]
+    adopt: bool,
     #[command(flatten)]
     limits: LimitFlags,
     /// Name of the project
@@ -196,7 +199,10 @@ impl LimitFlags {
     }
 }
 
-pub(crate) fn create(accounts: &Accounts, Create { public, dry_run, limits, name }: Create) -> Result<(), Error> {
+pub(crate) fn create(
+    accounts: &Accounts,
+    Create { public, dry_run, adopt, limits, name }: Create,
+) -> Result<(), Error> {
     let ProjectLimits { hosts, ports, egress, relaxed, quota } = limits.changes(Quota::default())?;
     let body = NewProject {
         name,
@@ -207,7 +213,7 @@ pub(crate) fn create(accounts: &Accounts, Create { public, dry_run, limits, name
         relaxed: relaxed.unwrap_or_default(),
         quota: quota.unwrap_or_default(),
     };
-    let created = accounts.call(request::ProjectCreate { dry_run, body })?;
+    let created = accounts.call(request::ProjectCreate { dry_run, adopt, body })?;
     println!("{}", created.name);
     if !created.adopted.is_empty() {
         eprintln!("The project {} these existing objects:", if dry_run { "would own" } else { "now owns" });

@@ -119,10 +119,12 @@ endpoints! {
 
     /// Create a project
     ///
-    /// The project owns all objects with its name, also those that exist already.
+    /// The project owns all objects with its name. If some exist already, this needs `adopt`.
     ProjectCreate: Operator POST "/v1/projects" (NewProject) => CreatedProject, {
         /// Only list the objects that the project would own
         dry_run: bool,
+        /// Give the existing objects with its name to the project
+        adopt: bool,
     } where creates: true, needs_member: true, example: r#"{"name": "shop", "hosts": ["shop.example.com"]}"#;
 
     /// Give a node's volume to the project that owns its name

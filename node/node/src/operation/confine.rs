@@ -3,6 +3,7 @@
 mod images;
 mod owner;
 
+pub(super) use images::local_repository;
 pub(super) use owner::{
     admit_row, check_new_key, check_new_object, check_owned, check_return, check_safeguards, check_safeguards_in,
     new_route_warning, sharing_warnings, unconfined_warning,

@@ -86,6 +86,8 @@ impl FleetOperation for request::ProjectGet {
 impl Operation for request::ProjectCreate {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<CreatedProject, Problem> {
         let mut objects = Objects::of_mesh(context, call, &self.body.name).await?;
+        objects.add_remains(context).await?;
+        objects.add_images(&context.fleet, call, |image| context.registry.repository_of(image)).await?;
         let project = self.body.name.clone();
         let query = move |core: &scheduler::core::Core, _| -> Vec<String> {
             core.services().filter_map(|(row, _)| super::confine::unconfined_warning(&project, &row.spec)).collect()
@@ -103,7 +105,8 @@ impl Operation for request::ProjectCreate {
 
 impl FleetOperation for request::ProjectCreate {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<CreatedProject, Problem> {
-        let objects = Objects::of_host(fleet, call, &self.body.name).await?;
+        let mut objects = Objects::of_host(fleet, call, &self.body.name).await?;
+        objects.add_images(fleet, call, |_| None).await?;
         let adoptions = if self.dry_run { Vec::new() } else { objects.adoptions.clone() };
         let mut created = create(fleet, call, self, objects).await?;
         for adoption in adoptions {
@@ -126,7 +129,19 @@ async fn create(
     let NewProject { name, is_public, hosts, ports, egress, relaxed, quota } = request.body;
     check_egress(&egress)?;
     let limits = Limits { hosts, ports, egress, relaxed, quota };
-    let plan = |directory: &Directory| directory.create_project(&name, limits, is_public, now_ms());
+    let may_own = request.adopt || request.dry_run || objects.found.is_empty();
+    let plan = |directory: &Directory| {
+        let writes = directory.create_project(&name, limits, is_public, now_ms())?;
+        if may_own {
+            return Ok(writes);
+        }
+        Err(Refusal::Conflict(format!(
+            "the members of project {name} would get existing objects ({}): {}; remove them, choose another name, or \
+             hand them over with --adopt; --dry-run lists all",
+            objects.found.len(),
+            objects.named()
+        )))
+    };
     if request.dry_run {
         plan(&*current(fleet).await?).map_err(refused)?;
     } else {
@@ -185,7 +200,7 @@ async fn remove(fleet: &Fleet, call: &Call, name: &str, objects: Objects) -> Res
         if objects.found.is_empty() || directory.overlapping(name).is_some() {
             return Ok(writes);
         }
-        let named = Vec::from_iter(objects.found.iter().take(NAMED_MAX).map(String::as_str)).join(", ");
+        let named = objects.named();
         let count = objects.found.len();
         Err(Refusal::Conflict(format!("the project {name} still owns objects ({count}); remove them first: {named}")))
     };

@@ -60,10 +60,9 @@ async fn check_image(context: &Context, call: &Call, image: &str) -> Result<Opti
     }
     let path = reference.repository();
     let is_hub = reference.registry() == "docker.io";
-    let bare = path.strip_prefix("library/").filter(|_| is_hub);
-    let name = bare.unwrap_or(path);
+    let name = local_repository(&reference).unwrap_or(path);
     // Images that were built or loaded on a host have such names.
-    let is_local = bare.is_some() || is_loopback(reference.registry());
+    let is_local = (is_hub && path.starts_with("library/")) || is_loopback(reference.registry());
     if is_local && (may_pull(name) || is_public(&directory, name).is_none()) {
         return Ok(None);
     }
@@ -82,6 +81,15 @@ async fn check_image(context: &Context, call: &Call, image: &str) -> Result<Opti
         refused("its registry does not serve it without credentials; push it to a repository of your project")
     })?;
     Ok(Some(reference.with_digest(digest).familiar()))
+}
+
+/// Returns the name by which a project can own an image that was built or loaded on a host.
+pub(in crate::operation) fn local_repository(image: &Reference) -> Option<&str> {
+    let path = image.repository();
+    match image.registry() {
+        "docker.io" => Some(path.strip_prefix("library/").unwrap_or(path)),
+        registry => is_loopback(registry).then_some(path),
+    }
 }
 
 /// Returns whether the project that owns `repository` is public, or `None` if none owns it.

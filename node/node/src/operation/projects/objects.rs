@@ -1,12 +1,15 @@
 //! Finds the existing objects that a project's name owns.
 
 use crate::fleet::Fleet;
+use crate::locks::Consistency;
+use crate::operation::confine::local_repository;
 use crate::operation::context::{Call, Context, FleetOperation, Operation};
 use crate::routes::edge::rows::ROUTE_PREFIX;
 use access::rights::owns;
-use catalog::registration::Registration;
+use catalog::registration::{ExternalNode, Registration};
 use client::view::VolumeView;
 use client::{Problem, request};
+use oci::Reference;
 use p2p::table::Table;
 use scheduler::core::Core;
 use service::FileKind;
@@ -90,6 +93,51 @@ impl Objects {
         let services = context.query(query).await?;
         self.add("stopping replica of", services.iter().map(String::as_str));
         Ok(())
+    }
+
+    /// Adds the objects that a new project would get, although they prevent no removal.
+    pub(super) async fn add_remains(&mut self, context: &Context) -> Result<(), Problem> {
+        let quotas = context.mesh.rows_with(Table::QUOTA, "", true).await?;
+        self.add("quota of stack", quotas.iter().map(|row| row.key.id.as_str()));
+        let rows = context.mesh.rows_with(Table::EXTERNAL_NODE, "", true).await?;
+        for node in rows.iter().filter_map(|row| ExternalNode::parse(&row.body.0)) {
+            let services = node.registrations.iter().filter_map(|row| row.service.as_ref());
+            self.add("Consul service", services.map(|service| service.name.as_str()));
+        }
+        let list = |state: &::locks::State| -> Vec<String> {
+            let locks = state.locks().map(|(name, _)| name.name.clone());
+            locks.chain(state.sessions().map(|session| session.config.name.clone())).collect()
+        };
+        match context.locks.read(Consistency::Stale, list).await.map_err(crate::locks::problem) {
+            Ok(names) => self.add("lock or session", names.iter().map(String::as_str)),
+            Err(problem) => self.warnings.push(format!("failed to list the locks: {}", problem.detail)),
+        }
+        Ok(())
+    }
+
+    /// Adds the images in the stores of the nodes, which outlast their repositories. `hosted`
+    /// returns the repository of an image from the mesh's registry.
+    pub(super) async fn add_images(
+        &mut self,
+        fleet: &Fleet,
+        call: &Call,
+        hosted: impl Fn(&Reference) -> Option<String> + Send,
+    ) -> Result<(), Problem> {
+        let listed = FleetOperation::run(request::ImageList { node: None }, fleet, call).await?;
+        self.warnings.extend(listed.warnings.iter().map(|cause| format!("failed to list the images: {cause}")));
+        let names = listed.images.iter().flat_map(|view| &view.repositories);
+        for image in names.filter_map(|name| name.parse::<Reference>().ok()) {
+            let repository = hosted(&image).or_else(|| local_repository(&image).map(str::to_owned));
+            if repository.is_some_and(|name| owns(&self.project, &name)) {
+                self.found.insert(format!("image {}", image.familiar_name()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the first objects, for an error.
+    pub(super) fn named(&self) -> String {
+        Vec::from_iter(self.found.iter().take(super::NAMED_MAX).map(String::as_str)).join(", ")
     }
 
     fn add_volumes(&mut self, views: &[VolumeView], node: fn(&VolumeView) -> String) {
