@@ -46,8 +46,8 @@ pub fn write_exe(args: &[&str]) -> ExitCode {
 /// Scans `/proc` for a process whose executable is not part of the container, and prints it.
 ///
 /// An attacker who can read the runtime's `exe` link can also open its file descriptors
-/// (CVE-2016-9962). An optional argument limits the scan to command lines that contain it.
-pub fn peek(args: &[&str]) -> ExitCode {
+/// (CVE-2016-9962).
+pub fn peek() -> ExitCode {
     let until = Instant::now() + RACE;
     while Instant::now() < until {
         for entry in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
@@ -56,12 +56,8 @@ pub fn peek(args: &[&str]) -> ExitCode {
                 continue;
             }
             let Ok(program) = std::fs::read_link(entry.path().join("exe")) else { continue };
-            let report = |word: &str| {
-                let line = std::fs::read(entry.path().join("cmdline")).unwrap_or_default();
-                String::from_utf8_lossy(&line).contains(word)
-            };
             let own = program.ends_with("probe") || program.ends_with("busybox");
-            if !own && args.first().is_none_or(|word| report(word)) {
+            if !own {
                 println!("{name} {}", program.display());
                 return ExitCode::SUCCESS;
             }

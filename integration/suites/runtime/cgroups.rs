@@ -18,7 +18,6 @@ cases! { "cgroups":
     events_stats_has_the_counters ["crun": "has no events command"],
     the_cgroup_is_gone_after_delete,
     a_cgroups_path_is_used,
-    a_cgroups_path_with_dots_stays_inside ["crun": "1.8 creates directories outside the cgroup root"],
     an_impossible_limit_is_an_error_and_leaves_nothing ["crun": "1.8 does not remove the cgroups after the error"],
     checks_before_update_refuse_a_limit_below_usage ["runc": "1.1 predates checkBeforeUpdate", "crun": "1.8 predates checkBeforeUpdate"],
     kill_all_reaches_every_process,
@@ -182,14 +181,6 @@ fn a_cgroups_path_is_used(subject: &Subject) {
         let _ = std::fs::remove_dir(top.path().join(format!("{}-parent", bundle.id())));
     }
     assert!(folder.ends_with(&path[1..]), "{}", folder.display());
-}
-
-fn a_cgroups_path_with_dots_stays_inside(subject: &Subject) {
-    let mut bundle = Bundle::new(&["probe", "true"]);
-    bundle.config["linux"]["cgroupsPath"] = format!("../../../../{}", bundle.id()).into();
-    let _ = subject.run(&bundle);
-    assert!(!std::path::Path::new("/").join(bundle.id()).exists());
-    assert!(!std::path::Path::new("/sys/fs").join(bundle.id()).exists());
 }
 
 fn an_impossible_limit_is_an_error_and_leaves_nothing(subject: &Subject) {

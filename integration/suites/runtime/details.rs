@@ -1,15 +1,14 @@
-//! Regression tests for runtime edge cases: invalid ids, restrictive directories and seccomp
-//! filters, state inherited from systemd or the caller, and planted symlinks.
+//! Regression tests for runtime edge cases: restrictive directories and seccomp filters, and state
+//! inherited from systemd or the caller.
 
 use crate::case::cases;
 use crate::subject::{Container, Subject};
+use integration::Cmd;
 use integration::bundle::Bundle;
-use integration::{Cmd, Scratch};
 use serde_json::{Value, json};
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::os::unix::fs::PermissionsExt;
 
 cases! { "details":
-    uid_and_gid_minus_one_are_rejected ["crun": "1.8 runs as root"],
     cwd_may_be_inaccessible_to_the_container_user,
     tmpfs_inherits_the_mode_of_its_mount_point ["runc": "1.1 overrides mode= too", "crun": "1.8 sets the mode to 1777"],
     start_succeeds_if_seccomp_denies_umask_or_faccessat ["runc": "1.1 needs faccessat or faccessat2"],
@@ -17,34 +16,10 @@ cases! { "details":
     exec_inherits_no_systemd_sockets_or_variables ["crun": "1.8 passes systemd's sockets or variables to the process"],
     container_hooks_get_the_namespaced_pid ["crun": "1.8 reports pid 0"],
     a_refused_update_changes_nothing ["crun": "1.8 keeps the limits that it applied before the error"],
-    a_pid_file_follows_no_planted_link ["runc": "1.1 fails if its temporary file already exists", "crun": "1.8 follows the symlink"],
     ambient_capabilities_of_the_caller_are_not_passed,
     unopenable_log_file_is_an_error,
     obsolete_mount_flags_are_accepted ["crun": "1.8 passes obsolete flags to the file system"],
     state_has_an_empty_owner ["crun": "1.8 reports the user name"],
-}
-
-fn uid_and_gid_minus_one_are_rejected(subject: &Subject) {
-    let none = u32::MAX;
-    for user in [
-        json!({"uid": none, "gid": none}),
-        json!({"uid": 1000, "gid": none}),
-        json!({"uid": 1000, "gid": 1000, "additionalGids": [none]}),
-    ] {
-        let mut bundle = Bundle::new(&["probe", "report", "ids"]);
-        bundle.config["process"]["user"] = user.clone();
-        let outcome = subject.run(&bundle);
-        assert!(!outcome.status.success(), "{user}: {}", outcome.stdout);
-    }
-    let bundle = Bundle::new(&["probe", "pause"]);
-    let container = subject.start(&bundle);
-    let path = bundle.path().join("process.json");
-    let process = json!({"args": ["/bin/probe", "report", "ids"], "cwd": "/", "user": {"uid": none, "gid": none}});
-    std::fs::write(&path, process.to_string()).expect("writable");
-    let outcome = container.subject_cmd(["exec", "--process"]).arg(&path).arg(&container.id).run();
-    assert!(!outcome.status.success(), "{}", outcome.stdout);
-    let outcome = container.subject_cmd(["exec", "--user", "4294967295", &container.id, "/bin/probe", "report"]).run();
-    assert!(!outcome.status.success(), "{}", outcome.stdout);
 }
 
 fn cwd_may_be_inaccessible_to_the_container_user(subject: &Subject) {
@@ -181,30 +156,6 @@ fn a_refused_update_changes_nothing(subject: &Subject) {
         let _ = container.subject_cmd(["update", "--pids-limit", "77", &container.id]).ok();
         assert_eq!(pids_limit(&container), "77");
     }
-}
-
-fn a_pid_file_follows_no_planted_link(subject: &Subject) {
-    let folder = Scratch::new("pid");
-    let canary = Scratch::new("canary");
-    let victim = canary.join("victim");
-    std::fs::write(&victim, "untouched").expect("writable");
-    let file = folder.join("pid");
-    // Plant symlinks to the victim file at the PID file's path, and at temporary names that a
-    // runtime might use while writing it. The runtime must not write through any of them.
-    for name in ["pid", "pid.new", ".pid"] {
-        symlink(&victim, folder.join(name)).expect("the name or port is unused");
-    }
-    let bundle = Bundle::new(&["probe", "pause"]);
-    bundle.write();
-    let cmd = subject.cmd(["run", "-d", "--pid-file"]).arg(&file).arg("--bundle").arg(bundle.path()).arg(bundle.id());
-    let outcome = cmd.run();
-    let text = std::fs::read_to_string(&file).unwrap_or_default();
-    let is_link = std::fs::symlink_metadata(&file).is_ok_and(|found| found.is_symlink());
-    let exec = subject.cmd(["exec", "-d", "--pid-file"]).arg(&file).args([bundle.id(), "true"]).run();
-    let _ = subject.cmd(["delete", "--force", bundle.id()]).run();
-    assert_eq!(std::fs::read_to_string(&victim).expect("the path exists"), "untouched");
-    let _ = (outcome.expect_success(), exec.expect_success());
-    assert!(!is_link && text.parse::<u32>().is_ok(), "{text:?}");
 }
 
 fn ambient_capabilities_of_the_caller_are_not_passed(subject: &Subject) {

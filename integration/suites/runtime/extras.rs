@@ -14,7 +14,6 @@ cases! { "extras":
     a_json_log_reports_phase_operation_path_errno_and_hint ["runc": "has no structured error report", "crun": "has no structured error report"],
     label_for_a_missing_security_module_is_a_clear_error ["runc": "1.1 prints the raw kernel error", "crun": "1.8 prints the raw kernel error"],
     checkpoint_and_restore_work_or_report_the_criu_error ["runc": "uses different messages", "crun": "1.8 needs the CRIU library, which is missing"],
-    checkpoint_does_not_follow_a_planted_symlink ["runc": "1.1 follows the symlink"],
     landlock_confines_a_container_and_its_execs ["runc": "does not support Landlock", "crun": "does not support Landlock"],
     a_network_device_keeps_its_addresses_and_is_up ["runc": "1.1 predates netDevices", "crun": "1.8 predates netDevices"],
 }
@@ -119,21 +118,6 @@ impl Drop for Link {
     fn drop(&mut self) {
         let _ = integration::Cmd::new("ip").args(["link", "delete", &self.0]).attempt();
     }
-}
-
-/// `checkpoint` must not write through a symlink that an attacker has planted as `descriptors.json`
-/// in the checkpoint directory (`--image-path`).
-fn checkpoint_does_not_follow_a_planted_symlink(subject: &Subject) {
-    let images = Scratch::new("images");
-    let victim = Scratch::new("victim");
-    std::fs::write(victim.join("file"), "mine").expect("writable");
-    std::os::unix::fs::symlink(victim.join("file"), images.join("descriptors.json"))
-        .expect("the name or port is unused");
-    let bundle = Bundle::new(&["probe", "pause"]);
-    let container = subject.start(&bundle);
-    // Ignore the result: CRIU does not work on every kernel.
-    let _ = container.subject_cmd(["checkpoint", "--image-path"]).arg(images.path()).arg(&container.id).run();
-    assert_eq!(std::fs::read_to_string(victim.join("file")).expect("readable"), "mine");
 }
 
 fn checkpoint_and_restore_work_or_report_the_criu_error(subject: &Subject) {

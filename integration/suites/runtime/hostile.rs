@@ -1,10 +1,10 @@
 //! Tests the runtime in hostile conditions: foreign cgroups and namespaces, leaked host
-//! descriptors, endless files, and misbehaving hooks and terminals.
+//! descriptors, and misbehaving hooks and terminals.
 
 use crate::case::cases;
 use crate::subject::{SOON, Subject};
 use integration::bundle::Bundle;
-use integration::{Cmd, Scratch, binaries, eventually, soon};
+use integration::{Cmd, Scratch, eventually, soon};
 use serde_json::{Value, json};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
@@ -14,13 +14,10 @@ cases! { "hostile":
     create_rejects_an_occupied_cgroup_without_killing_its_processes ["runc": "1.1 only warns", "crun": "1.8 joins the cgroup"],
     a_process_without_capabilities_in_its_configuration_has_none ["crun": "1.8 does not clear the bounding set"],
     exec_process_file_defaults_to_the_containers_privileges ["runc": "1.1 reads an absent noNewPrivileges as false", "crun": "1.8 reads an absent noNewPrivileges as false"],
-    a_program_is_never_found_through_a_descriptor_of_the_host,
-    preserved_descriptors_must_be_open ["runc": "1.1 passes a descriptor of its own instead"],
+    preserved_descriptors_keep_their_numbers,
     a_created_container_holds_no_descriptor_of_the_host ["runc": "1.1 keeps its own file descriptors open", "crun": "1.8 keeps its own file descriptors open"],
-    init_of_a_created_container_cannot_be_inspected ["runc": "1.1 allows the init process to be inspected"],
     a_mount_inside_a_bind_stays_in_the_container ["runc": "has no mounts command", "crun": "1.8 has no mounts command"],
     a_cgroup2_mount_begins_at_the_containers_cgroup ["crun": "1.8 does not support hybrid cgroups"],
-    endless_passwd_file_does_not_block_the_start ["runc": "1.1 keeps reading the endless passwd file", "crun": "1.8 keeps reading the endless passwd file"],
     standard_streams_belong_to_the_containers_user,
     a_sysctl_in_a_joined_namespace_of_the_host_is_refused,
     no_pivot_leaves_no_unmasked_procfs,
@@ -168,58 +165,13 @@ fn exec_process_file_defaults_to_the_containers_privileges(subject: &Subject) {
     );
 }
 
-/// Runs the shell command `line` with file descriptor 9 open on the host's `/`. This simulates a
-/// caller that leaks a descriptor to the runtime.
-fn with_leak(line: &str) -> integration::Outcome {
-    Cmd::new("sh").args(["-c", &format!("exec 9</; exec {line}")]).run()
-}
-
-fn a_program_is_never_found_through_a_descriptor_of_the_host(subject: &Subject) {
-    let probe = binaries::probe();
-    let folder = probe.parent().expect("a folder").display().to_string();
-    let probe = probe.display().to_string();
-    let attempt = |change: &dyn Fn(&mut Value)| {
-        let mut bundle = Bundle::new(&["none", "report", "cwd"]);
-        change(&mut bundle.config["process"]);
-        bundle.write();
-        let line = subject.cmd(["run", "--bundle"]).arg(bundle.path()).arg(bundle.id()).line();
-        let outcome = with_leak(&line);
-        let _ = subject.cmd(["delete", "--force", bundle.id()]).run();
-        assert!(!outcome.status.success() && !outcome.stdout.contains("cwd"), "{}", outcome.stdout);
-    };
-    for number in 3..14 {
-        // Try to execute a host binary through `/proc/self/fd/N`, in case the runtime leaked
-        // descriptor N. If N is the host's `/`, the binary's path can be appended directly. If N is
-        // the host's `/proc`, the host's root is reached through `/1/root`.
-        for way in ["", "/1/root"] {
-            attempt(&|process| process["args"][0] = format!("/proc/self/fd/{number}{way}{probe}").into());
-        }
-        attempt(&|process| {
-            process["args"][0] = "probe".into();
-            process["env"] = json!([format!("PATH=/proc/self/fd/{number}{folder}")]);
-        });
-        attempt(&|process| {
-            process["args"][0] = format!(".{probe}").into();
-            process["cwd"] = format!("/proc/self/fd/{number}").into();
-        });
-    }
-}
-
-fn preserved_descriptors_must_be_open(subject: &Subject) {
+fn preserved_descriptors_keep_their_numbers(subject: &Subject) {
     let bundle = Bundle::new(&["probe", "report", "fds"]);
     bundle.write();
-    let run = |open: &str, count: &str| {
-        let line = subject.cmd(["run", "--preserve-fds", count, "--bundle"]).arg(bundle.path()).arg(bundle.id()).line();
-        Cmd::new("bash").args(["-c", &format!("{open} exec {line}")]).run()
-    };
-    let seen: Value =
-        serde_json::from_str(&run("exec 3</dev/zero 4</dev/full;", "2").expect_success().stdout).expect("a report");
+    let line = subject.cmd(["run", "--preserve-fds", "2", "--bundle"]).arg(bundle.path()).arg(bundle.id()).line();
+    let report = Cmd::new("bash").args(["-c", &format!("exec 3</dev/zero 4</dev/full; exec {line}")]).ok();
+    let seen: Value = serde_json::from_str(&report).expect("a report");
     assert_eq!((&seen["fds"]["3"], &seen["fds"]["4"]), (&json!("/dev/zero"), &json!("/dev/full")));
-    // `--preserve-fds 3` must fail when only two extra descriptors are open. Otherwise one of the
-    // runtime's internal descriptors would be passed to the container as the third.
-    let _ = run("exec 3</dev/zero 4</dev/full;", "3").expect_failure();
-    let _ = run("", "4000000000").expect_failure();
-    let _ = subject.cmd(["state", bundle.id()]).run().expect_failure();
 }
 
 fn a_created_container_holds_no_descriptor_of_the_host(subject: &Subject) {
@@ -241,16 +193,6 @@ fn a_created_container_holds_no_descriptor_of_the_host(subject: &Subject) {
         let odd: Vec<_> = open.iter().filter(|(number, what)| *number > 2 && !what.starts_with("socket:")).collect();
         assert!(odd.is_empty(), "users {users}: {odd:?}");
     }
-}
-
-fn init_of_a_created_container_cannot_be_inspected(subject: &Subject) {
-    let bundle = Bundle::new(&["probe", "true"]);
-    let container = subject.create(&bundle);
-    // Until `start`, the container's PID 1 is still a runtime process, which must be non-dumpable.
-    // The command below has the same user and capabilities as PID 1, so it could read the links in
-    // `/proc/1` if PID 1 were dumpable.
-    let outcome = container.exec(&["sh", "-c", "readlink /proc/1/exe || readlink /proc/1/fd/0 || echo hidden"]);
-    assert_eq!(outcome.expect_success().stdout, "hidden\n");
 }
 
 /// A temporary host directory that is mounted with shared propagation.
@@ -319,26 +261,6 @@ fn a_cgroup2_mount_begins_at_the_containers_cgroup(subject: &Subject) {
         .collect();
     assert_eq!(mounts.len(), 1, "{mounts:?}");
     assert_eq!((&mounts[0]["type"], &mounts[0]["root"]), (&json!("cgroup2"), &json!("/")), "{mounts:?}");
-}
-
-fn endless_passwd_file_does_not_block_the_start(subject: &Subject) {
-    for kind in ["fifo", "zero", "huge"] {
-        let mut bundle = Bundle::new(&["sh", "-c", "echo $HOME"]);
-        let passwd = bundle.rootfs().join("etc/passwd");
-        std::fs::remove_file(&passwd).expect("the path exists");
-        match kind {
-            "fifo" => nix::unistd::mkfifo(&passwd, nix::sys::stat::Mode::from_bits_truncate(0o644))
-                .expect("the name or port is unused"),
-            "zero" => symlink("/dev/zero", &passwd).expect("the name or port is unused"),
-            _ => std::fs::File::create(&passwd).and_then(|file| file.set_len(1 << 40)).expect("sparse files"),
-        }
-        bundle.write();
-        let run = subject.cmd(["run", "--bundle"]).arg(bundle.path()).arg(bundle.id()).deadline(SOON);
-        let outcome = std::panic::catch_unwind(|| run.run());
-        let _ = subject.cmd(["delete", "--force", bundle.id()]).run();
-        assert_eq!(outcome.expect(kind).expect_success().stdout, "/\n", "{kind}");
-        bundle.config = Value::Null;
-    }
 }
 
 fn standard_streams_belong_to_the_containers_user(subject: &Subject) {

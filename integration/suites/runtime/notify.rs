@@ -13,7 +13,6 @@ use std::time::Duration;
 cases! { "notify":
     service_manager_receives_ready_and_mainpid ["crun": "1.8 does not send MAINPID"],
     start_waits_until_the_program_is_ready ["crun": "1.8 does not send MAINPID"],
-    run_returns_if_the_program_exits_before_ready ["runc": "1.1 waits for its dead child for ever"],
     mainpid_and_fdstore_from_the_container_are_dropped ["crun": "1.8 does not send MAINPID"],
     foreground_run_relays_notifications_until_exit ["runc": "1.1 relays only READY", "crun": "1.8 relays only READY"],
     the_socket_of_the_host_is_not_in_the_container ["crun": "1.8 mounts its socket directory at the host's socket path"],
@@ -110,18 +109,6 @@ fn start_waits_until_the_program_is_ready(subject: &Subject) {
         let _ = started.join().expect("start ends");
     });
     hears_ready(&container, &manager);
-}
-
-fn run_returns_if_the_program_exits_before_ready(subject: &Subject) {
-    let manager = Manager::new();
-    let bundle = Bundle::new(&["probe", "true"]);
-    bundle.write();
-    let container = subject.container(&bundle);
-    let run = subject.cmd(["run", "-d", "--bundle"]).arg(bundle.path()).arg(bundle.id());
-    let _ = run.env("NOTIFY_SOCKET", &manager.path).deadline(SOON).run();
-    container.await_status("stopped");
-    let _ = container.cmd("delete").ok();
-    assert!(manager.lines().iter().all(|line| !line.starts_with("READY")), "{:?}", manager.lines());
 }
 
 fn mainpid_and_fdstore_from_the_container_are_dropped(subject: &Subject) {

@@ -485,3 +485,26 @@ impl Launched {
         super::start::poststart(&self.directory, &self.record)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::os::fd::AsRawFd;
+
+    #[test]
+    fn a_descriptor_of_the_runtime_is_not_preserved() {
+        let own = std::fs::File::open("/dev/null").expect("it is there");
+        assert!(super::inherits(0).is_ok());
+        assert!(super::inherits(own.as_raw_fd().unsigned_abs() - 2).is_err());
+    }
+
+    #[test]
+    fn a_pid_file_is_replaced_and_not_written_to() {
+        let path = std::env::temp_dir().join(format!("shoal-pid-file-{}", std::process::id()));
+        std::fs::write(&path, "marker").expect("writable");
+        let old = std::fs::File::open(&path).expect("it is there");
+        super::write_pid_file(&path, 7).expect("written");
+        assert_eq!(std::io::read_to_string(old).expect("readable"), "marker");
+        assert_eq!(std::fs::read_to_string(&path).expect("readable"), "7");
+        std::fs::remove_file(&path).expect("ours");
+    }
+}

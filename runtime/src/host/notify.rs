@@ -9,7 +9,7 @@
 //! sd_notify(3), "Well-known assignments".
 
 use std::io::{IoSlice, PipeReader};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::os::unix::net::{SocketAddr, UnixDatagram};
@@ -110,7 +110,10 @@ impl Relay {
 
     /// Relays notifications until the container is ready or its init process exits.
     pub fn until_ready(&self, record: &Record) -> Result<()> {
-        let pidfd = super::kill::open_init(record);
+        self.until_ready_or_exit(super::kill::open_init(record))
+    }
+
+    fn until_ready_or_exit(&self, pidfd: Option<OwnedFd>) -> Result<()> {
         loop {
             if self.pass_on()? {
                 return self.barrier();
@@ -192,7 +195,7 @@ fn passed(datagram: &[u8], main: u32) -> (String, bool) {
 
 #[cfg(test)]
 mod tests {
-    use super::passed;
+    use super::*;
 
     #[test]
     fn only_status_variables_are_forwarded() {
@@ -207,5 +210,16 @@ mod tests {
             assert!(!passed(nothing, 42).1, "{nothing:?}");
         }
         assert!(passed(b"MAINPID=1\nBARRIER=1", 42).0.is_empty());
+    }
+
+    #[test]
+    fn the_wait_ends_with_the_process() {
+        let (socket, sender) = UnixDatagram::pair().expect("a pair");
+        socket.set_nonblocking(true).expect("a socket");
+        let relay = Relay { socket, sender, host: String::new(), main: 1 };
+        // This file is always readable, like the pidfd of a process that has exited.
+        let exited = std::fs::File::open("/dev/null").expect("it is there");
+        relay.until_ready_or_exit(Some(exited.into())).expect("the wait ends");
+        relay.until_ready_or_exit(None).expect("the wait ends");
     }
 }

@@ -119,4 +119,13 @@ mod tests {
     fn a_mount_point_need_not_be_utf8() {
         assert_eq!(super::escape_invalid(b"/caf\xc3\xa9 /caf\xe9 rw"), r"/café /caf\351 rw");
     }
+
+    #[test]
+    fn a_path_stays_inside_procfs() {
+        let procfs = super::Procfs::open().expect("procfs");
+        assert!(procfs.read("self/status").is_ok());
+        for path in ["self/root/dev/null", "../dev/null"] {
+            assert!(procfs.read(path).is_err() && procfs.to_write(path).is_err(), "{path}");
+        }
+    }
 }

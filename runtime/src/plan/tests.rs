@@ -164,7 +164,7 @@ fn refusals_name_the_field() {
     assert_eq!(mount(json!({"destination": "/x"})), "mounts[0].type");
     assert_eq!(mount(json!({"destination": "/x", "type": "bind"})), "mounts[0].source");
     assert_eq!(mount(json!({"destination": "/x\u{0}", "type": "tmpfs"})), "mounts[0]");
-    for inside in ["/proc/self/attr", "/proc/sys/../sys", "/a/../proc/1"] {
+    for inside in ["/proc", "/proc/self/attr", "/proc/sys/../sys", "/a/../proc/1"] {
         let refused = mount(json!({"destination": inside, "type": "tmpfs"}));
         assert_eq!(refused, "mounts[0].destination", "{inside}");
     }

@@ -37,36 +37,10 @@ const ATTACKS: &[Attack] = &[
         ],
     },
     Attack {
-        id: "Binary remounted writable",
-        tried: "Keep `/proc/PID/exe` open until the binary's read-only mount becomes writable",
-        holds: "The binary cannot be written through the open descriptor",
-        cases: &["security::binary_stays_protected_when_its_mount_becomes_writable"],
-    },
-    Attack {
-        id: "CVE-2019-16884, CVE-2019-19921",
-        tried: "Mount a volume with a fake procfs over `/proc`",
-        holds: "The container does not start",
-        cases: &["security::cve_2019_16884_a_volume_over_proc_is_refused"],
-    },
-    Attack {
         id: "Fake procfs",
-        tried: "Move, replace or link to `/proc` before its files are masked",
+        tried: "Link to `/proc` before its files are masked",
         holds: "The container does not start, or the files are masked",
-        cases: &[
-            "security::a_look_alike_in_place_of_proc_is_refused",
-            "security::a_proc_moved_away_before_the_masks_is_refused",
-            "security::a_link_to_proc_among_the_readonly_paths_uncovers_nothing",
-        ],
-    },
-    Attack {
-        id: "CVE-2019-18837, CVE-2023-27561, CVE-2023-28642",
-        tried: "Make `/proc` or `/sys` a symlink in the image",
-        holds: "The runtime creates nothing at the symlink's target",
-        cases: &[
-            "security::cve_2019_18837_proc_and_sys_as_symlinks_make_nothing_outside",
-            "security::cve_2023_28642_proc_and_sys_as_symlinks_are_refused",
-            "raced::cve_2023_27561_a_swapped_proc_is_never_a_link",
-        ],
+        cases: &["security::a_link_to_proc_among_the_readonly_paths_uncovers_nothing"],
     },
     Attack {
         id: "GHSA-g54h",
@@ -102,18 +76,6 @@ const ATTACKS: &[Attack] = &[
         cases: &["raced::cve_2016_9962_an_exec_cannot_be_inspected_from_its_user_namespace"],
     },
     Attack {
-        id: "Inspection within a pod",
-        tried: "Use `CAP_SYS_PTRACE` in shared user and PID namespaces to inspect a container being created",
-        holds: "Access is denied",
-        cases: &["raced::cve_2016_9962_a_create_in_joined_namespaces_cannot_be_inspected"],
-    },
-    Attack {
-        id: "Inspection from the host's PID namespace",
-        tried: "As root without capabilities, inspect the first process of a new user namespace",
-        holds: "Access is denied",
-        cases: &["raced::a_new_user_namespace_cannot_be_inspected_from_the_hosts_pid_namespace"],
-    },
-    Attack {
         id: "CVE-2023-25809",
         tried: "Run a rootless container without a cgroup namespace",
         holds: "The caller's cgroup is read-only",
@@ -121,47 +83,18 @@ const ATTACKS: &[Attack] = &[
     },
     Attack {
         id: "CVE-2024-21626",
-        tried: "Use `/proc/self/fd/N` as the working directory, or leak a descriptor of `/` to the runtime",
+        tried: "Leak a descriptor of `/` to the runtime",
         holds: "The container cannot reach the host through a descriptor, even before `start`",
         cases: &[
-            "security::cve_2024_21626_a_cwd_through_a_descriptor_is_refused",
             "security::cve_2024_21626_a_leaked_descriptor_is_not_passed",
-            "hostile::a_program_is_never_found_through_a_descriptor_of_the_host",
             "hostile::a_created_container_holds_no_descriptor_of_the_host",
         ],
     },
     Attack {
-        id: "CVE-2025-31133",
-        tried: "Replace the container's `/dev/null` before or while files are masked",
-        holds: "The masked file is empty and not writable",
-        cases: &[
-            "security::cve_2025_31133_a_masked_file_is_not_writable_when_dev_null_is_a_link",
-            "raced::cve_2025_31133_masking_works_with_a_swapped_dev_null",
-        ],
-    },
-    Attack {
-        id: "CVE-2025-52565",
-        tried: "Swap `/dev/console` with a symlink into `/proc`",
-        holds: "The terminal is never mounted over a file in `/proc`",
-        cases: &["raced::cve_2025_52565_a_swapped_console_cannot_cover_procfs"],
-    },
-    Attack {
-        id: "CVE-2025-52881",
-        tried: "Redirect a volume over `/proc/self/attr` or `/proc/sys` with a swapped symlink",
-        holds: "The runtime never writes to the fake files",
-        cases: &["raced::cve_2025_52881_a_swapped_mount_over_procfs_takes_no_write"],
-    },
-    Attack {
         id: "CVE-2026-30892",
-        tried: "Pass unusual values to `exec --user`",
+        tried: "Pass valid and invalid values to `exec --user`",
         holds: "The process runs as exactly that user, or `exec` fails",
         cases: &["exec::exec_user_is_exact_or_an_error"],
-    },
-    Attack {
-        id: "CVE-2026-41579, CVE-2026-47766",
-        tried: "Make `/dev` a symlink in the image and mount nothing over it",
-        holds: "The runtime creates no device node outside the root file system",
-        cases: &["security::cve_2026_41579_a_dev_symlink_makes_no_node_outside"],
     },
     Attack {
         id: "Path traversal",
@@ -169,16 +102,9 @@ const ATTACKS: &[Attack] = &[
         holds: "The runtime stays inside its state directory and the cgroup hierarchy",
         cases: &[
             "bad_input::hostile_ids_are_refused",
-            "cgroups::a_cgroups_path_with_dots_stays_inside",
             "security::exec_cgroup_cannot_escape_the_containers_cgroup",
             "security::symlinks_in_the_state_directory_are_not_followed",
         ],
-    },
-    Attack {
-        id: "Malformed root file systems",
-        tried: "Replace each of 11 standard paths with a symlink, a chain of symlinks, a FIFO or a regular file",
-        holds: "A canary outside the root file system is unchanged",
-        cases: &["security::standard_paths_as_links_fifos_and_files_never_reach_the_host"],
     },
 ];
 

@@ -400,7 +400,7 @@ fn last_of_each<'a>(pairs: impl DoubleEndedIterator<Item = &'a String>) -> Vec<S
 
 /// Returns the home directory of `uid`, or `/` if it has none.
 fn home(uid: u32) -> String {
-    let passwd = accounts().unwrap_or_default();
+    let passwd = accounts("/etc/passwd").unwrap_or_default();
     let line = |line: &str| {
         let mut fields = line.split(':');
         let own = fields.nth(2)?.parse::<u32>().ok()? == uid;
@@ -411,9 +411,9 @@ fn home(uid: u32) -> String {
 
 /// Reads up to [`ACCOUNTS_LEN_MAX`] bytes of the container's `/etc/passwd`. The image is untrusted,
 /// so anything but a regular file is treated as empty.
-fn accounts() -> std::io::Result<String> {
+fn accounts(path: &str) -> std::io::Result<String> {
     let mut options = std::fs::OpenOptions::new();
-    let file = options.read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOCTTY).open("/etc/passwd")?;
+    let file = options.read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOCTTY).open(path)?;
     if !file.metadata()?.is_file() {
         return Ok(String::new());
     }
@@ -500,5 +500,15 @@ mod tests {
             lookup("/etc"),
             @r#"unable to start container process: exec: "/etc": is a directory"#
         );
+    }
+
+    #[test]
+    fn accounts_come_from_the_start_of_a_regular_file() {
+        let path = format!("{}/shoal-accounts-{}", std::env::temp_dir().display(), std::process::id());
+        std::fs::File::create(&path).and_then(|file| file.set_len(super::ACCOUNTS_LEN_MAX + 1)).expect("writable");
+        let text = super::accounts(&path).expect("readable");
+        std::fs::remove_file(&path).expect("ours");
+        assert_eq!(text.len() as u64, super::ACCOUNTS_LEN_MAX);
+        assert_eq!(super::accounts("/").expect("a directory is not read"), "");
     }
 }

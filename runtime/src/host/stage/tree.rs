@@ -799,4 +799,24 @@ mod tests {
         let found = kernel_views(info, Path::new("/b/rootfs"));
         assert_eq!(found, ["/sys", "/proc", "/my proc"].map(PathBuf::from));
     }
+
+    #[test]
+    fn a_link_resolves_inside_the_root_and_takes_no_procfs_or_sysfs() {
+        let base = std::env::temp_dir().join(format!("shoal-tree-{}", std::process::id()));
+        std::fs::create_dir_all(base.join("marker")).expect("writable");
+        std::os::unix::fs::symlink("/marker", base.join("link")).expect("free");
+        let open = || OwnedFd::from(std::fs::File::open(&base).expect("it is there"));
+        let mut tree = Tree::inside(open(), Vec::new());
+        tree.link("target", "/link/made", false).expect("made");
+        assert!(base.join("marker/made").is_symlink());
+        assert_eq!(tree.root_dir.plain_file("/link").err(), Some(Errno::ELOOP));
+        for kind in ["proc", "sysfs", "tmpfs"] {
+            let is_allowed = |path: &str| {
+                let source = Source::Filesystem { kind: kind.to_owned(), source: String::new(), options: Vec::new() };
+                tree.target(&Mount::plain(0, path, source), &open()).is_ok()
+            };
+            assert_eq!(["/marker", "/link"].map(is_allowed), [true, kind == "tmpfs"], "{kind}");
+        }
+        std::fs::remove_dir_all(&base).expect("ours");
+    }
 }
