@@ -128,6 +128,9 @@ fn a_user_namespace_is_joined_by_path(subject: &Subject) {
     bundle.config["linux"]["namespaces"].as_array_mut().expect("a list").push(json!({"type": "user", "path": path}));
     let theirs = std::fs::read_link(path).expect("the first container lives");
     assert_eq!(subject.report(&bundle)["namespaces"]["user"], json!(theirs));
+    // The runtime's own processes do not count towards the limit.
+    bundle.config["linux"]["resources"]["pids"] = json!({"limit": 1});
+    let _ = subject.run(&bundle).expect_success();
 }
 
 fn a_user_namespace_is_joined_beside_a_network_that_it_does_not_own(subject: &Subject) {
