@@ -136,8 +136,14 @@ impl Socket {
 
     /// Sends a request and returns all reply messages, for either a dump or a single object.
     pub fn query(&mut self, buffer: &Buffer) -> io::Result<Vec<Message>> {
-        self.send(buffer)?;
         let mut answers = Vec::new();
+        self.query_each(buffer, |message| answers.push(message))?;
+        Ok(answers)
+    }
+
+    /// Sends a request and passes each reply to `visit`, so that a large dump needs little memory.
+    pub fn query_each(&mut self, buffer: &Buffer, mut visit: impl FnMut(Message)) -> io::Result<()> {
+        self.send(buffer)?;
         loop {
             for message in self.receive()? {
                 match message.kind {
@@ -145,13 +151,13 @@ impl Socket {
                     // that aborted the dump.
                     NLMSG_DONE | NLMSG_ERROR => {
                         let code = -(ne32(&message.payload, 0).cast_signed());
-                        return if code <= 0 { Ok(answers) } else { Err(io::Error::from_raw_os_error(code)) };
+                        return if code <= 0 { Ok(()) } else { Err(io::Error::from_raw_os_error(code)) };
                     }
                     _ => {
                         let single = message.flags & MULTI == 0;
-                        answers.push(message);
+                        visit(message);
                         if single {
-                            return Ok(answers);
+                            return Ok(());
                         }
                     }
                 }

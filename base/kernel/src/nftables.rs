@@ -5,6 +5,7 @@
 //! `fib` and `numgen` expressions. Constants come from `include/uapi/linux/netfilter/nf_tables.h`.
 //! Tests verify the encoding with `nft list ruleset`.
 
+mod limits;
 mod ruleset;
 
 pub use ruleset::Ruleset;
@@ -594,25 +595,6 @@ impl Rule {
             b.text(1, map);
             b.be32(2, register);
             b.be32(3, into);
-        })
-    }
-
-    /// Counts the connection under the register's value in a [`Kind::Dynamic`] set. Matches if that
-    /// key then has more than `limit` open connections.
-    pub fn connections_over(self, set: &str, register: u32, limit: u32) -> Self {
-        const ADD: u32 = 0;
-        const OVER: u32 = 1;
-        self.push("dynset", |b| {
-            b.text(1, set);
-            b.be32(3, ADD);
-            b.be32(4, register);
-            b.nest(7, |b| {
-                b.text(1, "connlimit");
-                b.nest(2, |b| {
-                    b.be32(1, limit);
-                    b.be32(2, OVER);
-                });
-            });
         })
     }
 

@@ -27,7 +27,7 @@ pub mod usernet;
 pub use addresses::{foreign_routes, host_addresses};
 pub use attach::{Reservation, loopback, reserve, reserve_except, settle};
 pub use firewall::container_ports;
-pub use overlay::{Overlay, end_connections, forwarded_ports};
+pub use overlay::{Census, Overlay, TableHealth, end_connections, forwarded_ports};
 pub use overlays::Reply;
 pub use proxy::ProxyPorts;
 pub use repair::FilterWatch;

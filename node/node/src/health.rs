@@ -2,6 +2,7 @@
 //!
 //! This module only observes. [`scheduler::condition`] decides what the findings mean.
 
+mod connections;
 pub(crate) mod disk;
 mod nfs;
 mod routes;
@@ -55,6 +56,7 @@ struct Context {
     /// The current problems of the task that maintains container networking.
     network: watch::Receiver<Vec<Symptom>>,
     disk_shares: watch::Receiver<Vec<Symptom>>,
+    connections: watch::Receiver<Vec<Symptom>>,
     nfs: watch::Receiver<Vec<Symptom>>,
     project_limits: watch::Receiver<Vec<Symptom>>,
     intake: crate::intake::Problems,
@@ -94,6 +96,9 @@ pub(crate) async fn start(
     let (stopped, disk_shares) = watch::channel(Vec::new());
     let guard = crate::project_policies::guard_disks(node.engine.clone(), stopped);
     node.defer("disk shares", guard);
+    let (table, connections) = watch::channel(Vec::new());
+    let census = connections::follow(node.engine.clone(), table);
+    node.defer("conntrack table", census);
     let (servers, nfs) = watch::channel(Vec::new());
     let volumes = node.engine.roots().map(|roots| engine::host::volume::Volumes::new(&roots));
     node.defer("NFS monitor", nfs::follow(volumes, servers));
@@ -109,6 +114,7 @@ pub(crate) async fn start(
         certificates: routes.certificates.clone(),
         network,
         disk_shares,
+        connections,
         nfs,
         project_limits,
         intake,
@@ -152,6 +158,7 @@ impl Context {
         let mut symptoms = routes.check(&self.edge, self.clock.now()).await;
         symptoms.extend(self.network.borrow().iter().cloned());
         symptoms.extend(self.disk_shares.borrow().iter().cloned());
+        symptoms.extend(self.connections.borrow().iter().cloned());
         symptoms.extend(self.nfs.borrow().iter().cloned());
         symptoms.extend(self.project_limits.borrow().iter().cloned());
         symptoms.extend(self.intake.symptoms());

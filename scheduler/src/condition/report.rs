@@ -62,6 +62,12 @@ pub enum Symptom {
     UserNamespace { reason: String },
     /// Forwarding, the packet filter or the resolver could not be set up.
     Network { error: String },
+    /// The conntrack table, which holds `size` entries, is nearly full.
+    ConntrackFull { size: u32 },
+    /// This node cannot apply all limits on the connections of projects.
+    ConnectionLimits { error: String },
+    /// A project has nearly used its share of a conntrack table of `size` entries.
+    ConnectionShare { project_id: String, size: u32 },
     /// The proxy does not serve the current routes, which lead to `services`.
     Proxy { error: String, services: BTreeSet<String> },
     /// Another program listens on a port that `services` need.

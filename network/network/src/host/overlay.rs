@@ -4,6 +4,7 @@
 //! Applying is idempotent. The first call also removes obsolete state left by an earlier process.
 
 mod balancer;
+mod census;
 mod guard;
 mod isolation;
 mod ports;
@@ -11,6 +12,7 @@ mod routes;
 mod services;
 mod tunnel;
 
+pub use census::{Census, TableHealth};
 pub use ports::forwarded_ports;
 
 use super::firewall::table::LEASE;

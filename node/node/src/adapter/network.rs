@@ -308,6 +308,11 @@ impl traits::Network for Host {
         network::host::end_connections(is_gone).map_err(HostError::of)
     }
 
+    fn check_connections(&self, census: &mut traits::Census) -> Result<traits::TableHealth, HostError> {
+        census.follow(&self.network_state().overlay);
+        census.check().map_err(HostError::of)
+    }
+
     fn tend(&self) -> Result<(), HostError> {
         let network = self.network_state().network.clone();
         let kept = network.map_or(Ok(()), |network| self.keep_resolver(&network).map_err(HostError::of));

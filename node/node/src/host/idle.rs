@@ -2,9 +2,9 @@
 
 use crate::error::{HostError, StartError};
 use crate::host::traits::{
-    Containers, ContainersChanged, ContentAdoption, Engine, FileContent, Images, Integrity, Listing, LocalContainer,
-    Member, MirrorId, MirrorJob, MirrorSeen, Network, PlainContainer, Proxy, ReadPart, Registrator, Running, Settings,
-    Term, TunnelConfig, TunnelStatus, VolumeStatus, Volumes,
+    Census, Containers, ContainersChanged, ContentAdoption, Engine, FileContent, Images, Integrity, Listing,
+    LocalContainer, Member, MirrorId, MirrorJob, MirrorSeen, Network, PlainContainer, Proxy, ReadPart, Registrator,
+    Running, Settings, TableHealth, Term, TunnelConfig, TunnelStatus, VolumeStatus, Volumes,
 };
 use access::directory::policy::{ContainerPolicy, Policies};
 use container::{ContainerConfig, Mount};
@@ -308,6 +308,9 @@ impl Network for Idle {
     }
     fn sweep(&self) -> Result<(), HostError> {
         Ok(())
+    }
+    fn check_connections(&self, _: &mut Census) -> Result<TableHealth, HostError> {
+        Ok(TableHealth::default())
     }
     fn tend(&self) -> Result<(), HostError> {
         Ok(())

@@ -14,6 +14,7 @@ pub use engine::volume::identity::{Content, DataLoss, Integrity};
 use futures::future::BoxFuture;
 use ipnet::{Ipv4Net, Ipv6Net};
 pub use network::Member;
+pub use network::host::{Census, TableHealth};
 use oci::Digest;
 use routes::upstream::Endpoint;
 use scheduler::core::volume_standby::Superseded;
@@ -374,6 +375,8 @@ pub trait Network: Send + Sync + 'static {
     /// Closes the connections to containers that no longer have a route since an earlier call to
     /// [`Self::route`]. This can be slow.
     fn sweep(&self) -> Result<(), HostError>;
+    /// Keeps projects within their shares of the conntrack table. This can be slow.
+    fn check_connections(&self, census: &mut Census) -> Result<TableHealth, HostError>;
     /// Ensures that the network's DNS resolver is running, even if there are no containers yet.
     /// Must be cheap, because it is called every few seconds.
     fn tend(&self) -> Result<(), HostError>;

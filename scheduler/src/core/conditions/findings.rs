@@ -8,6 +8,12 @@ use service::{Node, NodeLiveness};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+/// Returns the advice to double a node's conntrack table of `size` entries.
+fn larger_table(node: &str, size: u32) -> String {
+    let size = size.saturating_mul(2);
+    format!("as root on {node}: sysctl -w net.netfilter.nf_conntrack_max={size}, then restart the node")
+}
+
 impl Diagnosis<'_> {
     /// Adds a condition for each finding. Equal findings of several nodes become one.
     pub(super) fn examine_findings(&mut self) {
@@ -80,6 +86,16 @@ impl Diagnosis<'_> {
             .caused_by(root)
     }
 
+    /// The subject is the stack with the project's name, which every member of the project sees.
+    fn connection_share(&self, node: &str, id: &str, size: u32) -> Option<Condition> {
+        let specs = || self.core.services().map(|(row, _)| &row.spec).filter(|spec| spec.project_id() == Some(id));
+        let project = specs().next()?.project()?;
+        let cause = format!("project {project} is at or near its share of the connections on {node}, so some may fail");
+        let remedy = format!("keep fewer connections open, or use more nodes; or {}", larger_table(node, size));
+        let condition = Condition::new(Kind::ConnectionShareUsed, SubjectType::Stack.named(project), &cause);
+        Some(Condition { affects: specs().map(|spec| spec.name.clone()).collect(), ..condition.remedy(&remedy) })
+    }
+
     fn describe(&self, node: &Node, symptom: &Symptom) -> Option<Condition> {
         let name = node.name();
         let fault = self.node_faults.get(&node.id);
@@ -126,6 +142,19 @@ impl Diagnosis<'_> {
                     .remedy(&format!("check the host: shoal mesh doctor on {name}"))
                     .caused_by(fault)
             }
+            Symptom::ConntrackFull { size } => {
+                let cause = format!("{name} uses over 90 % of its {size} conntrack entries; a full table drops new connections");
+                about(node, Kind::ConntrackFull, &cause)
+                    .remedy(&format!("block a flood before it reaches the host; or {}", larger_table(name, *size)))
+            }
+            Symptom::ConnectionLimits { error } => {
+                let cause = format!("{name} does not fully limit the connections of projects: {error}");
+                about(node, Kind::ConnectionLimitsFailing, &cause).remedy(&format!(
+                    "on {name}: modprobe -a nft_connlimit nft_limit nf_conntrack_netlink, or install a kernel \
+                     with the missing option; then restart the node"
+                ))
+            }
+            Symptom::ConnectionShare { project_id, size } => self.connection_share(name, project_id, *size)?,
             Symptom::Proxy { error, services } => self
                 .failing(about(node, Kind::ProxyFailing, &format!("the HTTP proxy fails: {error}")), services)
                 .remedy(&format!("the node restarts it; if this lasts: shoal route ls on {name}"))

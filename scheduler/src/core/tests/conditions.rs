@@ -71,6 +71,14 @@ fn a_node_without_a_current_report_is_unknown() {
 }
 
 #[test]
+fn a_full_conntrack_table_is_a_condition_of_its_node() {
+    let mut sim = Sim::serving(spec("a:1", 3));
+    let removed = Symptom::ConnectionShare { project_id: "gone".to_owned(), size: 400 };
+    let found = sim.diagnose(&[(1, Symptom::ConntrackFull { size: 400 }), (1, removed)]);
+    assert_eq!(found, ["warning conntrack-full n1 []"]);
+}
+
+#[test]
 fn a_dead_host_hides_its_paths_volumes_and_routes() {
     let mut sim = Sim::serving(with_volume("a:1", 1));
     let (home, _) = sim.first_instance();

@@ -1,7 +1,7 @@
 //! Deletes stale conntrack entries after the target of a published port or virtual address changes.
 //! The `forget_*` functions return the number of deleted entries.
 
-use kernel::netlink::message::{ACK, Attributes, Buffer};
+use kernel::netlink::message::{ACK, Attributes, Buffer, DUMP};
 use kernel::netlink::{Family, Socket};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -16,6 +16,7 @@ const CTA_TUPLE_REPLY: u16 = 2;
 const CTA_PROTOINFO: u16 = 4;
 const CTA_ID: u16 = 12;
 const CTA_ZONE: u16 = 18;
+const CTA_LABELS: u16 = 22;
 const CTA_PROTOINFO_TCP: u16 = 1;
 const CTA_PROTOINFO_TCP_STATE: u16 = 1;
 const CTA_TUPLE_IP: u16 = 1;
@@ -30,6 +31,46 @@ const TCP: u8 = 6;
 const UDP: u8 = 17;
 /// States of TCP connections that have ended: `TCP_CONNTRACK_TIME_WAIT` and `TCP_CONNTRACK_CLOSE`.
 const ENDED: [u8; 2] = [7, 8];
+/// `TCP_CONNTRACK_ESTABLISHED`.
+const ESTABLISHED: u8 = 3;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Phase {
+    Established,
+    Closed,
+    /// A TCP connection that is opening or closing, or a flow of another protocol.
+    Other,
+}
+
+/// The parts of a conntrack entry that decide whose share it uses.
+#[derive(Debug)]
+pub(crate) struct Flow {
+    pub(crate) source: IpAddr,
+    /// The destination after DNAT.
+    pub(crate) responder: IpAddr,
+    pub(crate) label: Option<[u8; 16]>,
+    pub(crate) phase: Phase,
+}
+
+/// Passes every entry to `is_unwanted`, and deletes those for which it returns true.
+pub(crate) fn forget_flows(mut is_unwanted: impl FnMut(&Flow) -> bool) -> io::Result<usize> {
+    forget(|attributes| {
+        let sender = |kind| address(Attributes::find(attributes, kind)?, SOURCE);
+        let (Some(source), Some(responder)) = (sender(CTA_TUPLE_ORIG), sender(CTA_TUPLE_REPLY)) else { return false };
+        let label = Attributes::find(attributes, CTA_LABELS).and_then(|bits| <[u8; 16]>::try_from(bits).ok());
+        is_unwanted(&Flow { source, responder, label, phase: phase(attributes) })
+    })
+}
+
+fn phase(attributes: &[u8]) -> Phase {
+    let state = Attributes::find(attributes, CTA_PROTOINFO)
+        .and_then(|info| Attributes::find(Attributes::find(info, CTA_PROTOINFO_TCP)?, CTA_PROTOINFO_TCP_STATE));
+    match state.and_then(|state| state.first()).copied() {
+        Some(ESTABLISHED) => Phase::Established,
+        Some(state) if ENDED.contains(&state) => Phase::Closed,
+        _ => Phase::Other,
+    }
+}
 
 /// Deletes the conntrack entries of all UDP flows whose original destination port is in `ports`.
 pub(crate) fn forget_udp(ports: &[u16]) -> io::Result<usize> {
@@ -73,9 +114,7 @@ fn translated_tcp(attributes: &[u8]) -> Option<(u16, IpAddr)> {
     let by = address(answer, SOURCE)?;
     // Skip conntrack entries of connections that are already closed. There may be thousands, and
     // deleting them would gain nothing.
-    let state = Attributes::find(attributes, CTA_PROTOINFO)
-        .and_then(|info| Attributes::find(Attributes::find(info, CTA_PROTOINFO_TCP)?, CTA_PROTOINFO_TCP_STATE));
-    if state.and_then(|state| state.first()).is_some_and(|state| ENDED.contains(state)) {
+    if phase(attributes) == Phase::Closed {
         return None;
     }
     (address(original, DESTINATION)? != by).then_some((port_of(original, TCP)?, by))
@@ -128,14 +167,15 @@ fn port_of(tuple: &[u8], protocol: u8) -> Option<u16> {
     (Attributes::find(found, CTA_PROTO_NUM) == Some(&[protocol][..])).then_some(port)
 }
 
-fn forget(wanted: impl Fn(&[u8]) -> bool) -> io::Result<usize> {
+fn forget(mut wanted: impl FnMut(&[u8]) -> bool) -> io::Result<usize> {
     let mut socket = Socket::open(Family::Netfilter)?;
     let mut forgotten = 0;
-    for entry in socket.dump(CT_GET, &[0, 0, 0, 0])? {
-        let (Some(header), Some(attributes)) = (entry.payload.get(..4), entry.payload.get(4..)) else { continue };
-        let Some(tuple) = Attributes::find(attributes, CTA_TUPLE_ORIG) else { continue };
+    let mut failure = None;
+    Socket::open(Family::Netfilter)?.query_each(&Buffer::message(CT_GET, DUMP, &[0; 4]), |entry| {
+        let (Some(header), Some(attributes)) = (entry.payload.get(..4), entry.payload.get(4..)) else { return };
+        let Some(tuple) = Attributes::find(attributes, CTA_TUPLE_ORIG) else { return };
         if !wanted(attributes) {
-            continue;
+            return;
         }
         let mut b = Buffer::message(CT_DELETE, ACK, header);
         b.nest(CTA_TUPLE_ORIG, |b| b.inline(tuple));
@@ -151,10 +191,10 @@ fn forget(wanted: impl Fn(&[u8]) -> bool) -> io::Result<usize> {
             Ok(()) => forgotten += 1,
             // The conntrack entry expired after we listed it, so there is nothing to delete.
             Err(error) if error.raw_os_error() == Some(libc::ENOENT) => {}
-            Err(error) => return Err(error),
+            Err(error) => failure = Some(error),
         }
-    }
-    Ok(forgotten)
+    })?;
+    failure.map_or(Ok(forgotten), Err)
 }
 
 fn matches(tuple: &[u8], ports: &[u16]) -> bool {

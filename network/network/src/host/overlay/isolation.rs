@@ -6,7 +6,7 @@
 //! between local containers, and ties each address to its port. A local container that neither
 //! table lists is on `mesh` alone.
 
-mod connections;
+pub(super) mod connections;
 mod egress;
 mod frames;
 

@@ -1,5 +1,7 @@
 //! Compares the kernel's table after a series of patches with a table that was written at once.
 
+mod connections;
+
 use super::*;
 use crate::overlay::{Backend, Services};
 use container::overlay::{Audience, Isolated, Isolation, NETWORK};

@@ -1,46 +1,111 @@
 //! Limits each project to a share of the host's conntrack table.
 //!
 //! The kernel counts connections by walking a list of them. So a share consists of many short
-//! lists, and a new connection joins a random one.
+//! lists, and a new connection joins a random one. The lists omit closed connections, and are empty
+//! after a rewrite of the rules. [`crate::host::Census`] covers those entries.
 
 use super::{Family, discard, filter, named};
 use crate::host::overlay::commit;
 use crate::overlay::DEVICE;
 use crate::plan;
-use kernel::nftables::{Batch, Data, Element, Kind, R1, Rule, Ruleset, Type, ct, meta, octets};
+use kernel::nftables::{Batch, Data, Element, Kind, R1, Rule, Ruleset, Type, Verdict, ct, meta, octets};
 use std::sync::LazyLock;
 
-/// The number of projects that can fill the table together.
-const SHARES: u32 = 4;
+/// A project's share is the table's size divided by this number.
+pub(crate) const SHARES: u32 = 4;
+/// The number of projects that can open connections at their full [`rate`] together.
+const RATES: u32 = 3;
+/// The chain that the new connections of all projects pass.
+const COMMON: &str = "share-all";
 /// Longer lists slow down new connections, and shorter ones fill less evenly.
 const LIST_MAX: u32 = 128;
 /// The set of lists, in which each project has a range of keys. It outlives a project's containers,
 /// as their connections do.
 const LISTS: &str = "connections";
 
-/// The size of the conntrack table, or `None` if it has no limit or the kernel cannot count. It is
-/// read once, because the old and the new rules of a patch must agree on it.
-static TABLE_SIZE: LazyLock<Option<u32>> = LazyLock::new(|| {
-    // This transaction also loads the module that has the setting.
-    let mut batch = Batch::new("shoal-probe");
-    batch.table(false).set(LISTS, Type::MARK, Kind::Dynamic(1)).chain("count", None);
-    batch.rule("count", &Rule::new().meta(meta::MARK, R1).connections_over(LISTS, R1, 1)).table_remove();
-    commit(batch, "count connections").ok()?;
-    let text = std::fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_max").ok()?;
-    text.trim().parse().ok().filter(|size| *size > 0)
+/// The conntrack labels that name a project. They stay when its address passes to another project.
+pub(crate) type Label = [u8; 16];
+/// The first bytes of a label are left to other programs.
+const LABEL_START: usize = 4;
+
+/// Returns a project's label. Each byte has one bit, because `nft` lists a label bit by bit.
+pub(crate) fn label(project: &str) -> Label {
+    let hash = plan::spread(&[project]);
+    std::array::from_fn(|index| if index < LABEL_START { 0 } else { 1_u8 << ((hash >> (3 * index)) & 7) })
+}
+
+/// Returns the project's label among the labels of an entry.
+pub(crate) fn label_in(mut bits: Label) -> Option<Label> {
+    bits[..LABEL_START].fill(0);
+    bits[LABEL_START..].iter().all(|byte| byte.is_power_of_two()).then_some(bits)
+}
+
+/// Returns the new connections per second that a project may open. The upper bound keeps all
+/// projects together below the speed at which the node deletes entries.
+pub(crate) fn rate(size: u32) -> u32 {
+    (size / 16).clamp(2048, 16_384)
+}
+
+/// Reads `net.netfilter.nf_conntrack_{name}`. Returns `None` if it is missing or zero.
+pub(crate) fn setting(name: &str) -> Option<u32> {
+    let text = std::fs::read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{name}")).ok()?;
+    text.trim().parse::<u32>().ok().filter(|number| *number > 0)
+}
+
+/// The facts about the kernel on which the rules depend.
+pub(crate) struct Support {
+    /// The size of the conntrack table, or `None` if it has no limit.
+    pub(crate) size: Option<u32>,
+    has_count: bool,
+    has_rate: bool,
+    has_labels: bool,
+}
+
+impl Support {
+    /// Returns the names of the missing kernel options.
+    pub(crate) fn missing(&self) -> Vec<&'static str> {
+        let all =
+            [(self.has_count, "NFT_CONNLIMIT"), (self.has_rate, "NFT_LIMIT"), (self.has_labels, "NF_CONNTRACK_LABELS")];
+        all.into_iter().filter_map(|(is_present, name)| (!is_present).then_some(name)).collect()
+    }
+}
+
+/// The kernel is asked once, because the old and the new rules of a patch must agree.
+pub(crate) static SUPPORT: LazyLock<Support> = LazyLock::new(|| {
+    let accepts = |rule: Rule| {
+        let mut batch = Batch::new("shoal-probe");
+        batch.table(false).set(LISTS, Type::MARK, Kind::Dynamic(1)).chain("probe", None);
+        batch.rule("probe", &rule).table_remove();
+        commit(batch, "try a rule").is_ok()
+    };
+    Support {
+        has_count: accepts(Rule::new().meta(meta::MARK, R1).connections_over(LISTS, R1, 1)),
+        has_rate: accepts(Rule::new().rate_over(1, 1)),
+        has_labels: accepts(Rule::new().ct_label(&label(""))),
+        // The transactions have loaded the module that has the setting.
+        size: setting("max"),
+    }
 });
 
 impl Family<'_> {
-    /// Adds the chain that drops new connections of a project that has used its share.
+    /// Adds the chain that drops new connections of a project that has used its share or its rate.
     pub(super) fn add_connection_shares(&self, rules: &mut Ruleset) {
-        let Some(size) = *TABLE_SIZE else { return };
+        let Some(size) = SUPPORT.size else { return };
+        let throttle = |limit: u32| SUPPORT.has_rate.then(|| discard(Rule::new().rate_over(limit, limit / 4)));
+        rules.chain(COMMON, None, throttle(RATES * rate(size)));
         let mut owners = Vec::new();
         for own in &self.wanted.isolation.containers {
             let Some(project) = &own.project else { continue };
             let start = u32::try_from(plan::spread(&[project.as_str()]) >> 33).expect("31 bits remain");
-            let list = Rule::new().random_from(start, size.div_ceil(SHARES * LIST_MAX), R1);
+            let list = Rule::new().random_from(start, (size / (SHARES * LIST_MAX)).max(1), R1);
             let chain = named("share", [project.as_str()]);
-            rules.chain(&chain, None, [discard(list.connections_over(LISTS, R1, LIST_MAX))]);
+            let steps = [
+                throttle(rate(size)),
+                SUPPORT.has_count.then(|| discard(list.connections_over(LISTS, R1, LIST_MAX))),
+                SUPPORT.has_labels.then(|| Rule::new().ct_label(&label(project))),
+                Some(Rule::new().verdict(Verdict::Jump(COMMON))),
+            ];
+            rules.chain(&chain, None, steps.into_iter().flatten());
             let jump = |key| Element { key, data: Data::Jump(chain.clone()), range_end: false };
             let addresses = own.addresses.iter().filter(|address| self.has(**address));
             owners.extend(addresses.copied().map(octets).map(jump));
