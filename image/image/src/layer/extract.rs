@@ -109,6 +109,9 @@ pub struct Extractor {
     /// Files and directories created by the layer being unpacked. A whiteout applies only to lower
     /// layers, so it must not remove these.
     made: HashSet<Place>,
+    /// Paths of the current layer's entries that were left out. Hard links to them are left out
+    /// too. The reader's budget for metadata bounds the set.
+    skipped: HashSet<Vec<u8>>,
     /// Number of path components resolved one by one for the current layer. The count is limited so
     /// that a malicious layer cannot use unbounded CPU time.
     steps: u64,
@@ -137,6 +140,7 @@ impl Extractor {
             options,
             parent: None,
             made: HashSet::new(),
+            skipped: HashSet::new(),
             steps: 0,
             opaque: HashSet::new(),
             implied: HashMap::new(),
@@ -157,12 +161,18 @@ impl Extractor {
     /// Like [`Self::layer`], but passes each entry through `filter`.
     pub fn filtered_layer<R: Read>(&mut self, reader: &mut Reader<R>, filter: Filter) -> Result<(), ExtractError> {
         self.made.clear();
+        self.skipped.clear();
         self.steps = 0;
         self.opaque.clear();
         self.implied.clear();
         while let Some(entry) = reader.next_entry()? {
-            if let Some(entry) = filter(entry) {
+            let path = entry.path.clone();
+            let has_no_target = entry.kind == Kind::HardLink && self.skipped.contains(&entry.link);
+            if let Some(entry) = filter(entry).filter(|_| !has_no_target) {
+                self.skipped.remove(&path);
                 self.entry(&entry, reader)?;
+            } else {
+                self.skipped.insert(path);
             }
         }
         self.finish_directories()
@@ -230,6 +240,7 @@ impl Extractor {
     fn make(&mut self, parent: &OwnedFd, name: &[u8], entry: &Entry, data: &mut dyn Data) -> Result<(), ExtractError> {
         let device = matches!(entry.kind, Kind::Char | Kind::Block);
         if device && !self.options.owners {
+            self.skipped.insert(entry.path.clone());
             return Ok(());
         }
         let inode = inode(parent, entry)?;
@@ -261,7 +272,10 @@ impl Extractor {
                 let device = rustix::fs::makedev(device.0, device.1);
                 match rustix::fs::mknodat(parent, name, kind, Mode::RUSR | Mode::WUSR, device) {
                     // Root in a user namespace cannot create devices, so skip them.
-                    Err(Errno::PERM) if entry.kind != Kind::Fifo && !sys::is_host_root() => return Ok(()),
+                    Err(Errno::PERM) if entry.kind != Kind::Fifo && !sys::is_host_root() => {
+                        self.skipped.insert(entry.path.clone());
+                        return Ok(());
+                    }
                     made => made.map_err(io("create the node"))?,
                 }
                 self.set_by_name(parent, name, entry)?;

@@ -363,3 +363,23 @@ fn the_pax_size_overrides_the_header_size() {
     assert_eq!(fixture.names(), ["outer"]);
     assert_eq!(std::fs::metadata(fixture.root().join("outer")).unwrap().len(), 512);
 }
+
+#[test]
+fn hard_links_to_a_skipped_device_are_skipped() {
+    let raw = tar(&[
+        Entry { device: (1, 3), ..entry("a", Kind::Char) },
+        link("b", Kind::HardLink, "a"),
+        link("c", Kind::HardLink, "b"),
+        entry("a", Kind::File),
+        link("d", Kind::HardLink, "a"),
+    ]);
+    let keeps_all: Filter = Some;
+    let drops_devices: Filter = |entry| (entry.kind != Kind::Char).then_some(entry);
+    for filter in [keeps_all, drops_devices] {
+        let fixture = Fixture::new();
+        let root = sys::open_dir(&fixture.root()).unwrap();
+        let mut extractor = Extractor::new(root, Options { whiteouts: Whiteouts::Keep, owners: false });
+        extractor.filtered_layer(&mut Reader::new(raw.as_slice()), filter).unwrap();
+        assert_eq!(["a", "b", "c", "d"].map(|name| fixture.root().join(name).exists()), [true, false, false, true]);
+    }
+}
