@@ -52,11 +52,17 @@ use crate::Host;
 use crate::timeline::Timeline;
 use engine::observe::Settings;
 use kernel::time::now;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use text::time::Nanos;
 
 /// The pause between two calls of [`Host::follow_logs`].
 pub const FOLLOW_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Returns true if the work that started at `began` has reached its time limit. Work takes no time
+/// in this crate's unit tests, so that their results do not depend on the machine's load.
+fn has_run_out(began: Instant, limit: Duration) -> bool {
+    if cfg!(test) { limit.is_zero() } else { began.elapsed() >= limit }
+}
 
 impl Host {
     /// Searches the logs of running, stopped and removed containers. `node` is this host's name in

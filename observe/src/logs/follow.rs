@@ -228,7 +228,7 @@ impl Run<'_> {
                 self.warnings.failed(&reader.log.origin.name, &error);
                 reader.offset = reader.log.files[reader.file].end;
             }
-            if self.bytes >= ANSWER_BYTES_MAX || began.elapsed() >= TURNS_TIME {
+            if self.bytes >= ANSWER_BYTES_MAX || super::has_run_out(began, TURNS_TIME) {
                 return true;
             }
             waiting.extend(Some(reader).filter(|reader| reader.backlog() > 0 && !reader.is_waiting));
@@ -256,7 +256,7 @@ impl Run<'_> {
                 matches.push((hit.offset, is_growing, collect::line(hit.id, hit.origin, hit.entry)));
             }
         };
-        let mut is_late = |_: &Entry| began.elapsed() >= BLOCK_TIME;
+        let mut is_late = |_: &Entry| super::has_run_out(began, BLOCK_TIME);
         let records = (Place { file: *file, offset: start }, &self.buffer[bytes]);
         let flow = hits::scan(&mut self.windows, log, records, self.query, &mut is_late, &mut found);
         matches.sort_by_key(|(offset, ..)| *offset);

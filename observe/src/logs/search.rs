@@ -48,7 +48,7 @@ struct Run<'a> {
     search: &'a Search,
     query: &'a Query,
     wanted: Wanted<'a>,
-    deadline: Instant,
+    began: Instant,
     collector: Collector<'a>,
     bytes_read: u64,
     buffer: Vec<u8>,
@@ -56,7 +56,7 @@ struct Run<'a> {
 }
 
 pub(super) fn run(engine: &Engine, node: &str, search: &Search, query: &Query, now: Nanos) -> Answer {
-    let deadline = Instant::now() + Duration::from_millis(search.timeout_ms);
+    let began = Instant::now();
     let mut warnings = Warnings::default();
     let (since, until) = search.range();
     let selection = Selection {
@@ -86,7 +86,7 @@ pub(super) fn run(engine: &Engine, node: &str, search: &Search, query: &Query, n
     let collector = Collector::new(search);
     let reader = Reader::new(engine);
     let buffer = file::buffer();
-    let mut run = Run { engine, search, query, wanted, deadline, collector, bytes_read: 0, buffer, reader };
+    let mut run = Run { engine, search, query, wanted, began, collector, bytes_read: 0, buffer, reader };
     let truncated = run.all(&mut logs, &mut warnings).map(|newest| run.truncation(node, newest));
     let mut answer = run.collector.finish(now);
     if search.has_context() {
@@ -108,7 +108,7 @@ fn add_context(context: &mut Context<'_>, logs: &mut [Log], answer: &mut Answer,
     let began = Instant::now();
     let mut bytes = 0;
     for (index, line) in answer.lines.iter_mut().enumerate() {
-        if began.elapsed() >= CONTEXT_TIME {
+        if super::has_run_out(began, CONTEXT_TIME) {
             answer.warnings.push("the time ran out before all lines had their context; ask for fewer".to_owned());
             return;
         }
@@ -132,6 +132,7 @@ fn add_context(context: &mut Context<'_>, logs: &mut [Log], answer: &mut Answer,
 impl Run<'_> {
     /// Searches the logs. If a limit ends the search, returns the latest time that it left out.
     fn all(&mut self, logs: &mut [Log], warnings: &mut Warnings) -> Option<Nanos> {
+        let limit = Duration::from_millis(self.search.timeout_ms);
         let mut tasks = BinaryHeap::new();
         for (log, Log { files, .. }) in logs.iter().enumerate() {
             tasks.extend(files.iter().enumerate().map(|(file, described)| {
@@ -143,7 +144,7 @@ impl Run<'_> {
             && task.newest >= self.wanted.since
             && !self.collector.is_done_with(task.newest)
         {
-            if Instant::now() >= self.deadline || self.bytes_read >= READ_BYTES_MAX {
+            if super::has_run_out(self.began, limit) || self.bytes_read >= READ_BYTES_MAX {
                 return Some(task.newest);
             }
             match self.step(&mut logs[task.log], task) {
@@ -161,10 +162,11 @@ impl Run<'_> {
             file.read_before(end, task.block_bytes, &self.wanted, &mut self.buffer)
         })?;
         self.bytes_read += block.bytes.len() as u64;
+        let limit = Duration::from_millis(self.search.timeout_ms);
         let mut tested = 0;
         let mut is_late = |entry: &Entry| {
             tested += entry.text.len();
-            let is_late = tested >= CLOCK_BYTES && Instant::now() >= self.deadline;
+            let is_late = tested >= CLOCK_BYTES && super::has_run_out(self.began, limit);
             tested %= CLOCK_BYTES;
             is_late
         };

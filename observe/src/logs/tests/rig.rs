@@ -53,7 +53,7 @@ impl Rig {
     }
 
     pub(super) fn search(&self, search: &Search) -> Answer {
-        let answer = self.host.search_logs("n1", &Search { timeout_ms: 60_000, ..search.clone() }).unwrap();
+        let answer = self.host.search_logs("n1", search).unwrap();
         assert_eq!((&answer.warnings, &answer.truncated), (&Vec::new(), &Vec::new()));
         answer
     }
