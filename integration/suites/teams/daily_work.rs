@@ -277,6 +277,8 @@ fn copies(team: &Team) {
     let _ = team.developer("cp").arg(&file).arg("test_db.1:/renamed").ok();
     let _ = team.developer("cp -a").arg(&file).arg("test_db:/data").ok();
     assert_eq!(team.developer("service exec test_db stat -c %u /renamed /data/copied").ok().trim(), "0\n1234");
+    let _ = team.developer("cp").arg(&file).arg("test_db:/etc/hosts").ok();
+    assert_eq!(team.developer("service exec test_db cat /etc/hosts").ok().trim(), "later");
     team.refused("cp prod_db:/data -", FOREIGN);
 }
 

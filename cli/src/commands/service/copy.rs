@@ -10,6 +10,7 @@ use crate::commands::{Global, container};
 use crate::error::Error;
 use client::{Client, request};
 use engine::{CopyOptions, StagedCopy, TargetKind};
+use image::layer::tar;
 use scheduler::exec::{ExecRequest, Frame};
 use std::fs::{self, File};
 use std::io::{self, IsTerminal, Read, Seek, Write};
@@ -22,6 +23,8 @@ use std::path::{Path, PathBuf};
 const BLOCK_BYTES: usize = 64 * 1024;
 /// The longest path that the kernel accepts.
 const PATH_BYTES_MAX: usize = 4096;
+/// The writable files that are mounted into every container. `tar` cannot replace them.
+const MOUNTED_FILES: [&str; 3] = ["/etc/hostname", "/etc/hosts", "/etc/resolv.conf"];
 
 /// Runs `cp` on a replica for a member, and on a container of this host for all others.
 pub(crate) fn run(global: &Global, args: &CpArgs) -> Result<(), Error> {
@@ -63,13 +66,20 @@ struct Replica<'a> {
     client: &'a Client,
     id: String,
     name: String,
+    service: String,
     path: PathBuf,
 }
 
 impl<'a> Replica<'a> {
     fn find(client: &'a Client, name: &str, path: &Path) -> Result<Self, Error> {
         let view = exec::find(client, name)?;
-        Ok(Self { client, id: view.instance.id, name: view.name, path: Path::new("/").join(path) })
+        Ok(Self {
+            client,
+            id: view.instance.id,
+            name: view.name,
+            service: view.instance.service,
+            path: Path::new("/").join(path),
+        })
     }
 
     fn download(&self, to: &Path, options: CopyOptions) -> Result<u64, Error> {
@@ -126,9 +136,16 @@ impl<'a> Replica<'a> {
     fn unpack(&self, mut archive: File, folder: &Path, keeps_owners: bool) -> Result<u64, Error> {
         let bytes = archive.stream_position()?;
         archive.rewind()?;
+        let view = self.client.call(&request::ServiceGet { name: self.service.clone() })?;
+        let mut mounted: Vec<&str> = MOUNTED_FILES.to_vec();
+        mounted.extend(view.service.spec.template.container.mounts.iter().map(|mount| mount.target.as_str()));
+        let in_place = has_mounted_file(io::BufReader::new(&archive), folder, &mounted);
+        archive.rewind()?;
         let owners = if keeps_owners { "--numeric-owner" } else { "-o" };
         let folder = folder.display().to_string();
-        let args = ["tar", "-x", "-p", owners, "-f", "-", "-C", folder.as_str()];
+        let mut args = vec!["tar", "-x", "-p", owners, "-f", "-", "-C", folder.as_str()];
+        // Other copies avoid this option, which writes through links and fails on running programs.
+        args.extend(in_place.then_some("--overwrite"));
         self.check(self.run(&args, Some(archive), &mut io::sink())?).map(|()| bytes)
     }
 
@@ -168,6 +185,18 @@ impl<'a> Replica<'a> {
         }
         exec::receive(&mut from, out)
     }
+}
+
+/// Returns true if unpacking `archive` in `folder` writes a file at one of the `mounted` paths.
+fn has_mounted_file(archive: impl Read, folder: &Path, mounted: &[&str]) -> bool {
+    let names: Vec<&Path> =
+        mounted.iter().copied().filter_map(|file| Path::new(file).strip_prefix(folder).ok()).collect();
+    let mut reader = tar::Reader::new(archive);
+    // The replica's `tar` reports a damaged archive.
+    let mut entries =
+        std::iter::from_fn(|| reader.next_entry().ok().flatten()).filter(|entry| entry.kind == tar::Kind::File);
+    !names.is_empty()
+        && entries.any(|entry| names.iter().any(|name| name.as_os_str().as_encoded_bytes() == entry.path.as_slice()))
 }
 
 /// Sends a file as a program's input. A read error closes the connection, which fails the copy.
