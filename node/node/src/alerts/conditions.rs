@@ -3,7 +3,7 @@
 //! It reads only the scheduler's state, so the alert for a dead node waits for no query.
 
 use super::members::Members;
-use super::problems::{Culprit, Onsets, Problem};
+use super::problems::{Culprit, Onsets, Problem, outages};
 use super::{Context, log_lines, rows};
 use crate::fleet::{self, now_ms};
 use alerts::Fingerprint;
@@ -138,10 +138,13 @@ fn problems(core: &Core, now: Ms) -> Vec<Problem> {
         }
     };
     let conditions = core.recent_conditions(now);
+    let mut of_projects: Vec<Problem> = conditions.all().flat_map(outages).map(|outage| problem(&outage)).collect();
+    of_projects.retain(|outage| outage.project_id.is_some());
     conditions
         .all()
         .filter(|condition| condition.is_problem() || condition.kind == Kind::Updating)
         .map(problem)
+        .chain(of_projects)
         .collect()
 }
 

@@ -138,6 +138,26 @@ impl Onsets {
     }
 }
 
+/// Restates an outage that a node, a path or a volume causes as a problem of each service itself.
+/// The members of a project see only the alerts about its services.
+pub(super) fn outages(condition: &Condition) -> Vec<Condition> {
+    let root = condition.caused_by.as_ref().map(|root| root.subject.of_type);
+    let is_hidden = match condition.subject.of_type {
+        SubjectType::Service => matches!(root, Some(SubjectType::Node | SubjectType::Path)),
+        _ => matches!(condition.kind, Kind::VolumeUnavailable | Kind::VolumeMissing),
+    };
+    if !is_hidden || condition.severity != Severity::Critical {
+        return Vec::new();
+    }
+    let restated = |service: &String| Condition {
+        kind: Kind::ReplicaMissing,
+        subject: SubjectType::Service.named(service),
+        caused_by: None,
+        ..condition.clone()
+    };
+    condition.affects.iter().map(restated).collect()
+}
+
 /// Returns the name of the alert. Kinds that replace each other during one outage share a name.
 fn alert_name(kind: Kind) -> String {
     match kind {

@@ -110,3 +110,21 @@ fn a_node_that_loses_most_others_suspects_a_partition() {
     let silent = [("n2", Silence::Down), ("n3", Silence::Suspect)];
     assert_eq!(Mesh::default().round(4, &problems, &silent), ["PartitionSuspected critical"]);
 }
+
+#[test]
+fn a_project_gets_an_alert_when_its_service_is_down_with_a_node() {
+    for (text, expected) in [
+        ("replica-missing critical service db hidden", "ServiceDegraded db critical p1"),
+        ("volume-unavailable critical volume data hidden", "ServiceDegraded db critical p1"),
+        ("replica-missing warning service db hidden", ""),
+        ("volume-moving critical volume data", ""),
+    ] {
+        let mut condition = problem(text).condition;
+        condition.affects.insert("db".to_owned());
+        let owned = |condition| Problem { condition, stack: None, project_id: Some("p1".to_owned()), culprit: None };
+        let problems: Vec<Problem> = outages(&condition).into_iter().map(owned).collect();
+        let mut mesh = Mesh::default();
+        assert!(mesh.round(0, &problems, &[("n3", Silence::Down)]).is_empty());
+        assert_eq!(mesh.round(120, &problems, &[("n3", Silence::Down)]).concat(), expected, "{text}");
+    }
+}
