@@ -7,6 +7,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
 
+/// The advice for a user whose command needs a node that does not answer.
+pub(crate) const SILENCE_HINT: &str = "if `shoal node ls` shows the node as down, try again when it is back";
+
 /// Failure of a call to another node.
 #[derive(Debug, Error)]
 pub(crate) enum CallError {
@@ -30,6 +33,22 @@ impl CallError {
     /// Returns true if the other node did not answer, as opposed to refusing the call.
     pub(crate) fn is_silence(&self) -> bool {
         matches!(self, Self::Late | Self::Mesh(mesh::Error::Call { .. }))
+    }
+
+    /// Returns the cause for a message that names the node itself.
+    pub(crate) fn reason(&self) -> String {
+        match self {
+            Self::Mesh(error) => reason(error),
+            _ => self.to_string(),
+        }
+    }
+}
+
+/// Returns the text of `error` without the protocol and the node's id, which tell a user nothing.
+pub(crate) fn reason(error: &mesh::Error) -> String {
+    match error {
+        mesh::Error::Call { reason, .. } | mesh::Error::Declined { reason, .. } => reason.clone(),
+        _ => error.to_string(),
     }
 }
 

@@ -518,8 +518,8 @@ impl Volumes {
         }
         match self.link(node, party).await {
             Ok(mut stream) => drop(tokio::io::copy_bidirectional(&mut client, &mut stream).await),
-            Err(reason) => {
-                let reason = format!("failed to reach the volume's node: {reason}");
+            Err(error) => {
+                let reason = format!("failed to reach the volume's node: {}", error.with_hint());
                 let refuse = move |stream: UnixStream| protocol::Transfer::new(stream).refuse(reason);
                 let _ = with_thread(client, refuse).await;
             }

@@ -163,7 +163,7 @@ impl Backups {
             |cause: String| Error::new(ErrorKind::Unreachable, format!("failed to reach the node: {cause}"));
         let peer = node.parse().map_err(|error| failed("reach the node", error))?;
         let opened = self.mesh.open(peer, PROTOCOL).await;
-        let mut stream = Peer(opened.map_err(|error| unreachable(error.to_string()))?);
+        let mut stream = Peer(opened.map_err(|error| unreachable(crate::calls::reason(&error)))?);
         let talk = async {
             send(&mut stream, ask).await?;
             receive(&mut stream).await

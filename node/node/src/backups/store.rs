@@ -249,7 +249,7 @@ impl Backups {
         tokio::time::timeout(STATUS_WITHIN, reply)
             .await
             .unwrap_or(Err(CallError::Late))
-            .map_err(|error| Error::new(ErrorKind::Unreachable, error.to_string()))
+            .map_err(|error| Error::new(ErrorKind::Unreachable, error.reason()))
     }
 
     /// Opens a socket that leads to the repository of `node`.

@@ -5,7 +5,7 @@
 
 use super::worker::Worker;
 use crate::blocking;
-use crate::calls::CallError;
+use crate::calls::{CallError, SILENCE_HINT};
 use crate::error::HostError;
 use crate::host::traits::Running;
 use crate::streams::{Peer, watched};
@@ -118,8 +118,12 @@ pub(crate) async fn pass(
     };
     match opened {
         Ok(stream) => drop(tokio::io::copy_bidirectional(&mut client, &mut Peer(stream)).await),
-        Err(reason) => {
-            let _ = client.write_all(&Frame::Failed(format!("failed to reach its node: {reason}")).encode()).await;
+        Err(error) => {
+            let members = mesh.members().await.unwrap_or_default();
+            let member = members.into_iter().find(|member| NodeId::new(member.id) == *node);
+            let name = member.map(|member| format!(" {}", member.name)).unwrap_or_default();
+            let text = format!("failed to reach its node{name}: {}; {SILENCE_HINT}", error.reason());
+            let _ = client.write_all(&Frame::Failed(text).encode()).await;
             let _ = client.shutdown().await;
         }
     }

@@ -57,7 +57,7 @@ impl From<CertificateError> for Problem {
 impl VolumeError {
     /// Converts the error of a volume operation on `node`.
     pub(super) fn on(&self, node: &str) -> Problem {
-        let detail = format!("{node}: {self}");
+        let detail = format!("{node}: {}", self.with_hint());
         if self.is_silence() { Problem::unreachable(detail) } else { Problem::refused(detail) }
     }
 }

@@ -424,7 +424,8 @@ async fn exec_reports_an_unreachable_node() {
     let _ = tokio::time::timeout(Duration::from_secs(20), connection.stream.read_to_end(&mut frames))
         .await
         .expect("it ends");
-    assert!(String::from_utf8_lossy(&frames).contains("its node: "), "{frames:?}");
+    let text = String::from_utf8_lossy(&frames);
+    assert!(text.contains("its node: ") && text.contains("shoal node ls") && !text.contains("/shoal/"), "{text}");
 }
 
 #[tokio::test]

@@ -130,7 +130,7 @@ pub(super) async fn pass(
             let (input, output) = tokio::io::split(stream);
             return volumes.pass(tokio::io::join(Cursor::new(first).chain(input), output), node, party).await;
         };
-        error.to_string()
+        error.with_hint()
     } else {
         format!("this stream can only export or import volume {volume}")
     };

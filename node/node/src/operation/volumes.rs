@@ -46,7 +46,7 @@ impl Operation for request::VolumeList {
         let backups = context.backups.shown_statuses().await;
         for (node, answer) in context.volumes.list(selected).await {
             match answer {
-                Err(error) => drop(view.silent.insert(name(&node), error.to_string())),
+                Err(error) => drop(view.silent.insert(name(&node), error.reason())),
                 Ok(volumes) => view.volumes.extend(volumes.into_iter().map(|volume| {
                     let is_home = |row: &&VolumeHome| row.home() == Some(&node) && row.volume == volume.name;
                     let holds = |it: &&BackupStatus| it.node == name(&node) && it.volumes.contains(&volume.name);
@@ -178,7 +178,8 @@ impl Operation for request::VolumeRemove {
             let problem = error.on(&node.name);
             if error.is_silence() {
                 let advice = "if the request arrived, the removal goes on, which takes longer for many files";
-                return Problem::unreachable(format!("{}; {advice}: check with `shoal volume ls`", problem.detail));
+                let cause = format!("{}: {}", node.name, error.reason());
+                return Problem::unreachable(format!("{cause}; {advice}: check with `shoal volume ls`"));
             }
             // The engine's error lists the containers that use the volume.
             let advice = "if it is in use, remove those containers first; otherwise ask an operator";

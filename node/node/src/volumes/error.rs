@@ -1,7 +1,7 @@
 //! Errors of requests about volumes.
 
 use super::COPIES_MAX;
-use crate::calls::CallError;
+use crate::calls::{self, CallError, SILENCE_HINT};
 use crate::error::{Cause, HostError};
 use p2p::mesh;
 use thiserror::Error;
@@ -77,5 +77,37 @@ impl VolumeError {
             Self::Mesh(error) => matches!(error, mesh::Error::Call { .. }),
             _ => false,
         }
+    }
+
+    /// Returns the cause for a message that names the node itself.
+    pub(crate) fn reason(&self) -> String {
+        match self {
+            Self::Call(error) => error.reason(),
+            Self::Mesh(error) => calls::reason(error),
+            _ => self.to_string(),
+        }
+    }
+
+    /// Like [`Self::reason`], with advice if the node did not answer.
+    pub(crate) fn with_hint(&self) -> String {
+        if self.is_silence() { format!("{}; {SILENCE_HINT}", self.reason()) } else { self.reason() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_silent_node_gives_advice_and_no_protocol_or_id() {
+        let silence = || mesh::Error::Call {
+            peer: "00000000000000ab".parse().unwrap(),
+            protocol: "/example/1".to_owned(),
+            reason: "it cannot be reached".to_owned(),
+        };
+        for error in [VolumeError::Mesh(silence()), VolumeError::Call(silence().into())] {
+            assert_eq!(error.with_hint(), format!("it cannot be reached; {SILENCE_HINT}"));
+        }
+        assert_eq!(VolumeError::Busy.with_hint(), VolumeError::Busy.to_string());
     }
 }

@@ -76,13 +76,14 @@ impl Operation for request::ServiceLogs {
             let goes_on = log_query.after.is_some();
             async move {
                 let part = if view.node_liveness != NodeLiveness::Alive {
-                    Err(format!("its node is {}", view.node_liveness.word()))
+                    let state = view.node_liveness.word();
+                    Err(format!("its node is {state}, and only that node has the log; `shoal service ps` names it"))
                 } else if view.instance.node == me {
                     context.worker.logs(&view.instance.id, log_query).await.map_err(|error| error.to_string())
                 } else {
                     let part =
                         requests::ask_logs(&context.mesh, &view.instance.node, &view.instance.id, log_query).await;
-                    part.map_err(|error| format!("its node did not send its log: {error}"))
+                    part.map_err(|error| format!("its node did not send its log: {}", error.reason()))
                 };
                 let (mut part, error) = match part {
                     Ok(part) => (part, None),

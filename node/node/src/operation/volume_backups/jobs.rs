@@ -81,8 +81,8 @@ async fn ask(context: &Arc<Context>, node: &NodeId, ask: Ask) -> Result<Option<B
     let node = node.clone();
     let name = context.query(move |core, _| core.name_of(&node)).await?;
     Err(match error.is_silence() {
-        true => Problem::unreachable(format!("{name} is unreachable: {error}")),
-        false => Problem::refused(format!("{name}: {error}")),
+        true => Problem::unreachable(format!("{name} is unreachable: {}; {}", error.reason(), calls::SILENCE_HINT)),
+        false => Problem::refused(format!("{name}: {}", error.reason())),
     })
 }
 
