@@ -43,6 +43,9 @@ fn a_developer_restores_only_the_backups_of_the_project() {
     std::fs::write(marker("test_data"), "later").unwrap();
     let foreign = team.operator("volume backup n2:test_data");
     assert_eq!(team.developer("volume snapshots -q").ok().trim(), own.trim());
+    let stores = "volume snapshots --format {{.Target}}";
+    assert!(team.operator(stores).contains("n1:/"));
+    assert_eq!(team.developer(stores).ok().trim(), "n1");
     assert_eq!(team.with_token(&prod, "volume snapshots -q").ok().trim(), "");
     let _ = team.developer("volume restore test_data --as n2:test_copy").ok();
     assert_eq!(std::fs::read_to_string(marker("test_copy")).unwrap(), "own");
@@ -94,6 +97,11 @@ fn a_developer_restores_only_the_backups_of_the_project() {
     eventually("the policy's snapshot is listed", PATIENCE, || {
         (team.developer("volume snapshots -q").run().stdout.lines().count() > 1).then_some(())
     });
+    let copy = eventually("the status has a copy", PATIENCE, || {
+        let service = api(&team.token).send("GET", "/v1/services/test_db", "").expect(200).json();
+        service["backups"][0]["copies"][0].as_str().map(str::to_owned)
+    });
+    assert_eq!(copy, "n1");
 }
 
 #[test]

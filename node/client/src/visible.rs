@@ -150,11 +150,19 @@ impl Visible for view::ServiceView {
             virtual_addresses: _,
             lost_ports: _,
             conflicts: _,
-            backups: _,
+            backups,
         } = self;
+        backups.restrict(rights);
         conditions.restrict(rights);
         schedule.restrict(rights);
         rights.sees(&service.spec.name)
+    }
+}
+
+impl Visible for view::BackupStatus {
+    fn restrict(&mut self, rights: &Rights) -> bool {
+        self.copies = self.copies.iter().map(|name| view::without_folder(name).to_owned()).collect();
+        rights.sees(&self.service)
     }
 }
 
@@ -297,7 +305,7 @@ impl Visible for view::VolumeView {
     fn restrict(&mut self, rights: &Rights) -> bool {
         let Self { node: _, node_name: _, volume, slots: _, unneeded, loss, standby: _, backups } = self;
         loss.iter_mut().filter(|name| !rights.sees(name)).for_each(|name| FOREIGN.clone_into(name));
-        backups.retain(|backup| rights.sees(&backup.service));
+        backups.restrict(rights);
         if !volume.service.is_empty() && !rights.sees(&volume.service) {
             volume.service.clear();
             *unneeded = None;

@@ -264,8 +264,10 @@ impl Backups {
         for (repository, list) in lists {
             match list {
                 Ok(list) => listing.snapshots.extend(list.into_iter().map(|snapshot| (repository.clone(), snapshot))),
-                Err(error) if error.kind == ErrorKind::NoRepository => listing.absent.push(repository.name),
-                Err(error) => drop(listing.silent.insert(repository.name, error.message)),
+                Err(error) if error.kind == ErrorKind::NoRepository => {
+                    listing.absent.push(repository.shown_name().to_owned())
+                }
+                Err(error) => drop(listing.silent.insert(repository.shown_name().to_owned(), error.message)),
             }
         }
         listing.corrupt = std::mem::take(&mut *locked(&corrupt));

@@ -43,3 +43,8 @@ pub struct BackupStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }
+
+/// Shortens the name `NODE:/FOLDER` of a repository to `NODE`. The address of a bucket stays.
+pub fn without_folder(repository: &str) -> &str {
+    repository.split_once(':').filter(|(_, rest)| rest.starts_with('/')).map_or(repository, |(node, _)| node)
+}

@@ -4,6 +4,7 @@ use super::choice::{self, Candidate};
 use super::loan::{LoanId, NO_LOAN};
 use super::{Backups, failed};
 use backup::{Action, Cancel, Credentials, Error, ErrorKind, Event, Identity, Key, Outcome, Request, Target};
+use client::view::without_folder;
 use kernel::sync::locked;
 use serde::{Deserialize, Serialize};
 use serve::limiter::Party;
@@ -53,7 +54,23 @@ pub(crate) struct Repository {
     pub(super) destination: Destination,
 }
 
+impl Destination {
+    /// Replaces the text of a store's failure if a project reads it, because it has host paths.
+    fn conceal(&self, error: Error) -> Error {
+        if self.party.is_none() {
+            return error;
+        }
+        tracing::warn!("a project failed to use a store of backups: {error}");
+        Error::new(error.kind, "the store is unavailable; an operator sees the cause with `shoal volume snapshots`")
+    }
+}
+
 impl Repository {
+    /// Returns the name for messages. A project learns only the node of a store.
+    pub(crate) fn shown_name(&self) -> &str {
+        if self.store.is_some() && self.destination.party.is_some() { without_folder(&self.name) } else { &self.name }
+    }
+
     /// Lets the further requests on this repository run to their end if their job is cancelled.
     pub(crate) fn ignore_cancel(&mut self) {
         self.destination.cancel = None;
@@ -94,7 +111,7 @@ impl Backups {
         if !node.is_up {
             return Err(Error::new(ErrorKind::Unreachable, "the node is down"));
         }
-        let status = self.status(&node.id).await?;
+        let status = self.status(&node.id).await.map_err(|error| to.conceal(error))?;
         let name = format!("{}:{}", node.name, status.path);
         Ok((
             Repository { name, store: Some(node.id.clone()), loan: None, destination: to.clone() },
@@ -228,14 +245,21 @@ impl Backups {
         }
         let cancel = repository.destination.cancel.clone().unwrap_or_default();
         let _cancels = repository.destination.cancel.is_none().then(|| cancel.on_drop());
-        let name = repository.name.clone();
+        let name = repository.shown_name().to_owned();
+        let hidden_target = (name != repository.name).then(|| request.target.to_string());
         let on_event = Arc::clone(on_event);
         // The relay outlasts this future, because a cancelled child needs it to remove its lock.
         let child = crate::spawn_blocking(move || (backup::run(&request, &cancel, |it| on_event(&name, it)), relay));
         let (result, relay) = child.await.map_err(|error| failed("run shoal-backup", error))?;
+        let result = result.map_err(|error| match hidden_target {
+            Some(_) if error.kind == ErrorKind::Vanished => repository.destination.conceal(error),
+            // The child needs the full name, by which backups to one store take turns.
+            Some(target) => Error::new(error.kind, error.message.replace(&target, repository.shown_name())),
+            None => error,
+        });
         match result {
             Err(error) if error.kind == ErrorKind::Unreachable && relay.is_some_and(|relay| relay.has_ended()) => {
-                Err(Error::new(error.kind, format!("the node of {} went down", repository.name)))
+                Err(Error::new(error.kind, format!("the node of {} went down", repository.shown_name())))
             }
             result => result,
         }

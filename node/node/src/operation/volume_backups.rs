@@ -299,7 +299,7 @@ async fn verify(context: &Context, selection: Repositories, job: &Job) -> Result
 fn view(repository: &Repository, snapshot: &SnapshotInfo, job: &Job) -> SnapshotView {
     SnapshotView {
         id: snapshot.id.clone(),
-        repository: repository.name.clone(),
+        repository: repository.shown_name().to_owned(),
         time_ms: snapshot.time_ms,
         host: snapshot.host.clone(),
         service: snapshot.owner.as_ref().map(|owner| owner.service.clone()),

@@ -2,7 +2,7 @@
 
 use super::plan::{Backup, Chore, Plan, Used};
 use super::status::{FailureKind, Status};
-use client::view::BackupStatus;
+use client::view::{BackupStatus, without_folder};
 use scheduler::condition::report::Symptom;
 use scheduler::condition::{Kind, SubjectType};
 use service::{BackupTarget, Ms};
@@ -103,7 +103,9 @@ impl Plan {
             };
             return Some((Kind::BackupOverdue, format!("{subject} was due at {due}, and {reason}"), remedy));
         }
-        let lost = self.lost_copy(status).map(|place| format!("its copy in {} has left the mesh", place.name));
+        let lost = self
+            .lost_copy(status)
+            .map(|place| format!("its copy in {} has left the mesh", without_folder(&place.name)));
         let short = failure.filter(|failure| failure.kind == FailureKind::CopiesMissing);
         let cause = short.map(|failure| failure.error.clone()).or(lost)?;
         let remedy = if is_gone { rehome() } else { format!("repair those nodes or add one, then run: {again}") };

@@ -49,11 +49,11 @@ async fn back_up(context: &Context, backup: &Backup) -> Attempt {
         let id = saved.snapshot.short_id();
         // Members read this event. The added size would tell them what other projects have stored.
         let size = show_total(saved.snapshot.bytes);
-        let text = format!("backed up {} to {} as {id}, {size} in total", replica.name(), repository.name);
+        let text = format!("backed up {} to {} as {id}, {size} in total", replica.name(), repository.shown_name());
         journal::note(EVENT, subject(), &text);
         let error = forget(&context.backups, backup, repository).await.err();
         if let Some((success, error)) = attempt.success.as_mut().zip(error) {
-            success.retention_error = Some(one_line(&format!("{}: {error}", repository.name), ERROR_CHARS_MAX));
+            success.retention_error = Some(one_line(&format!("{}: {error}", repository.shown_name()), ERROR_CHARS_MAX));
         }
     }
     attempt
@@ -217,7 +217,12 @@ impl Backups {
         let Some((plan, (_, saved))) = read(&self.mesh, &self.handle).await.zip(copies.saved.first()) else { return };
         for Backup { key, replica, .. } in plan.backups.iter().filter(|backup| backup.target == *target) {
             if replica.home == self.me && replica.volumes.iter().all(|name| saved.snapshot.volumes.contains_key(name)) {
-                self.record(key, self.attempt_of(target, copies, elapsed_ms(began))).await;
+                let mut attempt = self.attempt_of(target, copies, elapsed_ms(began));
+                // Members read the status, and an operator's failures have host paths.
+                if let Some((_, text)) = attempt.failure.as_mut().filter(|_| replica.project_id.is_some()) {
+                    *text = format!("a manual backup has only {} of {} copies", copies.saved.len(), copies.wanted);
+                }
+                self.record(key, attempt).await;
             }
         }
     }

@@ -219,7 +219,7 @@ async fn write(
     // Pruning makes the backups of all projects wait.
     let prune = job.member().is_none();
     for (repository, result) in context.backups.forget(to, filter, keep, prune, &job.on_event()).await?.results {
-        let name = repository.name;
+        let name = repository.shown_name();
         match result {
             Ok(done) => job.note(format!("{name}: deleted {} snapshots and kept {}", done.removed.len(), done.kept)),
             Err(error) => job.fail(format!("failed to delete the old snapshots in {name}: {error}")),

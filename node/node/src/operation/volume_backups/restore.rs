@@ -11,7 +11,7 @@ use crate::journal::{self, Subject};
 use crate::operation::backup_jobs::Job;
 use crate::operation::{homes, losses};
 use backup::{Action, Error, ErrorKind, Outcome, SnapshotInfo};
-use client::view::{BackupStatus, VolumeRestoreAsk};
+use client::view::{BackupStatus, VolumeRestoreAsk, without_folder};
 use client::{Problem, request};
 use service::{LossRow, Ms, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -153,7 +153,7 @@ fn check_newest(snapshot: &SnapshotInfo, receivers: &[Replica], known: &[BackupS
         "the newest backup of {} is in {}, which could not be read; try again later, or accept older data with \
          --snapshot {}",
         status.replica,
-        status.copies.join(" and "),
+        status.copies.iter().map(String::as_str).map(without_folder).collect::<Vec<_>>().join(" and "),
         snapshot.short_id()
     );
     Err(Error::new(ErrorKind::Unreachable, message))
