@@ -328,6 +328,13 @@ pub(crate) mod tests {
         }
     }
 
+    /// Starts a mesh of one node that has no scheduler and runs no containers.
+    pub(crate) async fn bare_node(folder: &std::path::Path) -> Startup {
+        let options = options(folder);
+        let mesh = Mesh::start(options.mesh.clone()).await.unwrap();
+        Startup::new(options, mesh, Arc::new(Idle::default()), Clock::start()).0
+    }
+
     fn journal() -> Arc<Journal> {
         Arc::new(Journal::new(Clock::start()))
     }

@@ -780,6 +780,7 @@ fn ended(reason: impl ToString) -> Observed {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use futures::FutureExt as _;
 
     fn running(id: &str) -> (String, String, Observed) {
         let seen = Observed::Running {
@@ -845,5 +846,30 @@ mod tests {
         let projects = [("a".to_owned(), "shop".to_owned())].into();
         state.take(1, Listing { projects, ..listing(vec![running("a"), running("b")]) }, true);
         assert_eq!(Vec::from_iter(state.parties), [("a".to_owned(), Party::named("project:shop"))]);
+    }
+
+    #[tokio::test]
+    async fn slow_stops_of_a_project_delay_only_its_own() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut node = crate::process::tests::bare_node(folder.path()).await;
+        let secrets = crate::secrets::start(&mut node).await.unwrap();
+        let locks = crate::locks::start(&mut node).await.unwrap();
+        let templates = Templates::start(&node, locks).await;
+        let registry = crate::registry::start(&mut node).await.unwrap();
+        let facts = NodeFacts::default();
+        let worker = Worker::new(node.me, facts, node.engine, node.handle, node.mesh, secrets, templates, registry);
+        let projects = ["shop", "bank"].map(|name| (name.to_owned(), name.to_owned())).into();
+        let found = Listing { projects, ..listing(vec![running("shop"), running("bank")]) };
+        worker.state.lock().unwrap().take(1, found, true);
+
+        let shop = Party::named("project:shop");
+        let mut slow: Vec<_> = std::iter::from_fn(|| worker.stops.try_acquire(&shop)).collect();
+        let mut waiting = std::pin::pin!(worker.do_stop("shop", 0));
+        assert!(waiting.as_mut().now_or_never().is_none());
+        let within = Duration::from_secs(20);
+        tokio::time::timeout(within, worker.do_stop("bank", 0)).await.expect("another project has a slot");
+        drop(slow.pop());
+        assert!(worker.stops.try_acquire(&shop).is_none(), "the waiting stop takes the project's free slot");
+        tokio::time::timeout(within, waiting).await.expect("the stop has its turn");
     }
 }

@@ -161,3 +161,42 @@ impl MeshRegistry {
 pub(super) fn unheld(digest: &Digest) -> io::Error {
     io::Error::other(format!("no live member holds {digest}; start the members that are down, or push it again"))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use p2p::table::{Body, Key, Table};
+    use serve::limiter::Limiter;
+    use std::time::Duration;
+
+    #[tokio::test]
+    async fn slow_copies_of_a_project_delay_only_its_own() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut node = crate::process::tests::bare_node(folder.path()).await;
+        for id in ["project/shop", "project/bank"] {
+            let body = Body::json(&serde_json::json!({"v": 1})).unwrap();
+            node.mesh.put(Key::global(Table::ACCOUNT, id), body).await.unwrap();
+        }
+        let registry = crate::registry::start(&mut node).await.unwrap();
+        // The copy of a stored blob takes its slots, but needs no other node.
+        let store = &registry.disk().await.unwrap().store;
+        let [own, other] = [b"a", b"b"].map(|bytes| store.put("", bytes).unwrap().digest);
+        let copy = |repository: &'static str, digest: Digest| {
+            tokio::time::timeout(Duration::from_secs(20), registry.download(Some(repository), digest, 1, Vec::new()))
+        };
+        let shop = Party::named("project:shop");
+        let fill = |slots: &Limiter| std::iter::from_fn(|| slots.try_acquire(&shop)).collect::<Vec<_>>();
+
+        let running = fill(&registry.transfers);
+        let waiting = registry.join_download(shop.clone(), own, 1, Vec::new()).unwrap();
+        let queued = fill(&registry.queued);
+        let refusal = copy("shop/api", other).await.unwrap().unwrap_err().to_string();
+        assert!(refusal.contains("too many blobs"), "{refusal}");
+        for repository in ["bank/api", "tools"] {
+            copy(repository, other).await.expect("another party has a slot").unwrap();
+        }
+        assert!(waiting.borrow().is_none(), "the copy exceeded the project's share");
+        drop((running, queued));
+        copy("shop/api", own).await.expect("the copy has its turn").unwrap();
+    }
+}

@@ -202,3 +202,35 @@ async fn row_changed(rows: Option<mpsc::Receiver<Change>>, reads: &BTreeSet<Read
     }
     Some(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::FutureExt as _;
+
+    #[tokio::test]
+    async fn slow_templates_of_a_project_leave_a_thread_to_others() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut node = crate::process::tests::bare_node(folder.path()).await;
+        let locks = crate::locks::start(&mut node).await.unwrap();
+        let sources = Sources::new(node.catalog, locks, node.mesh, node.handle);
+        let member =
+            |name: &str| Rights { mesh: None, projects: [(name.to_owned(), access::ProjectRole::Developer)].into() };
+        let shop = member("shop");
+        let mut slow = Vec::new();
+        for _ in 0..COMPUTATIONS_MAX {
+            let (finish, finished) = std::sync::mpsc::channel::<()>();
+            let mut work = Box::pin(sources.compute(&shop, move || finished.recv().is_ok()));
+            assert!(work.as_mut().now_or_never().is_none());
+            slow.push((finish, work));
+        }
+        let deadline = Instant::now() + Duration::from_secs(20);
+        for rights in [member("bank"), Rights::of(access::Role::Reader)] {
+            timeout_at(deadline, sources.compute(&rights, || ())).await.expect("a thread is free").unwrap();
+        }
+        for (finish, work) in slow {
+            finish.send(()).unwrap();
+            assert!(timeout_at(deadline, work).await.expect("the work has its turn").unwrap());
+        }
+    }
+}
