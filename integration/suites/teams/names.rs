@@ -3,8 +3,12 @@
 use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE};
 use crate::page::client::Client;
 use crate::registry::place::{Process, noise};
+use integration::image::Builder;
 use integration::{Scratch, eventually};
 use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
+use std::fs;
+use std::path::Path;
 
 const API: [&str; 2] = ["--api", "127.0.0.1:8443"];
 
@@ -118,4 +122,60 @@ fn a_public_name_does_not_give_the_private_image_of_a_host() {
     let spec = json!({"name": "test-app", "template": {"image": name, "args": ["true"]}});
     let created = developer.send("POST", "/v1/services?resolve=false", &spec.to_string()).expect(201).json();
     assert_eq!(created["service"]["spec"]["template"]["image"], format!("{name}@{public}"));
+}
+
+/// Writes the archive `folder/NAME.tar` of an image that prints `NAME-marker`, and unpacks it to
+/// `folder/NAME`. Returns the image's entry for an index.
+fn index_entry(folder: &Path, name: &str, platform: Value) -> Value {
+    let mut image = Builder::busybox(&format!("localhost/prod/{name}:1"));
+    image.config["Cmd"] = json!(["echo", format!("{name}-marker")]);
+    let archive = folder.join(format!("{name}.tar"));
+    image.write(&archive);
+    tar::Archive::new(fs::File::open(archive).unwrap()).unpack(folder.join(name)).unwrap();
+    let mut index: Value = serde_json::from_slice(&fs::read(folder.join(name).join("index.json")).unwrap()).unwrap();
+    index["manifests"][0]["platform"] = platform;
+    index["manifests"][0].take()
+}
+
+#[test]
+fn an_index_from_a_peer_of_another_platform_gives_no_private_image() {
+    let mesh = Mesh::with(&[&[], &[]]);
+    let [node, peer] = &mesh.nodes[..] else { panic!("two nodes") };
+    shoal(node, "project create test");
+    let scratch = Scratch::new("index");
+    let public = index_entry(scratch.path(), "public", json!({"os": "linux", "architecture": "amd64"}));
+    let private =
+        index_entry(scratch.path(), "private", json!({"os": "linux", "architecture": "amd64", "variant": "v2"}));
+    node.shoal(["load", "-i"]).arg(scratch.join("private.tar")).ok();
+
+    // The project's registry names the private image in an index, but has only the public one.
+    let media_type = "application/vnd.oci.image.index.v1+json";
+    let index = json!({"schemaVersion": 2, "mediaType": media_type, "manifests": [public, private]}).to_string();
+    let digest = format!("sha256:{}", hex::encode(Sha256::digest(index.as_bytes())));
+    let served = scratch.join("v2/acme/app/blobs");
+    fs::create_dir_all(&served).unwrap();
+    std::os::unix::fs::symlink("blobs", served.with_file_name("manifests")).unwrap();
+    fs::write(served.join(&digest), index).unwrap();
+    for blob in fs::read_dir(scratch.join("public/blobs/sha256")).unwrap().map(Result::unwrap) {
+        fs::rename(blob.path(), served.join(format!("sha256:{}", blob.file_name().to_str().unwrap()))).unwrap();
+    }
+    let mut serve = mesh.client.cmd("python3").args(["-m", "http.server", "5000", "-d"]).arg(scratch.path()).command();
+    let _registry = Process(serve.stderr(std::process::Stdio::null()).spawn().unwrap());
+    let address = mesh.on_lan(5);
+    mesh.client.cmd("ip").args(["addr", "add", &format!("{address}/24"), "dev", "eth0"]).ok();
+    mesh.client.await_listener(5000, PATIENCE);
+
+    // This pull stands for that of a replica on an older processor.
+    let name = format!("{address}:5000/acme/app");
+    shoal(peer, &format!("pull -q --platform linux/amd64/v1 {name}@{digest}"));
+    let flags = "--no-resolve-image --network none --container-label shoal.project=test --constraint node.hostname==n1";
+    shoal(node, &format!("service create -d --name test_index {flags} {name}@{digest}"));
+    let logs = |service: &str| node.shoal(["service", "logs", service]).run().stdout;
+    eventually("the node asks the registry for its own entry", PATIENCE, || {
+        assert!(!logs("test_index").contains("private-marker"), "the project runs the private image");
+        let text = node.shoal(["service", "explain", "test_index"]).run().stdout;
+        (text.contains("answered 404") && text.contains(private["digest"].as_str().unwrap())).then_some(())
+    });
+    shoal(node, &format!("service create -d --name test_own {flags} {name}@{}", public["digest"].as_str().unwrap()));
+    eventually("the public entry runs", PATIENCE, || logs("test_own").contains("public-marker").then_some(()));
 }
