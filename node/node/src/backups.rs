@@ -9,11 +9,13 @@ pub(crate) mod delegate;
 mod handover;
 mod keys;
 mod loan;
+mod paths;
 mod repository;
 pub(crate) mod schedule;
 pub(crate) mod state;
 mod store;
 
+pub(crate) use paths::hide_folders;
 pub(crate) use repository::{Destination, OnEvent, Repository, quiet};
 pub(crate) use store::set_store_aside;
 

@@ -2,7 +2,7 @@
 
 use super::choice::{self, Candidate};
 use super::loan::{LoanId, NO_LOAN};
-use super::{Backups, failed};
+use super::{Backups, failed, hide_folders};
 use backup::{Action, Cancel, Credentials, Error, ErrorKind, Event, Identity, Key, Outcome, Request, Target};
 use client::view::without_folder;
 use kernel::sync::locked;
@@ -164,6 +164,23 @@ impl Backups {
         run: Option<&str>,
         on_event: &OnEvent,
     ) -> Result<Outcome, Error> {
+        let mut result = self.try_keys(repository, action, run, on_event).await;
+        if let Err(error) = &mut result
+            && repository.destination.party.is_some()
+        {
+            error.message = hide_folders(&error.message);
+        }
+        result
+    }
+
+    /// Runs the action with one key after another, until one opens the repository.
+    async fn try_keys(
+        &self,
+        repository: &Repository,
+        action: Action,
+        run: Option<&str>,
+        on_event: &OnEvent,
+    ) -> Result<Outcome, Error> {
         let writes = matches!(action, Action::BackUp { .. } | Action::BackUpMesh { .. } | Action::Copy { .. });
         let mut error = Error::new(ErrorKind::WrongKey, "this mesh has no recovery key yet; give one with --key-file");
         let mut tried = Vec::new();
@@ -215,7 +232,9 @@ impl Backups {
                 keyed.push_front(mark);
                 keyed.truncate(KEYED_MAX);
             }
-            Err(error) => on_event(&repository.name, Event::Warning(format!("failed to add a recovery key: {error}"))),
+            Err(error) => {
+                on_event(repository.shown_name(), Event::Warning(format!("failed to add a recovery key: {error}")))
+            }
         }
     }
 

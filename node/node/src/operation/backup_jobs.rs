@@ -87,13 +87,17 @@ impl Job {
 
     pub(super) fn warn(&self, warning: impl ToString) {
         self.change(|state| {
-            state.warnings.push(warning.to_string());
+            state.warnings.push(self.shown(warning.to_string()));
             state.warnings.truncate(WARNINGS_MAX);
         });
     }
 
     pub(super) fn fail(&self, problem: impl ToString) {
-        self.change(|state| state.problems.push(problem.to_string()));
+        self.change(|state| state.problems.push(self.shown(problem.to_string())));
+    }
+
+    fn shown(&self, text: String) -> String {
+        if self.member().is_some() { crate::backups::hide_folders(&text) } else { text }
     }
 
     pub(super) fn on_event(&self) -> OnEvent {
@@ -186,6 +190,16 @@ mod tests {
         let others = (0..RUNNING_MAX).filter(|at| add(Some(member("eve", &format!("p{at}"), "3"))).is_ok());
         assert_eq!(others.count(), 4);
         assert!(!jobs.is_of(&add(None).unwrap(), &callers[0]));
+    }
+
+    #[test]
+    fn only_an_operator_sees_the_folders_of_the_host() {
+        for (caller, expected) in [(None, "open /srv/a"), (Some(member("ann", "test", "1")), "open .../a")] {
+            let job = Jobs::default().add(String::new(), caller).unwrap();
+            job.warn("open /srv/a");
+            job.fail("open /srv/a");
+            assert_eq!([job.state().warnings, job.state().problems].concat(), [expected; 2]);
+        }
     }
 
     #[test]

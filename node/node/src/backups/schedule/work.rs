@@ -3,7 +3,7 @@
 use super::plan::{Backup, Chore, Task, Used};
 use super::status::{Attempt, ERROR_CHARS_MAX, FailureKind, Place, Status, Success};
 use super::{Context, StateOutcome, read};
-use crate::backups::{Backups, Copies, Repository, quiet, unexpected};
+use crate::backups::{Backups, Copies, Repository, hide_folders, quiet, unexpected};
 use crate::journal::{self, Subject};
 use backup::{Action, Error, ErrorKind, Filter, Hook, Outcome, Owner, Retention, Saved, SnapshotInfo};
 use scheduler::condition::one_line;
@@ -69,7 +69,7 @@ async fn save(context: &Context, Backup { replica, target, key: _ }: &Backup) ->
         let id = replica.project_id.clone().unwrap_or_default();
         let checked =
             crate::volumes::refuse_foreign(Arc::clone(&backups.engine), replica.volumes.iter().cloned().collect(), id);
-        checked.await.map_err(|error| Error::new(ErrorKind::Invalid, error.to_string()))?;
+        checked.await.map_err(|error| Error::new(ErrorKind::Invalid, hide_folders(&error.to_string())))?;
     }
     let action = Action::BackUp {
         roots: backups.roots()?.into(),
