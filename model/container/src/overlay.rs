@@ -216,6 +216,8 @@ pub struct Isolation {
     pub owners: BTreeMap<IpAddr, Ipv4Net>,
     /// This host's containers, except those that are on [`NETWORK`] alone.
     pub containers: BTreeSet<Isolated>,
+    /// The addresses of the projects' replicas on other nodes, each with the project's id.
+    pub remote_projects: BTreeMap<IpAddr, String>,
     /// The container subnets of the other members, which check the packets that they send.
     pub trusted: BTreeSet<IpNet>,
     pub egress: Egress,
@@ -237,12 +239,23 @@ pub struct Egress {
 }
 
 impl Isolation {
+    /// Returns the project's id for each address of a confined container, on any node.
+    pub fn projects(&self) -> BTreeMap<IpAddr, &str> {
+        let mut all: BTreeMap<IpAddr, &str> = self.remote_projects.iter().map(|(ip, id)| (*ip, id.as_str())).collect();
+        for own in &self.containers {
+            let Some(id) = own.project.as_deref() else { continue };
+            all.extend(own.addresses.iter().map(|ip| (*ip, id)));
+        }
+        all
+    }
+
     /// Adds the addresses and containers of `other`.
     pub fn add(&mut self, other: &Self) {
         for (network, addresses) in &other.networks {
             self.networks.entry(network.clone()).or_default().extend(addresses);
         }
         self.owners.extend(&other.owners);
+        self.remote_projects.extend(other.remote_projects.clone());
         self.containers.extend(other.containers.iter().cloned());
     }
 
@@ -259,6 +272,9 @@ impl Isolation {
         }
         for address in other.owners.keys() {
             self.owners.remove(address);
+        }
+        for address in other.remote_projects.keys() {
+            self.remote_projects.remove(address);
         }
         for container in &other.containers {
             self.containers.remove(container);

@@ -205,6 +205,14 @@ impl<'a> Topology<'a> {
         let mut isolation = Isolation::default();
         for container in &self.containers {
             let common = container.addresses.iter().copied();
+            if container.node.id != *self.sources.me
+                && !is_on_mesh_alone(&container.networks)
+                && let Some((_, spec)) = container.instance
+                && let Some(id) = spec.project_id().or_else(|| spec.project())
+            {
+                let all = container.networks.values().flat_map(Membership::addresses).chain(common.clone());
+                isolation.remote_projects.extend(all.map(|address| (address, id.to_owned())));
+            }
             for (name, own) in &container.networks {
                 isolation.networks.entry(name.clone()).or_default().extend(common.clone().chain(own.addresses()));
                 isolation

@@ -35,6 +35,11 @@ impl Rule {
         })
     }
 
+    /// Counts the packets that have matched so far.
+    pub fn counter(self) -> Self {
+        self.push("counter", |b| b.raw(2, &0_u64.to_be_bytes()))
+    }
+
     /// Adds `bits` to the labels of the packet's connection.
     pub fn ct_label(self, bits: &[u8; 16]) -> Self {
         const LABELS: u32 = 13;

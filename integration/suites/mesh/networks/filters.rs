@@ -126,4 +126,22 @@ fn a_project_reaches_only_the_internet_the_routes_and_its_allowed_ranges() {
         host.await_open(replica, &BTreeSet::from([IpAddr::V4(member.address)]));
         assert!(outside.is_closed(replica, &closed));
     }
+    connections_are_charged_to_their_sender(&mesh, &replicas);
+}
+
+fn connections_are_charged_to_their_sender(mesh: &Mesh, replicas: &[Container; 2]) {
+    for (node, remote) in mesh.nodes.iter().zip(replicas.iter().rev()) {
+        let charged = node.host.cmd("nft").arg("list map inet shoal-mesh projects-4").ok();
+        let address = *remote.addresses().first().expect("an address");
+        assert!(charged.contains(&format!("{address} : jump")), "{} omits {address}: {charged}", node.name);
+    }
+    let is_reported = || shoal(&mesh.nodes[0], "mesh doctor").run().stdout.contains("connection-share-used");
+    assert!(!is_reported());
+    at(&replicas[0].netns, || {
+        let socket = UdpSocket::bind("0.0.0.0:0").expect("a socket");
+        for port in 1..=u16::MAX {
+            let _ = socket.send_to(b"x", ("203.0.113.9", port));
+        }
+    });
+    eventually("the dropped flows are a condition", PATIENCE, || is_reported().then_some(()));
 }

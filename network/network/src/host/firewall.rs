@@ -433,6 +433,18 @@ pub(super) fn is_dormant(table: &str) -> io::Result<bool> {
     }))
 }
 
+/// Returns the number of packets that the counters of a chain have seen. A missing chain has none.
+pub(super) fn counted_packets(socket: &mut Socket, table: &str, chain: &str) -> io::Result<u64> {
+    let mut b = Buffer::message(GETRULE, DUMP, &[INET, 0, 0, 0]);
+    b.text(1, table);
+    b.text(2, chain);
+    let rules = absent(socket.query(&b))?.unwrap_or_default();
+    let expressions = rules.iter().filter_map(|rule| Attributes::find(rule.payload.get(4..)?, 4)).flat_map(Attributes);
+    let counters = expressions.filter(|(_, expression)| nested(expression, &[1]) == b"counter");
+    let packets = counters.filter_map(|(_, counter)| Attributes::find(Attributes::find(counter, 2)?, 2));
+    Ok(packets.filter_map(|bytes| <[u8; 8]>::try_from(bytes).ok()).map(u64::from_be_bytes).sum())
+}
+
 /// Returns the attributes of each message about the table `shoal`.
 fn of_table(messages: &[Message]) -> impl Iterator<Item = &[u8]> {
     let all = messages.iter().filter_map(|message| message.payload.get(4..));

@@ -88,7 +88,9 @@ impl Overlay {
         // Both states need the chains and maps that other entries keep in use.
         let ports = ports::neighbours(&applied.ports, &old.ports);
         let addresses = services::neighbours(&applied.services, &old.services);
+        let senders = isolation::connections::neighbours(&applied.isolation, &old.isolation, &new.isolation);
         for state in [&mut old, &mut new] {
+            state.isolation.remote_projects.extend(senders.clone());
             state.isolation.containers.extend(containers.iter().cloned());
             state.ports.extend(ports.clone());
             state.services.addresses.extend(addresses.clone());

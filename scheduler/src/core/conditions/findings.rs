@@ -90,8 +90,9 @@ impl Diagnosis<'_> {
     fn connection_share(&self, node: &str, id: &str, size: u32) -> Option<Condition> {
         let specs = || self.core.services().map(|(row, _)| &row.spec).filter(|spec| spec.project_id() == Some(id));
         let project = specs().next()?.project()?;
-        let cause = format!("project {project} is at or near its share of the connections on {node}, so some may fail");
-        let remedy = format!("keep fewer connections open, or use more nodes; or {}", larger_table(node, size));
+        let cause =
+            format!("project {project} is at or near its share of open or new connections on {node}, so some may fail");
+        let remedy = format!("reuse connections, keep fewer open, or use more nodes; or {}", larger_table(node, size));
         let condition = Condition::new(Kind::ConnectionShareUsed, SubjectType::Stack.named(project), &cause);
         Some(Condition { affects: specs().map(|spec| spec.name.clone()).collect(), ..condition.remedy(&remedy) })
     }

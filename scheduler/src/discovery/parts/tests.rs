@@ -169,6 +169,7 @@ fn entries(part: &Part) -> BTreeSet<String> {
         each("virtual", virtual_addresses),
         each("member", members),
         each("owner", &isolation.owners),
+        each("project", &isolation.remote_projects),
         each("isolated", &isolation.containers),
         each("name", names),
         each("target", zones().flat_map(|(network, zone)| zone.targets.iter().map(move |target| (network, target)))),

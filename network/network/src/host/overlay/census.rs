@@ -4,11 +4,14 @@
 //! table's growth enough for a check to come in time.
 
 use super::Overlay;
-use super::isolation::connections::{Label, SHARES, SUPPORT, label, label_in, setting};
+use super::isolation::connections::{Label, RATES, SHARES, SUPPORT, chain_of, label, label_in, rate, setting};
 use crate::host::firewall::conntrack::{self, Flow, Phase};
-use crate::{Error, Step, Subnet};
+use crate::host::firewall::counted_packets;
+use crate::overlay::TABLE;
+use crate::{Error, Step};
 use container::overlay::range_of;
 use ipnet::IpNet;
+use kernel::netlink::{Family, Socket};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
@@ -16,79 +19,105 @@ use std::time::{Duration, Instant};
 
 /// In this time, all projects together add less than a tenth of the table.
 const CHECK_EVERY: Duration = Duration::from_millis(250);
-/// Without containers of projects, a check mainly feeds the health report.
+/// The interval of the health report. A node's first project cannot fill the table in this time.
 const IDLE_CHECK_EVERY: Duration = Duration::from_secs(2);
 /// Reading the table is costly, so one that does not grow is read only this often.
 const COUNT_EVERY: Duration = Duration::from_secs(10);
-/// The owner of the connections from containers of other nodes to this host's proxy.
-const VISITORS: Label = [0; 16];
+/// The interval at which the rules' counters of dropped connections are read.
+const DROPS_EVERY: Duration = Duration::from_secs(5);
+/// A drop is reported this long, so that repeated bursts make one condition.
+const DROP_REPORTED_FOR: Duration = Duration::from_secs(60);
 
 /// The problems of the host's conntrack table.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TableHealth {
     /// The table's size, if nine tenths of it are in use.
     pub nearly_full: Option<u32>,
-    /// The ids of the projects that use four fifths of their share, each with the table's size.
+    /// The ids of the projects that are near their share or over a rate, with the table's size.
     pub at_share: BTreeMap<String, u32>,
-    /// The kernel options that the rules for the local projects lack.
+    /// The kernel options that the rules for the projects lack.
     pub missing: Vec<&'static str>,
 }
 
 /// Keeps half of the conntrack table free of projects.
 #[derive(Debug, Default)]
 pub struct Census {
-    /// The project id of each separated local container's address.
-    containers: BTreeMap<IpAddr, Option<String>>,
-    local: Vec<IpNet>,
-    /// The subnets of all containers. Empty in a mesh that separates none, and so has no projects.
+    /// The project id of each confined container's address, on any node.
+    projects: BTreeMap<IpAddr, String>,
+    /// The subnets of all containers.
     mesh: Vec<IpNet>,
     counted_at: Option<Instant>,
     /// The lowest number of entries since the last count.
     lowest: u32,
     at_share: BTreeSet<Label>,
+    /// The number of each project's connections that a rate has dropped, and when it last changed.
+    drops: BTreeMap<String, (u64, Instant)>,
+    drops_read_at: Option<Instant>,
+    /// The least time in which projects can make the table half full.
+    headroom: Duration,
 }
 
 impl Census {
     /// Copies the addresses from `overlay`, so that a slow check does not need it.
     pub fn follow(&mut self, overlay: &Overlay) {
         let Some(wanted) = &overlay.applied else { return };
-        self.containers.clear();
-        for own in &wanted.isolation.containers {
-            self.containers.extend(own.addresses.iter().map(|address| (*address, own.project.clone())));
-        }
-        self.local = wanted.local.subnets().collect();
-        self.mesh.clear();
-        if wanted.isolation.is_needed {
-            self.mesh.extend(self.local.iter().map(|subnet| range_of(subnet.addr())));
-            self.mesh.extend(wanted.isolation.subnets.iter().copied());
-        }
+        self.projects = wanted.isolation.projects().into_iter().map(|(ip, id)| (ip, id.to_owned())).collect();
+        self.mesh = wanted.local.subnets().map(|subnet| range_of(subnet.addr())).collect();
+        self.mesh.extend(wanted.isolation.subnets.iter().copied());
     }
 
     /// Returns the time until the next [`Self::check`].
     pub fn interval(&self) -> Duration {
-        if self.has_projects() { CHECK_EVERY } else { IDLE_CHECK_EVERY }
-    }
-
-    fn has_projects(&self) -> bool {
-        self.containers.values().any(Option::is_some)
+        if self.projects.is_empty() { IDLE_CHECK_EVERY } else { self.headroom.clamp(CHECK_EVERY, IDLE_CHECK_EVERY) }
     }
 
     /// Enforces the shares. This can take seconds, but is cheap while the table is mostly empty.
     pub fn check(&mut self) -> Result<TableHealth, Error> {
-        let Some(size) = setting("max") else { return Ok(TableHealth::default()) };
+        let Some(size) = setting("max") else {
+            self.headroom = Duration::MAX;
+            return Ok(TableHealth::default());
+        };
         self.check_table(size).step(|| "count and delete conntrack entries".to_owned())
     }
 
     pub(super) fn check_table(&mut self, size: u32) -> io::Result<TableHealth> {
-        if !self.mesh.is_empty() {
+        let mut health = TableHealth::default();
+        if !self.projects.is_empty() {
             self.count_if_due(size)?;
+            if SUPPORT.has_rate {
+                self.read_drops_if_due()?;
+                let free = (size / 2).saturating_sub(entries());
+                self.headroom = Duration::from_secs(u64::from(free)) / (RATES * rate(SUPPORT.size.unwrap_or(size)));
+            }
+            for id in self.projects.values() {
+                let is_throttled = self.drops.get(id).is_some_and(|(_, at)| at.elapsed() < DROP_REPORTED_FOR);
+                if is_throttled || self.at_share.contains(&label(id)) {
+                    health.at_share.insert(id.clone(), size);
+                }
+            }
+            health.missing = SUPPORT.missing();
         }
-        let at_share = self.containers.values().flatten().filter(|id| self.at_share.contains(&label(id)));
-        Ok(TableHealth {
-            nearly_full: (entries() >= size - size / 10).then_some(size),
-            at_share: at_share.map(|id| (id.clone(), size)).collect(),
-            missing: if self.has_projects() { SUPPORT.missing() } else { Vec::new() },
-        })
+        health.nearly_full = (entries() >= size - size / 10).then_some(size);
+        Ok(health)
+    }
+
+    fn read_drops_if_due(&mut self) -> io::Result<()> {
+        if self.drops_read_at.is_some_and(|at| at.elapsed() < DROPS_EVERY) {
+            return Ok(());
+        }
+        let now = Instant::now();
+        let mut socket = Socket::open(Family::Netfilter)?;
+        let mut drops = BTreeMap::new();
+        for id in self.projects.values().collect::<BTreeSet<&String>>() {
+            let packets = counted_packets(&mut socket, TABLE, &chain_of(id))?;
+            if packets > 0 {
+                let unchanged = self.drops.get(id).filter(|(before, _)| *before == packets);
+                drops.insert(id.clone(), unchanged.copied().unwrap_or((packets, now)));
+            }
+        }
+        self.drops = drops;
+        self.drops_read_at = Some(now);
+        Ok(())
     }
 
     fn count_if_due(&mut self, size: u32) -> io::Result<()> {
@@ -153,15 +182,8 @@ impl Census {
     }
 
     fn owner(&self, flow: &Flow) -> Option<Label> {
-        if let Some(owner) = flow.label.and_then(label_in) {
-            return Some(owner);
-        }
-        // An entry has no label if it was made while the rules were missing.
-        if let Some(project) = self.containers.get(&flow.source) {
-            return project.as_deref().map(label);
-        }
-        let visits = |subnet: &IpNet| flow.responder == Subnet::new(*subnet).gateway && !subnet.contains(&flow.source);
-        if self.is_in_mesh(flow.source) && self.local.iter().any(visits) { Some(VISITORS) } else { None }
+        // An entry has no label if it was made before the rules knew its sender.
+        flow.label.and_then(label_in).or_else(|| self.projects.get(&flow.source).map(String::as_str).map(label))
     }
 }
 

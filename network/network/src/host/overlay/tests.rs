@@ -54,6 +54,10 @@ fn state(services: &BTreeMap<u8, u64>) -> Wanted {
                 wanted.published.insert((address, Protocol::Tcp, 80, [Audience::Anyone, Audience::Members][on % 2]));
                 wanted.isolation.networks.entry(network.clone()).or_default().insert(address);
             }
+            if last % 2 == 1 {
+                let remote = addresses.iter().map(|address| (*address, format!("team{}", service % 2)));
+                wanted.isolation.remote_projects.extend(remote);
+            }
             wanted.isolation.containers.extend((network != NETWORK && last % 2 == 0).then(|| Isolated {
                 port: format!("veth{last}"),
                 mac: [last; 6],
@@ -108,7 +112,7 @@ fn patch_and_compare() {
             firewall(overlay.applied.replace(whole.clone()).as_ref(), &whole, false).unwrap();
         }
         let patched = listed();
-        let projects: BTreeSet<_> = whole.isolation.containers.iter().filter_map(|own| own.project.as_ref()).collect();
+        let projects: BTreeSet<_> = whole.isolation.projects().into_values().collect();
         let shares = patched.iter().filter(|line| line.contains("@connections") && line.contains("drop"));
         assert_eq!(shares.count(), projects.len(), "step {step}: each project has a share of the connections");
         firewall(None, &whole, false).unwrap();

@@ -4,18 +4,21 @@
 //! lists, and a new connection joins a random one. The lists omit closed connections, and are empty
 //! after a rewrite of the rules. [`crate::host::Census`] covers those entries.
 
-use super::{Family, discard, filter, named};
+use super::{Family, accept, discard, filter, named};
 use crate::host::overlay::commit;
 use crate::overlay::DEVICE;
 use crate::plan;
+use container::overlay::Isolation;
 use kernel::nftables::{Batch, Data, Element, Kind, R1, Rule, Ruleset, Type, Verdict, ct, meta, octets};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::LazyLock;
 
 /// A project's share is the table's size divided by this number.
 pub(crate) const SHARES: u32 = 4;
 /// The number of projects that can open connections at their full [`rate`] together.
-const RATES: u32 = 3;
-/// The chain that the new connections of all projects pass.
+pub(crate) const RATES: u32 = 3;
+/// The chain that accepts the new connections of all projects, up to their common rate.
 const COMMON: &str = "share-all";
 /// Longer lists slow down new connections, and shorter ones fill less evenly.
 const LIST_MAX: u32 = 128;
@@ -57,11 +60,25 @@ pub(crate) struct Support {
     /// The size of the conntrack table, or `None` if it has no limit.
     pub(crate) size: Option<u32>,
     has_count: bool,
-    has_rate: bool,
+    pub(crate) has_rate: bool,
     has_labels: bool,
 }
 
 impl Support {
+    /// Returns the rules for a project's new connections. They count the drops by a rate.
+    fn share(&self, project: &str, size: u32) -> Vec<Rule> {
+        let start = u32::try_from(plan::spread(&[project]) >> 33).expect("31 bits remain");
+        let list = Rule::new().random_from(start, (size / (SHARES * LIST_MAX)).max(1), R1);
+        let steps = [
+            (self.has_rate, discard(faster_than(rate(size)).counter())),
+            (self.has_count, discard(list.connections_over(LISTS, R1, LIST_MAX))),
+            (self.has_labels, Rule::new().ct_label(&label(project))),
+            (self.has_rate, Rule::new().verdict(Verdict::Jump(COMMON))),
+            (self.has_rate, discard(Rule::new().counter())),
+        ];
+        steps.into_iter().filter_map(|(is_supported, rule)| is_supported.then_some(rule)).collect()
+    }
+
     /// Returns the names of the missing kernel options.
     pub(crate) fn missing(&self) -> Vec<&'static str> {
         let all =
@@ -80,49 +97,79 @@ pub(crate) static SUPPORT: LazyLock<Support> = LazyLock::new(|| {
     };
     Support {
         has_count: accepts(Rule::new().meta(meta::MARK, R1).connections_over(LISTS, R1, 1)),
-        has_rate: accepts(Rule::new().rate_over(1, 1)),
+        has_rate: accepts(Rule::new().rate_over(1, 1).counter()),
         has_labels: accepts(Rule::new().ct_label(&label(""))),
         // The transactions have loaded the module that has the setting.
         size: setting("max"),
     }
 });
 
+fn faster_than(per_second: u32) -> Rule {
+    Rule::new().rate_over(per_second, per_second / 4)
+}
+
+/// Returns the name of the chain that a project's new connections pass.
+pub(crate) fn chain_of(project: &str) -> String {
+    named("share", [project])
+}
+
+/// Returns a remote address that stays for each project of a patch, so that its chain stays too.
+pub(crate) fn neighbours(applied: &Isolation, old: &Isolation, new: &Isolation) -> BTreeMap<IpAddr, String> {
+    let mut changed: BTreeSet<&str> = old.projects().into_values().chain(new.projects().into_values()).collect();
+    let mut staying = BTreeMap::new();
+    for (address, id) in &applied.remote_projects {
+        if !old.remote_projects.contains_key(address) && changed.remove(id.as_str()) {
+            staying.insert(*address, id.clone());
+        }
+    }
+    staying
+}
+
 impl Family<'_> {
     /// Adds the chain that drops new connections of a project that has used its share or its rate.
     pub(super) fn add_connection_shares(&self, rules: &mut Ruleset) {
         let Some(size) = SUPPORT.size else { return };
-        let throttle = |limit: u32| SUPPORT.has_rate.then(|| discard(Rule::new().rate_over(limit, limit / 4)));
-        rules.chain(COMMON, None, throttle(RATES * rate(size)));
-        let mut owners = Vec::new();
-        for own in &self.wanted.isolation.containers {
-            let Some(project) = &own.project else { continue };
-            let start = u32::try_from(plan::spread(&[project.as_str()]) >> 33).expect("31 bits remain");
-            let list = Rule::new().random_from(start, (size / (SHARES * LIST_MAX)).max(1), R1);
-            let chain = named("share", [project.as_str()]);
-            let steps = [
-                throttle(rate(size)),
-                SUPPORT.has_count.then(|| discard(list.connections_over(LISTS, R1, LIST_MAX))),
-                SUPPORT.has_labels.then(|| Rule::new().ct_label(&label(project))),
-                Some(Rule::new().verdict(Verdict::Jump(COMMON))),
-            ];
-            rules.chain(&chain, None, steps.into_iter().flatten());
-            let jump = |key| Element { key, data: Data::Jump(chain.clone()), range_end: false };
-            let addresses = own.addresses.iter().filter(|address| self.has(**address));
-            owners.extend(addresses.copied().map(octets).map(jump));
+        if SUPPORT.has_rate {
+            rules.chain(COMMON, None, [faster_than(RATES * rate(size)).verdict(Verdict::Return), accept(Rule::new())]);
         }
+        let senders = self.wanted.isolation.projects();
+        for project in senders.values().copied().collect::<BTreeSet<&str>>() {
+            rules.chain(&chain_of(project), None, SUPPORT.share(project, size));
+        }
+        let owners = senders.into_iter().filter(|(address, _)| self.has(*address)).map(|(address, project)| Element {
+            key: octets(address),
+            data: Data::Jump(chain_of(project)),
+            range_end: false,
+        });
         let version = self.version;
         let projects = self.name("projects");
         rules.set(&projects, version.address, Kind::VerdictMap, owners);
-        // The kernel removes empty lists, so this set does not fill before the table.
-        rules.set(LISTS, Type::MARK, Kind::Dynamic(size), []);
+        if SUPPORT.has_count {
+            // The kernel removes empty lists, so this set does not fill before the table.
+            rules.set(LISTS, Type::MARK, Kind::Dynamic(size), []);
+        }
 
         let first = || version.rule().ct(ct::STATUS, R1).mask(R1, &ct::CONFIRMED.to_ne_bytes()).equals(R1, &[0; 4]);
         let sent = first().interface(meta::IIFNAME, &self.wanted.local.bridge);
-        let from_peer = first().interface_prefix(meta::IIFNAME, DEVICE);
-        let received = from_peer.header_in((version.source, version.length), &self.name("known"));
-        let chain = [(sent, version.source), (received, version.destination)]
-            .map(|(rule, offset)| rule.network_header(offset, version.length, R1).map(&projects, R1, 0));
+        let received = first().interface_prefix(meta::IIFNAME, DEVICE);
+        // Only the sender is charged, so that nobody can use up the share of a receiver.
+        let chain =
+            [sent, received].map(|rule| rule.network_header(version.source, version.length, R1).map(&projects, R1, 0));
         // This runs after the chains `networks` and `egress`.
         rules.chain(&self.name("shares"), filter(0, -143), chain);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_kernel_without_the_options_gets_no_rule_that_needs_them() {
+        let bare = Support { size: Some(4096), has_count: false, has_rate: false, has_labels: false };
+        assert!(bare.share("a", 4096).is_empty());
+        let labelling = Support { has_labels: true, ..bare };
+        assert_eq!(labelling.share("a", 4096), [Rule::new().ct_label(&label("a"))]);
+        assert_eq!(labelling.missing(), ["NFT_CONNLIMIT", "NFT_LIMIT"]);
     }
 }
