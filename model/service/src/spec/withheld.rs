@@ -1,6 +1,7 @@
 //! The stand-in that a worker gets for a spec that it does not run.
 
 use super::{PROJECT_LABEL, STACK_LABEL, ServiceSpec};
+use container::overlay::PROJECT_ID_LABEL;
 
 /// The unknown field of a template that holds the alias of the revision. The API refuses it.
 const REVISION: &str = "withheld_revision";
@@ -30,6 +31,7 @@ impl ServiceSpec {
         spec.template.container.hostname.clone_from(&self.template.container.hostname);
         spec.template.container.networks.clone_from(&self.template.container.networks);
         spec.template.container.labels.extend(self.project().map(|own| (PROJECT_LABEL.to_owned(), own.to_owned())));
+        spec.template.container.labels.extend(self.project_id().map(|id| (PROJECT_ID_LABEL.to_owned(), id.to_owned())));
         spec.template.extra.insert(REVISION.to_owned(), alias.into());
         spec
     }
@@ -50,5 +52,7 @@ mod tests {
         let mut spec = ServiceSpec::new("shop_db", "a");
         spec.template.container.labels.insert(PROJECT_LABEL.to_owned(), "shop".to_owned());
         assert_eq!(spec.withheld("current").accept().unwrap().spec.project(), Some("shop"));
+        spec.template.container.labels.insert(PROJECT_ID_LABEL.to_owned(), "1".to_owned());
+        assert_eq!(spec.withheld("current").project_id(), Some("1"));
     }
 }
