@@ -123,13 +123,20 @@ fn a_project_that_fills_the_disk_is_stopped_until_it_removes_the_data() {
 
     // Less than a twentieth stays free, but more than on a full disk.
     let filler = node.host.disk().path().join("volumes/test_data/_data/filler");
+    node.host.disk().flush();
     let free = Cmd::new("stat").args(["-f", "-c", "%a"]).arg(node.host.disk().path()).ok();
     let length = free.trim().parse::<u64>().unwrap() * 4096 - (20 << 20);
     let _ = Cmd::new("fallocate").arg(format!("--length={length}")).arg(&filler).ok();
-    eventually("the project is stopped, and its member learns the way out", PATIENCE, || {
-        let report = team.developer("service explain test_db").run().stdout;
-        (report.contains("shoal volume rm n1:VOLUME") && running("test").is_empty()).then_some(())
-    });
+    let await_stop = || {
+        eventually("the project is stopped, and its member learns the way out", PATIENCE, || {
+            let report = team.developer("service explain test_db").run().stdout;
+            (report.contains("shoal volume rm n1:VOLUME") && running("test").is_empty()).then_some(())
+        })
+    };
+    await_stop();
+    node.terminate();
+    node.up(None);
+    await_stop();
     assert_eq!(std::fs::metadata(&filler).unwrap().len(), length);
 
     let archive = team.mesh.client.root().join("empty.tar");

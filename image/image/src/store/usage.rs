@@ -2,7 +2,7 @@
 
 use rustix::fs::{AtFlags, CWD, Dir, FileType, Mode, OFlags, Statx, StatxFlags};
 use rustix::path::Arg;
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::ffi::CString;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
@@ -25,19 +25,23 @@ pub fn bytes_below(directory: &Path) -> u64 {
     of(std::fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())).total
 }
 
-/// Returns the bytes and the number of inodes that a directory and its entries take.
+/// Returns the bytes and the number of inodes that a directory and its entries take. Each entry
+/// takes one from `budget`, and the result is incomplete if that reaches zero.
 #[must_use]
-pub fn bytes_and_inodes(directory: &Path) -> [u64; 2] {
-    let mut bytes = stat(CWD, directory).map_or(0, |top| top.stx_blocks * 512);
-    let mut inodes = 1;
-    let mut linked = HashSet::new();
-    walk(directory, &mut |file: &Statx| {
-        if is_directory(file) || file.stx_nlink <= 1 || linked.insert(inode(file)) {
-            bytes += file.stx_blocks * 512;
-            inodes += 1;
-        }
-    });
-    [bytes, inodes]
+pub fn bytes_and_inodes(directory: &Path, budget: &mut u64) -> [u64; 2] {
+    // Each link counts for its fraction of the file, so that links take no memory.
+    const WHOLE: u128 = 1 << 32;
+    let mut sums = [0_u128; 2];
+    let mut count = |file: &Statx| {
+        let links = if is_directory(file) { 1 } else { u128::from(file.stx_nlink.max(1)) };
+        sums[0] += u128::from(file.stx_blocks) * 512 * WHOLE / links;
+        sums[1] += WHOLE / links;
+    };
+    if let Some(top) = stat(CWD, directory) {
+        count(&top);
+        walk(directory, budget, &mut count);
+    }
+    sums.map(|sum| u64::try_from(sum.div_ceil(WHOLE)).unwrap_or(u64::MAX))
 }
 
 /// Measures `paths` and their contents, ignoring missing and unreadable entries.
@@ -66,21 +70,22 @@ pub(crate) fn after(paths: impl IntoIterator<Item = PathBuf>, links_seen: &mut L
         usage.total += if seen == 1 { bytes } else { 0 };
         usage.exclusive += if seen == links { bytes } else { 0 };
     };
+    let mut budget = u64::MAX;
     for path in paths {
         if stat(CWD, &path).inspect(&mut count).is_some_and(|file| is_directory(&file)) {
-            walk(&path, &mut count);
+            walk(&path, &mut budget, &mut count);
         }
     }
     usage
 }
 
-/// Visits everything below `top`. The depth is not limited by the length of a path, the number of
-/// open files or the stack.
-fn walk(top: &Path, visit: &mut impl FnMut(&Statx)) {
-    let mut levels = Vec::from_iter(Level::read(CWD, top, visit));
-    while let Some(mut level) = levels.pop() {
+/// Visits up to `budget` entries below `top`. The depth is not limited by the length of a path, the
+/// number of open files or the stack.
+fn walk(top: &Path, budget: &mut u64, visit: &mut impl FnMut(&Statx)) {
+    let mut levels = Vec::from_iter(Level::read(CWD, top, budget, visit));
+    while let Some(mut level) = levels.pop().filter(|_| *budget > 0) {
         if let (Some(folder), Some(name)) = (&level.folder, level.below.pop()) {
-            let inner = Level::read(folder, name.as_c_str(), visit);
+            let inner = Level::read(folder, name.as_c_str(), budget, visit);
             if inner.is_some() && levels.len() >= OPEN_MAX {
                 level.folder = None;
             }
@@ -104,7 +109,7 @@ struct Level {
 
 impl Level {
     /// Opens a directory and visits its entries.
-    fn read(parent: impl AsFd, name: impl Arg, visit: &mut impl FnMut(&Statx)) -> Option<Self> {
+    fn read(parent: impl AsFd, name: impl Arg, budget: &mut u64, visit: &mut impl FnMut(&Statx)) -> Option<Self> {
         let folder = open(parent, name)?;
         let mut below = Vec::new();
         for entry in Dir::read_from(&folder).ok()?.map_while(Result::ok) {
@@ -112,6 +117,7 @@ impl Level {
             if matches!(name.to_bytes(), b"." | b"..") {
                 continue;
             }
+            *budget = budget.checked_sub(1)?;
             let Some(file) = stat(&folder, name) else { continue };
             visit(&file);
             below.extend(is_directory(&file).then(|| name.to_owned()));

@@ -1,12 +1,15 @@
 //! Stops the containers of a project that is filling a disk of this host, and refuses new ones.
 
+mod deleted;
 mod gauge;
 
 use crate::error::HostError;
 use ::engine::{Engine, EngineError};
 use container::overlay::{PROJECT_ID_LABEL, owner_id};
-use gauge::{Amounts, Gauge, Supply};
+use gauge::{Amounts, Gauge, Supply, UNCOUNTED};
+use kernel::file::Unsynced;
 use kernel::sync::locked;
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -23,9 +26,40 @@ const MEASURE_EVERY: Duration = Duration::from_secs(600);
 const MEASURE_LOW_EVERY: Duration = Duration::from_secs(5);
 /// A measurement that is not urgent waits this many times as long as the last one took.
 const REST_FACTOR: u32 = 20;
+/// The most names, descriptors and mappings of one project that a measurement reads. Without it, a
+/// project that keeps extending its tree would suspend the measurements of all.
+const ENTRIES_MAX: u64 = 10_000_000;
+/// The file of [`Saved`] in the data directory.
+const FILE: &str = "disk-shares.json";
+const VERSION: u32 = 1;
 
-/// The bytes and the inodes of each file system, by its device number.
-type ByDisk<T> = BTreeMap<u64, [T; 2]>;
+/// A file system with volumes or containers.
+#[derive(Debug)]
+struct Disk {
+    /// Its first folder in the data directory. Unlike `device`, this outlasts a reboot.
+    name: &'static str,
+    device: u64,
+    /// The bytes and the inodes.
+    supplies: [Supply; 2],
+}
+
+/// The gauges of bytes and inodes, by [`Disk::name`].
+type Gauges = BTreeMap<String, [Gauge; 2]>;
+
+/// A full disk cannot record a stop. A restarted node derives it again from the earlier gauges.
+#[derive(Debug, Serialize, Deserialize)]
+struct Saved {
+    version: u32,
+    gauges: Gauges,
+}
+
+/// The places where one project takes space.
+#[derive(Debug, Default)]
+struct Places {
+    folders: Vec<PathBuf>,
+    /// The id of each process, and the device of its writable layer.
+    processes: Vec<(i32, u64)>,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct DiskShares {
@@ -36,7 +70,11 @@ pub(super) struct DiskShares {
 
 #[derive(Debug, Default)]
 struct Measurements {
-    gauges: ByDisk<Gauge>,
+    gauges: Gauges,
+    /// The content of [`FILE`].
+    saved: Gauges,
+    /// The disks before the last one, which may have missed later changes.
+    disks: Vec<Disk>,
     /// The end and the duration of the last one.
     last: Option<(Instant, Duration)>,
 }
@@ -50,7 +88,7 @@ impl DiskShares {
     /// See [`crate::host::traits::Containers::enforce_disk_shares`].
     pub(super) fn enforce(&self, engine: &Engine) -> Result<BTreeSet<String>, EngineError> {
         let mut measurements = locked(&self.measurements);
-        if measurements.is_due(&supplies(engine)) {
+        if measurements.is_due(&disks(engine)) {
             let found = measurements.take(engine)?;
             *locked(&self.stopped) = found;
         }
@@ -66,45 +104,90 @@ impl DiskShares {
                 tracing::warn!("failed to kill {}, whose project fills the disk: {error}", found.record.name);
             }
         }
+        measurements.save(&engine.roots().data.join(FILE));
         Ok(stopped)
     }
 }
 
 impl Measurements {
-    fn is_due(&self, supplies: &ByDisk<Supply>) -> bool {
+    fn is_due(&self, disks: &[Disk]) -> bool {
         let Some((end, duration)) = self.last else { return true };
         let age = end.elapsed();
         let has_rested = age >= duration * REST_FACTOR;
-        let wants = |(gauge, supply): (&Gauge, &Supply)| match (gauge.is_stale(*supply), supply.is_low()) {
+        let wants = |(supply, earlier): (Supply, Supply)| match (supply.differs_from(earlier), supply.is_low()) {
             (true, true) => true,
             (true, false) => has_rested,
             (false, true) => has_rested && age >= MEASURE_LOW_EVERY,
             (false, false) => has_rested && age >= MEASURE_EVERY,
         };
-        supplies.iter().any(|(disk, own)| self.gauges.get(disk).is_none_or(|gauges| gauges.iter().zip(own).any(wants)))
+        disks.iter().zip(&self.disks).any(|(now, then)| now.supplies.into_iter().zip(then.supplies).any(wants))
+            || disks.len() != self.disks.len()
+    }
+
+    /// Saves changed gauges. The disk monitor reports a failing disk, and the next round retries.
+    fn save(&mut self, path: &Path) {
+        if self.gauges != self.saved {
+            let saved = Saved { version: VERSION, gauges: self.gauges.clone() };
+            if kernel::file::save_unsynced(path, &saved, Unsynced::OldSuffices).is_ok() {
+                self.saved = saved.gauges;
+            }
+        }
     }
 
     /// Measures all projects, and returns the ids of those above their share.
     fn take(&mut self, engine: &Engine) -> Result<BTreeSet<String>, EngineError> {
-        let start = Instant::now();
-        let mut stored: ByDisk<Amounts> = BTreeMap::new();
-        for (id, folder) in folders(engine)? {
-            let Some(disk) = device(&folder) else { continue };
-            let used = image::store::bytes_and_inodes(&folder);
-            for (amounts, amount) in stored.entry(disk).or_default().iter_mut().zip(used) {
-                *amounts.entry(id.clone()).or_default() += amount;
-            }
+        if self.last.is_none()
+            && let Ok(Saved { version: VERSION, gauges }) = kernel::file::load(&engine.roots().data.join(FILE))
+        {
+            self.saved.clone_from(&gauges);
+            self.gauges = gauges;
         }
+        let start = Instant::now();
+        let before = disks(engine);
+        let stored: Vec<_> = places(engine)?.into_iter().map(|(id, own)| (id, own.measure())).collect();
+        self.disks = before;
         self.last = Some((Instant::now(), start.elapsed()));
         let mut found = BTreeSet::new();
         // The free space is read last, so that no baseline includes a part of the reserve.
-        for (disk, own) in supplies(engine) {
-            let gauges = self.gauges.entry(disk).or_default().iter_mut();
-            for ((gauge, supply), amounts) in gauges.zip(own).zip(stored.remove(&disk).unwrap_or_default()) {
-                found.extend(gauge.judge(supply, amounts));
+        for disk in disks(engine) {
+            for (index, gauge) in self.gauges.entry(disk.name.to_owned()).or_default().iter_mut().enumerate() {
+                let amounts: Amounts =
+                    stored.iter().filter_map(|(id, own)| Some((id.clone(), own.get(&disk.device)?[index]))).collect();
+                found.extend(gauge.judge(disk.supplies[index], amounts));
             }
         }
+        // A node without projects writes no file.
+        self.gauges.retain(|_, own| own[0] != Gauge::default());
         Ok(found)
+    }
+}
+
+impl Places {
+    /// Returns the bytes and the inodes on each device.
+    fn measure(&self) -> BTreeMap<u64, [u64; 2]> {
+        let mut budget = ENTRIES_MAX;
+        let mut sums = BTreeMap::<u64, [u64; 2]>::new();
+        let mut add = |disk: u64, used: [u64; 2]| {
+            for (sum, amount) in sums.entry(disk).or_default().iter_mut().zip(used) {
+                *sum = sum.saturating_add(amount);
+            }
+        };
+        // In this order, a file that is deleted meanwhile does not count twice.
+        let mut files = deleted::Files::new();
+        for &(pid, layer) in &self.processes {
+            deleted::collect(pid, layer, &mut budget, &mut files);
+        }
+        for ((disk, _), bytes) in files {
+            add(disk, [bytes, 1]);
+        }
+        for folder in &self.folders {
+            let Some(disk) = device(folder) else { continue };
+            add(disk, image::store::bytes_and_inodes(folder, &mut budget));
+        }
+        if budget == 0 {
+            sums.values_mut().for_each(|sum| sum.fill(UNCOUNTED));
+        }
+        sums
     }
 }
 
@@ -113,33 +196,43 @@ fn device(path: &Path) -> Option<u64> {
 }
 
 /// Reads the file systems of volumes and containers. The disk monitor reports an unreadable one.
-fn supplies(engine: &Engine) -> ByDisk<Supply> {
-    let read = |name: &str| {
+fn disks(engine: &Engine) -> Vec<Disk> {
+    let read = |name: &'static str| {
         let path = engine.roots().data.join(name);
         let folder = path.ancestors().find(|folder| folder.exists())?;
         let disk = rustix::fs::statvfs(folder).ok()?;
         let [free, size] = [disk.f_bavail, disk.f_blocks].map(|blocks| blocks.saturating_mul(disk.f_frsize));
         let bytes = Supply { free, reserve: RESERVE_BYTES_MAX.min(size / 10) };
         let inodes = Supply { free: disk.f_favail, reserve: RESERVE_INODES_MAX.min(disk.f_files / 10) };
-        Some((device(folder)?, [bytes, inodes]))
+        Some(Disk { name, device: device(folder)?, supplies: [bytes, inodes] })
     };
-    ["volumes", "containers"].into_iter().filter_map(read).collect()
+    let mut found: Vec<_> = ["volumes", "containers"].into_iter().filter_map(read).collect();
+    found.dedup_by_key(|disk| disk.device);
+    found
 }
 
-/// Lists the folders of the projects' containers, volumes and mirrors, each with its project's id.
-fn folders(engine: &Engine) -> Result<Vec<(String, PathBuf)>, EngineError> {
+/// Lists the containers, volumes and mirrors of each project, by its id.
+fn places(engine: &Engine) -> Result<BTreeMap<String, Places>, EngineError> {
     let volumes = engine.volumes();
-    let mut folders = super::volumes::project_mirrors(&volumes);
+    let mut places = BTreeMap::<String, Places>::new();
+    for (id, folder) in super::volumes::project_mirrors(&volumes) {
+        places.entry(id).or_default().folders.push(folder);
+    }
     let mut owners = BTreeMap::new();
     for found in engine.all()?.0 {
         let Some(id) = owner_id(&found.record.config) else { continue };
         owners.insert(found.id().to_owned(), id.clone());
-        folders.push((id, found.data));
+        let own = places.entry(id).or_default();
+        if let Some(layer) = device(&found.data).filter(|_| found.state.status.is_active()) {
+            own.processes.extend(engine.processes(&found).into_iter().map(|pid| (pid, layer)));
+        }
+        own.folders.push(found.data);
     }
     for volume in volumes.list()?.into_iter().filter(|volume| volume.options.is_empty()) {
         // An anonymous volume has no label.
-        let owner = volume.labels.get(PROJECT_ID_LABEL).or_else(|| owners.get(&volume.maker));
-        folders.extend(owner.map(|id| (id.clone(), volumes.path(&volume))));
+        if let Some(id) = volume.labels.get(PROJECT_ID_LABEL).or_else(|| owners.get(&volume.maker)) {
+            places.entry(id.clone()).or_default().folders.push(volumes.path(&volume));
+        }
     }
-    Ok(folders)
+    Ok(places)
 }

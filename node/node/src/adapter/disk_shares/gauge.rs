@@ -1,9 +1,13 @@
 //! Decides which projects have taken too much of the last bytes or inodes of a file system.
 
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// The amounts that projects store, by their ids.
 pub(super) type Amounts = BTreeMap<String, u64>;
+
+/// The amount of a project with too many files to count. It exceeds every share.
+pub(super) const UNCOUNTED: u64 = u64::MAX;
 
 /// The free amount of one resource, and the amount below which the growth of projects counts.
 #[derive(Debug, Clone, Copy)]
@@ -17,41 +21,49 @@ impl Supply {
         self.free < self.reserve
     }
 
-    /// Returns the growth for which no project is stopped, even if others have taken all the rest.
+    /// Returns true if so much has changed since `earlier` that a measurement is due.
+    pub(super) fn differs_from(self, earlier: Self) -> bool {
+        self.free.abs_diff(earlier.free) > self.tolerance() / 2
+    }
+
+    /// Returns the growth that stays allowed to a project when others take all the rest.
     fn tolerance(self) -> u64 {
         self.reserve / 16
     }
 }
 
 /// The measurements of one resource of one file system.
-#[derive(Debug, Default)]
-pub(super) struct Gauge {
-    /// The last measurement with the whole reserve free, or else the first one.
-    baseline: Option<Amounts>,
-    /// The free amount at the last measurement.
-    free: u64,
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Gauge(BTreeMap<String, Share>);
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Share {
+    /// The project's amount when the whole reserve was last free.
+    baseline: u64,
+    /// The amount that stays allowed, whatever others write.
+    granted: u64,
 }
 
 impl Gauge {
-    /// Returns true if so much has changed that a measurement is due.
-    pub(super) fn is_stale(&self, supply: Supply) -> bool {
-        supply.free.abs_diff(self.free) > supply.tolerance() / 2
-    }
-
     /// Takes a measurement. Once half of the reserve is gone, returns the projects that have grown
-    /// by more than is left.
+    /// by more than is left. Only its own growth takes a project over its limit.
     pub(super) fn judge(&mut self, supply: Supply, amounts: Amounts) -> Vec<String> {
-        self.free = supply.free;
-        let Some(baseline) = self.baseline.as_ref().filter(|_| supply.is_low()) else {
-            self.baseline = Some(amounts);
-            return Vec::new();
-        };
-        if supply.free >= supply.reserve / 2 {
-            return Vec::new();
+        self.0.retain(|id, _| amounts.contains_key(id));
+        let mut stopped = Vec::new();
+        for (id, amount) in amounts {
+            let share = self.0.entry(id.clone()).or_default();
+            let fair = share.baseline.saturating_add(supply.free.max(supply.tolerance()));
+            let limit = if supply.free < supply.reserve / 2 { fair.max(share.granted) } else { u64::MAX };
+            if amount > limit {
+                stopped.push(id);
+            } else if amount != UNCOUNTED {
+                share.granted = limit.min(amount.saturating_add(supply.tolerance()));
+                if !supply.is_low() {
+                    share.baseline = amount;
+                }
+            }
         }
-        let allowed = supply.free.max(supply.tolerance());
-        let limit = |id: &str| baseline.get(id).copied().unwrap_or(0).saturating_add(allowed);
-        amounts.into_iter().filter(|(id, amount)| *amount > limit(id)).map(|(id, _)| id).collect()
+        stopped
     }
 }
 
@@ -78,8 +90,26 @@ mod tests {
     #[test]
     fn a_project_gets_half_of_the_rest_of_a_well_filled_disk() {
         let gauge = &mut Gauge::default();
+        assert_eq!(stopped(gauge, 2_000, 9_000, 0), "");
         assert_eq!(stopped(gauge, 600, 9_000, 0), "");
         assert_eq!(stopped(gauge, 300, 9_000, 300), "");
         assert_eq!(stopped(gauge, 290, 9_000, 310), "hog");
+    }
+
+    #[test]
+    fn only_its_own_growth_stops_a_project_that_grew_into_the_reserve() {
+        let gauge = &mut Gauge::default();
+        assert_eq!(stopped(gauge, 1_600, 9_000, 0), "");
+        assert_eq!(stopped(gauge, 850, 9_750, 0), "");
+        assert_eq!(stopped(gauge, 200, 9_760, 640), "hog");
+        assert_eq!(stopped(gauge, 120, 9_840, 640), "hog");
+        assert_eq!(stopped(gauge, 100, 9_860, 640), "database hog");
+    }
+
+    #[test]
+    fn too_many_files_hide_no_growth() {
+        let gauge = &mut Gauge::default();
+        assert_eq!(stopped(gauge, 2_000, 9_000, UNCOUNTED), "");
+        assert_eq!(stopped(gauge, 700, 9_000, UNCOUNTED), "hog");
     }
 }
