@@ -13,6 +13,7 @@ cases! { "namespaces":
     a_pid_namespace_is_joined_by_path,
     hostname_and_domainname_are_set ["runc": "1.1 predates domainname"],
     a_user_namespace_has_its_mappings,
+    the_last_free_process_is_usable_in_a_user_namespace ["runc": "1.1 requires ID mappings to join a user namespace", "crun": "1.8 requires ID mappings to join a user namespace"],
     a_user_namespace_is_joined_beside_a_network_that_it_does_not_own ["runc": "1.1 requires ID mappings to join a user namespace", "crun": "1.8 requires ID mappings to join a user namespace"],
     an_idmapped_bind_takes_the_map_of_a_joined_user_namespace ["runc": "1.1 predates idmapped mounts", "crun": "1.8 uses a different syntax for the idmap option"],
     bind_source_may_be_inside_an_earlier_mount_with_a_user_namespace ["runc": "1.1 opens all sources first"],
@@ -128,7 +129,16 @@ fn a_user_namespace_is_joined_by_path(subject: &Subject) {
     bundle.config["linux"]["namespaces"].as_array_mut().expect("a list").push(json!({"type": "user", "path": path}));
     let theirs = std::fs::read_link(path).expect("the first container lives");
     assert_eq!(subject.report(&bundle)["namespaces"]["user"], json!(theirs));
-    // The runtime's own processes do not count towards the limit.
+}
+
+fn the_last_free_process_is_usable_in_a_user_namespace(subject: &Subject) {
+    let (_first, container, path) = with_users(subject);
+    let _ = container.subject_cmd(["update", "--pids-limit", "2", &container.id]).ok();
+    let cgroups = |pid: &str| container.exec(&["cat", &format!("/proc/{pid}/cgroup")]).expect_success().stdout;
+    assert_eq!(cgroups("self"), cgroups("1"));
+    let mut bundle = Bundle::new(&["probe", "true"]);
+    open_to_all(bundle.path());
+    bundle.config["linux"]["namespaces"].as_array_mut().expect("a list").push(json!({"type": "user", "path": path}));
     bundle.config["linux"]["resources"]["pids"] = json!({"limit": 1});
     let _ = subject.run(&bundle).expect_success();
 }

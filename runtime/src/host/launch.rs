@@ -284,9 +284,7 @@ fn build(
         become_process::describe(&plan.process, procfs)?;
         parent::hide()
     };
-    // An intermediate process in the cgroup would use up a limit of one, so init is moved there.
-    let is_alone = matches!(resources.pids.as_ref().and_then(|pids| pids.limit), Some(0 | 1));
-    let cgroup_fd = place.as_ref().map(AsFd::as_fd).filter(|_| !(is_alone && plan.namespaces.intermediate()));
+    let cgroup_fd = place.as_ref().map(AsFd::as_fd);
     let (spawned, placed) = parent::spawn(&plan.namespaces, joins, procfs, cgroup_fd, conceal, |joins| {
         let (channel, listener, console, root, sources, env, tasks) =
             ends.take().expect("only the child runs this, once");

@@ -226,6 +226,12 @@ fn through_intermediate(
             let pidfd = pidfd_open(pid).during(|| "open the new process")?;
             Ok((Spawned { pid, pidfd }, placed))
         }
+        // The intermediate process took the last slot of `pids.max`. Try again outside the cgroup,
+        // and let the caller move the new process there.
+        Some(FromChild::Failed(Error::Failed { errno: libc::EAGAIN, .. })) if placed => {
+            drop(from_intermediate);
+            through_intermediate(None, spawn_child, child)
+        }
         Some(FromChild::Failed(error)) => Err(error),
         _ => Err(Error::state("unable to start container process: the intermediate process exited")),
     }
