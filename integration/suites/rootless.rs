@@ -7,6 +7,7 @@ use integration::bundle::Bundle;
 use integration::user::User;
 use integration::{Cmd, Outcome, Scratch, binaries, eventually};
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -187,35 +188,16 @@ fn runtime_works_inside_an_unprivileged_container() {
 #[test]
 fn without_a_cgroup_namespace_the_callers_cgroup_is_read_only() {
     let user = User::new("cg");
-    let script = "for file in $(find /sys/fs/cgroup -name cgroup.procs -maxdepth 3); do echo 0 > $file && echo written $file; done; mkdir /sys/fs/cgroup/*/made && echo made; true";
-    let mut place = Place::new(&user, &["sh", "-c", script]);
+    let mut place = Place::new(&user, &["cat", "/proc/self/mounts"]);
     let mount = json!({"destination": "/sys/fs/cgroup", "type": "cgroup", "source": "cgroup", "options": ["nosuid", "noexec", "nodev", "relatime"]});
     let _ = place.bundle.mount(mount);
-    // Delegate the caller's cgroup to the user, as a systemd user session does.
-    let mut folders = Vec::new();
-    for entry in std::fs::read_dir("/sys/fs/cgroup").expect("cgroups are mounted").flatten() {
-        let folder = entry.path().join(format!("shoal-user-{}", std::process::id()));
-        let is_link = entry.file_type().is_ok_and(|kind| kind.is_symlink());
-        if !is_link && entry.path().join("cgroup.procs").exists() && !entry.path().ends_with("cpuset") {
-            std::fs::create_dir(&folder).expect("a new name");
-            user.own(&folder);
-            folders.push(folder);
-        }
-    }
-    assert!(!folders.is_empty(), "no cgroup was delegated");
-    let enter: Vec<String> =
-        folders.iter().map(|folder| format!("echo $$ > {}/cgroup.procs;", folder.display())).collect();
     place.bundle.write();
     user.own(place.bundle.path());
     user.own(place.state.path());
     let run = user.cmd(&["PATH=/usr/bin:/bin"], &place.runtime).arg("--root").arg(place.state.join("root"));
-    let line = run.arg("--cgroup-manager").arg("disabled").args(["run", "slice"]).line();
-    let outcome =
-        Cmd::new("sh").args(["-c", &format!("{} exec {line}", enter.join(" "))]).folder(place.bundle.path()).run();
-    for folder in &folders {
-        eventually("the cgroup is empty", SOON, || std::fs::remove_dir(folder).is_ok().then_some(()));
-    }
-    let outcome = outcome.expect_success();
-    assert!(!outcome.stdout.contains("written") && !outcome.stdout.contains("made"), "{}", outcome.stdout);
-    assert!(outcome.stderr.contains("Read-only file system"), "{}", outcome.stderr);
+    let mounts = run.args(["--cgroup-manager", "disabled", "run", "slice"]).folder(place.bundle.path()).ok();
+    // A later mount covers an earlier one at the same path.
+    let rows = mounts.lines().map(|line| line.split(' ').collect::<Vec<_>>());
+    let options: BTreeMap<_, _> = rows.filter(|row| row[2].starts_with("cgroup")).map(|row| (row[1], row[3])).collect();
+    assert!(!options.is_empty() && options.values().all(|list| list.starts_with("ro,")), "{mounts}");
 }

@@ -230,3 +230,16 @@ pub(crate) fn linux_of(spec: &Spec) -> &Linux {
     static EMPTY: LazyLock<Linux> = LazyLock::new(Default::default);
     spec.linux.as_ref().unwrap_or_else(|| &EMPTY)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mappings_are_limited_to_the_kernels_number() {
+        let mapping = |id: u32| LinuxIdMapping { container_id: id, host_id: id, size: 1 };
+        let mappings: Vec<_> = (0..).map(mapping).take(MAP_LINES_MAX + 1).collect();
+        assert!(ranges("linux.uidMappings", &mappings[1..]).is_ok());
+        assert!(ranges("linux.uidMappings", &mappings).is_err());
+    }
+}

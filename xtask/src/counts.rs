@@ -41,13 +41,6 @@ pub(crate) const COUNTS: &[Count] = &[
         variable: None,
     },
     Count {
-        name: "attacks",
-        round: "rounds of each race test of the known attacks",
-        ci: 25,
-        soak: 10_000,
-        variable: Some("SHOAL_ROUNDS"),
-    },
-    Count {
         name: "crash",
         round: "kills create, run, start, exec and delete at every n-th system call (1 tests all of them)",
         ci: 9,

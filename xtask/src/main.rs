@@ -50,7 +50,7 @@ const HELP: &str = "cargo xtask COMMAND
   dockerd               install dockerd 28.5, buildx and compose 5.5 for the soak tests, into target/clients
   corpus [FOLDER]       compare `shoal compose config` with docker compose on every YAML file below FOLDER;
                         by default on the public files of integration/corpus/public.tsv, which it fetches
-  soak NAME [--count N] run a CI test with many more iterations (attacks: --minutes M ends it sooner, --write)
+  soak NAME [--count N] run a CI test with many more iterations
   sim --seeds N         the simulator over N seeds (--seed S replays one; --nodes K; --services); --inject CLASS|all: inject
                         a bug and show the checkers' reports; --figures [N]: mesh benchmark results;
                         --scale N: the cost for one of N nodes

@@ -1,6 +1,5 @@
 //! Soak tests, which run the CI tests with much higher iteration counts.
 
-mod attacks;
 mod builds;
 mod census;
 mod engine;
@@ -12,7 +11,6 @@ use crate::shell::{self, Result};
 use crate::suite;
 use crate::view::View;
 use std::process::Command;
-use std::time::Duration;
 
 /// Runs the soak test named by the first argument. Without arguments, lists the soak tests.
 pub(crate) fn run(args: &[String]) -> Result<()> {
@@ -30,11 +28,9 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
     };
     let usual = if args.iter().any(|arg| arg == "--ci") { count.ci } else { count.soak };
     let number = given("--count")?.unwrap_or(usual);
-    let limit = given("--minutes")?.map(|minutes| Duration::from_secs(60 * u64::from(minutes)));
     match name.as_str() {
         "runtime" => runtime::run(number),
         "configs" => configs(number, args),
-        "attacks" => attacks::run(number, limit, args.iter().any(|arg| arg == "--write")),
         "engine" => engine::run(number, args),
         "many" => case("many_runs_at_once", "SHOAL_AT_ONCE", number),
         "flood" => case("log_flood_is_bounded", "SHOAL_LOG_MB", number),

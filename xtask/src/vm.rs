@@ -52,7 +52,7 @@ impl Drop for Folder {
 /// Quotes a command for the shell and prepends the environment variables that tests need.
 fn line(command: &[String]) -> String {
     let quoted = |word: &str| format!("'{}'", word.replace('\'', r"'\''"));
-    let names = ["SHOAL_BIN_DIR", "SHOAL_ROUNDS", "SHOAL_TEST_CACHE", "SHOAL_TIME_SCALE", "RUST_BACKTRACE"];
+    let names = ["SHOAL_BIN_DIR", "SHOAL_TEST_CACHE", "SHOAL_TIME_SCALE", "RUST_BACKTRACE"];
     let env =
         names.iter().filter_map(|name| std::env::var(name).ok().map(|value| format!("{name}={} ", quoted(&value))));
     let words = command.iter().map(|word| quoted(word)).collect::<Vec<_>>().join(" ");

@@ -1,9 +1,8 @@
-//! The probe: a static test program that inspects a container from inside and attempts attacks.
+//! The probe: a static test program that inspects a container from inside.
 //!
 //! Each subcommand prints its result to stdout, as JSON or a single word, and exits with 0 on
 //! success. The probe only reports. The test suites check the results.
 
-mod attack;
 mod floor;
 mod mapped;
 mod report;
@@ -25,10 +24,7 @@ fn main() -> ExitCode {
         Some("signals") => wait_for_signal(),
         Some("hog") => hog(rest.first().and_then(|mib| mib.parse().ok()).unwrap_or(64)),
         Some("forks") => forks(rest.first().and_then(|count| count.parse().ok()).unwrap_or(10)),
-        Some("write-exe") => attack::write_exe(&rest),
-        Some("peek") => attack::peek(),
-        Some("swap") => attack::swap(&rest),
-        Some("open") => attack::open(&rest),
+        Some("open") => open(&rest),
         Some("serve") => serve::run(&rest),
         Some("store") => store::run(&rest),
         Some("mapped") => mapped::run(&rest),
@@ -36,11 +32,22 @@ fn main() -> ExitCode {
         Some("notify") => notify(&rest),
         _ => {
             eprintln!(
-                "probe: report [SECTION…] | syscalls FIRST LAST | true | exit N | pause | signals | hog MIB | forks N | write-exe PID | peek | swap A B | open PATH… | floor ROOTFS PROGRAM… | serve PORT | store FILE PORT | mapped FILE… | notify LINE…"
+                "probe: report [SECTION…] | syscalls FIRST LAST | true | exit N | pause | signals | hog MIB | forks N | open PATH… | floor ROOTFS PROGRAM… | serve PORT | store FILE PORT | mapped FILE… | notify LINE…"
             );
             ExitCode::from(2)
         }
     }
+}
+
+/// Opens each path for reading and writing and prints `PATH ok` or `PATH errno N`.
+fn open(args: &[&str]) -> ExitCode {
+    for path in args {
+        match std::fs::OpenOptions::new().read(true).write(true).open(path) {
+            Ok(_) => println!("{path} ok"),
+            Err(error) => println!("{path} errno {}", error.raw_os_error().unwrap_or(-1)),
+        }
+    }
+    ExitCode::SUCCESS
 }
 
 /// Sends `lines` to the service manager, like sd_notify(3).

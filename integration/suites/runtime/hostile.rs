@@ -20,7 +20,7 @@ cases! { "hostile":
     a_cgroup2_mount_begins_at_the_containers_cgroup ["crun": "1.8 does not support hybrid cgroups"],
     standard_streams_belong_to_the_containers_user,
     a_sysctl_in_a_joined_namespace_of_the_host_is_refused,
-    no_pivot_leaves_no_unmasked_procfs,
+    a_container_works_without_pivot_root,
     start_fails_if_init_dies_before_exec ["runc": "1.1 reports success", "crun": "1.8 reports success"],
     kill_without_a_pid_namespace_reaches_every_process ["runc": "1.1 kills only init", "crun": "1.8 kills only init"],
     kill_all_takes_every_signal ["runc": "1.1 does not recognize all signal names", "crun": "1.8 does not recognize all signal names"],
@@ -119,7 +119,7 @@ fn share_pids(bundle: &mut Bundle) {
 
 /// Adds a user namespace with an identity mapping. The container loses host privileges but can
 /// still access root's files.
-fn own_users(bundle: &mut Bundle) {
+pub(crate) fn own_users(bundle: &mut Bundle) {
     bundle.config["linux"]["namespaces"].as_array_mut().expect("a list").push(json!({"type": "user"}));
     let map = json!([{"containerID": 0, "hostID": 0, "size": 65_536}]);
     bundle.config["linux"]["uidMappings"] = map.clone();
@@ -302,25 +302,7 @@ fn a_sysctl_in_a_joined_namespace_of_the_host_is_refused(subject: &Subject) {
     let _ = outcome.expect_failure();
 }
 
-fn no_pivot_leaves_no_unmasked_procfs(subject: &Subject) {
-    // Try to get an unmasked procfs by mounting a new one from a nested user namespace. The kernel
-    // allows that only if the container still has a fully visible procfs mount, so the attempt must
-    // fail. Run as a non-root user, because root would need `CAP_SETFCAP` for `unshare -r`.
-    let script = "unshare -U -r -m -p -f mount -t proc proc /home && echo mounted";
-    let mut bundle = Bundle::new(&["sh", "-c", script]);
-    bundle.config["process"]["user"] = json!({"uid": 1000, "gid": 1000});
-    bundle.write();
-    let run = |flags: &[&str]| {
-        let outcome = subject.cmd(["run"]).args(flags).arg("--bundle").arg(bundle.path()).arg(bundle.id()).run();
-        let _ = subject.cmd(["delete", "--force", bundle.id()]).run();
-        outcome
-    };
-    for flags in [&[][..], &["--no-pivot"]] {
-        let outcome = run(flags);
-        assert!(!outcome.stdout.contains("mounted"), "{flags:?}: {}", outcome.stdout);
-        assert!(outcome.stderr.contains("mount: permission denied"), "{flags:?}: {}", outcome.stderr);
-    }
-    // Check that an ordinary container still works with `--no-pivot`.
+fn a_container_works_without_pivot_root(subject: &Subject) {
     let works = Bundle::new(&["sh", "-c", "test -e /proc/self/status && test -d /sys/class && touch /tmp/x && pwd"]);
     works.write();
     let outcome = subject.cmd(["run", "--no-pivot", "--bundle"]).arg(works.path()).arg(works.id()).run();

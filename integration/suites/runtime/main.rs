@@ -20,12 +20,12 @@ mod mounts;
 mod namespaces;
 mod notify;
 mod process;
-mod raced;
 mod runc_compat;
 mod seccomp;
 mod security;
 mod subject;
 mod terminal;
+mod traced;
 
 use case::Case;
 use libtest_mimic::{Arguments, Failed, Trial};
@@ -73,7 +73,7 @@ fn all() -> Vec<Case> {
         security::CASES,
         details::CASES,
         hostile::CASES,
-        raced::CASES,
+        traced::CASES,
         bad_input::CASES,
         extras::CASES,
         runc_compat::CASES,
