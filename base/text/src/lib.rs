@@ -6,6 +6,7 @@ pub mod hash;
 pub mod path;
 pub mod prometheus;
 pub mod quantity;
+pub mod regex;
 pub mod template;
 pub mod time;
 pub mod wildcard;
