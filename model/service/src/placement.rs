@@ -31,7 +31,7 @@ impl Constraint {
         match (&self.test, value) {
             (Test::IsSet, value) => value.is_some(),
             (Test::Differ(_) | Test::NoMatch(_), None) => true,
-            (_, None) => false,
+            (Test::TooCostly, _) | (_, None) => false,
             (Test::Equal(wanted), Some(value)) => value == wanted,
             (Test::Differ(wanted), Some(value)) => value != wanted,
             (Test::Match(regex), Some(value)) => regex.is_match(value),

@@ -434,7 +434,7 @@ impl ServiceSpec {
                 return Err(self.error(field, reason));
             }
         }
-        let constraints = parse_all::<Constraint>(&self.placement.constraints)
+        let constraints = Constraint::parse_all(&self.placement.constraints)
             .map_err(|reason| self.error("placement.constraints", reason))?;
         let preferences = parse_all::<Preference>(&self.placement.preferences)
             .map_err(|reason| self.error("placement.preferences", reason))?;
@@ -454,7 +454,16 @@ impl ServiceSpec {
             return Err(self.error(field, "not supported in services"));
         }
         self.check_placeholders()?;
+        self.check_constraints()?;
         self.accept()
+    }
+
+    /// Rejects constraints whose regular expressions are too large. Call this only for user input,
+    /// because a stored spec must stay readable.
+    pub fn check_constraints(&self) -> Result<(), ServiceError> {
+        Constraint::parse_all(&self.placement.constraints)
+            .and_then(|all| all.iter().try_for_each(Constraint::check_cost))
+            .map_err(|reason| self.error("placement.constraints", reason))
     }
 
     /// Applies the stricter naming rules for newly created services. A stored service that breaks

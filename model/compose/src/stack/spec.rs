@@ -105,7 +105,9 @@ pub(super) fn validate(spec: &ServiceSpec, keys: &mut Keys<'_>) {
     for field in spec.template.container.unsupported_in_services() {
         keys.fail(key_of(field), "not supported in services");
     }
-    if let Err(error) = spec.check_placeholders().and_then(|()| spec.clone().accept()) {
+    if let Err(error) =
+        spec.check_placeholders().and_then(|()| spec.check_constraints()).and_then(|()| spec.clone().accept())
+    {
         keys.fail(key_of(&error.field), error.reason);
     }
     if let Some(warning) = spec.order_warning() {

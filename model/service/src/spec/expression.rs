@@ -1,14 +1,23 @@
 //! Parses placement constraints (`node.labels.disk == ssd`) and spread preferences (`node.site`).
 //! The module `placement` evaluates them.
 
-use regex_lite::Regex;
+use regex_lite::{Regex, RegexBuilder};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
+use std::sync::{Arc, Mutex, PoisonError};
+use text::regex::{Budget, Cost, TooCostly};
 use thiserror::Error;
 
 /// Maximum length of a placement constraint. The limit bounds the cost of evaluating it for every
 /// node.
 const EXPRESSION_BYTES_MAX: usize = 1_024;
+/// The budget for all regular expressions of one spec, which every node evaluates.
+const REGEX_BUDGET: Budget = Budget::lite(2_048);
+/// A second bound on one compiled regular expression, which does not rely on the estimate.
+const REGEX_BYTES_MAX: usize = 256 << 10;
+/// Maximum number of results that a regular expression keeps: one for each node of a large mesh.
+const RESULTS_MAX: usize = 2_048;
 
 /// Property of a node that an expression compares.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -78,10 +87,39 @@ pub(crate) enum Test {
     Equal(String),
     Differ(String),
     Order(&'static str, String),
-    Match(Box<Regex>),
-    NoMatch(Box<Regex>),
+    Match(Arc<Pattern>),
+    NoMatch(Arc<Pattern>),
+    /// A regular expression beyond the budget, which an earlier build stored. No node meets it.
+    TooCostly,
     In(Vec<String>),
     IsSet,
+}
+
+/// A regular expression. It keeps its results instead of its compiled form, because the scheduler
+/// tests the same few values for each replica, and holds many services and revisions.
+#[derive(Debug)]
+pub(crate) struct Pattern {
+    text: String,
+    results: Mutex<BTreeMap<String, bool>>,
+}
+
+impl Pattern {
+    fn compile(&self) -> Option<Regex> {
+        RegexBuilder::new(&self.text).size_limit(REGEX_BYTES_MAX).build().ok()
+    }
+
+    pub(crate) fn is_match(&self, value: &str) -> bool {
+        let mut results = self.results.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(known) = results.get(value) {
+            return *known;
+        }
+        if results.len() >= RESULTS_MAX {
+            results.clear();
+        }
+        let found = self.compile().is_some_and(|regex| regex.is_match(value));
+        results.insert(value.to_owned(), found);
+        found
+    }
 }
 
 /// A placement constraint: a node property and a condition on it.
@@ -108,6 +146,28 @@ impl FromStr for Constraint {
     type Err = ExpressionError;
 
     fn from_str(text: &str) -> Result<Self, ExpressionError> {
+        let mut budget = REGEX_BUDGET;
+        let constraint = Self::parse(text, &mut budget)?;
+        constraint.check_cost().map(|()| constraint)
+    }
+}
+
+impl Constraint {
+    /// Parses the constraints of one spec. A user's input also needs [`Self::check_cost`].
+    pub(super) fn parse_all(texts: &[String]) -> Result<Vec<Self>, ExpressionError> {
+        let mut budget = REGEX_BUDGET;
+        texts.iter().map(|text| Self::parse(text, &mut budget)).collect()
+    }
+
+    /// Fails if the regular expression did not fit the budget.
+    pub(super) fn check_cost(&self) -> Result<(), ExpressionError> {
+        match self.test {
+            Test::TooCostly => Err(ExpressionError { text: self.shown.clone(), reason: TooCostly::REASON }),
+            _ => Ok(()),
+        }
+    }
+
+    fn parse(text: &str, budget: &mut Budget) -> Result<Self, ExpressionError> {
         let fail = |reason| ExpressionError { text: text.to_owned(), reason };
         if text.len() > EXPRESSION_BYTES_MAX {
             return Err(ExpressionError { text: text.chars().take(40).collect(), reason: "longer than 1024 bytes" });
@@ -140,12 +200,16 @@ impl FromStr for Constraint {
         let arch = oci_architecture(&value).filter(|_| field == Field::Arch && matches!(operator, "==" | "!="));
         let value = arch.map_or(value, str::to_owned);
         let shown = format!("{field} {operator} {value}");
-        let regex = |value: &str| Regex::new(value).map(Box::new).map_err(|_| fail("not a regular expression"));
+        let regex = |text: String| {
+            let pattern = Pattern { text, results: Mutex::default() };
+            pattern.compile().map(|_| Arc::new(pattern)).ok_or_else(|| fail("not a regular expression"))
+        };
         let test = match operator {
             "==" => Test::Equal(value),
             "!=" => Test::Differ(value),
-            "=~" => Test::Match(regex(&value)?),
-            "!~" => Test::NoMatch(regex(&value)?),
+            "=~" | "!~" if budget.spend(Cost::of(&value)).is_err() => Test::TooCostly,
+            "=~" => Test::Match(regex(value)?),
+            "!~" => Test::NoMatch(regex(value)?),
             other => Test::Order(other, value),
         };
         Ok(Self { field, test, shown })
@@ -213,6 +277,18 @@ mod tests {
             assert!(text.parse::<Constraint>().is_err(), "{text}");
         }
         assert!("x".repeat(2000).parse::<Constraint>().is_err());
+    }
+
+    #[test]
+    fn the_regular_expressions_of_a_spec_share_a_budget() {
+        assert_eq!("node.name =~ a{2100}".parse::<Constraint>().unwrap_err().reason, TooCostly::REASON);
+        let mut spec = crate::ServiceSpec::new("web", "nginx");
+        spec.placement.constraints = vec!["node.name !~ a{900}".to_owned(); 2];
+        assert!(spec.clone().accept_new().is_ok());
+        spec.placement.constraints.push("node.name !~ b{900}".to_owned());
+        assert!(spec.clone().accept_new().unwrap_err().reason.ends_with(TooCostly::REASON));
+        let stored = spec.accept().unwrap();
+        assert!(matches!(stored.constraints[2].test, Test::TooCostly));
     }
 
     #[test]

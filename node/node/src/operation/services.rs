@@ -184,6 +184,9 @@ impl ServiceWrite for request::ServiceUpdate {
         if let Some(field) = unsupported.into_iter().find(|field| !stored.contains(field)) {
             return Err(Problem::refused(format!("{field}: not supported in services")));
         }
+        if spec.placement.constraints != before.spec.placement.constraints {
+            spec.check_constraints().map_err(Problem::refused)?;
+        }
         if spec.template != before.spec.template {
             spec.check_placeholders().map_err(Problem::refused)?;
             check_template(context, &spec)?;
