@@ -20,6 +20,8 @@ pub const BUCKETS_MAX: u32 = 1_000;
 pub const TIMEOUT_MS_DEFAULT: u64 = 5_000;
 /// Maximum time for which one host searches, so that a search cannot occupy a core for long.
 pub const TIMEOUT_MS_MAX: u64 = 60_000;
+/// Maximum number of `*` in the names that select logs. Each takes a pass over every log's name.
+const WILDCARDS_MAX: u64 = 2_048;
 
 /// A search in the logs of a host. Every node gets the same value.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -114,7 +116,9 @@ impl Search {
     /// # Errors
     /// [`InvalidSearch`] names the part that is wrong.
     pub fn check(&self) -> Result<Query, InvalidSearch> {
+        let wildcards: usize = self.services.iter().chain(&self.containers).map(|name| name.matches('*').count()).sum();
         let limits = [
+            ("the number of wildcards", wildcards as u64, WILDCARDS_MAX),
             ("limit", self.limit as u64, LIMIT_MAX as u64),
             ("the context", self.before_context.max(self.after_context) as u64, CONTEXT_MAX as u64),
             ("buckets", self.buckets.into(), BUCKETS_MAX.into()),

@@ -112,7 +112,8 @@ pub(crate) async fn search_naming_silent(
     search: &Search,
     on: Option<&str>,
 ) -> Result<(Answer, Vec<String>), FleetError> {
-    search.check().map_err(FleetError::invalid)?;
+    let unchecked = search.clone();
+    fleet.compute(Work::Read, move || unchecked.check().map(drop)).await?.map_err(FleetError::invalid)?;
     let find = |node: Node| (node.clone(), Find { search: search.clone(), node: node.name });
     let all = fleet.ask_each(fleet.nodes(on).await?.into_iter().map(find).collect()).await?;
     let warnings = all.warnings();

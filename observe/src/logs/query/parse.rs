@@ -7,6 +7,7 @@ use crate::logs::origin::Source;
 use engine::log::Stream;
 use regex::bytes::{Regex, RegexBuilder};
 use std::cmp::Ordering::{self, Equal, Greater, Less};
+use text::regex::{Budget, Cost};
 
 /// Limits of a query. They bound the stack, and the memory and time for its regular expressions.
 const QUERY_BYTES_MAX: usize = 2_048;
@@ -14,12 +15,13 @@ const TERMS_MAX: usize = 64;
 const DEPTH_MAX: usize = 16;
 const REGEX_BYTES_MAX: usize = 2 << 20;
 const REGEX_CACHE_BYTES: usize = 1 << 20;
+const REGEX_BUDGET: Budget = Budget::new(Cost { states: 3_072, tables: 4_096 });
 
 const COMPARISONS: [(&str, &[Ordering]); 4] =
     [(">=", &[Greater, Equal]), ("<=", &[Less, Equal]), (">", &[Greater]), ("<", &[Less])];
 
 pub(super) fn parse(text: &str, case: Case) -> Result<Expression, QueryError> {
-    let mut parser = Parser { text, at: 0, depth: 0, terms: 0, case };
+    let mut parser = Parser { text, at: 0, depth: 0, terms: 0, case, budget: REGEX_BUDGET };
     if text.len() > QUERY_BYTES_MAX {
         return Err(parser.error(QUERY_BYTES_MAX, format!("a query may have at most {QUERY_BYTES_MAX} bytes")));
     }
@@ -34,6 +36,7 @@ struct Parser<'a> {
     depth: usize,
     terms: usize,
     case: Case,
+    budget: Budget,
 }
 
 /// A term, or the value of a field.
@@ -123,6 +126,7 @@ impl<'a> Parser<'a> {
         }
         let token = self.token()?;
         let fold = self.folds(&token);
+        self.spend(start, &token, fold)?;
         let (pattern, need) = match &token {
             Token::Word(text) => (regex::escape(text), Need::text(text, fold)),
             Token::Phrase(text) => (regex::escape(text), Need::text(text, fold)),
@@ -147,6 +151,7 @@ impl<'a> Parser<'a> {
             return Ok(term);
         }
         let fold = self.folds(&value);
+        self.spend(value_start, &value, fold)?;
         let whole = |pattern: String| self.compile(value_start, &format!("^(?s:{pattern})$"), fold).map(Test::Pattern);
         let (test, literal) = match &value {
             Token::Word(word) => match comparison(word) {
@@ -231,6 +236,13 @@ impl<'a> Parser<'a> {
                 !pattern.char_indices().any(|(at, next)| next.is_uppercase() && !pattern[..at].ends_with('\\'))
             }
         }
+    }
+
+    /// Counts a regular expression. The length of the query bounds the cost of other tokens.
+    fn spend(&mut self, at: usize, token: &Token<'_>, fold: bool) -> Result<(), QueryError> {
+        let Token::Regex(pattern) = token else { return Ok(()) };
+        let flags = if fold { "(?i)" } else { "" };
+        self.budget.spend(Cost::of(&format!("{flags}{pattern}"))).map_err(|error| self.error(at, error.to_string()))
     }
 
     fn compile(&self, at: usize, pattern: &str, fold: bool) -> Result<Regex, QueryError> {

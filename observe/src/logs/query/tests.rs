@@ -114,6 +114,7 @@ fn errors_have_a_column() {
         ("a ()", 4),
         ("a /(/", 3),
         ("stream:x", 8),
+        ("/a{2000}/ k:/a{2000}/", 13),
         (&deep, 17),
         (&many, 129),
         (&long, 1025),
@@ -121,6 +122,12 @@ fn errors_have_a_column() {
     for (text, column) in cases {
         assert_eq!(Query::parse(text, Case::Smart).map(drop).map_err(|error| error.column), Err(column), "{text}");
     }
+}
+
+#[test]
+fn the_wildcards_of_a_search_are_bounded() {
+    let search = |count| crate::logs::Search { containers: vec!["a*".to_owned(); count], ..Default::default() };
+    assert!(search(2_048).check().is_ok() && search(2_049).check().is_err());
 }
 
 #[test]
