@@ -14,6 +14,7 @@ use crate::data::{Answer, Downsampled, Input, Limits, Range, Value};
 use crate::error::Error;
 use crate::labels::LabelSet;
 use crate::math::{clamp, rank, seconds};
+use crate::pattern::MAX_SEARCH_STEPS;
 use crate::series::Millis;
 use crate::tree::{Aggregate, Grid, Grouping, Histogram, Map, Matrix, Relabel, Root, Scalar, Source, Vector, Window};
 use context::{ABSENT, Column, Context, Sink, distinct, has_value, is_present, same_labels, united, weight};
@@ -327,9 +328,14 @@ impl Context<'_> {
             value.clear();
             // Each rule can multiply the length of a label, so the result is counted in advance.
             match rule {
-                Relabel::Replace { source, regex, replacement } => {
+                Relabel::Replace { source, regex, states, replacement } => {
                     let text = labels.get(source);
-                    self.work(text.len() + replacement.len())?;
+                    let steps = text.len().saturating_mul(*states);
+                    if steps > MAX_SEARCH_STEPS {
+                        let reason = format!("label '{source}' is too long for the pattern of label_replace");
+                        return Err(Error::execution(reason + "; shorten one of them"));
+                    }
+                    self.work(steps + replacement.len())?;
                     let Some(groups) = regex.captures(text) else { continue };
                     self.hold((replacement.len() + replacement.matches('$').count() * text.len()) / 8)?;
                     groups.expand(replacement, &mut value);

@@ -293,11 +293,16 @@ impl Builder {
     fn relabel(&mut self, name: &str, arguments: &[Box<Expr>]) -> Result<Relabel, Error> {
         match (name, arguments) {
             ("label_replace", [replacement, source, regex]) => {
-                self.literals.count_regexes(1)?;
-                let regex = compile(&self.string(regex)?).map_err(|cause| {
+                let (regex, cost) = compile(&self.string(regex)?, self.literals.cost).map_err(|cause| {
                     Error::invalid(format!("failed to compile the regular expression of label_replace: {cause}"))
                 })?;
-                Ok(Relabel::Replace { source: self.string(source)?, regex, replacement: self.string(replacement)? })
+                self.literals.count_regexes(1, cost)?;
+                Ok(Relabel::Replace {
+                    source: self.string(source)?,
+                    regex,
+                    states: cost.states,
+                    replacement: self.string(replacement)?,
+                })
             }
             ("label_join", [separator, sources @ ..]) => Ok(Relabel::Join {
                 separator: self.string(separator)?,

@@ -7,9 +7,14 @@
 use regex::{Regex, RegexBuilder};
 use std::fmt::Write;
 use std::str::Chars;
+use text::regex::{Budget, Cost};
 
 /// The largest compiled regular expression.
 const MAX_REGEX_BYTES: usize = 512 * 1024;
+/// The most steps of one search, which no deadline can interrupt. They take under a second.
+pub(crate) const MAX_SEARCH_STEPS: usize = 1 << 25;
+/// The budget for all regular expressions of a query. A plain list such as `a|b` costs nothing.
+pub const REGEX_BUDGET: Budget = Budget::new(Cost { states: 32_768, tables: 4_096 });
 
 /// A regular expression that must match a whole value.
 #[derive(Debug, Clone)]
@@ -20,15 +25,19 @@ pub(crate) enum Pattern {
     NotEmpty,
     /// Sorted alternatives without operators. Grafana sends them for a variable with many values.
     OneOf(Vec<String>),
-    Regex(Regex),
+    Regex(Regex, Cost),
 }
 
 impl Pattern {
-    pub(crate) fn new(pattern: &str) -> Result<Self, String> {
+    /// Reads a pattern that follows others of the cost `spent`.
+    pub(crate) fn new(pattern: &str, spent: Cost) -> Result<Self, String> {
         match pattern {
             ".*" => Ok(Self::Anything),
             ".+" => Ok(Self::NotEmpty),
-            _ => alternatives(pattern).map_or_else(|| compile(pattern).map(Self::Regex), |list| Ok(Self::OneOf(list))),
+            _ => match alternatives(pattern) {
+                Some(list) => Ok(Self::OneOf(list)),
+                None => compile(pattern, spent).map(|(regex, cost)| Self::Regex(regex, cost)),
+            },
         }
     }
 
@@ -37,20 +46,30 @@ impl Pattern {
             Self::Anything => true,
             Self::NotEmpty => !value.is_empty(),
             Self::OneOf(list) => list.binary_search_by(|one| one.as_str().cmp(value)).is_ok(),
-            Self::Regex(regex) => regex.is_match(value),
+            Self::Regex(regex, _) => regex.is_match(value),
         }
     }
 }
 
 /// Compiles `pattern` so that it matches only whole values, and `.` matches a newline.
-pub(crate) fn compile(pattern: &str) -> Result<Regex, String> {
-    let mut builder = RegexBuilder::new(&format!("^(?:{})$", translate(pattern)?));
+/// Fails before that if its cost and `spent` exceed the budget.
+pub(crate) fn compile(pattern: &str, spent: Cost) -> Result<(Regex, Cost), String> {
+    let pattern = format!("^(?:{})$", translate(pattern)?);
+    let cost = Cost::of(&pattern);
+    check_cost(spent.plus(cost))?;
+    let mut builder = RegexBuilder::new(&pattern);
     builder.dot_matches_new_line(true).size_limit(MAX_REGEX_BYTES).dfa_size_limit(MAX_REGEX_BYTES);
     // The lines before the last one quote the translation, which the user has never seen.
-    builder.build().map_err(|error| {
+    builder.build().map(|regex| (regex, cost)).map_err(|error| {
         let message = error.to_string();
         message.lines().last().unwrap_or_default().trim_start_matches("error: ").to_owned()
     })
+}
+
+/// Fails if the `total` of a query's regular expressions exceeds the budget.
+pub(crate) fn check_cost(total: Cost) -> Result<(), String> {
+    let mut budget = REGEX_BUDGET;
+    budget.spend(total).map_err(|error| error.to_string())
 }
 
 fn alternatives(pattern: &str) -> Option<Vec<String>> {
@@ -227,19 +246,19 @@ mod tests {
             (r"(a\.b|c|)", "", "axb"),
             (r"(a)|(b)", "b", "a)"),
         ] {
-            let compiled = Pattern::new(pattern).unwrap();
+            let compiled = Pattern::new(pattern, Cost::default()).unwrap();
             assert!(compiled.matches(matching) && !compiled.matches(other), "{pattern}");
         }
         for pattern in ["(", "a)|(b", "[a", r"\1", r"\y", "\\", "[b-a]", "(?=a)", "*"] {
-            assert!(Pattern::new(pattern).is_err(), "{pattern}");
+            assert!(Pattern::new(pattern, Cost::default()).is_err(), "{pattern}");
         }
     }
 
     proptest! {
         #[test]
         fn the_shortcuts_agree_with_the_compiled_form(pattern in r"[ab|().*+\\\[\]{}^é-]{0,7}", value in "[ab|.é]{0,2}") {
-            let compiled = compile(&pattern).map(|regex| regex.is_match(&value));
-            prop_assert_eq!(Pattern::new(&pattern).map(|pattern| pattern.matches(&value)), compiled);
+            let compiled = compile(&pattern, Cost::default()).map(|(regex, _)| regex.is_match(&value));
+            prop_assert_eq!(Pattern::new(&pattern, Cost::default()).map(|pattern| pattern.matches(&value)), compiled);
         }
     }
 }

@@ -1,11 +1,14 @@
 //! PromQL's instant vector selector, such as `name{label="value",other=~"a|b"}`.
 
+pub use crate::pattern::REGEX_BUDGET;
+
 use crate::pattern::{Pattern, control};
 use crate::series::{Labels, NAME};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
+use text::regex::Cost;
 
 /// The longest selector, and the longest query. An alternation of 1,000 container ids fits.
 pub(crate) const MAX_BYTES: usize = 64 * 1024;
@@ -75,9 +78,10 @@ impl Selector {
         }
         let pattern = match operator {
             Operator::Equal | Operator::NotEqual => None,
-            Operator::Matches | Operator::NotMatches => {
-                Some(Pattern::new(value).map_err(|cause| SelectorError::Regex { label: label.to_owned(), cause })?)
-            }
+            Operator::Matches | Operator::NotMatches => Some(
+                Pattern::new(value, self.cost())
+                    .map_err(|cause| SelectorError::Regex { label: label.to_owned(), cause })?,
+            ),
         };
         self.matchers.push(Matcher { label: label.to_owned(), operator, value: value.to_owned(), pattern });
         Ok(self)
@@ -112,7 +116,15 @@ impl Selector {
 
     /// Returns the number of compiled regular expressions.
     pub fn regexes(&self) -> usize {
-        self.matchers.iter().filter(|matcher| matches!(matcher.pattern, Some(Pattern::Regex(_)))).count()
+        self.matchers.iter().filter(|matcher| matches!(matcher.pattern, Some(Pattern::Regex(..)))).count()
+    }
+
+    /// Returns the cost of the compiled regular expressions.
+    pub fn cost(&self) -> Cost {
+        self.matchers.iter().fold(Cost::default(), |sum, matcher| match &matcher.pattern {
+            Some(Pattern::Regex(_, cost)) => sum.plus(*cost),
+            _ => sum,
+        })
     }
 
     /// Completes the conditions in braces by the `name` before them.

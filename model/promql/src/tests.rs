@@ -129,6 +129,17 @@ fn the_size_of_a_query_is_bounded() {
 }
 
 #[test]
+fn the_regular_expressions_of_a_query_share_a_budget() {
+    for part in ["up{a=~'b{7000}'}", "label_replace(up, 'a', '', 'b', 'b{7000}')"] {
+        let parse = |count| vec![part; count].join("+").parse::<Query>().map(drop);
+        assert_eq!(parse(4), Ok(()));
+        assert!(parse(5).unwrap_err().to_string().contains("are too large"), "{part}");
+    }
+    let long = format!("label_replace(vector(1), 'a', '{}', '', '')", "x".repeat(5000));
+    assert!(show(&format!("label_replace({long}, 'b', '', 'a', 'b{{7000}}')"), &[], 0).contains("too long for"));
+}
+
+#[test]
 fn memory_and_time_are_bounded() {
     let stored: Vec<Input> = (0..500).map(|number| counter(&format!("a_total{{n='{number}'}}"), MINUTE, 200)).collect();
     let range = Range::new(0, 200 * MINUTE, MINUTE).unwrap();

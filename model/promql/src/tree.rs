@@ -120,7 +120,7 @@ pub(crate) enum Window {
 
 #[derive(Debug)]
 pub(crate) enum Relabel {
-    Replace { source: String, regex: Regex, replacement: String },
+    Replace { source: String, regex: Regex, states: usize, replacement: String },
     Join { separator: String, sources: Vec<String> },
 }
 

@@ -299,7 +299,7 @@ impl Fleet {
     }
 
     /// Like [`Self::blocking`], for work that does not need the host.
-    async fn compute<T: Send + 'static>(
+    pub(crate) async fn compute<T: Send + 'static>(
         &self,
         class: Work,
         work: impl FnOnce() -> T + Send + 'static,

@@ -6,10 +6,12 @@
 //! table. `promql-parser` then applies the grammar and checks the types.
 
 use crate::error::Error;
+use crate::pattern::check_cost;
 use crate::selector::{Parser, QUOTES, Selector, SelectorError, position};
 use crate::series::Millis;
 use crate::tree::Operator;
 use promql_parser::parser::{self, Expr, token};
+use text::regex::Cost;
 
 /// The deepest nesting of parentheses, subqueries and operators. It bounds every recursion.
 pub(crate) const MAX_DEPTH: usize = 128;
@@ -40,6 +42,8 @@ pub(super) struct Literals {
     strings: Vec<String>,
     conditions: Vec<Selector>,
     pub(super) regexes: usize,
+    /// The cost of the regular expressions so far.
+    pub(super) cost: Cost,
 }
 
 impl Literals {
@@ -61,12 +65,13 @@ impl Literals {
         found.map(std::mem::take).unwrap_or_default()
     }
 
-    pub(super) fn count_regexes(&mut self, count: usize) -> Result<(), Error> {
+    pub(super) fn count_regexes(&mut self, count: usize, cost: Cost) -> Result<(), Error> {
         self.regexes += count;
+        self.cost = self.cost.plus(cost);
         if self.regexes > MAX_REGEXES {
             return Err(Error::invalid(format!("it has more than {MAX_REGEXES} regular expressions")));
         }
-        Ok(())
+        check_cost(self.cost).map_err(Error::invalid)
     }
 
     fn add_number(&mut self, number: f64) -> String {
@@ -180,7 +185,7 @@ impl<'a> Scanner<'a> {
         }
         if self.parser.take("{") {
             let conditions = self.parser.conditions().map_err(selector_error)?;
-            self.literals.count_regexes(conditions.regexes())?;
+            self.literals.count_regexes(conditions.regexes(), conditions.cost())?;
             self.literals.conditions.push(conditions);
             return Ok(format!("{{_=\"{}\"}}", self.literals.conditions.len() - 1));
         }

@@ -187,6 +187,7 @@ impl Fleet {
 /// Parses selectors, each with its first and its last time.
 fn selections(texts: &[(String, Millis, Millis)]) -> Result<Vec<Selection>, FleetError> {
     let mut regexes = 0;
+    let mut budget = promql::selector::REGEX_BUDGET;
     let mut all = Vec::new();
     for (text, since, until) in texts {
         let selection = Selection { selector: text.parse().map_err(FleetError::failed)?, since: *since, until: *until };
@@ -194,6 +195,7 @@ fn selections(texts: &[(String, Millis, Millis)]) -> Result<Vec<Selection>, Flee
         if regexes > REGEXES_MAX {
             return Err(FleetError::failed(format!("the selectors have more than {REGEXES_MAX} regular expressions")));
         }
+        budget.spend(selection.selector.cost()).map_err(FleetError::failed)?;
         all.push(selection);
     }
     Ok(all)

@@ -5,13 +5,14 @@ use super::context::{Call, Context, FleetOperation, Principal, given};
 use super::stream::{Event, KEEP_ALIVE};
 use crate::fleet::logs::Follower;
 use crate::fleet::targets::{self, PATH_LABEL};
-use crate::fleet::{self, Fleet, exposition, millis};
+use crate::fleet::{self, Fleet, Work, exposition, millis};
 use client::parameter::Parameters;
 use client::view::{LogsView, MetricsView, TargetGroup, TargetKind, TasksView};
 use client::{Problem, Text, request};
 use futures::StreamExt;
 use observe::logs::{Batch, Case, LineId, Search};
 use observe::metrics::MetricsQuery;
+use observe::selector::Selector;
 use observe::series::Millis;
 use serde::Serialize;
 use std::fmt::Display;
@@ -27,8 +28,9 @@ const RANGE_DEFAULT_MS: Millis = 3_600_000;
 impl FleetOperation for request::ObserveMetrics {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<MetricsView, Problem> {
         let missing = || Problem::bad_request("match= is missing; give a selector such as `node_load1`");
-        let selector =
-            parsed("match", Some(self.r#match.as_str()).filter(|text| !text.is_empty()))?.ok_or_else(missing)?;
+        let text = Some(self.r#match).filter(|text| !text.is_empty());
+        let parse = move || parsed::<Selector>("match", text.as_deref());
+        let selector = fleet.compute(Work::Read, parse).await??.ok_or_else(missing)?;
         let until = time("until", given(&self.until))?.map_or_else(fleet::now_ms, millis);
         let query = MetricsQuery {
             selector: fleet.scope(&call.rights)?.selector(selector)?,
