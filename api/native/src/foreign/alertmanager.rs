@@ -121,12 +121,13 @@ pub(super) async fn post_silence(backend: Backend, call: Call) -> Answer {
             (true, true) => Operator::Matches,
             (true, false) => Operator::NotMatches,
         };
-        Matcher::new(&name, operator, &value).map_err(Problem::bad_request)
+        Matcher::new(&name, operator, &value)
     };
     let body = SilenceAsk {
         id: id.filter(|id| !id.is_empty()),
         // The operation refuses so many, and the rest need not be compiled.
-        matchers: matchers.into_iter().take(FILTERS_MAX + 1).map(matcher).collect::<Result<_, _>>()?,
+        matchers: Matcher::bounded(matchers.into_iter().take(FILTERS_MAX + 1).map(matcher))
+            .map_err(Problem::bad_request)?,
         starts_ms: time(starts_at)?,
         ends_ms: time(ends_at)?,
         duration_ms: None,
@@ -155,7 +156,7 @@ async fn selected(backend: &Backend, call: &Call) -> Result<(Vec<FiringView>, Op
     let form = Form::of_query(call)?;
     let filters = filters(&form)?;
     let wanted = form.get("receiver").map(|pattern| Matcher::new("receiver", Operator::Matches, pattern));
-    let wanted = wanted.transpose().map_err(Problem::bad_request)?;
+    let wanted = Matcher::bounded(wanted.into_iter()).map_err(Problem::bad_request)?.pop();
     let shows = |name| form.get(name) != Some("false");
     let mut views = run(backend, call, request::FiringList).await?;
     views.retain(|view| {
@@ -178,7 +179,7 @@ fn filters(form: &Form) -> Result<Vec<Matcher>, Problem> {
     if form.all("filter").count() > FILTERS_MAX {
         return Err(Problem::bad_request(format!("at most {FILTERS_MAX} filters are allowed")));
     }
-    form.all("filter").map(|text| text.parse().map_err(Problem::bad_request)).collect()
+    Matcher::bounded(form.all("filter").map(|text| text.parse())).map_err(Problem::bad_request)
 }
 
 fn alert(FiringView { alert, fingerprint, receivers, silenced_by, inhibited_by, posted: _ }: &FiringView) -> Value {

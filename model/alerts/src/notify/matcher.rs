@@ -7,11 +7,14 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
+use text::regex::{Budget, Cost, TooCostly};
 
 /// The longest matcher. An alternation of a hundred service names fits.
 const BYTES_MAX: usize = 4096;
 /// The most matchers in a silence, a route or one side of an inhibition.
 pub const MATCHERS_MAX: usize = 16;
+/// The budget for the regular expressions in one list of a request.
+const REGEX_BUDGET: Budget = Budget::new(Cost { states: 4_608, tables: 1_024 });
 /// All operators, ordered so that no symbol follows one of its prefixes.
 const OPERATORS: [(&str, Operator); 4] =
     [("=~", Operator::Matches), ("!~", Operator::NotMatches), ("!=", Operator::NotEqual), ("=", Operator::Equal)];
@@ -37,6 +40,8 @@ pub enum MatcherError {
     Regex(String),
     #[error("invalid matcher: it has more than {BYTES_MAX} bytes")]
     TooLong,
+    #[error("invalid matchers: {0}")]
+    TooCostly(TooCostly),
 }
 
 impl Matcher {
@@ -51,6 +56,18 @@ impl Matcher {
         let test = Selector::metric("alert").and(ALERTNAME, operator, value);
         let test = test.map_err(|_| MatcherError::Regex(name.to_owned()))?;
         Ok(Self { name: name.to_owned(), operator, value: value.to_owned(), test })
+    }
+
+    /// Collects the matchers of a request, and stops at the first that exceeds their budget.
+    pub fn bounded(all: impl Iterator<Item = Result<Self, MatcherError>>) -> Result<Vec<Self>, MatcherError> {
+        let mut budget = REGEX_BUDGET;
+        let mut matchers = Vec::new();
+        for matcher in all {
+            let matcher = matcher?;
+            budget.spend(matcher.test.cost()).map_err(MatcherError::TooCostly)?;
+            matchers.push(matcher);
+        }
+        Ok(matchers)
     }
 
     /// Returns the label's name, the operator and the value.
@@ -144,6 +161,13 @@ pub(super) fn is_word(text: &str) -> bool {
 mod tests {
     use super::*;
     use proptest::prelude::*;
+
+    #[test]
+    fn the_matchers_of_a_request_share_a_budget() {
+        let list = |count| Matcher::bounded(std::iter::repeat_n("a=~b{2000}", count).map(str::parse));
+        assert!(list(2).is_ok());
+        assert_eq!(list(3), Err(MatcherError::TooCostly(TooCostly)));
+    }
 
     #[test]
     fn matchers_are_written_as_for_amtool() {

@@ -77,7 +77,7 @@ pub struct SilenceAsk {
 fn bounded_matchers<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Vec<Matcher>, D::Error> {
     let texts = Vec::<String>::deserialize(deserializer)?;
     let first = texts.iter().take(alerts::notify::MATCHERS_MAX + 1);
-    first.map(|text| text.parse::<Matcher>().map_err(serde::de::Error::custom)).collect()
+    Matcher::bounded(first.map(|text| text.parse())).map_err(serde::de::Error::custom)
 }
 
 /// A silence and its state.
