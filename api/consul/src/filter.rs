@@ -70,12 +70,14 @@ impl Expression {
             Self::Any(parts) => parts.iter().try_fold(false, |any, part| Ok(any | part.evaluate(value, deadline)?)),
             Self::All(parts) => parts.iter().try_fold(true, |all, part| Ok(all & part.evaluate(value, deadline)?)),
             Self::Not(part) => Ok(!part.evaluate(value, deadline)?),
-            Self::Match { .. } if Instant::now() >= deadline => Err("the filter takes too long".to_owned()),
             Self::Match { selector, test, is_negated } => {
+                let in_time = || if Instant::now() < deadline { Ok(()) } else { Err("the filter takes too long") };
+                in_time()?;
                 let mut found = Vec::new();
                 let name = || selector.join(".");
                 select(value, "", selector, &mut found).ok_or_else(|| format!("Selector {:?} is not valid", name()))?;
                 found.into_iter().try_fold(false, |any, value| {
+                    in_time()?;
                     let passes =
                         test.passes(value).ok_or_else(|| format!("Invalid match for selector {:?}", name()))?;
                     Ok(any | (passes != *is_negated))
@@ -157,6 +159,12 @@ mod tests {
         {
             assert_eq!(accepts(text), Ok(false), "{text}");
         }
+    }
+
+    #[test]
+    fn the_regular_expressions_of_a_filter_share_a_budget() {
+        let filter = |count| parse::expression(&vec!["a matches `b{500}`"; count].join(" or "));
+        assert!(filter(7).is_ok() && filter(8).is_err());
     }
 
     #[test]

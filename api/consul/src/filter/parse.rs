@@ -1,6 +1,7 @@
 //! Parses a filter. `not` binds more tightly than `and`, and `and` more tightly than `or`.
 
 use super::{Expression, Test};
+use text::regex::{Budget, Cost, TooCostly};
 
 /// Bounds the work for each result.
 const TEXT_BYTES_MAX: usize = 4096;
@@ -8,12 +9,14 @@ const TEXT_BYTES_MAX: usize = 4096;
 pub(super) const DEPTH_MAX: usize = 32;
 /// Bounds the memory and the matching time of a regular expression.
 const REGEX_BYTES_MAX: usize = 32 << 10;
+/// Bounds all regular expressions of a filter together.
+const REGEX_BUDGET: Budget = Budget::lite(4_096);
 
 pub(super) fn expression(text: &str) -> Result<Expression, String> {
     if text.len() > TEXT_BYTES_MAX {
         return Err(format!("the filter is longer than {TEXT_BYTES_MAX} bytes"));
     }
-    let mut parser = Parser { rest: text };
+    let mut parser = Parser { rest: text, budget: REGEX_BUDGET };
     let parsed = parser.any(0).and_then(|expression| match parser.rest.trim() {
         "" => Ok(expression),
         _ => Err("expected `and`, `or` or the end"),
@@ -23,6 +26,7 @@ pub(super) fn expression(text: &str) -> Result<Expression, String> {
 
 struct Parser<'a> {
     rest: &'a str,
+    budget: Budget,
 }
 
 type Parsed<T> = Result<T, &'static str>;
@@ -78,7 +82,9 @@ impl Parser<'_> {
         } else if self.take("contains") {
             Test::Contains(self.value()?)
         } else if self.take("matches") {
-            let pattern = regex_lite::RegexBuilder::new(&self.value()?).size_limit(REGEX_BYTES_MAX).build();
+            let pattern = self.value()?;
+            self.budget.spend(Cost::of(&pattern)).map_err(|_| TooCostly::REASON)?;
+            let pattern = regex_lite::RegexBuilder::new(&pattern).size_limit(REGEX_BYTES_MAX).build();
             Test::Matches(pattern.map_err(|_| "the regular expression is invalid or too large")?)
         } else if is_negated {
             return Err("expected `in`, `contains` or `matches`");
