@@ -60,10 +60,15 @@ pub(super) fn apply(service: &Service, spec: &mut ServiceSpec, keys: &mut Keys<'
     }
 }
 
+/// A longer list of constraints is checked only with its spec, which compiles them on one budget.
+const CONSTRAINTS_CHECKED_MAX: usize = 16;
+
 fn placement(placement: &model::Placement, keys: &mut Keys<'_>) -> Placement {
     let model::Placement { constraints, preferences, max_replicas_per_node, extensions: _, origin: _ } = placement;
     let mut constraints = constraints.clone();
-    constraints.retain(|text| keys.check("constraints", text.parse::<Constraint>()).is_some());
+    if constraints.len() <= CONSTRAINTS_CHECKED_MAX {
+        constraints.retain(|text| keys.check("constraints", text.parse::<Constraint>()).is_some());
+    }
     let mut preferences: Vec<String> = preferences.iter().map(|preference| preference.spread.clone()).collect();
     preferences.retain(|text| keys.check("preferences", text.parse::<Preference>()).is_some());
     Placement { constraints, preferences, max_replicas_per_node: *max_replicas_per_node }
