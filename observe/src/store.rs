@@ -316,6 +316,10 @@ impl Host {
         let started = Instant::now();
         let cache = &self.cache;
         cache.expire(started);
+        // Regular expressions can take minutes for the labels of one file.
+        let metric = |name: &str| started.elapsed() <= limits.time && (wanted.metric)(name);
+        let series = |parts: &[&str]| started.elapsed() <= limits.time && (wanted.series)(parts);
+        let wanted = Filter { metric: &metric, series: &series, ..wanted };
         let margin = longest_pause(interval.max(SUMMARY_RESOLUTION));
         let range = (since - margin, until + margin);
         for _ in 0..SCAN_ATTEMPTS {

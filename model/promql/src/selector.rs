@@ -106,7 +106,9 @@ impl Selector {
 
     /// Tests a series whose labels `value_of` looks up. An absent label has the empty value.
     pub fn matches_with<'a>(&self, value_of: impl Fn(&str) -> &'a str) -> bool {
-        self.matchers.iter().all(|matcher| matcher.accepts(value_of(&matcher.label)))
+        // Regular expressions come last, so that they never search the labels of another project.
+        let part = |late| self.matchers.iter().filter(move |matcher| matcher.is_regex() == late);
+        part(false).chain(part(true)).all(|matcher| matcher.accepts(value_of(&matcher.label)))
     }
 
     /// Returns the label, the operator and the value of each condition.
@@ -116,7 +118,7 @@ impl Selector {
 
     /// Returns the number of compiled regular expressions.
     pub fn regexes(&self) -> usize {
-        self.matchers.iter().filter(|matcher| matches!(matcher.pattern, Some(Pattern::Regex(..)))).count()
+        self.matchers.iter().filter(|matcher| matcher.is_regex()).count()
     }
 
     /// Returns the cost of the compiled regular expressions.
@@ -215,6 +217,10 @@ struct Matcher {
 }
 
 impl Matcher {
+    fn is_regex(&self) -> bool {
+        matches!(self.pattern, Some(Pattern::Regex(..)))
+    }
+
     fn accepts(&self, value: &str) -> bool {
         let found = self.pattern.as_ref().map_or_else(|| self.value == value, |pattern| pattern.matches(value));
         found == matches!(self.operator, Operator::Equal | Operator::Matches)

@@ -29,7 +29,7 @@ const IN_USE: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub(crate) struct Cache {
     pub(super) indexes: Mutex<Files<Arc<Index>>>,
-    pub(super) heads: Mutex<Files<Content>>,
+    pub(super) heads: Mutex<Files<Arc<Content>>>,
     pub(super) containers: ListCache<CachedRing>,
 }
 

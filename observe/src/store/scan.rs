@@ -16,6 +16,7 @@ use promql::Downsampled;
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// The most warnings about single files in one answer.
@@ -113,6 +114,8 @@ impl Scan<'_> {
                 self.warn(&path, &error);
             }
         }
+        // After the deadline, the filter has refused every series.
+        self.check(0, 0)?;
         Ok(self.warnings)
     }
 
@@ -151,17 +154,19 @@ impl Scan<'_> {
     fn read_head(&mut self, path: &Path) -> io::Result<()> {
         let stamp = Stamp::of(&fs::metadata(path)?);
         let mut heads = locked(&self.cache.heads);
-        if let Some(content) = heads.get(path, stamp, self.started) {
+        if let Some(content) = heads.get(path, stamp, self.started).cloned() {
+            // Regular expressions must not make other queries wait for the lock.
+            drop(heads);
             content.select(self.wanted, self.range, &mut self.recent);
             return Ok(());
         }
-        let mut content = heads.take(path).unwrap_or_default();
+        let mut content = heads.take(path).and_then(Arc::into_inner).unwrap_or_default();
         // A slow disk must not make other queries wait for the lock.
         drop(heads);
         let updated = content.update(&File::open(path)?);
         content.select(self.wanted, self.range, &mut self.recent);
         let memory = content.memory;
-        updated.map(|()| locked(&self.cache.heads).put(path, stamp, content, memory, self.started))
+        updated.map(|()| locked(&self.cache.heads).put(path, stamp, Arc::new(content), memory, self.started))
     }
 
     fn reads(&self, source: Source) -> bool {
