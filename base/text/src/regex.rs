@@ -46,8 +46,8 @@ impl TooCostly {
 
 impl Budget {
     /// Creates a budget for patterns that `regex` compiles.
-    pub const fn new(most: Cost) -> Self {
-        Self(most)
+    pub const fn new(max: Cost) -> Self {
+        Self(max)
     }
 
     /// Creates a budget for patterns that `regex-lite` compiles.
@@ -226,9 +226,9 @@ fn repeated(part: Cost, count: &str) -> Cost {
         digits.fold(0_usize, |sum, digit| sum.saturating_mul(10).saturating_add((digit - b'0').into()))
     };
     // A comment may hide the rest of the number.
-    let most = if count.contains('#') { usize::MAX } else { count.split(',').map(number).fold(1, usize::max) };
+    let max = if count.contains('#') { usize::MAX } else { count.split(',').map(number).fold(1, usize::max) };
     // Each optional copy has a state that skips it.
-    part.plus(Cost::STATE.times(count.contains(',').into())).times(most)
+    part.plus(Cost::STATE.times(count.contains(',').into())).times(max)
 }
 
 #[cfg(test)]
