@@ -3,7 +3,7 @@
 use crate::{Reference, Verdict, forbid, numbers, require, resolve};
 use access::directory::covers_host;
 use routes::Route;
-use routes::route::Tls;
+use routes::route::{PROJECT_COST_MAX, Source, Tls};
 use routes::snapshot::EntryPoint;
 use routes::traefik::{self, Workload};
 use serde_json::{Value, json};
@@ -26,6 +26,8 @@ pub struct Allowance {
     /// The host names of the routes outside the project.
     pub taken_hosts: BTreeSet<String>,
     pub entry_points: Vec<EntryPoint>,
+    /// The name, source and cost of each route that the project has.
+    pub route_costs: Vec<(String, Source, usize)>,
 }
 
 impl Allowance {
@@ -44,7 +46,31 @@ impl Allowance {
         let mut jobs = spec.schedule.iter().flat_map(|schedule| &schedule.after).filter(is_new);
         jobs.try_for_each(|job| resolve(&self.project, Reference::Job, job))?;
         let kept = self.routes_of(before);
-        self.routes_of(spec).iter().filter(|route| !kept.contains(route)).try_for_each(|route| self.check_route(route))
+        let routes = self.routes_of(spec);
+        if routes != kept {
+            let is_own = |_: &str, source: &Source| matches!(source, Source::Compose(own) | Source::Traefik(own) if *own == spec.name);
+            self.check_cost(routes.iter().map(Route::cost).sum(), is_own)?;
+        }
+        routes.iter().filter(|route| !kept.contains(route)).try_for_each(|route| self.check_reach(route))
+    }
+
+    /// Checks a route of `shoal route add`.
+    pub fn check_route(&self, route: &Route) -> Verdict {
+        self.check_reach(route)?;
+        self.check_cost(route.cost(), |name, source| name == route.name && *source == Source::Command)
+    }
+
+    /// Checks that the project can afford new routes. A change that adds no cost always passes.
+    fn check_cost(&self, added: usize, is_replaced: impl Fn(&str, &Source) -> bool) -> Verdict {
+        let before: usize = self.route_costs.iter().map(|(_, _, cost)| cost).sum();
+        let others = self.route_costs.iter().filter(|(name, source, _)| !is_replaced(name, source));
+        let total = added + others.map(|(_, _, cost)| cost).sum::<usize>();
+        let project = &self.project;
+        let reason = format_args!(
+            "the routes of project {project} would cost {total} points, but the limit is {PROJECT_COST_MAX}; use \
+             smaller regular expressions, or fewer routes, rate limits or health checks"
+        );
+        require(total <= PROJECT_COST_MAX.max(before), "routes", reason)
     }
 
     /// Returns the routes that a service declares, or describes in Traefik's labels.
@@ -56,7 +82,7 @@ impl Allowance {
     }
 
     /// Checks that a route takes only the project's requests, and has only its services as targets.
-    pub fn check_route(&self, route: &Route) -> Verdict {
+    fn check_reach(&self, route: &Route) -> Verdict {
         let Route {
             rule,
             entry_points,
@@ -85,7 +111,7 @@ impl Allowance {
     }
 
     fn check_host(&self, host: &str) -> Verdict {
-        let Self { project, hosts, foreign_hosts, taken_hosts, ports: _, entry_points: _ } = self;
+        let Self { project, hosts, foreign_hosts, taken_hosts, ports: _, entry_points: _, route_costs: _ } = self;
         let host = host.to_ascii_lowercase();
         let is_closer = |other: &String, own: &str| {
             covers_host(own, other) && (covers_host(other, &host) || covers_host(&host, other))

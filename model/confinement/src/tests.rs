@@ -6,6 +6,7 @@ use service::ServiceSpec;
 
 fn allowance() -> Allowance {
     Allowance {
+        route_costs: Vec::new(),
         project: "test".to_owned(),
         hosts: vec!["test.example.com".to_owned(), "*.apps.example.com".to_owned()],
         ports: vec![8000..=8009],
@@ -192,4 +193,13 @@ fn a_confined_spec_returns_only_to_a_confined_one() {
         earlier.take_project(&plain);
         assert_eq!(earlier, plain);
     }
+}
+
+#[test]
+fn the_routes_of_a_project_share_one_budget() {
+    use routes::route::{PROJECT_COST_MAX, Route, Source};
+    let full = Allowance { route_costs: vec![("test-a".to_owned(), Source::Command, PROJECT_COST_MAX)], ..allowance() };
+    let check = |name: &str| full.check_route(&Route::new(name, "Host(`test.example.com`)".parse().unwrap()));
+    assert!(check("test-a").is_ok());
+    assert_eq!(check("test-b").unwrap_err().field, "routes");
 }

@@ -8,6 +8,7 @@ pub mod control;
 pub mod declared;
 pub mod demand;
 pub mod explain;
+pub mod expression;
 pub mod middleware;
 pub mod options;
 pub mod path;

@@ -1,9 +1,11 @@
 //! The one description of a route.
 
 pub(crate) mod check;
+mod cost;
 
 pub use check::RouteError;
 pub(crate) use check::{MIDDLEWARES_MAX, PEM_CERTIFICATE, middleware as check_middleware};
+pub use cost::PROJECT_COST_MAX;
 
 use crate::middleware::Middleware;
 use crate::rule::{Rule, RuleError};

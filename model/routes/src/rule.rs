@@ -6,9 +6,9 @@
 mod matcher;
 mod parse;
 
-pub use matcher::compile_regex;
-pub(crate) use matcher::{Subject, is_host_name, parse_network};
+pub(crate) use matcher::{Subject, is_host_name, parse_network, unbracketed};
 
+use crate::expression::Expression;
 use crate::path;
 use matcher::Matcher;
 use schemars::JsonSchema;
@@ -78,9 +78,10 @@ impl Rule {
     #[must_use]
     pub fn hosts(&self) -> Vec<String> {
         let mut hosts = Vec::new();
+        let mut seen = std::collections::BTreeSet::new();
         self.condition.visit(false, &mut |_, matcher, negated| {
             for host in matcher.hosts().filter(|_| !negated).into_iter().flatten() {
-                if !hosts.contains(host) {
+                if seen.insert(host) {
                     hosts.push(host.clone());
                 }
             }
@@ -128,7 +129,13 @@ impl Rule {
     }
 
     pub(crate) fn matches(&self, subject: &Subject<'_>) -> bool {
-        self.condition.holds(subject)
+        subject.work.spend(self.text.len() / 4) && self.condition.holds(subject)
+    }
+
+    pub(crate) fn expressions(&self) -> Vec<&Expression> {
+        let mut found = Vec::new();
+        self.condition.visit(false, &mut |_, matcher, _| found.extend(matcher.expressions()));
+        found
     }
 
     /// Returns a sentence that names the matchers because of which the rule does not match.
@@ -307,7 +314,8 @@ mod tests {
         assert!(cause(&"(".repeat(5_000)).contains("nested"));
         assert!(cause(&"!".repeat(5_000)).contains("nested"));
         assert!(cause(&"Path(`/`) || ".repeat(5_000)).contains("longer"));
-        assert!(cause("PathRegexp(`((a{99}){99}){99}`)").contains("regular expression"));
+        let route = crate::Route::new("a", "PathRegexp(`((a{99}){99}){99}`)".parse().unwrap());
+        assert!(route.check().unwrap_err().cause.contains("regular expression"));
     }
 
     proptest::proptest! {

@@ -1,8 +1,9 @@
 //! Finds the route for a request.
 
+use crate::expression::Work;
 use crate::path::{self, PathError};
 use crate::route::{Kind, Route, Source, TlsMode};
-use crate::rule::{Rule, Subject};
+use crate::rule::{Rule, Subject, unbracketed};
 use crate::snapshot::{EntryPoint, is_named};
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
@@ -25,9 +26,9 @@ pub struct Facts<'a> {
 }
 
 impl<'a> Facts<'a> {
-    fn subject(&self, path: &'a str) -> Subject<'a> {
+    fn subject(&self, path: &'a str, work: &'a Work) -> Subject<'a> {
         let Self { port: _, tls: _, host, method, uri, headers, client } = *self;
-        Subject { host, path, query: uri.query().unwrap_or(""), head: Some((method, headers)), client }
+        Subject { host, path, query: uri.query().unwrap_or(""), head: Some((method, headers)), client, work }
     }
 }
 
@@ -46,8 +47,7 @@ impl Table {
     pub fn new(routes: &[Route], entry_points: &[EntryPoint]) -> Self {
         let mut sorted = Vec::new();
         for (position, route) in routes.iter().enumerate() {
-            // An IPv6 address may arrive with or without brackets, so it is no usable key.
-            match route.rule.required_hosts().filter(|hosts| !hosts.iter().any(|host| host.contains(':'))) {
+            match route.rule.required_hosts() {
                 // Such a route has another priority at each of its hosts.
                 Some(hosts) if route.ranks_by_address() => {
                     sorted.extend(hosts.into_iter().map(|host| (position, route, Some(vec![host]))));
@@ -86,21 +86,37 @@ impl Table {
     /// or if a plain request belongs to a route that requires TLS.
     #[must_use]
     pub fn find(&self, facts: &Facts<'_>) -> Option<usize> {
+        self.find_within(facts, &Work::default())
+    }
+
+    /// Returns an HTTP route that names `host`. Its owner pays for matching the host's requests.
+    #[must_use]
+    pub fn first_for(&self, host: &str) -> Option<usize> {
+        self.http.named(host).into_iter().flatten().next().map(|rank| self.entries[*rank].position)
+    }
+
+    /// Runs [`Self::find`] as a part of `work`. No route matches once that is exhausted.
+    #[must_use]
+    pub fn find_within(&self, facts: &Facts<'_>, work: &Work) -> Option<usize> {
         if path::is_plain(facts.uri.path()) {
-            return self.find_path(facts, facts.uri.path());
+            return self.find_path(facts, work, facts.uri.path());
         }
         let path = path::decoded(facts.uri.path()).ok()?;
-        let found = self.find_path(facts, &path)?;
-        path::other_readings(&path).iter().all(|other| self.find_path(facts, other) == Some(found)).then_some(found)
+        let found = self.find_path(facts, work, &path)?;
+        path::other_readings(&path)
+            .iter()
+            .all(|other| self.find_path(facts, work, other) == Some(found))
+            .then_some(found)
     }
 
     /// Returns true if a URI from [`path::unmerged`] belongs to the same route whether or not a
     /// backend merges its slashes.
     #[must_use]
-    pub fn ignores_merging(&self, facts: &Facts<'_>) -> bool {
-        let found = self.find(facts);
+    pub fn ignores_merging(&self, facts: &Facts<'_>, work: &Work) -> bool {
+        let found = self.find_within(facts, work);
         path::unmerged_readings(facts.uri.path())
-            .is_ok_and(|all| all.iter().all(|path| self.find_path(facts, path) == found))
+            .is_ok_and(|all| all.iter().all(|path| self.find_path(facts, work, path) == found))
+            && !work.is_exhausted()
     }
 
     /// Returns the matching TCP route with the highest priority. `name` is the TLS server name in
@@ -110,7 +126,8 @@ impl Table {
     /// As in Traefik, ``HostSNI(`*`)`` does not take the TLS names that HTTP routes ask for.
     #[must_use]
     pub fn find_tcp(&self, port: u16, name: Option<&str>, client: IpAddr) -> Option<usize> {
-        let subject = Subject { host: name.unwrap_or(""), path: "", query: "", head: None, client };
+        let work = &Work::default();
+        let subject = Subject { host: name.unwrap_or(""), path: "", query: "", head: None, client, work };
         let entry = self.best(&self.tcp, port, name.is_some(), &subject)?;
         let serves_https = |rank: &usize| self.entries[*rank].listens(port, true);
         let is_web_host = |name| self.http.named(name).into_iter().flatten().any(serves_https);
@@ -132,15 +149,26 @@ impl Table {
     #[must_use]
     pub fn explain(&self, facts: &Facts<'_>) -> Vec<(usize, Verdict)> {
         let chosen = self.find(facts);
+        let work = &Work::default();
+        let ranks = self.http.named(facts.host).into_iter().flatten().chain(&self.http.unnamed);
+        let candidates: HashSet<usize> = ranks.map(|rank| self.entries[*rank].position).collect();
         let path = path::decoded(facts.uri.path());
-        let best =
-            path.as_ref().ok().and_then(|path| self.best(&self.http, facts.port, facts.tls, &facts.subject(path)));
+        let best = path
+            .as_ref()
+            .ok()
+            .and_then(|path| self.best(&self.http, facts.port, facts.tls, &facts.subject(path, work)));
         let needs_tls = best.is_some_and(|entry| !entry.listens(facts.port, facts.tls));
         let verdict = |entry: &Entry| match &path {
             _ if chosen == Some(entry.position) => Verdict::Chosen,
             Err(error) => Verdict::BadPath(*error),
-            Ok(path) if !entry.rule.matches(&facts.subject(path)) => {
-                Verdict::Mismatch(entry.rule.mismatch(&facts.subject(path)))
+            Ok(_) if !candidates.contains(&entry.position) => Verdict::Mismatch("the host does not match".to_owned()),
+            Ok(path) if !entry.rule.matches(&facts.subject(path, work)) => {
+                let reason = entry.rule.mismatch(&facts.subject(path, work));
+                Verdict::Mismatch(if work.is_exhausted() {
+                    "the rules take too long to test".to_owned()
+                } else {
+                    reason
+                })
             }
             Ok(_) if !entry.ports.contains(&facts.port) => Verdict::OtherPort,
             Ok(_) if !entry.listens(facts.port, facts.tls) && facts.tls => Verdict::RefusesTls,
@@ -153,22 +181,34 @@ impl Table {
         entries.map(|entry| (entry.position, verdict(entry))).collect()
     }
 
-    fn find_path(&self, facts: &Facts<'_>, path: &str) -> Option<usize> {
-        let entry = self.best(&self.http, facts.port, facts.tls, &facts.subject(path))?;
+    fn find_path(&self, facts: &Facts<'_>, work: &Work, path: &str) -> Option<usize> {
+        let entry = self.best(&self.http, facts.port, facts.tls, &facts.subject(path, work))?;
         (facts.tls || entry.mode != TlsMode::Required).then_some(entry.position)
     }
 
     fn best(&self, index: &Index, port: u16, tls: bool, subject: &Subject<'_>) -> Option<&Entry> {
-        let takes = |entry: &Entry| {
-            (entry.listens(port, tls) || !tls && entry.guarded.contains(&port)) && entry.rule.matches(subject)
+        let matches = |rule: &Rule, is_named: bool| {
+            if is_named {
+                return rule.matches(subject);
+            }
+            // Only operators write rules for all hosts. Their number must not fail every request.
+            let work = &Work::default();
+            let is_match = !subject.work.is_exhausted() && rule.matches(&Subject { work, ..*subject });
+            if work.is_exhausted() {
+                subject.work.exhaust();
+            }
+            is_match
+        };
+        let takes = |entry: &Entry, is_named: bool| {
+            (entry.listens(port, tls) || !tls && entry.guarded.contains(&port)) && matches(&entry.rule, is_named)
         };
         let [exact, wildcard] = index.named(subject.host);
         let mut best = usize::MAX;
-        for ranks in [exact, wildcard, &index.unnamed] {
+        for (ranks, is_named) in [(exact, true), (wildcard, true), (&index.unnamed[..], false)] {
             let mut better = ranks.iter().copied().take_while(|rank| *rank < best);
-            best = better.find(|rank| takes(&self.entries[*rank])).unwrap_or(best);
+            best = better.find(|rank| takes(&self.entries[*rank], is_named)).unwrap_or(best);
         }
-        self.entries.get(best)
+        self.entries.get(best).filter(|_| !subject.work.is_exhausted())
     }
 }
 
@@ -265,7 +305,7 @@ impl Index {
     /// Returns the routes that name `host` exactly, and those that name it with a wildcard.
     fn named(&self, host: &str) -> [&[usize]; 2] {
         let wildcard = host.split_once('.').and_then(|(_, parent)| self.wildcard.get(parent));
-        [self.exact.get(host), wildcard].map(|ranks| ranks.map_or(&[][..], Vec::as_slice))
+        [self.exact.get(unbracketed(host)), wildcard].map(|ranks| ranks.map_or(&[][..], Vec::as_slice))
     }
 }
 

@@ -32,6 +32,7 @@ pub(crate) struct Config {
 #[derive(Debug)]
 pub(crate) struct ActiveRoute {
     pub(crate) route: Route,
+    pub(crate) party: serve::limiter::Party,
     pub(crate) chain: Chain,
     pub(crate) balancer: Balancer,
     pub(crate) stats: RouteStats,
@@ -41,6 +42,7 @@ impl ActiveRoute {
     fn new(route: &Route, snapshot: &Snapshot, old: Option<&Self>) -> Arc<Self> {
         Arc::new(Self {
             route: route.clone(),
+            party: crate::middleware::party(route, &snapshot.projects),
             chain: Chain::new(route, snapshot, old.map(|old| &old.chain)),
             balancer: Balancer::new(route, snapshot, old.map(|old| &old.balancer)),
             stats: RouteStats::new(route, snapshot, old.map(|old| &old.stats)),

@@ -18,6 +18,7 @@ mod http2;
 mod http3;
 mod message;
 mod middleware;
+mod pace;
 mod process;
 mod proxy;
 mod record;

@@ -15,6 +15,7 @@ mod rate_limit;
 mod redirect;
 mod rewrite;
 
+pub(crate) use basic_auth::party;
 pub(crate) use context::Context;
 
 use crate::forwarded::Origin;
@@ -22,6 +23,7 @@ use crate::message::{Client, Request, Response};
 use context::{Invalid, Refusal};
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method};
+use routes::expression::Work;
 use routes::middleware::{Buffering, Encoding, ErrorPage, ForwardAuth, IpList, Middleware, Page};
 use routes::{Route, Snapshot};
 use std::net::SocketAddr;
@@ -37,6 +39,8 @@ pub(crate) struct Chain {
 struct Link {
     party: serve::limiter::Party,
     source: Middleware,
+    /// The result of [`Middleware::size`].
+    size: usize,
     step: Arc<Step>,
     /// The backends of the service that the middleware calls.
     backends: Vec<SocketAddr>,
@@ -79,7 +83,13 @@ impl Chain {
                 None => Arc::new(Step::new(source)?),
             };
             let party = basic_auth::party(route, &snapshot.projects);
-            Ok(Link { party, source: source.clone(), step, backends: called_backends(source, snapshot) })
+            Ok(Link {
+                party,
+                source: source.clone(),
+                size: source.size(),
+                step,
+                backends: called_backends(source, snapshot),
+            })
         };
         let links: Result<_, Invalid> = route.middlewares.iter().map(link).collect();
         if let Err(error) = &links {
@@ -99,14 +109,15 @@ impl Chain {
 
     /// Applies the middlewares that keep no state and call no server. If one of them answers,
     /// returns its name and its response. Passwords are not checked.
-    pub(crate) fn preview(&self, head: &mut Parts, origin: &Origin) -> Option<(&'static str, Response)> {
+    pub(crate) fn preview(&self, head: &mut Parts, origin: &Origin, work: &Work) -> Option<(&'static str, Response)> {
         self.links.iter().flatten().find_map(|link| {
             let outcome = match &*link.step {
+                _ if !work.spend(link.steps(head)) => Ok(()),
                 Step::BasicAuth(_) if head.headers.contains_key(http::header::AUTHORIZATION) => Ok(()),
                 Step::BasicAuth(_) => Err(http::StatusCode::UNAUTHORIZED.into()),
-                Step::Headers(step) => step.enter(head).map(drop),
-                Step::Redirect(step) => step.enter(head, origin),
-                Step::Rewrite(step) => step.enter(head),
+                Step::Headers(step) => step.enter(head, work).map(drop),
+                Step::Redirect(step) => step.enter(head, origin, work),
+                Step::Rewrite(step) => step.enter(head, work),
                 Step::IpList { list, allow } => address::check(list, *allow, origin),
                 Step::ForwardAuth(_)
                 | Step::RateLimit(_)
@@ -114,21 +125,21 @@ impl Chain {
                 | Step::Compress(_)
                 | Step::ErrorPage(_) => Ok(()),
             };
-            outcome.err().map(|Refusal(response)| (link.source.name(), *response))
+            within(work).and(outcome).err().map(|Refusal(response)| (link.source.name(), *response))
         })
     }
 
     /// Returns true if the request takes the same way with the URI `unmerged` as with its own. An
     /// extra slash must not avoid a redirect or a change of the path.
     #[cold]
-    pub(crate) fn ignores_merging(&self, head: &Parts, unmerged: &http::Uri, origin: &Origin) -> bool {
+    pub(crate) fn ignores_merging(&self, head: &Parts, unmerged: &http::Uri, origin: &Origin, work: &Work) -> bool {
         let outcome = |uri: &http::Uri| {
             let mut head = head.clone();
             head.uri = uri.clone();
-            let answering = self.preview(&mut head, origin).map(|(name, _)| name);
+            let answering = self.preview(&mut head, origin, work).map(|(name, _)| name);
             (answering, routes::path::normalize(&head.uri).map(|normal| normal.unwrap_or(head.uri)))
         };
-        outcome(unmerged) == outcome(&head.uri)
+        outcome(unmerged) == outcome(&head.uri) && !work.is_exhausted()
     }
 
     /// Returns true if a connection may use a TCP route. Such a route has only IP lists.
@@ -152,7 +163,8 @@ impl Chain {
             return Some(Box::new(Response::status(http::StatusCode::SERVICE_UNAVAILABLE)));
         };
         for link in links {
-            match link.enter(request, context).await {
+            let outcome = link.enter(request, context).await;
+            match within(context.work).and(outcome) {
                 Ok(task) => pending.0.extend(task),
                 Err(Refusal(response)) => return Some(response),
             }
@@ -180,19 +192,38 @@ impl Pending<'_> {
     }
 }
 
+/// Refuses a request whose `work` is exhausted, because a middleware may have missed a match.
+fn within(work: &Work) -> Result<(), Refusal> {
+    if work.is_exhausted() { Err(http::StatusCode::URI_TOO_LONG.into()) } else { Ok(()) }
+}
+
 impl Link {
+    /// Returns the steps for a request, apart from those of regular expressions.
+    fn steps(&self, head: &Parts) -> usize {
+        let passes = match *self.step {
+            // These compare each of their names with each header, also with those that they add.
+            Step::Headers(_) | Step::ForwardAuth(_) => 1 + head.headers.len() + (self.size / 8).min(512),
+            _ => 1,
+        };
+        self.size * passes
+            + context::steps(&head.headers)
+            + head.uri.path_and_query().map_or(0, |own| own.as_str().len())
+    }
+
     async fn enter(&self, request: &mut Request, context: &Context<'_>) -> Result<Option<Task<'_>>, Refusal> {
         let head = &mut request.head;
         let is_head = head.method == Method::HEAD;
+        context.work.spend(self.steps(head));
+        within(context.work)?;
         match &*self.step {
             Step::BasicAuth(step) => context.user.set(Some(step.enter(&self.party, &mut head.headers).await?)),
             Step::ForwardAuth(step) => {
                 let cookies = Box::pin(step.enter(request, &self.backends, context)).await?;
                 return Ok((!cookies.is_empty()).then_some(Task::AuthCookies(cookies)));
             }
-            Step::Headers(step) => return Ok(Some(Task::Headers(step, step.enter(head)?))),
-            Step::Redirect(step) => step.enter(head, context.origin)?,
-            Step::Rewrite(step) => step.enter(head)?,
+            Step::Headers(step) => return Ok(Some(Task::Headers(step, step.enter(head, context.work)?))),
+            Step::Redirect(step) => step.enter(head, context.origin, context.work)?,
+            Step::Rewrite(step) => step.enter(head, context.work)?,
             Step::IpList { list, allow } => address::check(list, *allow, context.origin)?,
             Step::RateLimit(step) => step.enter(&head.headers, context.origin).await?,
             Step::Buffering(settings) => {

@@ -8,23 +8,28 @@ use crate::config::{ActiveRoute, Config};
 use crate::forwarded::{self, Origin, X_REQUEST_ID};
 use crate::message::{Client, Handler, Request, Response, Timeouts};
 use crate::middleware::{Context, Pending};
+use crate::pace::Pace;
 use crate::record::{Record, Recorder};
 use crate::stats::Totals;
 use crate::upstream::Connections;
 use http::header::HOST;
 use http::{StatusCode, Version};
+use routes::expression::Work;
 use routes::upstream::Protocol;
 use routing::Verdict;
+use serve::limiter::Party;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Instant;
 
 /// The state of one worker thread.
 #[derive(Debug)]
 pub(crate) struct Proxy {
     config: RefCell<Arc<Config>>,
     connections: Connections,
+    pace: Pace,
     /// The TCP connections of clients.
     pub(crate) clients: Rc<Clients>,
     pub(crate) totals: Arc<Totals>,
@@ -40,6 +45,7 @@ impl Proxy {
         Rc::new(Self {
             config,
             connections: Connections::default(),
+            pace: Pace::default(),
             clients: Rc::default(),
             totals,
             recorder,
@@ -57,6 +63,13 @@ impl Proxy {
         self.config.replace(config);
     }
 
+    /// Returns the party whose rules the request is matched against.
+    fn party_of(&self, request: &Request) -> Option<Party> {
+        let config = self.config.borrow();
+        let position = config.table.first_for(&routing::host_name(&request.head))?;
+        config.routes.get(position).map(|active| active.party.clone())
+    }
+
     /// Adds the forwarding headers, starts the record and finds the route.
     fn admit(&self, request: &mut Request) -> (Origin, Box<Record>, Verdict) {
         let config = self.config.borrow();
@@ -71,7 +84,10 @@ impl Proxy {
             Origin::direct(&request.client)
         };
         let mut record = self.recorder.begin(settings.access_log, request, origin.address);
-        let verdict = routing::decide(&config, request, &origin);
+        let start = Instant::now();
+        let work = Work::default();
+        let verdict = routing::decide(&config, request, &origin, &work);
+        self.pace.charge(start, work.spent(), || self.party_of(request));
         if !is_early
             && let Verdict::Pass(active) = &verdict
             && is_direct(active)
@@ -115,7 +131,11 @@ impl Proxy {
         record: &mut Record,
     ) -> Box<Response> {
         let client = request.client.clone();
+        let work = Work::default();
+        let has_projects = !self.config.borrow().snapshot.projects.is_empty();
         let context = Context {
+            work: &work,
+            party: has_projects.then_some(&active.party),
             client: &client,
             origin,
             limits: &active.route.limits,
@@ -123,7 +143,8 @@ impl Proxy {
             user: Cell::new(None),
         };
         let mut pending = Pending::default();
-        let answer = active.chain.enter(request, &context, &mut pending).await;
+        let answer = self.pace.run(&active.party, &work, active.chain.enter(request, &context, &mut pending)).await;
+        let answer = answer.unwrap_or_else(|| Some(Box::new(Response::status(StatusCode::TOO_MANY_REQUESTS))));
         if let Some(user) = context.user.take() {
             record.user(&String::from_utf8_lossy(user.as_bytes()));
         }
@@ -143,6 +164,13 @@ fn is_direct(active: &ActiveRoute) -> bool {
 
 impl Handler for Proxy {
     async fn handle(&self, request: &mut Request) -> Box<Response> {
+        if self.pace.is_active()
+            && let Some(party) = self.party_of(request)
+            && Box::pin(self.pace.turn(&party)).await.is_none()
+        {
+            self.refused(&request.client, StatusCode::TOO_MANY_REQUESTS);
+            return Box::new(Response::status(StatusCode::TOO_MANY_REQUESTS));
+        }
         let (origin, mut record, verdict) = self.admit(request);
         let tls_port = request.client.tls.as_ref().map(|_| request.client.port);
         let mut response = match verdict {

@@ -96,7 +96,7 @@ pub(super) fn url(text: &str) -> Parsed<String> {
 
 pub(super) fn rewrite(text: &str) -> Parsed<(String, String)> {
     let (regex, replacement) = text.split_once(' ').ok_or("REGEX REPLACEMENT, as in '^/old/(.*) /new/$1'")?;
-    regex_lite::Regex::new(regex).map_err(|_| "a valid regular expression before the space")?;
+    crate::expression::Expression::new(regex).map_err(|_| "a valid regular expression before the space")?;
     Ok((regex.to_owned(), replacement.trim().to_owned()))
 }
 

@@ -1,10 +1,11 @@
 //! Checks that the proxy can serve a route as it is written.
 
 use super::{Kind, Limits, Route, Tls, TlsMode};
+use crate::expression::Expression;
 use crate::middleware::{
     BasicAuth, Compress, ErrorPage, ForwardAuth, Headers, IpList, IpStrategy, Middleware, Page, RateKey, RateLimit,
 };
-use crate::rule::{compile_regex, is_host_name};
+use crate::rule::is_host_name;
 use crate::upstream::{Algorithm, Balancing, Check, Endpoint, HashKey, Probe, Protocol, Sticky, Upstream};
 use http::uri::PathAndQuery;
 use http::{HeaderName, HeaderValue, Method, Uri};
@@ -13,6 +14,10 @@ use http::{HeaderName, HeaderValue, Method, Uri};
 const NAME_BYTES_MAX: usize = 400;
 /// The most middlewares of a route. Each request runs through all of them.
 pub(crate) const MIDDLEWARES_MAX: usize = 64;
+/// The most middlewares of a route that buffer or compress. Each processes the whole body.
+const BODY_PASSES_MAX: usize = 6;
+/// The most bytes of headers that a route sets. As in HTTP/2, each field counts 32 more.
+const HEADER_BYTES_MAX: usize = 128 * 1024;
 /// The first line of a certificate in PEM.
 pub(crate) const PEM_CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----";
 /// The most targets of a route. Each container of a scaled compose service can be one.
@@ -46,6 +51,7 @@ impl Route {
 
     /// Checks that the matchers of the rule suit the kind of the route.
     pub(crate) fn check_rule(&self) -> Checked {
+        self.rule.expressions().into_iter().try_for_each(Expression::check_size)?;
         self.rule.matchers().into_iter().try_for_each(|(name, text)| match (self.kind, name.as_str()) {
             (Kind::Http, "hostsni" | "hostsniregexp") => Err(format!("{text} is for TCP routes; use Host")),
             (Kind::Http, _) | (Kind::Tcp, "hostsni" | "hostsniregexp" | "clientip") => Ok(()),
@@ -74,6 +80,7 @@ impl Route {
         tls(own_tls)?;
         at_most(middlewares.len(), MIDDLEWARES_MAX, "the number of middlewares")?;
         middlewares.iter().try_for_each(middleware)?;
+        chain(middlewares)?;
         at_most(targets.len(), TARGETS_MAX, "the number of services")?;
         for target in targets {
             endpoint(&target.endpoint)?;
@@ -155,7 +162,7 @@ fn path(text: &str) -> Checked {
 }
 
 fn regex(text: &str) -> Checked {
-    compile_regex(text).map(drop).map_err(|error| format!("\"{text}\" is no valid regular expression: {error}"))
+    Expression::new(text).map_err(|error| format!("\"{text}\" is no valid regular expression: {error}"))?.check_size()
 }
 
 fn statuses(&(low, high): &(u16, u16)) -> Checked {
@@ -182,6 +189,19 @@ fn limits(&Limits { body_bytes: _, connect_ms, response_ms, idle_ms }: &Limits) 
     duration(connect_ms, "the time to connect")?;
     response_ms.map_or(Ok(()), |ms| duration(ms, "the time for a response"))?;
     idle_ms.map_or(Ok(()), |ms| duration(ms, "the idle time"))
+}
+
+/// Checks the sums over all middlewares of a route.
+fn chain(steps: &[Middleware]) -> Checked {
+    let passes = steps.iter().filter(|step| matches!(step, Middleware::Buffering(_) | Middleware::Compress(_)));
+    at_most(passes.count(), BODY_PASSES_MAX, "the number of middlewares that buffer or compress")?;
+    let changes = steps.iter().filter_map(|step| if let Middleware::Headers(own) = step { Some(own) } else { None });
+    let fields = changes.flat_map(|own| own.request.iter().chain(&own.response).chain(&own.secure_response));
+    at_most(
+        fields.map(|(name, value)| name.len() + value.len() + 32).sum(),
+        HEADER_BYTES_MAX,
+        "the size of all headers",
+    )
 }
 
 /// Checks one middleware.
@@ -395,6 +415,8 @@ mod tests {
             (step(json!({"replace_path_regex": {"regex": "(", "replacement": ""}})), "regular expression"),
             (step(json!({"forward_auth": {"address": "auth:80"}})), "URL"),
             (step(json!({"ip_allow_list": {}})), "empty"),
+            (json!({"middlewares": vec![json!({"compress": {}}); 7]}), "buffer or compress"),
+            (step(json!({"headers": {"request": vec![["a", "b"]; 4_000]}})), "all headers"),
         ] {
             let cause = check(fields).unwrap_err();
             assert!(cause.contains(expected), "{cause}");

@@ -1,13 +1,11 @@
 //! The single tests of a rule, such as `Host` and `PathPrefix`.
 
+use crate::expression::{Expression, Work};
 use http::{HeaderMap, HeaderName, Method};
 use ipnet::IpNet;
-use regex_lite::{Regex, RegexBuilder};
 use std::borrow::Cow;
 use std::net::IpAddr;
 
-/// The largest compiled regular expression in bytes. The time to match grows with this size.
-const REGEX_BYTES_MAX: usize = 256 * 1024;
 /// The matchers that an error message may suggest.
 const NAMES: &[&str] = &[
     "Host",
@@ -25,11 +23,6 @@ const NAMES: &[&str] = &[
     "QueryRegexp",
     "ClientIP",
 ];
-
-/// Compiles a regular expression of a rule or middleware, with a limit on its size.
-pub fn compile_regex(pattern: &str) -> Result<Regex, regex_lite::Error> {
-    RegexBuilder::new(pattern).size_limit(REGEX_BYTES_MAX).build()
-}
 
 /// Returns true for a DNS name or IPv4 address. The name may start with `*.` and end with a dot.
 pub(crate) fn is_host_name(name: &str) -> bool {
@@ -56,6 +49,7 @@ pub(crate) struct Subject<'a> {
     /// `None` for a TCP connection.
     pub(crate) head: Option<(&'a Method, &'a HeaderMap)>,
     pub(crate) client: IpAddr,
+    pub(crate) work: &'a Work,
 }
 
 /// One test. A list matches if any of its items does, unless its comment says otherwise.
@@ -81,7 +75,7 @@ pub(super) enum Pattern {
     Prefix(String),
     /// A prefix that ends at a slash or at the end of the text.
     Segments(String),
-    Regex(Regex),
+    Regex(Expression),
 }
 
 impl Matcher {
@@ -120,50 +114,68 @@ impl Matcher {
         if let Self::Host(hosts) = self { Some(hosts) } else { None }
     }
 
+    pub(super) fn expressions(&self) -> impl Iterator<Item = &Expression> {
+        let patterns = match self {
+            Self::HostPattern(patterns) | Self::Path(patterns) => patterns.iter().collect(),
+            Self::Header(_, pattern) | Self::Query(_, pattern) => vec![pattern],
+            Self::QueryPairs(pairs) => pairs.iter().map(|(_, pattern)| pattern).collect(),
+            Self::AnyHost | Self::Host(_) | Self::Method(_) | Self::Client(_) => Vec::new(),
+        };
+        patterns.into_iter().filter_map(|pattern| if let Pattern::Regex(regex) = pattern { Some(regex) } else { None })
+    }
+
     pub(super) fn matches(&self, subject: &Subject<'_>) -> bool {
-        let Subject { host, path, query, head, client } = *subject;
+        let Subject { host, path, query, head, client, work } = *subject;
         match self {
             Self::AnyHost => true,
             Self::Host(names) => names.iter().any(|name| match name.strip_prefix("*.") {
-                Some(parent) => host.split_once('.').is_some_and(|(first, rest)| !first.is_empty() && rest == parent),
+                Some(parent) => {
+                    work.spend(host.len() / 16)
+                        && host.split_once('.').is_some_and(|(first, rest)| !first.is_empty() && rest == parent)
+                }
                 None => name == unbracketed(host),
             }),
-            Self::HostPattern(patterns) => patterns.iter().any(|pattern| pattern.matches(unbracketed(host))),
-            Self::Path(patterns) => patterns.iter().any(|pattern| pattern.matches(path)),
+            Self::HostPattern(patterns) => patterns.iter().any(|pattern| pattern.matches(unbracketed(host), work)),
+            Self::Path(patterns) => patterns.iter().any(|pattern| pattern.matches(path, work)),
             Self::Method(methods) => head.is_some_and(|(method, _)| methods.contains(method)),
             Self::Header(name, pattern) => head.is_some_and(|(_, headers)| {
-                headers.get_all(name).iter().any(|value| pattern.matches(&String::from_utf8_lossy(value.as_bytes())))
+                headers.get_all(name).iter().any(|value| {
+                    work.spend(value.len()) && pattern.matches(&String::from_utf8_lossy(value.as_bytes()), work)
+                })
             }),
-            Self::Query(name, pattern) => values(query, name).any(|value| pattern.matches(&value)),
-            Self::QueryPairs(pairs) => pairs
-                .iter()
-                .all(|(name, pattern)| values(query, name).next().is_some_and(|value| pattern.matches(&value))),
+            Self::Query(name, pattern) => values(query, name, work).any(|value| pattern.matches(&value, work)),
+            Self::QueryPairs(pairs) => pairs.iter().all(|(name, pattern)| {
+                values(query, name, work).next().is_some_and(|value| pattern.matches(&value, work))
+            }),
             Self::Client(networks) => networks.iter().any(|network| network.contains(&client.to_canonical())),
         }
     }
 }
 
 impl Pattern {
-    fn matches(&self, text: &str) -> bool {
-        match self {
-            Self::Exact(exact) => text == exact,
-            Self::Prefix(prefix) => text.starts_with(prefix),
-            Self::Segments(prefix) => {
-                prefix.is_empty()
-                    || text.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    fn matches(&self, text: &str, work: &Work) -> bool {
+        work.spend(1)
+            && match self {
+                Self::Exact(exact) => text == exact,
+                Self::Prefix(prefix) => text.starts_with(prefix),
+                Self::Segments(prefix) => {
+                    prefix.is_empty()
+                        || text.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+                }
+                Self::Regex(regex) => regex.is_match(text, work),
             }
-            Self::Regex(regex) => regex.is_match(text),
-        }
     }
 }
 
 /// Removes the brackets around an IPv6 address.
-fn unbracketed(host: &str) -> &str {
+pub(crate) fn unbracketed(host: &str) -> &str {
     host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host)
 }
 
 /// Returns the decoded values of the parameter `name` in `query`.
-fn values<'a>(query: &'a str, name: &'a str) -> impl Iterator<Item = Cow<'a, str>> {
+fn values<'a>(query: &'a str, name: &'a str, work: &'a Work) -> impl Iterator<Item = Cow<'a, str>> {
+    // Decoding allocates, so a byte takes several steps.
+    let query = if work.spend(4 * query.len()) { query } else { "" };
     let pairs = query.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
     pairs.filter(move |(key, _)| form_decoded(key) == name).map(|(_, value)| form_decoded(value))
 }
@@ -234,7 +246,7 @@ fn query_pair(pair: &str) -> Result<(String, Pattern), String> {
 }
 
 fn regex(pattern: &str) -> Result<Pattern, String> {
-    let regex = compile_regex(pattern).map(Pattern::Regex);
+    let regex = Expression::new(pattern).map(Pattern::Regex);
     regex.map_err(|error| format!("\"{pattern}\" is no valid regular expression: {error}"))
 }
 

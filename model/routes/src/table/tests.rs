@@ -181,3 +181,14 @@ fn an_explanation_names_the_matchers_that_fail() {
     let mismatch = Verdict::Mismatch("Path(`/x`) does not match, and Method(`GET`) is excluded".into());
     assert_eq!(verdicts, [(2, mismatch), (1, Verdict::Chosen), (0, Verdict::Outranked)]);
 }
+
+#[test]
+fn the_rules_of_a_host_share_one_budget_and_cost_other_hosts_nothing() {
+    let costly = route("PathRegexp(`^b{2000}`) && Host(`a`, `::1`)");
+    let table = table(&[costly.clone(), costly, route("PathPrefix(`/`)")]);
+    let path = "/a".repeat(2_000);
+    assert_eq!(get(&table, "a", &path[..400]), Some(2));
+    assert_eq!(get(&table, "a", &path[..1_100]), None);
+    assert_eq!(get(&table, "[::1]", &path), None);
+    assert_eq!(get(&table, "b", &path), Some(2));
+}

@@ -2,7 +2,13 @@
 
 use super::section::{Read, Section, boolean};
 use crate::route::Kind;
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
+
+/// The bytes of labels that all routers may copy by naming services and middlewares.
+const COPIED_BYTES_MAX: usize = 4 << 20;
+/// Each workload adds this much, so that a large mesh can share its middlewares.
+const COPIED_BYTES_EACH: usize = 16 << 10;
 
 /// A service of the mesh, or a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -131,11 +137,14 @@ pub(super) type Definition<'a> = (&'a Workload, &'a Section<'a>);
 pub(super) struct Catalog<'a> {
     /// The key is a prefix such as `traefik.http.services.shop`, in lower case.
     definitions: BTreeMap<String, Vec<Definition<'a>>>,
+    /// The bytes that routers may still copy.
+    left: Cell<usize>,
 }
 
 impl<'a> Catalog<'a> {
     pub(super) fn new(all: &'a [Labels<'a>]) -> Self {
-        let mut catalog = Self::default();
+        let mut catalog =
+            Self { definitions: BTreeMap::new(), left: Cell::new(COPIED_BYTES_MAX + all.len() * COPIED_BYTES_EACH) };
         for labels in all {
             let groups = [&labels.http, &labels.tcp].into_iter().flat_map(|own| [&own.services, &own.middlewares]);
             for section in groups.flat_map(BTreeMap::values) {
@@ -146,6 +155,16 @@ impl<'a> Catalog<'a> {
         catalog
     }
 
+    /// Returns true if one more router may use `definitions`.
+    fn copy(&self, noun: &str, definitions: &[Definition<'_>]) -> bool {
+        definitions.iter().enumerate().all(|(index, (_, section))| {
+            // Further definitions of a middleware are only compared with the first.
+            let divisor = if index > 0 && noun == "middleware" { 64 } else { 1 };
+            self.left.set(self.left.get().saturating_sub(section.bytes() / divisor));
+            self.left.get() > 0
+        })
+    }
+
     /// Returns the definitions of the `service` or `middleware` (the `noun`) that the label
     /// `referrer` names. The list is never empty.
     pub(super) fn find(&self, kind: Kind, noun: &str, reference: &str, referrer: &str) -> Read<&[Definition<'a>]> {
@@ -154,7 +173,10 @@ impl<'a> Catalog<'a> {
         let protocol = if kind == Kind::Tcp { "tcp" } else { "http" };
         let prefix = format!("traefik.{protocol}.{noun}s.{name}");
         let problem = match (provider, self.definitions.get(&prefix)) {
-            ("docker" | "swarm", Some(definitions)) => return Ok(definitions),
+            ("docker" | "swarm", Some(definitions)) if self.copy(noun, definitions) => return Ok(definitions),
+            ("docker" | "swarm", Some(_)) => {
+                "all routers together use too many labels; name fewer or smaller ones".to_owned()
+            }
             ("docker" | "swarm", None) => format!("no service or running container has labels {prefix}.*"),
             ("internal", _) => "it is a part of Traefik itself; `shoal route ls` shows the routes".to_owned(),
             _ => format!("shoal reads only labels; define it with labels {prefix}.* and remove @{provider}"),

@@ -11,6 +11,8 @@ use std::collections::BTreeSet;
 
 /// The most entries of `tls.domains`. Let's Encrypt puts at most 100 names into a certificate.
 const DOMAINS_MAX: usize = 100;
+/// The longest fault. It can quote a label, and each router of the workload gets a copy.
+const FAULT_CHARS_MAX: usize = 1_000;
 
 /// The route for one router of one workload.
 #[derive(Debug)]
@@ -39,7 +41,9 @@ pub(super) fn translate(
     notes: &mut BTreeSet<String>,
 ) -> Vec<Router> {
     let owner = &labels.workload.name;
-    let mut translator = Translator { labels, catalog, entry_points, notes: Vec::new() };
+    let has_tls = |router: &Section<'_>| router.clone().group("tls", |_| Ok(())) != Ok(None);
+    let has_tls = labels.of(Kind::Http).routers.values().any(has_tls);
+    let mut translator = Translator { labels, has_tls, catalog, entry_points, notes: Vec::new() };
     let mut routers = Vec::new();
     let mut common_fault = labels.fault.clone();
     for kind in [Kind::Http, Kind::Tcp] {
@@ -105,7 +109,9 @@ pub(super) fn guard_unknown_ports(routers: &mut [Router], entry_points: &[EntryP
 /// Makes `route` answer 503. It keeps only the settings that select its requests.
 pub(super) fn refuse(route: &mut Route, fault: &str) {
     // Labels are untrusted, and the text reaches terminals.
-    route.fault.get_or_insert_with(|| fault.replace(char::is_control, " "));
+    route
+        .fault
+        .get_or_insert_with(|| String::from_iter(fault.chars().take(FAULT_CHARS_MAX)).replace(char::is_control, " "));
     route.middlewares.clear();
     route.targets.clear();
     route.tls.domains.clear();
@@ -139,6 +145,8 @@ fn rule_syntax(route: &mut Route, section: &mut Section<'_>) -> Read<()> {
 
 struct Translator<'a> {
     labels: &'a Labels<'a>,
+    /// True if an HTTP router of the workload has TLS labels.
+    has_tls: bool,
     catalog: &'a Catalog<'a>,
     entry_points: &'a [EntryPoint],
     notes: Vec<String>,
@@ -290,13 +298,12 @@ impl Translator<'_> {
             return false;
         }
         let routers = &self.labels.of(Kind::Http).routers;
-        let has_tls = |router: &Section<'_>| router.clone().group("tls", |_| Ok(())) != Ok(None);
         // A redirect to HTTPS does nothing over HTTPS, so the request would reach the backend.
         let redirects = has(|step| match step {
             RedirectScheme { scheme, .. } => scheme == "https",
             RedirectRegex { regex, .. } => regex.starts_with("^http:"),
             _ => false,
         });
-        routers.values().any(has_tls) || redirects && (routers.len() > 1 || route.rule.required_hosts().is_none())
+        self.has_tls || redirects && (routers.len() > 1 || route.rule.required_hosts().is_none())
     }
 }

@@ -44,6 +44,11 @@ impl<'a> Section<'a> {
         self.options.len() == other.options.len() && self.options.iter().zip(&other.options).all(same)
     }
 
+    /// Returns the length of all labels.
+    pub(super) fn bytes(&self) -> usize {
+        self.options.values().map(|label| label.key.len() + label.value.len()).sum()
+    }
+
     /// Returns the first word of the first option, such as `basicauth`.
     pub(super) fn first_word(&self) -> String {
         self.options.keys().next().and_then(|option| option.split('.').next()).unwrap_or_default().to_owned()

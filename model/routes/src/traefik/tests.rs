@@ -382,3 +382,11 @@ fn a_host_regexp_of_v2_without_a_variable_is_a_plain_name() {
     let route = one(&["http.routers.r.rule=HostRegexp(`a.test`)", "http.routers.r.ruleSyntax=v2"]);
     assert_eq!((route.rule.as_str(), route.effective_priority()), ("Host(`a.test`)", 20));
 }
+
+#[test]
+fn routers_cannot_multiply_a_middleware_without_bound() {
+    let large = format!("http.middlewares.m.stripprefix.prefixes=/{}", "a".repeat(70_000));
+    let fault = |count| one(&[&large, &format!("http.routers.r.middlewares={}", vec!["m"; count].join(","))]).fault;
+    assert_eq!(fault(2), None);
+    assert!(fault(64).unwrap().contains("too many labels"));
+}

@@ -32,7 +32,7 @@ fn threads(cores: usize) -> Limiter {
 
 /// Returns the party whose share the password checks of a route use. Outside `projects`, the first
 /// word of the name decides, which is the same for all routes of a project without services.
-pub(super) fn party(route: &Route, projects: &BTreeSet<String>) -> Party {
+pub(crate) fn party(route: &Route, projects: &BTreeSet<String>) -> Party {
     let name = if let Source::Compose(owner) | Source::Traefik(owner) = &route.source { owner } else { &route.name };
     let project = projects.iter().map(String::as_str).find(|project| owns(project, name));
     Party::Project(project.or_else(|| name.split(SEPARATORS).next()).unwrap_or_default().to_owned())

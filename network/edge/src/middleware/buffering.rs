@@ -8,6 +8,7 @@ use http::{HeaderMap, StatusCode};
 use http_body::Frame;
 use kernel::sync::locked;
 use routes::middleware::Buffering;
+use serve::limiter::Party;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
@@ -37,8 +38,10 @@ const READ_BYTES: usize = 64 << 10;
 static FILES: Budget = Budget { used: AtomicU64::new(0), max: FILES_BYTES_MAX };
 /// The bytes that [`copy_request`] holds in this process.
 static COPIES: Budget = Budget { used: AtomicU64::new(0), max: COPIES_BYTES_MAX };
-/// The bytes in [`COPIES`] of each client that has any.
-static CLIENTS: Mutex<BTreeMap<IpAddr, u64>> = Mutex::new(BTreeMap::new());
+/// The bytes of all other bodies in memory. Beyond it, bodies go to files early.
+static STARTS: Budget = Budget { used: AtomicU64::new(0), max: COPIES_BYTES_MAX };
+/// The bytes of each client or party that has any.
+static HOLDERS: Mutex<BTreeMap<Holder, u64>> = Mutex::new(BTreeMap::new());
 
 /// Reads the request's body.
 pub(super) async fn request(settings: &Buffering, request: &mut Request, context: &Context<'_>) -> Result<(), Refusal> {
@@ -112,8 +115,9 @@ impl Memory {
     }
 }
 
-#[derive(Clone, Copy)]
 struct Bounds {
+    /// A party may take half of [`FILES`] and of [`COPIES`].
+    party: Option<Party>,
     max: u64,
     memory: Memory,
     idle: Duration,
@@ -122,6 +126,7 @@ struct Bounds {
 impl Bounds {
     fn new(max: Option<u64>, memory: Memory, context: &Context<'_>) -> Self {
         Self {
+            party: context.party.cloned(),
             max: max.unwrap_or(BODY_BYTES_MAX),
             memory,
             idle: context.limits.idle_ms.map_or(Duration::MAX, Duration::from_millis),
@@ -153,9 +158,11 @@ async fn buffer(headers: &mut HeaderMap, body: &mut Body, bounds: Bounds) -> Res
         Body::Full(bytes) => return Ok(bytes.clone()),
         Body::Stream(_) => {}
     }
-    let mut stored = Stored::default();
+    let share = |holder: fn(Party) -> Holder| bounds.party.clone().map(holder).map(HolderShare::new);
+    let mut stored = Stored { party: share(Holder::Files), ..Stored::default() };
     let mut length = 0;
-    let mut memory = Held { bytes: Vec::new(), share: Share::of(&COPIES), client: None };
+    let budget = if matches!(bounds.memory, Memory::Start(_)) { &STARTS } else { &COPIES };
+    let mut memory = Held { bytes: Vec::new(), share: Share::of(budget), client: None, party: share(Holder::Copies) };
     let stalled = |_| Failure::Body(BodyError::TimedOut);
     while let Some(frame) = tokio::time::timeout(bounds.idle, body.frame()).await.map_err(stalled)? {
         match frame.map_err(Failure::Body)?.into_data() {
@@ -165,11 +172,19 @@ async fn buffer(headers: &mut HeaderMap, body: &mut Body, bounds: Bounds) -> Res
                     return Err(Failure::Body(BodyError::TooLarge));
                 }
                 match bounds.memory {
-                    Memory::Start(max) if length > max => stored.append(&data).await?,
+                    Memory::Start(max)
+                        if length > max || stored.file.is_some() || memory.share.grow(data.len() as u64).is_err() =>
+                    {
+                        stored.append(&data).await?
+                    }
                     Memory::Start(_) => memory.bytes.extend_from_slice(&data),
                     Memory::Whole(client) => {
-                        let own = memory.client.get_or_insert_with(|| ClientShare::of(client));
+                        let own = memory.client.get_or_insert_with(|| HolderShare::of(client));
                         own.grow(data.len() as u64, CLIENT_BYTES_MAX.max(bounds.max))?;
+                        memory
+                            .party
+                            .as_mut()
+                            .map_or(Ok(()), |own| own.grow(data.len() as u64, COPIES_BYTES_MAX / 2))?;
                         memory.share.grow(data.len() as u64)?;
                         memory.bytes.extend_from_slice(&data);
                     }
@@ -219,39 +234,53 @@ impl Drop for Share {
     }
 }
 
-/// One body's part of a client's entry in [`CLIENTS`]. It is given back on drop.
-struct ClientShare {
-    client: IpAddr,
+/// One body's part of an entry in [`HOLDERS`]. It is given back on drop.
+struct HolderShare {
+    holder: Holder,
     bytes: u64,
 }
 
-impl ClientShare {
+/// The owner of an entry in [`HOLDERS`].
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Holder {
+    /// A client's bytes in [`COPIES`].
+    Client(IpAddr),
+    /// A party's bytes in [`COPIES`].
+    Copies(Party),
+    /// A party's bytes in [`FILES`].
+    Files(Party),
+}
+
+impl HolderShare {
+    fn new(holder: Holder) -> Self {
+        Self { holder, bytes: 0 }
+    }
+
     /// A host can use any IPv6 address in its /64, so these count as one client.
     fn of(address: IpAddr) -> Self {
-        let client = match address {
+        Self::new(Holder::Client(match address {
             IpAddr::V4(_) => address,
             IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
-        };
-        Self { client, bytes: 0 }
+        }))
     }
 
     fn grow(&mut self, bytes: u64, max: u64) -> Result<(), Failure> {
-        let mut clients = locked(&CLIENTS);
-        let total = clients.get(&self.client).unwrap_or(&0) + bytes;
+        let mut holders = locked(&HOLDERS);
+        let total = holders.get(&self.holder).unwrap_or(&0) + bytes;
         if total > max {
             return Err(Failure::Full);
         }
-        clients.insert(self.client, total);
+        holders.insert(self.holder.clone(), total);
         self.bytes += bytes;
         Ok(())
     }
 }
 
-impl Drop for ClientShare {
+impl Drop for HolderShare {
     fn drop(&mut self) {
-        let mut clients = locked(&CLIENTS);
-        if let Some(rest) = clients.remove(&self.client).map(|total| total - self.bytes).filter(|rest| *rest > 0) {
-            clients.insert(self.client, rest);
+        let mut holders = locked(&HOLDERS);
+        if let Some(rest) = holders.remove(&self.holder).map(|total| total - self.bytes).filter(|rest| *rest > 0) {
+            holders.insert(self.holder.clone(), rest);
         }
     }
 }
@@ -260,7 +289,8 @@ impl Drop for ClientShare {
 struct Held {
     bytes: Vec<u8>,
     share: Share,
-    client: Option<ClientShare>,
+    party: Option<HolderShare>,
+    client: Option<HolderShare>,
 }
 
 impl AsRef<[u8]> for Held {
@@ -274,17 +304,19 @@ struct Stored {
     memory: Bytes,
     file: Option<File>,
     share: Share,
+    party: Option<HolderShare>,
     trailers: Option<HeaderMap>,
 }
 
 impl Default for Stored {
     fn default() -> Self {
-        Self { memory: Bytes::new(), file: None, share: Share::of(&FILES), trailers: None }
+        Self { memory: Bytes::new(), file: None, share: Share::of(&FILES), party: None, trailers: None }
     }
 }
 
 impl Stored {
     async fn append(&mut self, data: &[u8]) -> Result<(), Failure> {
+        self.party.as_mut().map_or(Ok(()), |own| own.grow(data.len() as u64, FILES_BYTES_MAX / 2))?;
         self.share.grow(data.len() as u64)?;
         let file = match self.file.take() {
             Some(file) => file,
@@ -351,6 +383,15 @@ async fn temporary_file() -> io::Result<File> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_party_gets_half_of_the_files() {
+        let share = |name: &str| HolderShare::new(Holder::Files(Party::Project(name.to_owned())));
+        let mut held = share("a");
+        assert!(held.grow(FILES_BYTES_MAX / 2, FILES_BYTES_MAX).is_ok() && share("b").grow(1, 1).is_ok());
+        let mut next = Stored { party: Some(share("a")), ..Stored::default() };
+        assert!(matches!(next.append(b"a").await, Err(Failure::Full)));
+    }
 
     #[tokio::test]
     async fn all_files_share_one_budget() {

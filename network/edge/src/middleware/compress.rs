@@ -38,9 +38,12 @@ impl Compress {
     pub(super) fn new(settings: &middleware::Compress) -> Self {
         let middleware::Compress { encodings, default_encoding, min_bytes, included_types, excluded_types } = settings;
         let all = [Encoding::Zstd, Encoding::Br, Encoding::Gzip];
+        let mut encodings = encodings.clone();
+        let mut seen = std::collections::BTreeSet::new();
+        encodings.retain(|encoding| seen.insert(token(*encoding)));
         let types = |types: &[String]| types.iter().map(|text| context::media_type(text)).collect();
         Self {
-            encodings: if encodings.is_empty() { all.to_vec() } else { encodings.clone() },
+            encodings: if encodings.is_empty() { all.to_vec() } else { encodings },
             default_encoding: *default_encoding,
             min_bytes: min_bytes.unwrap_or(MIN_BYTES).max(1),
             included_types: types(included_types),

@@ -5,7 +5,7 @@ use crate::message::{Body, Client, Request, Response, is_hop_by_hop};
 use crate::upstream::{Connections, Trust};
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
-use regex_lite::Regex;
+use routes::expression::{Expression, Work};
 use routes::route::Limits;
 use std::cell::Cell;
 use std::net::SocketAddr;
@@ -21,6 +21,9 @@ pub(crate) struct Context<'a> {
     pub(crate) origin: &'a Origin,
     pub(crate) limits: &'a Limits,
     pub(crate) connections: &'a Connections,
+    pub(crate) work: &'a Work,
+    /// The owner of the route, if projects share the proxy.
+    pub(crate) party: Option<&'a serve::limiter::Party>,
     /// The name of the user whose password was right.
     pub(crate) user: Cell<Option<HeaderValue>>,
 }
@@ -79,8 +82,8 @@ impl Invalid {
     }
 }
 
-pub(super) fn regex(text: &str) -> Result<Regex, Invalid> {
-    routes::rule::compile_regex(text).map_err(|_| Invalid::new("regular expression", text))
+pub(super) fn regex(text: &str) -> Result<Expression, Invalid> {
+    Expression::new(text).map_err(|_| Invalid::new("regular expression", text))
 }
 
 pub(super) fn header_name(text: &str) -> Result<HeaderName, Invalid> {
@@ -100,6 +103,11 @@ pub(super) fn is_framing(name: &HeaderName) -> bool {
 /// Removes a request header together with its spellings with `_`.
 pub(super) fn remove_with_aliases(headers: &mut HeaderMap, name: &HeaderName) {
     forwarded::remove_if(headers, |other| forwarded::is_alias(name.as_str(), other));
+}
+
+/// Returns the steps of [`Work`] for reading all headers once.
+pub(super) fn steps(headers: &HeaderMap) -> usize {
+    headers.iter().map(|(name, value)| 1 + (name.as_str().len() + value.len()) / 4).sum()
 }
 
 /// Returns the text of a header, or an empty string.

@@ -9,7 +9,7 @@ use http::header::{EXPECT, HOST, LOCATION, SET_COOKIE};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri};
 use kernel::sync::locked;
-use regex_lite::Regex;
+use routes::expression::{Expression, Work};
 use routes::middleware;
 use std::net::SocketAddr;
 use std::sync::Mutex;
@@ -31,7 +31,7 @@ pub(super) struct ForwardAuth {
     trust_forward_header: bool,
     request_headers: Vec<HeaderName>,
     response_headers: Vec<HeaderName>,
-    response_headers_regex: Option<Regex>,
+    response_headers_regex: Option<Expression>,
     response_cookies: Vec<String>,
     preserve_location: bool,
     preserve_method: bool,
@@ -133,7 +133,11 @@ impl ForwardAuth {
         if let Some(user) = self.user_header.as_ref().and_then(|name| answer.head.headers.get(name)) {
             context.user.set(Some(user.clone()));
         }
-        self.copy_headers(&answer.head.headers, &mut head.headers);
+        let names = self.response_headers.len() + self.response_cookies.len();
+        if !context.work.spend((names + 1) * context::steps(&answer.head.headers)) {
+            return Err(StatusCode::INTERNAL_SERVER_ERROR.into());
+        }
+        self.copy_headers(&answer.head.headers, &mut head.headers, context.work);
         let is_wanted =
             |cookie: &&HeaderValue| self.response_cookies.iter().any(|name| name.as_bytes() == cookie_name(cookie));
         Ok(answer.head.headers.get_all(SET_COOKIE).iter().filter(is_wanted).cloned().collect())
@@ -172,9 +176,10 @@ impl ForwardAuth {
     }
 
     /// Replaces the selected headers. The client's own values go even if the server sent none.
-    fn copy_headers(&self, answer: &HeaderMap, request: &mut HeaderMap) {
+    fn copy_headers(&self, answer: &HeaderMap, request: &mut HeaderMap, work: &Work) {
         let is_selected = |name: &str| {
-            let matches = |regex: &Regex| regex.is_match(name) || regex.is_match(&name.replace('_', "-"));
+            let matches =
+                |regex: &Expression| regex.is_match(name, work) || regex.is_match(&name.replace('_', "-"), work);
             self.response_headers.iter().any(|listed| forwarded::is_alias(listed.as_str(), name))
                 || self.response_headers_regex.as_ref().is_some_and(matches)
         };

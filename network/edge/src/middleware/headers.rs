@@ -5,7 +5,7 @@ use crate::message::{Body, Response};
 use http::header::{self, HOST, ORIGIN};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
-use regex_lite::Regex;
+use routes::expression::{Expression, Work};
 use routes::middleware;
 
 /// Headers to set. `None` removes the header.
@@ -23,7 +23,7 @@ pub(super) struct Headers {
 #[derive(Debug)]
 struct Cors {
     origins: Vec<String>,
-    origin_regexes: Vec<Regex>,
+    origin_regexes: Vec<Expression>,
     preflight: Changes,
     response: Changes,
     vary: bool,
@@ -42,14 +42,15 @@ impl Headers {
     }
 
     /// Changes the request. Returns the value of `Access-Control-Allow-Origin` for its response.
-    pub(super) fn enter(&self, head: &mut Parts) -> Result<Option<HeaderValue>, Refusal> {
-        let allowed_origin = self.cors.as_ref().and_then(|cors| cors.allowed_origin(&head.headers));
+    pub(super) fn enter(&self, head: &mut Parts, work: &Work) -> Result<Option<HeaderValue>, Refusal> {
+        let allowed_origin = self.cors.as_ref().and_then(|cors| cors.allowed_origin(&head.headers, work));
         if let Some(cors) = self.cors.as_ref().filter(|_| is_preflight(head)) {
             let mut response = Response::new(StatusCode::OK, Body::Empty);
             cors.apply(&cors.preflight, &mut response.head.headers, allowed_origin);
             return Err(Refusal(Box::new(response)));
         }
-        let is_host = |allowed: &String| allowed.eq_ignore_ascii_case(context::text(&head.headers, HOST));
+        let host = context::text(&head.headers, HOST);
+        let is_host = |allowed: &String| allowed.eq_ignore_ascii_case(host);
         if !self.allowed_hosts.is_empty() && !self.allowed_hosts.iter().any(is_host) {
             // Traefik answers with this status.
             return Err(StatusCode::INTERNAL_SERVER_ERROR.into());
@@ -105,7 +106,7 @@ impl Cors {
         })
     }
 
-    fn allowed_origin(&self, request: &HeaderMap) -> Option<HeaderValue> {
+    fn allowed_origin(&self, request: &HeaderMap, work: &Work) -> Option<HeaderValue> {
         let origin = context::text(request, ORIGIN);
         let listed = self.origins.iter().find(|listed| *listed == "*" || *listed == origin);
         if listed.is_some_and(|listed| listed == "*") {
@@ -113,7 +114,7 @@ impl Cors {
         }
         request
             .get(ORIGIN)
-            .filter(|_| listed.is_some() || self.origin_regexes.iter().any(|regex| regex.is_match(origin)))
+            .filter(|_| listed.is_some() || self.origin_regexes.iter().any(|regex| regex.is_match(origin, work)))
             .cloned()
     }
 

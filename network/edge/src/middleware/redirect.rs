@@ -5,7 +5,7 @@ use crate::forwarded::{self, Origin};
 use http::header::{HOST, LOCATION};
 use http::request::Parts;
 use http::{HeaderValue, Method, StatusCode};
-use regex_lite::Regex;
+use routes::expression::{Expression, Work};
 
 #[derive(Debug)]
 pub(super) struct Redirect {
@@ -21,7 +21,7 @@ enum Change {
         port: String,
     },
     Regex {
-        regex: Regex,
+        regex: Expression,
         replacement: String,
     },
 }
@@ -32,13 +32,13 @@ impl Redirect {
         Self { change: Change::Scheme { scheme: scheme.to_owned(), port }, permanent }
     }
 
-    pub(super) fn regex(regex: Regex, replacement: &str, permanent: bool) -> Self {
+    pub(super) fn regex(regex: Expression, replacement: &str, permanent: bool) -> Self {
         Self { change: Change::Regex { regex, replacement: replacement.to_owned() }, permanent }
     }
 
     /// Answers with a redirect, unless the request already has the new URL.
-    pub(super) fn enter(&self, head: &Parts, origin: &Origin) -> Result<(), Refusal> {
-        let Some(location) = self.location(head, origin.scheme()) else { return Ok(()) };
+    pub(super) fn enter(&self, head: &Parts, origin: &Origin, work: &Work) -> Result<(), Refusal> {
+        let Some(location) = self.location(head, origin.scheme(), work) else { return Ok(()) };
         let location = HeaderValue::try_from(location).map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?;
         // After 301 and 302, clients may change the method to GET (RFC 9110, section 15.4).
         let status = match (self.permanent, head.method == Method::GET) {
@@ -50,7 +50,7 @@ impl Redirect {
         Err(Refusal::from(status).with(LOCATION, location))
     }
 
-    fn location(&self, head: &Parts, old_scheme: &str) -> Option<String> {
+    fn location(&self, head: &Parts, old_scheme: &str, work: &Work) -> Option<String> {
         let authority = context::text(&head.headers, HOST);
         let target = head.uri.path_and_query().map(|target| target.as_str()).filter(|target| target.starts_with('/'));
         let target = target.unwrap_or("/");
@@ -64,8 +64,7 @@ impl Redirect {
             }
             Change::Regex { regex, replacement } => {
                 let old = [old_scheme, "://", authority, target].concat();
-                let new = regex.replace_all(&old, replacement.as_str());
-                (new != old).then(|| new.into_owned())
+                regex.replace_all(&old, replacement, work).filter(|new| *new != old)
             }
         }
     }

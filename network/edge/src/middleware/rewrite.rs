@@ -4,7 +4,7 @@ use super::context::{self, Refusal};
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, StatusCode, Uri};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
-use regex_lite::Regex;
+use routes::expression::{Expression, Work};
 
 const X_FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
 const X_REPLACED_PATH: HeaderName = HeaderName::from_static("x-replaced-path");
@@ -17,7 +17,7 @@ pub(super) enum Rewrite {
     /// Removes the first of these prefixes that the path has.
     Strip(Vec<String>),
     Add(String),
-    Replace(Regex, String),
+    Replace(Expression, String),
 }
 
 impl Rewrite {
@@ -25,7 +25,7 @@ impl Rewrite {
         Self::Strip(prefixes.iter().map(|prefix| utf8_percent_encode(prefix.trim(), FORBIDDEN).to_string()).collect())
     }
 
-    pub(super) fn enter(&self, head: &mut Parts) -> Result<(), Refusal> {
+    pub(super) fn enter(&self, head: &mut Parts, work: &Work) -> Result<(), Refusal> {
         let old = head.uri.path();
         let value = |text: &str| HeaderValue::try_from(text).map_err(|_| StatusCode::BAD_REQUEST);
         let new = match self {
@@ -35,11 +35,11 @@ impl Rewrite {
                 old[prefix.len()..].to_owned()
             }
             Self::Add(prefix) => [prefix.trim_end_matches('/'), old].concat(),
-            Self::Replace(regex, _) if !regex.is_match(old) => return Ok(()),
             Self::Replace(regex, replacement) => {
+                let Some(new) = regex.replace_all(old, replacement, work) else { return Ok(()) };
                 context::remove_with_aliases(&mut head.headers, &X_REPLACED_PATH);
                 head.headers.insert(X_REPLACED_PATH, value(old)?);
-                regex.replace_all(old, replacement.as_str()).into_owned()
+                new
             }
         };
         head.uri = with_path(&head.uri, &new).ok_or(StatusCode::BAD_REQUEST)?;

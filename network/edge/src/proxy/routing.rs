@@ -7,6 +7,7 @@ use bytes::Bytes;
 use http::header::{CONTENT_TYPE, HOST, LOCATION};
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, StatusCode, Uri};
+use routes::expression::Work;
 use routes::route::TlsMode;
 use routes::snapshot::EntryPoint;
 use routes::table::Facts;
@@ -32,7 +33,7 @@ impl Verdict {
 }
 
 /// Normalises the request's path and decides who answers it.
-pub(crate) fn decide(config: &Config, request: &mut Request, origin: &Origin) -> Verdict {
+pub(crate) fn decide(config: &Config, request: &mut Request, origin: &Origin, work: &Work) -> Verdict {
     let authority = request.head.headers.get(HOST).map_or(&[][..], HeaderValue::as_bytes);
     let unmerged = match routes::path::normalize(&request.head.uri) {
         Ok(None) if is_host(authority) => None,
@@ -54,14 +55,17 @@ pub(crate) fn decide(config: &Config, request: &mut Request, origin: &Origin) ->
         headers: &head.headers,
         client: client.peer.ip(),
     };
-    let active = config.table.find(&facts).and_then(|position| config.routes.get(position));
+    let active = config.table.find_within(&facts, work).and_then(|position| config.routes.get(position));
     let wants_tls = active.is_none_or(|active| active.route.tls.mode == TlsMode::Auto);
     if wants_tls
         && !facts.tls
         && !origin.secure
-        && let Some(redirect) = redirect_to_https(config, &facts, unmerged.as_ref())
+        && let Some(redirect) = redirect_to_https(config, &facts, unmerged.as_ref(), work)
     {
         return redirect;
+    }
+    if work.is_exhausted() {
+        return Verdict::refuse(None, StatusCode::URI_TOO_LONG);
     }
     let Some(active) = active else {
         return Verdict::refuse(None, StatusCode::NOT_FOUND);
@@ -71,7 +75,8 @@ pub(crate) fn decide(config: &Config, request: &mut Request, origin: &Origin) ->
     }
     let unmerged = unmerged.filter(|_| active.route.upstream.keep_slashes);
     if let Some(uri) = &unmerged
-        && !(config.table.ignores_merging(&Facts { uri, ..facts }) && active.chain.ignores_merging(head, uri, origin))
+        && !(config.table.ignores_merging(&Facts { uri, ..facts }, work)
+            && active.chain.ignores_merging(head, uri, origin, work))
     {
         return Verdict::refuse(Some(active), StatusCode::BAD_REQUEST);
     }
@@ -107,7 +112,7 @@ fn acme_answer(config: &Config, path: &str) -> Option<Response> {
 }
 
 /// Redirects to HTTPS if the host has a certificate and a route would take the request there.
-fn redirect_to_https(config: &Config, facts: &Facts<'_>, unmerged: Option<&Uri>) -> Option<Verdict> {
+fn redirect_to_https(config: &Config, facts: &Facts<'_>, unmerged: Option<&Uri>, work: &Work) -> Option<Verdict> {
     if !config.has_certificate(facts.host) {
         return None;
     }
@@ -117,7 +122,7 @@ fn redirect_to_https(config: &Config, facts: &Facts<'_>, unmerged: Option<&Uri>)
     let is_from_http = entries.iter().filter(is_http).any(|entry| entry.port == facts.port);
     // Any other entry point serves HTTPS on its own port.
     let port = if is_from_http { entries.iter().find(is_https)?.port } else { facts.port };
-    let active = config.routes.get(config.table.find(&Facts { port, tls: true, ..*facts })?)?;
+    let active = config.routes.get(config.table.find_within(&Facts { port, tls: true, ..*facts }, work)?)?;
     let uri = unmerged.filter(|_| active.route.upstream.keep_slashes).unwrap_or(facts.uri);
     let target = uri.path_and_query().map(|target| target.as_str()).filter(|target| target.starts_with('/'))?;
     let port = if port == 443 { String::new() } else { format!(":{port}") };

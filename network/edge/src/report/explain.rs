@@ -10,6 +10,7 @@ use http::request::Parts;
 use http::{StatusCode, Uri};
 use routes::Route;
 use routes::explain::{Explanation, Match, Question};
+use routes::expression::Work;
 use routes::table::{self, Facts};
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -33,7 +34,7 @@ pub(crate) fn explain(config: &Config, question: &Question) -> Result<Explanatio
     } else {
         let origin = forwarded::apply(&mut request.head, &client, &config.snapshot.settings.trusted_proxies);
         compare_routes(config, &request, &mut explanation);
-        match routing::decide(config, &mut request, &origin) {
+        match routing::decide(config, &mut request, &origin, &Work::default()) {
             Verdict::Pass(active) => pass(&active, &mut request, &origin, &mut explanation),
             Verdict::Answer(active, response) => {
                 explanation.status = Some(response.head.status.as_u16());
@@ -96,6 +97,7 @@ fn own_answer(active: Option<&ActiveRoute>, response: &Response) -> String {
         (Some(url), ..) => format!("the host has a certificate, so the proxy redirects to {url}"),
         (_, Some(fault), _) => fault,
         (.., StatusCode::OK) => "the path belongs to an open ACME challenge".to_owned(),
+        (.., StatusCode::URI_TOO_LONG) => "the request is too long for the rules of its host".to_owned(),
         (.., StatusCode::NOT_FOUND) => "no route matches".to_owned(),
         (.., StatusCode::BAD_REQUEST) => "the host or the path is malformed or ambiguous".to_owned(),
         _ => "the route needs a client certificate, and the test sends none".to_owned(),
@@ -105,7 +107,7 @@ fn own_answer(active: Option<&ActiveRoute>, response: &Response) -> String {
 fn pass(active: &ActiveRoute, request: &mut Request, origin: &Origin, explanation: &mut Explanation) {
     let middlewares = &active.route.middlewares;
     explanation.middlewares = middlewares.iter().map(|middleware| middleware.name().to_owned()).collect();
-    let Some((name, response)) = active.chain.preview(&mut request.head, origin) else {
+    let Some((name, response)) = active.chain.preview(&mut request.head, origin, &Work::default()) else {
         explanation.path = Some(request.head.uri.to_string());
         return choose_backend(active, &request.client, Some(&request.head), explanation);
     };

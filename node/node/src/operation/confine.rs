@@ -395,7 +395,12 @@ async fn allowance(context: &Context, project: &str) -> Result<Allowance, Proble
         used
     });
     let given = directory.projects.values().flat_map(|other| &other.hosts).filter(|host| !hosts.contains(host));
+    let own = state.plan.routes.iter().filter(|route| match &route.source {
+        Source::Command => owns(project, &route.name),
+        Source::Compose(owner) | Source::Traefik(owner) => owns(project, owner),
+    });
     Ok(Allowance {
+        route_costs: own.map(|route| (route.name.clone(), route.source.clone(), route.cost())).collect(),
         project: project.to_owned(),
         taken_hosts: routed.collect(),
         foreign_hosts: given.cloned().collect(),

@@ -11,7 +11,7 @@ use ipnet::IpNet;
 use routes::Route;
 use routes::declared::{self, Declared};
 use routes::middleware::{ErrorPage, Middleware, Page};
-use routes::route::{Kind, Source, Tls, TlsMode};
+use routes::route::{Kind, PROJECT_COST_MAX, Source, Tls, TlsMode};
 use routes::snapshot::{Backend, EntryPoint, Pool};
 use routes::traefik::{self, Translation, Workload};
 use routes::upstream::{Endpoint, Target};
@@ -354,6 +354,24 @@ fn confine(route: &mut Route, cluster: &Cluster) {
     }
 }
 
+/// Adds a route to the `total` of the project `name`, and stops it far above the limit. Admission
+/// sees neither simultaneous writes nor the labels that a router takes from another service.
+fn stop_above_cost(route: &mut Route, name: &str, project: &Project, total: &mut usize) {
+    match *total + route.cost() {
+        sum if sum <= 2 * PROJECT_COST_MAX => *total = sum,
+        _ => {
+            let is_own = |host: &str| project.hosts.iter().any(|own| covers_host(own, host));
+            let is_confined = route.rule.required_hosts().is_some_and(|hosts| hosts.into_iter().all(is_own));
+            let selection = (route.rule.clone(), route.priority);
+            route.shed(format!("the routes of project {name} cost too much; remove or simplify some"));
+            // An operator may have given the project one path of a foreign host.
+            if !is_confined {
+                (route.rule, route.priority) = selection;
+            }
+        }
+    }
+}
+
 /// Stops a route if the port of one of its entry points was taken from the project `name`.
 fn stop_on_lost_ports(route: &mut Route, name: &str, project: &Project, entry_points: &[EntryPoint]) {
     // A new route is on the entry points that all projects share.
@@ -408,11 +426,13 @@ fn resolve(
     entry_points: &[EntryPoint],
 ) -> BTreeMap<String, BTreeSet<Endpoint>> {
     let mut taken = BTreeSet::new();
+    let mut costs: BTreeMap<String, usize> = BTreeMap::new();
     let each = |route: &mut Route| {
         route.name = unique(std::mem::take(&mut route.name), &mut taken);
         names.resolve(route);
         confine(route, names.cluster);
         if let Some((name, project)) = names.project_of(route) {
+            stop_above_cost(route, name, project, costs.entry(name.to_owned()).or_default());
             stop_on_lost_ports(route, name, project, entry_points);
             stop_on_lost_hosts(route, name, project);
         }

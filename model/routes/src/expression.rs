@@ -1,0 +1,218 @@
+//! Regular expressions whose cost is known without compiling them, and the budget of a request.
+
+use regex_lite::{Regex, RegexBuilder};
+use std::cell::Cell;
+use std::sync::OnceLock;
+
+/// The steps of one request. A step is one state of an expression at one byte, about 5 ns.
+const STEPS_MAX: usize = 8 << 20;
+/// The largest expression. It can still read 500 bytes within [`STEPS_MAX`].
+const SIZE_MAX: usize = 16 << 10;
+/// The longest result of a replacement. No request can have a longer URL.
+const REPLACED_BYTES_MAX: usize = 64 << 10;
+/// The bytes of one state in `regex_lite`, with two ranges or branches.
+const STATE: usize = 48;
+
+/// The steps that a request has taken. Once it is exhausted, the results of tests mean nothing,
+/// and the request must be refused.
+#[derive(Debug, Default)]
+pub struct Work {
+    spent: Cell<usize>,
+    is_exhausted: Cell<bool>,
+}
+
+impl Work {
+    /// Returns true if the request may take `steps` more.
+    pub fn spend(&self, steps: usize) -> bool {
+        match self.spent().saturating_add(steps) {
+            total if total <= STEPS_MAX => self.spent.set(total),
+            _ => self.exhaust(),
+        }
+        !self.is_exhausted()
+    }
+
+    /// Returns the steps taken so far.
+    #[must_use]
+    pub fn spent(&self) -> usize {
+        self.spent.get()
+    }
+
+    /// Returns true if a step was refused.
+    #[must_use]
+    pub fn is_exhausted(&self) -> bool {
+        self.is_exhausted.get()
+    }
+
+    pub(crate) fn exhaust(&self) {
+        self.is_exhausted.set(true);
+    }
+}
+
+/// A regular expression. The first search compiles it, so reading a route costs only its length.
+#[derive(Debug)]
+pub struct Expression {
+    text: String,
+    states: usize,
+    groups: usize,
+    compiled: OnceLock<Option<Regex>>,
+}
+
+impl Expression {
+    /// Checks the syntax of `text`.
+    pub fn new(text: &str) -> Result<Self, regex_lite::Error> {
+        // Without any space, each valid expression fails as the empty one does.
+        let failure = |text: &str| RegexBuilder::new(text).size_limit(0).build().err();
+        if let Some(error) = failure(text).filter(|error| Some(error) != failure("").as_ref()) {
+            return Err(error);
+        }
+        let (states, groups) = estimate(text);
+        Ok(Self { text: text.to_owned(), states, groups, compiled: OnceLock::new() })
+    }
+
+    /// Returns the steps for each byte of a text. Each state holds the positions of all groups.
+    pub(crate) fn size(&self) -> usize {
+        self.states.saturating_mul(1 + self.groups / 8).min(STEPS_MAX)
+    }
+
+    pub(crate) fn check_size(&self) -> Result<(), String> {
+        if self.size() <= SIZE_MAX {
+            return Ok(());
+        }
+        Err(format!("the regular expression \"{:.200}\" is too large; use fewer repetitions and groups", self.text))
+    }
+
+    /// Returns `None` if the expression is too large, or larger than its estimate.
+    fn compile(&self) -> Option<Regex> {
+        self.check_size().ok()?;
+        let regex = RegexBuilder::new(&self.text).size_limit(self.states * STATE).build().ok()?;
+        (regex.captures_len() <= self.groups + 1).then_some(regex)
+    }
+
+    /// Charges one search through `bytes`.
+    fn charge(&self, bytes: usize, work: &Work) -> Option<&Regex> {
+        work.spend(self.size().saturating_mul(bytes + 4)).then_some(())?;
+        let regex = self.compiled.get_or_init(|| self.compile()).as_ref();
+        if regex.is_none() {
+            work.exhaust();
+        }
+        regex
+    }
+
+    /// Returns true if `work` allows a search, and that finds a match.
+    #[must_use]
+    pub fn is_match(&self, text: &str, work: &Work) -> bool {
+        self.charge(text.len(), work).is_some_and(|regex| regex.is_match(text))
+    }
+
+    /// Replaces all matches. Returns `None` if there is none, or if `work` is exhausted.
+    #[must_use]
+    pub fn replace_all(&self, text: &str, replacement: &str, work: &Work) -> Option<String> {
+        let references = replacement.matches('$').count();
+        let mut new = String::new();
+        let mut end = None;
+        for groups in self.charge(text.len(), work)?.captures_iter(text) {
+            let found = groups.get(0)?;
+            work.spend((references + 1).saturating_mul(found.len() + replacement.len())).then_some(())?;
+            new.push_str(&text[end.unwrap_or(0)..found.start()]);
+            groups.expand(replacement, &mut new);
+            end = Some(found.end());
+            if new.len() > REPLACED_BYTES_MAX {
+                work.exhaust();
+            }
+            // The next search may read the whole rest again.
+            self.charge(text.len() - found.end(), work)?;
+        }
+        Some(new + &text[end?..])
+    }
+}
+
+/// Returns upper bounds for the states and the capturing groups of a valid expression.
+fn estimate(text: &str) -> (usize, usize) {
+    let mut outer = Vec::new();
+    // The states of the open group before its last item, and those of that item.
+    let mut before = 0_usize;
+    let mut last = 0_usize;
+    let mut groups = 0;
+    let mut rest = text.as_bytes();
+    while let [byte, tail @ ..] = rest {
+        let mut skipped = 0;
+        (before, last) = match byte {
+            b'(' => {
+                groups += usize::from(matches!(tail, [b'?', b'P' | b'<', ..]) || !tail.starts_with(b"?"));
+                skipped = if tail.starts_with(b"?:") { 2 } else { 0 };
+                outer.push(before + last);
+                (0, 0)
+            }
+            b')' => (outer.pop().unwrap_or(0), before + last + 3),
+            b'|' => (before + last + 3, 0),
+            b'*' | b'+' | b'?' => (before, last + 3),
+            b'{' => {
+                skipped = tail.iter().take_while(|byte| **byte != b'}').count() + 1;
+                let counts = String::from_utf8_lossy(&tail[..skipped - 1]);
+                let repeats = counts.split(',').filter_map(|count| count.trim().parse::<usize>().ok()).max();
+                (before, (last + 1).saturating_mul(repeats.unwrap_or(1).clamp(1, STEPS_MAX)).min(STEPS_MAX) + 3)
+            }
+            b'[' => {
+                skipped = class_length(tail);
+                (before + last, 2 + skipped / 3)
+            }
+            b'\\' => {
+                let is_braced = matches!(tail, [b'x' | b'u' | b'U', b'{', ..]);
+                skipped = 1 + tail.iter().take_while(|byte| is_braced && **byte != b'}').count();
+                (before + last, 2)
+            }
+            // With the flag `x`, a repetition after white space applies to the item before it.
+            _ if byte.is_ascii_whitespace() => (before, last + 1),
+            _ => (before + last, 1),
+        };
+        rest = tail.get(skipped..).unwrap_or_default();
+    }
+    (outer.iter().sum::<usize>() + before + last + 4, groups)
+}
+
+/// Returns the length of a class after its `[`.
+fn class_length(class: &[u8]) -> usize {
+    let rest = class.strip_prefix(b"^").unwrap_or(class);
+    let mut rest = rest.strip_prefix(b"]").unwrap_or(rest);
+    let mut depth = 1;
+    while depth > 0 {
+        (rest, depth) = match rest {
+            [b'[', tail @ ..] => (tail, depth + 1),
+            [b']', tail @ ..] => (tail, depth - 1),
+            [b'\\', _, tail @ ..] | [_, tail @ ..] => (tail, depth),
+            [] => break,
+        };
+    }
+    class.len() - rest.len()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_replacement_is_bounded_in_length_and_in_searches() {
+        for (pattern, replacement, bytes) in [("(.+)", "$1".repeat(66), 1_000), ("a", String::new(), 2_000)] {
+            let expression = Expression::new(pattern).unwrap();
+            let work = Work::default();
+            assert!(expression.replace_all(&"a".repeat(bytes / 2), &replacement, &work).is_some());
+            assert_eq!(expression.replace_all(&"a".repeat(bytes), &replacement, &work), None);
+            assert!(work.is_exhausted());
+        }
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn an_expression_fits_its_estimate_and_replaces_as_the_library_does(
+            text in r"(\(\?[isRx]\))?([aé .^$|*+?()]|\(a?\)|\(\?:|\\[Wdb(]|\[\^?\]?(a|k-m|\\W|\[:punct:\])\]|\{[09],?9?\}){0,8}"
+        ) {
+            assert!(Expression::new(&text).is_ok() || Regex::new(&text).is_err());
+            if let Some(own) = Expression::new(&text).ok().filter(|own| own.check_size().is_ok()) {
+                let work = Work::default();
+                let new = own.replace_all("aé 1a", "<$1>", &work);
+                assert!(!work.is_exhausted());
+                assert_eq!(new.as_deref().unwrap_or("aé 1a"), Regex::new(&text).unwrap().replace_all("aé 1a", "<$1>"));
+            }
+        }
+    }
+}

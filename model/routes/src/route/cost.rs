@@ -1,0 +1,95 @@
+//! The memory and time that a route takes on every node, in points.
+
+use super::{Kind, Route};
+use crate::expression::Expression;
+use crate::middleware::Middleware;
+
+/// The points of all routes of a project. They suffice for about 1,800 plain routes.
+pub const PROJECT_COST_MAX: usize = 250_000;
+/// The balancer and the statistics of one target.
+const TARGET: usize = 100;
+/// The table of a rate limit, which can grow to 3 MB.
+const RATE_LIMIT: usize = 2_000;
+/// A health check of one target in each millisecond.
+const CHECK: usize = 500_000;
+/// The factor for the rule of a TCP route, because the proxy does not pace connections.
+const TCP_FACTOR: usize = 256;
+/// The bytes of settings that cost one point.
+const POINT_BYTES: usize = 16;
+
+impl Route {
+    /// Returns the route's part of [`PROJECT_COST_MAX`].
+    #[must_use]
+    pub fn cost(&self) -> usize {
+        let factor = if self.kind == Kind::Tcp { TCP_FACTOR } else { 1 };
+        let rule: usize = self.rule.expressions().into_iter().map(Expression::size).sum();
+        // The table ranks the rule once for each of its hosts.
+        let ranking = self.rule.required_hosts().map_or(0, |hosts| hosts.len()) * self.rule.as_str().len() / 64;
+        let interval = self.upstream.check.as_ref().and_then(|check| usize::try_from(check.interval_ms).ok());
+        let targets = self.targets.len().max(1) * (TARGET + interval.map_or(0, |ms| CHECK / ms.max(1)));
+        let middlewares: usize = self.middlewares.iter().map(Middleware::cost).sum();
+        points(self) + rule * factor + ranking + targets + middlewares
+    }
+
+    /// Makes the route answer 503 at little cost. It keeps at least its requests, because a broader
+    /// route may lack its log-in.
+    pub fn shed(&mut self, fault: String) {
+        self.fault = Some(fault);
+        self.targets.clear();
+        self.middlewares.clear();
+        self.upstream = crate::upstream::Upstream::default();
+        let matcher = if self.kind == Kind::Tcp { "HostSNI" } else { "Host" };
+        let hosts = self.rule.required_hosts().unwrap_or_default().into_iter();
+        let hosts = Vec::from_iter(hosts.filter(|host| !host.contains('`'))).join("`,`");
+        if let Ok(rule) = format!("{matcher}(`{hosts}`)").parse() {
+            self.rule = rule;
+            self.priority = Some(i64::MAX);
+        }
+    }
+}
+
+impl Middleware {
+    /// Returns the size of the settings in points. Reading one takes a request about one step.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        points(self)
+    }
+
+    fn cost(&self) -> usize {
+        let size = |text: &String| Expression::new(text).map_or(0, |expression| expression.size());
+        match self {
+            Self::RedirectRegex { regex, .. } | Self::ReplacePathRegex { regex, .. } => size(regex),
+            Self::ForwardAuth(auth) => auth.response_headers_regex.as_ref().map_or(0, size),
+            Self::Headers(headers) => headers.cors.iter().flat_map(|cors| &cors.origin_regexes).map(size).sum(),
+            Self::RateLimit(_) => RATE_LIMIT,
+            Self::BasicAuth(_)
+            | Self::RedirectScheme { .. }
+            | Self::StripPrefix { .. }
+            | Self::AddPrefix { .. }
+            | Self::IpAllowList(_)
+            | Self::IpDenyList(_)
+            | Self::Buffering(_)
+            | Self::Compress(_)
+            | Self::ErrorPage(_) => 0,
+        }
+    }
+}
+
+fn points(settings: &impl serde::Serialize) -> usize {
+    serde_json::to_vec(settings).expect("the value serializes to JSON").len() / POINT_BYTES
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn expressions_add_up_and_a_shed_route_keeps_its_hosts() {
+        let rule = format!("Host(`a`, `b`){}", " && PathRegexp(`a{5000}`)".repeat(25));
+        let mut route = Route::new("a", rule.parse().unwrap());
+        assert!(route.cost() > PROJECT_COST_MAX);
+        route.shed(String::new());
+        assert!(route.cost() < 150);
+        assert_eq!(route.rule.hosts(), ["a", "b"]);
+    }
+}
