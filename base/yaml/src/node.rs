@@ -73,7 +73,7 @@ impl Node {
             Value::Map(entries) => entries.iter().map(|(key, node)| key.bytes() + node.bytes()).sum(),
             _ => 0,
         };
-        size_of::<Self>() + inner
+        size_of::<Self>() + self.tag.as_ref().map_or(0, String::len) + inner
     }
 
     /// Calls `visit` on every scalar value in the tree. Keys are not visited.

@@ -23,6 +23,8 @@ const TREE_BYTES_MAX: usize = 64 << 20;
 /// Maximum number of edits that [`parse`] makes to accept text that go-yaml allows but YAML 1.2
 /// does not (see [`repair`]). The text is parsed again after each one.
 const REPAIRS_MAX: usize = 64;
+/// Repairs end once the failed attempts have cost this much, so that they cannot multiply the work.
+const REPEATED_BYTES_MAX: usize = 32 << 20;
 
 /// Parses every document in `text`. `file` is the name that positions show.
 ///
@@ -36,15 +38,20 @@ pub fn parse(file: &str, text: &str) -> Result<Vec<Node>, Error> {
     }
     let mut text = Cow::Borrowed(text.trim_start_matches('\u{feff}'));
     let mut repairs = 0;
+    // The bytes that all attempts have read and built.
+    let mut spent = 0;
     loop {
         let parser = Parser::new_from_str(&text);
-        let result = Reader { file: file.clone(), parser, anchors: BTreeMap::new(), bytes: 0 }.documents();
+        let mut reader = Reader { file: file.clone(), parser, anchors: BTreeMap::new(), bytes: 0 };
+        let result = reader.documents();
+        spent += text.len() + reader.bytes;
+        drop(reader);
         let error = match result {
             Ok(documents) => return Ok(documents),
             Err(Failure::Invalid(error)) => return Err(error),
             Err(Failure::Syntax(error)) => error,
         };
-        match repair(&text, &error).filter(|_| repairs < REPAIRS_MAX) {
+        match repair(&text, &error).filter(|_| repairs < REPAIRS_MAX && spent < REPEATED_BYTES_MAX) {
             Some((range, replacement)) => text.to_mut().replace_range(range, replacement),
             None => return Err(Error { place: place(&file, error.marker()), reason: error.info() }),
         }
@@ -109,7 +116,7 @@ struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    fn documents(mut self) -> Result<Vec<Node>, Failure> {
+    fn documents(&mut self) -> Result<Vec<Node>, Failure> {
         let mut documents = Vec::new();
         while let Some(next) = self.parser.next() {
             let (event, span) = next.map_err(Failure::Syntax)?;
@@ -133,7 +140,8 @@ impl<'a> Reader<'a> {
             self.charge_tree(&node, &place, depth)?;
             return Ok(node);
         }
-        self.charge(event.scalar().map_or(0, |(text, _)| text.len()), &place, depth)?;
+        let tag_bytes = event.tag().map_or(0, |tag| tag.handle().len() + tag.suffix().len());
+        self.charge(tag_bytes + event.scalar().map_or(0, |(text, _)| text.len()), &place, depth)?;
         let is_binary = |tag: &Tag| tag.suffix_in_namespace("tag:yaml.org,2002:").is_some_and(|name| name == "binary");
         let value = match (&event, event.scalar()) {
             (_, Some((text, _))) if event.tag().is_some_and(is_binary) => binary(text, &place)?,

@@ -76,3 +76,11 @@ proptest! {
         let _ = parse("f", &text);
     }
 }
+
+#[test]
+fn repairs_of_a_large_tree_end_early() {
+    let text =
+        |repairs| format!("- &a {}\n- [{}]\n{}", "x".repeat(10_000), "*a,".repeat(400), "- [-]\n".repeat(repairs));
+    assert!(crate::parse("", &text(2)).is_ok());
+    assert!(crate::parse("", &text(20)).is_err());
+}
