@@ -11,6 +11,9 @@ const PULL_POLICIES: [&str; 7] = ["always", "never", "build", "missing", "refres
 pub(crate) fn project(project: &Project, report: &mut Report) {
     let mut container_names = BTreeMap::new();
     for (name, service) in &project.services {
+        if !report.may_continue() {
+            return;
+        }
         let mut check = Check { section: format!("services.{name}"), origin: &service.origin, report };
         check.name(name);
         check.service(service);

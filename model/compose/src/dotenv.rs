@@ -6,6 +6,9 @@ use crate::variable::{self, Lookup};
 use crate::{Environment, Report};
 use yaml::Place;
 
+/// The memory that a variable takes beside its text.
+const VARIABLE_BYTES: usize = 128;
+
 /// Adds the variables of `text` to `variables`. `file` is the name that messages show.
 ///
 /// `${NAME}` in a value takes its value from `lookup` if it is set there, and otherwise from
@@ -19,7 +22,7 @@ pub(crate) fn parse(file: &str, text: &str, lookup: Lookup<'_>, variables: &mut 
         rest = rest.trim_start();
         advance(&mut place, &counted[..counted.len() - rest.len()]);
         counted = rest;
-        if rest.is_empty() {
+        if rest.is_empty() || !report.allow_copy(&place, if rest.starts_with('#') { 0 } else { VARIABLE_BYTES }) {
             return;
         }
         rest = match statement(rest) {
@@ -44,13 +47,18 @@ pub(crate) fn parse(file: &str, text: &str, lookup: Lookup<'_>, variables: &mut 
 }
 
 /// Adds the variables of a file with `format: raw`, in which quotes and `$` have no meaning.
-pub(crate) fn parse_raw(text: &str, lookup: Lookup<'_>, variables: &mut Environment) {
+pub(crate) fn parse_raw(text: &str, lookup: Lookup<'_>, variables: &mut Environment, report: &mut Report) {
     let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim_start);
     for line in lines.filter(|line| !line.is_empty() && !line.starts_with('#')) {
-        variables.extend(match line.split_once('=') {
+        let variable = match line.split_once('=') {
             Some((name, value)) => Some((name.to_owned(), value.to_owned())),
             None => lookup(line).map(|value| (line.to_owned(), value)),
-        });
+        };
+        let bytes = VARIABLE_BYTES + variable.as_ref().map_or(0, |(_, value)| value.len());
+        if !report.allow_copy(&Place::default(), bytes) {
+            return;
+        }
+        variables.extend(variable);
     }
 }
 

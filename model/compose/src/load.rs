@@ -15,15 +15,19 @@ use yaml::{Node, Place, Value};
 const FILES_MAX: usize = 1_000;
 /// Maximum length of a chain of `include` or `extends`.
 const CHAIN_MAX: usize = 64;
+/// Maximum length of a project's name, which is copied into the name of each of its objects.
+const NAME_BYTES_MAX: usize = 255;
+/// The bytes that one `extends` is charged for each service among which it searches.
+const SEARCH_BYTES: usize = 8;
 
 const TOP_LEVEL_KEYS: [&str; 9] =
     ["name", "version", "include", "services", "networks", "volumes", "secrets", "configs", "models"];
 
 /// Loads a project. Warnings and errors go to `report`.
 ///
-/// Returns `None` if the files cannot be found or parsed. Otherwise it returns the project, which
-/// is incomplete if `report` has errors. The caller may check it further to add to the report, but
-/// must not act on it.
+/// Returns `None` if the files cannot be found or parsed, or expand too far. Otherwise it returns
+/// the project, which is incomplete if `report` has errors. The caller may check it further to add
+/// to the report, but must not act on it.
 pub fn load(options: &Options, read: ReadFile<'_>, report: &mut Report) -> Option<Project> {
     let files = Files { read, current_dir: &options.current_dir };
     let Sources { files: paths, folder, env_files, mut environment } = options.sources(files, report)?;
@@ -34,10 +38,17 @@ pub fn load(options: &Options, read: ReadFile<'_>, report: &mut Report) -> Optio
         return None;
     }
     let name = project_name(options, &documents, &folder, &environment, loader.report);
+    if name.len() > NAME_BYTES_MAX {
+        report.error(&Place::default(), format!("the project's name is longer than {NAME_BYTES_MAX} bytes"));
+        return None;
+    }
     environment.insert("COMPOSE_PROJECT_NAME".to_owned(), name.clone());
     let mut project = loader.merge(Project::default(), 0, documents, &folder, &environment);
     (project.name, project.folder, project.files) = (name, folder, paths);
     (project.env_files, project.environment) = (env_files, environment);
+    if !report.may_continue() {
+        return None;
+    }
 
     normalize::fill_defaults(&mut project, !options.skip_normalization);
     let profiles = match options.profiles.is_empty() {
@@ -49,7 +60,7 @@ pub fn load(options: &Options, read: ReadFile<'_>, report: &mut Report) -> Optio
         check::project(&project, report);
     }
     normalize::read_env_files(&mut project, files, options.skip_env_files, report);
-    Some(project)
+    report.may_continue().then_some(project)
 }
 
 /// Returns the YAML documents of a project's files as they are written, with their variables.
@@ -126,6 +137,12 @@ struct Document {
 }
 
 impl Document {
+    /// Returns the charge for finding one service by its name.
+    fn search_bytes(&self) -> usize {
+        let count = |node: &Node| if let Value::Map(entries) = &node.value { entries.len() } else { 0 };
+        SEARCH_BYTES * (count(&self.root) + self.root.get("services").map_or(0, count))
+    }
+
     /// Returns true if the document has no key other than `version`.
     fn is_empty(&self) -> bool {
         matches!(&self.root.value, Value::Map(entries) if entries.iter().all(|(key, _)| key.text() == Some("version")))
@@ -156,17 +173,22 @@ impl Loader<'_> {
     fn parse_all(&mut self, paths: &[PathBuf], place: &Place) -> Option<Vec<Document>> {
         // Parse all files before giving up, so that each one's syntax error is reported.
         let parsed: Vec<_> = paths.iter().map(|file| self.parse(file, place)).collect();
-        Some(parsed.into_iter().collect::<Option<Vec<_>>>()?.concat())
+        Some(parsed.into_iter().collect::<Option<Vec<_>>>()?.into_iter().flatten().collect())
     }
 
     fn parse(&mut self, file: &Path, place: &Place) -> Option<Vec<Document>> {
         self.parsed += 1;
         if self.parsed > FILES_MAX {
-            self.report.error(place, format!("the project has more than {FILES_MAX} files"));
+            self.report.give_up(place, format_args!("the project has more than {FILES_MAX} files"));
+        } else if file.as_os_str().len() > path::BYTES_MAX {
+            self.report.give_up(place, format_args!("a path is longer than {} bytes", path::BYTES_MAX));
+        }
+        if !self.report.may_continue() {
             return None;
         }
         let name = self.files.name(file);
-        let text = self.files.required(file, place, self.report)?;
+        let text =
+            self.files.required(file, place, self.report).filter(|text| self.report.allow_copy(place, text.len()))?;
         if let Some(line) = text.lines().position(|line| line.contains(char::REPLACEMENT_CHARACTER)) {
             self.report.error(&Place { file: name.into(), line: line + 1, column: 1 }, "the line is not UTF-8");
             return None;
@@ -214,7 +236,7 @@ impl Loader<'_> {
             let includes = document.root.get("include").filter(|node| node.value != Value::Null);
             let includes = includes.filter(|node| self.report.allow_copy(&node.place, bytes));
             let includes = includes.map(|node| (node, project.clone(), bytes));
-            bytes += document.root.bytes();
+            let copied = self.report.copied();
             for entry in self.reader(scope, false, &[]).entries(&document.root) {
                 match entry.key {
                     "services" => self.services(&mut project.services, entry.node, &document, scope, index > 0),
@@ -224,12 +246,17 @@ impl Loader<'_> {
             if let Some((node, earlier, earlier_bytes)) = includes {
                 self.including.push(document.file.clone());
                 for node in self.reader(scope, false, &["include"]).list(node) {
+                    if !self.report.may_continue() {
+                        break;
+                    }
                     if let Some(included) = self.include(node, &earlier, earlier_bytes, scope) {
                         import(&mut project, &earlier, included, &node.place, self.report);
                     }
                 }
                 self.including.pop();
             }
+            // Port ranges, `extends` and included files add more than the size of the document.
+            bytes += document.root.bytes() + (self.report.copied() - copied);
         }
         project
     }
@@ -249,6 +276,9 @@ impl Loader<'_> {
             return;
         }
         for Entry { key, place, node } in self.reader(scope, is_override, &["services"]).entries(node) {
+            if !self.report.allow_copy(place, scope.folder.as_os_str().len()) {
+                return;
+            }
             if node.tag.is_some() {
                 services.remove(key);
             }
@@ -287,7 +317,9 @@ impl Loader<'_> {
                 true => (Some(document.clone()), folder.clone()),
                 false => (self.base(file.as_ref(), &node.place, scope), path::parent(file.as_ref())),
             };
-            let Some(base) = base else { break };
+            let Some(base) = base.filter(|base| self.report.allow_copy(&node.place, base.search_bytes())) else {
+                break;
+            };
             let problem = if base.root.get("services").and_then(|services| services.get(&service)).is_none() {
                 format!("{} has no service {service:?}", self.files.name(&base.file))
             } else if chain.iter().any(|(other, name, _)| other.file == base.file && *name == service) {

@@ -99,6 +99,9 @@ fn read_all(
 ) -> Environment {
     let mut variables = Environment::new();
     for EnvFile { path, required, format, origin, extensions: _ } in list {
+        if !report.may_continue() {
+            break;
+        }
         let path = Path::new(path);
         if *required == Some(false) && !files.exists(path) {
             continue;
@@ -112,7 +115,7 @@ fn read_all(
             "raw" if text.contains(char::REPLACEMENT_CHARACTER) => {
                 report.error(&origin.place, format!("{} is not UTF-8", files.name(path)));
             }
-            "raw" => dotenv::parse_raw(&text, lookup, &mut variables),
+            "raw" => dotenv::parse_raw(&text, lookup, &mut variables, report),
             other => report.error(origin.of("format"), format!("unknown format {other:?}; use raw or leave it out")),
         }
     }

@@ -2,6 +2,9 @@
 
 use std::path::{Component, Path, PathBuf};
 
+/// Maximum length of a path, as in Linux. A folder is copied into each path below it.
+pub(crate) const BYTES_MAX: usize = 4_096;
+
 /// Removes `.`, `..` and repeated or trailing slashes, as Go's `path.Clean` does.
 pub(crate) fn clean(path: &Path) -> PathBuf {
     let mut parts: Vec<Component<'_>> = Vec::new();

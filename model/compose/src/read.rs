@@ -19,6 +19,9 @@ use std::fmt::Display;
 use std::path::PathBuf;
 use yaml::{Node, Place, Value};
 
+/// The memory that an entry of a list or mapping takes in the model, roughly and without its text.
+const ENTRY_BYTES: usize = 512;
+
 /// A type that can be read from a compose file.
 pub(crate) trait Merge: Default {
     /// Merges `node` into `self`. Problems go to the reader's report, and leave `self` usable.
@@ -51,7 +54,7 @@ impl Reader<'_> {
         if matches!(node.tag.as_deref(), Some("reset" | "override")) {
             *value = T::default();
         }
-        if !is_reset(node) {
+        if !is_reset(node) && self.report.allow_copy(&node.place, 0) {
             self.keys.push(key.to_owned());
             merge(value, node, self);
             self.keys.pop();
@@ -132,6 +135,9 @@ impl Reader<'_> {
             self.expected(node, "a list");
             return Vec::new();
         };
+        if !self.report.allow_copy(&node.place, nodes.len() * ENTRY_BYTES) {
+            return Vec::new();
+        }
         nodes.iter().filter(|node| !is_reset(node)).collect()
     }
 
@@ -141,6 +147,9 @@ impl Reader<'_> {
             self.expected(node, "a mapping");
             return Vec::new();
         };
+        if !self.report.allow_copy(&node.place, entries.len() * ENTRY_BYTES) {
+            return Vec::new();
+        }
         entries
             .iter()
             .map(|(key, node)| Entry { key: key.text().unwrap_or_default(), place: &key.place, node })
@@ -148,7 +157,12 @@ impl Reader<'_> {
     }
 
     /// Resolves a path on the host against the file's folder. A leading `~` stands for `$HOME`.
-    pub(crate) fn path(&self, text: &str) -> String {
+    pub(crate) fn path(&mut self, text: &str) -> String {
+        let home = self.environment.get("HOME").filter(|_| text.starts_with('~'));
+        let folder_bytes = home.map_or_else(|| self.folder.as_os_str().len(), String::len);
+        if !self.report.allow_copy(&Place::default(), folder_bytes) {
+            return text.to_owned();
+        }
         let path = match (text.strip_prefix('~'), self.environment.get("HOME")) {
             (Some(rest), Some(home)) => path::join(home.as_ref(), rest.trim_start_matches('/')),
             _ => path::join(&self.folder, text),

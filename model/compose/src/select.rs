@@ -2,6 +2,7 @@
 
 use crate::model::{MountType, Project};
 use crate::report::suggestion;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A service named on the command line is not in the project.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -20,12 +21,13 @@ impl Project {
         if profiles.is_empty() {
             profiles.push(String::new());
         }
-        let is_enabled = |own: &[String], active: &[String]| {
-            own.is_empty() || active.iter().any(|profile| profile == "*" || own.contains(profile))
+        let mut profiles = BTreeSet::from_iter(profiles);
+        let is_enabled = |own: &[String], active: &BTreeSet<String>| {
+            own.is_empty() || active.contains("*") || own.iter().any(|profile| active.contains(profile))
         };
         for service in named.iter().filter_map(|name| self.services.get(name)) {
             if !is_enabled(&service.profiles, &profiles) {
-                profiles.extend_from_slice(&service.profiles);
+                profiles.extend(service.profiles.iter().cloned());
             }
         }
         let all = std::mem::take(&mut self.services);
@@ -62,15 +64,22 @@ impl Project {
         let volumes = || services().flat_map(|service| &service.volumes);
         let build_secrets = || services().filter_map(|service| service.build.as_ref()).flat_map(|build| &build.secrets);
         let secrets = || services().flat_map(|service| &service.secrets).chain(build_secrets());
-        self.networks.retain(|key, _| services().any(|service| service.networks.contains_key(key)));
-        self.models.retain(|key, _| services().any(|service| service.models.contains_key(key)));
-        self.volumes
-            .retain(|key, _| volumes().any(|mount| mount.kind == Some(MountType::Volume) && mount.source == *key));
-        let backups = || services().filter_map(|service| service.mesh.as_ref()?.backup.as_ref());
-        self.secrets.retain(|key, _| {
-            secrets().any(|secret| secret.source == *key) || backups().any(|backup| backup.credentials == *key)
-        });
-        self.configs
-            .retain(|key, _| services().flat_map(|service| &service.configs).any(|config| config.source == *key));
+        let backups = services().filter_map(|service| service.mesh.as_ref()?.backup.as_ref());
+        keep(&mut self.networks, services().flat_map(|service| service.networks.keys()));
+        keep(&mut self.models, services().flat_map(|service| service.models.keys()));
+        keep(
+            &mut self.volumes,
+            volumes().filter(|mount| mount.kind == Some(MountType::Volume)).map(|mount| &mount.source),
+        );
+        keep(
+            &mut self.secrets,
+            secrets().map(|secret| &secret.source).chain(backups.map(|backup| &backup.credentials)),
+        );
+        keep(&mut self.configs, services().flat_map(|service| &service.configs).map(|config| &config.source));
     }
+}
+
+fn keep<'a, T>(declared: &mut BTreeMap<String, T>, used: impl Iterator<Item = &'a String>) {
+    let used: BTreeSet<&String> = used.collect();
+    declared.retain(|key, _| used.contains(key));
 }

@@ -4,6 +4,7 @@
 //! same without it, and an error otherwise.
 
 mod autoscale;
+mod cost;
 mod deploy;
 mod files;
 mod job;
@@ -71,6 +72,9 @@ impl Stack {
         };
         let mut depends_on = BTreeMap::new();
         for (name, service) in &project.services {
+            if !cost::allow(&project, name, service, report) {
+                break;
+            }
             let keys = &mut Keys { section: format!("services.{name}"), origin: &service.origin, report };
             let spec = spec::spec(&project, name, service, keys);
             // Skip this validation if the stack name is invalid. Service and volume names start
@@ -85,6 +89,8 @@ impl Stack {
             services.push(spec);
         }
         let quota = project.mesh.quota.as_ref().map(|options| quota(options, report));
+        // A cancelled translation may have skipped errors, so it must end with its own.
+        report.may_continue();
         Self {
             files: files::sources(&project, report),
             name: project.name,

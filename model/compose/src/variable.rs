@@ -153,6 +153,9 @@ impl Expander<'_> {
             match part {
                 Part::Literal(literal) => out.push_str(literal),
                 Part::Variable { name, operator, argument } if depth < DEPTH_MAX => {
+                    if !self.report.may_continue() {
+                        return String::new();
+                    }
                     let argument = self.expand(argument, depth + 1);
                     let value = self.value(name, operator, argument);
                     if !self.report.allow_copy(self.place, value.len()) {
@@ -175,7 +178,11 @@ impl Expander<'_> {
         // The operators with a colon (`:-`, `:+`, `:?`) treat an empty variable as unset.
         let value = (self.lookup)(name).filter(|value| !(value.is_empty() && operator.starts_with(':')));
         match (operator.trim_start_matches(':'), value) {
-            ("+", Some(_)) | ("-", None) => return argument,
+            ("+", Some(unused)) => {
+                self.report.allow_copy(self.place, unused.len());
+                return argument;
+            }
+            ("-", None) => return argument,
             (_, Some(value)) => return value,
             ("+", None) => {}
             ("?", None) if argument.is_empty() => self.fail(format!("required variable {name} is missing a value")),

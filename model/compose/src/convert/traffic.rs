@@ -32,7 +32,7 @@ impl Project {
         if lb.is_some() && routes.is_empty() {
             report.warn(origin.of("lb"), format!("{section}.lb: has no effect without x-mesh.routes"));
         }
-        let mut fail = |key: &str, (place, reason): Problem<'_>| {
+        let fail = |report: &mut Report, key: &str, (place, reason): Problem<'_>| {
             if !report.is_settled(place) {
                 report.error(place, format!("{section}.{key}: {reason}"));
             }
@@ -40,16 +40,20 @@ impl Project {
         let port = only(ports(service));
         let lb = lb.clone().unwrap_or_default();
         for entry in routes.iter().filter(|entry| !entry.has_errors) {
+            if !report.allow_copy(&entry.place, size_of::<Route>() + 4 * declared.service.len()) {
+                break;
+            }
             match self.route(name, entry, &lb, port, &declared.routes) {
                 Ok(route) => declared.routes.push(route),
-                Err(problem) => fail("routes", problem),
+                Err(problem) => fail(report, "routes", problem),
             }
         }
         let endpoints = declared.routes.iter().flat_map(|route| &route.targets).map(|target| &target.endpoint);
         let routed = endpoints.filter(|endpoint| endpoint.service == declared.service).map(|endpoint| endpoint.port);
         let port = only(routed).or(port);
-        declared.ready =
-            ready.as_ref().and_then(|ready| readiness(ready, service, port).map_err(|why| fail("ready", why)).ok());
+        declared.ready = ready
+            .as_ref()
+            .and_then(|ready| readiness(ready, service, port).map_err(|why| fail(report, "ready", why)).ok());
         declared
     }
 

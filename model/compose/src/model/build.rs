@@ -82,7 +82,7 @@ fn contexts(contexts: &mut BTreeMap<String, String>, node: &Node, reader: &mut R
 }
 
 /// Makes a build context absolute, unless it names a repository, an image or a service.
-fn resolve_context(text: &str, reader: &Reader<'_>) -> String {
+fn resolve_context(text: &str, reader: &mut Reader<'_>) -> String {
     let is_remote =
         text.contains("://") || ["git@", "github.com/", "service:"].iter().any(|start| text.starts_with(start));
     if is_remote { text.to_owned() } else { reader.path(text) }

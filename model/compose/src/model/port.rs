@@ -61,6 +61,9 @@ fn long_form(node: &Node, reader: &mut Reader<'_>) -> Port {
 }
 
 fn short_form(node: &Node, reader: &mut Reader<'_>) -> Vec<Port> {
+    if !reader.report.may_continue() {
+        return Vec::new();
+    }
     let mut mappings = reader.parse(node, container::port::parse).unwrap_or_default();
     if !reader.report.allow_copy(&node.place, mappings.len() * size_of::<Port>()) {
         return Vec::new();

@@ -72,10 +72,11 @@ sections! {
 /// Reads the subnets of a network. They replace those of earlier files, but a subnet that is listed
 /// again keeps its earlier settings.
 fn pools(pools: &mut Vec<IpamPool>, node: &Node, reader: &mut Reader<'_>) {
-    let earlier = std::mem::take(pools);
+    let mut earlier: BTreeMap<String, IpamPool> =
+        pools.drain(..).rev().map(|pool| (pool.subnet.clone(), pool)).collect();
     for node in reader.list(node) {
         let subnet = node.get("subnet").and_then(Node::text);
-        let mut pool = earlier.iter().find(|pool| Some(pool.subnet.as_str()) == subnet).cloned().unwrap_or_default();
+        let mut pool = subnet.and_then(|subnet| earlier.remove(subnet)).unwrap_or_default();
         pool.merge(node, reader);
         pools.push(pool);
     }

@@ -117,6 +117,7 @@ pub(crate) fn command(command: &mut Option<Vec<String>>, node: &Node, reader: &m
                 let reason = "is ignored, because no shell runs the command; use [sh, -c, '…']";
                 reader.warn(&node.place, format!("everything from the first {operator} on {reason}"));
             }
+            reader.report.allow_copy(&node.place, line.words.len() * 2 * size_of::<String>());
             line.words
         }),
         _ => Some(arguments(node, reader)),
@@ -145,9 +146,18 @@ pub(crate) fn hosts(hosts: &mut Vec<String>, node: &Node, reader: &mut Reader<'_
             let (name, addresses) = pair.ok_or("expected NAME=ADDRESS")?;
             Ok::<Vec<_>, &str>(addresses.split(',').map(|address| entry(name, address)).collect())
         };
-        hosts.extend(nodes.iter().filter_map(|node| reader.parse(node, parse)).flatten());
+        for node in nodes {
+            // Each address gets a copy of the name.
+            let bytes = node.text().map_or(0, |text| text.len().saturating_mul(text.split(',').count()));
+            if reader.report.allow_copy(&node.place, bytes) {
+                hosts.extend(reader.parse(node, parse).into_iter().flatten());
+            }
+        }
     } else {
-        for Entry { key, place: _, node } in reader.entries(node) {
+        for Entry { key, place, node } in reader.entries(node) {
+            if !reader.report.allow_copy(place, key.len() * items(node).len()) {
+                break;
+            }
             if node.tag.is_some() {
                 hosts.retain(|earlier| earlier.split('=').next() != Some(key));
             }

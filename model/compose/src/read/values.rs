@@ -77,6 +77,10 @@ impl Merge for Node {
             (Value::List(old), Value::List(new)) => old.extend_from_slice(new),
             (Value::Map(old), Value::Map(new)) => {
                 for (key, node) in new {
+                    // The search takes time for each earlier key.
+                    if !reader.report.allow_copy(&key.place, old.len()) {
+                        return;
+                    }
                     match old.iter().position(|(known, _)| known == key) {
                         Some(index) if is_reset(node) => drop(old.remove(index)),
                         Some(index) => reader.apply("", &mut old[index].1, node, Self::merge),

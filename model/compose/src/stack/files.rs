@@ -57,6 +57,11 @@ pub(super) fn sources(project: &Project, report: &mut Report) -> Vec<StackFile> 
     let mut files = Vec::new();
     for kind in FileKind::ALL {
         for (key, source) in declared(project, kind) {
+            if !report
+                .allow_copy(&source.origin.place, project.environment.get(&source.environment).map_or(0, String::len))
+            {
+                break;
+            }
             let keys = &mut Keys { section: format!("{kind}s.{key}"), origin: &source.origin, report };
             files.push(stack_file(project, kind, source, keys));
         }

@@ -31,6 +31,9 @@ pub(super) fn join_default(project: &mut Project) {
 pub(super) fn overlays(project: &Project, report: &mut Report) -> Vec<Overlay> {
     let mut overlays: Vec<Overlay> = Vec::new();
     for (key, network) in &project.networks {
+        if !report.allow_copy(&network.origin.place, overlays.len()) {
+            break;
+        }
         let keys = &mut Keys { section: format!("networks.{key}"), origin: &network.origin, report };
         let overlay = overlay(network, &project.name, keys);
         if network.external || [HOST, NONE, NETWORK].contains(&network.name.as_str()) {

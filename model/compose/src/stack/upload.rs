@@ -124,6 +124,50 @@ mod tests {
         }
     }
 
+    /// Repeats `text`, with a counter in place of each `#`.
+    fn numbered(text: &str, count: usize) -> String {
+        (0..count).map(|number| text.replace('#', &number.to_string())).collect()
+    }
+
+    #[test]
+    fn each_copy_counts_towards_the_size_of_a_project() {
+        let env = format!("HOME={}\n", "x".repeat(500_000));
+        let many = |text| numbered(text, 300);
+        let web = |keys: String| format!("services: {{web: {{image: a, {keys}}}}}\n");
+        for text in [
+            web(format!("volumes: [{}]", many("'~:/#',"))),
+            web(format!("volumes: [{}]", many("'v:/#',"))) + "volumes: {v: {driver_opts: {o: $HOME}}}",
+            web(format!("extra_hosts: ['$HOME={}']", many("#,"))),
+            web(format!("user: '{}'", many("${HOME:+}"))),
+            web("env_file: [{path: raw, format: raw}]".to_owned()),
+            web(format!("configs: [{}]", many("{source: c, target: /#},"))) + "configs: {c: {name: $HOME, content: a}}",
+            web(format!("configs: [{}]", many("c#,"))) + &format!("configs: {{{}}}", many("c#: {environment: HOME},")),
+            web(format!("links: ['web:$HOME'], networks: [{}]", many("n#,")))
+                + &format!("networks: {{{}}}", many("n#: {},")),
+            format!("services: {{a: {{x-a: [!{} a]}}, {}}}", "t".repeat(500_000), many("s#: {extends: a},")),
+        ] {
+            let (_, errors) = translate(&[("compose.yaml", &text), (".env", &env), ("raw", &many("HOME\n"))]);
+            assert!(errors.contains("expands to more than"), "{text:.80}: {errors:.300}");
+        }
+    }
+
+    #[test]
+    fn a_long_chain_of_extends_ends_the_translation() {
+        let chain: String = (0..1_000).map(|number| format!(" s{number}: {{extends: s{}}}\n", number + 1)).collect();
+        let (stack, errors) = translate(&[("compose.yaml", &format!("services:\n{chain}"))]);
+        assert!(stack.is_none() && errors.contains("expands to more than"), "{errors:.300}");
+    }
+
+    #[test]
+    fn a_translation_ends_when_nobody_waits_for_it() {
+        let upload = Upload::new([("compose.yaml".to_owned(), b"services: {web: {image: a}}".to_vec())]);
+        let waiter = std::sync::Arc::new(());
+        let mut report = Report::for_upload(std::sync::Arc::downgrade(&waiter));
+        assert!(upload.stack(Some("shop".to_owned()), &mut report).is_some() && report.errors.is_empty());
+        drop(waiter);
+        assert!(upload.stack(Some("shop".to_owned()), &mut report).is_none() && report.errors.len() == 1);
+    }
+
     #[test]
     fn only_absolute_paths_are_mounted() {
         for source in ["./data", "../data", "~/data", "$PWD/data", "/srv/data"] {
