@@ -15,7 +15,7 @@ pub(crate) mod schedule;
 pub(crate) mod state;
 mod store;
 
-pub(crate) use paths::hide_folders;
+pub(crate) use paths::{hide_folders, without_folders};
 pub(crate) use repository::{Destination, OnEvent, Repository, quiet};
 pub(crate) use store::set_store_aside;
 

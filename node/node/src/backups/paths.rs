@@ -5,14 +5,19 @@
 /// The characters that messages put around a path.
 const BOUNDS: [char; 9] = [' ', '\n', ':', '=', '"', '\'', '`', '(', '['];
 
-/// Shortens each absolute path to `.../NAME`. The node's log gets the original for operators.
-pub(crate) fn hide_folders(text: &str) -> String {
+/// Shortens each absolute path to `.../NAME`.
+pub(crate) fn without_folders(text: &str) -> String {
     let shorten = |word: &str| match word.rsplit_once('/') {
         // Two slashes follow the scheme of a URL.
         Some((_, name)) if word.starts_with('/') && !word.starts_with("//") => format!(".../{name}"),
         _ => word.to_owned(),
     };
-    let shown: String = text.split_inclusive(BOUNDS).map(shorten).collect();
+    text.split_inclusive(BOUNDS).map(shorten).collect()
+}
+
+/// Like [`without_folders`], and the node's log gets the original for operators.
+pub(crate) fn hide_folders(text: &str) -> String {
+    let shown = without_folders(text);
     if shown != text {
         tracing::warn!("a backup or restore of a project reported: {}", text.replace(char::is_control, " "));
     }

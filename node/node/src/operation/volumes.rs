@@ -7,7 +7,7 @@ use crate::fleet::{ErrorKind, Fleet, FleetError, Work};
 use crate::host::traits::Content;
 use crate::journal::{self, Subject};
 use crate::volumes::Copy;
-use access::Message;
+use access::{Message, Rights};
 use client::view::{BackupStatus, CopyState, Done, VolumeStandby, VolumeView, VolumesView};
 use client::{Problem, request};
 use container::MountKind;
@@ -242,10 +242,11 @@ fn refusal(error: engine::volume::Error) -> FleetError {
 }
 
 impl Operation for request::VolumeCopies {
-    async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<CopyState>, Problem> {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Vec<CopyState>, Problem> {
         let node = nodes::find(context, &self.node).await?;
         let copies = context.volumes.copies(&node.id).await;
-        copies.map_err(|error| error.on(&node.name))
+        let copies = copies.map_err(|error| error.on(&node.name))?;
+        Ok(copies.into_iter().map(|copy| shown_copy(&call.rights, copy)).collect())
     }
 }
 
@@ -282,8 +283,21 @@ impl Operation for request::VolumeCopy {
         let owners = (!call.rights.is_operator()).then(|| Box::new(ids));
         let party = super::transfer_slots::party(&context.fleet, &call.rights, &volume).name();
         let copy = Copy { id: format!("{id}/{}", call.actor.who), volume, to: to.id.clone(), new: name, party, owners };
-        context.volumes.copy(&from.id, copy).await.map_err(|error| error.on(&from.name))
+        match context.volumes.copy(&from.id, copy).await.map_err(|error| error.on(&from.name)) {
+            Ok(state) => Ok(shown_copy(&call.rights, state)),
+            Err(problem) => Err(Problem { detail: shown(&call.rights, &problem.detail), ..problem }),
+        }
     }
+}
+
+fn shown_copy(rights: &Rights, mut copy: CopyState) -> CopyState {
+    copy.problem = copy.problem.map(|text| shown(rights, &text));
+    copy
+}
+
+/// Hides the folders of hosts from the members of projects.
+fn shown(rights: &Rights, text: &str) -> String {
+    if rights.mesh.is_some() { text.to_owned() } else { crate::backups::without_folders(text) }
 }
 
 fn is_known_copy(copies: &Mutex<VecDeque<(String, String)>>, who: &str, action: &str) -> bool {
@@ -305,6 +319,14 @@ fn is_new_copy(copies: &Mutex<VecDeque<(String, String)>>, who: &str, action: &s
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_member_sees_no_folder_in_the_error_of_a_copy() {
+        let mut rights = Rights::of(access::Role::Operator);
+        assert_eq!(shown(&rights, "list /srv/a"), "list /srv/a");
+        rights.mesh = None;
+        assert_eq!(shown(&rights, "list /srv/a"), "list .../a");
+    }
 
     #[test]
     fn a_volume_copy_is_recorded_once() {
