@@ -69,6 +69,7 @@ mod stream;
 mod templates;
 pub mod tokens;
 mod transfer_slots;
+mod turns;
 mod users;
 mod volume_backups;
 mod volume_content;

@@ -1,6 +1,7 @@
 //! The parts that all operations share: the caller, the node's handles, and audited writes.
 
 use super::feed::Feeds;
+use super::turns::Turns;
 use crate::fleet::{Fleet, NodeProcess};
 use crate::images::mirror::Pushes;
 use crate::instances::worker::Worker;
@@ -219,16 +220,19 @@ pub(crate) struct State {
     /// Prevents two concurrent requests from assigning the same published port, address or subnet,
     /// and a network from being removed while a service joins it. Services are looked up in the
     /// scheduler's state, so a request holds this lock until its service has appeared there.
-    pub(super) admission: tokio::sync::Mutex<()>,
+    pub(super) admission: Turns,
     /// Held from the check of a stack's quota until the service has appeared in the scheduler's
     /// state. It is taken after `admission`.
-    pub(super) quota: tokio::sync::Mutex<()>,
+    pub(super) quota: Turns,
     /// Held while this node changes or promotes the standby copies that it stores.
     pub(super) standbys: tokio::sync::Mutex<()>,
     /// Held during a restore from repositories, so that a repeated request finds its work.
     pub(super) mesh_restore: tokio::sync::Mutex<()>,
-    /// Held while a compose project is translated, because one can expand to 200 MiB.
-    pub(super) translation: Arc<tokio::sync::Mutex<()>>,
+    /// Held while a compose project is translated, because one can expand to 200 MiB. A project
+    /// gets one slot.
+    pub(super) translations: Turns<3, 1>,
+    /// Held until an upload is deployed, because its stack can be far larger than the request.
+    pub(super) uploads: Turns<8, 2>,
     /// Read-locked by each remote command that stops this node, until its client has the result.
     pub(crate) stopping_commands: Arc<tokio::sync::RwLock<()>>,
 }

@@ -92,7 +92,7 @@ impl Operation for request::NetworkCreate {
         let id = kernel::random::new_id()[..ID_CHARS].to_owned();
         let network = Overlay { v: 1, id, created_ms: context.clock.unix_ms(), ..self.body };
         let inventory = inventory(context).await;
-        let admission = context.state.admission.lock().await;
+        let admission = context.state.admission.enter(&call.rights).await;
         super::confine::check_network(context, call, &network).await?;
         let mut warnings = check_new(context, &network, &overlays(context).await?, &inventory).await?;
         let key = Key::global(Table::NETWORK, &network.name);
@@ -182,7 +182,7 @@ async fn used_subnets(
 
 impl Operation for request::NetworkRemove {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
-        let admission = context.state.admission.lock().await;
+        let admission = context.state.admission.enter(&call.rights).await;
         let views = list(context).await?;
         let overlays: Vec<Overlay> = views.iter().map(|view| view.network.clone()).collect();
         let missing = || Problem::not_found(format!("network {} not found; `shoal network ls` lists them", self.name));

@@ -11,10 +11,10 @@ use client::{Problem, request};
 use p2p::table::{Body, Key, Row, Table};
 use scheduler::core::{Core, Event};
 use scheduler::quota::{Usage, excess};
+use serve::limiter::Permit;
 use service::{Quota, QuotaRow, Service, ServiceError, ServiceRow, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use tokio::sync::MutexGuard;
 
 impl Operation for request::QuotaList {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<QuotaView>, Problem> {
@@ -48,11 +48,7 @@ impl Operation for request::QuotaRemove {
 
 /// Fails if `service` would take its stack or its project beyond its quota. The caller holds the
 /// returned lock until the service is stored, so that requests on this node count each other.
-pub(super) async fn admit<'a>(
-    context: &'a Context,
-    call: &Call,
-    service: &Service,
-) -> Result<Option<MutexGuard<'a, ()>>, Problem> {
+pub(super) async fn admit(context: &Context, call: &Call, service: &Service) -> Result<Option<Permit>, Problem> {
     let stack = match service.spec.stack() {
         _ if call.is_checked_release => return Ok(None),
         Some(stack) if stored(context, stack).await?.is_some() => Some(stack),
@@ -62,7 +58,7 @@ pub(super) async fn admit<'a>(
     if stack.is_none() && project.is_none() {
         return Ok(None);
     }
-    let lock = context.state.quota.lock().await;
+    let lock = context.state.quota.enter(&call.rights).await;
     check_project(context, project, vec![service.clone()], Vec::new()).await?;
     if let Some(stack) = stack {
         check(context, stack, vec![service.clone()], Vec::new(), None).await?;

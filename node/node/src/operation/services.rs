@@ -77,7 +77,7 @@ impl ServiceWrite for request::ServiceCreate {
         warnings.extend(super::autoscale::check_change(context, &mut spec, None).await?);
         // Hold the admission lock, so that concurrent requests on this node do not choose the same
         // published port or address for different services.
-        let _one = one_at_a_time(context, &spec).await;
+        let _one = one_at_a_time(context, call, &spec).await;
         settle_ports(context, &mut spec).await?;
         networks::assign(context, &mut spec).await?;
         warnings.extend(held_ports(context, call, &spec, &[]).await?);
@@ -205,7 +205,7 @@ impl ServiceWrite for request::ServiceUpdate {
         if spec.template.files != before.spec.template.files {
             super::templates::check_service(context, &spec, &[]).await?;
         }
-        let _one = one_at_a_time(context, &spec).await;
+        let _one = one_at_a_time(context, call, &spec).await;
         settle_ports(context, &mut spec).await?;
         networks::assign(context, &mut spec).await?;
         warnings.extend(held_ports(context, call, &spec, &before.spec.ports).await?);
@@ -251,7 +251,7 @@ impl ServiceWrite for request::ServiceRollback {
         row.spec.keep_scale(&super::autoscale::current_spec(context, &before.spec).await?);
         select_versions(context, &mut row.spec.template.files, &[]).await?;
         networks::check_local(context, &row.spec, &before.spec.template.container.networks).await?;
-        let _one = one_at_a_time(context, &row.spec).await;
+        let _one = one_at_a_time(context, call, &row.spec).await;
         if row.spec.ports != before.spec.ports {
             settle_ports(context, &mut row.spec).await?;
         }

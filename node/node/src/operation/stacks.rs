@@ -17,6 +17,7 @@ mod release;
 mod repetition;
 mod rollback;
 mod rotation;
+mod size;
 mod start;
 mod store;
 pub(super) mod sweep;
@@ -46,6 +47,9 @@ use store::{Definition, Stored};
 impl Operation for StackDeploy {
     async fn run(mut self, context: &Arc<Context>, call: &Call) -> Result<StackChange, Problem> {
         service::check_name(&self.name).map_err(|error| Problem::refused(format!("the stack's name: {error}")))?;
+        if !call.rights.is_operator() {
+            size::check(&self.body)?;
+        }
         for spec in &mut self.body.services {
             spec.labels.insert(STACK_LABEL.to_owned(), self.name.clone());
         }

@@ -12,6 +12,7 @@ use scheduler::core::Core;
 use scheduler::discovery::endpoint;
 use service::random::{Rng, mix};
 use service::{FileRef, GIVEN_PORTS, Ms, Node, NodeId, NodeLiveness, Port, PortMode, Service, ServiceRow, ServiceSpec};
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
@@ -92,12 +93,13 @@ pub(super) async fn pinned(context: &Context, spec: &mut ServiceSpec, before: Op
 
 /// Takes the lock that serializes the assignment of published ports and addresses, if the service
 /// has ingress ports (ports published on every node) or overlay networks.
-pub(super) async fn one_at_a_time<'a>(
-    context: &'a Context,
+pub(super) async fn one_at_a_time(
+    context: &Context,
+    call: &Call,
     spec: &ServiceSpec,
-) -> Option<tokio::sync::MutexGuard<'a, ()>> {
+) -> Option<serve::limiter::Permit> {
     match spec.ports.iter().any(|port| port.mode == PortMode::Ingress) || !spec.template.overlays.is_empty() {
-        true => Some(context.state.admission.lock().await),
+        true => Some(context.state.admission.enter(&call.rights).await),
         false => None,
     }
 }
@@ -122,16 +124,22 @@ fn settled_ports(
     ranges: &[RangeInclusive<u16>],
 ) -> Result<Vec<Port>, Problem> {
     let others = core.services().filter(|(row, _)| row.spec.name != name);
-    let mut taken: Vec<(HostPort, &str)> = others
+    let published = others
         .flat_map(|(row, _)| row.spec.ports.iter().map(|port| (port, row.spec.name.as_str())))
         .filter(|(port, _)| port.mode == PortMode::Ingress && port.published != 0)
         .filter(|(port, name)| !core.is_former_port(name, port.published))
-        .map(|(port, name)| (port.on_host(), name))
-        .collect();
+        .map(|(port, name)| (port.on_host(), name));
+    // The scheduler waits meanwhile, so each candidate is compared only with ports of its number.
+    let mut taken: BTreeMap<u16, Vec<(HostPort, &str)>> = BTreeMap::new();
+    for (port, service) in published {
+        taken.entry(port.port).or_default().push((port, service));
+    }
     let count: usize = ranges.iter().map(ExactSizeIterator::len).sum();
     let begin = usize::try_from(mix(name, "ports")).unwrap_or(0) % count.max(1);
     for port in ports.iter_mut().filter(|port| port.mode == PortMode::Ingress) {
-        let holder = |port: Port| taken.iter().find(|(other, _)| other.overlaps(&port.on_host()));
+        let holder = |port: Port| {
+            taken.get(&port.published).and_then(|same| same.iter().find(|(other, _)| other.overlaps(&port.on_host())))
+        };
         if port.published == 0 {
             let mut from_begin = ranges.iter().cloned().flatten().cycle().skip(begin).take(count);
             let free = from_begin.find(|number| holder(Port { published: *number, ..*port }).is_none());
@@ -143,7 +151,7 @@ fn settled_ports(
             let message = Message::from(format!("port {port} is published by "));
             return Err(Problem::naming(Problem::conflict, message.and(Message::object("service", other))));
         }
-        taken.push((port.on_host(), name));
+        taken.entry(port.published).or_default().push((port.on_host(), name));
     }
     Ok(ports)
 }

@@ -6,6 +6,7 @@ use client::view::{ResolveImage, StackAction};
 use container::{ContainerConfig, HostPort};
 use service::history::RevisionOutcome;
 use service::{Port, PortMode, ServiceRow, ServiceSpec};
+use std::collections::BTreeSet;
 
 /// The action that a deploy takes for one service.
 #[derive(Debug, Clone, PartialEq)]
@@ -107,8 +108,9 @@ fn inherit(spec: &mut ServiceSpec, before: &ServiceSpec) {
 
 /// Takes over a deployed list that only differs in its order. `service update` appends to a list
 /// that a deploy sorts, and the order alone must not replace every instance.
-fn keep_order<T: Clone + PartialEq>(new: &mut [T], deployed: &[T]) {
-    if new.len() == deployed.len() && new.iter().all(|entry| deployed.contains(entry)) {
+fn keep_order<T: Clone + serde::Serialize>(new: &mut [T], deployed: &[T]) {
+    let texts = |list: &[T]| list.iter().map(|entry| serde_json::to_string(entry).ok()).collect::<BTreeSet<_>>();
+    if new.len() == deployed.len() && texts(new).is_subset(&texts(deployed)) {
         new.clone_from_slice(deployed);
     }
 }

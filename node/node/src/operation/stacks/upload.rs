@@ -11,17 +11,28 @@ use compose::Report;
 use compose::stack::Upload;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Maximum number of errors that a refusal lists.
 const ERRORS_MAX: usize = 20;
+/// The time limit of a translation. An ordinary one takes milliseconds.
+const TRANSLATED_WITHIN: Duration = Duration::from_secs(10);
 
 impl Operation for StackUpload {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<UploadedStack, Problem> {
         let Self { prune, dry_run, body } = self;
-        // The thread holds the lock, because it goes on if the client disconnects.
-        let turn = Arc::clone(&context.state.translation).lock_owned().await;
+        let _upload = context.state.uploads.enter(&call.rights).await;
+        // The thread holds the slot. It ends soon after `waiter`, also if the client disconnects.
+        let turn = context.state.translations.enter(&call.rights).await;
+        let waiter = Arc::new(());
+        let report = Report::for_upload(Arc::downgrade(&waiter));
         let engine = context.worker.engine();
-        let translated = crate::spawn_blocking(move || (translate(body, &*engine), turn).0).await;
+        let is_limited = !call.rights.is_operator();
+        let thread = crate::spawn_blocking(move || (translate(body, &*engine, report, is_limited), turn).0);
+        let translated = tokio::time::timeout(TRANSLATED_WITHIN, thread).await.map_err(|_| {
+            let seconds = TRANSLATED_WITHIN.as_secs();
+            Problem::refused(format!("failed to translate the project in {seconds} s; use `shoal stack deploy`"))
+        })?;
         let Translation { name, definition, mut warnings } = translated.map_err(Problem::failed)??;
         let deploy = StackDeploy { name: name.clone(), prune, dry_run, progress: false, body: definition };
         StackDeploy::ENDPOINT.permission.check_names(&call.rights, &deploy.names())?;
@@ -39,14 +50,18 @@ struct Translation {
 }
 
 /// Translates a project as `shoal stack deploy` does, but reads only the files that were sent.
-fn translate(project: ProjectFiles, engine: &dyn Containers) -> Result<Translation, Problem> {
+fn translate(
+    project: ProjectFiles,
+    engine: &dyn Containers,
+    mut report: Report,
+    is_limited: bool,
+) -> Result<Translation, Problem> {
     let ProjectFiles { name, files, resolve_image } = project;
     let decode = |(path, data): (String, String)| match BASE64.decode(data) {
         Ok(content) => Ok((path, content)),
         Err(_) => Err(Problem::bad_request(format!("the file {path} is not in base64"))),
     };
     let upload = Upload::new(files.into_iter().map(decode).collect::<Result<Vec<_>, _>>()?);
-    let mut report = Report::default();
     let stack = upload.stack(name, &mut report).filter(|_| report.errors.is_empty());
     let mut stack = stack.ok_or_else(|| refusal(&report))?;
     let read = |subject: &str, path: &Path| {
@@ -66,10 +81,16 @@ fn translate(project: ProjectFiles, engine: &dyn Containers) -> Result<Translati
         let container = &mut spec.template.container;
         let profile = container.seccomp_file().map(|file| copy(&subject, file.as_ref())).transpose()?;
         container.seccomp_profile = profile.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-        engine.check_template(container).map_err(|error| Problem::refused(format!("{subject} cannot run: {error}")))?;
     }
     let name = stack.name.clone();
     let definition = StackDefinition::of(stack, |kind, name, path| copy(&format!("{kind} {name}"), path))?;
+    if is_limited {
+        super::size::check(&definition)?;
+    }
+    for spec in &definition.services {
+        let refusal = |error| Problem::refused(format!("service {} cannot run: {error}", spec.name));
+        engine.check_template(&spec.template.container).map_err(refusal)?;
+    }
     let warnings = report.warnings.iter().map(ToString::to_string).collect();
     Ok(Translation { name, definition: StackDefinition { resolve_image, ..definition }, warnings })
 }
