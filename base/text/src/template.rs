@@ -294,4 +294,12 @@ mod tests {
             assert!(render(bad).starts_with("ERROR"), "{bad}: {}", render(bad));
         }
     }
+
+    #[test]
+    fn names_declarations_and_comments_are_bounded() {
+        let long = "{{$N := 1}}".replace('N', &"a".repeat(513));
+        for text in [long.as_str(), &"{{$a := 1}}".repeat(1_025), "{{range $a, $b, $c := 1}}{{end}}", "{{/*}}"] {
+            assert!(Template::parse_file(text, &|_| Ok(())).is_err(), "{text}");
+        }
+    }
 }

@@ -132,6 +132,10 @@ fn errors_give_the_line_and_the_reason() {
         (r#"{{service "web|good"}}"#, "unknown filter"),
         (r#"{{mustEnv "BLANK"}}"#, "BLANK is empty"),
         ("{{divide 0 1}}", "division by zero"),
+        (
+            r#"{{sprig_dict "a" (indent 9000 "a") | sprig_dict "ServiceMeta" | sprig_list | byMeta (indent 1000 "a" | replaceAll " " "a,")}}"#,
+            "byMeta: the result is too large",
+        ),
         ("{{loop 300000}}", "too large"),
         ("{{containsAny (loop 9000) (loop 9000)}}", "too much time"),
         (r#"{{regexReplaceAll "a" "" (indent 400000 "a" | replaceAll " " "a")}}"#, "too much time"),

@@ -3,11 +3,14 @@
 use crate::workload::InstanceConfig;
 use serde_json::{Value, json};
 use service::{FileKind, FileRef};
+use std::cell::Cell;
 use text::template::{self, Template, TemplateError};
 use thiserror::Error;
 
 /// Maximum size of a rendered file, which is kept in memory. It allows for several included files.
 const RENDERED_BYTES_MAX: usize = 8 << 20;
+/// Maximum number of calls of `secret`, `config` and `env`. Each searches a list of the spec.
+const LOOKUPS_MAX: usize = 4_096;
 
 /// Failure to render a secret or config. The message is public, so it never quotes a secret.
 #[derive(Debug, Error)]
@@ -23,8 +26,15 @@ impl InstanceConfig {
     pub fn render(&self, file: &FileRef, text: &[u8], all: &[(&FileRef, &[u8])]) -> Result<String, RenderError> {
         let render = || {
             let template = Template::parse_with(utf8(text)?, &["secret", "config", "env", "join"])?;
-            let rendered =
-                template.render_with(&self.template_data(), &|name, arguments| self.call(name, arguments, all))?;
+            let lookups = Cell::new(0);
+            let call = |name: &str, arguments: Vec<Value>| {
+                lookups.set(lookups.get() + usize::from(matches!(name, "secret" | "config" | "env")));
+                if lookups.get() > LOOKUPS_MAX {
+                    return Err(TemplateError(format!("it reads more than {LOOKUPS_MAX} files and variables")));
+                }
+                self.call(name, arguments, all)
+            };
+            let rendered = template.render_with(&self.template_data(), &call)?;
             check_size(rendered.len()).map(|()| rendered)
         };
         render().map_err(|cause: TemplateError| RenderError {
@@ -116,5 +126,6 @@ mod tests {
     fn the_work_of_a_template_is_limited() {
         let text = "{{$x := 1}}".to_owned() + &"{{$x = print $x $x}}".repeat(25);
         assert!(failure(FileKind::Config, &text).contains("too much"));
+        assert!(failure(FileKind::Config, r#"{{range 4097}}{{env "A"}}{{end}}"#).contains("more than 4096"));
     }
 }

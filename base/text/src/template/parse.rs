@@ -9,6 +9,10 @@ use std::collections::BTreeMap;
 
 /// Maximum nesting depth of blocks and parentheses; ample for handwritten templates.
 const DEPTH_MAX: usize = 32;
+/// Maximum length of the name of a variable, field or template. A look-up counts as one step.
+const NAME_BYTES_MAX: usize = 512;
+/// Maximum number of declarations in scope. The check of each use searches them.
+const VARIABLES_MAX: usize = 1_024;
 
 /// Parses a template. After an error, `line` holds its line.
 pub(super) fn template(text: &str, check: Check<'_>, line: &Cell<usize>) -> Result<Template, TemplateError> {
@@ -37,6 +41,9 @@ fn check_nodes<'a>(nodes: &'a [Node], declared: &mut Vec<&'a str>, line: &Cell<u
             Node::Declare(name, pipeline) => {
                 check_uses(pipeline, declared)?;
                 declared.push(name);
+                if declared.len() > VARIABLES_MAX {
+                    return error(format!("more than {VARIABLES_MAX} variables are declared"));
+                }
             }
             Node::If(block) | Node::With(block) | Node::Range(block) => {
                 check_uses(&block.subject, declared)?;
@@ -95,7 +102,7 @@ impl Parser<'_> {
                 Part::Action(line, tokens) => (line, tokens),
             };
             self.line.set(line);
-            self.check_functions(&tokens)?;
+            self.check_tokens(&tokens)?;
             match &tokens[..] {
                 [Token::Word(word), ..] if word == "end" => return Ok((nodes, Closer::End)),
                 [Token::Word(word), rest @ ..] if word == "else" => return Ok((nodes, Closer::Else(rest.to_vec()))),
@@ -106,9 +113,11 @@ impl Parser<'_> {
         Ok((nodes, Closer::Input))
     }
 
-    fn check_functions(&self, tokens: &[Token]) -> Result<(), TemplateError> {
+    fn check_tokens(&self, tokens: &[Token]) -> Result<(), TemplateError> {
         tokens.iter().try_for_each(|token| match token {
             Token::Word(name) if !BUILT_IN.contains(&name.as_str()) => (self.check)(name),
+            Token::Variable(name, fields) => check_names(fields.iter().chain([name])),
+            Token::Field(fields) | Token::Close(fields) => check_names(fields),
             _ => Ok(()),
         })
     }
@@ -139,6 +148,7 @@ impl Parser<'_> {
         let [Token::Literal(Value::String(name)), rest @ ..] = tokens else {
             return error(format!("{keyword} needs a name in quotes"));
         };
+        check_names([name])?;
         if keyword == "define" && (depth > 0 || !rest.is_empty()) {
             return error("define takes only a name, and must be outside of other blocks");
         }
@@ -163,6 +173,9 @@ impl Parser<'_> {
                     Token::Comma => {}
                     _ => return error(format!("{keyword} needs variables before :=")),
                 }
+            }
+            if names.len() > 2 {
+                return error(format!("too many declarations in {keyword}"));
             }
             tokens = &tokens[at + 1..];
         }
@@ -204,6 +217,13 @@ impl Parser<'_> {
         self.line.set(line);
         error(format!("{keyword} without end"))
     }
+}
+
+fn check_names<'a>(names: impl IntoIterator<Item = &'a String>) -> Result<(), TemplateError> {
+    if names.into_iter().any(|name| name.len() > NAME_BYTES_MAX) {
+        return error(format!("a name is longer than {NAME_BYTES_MAX} bytes"));
+    }
+    Ok(())
 }
 
 fn pipeline(tokens: &[Token]) -> Result<Pipeline, TemplateError> {

@@ -71,7 +71,7 @@ fn closing(text: &str) -> Option<usize> {
     let bytes = text.as_bytes();
     // A comment may contain quotes and braces.
     let is_comment = text.strip_prefix('-').unwrap_or(text).trim_start().starts_with("/*");
-    let mut at = if is_comment { text.find("*/").unwrap_or(0) } else { 0 };
+    let mut at = if is_comment { text.find("*/")? } else { 0 };
     let mut quote = None;
     while at < bytes.len() {
         match (quote, bytes[at]) {

@@ -33,6 +33,10 @@ pub(super) fn call(arguments: &Arguments<'_>) -> Result<Value, TemplateError> {
             let [names, services] = arguments.exactly()?;
             let names = arguments.text(names)?;
             arguments.check_size(arguments.list(services)?.len(), names.len())?;
+            // Each name can repeat the same value.
+            let metas = arguments.list(services)?.iter().filter_map(|item| item["ServiceMeta"].as_object());
+            let largest = metas.filter_map(|meta| meta.values().map(memory).max());
+            arguments.check_size(names.split(',').count(), largest.sum())?;
             group(arguments.list(services)?, |item| Ok(vec![meta_label(arguments, names, &item["ServiceMeta"])?]))
         }
         "explode" => explode(arguments, only()?.iter().map(|pair| (pair["Key"].as_str(), &pair["Value"]))),
@@ -59,7 +63,7 @@ pub(super) fn call(arguments: &Arguments<'_>) -> Result<Value, TemplateError> {
             let [items, all] = arguments.exactly()?;
             let items = arguments.list(items)?;
             arguments.visit(items.len().saturating_mul(all.as_array().map_or(0, Vec::len)))?;
-            arguments.spend(items.len(), all.as_str().map_or(0, str::len))?;
+            arguments.spend(items.len(), all.as_str().map_or_else(|| memory(all) / size_of::<u64>(), str::len))?;
             let found = items.iter().filter(|item| contains(all, item)).count();
             Ok(Value::from(match name {
                 "containsAll" => found == items.len(),

@@ -279,7 +279,7 @@ async fn check_templates(
     for Consumer { row: ServiceRow { spec, .. }, .. } in consumers(context).await? {
         let is_skipped = skipped.is_some() && spec.stack() == skipped;
         for file in spec.template.files.iter().filter(|file| !is_skipped && file.refers_to(kind, name)) {
-            super::templates::check(&spec.name, file, value).await?;
+            super::templates::check(&spec, file, value).await?;
         }
     }
     Ok(())

@@ -5,13 +5,18 @@ use access::ProjectRole;
 use base64::Engine as _;
 use client::view::{FileDefinition, TemplateAnswers, TemplateQuery};
 use client::{Problem, request};
+use serve::limiter::{Limiter, Party};
 use service::{FileRef, ServiceSpec};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use templates::{READS_MAX, Read, Snapshot};
 
 /// The longest wait, which stays below the timeout of clients.
 const WAIT_MS_MAX: u64 = 30_000;
+/// Maximum number of templates that are checked at once. Each can take 128 MiB.
+const CHECKS_MAX: usize = 3;
+
+static CHECKS: LazyLock<Limiter> = LazyLock::new(|| Limiter::new(CHECKS_MAX, 1));
 
 impl Operation for request::TemplateData {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<TemplateAnswers, Problem> {
@@ -59,20 +64,28 @@ pub(super) async fn check_service(
         };
         // Other checks report a value that is missing.
         if let Some(value) = value {
-            check(&spec.name, file, &value).await?;
+            check(spec, file, &value).await?;
         }
     }
     Ok(())
 }
 
 /// Fails if `file` is a template, and `value` is not valid for it.
-pub(super) async fn check(service: &str, file: &FileRef, value: &[u8]) -> Result<(), Problem> {
+pub(super) async fn check(spec: &ServiceSpec, file: &FileRef, value: &[u8]) -> Result<(), Problem> {
     let Some(rendering) = file.rendering.clone() else { return Ok(()) };
     let name = &file.source;
     let text =
         String::from_utf8(value.to_vec()).map_err(|_| Problem::refused(format!("config {name} is not UTF-8 text")))?;
-    let owner = service.to_owned();
-    let checked = crate::spawn_blocking(move || templates::check_for_service(&text, &owner, &rendering)).await;
+    let service = &spec.name;
+    let owner = service.clone();
+    let party = spec.project().map_or(Party::Operators, |project| Party::Project(project.to_owned()));
+    let permit = CHECKS.acquire(&party).await;
+    // The thread holds the permit, because it goes on if the client disconnects.
+    let checked = crate::spawn_blocking(move || {
+        let _permit = permit;
+        templates::check_for_service(&text, &owner, &rendering)
+    })
+    .await;
     let refuse = |error| Problem::refused(format!("config {name}:{error} (as a template of service {service})"));
     checked.map_err(|_| Problem::ending())?.map_err(refuse)
 }
