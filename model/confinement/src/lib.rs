@@ -15,6 +15,7 @@ mod numbers;
 mod route;
 mod safeguards;
 mod services;
+mod sizes;
 #[cfg(test)]
 mod tests;
 

@@ -99,6 +99,7 @@ pub fn check_service(project: &str, spec: &ServiceSpec) -> Verdict {
     require(extra.is_empty() && unknown.is_empty(), "spec", "this node does not know one of its fields")?;
     forbid(&[("generic_resources", !generic_resources.is_empty())])?;
     [labels, &container.labels].into_iter().try_for_each(|labels| check_labels(project, labels))?;
+    crate::sizes::check(spec)?;
     containers::check(project, spec, container)?;
     check_networks(project, &container.networks, overlays)?;
     files.iter().try_for_each(|file| check_file(project, file))

@@ -100,6 +100,20 @@ fn a_container_reaches_neither_its_host_nor_another_project() {
 }
 
 #[test]
+fn placeholders_and_preferences_have_bounds() {
+    let label = "{{.Service.Labels.a}}";
+    for (field, template) in [
+        ("", json!({"env": vec![format!("A={label}"); 64]})),
+        ("env", json!({"env": vec![format!("A={label}"); 65]})),
+        ("hostname", json!({"hostname": label.repeat(5)})),
+        ("mounts", volume(&format!("test_{}", label.repeat(5)))),
+    ] {
+        assert_eq!(refused(json!({"labels": {"a": "x".repeat(1024)}, "template": template})), field);
+    }
+    assert_eq!(refused(json!({"placement": {"preferences": vec!["node.site"; 17]}})), "placement.preferences");
+}
+
+#[test]
 fn numbers_in_texts_have_bounds() {
     for (template, good, bad) in [
         (json!({"ulimits": ["nofile=1024:N"]}), "1048576", ["1048577", "-1"]),

@@ -18,6 +18,9 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 impl Operation for request::TaskStart {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<ServiceView, Problem> {
         let TaskCreate { args, entrypoint, env } = self.body;
+        if env.len() > service::LIST_MAX {
+            return Err(Problem::refused(format!("env: a task can have at most {} variables", service::LIST_MAX)));
+        }
         let service = find(context, &self.name).await?.service;
         super::confine::check_confined(call, &service.spec)?;
         let own = &service.spec.template.container;
