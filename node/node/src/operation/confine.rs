@@ -119,6 +119,7 @@ pub(super) async fn admit_stack(
         return Err(Problem::forbidden(format!("{name:?} is not a name of project {project}; begin it with {stack}_")));
     }
     check_new_networks(context, project, networks).await?;
+    super::store_shares::check_object(context, call, Table::STACK, stack, None).await?;
     let allowance = allowance(context, project).await?;
     for spec in &mut *services {
         let before = spec_of(deployed, &spec.name);

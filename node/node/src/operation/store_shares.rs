@@ -1,4 +1,4 @@
-//! Bounds the keys, sessions, locks, secrets and configs that the members of a project can store.
+//! Bounds the keys, sessions, locks, services, secrets and configs that a project's members store.
 //!
 //! The node that takes a write checks it against its own copy, because voters know no projects.
 
@@ -20,6 +20,10 @@ const PARTS: usize = 8;
 /// Maximum number and size of a project's keys in the table, which every member holds in memory.
 const TABLE_KEYS_MAX: usize = 2_000;
 const TABLE_BYTES_MAX: usize = 8 << 20;
+/// Maximum number of a project's services, and of its stacks.
+const OBJECTS_MAX: usize = 1_000;
+/// Maximum size of a project's services, and of its stacks, with their histories.
+const OBJECTS_BYTES_MAX: usize = 32 << 20;
 /// Maximum number of a project's secrets, and of its configs.
 const FILES_MAX: usize = 250;
 /// Maximum number of tokens, robots, members, trust rules or silences that a party adds at a node
@@ -132,6 +136,31 @@ pub(super) async fn check_table_key(context: &Context, call: &Call, key: &str, b
     rows.retain(|row| row.key.id != key && owns(project, &row.key.id));
     within(project, "keys", rows.len() + 1, TABLE_KEYS_MAX)?;
     within(project, "bytes of keys", rows.iter().map(|row| row.body.0.len()).sum::<usize>() + bytes, TABLE_BYTES_MAX)
+}
+
+/// Fails if a member's service or stack of this size would exceed the share of its project. A stack
+/// passes `None`, because its release is not yet packed.
+pub(super) async fn check_object(
+    context: &Context,
+    call: &Call,
+    table: Table,
+    name: &str,
+    bytes: Option<usize>,
+) -> Result<(), Problem> {
+    let Some(project) = charged(&call.rights, name) else { return Ok(()) };
+    let mut rows = context.mesh.rows_with(table, project, true).await?;
+    let before = rows.iter().find(|row| row.key.id == name).map(|row| row.body.0.len());
+    if before.zip(bytes).is_some_and(|(before, bytes)| bytes <= before) {
+        return Ok(());
+    }
+    rows.retain(|row| row.key.id != name && owns(project, &row.key.id));
+    let kind = if table == Table::STACK { "stacks" } else { "services" };
+    if before.is_none() {
+        // The rows below a stack's name hold its definitions.
+        within(project, kind, rows.iter().filter(|row| !row.key.id.contains('/')).count() + 1, OBJECTS_MAX)?;
+    }
+    let total: usize = rows.iter().map(|row| row.body.0.len()).chain(bytes).sum();
+    within(project, &format!("bytes of {kind}"), total, OBJECTS_BYTES_MAX)
 }
 
 /// The number of additions by day, party and kind of object.

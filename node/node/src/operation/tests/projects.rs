@@ -69,6 +69,13 @@ async fn a_developer_stores_only_the_share_of_its_project() {
             store_shares::check_new_files(&bench.context, &call, service::FileKind::Config, "shop_new", count).await;
         assert_eq!(checked.is_ok(), fits, "{count}");
     }
+
+    bench.call(create(ServiceSpec { name: "shop_side".to_owned(), ..spec("a:1", 1) })).await.unwrap();
+    let call = developer().authorize(&put(0)).unwrap();
+    for (name, fits) in [("shop_side", true), ("shop_new", false)] {
+        let checked = store_shares::check_object(&bench.context, &call, Table::SERVICE, name, Some(32 << 20)).await;
+        assert_eq!(checked.is_ok(), fits, "{name}");
+    }
 }
 
 #[tokio::test]
