@@ -10,19 +10,37 @@ pub(super) use admission::{check_change, current_spec};
 
 use super::context::Context;
 use p2p::table::{Body, Key, Row, Table};
-use scheduler::autoscale::{Decision, Facts, Scaler};
+use scheduler::autoscale::{Decision, Facts, Round, Scaler};
 use scheduler::core::{Core, Cursor};
 use service::{Hindrance, Ms, ScaleRow};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::mpsc;
 
 /// The changes of services within this time are read together.
 const SETTLE: Duration = Duration::from_millis(100);
 
+/// Services that are measured together. No group waits for another.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Group {
+    Counters,
+    /// The services with a query, of one project or of none.
+    Queries(Option<String>),
+}
+
+/// The result of a group's round.
+struct Measured {
+    group: Group,
+    began: Ms,
+    due: Vec<String>,
+    rounds: BTreeMap<String, Round>,
+}
+
 /// An autoscaled service.
 struct Tracked {
     id: String,
+    group: Group,
     every_ms: Ms,
     /// The time of the next round.
     due: Ms,
@@ -33,6 +51,8 @@ struct Controller {
     context: Arc<Context>,
     cursor: Cursor,
     services: BTreeMap<String, Tracked>,
+    /// The groups whose round is in progress.
+    busy: BTreeSet<Group>,
 }
 
 /// Runs until the node stops.
@@ -41,16 +61,25 @@ pub(super) async fn run(context: Arc<Context>) {
         return;
     }
     let mut versions = context.handle.version.subscribe();
-    let mut controller = Controller { context, cursor: Cursor::default(), services: BTreeMap::new() };
+    let mut controller =
+        Controller { context, cursor: Cursor::default(), services: BTreeMap::new(), busy: BTreeSet::new() };
+    let (sender, mut results) = mpsc::channel::<Measured>(1);
     let mut listener = None;
-    while controller.follow().await.is_some() && controller.round().await.is_some() {
-        let Controller { context, services, .. } = &controller;
+    while controller.follow().await.is_some() {
+        controller.begin_rounds(&sender);
+        let Controller { context, services, busy, .. } = &controller;
         if !services.is_empty() {
             listener.get_or_insert_with(|| context.tasks().spawn("wake", wake::listen(Arc::clone(context))));
         }
-        let due = services.values().map(|tracked| tracked.due).min();
+        let due = services.values().filter(|tracked| !busy.contains(&tracked.group)).map(|tracked| tracked.due).min();
         let pause = Duration::from_millis(due.unwrap_or(0).saturating_sub(context.clock.now()));
         tokio::select! {
+            biased;
+            Some(measured) = results.recv() => {
+                if controller.decide(measured).await.is_none() {
+                    return;
+                }
+            }
             _ = versions.changed() => tokio::time::sleep(SETTLE).await,
             () = tokio::time::sleep(pause), if due.is_some() => {}
         }
@@ -67,7 +96,10 @@ impl Controller {
             let names = changed.unwrap_or_else(|| core.services().map(|(row, _)| row.spec.name.as_str()).collect());
             let pace = |name| {
                 let (row, _) = core.service(name)?;
-                Some((row.id.clone(), row.spec.autoscale.as_ref()?.every_ms))
+                let settings = row.spec.autoscale.as_ref()?;
+                let project = row.spec.project().map(str::to_owned);
+                let group = if settings.query.is_some() { Group::Queries(project) } else { Group::Counters };
+                Some((row.id.clone(), group, settings.every_ms))
             };
             let paces: BTreeMap<_, _> = names.into_iter().map(|name| (name.to_owned(), pace(name))).collect();
             (paces, is_all, cursor)
@@ -78,39 +110,58 @@ impl Controller {
         for (name, Tracked { id, .. }) in self.services.extract_if(.., has_ended) {
             self.context.tasks().spawn("scale row", forget(Arc::clone(&self.context), name, id));
         }
-        for (name, (id, every_ms)) in paces.into_iter().filter_map(|(name, pace)| Some((name, pace?))) {
-            if self.services.get(&name).is_none_or(|old| old.id != id || old.every_ms != every_ms) {
+        for (name, (id, group, every_ms)) in paces.into_iter().filter_map(|(name, pace)| Some((name, pace?))) {
+            if self.services.get(&name).is_none_or(|old| old.id != id || old.group != group || old.every_ms != every_ms)
+            {
                 let due = self.context.clock.now() + every_ms;
-                self.services.insert(name, Tracked { id, every_ms, due, scaler: Scaler::default() });
+                self.services.insert(name, Tracked { id, group, every_ms, due, scaler: Scaler::default() });
             }
         }
         Some(())
     }
 
-    /// Decides for the services that are due. Returns `None` if the node is shutting down.
-    async fn round(&mut self) -> Option<()> {
+    /// Starts to measure the services that are due, with one task for each group.
+    fn begin_rounds(&mut self, results: &mpsc::Sender<Measured>) {
+        let began = self.context.clock.now();
+        let mut groups: BTreeMap<Group, Vec<String>> = BTreeMap::new();
+        for (name, tracked) in &mut self.services {
+            if tracked.due <= began && !self.busy.contains(&tracked.group) {
+                tracked.due = began + tracked.every_ms;
+                groups.entry(tracked.group.clone()).or_default().push(name.clone());
+            }
+        }
+        for (group, due) in groups {
+            self.busy.insert(group.clone());
+            let context = Arc::clone(&self.context);
+            let results = results.clone();
+            let names = due.clone();
+            let rounds = self.context.tasks().run("scale round", async move {
+                let facts = own_facts(&context, &names).await.unwrap_or_default();
+                measure::all(&context, &facts).await
+            });
+            // A round that panics must free its group too.
+            self.context.tasks().spawn("scale result", async move {
+                let rounds = rounds.await.unwrap_or_default();
+                let _ = results.send(Measured { group, began, due, rounds }).await;
+            });
+        }
+    }
+
+    /// Decides for the services of a round. Returns `None` if the node is shutting down.
+    async fn decide(&mut self, measured: Measured) -> Option<()> {
+        let Measured { group, began, due, mut rounds } = measured;
+        self.busy.remove(&group);
         let context = &self.context;
-        let now = context.clock.now();
-        let mut due = Vec::new();
-        for (name, tracked) in self.services.iter_mut().filter(|(_, tracked)| tracked.due <= now) {
-            tracked.due = now + tracked.every_ms;
-            due.push(name.clone());
-        }
-        if due.is_empty() {
-            return Some(());
-        }
-        let measured = own_facts(context, &due).await?;
-        let mut rounds = measure::all(context, &measured).await;
         // A silent node delays the answers, and the counts may have changed meanwhile.
         let mut current = own_facts(context, &due).await?;
         for name in due {
-            let Some(tracked) = self.services.get_mut(&name) else { continue };
+            let Some(tracked) = self.services.get_mut(&name).filter(|tracked| tracked.group == group) else { continue };
             let Some((facts, round)) = current.remove(&name).zip(rounds.remove(&name)) else {
                 // Another node is the steward, so this history would have a gap.
                 tracked.scaler = Scaler::default();
                 continue;
             };
-            let decision = tracked.scaler.decide(now, &facts, round);
+            let decision = tracked.scaler.decide(began, &facts, round);
             let decision = within_quota(context, &name, &facts, decision).await?;
             if let Some(row) = facts.row_after(decision, context.clock.unix_ms()) {
                 write(context, &name, &facts, &row);

@@ -23,9 +23,9 @@ use std::time::Duration;
 const PROTOCOL: &str = "/shoal/counters/1";
 /// The longest wait for a node. A later answer would distort the rates.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
-/// The longest wait for a PromQL expression, which delays the decisions about the other services.
+/// The longest wait for a PromQL expression, which delays the other expressions of its project.
 const QUERY_WITHIN: Duration = Duration::from_secs(10);
-/// Maximum number of expressions in progress. Each holds its samples in memory.
+/// Maximum number of a project's expressions in progress. Each holds its samples in memory.
 const QUERIES_AT_ONCE: usize = 4;
 
 /// Registers the handler for the questions of other nodes.
