@@ -38,8 +38,9 @@ const CONNECTIONS_MAX: usize = 256;
 const AUTHENTICATED_MAX: usize = 160;
 /// The part of [`AUTHENTICATED_MAX`] that only operators can use.
 const AUTHENTICATED_RESERVED: usize = 32;
-/// Maximum number of concurrent connections from one IP address.
-const ADDRESS_MAX: usize = 32;
+/// Maximum number of concurrent connections from one IP address. Several projects can share an
+/// address, so authenticated connections alone must not reach it.
+const ADDRESS_MAX: usize = AUTHENTICATED_MAX + 32;
 /// Timeout for the TLS handshake, and for reading a request's headers.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The certificate's file, beside the key.
