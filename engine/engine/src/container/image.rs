@@ -10,6 +10,20 @@ use serde_json::json;
 
 /// The minimum health probe interval that an image may set.
 const INTERVAL_NS_MIN: u64 = 1_000_000_000;
+/// Maximum number of an image's volumes. Each container creates all of them.
+const VOLUMES_MAX: usize = 256;
+/// Maximum number of an image's variables. Merging compares each with the others.
+const VARIABLES_MAX: usize = 4_096;
+
+/// Rejects an image whose lists would make each of its containers expensive for the host.
+pub(crate) fn check_lists(name: &str, config: &ExecutionConfig) -> Result<(), EngineError> {
+    if config.volumes.len() > VOLUMES_MAX || config.env.len() > VARIABLES_MAX {
+        return Err(EngineError::Invalid(format!(
+            "image {name} has more than {VOLUMES_MAX} volumes or {VARIABLES_MAX} variables: build it with fewer"
+        )));
+    }
+    Ok(())
+}
 
 /// Rejects an image built for a newer CPU variant of this host's architecture, because its programs
 /// would crash on an illegal instruction. Other architectures are allowed, since they may be
@@ -213,5 +227,14 @@ mod tests {
         assert_eq!(config.stop_signal.as_deref(), Some("INT"));
         let check = config.healthcheck.unwrap();
         assert_eq!((check.test, check.interval, check.retries), (vec!["CMD".to_owned(), "probe".to_owned()], 5, 2));
+    }
+
+    #[test]
+    fn the_volumes_of_an_image_are_bounded() {
+        for count in [VOLUMES_MAX, VOLUMES_MAX + 1] {
+            let volumes = (0..count).map(|number| (format!("/{number}"), json!({}))).collect();
+            let config = ExecutionConfig { volumes, ..ExecutionConfig::default() };
+            assert_eq!(check_lists("a", &config).is_ok(), count == VOLUMES_MAX);
+        }
     }
 }

@@ -238,12 +238,18 @@ impl Record {
 
     /// Returns the ports of `--expose` and of the image's `EXPOSE`.
     pub fn declared_ports(&self) -> impl Iterator<Item = (u16, container::Protocol)> {
-        self.config
-            .expose
-            .iter()
-            .chain(&self.defaults.exposed)
-            .filter_map(Setting::value)
-            .flat_map(|range| range.ports())
+        let declared = self.config.expose.iter().chain(&self.defaults.exposed);
+        let mut ranges: Vec<PortRange> = declared.filter_map(Setting::value).copied().collect();
+        // An image can list thousands of wide ranges, so overlapping ones are merged first.
+        ranges.sort_by_key(|range| (range.protocol, range.first));
+        ranges.dedup_by(|next, kept| {
+            let overlaps = next.protocol == kept.protocol && next.first <= kept.last;
+            if overlaps {
+                kept.last = kept.last.max(next.last);
+            }
+            overlaps
+        });
+        ranges.into_iter().flat_map(PortRange::ports)
     }
 
     /// Returns the user's stop signal, or else the image's. It is empty if neither has one.
@@ -344,5 +350,12 @@ mod tests {
     fn missing_fields_of_a_record_have_defaults() {
         let record: Record = serde_json::from_str(r#"{"version":2,"id":"a","name":"b"}"#).unwrap();
         assert_eq!(record.name, "b");
+    }
+
+    #[test]
+    fn overlapping_ranges_give_each_port_once() {
+        let mut record = Record::default();
+        record.defaults.exposed = ["2-4", "1-3", "2", "2/udp"].iter().map(Into::into).collect();
+        assert_eq!(Vec::from_iter(record.declared_ports().map(|(port, _)| port)), [1, 2, 3, 4, 2]);
     }
 }

@@ -1,7 +1,7 @@
 //! The engine's use of the image store: looking up images and mounting container root file systems.
 
 use super::{Container, Engine, mount_points};
-use crate::container::image::{defaults, has_processor, likeness};
+use crate::container::image::{check_lists, defaults, has_processor, likeness};
 use crate::container::record::{ImageDefaults, Record};
 use crate::error::EngineError;
 use crate::host::shift;
@@ -85,6 +85,7 @@ impl Engine {
         if config.platform.is_empty() {
             has_processor(&config.image, image.named_platform().as_ref(), &Platform::host())?;
         }
+        check_lists(&config.image, &image.config)?;
         Ok((FoundImage { id: record.id.to_string(), defaults: defaults(image.config) }, Some((store, record))))
     }
 
