@@ -21,10 +21,12 @@ use p2p::Mesh;
 use p2p::mesh::{self, Actor, Change, Durability};
 use p2p::table::{Body, Key, Row, Table};
 use scheduler::workload::InstanceConfig;
+use serve::limiter::{Limiter, Party};
 use service::stack::FileVersion;
-use service::{FileKind, FileRef};
+use service::{FileKind, FileRef, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::sync::LazyLock;
 use std::time::Duration;
 use tokio::sync::mpsc::Receiver;
 use tracing::warn;
@@ -37,6 +39,20 @@ const RETRY_MIN: Duration = Duration::from_millis(100);
 const RETRY_MAX: Duration = Duration::from_secs(30);
 /// Maximum time that a starting instance waits for its rows and keys to reach this node.
 const ARRIVE_WITHIN: Duration = Duration::from_secs(20);
+/// Maximum size of the secrets and configs of a project's replica. They are held in memory.
+const REPLICA_BYTES_MAX: usize = 16 << 20;
+/// Maximum number of replicas whose Go templates are rendered at once.
+const RENDERINGS_MAX: usize = 3;
+
+static RENDERINGS: LazyLock<Limiter> = LazyLock::new(|| Limiter::new(RENDERINGS_MAX, 1));
+
+/// Fails if `spec` belongs to a project, and the files of one replica have too many `bytes`.
+pub(crate) fn check_total(spec: &ServiceSpec, bytes: usize) -> Result<(), SecretError> {
+    if bytes > REPLICA_BYTES_MAX && spec.project().is_some() {
+        return Err(SecretError::TotalTooLarge { mebibytes: REPLICA_BYTES_MAX >> 20 });
+    }
+    Ok(())
+}
 
 /// A handle to the secrets and configs of the mesh; clones share it.
 #[derive(Debug, Clone)]
@@ -265,18 +281,22 @@ impl Secrets {
 
     /// Returns the secrets and configs of an instance, with their templates rendered.
     pub(crate) async fn rendered(&self, instance: &InstanceConfig) -> Result<Vec<FileContent>, SecretError> {
-        let stored = self.contents(&instance.service.spec.template.files).await?;
+        let stored = self.contents(&instance.service.spec).await?;
         if !stored.iter().any(|content| content.file.templated) {
             return Ok(stored);
         }
         let instance = instance.clone();
+        let project = instance.service.spec.project().map(str::to_owned);
+        let permit = RENDERINGS.acquire(&project.map_or(Party::Operators, Party::Project)).await;
         let render = move || -> Result<Vec<FileContent>, SecretError> {
+            let _permit = permit;
             let all: Vec<_> = stored.iter().map(|content| (&content.file, content.bytes.as_slice())).collect();
             let mut contents = Vec::new();
             for &(file, text) in &all {
                 let bytes =
                     if file.templated { instance.render(file, text, &all)?.into_bytes() } else { text.to_vec() };
                 contents.push(FileContent { file: file.clone(), bytes, template: None });
+                check_total(&instance.service.spec, contents.iter().map(|content| content.bytes.len()).sum())?;
             }
             Ok(contents)
         };
@@ -285,11 +305,11 @@ impl Secrets {
 
     /// Decrypts the secrets and configs of an instance. Waits for missing rows and keys, because
     /// the service's row can reach this node before they do.
-    async fn contents(&self, files: &[FileRef]) -> Result<Vec<FileContent>, SecretError> {
+    async fn contents(&self, spec: &ServiceSpec) -> Result<Vec<FileContent>, SecretError> {
         let deadline = tokio::time::Instant::now() + ARRIVE_WITHIN;
         let mut contents = Vec::new();
         let mut delay = RETRY_MIN;
-        while let Some(file) = files.get(contents.len()) {
+        while let Some(file) = spec.template.files.get(contents.len()) {
             // The check refuses the names of internal secrets.
             file.kind.check_name(&file.source)?;
             match self.content(file).await {
@@ -302,6 +322,7 @@ impl Secrets {
                 }
                 Err(error) => return Err(error),
             }
+            check_total(spec, contents.iter().map(|content| content.bytes.len()).sum())?;
         }
         Ok(contents)
     }

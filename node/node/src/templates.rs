@@ -65,6 +65,7 @@ impl Templates {
         patience: Option<Duration>,
     ) -> Result<(), RenderError> {
         let began = Instant::now();
+        let mut total: usize = files.iter().map(|content| content.bytes.len()).sum();
         for content in files.iter_mut().filter(|content| content.file.rendering.is_some()) {
             let stored = stored(instance, content)?;
             let report = self.reports.open(&stored);
@@ -72,6 +73,9 @@ impl Templates {
             loop {
                 match renderer.next(LOOK_EVERY, &report).await {
                     Some((Outcome::Changed(text), rendered_ms)) => {
+                        total += text.len();
+                        crate::secrets::check_total(&instance.service.spec, total)
+                            .map_err(|error| RenderError(error.to_string()))?;
                         content.bytes = text.into_bytes();
                         content.template = Some((stored, rendered_ms));
                         break;

@@ -32,6 +32,7 @@ impl From<SecretError> for Problem {
             SecretError::Name(_)
             | SecretError::Render(_)
             | SecretError::TooLarge { .. }
+            | SecretError::TotalTooLarge { .. }
             | SecretError::NoVersion { .. }
             | SecretError::NoKey { .. }
             | SecretError::NotHanded { .. }

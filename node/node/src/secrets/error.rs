@@ -34,6 +34,8 @@ pub enum SecretError {
     Damaged { kind: FileKind, name: String },
     #[error("failed to get {kind} {name} from a member: {cause}")]
     NotHanded { kind: FileKind, name: String, cause: crate::error::Cause },
+    #[error("the secrets and configs of the replica exceed {mebibytes} MiB; put large files into a volume")]
+    TotalTooLarge { mebibytes: usize },
     #[error("this node is a worker, so it has no access to the values of secrets and configs; use a member")]
     Worker,
     #[error("the mesh has reached the limit of {limit} keys for secrets")]

@@ -155,7 +155,9 @@ async fn an_internal_secret_is_hidden_from_users_and_cannot_be_mounted() {
         assert!(matches!(node.secrets.find(KIND, wanted).await, Err(SecretError::NotFound { .. })));
     }
     let file = FileRef { version: record.version, ..FileRef::new(KIND, name) };
-    assert!(matches!(node.secrets.contents(&[file]).await, Err(SecretError::Name(_))));
+    let mut spec = service::ServiceSpec::new("web", "a");
+    spec.template.files.push(file);
+    assert!(matches!(node.secrets.contents(&spec).await, Err(SecretError::Name(_))));
 }
 
 #[tokio::test]

@@ -119,3 +119,11 @@ async fn the_plan_of_a_removal_warns_of_a_foreign_job_without_its_name() {
     let plan = bench.context.call(&developer(), removal).await.unwrap();
     assert!(plan.has_harm() && !format!("{plan:?}").contains("bank"), "{plan:?}");
 }
+
+#[test]
+fn only_the_files_of_a_confined_replica_have_a_total_limit() {
+    let mut own = spec("a:1", 1);
+    assert!(crate::secrets::check_total(&own, 17 << 20).is_ok());
+    confinement::adopt("shop", &mut own);
+    assert_eq!([16 << 20, 17 << 20].map(|bytes| crate::secrets::check_total(&own, bytes).is_ok()), [true, false]);
+}
