@@ -83,19 +83,23 @@ impl Registry {
             return Err(Refusal::new(Code::NameUnknown, "no such repository"));
         }
         let settings = self.project_of(repository).unwrap_or_default().settings;
-        let attached = contents.attachments();
-        let tags = contents.tags.iter().filter(|tag| tag.subject().is_none()).filter_map(|tag| {
-            Some(TagInfo {
-                name: tag.name.clone(),
-                digest: tag.digest,
-                media_type: contents.manifests.get(&tag.digest)?.descriptor.media_type.clone(),
-                bytes: image_bytes(&contents, tag.digest),
-                pushed: tag.pushed,
-                is_immutable: settings.is_immutable(&tag.name),
-                attachments: attached.get(&tag.digest).map_or(0, Vec::len),
-            })
-        });
-        let mut tags: Vec<TagInfo> = tags.collect();
+        let list = move || -> Vec<TagInfo> {
+            let attached = contents.attachments();
+            let mut sizes = HashMap::new();
+            let tags = contents.tags.iter().filter(|tag| tag.subject().is_none()).filter_map(|tag| {
+                Some(TagInfo {
+                    name: tag.name.clone(),
+                    digest: tag.digest,
+                    media_type: contents.manifests.get(&tag.digest)?.descriptor.media_type.clone(),
+                    bytes: *sizes.entry(tag.digest).or_insert_with(|| image_bytes(&contents, tag.digest)),
+                    pushed: tag.pushed,
+                    is_immutable: settings.is_immutable(&tag.name),
+                    attachments: attached.get(&tag.digest).map_or(0, Vec::len),
+                })
+            });
+            tags.collect()
+        };
+        let mut tags = tokio::task::spawn_blocking(list).await.map_err(std::io::Error::other)?;
         tags.sort_by_key(|tag| std::cmp::Reverse(tag.pushed));
         Ok(tags)
     }

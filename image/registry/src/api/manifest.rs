@@ -20,6 +20,12 @@ use oci::manifest::{MANIFEST_BYTES_MAX, Manifest, media};
 
 /// Maximum number of `?tag=` parameters in one manifest push.
 const TAGS_A_PUSH_MAX: usize = 10;
+/// Maximum number of entries in a member's manifest. A push reads a file for each.
+const CHILDREN_MAX: usize = 1_000;
+/// Maximum size of the types and annotations of a member's manifest, which listings load.
+const DESCRIPTION_BYTES_MAX: usize = 64 << 10;
+/// The memory of an annotation besides its texts.
+const ANNOTATION_BYTES: usize = 128;
 
 impl Registry {
     pub(super) fn find(&self, repository: &str, name: &Name) -> Result<Descriptor, Refusal> {
@@ -121,6 +127,9 @@ impl Registry {
         tags: &[String],
     ) -> Result<Descriptor, Refusal> {
         let repository = target.repository;
+        if !target.visitor.rights.is_operator() {
+            check_size(manifest)?;
+        }
         self.refresh(repository).await?;
         self.check_children(target, manifest).await?;
         if let Some(quota) = Quota::of(target) {
@@ -181,6 +190,8 @@ impl Registry {
     /// `subject` field is exempt, because a signature may be pushed before the image it signs.
     async fn check_children(&self, target: &Target<'_>, manifest: &Manifest) -> Result<(), Refusal> {
         for child in needed(target, manifest) {
+            // The look-ups below need not wait, so a long list would hold the thread.
+            tokio::task::yield_now().await;
             let listed = match manifest.index() {
                 Some(_) => self.storage.manifest(target.repository, &child.digest)?,
                 None => None,
@@ -213,4 +224,32 @@ fn needed<'a>(target: &Target<'_>, manifest: &'a Manifest) -> Vec<&'a Descriptor
 
 fn missing(digest: &Digest) -> Refusal {
     Refusal::new(Code::ManifestBlobUnknown, format!("{digest} is not in this repository: push it first"))
+}
+
+fn check_size(manifest: &Manifest) -> Result<(), Refusal> {
+    let annotations = manifest.annotations().iter().map(|(key, value)| ANNOTATION_BYTES + key.len() + value.len());
+    let bytes = annotations.sum::<usize>() + manifest.media_type().len() + manifest.artifact_type().map_or(0, str::len);
+    if manifest.children().count() > CHILDREN_MAX || bytes > DESCRIPTION_BYTES_MAX {
+        let kibibytes = DESCRIPTION_BYTES_MAX >> 10;
+        let message =
+            format!("a manifest can have {CHILDREN_MAX} entries and {kibibytes} KiB of annotations: use fewer");
+        return Err(Refusal::new(Code::ManifestInvalid, message));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_annotations_of_a_manifest_are_bounded() {
+        for (bytes, fits) in [(60_000, true), (DESCRIPTION_BYTES_MAX, false)] {
+            let index =
+                serde_json::json!({"schemaVersion": 2, "manifests": [], "annotations": {"a": "a".repeat(bytes)}});
+            let manifest =
+                Manifest::parse_with(index.to_string().into_bytes(), Some(media::OCI_INDEX), Algorithm::Sha256);
+            assert_eq!(check_size(&manifest.unwrap()).is_ok(), fits);
+        }
+    }
 }
