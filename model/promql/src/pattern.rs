@@ -9,8 +9,10 @@ use std::fmt::Write;
 use std::str::Chars;
 use text::regex::{Budget, Cost};
 
-/// The largest compiled regular expression.
-const MAX_REGEX_BYTES: usize = 512 * 1024;
+/// The largest compiled regular expression. The budget bounds the sum for a query.
+const MAX_REGEX_BYTES: usize = 4 << 20;
+/// The largest cache of one regular expression.
+const MAX_CACHE_BYTES: usize = 512 << 10;
 /// The most steps of one search, which no deadline can interrupt. They take under a second.
 pub(crate) const MAX_SEARCH_STEPS: usize = 1 << 25;
 /// The budget for all regular expressions of a query. A plain list such as `a|b` costs nothing.
@@ -58,7 +60,7 @@ pub(crate) fn compile(pattern: &str, spent: Cost) -> Result<(Regex, Cost), Strin
     let cost = Cost::of(&pattern);
     check_cost(spent.plus(cost))?;
     let mut builder = RegexBuilder::new(&pattern);
-    builder.dot_matches_new_line(true).size_limit(MAX_REGEX_BYTES).dfa_size_limit(MAX_REGEX_BYTES);
+    builder.dot_matches_new_line(true).size_limit(MAX_REGEX_BYTES).dfa_size_limit(MAX_CACHE_BYTES);
     // The lines before the last one quote the translation, which the user has never seen.
     builder.build().map(|regex| (regex, cost)).map_err(|error| {
         let message = error.to_string();
@@ -73,6 +75,7 @@ pub(crate) fn check_cost(total: Cost) -> Result<(), String> {
 }
 
 fn alternatives(pattern: &str) -> Option<Vec<String>> {
+    let pattern = pattern.strip_prefix('^').and_then(|rest| rest.strip_suffix('$')).unwrap_or(pattern);
     let inner = pattern.strip_prefix('(').and_then(|rest| rest.strip_suffix(')'));
     let mut characters = inner.unwrap_or(pattern).chars();
     let mut list = vec![String::new()];
@@ -254,9 +257,17 @@ mod tests {
         }
     }
 
+    #[test]
+    fn a_dashboard_may_list_hundreds_of_hosts() {
+        let hosts: Vec<_> = (0..500).map(|number| format!(r"web-{number}\.prod\.example\.com")).collect();
+        let read = |end: &str| Pattern::new(&format!("^({}){end}", hosts.join("|")), Cost::default()).unwrap();
+        assert!(matches!(read("$"), Pattern::OneOf(_)));
+        assert!(read(":.*").matches("web-499.prod.example.com:9100"));
+    }
+
     proptest! {
         #[test]
-        fn the_shortcuts_agree_with_the_compiled_form(pattern in r"[ab|().*+\\\[\]{}^é-]{0,7}", value in "[ab|.é]{0,2}") {
+        fn the_shortcuts_agree_with_the_compiled_form(pattern in r"[ab|().*+\\\[\]{}^$é-]{0,7}", value in "[ab|.é]{0,2}") {
             let compiled = compile(&pattern, Cost::default()).map(|(regex, _)| regex.is_match(&value));
             prop_assert_eq!(Pattern::new(&pattern, Cost::default()).map(|pattern| pattern.matches(&value)), compiled);
         }
