@@ -8,10 +8,13 @@ use super::request::Search;
 use super::trace::{Group, NEAR};
 use super::window::{Item, Place, Reader, Window};
 use engine::Engine;
+use std::time::{Duration, Instant};
 use text::time::rfc3339;
 
 /// Maximum size of the context on each side, so that any match fits into an answer.
 const SIDE_BYTES_MAX: usize = 256 << 10;
+/// The time for reading context, in addition to that for the search.
+const CONTEXT_TIME: Duration = Duration::from_secs(10);
 
 /// Finds the context of one match after another.
 pub(super) struct Context<'a> {
@@ -20,6 +23,8 @@ pub(super) struct Context<'a> {
     query: &'a Query,
     /// The lines around the previous match, which often hold the next one too.
     view: Option<View>,
+    /// The time at which the first context was asked for.
+    began: Option<Instant>,
 }
 
 struct View {
@@ -44,12 +49,19 @@ impl View {
 
 impl<'a> Context<'a> {
     pub(super) fn new(engine: &'a Engine, search: &'a Search, query: &'a Query) -> Self {
-        Self { reader: Reader::new(engine), search, query, view: None }
+        Self { reader: Reader::new(engine), search, query, view: None, began: None }
+    }
+
+    /// Returns a warning once the time has run out. From then on, no neighbour counts as a match.
+    pub(super) fn warning(&self) -> Option<String> {
+        let is_late = self.began.is_some_and(|began| super::has_run_out(began, CONTEXT_TIME));
+        is_late.then(|| "the time ran out before all lines had their context; ask for fewer".to_owned())
     }
 
     /// Returns the entry `id` of a log with its context. The flag is true if the log ends before
     /// the wanted number of following entries.
     pub(super) fn line(&mut self, log: &mut Log, id: LineId) -> Option<(Line, bool)> {
+        let began = *self.began.get_or_insert_with(Instant::now);
         let suffices = |view: &View| view.find(id).is_some_and(|at| view.lacks(at, self.search) == [false; 2]);
         let view = match self.view.take().filter(suffices) {
             Some(view) => view,
@@ -65,7 +77,7 @@ impl<'a> Context<'a> {
                 bytes += neighbour.bytes();
                 bytes <= SIDE_BYTES_MAX
             };
-            groups.map(|group| neighbour(log, &view.window, group, query)).take_while(fits).collect::<Vec<_>>()
+            groups.map(|group| neighbour(log, &view.window, group, query, began)).take_while(fits).collect::<Vec<_>>()
         };
         let mut before = side(&mut view.groups[..at].iter().rev().take(before_context));
         before.reverse();
@@ -93,9 +105,12 @@ impl<'a> Context<'a> {
     }
 }
 
-fn neighbour(log: &Log, window: &Window, group: &Group, query: &Query) -> Neighbour {
+fn neighbour(log: &Log, window: &Window, group: &Group, query: &Query, began: Instant) -> Neighbour {
     let Item { id, entry } = window.joined(group);
     let Line { stream, text, cut_bytes, .. } = collect::line(id, &log.origin, &entry);
-    let matches = |member: &usize| query.matches(&log.origin, entry.stream, &window.items[*member].entry.text);
+    let matches = |member: &usize| {
+        !super::has_run_out(began, CONTEXT_TIME)
+            && query.matches(&log.origin, entry.stream, &window.items[*member].entry.text)
+    };
     Neighbour { id, time: rfc3339(id.time), stream, text, cut_bytes, is_match: group.members.iter().any(matches) }
 }

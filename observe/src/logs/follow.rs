@@ -155,6 +155,7 @@ pub(super) fn run(
         Some(from) => run.all(logs, from, horizon(now), backlog_max),
         None => (cursor_at_end(&mut logs, now), false),
     };
+    run.warnings.0.extend(run.context.warning().into_iter().chain(query.take_warning()));
     run.lines.sort_by_key(|line| line.id);
     let lines = run.lines.into_iter().map(collect::completed).collect();
     (Batch { lines, warnings: run.warnings.0, cursors: [(node.to_owned(), cursor)].into() }, has_more)

@@ -40,7 +40,7 @@ pub(super) fn scan(
     let file = collect::file_id(&log.origin, log.rank(at.file));
     let islands = LazyCell::new(|| trace::islands(records));
     let mut uncertain: Vec<(usize, Item)> = Vec::new();
-    let flow = block::scan(records, query.prefilter(), &mut |offset, entry| {
+    let mut flow = block::scan(records, query.prefilter(), &mut |offset, entry| {
         if query.matches(&log.origin, entry.stream, &entry.text) {
             let id = LineId { time: entry.time, offset: at.offset + offset as u64, ..file };
             let island = islands.partition_point(|island| island.end <= offset);
@@ -72,7 +72,13 @@ pub(super) fn scan(
             let members = || group.members.iter().map(|member| &window.items[*member]);
             let Some(first) = members().find_map(matching) else { continue };
             let mut earlier = members().take_while(|item| item.id.file != file.file || item.id.offset < at.offset);
-            if !earlier.any(|item| query.matches(origin, item.entry.stream, &item.entry.text)) {
+            let is_left_out = earlier.any(|item| {
+                if is_late(&item.entry) {
+                    flow = ControlFlow::Break(());
+                }
+                flow.is_break() || query.matches(origin, item.entry.stream, &item.entry.text)
+            });
+            if !is_left_out {
                 // The island may end inside a long line, which `first` has whole.
                 let trace = (group.members.len() > 1).then(|| window.joined(&group));
                 let Item { id, entry } = trace.as_ref().unwrap_or(first);

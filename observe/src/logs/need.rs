@@ -25,6 +25,9 @@ pub(super) enum Need {
     Any(Vec<Self>),
 }
 
+/// The length up to which the automaton for a text fits its cache, and takes one step for a byte.
+pub(super) const FAST_TEXT_MAX: usize = 128;
+
 /// A search for the needed texts in undecoded records, and for escapes that may hide them.
 #[derive(Debug, Clone)]
 pub(super) struct Prefilter(Vec<Needle>);
@@ -63,8 +66,10 @@ impl Needle {
         {
             return Some(Self::exact(text.as_bytes()));
         }
-        let branch =
-            |(text, fold): &(&str, bool)| format!("(?{}:{})", if *fold { "i" } else { "" }, regex::escape(text));
+        let branch = |(text, fold): &(&str, bool)| {
+            let start: String = text.chars().take(FAST_TEXT_MAX).collect();
+            format!("(?{}:{})", if *fold { "i" } else { "" }, regex::escape(&start))
+        };
         Regex::new(&needles.iter().map(branch).collect::<Vec<_>>().join("|")).ok().map(Self::Pattern)
     }
 

@@ -13,7 +13,13 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::cell::OnceCell;
 use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use term::{Subject, Term};
+use text::quantity::show_size;
+
+/// The most steps for one line, which no deadline can interrupt. They take a few seconds at worst.
+const LINE_STEPS_MAX: usize = 1 << 28;
 
 /// The rule for upper and lower case.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -45,6 +51,9 @@ pub struct Query {
     root: Expression,
     need: Need,
     prefilter: Option<Prefilter>,
+    /// A longer line is not tested.
+    line_bytes_max: usize,
+    has_skipped: Arc<AtomicBool>,
 }
 
 #[derive(Debug, Clone)]
@@ -61,15 +70,33 @@ impl Query {
     /// # Errors
     /// [`QueryError`] has the position of the first syntax error.
     pub fn parse(text: &str, case: Case) -> Result<Self, QueryError> {
-        let root = parse::parse(text, case)?;
+        let (root, states) = parse::parse(text, case)?;
         let need = root.need();
-        Ok(Self { prefilter: need.prefilter(), need, root })
+        Ok(Self {
+            prefilter: need.prefilter(),
+            need,
+            root,
+            line_bytes_max: LINE_STEPS_MAX / states.max(1),
+            has_skipped: Arc::default(),
+        })
     }
 
     /// Returns true if a line matches. `text` may end with its line ending.
     pub fn matches(&self, origin: &Origin, stream: Stream, text: &[u8]) -> bool {
         let text = readable::visible(without_ending(text));
+        if text.len() > self.line_bytes_max {
+            self.has_skipped.store(true, Ordering::Relaxed);
+            return false;
+        }
         self.root.matches(&Subject { origin, stream, text: &text, unescaped: OnceCell::new(), json: OnceCell::new() })
+    }
+
+    /// Returns a warning if a line was too long to be tested since the previous call.
+    pub(super) fn take_warning(&self) -> Option<String> {
+        self.has_skipped.swap(false, Ordering::Relaxed).then(|| {
+            let size = show_size(self.line_bytes_max as u64);
+            format!("skipped lines longer than {size}: the query is too slow for them; use shorter patterns")
+        })
     }
 
     /// Returns the parts of `text` that words, phrases and regular expressions match, in order and

@@ -28,8 +28,6 @@ use text::time::{Nanos, rfc3339};
 const READ_BYTES_MAX: u64 = 32 << 30;
 /// The clock is read after this much text has been tested. A regular expression can be slow.
 const CLOCK_BYTES: usize = 16 << 10;
-/// The time for reading context, in addition to that for the search.
-const CONTEXT_TIME: Duration = Duration::from_secs(10);
 
 /// The part of a file that is still to be searched. The greatest task has the newest lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -78,6 +76,7 @@ pub(super) fn run(engine: &Engine, node: &str, search: &Search, query: &Query, n
     if let Some(id) = search.around {
         let found = logs.iter_mut().filter_map(|log| context.line(log, id));
         let lines = found.map(|(line, _)| collect::completed(line)).collect();
+        warnings.0.extend(context.warning().into_iter().chain(query.take_warning()));
         return Answer { lines, containers: logs.len() as u64, warnings: warnings.0, ..Answer::default() };
     }
     let mut cursor = search.follow.then(|| follow::cursor_at_end(&mut logs, now));
@@ -92,6 +91,7 @@ pub(super) fn run(engine: &Engine, node: &str, search: &Search, query: &Query, n
     if search.has_context() {
         add_context(&mut context, &mut logs, &mut answer, cursor.as_mut());
     }
+    warnings.0.extend(context.warning().into_iter().chain(query.take_warning()));
     Answer {
         fields: frequent_fields(&answer.lines),
         truncated: truncated.into_iter().collect(),
@@ -105,11 +105,9 @@ pub(super) fn run(engine: &Engine, node: &str, search: &Search, query: &Query, n
 
 /// Adds context to the lines of an answer. Lines that then do not fit are left to the next page.
 fn add_context(context: &mut Context<'_>, logs: &mut [Log], answer: &mut Answer, mut cursor: Option<&mut Cursor>) {
-    let began = Instant::now();
     let mut bytes = 0;
     for (index, line) in answer.lines.iter_mut().enumerate() {
-        if super::has_run_out(began, CONTEXT_TIME) {
-            answer.warnings.push("the time ran out before all lines had their context; ask for fewer".to_owned());
+        if context.warning().is_some() {
             return;
         }
         let log = logs.iter_mut().find(|log| log.origin.id == line.container);

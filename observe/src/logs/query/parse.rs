@@ -2,7 +2,7 @@
 
 use super::term::{Term, Test};
 use super::{Case, Expression, QueryError};
-use crate::logs::need::Need;
+use crate::logs::need::{FAST_TEXT_MAX, Need};
 use crate::logs::origin::Source;
 use engine::log::Stream;
 use regex::bytes::{Regex, RegexBuilder};
@@ -20,12 +20,14 @@ const REGEX_BUDGET: Budget = Budget::new(Cost { states: 3_072, tables: 4_096 });
 const COMPARISONS: [(&str, &[Ordering]); 4] =
     [(">=", &[Greater, Equal]), ("<=", &[Less, Equal]), (">", &[Greater]), ("<", &[Less])];
 
-pub(super) fn parse(text: &str, case: Case) -> Result<Expression, QueryError> {
-    let mut parser = Parser { text, at: 0, depth: 0, terms: 0, case, budget: REGEX_BUDGET };
+/// Returns the expression, and the most steps that it takes for each byte of a line.
+pub(super) fn parse(text: &str, case: Case) -> Result<(Expression, usize), QueryError> {
+    let mut parser = Parser { text, at: 0, depth: 0, terms: 0, case, budget: REGEX_BUDGET, states: 0 };
     if text.len() > QUERY_BYTES_MAX {
         return Err(parser.error(QUERY_BYTES_MAX, format!("a query may have at most {QUERY_BYTES_MAX} bytes")));
     }
-    if text.trim().is_empty() { Ok(Expression::All(Vec::new())) } else { parser.alternatives() }
+    let root = if text.trim().is_empty() { Expression::All(Vec::new()) } else { parser.alternatives()? };
+    Ok((root, parser.states))
 }
 
 struct Parser<'a> {
@@ -37,6 +39,7 @@ struct Parser<'a> {
     terms: usize,
     case: Case,
     budget: Budget,
+    states: usize,
 }
 
 /// A term, or the value of a field.
@@ -238,11 +241,16 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// Counts a regular expression. The length of the query bounds the cost of other tokens.
+    /// Counts the states of a token. Only regular expressions can outgrow the query's length.
     fn spend(&mut self, at: usize, token: &Token<'_>, fold: bool) -> Result<(), QueryError> {
-        let Token::Regex(pattern) = token else { return Ok(()) };
+        let Token::Regex(pattern) = token else {
+            self.states += (self.at - at).saturating_sub(FAST_TEXT_MAX);
+            return Ok(());
+        };
         let flags = if fold { "(?i)" } else { "" };
-        self.budget.spend(Cost::of(&format!("{flags}{pattern}"))).map_err(|error| self.error(at, error.to_string()))
+        let cost = Cost::of(&format!("{flags}{pattern}"));
+        self.states = self.states.saturating_add(cost.states);
+        self.budget.spend(cost).map_err(|error| self.error(at, error.to_string()))
     }
 
     fn compile(&self, at: usize, pattern: &str, fold: bool) -> Result<Regex, QueryError> {

@@ -125,6 +125,17 @@ fn errors_have_a_column() {
 }
 
 #[test]
+fn a_large_pattern_skips_a_very_long_line_with_a_warning() {
+    for (text, bytes, is_tested) in
+        [("/a|b{3000}/", 80_000, true), ("/a|b{3000}/", 90_000, false), ("/a|b+/", 1 << 20, true)]
+    {
+        let query = Query::parse(text, Case::Sensitive).unwrap();
+        assert_eq!(query.matches(&origin(), Stream::Stdout, &vec![b'a'; bytes]), is_tested);
+        assert_eq!(query.take_warning().is_none(), is_tested);
+    }
+}
+
+#[test]
 fn the_wildcards_of_a_search_are_bounded() {
     let search = |count| crate::logs::Search { containers: vec!["a*".to_owned(); count], ..Default::default() };
     assert!(search(2_048).check().is_ok() && search(2_049).check().is_err());
