@@ -397,6 +397,9 @@ pub fn eligible(service: &Service, node: &Node) -> Result<(), Obstacle> {
     if let Some(network) = lacks_network(&service.spec.template.container.networks, node) {
         return Err(Obstacle::Network(network.to_owned()));
     }
+    if let Some(constraint) = service.constraints.iter().find(|constraint| constraint.is_too_costly()) {
+        return Err(Obstacle::Constraint(format!("{constraint} (too large to evaluate)")));
+    }
     allowed(service, node)?;
     node.disk_fault().map_or(Ok(()), |fault| Err(Obstacle::Disk(fault.kind)))
 }
@@ -501,6 +504,15 @@ mod tests {
             }
         }
         (out, None)
+    }
+
+    #[test]
+    fn a_constraint_beyond_the_budget_keeps_instances_and_places_none() {
+        let nodes = nodes(1);
+        let mut spec = ServiceSpec::new("web", "a");
+        spec.placement.constraints = vec!["node.name =~ a{2100}".to_owned()];
+        assert!(allowed(&spec.clone().accept().unwrap(), &nodes[0]).is_ok());
+        assert!(place_all(spec, &nodes, 1).1.unwrap().to_string().contains("too large to evaluate"));
     }
 
     #[test]

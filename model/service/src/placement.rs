@@ -20,6 +20,13 @@ impl Field {
 }
 
 impl Constraint {
+    /// Returns true if the constraint is too large to evaluate. It then holds everywhere, so that
+    /// no instance has to leave its node, and the caller must place no new one.
+    #[must_use]
+    pub fn is_too_costly(&self) -> bool {
+        matches!(self.test, Test::TooCostly)
+    }
+
     /// Returns true if the node meets the constraint. A missing value satisfies only `!=` and `!~`.
     #[must_use]
     pub fn holds(&self, node: &Node) -> bool {
@@ -30,8 +37,8 @@ impl Constraint {
         let value = self.field.of(node);
         match (&self.test, value) {
             (Test::IsSet, value) => value.is_some(),
-            (Test::Differ(_) | Test::NoMatch(_), None) => true,
-            (Test::TooCostly, _) | (_, None) => false,
+            (Test::TooCostly, _) | (Test::Differ(_) | Test::NoMatch(_), None) => true,
+            (_, None) => false,
             (Test::Equal(wanted), Some(value)) => value == wanted,
             (Test::Differ(wanted), Some(value)) => value != wanted,
             (Test::Match(regex), Some(value)) => regex.is_match(value),

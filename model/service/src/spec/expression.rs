@@ -89,7 +89,7 @@ pub(crate) enum Test {
     Order(&'static str, String),
     Match(Arc<Pattern>),
     NoMatch(Arc<Pattern>),
-    /// A regular expression beyond the budget, which an earlier build stored. No node meets it.
+    /// A regular expression beyond the budget, which an earlier build stored.
     TooCostly,
     In(Vec<String>),
     IsSet,

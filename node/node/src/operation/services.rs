@@ -184,7 +184,11 @@ impl ServiceWrite for request::ServiceUpdate {
         if let Some(field) = unsupported.into_iter().find(|field| !stored.contains(field)) {
             return Err(Problem::refused(format!("{field}: not supported in services")));
         }
-        if spec.placement.constraints != before.spec.placement.constraints {
+        // A rollout would stop instances whose successors cannot be placed.
+        if spec.placement.constraints != before.spec.placement.constraints
+            || spec.template != before.spec.template
+            || spec.ports != before.spec.ports
+        {
             spec.check_constraints().map_err(Problem::refused)?;
         }
         if spec.template != before.spec.template {

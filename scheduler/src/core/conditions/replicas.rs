@@ -66,6 +66,11 @@ impl Diagnosis<'_> {
         }
         found.extend(replicas.serving.iter().find_map(|row| self.not_listening(known, row)));
         found.extend(self.without_node(known));
+        if let Some(constraint) = known.service.constraints.iter().find(|constraint| constraint.is_too_costly()) {
+            let cause = format!("no new instance can be placed, because {constraint} is too large to evaluate");
+            let remedy = "shorten the regular expressions (shoal service update --constraint-rm, --constraint-add)";
+            found.push(about(known, Kind::ConstraintViolated, &cause).remedy(remedy));
+        }
         found.extend(self.failed_moves(&replicas));
         let by_node: BTreeMap<&NodeId, &InstanceRow> = replicas.serving.iter().map(|row| (&row.node, *row)).collect();
         for row in by_node.values() {
