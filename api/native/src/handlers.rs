@@ -10,6 +10,7 @@ use crate::terminal::Handshake;
 use client::endpoint::Endpoint;
 use client::{Problem, request};
 use node::operation::{FleetOperation, Operation};
+use std::any::TypeId;
 use std::ffi::OsString;
 use std::sync::{Arc, LazyLock};
 
@@ -67,6 +68,9 @@ pub(crate) fn endpoints() -> impl Iterator<Item = &'static Endpoint> {
 pub(crate) struct ServerArguments(pub(crate) Arc<[OsString]>);
 
 fn on_node<R: Operation>() -> Route {
+    if TypeId::of::<R>() == TypeId::of::<request::SilenceAdd>() {
+        return Route::new::<R>(|backend, call| Box::pin(add_silence(backend, call)));
+    }
     Route::new::<R>(|backend, call| Box::pin(call_node::<R>(backend, call)))
 }
 
@@ -108,6 +112,15 @@ async fn call_fleet<R: FleetOperation>(backend: Backend, call: Call) -> Answer {
 /// Runs `encode` on a thread for blocking work, because a graph or a search can have megabytes.
 async fn encode_apart(encode: Box<dyn FnOnce() -> axum::response::Response + Send>) -> Answer {
     tokio::task::spawn_blocking(encode).await.map_err(|_| Problem::ending())
+}
+
+/// Parses the request on another thread, because that compiles its matchers.
+async fn add_silence(backend: Backend, call: Call) -> Answer {
+    let party = node::fleet::party(&call.principal.rights);
+    let parse = move || call.parse::<request::SilenceAdd>().map(|request| (request, call));
+    let (request, call) = backend.fleet().compute_for(party, parse).await?;
+    let answer = backend.node(&call)?.answer(&call.principal, request).await?;
+    Ok(reply::answer(call.status(), answer))
 }
 
 async fn rows(backend: Backend, call: Call) -> Answer {

@@ -309,6 +309,15 @@ impl Fleet {
         crate::spawn_blocking(move || (work(), permit).0).await.map_err(FleetError::failed)
     }
 
+    /// Runs short `work` of an API, such as compiling patterns, on a thread of `party`'s share.
+    pub async fn compute_for<T: Send + 'static>(
+        &self,
+        party: Party,
+        work: impl FnOnce() -> Result<T, client::Problem> + Send + 'static,
+    ) -> Result<T, client::Problem> {
+        self.for_party(party).compute(Work::Read, work).await?
+    }
+
     /// Returns this host as a node.
     pub(crate) async fn me(&self) -> Result<Node, FleetError> {
         Ok(self.nodes(Some("self")).await?.remove(0))

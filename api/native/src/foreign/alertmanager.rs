@@ -8,16 +8,20 @@ use alerts::notify::{Matcher, Ms, Notice, Operator, all_match, rfc3339};
 use client::payload::JSON;
 use client::view::{FiringView, SilenceAsk, SilenceView};
 use client::{Problem, ProblemKind, request};
+use node::fleet::party;
 use node::operation::Operation;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 /// The release of Alertmanager whose API this follows. amtool compares it with its own.
 const VERSION: &str = "0.33.1";
 /// The most `filter` parameters of one request. Each may be a regular expression.
 const FILTERS_MAX: usize = 16;
+/// The time for applying the filters to all alerts.
+const FILTERED_WITHIN: Duration = Duration::from_secs(2);
 /// The life that the API reports for an alert of shoal's own rules, which has no end.
 const VALID_MS: Ms = 300_000;
 
@@ -99,7 +103,8 @@ pub(super) async fn post_alerts(backend: Backend, call: Call) -> Answer {
 }
 
 pub(super) async fn silences(backend: Backend, call: Call) -> Answer {
-    let filters = filters(&Form::of_query(&call)?)?;
+    let form = Form::of_query(&call)?;
+    let filters = backend.fleet().compute_for(party(&call.principal.rights), move || filters(&form)).await?;
     let mut views = run(&backend, &call, request::SilenceList).await?;
     views.retain(|view| filters.iter().all(|filter| view.silence.matchers.contains(filter)));
     ok(&views.iter().map(silence_document).collect())
@@ -123,11 +128,13 @@ pub(super) async fn post_silence(backend: Backend, call: Call) -> Answer {
         };
         Matcher::new(&name, operator, &value)
     };
+    // The operation refuses so many, and the rest need not be compiled.
+    let compile =
+        move || Matcher::bounded(matchers.into_iter().take(FILTERS_MAX + 1).map(matcher)).map_err(Problem::bad_request);
+    let matchers = backend.fleet().compute_for(party(&call.principal.rights), compile).await?;
     let body = SilenceAsk {
         id: id.filter(|id| !id.is_empty()),
-        // The operation refuses so many, and the rest need not be compiled.
-        matchers: Matcher::bounded(matchers.into_iter().take(FILTERS_MAX + 1).map(matcher))
-            .map_err(Problem::bad_request)?,
+        matchers,
         starts_ms: time(starts_at)?,
         ends_ms: time(ends_at)?,
         duration_ms: None,
@@ -154,20 +161,29 @@ async fn run<R: Operation>(backend: &Backend, call: &Call, request: R) -> Result
 /// Returns the alerts that the query selects, and its condition on the name of a receiver.
 async fn selected(backend: &Backend, call: &Call) -> Result<(Vec<FiringView>, Option<Matcher>), Problem> {
     let form = Form::of_query(call)?;
-    let filters = filters(&form)?;
+    let views = run(backend, call, request::FiringList).await?;
+    backend.fleet().compute_for(party(&call.principal.rights), move || select(&form, views)).await
+}
+
+fn select(form: &Form, mut views: Vec<FiringView>) -> Result<(Vec<FiringView>, Option<Matcher>), Problem> {
+    let filters = filters(form)?;
     let wanted = form.get("receiver").map(|pattern| Matcher::new("receiver", Operator::Matches, pattern));
     let wanted = Matcher::bounded(wanted.into_iter()).map_err(Problem::bad_request)?.pop();
     let shows = |name| form.get(name) != Some("false");
-    let mut views = run(backend, call, request::FiringList).await?;
+    let began = Instant::now();
     views.retain(|view| {
         let is_silenced = !view.silenced_by.is_empty();
         let is_inhibited = !view.inhibited_by.is_empty();
         (shows("active") || is_silenced || is_inhibited)
             && (shows("silenced") || !is_silenced)
             && (shows("inhibited") || !is_inhibited)
+            && began.elapsed() < FILTERED_WITHIN
             && all_match(&filters, &view.alert.labels)
             && (wanted.is_none() || view.receivers.iter().any(|name| is_wanted(wanted.as_ref(), name)))
     });
+    if began.elapsed() >= FILTERED_WITHIN {
+        return Err(Problem::bad_request("the filters take too long; use simpler regular expressions"));
+    }
     Ok((views, wanted))
 }
 
