@@ -3,15 +3,18 @@
 use regex_lite::{Regex, RegexBuilder};
 use std::cell::Cell;
 use std::sync::OnceLock;
+use text::regex::Cost;
 
-/// The steps of one request. A step is one state of an expression at one byte, about 5 ns.
+/// The steps of one request. A step is one state of an expression at one byte, about 10 ns.
 const STEPS_MAX: usize = 8 << 20;
 /// The largest expression. It can still read 500 bytes within [`STEPS_MAX`].
 const SIZE_MAX: usize = 16 << 10;
 /// The longest result of a replacement. No request can have a longer URL.
 const REPLACED_BYTES_MAX: usize = 64 << 10;
-/// The bytes of one state in `regex_lite`, with two ranges or branches.
-const STATE: usize = 48;
+/// The most bytes of one state in `regex_lite`: a class that ignores case.
+const STATE_BYTES_MAX: usize = 320;
+/// The states around every expression.
+const OUTER_STATES: usize = 4;
 
 /// The steps that a request has taken. Once it is exhausted, the results of tests mean nothing,
 /// and the request must be refused.
@@ -52,8 +55,7 @@ impl Work {
 #[derive(Debug)]
 pub struct Expression {
     text: String,
-    states: usize,
-    groups: usize,
+    size: usize,
     compiled: OnceLock<Option<Regex>>,
 }
 
@@ -65,13 +67,14 @@ impl Expression {
         if let Some(error) = failure(text).filter(|error| Some(error) != failure("").as_ref()) {
             return Err(error);
         }
-        let (states, groups) = estimate(text);
-        Ok(Self { text: text.to_owned(), states, groups, compiled: OnceLock::new() })
+        // The fixed part of the estimate stands for memory, and takes no steps.
+        let size = (Cost::of(text).states - Cost::of("").states).min(STEPS_MAX) + OUTER_STATES;
+        Ok(Self { text: text.to_owned(), size, compiled: OnceLock::new() })
     }
 
     /// Returns the steps for each byte of a text. Each state holds the positions of all groups.
     pub(crate) fn size(&self) -> usize {
-        self.states.saturating_mul(1 + self.groups / 8).min(STEPS_MAX)
+        self.size
     }
 
     pub(crate) fn check_size(&self) -> Result<(), String> {
@@ -84,8 +87,7 @@ impl Expression {
     /// Returns `None` if the expression is too large, or larger than its estimate.
     fn compile(&self) -> Option<Regex> {
         self.check_size().ok()?;
-        let regex = RegexBuilder::new(&self.text).size_limit(self.states * STATE).build().ok()?;
-        (regex.captures_len() <= self.groups + 1).then_some(regex)
+        RegexBuilder::new(&self.text).size_limit(self.size * STATE_BYTES_MAX + self.text.len()).build().ok()
     }
 
     /// Charges one search through `bytes`.
@@ -124,66 +126,6 @@ impl Expression {
         }
         Some(new + &text[end?..])
     }
-}
-
-/// Returns upper bounds for the states and the capturing groups of a valid expression.
-fn estimate(text: &str) -> (usize, usize) {
-    let mut outer = Vec::new();
-    // The states of the open group before its last item, and those of that item.
-    let mut before = 0_usize;
-    let mut last = 0_usize;
-    let mut groups = 0;
-    let mut rest = text.as_bytes();
-    while let [byte, tail @ ..] = rest {
-        let mut skipped = 0;
-        (before, last) = match byte {
-            b'(' => {
-                groups += usize::from(matches!(tail, [b'?', b'P' | b'<', ..]) || !tail.starts_with(b"?"));
-                skipped = if tail.starts_with(b"?:") { 2 } else { 0 };
-                outer.push(before + last);
-                (0, 0)
-            }
-            b')' => (outer.pop().unwrap_or(0), before + last + 3),
-            b'|' => (before + last + 3, 0),
-            b'*' | b'+' | b'?' => (before, last + 3),
-            b'{' => {
-                skipped = tail.iter().take_while(|byte| **byte != b'}').count() + 1;
-                let counts = String::from_utf8_lossy(&tail[..skipped - 1]);
-                let repeats = counts.split(',').filter_map(|count| count.trim().parse::<usize>().ok()).max();
-                (before, (last + 1).saturating_mul(repeats.unwrap_or(1).clamp(1, STEPS_MAX)).min(STEPS_MAX) + 3)
-            }
-            b'[' => {
-                skipped = class_length(tail);
-                (before + last, 2 + skipped / 3)
-            }
-            b'\\' => {
-                let is_braced = matches!(tail, [b'x' | b'u' | b'U', b'{', ..]);
-                skipped = 1 + tail.iter().take_while(|byte| is_braced && **byte != b'}').count();
-                (before + last, 2)
-            }
-            // With the flag `x`, a repetition after white space applies to the item before it.
-            _ if byte.is_ascii_whitespace() => (before, last + 1),
-            _ => (before + last, 1),
-        };
-        rest = tail.get(skipped..).unwrap_or_default();
-    }
-    (outer.iter().sum::<usize>() + before + last + 4, groups)
-}
-
-/// Returns the length of a class after its `[`.
-fn class_length(class: &[u8]) -> usize {
-    let rest = class.strip_prefix(b"^").unwrap_or(class);
-    let mut rest = rest.strip_prefix(b"]").unwrap_or(rest);
-    let mut depth = 1;
-    while depth > 0 {
-        (rest, depth) = match rest {
-            [b'[', tail @ ..] => (tail, depth + 1),
-            [b']', tail @ ..] => (tail, depth - 1),
-            [b'\\', _, tail @ ..] | [_, tail @ ..] => (tail, depth),
-            [] => break,
-        };
-    }
-    class.len() - rest.len()
 }
 
 #[cfg(test)]

@@ -85,7 +85,7 @@ mod tests {
 
     #[test]
     fn expressions_add_up_and_a_shed_route_keeps_its_hosts() {
-        let rule = format!("Host(`a`, `b`){}", " && PathRegexp(`a{5000}`)".repeat(25));
+        let rule = format!("Host(`a`, `b`){}", " && PathRegexp(`a{10000}`)".repeat(25));
         let mut route = Route::new("a", rule.parse().unwrap());
         assert!(route.cost() > PROJECT_COST_MAX);
         route.shed(String::new());

@@ -184,7 +184,7 @@ fn an_explanation_names_the_matchers_that_fail() {
 
 #[test]
 fn the_rules_of_a_host_share_one_budget_and_cost_other_hosts_nothing() {
-    let costly = route("PathRegexp(`^b{2000}`) && Host(`a`, `::1`)");
+    let costly = route("PathRegexp(`^b{4000}`) && Host(`a`, `::1`)");
     let table = table(&[costly.clone(), costly, route("PathPrefix(`/`)")]);
     let path = "/a".repeat(2_000);
     assert_eq!(get(&table, "a", &path[..400]), Some(2));
