@@ -31,6 +31,13 @@ impl Route {
         points(self) + rule * factor + ranking + targets + middlewares
     }
 
+    /// Returns a fault if the proxy refuses to run one of the route's regular expressions.
+    #[must_use]
+    pub fn size_fault(&self) -> Option<String> {
+        let others: Vec<Expression> = self.middlewares.iter().flat_map(Middleware::expressions).collect();
+        self.rule.expressions().into_iter().chain(&others).find_map(|expression| expression.check_size().err())
+    }
+
     /// Makes the route answer 503 at little cost. It keeps at least its requests, because a broader
     /// route may lack its log-in.
     pub fn shed(&mut self, fault: String) {
@@ -56,13 +63,17 @@ impl Middleware {
     }
 
     fn cost(&self) -> usize {
-        let size = |text: &String| Expression::new(text).map_or(0, |expression| expression.size());
-        match self {
-            Self::RedirectRegex { regex, .. } | Self::ReplacePathRegex { regex, .. } => size(regex),
-            Self::ForwardAuth(auth) => auth.response_headers_regex.as_ref().map_or(0, size),
-            Self::Headers(headers) => headers.cors.iter().flat_map(|cors| &cors.origin_regexes).map(size).sum(),
-            Self::RateLimit(_) => RATE_LIMIT,
-            Self::BasicAuth(_)
+        let table = if matches!(self, Self::RateLimit(_)) { RATE_LIMIT } else { 0 };
+        table + self.expressions().iter().map(Expression::size).sum::<usize>()
+    }
+
+    fn expressions(&self) -> Vec<Expression> {
+        let texts = match self {
+            Self::RedirectRegex { regex, .. } | Self::ReplacePathRegex { regex, .. } => vec![regex],
+            Self::ForwardAuth(auth) => auth.response_headers_regex.iter().collect(),
+            Self::Headers(headers) => headers.cors.iter().flat_map(|cors| &cors.origin_regexes).collect(),
+            Self::RateLimit(_)
+            | Self::BasicAuth(_)
             | Self::RedirectScheme { .. }
             | Self::StripPrefix { .. }
             | Self::AddPrefix { .. }
@@ -70,8 +81,9 @@ impl Middleware {
             | Self::IpDenyList(_)
             | Self::Buffering(_)
             | Self::Compress(_)
-            | Self::ErrorPage(_) => 0,
-        }
+            | Self::ErrorPage(_) => Vec::new(),
+        };
+        texts.into_iter().filter_map(|text| Expression::new(text).ok()).collect()
     }
 }
 
@@ -82,6 +94,13 @@ fn points(settings: &impl serde::Serialize) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_stored_expression_above_the_limit_is_a_fault() {
+        let fault = |rule: &str| Route::new("a", rule.parse().unwrap()).size_fault();
+        assert_eq!(fault("PathRegexp(`a{16000}`)"), None);
+        assert!(fault("PathRegexp(`a{17000}`)").unwrap().contains("too large"));
+    }
 
     #[test]
     fn expressions_add_up_and_a_shed_route_keeps_its_hosts() {

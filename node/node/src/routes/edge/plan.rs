@@ -431,6 +431,8 @@ fn resolve(
         route.name = unique(std::mem::take(&mut route.name), &mut taken);
         names.resolve(route);
         confine(route, names.cluster);
+        // A stored route may be older than the limit.
+        route.fault = route.fault.take().or_else(|| route.size_fault());
         if let Some((name, project)) = names.project_of(route) {
             stop_above_cost(route, name, project, costs.entry(name.to_owned()).or_default());
             stop_on_lost_ports(route, name, project, entry_points);
