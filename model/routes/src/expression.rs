@@ -7,6 +7,8 @@ use text::regex::Cost;
 
 /// The steps of one request. A step is one state of an expression at one byte, about 10 ns.
 const STEPS_MAX: usize = 8 << 20;
+/// The steps of a cheap request: about as long as a TLS handshake, which anybody can ask for.
+const TRIAL_STEPS_MAX: usize = 100_000;
 /// The largest expression. It can still read 500 bytes within [`STEPS_MAX`].
 const SIZE_MAX: usize = 16 << 10;
 /// The longest result of a replacement. No request can have a longer URL.
@@ -21,14 +23,36 @@ const OUTER_STATES: usize = 4;
 #[derive(Debug, Default)]
 pub struct Work {
     spent: Cell<usize>,
+    is_trial: Cell<bool>,
     is_exhausted: Cell<bool>,
 }
 
 impl Work {
+    /// Creates a budget that suffices only for a cheap request.
+    #[must_use]
+    pub fn trial() -> Self {
+        Self { is_trial: true.into(), ..Self::default() }
+    }
+
+    /// Returns true until a trial is extended.
+    #[must_use]
+    pub fn is_trial(&self) -> bool {
+        self.is_trial.get()
+    }
+
+    /// Gives an exhausted trial the full budget, and then returns true. The caller must repeat the
+    /// tests that were refused.
+    #[must_use]
+    pub fn extend(&self) -> bool {
+        self.is_exhausted() && self.is_trial.take() && self.is_exhausted.take()
+    }
+
     /// Returns true if the request may take `steps` more.
+    #[inline]
     pub fn spend(&self, steps: usize) -> bool {
+        let max = if self.is_trial() { TRIAL_STEPS_MAX } else { STEPS_MAX };
         match self.spent().saturating_add(steps) {
-            total if total <= STEPS_MAX => self.spent.set(total),
+            total if total <= max && !self.is_exhausted() => self.spent.set(total),
             _ => self.exhaust(),
         }
         !self.is_exhausted()

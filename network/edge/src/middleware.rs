@@ -20,7 +20,7 @@ pub(crate) use context::Context;
 
 use crate::forwarded::Origin;
 use crate::message::{Client, Request, Response};
-use context::{Invalid, Refusal};
+use context::{Invalid, Refusal, within};
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method};
 use routes::expression::Work;
@@ -163,7 +163,10 @@ impl Chain {
             return Some(Box::new(Response::status(http::StatusCode::SERVICE_UNAVAILABLE)));
         };
         for link in links {
-            let outcome = link.enter(request, context).await;
+            let mut outcome = link.enter(request, context).await;
+            if crate::pace::must_repeat(context.work).await {
+                outcome = link.enter(request, context).await;
+            }
             match within(context.work).and(outcome) {
                 Ok(task) => pending.0.extend(task),
                 Err(Refusal(response)) => return Some(response),
@@ -192,11 +195,6 @@ impl Pending<'_> {
     }
 }
 
-/// Refuses a request whose `work` is exhausted, because a middleware may have missed a match.
-fn within(work: &Work) -> Result<(), Refusal> {
-    if work.is_exhausted() { Err(http::StatusCode::URI_TOO_LONG.into()) } else { Ok(()) }
-}
-
 impl Link {
     /// Returns the steps for a request, apart from those of regular expressions.
     fn steps(&self, head: &Parts) -> usize {
@@ -210,6 +208,7 @@ impl Link {
             + head.uri.path_and_query().map_or(0, |own| own.as_str().len())
     }
 
+    /// Leaves the request unchanged if a trial ends here.
     async fn enter(&self, request: &mut Request, context: &Context<'_>) -> Result<Option<Task<'_>>, Refusal> {
         let head = &mut request.head;
         let is_head = head.method == Method::HEAD;

@@ -1,4 +1,7 @@
 //! Keeps the costly rules and middlewares of one party to a quarter of a worker's time.
+//!
+//! Only a request that exhausts a [`Work::trial`] reads the clock or waits. Neither the load of the
+//! machine nor the long URLs of another client can therefore pause a cheap request.
 
 use routes::expression::Work;
 use serve::limiter::Party;
@@ -29,19 +32,12 @@ struct Pause {
 }
 
 impl Pace {
-    /// Returns true if any party has to wait.
-    pub(crate) fn is_active(&self) -> bool {
-        let mut pauses = self.0.borrow_mut();
-        pauses.retain(|pause| Rc::strong_count(pause) > 1 || pause.until.get() > Instant::now());
-        !pauses.is_empty()
-    }
-
     fn pause_of(&self, party: &Party) -> Option<Rc<Pause>> {
         self.0.borrow().iter().find(|pause| pause.party == *party).cloned()
     }
 
     /// Waits until `party` may work. Returns `None` if too many of its requests wait.
-    pub(crate) async fn turn(&self, party: &Party) -> Option<()> {
+    async fn turn(&self, party: &Party) -> Option<()> {
         let Some(pause) = self.pause_of(party) else { return Some(()) };
         (Rc::strong_count(&pause) <= WAITING_MAX).then_some(())?;
         let _first = pause.queue.lock().await;
@@ -52,29 +48,37 @@ impl Pace {
     }
 
     /// Pauses a party if the `steps` that it took since `start` were costly.
-    pub(crate) fn charge(&self, start: Instant, steps: usize, party: impl FnOnce() -> Option<Party>) {
+    fn charge(&self, start: Instant, steps: usize, party: &Party) {
         let ceiling = STEP_MAX * u32::try_from(steps).unwrap_or(u32::MAX);
         if ceiling <= FREE || start.elapsed() <= FREE {
             return;
         }
-        let Some(party) = party() else { return };
+        self.0.borrow_mut().retain(|pause| Rc::strong_count(pause) > 1 || pause.until.get() > start);
         let until = Instant::now() + start.elapsed().min(ceiling) * PAUSE_FACTOR;
-        match self.pause_of(&party) {
+        match self.pause_of(party) {
             Some(pause) => pause.until.set(until.max(pause.until.get())),
-            None => self.0.borrow_mut().push(Rc::new(Pause { party, until: until.into(), queue: ().into() })),
+            None => {
+                self.0.borrow_mut().push(Rc::new(Pause { party: party.clone(), until: until.into(), queue: ().into() }))
+            }
         }
     }
 
-    /// Runs `task`, which spends `work`. Each poll waits for its turn, because a server of the
-    /// party can wake many requests at once.
+    /// Runs `task`, which spends `work`. After the trial, each poll waits for its turn, because a
+    /// server of the party can wake many requests at once.
     pub(crate) async fn run<T>(&self, party: &Party, work: &Work, task: impl Future<Output = T>) -> Option<T> {
         let mut task = std::pin::pin!(task);
         loop {
-            self.turn(party).await?;
-            let start = Instant::now();
+            let start = if work.is_trial() {
+                None
+            } else {
+                self.turn(party).await?;
+                Some(Instant::now())
+            };
             let before = work.spent();
             let outcome = poll_fn(|context| Poll::Ready(task.as_mut().poll(context))).await;
-            self.charge(start, work.spent() - before, || Some(party.clone()));
+            if let Some(start) = start {
+                self.charge(start, work.spent() - before, party);
+            }
             if let Poll::Ready(value) = outcome {
                 return Some(value);
             }
@@ -83,6 +87,16 @@ impl Pace {
             poll_fn(|_| std::mem::replace(&mut state, Poll::Ready(()))).await;
         }
     }
+}
+
+/// Returns true if a task of [`Pace::run`] has exhausted its trial. It has then waited for its
+/// turn, and must repeat its last step.
+pub(crate) async fn must_repeat(work: &Work) -> bool {
+    let is_extended = work.extend();
+    if is_extended {
+        tokio::task::yield_now().await;
+    }
+    is_extended
 }
 
 #[cfg(test)]
@@ -95,10 +109,23 @@ mod tests {
         let pace = Pace::default();
         let now = Instant::now();
         let time = Duration::from_millis(5);
-        pace.charge(now - time, 1_000_000, || Some(costly.clone()));
-        pace.charge(now - time, 100, || Some(cheap.clone()));
+        pace.charge(now - time, 1_000_000, &costly);
+        pace.charge(now - time, 100, &cheap);
         assert!(pace.pause_of(&cheap).is_none());
         assert_eq!(pace.run(&costly, &Work::default(), tokio::task::yield_now()).await, Some(()));
-        assert!(now.elapsed() >= time * PAUSE_FACTOR && !pace.is_active());
+        assert!(now.elapsed() >= time * PAUSE_FACTOR);
+    }
+
+    #[tokio::test]
+    async fn a_full_queue_refuses_only_costly_requests() {
+        let party = Party::Project("a".to_owned());
+        let pace = Pace::default();
+        pace.charge(Instant::now() - 2 * FREE, 1_000_000, &party);
+        let _waiting = vec![pace.pause_of(&party); WAITING_MAX];
+        for (steps, expected) in [(90_000, Some(false)), (110_000, None)] {
+            let work = Work::trial();
+            work.spend(steps);
+            assert_eq!(pace.run(&party, &work, must_repeat(&work)).await, expected);
+        }
     }
 }

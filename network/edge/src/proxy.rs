@@ -22,7 +22,6 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Instant;
 
 /// The state of one worker thread.
 #[derive(Debug)]
@@ -70,8 +69,17 @@ impl Proxy {
         config.routes.get(position).map(|active| active.party.clone())
     }
 
-    /// Adds the forwarding headers, starts the record and finds the route.
-    fn admit(&self, request: &mut Request) -> (Origin, Box<Record>, Verdict) {
+    /// Finds the route for a request that has exhausted its trial.
+    async fn decide_in_turn(&self, request: &mut Request, origin: &Origin) -> Verdict {
+        let party = self.party_of(request).unwrap_or(Party::Operators);
+        let work = Work::default();
+        let task = async { routing::decide(&self.config(), request, origin, &work) };
+        let verdict = self.pace.run(&party, &work, task).await;
+        verdict.unwrap_or_else(|| Verdict::Answer(None, Box::new(Response::status(StatusCode::TOO_MANY_REQUESTS))))
+    }
+
+    /// Starts the record. Also returns true if it has added the forwarding headers.
+    fn begin(&self, request: &mut Request) -> (Origin, Box<Record>, bool) {
         let config = self.config.borrow();
         let settings = &config.snapshot.settings;
         let peer = request.client.peer.ip();
@@ -83,11 +91,23 @@ impl Proxy {
             forwarded::remove(&mut request.head.headers);
             Origin::direct(&request.client)
         };
-        let mut record = self.recorder.begin(settings.access_log, request, origin.address);
-        let start = Instant::now();
-        let work = Work::default();
-        let verdict = routing::decide(&config, request, &origin, &work);
-        self.pace.charge(start, work.spent(), || self.party_of(request));
+        let record = self.recorder.begin(settings.access_log, request, origin.address);
+        (origin, record, is_early)
+    }
+
+    /// Adds the forwarding headers, starts the record and finds the route.
+    async fn admit(&self, request: &mut Request) -> (Origin, Box<Record>, Verdict) {
+        let (origin, mut record, mut is_early) = self.begin(request);
+        let work = Work::trial();
+        let mut verdict = routing::decide(&self.config.borrow(), request, &origin, &work);
+        if work.is_exhausted() {
+            // A rule that arrives during the wait may test these headers.
+            if !std::mem::replace(&mut is_early, true) {
+                forwarded::insert(&mut request.head.headers, &request.client);
+            }
+            verdict = Box::pin(self.decide_in_turn(request, &origin)).await;
+        }
+        let config = self.config.borrow();
         if !is_early
             && let Verdict::Pass(active) = &verdict
             && is_direct(active)
@@ -131,7 +151,7 @@ impl Proxy {
         record: &mut Record,
     ) -> Box<Response> {
         let client = request.client.clone();
-        let work = Work::default();
+        let work = Work::trial();
         let has_projects = !self.config.borrow().snapshot.projects.is_empty();
         let context = Context {
             work: &work,
@@ -164,14 +184,7 @@ fn is_direct(active: &ActiveRoute) -> bool {
 
 impl Handler for Proxy {
     async fn handle(&self, request: &mut Request) -> Box<Response> {
-        if self.pace.is_active()
-            && let Some(party) = self.party_of(request)
-            && Box::pin(self.pace.turn(&party)).await.is_none()
-        {
-            self.refused(&request.client, StatusCode::TOO_MANY_REQUESTS);
-            return Box::new(Response::status(StatusCode::TOO_MANY_REQUESTS));
-        }
-        let (origin, mut record, verdict) = self.admit(request);
+        let (origin, mut record, verdict) = self.admit(request).await;
         let tls_port = request.client.tls.as_ref().map(|_| request.client.port);
         let mut response = match verdict {
             Verdict::Answer(_, response) => {

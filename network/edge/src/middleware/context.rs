@@ -105,6 +105,11 @@ pub(super) fn remove_with_aliases(headers: &mut HeaderMap, name: &HeaderName) {
     forwarded::remove_if(headers, |other| forwarded::is_alias(name.as_str(), other));
 }
 
+/// Refuses a request whose `work` is exhausted, because a middleware may have missed a match.
+pub(super) fn within(work: &Work) -> Result<(), Refusal> {
+    if work.is_exhausted() { Err(StatusCode::URI_TOO_LONG.into()) } else { Ok(()) }
+}
+
 /// Returns the steps of [`Work`] for reading all headers once.
 pub(super) fn steps(headers: &HeaderMap) -> usize {
     headers.iter().map(|(name, value)| 1 + (name.as_str().len() + value.len()) / 4).sum()

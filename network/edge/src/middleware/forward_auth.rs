@@ -134,10 +134,14 @@ impl ForwardAuth {
             context.user.set(Some(user.clone()));
         }
         let names = self.response_headers.len() + self.response_cookies.len();
-        if !context.work.spend((names + 1) * context::steps(&answer.head.headers)) {
-            return Err(StatusCode::INTERNAL_SERVER_ERROR.into());
+        loop {
+            if context.work.spend((names + 1) * context::steps(&answer.head.headers)) {
+                self.copy_headers(&answer.head.headers, &mut head.headers, context.work);
+            }
+            if !crate::pace::must_repeat(context.work).await {
+                break;
+            }
         }
-        self.copy_headers(&answer.head.headers, &mut head.headers, context.work);
         let is_wanted =
             |cookie: &&HeaderValue| self.response_cookies.iter().any(|name| name.as_bytes() == cookie_name(cookie));
         Ok(answer.head.headers.get_all(SET_COOKIE).iter().filter(is_wanted).cloned().collect())

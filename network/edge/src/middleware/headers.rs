@@ -44,6 +44,7 @@ impl Headers {
     /// Changes the request. Returns the value of `Access-Control-Allow-Origin` for its response.
     pub(super) fn enter(&self, head: &mut Parts, work: &Work) -> Result<Option<HeaderValue>, Refusal> {
         let allowed_origin = self.cors.as_ref().and_then(|cors| cors.allowed_origin(&head.headers, work));
+        context::within(work)?;
         if let Some(cors) = self.cors.as_ref().filter(|_| is_preflight(head)) {
             let mut response = Response::new(StatusCode::OK, Body::Empty);
             cors.apply(&cors.preflight, &mut response.head.headers, allowed_origin);

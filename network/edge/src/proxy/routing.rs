@@ -32,14 +32,28 @@ impl Verdict {
     }
 }
 
-/// Normalises the request's path and decides who answers it.
+/// Normalises the request's path and decides who answers it. If that exhausts `work`, the request
+/// stays unchanged.
 pub(crate) fn decide(config: &Config, request: &mut Request, origin: &Origin, work: &Work) -> Verdict {
-    let authority = request.head.headers.get(HOST).map_or(&[][..], HeaderValue::as_bytes);
-    let unmerged = match routes::path::normalize(&request.head.uri) {
-        Ok(None) if is_host(authority) => None,
-        Ok(Some(uri)) if is_host(authority) => routes::path::unmerged(&std::mem::replace(&mut request.head.uri, uri)),
-        Ok(_) | Err(_) => return Verdict::refuse(None, StatusCode::BAD_REQUEST),
+    let Ok(normal) = routes::path::normalize(&request.head.uri) else {
+        return Verdict::refuse(None, StatusCode::BAD_REQUEST);
     };
+    let sent = normal.map(|uri| std::mem::replace(&mut request.head.uri, uri));
+    let verdict = choose(config, request, sent.as_ref().and_then(routes::path::unmerged), origin, work);
+    if !work.is_exhausted() {
+        return verdict;
+    }
+    if let Some(uri) = sent {
+        request.head.uri = uri;
+    }
+    Verdict::refuse(None, StatusCode::URI_TOO_LONG)
+}
+
+fn choose(config: &Config, request: &mut Request, unmerged: Option<Uri>, origin: &Origin, work: &Work) -> Verdict {
+    let authority = request.head.headers.get(HOST).map_or(&[][..], HeaderValue::as_bytes);
+    if !is_host(authority) {
+        return Verdict::refuse(None, StatusCode::BAD_REQUEST);
+    }
     let head = &request.head;
     let client = &*request.client;
     if let Some(answer) = acme_answer(config, head.uri.path()) {
@@ -64,10 +78,7 @@ pub(crate) fn decide(config: &Config, request: &mut Request, origin: &Origin, wo
     {
         return redirect;
     }
-    if work.is_exhausted() {
-        return Verdict::refuse(None, StatusCode::URI_TOO_LONG);
-    }
-    let Some(active) = active else {
+    let Some(active) = active.filter(|_| !work.is_exhausted()) else {
         return Verdict::refuse(None, StatusCode::NOT_FOUND);
     };
     if active.route.fault.is_some() || active.chain.fault().is_some() {
