@@ -202,7 +202,9 @@ fn a_standby_survives_an_outdated_home_and_follows_a_drain() {
         let _ = std::fs::remove_file(holder.host.root().join("data/volumes/data/standby"));
         explained(holder).contains("older than its standby").then_some(())
     });
-    assert_eq!(mirrors(third), 1);
+    // A dropped copy has an extension until the sweeper deletes it.
+    let folders = std::fs::read_dir(third.host.root().join("data/volumes/.mirrors")).unwrap().flatten();
+    assert_eq!(folders.filter(|folder| folder.path().extension().is_none()).count(), 1);
     let replica = container(holder);
     let _ = holder.shoal(["service", "update", "--detach", "--standby-every", "0s", "db"]).ok();
     let _ = holder.shoal(["volume", "adopt", &format!("{}:data", holder.name)]).ok();

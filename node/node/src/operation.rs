@@ -28,6 +28,7 @@ mod feed;
 mod fleet;
 mod forwarding;
 mod homes;
+mod installations;
 mod jobs;
 mod kv;
 mod leases;

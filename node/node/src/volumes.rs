@@ -439,6 +439,8 @@ pub(crate) struct Volumes {
     pub(crate) copies: Arc<Copies>,
     pub(crate) fetches: Fetches,
     turns: Arc<mirrors::Turns>,
+    /// Wakes the task that deletes the files of dropped mirrors.
+    dropped: Arc<tokio::sync::Notify>,
     /// The slots of the transfers that this node serves.
     serving: Limiter,
     /// The slots of the copies that this node sends.
@@ -488,7 +490,9 @@ impl Volumes {
             Ask::Mirrors => serde_json::to_vec(&blocking(move || Ok::<_, HostError>(engine.mirrors())).await?),
             Ask::InstallMirror(id) => serde_json::to_vec(&blocking(move || engine.install_mirror(&id)).await?),
             Ask::DropMirror { id, keep_standby } => {
-                serde_json::to_vec(&blocking(move || engine.drop_mirror(&id, keep_standby)).await?)
+                let dropped = Arc::clone(&self.dropped);
+                let work = move || engine.drop_mirror(&id, keep_standby).map(|()| dropped.notify_one());
+                serde_json::to_vec(&blocking(work).await?)
             }
             Ask::Listen => return Err(VolumeError::Itself),
         })
@@ -612,6 +616,7 @@ pub(crate) async fn start(node: &mut Startup, fetches: Fetches) -> Result<Volume
         copies: Arc::default(),
         fetches,
         turns: Arc::default(),
+        dropped: Arc::default(),
         serving: Limiter::new(TALKS_MAX, TALKS_RESERVED),
         sending: Limiter::new(COPIES_MAX, COPIES_RESERVED),
         cuts: tokio::sync::broadcast::Sender::new(TALKS_MAX),

@@ -28,6 +28,8 @@ const INSTALLING: &str = "installing";
 const GONE: &str = "gone";
 /// The time in which a transfer that was cancelled releases its mirror.
 const LOCK_WITHIN: Duration = Duration::from_secs(5);
+/// The wait of a caller that holds up other work meanwhile, and tries again later.
+const LOCK_BRIEFLY: Duration = Duration::from_millis(250);
 const LOCK_EVERY: Duration = Duration::from_millis(10);
 
 /// A locked mirror.
@@ -102,18 +104,29 @@ impl Mirror {
         lock(path, LOCK_WITHIN)?.map_or(Ok(()), |_lock| remove(path))
     }
 
+    /// Like [`Self::discard`], but quick at any size: it leaves the files to [`Self::sweep`].
+    pub fn set_aside(path: &Path) -> Result<(), Error> {
+        lock(path, LOCK_BRIEFLY)?.map_or(Ok(()), |_lock| rename_aside(path).map(drop).at("remove", path))
+    }
+
     /// Removes from `folder` the remains of removed mirrors, and the mirrors that are not kept and
     /// have not changed for `idle`.
     pub fn sweep(folder: &Path, idle: Duration) -> Result<(), Error> {
+        let mut result = Ok(());
         for path in fs::read_dir(folder).into_iter().flatten().flatten().map(|found| found.path()) {
             let age = fs::metadata(&path).and_then(|found| found.modified()).ok().and_then(|time| time.elapsed().ok());
             let is_abandoned =
                 path.extension().is_some() || (age.is_some_and(|age| age >= idle) && !Self::may_be_kept(&path));
             if is_abandoned && let Ok(Some(_lock)) = lock(&path, Duration::ZERO) {
-                remove(&path)?;
+                // Remains keep their name, so this loop cannot meet them again after a failure.
+                let removed = match path.extension() {
+                    Some(_) => fs::remove_dir_all(&path).at("remove", &path),
+                    None => remove(&path),
+                };
+                result = result.and(removed);
             }
         }
-        Ok(())
+        result
     }
 
     /// Returns the state after the last commit.
@@ -217,7 +230,12 @@ fn lock(path: &Path, within: Duration) -> Result<Option<File>, Error> {
 
 /// Removes a locked mirror. The rename ensures that a crash leaves no mirror with missing files.
 fn remove(path: &Path) -> Result<(), Error> {
+    rename_aside(path).and_then(fs::remove_dir_all).at("remove", path)
+}
+
+fn rename_aside(path: &Path) -> io::Result<PathBuf> {
     let gone = path.with_file_name(kernel::random::new_id()).with_extension(GONE);
-    let renamed = fs::rename(path, &gone).and_then(|()| sync_folder(path.parent().unwrap_or(path)));
-    renamed.and_then(|()| fs::remove_dir_all(&gone)).at("remove", path)
+    fs::rename(path, &gone)?;
+    sync_folder(path.parent().unwrap_or(path))?;
+    Ok(gone)
 }

@@ -252,7 +252,8 @@ pub trait Volumes: StandbyVolumes {
     fn mirrors(&self) -> Vec<MirrorSeen>;
     /// Turns a complete mirror into volumes, and renames other volumes of their names.
     fn install_mirror(&self, id: &MirrorId) -> Result<(), HostError>;
-    /// Removes a mirror, unless it is a standby and `keep_standby` is set.
+    /// Removes a mirror, unless it is a standby and `keep_standby` is set. Without that, the call
+    /// is quick and leaves the files to [`Self::sweep_mirrors`].
     fn drop_mirror(&self, id: &MirrorId, keep_standby: bool) -> Result<(), HostError>;
     /// Removes the mirrors of moves and copies that were never finished.
     fn sweep_mirrors(&self) -> Result<(), HostError>;

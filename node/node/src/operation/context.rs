@@ -225,7 +225,7 @@ pub(crate) struct State {
     /// state. It is taken after `admission`.
     pub(super) quota: Turns,
     /// Held while this node changes or promotes the standby copies that it stores.
-    pub(super) standbys: tokio::sync::Mutex<()>,
+    pub(super) standbys: tokio::sync::Mutex<super::installations::Installations>,
     /// Held during a restore from repositories, so that a repeated request finds its work.
     pub(super) mesh_restore: tokio::sync::Mutex<()>,
     /// Held while a compose project is translated, because one can expand to 200 MiB. A project

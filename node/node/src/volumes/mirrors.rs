@@ -125,13 +125,13 @@ impl Volumes {
     }
 }
 
-/// Removes the mirrors of moves and copies that were never finished, until the node stops.
+/// Deletes dropped mirrors, and those of unfinished moves and copies, until the node stops.
 pub(super) async fn sweep(volumes: Volumes) {
     loop {
         let engine = Arc::clone(&volumes.engine);
         if let Err(error) = crate::blocking(move || engine.sweep_mirrors()).await {
             tracing::warn!("failed to remove abandoned mirrors of volumes: {error}");
         }
-        tokio::time::sleep(SWEEP_EVERY).await;
+        let _ = tokio::time::timeout(SWEEP_EVERY, volumes.dropped.notified()).await;
     }
 }

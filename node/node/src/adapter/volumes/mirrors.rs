@@ -246,10 +246,12 @@ pub(crate) fn project_mirrors(volumes: &Volumes) -> Vec<(String, PathBuf)> {
 
 pub(super) fn discard(volumes: &Volumes, id: &MirrorId, keep_standby: bool) -> Result<(), Failure> {
     let path = path(volumes, id);
-    if keep_standby && Mirror::may_be_kept(&path) {
-        return Ok(());
+    if !keep_standby {
+        Mirror::set_aside(&path)?;
+    } else if !Mirror::may_be_kept(&path) {
+        Mirror::discard(&path)?;
     }
-    Ok(Mirror::discard(&path)?)
+    Ok(())
 }
 
 pub(super) fn sweep(volumes: &Volumes) -> Result<(), Failure> {
@@ -313,5 +315,13 @@ mod tests {
         }
         let aside = to.volumes().list().unwrap().into_iter().find(|volume| volume.name.starts_with("data.superseded-"));
         assert_eq!([read("data"), read(&aside.unwrap().name)], ["new", "namesake"]);
+
+        let about = serde_json::to_value(About { id: id.clone(), labels: Vec::new() }).unwrap();
+        drop(Mirror::create(&path(&to.volumes(), &id), 2, about).unwrap());
+        let folders = || std::fs::read_dir(to.volumes().mirrors()).unwrap().count();
+        discard(&to.volumes(), &id, false).unwrap();
+        assert_eq!((list(&to.volumes()).len(), folders()), (0, 1), "only the sweep deletes files");
+        sweep(&to.volumes()).unwrap();
+        assert_eq!(folders(), 0);
     }
 }

@@ -8,20 +8,22 @@ use super::ledger::Ledger;
 use super::{Declined, me, mirror_id, pause, publish, query, replace_home, row_key, stored_row};
 use crate::error::brief;
 use crate::journal::{self, Subject};
+use crate::operation::installations::Installations;
 use crate::operation::{Call, Context, losses};
 use crate::volumes::homes::set_arrival_aside;
 use p2p::mesh::Actor;
 use scheduler::core::Core;
 use scheduler::core::volume_standby::{Promotion, PromotionError, UnfinishedPromotion, promoted};
 use service::{Ms, NodeId, StandbyCopy, StandbyOrigins, StandbyRow, VolumeHome};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use text::time::rfc3339;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 /// Maximum time for a read or a write of the consensus group.
 const LEDGER_WITHIN: Duration = Duration::from_secs(5);
-/// Pause after a step has failed, so that it does not fill the journal.
+/// Pause of a copy after its step has failed, so that it does not fill the journal.
 const RETRY: Duration = Duration::from_secs(5);
 
 fn boot() -> &'static str {
@@ -117,23 +119,34 @@ fn work(core: &Core, now: Ms) -> Work {
 /// Looks after this node's copies for as long as the node runs.
 pub(super) async fn run(context: &Arc<Context>) {
     let mut changes = context.handle.version.subscribe();
+    let mut failed: BTreeMap<String, Instant> = BTreeMap::new();
     loop {
-        let turn = context.state.standbys.lock().await;
+        let mut turn = context.state.standbys.lock().await;
         let Some(Work { unfinished, copies, obsolete, has_rows }) = context.handle.query(work).await else { return };
+        turn.prune(|id| unfinished.iter().any(|each| mirror_id(&each.row) == *id));
+        failed.retain(|_, since| since.elapsed() < RETRY);
         let mut results = Vec::new();
         for (row, due) in copies {
-            results.push(promote_if_due(context, row, due).await);
+            if !failed.contains_key(&row.key()) {
+                results.push((row.key(), promote_if_due(context, row, due).await));
+            }
         }
         for promotion in unfinished {
-            results.push(finish(context, promotion).await);
+            if !failed.contains_key(&promotion.row.key()) {
+                results.push((promotion.row.key(), finish(context, &mut turn, promotion).await.map(drop)));
+            }
         }
         for row in obsolete {
-            results.push(remove(context, &row).await);
+            if !failed.contains_key(&row.key()) && !turn.contains(&mirror_id(&row)) {
+                results.push((row.key(), remove(context, &row).await));
+            }
         }
         drop(turn);
-        if let Some(error) = results.into_iter().find_map(Result::err) {
-            tracing::warn!("failed to update a standby copy: {error}");
-            tokio::time::sleep(RETRY).await;
+        for (key, result) in results {
+            if let Err(error) = result {
+                tracing::warn!("failed to update a standby copy: {error}");
+                failed.insert(key, Instant::now());
+            }
         }
         pause(&mut changes, has_rows).await;
     }
@@ -176,8 +189,9 @@ pub(super) async fn promote_by_hand(
     slot: u32,
     actor: Actor,
 ) -> Result<(), Declined> {
-    let _turn = context.state.standbys.lock().await;
+    let mut turn = context.state.standbys.lock().await;
     let node = me(context);
+    let name = volume.clone();
     let plan = query(context, move |core, now| match core.home(&volume, slot) {
         Some(home) if home.node == node && home.is_promoted() => Ok(None),
         _ => core.promotion(&volume, Some(slot), now).map(Some),
@@ -192,7 +206,10 @@ pub(super) async fn promote_by_hand(
         publish(context, &StandbyRow { problem: None, ..plan.holder }).await?;
     }
     for promotion in query(context, |core, _| core.unfinished_promotions()).await? {
-        finish(context, promotion).await?;
+        if promotion.row.volumes.contains_key(&name) && !finish(context, &mut turn, promotion).await? {
+            let text = "the copy is promoted and still being installed; see `shoal volume ls`";
+            return Err(Declined::Early(text.to_owned()));
+        }
     }
     Ok(())
 }
@@ -265,8 +282,12 @@ async fn record(
     Ok(changes)
 }
 
-/// Turns a promoted copy into volumes.
-async fn finish(context: &Context, promotion: UnfinishedPromotion) -> Result<(), Declined> {
+/// Turns a promoted copy into volumes. Returns false while that goes on in the background.
+async fn finish(
+    context: &Context,
+    installations: &mut Installations,
+    promotion: UnfinishedPromotion,
+) -> Result<bool, Declined> {
     let UnfinishedPromotion { row, older, unchanged, loss } = promotion;
     let actor = Call::of_controller("standby").actor;
     for home in &unchanged {
@@ -275,12 +296,20 @@ async fn finish(context: &Context, promotion: UnfinishedPromotion) -> Result<(),
     for row in &older {
         remove(context, row).await?;
     }
-    context.volumes.cut_off(&row.home);
-    let installed = context.volumes.install_mirror(&row.node, &mirror_id(&row)).await.map_err(Declined::of);
-    if let Err(error) = installed {
+    let id = mirror_id(&row);
+    let install = {
+        let volumes = context.volumes.clone();
+        let row = row.clone();
+        async move {
+            volumes.cut_off(&row.home);
+            volumes.install_mirror(&row.node, &mirror_id(&row)).await
+        }
+    };
+    let Some(installed) = installations.outcome(&id, install).await else { return Ok(false) };
+    if let Err(error) = installed.map_err(Declined::of) {
         publish(context, &StandbyRow { problem: Some(brief(&error.to_string())), ..row }).await?;
         return Err(error);
     }
     losses::record(context, &loss).await.map_err(Declined::of)?;
-    remove(context, &row).await
+    remove(context, &row).await.map(|()| true)
 }
