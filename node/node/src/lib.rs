@@ -28,6 +28,7 @@ pub mod images;
 pub mod instances;
 mod intake;
 pub mod journal;
+mod keyed_locks;
 mod leave;
 pub mod locks;
 pub mod network;

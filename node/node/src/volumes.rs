@@ -17,9 +17,11 @@ use super::calls::{self, CallError};
 use super::error::HostError;
 use super::streams::Peer;
 use crate::host::traits::{self, ContentAdoption, MirrorId, MirrorJob, MirrorPass, VolumeStatus};
+use crate::keyed_locks::KeyedLocks;
 use crate::startup::Startup;
 use client::view::{CopyState, VolumeDetails};
 use fetches::{Fetches, ImageState};
+use kernel::sync::locked;
 use p2p::Mesh;
 use p2p::membership::Role;
 use p2p::mesh::{Handler, Refusal};
@@ -142,7 +144,9 @@ pub(crate) struct Copies {
     entries: Mutex<BTreeMap<String, Entry>>,
     /// For each source volume, the number of copy operations that are reading it. Containers cannot
     /// start with the volume until the count drops to zero.
-    readers: tokio::sync::Mutex<BTreeMap<String, usize>>,
+    readers: Mutex<BTreeMap<String, usize>>,
+    /// Held while a volume's count and its hold change together.
+    turns: KeyedLocks<String>,
 }
 
 impl Copies {
@@ -206,8 +210,8 @@ impl Copies {
         volume: &str,
         new: &str,
     ) -> Result<(), VolumeError> {
-        let mut readers = self.readers.lock().await;
-        if !readers.contains_key(volume) {
+        let _turn = self.turns.lock(volume.to_owned()).await;
+        if !locked(&self.readers).contains_key(volume) {
             let host = Arc::clone(engine);
             if let Some(to) = blocking(move || host.held_volumes()).await?.get(volume) {
                 return Err(VolumeError::Leaving { volume: volume.to_owned(), to: to.clone() });
@@ -217,27 +221,28 @@ impl Copies {
                 return Err(VolumeError::Running { volume: volume.to_owned() });
             }
         }
-        *readers.entry(volume.to_owned()).or_default() += 1;
+        *locked(&self.readers).entry(volume.to_owned()).or_default() += 1;
         Ok(())
     }
 
     /// Records that a copy operation has finished reading `volume`. If it was the last one, allows
     /// containers to start with the volume again.
     async fn end_reading(&self, engine: &Arc<dyn traits::Volumes>, volume: &str) -> Result<(), HostError> {
-        let mut readers = self.readers.lock().await;
-        let left = readers.get(volume).map_or(0, |count| count - 1);
+        let _turn = self.turns.lock(volume.to_owned()).await;
+        let left = locked(&self.readers).get(volume).map_or(0, |count| count - 1);
         if left > 0 {
-            readers.insert(volume.to_owned(), left);
+            locked(&self.readers).insert(volume.to_owned(), left);
             return Ok(());
         }
-        readers.remove(volume);
+        locked(&self.readers).remove(volume);
         hold(engine, volume, None).await.map(drop)
     }
 
     /// Returns true if the volume is currently being copied. Copies that are part of a volume move
     /// are not counted.
     async fn is_read(&self, volume: &str) -> bool {
-        self.readers.lock().await.contains_key(volume)
+        let _turn = self.turns.lock(volume.to_owned()).await;
+        locked(&self.readers).contains_key(volume)
     }
 
     fn change(&self, id: &str, begun: Instant, change: impl FnOnce(&mut CopyState)) {
@@ -438,7 +443,8 @@ pub(crate) struct Volumes {
     pub(crate) engine: Arc<dyn traits::Volumes>,
     pub(crate) copies: Arc<Copies>,
     pub(crate) fetches: Fetches,
-    turns: Arc<mirrors::Turns>,
+    /// Lets one update at a time write to a mirror, such as a standby's renewal or a move.
+    turns: Arc<KeyedLocks<(NodeId, MirrorId)>>,
     /// Wakes the task that deletes the files of dropped mirrors.
     dropped: Arc<tokio::sync::Notify>,
     /// The slots of the transfers that this node serves.

@@ -10,6 +10,7 @@ use crate::error::HostError;
 use crate::host::traits::{
     self, ContentAdoption, Integrity, MirrorId, MirrorJob, MirrorSeen, StandbyVolumes as _, VolumeStatus,
 };
+use crate::keyed_locks::KeyedLocks;
 use crate::volumes::VOLUMES_MAX;
 use crate::volumes::moves::MOVE;
 use crate::volumes::protocol::{Arrival, Control, SILENCE_MAX, Transfer};
@@ -27,8 +28,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, BufWriter, Read, Seek};
 use std::os::unix::net::UnixStream;
-use std::sync::{Mutex, MutexGuard};
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
+use tokio::sync::OwnedMutexGuard;
 
 /// The container label that lets an unconfined service mount a project's volume of each node.
 const SHARES_LABEL: &str = "shoal.shares-volumes";
@@ -105,9 +107,9 @@ pub(crate) fn give(engine: &Engine, name: &str, project_id: &str) -> Result<(), 
 
 /// Fails if the project with this id may not create the volume `name`. Hold the result until the
 /// volume exists, so that simultaneous requests count each other.
-fn reserve(volumes: &Volumes, name: &str, project_id: &str) -> Result<MutexGuard<'static, ()>, HostError> {
-    static ADDING: Mutex<()> = Mutex::new(());
-    let turn = locked(&ADDING);
+fn reserve(volumes: &Volumes, name: &str, project_id: &str) -> Result<OwnedMutexGuard<()>, HostError> {
+    static ADDING: LazyLock<KeyedLocks<String>> = LazyLock::new(KeyedLocks::default);
+    let turn = ADDING.blocking_lock(project_id.to_owned());
     let mut own = volumes.list().map_err(HostError::of)?;
     own.retain(|volume| volume.labels.get(PROJECT_ID_LABEL).is_some_and(|id| id == project_id));
     if own.len() >= VOLUMES_MAX && own.iter().all(|volume| volume.name != name) {

@@ -82,7 +82,7 @@ impl MeshRegistry {
             self.prepare(change, &mut writes).await?;
         }
         let is_replicated = {
-            let _turn = self.turn(repository).lock().await;
+            let _turn = self.turns.lock(repository.to_owned()).await;
             self.write(&writes.rows, is_immutable).await?
         };
         drop(outdate);

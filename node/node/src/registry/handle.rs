@@ -3,6 +3,7 @@
 use crate::Handle;
 use crate::error::brief;
 use crate::images::hosted::Settings;
+use crate::keyed_locks::KeyedLocks;
 use image::Store;
 use image::remote::config::Loopback;
 use image::repositories::Storage;
@@ -19,8 +20,6 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock};
 use tokio::sync::{Notify, OnceCell, watch};
 
-/// The number of locks among which the repositories are divided.
-const STRIPES: usize = 32;
 /// Maximum number of blobs that are fetched at once. Each takes two threads.
 const TRANSFERS_MAX: usize = 16;
 /// Maximum number of downloads that run or wait.
@@ -42,7 +41,8 @@ pub(crate) struct Shared {
     /// The way in for this node's mirrors, once the server listens.
     pub(crate) loopback: Arc<OnceLock<Loopback>>,
     pub(super) settings: watch::Sender<Option<Settings>>,
-    turns: [tokio::sync::Mutex<()>; STRIPES],
+    /// Held while a repository's rows are written or copied to its files.
+    pub(super) turns: KeyedLocks<String>,
     /// The hash and the number of the rows that each repository's files reflect.
     pub(super) applied: Mutex<HashMap<String, (Option<blake3::Hash>, usize)>>,
     /// The recent counts of deleted rows by project, each with its time.
@@ -85,7 +85,7 @@ impl MeshRegistry {
             disk: OnceCell::new(),
             loopback: Arc::default(),
             settings: watch::Sender::new(settings),
-            turns: Default::default(),
+            turns: KeyedLocks::default(),
             applied: Mutex::default(),
             deleted: tokio::sync::Mutex::default(),
             outdated: Mutex::default(),
@@ -137,11 +137,6 @@ impl MeshRegistry {
     ) -> io::Result<T> {
         let storage = self.disk().await?.storage.clone();
         crate::spawn_blocking(move || work(&storage)).await?
-    }
-
-    /// Returns the lock under which a repository's rows are written or copied to its files.
-    pub(super) fn turn(&self, repository: &str) -> &tokio::sync::Mutex<()> {
-        &self.turns[usize::from(blake3::hash(repository.as_bytes()).as_bytes()[0]) % STRIPES]
     }
 
     /// Returns the members that may hold blobs, also those that are down.

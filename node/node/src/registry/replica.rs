@@ -100,7 +100,7 @@ impl MeshRegistry {
     /// Applies a repository's rows to its files, unless they have not changed since the last time.
     pub(crate) async fn refresh(&self, repository: &str) -> io::Result<()> {
         let name = ::registry::route::name(repository).map_err(io::Error::other)?;
-        let _turn = self.turn(repository).lock().await;
+        let _turn = self.turns.lock(repository.to_owned()).await;
         let rows = self.mesh.rows_with(Table::REGISTRY, &format!("{name}:"), true).await.map_err(io::Error::other)?;
         let mut hasher = blake3::Hasher::new();
         for row in &rows {

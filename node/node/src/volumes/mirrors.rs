@@ -10,30 +10,13 @@ use serve::Stream;
 use serve::limiter::Party;
 use service::{Ms, NodeId};
 use snapshot::mirror::Sent;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::os::unix::net::UnixStream;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Interval between two searches for abandoned mirrors.
 const SWEEP_EVERY: Duration = Duration::from_secs(3600);
-
-type Turn = tokio::sync::Mutex<()>;
-
-/// Lets one update at a time write to a mirror, such as a standby's renewal or a move.
-#[derive(Default)]
-pub(crate) struct Turns(Mutex<BTreeMap<(NodeId, MirrorId), Weak<Turn>>>);
-
-impl Turns {
-    fn of(&self, to: &NodeId, id: &MirrorId) -> Arc<Turn> {
-        let mut turns = self.0.lock().expect("the lock is not poisoned");
-        turns.retain(|_, turn| turn.strong_count() > 0);
-        let entry = turns.entry((to.clone(), id.clone())).or_default();
-        let turn = entry.upgrade().unwrap_or_default();
-        *entry = Arc::downgrade(&turn);
-        turn
-    }
-}
 
 impl Volumes {
     /// Brings the mirror of this node's `volumes` on the node `to` to one consistent moment, and
@@ -100,8 +83,7 @@ impl Volumes {
         link: Option<Box<dyn Stream>>,
         progress: impl Fn(u64, u64) + Send + Sync + 'static,
     ) -> Result<Sent, VolumeError> {
-        let turn = self.turns.of(to, &job.id);
-        let _turn = turn.lock().await;
+        let _turn = self.turns.lock((to.clone(), job.id.clone())).await;
         let engine = Arc::clone(&self.engine);
         let work = move |stream: UnixStream| engine.send_mirror(&job, stream, &progress);
         if *to == NodeId::new(self.mesh.id()) {
