@@ -174,8 +174,9 @@ impl Places {
         };
         // In this order, a file that is deleted meanwhile does not count twice.
         let mut files = deleted::Files::new();
+        let of_host = deleted::other_devices("self");
         for &(pid, layer) in &self.processes {
-            deleted::collect(pid, layer, &mut budget, &mut files);
+            deleted::collect(pid, layer, &of_host, &mut budget, &mut files);
         }
         for ((disk, _), bytes) in files {
             add(disk, [bytes, 1]);
