@@ -251,7 +251,8 @@ impl Containers for Host {
             self.disk_shares.admit(&id)?;
         }
         let protected = self.files.protect();
-        let files = self.files.write(&instance.instance.id, files).map_err(HostError::of)?;
+        let project = instance.service.spec.project();
+        let files = self.files.write(&instance.instance.id, project, files).map_err(HostError::of)?;
         // Reuse a container with this name: it was created for this instance before the node
         // restarted.
         let id = match self.engine.id_of(&instance.name) {

@@ -1,5 +1,6 @@
 //! Builds this node's [`NodeFacts`] (CPUs, memory, architecture) from `/proc` and the options.
 
+pub(crate) mod file_memory;
 #[cfg(test)]
 pub(crate) mod idle;
 pub mod listening;

@@ -13,6 +13,7 @@ pub use error::SecretError;
 pub(crate) use keyring::forget_keys;
 pub(crate) use rows::{FileState, Record};
 
+use crate::host::file_memory::Charge;
 use crate::host::traits::FileContent;
 use crate::startup::Startup;
 use crate::worker_calls;
@@ -52,6 +53,15 @@ pub(crate) fn check_total(spec: &ServiceSpec, bytes: usize) -> Result<(), Secret
         return Err(SecretError::TotalTooLarge { mebibytes: REPLICA_BYTES_MAX >> 20 });
     }
     Ok(())
+}
+
+fn charged(spec: &ServiceSpec, file: &FileRef, bytes: Vec<u8>) -> Result<FileContent, SecretError> {
+    let charge = Charge::for_file(spec.project(), bytes.len()).map_err(|cause| SecretError::OverShare {
+        kind: file.kind,
+        name: file.source.clone(),
+        cause: cause.into(),
+    })?;
+    Ok(FileContent { file: file.clone(), bytes, template: None, charge })
 }
 
 /// A handle to the secrets and configs of the mesh; clones share it.
@@ -295,7 +305,7 @@ impl Secrets {
             for &(file, text) in &all {
                 let bytes =
                     if file.templated { instance.render(file, text, &all)?.into_bytes() } else { text.to_vec() };
-                contents.push(FileContent { file: file.clone(), bytes, template: None });
+                contents.push(charged(&instance.service.spec, file, bytes)?);
                 check_total(&instance.service.spec, contents.iter().map(|content| content.bytes.len()).sum())?;
             }
             Ok(contents)
@@ -313,7 +323,7 @@ impl Secrets {
             // The check refuses the names of internal secrets.
             file.kind.check_name(&file.source)?;
             match self.content(file).await {
-                Ok(bytes) => contents.push(FileContent { file: file.clone(), bytes, template: None }),
+                Ok(bytes) => contents.push(charged(spec, file, bytes)?),
                 Err(SecretError::NoVersion { .. } | SecretError::NoKey { .. } | SecretError::NotHanded { .. })
                     if tokio::time::Instant::now() + delay < deadline =>
                 {

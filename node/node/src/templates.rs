@@ -8,6 +8,7 @@ mod renderer;
 mod sources;
 
 use crate::Handle;
+use crate::host::file_memory::{Charge, ShareUsed};
 use crate::host::rendered::{self, RenderedFile, Stored};
 use crate::host::traits::{Engine, FileContent};
 use crate::locks::Locks;
@@ -68,6 +69,8 @@ impl Templates {
         let mut total: usize = files.iter().map(|content| content.bytes.len()).sum();
         for content in files.iter_mut().filter(|content| content.file.rendering.is_some()) {
             let stored = stored(instance, content)?;
+            let refuse = |cause: ShareUsed| RenderError(format!("config {}: {cause}", stored.file.source));
+            content.charge.grow(stored.memory_bytes()).map_err(refuse)?;
             let report = self.reports.open(&stored);
             let mut renderer = Renderer::new(self.sources.clone(), stored.clone(), None)?;
             loop {
@@ -76,6 +79,8 @@ impl Templates {
                         total += text.len();
                         crate::secrets::check_total(&instance.service.spec, total)
                             .map_err(|error| RenderError(error.to_string()))?;
+                        drop(renderer);
+                        content.charge.grow(text.len() * rendered::COPIES).map_err(refuse)?;
                         content.bytes = text.into_bytes();
                         content.template = Some((stored, rendered_ms));
                         break;
@@ -106,6 +111,7 @@ impl Templates {
         for (file, stored) in crate::spawn_blocking(move || RenderedFile::all(&folder)).await.unwrap_or_default() {
             let key = (instance.to_owned(), stored.file.source.clone());
             let report = self.reports.open(&stored);
+            let charge = Charge::admitted(stored.project.as_deref(), stored.memory_bytes());
             let Ok(renderer) = Renderer::new(self.sources.clone(), stored, Some(file.clone())) else { continue };
             if locked(&self.followed).insert(key.clone()) {
                 let follower =
@@ -113,6 +119,7 @@ impl Templates {
                 let followed = Arc::clone(&self.followed);
                 self.handle.tasks.spawn("template", async move {
                     follower.run().await;
+                    drop(charge);
                     locked(&followed).remove(&key);
                 });
             }

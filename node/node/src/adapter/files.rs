@@ -4,6 +4,7 @@
 //! into the container. The tmpfs exists until the container is removed, so it outlives the node
 //! process and restarts of the container.
 
+use crate::host::file_memory;
 use crate::host::rendered::{self, INSTANCES_FOLDER, RenderedFile};
 use crate::host::traits::FileContent;
 use container::{Mount, MountKind};
@@ -37,7 +38,11 @@ pub(super) struct Files {
 
 impl Files {
     pub(super) fn new(run: &Path) -> Self {
-        Self { folder: run.join(INSTANCES_FOLDER), starting: RwLock::default() }
+        let files = Self { folder: run.join(INSTANCES_FOLDER), starting: RwLock::default() };
+        for instance in files.instances() {
+            file_memory::recount(&files.folder.join(instance));
+        }
+        files
     }
 
     /// Returns a guard that keeps [`Self::sweep`] from removing files. Hold it from before
@@ -47,13 +52,20 @@ impl Files {
     }
 
     /// Writes an instance's files to a new tmpfs, and returns the mounts for its container.
-    pub(super) fn write(&self, instance: &str, contents: &[FileContent]) -> Result<Vec<Mount>, FilesError> {
+    pub(super) fn write(
+        &self,
+        instance: &str,
+        project: Option<&str>,
+        contents: &[FileContent],
+    ) -> Result<Vec<Mount>, FilesError> {
         if contents.is_empty() {
             return Ok(Vec::new());
         }
         let path = self.folder.join(instance);
         let written = match is_valid(instance) {
-            true => fill(&path, contents),
+            true => fill(&path, contents).and_then(|mounts| {
+                project.map_or(Ok(()), |project| file_memory::assign(&path, project)).map(|()| mounts)
+            }),
             false => Err(io::Error::other("the instance id is invalid")),
         };
         written.map_err(|source| FilesError { path, source })
@@ -78,6 +90,9 @@ impl Files {
             && let Err(error) = kernel::file::absent(remove())
         {
             warn!("failed to remove {}: {error}", path.display());
+        }
+        if is_valid(instance) {
+            file_memory::recount(&path);
         }
     }
 
@@ -112,7 +127,7 @@ fn fill(folder: &Path, contents: &[FileContent]) -> io::Result<Vec<Mount>> {
 }
 
 /// Creates one file and returns its read-only bind mount.
-fn create(path: &Path, FileContent { file, bytes, template }: &FileContent) -> io::Result<Mount> {
+fn create(path: &Path, FileContent { file, bytes, template, charge: _ }: &FileContent) -> io::Result<Mount> {
     let mut created = fs::File::create_new(path)?;
     fchown(&created, Some(file.uid), Some(file.gid))?;
     created.set_permissions(fs::Permissions::from_mode(file.mode))?;

@@ -5,6 +5,7 @@
 //! | `N` | The config at position N, which is bind-mounted at its target. |
 //! | `N.json` | Its [`Stored`] template. |
 //! | `N.pending` | Exists from before a change until the container has got its signal. |
+//! | `project` | The name of the project that is charged for the files, if there is one. |
 //! | `rendered/NAME` | A copy in a folder that is mounted, so that a rename can replace it. |
 //!
 //! A restarted node finds here all that it needs to go on, even for a replica of an old revision.
@@ -24,6 +25,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 pub(crate) const INSTANCES_FOLDER: &str = "secrets";
 /// The format version of [`Stored`].
 pub(crate) const FORMAT: u32 = 1;
+/// A new content exists in the node, in the mounted file and in that file's copy.
+pub(crate) const COPIES: usize = 3;
+/// A parsed template of short actions takes about this many times the size of its text.
+const PARSED_FACTOR: usize = 32;
 
 /// A template with its surroundings. It has no `Debug`, because variables may hold passwords.
 #[derive(Clone, Serialize, Deserialize)]
@@ -40,6 +45,14 @@ pub(crate) struct Stored {
     pub(crate) variables: BTreeMap<String, String>,
 }
 
+impl Stored {
+    /// Estimates the memory of the parsed template and of its copies.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        let variables: usize = self.variables.iter().map(|(name, value)| name.len() + value.len()).sum();
+        self.text.len() * PARSED_FACTOR + variables * COPIES
+    }
+}
+
 /// One rendered config of one instance. Its methods block.
 #[derive(Debug, Clone)]
 pub(crate) struct RenderedFile {
@@ -49,7 +62,7 @@ pub(crate) struct RenderedFile {
 
 /// Returns the folder of an instance that its container sees as [`RENDERED_FOLDER`].
 pub(crate) fn copies(instance_folder: &Path) -> PathBuf {
-    instance_folder.join("rendered")
+    instance_folder.join(super::file_memory::COPIES_FOLDER)
 }
 
 /// Returns the path at which the container sees a draft.
@@ -108,7 +121,9 @@ impl RenderedFile {
         let mounted = self.reserve(bytes.len())?;
         draft.file.set_modified(rendered)?;
         draft.place_unsynced(Unsynced::UntilReboot)?;
-        overwrite(&mounted, bytes, rendered)
+        overwrite(&mounted, bytes, rendered)?;
+        super::file_memory::recount(self.path.parent().unwrap_or(&self.path));
+        Ok(())
     }
 
     /// Overwrites the mounted file with its copy, which is complete even if the node was killed in

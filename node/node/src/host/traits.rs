@@ -486,6 +486,7 @@ pub struct FileContent {
     pub bytes: Vec<u8>,
     /// The template from which `bytes` were rendered, and the time of that in ms since 1970.
     pub(crate) template: Option<(super::rendered::Stored, u64)>,
+    pub(crate) charge: super::file_memory::Charge,
 }
 
 impl fmt::Debug for FileContent {

@@ -33,6 +33,7 @@ impl From<SecretError> for Problem {
             | SecretError::Render(_)
             | SecretError::TooLarge { .. }
             | SecretError::TotalTooLarge { .. }
+            | SecretError::OverShare { .. }
             | SecretError::NoVersion { .. }
             | SecretError::NoKey { .. }
             | SecretError::NotHanded { .. }

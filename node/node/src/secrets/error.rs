@@ -36,6 +36,8 @@ pub enum SecretError {
     NotHanded { kind: FileKind, name: String, cause: crate::error::Cause },
     #[error("the secrets and configs of the replica exceed {mebibytes} MiB; put large files into a volume")]
     TotalTooLarge { mebibytes: usize },
+    #[error("failed to load {kind} {name}: {cause}")]
+    OverShare { kind: FileKind, name: String, cause: crate::error::Cause },
     #[error("this node is a worker, so it has no access to the values of secrets and configs; use a member")]
     Worker,
     #[error("the mesh has reached the limit of {limit} keys for secrets")]

@@ -1,7 +1,8 @@
 //! Renders one template of a service whenever its data changes, and reports its problems.
 
 use super::sources::Sources;
-use crate::host::rendered::{RenderedFile, Stored};
+use crate::host::file_memory::Charge;
+use crate::host::rendered::{COPIES, RenderedFile, Stored};
 use client::{Problem, ProblemKind};
 use kernel::sync::locked;
 use scheduler::condition::one_line;
@@ -95,6 +96,8 @@ pub(super) struct Renderer {
     /// The digest of the data of the last outcome.
     known: Option<u64>,
     failures: u32,
+    /// Covers the text of the last outcome, which the caller may still hold.
+    output: Charge,
 }
 
 impl Renderer {
@@ -102,8 +105,9 @@ impl Renderer {
         let template = Template::parse_for_service(&stored.text);
         let template = template.map_err(|error| RenderError(format!("config {}:{error}", stored.file.source)))?;
         let rendering = stored.file.rendering.clone().unwrap_or_default();
+        let output = Charge::admitted(stored.project.as_deref(), 0);
         let subject = Arc::new(Subject { stored, rendering, template, file });
-        Ok(Self { subject, sources, reads: Arc::default(), known: None, failures: 0 })
+        Ok(Self { subject, sources, reads: Arc::default(), known: None, failures: 0, output })
     }
 
     /// Waits up to `wait` for new data, and returns its outcome with the time of the rendering. An
@@ -145,6 +149,8 @@ impl Renderer {
             let (outcome, reads) = self.sources.compute(rights, move || subject.render(&snapshot, now_ms)).await?;
             self.reads = Arc::new(reads);
             if outcome != Outcome::Incomplete {
+                let bytes = if let Outcome::Changed(text) = &outcome { text.len() } else { 0 };
+                self.output.resize(bytes * COPIES).map_err(|cause| Problem::refused(cause.to_string()))?;
                 return Ok(Some((outcome, now_ms)));
             }
             snapshot = self.sources.changed(&self.reads, rights, None, Duration::ZERO).await?.unwrap_or_default();
