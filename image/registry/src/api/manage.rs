@@ -12,8 +12,12 @@ use crate::retention::{self, Facts};
 use crate::route;
 use access::registry::Retention;
 use oci::Digest;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use text::time::Nanos;
+
+/// A listing may visit this many references, and each of its repository [`VISITS_EACH`] times more.
+const VISITS_MIN: usize = 1_000_000;
+const VISITS_EACH: usize = 4;
 
 /// A repository that has at least one manifest.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -78,28 +82,29 @@ impl Registry {
     /// Lists the tags of a repository without those of signatures, the newest first.
     pub async fn tags(&self, repository: &str) -> Result<Vec<TagInfo>, Refusal> {
         self.refresh(&route::name(repository)?).await?;
-        let contents = self.contents(repository).await?;
-        if contents.manifests.is_empty() {
+        if self.contents(repository).await?.manifests.is_empty() {
             return Err(Refusal::new(Code::NameUnknown, "no such repository"));
         }
         let settings = self.project_of(repository).unwrap_or_default().settings;
-        let list = move || -> Vec<TagInfo> {
+        let list = || -> Result<Vec<TagInfo>, Refusal> {
+            // A request that waits for its turn must not hold a snapshot.
+            let contents = self.reader.read(&self.storage, repository)?;
             let attached = contents.attachments();
-            let mut sizes = HashMap::new();
+            let sizes = image_sizes(&contents, VISITS_MIN)?;
             let tags = contents.tags.iter().filter(|tag| tag.subject().is_none()).filter_map(|tag| {
                 Some(TagInfo {
                     name: tag.name.clone(),
                     digest: tag.digest,
                     media_type: contents.manifests.get(&tag.digest)?.descriptor.media_type.clone(),
-                    bytes: *sizes.entry(tag.digest).or_insert_with(|| image_bytes(&contents, tag.digest)),
+                    bytes: *sizes.get(&tag.digest)?,
                     pushed: tag.pushed,
                     is_immutable: settings.is_immutable(&tag.name),
                     attachments: attached.get(&tag.digest).map_or(0, Vec::len),
                 })
             });
-            tags.collect()
+            Ok(tags.collect())
         };
-        let mut tags = tokio::task::spawn_blocking(list).await.map_err(std::io::Error::other)?;
+        let mut tags = self.off(list).await?;
         tags.sort_by_key(|tag| std::cmp::Reverse(tag.pushed));
         Ok(tags)
     }
@@ -178,10 +183,40 @@ impl Registry {
     }
 }
 
-fn image_bytes(contents: &Contents, image: Digest) -> u64 {
-    let mut sizes = Sizes::default();
-    for digest in contents.closure([image], &HashMap::new()) {
-        sizes.add(contents.manifests.get(&digest).into_iter().flat_map(|stored| stored.parts()));
+/// Returns the size of each tagged image. Indexes that share their entries multiply the work.
+fn image_sizes(contents: &Contents, visits: usize) -> Result<HashMap<Digest, u64>, Refusal> {
+    let references: usize = contents.manifests.values().map(|stored| stored.parts().count()).sum();
+    let mut left = visits + VISITS_EACH * references;
+    let refuse = || Refusal::new(Code::Denied, "too many tagged indexes share their manifests: delete some");
+    let mut totals = HashMap::new();
+    for image in BTreeSet::from_iter(contents.tags.iter().map(|tag| tag.digest)) {
+        let mut sizes = Sizes::default();
+        let reached = contents.closure([image], &HashMap::new());
+        for stored in reached.iter().filter_map(|digest| contents.manifests.get(digest)) {
+            left = left.checked_sub(stored.parts().count()).ok_or_else(refuse)?;
+            sizes.add(stored.parts());
+        }
+        totals.insert(image, sizes.total());
     }
-    sizes.total()
+    Ok(totals)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::contents::{References, Stored, Tag};
+
+    #[test]
+    fn the_work_for_nested_indexes_is_bounded() {
+        let digest = |number: u8| format!("sha256:{number:064x}").parse::<Digest>().unwrap();
+        let mut contents = Contents::default();
+        for number in 1..10 {
+            let references = References { children: vec![(digest(number - 1), 1)], subject: None }.into();
+            let descriptor = oci::Descriptor::new(String::new(), digest(number), 1);
+            contents.manifests.insert(digest(number), Stored { descriptor, pushed: 0, references });
+            contents.tags.push(Tag { name: number.to_string(), digest: digest(number), pushed: 0 });
+        }
+        assert_eq!(image_sizes(&contents, 100).unwrap()[&digest(9)], 10);
+        assert!(image_sizes(&contents, 0).is_err());
+    }
 }

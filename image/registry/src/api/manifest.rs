@@ -26,6 +26,12 @@ const CHILDREN_MAX: usize = 1_000;
 const DESCRIPTION_BYTES_MAX: usize = 64 << 10;
 /// The memory of an annotation besides its texts.
 const ANNOTATION_BYTES: usize = 128;
+/// Maximum length of a media type (RFC 6838). Each tag repeats it.
+const TYPE_BYTES_MAX: usize = 255;
+/// Maximum size of a project's manifests and tags. Listings and the quota load all of them.
+const PROJECT_BYTES_MAX: u64 = 128 << 20;
+/// The cost of a tag, and that of a manifest besides its content.
+const ENTRY_BYTES: u64 = 2 << 10;
 
 impl Registry {
     pub(super) fn find(&self, repository: &str, name: &Name) -> Result<Descriptor, Refusal> {
@@ -157,6 +163,9 @@ impl Registry {
         descriptor.platform = None;
         descriptor.artifact_type = manifest.artifact_type().map(str::to_owned);
         descriptor.annotations = manifest.annotations().clone();
+        if let Some(project) = target.project.as_ref().filter(|_| !target.visitor.rights.is_operator()) {
+            self.check_share(&project.name, repository, &descriptor, tags)?;
+        }
         let parts: Vec<_> = manifest.children().chain([&descriptor]).map(|part| (part.digest, part.size)).collect();
         let quota = Quota::of(target);
         let _quota = quota.as_ref().map(|quota| self.admit_manifest(quota, &parts)).transpose()?;
@@ -184,6 +193,26 @@ impl Registry {
             self.ledger.finish(&quota.pusher, &parts.iter().map(|(digest, _)| *digest).collect::<Vec<_>>());
         }
         Ok(descriptor)
+    }
+
+    /// Fails if a push adds to the manifests and tags of a project beyond their limit.
+    fn check_share(&self, project: &str, repository: &str, new: &Descriptor, tags: &[String]) -> Result<(), Refusal> {
+        let mut bytes = if self.storage.manifest(repository, &new.digest)?.is_none() { cost(new) } else { 0 };
+        for tag in tags {
+            bytes += ENTRY_BYTES * u64::from(self.storage.tag(repository, tag)?.is_none());
+        }
+        if bytes == 0 {
+            return Ok(());
+        }
+        for name in self.repositories_of(project)? {
+            bytes += ENTRY_BYTES * self.storage.tags(&name)?.len() as u64;
+            bytes += self.storage.dated_manifests(&name)?.iter().map(|(stored, _)| cost(stored)).sum::<u64>();
+        }
+        if bytes > PROJECT_BYTES_MAX {
+            let message = format!("project {project} has too many manifests and tags: delete some, or set a retention");
+            return Err(Refusal::new(Code::Denied, message));
+        }
+        Ok(())
     }
 
     /// Checks that the repository has every blob and manifest that `manifest` refers to. The OCI
@@ -226,7 +255,14 @@ fn missing(digest: &Digest) -> Refusal {
     Refusal::new(Code::ManifestBlobUnknown, format!("{digest} is not in this repository: push it first"))
 }
 
+fn cost(manifest: &Descriptor) -> u64 {
+    ENTRY_BYTES + manifest.size + (manifest.annotations.len() * ANNOTATION_BYTES) as u64
+}
+
 fn check_size(manifest: &Manifest) -> Result<(), Refusal> {
+    if manifest.media_type().len() > TYPE_BYTES_MAX {
+        return Err(Refusal::new(Code::ManifestInvalid, format!("a media type can have {TYPE_BYTES_MAX} bytes")));
+    }
     let annotations = manifest.annotations().iter().map(|(key, value)| ANNOTATION_BYTES + key.len() + value.len());
     let bytes = annotations.sum::<usize>() + manifest.media_type().len() + manifest.artifact_type().map_or(0, str::len);
     if manifest.children().count() > CHILDREN_MAX || bytes > DESCRIPTION_BYTES_MAX {
