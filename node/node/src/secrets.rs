@@ -396,6 +396,13 @@ impl Secrets {
         Ok(parts.iter().filter_map(rows::version_of).filter(|it| *it != file.version).map(str::to_owned).collect())
     }
 
+    /// Returns the size of all versions of a project's secrets or configs.
+    pub(crate) async fn stored_bytes(&self, kind: FileKind, project: &str) -> Result<usize, SecretError> {
+        let parts = self.mesh.rows_with(rows::table(kind), &format!("{}{project}", rows::PARTS), true).await?;
+        let own = parts.iter().filter(|row| access::rights::owns(project, &row.key.id[rows::PARTS.len()..]));
+        Ok(own.map(|row| row.body.0.len()).sum())
+    }
+
     /// Deletes a version that was never selected.
     pub(crate) async fn delete_version(&self, file: &FileVersion) {
         let mut parts = self.part_keys(file.kind, &file.name).await.unwrap_or_default();

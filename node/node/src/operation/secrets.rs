@@ -264,6 +264,8 @@ async fn apply(
     if dry_run {
         return Ok((edit.record()?, None));
     }
+    let bytes = edit.value.map_or(0, <[u8]>::len);
+    super::store_shares::check_value_bytes(context, call, edit.kind, edit.name, bytes).await?;
     let (record, durability) = store(context).write(edit, &call.actor).await?;
     Ok((record, Some(durability_name(durability))))
 }

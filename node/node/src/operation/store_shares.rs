@@ -26,6 +26,8 @@ const OBJECTS_MAX: usize = 1_000;
 const OBJECTS_BYTES_MAX: usize = 32 << 20;
 /// Maximum number of a project's secrets, and of its configs.
 const FILES_MAX: usize = 250;
+/// Maximum size of all stored versions of a project's secrets, and of its configs.
+const VERSIONS_BYTES_MAX: usize = 64 << 20;
 /// Maximum number of tokens, robots, members, trust rules or silences that a party adds at a node
 /// in a day. Their deleted rows name no owner.
 const ADDITIONS_A_DAY_MAX: usize = 2_000;
@@ -196,6 +198,19 @@ pub(super) async fn check_new_value(context: &Context, call: &Call, kind: FileKi
         FileKind::Config => Table::CONFIG,
     };
     check_deleted(&context.mesh, &call.rights, table, name).await
+}
+
+/// Fails unless a member may store `bytes` of new values in the project that owns `name`.
+pub(super) async fn check_value_bytes(
+    context: &Context,
+    call: &Call,
+    kind: FileKind,
+    name: &str,
+    bytes: usize,
+) -> Result<(), Problem> {
+    let Some(project) = charged(&call.rights, name).filter(|_| bytes > 0) else { return Ok(()) };
+    let stored = context.worker.secrets().stored_bytes(kind, project).await?;
+    within(project, &format!("bytes of {kind}s with their earlier versions"), stored + bytes, VERSIONS_BYTES_MAX)
 }
 
 /// Fails unless a member may add `count` secrets or configs to the project that owns `name`.

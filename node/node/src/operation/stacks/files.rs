@@ -84,6 +84,10 @@ impl Files {
             }
             files.own.push(FileState { file, labels, templated });
         }
+        for kind in service::FileKind::ALL {
+            let bytes = files.values.iter().filter(|(file, _)| file.kind == kind).map(|(_, value)| value.len()).sum();
+            crate::operation::store_shares::check_value_bytes(context, call, kind, &stack.name, bytes).await?;
+        }
         // A client of the API need not declare the secrets and configs that exist.
         for spec in specs {
             for reference in &mut spec.template.files {
