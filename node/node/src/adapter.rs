@@ -266,6 +266,7 @@ impl Containers for Host {
         if instance.service.spec.project().is_some() {
             let created = self.engine.find(&id).map_err(HostError::of)?;
             confinement::check_image_volumes(&created.record.defaults.volumes)
+                .and_then(|()| confinement::check_log_attributes(&created.record.log_attributes()))
                 .map_err(|refusal| HostError::NotConfined { refusal })?;
         }
         self.cgroups.prepare(&instance.service.spec, policy);

@@ -476,6 +476,7 @@ async fn write(
     before: Option<&ServiceRow>,
 ) -> Result<String, Problem> {
     let row = admitted.row();
+    super::store_shares::check_schedule(context, &row.spec, before.map(|old| &old.spec)).await?;
     confine::create_project_network(context, call, &row.spec).await?;
     let mut signed = row.clone();
     let sign = move |core: &Core, _| {

@@ -10,8 +10,9 @@ use ::locks::{Command, KeyOperation, State};
 use access::rights::owns;
 use client::Problem;
 use p2p::table::Table;
+use scheduler::core::Core;
 use serve::limiter::{Limiter, Party, Permit};
-use service::FileKind;
+use service::{FileKind, ServiceSpec};
 use std::collections::BTreeMap;
 use std::sync::{LazyLock, Mutex};
 
@@ -24,6 +25,8 @@ const TABLE_BYTES_MAX: usize = 8 << 20;
 const OBJECTS_MAX: usize = 1_000;
 /// Maximum size of a project's services, and of its stacks, with their histories.
 const OBJECTS_BYTES_MAX: usize = 32 << 20;
+/// Maximum cost of the schedules of a project's jobs, which every member's scheduler searches.
+const SCHEDULE_POINTS_MAX: usize = 2_500;
 /// Maximum number of a project's secrets, and of its configs.
 const FILES_MAX: usize = 250;
 /// Maximum size of all stored versions of a project's secrets, and of its configs.
@@ -163,6 +166,25 @@ pub(super) async fn check_object(
     }
     let total: usize = rows.iter().map(|row| row.body.0.len()).chain(bytes).sum();
     within(project, &format!("bytes of {kind}"), total, OBJECTS_BYTES_MAX)
+}
+
+/// Fails if a confined job makes the schedules of its project grow beyond their share.
+pub(super) async fn check_schedule(
+    context: &Context,
+    spec: &ServiceSpec,
+    before: Option<&ServiceSpec>,
+) -> Result<(), Problem> {
+    let points = confinement::schedule_points(spec);
+    let grows = points > before.map_or(0, confinement::schedule_points);
+    let Some(project) = spec.project().filter(|_| grows) else { return Ok(()) };
+    let owner = project.to_owned();
+    let name = spec.name.clone();
+    let others = move |core: &Core, _| -> usize {
+        let specs = core.services().map(|(row, _)| &row.spec);
+        let own = specs.filter(|other| other.name != name && other.project() == Some(owner.as_str()));
+        own.map(confinement::schedule_points).sum()
+    };
+    within(project, "points of schedules", context.query(others).await? + points, SCHEDULE_POINTS_MAX)
 }
 
 /// The number of additions by day, party and kind of object.
