@@ -119,7 +119,7 @@ pub(super) async fn admit_stack(
         return Err(Problem::forbidden(format!("{name:?} is not a name of project {project}; begin it with {stack}_")));
     }
     check_new_networks(context, project, networks).await?;
-    super::store_shares::check_object(context, call, Table::STACK, stack, None).await?;
+    super::store_shares::check_object(context, Some(project), Table::STACK, stack, None).await?;
     let allowance = allowance(context, project).await?;
     for spec in &mut *services {
         let before = spec_of(deployed, &spec.name);
@@ -155,6 +155,7 @@ pub(super) async fn check_rollback(
     }
     let Some(project) = project else { return Ok(()) };
     let allowance = allowance(context, project).await?;
+    super::store_shares::check_object(context, Some(project), Table::STACK, name, None).await?;
     for spec in earlier {
         let before = spec_of(deployed, &spec.name);
         before.into_iter().chain([spec]).try_for_each(|spec| owner::check_current(context, spec))?;

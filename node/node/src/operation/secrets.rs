@@ -143,6 +143,9 @@ pub(super) async fn update(
     if let Some(value) = value {
         super::confine::check_file_users(context, call, kind, &before.name).await?;
         super::store_shares::check_new_value(context, call, kind, &before.name).await?;
+        // A new value adds a release to each stack that uses it.
+        let project = super::deleted_rows::charged(&call.rights, &before.name).filter(|_| !dry_run);
+        super::store_shares::check_object(context, project, p2p::table::Table::STACK, &before.name, None).await?;
         check_templates(context, kind, &before.name, value, deployed).await?;
     }
     let labels = labels.unwrap_or_else(|| before.labels.clone());

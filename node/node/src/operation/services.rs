@@ -485,7 +485,9 @@ async fn write(
     };
     let signed = context.query(sign).await?;
     let body = RowBody::json(&signed).expect("the value serializes to JSON");
-    super::store_shares::check_object(context, call, Table::SERVICE, &row.spec.name, Some(body.0.len())).await?;
+    // The spec names the project, because a controller writes the services of a stack.
+    super::store_shares::check_object(context, row.spec.project(), Table::SERVICE, &row.spec.name, Some(body.0.len()))
+        .await?;
     let key = Key::global(Table::SERVICE, &row.spec.name);
     let check = is_unchanged(&row.spec.name, before);
     let written = context.put_if(call, key, body, check).await?;

@@ -143,16 +143,16 @@ pub(super) async fn check_table_key(context: &Context, call: &Call, key: &str, b
     within(project, "bytes of keys", rows.iter().map(|row| row.body.0.len()).sum::<usize>() + bytes, TABLE_BYTES_MAX)
 }
 
-/// Fails if a member's service or stack of this size would exceed the share of its project. A stack
+/// Fails if a service or stack of this size would exceed the share of `project`. A stack
 /// passes `None`, because its release is not yet packed.
 pub(super) async fn check_object(
     context: &Context,
-    call: &Call,
+    project: Option<&str>,
     table: Table,
     name: &str,
     bytes: Option<usize>,
 ) -> Result<(), Problem> {
-    let Some(project) = charged(&call.rights, name) else { return Ok(()) };
+    let Some(project) = project else { return Ok(()) };
     let mut rows = context.mesh.rows_with(table, project, true).await?;
     let before = rows.iter().find(|row| row.key.id == name).map(|row| row.body.0.len());
     if before.zip(bytes).is_some_and(|(before, bytes)| bytes <= before) {

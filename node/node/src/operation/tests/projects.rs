@@ -80,7 +80,8 @@ async fn a_developer_stores_only_the_share_of_its_project() {
         assert_eq!(checked.is_ok(), fits, "{bytes}");
     }
     for (name, fits) in [("shop_side", true), ("shop_new", false)] {
-        let checked = store_shares::check_object(&bench.context, &call, Table::SERVICE, name, Some(32 << 20)).await;
+        let checked =
+            store_shares::check_object(&bench.context, Some("shop"), Table::SERVICE, name, Some(32 << 20)).await;
         assert_eq!(checked.is_ok(), fits, "{name}");
     }
 }
