@@ -34,6 +34,10 @@ impl Engine {
         if !self.runtime()?.ends_with("shoal-runtime") {
             return Ok(Some("SHOAL_RUNTIME names another runtime".to_owned()));
         }
+        let mounts = fs::read("/proc/self/mountinfo").map_err(EngineError::io("read the host's mounts"))?;
+        if let Some(path) = cover_of_procfs(&String::from_utf8_lossy(&mounts)) {
+            return Ok(Some(format!("a mount covers {path}, so the kernel gives a user namespace no /proc")));
+        }
         let step = || EngineError::io("try an id-mapped mount");
         let holder = match Holder::start_as(&self.monitor()?, IDS_FIRST) {
             Err(error) if error.raw_os_error().is_none() => return Ok(Some(error.to_string())),
@@ -119,6 +123,22 @@ impl Engine {
     }
 }
 
+/// Returns a mount point that hides a part of procfs, as lxcfs does, unless another mount shows all
+/// of it. The kernel then refuses a new procfs in a user namespace (`mount_too_revealing`).
+fn cover_of_procfs(mountinfo: &str) -> Option<&str> {
+    const ALWAYS_EMPTY: [&str; 2] = ["/sys/fs/binfmt_misc", "/fs/nfsd"];
+    let cover = |id: &str| {
+        let children = mountinfo.lines().filter(|line| line.split(' ').nth(1) == Some(id));
+        let mut points = children.filter_map(|line| line.split(' ').nth(4));
+        points.find(|point| !ALWAYS_EMPTY.iter().any(|empty| point.ends_with(empty)))
+    };
+    let mut found = None;
+    for line in mountinfo.lines().filter(|line| line.contains(" - proc ") && line.split(' ').nth(3) == Some("/")) {
+        found = Some(cover(line.split(' ').next()?)?);
+    }
+    found
+}
+
 /// Translates a container's ids in `text` to the range that begins at `first`.
 fn host_ids(text: &str, first: u32) -> String {
     let shift = |word: &str| match word.parse::<u32>() {
@@ -143,6 +163,15 @@ pub(super) fn check_ids(config: &ContainerConfig, user: &User) -> Result<(), Eng
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn procfs_is_covered_only_if_no_mount_shows_all_of_it() {
+        let usual = "2 1 0:5 / /proc rw - proc proc rw\n3 2 0:6 / /proc/sys/fs/binfmt_misc rw - autofs s rw\n";
+        assert_eq!(cover_of_procfs(usual), None);
+        let covered = format!("{usual}4 2 0:5 /sys /proc/sys ro - proc proc rw\n");
+        assert_eq!(cover_of_procfs(&covered), Some("/proc/sys"));
+        assert_eq!(cover_of_procfs(&format!("{covered}5 1 0:7 / /run/proc rw - proc proc rw\n")), None);
+    }
 
     #[test]
     fn the_error_for_a_high_id_names_the_safeguard() {
