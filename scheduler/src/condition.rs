@@ -127,6 +127,7 @@ pub enum Kind {
     NodeUnknown,
     NetworkFailing,
     ConntrackFull,
+    KernelLimitReached,
     ConnectionLimitsFailing,
     ProxyFailing,
     PortHeld,

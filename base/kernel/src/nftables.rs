@@ -137,6 +137,8 @@ pub enum Kind {
     VerdictMap,
     /// A set that rules fill, with at most this many keys.
     Dynamic(u32),
+    /// A dynamic set whose keys expire after the given time unless a rule renews them.
+    Recent(u32, Duration),
 }
 
 /// The value of an element.
@@ -836,6 +838,7 @@ impl<'a> Batch<'a> {
                 Kind::Map(_) | Kind::VerdictMap => MAP,
                 Kind::Leased(..) => MAP | TIMEOUT,
                 Kind::Dynamic(_) => EVAL,
+                Kind::Recent(..) => EVAL | TIMEOUT,
             },
         );
         b.be32(4, key.number);
@@ -849,11 +852,11 @@ impl<'a> Batch<'a> {
                 b.be32(6, VERDICT_TYPE);
                 b.be32(7, 0);
             }
-            Kind::Dynamic(size) => b.nest(9, |b| b.be32(1, size)),
+            Kind::Dynamic(size) | Kind::Recent(size, _) => b.nest(9, |b| b.be32(1, size)),
             Kind::Set | Kind::Ranges => {}
         }
         b.be32(10, id);
-        if let Kind::Leased(_, time) = kind {
+        if let Kind::Leased(_, time) | Kind::Recent(_, time) = kind {
             b.raw(11, &u64::try_from(time.as_millis()).unwrap_or(u64::MAX).to_be_bytes());
         }
         b.raw(13, &key.user_data());

@@ -176,7 +176,9 @@ fn is_default_capability(name: &str) -> bool {
 fn is_namespaced(key: &str) -> bool {
     let is_word = |part: &str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_');
     // The name of an algorithm makes the kernel load a module.
-    SYSCTLS.iter().any(|start| key.starts_with(start)) && key.split('.').all(is_word) && !key.contains("congestion")
+    // The timers of neighbour entries decide how long they occupy the host's table.
+    let affects_host = key.contains("congestion") || key.contains(".neigh.");
+    SYSCTLS.iter().any(|start| key.starts_with(start)) && key.split('.').all(is_word) && !affects_host
 }
 
 /// The resolver asks a container's DNS servers from the host, which reaches all containers. So this

@@ -67,6 +67,7 @@ fn a_container_reaches_neither_its_host_nor_another_project() {
         ("device_cgroup_rules", json!({"device_cgroup_rules": ["b *:* rwm"]})),
         ("sysctls", json!({"sysctls": {"kernel.core_pattern": "|/x"}})),
         ("sysctls", json!({"sysctls": {"net.ipv4./../../kernel/modprobe": "/x"}})),
+        ("sysctls", json!({"sysctls": {"net.ipv4.neigh.eth0.mcast_solicit": "9"}})),
         ("ulimits", json!({"ulimits": ["rtprio=99"]})),
         ("oom_score_adj", json!({"oom_score_adj": -1000})),
         ("annotations", json!({"annotations": {"org.systemd.property.ExecStartPre": "x"}})),

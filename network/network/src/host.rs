@@ -11,6 +11,7 @@ mod backends;
 mod firewall;
 mod interface;
 mod ipam;
+mod neighbours;
 pub mod netns;
 mod overlay;
 mod overlays;

@@ -3,6 +3,7 @@
 //! This module only observes. [`scheduler::condition`] decides what the findings mean.
 
 mod connections;
+mod counts;
 pub(crate) mod disk;
 mod nfs;
 mod routes;
@@ -57,6 +58,7 @@ struct Context {
     network: watch::Receiver<Vec<Symptom>>,
     disk_shares: watch::Receiver<Vec<Symptom>>,
     connections: watch::Receiver<Vec<Symptom>>,
+    counts: watch::Receiver<Vec<Symptom>>,
     nfs: watch::Receiver<Vec<Symptom>>,
     project_limits: watch::Receiver<Vec<Symptom>>,
     intake: crate::intake::Problems,
@@ -99,6 +101,8 @@ pub(crate) async fn start(
     let (table, connections) = watch::channel(Vec::new());
     let census = connections::follow(node.engine.clone(), table);
     node.defer("conntrack table", census);
+    let (scarce, counts) = watch::channel(Vec::new());
+    node.defer("kernel counts", counts::follow(scarce));
     let (servers, nfs) = watch::channel(Vec::new());
     let volumes = node.engine.roots().map(|roots| engine::host::volume::Volumes::new(&roots));
     node.defer("NFS monitor", nfs::follow(volumes, servers));
@@ -115,6 +119,7 @@ pub(crate) async fn start(
         network,
         disk_shares,
         connections,
+        counts,
         nfs,
         project_limits,
         intake,
@@ -159,6 +164,7 @@ impl Context {
         symptoms.extend(self.network.borrow().iter().cloned());
         symptoms.extend(self.disk_shares.borrow().iter().cloned());
         symptoms.extend(self.connections.borrow().iter().cloned());
+        symptoms.extend(self.counts.borrow().iter().cloned());
         symptoms.extend(self.nfs.borrow().iter().cloned());
         symptoms.extend(self.project_limits.borrow().iter().cloned());
         symptoms.extend(self.intake.symptoms());

@@ -64,6 +64,8 @@ pub enum Symptom {
     Network { error: String },
     /// The conntrack table, which holds `size` entries, is nearly full.
     ConntrackFull { size: u32 },
+    /// The host is running out of `resource`, which the sysctl `setting` limits.
+    KernelLimit { resource: String, setting: String, limit: u64 },
     /// This node cannot apply all limits on the connections of projects.
     ConnectionLimits { error: String },
     /// A project has nearly used its share of a conntrack table of `size` entries.

@@ -1,6 +1,6 @@
 //! The expressions that count, label and limit connections.
 
-use super::{R1, Rule};
+use super::{IPV4, R1, Rule};
 
 impl Rule {
     /// Counts the connection under the register's value in a dynamic set. Matches if that
@@ -19,6 +19,26 @@ impl Rule {
                     b.be32(2, OVER);
                 });
             });
+        })
+    }
+
+    /// Adds the register's value to a dynamic set, or renews it. Matches if that succeeds.
+    pub fn fits_in(self, set: &str, register: u32) -> Self {
+        const UPDATE: u32 = 1;
+        self.push("dynset", |b| {
+            b.text(1, set);
+            b.be32(3, UPDATE);
+            b.be32(4, register);
+        })
+    }
+
+    /// Matches packets of one address family, and loads their route's next hop into `register`.
+    pub fn next_hop(self, family: u8, register: u32) -> Self {
+        const NEXTHOP4: u32 = 1;
+        const NEXTHOP6: u32 = 2;
+        self.family(family).push("rt", |b| {
+            b.be32(1, register);
+            b.be32(2, if family == IPV4 { NEXTHOP4 } else { NEXTHOP6 });
         })
     }
 

@@ -15,7 +15,7 @@ pub use ports::{Reservation, reserve, reserve_except};
 use super::firewall::Firewall;
 use super::interface::{self, disable_router_advertisements};
 use super::ipam::Refusal;
-use super::resolver;
+use super::{neighbours, resolver};
 use crate::host::Networks;
 use crate::{
     ATTACHMENT_VERSION, Attach, Attachment, Driver, Error, Member, Network, PublishedPort, Step, Subnet, plan,
@@ -514,6 +514,11 @@ fn link_macvlan(
 /// Sets up the container's side: loopback, the interface, addresses, default routes.
 fn configure(network: &Network, request: &Attach, inside: &mut Socket, out: &Attachment) -> Result<(), Error> {
     link::up(inside, route::LOOPBACK_INDEX).step(|| "set lo up".to_owned())?;
+    if request.confined_to.is_some() {
+        neighbours::enlarge_tables();
+        neighbours::limit(&request.netns)
+            .step(|| "limit the container's neighbour entries with nftables".to_owned())?;
+    }
     let found = link::find(inside, &out.interface).step(|| format!("look up {}", out.interface))?;
     let interface = found.ok_or_else(|| Error::NotFound { name: out.interface.clone() })?.index;
     let has_ipv6 = out.ipv6().is_some() || request.interface.link_local.iter().any(IpAddr::is_ipv6);

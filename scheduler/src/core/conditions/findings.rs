@@ -14,6 +14,14 @@ fn larger_table(node: &str, size: u32) -> String {
     format!("as root on {node}: sysctl -w net.netfilter.nf_conntrack_max={size}, then restart the node")
 }
 
+fn kernel_limit(node: &Node, resource: &str, setting: &str, limit: u64) -> Condition {
+    let name = node.name();
+    let cause = format!("{name} is running out of {resource}, which all containers share: {setting} is {limit}");
+    let larger = limit.saturating_mul(2);
+    about(node, Kind::KernelLimitReached, &cause)
+        .remedy(&format!("stop the container that uses them; or as root on {name}: sysctl -w {setting}={larger}"))
+}
+
 impl Diagnosis<'_> {
     /// Adds a condition for each finding. Equal findings of several nodes become one.
     pub(super) fn examine_findings(&mut self) {
@@ -148,6 +156,7 @@ impl Diagnosis<'_> {
                 about(node, Kind::ConntrackFull, &cause)
                     .remedy(&format!("block a flood before it reaches the host; or {}", larger_table(name, *size)))
             }
+            Symptom::KernelLimit { resource, setting, limit } => kernel_limit(node, resource, setting, *limit),
             Symptom::ConnectionLimits { error } => {
                 let cause = format!("{name} does not fully limit the connections of projects: {error}");
                 about(node, Kind::ConnectionLimitsFailing, &cause).remedy(&format!(

@@ -21,6 +21,9 @@ use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 
+/// The pseudoterminals of a project's container. By default, a host's containers share 3,072.
+const TERMINALS_MAX: u32 = 128;
+
 /// The path of the init program inside a container started with `--init`, the same as in docker.
 /// The `shoal-monitor` binary is mounted there and acts as the init.
 const INIT: &str = "/sbin/docker-init";
@@ -47,6 +50,14 @@ pub(super) struct Prepared {
     pub(super) labels: Labels,
     /// The variables of links. The image's and the user's variables override them.
     pub(super) env: Vec<String>,
+}
+
+fn limit_terminals(config: &container::ContainerConfig, spec: &mut Spec) {
+    if container::overlay::confined_to(config).is_some() {
+        for mount in spec.mounts.iter_mut().filter(|mount| mount.kind.as_deref() == Some("devpts")) {
+            mount.options.push(format!("max={TERMINALS_MAX}"));
+        }
+    }
 }
 
 impl Engine {
@@ -172,6 +183,7 @@ impl Engine {
             // The group `tty`, which owns the terminals in `/dev/pts`, does not exist.
             spec.mounts.iter_mut().for_each(|mount| mount.options.retain(|option| option != "gid=5"));
         }
+        limit_terminals(config, &mut spec);
         self.shared_memory(container, &prepared.labels, &mut spec)?;
         crate::host::cdi::add_devices(&config.device_requests, &mut spec)?;
         Ok(spec)
