@@ -180,6 +180,12 @@ impl Names {
         self.clients.contains_key(&(home.to_owned(), client))
     }
 
+    /// Returns the project to which the client's container is confined.
+    pub(crate) fn confined_to(&self, home: &str, client: IpAddr) -> Option<&str> {
+        let container = self.clients.get(&(home.to_owned(), client))?;
+        self.zones.get(home)?.entries.get(container)?.confined_to.as_deref()
+    }
+
     /// Resolves a DNS query from `client`. `home` is the id of the network on which the query
     /// arrived. `random` is the seed for shuffling the returned addresses.
     pub(crate) fn resolve(&self, home: &str, subnets: &[IpNet], client: IpAddr, query: &Query, random: u64) -> Outcome {

@@ -10,6 +10,7 @@
 
 pub mod delegation;
 pub mod embedded;
+mod fairness;
 mod forward;
 pub mod redirect;
 mod tcp;
@@ -20,6 +21,7 @@ pub(super) use watch::share;
 use crate::dns::{self, Answer, Code};
 use crate::names::{Names, Outcome};
 use crate::{Error, Network, Step, resolv};
+use fairness::Party;
 use forward::Forwarder;
 use ipnet::IpNet;
 use kernel::descriptor::{detach_streams, open_null};
@@ -44,8 +46,8 @@ use std::sync::{Arc, RwLock};
 use std::time::{Duration, Instant};
 use watch::Watch;
 
-/// Maximum number of queries to read from one socket per poll, so that a busy socket cannot starve
-/// the others.
+/// Maximum number of queries or connections from one socket per poll, so that a busy socket cannot
+/// starve the others.
 const BATCH: usize = 64;
 /// The resolver resumes serving if a container joins the network while it is shutting down. This
 /// constant limits how many times that can happen.
@@ -382,6 +384,16 @@ impl Shared {
         (next, Some(query))
     }
 
+    /// Returns the party whose share of queries and connections `client` uses.
+    fn party(&self, client: IpAddr) -> Party {
+        let names = self.names.read().unwrap_or_else(std::sync::PoisonError::into_inner);
+        match names.confined_to(&self.config.network_id, client) {
+            Some(project) => Party::project(project),
+            None if names.knows(&self.config.network_id, client) || is_of_this_host(client) => Party::Operators,
+            None => Party::Unknown,
+        }
+    }
+
     fn is_container(&self, client: IpAddr) -> bool {
         !self.config.listen.contains(&client) && self.config.subnets.iter().any(|subnet| subnet.contains(&client))
     }
@@ -448,7 +460,7 @@ impl Server {
                     Source::Names => return Ok(()),
                     Source::Udp(at) => self.answer(at, &mut buffer),
                     Source::Tcp(at) => {
-                        while let Ok((stream, client)) = self.tcp[at].accept() {
+                        for (stream, client) in (0..BATCH).map_while(|_| self.tcp[at].accept().ok()) {
                             tcp::spawn(stream, client, &self.shared);
                         }
                     }
@@ -491,12 +503,14 @@ impl Server {
                 }
                 (Next::Forward(servers, fallback), Some(query)) => {
                     let message = message.to_vec();
-                    let question = forward::Question { listener: at, client, message, query, fallback };
+                    let party = self.shared.party(client.ip());
+                    let question = forward::Question { listener: at, client, party, message, query, fallback };
                     self.forwarder.send(question, &servers, &self.udp);
                 }
                 (Next::Delegate(node, message), Some(query)) => {
-                    let question = forward::Question { listener: at, client, message, query, fallback: None };
-                    self.forwarder.send_to(question, vec![node], &self.udp);
+                    let party = self.shared.party(client.ip());
+                    let question = forward::Question { listener: at, client, party, message, query, fallback: None };
+                    self.forwarder.delegate(question, node, &self.udp);
                 }
                 (Next::Forward(..) | Next::Delegate(..) | Next::Drop, _) => {}
             }

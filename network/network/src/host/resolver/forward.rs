@@ -4,6 +4,7 @@
 //! Each attempt has its own socket, whose port the kernel chooses at random (RFC 5452). Pending
 //! queries are bounded. There is no recursion and no caching.
 
+use super::fairness::{Holder, Party, displaced};
 use crate::dns::{self, Code, Query};
 use crate::resolv;
 use std::collections::HashMap;
@@ -14,10 +15,14 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant, SystemTime};
 
 /// Maximum number of pending queries. Their sockets must fit into the usual limit of 1,024 open
-/// files. Further queries get SERVFAIL.
+/// files. A further query displaces one of a busier client, or gets SERVFAIL.
 const PENDING_MAX: usize = 768;
 /// Maximum pending queries per client, so that one container cannot starve the others.
 const PENDING_OF_ONE_MAX: usize = PENDING_MAX / 3;
+/// Maximum pending queries of all containers of a project.
+const PENDING_OF_PROJECT_MAX: usize = PENDING_MAX / 2;
+/// Maximum queries of a project that wait for the node, whose socket queues about 256.
+const DELEGATED_OF_PROJECT_MAX: usize = 64;
 /// How long to wait for an upstream DNS server before trying again. Clients typically give up after
 /// 5 s, which leaves time for three attempts.
 const TIMEOUT: Duration = Duration::from_millis(1500);
@@ -30,6 +35,7 @@ pub(super) struct Question {
     /// Index of the socket that received the query.
     pub(super) listener: usize,
     pub(super) client: SocketAddr,
+    pub(super) party: Party,
     /// The raw message.
     pub(super) message: Vec<u8>,
     /// The parsed message.
@@ -54,6 +60,12 @@ struct Sent {
     socket: UdpSocket,
     id: u16,
     deadline: Instant,
+}
+
+impl Sent {
+    fn holder(&self) -> Holder {
+        (self.pending.question.party, self.pending.question.client.ip())
+    }
 }
 
 /// A forwarder that tracks upstream servers and pending queries.
@@ -119,13 +131,19 @@ impl Forwarder {
         self.send_to(question, servers, listeners);
     }
 
-    /// Like [`Self::send`], but for servers on any port.
-    pub(super) fn send_to(&mut self, question: Question, servers: Vec<SocketAddr>, listeners: &[UdpSocket]) {
-        if self.pending.len() >= PENDING_MAX || self.floods(question.client.ip()) {
-            // Too many queries are pending, so reply with SERVFAIL. Do not send the query's
-            // fallback answer (the address of a container with that name). The fallback is allowed
-            // only after the upstream servers have been asked.
-            fail(&Question { fallback: None, ..question }, listeners);
+    /// Passes a query to the node.
+    pub(super) fn delegate(&mut self, question: Question, node: SocketAddr, listeners: &[UdpSocket]) {
+        let is_own = |sent: &Sent| sent.holder().0 == question.party && sent.pending.servers == [node];
+        if question.party != Party::Operators && self.has(DELEGATED_OF_PROJECT_MAX, is_own) {
+            refuse(question, listeners);
+        } else {
+            self.send_to(question, vec![node], listeners);
+        }
+    }
+
+    fn send_to(&mut self, question: Question, servers: Vec<SocketAddr>, listeners: &[UdpSocket]) {
+        if !self.make_room((question.party, question.client.ip()), listeners) {
+            refuse(question, listeners);
             return;
         }
         if servers.is_empty() {
@@ -135,9 +153,26 @@ impl Forwarder {
         self.attempt(Pending { question, servers, attempt: 0 }, listeners);
     }
 
-    fn floods(&self, client: IpAddr) -> bool {
-        let of_client = || self.pending.values().filter(|sent| sent.pending.question.client.ip() == client).count();
-        self.pending.len() >= PENDING_OF_ONE_MAX && of_client() >= PENDING_OF_ONE_MAX
+    /// Returns true if at least `count` pending queries match.
+    fn has(&self, count: usize, matches: impl Fn(&Sent) -> bool) -> bool {
+        self.pending.len() >= count && self.pending.values().filter(|sent| matches(sent)).count() >= count
+    }
+
+    /// Frees a slot if none is free. Returns false if the client has its share.
+    fn make_room(&mut self, (party, address): Holder, listeners: &[UdpSocket]) -> bool {
+        if self.has(PENDING_OF_ONE_MAX, |sent| sent.holder().1 == address)
+            || (party != Party::Operators && self.has(PENDING_OF_PROJECT_MAX, |sent| sent.holder().0 == party))
+        {
+            return false;
+        }
+        if self.pending.len() < PENDING_MAX {
+            return true;
+        }
+        let Some(loser) = displaced(self.pending.values().map(Sent::holder), (party, address)) else { return false };
+        let oldest = self.pending.iter().filter(|(_, sent)| sent.holder() == loser).map(|(number, _)| *number).min();
+        let Some(sent) = oldest.and_then(|number| self.pending.remove(&number)) else { return false };
+        refuse(sent.pending.question, listeners);
+        true
     }
 
     fn refresh(&mut self) {
@@ -219,6 +254,11 @@ pub(super) fn knows(reply: &[u8]) -> bool {
     reply.get(3).is_some_and(|flags| flags & 15 == NO_ERROR)
 }
 
+/// Replies with SERVFAIL. The fallback is allowed only after all attempts.
+fn refuse(question: Question, listeners: &[UdpSocket]) {
+    fail(&Question { fallback: None, ..question }, listeners);
+}
+
 fn fail(question: &Question, listeners: &[UdpSocket]) {
     let failure = || dns::failure(&question.message, &question.query, Code::ServFail);
     let reply = question.fallback.clone().unwrap_or_else(failure);
@@ -281,6 +321,7 @@ mod tests {
         for (code, from_server) in [(0, true), (NXDOMAIN, false)] {
             let question = Question {
                 listener: 0,
+                party: Party::Operators,
                 client: client.local_addr().expect("bound"),
                 message: message.clone(),
                 query: dns::parse(&message).expect("a query"),
@@ -312,7 +353,14 @@ mod tests {
         let mut send_query = |client: &UdpSocket| {
             let client = client.local_addr().expect("bound");
             let query = dns::parse(&message).expect("a query");
-            let question = Question { listener: 0, client, message: message.clone(), query, fallback: None };
+            let question = Question {
+                listener: 0,
+                party: Party::Operators,
+                client,
+                message: message.clone(),
+                query,
+                fallback: None,
+            };
             forwarder.send(question, &[silent], &listeners);
             forwarder.pending.len()
         };
@@ -326,6 +374,34 @@ mod tests {
     }
 
     #[test]
+    fn busy_projects_leave_slots_to_others() {
+        // Other tests of this process hold sockets too.
+        let limits = fs::read_to_string("/proc/self/limits").expect("readable");
+        let files = limits.lines().find_map(|line| line.strip_prefix("Max open files")?.split_whitespace().next());
+        if files == Some("1024") {
+            return testkit::skip("descriptors");
+        }
+        let listeners = [UdpSocket::bind("127.0.0.1:0").expect("loopback")];
+        let silent = listeners[0].local_addr().expect("bound");
+        let mut forwarder = Forwarder::new(Vec::new());
+        let mut ask = |party: Party, subnet: u8, count: usize| {
+            for replica in (1..=4).cycle().take(count) {
+                let message = dns::query(7, "example.org", 1);
+                let query = dns::parse(&message).expect("a query");
+                let client = SocketAddr::from(([127, 92, subnet, replica], 9));
+                let question = Question { listener: 0, client, party, message, query, fallback: None };
+                forwarder.send_to(question, vec![silent], &listeners);
+            }
+            assert!(forwarder.pending.len() <= PENDING_MAX);
+            forwarder.pending.values().filter(|sent| sent.holder().0 == party).count()
+        };
+        assert_eq!([1, 2, 3].map(|id| ask(Party::Project(u64::from(id)), id, 400)), [384, 384, 256]);
+        assert_eq!([ask(Party::Project(4), 4, 10), ask(Party::Operators, 5, 10)], [10, 10]);
+        ask(Party::Project(1), 6, 400);
+        assert_eq!(ask(Party::Project(4), 4, 0), 10);
+    }
+
+    #[test]
     fn query_without_upstream_server_fails_immediately() {
         let listener = UdpSocket::bind("127.0.0.1:0").expect("loopback");
         let client = UdpSocket::bind("127.0.0.1:0").expect("loopback");
@@ -333,6 +409,7 @@ mod tests {
         let message = dns::query(7, "example.org", 1);
         let question = || Question {
             listener: 0,
+            party: Party::Operators,
             client: client.local_addr().expect("bound"),
             message: message.clone(),
             query: dns::parse(&message).expect("a query"),
