@@ -33,6 +33,8 @@ use zone::{View, ZONE};
 const PLAIN_RECORDS_MAX: usize = 3;
 /// The longest query, which is what a resolver passes on.
 const QUERY_BYTES_MAX: usize = 4096 + 16;
+/// The socket for resolvers can queue all pending queries of one resolver.
+const QUEUE_BYTES: usize = 4 << 20;
 /// The resolvers connect from one address, so this has no limit for each address.
 const CONNECTIONS: Limits = Limits { when_full: WhenFull::Close, ..Limits::new(128) };
 /// The time for one query and its reply over TCP.
@@ -118,6 +120,8 @@ async fn bind_for_resolvers(engine: Arc<dyn Engine>) -> Result<(UdpSocket, TcpLi
         }
     }
     let sockets = bound?;
+    // Only the host's root may exceed the system's limit.
+    rustix::net::sockopt::set_socket_recv_buffer_size_force(&sockets.0, QUEUE_BYTES).ok();
     let port = sockets.0.local_addr().map_err(|error| error.to_string())?.port();
     let delegated = crate::spawn_blocking(move || delegate(&*engine, Some(port))).await;
     delegated.map_err(|error| error.to_string())?.map_err(|error| text::error::chain(&error))?;

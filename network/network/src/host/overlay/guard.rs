@@ -40,7 +40,7 @@ pub(super) const OWN: u32 = 0x7368_6f76;
 /// `IPPROTO_TCP`.
 pub(super) const TCP: u8 = 6;
 /// `IPPROTO_UDP`.
-const UDP: u8 = 17;
+pub(super) const UDP: u8 = 17;
 /// IP protocol number and message type of an echo request (ping), for ICMP and for ICMPv6.
 const ECHO: [(u8, u8); 2] = [(1, 8), (58, 128)];
 /// Offset of the source address in an Ethernet header.

@@ -21,7 +21,7 @@ const PENDING_MAX: usize = 768;
 const PENDING_OF_ONE_MAX: usize = PENDING_MAX / 3;
 /// Maximum pending queries of all containers of a project.
 const PENDING_OF_PROJECT_MAX: usize = PENDING_MAX / 2;
-/// Maximum queries of a project that wait for the node, whose socket queues about 256.
+/// Maximum queries of a project that wait for the node, which answers one at a time.
 const DELEGATED_OF_PROJECT_MAX: usize = 64;
 /// How long to wait for an upstream DNS server before trying again. Clients typically give up after
 /// 5 s, which leaves time for three attempts.
@@ -142,7 +142,7 @@ impl Forwarder {
     }
 
     fn send_to(&mut self, question: Question, servers: Vec<SocketAddr>, listeners: &[UdpSocket]) {
-        if !self.make_room((question.party, question.client.ip()), listeners) {
+        if !self.free_slot((question.party, question.client.ip()), listeners) {
             refuse(question, listeners);
             return;
         }
@@ -159,7 +159,7 @@ impl Forwarder {
     }
 
     /// Frees a slot if none is free. Returns false if the client has its share.
-    fn make_room(&mut self, (party, address): Holder, listeners: &[UdpSocket]) -> bool {
+    fn free_slot(&mut self, (party, address): Holder, listeners: &[UdpSocket]) -> bool {
         if self.has(PENDING_OF_ONE_MAX, |sent| sent.holder().1 == address)
             || (party != Party::Operators && self.has(PENDING_OF_PROJECT_MAX, |sent| sent.holder().0 == party))
         {

@@ -11,6 +11,7 @@ use crate::host::reserve;
 use crate::{Error, Step};
 use container::Protocol;
 use kernel::socket::{TCP_TIME_WAIT, parse_table};
+use nix::sys::socket::{setsockopt, sockopt};
 use std::fs;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, TcpListener, UdpSocket};
@@ -20,6 +21,8 @@ use std::time::{Duration, Instant};
 pub(super) const PORT: u16 = 53;
 /// Number of attempts to find a fallback port that is free for both UDP and TCP.
 const TRIES_MAX: usize = 16;
+/// The socket queues about 10,000 queries, so the bursts of several projects fit.
+const QUEUE_BYTES: usize = 4 << 20;
 /// A loopback address that no program is expected to use. A failed bind to it shows that some
 /// socket holds the port on the wildcard address.
 const SPARE: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 255, 53, 53));
@@ -38,6 +41,8 @@ pub(super) fn listen(address: IpAddr) -> io::Result<(UdpSocket, TcpListener, u16
         let udp = UdpSocket::bind((address, port))?;
         let port = udp.local_addr()?.port();
         let tcp = TcpListener::bind((address, port))?;
+        // Only the host's root may exceed the system's limit.
+        setsockopt(&udp, sockopt::RcvBufForce, &QUEUE_BYTES).ok();
         udp.set_nonblocking(true)?;
         tcp.set_nonblocking(true)?;
         Ok((udp, tcp, port))

@@ -42,7 +42,7 @@ enum State {
 
 /// Closes a connection of a busier client, or else the oldest idle one of the same party. Returns
 /// false if there is none.
-fn make_room(open: &mut Vec<Connection>, new: Holder) -> bool {
+fn free_slot(open: &mut Vec<Connection>, new: Holder) -> bool {
     let loser = displaced(open.iter().map(|other| other.holder), new);
     let party = loser.unwrap_or(new).0;
     let idle = open.iter().position(|other| other.holder.0 == party && matches!(other.state, State::Idle));
@@ -60,7 +60,7 @@ fn make_room(open: &mut Vec<Connection>, new: Holder) -> bool {
 pub(super) fn spawn(stream: TcpStream, client: SocketAddr, shared: &Arc<Shared>) {
     let holder = (shared.party(client.ip()), client.ip());
     let mut open = connections();
-    if open.len() >= CONNECTIONS_MAX && !make_room(&mut open, holder) {
+    if open.len() >= CONNECTIONS_MAX && !free_slot(&mut open, holder) {
         return;
     }
     let stream = Arc::new(stream);
@@ -178,8 +178,8 @@ mod tests {
         let asking = State::Asking(Arc::clone(&upstream));
         let all = [(light, State::Idle), (busy, asking), (busy, State::Resolving), (busy, State::Resolving)];
         let mut open = Vec::from(all.map(|(holder, state)| Connection { stream: stream(), holder, state }));
-        assert!(!make_room(&mut open, busy));
-        assert!(make_room(&mut open, light));
+        assert!(!free_slot(&mut open, busy));
+        assert!(free_slot(&mut open, light));
         assert_eq!((open.len(), open[0].holder), (3, light));
         assert!(write_message(&upstream, b"query").is_err());
     }

@@ -5,7 +5,9 @@
 //! after a rewrite of the rules. [`crate::host::Census`] covers those entries.
 
 use super::{Family, accept, discard, filter, named};
+use crate::Subnet;
 use crate::host::overlay::commit;
+use crate::host::overlay::guard::{TO_PORT, UDP};
 use crate::overlay::DEVICE;
 use crate::plan;
 use container::overlay::Isolation;
@@ -20,6 +22,8 @@ pub(crate) const SHARES: u32 = 4;
 pub(crate) const RATES: u32 = 3;
 /// The chain that accepts the new connections of all projects, up to their common rate.
 const COMMON: &str = "share-all";
+/// The datagrams per second that a project may send to the resolver, whose socket has one queue.
+const QUERY_RATE: u32 = 4096;
 /// Longer lists slow down new connections, and shorter ones fill less evenly.
 const LIST_MAX: u32 = 128;
 /// The set of lists, in which each project has a range of keys. It outlives a project's containers,
@@ -126,8 +130,32 @@ pub(crate) fn neighbours(applied: &Isolation, old: &Isolation, new: &Isolation) 
 }
 
 impl Family<'_> {
+    /// Adds the chain that drops a project's DNS queries beyond [`QUERY_RATE`].
+    fn add_query_rates(&self, rules: &mut Ruleset) {
+        let chain = |project: &str| named("queries", [project]);
+        let senders = self.wanted.isolation.projects();
+        for project in senders.values().copied().collect::<BTreeSet<&str>>() {
+            rules.chain(&chain(project), None, [discard(faster_than(QUERY_RATE))]);
+        }
+        let owners = senders.into_iter().filter(|(address, _)| self.has(*address));
+        let owners = owners.map(|(address, project)| Element {
+            key: octets(address),
+            data: Data::Jump(chain(project)),
+            range_end: false,
+        });
+        let askers = self.name("askers");
+        rules.set(&askers, self.version.address, Kind::VerdictMap, owners);
+        let query = self.to(Subnet::new(self.subnet).gateway.into()).protocol(UDP);
+        let query = query.transport_header(TO_PORT, 2, R1).equals(R1, &53_u16.to_be_bytes());
+        let query = query.network_header(self.version.source, self.version.length, R1).map(&askers, R1, 0);
+        rules.chain(&self.name("query-rates"), filter(0, -142), [query]);
+    }
+
     /// Adds the chain that drops new connections of a project that has used its share or its rate.
     pub(super) fn add_connection_shares(&self, rules: &mut Ruleset) {
+        if SUPPORT.has_rate {
+            self.add_query_rates(rules);
+        }
         let Some(size) = SUPPORT.size else { return };
         if SUPPORT.has_rate {
             rules.chain(COMMON, None, [faster_than(RATES * rate(size)).verdict(Verdict::Return), accept(Rule::new())]);
