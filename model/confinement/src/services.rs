@@ -7,8 +7,9 @@ use container::{MountKind, NetworkRef};
 use service::{FileRef, ONE_OFF_LABEL, PROJECT_ID_LABEL, PROJECT_LABEL, Rendering, STACK_LABEL, ServiceSpec, Template};
 use std::collections::BTreeMap;
 
-/// The beginnings of the labels that shoal sets or interprets.
-const RESERVED_LABELS: [&str; 3] = ["shoal.", "com.docker.compose.", "com.docker.swarm."];
+/// The beginnings of the labels by which shoal and other tools recognize their containers.
+const RESERVED_LABELS: [&str; 5] =
+    ["shoal.", "com.docker.compose.", "com.docker.swarm.", "io.kubernetes.", "io.podman."];
 /// The beginning of the labels that name the service's own ports in DNS.
 const SRV_LABEL: &str = "shoal.srv.";
 

@@ -73,6 +73,8 @@ fn a_container_reaches_neither_its_host_nor_another_project() {
         ("annotations", json!({"annotations": {"org.systemd.property.ExecStartPre": "x"}})),
         ("logging.driver", json!({"logging": {"driver": "k8s-file", "options": {"path": "/etc/cron.d/x"}}})),
         ("labels", json!({"labels": {"shoal.lease": "prod_db"}})),
+        ("labels", json!({"labels": {"com.docker.compose.project": "prod_db"}})),
+        ("labels", json!({"labels": {"io.podman.compose.project": "prod_db"}})),
         ("labels", json!({"labels": {"com.docker.stack.namespace": "prod"}})),
         ("networks", json!({"networks": ["host"]})),
         ("networks", json!({"networks": ["test_lan"]})),

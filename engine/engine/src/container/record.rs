@@ -16,6 +16,9 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use text::time::Nanos;
 
+/// The beginnings of the labels by which tools select containers.
+const TOOL_LABELS: [&str; 6] = ["com.docker.", "io.containers.", "io.kubernetes.", "io.podman.", "shoal.", "traefik."];
+
 /// The version of `record.json`.
 pub const RECORD_VERSION: u32 = 2;
 /// The version of `state.json`.
@@ -216,13 +219,24 @@ impl Record {
     /// Returns the image's labels merged with the user's, which take precedence.
     pub fn labels(&self) -> BTreeMap<String, String> {
         let mut labels = self.defaults.labels.clone();
+        labels.retain(|key, value| self.inherits(key, value));
         labels.extend(self.config.labels.clone());
         labels
     }
 
     /// Returns the value of one of the [`labels`](Self::labels).
     pub fn label(&self, key: &str) -> Option<&str> {
-        self.config.labels.get(key).or_else(|| self.defaults.labels.get(key)).map(String::as_str)
+        let inherited = || self.defaults.labels.get(key).filter(|value| self.inherits(key, value));
+        self.config.labels.get(key).or_else(inherited).map(String::as_str)
+    }
+
+    /// Returns true if a label of the image applies. A project's image must not make its container
+    /// pose as another. It may opt out of routes.
+    fn inherits(&self, key: &str, value: &str) -> bool {
+        let has_prefix = |prefix: &str| key.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix));
+        !TOOL_LABELS.into_iter().any(has_prefix)
+            || (key, value) == ("traefik.enable", "false")
+            || container::overlay::confined_to(&self.config).is_none()
     }
 
     /// Returns the name of the container's [lease](super::lease), if it has one.
@@ -357,5 +371,17 @@ mod tests {
         let mut record = Record::default();
         record.defaults.exposed = ["2-4", "1-3", "2", "2/udp"].iter().map(Into::into).collect();
         assert_eq!(Vec::from_iter(record.declared_ports().map(|(port, _)| port)), [1, 2, 3, 4, 2]);
+    }
+
+    #[test]
+    fn a_confined_container_inherits_no_labels_of_tools() {
+        let keys =
+            ["com.docker.compose.project", "io.podman.compose.project", "shoal.service", "Traefik.enable", "vendor"];
+        let mut record = Record::default();
+        record.defaults.labels.extend(keys.map(|key| (key.to_owned(), "a".to_owned())));
+        assert_eq!(record.labels().len(), keys.len());
+        record.config.labels.insert("shoal.project".to_owned(), "test".to_owned());
+        assert_eq!(Vec::from_iter(record.labels().into_keys()), ["shoal.project", "vendor"]);
+        assert_eq!(keys.map(|key| record.label(key)), [None, None, None, None, Some("a")]);
     }
 }
