@@ -18,6 +18,47 @@ use std::collections::HashSet;
 use std::io;
 use std::sync::Mutex;
 
+/// Maximum size of an untrusted config. Real ones are under 100 KiB, or list a wide range of ports.
+const CONFIG_BYTES_MAX: usize = 512 << 10;
+/// Maximum [`weight`] of an untrusted config. It then takes a few megabytes when parsed.
+const CONFIG_WEIGHT_MAX: usize = 32_768;
+/// The weight of a list or an object that is not empty. It allocates memory for several entries.
+const COLLECTION_WEIGHT: usize = 8;
+
+impl Store {
+    /// Fails if the config of an untrusted image would take much memory. Does not parse it.
+    pub fn check_config_size(&self, record: &ImageRecord) -> Result<(), StoreError> {
+        let raw = self.read_blob(&record.config.digest, oci::config::CONFIG_BYTES_MAX)?;
+        if raw.len() > CONFIG_BYTES_MAX || weight(&raw) > CONFIG_WEIGHT_MAX {
+            let reason = format!(
+                "its config exceeds a project's limit of {CONFIG_BYTES_MAX} bytes or {CONFIG_WEIGHT_MAX} entries; \
+                 build it with fewer labels, variables, ports or steps"
+            );
+            return Err(StoreError::Invalid { name: record.id.to_string(), reason });
+        }
+        Ok(())
+    }
+}
+
+/// Estimates the number of entries for which parsing a JSON document allocates memory.
+fn weight(json: &[u8]) -> usize {
+    let mut total = 0;
+    let mut in_string = false;
+    let mut bytes = json.iter().copied().peekable();
+    while let Some(byte) = bytes.next() {
+        match (byte, in_string) {
+            (b'"', _) => in_string = !in_string,
+            (b'\\', true) => {
+                bytes.next();
+            }
+            (b',', false) => total += 1,
+            (b'[' | b'{', false) if !matches!(bytes.peek(), Some(b']' | b'}')) => total += COLLECTION_WEIGHT,
+            _ => {}
+        }
+    }
+    total
+}
+
 /// The blobs that one pull has downloaded itself.
 #[derive(Debug, Default)]
 pub(crate) struct Downloads(Mutex<HashSet<Digest>>);
@@ -50,6 +91,7 @@ impl Claims {
             let reason = "its index leads to a manifest that its source has not delivered".to_owned();
             return Err(StoreError::Invalid { name: reference.to_string(), reason });
         }
+        store.check_config_size(&record)?;
         let is_sibling = |other: &&ImageRecord| other.digests.iter().any(|name| name.name() == reference.name());
         let mut known = HashSet::new();
         for sibling in store.images()?.iter().filter(is_sibling) {
@@ -188,6 +230,22 @@ mod tests {
                 let copied = copy(&store, &from, &to, &options, &Silent).await;
                 assert_eq!(copied.is_ok(), withheld.is_none(), "{to:?}: {copied:?}");
             }
+        }
+    }
+
+    #[test]
+    fn an_untrusted_config_is_bounded_before_it_is_parsed() {
+        let (_dir, store) = scratch();
+        let mut record = store.record(&image(&store, b"a"), &Platform::host()).unwrap();
+        let list = "0,".repeat(CONFIG_WEIGHT_MAX);
+        let cases = [
+            (format!(r#"["\"{list}"]"#), true),
+            (format!("[{list}0]"), false),
+            (" ".repeat(CONFIG_BYTES_MAX + 1), false),
+        ];
+        for (text, fits) in cases {
+            record.config = store.put(&record.config.media_type, text.as_bytes()).unwrap();
+            assert_eq!(store.check_config_size(&record).is_ok(), fits);
         }
     }
 }

@@ -14,6 +14,29 @@ const INTERVAL_NS_MIN: u64 = 1_000_000_000;
 const VOLUMES_MAX: usize = 256;
 /// Maximum number of an image's variables. Merging compares each with the others.
 const VARIABLES_MAX: usize = 4_096;
+/// Maximum number of an image's volumes in a project. Each takes disk syncs to create and remove.
+const CONFINED_VOLUMES_MAX: usize = 16;
+/// Maximum length of an image's other lists in a project. Monitors hold them outside the quota.
+const CONFINED_ENTRIES_MAX: usize = 512;
+
+/// Applies the closer limits of a project's container to the lists of its image.
+pub(crate) fn check_confined_lists(name: &str, config: &ExecutionConfig) -> Result<(), EngineError> {
+    let commands = [&config.entrypoint, &config.cmd, &config.shell].into_iter().flatten();
+    let arguments: usize = commands.chain(config.healthcheck.as_ref().map(|health| &health.test)).map(Vec::len).sum();
+    for (what, count, max) in [
+        ("volumes", config.volumes.len(), CONFINED_VOLUMES_MAX),
+        ("labels", config.labels.len(), CONFINED_ENTRIES_MAX),
+        ("variables", config.env.len(), CONFINED_ENTRIES_MAX),
+        ("arguments", arguments, CONFINED_ENTRIES_MAX),
+    ] {
+        if count > max {
+            return Err(EngineError::Invalid(format!(
+                "image {name} has {count} {what}, and a project's limit is {max}: build it with fewer"
+            )));
+        }
+    }
+    Ok(())
+}
 
 /// Rejects an image whose lists would make each of its containers expensive for the host.
 pub(crate) fn check_lists(name: &str, config: &ExecutionConfig) -> Result<(), EngineError> {
@@ -235,6 +258,19 @@ mod tests {
             let volumes = (0..count).map(|number| (format!("/{number}"), json!({}))).collect();
             let config = ExecutionConfig { volumes, ..ExecutionConfig::default() };
             assert_eq!(check_lists("a", &config).is_ok(), count == VOLUMES_MAX);
+        }
+    }
+
+    #[test]
+    fn the_lists_of_a_confined_image_are_bounded() {
+        for excess in [0, 1] {
+            let list = |max: usize| Vec::from_iter((0..max + excess).map(|number| format!("/{number}")));
+            let mut configs: [ExecutionConfig; 4] = Default::default();
+            configs[0].volumes.extend(list(CONFINED_VOLUMES_MAX).into_iter().map(|path| (path, json!({}))));
+            configs[1].labels.extend(list(CONFINED_ENTRIES_MAX).into_iter().map(|key| (key, String::new())));
+            configs[2].env = list(CONFINED_ENTRIES_MAX);
+            configs[3].cmd = Some(list(CONFINED_ENTRIES_MAX));
+            assert_eq!(configs.map(|config| check_confined_lists("a", &config).is_ok()), [excess == 0; 4]);
         }
     }
 }

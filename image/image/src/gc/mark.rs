@@ -1,11 +1,21 @@
 //! The mark phase: finds the content that tags, containers and the registry keep.
 
 use crate::store::{Store, StoreError, rootfs};
-use oci::config::ImageConfig;
 use oci::manifest::media;
 use oci::{Descriptor, Digest};
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
+
+/// The part of an image config that names layers. Skipping the rest takes no memory.
+#[derive(serde::Deserialize)]
+struct ConfigLayers {
+    rootfs: DiffIds,
+}
+
+#[derive(serde::Deserialize)]
+struct DiffIds {
+    diff_ids: Vec<Digest>,
+}
 
 /// The garbage collector's cache of parsed manifests and image configs. Entries never go stale,
 /// because blobs are immutable. A manifest's key includes its media type, because the type affects
@@ -119,7 +129,9 @@ impl Known {
         let diff_ids = match store.read_blob(config, oci::config::CONFIG_BYTES_MAX) {
             // Treat a config that does not parse as having no layers. It can belong to a non-image
             // artifact that uses the image config media type.
-            Ok(raw) => ImageConfig::parse(&raw).map(|config| config.rootfs.diff_ids).unwrap_or_default(),
+            Ok(raw) => {
+                serde_json::from_slice::<ConfigLayers>(&raw).map(|config| config.rootfs.diff_ids).unwrap_or_default()
+            }
             Err(StoreError::Missing { .. }) => return Ok(Vec::new()),
             Err(error) => return Err(error),
         };

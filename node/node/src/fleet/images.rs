@@ -2,7 +2,7 @@
 
 use super::{Caller, ErrorKind, Fleet, FleetError, Node, Request, Work, millis};
 use client::view::{ImageCopy, ImageView};
-use engine::host::images::{self, ImageError, ImageFilter, Images};
+use engine::host::images::{self, ImageError, Images};
 use image::StoreError;
 use observe::Host;
 use serde::{Deserialize, Serialize};
@@ -27,7 +27,13 @@ fn read(host: &Host) -> Result<Vec<ImageView>, FleetError> {
     let (containers, _) = host.engine().all()?;
     let all = Images::open(host.engine().roots()).map_err(FleetError::failed)?;
     let mut views = Vec::new();
-    for (image, config) in all.list(&ImageFilter::default()).map_err(FleetError::failed)? {
+    for image in all.store.images().map_err(FleetError::failed)? {
+        // Only one config is in memory at a time. An oversized or unreadable one gives no date.
+        let created = match all.store.check_config_size(&image).and_then(|()| all.store.config(&image)) {
+            Ok(config) => images::created(&config),
+            Err(StoreError::Missing { .. }) => continue,
+            Err(_) => 0,
+        };
         let id = image.id.to_string();
         let users = || containers.iter().filter(|container| container.record.image_id == id);
         let tags: Vec<String> = image.names.iter().map(oci::Reference::familiar).collect();
@@ -38,11 +44,12 @@ fn read(host: &Host) -> Result<Vec<ImageView>, FleetError> {
             tags,
             repositories: image.names.iter().chain(&image.digests).map(oci::Reference::name).collect(),
             size_bytes: images::size(&all.store, &image),
-            created_ms: Some(millis(images::created(&config))).filter(|created| *created > 0),
+            created_ms: Some(millis(created)).filter(|created| *created > 0),
             nodes: vec![copy],
             id,
         });
     }
+    views.sort_by_key(|view| std::cmp::Reverse(view.created_ms));
     Ok(views)
 }
 

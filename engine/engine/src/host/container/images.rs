@@ -1,7 +1,7 @@
 //! The engine's use of the image store: looking up images and mounting container root file systems.
 
 use super::{Container, Engine, mount_points};
-use crate::container::image::{check_lists, defaults, has_processor, likeness};
+use crate::container::image::{check_confined_lists, check_lists, defaults, has_processor, likeness};
 use crate::container::record::{ImageDefaults, Record};
 use crate::error::EngineError;
 use crate::host::shift;
@@ -81,7 +81,14 @@ impl Engine {
         let store = self.images()?;
         let failed = |error| image_error(&format!("find the image {}", config.image), error);
         let record = find(&store, &config.image, &config.platform).map_err(failed)?;
+        let is_confined = container::overlay::confined_to(config).is_some();
+        if is_confined {
+            store.check_config_size(&record).map_err(failed)?;
+        }
         let image = store.config(&record).map_err(failed)?;
+        if is_confined {
+            check_confined_lists(&config.image, &image.config)?;
+        }
         if config.platform.is_empty() {
             has_processor(&config.image, image.named_platform().as_ref(), &Platform::host())?;
         }
