@@ -28,6 +28,13 @@ pub struct Snapshot {
     /// The projects that have services. The routes of each have one share of the password checks.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub projects: BTreeSet<String>,
+    /// The networks in which containers of projects can have addresses.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub container_ranges: Vec<IpNet>,
+    /// The project of each known container, or `None` if it has none. In a crowded proxy, each
+    /// project has one share, and all unknown addresses of `container_ranges` have another.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub owners: BTreeMap<IpAddr, Option<String>>,
     /// One pool for each endpoint that a route mentions. A missing pool has no backends.
     pub pools: Vec<Pool>,
     pub certificates: Vec<Certificate>,

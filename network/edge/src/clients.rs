@@ -1,5 +1,5 @@
 //! Tracks the connections of clients, so that idle ones can be closed in favour of new ones, and
-//! so that one address cannot take all of them.
+//! so that one address or project cannot take all of them.
 
 use crate::activity::{Activity, Idle};
 use kernel::sync::locked;
@@ -28,25 +28,46 @@ pub(crate) const ADMISSION_WITHIN: Duration = UNUSED_MIN.saturating_mul(2);
 /// then still suffice for one backend connection each.
 const CROWDED_ADDRESS_MAX: usize = 64;
 
-/// The number of connections of each IPv4 address and IPv6 /64. Clones share it.
+/// The clients that count as one address.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+enum Share {
+    /// An IPv4 address or an IPv6 /64.
+    Address(IpAddr),
+    Project(String),
+    UnknownContainers,
+}
+
+impl Share {
+    fn of(snapshot: &Snapshot, peer: SocketAddr) -> Option<Self> {
+        let ip = peer.ip().to_canonical();
+        let is_container = snapshot.container_ranges.iter().any(|range| range.contains(&ip));
+        match snapshot.owners.get(&ip) {
+            Some(Some(project)) if is_container => Some(Self::Project(project.clone())),
+            None if is_container => Some(Self::UnknownContainers),
+            Some(_) | None => <tokio::net::TcpListener as serve::Listener>::address(&peer).map(Self::Address),
+        }
+    }
+}
+
+/// The number of connections of each [`Share`]. Clones share it.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Addresses(Arc<Mutex<HashMap<IpAddr, usize>>>);
+pub(crate) struct Addresses(Arc<Mutex<HashMap<Share, usize>>>);
 
 /// Counts one connection of an address until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Admitted(Addresses, IpAddr);
+pub(crate) struct Admitted(Addresses, Share);
 
 impl Addresses {
     /// Counts a new connection. Refuses it if the address `is_limited` and has its share.
-    pub(crate) fn admit(&self, peer: SocketAddr, is_limited: bool) -> Option<Admitted> {
-        let address = <tokio::net::TcpListener as serve::Listener>::address(&peer)?;
+    pub(crate) fn admit(&self, snapshot: &Snapshot, peer: SocketAddr, is_limited: bool) -> Option<Admitted> {
+        let share = Share::of(snapshot, peer)?;
         let mut counts = locked(&self.0);
-        let count = counts.entry(address).or_default();
+        let count = counts.entry(share.clone()).or_default();
         if is_limited && *count >= CROWDED_ADDRESS_MAX {
             return None;
         }
         *count += 1;
-        Some(Admitted(self.clone(), address))
+        Some(Admitted(self.clone(), share))
     }
 }
 
@@ -54,7 +75,7 @@ impl Drop for Admitted {
     fn drop(&mut self) {
         let mut counts = locked(&self.0.0);
         if let Some(count) = counts.remove(&self.1).filter(|count| *count > 1) {
-            counts.insert(self.1, count - 1);
+            counts.insert(self.1.clone(), count - 1);
         }
     }
 }
@@ -99,7 +120,7 @@ impl Streams {
     ) -> Option<OpenStream> {
         let peer = SocketAddr::new(client, 0);
         let is_crowded = is_limited(snapshot, peer, self.with_connections(connections), self.connections_max);
-        let admitted = if is_crowded { Some(self.crowded.admit(peer, true)?) } else { None };
+        let admitted = if is_crowded { Some(self.crowded.admit(snapshot, peer, true)?) } else { None };
         self.open.fetch_add(1, Relaxed);
         Some(OpenStream { streams: Arc::clone(self), _admitted: admitted })
     }
@@ -228,11 +249,29 @@ mod tests {
     #[test]
     fn a_crowded_proxy_refuses_only_the_address_with_many_connections() {
         let addresses = Addresses::default();
-        let admit = |last: u8, is_limited: bool| addresses.admit(SocketAddr::from(([10, 0, 0, last], 1)), is_limited);
+        let admit = |last: u8, is_limited: bool| {
+            addresses.admit(&Snapshot::default(), SocketAddr::from(([10, 0, 0, last], 1)), is_limited)
+        };
         let held: Vec<_> = (0..CROWDED_ADDRESS_MAX).map(|_| admit(1, true).unwrap()).collect();
         assert!(admit(1, true).is_none() && admit(1, false).is_some() && admit(2, true).is_some());
         drop(held);
         assert!(locked(&addresses.0).is_empty());
+    }
+
+    #[test]
+    fn more_containers_give_a_project_no_further_share() {
+        let ip = |last: u8| IpAddr::from([10, 0, 0, last]);
+        let owners = [(1, Some("a")), (2, Some("a")), (3, Some("b")), (4, None)];
+        let snapshot = Snapshot {
+            container_ranges: vec!["10.0.0.0/25".parse().unwrap()],
+            owners: owners.map(|(last, project)| (ip(last), project.map(str::to_owned))).into(),
+            ..Snapshot::default()
+        };
+        let addresses = Addresses::default();
+        let admit = |last: u8| addresses.admit(&snapshot, SocketAddr::new(ip(last), 1), true);
+        let held: Vec<_> = (0..CROWDED_ADDRESS_MAX).map(|_| [1, 5, 200].map(|last| admit(last).unwrap())).collect();
+        assert_eq!([2, 6, 3, 4, 201].map(|last| admit(last).is_some()), [false, false, true, true, true]);
+        drop(held);
     }
 
     #[test]

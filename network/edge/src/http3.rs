@@ -127,7 +127,7 @@ impl Listener {
         let all = self.endpoint.open_connections();
         let open = if all >= CLOSE_IDLE_FROM { all } else { self.clients.count() };
         let is_limited = clients::is_limited(&config.snapshot, peer, open, CONNECTIONS_MAX);
-        let Some(admitted) = self.addresses.admit(peer, is_limited) else {
+        let Some(admitted) = self.addresses.admit(&config.snapshot, peer, is_limited) else {
             // The client repeats an ignored packet, and the closed connections are gone by then.
             let stays_limited = clients::is_limited(&config.snapshot, peer, self.clients.count(), CONNECTIONS_MAX);
             return if stays_limited { incoming.refuse() } else { incoming.ignore() };

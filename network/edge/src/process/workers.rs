@@ -157,7 +157,7 @@ impl Workers {
             }
             self.next_pass.set(Instant::now() + clients::PASS_INTERVAL);
         }
-        self.addresses.admit(peer, clients::is_limited(&config.snapshot, peer, used, connections_max))
+        self.addresses.admit(&config.snapshot, peer, clients::is_limited(&config.snapshot, peer, used, connections_max))
     }
 
     /// Gives a connection to the worker that has the fewest.

@@ -25,8 +25,10 @@ use p2p::table::Table;
 use routes::Snapshot;
 use routes::control::{Request, Status};
 use routes::snapshot::EntryPoint;
-use service::{NodeId, ProxyFacts};
+use scheduler::core::Core;
+use service::{MemberRow, NodeId, ProxyFacts};
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -87,6 +89,23 @@ pub(crate) async fn follow(context: Context) {
     }
 }
 
+/// Returns [`Snapshot::owners`]. It leaves out the replicas of unknown services.
+fn owners(core: &Core, mut containers: Vec<(NodeId, MemberRow)>) -> BTreeMap<IpAddr, Option<String>> {
+    let mut owners = BTreeMap::new();
+    // The last claim to an address wins: a member's over a worker's, and then the oldest.
+    containers.sort_by_cached_key(|(node, row)| (core.is_trusted(node), std::cmp::Reverse(row.since_ms)));
+    for (_, row) in containers {
+        let project = match row.instance.as_deref().map(|id| core.service(&core.instance(id)?.service)) {
+            Some(Some((service, _))) => service.spec.project(),
+            Some(None) => continue,
+            None => None,
+        };
+        let further = row.networks.values().flat_map(container::overlay::Membership::addresses);
+        owners.extend(row.addresses.iter().copied().chain(further).map(|ip| (ip, project.map(str::to_owned))));
+    }
+    owners
+}
+
 /// The events of the engine that no round has handled yet.
 #[derive(Default)]
 struct Events {
@@ -103,6 +122,10 @@ struct Task {
     directory: Arc<Directory>,
     /// The subnets that operators have given to the networks of projects.
     project_subnets: Vec<IpNet>,
+    /// See [`Snapshot::owners`].
+    owners: BTreeMap<IpAddr, Option<String>>,
+    /// The time from which `owners` may change again.
+    owners_due: Instant,
     /// The local containers, or `None` until the engine has listed them once.
     containers: Option<Vec<LocalContainer>>,
     /// The invalidation count at which `stored` was read.
@@ -130,7 +153,7 @@ struct Task {
     held: Vec<Held>,
     holders: Holders,
     /// The proxy's process id and its local backends, as starting containers know them.
-    backends: (u32, BTreeSet<std::net::IpAddr>),
+    backends: (u32, BTreeSet<IpAddr>),
     reservations: Reservations,
     announced: Option<ProxyFacts>,
     /// The problems that the journal has, so that each is recorded once.
@@ -146,6 +169,8 @@ impl Task {
             stored: Stored::default(),
             directory: Arc::default(),
             project_subnets: Vec::new(),
+            owners: BTreeMap::new(),
+            owners_due: Instant::now(),
             containers: None,
             read: None,
             listed: None,
@@ -196,6 +221,7 @@ impl Task {
         if let Some(state) = self.context.edge.state() {
             self.reservations.update(&self.follower, &state.plan, &self.context.engine);
         }
+        self.update_owners().await?;
         self.is_outdated |= changes.affects_plan || self.context.checks.failing() != self.failing;
         let before = self.context.edge.state().filter(|_| !self.is_outdated);
         if !is_due && before.as_ref().is_some_and(|state| state.served.endpoints(&changes.backends).next().is_none()) {
@@ -285,6 +311,25 @@ impl Task {
         Some(changes)
     }
 
+    /// Finds the projects of the containers. Changes are batched, because each costs a snapshot.
+    async fn update_owners(&mut self) -> Option<()> {
+        if self.directory.projects.is_empty() || self.written.is_none() {
+            self.owners.clear();
+        } else if Instant::now() >= self.owners_due {
+            self.owners_due = Instant::now() + ROUND_EVERY;
+            let published = self.context.mesh.rows_with(Table::NETWORK_MEMBER, "", true).await.ok()?;
+            let parsed = published.iter().filter_map(|row| {
+                let body = row.body.parse::<MemberRow>().ok().filter(|body| body.v == 1)?;
+                Some((NodeId::new(row.key.owner()?), body))
+            });
+            let containers: Vec<_> = parsed.collect();
+            let next = self.context.handle.query(move |core, _| owners(core, containers)).await?;
+            self.is_outdated |= next != self.owners;
+            self.owners = next;
+        }
+        Some(())
+    }
+
     fn names(&self) -> Names<'_> {
         let names = Names::new(&self.follower.cluster, self.containers.as_deref().unwrap_or_default());
         Names { registry_port: self.context.edge.registry_port(), directory: Some(&*self.directory), ..names }
@@ -362,8 +407,10 @@ impl Task {
         let before = &written.snapshot;
         let (certificates, challenges) = self.context.certificates.for_routes(&plan.routes);
         let mut routes = plan.routes.clone();
+        let mut container_ranges: Vec<IpNet> = Vec::new();
         if plan.has_projects {
-            plan::exclude_containers(&mut routes, &[&plan.ranges[..], &self.project_subnets[..]].concat());
+            container_ranges.extend(plan.ranges.iter().chain(&self.project_subnets));
+            plan::exclude_containers(&mut routes, &container_ranges);
         }
         let next = Snapshot {
             version: routes::snapshot::VERSION,
@@ -372,6 +419,8 @@ impl Task {
             entry_points,
             routes,
             projects: self.follower.cluster.services.values().filter_map(|service| service.project.clone()).collect(),
+            container_ranges,
+            owners: self.owners.clone(),
             pools: plan::pools(plan, &self.names(), &self.failing),
             certificates,
             challenges,
