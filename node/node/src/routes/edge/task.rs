@@ -126,6 +126,8 @@ struct Task {
     owners: BTreeMap<IpAddr, Option<String>>,
     /// The time from which `owners` may change again.
     owners_due: Instant,
+    /// The changes of containers since `owners` was complete.
+    owner_changes: Option<tokio::sync::mpsc::Receiver<p2p::mesh::Change>>,
     /// The local containers, or `None` until the engine has listed them once.
     containers: Option<Vec<LocalContainer>>,
     /// The invalidation count at which `stored` was read.
@@ -171,6 +173,7 @@ impl Task {
             project_subnets: Vec::new(),
             owners: BTreeMap::new(),
             owners_due: Instant::now(),
+            owner_changes: None,
             containers: None,
             read: None,
             listed: None,
@@ -315,7 +318,11 @@ impl Task {
     async fn update_owners(&mut self) -> Option<()> {
         if self.directory.projects.is_empty() || self.written.is_none() {
             self.owners.clear();
-        } else if Instant::now() >= self.owners_due {
+            self.owner_changes = None;
+        } else if Instant::now() >= self.owners_due
+            && self.owner_changes.as_ref().is_none_or(|changes| changes.is_closed() || !changes.is_empty())
+        {
+            let changes = self.context.mesh.watch(Table::NETWORK_MEMBER).await.ok()?;
             self.owners_due = Instant::now() + ROUND_EVERY;
             let published = self.context.mesh.rows_with(Table::NETWORK_MEMBER, "", true).await.ok()?;
             let parsed = published.iter().filter_map(|row| {
@@ -323,7 +330,9 @@ impl Task {
                 Some((NodeId::new(row.key.owner()?), body))
             });
             let containers: Vec<_> = parsed.collect();
+            let addresses: Vec<_> = containers.iter().flat_map(|(_, row)| row.addresses.iter().copied()).collect();
             let next = self.context.handle.query(move |core, _| owners(core, containers)).await?;
+            self.owner_changes = addresses.iter().all(|address| next.contains_key(address)).then_some(changes);
             self.is_outdated |= next != self.owners;
             self.owners = next;
         }
