@@ -160,7 +160,7 @@ impl VolumeWait {
         match &self.cause {
             VolumeCause::HomeDown { home, .. } => format!("wait until {home} is back, {}", start_elsewhere()),
             VolumeCause::HomeFailed { home, is_stalled: false } if !volume.starts_with('/') => format!(
-                "move the volume without a loss (`shoal node drain --move-volumes {home}`), {}",
+                "move the volume without a loss (as an operator: `shoal node drain --move-volumes {home}`), {}",
                 start_elsewhere()
             ),
             VolumeCause::HomeFailed { home, .. } => format!("repair the disk of {home}, {}", start_elsewhere()),
@@ -168,18 +168,21 @@ impl VolumeWait {
             VolumeCause::HomeUnfit { home, obstacle } => match obstacle {
                 Obstacle::Leaving => format!("it starts there again when {home} is back"),
                 Obstacle::Draining | Obstacle::Paused => format!(
-                    "make it active again (`shoal node activate {home}`), or move the volume (`shoal node drain \
-                     --move-volumes {home}`)"
+                    "an operator can make it active again (`shoal node activate {home}`), or move the volume (`shoal \
+                     node drain --move-volumes {home}`)"
                 ),
                 Obstacle::Disk(DiskFaultKind::Stalled) => format!("wait for the disk of {home}, and check it (dmesg)"),
                 Obstacle::Disk(_) => {
-                    format!("make the disk writable, or move the volume (`shoal node drain --move-volumes {home}`)")
+                    format!(
+                        "an operator can make the disk writable, or move the volume (`shoal node drain \
+                     --move-volumes {home}`)"
+                    )
                 }
                 Obstacle::Refused => "retrying".to_owned(),
                 Obstacle::VolumesUnlisted => "retrying; if this lasts, `shoal mesh doctor` gives the cause".to_owned(),
                 _ => format!(
-                    "free resources there, change the service's requirements, or move the volume (`shoal node drain \
-                     --move-volumes {home}`)"
+                    "free resources there, change the service's requirements, or move the volume (as an operator: \
+                     `shoal node drain --move-volumes {home}`)"
                 ),
             },
             VolumeCause::HomeGone { copies } => {

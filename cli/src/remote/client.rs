@@ -203,7 +203,13 @@ fn refusal(name: &str, url: &str, detail: String) -> Error {
         }
         "volume" | "network" | "mesh" => error.hint("ask an operator to run it; `shoal whoami` shows your roles"),
         "compose" => error.hint("a project deploys a compose file with `shoal stack deploy`").hint(local),
-        "container" | "ps" | "logs" | "exec" | "inspect" | "top" | "stats" => error
+        _ if matches!(name, "events" | "system events") => {
+            error.hint("for the events of a project, use `shoal mesh events`").hint(local)
+        }
+        _ if matches!(name, "stats" | "container stats") => {
+            error.hint("for the containers of a project, use `shoal service stats`").hint(local)
+        }
+        "container" | "ps" | "logs" | "exec" | "inspect" | "top" => error
             .hint("for the containers of a project, use `shoal service ps`, `service logs` or `service exec`")
             .hint(local),
         _ => error.hint(local),

@@ -192,6 +192,8 @@ impl Team {
 
 fn refusals(team: &Team) {
     team.refused("ps", "shoal service ps");
+    team.refused("events", "shoal mesh events");
+    team.refused("stats --no-stream", "shoal service stats");
     team.refused("volume prune -f", "you may not run `shoal volume prune`");
     team.refused("route add www.example.com --service test_web:80", "--name test-www");
     let error = team.with_token("wrong", "ps").run().expect_failure().stderr;

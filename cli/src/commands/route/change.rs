@@ -36,7 +36,7 @@ pub(crate) fn add(client: &Client, Add { dry_run, flags }: Add) -> Result<(), Er
     let route = flags.into_route()?;
     let request = request::HttpRoutePut { name: route_name(&route.name), create: false, dry_run, body: route };
     let RouteChange { route, created, durability: _, warnings } = client.call(&request).map_err(|error| {
-        let hint = if error.status() == Some(403) { name_hint(client, &request.name) } else { None };
+        let hint = if error.status() == Some(403) { name_hint(client, &request.name, &request.body) } else { None };
         Error::from(error).maybe_hint(hint)
     })?;
     if dry_run {
@@ -58,9 +58,12 @@ pub(crate) fn add(client: &Client, Add { dry_run, flags }: Add) -> Result<(), Er
 }
 
 /// Advises `--name` to a developer whose projects do not own the route's `name`.
-fn name_hint(client: &Client, name: &str) -> Option<String> {
+fn name_hint(client: &Client, name: &str, route: &routes::Route) -> Option<String> {
     let rights = client.call(&request::Session).ok()?.rights;
-    let (project, _) = rights.projects.iter().find(|(_, role)| **role >= ProjectRole::Developer)?;
+    // A route can lead only to the services of its own project.
+    let of_target = route.targets.iter().find_map(|target| rights.project_of(&target.endpoint.service));
+    let writable = rights.projects.iter().filter(|(_, role)| **role >= ProjectRole::Developer);
+    let project = writable.map(|(project, _)| project.as_str()).min_by_key(|project| Some(*project) != of_target)?;
     let is_own = rights.allows(ProjectRole::Developer, name);
     (!is_own).then(|| format!("give the route a name of your project, such as --name {project}-www"))
 }

@@ -83,7 +83,7 @@ pub(super) fn node_of(client: &Client, Place { node, volume }: &Place) -> Result
     if let Some(node) = view.silent.keys().next() {
         let reason = format!("{node} does not answer, and may have a volume of this name");
         return Err(Error::new(format!("failed to choose the node for volume {volume}: {reason}"))
-            .hint(format!("name a node that answers, as NODE:{volume}")));
+            .hint(format!("wait until {node} is back; if another node has the volume, give it as NODE:{volume}")));
     }
     match view.volumes.as_slice() {
         [] => Ok(None),

@@ -45,8 +45,16 @@ fn refused(kind: &str, name: &str) -> impl Fn(Refusal) -> Problem + use<> {
     move |refusal| Problem::forbidden(format!("{subject}: {refusal}"))
 }
 
-fn needs_operator(name: &str) -> impl Fn(Refusal) -> Problem + '_ {
-    move |refusal| Problem::forbidden(format!("this needs an operator, because {name} is not confined ({refusal})"))
+fn needs_operator(project: &str, spec: &ServiceSpec) -> impl Fn(Refusal) -> Problem + use<> {
+    let name = spec.name.clone();
+    let advice = if spec.project().is_some() {
+        String::new()
+    } else {
+        format!("; an operator can confine a spec that meets the rules: shoal project adopt {project} --service {name}")
+    };
+    move |refusal| {
+        Problem::forbidden(format!("this needs an operator, because {name} is not confined ({refusal}){advice}"))
+    }
 }
 
 /// Marks and checks a spec that replaces `before`.
@@ -77,7 +85,7 @@ pub(super) async fn admit_service(
 
 fn check_reach(project: &str, spec: &ServiceSpec, before: Option<&ServiceSpec>) -> Result<(), Problem> {
     if let Some(before) = before {
-        confinement::check_service(project, before).map_err(needs_operator(&spec.name))?;
+        confinement::check_service(project, before).map_err(needs_operator(project, before))?;
     }
     confinement::check_service(project, spec).map_err(refused("service", &spec.name))
 }
@@ -159,7 +167,7 @@ pub(super) async fn check_rollback(
     for spec in earlier {
         let before = spec_of(deployed, &spec.name);
         before.into_iter().chain([spec]).try_for_each(|spec| owner::check_current(context, spec))?;
-        confinement::check_replica(project, spec).map_err(needs_operator(&spec.name))?;
+        confinement::check_replica(project, spec).map_err(needs_operator(project, spec))?;
         check_reach(project, spec, before)?;
         allowance.check_service(spec, before).map_err(refused("service", &spec.name))?;
         check_new_mounts(context, spec, before).await?;
@@ -191,7 +199,7 @@ fn spec_of<'a>(rows: &'a [ServiceRow], name: &str) -> Option<&'a ServiceSpec> {
 /// Fails unless the caller may run a command with the template of `spec`, or give up its volumes.
 pub(super) fn check_confined(call: &Call, spec: &ServiceSpec) -> Result<(), Problem> {
     let Some(project) = call.project_for(&spec.name)? else { return Ok(()) };
-    confinement::check_service(project, spec).map_err(needs_operator(&spec.name))
+    confinement::check_service(project, spec).map_err(needs_operator(project, spec))
 }
 
 /// Fails if a developer would end the standby copies or backups of a service that is not confined,
@@ -251,7 +259,7 @@ pub(super) async fn check_exec(context: &Context, call: &Call, id: &str) -> Resu
     let spec = context.query(query).await?.ok_or_else(unknown)?;
     let Some(project) = call.project_for(&spec.name)? else { return Ok(()) };
     owner::check_current(context, &spec)?;
-    confinement::check_replica(project, &spec).map_err(needs_operator(&spec.name))
+    confinement::check_replica(project, &spec).map_err(needs_operator(project, &spec))
 }
 
 /// Fails if a member would read the logs of a service that has outlasted an earlier project.

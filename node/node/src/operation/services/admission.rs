@@ -234,7 +234,7 @@ pub(super) async fn check_constraints(context: &Context, service: &Service) -> R
         let home = core.name_of(row.moving_to.as_ref().unwrap_or(&row.node));
         Some(format!(
             "the constraint {constraint} excludes node {home}, which has the volume {} of service {}; move the data first \
-             (`shoal node drain --move-volumes {home}`). Nothing was changed",
+             (as an operator: `shoal node drain --move-volumes {home}`). Nothing was changed",
             row.volume, service.spec.name
         ))
     };
