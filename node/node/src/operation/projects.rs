@@ -8,7 +8,7 @@ mod withdrawal;
 use super::context::{Call, Context, FleetOperation, Operation};
 use super::users::{change, change_one, current, refused};
 use crate::fleet::Fleet;
-use access::directory::{Directory, Limits, Project, ROBOT_LIFETIME_MS, ROBOT_PREFIX, Refusal, Write};
+use access::directory::{Directory, Limits, Project, ROBOT_LIFETIME_MS, ROBOT_PREFIX, Refusal, Write, covers_host};
 use client::permission::role_name;
 use client::view::{
     CreatedProject, Done, IssuedToken, NewProject, NewRobot, ProjectLimits, ProjectSettings, ProjectView, RobotView,
@@ -16,6 +16,8 @@ use client::view::{
 use client::{Problem, request};
 use identity::now_ms;
 use objects::Objects;
+use routes::Route;
+use routes::route::Source;
 use std::sync::Arc;
 
 /// Number of objects that an error names.
@@ -94,6 +96,9 @@ impl Operation for request::ProjectCreate {
         };
         objects.warnings.extend(context.query(query).await?);
         objects.warnings.extend(context.edge.state().iter().flat_map(|state| state.plan.narrowed_by_new_project()));
+        if let Some(state) = context.edge.state() {
+            objects.warnings.extend(state.plan.routes.iter().filter_map(|route| host_warning(&self.body, route)));
+        }
         let adoptions = if self.dry_run { Vec::new() } else { objects.adoptions.clone() };
         let mut created = create(&context.fleet, call, self, objects).await?;
         for adoption in adoptions {
@@ -114,6 +119,24 @@ impl FleetOperation for request::ProjectCreate {
         }
         Ok(created)
     }
+}
+
+/// Returns a warning if a new project gets `route` without one of the route's hosts.
+fn host_warning(project: &NewProject, route: &Route) -> Option<String> {
+    let NewProject { name, hosts, .. } = project;
+    let owner = match &route.source {
+        Source::Command => &route.name,
+        Source::Compose(owner) | Source::Traefik(owner) => owner,
+    };
+    if !access::rights::owns(name, owner) {
+        return None;
+    }
+    let host = route.rule.hosts().into_iter().find(|host| !hosts.iter().any(|own| covers_host(own, host)))?;
+    Some(format!(
+        "members cannot change route {}, because {host} is not a host name of project {name}; add it to the list of \
+         `shoal project update {name} --domains`",
+        route.name
+    ))
 }
 
 fn not_adopted(problem: Problem) -> String {
