@@ -11,6 +11,7 @@ use client::view::{CheckStep, PathCheck};
 use client::{Problem, request};
 use container::overlay::directory::Target;
 use container::overlay::{Egress, NETWORK};
+use container::{ExtraHost, Setting};
 use network::dns::{self, kind};
 use p2p::mesh::{Handler, Refusal};
 use scheduler::condition::one_line;
@@ -55,7 +56,11 @@ impl Check {
     async fn run_here(&self, context: &Context) -> Result<PathCheck, Problem> {
         let mut report = Report::default();
         report.pass("sender", self.sender.description.clone());
-        report.follow(context, &self.sender, &self.to, self.port).await?;
+        let listed = self.sender.extra_host.map(|address| address.to_string());
+        if let Some(address) = &listed {
+            report.pass("hosts", format!("{} is {address} in the sender's /etc/hosts", self.to));
+        }
+        report.follow(context, &self.sender, listed.as_ref().unwrap_or(&self.to), self.port).await?;
         Ok(report.0)
     }
 }
@@ -74,6 +79,9 @@ struct Sender {
     project_id: Option<String>,
     /// True if the report may name only the networks of that project.
     is_for_member: bool,
+    /// The receiver's address among the extra hosts of the sender, which take precedence over DNS.
+    #[serde(default)]
+    extra_host: Option<IpAddr>,
 }
 
 impl Sender {
@@ -102,9 +110,21 @@ impl Owner {
     }
 }
 
+fn extra_host(hosts: &[Setting<ExtraHost>], name: &str) -> Option<IpAddr> {
+    let entry = hosts.iter().filter_map(Setting::value).find(|host| host.name.eq_ignore_ascii_case(name))?;
+    entry.address.as_ref()?.value().copied()
+}
+
 /// Finds a running container of `name` on a live node, preferably on `me`. With `project_id`, only
 /// the confined replicas of that project count.
-fn find_sender(core: &Core, members: &[Member], name: &str, me: &NodeId, project_id: Option<&str>) -> Option<Sender> {
+fn find_sender(
+    core: &Core,
+    members: &[Member],
+    name: &str,
+    to: &str,
+    me: &NodeId,
+    project_id: Option<&str>,
+) -> Option<Sender> {
     let is_for_member = project_id.is_some();
     let describe = |name: &str, node: &NodeId| format!("{name} on {}", core.name_of(node));
     let replicas = core.instances().filter(|row| row.phase == Phase::Running).filter_map(|row| {
@@ -135,6 +155,7 @@ fn find_sender(core: &Core, members: &[Member], name: &str, me: &NodeId, project
             project,
             project_id: running.unwrap_or(spec).project_id().map(str::to_owned),
             is_for_member,
+            extra_host: extra_host(&running.unwrap_or(spec).template.container.hosts, to),
         })
     });
     let named = members.iter().filter(|own| !is_for_member && own.row.name == name);
@@ -147,6 +168,7 @@ fn find_sender(core: &Core, members: &[Member], name: &str, me: &NodeId, project
         project: None,
         project_id: None,
         is_for_member,
+        extra_host: None,
     });
     let is_alive =
         |sender: &Sender| core.nodes().any(|node| node.id == sender.node && node.liveness == NodeLiveness::Alive);
@@ -170,8 +192,9 @@ impl Operation for request::NetworkCheck {
         let port = self.port.map(parse).transpose()?;
         let members = rows::members(&context.mesh).await?;
         let from = self.from.clone();
+        let to = self.to.clone();
         let me = NodeId::new(context.id());
-        let sender = context.query(move |core, _| find_sender(core, &members, &from, &me, id.as_deref())).await?;
+        let sender = context.query(move |core, _| find_sender(core, &members, &from, &to, &me, id.as_deref())).await?;
         let mut report = Report::default();
         let Some(sender) = sender else {
             let finding = format!("no running replica or container on an overlay network is called {}", self.from);
@@ -180,7 +203,7 @@ impl Operation for request::NetworkCheck {
             } else {
                 "`shoal service ls` and `shoal service ps SERVICE` list the names"
             };
-            report.fail("sender", finding, remedy);
+            report.fail("sender", finding, &format!("a job can be the sender only while it runs; {remedy}"));
             return Ok(report.0);
         };
         let party = crate::party::party(&call.rights).name();
@@ -314,7 +337,12 @@ impl Report {
                 _ => self.fail(
                     "name",
                     format!("no service or running container is known as {to}"),
-                    "`shoal service ls` lists the names; for a machine outside the mesh, give its address",
+                    if sender.is_for_member {
+                        "only the names on the networks of the sender's project are known; for a service of another \
+                         project, use its route or published port; for a machine outside the mesh, give its address"
+                    } else {
+                        "`shoal service ls` lists the names; for a machine outside the mesh, give its address"
+                    },
                 ),
             }
             return to.parse().ok();
@@ -445,6 +473,13 @@ mod tests {
         egress.allowed.entry("test".to_owned()).or_default().insert("10.1.0.0/16".parse().unwrap());
         let targets = ["9.9.9.9:53", "10.1.0.2:22", "10.1.0.1:22", "10.2.0.1:22"];
         assert_eq!(targets.map(|to| is_filtered(&egress, "test", to.parse().unwrap())), [false, false, true, true]);
+    }
+
+    #[test]
+    fn a_receiver_can_be_an_extra_host() {
+        let hosts: [Setting<ExtraHost>; 1] = [Setting::from("Legacy:10.1.0.2")];
+        assert_eq!(extra_host(&hosts, "legacy"), Some(IpAddr::V4(Ipv4Addr::new(10, 1, 0, 2))));
+        assert_eq!(extra_host(&hosts, "db"), None);
     }
 
     #[test]
