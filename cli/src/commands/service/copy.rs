@@ -8,6 +8,7 @@ use crate::commands::connection::direct_client;
 use crate::commands::container::copy::{CpArgs, End};
 use crate::commands::{Global, container};
 use crate::error::Error;
+use crate::output::document::warn;
 use client::{Client, request};
 use engine::{CopyOptions, StagedCopy, TargetKind};
 use image::layer::tar;
@@ -73,6 +74,12 @@ struct Replica<'a> {
 impl<'a> Replica<'a> {
     fn find(client: &'a Client, name: &str, path: &Path) -> Result<Self, Error> {
         let view = exec::find(client, name)?;
+        if name == view.instance.service {
+            let all = client.call(&request::Instances::default())?;
+            if all.iter().any(|other| other.desired && other.instance.service == name && other.name != view.name) {
+                warn(format!("{name} has several replicas, and this copy uses only {}", view.name));
+            }
+        }
         Ok(Self {
             client,
             id: view.instance.id,
@@ -141,12 +148,20 @@ impl<'a> Replica<'a> {
         mounted.extend(view.service.spec.template.container.mounts.iter().map(|mount| mount.target.as_str()));
         let in_place = has_mounted_file(io::BufReader::new(&archive), folder, &mounted);
         archive.rewind()?;
+        let files: Vec<String> = view.service.spec.template.files.iter().map(|file| file.path()).collect();
+        let read_only: Vec<&str> = files.iter().map(String::as_str).collect();
+        let hint = has_mounted_file(io::BufReader::new(&archive), folder, &read_only).then(|| {
+            "the copy would replace a config or a secret, which is read-only; deploy a new value instead".to_owned()
+        });
+        archive.rewind()?;
         let owners = if keeps_owners { "--numeric-owner" } else { "-o" };
         let folder = folder.display().to_string();
         let mut args = vec!["tar", "-x", "-p", owners, "-f", "-", "-C", folder.as_str()];
         // Other copies avoid this option, which writes through links and fails on running programs.
         args.extend(in_place.then_some("--overwrite"));
-        self.check(self.run(&args, Some(archive), &mut io::sink())?).map(|()| bytes)
+        self.check(self.run(&args, Some(archive), &mut io::sink())?)
+            .map(|()| bytes)
+            .map_err(|error| error.maybe_hint(hint))
     }
 
     fn test(&self, flag: &str) -> Result<bool, Error> {
