@@ -38,12 +38,17 @@ where
 {
     // The stream moves to the heap first, so that the future does not reserve space for it.
     let wire = Rc::new(RefCell::new(Wire::new(stream)));
-    let mut server = Server { wire, client, handler, timer: Timer::default() };
+    let mut server = Server { wire, client, handler, timer: Timer::default(), has_waited: true };
     async move {
         let mut first = true;
         while let Some(head) = server.read_head(first).await {
             first = false;
             let request = activity.open();
+            // Other connections run between pipelined requests. An empty input buffer would not
+            // rule those out, since TLS and the kernel have buffers too.
+            if !std::mem::take(&mut server.has_waited) {
+                tokio::task::yield_now().await;
+            }
             // The box keeps the future of an idle connection small. Allocating it first lets the
             // compiler build the future in place, where `Box::pin` copies it.
             let next = Box::into_pin(Box::write(Box::new_uninit(), server.answer(head))).await;
@@ -64,6 +69,8 @@ struct Server<S, H> {
     client: Rc<Client>,
     handler: Rc<H>,
     timer: Timer,
+    /// False if the next head has arrived without a wait since the last response.
+    has_waited: bool,
 }
 
 /// The step after a response.
@@ -119,6 +126,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + 'static, H: Handler> Server<S, H> {
                     Poll::Pending => break,
                 }
             }
+            self.has_waited = true;
             let timeouts = self.handler.timeouts();
             let limit = if begun { timeouts.header } else { timeouts.keep_alive };
             ready!(self.timer.poll(cx, *since.get_or_insert_with(Instant::now), limit));
