@@ -9,6 +9,8 @@ use text::regex::Cost;
 const STEPS_MAX: usize = 8 << 20;
 /// The steps of a cheap request: about as long as a TLS handshake, which anybody can ask for.
 const TRIAL_STEPS_MAX: usize = 100_000;
+/// The steps of a shortened trial: about as long as forwarding a request.
+pub const SHORT_TRIAL_STEPS_MAX: usize = 5_000;
 /// The largest expression. It can still read 500 bytes within [`STEPS_MAX`].
 const SIZE_MAX: usize = 16 << 10;
 /// The longest result of a replacement. No request can have a longer URL.
@@ -24,6 +26,7 @@ const OUTER_STATES: usize = 4;
 pub struct Work {
     spent: Cell<usize>,
     is_trial: Cell<bool>,
+    is_short: Cell<bool>,
     is_exhausted: Cell<bool>,
 }
 
@@ -40,6 +43,11 @@ impl Work {
         self.is_trial.get()
     }
 
+    /// Lowers the budget of a trial to [`SHORT_TRIAL_STEPS_MAX`].
+    pub fn shorten(&self) {
+        self.is_short.set(true);
+    }
+
     /// Gives an exhausted trial the full budget, and then returns true. The caller must repeat the
     /// tests that were refused.
     #[must_use]
@@ -50,7 +58,11 @@ impl Work {
     /// Returns true if the request may take `steps` more.
     #[inline]
     pub fn spend(&self, steps: usize) -> bool {
-        let max = if self.is_trial() { TRIAL_STEPS_MAX } else { STEPS_MAX };
+        let max = match (self.is_trial(), self.is_short.get()) {
+            (true, true) => SHORT_TRIAL_STEPS_MAX,
+            (true, false) => TRIAL_STEPS_MAX,
+            (false, _) => STEPS_MAX,
+        };
         match self.spent().saturating_add(steps) {
             total if total <= max && !self.is_exhausted() => self.spent.set(total),
             _ => self.exhaust(),

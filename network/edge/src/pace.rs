@@ -1,9 +1,10 @@
-//! Keeps the costly rules and middlewares of one party to a quarter of a worker's time.
+//! Limits the time that the rules and middlewares of one party take on a worker.
 //!
-//! Only a request that exhausts a [`Work::trial`] reads the clock or waits. Neither the load of the
-//! machine nor the long URLs of another client can therefore pause a cheap request.
+//! Only a request that exhausts a [`Work::trial`] waits. Such requests get a quarter of the time.
+//! Slow trials get another quarter, and beyond that the party's trials are shortened. The two sums
+//! are separate, so that a few long URLs do not pause the cheap requests of other clients.
 
-use routes::expression::Work;
+use routes::expression::{SHORT_TRIAL_STEPS_MAX, Work};
 use serve::limiter::Party;
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -11,8 +12,12 @@ use std::rc::Rc;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-/// Shorter work causes no pause. A TLS handshake, which anybody can ask for, takes as long.
-const FREE: Duration = Duration::from_micros(250);
+/// Shorter work is not counted. Steps are an upper bound, and ordinary routes stay far below it.
+const FREE: Duration = Duration::from_micros(50);
+/// Shorter pauses add up before a request waits, because a timer counts whole milliseconds.
+const PAUSE_MIN: Duration = Duration::from_millis(4);
+/// The pause that trials can owe before they are shortened. It allows a burst of 10 ms.
+const TRIAL_DEBT_MAX: Duration = Duration::from_millis(30);
 /// The most time that counts for one step. The thread may have waited for a CPU meanwhile.
 const STEP_MAX: Duration = Duration::from_nanos(25);
 /// A pause is this many times as long as the work before it.
@@ -28,7 +33,15 @@ pub(crate) struct Pace(RefCell<Vec<Rc<Pause>>>);
 struct Pause {
     party: Party,
     until: Cell<Instant>,
+    /// The end of the pause that the trials owe. No request waits for it.
+    trials_until: Cell<Instant>,
     queue: tokio::sync::Mutex<()>,
+}
+
+impl Pause {
+    fn shortens_trials(&self, now: Instant) -> bool {
+        self.trials_until.get() > now + TRIAL_DEBT_MAX
+    }
 }
 
 impl Pace {
@@ -41,26 +54,56 @@ impl Pace {
         let Some(pause) = self.pause_of(party) else { return Some(()) };
         (Rc::strong_count(&pause) <= WAITING_MAX).then_some(())?;
         let _first = pause.queue.lock().await;
-        while pause.until.get() > Instant::now() {
+        while pause.until.get() > Instant::now() + PAUSE_MIN {
             tokio::time::sleep_until(pause.until.get().into()).await;
         }
         Some(())
     }
 
-    /// Pauses a party if the `steps` that it took since `start` were costly.
-    fn charge(&self, start: Instant, steps: usize, party: &Party) {
-        let ceiling = STEP_MAX * u32::try_from(steps).unwrap_or(u32::MAX);
-        if ceiling <= FREE || start.elapsed() <= FREE {
-            return;
+    /// Adds `time` of work, which has just ended, to one of the sums of `party`.
+    fn charge(&self, time: Duration, is_trial: bool, party: &Party) {
+        let start = Instant::now() - time;
+        self.0
+            .borrow_mut()
+            .retain(|pause| Rc::strong_count(pause) > 1 || pause.until.get().max(pause.trials_until.get()) > start);
+        let pause = self.pause_of(party).unwrap_or_else(|| {
+            let pause = Rc::new(Pause {
+                party: party.clone(),
+                until: start.into(),
+                trials_until: start.into(),
+                queue: ().into(),
+            });
+            self.0.borrow_mut().push(pause.clone());
+            pause
+        });
+        let until = if is_trial { &pause.trials_until } else { &pause.until };
+        until.set(until.get().max(start) + time * (1 + PAUSE_FACTOR));
+    }
+
+    /// Runs `step` on `subject` at once, and charges the `work` that it spends. Ordinary traffic
+    /// does not call `party`.
+    pub(crate) fn measure<S, T>(
+        &self,
+        work: &Work,
+        subject: &mut S,
+        party: impl Fn(&S) -> Party,
+        step: impl FnOnce(&mut S) -> T,
+    ) -> T {
+        let start = Instant::now();
+        let before = work.spent();
+        let is_trial = work.is_trial();
+        if self.0.borrow().iter().any(|pause| pause.shortens_trials(start) && pause.party == party(subject)) {
+            work.shorten();
         }
-        self.0.borrow_mut().retain(|pause| Rc::strong_count(pause) > 1 || pause.until.get() > start);
-        let until = Instant::now() + start.elapsed().min(ceiling) * PAUSE_FACTOR;
-        match self.pause_of(party) {
-            Some(pause) => pause.until.set(until.max(pause.until.get())),
-            None => {
-                self.0.borrow_mut().push(Rc::new(Pause { party: party.clone(), until: until.into(), queue: ().into() }))
+        let value = step(subject);
+        let steps = work.spent() - before;
+        if steps > SHORT_TRIAL_STEPS_MAX {
+            let time = start.elapsed().min(STEP_MAX * u32::try_from(steps).unwrap_or(u32::MAX));
+            if time > FREE {
+                self.charge(time, is_trial, &party(subject));
             }
         }
+        value
     }
 
     /// Runs `task`, which spends `work`. After the trial, each poll waits for its turn, because a
@@ -68,17 +111,13 @@ impl Pace {
     pub(crate) async fn run<T>(&self, party: &Party, work: &Work, task: impl Future<Output = T>) -> Option<T> {
         let mut task = std::pin::pin!(task);
         loop {
-            let start = if work.is_trial() {
-                None
-            } else {
+            if !work.is_trial() {
                 self.turn(party).await?;
-                Some(Instant::now())
-            };
-            let before = work.spent();
-            let outcome = poll_fn(|context| Poll::Ready(task.as_mut().poll(context))).await;
-            if let Some(start) = start {
-                self.charge(start, work.spent() - before, party);
             }
+            let outcome = poll_fn(|context| {
+                Poll::Ready(self.measure(work, &mut task, |_| party.clone(), |task| task.as_mut().poll(context)))
+            })
+            .await;
             if let Poll::Ready(value) = outcome {
                 return Some(value);
             }
@@ -103,24 +142,54 @@ pub(crate) async fn must_repeat(work: &Work) -> bool {
 mod tests {
     use super::*;
 
+    /// Returns true if a trial may take `steps`. It then computes for `time`.
+    fn try_steps(pace: &Pace, party: &Party, steps: usize, time: Duration) -> bool {
+        let work = Work::trial();
+        let step = |_: &mut ()| {
+            let is_allowed = work.spend(steps);
+            let start = Instant::now();
+            while is_allowed && start.elapsed() < time {
+                std::hint::spin_loop();
+            }
+            is_allowed
+        };
+        pace.measure(&work, &mut (), |_| party.clone(), step)
+    }
+
+    #[test]
+    fn slow_trials_add_up_and_shorten_only_those_of_their_party() {
+        let [slow, other] = ["a", "b"].map(|name| Party::Project(name.to_owned()));
+        let pace = Pace::default();
+        assert!(try_steps(&pace, &slow, 90_000, 2 * FREE));
+        let pause = pace.pause_of(&slow).unwrap();
+        assert!(pause.trials_until.get() > pause.until.get());
+        for _ in 0..20_000 {
+            pace.charge(Duration::from_millis(1), true, &slow);
+            pace.charge(Duration::from_millis(1), false, &other);
+        }
+        assert!(!try_steps(&pace, &slow, 90_000, Duration::ZERO));
+        assert!(try_steps(&pace, &slow, SHORT_TRIAL_STEPS_MAX, Duration::ZERO));
+        assert!(try_steps(&pace, &other, 90_000, Duration::ZERO));
+    }
+
     #[tokio::test]
     async fn only_the_party_with_costly_work_waits() {
         let [costly, cheap] = ["a", "b"].map(|name| Party::Project(name.to_owned()));
         let pace = Pace::default();
         let now = Instant::now();
         let time = Duration::from_millis(5);
-        pace.charge(now - time, 1_000_000, &costly);
-        pace.charge(now - time, 100, &cheap);
+        pace.charge(time, false, &costly);
+        assert!(try_steps(&pace, &cheap, 100, 2 * FREE));
         assert!(pace.pause_of(&cheap).is_none());
         assert_eq!(pace.run(&costly, &Work::default(), tokio::task::yield_now()).await, Some(()));
-        assert!(now.elapsed() >= time * PAUSE_FACTOR);
+        assert!(now.elapsed() + PAUSE_MIN >= time * PAUSE_FACTOR);
     }
 
     #[tokio::test]
     async fn a_full_queue_refuses_only_costly_requests() {
         let party = Party::Project("a".to_owned());
         let pace = Pace::default();
-        pace.charge(Instant::now() - 2 * FREE, 1_000_000, &party);
+        pace.charge(2 * FREE, false, &party);
         let _waiting = vec![pace.pause_of(&party); WAITING_MAX];
         for (steps, expected) in [(90_000, Some(false)), (110_000, None)] {
             let work = Work::trial();

@@ -63,15 +63,17 @@ impl Proxy {
     }
 
     /// Returns the party whose rules the request is matched against.
-    fn party_of(&self, request: &Request) -> Option<Party> {
+    fn party_of(&self, request: &Request) -> Party {
         let config = self.config.borrow();
-        let position = config.table.first_for(&routing::host_name(&request.head))?;
-        config.routes.get(position).map(|active| active.party.clone())
+        let position = config.table.first_for(&routing::host_name(&request.head));
+        position
+            .and_then(|position| config.routes.get(position))
+            .map_or(Party::Operators, |active| active.party.clone())
     }
 
     /// Finds the route for a request that has exhausted its trial.
     async fn decide_in_turn(&self, request: &mut Request, origin: &Origin) -> Verdict {
-        let party = self.party_of(request).unwrap_or(Party::Operators);
+        let party = self.party_of(request);
         let work = Work::default();
         let task = async { routing::decide(&self.config(), request, origin, &work) };
         let verdict = self.pace.run(&party, &work, task).await;
@@ -99,7 +101,12 @@ impl Proxy {
     async fn admit(&self, request: &mut Request) -> (Origin, Box<Record>, Verdict) {
         let (origin, mut record, mut is_early) = self.begin(request);
         let work = Work::trial();
-        let mut verdict = routing::decide(&self.config.borrow(), request, &origin, &work);
+        let mut verdict = self.pace.measure(
+            &work,
+            request,
+            |request| self.party_of(request),
+            |request| routing::decide(&self.config.borrow(), request, &origin, &work),
+        );
         if work.is_exhausted() {
             // A rule that arrives during the wait may test these headers.
             if !std::mem::replace(&mut is_early, true) {
