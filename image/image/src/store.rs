@@ -30,6 +30,7 @@ pub mod names;
 mod overlay;
 mod partial;
 pub(crate) mod record;
+pub mod reserve;
 pub mod rootfs;
 pub(crate) mod sending;
 mod spare;
@@ -68,6 +69,8 @@ pub struct Store {
     lease: Arc<Mutex<Option<Lease>>>,
     /// Digests that need no lease, because a record in `uses/` protects them.
     used: Arc<[Digest]>,
+    /// See [`Store::keeping_reserve`].
+    keeps_reserve: bool,
 }
 
 #[derive(Debug)]
@@ -123,6 +126,7 @@ impl Store {
             inner: Arc::new(Inner { layout, recent: Mutex::default() }),
             lease: Arc::default(),
             used: Arc::default(),
+            keeps_reserve: false,
         })
     }
 
@@ -131,7 +135,7 @@ impl Store {
     /// such handle per operation, so that it does not protect blobs forever.
     #[must_use]
     pub fn leased(&self) -> Self {
-        Self { inner: Arc::clone(&self.inner), lease: Arc::default(), used: Arc::default() }
+        Self { lease: Arc::default(), used: Arc::default(), ..self.clone() }
     }
 
     /// Returns a clone that does not add `used` to the lease. The caller must have protected these

@@ -41,7 +41,7 @@ const EVICTION_CANDIDATES_MAX: usize = 64;
 /// An upload of at least this size has its disk space allocated in steps of this size. The file
 /// system then need not account for each block as it is written, which saves a third of a write's
 /// CPU time on ext4. A client can hold at most twice the space that it has filled.
-const ALLOCATION_BYTES: u64 = 8 << 20;
+pub(crate) const ALLOCATION_BYTES: u64 = 8 << 20;
 /// Maximum size of one write. The page cache takes contiguous memory of about that size. Larger
 /// writes would save 0.15 s per GB, but they use up the large free blocks. A virtual machine may
 /// have returned those to its host, and getting them back costs up to 2.5 s per GB.

@@ -18,8 +18,12 @@ const DRAFTS: &str = "tmp";
 /// file systems keep locks to one host.
 const DRAFT_KEPT: Duration = Duration::from_secs(600);
 /// Packs leave a twentieth of the file system free, but at most this much. A full target can then
-/// still be locked and pruned, and a node that stores backups keeps space for itself.
+/// still be locked and pruned.
 const RESERVE_BYTES_MAX: u64 = 1 << 30;
+/// The folder of a node's own store. Projects write to it, so packs leave the node's whole reserve.
+const NODE_STORE: &str = "backup-store";
+/// A node's reserve is a tenth of the disk, but at most this much.
+const NODE_RESERVE_BYTES_MAX: u64 = 8 << 30;
 /// Files move in pieces of this size, each of which proves that a slow disk is alive.
 const PIECE_BYTES: usize = 2 << 20;
 
@@ -65,7 +69,9 @@ impl Directory {
 
     fn check_space(&self, bytes: usize) -> io::Result<()> {
         let space = rustix::fs::statvfs(&self.root)?;
-        let reserve = (space.f_blocks.saturating_mul(space.f_frsize) / 20).min(RESERVE_BYTES_MAX);
+        let (share, max) =
+            if self.root.ends_with(NODE_STORE) { (10, NODE_RESERVE_BYTES_MAX) } else { (20, RESERVE_BYTES_MAX) };
+        let reserve = (space.f_blocks.saturating_mul(space.f_frsize) / share).min(max);
         // Some FUSE file systems report no size.
         if space.f_blocks > 0 && space.f_bavail.saturating_mul(space.f_frsize) < reserve + bytes as u64 {
             return Err(io::Error::from_raw_os_error(libc::ENOSPC));

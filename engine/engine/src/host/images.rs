@@ -1,6 +1,7 @@
 //! Image commands that the command line and the Docker API share: list, tag, remove, prune, load,
 //! save and import. Each command records its events.
 
+mod evictable;
 mod filter;
 mod metadata;
 mod protected;

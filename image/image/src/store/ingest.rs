@@ -31,6 +31,7 @@ pub struct Ingest {
 
 impl Ingest {
     pub(crate) fn start(store: &Store, expected: Option<Digest>, size: Option<u64>) -> Result<Self, StoreError> {
+        store.check_reserve(size.unwrap_or(0))?;
         if let Some(digest) = &expected {
             store.hold(digest)?;
         }
@@ -75,6 +76,7 @@ impl Write for Ingest {
                 format!("more than the expected {} bytes arrived", self.size.unwrap_or(0)),
             ));
         }
+        self.store.check_reserve(bytes.len() as u64).map_err(io::Error::other)?;
         self.file.write_all(bytes)?;
         if total / WRITEBACK_BYTES > self.written / WRITEBACK_BYTES {
             kernel::descriptor::start_writeback(self.file.as_fd());

@@ -17,7 +17,7 @@ use crate::layer::tar::Reader;
 use crate::layer::{LayerError, RootEntry, TarError};
 use crate::progress::{Event, Progress};
 use crate::store::record::read_record;
-use crate::store::{BlobReader, Store, StoreError, TemporaryDir, layout};
+use crate::store::{BlobReader, Store, StoreError, TemporaryDir, layout, reserve};
 use crate::sys;
 use kernel::boot;
 use kernel::file::{self, Unsynced};
@@ -287,6 +287,8 @@ impl Store {
         path: &Path,
         meta: LayerMeta,
     ) -> Result<LayerOnDisk, StoreError> {
+        // The index and the last files are written after the last read.
+        self.check_reserve(0)?;
         let mut meta = meta;
         if meta.form == Form::Tree || (meta.form == Form::Index && meta.below.needs.is_none()) {
             // Record the current boot id instead of doing a slow fsync. If the host reboots before
@@ -339,6 +341,7 @@ impl Store {
 
     /// Stores the layer that was just indexed in `indexed` as a directory instead.
     fn unpack_small(&self, diff_id: &Digest, indexed: &Path, plain: u64) -> Result<LayerOnDisk, StoreError> {
+        self.check_reserve(plain)?;
         self.make_once(diff_id, Form::Directory, |path| {
             let temporary = self.temporary_dir("layer")?;
             let tar = indexed.join("tar");
@@ -403,6 +406,7 @@ impl Store {
         let mut plain = self.plain_layer(blob, diff_id, progress)?;
         let worked = work(&mut plain);
         if let Some(max) = plain.exceeded {
+            reserve::count_refusal();
             return Err(failed(LayerError::Bomb { max, packed: blob.size }));
         }
         match worked {
@@ -438,7 +442,7 @@ impl Store {
         let max = PLAIN_BYTES_MAX.min(available).min(ratio);
         let is_verified = compression == Compression::None && blob.digest == *diff_id;
         let hasher = (!is_verified).then(|| Hasher::new(diff_id.algorithm()));
-        Ok(Plain { stream, hasher, read: 0, max, exceeded: None })
+        Ok(Plain { store: self.clone(), stream, hasher, read: 0, max, exceeded: None })
     }
 }
 
@@ -516,6 +520,7 @@ impl Read for Packed<'_> {
 
 /// A reader of an uncompressed layer that hashes the data and enforces a size limit.
 pub(crate) struct Plain<'a> {
+    store: Store,
     stream: Box<dyn Read + Send + 'a>,
     /// Hashes the decompressed data. `None` if the blob is not compressed, because its digest was
     /// already verified when it entered the store.
@@ -541,6 +546,8 @@ impl Read for Plain<'_> {
             self.exceeded = Some(self.max);
             return Err(io::Error::new(io::ErrorKind::FileTooLarge, "the uncompressed layer exceeds the size limit"));
         }
+        // Other writers share the disk, and a few bytes of a tar can take many blocks and inodes.
+        self.store.check_reserve(read as u64).map_err(io::Error::other)?;
         if let Some(hasher) = &mut self.hasher {
             hasher.update(&buffer[..read]);
         }

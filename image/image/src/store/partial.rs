@@ -93,6 +93,7 @@ impl Store {
         if let Some(found) = self.present(digest, size)? {
             return Ok(found);
         }
+        self.check_reserve(0)?;
         let file = loop {
             let file = crate::store::layout::open_lock(&path)?;
             match file.try_lock() {
@@ -202,6 +203,7 @@ impl Partial {
             let name = self.digest.to_string();
             return Err(StoreError::Size { name, expected: self.size, actual: end, at_least: true });
         }
+        self.store.check_reserve(bytes.len() as u64)?;
         let mut state = self.lock();
         for gap in gaps(&state.ranges, &(offset..end)) {
             let from = usize::try_from(gap.start - offset).expect("a gap lies within the bytes given");

@@ -136,6 +136,7 @@ impl Registry {
         if !target.visitor.rights.is_operator() {
             check_size(manifest)?;
         }
+        self.check_reserve(target, 0)?;
         self.refresh(repository).await?;
         self.check_children(target, manifest).await?;
         if let Some(quota) = Quota::of(target) {

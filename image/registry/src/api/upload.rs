@@ -28,6 +28,7 @@ impl Registry {
         B: Body<Data = Bytes> + Unpin,
         B::Error: std::fmt::Display,
     {
+        self.check_reserve(target, 0)?;
         let repository = target.repository;
         if let Some(digest) = value(query, "mount").and_then(|text| text.parse::<Digest>().ok())
             && let Some(size) = self.mountable(target, value(query, "from"), &digest).await?
@@ -110,6 +111,14 @@ impl Registry {
         }
     }
 
+    /// Fails if `length` more bytes of a project would take the reserve of the disk.
+    pub(super) fn check_reserve(&self, target: &Target<'_>, length: u64) -> Result<(), Refusal> {
+        if target.project.is_some() {
+            image::store::reserve::check(&self.storage.uploads(), length)?;
+        }
+        Ok(())
+    }
+
     /// Deletes an upload's data, if it still has any.
     fn end(&self, upload: &mut Upload) {
         upload.cancel();
@@ -178,7 +187,9 @@ impl Registry {
             if declared.is_some_and(|declared| length - before > declared) {
                 return Err(Refusal::new(Code::SizeInvalid, "the body is longer than its Content-Range"));
             }
-            if let Some(Err(refusal)) = quota.as_ref().map(|quota| self.admit_bytes(quota, &upload.id, length)) {
+            let over_quota = quota.as_ref().and_then(|quota| self.admit_bytes(quota, &upload.id, length).err());
+            let needed = bytes.len() as u64 + length.min(upload::ALLOCATION_BYTES);
+            if let Some(refusal) = over_quota.or_else(|| self.check_reserve(target, needed).err()) {
                 self.end(upload);
                 // A client whose connection closes while it sends never reads the answer, and
                 // tries again. So discard the rest of the body first.

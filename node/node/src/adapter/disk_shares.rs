@@ -16,10 +16,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-/// The reserve is a tenth of a disk, up to this size. Half of it lasts a fast writer for seconds.
-const RESERVE_BYTES_MAX: u64 = 8 << 30;
-/// The inodes that ext4 has for [`RESERVE_BYTES_MAX`].
-const RESERVE_INODES_MAX: u64 = 1 << 19;
 /// Interval of measurements while the free space stays equal, as growth and removals can cancel.
 const MEASURE_EVERY: Duration = Duration::from_secs(600);
 /// The interval while a reserve is in use.
@@ -202,9 +198,9 @@ fn disks(engine: &Engine) -> Vec<Disk> {
         let path = engine.roots().data.join(name);
         let folder = path.ancestors().find(|folder| folder.exists())?;
         let disk = rustix::fs::statvfs(folder).ok()?;
-        let [free, size] = [disk.f_bavail, disk.f_blocks].map(|blocks| blocks.saturating_mul(disk.f_frsize));
-        let bytes = Supply { free, reserve: RESERVE_BYTES_MAX.min(size / 10) };
-        let inodes = Supply { free: disk.f_favail, reserve: RESERVE_INODES_MAX.min(disk.f_files / 10) };
+        let [bytes, inodes] = image::store::reserve::of(&disk);
+        let bytes = Supply { free: disk.f_bavail.saturating_mul(disk.f_frsize), reserve: bytes };
+        let inodes = Supply { free: disk.f_favail, reserve: inodes };
         Some(Disk { name, device: device(folder)?, supplies: [bytes, inodes] })
     };
     let mut found: Vec<_> = ["volumes", "containers"].into_iter().filter_map(read).collect();
@@ -232,7 +228,10 @@ fn places(engine: &Engine) -> Result<BTreeMap<String, Places>, EngineError> {
     for volume in volumes.list()?.into_iter().filter(|volume| volume.options.is_empty()) {
         // An anonymous volume has no label.
         if let Some(id) = volume.labels.get(PROJECT_ID_LABEL).or_else(|| owners.get(&volume.maker)) {
-            places.entry(id.clone()).or_default().folders.push(volumes.path(&volume));
+            let content = volumes.path(&volume);
+            // An import unpacks beside the content.
+            let staging = content.with_file_name(".shoal-import");
+            places.entry(id.clone()).or_default().folders.extend([content, staging]);
         }
     }
     Ok(places)

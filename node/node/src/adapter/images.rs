@@ -6,6 +6,7 @@ use crate::block_on;
 use crate::error::{HostError, StartError};
 use crate::host::traits::{Images, MirrorRun, ReadPart};
 use crate::journal::{self, Subject};
+use ::engine::host::images::Images as HostImages;
 use container::ContainerConfig;
 use image::Store;
 use image::copy::CopyOptions;
@@ -13,6 +14,7 @@ use image::mirror::{MirrorOptions, Outcome, Outcomes, Rules};
 use image::pull::{PullError, PullOptions};
 use image::remote::Limits;
 use image::remote::config::Replica;
+use image::store::reserve;
 use kernel::sync::locked;
 use oci::{Descriptor, Digest};
 use scheduler::mirror::{FAILED_MAX, Policy, Report, chain};
@@ -100,6 +102,66 @@ fn block_on_unless<T>(unwanted: &(dyn Fn() -> bool + Sync), transfer: impl Futur
 }
 
 impl Host {
+    /// Removes the unused images of projects if [`reserve::refusals`] has grown beyond `refusals`.
+    /// Returns true if that has freed space.
+    pub(super) fn evict_images(&self, refusals: u64) -> bool {
+        if reserve::refusals() == refusals {
+            return false;
+        }
+        let freed = HostImages::open(&self.roots).and_then(|images| images.evict());
+        freed
+            .inspect_err(|error| tracing::warn!("failed to remove unused images: {error}"))
+            .is_ok_and(|bytes| bytes > 0)
+    }
+
+    /// Runs the `transfer` of an image. A project's image stays out of the disk's reserve.
+    fn store_image<E: From<HostError>>(
+        &self,
+        reference: &oci::Reference,
+        is_trusted: bool,
+        transfer: impl Fn(&Store) -> Result<Descriptor, E>,
+    ) -> Result<(), E> {
+        let images = HostImages::open(&self.roots).map_err(HostError::of)?;
+        let attempt = || {
+            let refusals = reserve::refusals();
+            let outcome = transfer(&images.store.leased().keeping_reserve(!is_trusted));
+            (outcome.is_err() && self.evict_images(refusals), outcome)
+        };
+        let (has_freed, first) = attempt();
+        let target = if has_freed { attempt().1? } else { first? };
+        if !is_trusted && !crate::images::pin::names_no_registry(&reference.to_string()) {
+            images.allow_eviction(reference, &target.digest).map_err(HostError::of)?;
+        }
+        tag_too(&images.store, reference, &target).map_err(E::from)
+    }
+
+    /// Fetches an image from peers. Unless it `is_checked`, they must prove its content.
+    fn fetch_as(
+        &self,
+        image: &str,
+        target: &str,
+        read: ReadPart<'_>,
+        is_trusted: bool,
+        is_checked: bool,
+    ) -> Result<(), HostError> {
+        let reference: oci::Reference = image.parse().map_err(HostError::of)?;
+        let target: Descriptor = serde_json::from_str(target).map_err(HostError::of)?;
+        if let Some(policy) = self.pull_options()?.policy
+            && !policy.accepts_unconditionally(&reference)
+        {
+            // This host's policy requires a signature for the image. Peers do not send signatures,
+            // so refuse the transfer; the image must come from its registry.
+            return Err(HostError::Unsigned { image: image.to_owned() });
+        }
+        self.store_image(&reference, is_trusted, |store| {
+            match is_checked {
+                true => block_on(image::peers::fetch(store, &reference, &target, read))??,
+                false => block_on(image::peers::fetch_untrusted(store, &reference, &target, read))??,
+            }
+            Ok(target.clone())
+        })
+    }
+
     /// Returns the copies of an image's repository at this node's site.
     fn replicas(&self, image: &oci::Reference) -> Vec<Replica> {
         let (site, policies) = &*locked(&self.mirrors);
@@ -173,16 +235,16 @@ impl Images for Host {
 
     fn pull(&self, image: &str, is_trusted: bool, unwanted: &(dyn Fn() -> bool + Sync)) -> Result<(), StartError> {
         let reference: oci::Reference = image.parse().map_err(HostError::of)?;
-        let store = self.engine.images().map_err(HostError::of)?;
-        let options = self.pull_options()?;
-        let pull = async |options: &PullOptions| match is_trusted {
-            true => image::pull::pull(&store, &reference, options, &image::progress::Silent).await,
-            false => image::pull::pull_untrusted(&store, &reference, options).await,
-        };
-        let record = self
-            .nearby_first(&reference, options, unwanted, pull)?
-            .map_err(|error| StartError { kind: kind_of_pull(&error), cause: HostError::of(error) })?;
-        Ok(tag_too(&store, &reference, &record.target)?)
+        self.store_image(&reference, is_trusted, |store| {
+            let pull = async |options: &PullOptions| match is_trusted {
+                true => image::pull::pull(store, &reference, options, &image::progress::Silent).await,
+                false => image::pull::pull_untrusted(store, &reference, options).await,
+            };
+            let record = self
+                .nearby_first(&reference, self.pull_options()?, unwanted, pull)?
+                .map_err(|error| StartError { kind: kind_of_pull(&error), cause: HostError::of(error) })?;
+            Ok(record.target)
+        })
     }
 
     fn holds(&self, image: &str) -> Option<String> {
@@ -213,21 +275,11 @@ impl Images for Host {
     }
 
     fn fetch(&self, image: &str, target: &str, read: ReadPart<'_>, is_trusted: bool) -> Result<(), HostError> {
-        let reference: oci::Reference = image.parse().map_err(HostError::of)?;
-        let target: Descriptor = serde_json::from_str(target).map_err(HostError::of)?;
-        if let Some(policy) = self.pull_options()?.policy
-            && !policy.accepts_unconditionally(&reference)
-        {
-            // This host's policy requires a signature for the image. Peers do not send signatures,
-            // so refuse the transfer; the image must come from its registry.
-            return Err(HostError::Unsigned { image: image.to_owned() });
-        }
-        let store = self.engine.images().map_err(HostError::of)?;
-        match is_trusted {
-            true => block_on(image::peers::fetch(&store, &reference, &target, read))??,
-            false => block_on(image::peers::fetch_untrusted(&store, &reference, &target, read))??,
-        }
-        tag_too(&store, &reference, &target)
+        self.fetch_as(image, target, read, is_trusted, is_trusted)
+    }
+
+    fn fetch_checked(&self, image: &str, target: &str, read: ReadPart<'_>, is_trusted: bool) -> Result<(), HostError> {
+        self.fetch_as(image, target, read, is_trusted, true)
     }
 
     fn use_mirrors(&self, site: &str, policies: &[Policy]) {
@@ -266,7 +318,33 @@ mod tests {
     use super::*;
     use ::engine::Roots;
     use futures::future::BoxFuture;
+    use oci::manifest::{ImageManifest, media};
     use std::ops::Range;
+
+    #[test]
+    fn only_the_unused_images_of_projects_are_evicted() {
+        let folder = tempfile::tempdir().unwrap();
+        let roots = Roots::below(folder.path());
+        let images = HostImages::open(&roots).unwrap();
+        let names = ["unused", "service", "operator"].map(|word| {
+            let store = images.store.leased();
+            let layer = store.put(media::OCI_LAYER, word.as_bytes()).unwrap();
+            let rootfs = serde_json::json!({"type": "layers", "diff_ids": [layer.digest]});
+            let config = serde_json::json!({"architecture": "amd64", "os": "linux", "rootfs": rootfs});
+            let config = store.put(media::OCI_CONFIG, config.to_string().as_bytes()).unwrap();
+            let manifest = serde_json::to_vec(&ImageManifest::new(config, vec![layer])).unwrap();
+            let target = store.put(media::OCI_MANIFEST, &manifest).unwrap();
+            let name: oci::Reference = format!("r.example/{word}:1").parse().unwrap();
+            store.tag_copy(&name, &target).unwrap();
+            if word != "operator" {
+                images.allow_eviction(&name, &target.digest).unwrap();
+            }
+            name
+        });
+        ::engine::host::images::protect(&roots, &BTreeSet::from([names[1].to_string()])).unwrap();
+        assert!(images.evict().unwrap() > 0);
+        assert_eq!(names.map(|name| images.store.image(&name).unwrap().is_some()), [false, true, true]);
+    }
 
     #[test]
     fn a_transfer_outlives_the_runtime_of_the_node() {

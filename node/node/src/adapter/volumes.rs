@@ -275,7 +275,8 @@ fn answer(engine: &Engine, talk: &mut Transfer<UnixStream>, stream: &UnixStream)
             ::engine::volume::check_name(&volume)?;
             let mut archive = temporary_file(engine)?;
             let disk = archive.try_clone()?.into();
-            let _ = io::copy(&mut ReserveGuard::new(talk.receive(), disk), &mut archive)?;
+            let _ =
+                io::copy(&mut ReserveGuard::new(talk.receive(), disk).confined(project_id.is_some()), &mut archive)?;
             archive.rewind()?;
             refuse_running()?;
             let input = Unpacked { archive, talk, at: 0, punched: 0 };

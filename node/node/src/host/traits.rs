@@ -98,6 +98,10 @@ pub trait Images: Send + Sync + 'static {
     /// the image's OCI descriptor as JSON, and `read` fetches blob data. Data received before a
     /// failure is kept for the next attempt. `is_trusted` is as in [`Self::pull`].
     fn fetch(&self, image: &str, target: &str, read: ReadPart<'_>, is_trusted: bool) -> Result<(), HostError>;
+    /// Like [`Self::fetch`], from peers that have checked the image.
+    fn fetch_checked(&self, image: &str, target: &str, read: ReadPart<'_>, is_trusted: bool) -> Result<(), HostError> {
+        self.fetch(image, target, read, is_trusted)
+    }
     /// Copies the images that a mirror policy selects from one repository to another. `unwanted` is
     /// polled during the copy and cancels it by returning true. Blobs copied by an earlier attempt
     /// are not sent again.

@@ -323,7 +323,7 @@ pub(crate) async fn fetch(
             Box::pin(async move { Ok(part.await?) })
         };
         // The peers have checked the image before they gave it this name.
-        images.fetch(&image, &target, &read, true)
+        images.fetch_checked(&image, &target, &read, is_trusted)
     });
     Ok(fetched.await?)
 }

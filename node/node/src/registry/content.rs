@@ -128,7 +128,8 @@ impl MeshRegistry {
         let registry = self.clone();
         self.handle.tasks.spawn("registry download", async move {
             let _permits = (queued, registry.transfers.acquire(&party).await);
-            let outcome = registry.transfer(Descriptor::new("", digest, size), holders).await;
+            let outcome =
+                registry.transfer(Descriptor::new("", digest, size), holders, party != Party::Operators).await;
             if let Err(error) = &outcome {
                 tracing::warn!(%digest, "failed to copy a blob of the registry: {error}");
             }
@@ -139,7 +140,7 @@ impl MeshRegistry {
         Ok(result)
     }
 
-    async fn transfer(&self, blob: Descriptor, holders: Vec<NodeId>) -> io::Result<()> {
+    async fn transfer(&self, blob: Descriptor, holders: Vec<NodeId>, keeps_reserve: bool) -> io::Result<()> {
         let disk = self.disk().await?.clone();
         let holders = Holders::new(&self.mesh, READS, holders);
         let transfer = move || {
@@ -151,7 +152,8 @@ impl MeshRegistry {
                 let part = holders.read(digest, range);
                 Box::pin(async move { Ok(part.await?) })
             };
-            crate::block_on(image::peers::fetch_one(&disk.store, &blob, &read))?
+            let store = disk.store.clone().keeping_reserve(keeps_reserve);
+            crate::block_on(image::peers::fetch_one(&store, &blob, &read))?
         };
         crate::blocking::<(), HostError>(transfer).await.map_err(io::Error::other)
     }

@@ -119,7 +119,7 @@ impl Engine {
         let record = &container.record;
         let step = || format!("create the root file system of {}", record.image);
         let failed = |error| image_error(&step(), error);
-        let store = self.images()?;
+        let store = self.images()?.keeping_reserve(container::overlay::confined_to(&record.config).is_some());
         let image = image_of_record(&store, record).map_err(failed)?;
         let label = self.labels(container)?.files;
         let (uids, gids) = self.id_mappings(container)?;

@@ -39,17 +39,27 @@ pub struct ReserveGuard<R> {
     disk: OwnedFd,
     /// The bytes that may be read before the next check.
     allowed: usize,
+    is_confined: bool,
 }
 
 impl<R> ReserveGuard<R> {
     /// `disk` is any file or directory on the disk.
     pub fn new(inner: R, disk: OwnedFd) -> Self {
-        Self { inner, disk, allowed: 0 }
+        Self { inner, disk, allowed: 0, is_confined: false }
+    }
+
+    /// Sets whether the data is a project's, which must leave a node's larger reserve.
+    #[must_use]
+    pub fn confined(self, is_confined: bool) -> Self {
+        Self { is_confined, ..self }
     }
 }
 
 impl<R: Read> Read for ReserveGuard<R> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        if self.is_confined {
+            image::store::reserve::check_disk(&rustix::fs::fstatvfs(&self.disk)?, 0)?;
+        }
         if self.allowed == 0 {
             // One byte of an archive can cost a block or an inode.
             let spare = check_reserve(&self.disk, 0)?.clamp(UNCHECKED_BYTES_MIN, UNCHECKED_BYTES_MAX);
