@@ -179,7 +179,9 @@ impl Host {
         options.config.replicas = self.replicas(&reference);
         options.config.replicas.iter_mut().for_each(|replica| replica.resolves_tags = asks_copies);
         let store = self.engine.images().map_err(HostError::of)?;
-        block_on(image::pull::resolve(&store, &reference, &options))?.map_err(HostError::of)
+        let resolve = image::pull::resolve(&store, &reference, &options);
+        let in_time = block_on(async { tokio::time::timeout(4 * RESOLVE_WITHIN, resolve).await })?;
+        in_time.map_err(HostError::of)?.map_err(HostError::of)
     }
 
     /// Runs `request` with the copies at this site as the first sources. A copy may be behind, so

@@ -10,9 +10,10 @@ use crate::host::traits::Images;
 use client::view::PinView;
 use oci::{Digest, Reference};
 use p2p::Mesh;
+use serve::limiter::{Limiter, Party};
 use service::history::RevisionOutcome;
 use service::{Ms, ServiceRow};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use thiserror::Error;
 
@@ -21,6 +22,27 @@ const REGISTRY_WITHIN: Duration = Duration::from_secs(4);
 /// The registry name that marks an image as having no registry. Such an image can be fetched only
 /// from other nodes of the mesh.
 const NO_REGISTRY: &str = "localhost";
+/// Maximum number of questions to registries on behalf of projects. Each occupies two threads.
+const LOOKUPS_MAX: usize = 24;
+
+static LOOKUPS: LazyLock<Limiter> = LazyLock::new(|| Limiter::new(LOOKUPS_MAX, 0));
+
+/// Runs a blocking `question` to a registry, within the share of `project` if there is one.
+pub(crate) async fn look_up<T: Send + 'static>(
+    project: Option<&str>,
+    question: impl FnOnce() -> Result<T, HostError> + Send + 'static,
+) -> Result<T, HostError> {
+    let permit = match project {
+        Some(project) => Some(LOOKUPS.acquire(&Party::Project(project.to_owned())).await),
+        None => None,
+    };
+    // The thread holds the permit, because it goes on if the client disconnects.
+    let work = move || {
+        let _permit = permit;
+        question()
+    };
+    blocking(work).await
+}
 
 /// The digest that a tag stands for.
 #[derive(Debug, PartialEq, Eq)]
@@ -48,8 +70,14 @@ struct Known {
 
 /// Pins an image name to its digest, or returns it unchanged with a warning. `rows` are the
 /// services that will get it.
-pub(crate) async fn pin(mesh: &Mesh, images: &Arc<dyn Images>, image: &str, rows: &[ServiceRow]) -> PinView {
-    match resolve(mesh, images, image, rows).await {
+pub(crate) async fn pin(
+    mesh: &Mesh,
+    images: &Arc<dyn Images>,
+    image: &str,
+    rows: &[ServiceRow],
+    project: Option<&str>,
+) -> PinView {
+    match resolve(mesh, images, image, rows, project).await {
         Ok(Resolved { image, warning, is_kept: _ }) => PinView { image, warning },
         Err(why) => PinView { image: image.to_owned(), warning: Some(warning(image, &why)) },
     }
@@ -62,6 +90,7 @@ pub(crate) async fn resolve(
     images: &Arc<dyn Images>,
     image: &str,
     rows: &[ServiceRow],
+    project: Option<&str>,
 ) -> Result<Resolved, TagError> {
     let exact = |image| Resolved { image, is_kept: false, warning: None };
     let Some(reference) = image.parse::<Reference>().ok().filter(|reference| reference.digest().is_none()) else {
@@ -69,7 +98,7 @@ pub(crate) async fn resolve(
     };
     let found = match hosted::find(mesh, image).await.map_err(HostError::of)? {
         Some(hosted) => hosted.target.map(|target| target.digest).ok_or(TagError::NotPushed),
-        None => registry(images, &reference, image).await,
+        None => registry(images, &reference, image, project).await,
     };
     let why = match found {
         Ok(digest) => return Ok(exact(pinned(&reference, digest))),
@@ -77,7 +106,7 @@ pub(crate) async fn resolve(
     };
     let deployed = deployed(&reference, rows);
     let (held, silent) = newest(mesh, images, image, deployed.map_or(0, |(_, since)| since)).await?;
-    let copied = nearby(images, image).await;
+    let copied = nearby(images, image, project).await;
     substitute(&reference, Known { deployed, held, copied, silent }, &why).ok_or(why)
 }
 
@@ -149,21 +178,26 @@ pub(crate) enum TagError {
     Late,
 }
 
-pub(crate) async fn registry(images: &Arc<dyn Images>, reference: &Reference, image: &str) -> Result<Digest, TagError> {
+pub(crate) async fn registry(
+    images: &Arc<dyn Images>,
+    reference: &Reference,
+    image: &str,
+    project: Option<&str>,
+) -> Result<Digest, TagError> {
     if reference.registry() == NO_REGISTRY {
         return Err(TagError::NoRegistry);
     }
     let images = Arc::clone(images);
     let image = image.to_owned();
-    let answer = tokio::time::timeout(REGISTRY_WITHIN, blocking(move || images.resolve(&image))).await;
+    let answer = tokio::time::timeout(REGISTRY_WITHIN, look_up(project, move || images.resolve(&image))).await;
     Ok(answer.map_err(|_| TagError::Late)??)
 }
 
 /// Asks this site's copy of the registry.
-async fn nearby(images: &Arc<dyn Images>, image: &str) -> Option<Digest> {
+async fn nearby(images: &Arc<dyn Images>, image: &str, project: Option<&str>) -> Option<Digest> {
     let images = Arc::clone(images);
     let image = image.to_owned();
-    tokio::time::timeout(REGISTRY_WITHIN, crate::spawn_blocking(move || images.resolve_nearby(&image)))
+    tokio::time::timeout(REGISTRY_WITHIN, look_up(project, move || Ok(images.resolve_nearby(&image))))
         .await
         .ok()?
         .ok()?
@@ -195,6 +229,20 @@ pub(crate) async fn held(mesh: &Mesh, images: &Arc<dyn Images>, image: &str) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use futures::FutureExt as _;
+
+    #[tokio::test]
+    async fn abandoned_lookups_count_towards_their_project() {
+        let mut gates = Vec::new();
+        for _ in 0..LOOKUPS_MAX {
+            let (gate, closed) = std::sync::mpsc::channel::<()>();
+            gates.push(gate);
+            assert!(look_up(Some("slow"), move || Ok(closed.recv().is_ok())).now_or_never().is_none());
+        }
+        look_up(Some("other"), || Ok(())).await.unwrap();
+        let running = gates.iter().filter(|gate| gate.send(()).is_ok()).count();
+        assert!((1..=LOOKUPS_MAX / 2).contains(&running), "{running}");
+    }
 
     #[test]
     fn pinned_name_keeps_its_tag_and_unpinned_name_has_a_warning() {

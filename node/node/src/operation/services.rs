@@ -128,7 +128,7 @@ impl Operation for request::ImagePin {
             return Err(Problem::bad_request("missing query parameter `image`"));
         }
         let image = &self.image;
-        Ok(pin_image(&context.mesh, &(context.worker.engine() as Arc<dyn Images>), image, &[]).await)
+        Ok(pin_image(&context.mesh, &(context.worker.engine() as Arc<dyn Images>), image, &[], None).await)
     }
 }
 

@@ -200,7 +200,7 @@ async fn pin_images(
             Image::Use(image) => image,
             Image::Resolve { fallback } => {
                 if !pins.contains_key(tag) {
-                    pins.insert(tag.clone(), pin::resolve(&context.mesh, &images, tag, deployed).await);
+                    pins.insert(tag.clone(), pin::resolve(&context.mesh, &images, tag, deployed, spec.project()).await);
                 }
                 match &pins[tag] {
                     Ok(pin) => fallback.filter(|_| pin.is_kept).unwrap_or_else(|| pin.image.clone()),

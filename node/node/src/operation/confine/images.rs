@@ -25,15 +25,15 @@ pub(super) async fn admit(
     specs: &mut [ServiceSpec],
 ) -> Result<(), Problem> {
     let mut images: BTreeSet<String> = specs.iter().map(|spec| spec.template.container.image.clone()).collect();
-    let project = project.to_owned();
+    let owner = project.to_owned();
     let query = move |core: &Core, _| {
-        for (row, _) in core.services().filter(|(row, _)| owns(&project, &row.spec.name)) {
+        for (row, _) in core.services().filter(|(row, _)| owns(&owner, &row.spec.name)) {
             images.remove(&row.spec.template.container.image);
         }
         images
     };
     for image in context.query(query).await? {
-        let Some(pinned) = check_image(context, call, &image).await? else { continue };
+        let Some(pinned) = check_image(context, call, project, &image).await? else { continue };
         for spec in specs.iter_mut().filter(|spec| spec.template.container.image == image) {
             spec.template.container.image.clone_from(&pinned);
         }
@@ -43,7 +43,7 @@ pub(super) async fn admit(
 
 /// Returns the name with its digest for a public image, because a host may have a private image
 /// under that tag.
-async fn check_image(context: &Context, call: &Call, image: &str) -> Result<Option<String>, Problem> {
+async fn check_image(context: &Context, call: &Call, project: &str, image: &str) -> Result<Option<String>, Problem> {
     let refused = |reason: &str| Problem::forbidden(format!("image: failed to use {image}: {reason}"));
     let reference = image.parse::<Reference>().ok().filter(|_| !is_id(image));
     let reference = reference.ok_or_else(|| refused("expected the name of an image, and not its id"))?;
@@ -75,7 +75,7 @@ async fn check_image(context: &Context, call: &Call, image: &str) -> Result<Opti
         return Ok(None);
     }
     let wanted = image.to_owned();
-    let digest = crate::blocking(move || images.resolve_public(&wanted)).await.map_err(|error| {
+    let digest = pin::look_up(Some(project), move || images.resolve_public(&wanted)).await.map_err(|error| {
         // The cause stays in the log, because the registry may be any server that the host reaches.
         tracing::info!(image, "refused the image of a project's member: {error}");
         refused("its registry does not serve it without credentials; push it to a repository of your project")

@@ -183,7 +183,7 @@ async fn select(context: &Context, own: &OwnHosts, store: &Store, image: &str) -
         Some(_) => {}
         None => {
             if !own.serve(&reference).await
-                && let Ok(digest) = pin::registry(&images, &reference, image).await
+                && let Ok(digest) = pin::registry(&images, &reference, image, None).await
             {
                 let (used, silent) = if let Some(pinned) = reference.digest() {
                     (Some(*pinned), 0)
@@ -348,7 +348,7 @@ pub(super) async fn warnings(context: &Context, manifest: &Manifest, nodes: &[No
     let images = &images;
     let ask = |image: String| async move {
         let reference: Reference = image.parse().ok()?;
-        let error = pin::registry(images, &reference, &image).await.err()?;
+        let error = pin::registry(images, &reference, &image, None).await.err()?;
         Some(format!(
             "image {image} is not in the backup, and its registry does not serve it here: {error}; if it is private, \
              run `shoal login {}` on each node",

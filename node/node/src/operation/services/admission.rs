@@ -84,9 +84,8 @@ fn may_run_without_lease(service: &str, node: &str) -> Problem {
 /// Pins a service's image to its digest. Returns any warning from resolving the tag.
 pub(super) async fn pinned(context: &Context, spec: &mut ServiceSpec, before: Option<&ServiceRow>) -> Vec<String> {
     let images: Arc<dyn Images> = context.worker.engine();
-    let pin =
-        pin_image(&context.mesh, &images, &spec.template.container.image, before.map_or(&[][..], std::slice::from_ref))
-            .await;
+    let rows = before.map_or(&[][..], std::slice::from_ref);
+    let pin = pin_image(&context.mesh, &images, &spec.template.container.image, rows, spec.project()).await;
     spec.template.container.image = pin.image;
     pin.warning.into_iter().collect()
 }
