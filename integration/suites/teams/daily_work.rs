@@ -1,6 +1,6 @@
 //! A developer works from another machine without an operator, and only in the own project.
 
-use crate::mesh::rig::{IMAGE, Mesh, PATIENCE};
+use crate::mesh::rig::{IMAGE, Mesh, PATIENCE, archive};
 use crate::page::client::Client;
 use integration::{Cmd, Host, eventually};
 
@@ -26,6 +26,7 @@ fn a_developer_needs_no_operator() {
     expiry(&team);
     silences(&team);
     route_logs(&team);
+    foreign_tags(&team);
 }
 
 #[test]
@@ -329,6 +330,42 @@ fn second_project(team: &Team) {
     assert!(team.with_token(&token, "kv put prod/color red").run().expect_failure().stderr.contains(FOREIGN));
     team.operator("robot rm test/release");
     assert!(!reads(&team.operator("robot create test/release")));
+}
+
+/// A project that has lost access keeps its digest, and cannot follow the tag.
+fn foreign_tags(team: &Team) {
+    let registry = team.mesh.nodes[0].address;
+    team.operator(&format!("registry enable --plain-http {registry}"));
+    let hosted = format!("{registry}/prod/app:1");
+    let token = team.operator("robot create prod/push --role developer");
+    let push = format!("image copy -q --tls-verify=false --dest-creds prod/push:{token}");
+    let sides = [format!("oci-archive:{}", archive().display()), format!("docker://{hosted}")];
+    eventually("the registry takes the image", PATIENCE, || {
+        let copy = team.mesh.client.shoal(push.split(' ')).args(&sides).deadline(PATIENCE);
+        copy.env("no_proxy", "*").env("NO_PROXY", "*").run().status.success().then_some(())
+    });
+    team.operator(&format!("tag {IMAGE} localhost/prod/app:1"));
+    let create = "service create -d --no-resolve-image --network none --replicas 0 --name";
+    for (name, image) in [("test_hosted", hosted.as_str()), ("test_local", "localhost/prod/app:1")] {
+        team.operator("project member add prod robot:test/ci");
+        let _ = team.developer(&format!("{create} {name} {image} echo marker")).ok();
+        assert!(team.operator(&format!("service inspect {name}")).contains(&format!("{image}@sha256:")));
+        team.refused(&format!("{create} test_new {image}-future"), "needs a digest");
+        team.operator("project member rm prod robot:test/ci");
+        assert!(team.developer(&format!("service run {name}")).ok().contains("marker"));
+
+        // Only an operator can still store the bare tag.
+        let old = format!("{name}_old");
+        team.operator(&format!("{create} {old} --container-label shoal.project=test {image} echo marker"));
+        team.refused(&format!("service run {old}"), "repository of your projects");
+        team.refused(&format!("{create} test_new {image}"), "repository of your projects");
+        team.operator(&format!("service scale -d {old}=1"));
+        eventually("the node refuses the replica", PATIENCE, || {
+            team.operator(&format!("service ps --no-trunc {old}")).contains("has no digest").then_some(())
+        });
+        team.operator(&format!("service update -d --replicas 0 --image {image} {old}"));
+        team.refused(&format!("service rollback -d --to 1 {old}"), "has no digest");
+    }
 }
 
 fn volume_owners(team: &Team) {

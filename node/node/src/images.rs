@@ -11,6 +11,8 @@ use crate::secrets::Secrets;
 use crate::startup::Startup;
 use image::remote::config::Loopback;
 use mirror::Pushes;
+use oci::Reference;
+use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
 /// Starts serving images and running mirrors. Returns the handle that wakes mirrors.
@@ -35,6 +37,21 @@ pub(crate) async fn start(
     };
     node.defer("mirror", mirror::follow(context));
     Ok(pushes)
+}
+
+/// Returns the name by which a project can own an image that was built or loaded on a host.
+pub(crate) fn local_repository(image: &Reference) -> Option<&str> {
+    let path = image.repository();
+    match image.registry() {
+        "docker.io" => Some(path.strip_prefix("library/").unwrap_or(path)),
+        registry => is_loopback(registry).then_some(path),
+    }
+}
+
+pub(crate) fn is_loopback(registry: &str) -> bool {
+    let has_port = |(_, port): &(&str, &str)| port.parse::<u16>().is_ok();
+    let host = registry.rsplit_once(':').filter(has_port).map_or(registry, |(host, _)| host);
+    host == "localhost" || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
 }
 
 /// Returns true if an operator has chosen or built `image`. Of any other index, a node has checked

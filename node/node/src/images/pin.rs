@@ -93,7 +93,7 @@ pub(crate) async fn resolve(
     project: Option<&str>,
 ) -> Result<Resolved, TagError> {
     let exact = |image| Resolved { image, is_kept: false, warning: None };
-    let Some(reference) = image.parse::<Reference>().ok().filter(|reference| reference.digest().is_none()) else {
+    let Some(reference) = unpinned(image) else {
         return Ok(exact(image.to_owned()));
     };
     let found = match hosted::find(mesh, image).await.map_err(HostError::of)? {
@@ -147,6 +147,11 @@ fn substitute(tag: &Reference, known: Known, why: &TagError) -> Option<Resolved>
 /// Returns true for `localhost/` images, which can only come from the mesh.
 pub(crate) fn names_no_registry(image: &str) -> bool {
     image.parse::<Reference>().is_ok_and(|reference| reference.registry() == NO_REGISTRY)
+}
+
+/// Parses the name of an image, unless it has a digest.
+pub(crate) fn unpinned(image: &str) -> Option<Reference> {
+    image.parse::<Reference>().ok().filter(|reference| reference.digest().is_none())
 }
 
 fn pinned(reference: &Reference, digest: Digest) -> String {

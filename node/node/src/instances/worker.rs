@@ -472,6 +472,7 @@ impl Worker {
         if request.service.spec.withheld_revision().is_some() {
             return Err(ended("the members have withdrawn it from this worker"));
         }
+        self.check_pinned(&request).await?;
         let request = Arc::new(request);
         // Fail early if the source directory of a bind mount is missing on this host. This must
         // happen before the replica's volumes are claimed below, because a claim would tie the

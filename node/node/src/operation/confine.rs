@@ -3,7 +3,6 @@
 mod images;
 mod owner;
 
-pub(super) use images::local_repository;
 pub(super) use owner::{
     admit_row, check_new_key, check_new_object, check_owned, check_return, check_safeguards, check_safeguards_in,
     new_route_warning, sharing_warnings, unconfined_warning,
@@ -168,6 +167,7 @@ pub(super) async fn check_rollback(
         let before = spec_of(deployed, &spec.name);
         before.into_iter().chain([spec]).try_for_each(|spec| owner::check_current(context, spec))?;
         confinement::check_replica(project, spec).map_err(needs_operator(project, spec))?;
+        images::check_earlier(context, project, spec)?;
         check_reach(project, spec, before)?;
         allowance.check_service(spec, before).map_err(refused("service", &spec.name))?;
         check_new_mounts(context, spec, before).await?;

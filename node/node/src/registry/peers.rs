@@ -78,6 +78,7 @@ impl MeshRegistry {
             Read::Resolve { image } => {
                 serde_json::to_vec(&hosted::find(&self.mesh, &image).await.map_err(io::Error::other)?)?
             }
+            Read::Private { image } => serde_json::to_vec(&self.is_private_name(&image).await)?,
             Read::Sizes { digests, .. } if digests.len() > BATCH_MAX => return Err(io::ErrorKind::InvalidInput.into()),
             Read::Sizes { repository, digests, renews } => {
                 serde_json::to_vec(&self.sizes(me, &repository, &digests, renews).await?)?
@@ -93,7 +94,7 @@ impl MeshRegistry {
         };
         let images = self.handle.query(images).await.unwrap_or_default();
         let (repository, digests) = match read {
-            Read::Resolve { image } => return Ok(images.contains(image)),
+            Read::Resolve { image } | Read::Private { image } => return Ok(images.contains(image)),
             Read::Sizes { repository, digests, .. } => (Some(repository), digests.as_slice()),
             Read::Part { digest, .. } => (None, std::slice::from_ref(digest)),
         };

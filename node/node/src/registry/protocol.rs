@@ -26,6 +26,8 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 pub(super) enum Read {
     /// Asks for the result of [`crate::images::hosted::find`].
     Resolve { image: String },
+    /// Asks for the result of [`MeshRegistry::is_private_name`].
+    Private { image: String },
     /// Asks for the size of each digest, if the member has its content and lists it in the
     /// repository. `renews` protects those blobs from garbage collection, as a push does.
     Sizes { repository: String, digests: Vec<Digest>, renews: bool },

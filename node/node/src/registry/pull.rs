@@ -8,10 +8,13 @@ use crate::error::HostError;
 use crate::host::traits::Images;
 use crate::images::blobs::Holders;
 use crate::images::hosted::{self, Hosted};
+use crate::images::local_repository;
 use futures::future::BoxFuture;
 use kernel::sync::locked;
-use oci::Digest;
+use oci::{Digest, Reference};
 use p2p::NodeId;
+use serde::de::DeserializeOwned;
+use serve::limiter::Party;
 use std::collections::HashMap;
 use std::io;
 use std::ops::Range;
@@ -68,7 +71,7 @@ impl MeshRegistry {
         let is_member = self.mesh.role(self.mesh.id()).await.ok()?.is_trusted();
         let Hosted { repository, target } = match is_member {
             true => hosted::find(&self.mesh, image).await.ok()??,
-            false => self.ask_for(image).await?,
+            false => self.ask_a_member::<Option<Hosted>>(Read::Resolve { image: image.to_owned() }).await??,
         };
         let Some(target) = target.and_then(|target| serde_json::to_string(&target).ok()) else {
             let cause = format!("the mesh's registry has no image {image}; see: shoal registry tags {repository}");
@@ -92,12 +95,36 @@ impl MeshRegistry {
         Some(crate::blocking(fetch).await)
     }
 
-    /// Looks an image up at a member, because a worker has no rows of the registry.
-    async fn ask_for(&self, image: &str) -> Option<Hosted> {
-        let read = Read::Resolve { image: image.to_owned() };
+    /// Returns whether `image` has no digest, and is in a repository of the mesh outside `project`.
+    /// Returns `None` on a worker that gets no answer.
+    pub(crate) async fn is_foreign_tag(&self, project: &str, image: &str) -> Option<bool> {
+        let Some(tag) = crate::images::pin::unpinned(image) else { return Some(false) };
+        let path = tag.repository();
+        if access::rights::owns(project, local_repository(&tag).unwrap_or(path)) {
+            return Some(false);
+        }
+        let is_member = self.mesh.role(self.mesh.id()).await.ok()?.is_trusted();
+        if is_member {
+            return Some(self.is_private_name(image).await);
+        }
+        self.ask_a_member(Read::Private { image: image.to_owned() }).await
+    }
+
+    /// Returns true if `image` is in this registry, or is a local image that a project owns.
+    pub(super) async fn is_private_name(&self, image: &str) -> bool {
+        let Ok(image) = image.parse::<Reference>() else { return false };
+        if self.repository_of(&image).is_some() {
+            return true;
+        }
+        let name = local_repository(&image);
+        name.is_some() && crate::party::of_name(&self.mesh, name).await != Party::Operators
+    }
+
+    /// Sends `read` to a member, because a worker has no rows of the registry.
+    async fn ask_a_member<T: DeserializeOwned>(&self, read: Read) -> Option<T> {
         for member in self.live_members().await.ok()?.into_iter().take(ASKED_MAX) {
             if let Ok(found) = self.ask(member, READS, &read).await {
-                return found;
+                return Some(found);
             }
         }
         None

@@ -54,6 +54,7 @@ impl Worker {
         if let Some(volume) = self.missing_volume(config).await {
             return Err(Observed::Ended { code: None, message: VolumeError::Missing { volume }.to_string() });
         }
+        self.check_pinned(config).await?;
         if let Err(error) = self.ensure_image_of(config).await {
             return Err(Observed::NoImage { kind: error.kind(), message: error.to_string() });
         }

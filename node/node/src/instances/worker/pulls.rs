@@ -2,7 +2,7 @@
 
 use super::{ImageError, Worker, party_of};
 use scheduler::core::Core;
-use scheduler::workload::InstanceConfig;
+use scheduler::workload::{InstanceConfig, Observed};
 use serve::limiter::Party;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,6 +18,23 @@ fn user_of(core: &Core, image: &str) -> Option<Party> {
 }
 
 impl Worker {
+    /// Refuses a project's replica whose image is a tag that others can move. Schedules, restarts
+    /// and automatic rollbacks start a stored spec without a caller whose rights could be checked.
+    pub(super) async fn check_pinned(&self, config: &InstanceConfig) -> Result<(), Observed> {
+        let Some(project) = config.service.spec.project() else { return Ok(()) };
+        let image = &config.instance.image;
+        let reason = match self.registry.is_foreign_tag(project, image).await {
+            Some(false) => return Ok(()),
+            Some(true) => format!("is outside project {project}"),
+            None => "no member has confirmed its owner".to_owned(),
+        };
+        let name = &config.service.spec.name;
+        Err(super::ended(format!(
+            "image {image} has no digest, and {reason}; if the project may use it, run `shoal \
+             service update --image {image} {name}`"
+        )))
+    }
+
     /// Fetches an instance's image unless this host has it. Gives up once the instance has ended.
     pub(super) async fn ensure_image_of(&self, config: &InstanceConfig) -> Result<(), ImageError> {
         let id = config.instance.id.clone();

@@ -1,10 +1,11 @@
 //! Keeps a member from running the private images of others.
 //!
 //! Nodes pull with their own credentials and share their stores. A store finds a digest only in the
-//! repository that a reference names, so the check concerns that repository.
+//! repository that a reference names, so the check concerns that repository. The right to read
+//! another project's repository can end, so a spec names an image there only by its digest.
 
 use crate::host::traits::Images;
-use crate::images::pin;
+use crate::images::{hosted, is_loopback, local_repository, pin};
 use crate::operation::context::{Call, Context};
 use access::directory::Directory;
 use access::rights::owns;
@@ -13,11 +14,10 @@ use oci::Reference;
 use scheduler::core::Core;
 use service::ServiceSpec;
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::sync::Arc;
 
-/// Checks the images of `specs`, and pins those that pass only because they are public. An image
-/// that the project already runs needs no registry.
+/// Checks the images of `specs`, and pins those that are public or of another project. An image
+/// that the project already has needs no check, unless it is a tag that another project can move.
 pub(super) async fn admit(
     context: &Context,
     call: &Call,
@@ -25,11 +25,13 @@ pub(super) async fn admit(
     specs: &mut [ServiceSpec],
 ) -> Result<(), Problem> {
     let mut images: BTreeSet<String> = specs.iter().map(|spec| spec.template.container.image.clone()).collect();
+    let movable: Vec<String> = images.iter().filter(|image| is_foreign_tag(context, project, image)).cloned().collect();
     let owner = project.to_owned();
     let query = move |core: &Core, _| {
         for (row, _) in core.services().filter(|(row, _)| owns(&owner, &row.spec.name)) {
             images.remove(&row.spec.template.container.image);
         }
+        images.extend(movable);
         images
     };
     for image in context.query(query).await? {
@@ -41,8 +43,47 @@ pub(super) async fn admit(
     Ok(())
 }
 
-/// Returns the name with its digest for a public image, because a host may have a private image
-/// under that tag.
+/// Fails if an earlier `spec` would run whatever another project has pushed since.
+pub(super) fn check_earlier(context: &Context, project: &str, spec: &ServiceSpec) -> Result<(), Problem> {
+    let image = &spec.template.container.image;
+    if !is_foreign_tag(context, project, image) {
+        return Ok(());
+    }
+    Err(Problem::forbidden(format!(
+        "failed to roll back service {}: its image {image} is outside project {project} and has no digest; deploy \
+         the image again instead",
+        spec.name
+    )))
+}
+
+/// Returns true if `image` has no digest, and is in a repository of the mesh outside `project`.
+fn is_foreign_tag(context: &Context, project: &str, image: &str) -> bool {
+    let Some(tag) = pin::unpinned(image) else { return false };
+    if let Some(repository) = context.registry.repository_of(&tag) {
+        return !owns(project, &repository);
+    }
+    let directory = context.fleet.identity().directory();
+    local_repository(&tag).is_some_and(|name| !owns(project, name) && directory.owner(name).is_some())
+}
+
+/// Returns the name with its present digest, if `image` is a tag of another project.
+async fn pin_foreign(context: &Context, project: &str, image: &str) -> Result<Option<String>, Problem> {
+    let Some(tag) = pin::unpinned(image).filter(|_| is_foreign_tag(context, project, image)) else { return Ok(None) };
+    let images: Arc<dyn Images> = context.worker.engine();
+    let pinned = match hosted::find(&context.mesh, image).await? {
+        Some(found) => found.target.map(|target| tag.with_digest(target.digest).familiar()),
+        None => pin::resolve(&context.mesh, &images, image, &[], Some(project)).await.ok().map(|found| found.image),
+    };
+    pinned.map(Some).ok_or_else(|| {
+        Problem::refused(format!(
+            "image: failed to use {image}: the tag was not found, and an image outside project {project} needs a \
+             digest; push the image first"
+        ))
+    })
+}
+
+/// Returns the name with its digest for an image of another project. It does so for a public image
+/// too, because a host may have a private image under that tag.
 async fn check_image(context: &Context, call: &Call, project: &str, image: &str) -> Result<Option<String>, Problem> {
     let refused = |reason: &str| Problem::forbidden(format!("image: failed to use {image}: {reason}"));
     let reference = image.parse::<Reference>().ok().filter(|_| !is_id(image));
@@ -56,7 +97,7 @@ async fn check_image(context: &Context, call: &Call, project: &str, image: &str)
     };
     let foreign = || refused("it is not in a repository of your projects; `shoal registry ls` lists those");
     if let Some(repository) = context.registry.repository_of(&reference) {
-        return if may_pull(&repository) { Ok(None) } else { Err(foreign()) };
+        return if may_pull(&repository) { pin_foreign(context, project, image).await } else { Err(foreign()) };
     }
     let path = reference.repository();
     let is_hub = reference.registry() == "docker.io";
@@ -64,7 +105,7 @@ async fn check_image(context: &Context, call: &Call, project: &str, image: &str)
     // Images that were built or loaded on a host have such names.
     let is_local = (is_hub && path.starts_with("library/")) || is_loopback(reference.registry());
     if is_local && (may_pull(name) || is_public(&directory, name).is_none()) {
-        return Ok(None);
+        return pin_foreign(context, project, image).await;
     }
     if is_loopback(reference.registry()) {
         return Err(foreign());
@@ -72,7 +113,7 @@ async fn check_image(context: &Context, call: &Call, project: &str, image: &str)
     let images: Arc<dyn Images> = context.worker.engine();
     let is_own_build = is_hub && may_pull(name) && pin::held(&context.mesh, &images, image).await.is_some();
     if is_own_build {
-        return Ok(None);
+        return pin_foreign(context, project, image).await;
     }
     let wanted = image.to_owned();
     let digest = pin::look_up(Some(project), move || images.resolve_public(&wanted)).await.map_err(|error| {
@@ -81,15 +122,6 @@ async fn check_image(context: &Context, call: &Call, project: &str, image: &str)
         refused("its registry does not serve it without credentials; push it to a repository of your project")
     })?;
     Ok(Some(reference.with_digest(digest).familiar()))
-}
-
-/// Returns the name by which a project can own an image that was built or loaded on a host.
-pub(in crate::operation) fn local_repository(image: &Reference) -> Option<&str> {
-    let path = image.repository();
-    match image.registry() {
-        "docker.io" => Some(path.strip_prefix("library/").unwrap_or(path)),
-        registry => is_loopback(registry).then_some(path),
-    }
 }
 
 /// Returns whether the project that owns `repository` is public, or `None` if none owns it.
@@ -101,12 +133,6 @@ fn is_public(directory: &Directory, repository: &str) -> Option<bool> {
 fn is_id(image: &str) -> bool {
     let digits = image.strip_prefix("sha256:").unwrap_or(image);
     digits.len() >= 3 && digits.bytes().all(|byte| byte.is_ascii_hexdigit())
-}
-
-fn is_loopback(registry: &str) -> bool {
-    let has_port = |(_, port): &(&str, &str)| port.parse::<u16>().is_ok();
-    let host = registry.rsplit_once(':').filter(has_port).map_or(registry, |(host, _)| host);
-    host == "localhost" || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
 }
 
 #[cfg(test)]

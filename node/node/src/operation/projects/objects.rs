@@ -1,8 +1,8 @@
 //! Finds the existing objects that a project's name owns.
 
 use crate::fleet::Fleet;
+use crate::images::local_repository;
 use crate::locks::Consistency;
-use crate::operation::confine::local_repository;
 use crate::operation::context::{Call, Context, FleetOperation, Operation};
 use crate::routes::edge::rows::ROUTE_PREFIX;
 use access::rights::owns;
