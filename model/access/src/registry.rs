@@ -190,8 +190,59 @@ fn is_word(text: &str, signs: &[u8]) -> bool {
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || signs.contains(&byte))
 }
 
+/// Takes one step for each byte of the patterns, because a tag's positions fit into one number.
+/// The general matcher multiplies both lengths, and a project chooses both.
 fn matches_any(patterns: &[String], tag: &str) -> bool {
-    patterns.iter().any(|pattern| text::wildcard::matches(pattern, tag))
+    let is_plain = |pattern: &String| pattern.is_ascii() && !pattern.contains('\\');
+    if patterns.is_empty() || !is_word(tag, b"._-") || !patterns.iter().all(is_plain) {
+        return patterns.iter().any(|pattern| text::wildcard::matches(pattern, tag));
+    }
+    let mut below = [0_u128; 129];
+    for (at, byte) in tag.bytes().enumerate() {
+        below[usize::from(byte) + 1] |= 1 << at;
+    }
+    let mut seen = 0;
+    for positions in &mut below {
+        seen |= *positions;
+        *positions = seen;
+    }
+    let within = |low: u8, high: u8| below[usize::from(high) + 1] & !below[usize::from(low)];
+    let last = 1_u128 << (tag.len() - 1);
+    patterns.iter().any(|pattern| match_ends(pattern, within).is_some_and(|ends| ends & last != 0))
+}
+
+/// Returns a bit for each position of a tag at which a match can end, or `None` for a malformed
+/// pattern. `within` returns the positions of a range of characters.
+fn match_ends(pattern: &str, within: impl Fn(u8, u8) -> u128) -> Option<u128> {
+    let is_member = |byte: &u8| !matches!(byte, b'-' | b']');
+    let mut bytes = pattern.bytes().peekable();
+    let mut is_at_start = true;
+    let mut ends = 0_u128;
+    while let Some(byte) = bytes.next() {
+        let accepted = match byte {
+            b'*' => {
+                ends |= if is_at_start { u128::MAX } else { ends.wrapping_neg() };
+                continue;
+            }
+            b'?' => u128::MAX,
+            b'[' => {
+                let is_negated = bytes.next_if_eq(&b'^').is_some();
+                let mut class = 0;
+                loop {
+                    let low = bytes.next_if(is_member)?;
+                    let high = if bytes.next_if_eq(&b'-').is_some() { bytes.next_if(is_member)? } else { low };
+                    class |= within(low, high);
+                    if bytes.next_if_eq(&b']').is_some() {
+                        break if is_negated { !class } else { class };
+                    }
+                }
+            }
+            _ => within(byte, byte),
+        };
+        ends = ((ends << 1) | u128::from(is_at_start)) & accepted;
+        is_at_start = false;
+    }
+    Some(ends)
 }
 
 fn validate_patterns(patterns: &[String]) -> Result<(), SettingsError> {
@@ -206,6 +257,17 @@ fn validate_patterns(patterns: &[String]) -> Result<(), SettingsError> {
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn tags_match_as_with_the_general_matcher() {
+        let parts = ["", "*", "?", "a", "b", "[a-c1]", "[^a]", "[c-a]", "[", "]", "-"];
+        let longest = format!("{}b", "a".repeat(NAME_BYTES_MAX - 1));
+        for pattern in parts.map(|a| parts.map(|b| parts.map(|c| [[a, b, c].concat()]))).iter().flatten().flatten() {
+            for tag in ["a", "1", "ab", "a-b", "bzab", longest.as_str()] {
+                assert_eq!(matches_any(pattern, tag), text::wildcard::matches(&pattern[0], tag), "{pattern:?} {tag}");
+            }
+        }
+    }
 
     #[test]
     fn settings_that_could_surprise_are_refused() {
