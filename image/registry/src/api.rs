@@ -3,6 +3,7 @@
 //! All client input is validated here: manifest size and syntax, upload order and digest, and
 //! names. Content becomes visible only when it is complete and verified. Tags are written last.
 
+mod admission;
 mod auth;
 mod blob;
 mod body;
@@ -41,7 +42,7 @@ use hyper::body::Body;
 use image::repositories::Storage;
 use oci::digest::Digest;
 use reply::{Reply, accepted, full, json, refuse};
-use serve::limiter::{Limiter, Party};
+use serve::limiter::{Limiter, Permit};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
@@ -86,6 +87,7 @@ pub struct Registry {
     pushes: Option<mpsc::Sender<Push>>,
     silence_max: Duration,
     waiting: Limiter,
+    admission: admission::Admission,
     stats: Arc<Stats>,
 }
 
@@ -160,6 +162,7 @@ impl Registry {
             pushes: None,
             silence_max: body::SILENCE_MAX,
             waiting: Limiter::new(WAITING_MAX, WAITING_MAX / RESERVED_ONE_IN),
+            admission: admission::Admission::default(),
             stats: Arc::default(),
         }
     }
@@ -289,6 +292,14 @@ impl Registry {
         answer
     }
 
+    /// Counts a request that another registry will answer towards its client's share of this one.
+    pub async fn admit_forwarded(&self, parts: &Parts) -> Result<Vec<Permit>, Refusal> {
+        let mut visitor = self.stranger(parts);
+        // Wrong credentials leave the client anonymous. The other registry sends the challenge.
+        let _ = self.admission.login(visitor.address, self.identify(parts, &mut visitor)).await;
+        self.admission.forward(&party::of(&visitor.rights), visitor.address).await
+    }
+
     /// Runs `work`, which may block on disk or garbage collection, without stalling other tasks.
     async fn off<T>(&self, work: impl FnOnce() -> Result<T, Refusal>) -> Result<T, Refusal> {
         let _turn = self.waiting.acquire(&party::current()).await;
@@ -302,12 +313,23 @@ impl Registry {
     {
         let route = route::parse(&parts.method, parts.uri.path())?;
         if route == Route::Token {
-            let form = self.bounded(body, &parts.headers, auth::FORM_BYTES_MAX).await?;
-            return self.token(parts, visitor, &form).await;
+            let address = visitor.address;
+            let issue = async {
+                let form = self.bounded(body, &parts.headers, auth::FORM_BYTES_MAX).await?;
+                self.token(parts, visitor, &form).await
+            };
+            return self.admission.login(address, issue).await;
         }
-        self.identify(parts, visitor).await?;
-        let party = if self.guard().is_some() { party::of(&visitor.rights) } else { Party::Operators };
-        PARTY.scope(party, self.dispatch_identified(route, parts, visitor, body)).await
+        self.admission.login(visitor.address, self.identify(parts, visitor)).await?;
+        let party = party::of(&visitor.rights);
+        let slot = self.admission.request(&party, visitor.address);
+        if slot.is_err() {
+            // A client with an account begins without credentials, and needs the challenge.
+            self.require_credentials(parts, visitor)?;
+        }
+        let slot = slot?;
+        let answer = PARTY.scope(party.clone(), self.dispatch_identified(route, parts, visitor, body)).await?;
+        self.admission.hold(&party, slot, answer)
     }
 
     async fn dispatch_identified<B>(&self, route: Route, parts: &Parts, visitor: &Visitor, body: B) -> Reply

@@ -2,6 +2,7 @@
 
 use access::Rights;
 use serve::limiter::Party;
+use tokio::task::futures::TaskLocalFuture;
 
 /// Only operators and the registry's own upkeep can use one of this many slots.
 pub(crate) const RESERVED_ONE_IN: usize = 8;
@@ -17,6 +18,11 @@ pub(crate) fn of(rights: &Rights) -> Party {
         Some(_) => Party::Readers,
         None => Party::of_projects(rights.projects.keys()),
     }
+}
+
+/// Counts the calls of a [`Registry`](crate::Registry) in `work` towards the share of a caller.
+pub fn on_behalf_of<F: Future>(rights: &Rights, work: F) -> TaskLocalFuture<Party, F> {
+    PARTY.scope(of(rights), work)
 }
 
 /// Returns the party of the current request. All other work counts as that of the operators.

@@ -10,6 +10,8 @@ use text::time::Nanos;
 /// Minimum age of an untagged manifest that is deleted. A client pushes the manifests of its
 /// platforms without a tag, and their index last.
 const UNTAGGED_MS_MIN: u64 = 3_600_000;
+/// Maximum number of references visited to order the deletions. Nested indexes multiply them.
+const ORDER_VISITS_MAX: usize = 1_000_000;
 
 /// The deletions in one repository.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -43,7 +45,20 @@ pub(crate) fn plan(facts: Facts<'_>, rules: &Retention) -> Plan {
     let mut manifests: Vec<Digest> =
         contents.manifests.keys().filter(|digest| !kept.contains(digest)).copied().collect();
     // An image includes everything that its children and attachments include, and so has more.
-    manifests.sort_by_cached_key(|digest| std::cmp::Reverse(contents.closure([*digest], &attached).len()));
+    let mut left = ORDER_VISITS_MAX;
+    manifests.sort_by_cached_key(|digest| {
+        if left == 0 {
+            return std::cmp::Reverse(0);
+        }
+        let reached = contents.closure([*digest], &attached);
+        let stored = reached.iter().filter_map(|digest| contents.manifests.get(digest));
+        left = left.saturating_sub(stored.map(|own| own.parts().count()).sum());
+        std::cmp::Reverse(reached.len())
+    });
+    if left == 0 {
+        // An index is pushed after its children, unless they were pushed again.
+        manifests.sort_by_key(|digest| std::cmp::Reverse(contents.manifests.get(digest).map(|own| own.pushed)));
+    }
     Plan { tags, manifests }
 }
 

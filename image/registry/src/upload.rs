@@ -6,6 +6,7 @@
 //! per upload at a time.
 
 use super::error::{Code, Refusal};
+use super::party::RESERVED_ONE_IN;
 use image::remote::transport::random;
 use image::repositories::Storage;
 use kernel::file::absent;
@@ -80,6 +81,7 @@ struct UploadMeta {
     /// The user name or IP address of the client that started the upload. Empty if the upload was
     /// started through another server process.
     client: String,
+    repository: String,
     since: Instant,
 }
 
@@ -91,6 +93,12 @@ impl State {
             let Some(id) = idle.min_by_key(|(_, (_, touched))| *touched).map(|(id, _)| id.clone()) else { return };
             self.open.remove(&id);
         }
+    }
+
+    /// Returns true if `project` has as many uploads as remain outside the operators' reserve.
+    fn has_used_share(&self, project: &str, kept_max: usize) -> bool {
+        let own = self.kept.values().filter(|kept| access::rights::owns(project, &kept.repository)).count();
+        own + self.kept.len() >= kept_max - kept_max / RESERVED_ONE_IN
     }
 
     /// Returns the client with the most uploads.
@@ -163,12 +171,25 @@ impl Uploads {
     /// The number of unfinished uploads is limited per client and in total. If this client is at
     /// its limit, its oldest upload without data is removed first. If the total limit is reached,
     /// such an upload is removed from the client that has the most uploads. Fails if none can be
-    /// removed.
-    pub(crate) fn start(&self, storage: &Storage, repository: &str, client: &str) -> Result<Shared, Refusal> {
+    /// removed. The upload of a member must also fit into the share of the repository's `project`.
+    pub(crate) fn start(
+        &self,
+        storage: &Storage,
+        repository: &str,
+        client: &str,
+        project: Option<&str>,
+    ) -> Result<Shared, Refusal> {
         let mut state = self.state();
-        if state.kept.len() >= self.kept_max && state.swept.is_none_or(|at| at.elapsed() >= SWEEP_WHEN_FULL_EVERY) {
+        let is_over_share = |state: &State| project.is_some_and(|name| state.has_used_share(name, self.kept_max));
+        let is_full = state.kept.len() >= self.kept_max || is_over_share(&state);
+        if is_full && state.swept.is_none_or(|at| at.elapsed() >= SWEEP_WHEN_FULL_EVERY) {
             state.swept = Some(Instant::now());
             sweep(&mut state, storage, ABANDONED_WHEN_FULL_AFTER);
+        }
+        // The evicted upload may have been one of another project, so check again.
+        if is_over_share(&state) && (!state.evict(storage, client) || is_over_share(&state)) {
+            let message = "the project has too many unfinished uploads: finish or cancel some, or wait an hour";
+            return Err(Refusal::new(Code::TooManyRequests, message));
         }
         let own = state.kept.values().filter(|kept| kept.client == client).count();
         let has_capacity = if own >= self.kept_per_client_max {
@@ -187,7 +208,10 @@ impl Uploads {
         let id = format!("{:016x}{:016x}", random(), random());
         let folder = storage.uploads().join(&id);
         fs::create_dir(&folder)?;
-        state.kept.insert(id.clone(), UploadMeta { client: client.to_owned(), since: Instant::now() });
+        state.kept.insert(
+            id.clone(),
+            UploadMeta { client: client.to_owned(), repository: repository.to_owned(), since: Instant::now() },
+        );
         // These files are not synced to disk. If a power loss destroys them, the client simply
         // starts the upload again.
         fs::write(folder.join("repository"), repository)?;
@@ -260,7 +284,11 @@ fn sweep(state: &mut State, storage: &Storage, age_max: Duration) {
         if old && state.remove(storage, &id) {
             continue;
         }
-        let kept = before.remove(&id).unwrap_or_else(|| UploadMeta { client: String::new(), since: Instant::now() });
+        let kept = before.remove(&id).unwrap_or_else(|| UploadMeta {
+            client: String::new(),
+            repository: fs::read_to_string(entry.path().join("repository")).unwrap_or_default(),
+            since: Instant::now(),
+        });
         state.kept.insert(id, kept);
     }
 }
@@ -382,7 +410,7 @@ mod tests {
     fn abandoned_uploads_are_removed_and_busy_ones_kept() {
         let (_dir, storage) = storage();
         let uploads = Uploads::default();
-        let [abandoned, busy, young] = [(); 3].map(|()| uploads.start(&storage, "a/b", "client").unwrap());
+        let [abandoned, busy, young] = [(); 3].map(|()| uploads.start(&storage, "a/b", "client", None).unwrap());
         let ids = [&abandoned, &busy, &young].map(id);
         let day = ABANDONED_AFTER + Duration::from_secs(60);
         touch(&storage, &ids[0], day);
@@ -403,7 +431,7 @@ mod tests {
     fn space_allocated_ahead_changes_no_offset_and_is_released() {
         use std::os::unix::fs::MetadataExt as _;
         let (_dir, storage) = storage();
-        let upload = Uploads::default().start(&storage, "a/b", "client").unwrap();
+        let upload = Uploads::default().start(&storage, "a/b", "client", None).unwrap();
         let mut upload = upload.try_lock().unwrap();
         let bytes = vec![7; usize::try_from(ALLOCATION_BYTES).unwrap() + 1000];
         bytes.chunks(1_000_003).for_each(|chunk| upload.append(chunk).unwrap());
@@ -418,12 +446,12 @@ mod tests {
     fn idle_upload_files_are_closed_and_reopened_on_demand() {
         let (_dir, storage) = storage();
         let uploads = Uploads::default();
-        let first = uploads.start(&storage, "a/b", "client").unwrap();
+        let first = uploads.start(&storage, "a/b", "client", None).unwrap();
         let first_id = id(&first);
         first.try_lock().unwrap().append(b"half").unwrap();
         drop(first);
         for _ in 0..OPEN_MAX {
-            drop(uploads.start(&storage, "a/b", "client").unwrap());
+            drop(uploads.start(&storage, "a/b", "client", None).unwrap());
         }
         assert_eq!(uploads.state().open.len(), OPEN_MAX);
         assert!(!uploads.state().open.contains_key(&first_id), "the oldest was closed");
@@ -441,7 +469,7 @@ mod tests {
         // Write one byte to each upload. Otherwise the server would evict an empty upload instead
         // of rejecting the request when it reaches the limit.
         let begin = |client: &str| {
-            let upload = uploads.start(&storage, "a/b", client)?;
+            let upload = uploads.start(&storage, "a/b", client, None)?;
             upload.try_lock().unwrap().append(b"x")?;
             Ok::<_, Refusal>(id(&upload))
         };
@@ -461,20 +489,32 @@ mod tests {
     }
 
     #[test]
+    fn the_clients_of_a_project_have_one_share_even_after_a_restart() {
+        let (_dir, storage) = storage();
+        let begin = |project: &str, client: usize| {
+            let uploads = Uploads { kept_max: 16, ..Uploads::default() };
+            uploads.sweep_abandoned(&storage);
+            uploads.start(&storage, &format!("{project}/{client}"), &client.to_string(), Some(project)).is_ok()
+        };
+        let fill = |project: &str| (0..16).take_while(|client| begin(project, *client)).count();
+        assert_eq!(["a", "b", "c", "d", "e"].map(fill), [7, 4, 2, 1, 0]);
+    }
+
+    #[test]
     fn a_flooding_client_evicts_only_its_own_uploads() {
         let (_dir, storage) = storage();
         let uploads = Uploads { kept_max: 20, kept_per_client_max: 10, ..Uploads::default() };
-        let busy = uploads.start(&storage, "a/b", "flood").unwrap();
-        let second = id(&uploads.start(&storage, "a/b", "flood").unwrap());
+        let busy = uploads.start(&storage, "a/b", "flood", None).unwrap();
+        let second = id(&uploads.start(&storage, "a/b", "flood", None).unwrap());
         for _ in 0..50 {
-            drop(uploads.start(&storage, "a/b", "flood").unwrap());
+            drop(uploads.start(&storage, "a/b", "flood", None).unwrap());
         }
         assert_eq!(uploads.state().kept.len(), 10);
         assert!(!storage.uploads().join(second).exists(), "the oldest empty idle upload was evicted");
         assert!(storage.uploads().join(id(&busy)).exists());
-        let own = id(&uploads.start(&storage, "a/b", "somebody").unwrap());
+        let own = id(&uploads.start(&storage, "a/b", "somebody", None).unwrap());
         for number in 0..50 {
-            drop(uploads.start(&storage, "a/b", &format!("flood {}", number % 3)).unwrap());
+            drop(uploads.start(&storage, "a/b", &format!("flood {}", number % 3), None).unwrap());
         }
         assert_eq!(uploads.state().kept.len(), 20);
         assert!(storage.uploads().join(own).exists(), "only the client with the most uploads loses one");

@@ -86,6 +86,8 @@ impl Registry {
         B::Error: std::fmt::Display,
     {
         let repository = target.repository;
+        let length = text(headers, &CONTENT_LENGTH).and_then(|text| text.parse::<u64>().ok());
+        let _memory = self.admission.document(&crate::party::current(), length).await;
         let raw = self.bounded(body, headers, MANIFEST_BYTES_MAX).await?;
         // Take the hash algorithm from the digest in the path or in `?digest=`. Default to sha256.
         let (expected, mut tags) = match name {

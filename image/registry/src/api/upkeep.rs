@@ -2,8 +2,10 @@
 
 use super::Registry;
 use crate::accounts::Project;
+use crate::party::PARTY;
 use crate::webhooks::WebhookStatus;
 use kernel::sync::locked;
+use serve::limiter::Party;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -74,7 +76,8 @@ impl Registry {
             let mut all = BTreeMap::new();
             for project in accounts.projects() {
                 let before = locked(&self.upkeep).get(&project.name).cloned().unwrap_or_default();
-                all.insert(project.name.clone(), self.keep_up(&project, before).await);
+                let work = PARTY.scope(Party::Project(project.name.clone()), self.keep_up(&project, before));
+                all.insert(project.name.clone(), work.await);
             }
             *locked(&self.upkeep) = all;
             tokio::time::sleep(TICK).await;

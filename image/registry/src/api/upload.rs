@@ -36,7 +36,10 @@ impl Registry {
             return self.add_blob(target, digest, size, || Ok(self.storage.link_blob(repository, &digest)?)).await;
         }
         let digest = value(query, "digest").map(route::digest).transpose()?;
-        let upload = self.off(|| self.uploads.start(&self.storage, repository, &target.visitor.name())).await?;
+        let project = target.project.as_ref().filter(|_| !target.visitor.rights.is_operator());
+        let project = project.map(|project| project.name.as_str());
+        let upload =
+            self.off(|| self.uploads.start(&self.storage, repository, &target.visitor.name(), project)).await?;
         let mut upload = upload.lock_owned().await;
         let Some(digest) = digest else { return Ok(upload_answer(StatusCode::ACCEPTED, repository, &upload)) };
         if let Err(refusal) = self.receive(target, &mut upload, headers, body).await {

@@ -34,13 +34,15 @@ macro_rules! on_repositories {
     ($($kind:ident => $method:ident),+) => {$(
         impl Operation for request::$kind {
             async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Self::Response, Problem> {
-                Repositories::of_node(context).await?.$method(self, call).await
+                let repositories = Repositories::of_node(context).await?;
+                ::registry::on_behalf_of(&call.rights, repositories.$method(self, call)).await
             }
         }
 
         impl FleetOperation for request::$kind {
             async fn run(self, fleet: &Fleet, call: &Call) -> Result<Self::Response, Problem> {
-                Repositories::of_host(fleet, None).await?.$method(self, call).await
+                let repositories = Repositories::of_host(fleet, None).await?;
+                ::registry::on_behalf_of(&call.rights, repositories.$method(self, call)).await
             }
         }
     )+};
@@ -56,14 +58,16 @@ on_repositories!(
 
 impl FleetOperation for request::RegistryStatus {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<RegistryView, Problem> {
-        let projects = Repositories::of_host(fleet, None).await?.usage(call).await?;
+        let repositories = Repositories::of_host(fleet, None).await?;
+        let projects = ::registry::on_behalf_of(&call.rights, repositories.usage(call)).await?;
         Ok(RegistryView { projects, ..RegistryView::default() })
     }
 }
 
 impl Operation for request::RegistryStatus {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<RegistryView, Problem> {
-        let projects = Repositories::of_node(context).await?.usage(call).await?;
+        let repositories = Repositories::of_node(context).await?;
+        let projects = ::registry::on_behalf_of(&call.rights, repositories.usage(call)).await?;
         let mut view = RegistryView { projects, ..RegistryView::default() };
         let Some(Settings { host, is_enabled, .. }) = Settings::read(&context.mesh).await? else { return Ok(view) };
         view.host = Some(host);

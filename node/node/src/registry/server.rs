@@ -13,7 +13,7 @@ use access::token::{self, Verifier};
 use access::{Rights, Role};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::{Bytes, Incoming};
-use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue, LOCATION};
+use hyper::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HeaderValue, LOCATION};
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use image::remote::config::Loopback;
@@ -25,7 +25,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 
 /// The protocol of a stream that carries one HTTP/1.1 request to the member with its upload.
@@ -37,8 +37,12 @@ const REAL_IP: &str = "x-real-ip";
 /// The loopback ports that are tried. The proxy outlives the node, and only root can take one of
 /// these to read the passwords that it then sends.
 const PORTS: RangeInclusive<u16> = 601..=630;
-/// Maximum number of connections from the proxy, and of those from other members.
-const CONNECTIONS_MAX: usize = 1_024;
+/// Maximum number of connections from the proxy, and of those from other members. The registry's
+/// shares admit 3,072 requests. Those and [`KEPT_ALIVE_MAX`] leave the rest to operators.
+const CONNECTIONS_MAX: usize = 4_096;
+/// Number of connections above which each closes after its answer. One that looks idle here may
+/// still be tied to a client of the proxy that does not read.
+const KEPT_ALIVE_MAX: usize = 512;
 /// Time after which an idle connection is closed. The proxy closes its own ones earlier.
 const IDLE_MAX: Duration = Duration::from_secs(600);
 /// Maximum size of the answer to a request of an upload.
@@ -70,6 +74,22 @@ impl<S: futures::AsyncRead + futures::AsyncWrite + Send + Unpin + 'static> Liste
     }
 }
 
+/// The connections of the proxy. Each of them, and each request, holds a reference to `open`.
+struct Counted {
+    listener: TcpListener,
+    open: Arc<()>,
+}
+
+impl Listener for Counted {
+    type Stream = TcpStream;
+    type Peer = (SocketAddr, Arc<()>);
+
+    async fn next(&mut self) -> io::Result<(TcpStream, (SocketAddr, Arc<()>))> {
+        let (stream, peer) = Listener::next(&mut self.listener).await?;
+        Ok((stream, (peer, Arc::clone(&self.open))))
+    }
+}
+
 /// The handler of requests.
 #[derive(Clone)]
 struct Server {
@@ -95,9 +115,10 @@ pub(crate) async fn run(registry: MeshRegistry, served: Arc<Registry>, announce:
     };
     let limits = Limits { headers_within: Some(IDLE_MAX), ..Limits::new(CONNECTIONS_MAX) };
     let server = Server { registry, served };
+    let listener = Counted { listener, open: Arc::default() };
     let for_proxy = server.clone();
     tokio::join!(
-        serve::http1(listener, None, limits, move |request, peer| for_proxy.clone().route(request, peer)),
+        serve::http1(listener, None, limits, move |request, peer| for_proxy.clone().answer_proxy(request, peer)),
         serve::http1(members, None, limits, move |request, ()| server.clone().answer(request)),
     );
 }
@@ -118,6 +139,12 @@ fn owner<B>(request: &Request<B>) -> Option<NodeId> {
     query.iter().find(|(name, _)| name == NODE)?.1.parse().ok()
 }
 
+fn note_client(request: &mut Request<Incoming>) {
+    // The proxy replaces this header, unless it comes from another proxy that it trusts.
+    let client = request.headers().get(REAL_IP).and_then(|value| value.to_str().ok()?.parse::<IpAddr>().ok());
+    request.extensions_mut().insert(Client(client.unwrap_or_else(|| Ipv4Addr::LOCALHOST.into())));
+}
+
 fn with_body(response: Response<Bytes>) -> Answer {
     response.map(|bytes| Full::new(bytes).map_err(|never| match never {}).boxed_unsync())
 }
@@ -130,6 +157,14 @@ fn refuse(refusal: &Refusal) -> Answer {
 }
 
 impl Server {
+    async fn answer_proxy(self, request: Request<Incoming>, (peer, open): (SocketAddr, Arc<()>)) -> Answer {
+        let mut answer = self.route(request, peer).await;
+        if Arc::strong_count(&open) > KEPT_ALIVE_MAX {
+            answer.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        }
+        answer
+    }
+
     async fn route(self, mut request: Request<Incoming>, peer: SocketAddr) -> Answer {
         // Any other local process could name a new address for each guess of a password.
         if request.headers().contains_key(REAL_IP) && !self.is_proxy(peer) {
@@ -138,7 +173,13 @@ impl Server {
         let Some(owner) = owner(&request).filter(|owner| *owner != self.registry.mesh.id()) else {
             return self.answer(request).await;
         };
-        self.forward(owner, request).await.unwrap_or_else(|error| {
+        note_client(&mut request);
+        let (parts, body) = request.into_parts();
+        let _slot = match self.served.admit_forwarded(&parts).await {
+            Ok(slot) => slot,
+            Err(refusal) => return refuse(&refusal),
+        };
+        self.forward(owner, Request::from_parts(parts, body)).await.unwrap_or_else(|error| {
             tracing::debug!(%owner, "failed to pass on a request of an upload: {error}");
             refuse(&Refusal::new(Code::BlobUploadUnknown, "the node with this upload does not answer: push again"))
         })
@@ -150,9 +191,7 @@ impl Server {
             let refusal = Refusal::new(Code::Unsupported, "the registry is disabled");
             return refuse(&refusal.status(StatusCode::SERVICE_UNAVAILABLE));
         }
-        // The proxy replaces this header, unless it comes from another proxy that it trusts.
-        let client = request.headers().get(REAL_IP).and_then(|value| value.to_str().ok()?.parse::<IpAddr>().ok());
-        request.extensions_mut().insert(Client(client.unwrap_or_else(|| Ipv4Addr::LOCALHOST.into())));
+        note_client(&mut request);
         if self.is_from_this_process(&request) {
             let account = Account { name: "mirror".to_owned(), rights: Rights::of(Role::Operator) };
             request.extensions_mut().insert(Authenticated(account));
