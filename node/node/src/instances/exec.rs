@@ -16,7 +16,7 @@ use serve::limiter::{Limiter, Party, Permit};
 use service::NodeId;
 use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf};
@@ -27,6 +27,8 @@ use tokio::task::JoinSet;
 const EXECS_MAX: usize = 64;
 /// The part of [`EXECS_MAX`] that only operators can use.
 const EXECS_RESERVED: usize = 8;
+/// Maximum number of sessions of this node's own API. Each waits on one of tokio's 512 threads.
+const LOCAL_MAX: usize = 512;
 /// Maximum number of streams from other nodes, including those that have yet to name their party.
 const STREAMS_MAX: usize = 2 * EXECS_MAX;
 /// Number of frames buffered for a slow reader before the writer blocks.
@@ -44,6 +46,9 @@ const END_WITHIN: Duration = Duration::from_secs(2);
 /// The protocol of terminals between nodes. It has the frames of an exec stream, but the field
 /// `instance` of the request holds the name or id of any container.
 const TERMINAL_PROTOCOL: &str = "/shoal/terminal/1";
+
+/// The sessions of this node's own API. Projects get as many as from other nodes.
+static LOCAL: LazyLock<Limiter> = LazyLock::new(|| Limiter::new(LOCAL_MAX, LOCAL_MAX - (EXECS_MAX - EXECS_RESERVED)));
 
 /// Starts the process that a client asks for. It may block.
 type Start = dyn Fn(&ExecRequest) -> Result<Running, ExecError> + Send + Sync;
@@ -93,7 +98,7 @@ pub(crate) async fn serve(mesh: &Mesh, service: Service, tasks: &mut Supervisor)
                 let service = service.clone();
                 let sessions = sessions.clone();
                 spawner.spawn("exec", async move {
-                    carry_within(Peer(stream), &service, Some(&sessions)).await;
+                    carry_within(Peer(stream), &service, &sessions).await;
                     drop(permit);
                 });
             }
@@ -131,15 +136,11 @@ pub(crate) async fn pass(
 
 /// Serves one exec session on this node.
 pub(crate) async fn carry(stream: impl AsyncRead + AsyncWrite + Send + 'static, service: &Service) {
-    carry_within(stream, service, None).await;
+    carry_within(stream, service, &LOCAL).await;
 }
 
 /// Like [`carry`], but the session needs a slot of `sessions`.
-async fn carry_within(
-    stream: impl AsyncRead + AsyncWrite + Send + 'static,
-    service: &Service,
-    sessions: Option<&Limiter>,
-) {
+async fn carry_within(stream: impl AsyncRead + AsyncWrite + Send + 'static, service: &Service, sessions: &Limiter) {
     let (reader, writer) = tokio::io::split(stream);
     let (sender, outgoing) = mpsc::channel::<Frame>(FRAMES_MAX);
     let mut writing = JoinSet::new();
@@ -190,15 +191,23 @@ enum ExecError {
 async fn begin<T: AsyncRead>(
     incoming: &mut Incoming<T>,
     service: &Service,
-    sessions: Option<&Limiter>,
-    permit: &mut Option<Permit>,
+    sessions: &Limiter,
+    permit: &mut Option<Arc<Permit>>,
 ) -> Result<Running, ExecError> {
     let first = tokio::time::timeout(ASK_WITHIN, incoming.next()).await;
     let Ok(Some(Frame::Request(ask))) = first else { return Err(ExecError::NoRequest) };
     let party = ask.party.as_deref().map_or(Party::Operators, Party::named);
-    *permit = sessions.map(|sessions| sessions.try_acquire(&party).ok_or(ExecError::Busy)).transpose()?;
+    let slot = Arc::new(sessions.try_acquire(&party).ok_or(ExecError::Busy)?);
+    *permit = Some(Arc::clone(&slot));
     let start = Arc::clone(&service.start);
-    blocking(move || start(&ask)).await
+    // The threads hold the slot too, because they go on if the session is dropped.
+    blocking(move || -> Result<Running, ExecError> {
+        let mut running = start(&ask)?;
+        let wait = running.wait;
+        running.wait = Box::new(move || (wait(), slot).0);
+        Ok(running)
+    })
+    .await
 }
 
 /// Relays input and output until the process exits, and returns the final frame. Kills the process
@@ -364,6 +373,20 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn local_sessions_have_a_share() {
+        let party = Party::named("project:local");
+        let _taken = Vec::from_iter(std::iter::from_fn(|| LOCAL.try_acquire(&party)));
+        let service = Service { protocol: PROTOCOL, start: Arc::new(|_: &ExecRequest| Err(ExecError::NoContainer)) };
+        let (mut caller, node) = tokio::io::duplex(BLOCK_BYTES);
+        let ask = ExecRequest { party: Some(party.name()), ..ExecRequest::default() };
+        caller.write_all(&Frame::Request(ask).encode()).await.unwrap();
+        carry(node, &service).await;
+        let mut answer = Vec::new();
+        caller.read_to_end(&mut answer).await.unwrap();
+        assert!(answer.ends_with(&Frame::Failed(ExecError::Busy.to_string()).encode()));
+    }
+
+    #[tokio::test]
     async fn a_project_leaves_sessions_to_others() {
         let sessions = Limiter::new(2, 0);
         let _taken = sessions.try_acquire(&Party::named("project:test"));
@@ -372,7 +395,7 @@ mod tests {
             let (mut caller, node) = tokio::io::duplex(BLOCK_BYTES);
             let ask = ExecRequest { party: party.map(str::to_owned), ..ExecRequest::default() };
             caller.write_all(&Frame::Request(ask).encode()).await.unwrap();
-            carry_within(node, &service, Some(&sessions)).await;
+            carry_within(node, &service, &sessions).await;
             let expected = if is_refused { ExecError::Busy } else { ExecError::NoContainer };
             let mut answer = Vec::new();
             caller.read_to_end(&mut answer).await.unwrap();
