@@ -9,13 +9,14 @@ use bytes::Bytes;
 use client::permission::{Permission, Target};
 use futures::future::BoxFuture;
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
-use hyper::body::Incoming;
+use hyper::body::{Body as _, Incoming};
+use node::request_slots::RequestSlots;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serve::limiter::{Limiter, Party, Permit};
 use serve::{Connection, Limits, WhenFull};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
@@ -39,6 +40,10 @@ const HEADER_BYTES_MAX: usize = 32 << 10;
 const BODY_BYTES_MAX: usize = 512 << 10;
 /// The time for sending a body, and for which a client may take no bytes of a response.
 const PROGRESS_WITHIN: Duration = Duration::from_secs(30);
+/// Maximum number of members' and readers' requests with a body, which makes 64 MiB.
+const BODIES_MAX: usize = 128;
+
+static BODIES: LazyLock<Limiter> = LazyLock::new(|| Limiter::new(BODIES_MAX, 0));
 
 /// A number of connections that listeners share.
 #[derive(Debug, Clone)]
@@ -171,8 +176,16 @@ async fn admit(
     {
         return Err(Error::new(500, "No path to datacenter"));
     }
-    let body = if route.method == "GET" { Bytes::new() } else { read_body(body).await? };
-    Ok((route.handler)(Request { rest, query, body, caller, shared }))
+    // Blocking queries and renewals of sessions must not wait behind writes.
+    if route.method == "GET" || body.is_end_stream() {
+        return Ok((route.handler)(Request { rest, query, body: Bytes::new(), caller, shared }));
+    }
+    let mut slots = RequestSlots::default();
+    slots.add(&BODIES, &party).await?;
+    let body = read_body(body).await?;
+    let answer: BoxFuture<'static, Answer> =
+        Box::pin(slots.hold((route.handler)(Request { rest, query, body, caller, shared })));
+    Ok(answer)
 }
 
 /// Refuses options that contradict each other, or whose scope we would silently widen.

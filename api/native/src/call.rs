@@ -1,16 +1,34 @@
 //! Reads the request to an endpoint.
 
-use axum::body::Body;
+use axum::body::{Body, HttpBody as _};
 use client::Problem;
 use client::endpoint::{Endpoint, Input, QueryParameter};
 use client::parameter::{Parameters, decode};
+use client::permission::Permission;
 use hyper::Request;
 use hyper::http::request::Parts;
 use node::operation::Principal;
+use node::request_slots::RequestSlots;
+use serve::limiter::Limiter;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 /// Timeout for receiving a request body.
 const BODY_WITHIN: Duration = Duration::from_secs(60);
+/// Maximum number of requests of members and readers, including abandoned ones whose threads still
+/// run. It exceeds their connections, and stays far below tokio's 512 threads.
+const REQUESTS_MAX: usize = 160;
+/// The largest body that needs only its request's slot: 40 MiB in all.
+const SMALL_BYTES_MAX: u64 = 256 << 10;
+/// The size and number of medium bodies: 128 MiB in all.
+const MEDIUM_BYTES_MAX: u64 = 4 << 20;
+const MEDIUM_BODIES_MAX: usize = 32;
+/// Maximum number of larger bodies, which can have 64 MiB each. A party gets one.
+const LARGE_BODIES_MAX: usize = 4;
+
+static REQUESTS: LazyLock<Limiter> = LazyLock::new(|| Limiter::new(REQUESTS_MAX, 0));
+static MEDIUM_BODIES: LazyLock<Limiter> = LazyLock::new(|| Limiter::new(MEDIUM_BODIES_MAX, 0));
+static LARGE_BODIES: LazyLock<Limiter> = LazyLock::new(|| Limiter::new(LARGE_BODIES_MAX, 0).with_share_max(1));
 
 /// A complete HTTP request from a caller who may use its endpoint.
 pub(crate) struct Call {
@@ -21,12 +39,12 @@ pub(crate) struct Call {
 }
 
 impl Call {
-    /// Checks the caller and the query, and reads the body.
+    /// Checks the caller and the query, waits for the caller's share, and reads the body.
     pub(crate) async fn read(
         endpoint: &'static Endpoint,
         principal: Principal,
         request: Request<Body>,
-    ) -> Result<Self, Problem> {
+    ) -> Result<(Self, RequestSlots), Problem> {
         let (parts, body) = request.into_parts();
         let path = path_parameters(endpoint, parts.uri.path())?;
         principal.check(endpoint)?;
@@ -34,10 +52,20 @@ impl Call {
         if !endpoint.is_foreign {
             check_names(endpoint, &query)?;
         }
+        let mut slots = RequestSlots::default();
+        let party = node::fleet::party(&principal.rights);
+        let bodies = body_limiter(body.size_hint().upper(), endpoint.body_bytes_max);
+        if let Some(bodies) = bodies {
+            slots.add(bodies, &party).await?;
+        }
+        // Log-ins have shares by address.
+        if endpoint.permission != Permission::Anyone {
+            slots.add(&REQUESTS, &party).await?;
+        }
         let body = tokio::time::timeout(BODY_WITHIN, axum::body::to_bytes(body, endpoint.body_bytes_max)).await;
         let body = body.map_err(|_| Problem::bad_request("the body did not arrive in time"))?;
         let body = body.map_err(|error| Problem::bad_request(format!("the body could not be read: {error}")))?;
-        Ok(Self { endpoint, principal, input: Input { path, query, body: body.into() }, parts })
+        Ok((Self { endpoint, principal, input: Input { path, query, body: body.into() }, parts }, slots))
     }
 
     pub(crate) fn parse<R: client::Request>(&self) -> Result<R, Problem> {
@@ -57,6 +85,13 @@ impl Call {
     pub(crate) fn status(&self) -> u16 {
         if self.endpoint.creates && self.input.query.parse("dry_run") == Ok(false) { 201 } else { 200 }
     }
+}
+
+/// Returns the slots for a body of the `declared` length. An unknown length counts as `bytes_max`.
+fn body_limiter(declared: Option<u64>, bytes_max: usize) -> Option<&'static Limiter> {
+    let bytes = declared.unwrap_or(u64::MAX).min(bytes_max as u64);
+    let bodies = if bytes > MEDIUM_BYTES_MAX { &LARGE_BODIES } else { &MEDIUM_BODIES };
+    (bytes > SMALL_BYTES_MAX).then_some(LazyLock::force(bodies))
 }
 
 /// Returns the error for a path without an endpoint.
@@ -85,4 +120,20 @@ fn check_names(endpoint: &Endpoint, query: &Parameters) -> Result<(), Problem> {
     let Some(name) = query.0.keys().find(|name| !known.contains(&name.as_str())) else { return Ok(()) };
     let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
     Err(Problem::bad_request(format!("unknown query parameter `{name}`; accepted: {known}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serve::limiter::Party;
+
+    #[test]
+    fn a_project_buffers_one_large_body() {
+        let take = |declared, party| body_limiter(declared, 64 << 20).unwrap().try_acquire(&Party::named(party));
+        let _held = take(Some(MEDIUM_BYTES_MAX + 1), "project:first").unwrap();
+        assert!(take(None, "project:first").is_none());
+        assert!(take(Some(MEDIUM_BYTES_MAX), "project:first").is_some());
+        assert!(take(None, "project:second").is_some());
+        assert!(body_limiter(Some(SMALL_BYTES_MAX), 64 << 20).is_none());
+    }
 }

@@ -111,7 +111,8 @@ async fn call_fleet<R: FleetOperation>(backend: Backend, call: Call) -> Answer {
 
 /// Runs `encode` on a thread for blocking work, because a graph or a search can have megabytes.
 async fn encode_apart(encode: Box<dyn FnOnce() -> axum::response::Response + Send>) -> Answer {
-    tokio::task::spawn_blocking(encode).await.map_err(|_| Problem::ending())
+    let slots = node::request_slots::RequestSlots::current();
+    tokio::task::spawn_blocking(move || (encode(), slots).0).await.map_err(|_| Problem::ending())
 }
 
 /// Parses the request on another thread, because that compiles its matchers.

@@ -64,7 +64,8 @@ async fn enter(routes: &[&'static Route], caller: Caller, request: Request<Body>
         let detail = format!("{} takes {}", request.uri().path(), methods.join(", "));
         return Err(Problem::new(ProblemKind::WrongMethod, "method not allowed", detail));
     };
-    caller.server.dispatch(route, Call::read(route.endpoint, caller.principal, request).await?).await
+    let (call, slots) = Call::read(route.endpoint, caller.principal, request).await?;
+    slots.hold(caller.server.dispatch(route, call)).await
 }
 
 /// Returns true if a request needs no credentials.

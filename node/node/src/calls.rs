@@ -1,5 +1,6 @@
 //! Helpers for remote procedure calls between nodes, with JSON requests and responses.
 
+use crate::request_slots::CallSlot;
 use p2p::Mesh;
 use p2p::id::IdError;
 use p2p::mesh::{self, Refusal};
@@ -25,6 +26,8 @@ pub(crate) enum CallError {
     /// The call timed out.
     #[error("no answer in time")]
     Late,
+    #[error("your share of the calls to that node is in use; try again")]
+    Busy,
     #[error("no member is reachable")]
     NoMember,
 }
@@ -60,8 +63,11 @@ pub(crate) async fn call<T: DeserializeOwned>(
     ask: &impl Serialize,
 ) -> Result<T, CallError> {
     let bytes = serde_json::to_vec(ask).expect("the value serializes to JSON");
-    let answer = mesh.call(peer, protocol, bytes).await?;
-    serde_json::from_slice(&answer).map_err(CallError::Answer)
+    let target = format!("{peer}{protocol}");
+    let slot = CallSlot::take(target).await.ok_or(CallError::Busy)?;
+    let answer = mesh.call(peer, protocol, bytes).await;
+    slot.release();
+    serde_json::from_slice(&answer?).map_err(CallError::Answer)
 }
 
 /// Parses a JSON request from another node.

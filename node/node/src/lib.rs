@@ -41,6 +41,7 @@ mod project_policies;
 mod recorder;
 mod registrations;
 mod registry;
+pub mod request_slots;
 pub mod routes;
 #[cfg(test)]
 mod samples;
@@ -214,10 +215,12 @@ pub(crate) enum End {
     Left,
 }
 
-/// Runs blocking work on the blocking thread pool, inside the current tracing span.
+/// Runs blocking work on the blocking thread pool, inside the current tracing span. The thread
+/// keeps the slots of the current API request.
 pub(crate) fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
     let span = Span::current();
-    tokio::task::spawn_blocking(move || span.in_scope(work))
+    let slots = request_slots::RequestSlots::current();
+    tokio::task::spawn_blocking(move || (span.in_scope(work), slots).0)
 }
 
 /// Runs a blocking engine call with [`spawn_blocking`], converting a panic into an error.

@@ -3,6 +3,7 @@
 use super::answer::AnswerStream;
 use super::context::{Call, Context, Operation, Principal};
 use super::stream::{Event, KEEP_ALIVE};
+use crate::request_slots::RequestSlots;
 use client::Problem;
 use futures::StreamExt as _;
 use serde::Serialize;
@@ -23,7 +24,7 @@ impl Context {
         let call = Call { progress: Some(sender.clone()), ..self.authorize(principal, &request).await? };
         self.check_member(R::ENDPOINT).await?;
         let context = Arc::clone(self);
-        self.tasks().spawn("API operation", async move {
+        let operation = Box::pin(async move {
             let last = match call.restrict::<R>(request.run(&context, &call).await) {
                 Ok(response) => event("done", &response),
                 Err(problem) => {
@@ -34,6 +35,7 @@ impl Context {
             // Nobody reads the result if the caller has disconnected.
             let _ = sender.send(last).await;
         });
+        self.tasks().spawn("API operation", RequestSlots::current().hold(operation));
         let events = futures::stream::unfold((Arc::clone(self), receiver), |(context, mut receiver)| async move {
             let event = tokio::select! {
                 report = receiver.recv() => {

@@ -1,0 +1,124 @@
+//! Charges an API request to its party until the request and all of its threads have ended.
+//!
+//! A thread goes on after its client disconnects, so a limit on connections does not bound threads.
+//! A request waits for its slot before it starts, and so never for a thread while it holds a lock.
+
+use client::{Problem, ProblemKind};
+use kernel::sync::locked;
+use serve::limiter::{Limiter, Party, Permit};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+use tokio::task::futures::TaskLocalFuture;
+
+/// The longest wait for one slot.
+const ADMITTED_WITHIN: Duration = Duration::from_secs(60);
+/// Maximum number of requests' calls of one protocol to one peer. The peer drops all above 48, also
+/// those of the scheduler.
+const CALLS_MAX: usize = 32;
+/// The time for which an unanswered call keeps its slot, and the longest wait for one.
+const CALL_WITHIN: Duration = Duration::from_secs(10);
+
+/// The slots of the calls in progress, by peer and protocol.
+static CALLS: Mutex<BTreeMap<String, Weak<Limiter>>> = Mutex::new(BTreeMap::new());
+
+tokio::task_local! {
+    static CURRENT: RequestSlots;
+}
+
+/// The slots that one request holds. Dropping the last clone returns them.
+#[derive(Debug, Clone, Default)]
+pub struct RequestSlots {
+    permits: Vec<Arc<Permit>>,
+    party: Option<Party>,
+}
+
+impl RequestSlots {
+    /// Waits for a further slot of `limiter`. Operators need none.
+    pub async fn add(&mut self, limiter: &Limiter, party: &Party) -> Result<(), Problem> {
+        if *party != Party::Operators {
+            let permit = tokio::time::timeout(ADMITTED_WITHIN, limiter.acquire(party)).await.map_err(|_| {
+                let detail = "your earlier requests still use your share of this node; try again, or use another node";
+                Problem::new(ProblemKind::Unavailable, "busy", detail)
+            })?;
+            self.permits.push(Arc::new(permit));
+            self.party = Some(party.clone());
+        }
+        Ok(())
+    }
+
+    /// Returns the slots of the request that this task serves, or none.
+    pub fn current() -> Self {
+        CURRENT.try_with(Self::clone).unwrap_or_default()
+    }
+
+    /// Holds the slots during `work`, and during the blocking work that the node starts for it.
+    pub fn hold<F: Future>(self, work: F) -> TaskLocalFuture<Self, F> {
+        CURRENT.scope(self, work)
+    }
+}
+
+/// A slot for a call to a peer. The peer works on after its caller has gone, so a dropped slot
+/// stays taken for the time of a call.
+pub(crate) struct CallSlot(Option<tokio::task::AbortHandle>);
+
+impl CallSlot {
+    /// Waits for a slot if this task serves a member or a reader. Returns `None` after a timeout.
+    pub(crate) async fn take(target: String) -> Option<Self> {
+        let Some(party) = RequestSlots::current().party else { return Some(Self(None)) };
+        let limiter = calls_to(target);
+        let permit = tokio::time::timeout(CALL_WITHIN, limiter.acquire(&party)).await.ok()?;
+        let holder = tokio::spawn(async move {
+            tokio::time::sleep(CALL_WITHIN).await;
+            drop((permit, limiter));
+        });
+        Some(Self(Some(holder.abort_handle())))
+    }
+
+    /// Returns the slot of a call that has ended.
+    pub(crate) fn release(self) {
+        if let Some(holder) = self.0 {
+            holder.abort();
+        }
+    }
+}
+
+fn calls_to(target: String) -> Arc<Limiter> {
+    let mut calls = locked(&CALLS);
+    calls.retain(|_, limiter| limiter.strong_count() > 0);
+    let entry = calls.entry(target).or_default();
+    let limiter = entry.upgrade().unwrap_or_else(|| Arc::new(Limiter::new(CALLS_MAX, 0)));
+    *entry = Arc::downgrade(&limiter);
+    limiter
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn abandoned_calls_count_towards_a_share() {
+        let party = Party::named("project:test");
+        let slots = RequestSlots { permits: Vec::new(), party: Some(party.clone()) };
+        for _ in 0..CALLS_MAX / 2 {
+            slots.clone().hold(CallSlot::take("peer".to_owned())).await.unwrap().release();
+            assert!(slots.clone().hold(CallSlot::take("peer".to_owned())).await.is_some());
+        }
+        assert!(calls_to("peer".to_owned()).try_acquire(&party).is_none());
+        assert!(calls_to("peer".to_owned()).try_acquire(&Party::Readers).is_some());
+    }
+
+    #[tokio::test]
+    async fn a_thread_keeps_the_slot_of_its_ended_request() {
+        let limiter = Limiter::new(2, 0);
+        let party = Party::named("project:test");
+        let mut slots = RequestSlots::default();
+        slots.add(&limiter, &party).await.unwrap();
+        let (release, released) = std::sync::mpsc::channel::<()>();
+        slots.hold(async move { drop(crate::spawn_blocking(move || released.recv())) }).await;
+        assert!(limiter.try_acquire(&party).is_none());
+        assert!(limiter.try_acquire(&Party::named("project:prod")).is_some());
+        drop(release);
+        RequestSlots::default().add(&limiter, &party).await.unwrap();
+    }
+}
