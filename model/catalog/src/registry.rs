@@ -19,6 +19,10 @@ pub(crate) use tracked::short_output;
 pub const ENTRIES_MAX: usize = 2_048;
 /// The most checks on a node. At the shortest interval, this is the number of probes in a second.
 const CHECKS_MAX: usize = 4_096;
+/// One project gets one of this many parts of the services and checks. Operators keep half a part.
+const PARTS: usize = 4;
+/// The most words that fit into the name of a project.
+const PROJECT_WORDS_MAX: usize = 16;
 /// The most checks of one service, which bounds the outputs in its row.
 const CHECKS_OF_SERVICE_MAX: usize = 16;
 /// The most services and checks of one container, so that it cannot use up those of the node.
@@ -166,9 +170,16 @@ pub struct Registry {
     /// By the id of a container: the end of its period, and the services that it has added in it.
     added: BTreeMap<String, (u64, usize)>,
     serial: u64,
+    projects: BTreeSet<String>,
 }
 
 impl Registry {
+    /// Sets the names of the projects. A service counts for the share of the one that owns its
+    /// name, whoever registers it.
+    pub fn set_projects(&mut self, projects: BTreeSet<String>) {
+        self.projects = projects;
+    }
+
     /// Adds a file from before a restart. The checks continue with the status in `row`.
     pub fn restore(&mut self, stored: Stored, row: Option<&Registration>, now: u64) -> Result<(), Refusal> {
         require(stored.v == VERSION, "registration", format_args!("its version is {}", stored.v))?;
@@ -485,6 +496,41 @@ impl Registry {
             if own.map(|own| 1 + own.checks.len()).sum::<usize>() > OF_CONTAINER_MAX {
                 return Err(Refusal::Full("a container", OF_CONTAINER_MAX, "services and checks"));
             }
+        }
+        self.check_share(key, stored, (ENTRIES_MAX, "services on a node"), |_| 1)?;
+        self.check_share(key, stored, (CHECKS_MAX, "checks on a node"), |stored| stored.checks.len())
+    }
+
+    fn project_of(&self, stored: &Stored) -> Option<&String> {
+        let name = &stored.service.as_ref()?.name;
+        let mut ends =
+            name.match_indices(['_', '-', '.', '/']).map(|(at, _)| at).take(PROJECT_WORDS_MAX).chain([name.len()]);
+        ends.find_map(|end| self.projects.get(&name[..end]))
+    }
+
+    /// Fails if `stored` makes its project, or all projects, grow beyond their part of `total`.
+    fn check_share(
+        &self,
+        key: &str,
+        stored: &Stored,
+        (total, kind): (usize, &'static str),
+        count: fn(&Stored) -> usize,
+    ) -> Result<(), Refusal> {
+        let Some(project) = self.project_of(stored) else { return Ok(()) };
+        let before = self.entries.get(key).filter(|entry| self.project_of(&entry.stored) == Some(project));
+        let added = count(stored).saturating_sub(before.map_or(0, |entry| count(&entry.stored)));
+        let all = || self.entries.values().map(|entry| &entry.stored);
+        let used = all().map(count).sum::<usize>() + added;
+        let share = total / PARTS;
+        if added == 0 || used <= share {
+            return Ok(());
+        }
+        if all().filter(|other| self.project_of(other) == Some(project)).map(count).sum::<usize>() + added > share {
+            return Err(Refusal::Full("a project", share, kind));
+        }
+        let unreserved = total - share / 2;
+        if used > unreserved {
+            return Err(Refusal::Full("together with all others, a project", unreserved, kind));
         }
         Ok(())
     }

@@ -104,6 +104,11 @@ impl Registrations {
         refused.into_iter().map(|(container, refusal)| (container, refusal.to_string())).collect()
     }
 
+    /// Gives the current projects their shares, for the changes that follow.
+    pub(crate) fn set_projects(&self, directory: &access::directory::Directory) {
+        self.registry().set_projects(directory.projects.keys().cloned().collect());
+    }
+
     /// Makes a change, and returns once it is on the disk. Returns false if nothing was to be done.
     pub(crate) async fn change(
         &self,

@@ -210,3 +210,19 @@ fn a_probe_without_a_place_stays_due() {
     assert!(registry.poll(10_000, |service| service != Some("pg")).is_empty());
     assert_eq!(registry.poll(10_000, |_| true).len(), 1);
 }
+
+#[test]
+fn a_project_gets_a_share_and_operators_keep_a_reserve() {
+    let mut registry = Registry::default();
+    registry.set_projects(["team-a", "team-b", "c", "d"].map(str::to_owned).into());
+    let mut add = |owner: &str, number: usize, checks: usize| {
+        let name = format!("{owner}-{number}");
+        let mut definition = service(&name, vec![tcp(); checks]);
+        definition.service.name = name;
+        registry.register(OPERATOR, definition, true, 0).is_ok()
+    };
+    let added = ["team-a", "team-b", "c", "d", "ops"].map(|owner| (0..65).filter(|at| add(owner, *at, 16)).count());
+    assert_eq!(added, [64, 64, 64, 32, 32]);
+    assert_eq!((64..520).filter(|at| add("c", *at, 0)).count(), 512 - 64);
+    assert!(add("c", 0, 15), "a change that adds nothing passes");
+}

@@ -129,6 +129,7 @@ impl Context {
             // The container may replace one that has stopped a moment ago.
             self.registrations.sweep().await;
         }
+        self.registrations.set_projects(&self.fleet.identity().directory());
         let action = change.action();
         let call = call.about(change.object());
         let is_changed = self.registrations.change(|registry, now| match change {
