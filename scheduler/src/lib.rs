@@ -11,6 +11,7 @@ pub mod core;
 pub mod discovery;
 pub mod disruption;
 pub mod exec;
+pub mod fair;
 pub mod fairness;
 pub mod generic_resource;
 pub mod health;

@@ -174,6 +174,20 @@ impl Symptom {
         )
     }
 
+    /// Returns the name by which the symptom takes turns in a full report.
+    fn share(&self) -> String {
+        match self {
+            Self::RouteInvalid { route: name, .. }
+            | Self::RouteNoBackend { route: name, .. }
+            | Self::RouteErrors { route: name, .. }
+            | Self::Template { service: name, .. }
+            | Self::RegistryProject { project: name, .. }
+            | Self::Backup { subject: Subject { name, .. }, .. } => format!("object/{name}"),
+            Self::Certificate { name, .. } => format!("domain/{}", Vec::from_iter(name.rsplit('.')).join(".")),
+            _ => String::new(),
+        }
+    }
+
     /// Returns the time for which the symptom must last before it is reported.
     fn delay_ms(&self) -> Ms {
         match self {
@@ -205,12 +219,13 @@ impl Onsets {
             let since_ms = before.get(&symptom).copied().unwrap_or(now);
             self.0.insert(symptom, since_ms);
         }
-        self.0
+        let findings: Vec<Finding> = self
+            .0
             .iter()
             .filter(|(symptom, since_ms)| now >= *since_ms + symptom.delay_ms())
             .map(|(symptom, since_ms)| Finding { symptom: symptom.clone(), since_ms: *since_ms })
-            .take(FINDINGS_MAX)
-            .collect()
+            .collect();
+        crate::fair::take(findings, FINDINGS_MAX, |finding| finding.symptom.share())
     }
 }
 
@@ -226,6 +241,15 @@ mod tests {
         assert_eq!(onsets.update(Vec::new(), 2_000), []);
         assert_eq!(onsets.update(silent(), 4_000), []);
         assert_eq!(onsets.update(silent(), 8_000)[0].since_ms, 4_000);
+    }
+
+    #[test]
+    fn the_findings_of_one_project_hide_no_others() {
+        let template = |service: String| Symptom::Template { service, error: String::new() };
+        let others = [template("shop_web".to_owned()), Symptom::Gelf { error: String::new() }];
+        let all = (0..FINDINGS_MAX).map(|number| template(format!("a_{number}"))).chain(others.clone());
+        let findings = Onsets::default().update(all.collect(), 0);
+        assert_eq!(findings.iter().filter(|finding| others.contains(&finding.symptom)).count(), 2);
     }
 
     #[test]

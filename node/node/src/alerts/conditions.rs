@@ -73,7 +73,8 @@ async fn round(context: &Context, onsets: &mut Onsets, is_due: bool) -> Option<(
         return Some(());
     }
     let stored = rows::of_rule(&context.mesh, KEY).await.ok()?;
-    let mut found = onsets.alerts(&problems, &members, &stored, now);
+    let found = onsets.alerts(&problems, &members, &stored, now);
+    let mut found = scheduler::fair::take(found, rows::ALERTS_MAX, |(_, alert)| rows::object(&alert.labels).to_owned());
     for (id, alert) in &mut found {
         let logs = stored.get(id).and_then(|record| record.alert.annotations.get_key_value(annotation::LOGS));
         alert.annotations.extend(logs.map(|(name, lines)| (name.clone(), lines.clone())));

@@ -26,6 +26,8 @@ use tracing::debug;
 const REFRESH_MS: Millis = 300_000;
 /// The most stored alerts of a rule, with those that silent nodes or `keep_firing_for` hold.
 const STORED_MAX: usize = 2 * rule::ALERTS_MAX;
+/// The most alerts of a rule about one project, which could otherwise make the rule fail for all.
+const OF_PROJECT_MAX: usize = rule::ALERTS_MAX / 5;
 /// The most series of one query. A head file takes no more at once.
 const SERIES_MAX: usize = 10_000;
 const ERROR_CHARS_MAX: usize = 400;
@@ -93,6 +95,7 @@ impl Evaluation {
             }
         };
         let Found { samples, silent, defaults } = found;
+        let samples = self.within_shares(samples);
         let queries = Queries::default();
         let cancel = queries.cancel_flag();
         let Ok(alerts) = tokio::time::timeout(EXPAND_WITHIN, self.expand(rule, samples, queries)).await else {
@@ -106,6 +109,22 @@ impl Evaluation {
             }
         }
         self.update(rule, alerts, silent).await
+    }
+
+    /// Drops the samples of each project beyond its share. The same ones stay in every round.
+    fn within_shares(&self, mut samples: Vec<Sample>) -> Vec<Sample> {
+        if samples.len() > OF_PROJECT_MAX {
+            let directory = self.context.fleet.identity().directory();
+            let mut counts: BTreeMap<String, usize> = BTreeMap::new();
+            samples.sort_by(|one, other| one.0.cmp(&other.0));
+            samples.retain(|(labels, _)| {
+                let Some((project, _)) = directory.owner(rows::object(labels)) else { return true };
+                let count = counts.entry(project.to_owned()).or_default();
+                *count += 1;
+                *count <= OF_PROJECT_MAX
+            });
+        }
+        samples
     }
 
     async fn query(&self, query: &Query) -> Result<Found, Problem> {

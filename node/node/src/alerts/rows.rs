@@ -20,6 +20,11 @@ const ROW_BYTES_MAX: usize = 80 << 10;
 /// a dead peer must not delay the next evaluation.
 const CONFIRM_WITHIN: Duration = Duration::from_millis(250);
 
+/// Returns the name that ties an alert to a project, or else an empty text.
+pub(super) fn object(labels: &promql::series::Labels) -> &str {
+    ["service", "route", "volume", "stack"].into_iter().find_map(|label| labels.get(label)).map_or("", String::as_str)
+}
+
 /// Returns the alerts whose keys begin with `prefix`, each with its key.
 pub(crate) async fn read(mesh: &Mesh, prefix: &str) -> Result<Vec<(String, Record)>, Error> {
     let rows = mesh.rows_with(Table::ALERT, prefix, true).await?;

@@ -79,9 +79,11 @@ pub(super) async fn run(context: Arc<Context>) {
         taken.extend(more);
         let Some(wanted) = round(&context, &plain, &mut images, taken).await else { return };
         if let Some(wanted) = wanted.filter(|wanted| applied.as_ref() != Some(wanted)) {
+            context.registrations.set_projects(&context.fleet.identity().directory());
             let refused = context.registrations.set_derived(wanted.definitions.clone()).await.into_iter();
             let refused = refused.filter_map(|(id, error)| Some((wanted.subjects.get(&id)?.clone(), error)));
-            let problems = wanted.problems.iter().cloned().chain(refused).take(PROBLEMS_MAX);
+            let problems = Vec::from_iter(wanted.problems.iter().cloned().chain(refused));
+            let problems = scheduler::fair::take(problems, PROBLEMS_MAX, |(subject, _)| subject.clone()).into_iter();
             let symptom = |(subject, error): (_, String)| Symptom::Registrator { subject, error: brief(&error) };
             context.catalog.set_symptoms(problems.map(symptom).collect());
             applied = Some(wanted);

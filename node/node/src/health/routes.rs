@@ -76,7 +76,7 @@ impl Monitor {
 fn services<'a>(routes: impl IntoIterator<Item = &'a Route>) -> BTreeSet<String> {
     let targets = routes.into_iter().flat_map(|route| &route.targets);
     let names: BTreeSet<&String> = targets.map(|target| &target.endpoint.service).collect();
-    names.into_iter().take(SERVICES_MAX).cloned().collect()
+    scheduler::fair::take(Vec::from_iter(names.into_iter().cloned()), SERVICES_MAX, String::clone).into_iter().collect()
 }
 
 /// The counters of one route at one time.

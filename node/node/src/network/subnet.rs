@@ -152,6 +152,9 @@ pub(super) fn apply_inventory(facts: &mut NodeFacts, inventory: Inventory) {
     // measured only while several nodes have a copy of it, and no service may use the volume during
     // that time.
     let known = |name: &String| facts.volumes.as_ref().and_then(|known| known.get(name)).cloned().unwrap_or_default();
-    let volumes = volumes.into_iter().take(VOLUMES_MAX).map(|name| (name.clone(), known(&name))).collect();
+    let volumes = scheduler::fair::take(volumes, VOLUMES_MAX, String::clone)
+        .into_iter()
+        .map(|name| (name.clone(), known(&name)))
+        .collect();
     facts.volumes = Some(volumes);
 }

@@ -134,6 +134,9 @@ pub(super) async fn check_new(
     if let Some(node) = context.query(query).await? {
         return Err(Problem::conflict(format!("network with name {name} already exists on the host {node}")));
     }
+    if context.fleet.identity().directory().owner(name).is_some() {
+        super::store_shares::check_reserve("networks", others.len() + 1, NETWORKS_MAX)?;
+    }
     if others.len() >= NETWORKS_MAX {
         let reason = format!("a mesh can have {NETWORKS_MAX} networks; remove some with `shoal network prune`");
         return Err(Problem::refused(failed(reason)));

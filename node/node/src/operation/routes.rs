@@ -231,6 +231,9 @@ async fn check(context: &Context, route: &Route, name: &str, is_new: bool) -> Re
     match find(&state, name) {
         Ok(other) if other.source != Source::Command => Err(defined_elsewhere(other)),
         _ if state.plan.routes.len() >= ROUTES_MAX => refused(format!("a mesh can have at most {ROUTES_MAX} routes")),
+        _ if context.fleet.identity().directory().owner(name).is_some() => {
+            super::store_shares::check_reserve("routes", state.plan.routes.len() + 1, ROUTES_MAX)
+        }
         _ => Ok(()),
     }
 }

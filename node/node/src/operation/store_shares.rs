@@ -58,6 +58,14 @@ fn within(project: &str, kind: &str, amount: usize, limit: usize) -> Result<(), 
     Ok(())
 }
 
+/// Fails if `count` objects reach into the last part of `total`, which operators keep.
+pub(super) fn check_reserve(kind: &str, count: usize, total: usize) -> Result<(), Problem> {
+    if count > total - total / PARTS {
+        return Err(Problem::refused(format!("the mesh cannot store more {kind} of projects; remove some first")));
+    }
+    Ok(())
+}
+
 /// Checks that a project may add to a resource of which `used` of `total` are in use. `own` counts
 /// the project's part, which is needed only in a well-filled store.
 fn may_add(
@@ -72,10 +80,7 @@ fn may_add(
         return Ok(());
     }
     within(project, kind, own() + added, share)?;
-    if used + added > total - share {
-        return Err(Problem::refused(format!("the mesh cannot store more {kind} of projects; remove some first")));
-    }
-    Ok(())
+    check_reserve(kind, used + added, total)
 }
 
 fn check_keys(state: &State, project: &str, operations: &[KeyOperation]) -> Result<(), Problem> {

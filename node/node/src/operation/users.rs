@@ -44,6 +44,12 @@ pub(super) async fn change<T>(
 ) -> Result<(T, Arc<Directory>), Problem> {
     let edit = fleet.identity().edit().await.map_err(store_problem)?;
     let (result, writes) = plan(&edit.directory).map_err(refused)?;
+    let rows = edit.directory.rows();
+    // A change that also deletes, such as the removal of a member, must always pass.
+    let only_adds = writes.iter().all(|write| write.value.is_some());
+    if !call.rights.is_operator() && only_adds && writes.iter().any(|write| !rows.contains_key(&write.key)) {
+        super::store_shares::check_reserve("members, robots and tokens", rows.len() + 1, access::directory::ROWS_MAX)?;
+    }
     fleet.audit_about(&call.actor, action, &call.objects).await?;
     Ok((result, edit.commit(writes).await.map_err(store_problem)?))
 }

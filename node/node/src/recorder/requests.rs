@@ -135,8 +135,7 @@ impl Ledger {
         }
         // The coarse order changes rarely, and each change makes the store write all labels again.
         entries.sort_by_key(|entry| Reverse(entry.tally.requests().checked_ilog10()));
-        entries.truncate(ENTRIES_MAX);
-        entries
+        scheduler::fair::take(entries, ENTRIES_MAX, |entry| entry.project_id.clone())
     }
 }
 

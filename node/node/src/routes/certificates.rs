@@ -124,7 +124,8 @@ impl Certificates {
         if !names::is_dns_name(&name) {
             return Err(CertificateError::Name(name));
         }
-        let others = self.lock().stored.keys().filter(|(_, other)| *other != name).count();
+        let others =
+            self.lock().stored.keys().filter(|(origin, other)| *origin == Origin::Own && *other != name).count();
         if others >= names::NAMES_MAX {
             return Err(CertificateError::TooMany { limit: names::NAMES_MAX });
         }

@@ -98,15 +98,15 @@ async fn check(context: &Context) -> Option<()> {
     let (volumes, published) = context.handle.query(query).await?;
     let published = published.unwrap_or_default();
     let engine = &context.volumes.engine;
-    let mut missing = BTreeMap::new();
+    let mut missing: Vec<(String, MissingData)> = Vec::new();
     let mut may_be_empty = BTreeSet::new();
     for (volume, used) in volumes {
         let found = integrity(engine, &volume).await.ok()?;
         match loss(context, &volume, &used, found).await {
-            Some(loss) if missing.len() < PUBLISHED_MAX => {
+            Some(loss) => {
                 let since_ms = published.get(&volume).map_or_else(|| context.clock.unix_ms(), |data| data.since_ms);
                 let data = MissingData { since_ms, reason: loss.to_string(), has_folder: loss != DataLoss::Absent };
-                missing.insert(volume, data);
+                missing.push((volume, data));
             }
             // A program may empty its own folder, such as a queue or a cache.
             None if !used.is_protected => _ = may_be_empty.insert(volume),
@@ -114,6 +114,7 @@ async fn check(context: &Context) -> Option<()> {
         }
     }
     engine.allow_emptying(may_be_empty);
+    let missing = BTreeMap::from_iter(scheduler::fair::take(missing, PUBLISHED_MAX, |(volume, _)| volume.clone()));
     if missing != published {
         for (volume, data) in missing.iter().filter(|(volume, _)| !published.contains_key(*volume)) {
             let text = format!("its data is missing on this node: {}", data.reason);

@@ -34,7 +34,9 @@ const LABEL_BYTES_MAX: usize = 63;
 
 /// Returns the names for which `routes` need a certificate from shoal.
 pub(super) fn wanted(routes: &[Route]) -> BTreeSet<String> {
-    routes.iter().flat_map(of_route).take(NAMES_MAX).collect()
+    let names =
+        Vec::from_iter(routes.iter().flat_map(|route| of_route(route).into_iter().map(move |name| (route, name))));
+    scheduler::fair::take(names, NAMES_MAX, |(route, _)| route.name.clone()).into_iter().map(|(_, name)| name).collect()
 }
 
 fn of_route(route: &Route) -> Vec<String> {

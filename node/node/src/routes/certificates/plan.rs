@@ -27,6 +27,10 @@ const TAKEOVERS_MAX: u32 = 2;
 const WARN_MS: Ms = 14 * DAY_MS;
 /// The time for which expired ACME certificates and old orders are kept.
 const KEEP_MS: Ms = 30 * DAY_MS;
+/// With more names that need an order, their domains take turns.
+const SHORT_QUEUE: usize = 8;
+/// The number of last labels of a name that can tell its owner from others.
+const DOMAIN_LABELS: usize = 5;
 
 /// The state of the mesh as this node sees it.
 #[derive(Debug, Clone, Default)]
@@ -159,8 +163,8 @@ fn next_order(now: Ms, facts: &Facts, index: &Index<'_>) -> Option<Action> {
             facts.wanted.contains(&wildcard) && can_order(&wildcard) && !has_failed
         })
     };
-    let mut due = facts.wanted.iter().filter(|name| can_order(name) && index.needs_new(name) && !awaits_wildcard(name));
-    due.find_map(|name| {
+    let due = facts.wanted.iter().filter(|name| can_order(name) && index.needs_new(name) && !awaits_wildcard(name));
+    in_turns(due.collect(), &facts.orders).into_iter().find_map(|name| {
         let before = orders.get(name.as_str()).copied();
         let running = |url, takeovers| OrderState::Running { url, takeovers, challenge: None };
         let (failures, state) = match before {
@@ -179,6 +183,26 @@ fn next_order(now: Ms, facts: &Facts, index: &Index<'_>) -> Option<Action> {
         let order = Order { v: model::FORMAT, name, directory, node, at_ms: now, failures, state, delay: None };
         Some(Action::Order { before: before.cloned(), order })
     })
+}
+
+/// Returns the domains that contain `name`, the widest first.
+fn domains(name: &str) -> impl Iterator<Item = &str> {
+    name.rmatch_indices('.').map(move |(at, _)| &name[at + 1..]).chain([name]).take(DOMAIN_LABELS)
+}
+
+/// Puts the names first whose domains have had no order for the longest time.
+fn in_turns<'a>(mut due: Vec<&'a String>, orders: &[Order]) -> Vec<&'a String> {
+    if due.len() > SHORT_QUEUE {
+        let mut latest: BTreeMap<&str, Ms> = BTreeMap::new();
+        for order in orders {
+            for domain in domains(&order.name) {
+                let at_ms = latest.entry(domain).or_default();
+                *at_ms = order.at_ms.max(*at_ms);
+            }
+        }
+        due.sort_by_cached_key(|name| Vec::from_iter(domains(name).map(|domain| latest.get(domain).copied())));
+    }
+    due
 }
 
 /// Returns the deletions of old orders, and of long expired ACME certificates that no route needs.
