@@ -183,6 +183,8 @@ async fn admit(
     let mut slots = RequestSlots::default();
     slots.add(&BODIES, &party).await?;
     let body = read_body(body).await?;
+    caller.principal.confirm(&shared.context).await?;
+    caller.check_project(&shared.context)?;
     let answer: BoxFuture<'static, Answer> =
         Box::pin(slots.hold((route.handler)(Request { rest, query, body, caller, shared })));
     Ok(answer)

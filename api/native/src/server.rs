@@ -101,6 +101,7 @@ impl Dispatch for Context {
     fn dispatch(self: Arc<Self>, route: &'static Route, call: Call) -> BoxFuture<'static, Answer> {
         Box::pin(async move {
             self.check_member(route.endpoint).await?;
+            call.principal.confirm(&self).await?;
             (route.handler)(Backend::Node(self), call).await
         })
     }

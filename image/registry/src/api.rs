@@ -395,7 +395,7 @@ impl Registry {
                 delete(Deletion::Blob(*digest)).await.and_then(|()| accepted())
             }
             (Route::Blob { digest, .. }, method) => self.blob(target, digest, headers, method == Method::HEAD).await,
-            (Route::Manifest { name, .. }, &Method::PUT) => self.put_manifest(target, name, headers, query, body).await,
+            (Route::Manifest { name, .. }, &Method::PUT) => self.put_manifest(target, name, parts, query, body).await,
             (Route::Manifest { name, .. }, &Method::DELETE) => {
                 delete(Deletion::Image(name.clone())).await.and_then(|()| accepted())
             }

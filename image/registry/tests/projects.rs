@@ -160,6 +160,20 @@ fn index(blobs: &[&str]) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_manifest_is_refused_if_its_account_ends_before_the_body_arrives() {
+    let fixture = Fixture::new(None, Settings::default());
+    fixture.push("test-1", "test/a:1", &["config", "layer"]).await.unwrap();
+    for (removed, status) in [("prod", 201), ("test", 401)] {
+        let body = Full::new(Bytes::from(manifest(&["config", "layer"]).to_string())).map_frame(|frame| {
+            fixture.world.projects.lock().unwrap().retain(|project| project.name != removed);
+            frame
+        });
+        let request = Request::put("/v2/test/a/manifests/2").header("authorization", "Bearer test-1");
+        assert_eq!(fixture.registry.answer(request.body(body).unwrap()).await.status().as_u16(), status);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_challenge_names_the_outer_address_and_both_forms_give_a_token() {
     let fixture = Fixture::new(None, Settings::default());
     let challenge = r#"Bearer realm="https://r.example/v2/token",service="shoal""#;

@@ -3,7 +3,7 @@
 use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE};
 use integration::{Cmd, Host, eventually, soon};
 use std::cell::RefCell;
-use std::io::BufRead as _;
+use std::io::{BufRead as _, Write as _};
 use std::process::Stdio;
 
 const PASSWORD: &str = "correct-horse";
@@ -31,6 +31,7 @@ fn users_work_in_their_project_until_their_access_ends() {
     team.developer_deploys();
     team.developer_observes_only_the_project();
     team.administrators_stay_within_their_rights();
+    team.a_late_body_restores_no_role();
     team.revocations_reach_every_node();
     team.guessing_is_slowed();
     team.secrets_stay_on_members();
@@ -216,6 +217,28 @@ impl Team {
             let status = self.status(0, token, request, body);
             self.check(status == "403", format!("{request}: {status}"));
         }
+    }
+
+    fn a_late_body_restores_no_role(&self) {
+        let _ = self.on("root", "project create late").ok();
+        let _ = self.on("root", "project member add late root --role administrator").ok();
+        let _ = self.on("root", "project member add late anna --role administrator").ok();
+        let token = self.token("anna");
+        for (meanwhile, status) in [("whoami", "200"), ("project member rm late anna", "401")] {
+            let curl = self.curl(&self.mesh.client, 0, "/v1/projects/late/members/anna");
+            let curl = curl.args(["--oauth2-bearer", &token, "-H", "Expect: 100-continue", "-w", "%{http_code}"]);
+            let mut curl =
+                curl.args("-v --http1.1 -T - --expect100-timeout 60 -m 60 -o /dev/null".split(' ')).command();
+            curl.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+            let mut child = curl.spawn().expect("curl runs");
+            let mut lines = std::io::BufReader::new(child.stderr.take().expect("a pipe")).lines().map_while(Result::ok);
+            self.check(lines.any(|line| line.contains("100 Continue")), "the node awaits no body".to_owned());
+            let _ = self.on("root", meanwhile).ok();
+            child.stdin.take().expect("a pipe").write_all(br#"{"role": "administrator"}"#).expect("curl reads");
+            let output = child.wait_with_output().expect("curl ends");
+            self.check(output.stdout == status.as_bytes(), format!("a body after `{meanwhile}`: {output:?}"));
+        }
+        let _ = self.on("root", "project rm late").ok();
     }
 
     fn revocations_reach_every_node(&self) {

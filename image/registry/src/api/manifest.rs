@@ -12,6 +12,7 @@ use crate::route::{self, Name};
 use access::registry::EventKind;
 use bytes::Bytes;
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE, ETAG, IF_NONE_MATCH};
+use http::request::Parts;
 use http::{HeaderMap, StatusCode};
 use hyper::body::Body;
 use oci::descriptor::Descriptor;
@@ -77,7 +78,7 @@ impl Registry {
         &self,
         target: &Target<'_>,
         name: &Name,
-        headers: &HeaderMap,
+        parts: &Parts,
         query: &[(String, String)],
         body: B,
     ) -> Reply
@@ -86,9 +87,14 @@ impl Registry {
         B::Error: std::fmt::Display,
     {
         let repository = target.repository;
+        let headers = &parts.headers;
         let length = text(headers, &CONTENT_LENGTH).and_then(|text| text.parse::<u64>().ok());
         let _memory = self.admission.document(&crate::party::current(), length).await;
         let raw = self.bounded(body, headers, MANIFEST_BYTES_MAX).await?;
+        // A slow body can take hours, so the rights and the project's settings may have changed.
+        let mut visitor = self.stranger(parts);
+        self.identify(parts, &mut visitor).await?;
+        let target = &self.authorize(&visitor, repository, true)?;
         // Take the hash algorithm from the digest in the path or in `?digest=`. Default to sha256.
         let (expected, mut tags) = match name {
             Name::Digest(digest) => (Some(*digest), Vec::new()),

@@ -58,6 +58,17 @@ fn ended(context: &Context, credential: Option<Credential>, rights: Rights) -> B
 }
 
 impl Principal {
+    /// Fails if the caller has lost its credential or a right since it was authenticated. A server
+    /// calls this after it has read a body, because a client can hold that back.
+    pub async fn confirm(&self, context: &Context) -> Result<(), Problem> {
+        let Some(credential) = &self.credential else { return Ok(()) };
+        let current = context.fleet.identity().evaluate(credential).await;
+        if current.is_some_and(|caller| caller.covers(&self.rights)) {
+            return Ok(());
+        }
+        Err(Problem::unauthenticated("your credential or one of your roles ended during the request; send it again"))
+    }
+
     /// Waits until the caller's credential is no longer valid, or has lost a right.
     pub fn ended(&self, context: &Context) -> BoxFuture<'static, ()> {
         ended(context, self.credential.clone(), self.rights.clone())
