@@ -273,6 +273,7 @@ impl<'a> Trial<'a> {
                 (403, "DELETE", "/v1/kv/test?recurse".to_owned(), ""),
                 (403, "PUT", "/v1/txn".to_owned(), r#"[{"KV": {"Verb": "get-tree", "Key": "test"}}]"#),
                 (404, "GET", "/v1/kv/prod?keys".to_owned(), ""),
+                (403, "PUT", format!("/v1/kv/test/tied?acquire={session}"), ""),
                 (404, "PUT", format!("/v1/session/renew/{session}"), ""),
                 (200, "PUT", format!("/v1/session/destroy/{session}"), ""),
                 (403, "PUT", "/v1/agent/service/register".to_owned(), r#"{"Name": "prod-mail"}"#),

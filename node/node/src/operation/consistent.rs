@@ -91,6 +91,7 @@ impl Context {
             }
         };
         principal.check_keys(operations)?;
+        self.check_holders(&call, operations).await?;
         self.check_new_keys(&call, operations).await?;
         let _permit = super::store_shares::admit(self, &call, &command).await?;
         for KeyOperation { key, verb } in operations.iter().filter(|operation| operation.verb.writes()) {
@@ -104,6 +105,32 @@ impl Context {
             }
         }
         self.locks.apply(command).await.map_err(problem)
+    }
+
+    /// Fails if a member would lock a key with a session of another project. That project could
+    /// keep the lock or delete the key, also after the member has lost its role for the key.
+    async fn check_holders(&self, call: &Call, operations: &[KeyOperation]) -> Result<(), Problem> {
+        if call.rights.is_operator() {
+            return Ok(());
+        }
+        for KeyOperation { key, verb } in operations {
+            let Verb::Lock(_, id) = verb else { continue };
+            let project = call.rights.project_of(key).unwrap_or_default();
+            let find = |state: &State| state.session(*id).map(|it| access::rights::owns(project, &it.config.name));
+            let mut is_own = self.locks.read(Consistency::Stale, find).await.ok().flatten();
+            if is_own.is_none() {
+                // This node's copy may not have the session yet.
+                is_own = self.locks.read(Consistency::Linearizable, find).await.map_err(problem)?;
+            }
+            // The store refuses the whole command for an unknown session.
+            let Some(is_own) = is_own else { break };
+            if !is_own {
+                return Err(Problem::forbidden(format!(
+                    "only a session of project {project} can lock {key:?}; create one with the name {project}-NAME"
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// Fails if an operator's `operations` would give a new key to a project by accident.
