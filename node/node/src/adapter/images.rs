@@ -114,14 +114,17 @@ impl Host {
             .is_ok_and(|bytes| bytes > 0)
     }
 
-    /// Runs the `transfer` of an image. A project's image stays out of the disk's reserve.
+    /// Runs the `transfer` of an image. A project's image stays out of the disk's reserve. It can
+    /// be evicted only if it is new here and `has_registry`, because a peer's may be the last copy.
     fn store_image<E: From<HostError>>(
         &self,
         reference: &oci::Reference,
         is_trusted: bool,
+        has_registry: bool,
         transfer: impl Fn(&Store) -> Result<Descriptor, E>,
     ) -> Result<(), E> {
         let images = HostImages::open(&self.roots).map_err(HostError::of)?;
+        let earlier = images.store.layout().index().map_err(HostError::of)?;
         let attempt = || {
             let refusals = reserve::refusals();
             let outcome = transfer(&images.store.leased().keeping_reserve(!is_trusted));
@@ -129,7 +132,7 @@ impl Host {
         };
         let (has_freed, first) = attempt();
         let target = if has_freed { attempt().1? } else { first? };
-        if !is_trusted && !crate::images::pin::names_no_registry(&reference.to_string()) {
+        if !is_trusted && has_registry && earlier.manifests.iter().all(|entry| entry.digest != target.digest) {
             images.allow_eviction(reference, &target.digest).map_err(HostError::of)?;
         }
         tag_too(&images.store, reference, &target).map_err(E::from)
@@ -153,7 +156,7 @@ impl Host {
             // so refuse the transfer; the image must come from its registry.
             return Err(HostError::Unsigned { image: image.to_owned() });
         }
-        self.store_image(&reference, is_trusted, |store| {
+        self.store_image(&reference, is_trusted, !is_checked, |store| {
             match is_checked {
                 true => block_on(image::peers::fetch(store, &reference, &target, read))??,
                 false => block_on(image::peers::fetch_untrusted(store, &reference, &target, read))??,
@@ -237,7 +240,7 @@ impl Images for Host {
 
     fn pull(&self, image: &str, is_trusted: bool, unwanted: &(dyn Fn() -> bool + Sync)) -> Result<(), StartError> {
         let reference: oci::Reference = image.parse().map_err(HostError::of)?;
-        self.store_image(&reference, is_trusted, |store| {
+        self.store_image(&reference, is_trusted, true, |store| {
             let pull = async |options: &PullOptions| match is_trusted {
                 true => image::pull::pull(store, &reference, options, &image::progress::Silent).await,
                 false => image::pull::pull_untrusted(store, &reference, options).await,
@@ -328,7 +331,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let roots = Roots::below(folder.path());
         let images = HostImages::open(&roots).unwrap();
-        let names = ["unused", "service", "operator"].map(|word| {
+        let names = ["unused", "service", "operator", "tagged"].map(|word| {
             let store = images.store.leased();
             let layer = store.put(media::OCI_LAYER, word.as_bytes()).unwrap();
             let rootfs = serde_json::json!({"type": "layers", "diff_ids": [layer.digest]});
@@ -341,11 +344,14 @@ mod tests {
             if word != "operator" {
                 images.allow_eviction(&name, &target.digest).unwrap();
             }
+            if word == "tagged" {
+                store.tag_copy(&"r.example/tagged:keep".parse().unwrap(), &target).unwrap();
+            }
             name
         });
         ::engine::host::images::protect(&roots, &BTreeSet::from([names[1].to_string()])).unwrap();
         assert!(images.evict().unwrap() > 0);
-        assert_eq!(names.map(|name| images.store.image(&name).unwrap().is_some()), [false, true, true]);
+        assert_eq!(names.map(|name| images.store.image(&name).unwrap().is_some()), [false, true, true, true]);
     }
 
     #[test]

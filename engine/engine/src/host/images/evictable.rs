@@ -9,14 +9,17 @@ use oci::{Digest, Reference};
 use std::collections::BTreeSet;
 use std::sync::Mutex;
 
-/// The file in the data directory. Each line has the digest and a repository of an image.
+/// The file in the data directory. Each line has the digest and a repository or tag of an image.
 const FILE: &str = "project-images";
 
 /// Serializes changes of [`FILE`], which only the node writes.
 static TURN: Mutex<()> = Mutex::new(());
 
 fn line(target: &Digest, name: &Reference) -> String {
-    format!("{target} {}", name.name())
+    match name.digest() {
+        Some(_) => format!("{target} {}", name.name()),
+        None => format!("{target} {}:{}", name.name(), name.tag().unwrap_or("latest")),
+    }
 }
 
 impl Images {
@@ -24,7 +27,9 @@ impl Images {
     pub fn allow_eviction(&self, name: &Reference, target: &Digest) -> Result<(), StoreError> {
         let _turn = locked(&TURN);
         let mut lines = self.evictable()?;
-        if lines.insert(line(target, name)) { self.save_evictable(lines) } else { Ok(()) }
+        let count = lines.len();
+        lines.extend([line(target, &name.with_digest(*target)), line(target, &name.without_digest())]);
+        if lines.len() > count { self.save_evictable(lines) } else { Ok(()) }
     }
 
     /// Removes the listed images that no service and no container has, and the data of failed
@@ -67,7 +72,7 @@ impl Images {
     }
 }
 
-/// Returns true if the image is listed, and has no name in a repository that `lines` lacks.
+/// Returns true if the image is listed, and has no name that `lines` lacks.
 fn has_only(image: &ImageRecord, lines: &[String]) -> bool {
     let mut names = image.names.iter().chain(&image.digests);
     !lines.is_empty() && names.all(|name| lines.contains(&line(&image.target.digest, name)))
