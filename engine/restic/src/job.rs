@@ -1,7 +1,9 @@
 //! The state that all threads of a request share: its first failure and its progress.
 
-use backup::{Error, Event, Phase};
+use backup::{Error, ErrorKind, Event, Phase};
+use engine::host::volume::check_project_reserve;
 use kernel::sync::locked;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, OnceLock};
 
@@ -16,6 +18,8 @@ pub(crate) struct Job {
     bytes: AtomicU64,
     warnings: AtomicUsize,
     is_in_hooks: AtomicBool,
+    /// A folder on the disk that has a project's temporary files.
+    watched: OnceLock<PathBuf>,
 }
 
 impl Job {
@@ -27,6 +31,7 @@ impl Job {
             bytes: AtomicU64::new(0),
             warnings: AtomicUsize::new(0),
             is_in_hooks: AtomicBool::new(false),
+            watched: OnceLock::new(),
         })
     }
 
@@ -37,6 +42,22 @@ impl Job {
 
     pub(crate) fn check(&self) -> Result<(), Error> {
         self.failure.get().cloned().map_or(Ok(()), Err)
+    }
+
+    /// Makes [`Self::check_space`] keep the reserve of the disk that has `folder`.
+    pub(crate) fn watch_disk(&self, folder: &Path) {
+        self.watched.get_or_init(|| folder.to_owned());
+    }
+
+    /// Fails the request if `length` more bytes would take the reserve of the watched disk.
+    pub(crate) fn check_space(&self, length: u64) -> Result<(), Error> {
+        match self.watched.get().map(|folder| check_project_reserve(folder, length)) {
+            // A finished restore has renamed its folder.
+            Some(Err(error)) if error.kind() != std::io::ErrorKind::NotFound => {
+                Err(self.fail(Error::new(ErrorKind::Other, error.to_string())))
+            }
+            _ => Ok(()),
+        }
     }
 
     pub(crate) fn emit(&self, event: Event) {

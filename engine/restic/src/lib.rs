@@ -80,6 +80,8 @@ fn supervise(request: Request) -> Result<Outcome, Error> {
             Err(mpsc::RecvTimeoutError::Timeout) => job.report(),
             Err(mpsc::RecvTimeoutError::Disconnected) => job.check()?,
         }
+        // Staged reflinks take space whenever a container overwrites their blocks.
+        let _ = job.check_space(0);
         if kernel::poll::readable(signals, Some(Duration::ZERO)) {
             job.fail(Error::new(ErrorKind::Cancelled, "the request was cancelled"));
         }

@@ -8,6 +8,7 @@ use crate::verify::check_tree;
 use backup::{Error, ErrorKind, Filter, Phase, Restored};
 use engine::EngineError;
 use engine::host::container::Engine;
+use engine::host::volume::is_of_project;
 use engine::roots::Roots;
 use engine::volume::Error as VolumeError;
 use rustic_core::repofile::Node;
@@ -57,7 +58,12 @@ pub(crate) fn volume(
     };
     let filter = Filter { volume: Some(volume.to_owned()), ..Filter::default() };
     let source = Source::open(repository, &filter, start, &[VOLUMES, volume])?;
+    let keeps_reserve = source.snapshot.info.volumes.get(volume).is_some_and(|saved| is_of_project(&saved.labels))
+        || volumes.find(name).is_ok_and(|found| is_of_project(&found.labels));
     let fill = |folder: &Path| {
+        if keeps_reserve {
+            repository.job.watch_disk(folder);
+        }
         source.write(folder, Extent::Whole).map_err(|error| std::io::Error::other(repository.job.fail(error)))
     };
     let previous = if exists {

@@ -85,6 +85,9 @@ pub(crate) fn volumes(
         (moment, run_hook(&engine, "after", hooks.after, &|| false))
     });
     drop(hook_turn);
+    if held.keeps_reserve && moment.as_ref().is_ok_and(|moment| moment.method == snapshot::Method::Reflink) {
+        repository.job.watch_disk(held.staging());
+    }
     let saved = moment.and_then(|moment| draft.second_pass(&engine, request, moment));
     if let (Err(_), Err(error)) = (&saved, &after) {
         repository.job.warn(error.to_string());

@@ -138,6 +138,7 @@ impl Walker<'_> {
     fn visit(&mut self, depth: usize, path: &[u8], node: &Node) -> Result<(), Error> {
         self.job.check()?;
         self.leave(depth)?;
+        self.job.check_space(0)?;
         check_reserve(&self.top, 0).map_err(failed(node))?;
         let folder = self.open.last().map_or(&self.top, |(folder, _)| folder).clone();
         let name = node.name();
@@ -199,6 +200,7 @@ impl Walker<'_> {
 fn write(indexed: &Indexed, job: &Job, piece: Piece) -> Result<(), Error> {
     match blob(indexed, BlobType::Data, &piece.id) {
         Ok(bytes) if bytes.len() == piece.length as usize => {
+            job.check_space(bytes.len() as u64)?;
             check_reserve(&piece.to.file, bytes.len() as u64).map_err(failed(&piece.to.node))?;
             write_sparse(&piece.to.file, piece.offset, &bytes).map_err(failed(&piece.to.node))?;
             job.advance(bytes.len());

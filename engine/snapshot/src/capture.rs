@@ -111,10 +111,23 @@ pub fn capture(
     has: impl Fn(usize, &Entry) -> bool,
     freezer: &mut dyn Freezer,
 ) -> Result<Moment, Error> {
+    capture_within(roots, staging, has, freezer, &|| true)
+}
+
+/// Like [`capture`], and asks `has_space` before it stages a file or a block.
+pub fn capture_within(
+    roots: &[Tree],
+    staging: &Path,
+    has: impl Fn(usize, &Entry) -> bool,
+    freezer: &mut dyn Freezer,
+    has_space: &dyn Fn() -> bool,
+) -> Result<Moment, Error> {
     staging::sweep(staging);
+    let check_space = || if has_space() { Ok(()) } else { Err(Error::Full { path: staging.to_owned() }) };
     let mut stager = Stager {
         roots,
         has: &has,
+        check_space: &check_space,
         staging: Staging::new(staging),
         copier: Copier::new(),
         files: HashMap::new(),
@@ -143,6 +156,7 @@ struct StagedFile {
 struct Stager<'a> {
     roots: &'a [Tree],
     has: &'a dyn Fn(usize, &Entry) -> bool,
+    check_space: &'a dyn Fn() -> Result<(), Error>,
     staging: Staging,
     copier: Copier,
     /// The staged files by file system and inode, so that they survive a rename.
@@ -242,6 +256,9 @@ impl Stager<'_> {
         stamp: Stamp,
         check: &dyn Fn() -> Result<(), Error>,
     ) -> Result<(), Error> {
+        let check_space = self.check_space;
+        check_space()?;
+        let check = || check().and_then(|()| check_space());
         let (number, to, is_reflink) = match self.files.remove(&entry.identity()) {
             Some(copy) if !copy.is_reflink => (copy.number, self.staging.open(copy.number)?, false),
             former => {
@@ -252,7 +269,7 @@ impl Stager<'_> {
             }
         };
         if !is_reflink {
-            self.copier.update(from, &to, stamp.size, check).map_err(|error| match error {
+            self.copier.update(from, &to, stamp.size, &check).map_err(|error| match error {
                 CopyError::Read(source) => tree.failed("read", &entry.path)(source),
                 CopyError::Write(source) => self.staging.failed(source),
                 CopyError::Stopped(error) => error,

@@ -16,7 +16,7 @@ pub mod mirror;
 mod staging;
 mod tree;
 
-pub use capture::{Captured, Content, Freezer, Method, Moment, NoWriters, capture};
+pub use capture::{Captured, Content, Freezer, Method, Moment, NoWriters, capture, capture_within};
 pub use entry::{Entry, Kind, Stamp, Time};
 pub use error::Error;
 pub use staging::{has_reflinks, sweep};

@@ -161,6 +161,15 @@ fn a_disturbed_freeze_is_repeated_and_a_slow_one_fails() {
 }
 
 #[test]
+fn only_staging_needs_space() {
+    let scratch = Scratch::new(&["file"]);
+    let roots = std::slice::from_ref(&scratch.tree);
+    let run = |is_known: bool| capture_within(roots, &scratch.staging(), |_, _| is_known, &mut NoWriters, &|| false);
+    assert!(run(true).is_ok());
+    assert!(matches!(run(false), Err(Error::Full { .. })));
+}
+
+#[test]
 fn a_sweep_spares_living_moments() {
     let scratch = Scratch::new(&["file"]);
     let moment = scratch.capture(&mut NoWriters).unwrap();

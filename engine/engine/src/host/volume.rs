@@ -16,7 +16,7 @@ mod unpack;
 
 pub use content::Usage;
 pub(crate) use hold::Hold;
-pub use reserve::{ReserveGuard, check_reserve};
+pub use reserve::{ReserveGuard, check_project_reserve, check_reserve, is_of_project};
 
 use crate::container::record::Record;
 use crate::host::copy;

@@ -5,7 +5,7 @@ use crate::container::record::Status;
 use crate::error::EngineError;
 use crate::host::cgroup::{self, freezer::Freezer};
 use crate::host::monitor::freeze::{Guard, Report};
-use crate::host::volume::Hold;
+use crate::host::volume::{Hold, check_project_reserve, is_of_project};
 use crate::volume::Volume;
 use snapshot::{Entry, Error, Moment, Tree};
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,6 +24,8 @@ pub struct HeldVolumes {
     pub volumes: Vec<Volume>,
     /// The live content of each volume.
     pub trees: Vec<Tree>,
+    /// Whether staging leaves a node's whole reserve. True for the volumes of projects.
+    pub keeps_reserve: bool,
     staging: std::path::PathBuf,
     holds: Vec<Hold>,
 }
@@ -34,7 +36,15 @@ impl Engine {
         let store = self.volumes();
         let held = names.iter().map(|name| store.hold(name.as_ref()));
         let (volumes, trees, holds) = held.collect::<Result<(Vec<_>, Vec<_>, Vec<_>), _>>()?;
-        Ok(HeldVolumes { engine: self.clone(), volumes, trees, staging: store.staging().to_owned(), holds })
+        let keeps_reserve = volumes.iter().any(|volume: &Volume| is_of_project(&volume.labels));
+        Ok(HeldVolumes {
+            engine: self.clone(),
+            volumes,
+            trees,
+            keeps_reserve,
+            staging: store.staging().to_owned(),
+            holds,
+        })
     }
 
     fn running_cgroup(&self, container: &Container) -> String {
@@ -68,7 +78,8 @@ impl HeldVolumes {
     pub fn capture(&self, has: impl Fn(usize, &Entry) -> bool) -> Result<Moment, Error> {
         let limit = time_limit("SHOAL_FREEZE_MAX", FREEZE_MAX).map_err(unreadable)?;
         let mut users = Users { held: self, limit, frozen: Vec::new(), idle: BTreeMap::new() };
-        snapshot::capture(&self.trees, &self.staging, has, &mut users)
+        let has_space = || !self.keeps_reserve || check_project_reserve(&self.staging, 0).is_ok();
+        snapshot::capture_within(&self.trees, &self.staging, has, &mut users, &has_space)
     }
 }
 

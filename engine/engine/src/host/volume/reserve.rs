@@ -1,7 +1,9 @@
 //! Keeps imports and restores from taking the last bytes and inodes of a disk.
 
+use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::os::fd::{AsFd, OwnedFd};
+use std::path::Path;
 
 /// The bytes that stay for the containers, or a twentieth of a small disk.
 const RESERVE_BYTES: u64 = 256 << 20;
@@ -30,6 +32,16 @@ pub fn check_reserve(file: impl AsFd, length: u64) -> io::Result<u64> {
         return Err(io::Error::other(message));
     }
     Ok(inodes.min(bytes / disk.f_frsize.max(1)))
+}
+
+/// Returns true if a volume with these labels belongs to a project.
+pub fn is_of_project(labels: &BTreeMap<String, String>) -> bool {
+    labels.contains_key(container::overlay::PROJECT_ID_LABEL)
+}
+
+/// Fails if `length` more bytes of a project in `folder` would take a node's larger reserve.
+pub fn check_project_reserve(folder: &Path, length: u64) -> io::Result<()> {
+    image::store::reserve::check(folder, length)
 }
 
 /// A reader that fails once the disk which receives its data has only the reserve left.

@@ -64,8 +64,10 @@ pub(super) fn send(
         Control::Done => return Ok(Sent::default()),
         word => return Err(format!("protocol error: unexpected answer {word:?}").into()),
     }
+    let is_watched = std::cell::Cell::new(false);
     let capture = &mut |has: &dyn Fn(usize, &snapshot::Entry) -> bool| -> Result<snapshot::Moment, mirror::Error> {
         let moment = held.capture(has)?;
+        is_watched.set(held.keeps_reserve && moment.method == snapshot::Method::Reflink);
         // The first pass can take long, and a volume may have been emptied meanwhile.
         for name in job.id.volumes.iter().filter(|_| pass == Pass::Moment) {
             if let Some(loss) = volumes.check(name).loss() {
@@ -76,7 +78,22 @@ pub(super) fn send(
     };
     let source =
         mirror::Source { trees: &held.trees, has_reflinks: pass != Pass::Stopped && held.has_reflinks(), capture };
-    Ok(mirror::send(&stream, source, pass, progress)?)
+    // Staged reflinks take space whenever a container overwrites their blocks.
+    let refusal = std::cell::Cell::new(None::<std::io::Error>);
+    let watch = |done: u64, total: u64| {
+        if is_watched.get()
+            && let Err(error) = ::engine::host::volume::check_project_reserve(held.staging(), 0)
+        {
+            refusal.set(Some(error));
+            let _ = stream.shutdown(std::net::Shutdown::Both);
+        }
+        progress(done, total);
+    };
+    let sent = mirror::send(&stream, source, pass, &watch);
+    if let Some(error) = refusal.take() {
+        return Err(error.into());
+    }
+    Ok(sent?)
 }
 
 /// Returns the mark for each volume's copy. A mark names the hold on the volume, so an equal one on
