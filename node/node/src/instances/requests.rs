@@ -4,6 +4,7 @@
 use crate::calls::{self, CallError};
 use crate::host::listening::{self, Held};
 use crate::instances::worker::Worker;
+use crate::request_slots::{CallSlot, RequestSlots};
 use crate::{Handle, Input};
 use container::HostPort;
 use p2p::Mesh;
@@ -23,6 +24,8 @@ pub const PROTOCOL: &str = "/shoal/scheduler/1";
 /// Timeout for asking a node which host ports are in use. It is short because a user is waiting and
 /// the result is only a warning.
 const HELD_WITHIN: Duration = Duration::from_secs(3);
+/// The longest wait for the caller's share before that question. Other admissions wait meanwhile.
+const HELD_SLOT_WITHIN: Duration = Duration::from_secs(1);
 
 /// The time for which a worker waits for the rows of a reservation.
 const HANDED_WITHIN: Duration = Duration::from_millis(RESERVE_MS_MAX - 1_000);
@@ -175,14 +178,27 @@ pub(crate) async fn notify_pushed(mesh: &Mesh, to: &NodeId, repository: &str) {
 }
 
 /// Asks a node, possibly this one, which of `ports` are already in use by processes on its host.
-/// Returns an empty list if the request fails.
-pub(crate) async fn ask_held(mesh: &Mesh, worker: &Worker, to: &NodeId, ports: &[HostPort]) -> Vec<Held> {
+/// Returns an empty list if the node does not answer. Fails if the caller's share of the calls is
+/// in use, because a member could otherwise skip the check at will.
+pub(crate) async fn ask_held(
+    mesh: &Mesh,
+    worker: &Worker,
+    to: &NodeId,
+    ports: &[HostPort],
+) -> Result<Vec<Held>, CallError> {
     if *to == NodeId::new(mesh.id()) {
-        return held_here(worker, ports.to_vec()).await;
+        return Ok(held_here(worker, ports.to_vec()).await);
     }
     let ask = Ask::Held { ports: ports.to_vec() };
-    let answer = tokio::time::timeout(HELD_WITHIN, call(mesh, to, &ask)).await;
-    answer.ok().and_then(Result::ok).unwrap_or_default()
+    let Ok(peer) = to.parse::<p2p::NodeId>() else { return Ok(Vec::new()) };
+    let target = format!("{peer}{PROTOCOL}");
+    let slot = tokio::time::timeout(HELD_SLOT_WITHIN, CallSlot::take(target)).await;
+    let slot = slot.ok().flatten().ok_or(CallError::Busy)?;
+    // The call must not wait for a second slot.
+    let request = RequestSlots::default().hold(calls::call::<Vec<Held>>(mesh, peer, PROTOCOL, &ask));
+    let Ok(answer) = tokio::time::timeout(HELD_WITHIN, request).await else { return Ok(Vec::new()) };
+    slot.release();
+    Ok(answer.unwrap_or_default())
 }
 
 async fn held_here(worker: &Worker, ports: Vec<HostPort>) -> Vec<Held> {
@@ -199,7 +215,7 @@ async fn held_here(worker: &Worker, ports: Vec<HostPort>) -> Vec<Held> {
         }
         held
     };
-    tokio::task::spawn_blocking(find).await.unwrap_or_default()
+    crate::spawn_blocking(find).await.unwrap_or_default()
 }
 
 async fn call<T: DeserializeOwned>(mesh: &Mesh, to: &NodeId, ask: &Ask) -> Result<T, CallError> {

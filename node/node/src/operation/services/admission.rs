@@ -177,12 +177,17 @@ pub(super) async fn held_ports(
     let nodes = context.query(query).await?;
     let ports = &ports;
     let pending = nodes.iter().map(|(id, _)| async move {
-        let held = requests::ask_held(&context.mesh, &context.worker, id, ports).await;
-        crate::routes::edge::peers::without_released(&context.mesh, &context.edge, id, held).await
+        let held = requests::ask_held(&context.mesh, &context.worker, id, ports).await?;
+        let held = crate::routes::edge::peers::without_released(&context.mesh, &context.edge, id, held).await;
+        Ok::<_, crate::calls::CallError>(held)
     });
     let answers = futures::future::join_all(pending).await;
     let mut warnings = Vec::new();
     for ((_, name), all) in nodes.iter().zip(answers) {
+        let all = all.map_err(|error| {
+            let detail = format!("failed to check the ports on {name}: {error}");
+            Problem::new(client::ProblemKind::Unavailable, "busy", detail)
+        })?;
         for held in all {
             let taken = Message::about_host(held.to_string(), &format!("port {} is taken", held.port));
             if held.is_published {
