@@ -12,6 +12,7 @@ use node::request_slots::RequestSlots;
 use serve::limiter::Limiter;
 use std::sync::LazyLock;
 use std::time::Duration;
+use tokio::runtime::{Handle, RuntimeFlavor};
 
 /// Timeout for receiving a request body.
 const BODY_WITHIN: Duration = Duration::from_secs(60);
@@ -69,7 +70,7 @@ impl Call {
     }
 
     pub(crate) fn parse<R: client::Request>(&self) -> Result<R, Problem> {
-        R::from_http(&self.input)
+        parse_apart(&self.input.body, || R::from_http(&self.input))
     }
 
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
@@ -85,6 +86,13 @@ impl Call {
     pub(crate) fn status(&self) -> u16 {
         if self.endpoint.creates && self.input.query.parse("dry_run") == Ok(false) { 201 } else { 200 }
     }
+}
+
+/// Runs `parse`. For a large `body`, the worker first hands its other tasks to another thread. The
+/// slots for bodies bound the number of those threads.
+pub(crate) fn parse_apart<T>(body: &[u8], parse: impl FnOnce() -> T) -> T {
+    let has_workers = || Handle::try_current().is_ok_and(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread);
+    if body.len() as u64 > SMALL_BYTES_MAX && has_workers() { tokio::task::block_in_place(parse) } else { parse() }
 }
 
 /// Returns the slots for a body of the `declared` length. An unknown length counts as `bytes_max`.
@@ -126,6 +134,17 @@ fn check_names(endpoint: &Endpoint, query: &Parameters) -> Result<(), Problem> {
 mod tests {
     use super::*;
     use serve::limiter::Party;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn other_tasks_run_while_a_large_body_is_parsed() {
+        let request = tokio::spawn(async {
+            let body = vec![0; usize::try_from(SMALL_BYTES_MAX).unwrap() + 1];
+            let (sender, receiver) = std::sync::mpsc::channel();
+            tokio::spawn(async move { sender.send(()) });
+            parse_apart(&body, || receiver.recv_timeout(BODY_WITHIN))
+        });
+        request.await.unwrap().unwrap();
+    }
 
     #[test]
     fn a_project_buffers_one_large_body() {

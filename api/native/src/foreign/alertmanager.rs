@@ -238,7 +238,8 @@ fn body<T: DeserializeOwned>(call: &Call) -> Result<T, Problem> {
         let detail = "send `Content-Type: application/json`";
         return Err(Problem::new(ProblemKind::UnsupportedType, "unsupported type", detail));
     }
-    serde_json::from_slice(&call.input.body).map_err(|error| Problem::bad_request(format!("invalid body: {error}")))
+    crate::call::parse_apart(&call.input.body, || serde_json::from_slice(&call.input.body))
+        .map_err(|error| Problem::bad_request(format!("invalid body: {error}")))
 }
 
 /// Parses a time. Go sends the year 1 for a time that is not set.
