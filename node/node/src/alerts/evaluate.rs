@@ -94,8 +94,9 @@ impl Evaluation {
                 return Ok(self.store(rule.id, samples).await?);
             }
         };
-        let Found { samples, silent, defaults } = found;
-        let samples = self.within_shares(samples);
+        let Found { mut samples, silent, defaults } = found;
+        let directory = self.context.fleet.identity().directory();
+        let shares = cut_to_shares(&mut samples, |name| directory.owner(name).map(|(project, _)| project));
         let queries = Queries::default();
         let cancel = queries.cancel_flag();
         let Ok(alerts) = tokio::time::timeout(EXPAND_WITHIN, self.expand(rule, samples, queries)).await else {
@@ -108,23 +109,7 @@ impl Evaluation {
                 alert.annotations.entry((*name).to_owned()).or_insert_with(|| text.clone());
             }
         }
-        self.update(rule, alerts, silent).await
-    }
-
-    /// Drops the samples of each project beyond its share. The same ones stay in every round.
-    fn within_shares(&self, mut samples: Vec<Sample>) -> Vec<Sample> {
-        if samples.len() > OF_PROJECT_MAX {
-            let directory = self.context.fleet.identity().directory();
-            let mut counts: BTreeMap<String, usize> = BTreeMap::new();
-            samples.sort_by(|one, other| one.0.cmp(&other.0));
-            samples.retain(|(labels, _)| {
-                let Some((project, _)) = directory.owner(rows::object(labels)) else { return true };
-                let count = counts.entry(project.to_owned()).or_default();
-                *count += 1;
-                *count <= OF_PROJECT_MAX
-            });
-        }
-        samples
+        self.update(rule, alerts, silent).await.and(shares)
     }
 
     async fn query(&self, query: &Query) -> Result<Found, Problem> {
@@ -273,5 +258,42 @@ impl Evaluation {
             series.chunks(SERIES_MAX).try_for_each(|part| writer.append(part)).map_err(FleetError::failed)
         };
         self.context.fleet.blocking(Work::Write, append).await
+    }
+}
+
+/// Drops the samples of each project beyond its share, and then returns the error for the rule to
+/// show. The same samples stay in every round.
+fn cut_to_shares<'a>(samples: &mut Vec<Sample>, owner: impl Fn(&str) -> Option<&'a str>) -> Result<(), Problem> {
+    if samples.len() <= OF_PROJECT_MAX {
+        return Ok(());
+    }
+    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+    samples.sort_by(|one, other| one.0.cmp(&other.0));
+    samples.retain(|(labels, _)| {
+        let Some(project) = owner(rows::object(labels)) else { return true };
+        let count = counts.entry(project).or_default();
+        *count += 1;
+        *count <= OF_PROJECT_MAX
+    });
+    counts.retain(|_, count| *count > OF_PROJECT_MAX);
+    if counts.is_empty() {
+        return Ok(());
+    }
+    let projects = Vec::from_iter(counts.into_keys()).join(", ");
+    Err(Problem::refused(format!("its alerts beyond {OF_PROJECT_MAX} are left out for these projects: {projects}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn alerts_beyond_the_share_of_a_project_are_reported() {
+        let names = (0..=OF_PROJECT_MAX).map(|number| format!("shop_{number}")).chain(["web".to_owned()]);
+        let mut samples = Vec::from_iter(names.map(|name| (Labels::from([("service".to_owned(), name)]), 1.0)));
+        let owner = |name: &str| name.starts_with("shop_").then_some("shop");
+        assert!(cut_to_shares(&mut samples, owner).unwrap_err().detail.ends_with("projects: shop"));
+        assert_eq!(samples.len(), OF_PROJECT_MAX + 1);
+        assert!(cut_to_shares(&mut samples, owner).is_ok());
     }
 }
