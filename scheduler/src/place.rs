@@ -14,6 +14,7 @@ use filter::{NoFit, Obstacle};
 use service::random::mix;
 use service::{Availability, InstanceRow, Ms, Node, NodeId, NodeLiveness, Port, PortMode, Service, image_key};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 /// Maximum number of equally suitable nodes that are all compared. Of more, a service compares only
 /// two, because the many stewards of a large mesh would otherwise all choose the emptiest node.
@@ -22,6 +23,10 @@ const COMPARED_MAX: usize = 32;
 /// Addresses of a node's subnet that replicas leave alone: those of the network, the gateway and
 /// the broadcast, and three for other containers.
 const SPARE_ADDRESSES: u32 = 6;
+/// The last of this many parts of a node's addresses is a reserve, which no project can use up.
+const ADDRESS_PARTS: u32 = 8;
+/// A project with fewer instances on a node may use the node's reserve of addresses.
+const FEW_INSTANCES: u32 = 8;
 
 /// The resources already reserved on one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -34,24 +39,29 @@ pub struct Used {
     pub devices: BTreeSet<String>,
     /// Number of instances per service id.
     pub per_service: BTreeMap<String, u32>,
+    /// The names of those services by id. The texts are shared, because plans copy the totals.
+    pub(crate) names: BTreeMap<Arc<str>, Arc<str>>,
 }
 
 impl Used {
     /// Adds an active instance's reserved resources, devices and host ports to the totals.
     pub fn add(&mut self, row: &InstanceRow) {
-        self.add_instance(&row.service_id, row.reserved);
+        self.add_instance(&row.service, &row.service_id, row.reserved);
         self.ports.extend(row.host_ports.iter().map(Port::on_host));
         self.devices.extend(row.devices.iter().cloned());
     }
 
     /// Adds an instance of `service` that `node` has not accepted yet.
     pub fn add_planned(&mut self, service: &Service, service_id: &str, node: &Node) {
-        self.add_instance(service_id, service.spec.template.container.resources.reservations);
+        self.add_instance(&service.spec.name, service_id, service.spec.template.container.resources.reservations);
         self.reserve_devices(service, node);
     }
 
     /// Adds an instance without its host ports and devices.
-    pub(crate) fn add_instance(&mut self, service_id: &str, amount: Amount) {
+    pub(crate) fn add_instance(&mut self, name: &str, service_id: &str, amount: Amount) {
+        if !self.names.contains_key(service_id) {
+            self.names.insert(service_id.into(), name.into());
+        }
         self.amount.cpu_nanos = self.amount.cpu_nanos.saturating_add(amount.cpu_nanos);
         self.amount.memory_bytes = self.amount.memory_bytes.saturating_add(amount.memory_bytes);
         *self.per_service.entry(service_id.to_owned()).or_default() += 1;
@@ -62,7 +72,10 @@ impl Used {
         self.amount = score::free(&self.amount, &amount);
         match self.per_service.get_mut(service_id) {
             Some(count) if *count > 1 => *count -= 1,
-            _ => drop(self.per_service.remove(service_id)),
+            _ => {
+                self.per_service.remove(service_id);
+                self.names.remove(service_id);
+            }
         }
     }
 
@@ -70,6 +83,12 @@ impl Used {
     #[must_use]
     pub fn instances(&self) -> u32 {
         self.per_service.values().sum()
+    }
+
+    /// Returns the number of instances of the services whose names `project` owns.
+    fn instances_of(&self, project: &str) -> u32 {
+        let own = self.names.iter().filter(|(_, name)| access::rights::owns(project, name));
+        own.filter_map(|(id, _)| self.per_service.get(&**id)).sum()
     }
 
     /// Adds the devices that `node` will reserve for one more instance of `service`.
@@ -92,6 +111,8 @@ struct Candidate<'a> {
     others: u32,
     /// The number of further instances for which the node's subnet has addresses.
     free_addresses: u32,
+    /// The reason to report when `free_addresses` reaches zero.
+    no_address: Obstacle,
     /// The resources that other stewards are about to reserve.
     expected: Amount,
     /// The time of the service's latest repeated failure on this node.
@@ -170,6 +191,7 @@ impl<'a> Placer<'a> {
             }
             let free = score::free(&node.facts.capacity, &used.amount);
             let reserved_devices = used.devices.clone();
+            let (free_addresses, no_address) = free_addresses(service, node, used);
             placer.candidates.push(Candidate {
                 node,
                 free,
@@ -177,7 +199,8 @@ impl<'a> Placer<'a> {
                 count,
                 outgoing: 0,
                 others: used.instances() - count,
-                free_addresses: address_limit(service, node) - used.instances(),
+                free_addresses,
+                no_address,
                 expected: Amount::default(),
                 failed_at: None,
                 hash: mix(service_id, &node.id),
@@ -299,7 +322,7 @@ impl<'a> Placer<'a> {
             let mut node = candidate.node.clone();
             node.facts.capacity = candidate.free;
             let other = match candidate.free_addresses {
-                0 => Obstacle::Addresses(address_limit(self.service, &node)),
+                0 => candidate.no_address.clone(),
                 _ => Obstacle::HostPort,
             };
             no_fit.count(check_resources(self.service, "", &node, &used).err().unwrap_or(other));
@@ -427,6 +450,17 @@ fn address_limit(service: &Service, node: &Node) -> u32 {
     addresses.filter(|_| needs_address).map_or(u32::MAX, |addresses| addresses.saturating_sub(SPARE_ADDRESSES))
 }
 
+/// Returns the number of further addresses that `service` may take, and the obstacle after those.
+fn free_addresses(service: &Service, node: &Node, used: &Used) -> (u32, Obstacle) {
+    let limit = address_limit(service, node);
+    let free = limit.saturating_sub(used.instances());
+    let reserve = limit / ADDRESS_PARTS;
+    let allowed = service.spec.project().map_or(free, |project| {
+        free.saturating_sub(reserve).max(FEW_INSTANCES.saturating_sub(used.instances_of(project)))
+    });
+    if allowed < free { (allowed, Obstacle::AddressReserve(reserve)) } else { (free, Obstacle::Addresses(limit)) }
+}
+
 /// Checks that one more instance fits a node's resources, addresses, host ports and replica limit.
 pub fn check_resources(service: &Service, service_id: &str, node: &Node, used: &Used) -> Result<(), Obstacle> {
     let requested = service.spec.template.container.resources.reservations;
@@ -442,9 +476,8 @@ pub fn check_resources(service: &Service, service_id: &str, node: &Node, used: &
     if limit != 0 && used.per_service.get(service_id).copied().unwrap_or(0) >= limit {
         return Err(Obstacle::MaxReplicas(limit));
     }
-    let addresses = address_limit(service, node);
-    if used.instances() >= addresses {
-        return Err(Obstacle::Addresses(addresses));
+    if let (0, obstacle) = free_addresses(service, node, used) {
+        return Err(obstacle);
     }
     let taken = service
         .spec

@@ -9,6 +9,7 @@ use crate::place::{Used, admit, choose_devices, score};
 use container::Amount;
 use service::{InstanceRow, Node, Priority, Service};
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 /// An instance whose resources the replica may take.
 #[derive(Debug, Clone, Copy)]
@@ -28,7 +29,7 @@ pub fn choose_victims<'a>(
     used: &Used,
     mut occupants: Vec<Occupant<'a>>,
 ) -> Option<Vec<Occupant<'a>>> {
-    let emptied = Used { ports: used.ports.clone(), per_service: used.per_service.clone(), ..Used::default() };
+    let emptied = Used { amount: Amount::default(), devices: BTreeSet::new(), ..used.clone() };
     admit(service, service_id, node, &emptied).ok()?;
     let lacks = |ended: &[Occupant<'_>]| Shortage::after(service, node, used, ended);
     // Among equals, a small instance goes first, then one that does not serve, then the youngest.

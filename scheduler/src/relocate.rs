@@ -108,7 +108,11 @@ fn free_memory_after(
 }
 
 fn take(used: &mut Used, slot: &SlotWithData<'_>) {
-    used.add_instance(slot.service_id, slot.service.spec.template.container.resources.reservations);
+    used.add_instance(
+        &slot.service.spec.name,
+        slot.service_id,
+        slot.service.spec.template.container.resources.reservations,
+    );
 }
 
 #[cfg(test)]

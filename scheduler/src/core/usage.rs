@@ -34,7 +34,7 @@ impl Core {
         let live = self.instances().filter(|row| row.node == *node && !row.phase.ended());
         live.filter(|row| !is_ignored(row)).for_each(|row| used.add(row));
         for pending in self.pending.values().filter(|pending| pending.node == *node) {
-            used.add_instance(&pending.service_id, pending.amount);
+            used.add_instance(&pending.service, &pending.service_id, pending.amount);
             if let (Some(known), Some(node)) = (self.services.get(&pending.service), self.nodes.get(node)) {
                 used.reserve_devices(&known.service, node);
             }
@@ -66,7 +66,7 @@ impl Core {
 
     pub(super) fn add_pending(&mut self, id: String, pending: Pending, service: &service::Service) {
         let used = self.used.entry(pending.node.clone()).or_default();
-        used.add_instance(&pending.service_id, pending.amount);
+        used.add_instance(&pending.service, &pending.service_id, pending.amount);
         if let Some(node) = self.nodes.get(&pending.node) {
             used.reserve_devices(service, node);
         }

@@ -32,6 +32,8 @@ pub enum Obstacle {
     MaxReplicas(u32),
     /// The node runs this many instances, for which its subnet has addresses.
     Addresses(u32),
+    /// The node keeps this many addresses for operators, and for projects with few instances on it.
+    AddressReserve(u32),
     /// A required host port is in use on the node.
     HostPort,
     /// The node has no network with this name.
@@ -80,6 +82,7 @@ impl fmt::Display for Obstacle {
             }
             Self::MaxReplicas(limit) => write!(f, "already run {limit} of it (max_replicas_per_node)"),
             Self::Addresses(limit) => write!(f, "have no free address (a node's subnet holds {limit} replicas)"),
+            Self::AddressReserve(count) => write!(f, "keep their last {count} addresses for other projects"),
             Self::HostPort => f.write_str("have the host port taken"),
             Self::Network(name) => write!(f, "have no network {name}"),
             Self::Disk(kind) => write!(f, "have a {kind} disk"),

@@ -155,6 +155,25 @@ fn a_node_takes_no_more_replicas_than_its_subnet_holds() {
 }
 
 #[test]
+fn one_project_leaves_the_last_addresses_to_others() {
+    let mut sim = Sim::new(1, 1);
+    let subnet = "10.208.0.0/27".parse().unwrap();
+    let overlay = OverlayFacts { subnet, underlay: [192, 0, 2, 1].into(), since_ms: 0 };
+    sim.change_facts(0, |facts| facts.overlay = Some(overlay));
+    for (project, name, replicas, total) in
+        [("shop", "shop_a", 26, 23), ("shop", "shop_b", 1, 23), ("shops", "shops_a", 2, 25)]
+    {
+        let mut own = ServiceSpec { name: name.to_owned(), ..spec("a:1", replicas) };
+        own.template.container.labels.insert(service::PROJECT_LABEL.to_owned(), project.to_owned());
+        sim.put_service_as(name, own, 1, None);
+        sim.run(10_000);
+        assert_eq!(sim.count("a:1"), total, "{name}");
+    }
+    let reason = "0/1 nodes fit shop_b: 1 keep their last 3 addresses for other projects";
+    assert_eq!(sim.cores[0].as_ref().unwrap().no_fit("shop_b").unwrap(), reason);
+}
+
+#[test]
 fn a_large_deploy_does_not_delay_a_failover() {
     let mut sim = Sim::new(2, 1);
     sim.put_service(spec("a:1", 2), 1, None);
