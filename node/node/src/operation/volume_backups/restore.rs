@@ -159,6 +159,18 @@ fn check_newest(snapshot: &SnapshotInfo, receivers: &[Replica], known: &[BackupS
     Err(Error::new(ErrorKind::Unreachable, message))
 }
 
+/// Fails if `me` would become the new home of a replica that it cannot run.
+fn check_suitable(receivers: &[Replica], volume: &str, me: &NodeId) -> Result<(), Error> {
+    let unfit = receivers.iter().find(|it| it.home().is_none() && !it.suitable.contains(me));
+    let Some(replica) = unfit else { return Ok(()) };
+    let message = format!(
+        "found no node for volume {volume} that is active and meets the constraints of {}; change them, wait for \
+         such a node, or choose one anyway as NODE:{volume}",
+        replica.name()
+    );
+    Err(Error::new(ErrorKind::Invalid, message))
+}
+
 /// Lists the volumes to restore, and fails before any of them would replace data unasked.
 async fn plan(
     context: &Context,
@@ -322,6 +334,9 @@ pub(super) async fn run(context: &Arc<Context>, who: &str, ask: VolumeRestoreAsk
             member::check_volume(context, member, &step.name).await?;
             member::check_users(context, member, &step.name).await?;
         }
+    }
+    if ask.node.as_deref().is_none_or(str::is_empty) {
+        check_suitable(&receivers, name, &me)?;
     }
     let restored = restore_any(context, &copies, &mut steps, job).await;
     let (repository, snapshot) = restored.map_err(|error| with_remedy(error, &receivers, job))?;
@@ -511,6 +526,14 @@ mod tests {
         assert!(recorded.is_kept_in(&me, "data.replaced-1"));
         assert!(recorded.concerns("data") && !recorded.concerns("log"), "the retention keeps the earlier snapshots");
         assert_eq!([loss(&[]), loss(&[replica(0, None)])], [None, None], "an adoption records the second one");
+    }
+
+    #[test]
+    fn a_new_home_must_be_able_to_run_the_replica() {
+        let passes = |replica: Replica| check_suitable(&[replica], "data", &NodeId::from("n1")).is_ok();
+        assert!(!passes(replica(0, None)));
+        assert!(passes(Replica { suitable: vec![NodeId::from("n1")], ..replica(0, None) }));
+        assert!(passes(replica(0, Some("n1"))));
     }
 
     #[test]
