@@ -8,6 +8,20 @@ use std::net::IpAddr;
 /// The first lines of `/etc/hosts` for a container with its own network namespace.
 pub(crate) const LOOPBACK: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\nfe00::\tip6-localnet\nff00::\tip6-mcastprefix\nff02::1\tip6-allnodes\nff02::2\tip6-allrouters\n";
 
+fn host_gateway(attachments: &[Attachment]) -> IpAddr {
+    let gateway = attachments.iter().find_map(|attachment| attachment.gateways.first().copied());
+    gateway.unwrap_or_else(|| IpAddr::from([127, 0, 0, 1]))
+}
+
+/// Returns the address of the first `--add-host` entry for `name`.
+pub(crate) fn extra_host(hosts: &[Setting<ExtraHost>], attachments: &[Attachment], name: &str) -> Option<IpAddr> {
+    let entry = hosts.iter().filter_map(Setting::value).find(|host| host.name.eq_ignore_ascii_case(name))?;
+    match &entry.address {
+        Some(address) => address.value().copied(),
+        None => Some(host_gateway(attachments)),
+    }
+}
+
 /// Builds `/etc/hosts` from `base`, `--add-host` entries, linked containers and the container's own
 /// addresses, in that order.
 pub(crate) fn text(
@@ -18,8 +32,7 @@ pub(crate) fn text(
     name: &str,
 ) -> String {
     let mut text = base;
-    let gateway = attachments.iter().find_map(|attachment| attachment.gateways.first().copied());
-    let gateway = Setting::new(gateway.unwrap_or_else(|| IpAddr::from([127, 0, 0, 1])));
+    let gateway = Setting::new(host_gateway(attachments));
     for ExtraHost { name: host, address } in config.hosts.iter().filter_map(Setting::value) {
         let address = address.as_ref().unwrap_or(&gateway);
         text.push_str(&format!("{address}\t{host}\n"));
@@ -56,6 +69,14 @@ pub(crate) fn with_link(text: &str, link: &Link) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_extra_host_has_its_address_or_that_of_the_gateway() {
+        let hosts = ["Legacy:10.1.0.2", "gate:host-gateway"].map(Setting::<ExtraHost>::from);
+        assert_eq!(extra_host(&hosts, &[], "legacy"), Some(IpAddr::from([10, 1, 0, 2])));
+        assert_eq!(extra_host(&hosts, &[], "gate"), Some(host_gateway(&[])));
+        assert_eq!(extra_host(&hosts, &[], "db"), None);
+    }
 
     #[test]
     fn update_preserves_edits_made_by_the_container() {

@@ -13,6 +13,7 @@ use scheduler::discovery::traffic::{Frame, PeerRoute, Traffic};
 use service::ServiceSpec;
 use service::subnets::{check_range, range};
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
@@ -284,6 +285,11 @@ impl traits::Network for Host {
 
     fn namespace(&self, container: &str) -> Result<PathBuf, HostError> {
         Ok(self.engine.find(container).map_err(HostError::of)?.netns())
+    }
+
+    fn extra_host(&self, container: &str, name: &str) -> Result<Option<IpAddr>, HostError> {
+        let container = self.engine.find(container).map_err(HostError::of)?;
+        Ok(self.engine.extra_host(&container, name))
     }
 
     fn tunnel(&self, config: Option<&wireguard::Config>) -> Result<wireguard::Status, HostError> {

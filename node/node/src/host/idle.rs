@@ -17,6 +17,7 @@ use scheduler::workload::{InstanceConfig, Inventory, LogPart, LogQuery, VolumeOw
 use service::VolumeFacts;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::net::IpAddr;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::sync::Mutex;
@@ -63,10 +64,10 @@ impl Proxy for Idle {
     fn requested_ports(&self, _: &BTreeSet<u16>) -> BTreeSet<u16> {
         BTreeSet::new()
     }
-    fn set_backends(&self, _: u32, _: &BTreeSet<std::net::IpAddr>) -> Result<(), HostError> {
+    fn set_backends(&self, _: u32, _: &BTreeSet<IpAddr>) -> Result<(), HostError> {
         Ok(())
     }
-    fn hold_backends(&self, _: &BTreeSet<String>, _: &BTreeSet<std::net::IpAddr>) -> Result<(), HostError> {
+    fn hold_backends(&self, _: &BTreeSet<String>, _: &BTreeSet<IpAddr>) -> Result<(), HostError> {
         Ok(())
     }
     fn set_routed(&self, _: &BTreeSet<routes::upstream::Endpoint>) {}
@@ -302,6 +303,9 @@ impl Network for Idle {
     }
     fn namespace(&self, _: &str) -> Result<PathBuf, HostError> {
         cannot()
+    }
+    fn extra_host(&self, _: &str, _: &str) -> Result<Option<IpAddr>, HostError> {
+        Ok(None)
     }
     fn tunnel(&self, _: Option<&TunnelConfig>) -> Result<TunnelStatus, HostError> {
         cannot()

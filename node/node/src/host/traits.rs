@@ -375,6 +375,8 @@ pub trait Network: Send + Sync + 'static {
     fn record_member(&self, member: &Member) -> Result<(), HostError>;
     /// Returns the path of a running container's network namespace.
     fn namespace(&self, container: &str) -> Result<PathBuf, HostError>;
+    /// Returns the address of `name` among the extra hosts of a running container.
+    fn extra_host(&self, container: &str, name: &str) -> Result<Option<IpAddr>, HostError>;
     /// Applies the configuration of WireGuard, or removes the device if there is none.
     fn tunnel(&self, config: Option<&TunnelConfig>) -> Result<TunnelStatus, HostError>;
     /// Closes the connections to containers that no longer have a route since an earlier call to

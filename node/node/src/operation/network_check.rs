@@ -11,7 +11,6 @@ use client::view::{CheckStep, PathCheck};
 use client::{Problem, request};
 use container::overlay::directory::Target;
 use container::overlay::{Egress, NETWORK};
-use container::{ExtraHost, Setting};
 use network::dns::{self, kind};
 use p2p::mesh::{Handler, Refusal};
 use scheduler::condition::one_line;
@@ -56,7 +55,11 @@ impl Check {
     async fn run_here(&self, context: &Context) -> Result<PathCheck, Problem> {
         let mut report = Report::default();
         report.pass("sender", self.sender.description.clone());
-        let listed = self.sender.extra_host.map(|address| address.to_string());
+        let engine = context.worker.engine();
+        let container = self.sender.container.clone();
+        let to = self.to.clone();
+        let listed = crate::blocking(move || engine.extra_host(&container, &to)).await.map_err(Problem::refused)?;
+        let listed = listed.map(|address| address.to_string());
         if let Some(address) = &listed {
             report.pass("hosts", format!("{} is {address} in the sender's /etc/hosts", self.to));
         }
@@ -79,9 +82,6 @@ struct Sender {
     project_id: Option<String>,
     /// True if the report may name only the networks of that project.
     is_for_member: bool,
-    /// The receiver's address among the extra hosts of the sender, which take precedence over DNS.
-    #[serde(default)]
-    extra_host: Option<IpAddr>,
 }
 
 impl Sender {
@@ -110,21 +110,9 @@ impl Owner {
     }
 }
 
-fn extra_host(hosts: &[Setting<ExtraHost>], name: &str) -> Option<IpAddr> {
-    let entry = hosts.iter().filter_map(Setting::value).find(|host| host.name.eq_ignore_ascii_case(name))?;
-    entry.address.as_ref()?.value().copied()
-}
-
 /// Finds a running container of `name` on a live node, preferably on `me`. With `project_id`, only
 /// the confined replicas of that project count.
-fn find_sender(
-    core: &Core,
-    members: &[Member],
-    name: &str,
-    to: &str,
-    me: &NodeId,
-    project_id: Option<&str>,
-) -> Option<Sender> {
+fn find_sender(core: &Core, members: &[Member], name: &str, me: &NodeId, project_id: Option<&str>) -> Option<Sender> {
     let is_for_member = project_id.is_some();
     let describe = |name: &str, node: &NodeId| format!("{name} on {}", core.name_of(node));
     let replicas = core.instances().filter(|row| row.phase == Phase::Running).filter_map(|row| {
@@ -155,7 +143,6 @@ fn find_sender(
             project,
             project_id: running.unwrap_or(spec).project_id().map(str::to_owned),
             is_for_member,
-            extra_host: extra_host(&running.unwrap_or(spec).template.container.hosts, to),
         })
     });
     let named = members.iter().filter(|own| !is_for_member && own.row.name == name);
@@ -168,7 +155,6 @@ fn find_sender(
         project: None,
         project_id: None,
         is_for_member,
-        extra_host: None,
     });
     let is_alive =
         |sender: &Sender| core.nodes().any(|node| node.id == sender.node && node.liveness == NodeLiveness::Alive);
@@ -192,9 +178,8 @@ impl Operation for request::NetworkCheck {
         let port = self.port.map(parse).transpose()?;
         let members = rows::members(&context.mesh).await?;
         let from = self.from.clone();
-        let to = self.to.clone();
         let me = NodeId::new(context.id());
-        let sender = context.query(move |core, _| find_sender(core, &members, &from, &to, &me, id.as_deref())).await?;
+        let sender = context.query(move |core, _| find_sender(core, &members, &from, &me, id.as_deref())).await?;
         let mut report = Report::default();
         let Some(sender) = sender else {
             let finding = format!("no running replica or container on an overlay network is called {}", self.from);
@@ -473,13 +458,6 @@ mod tests {
         egress.allowed.entry("test".to_owned()).or_default().insert("10.1.0.0/16".parse().unwrap());
         let targets = ["9.9.9.9:53", "10.1.0.2:22", "10.1.0.1:22", "10.2.0.1:22"];
         assert_eq!(targets.map(|to| is_filtered(&egress, "test", to.parse().unwrap())), [false, false, true, true]);
-    }
-
-    #[test]
-    fn a_receiver_can_be_an_extra_host() {
-        let hosts: [Setting<ExtraHost>; 1] = [Setting::from("Legacy:10.1.0.2")];
-        assert_eq!(extra_host(&hosts, "legacy"), Some(IpAddr::V4(Ipv4Addr::new(10, 1, 0, 2))));
-        assert_eq!(extra_host(&hosts, "db"), None);
     }
 
     #[test]

@@ -31,6 +31,11 @@ pub fn hostname(record: &Record) -> String {
 }
 
 impl Engine {
+    /// Returns the address that `--add-host` gives to `name` in a running container.
+    pub fn extra_host(&self, container: &Container, name: &str) -> Option<IpAddr> {
+        hosts::extra_host(&container.record.config.hosts, &self.attachments(container), name)
+    }
+
     /// Returns the container whose network `--network container:NAME` joins in the end.
     pub(super) fn network_owner(&self, name: &str) -> Result<Container, EngineError> {
         let mut owner = self.find(name)?;
