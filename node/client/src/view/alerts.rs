@@ -23,15 +23,28 @@ pub struct AlertView {
     pub inhibited_by: Vec<String>,
 }
 
-/// A member sees the alerts whose label `service` is of the project. An operator's rule can put any
-/// data into labels and annotations, so only those remain that cannot name another project.
+impl AlertView {
+    /// Returns the label that ties the alert to a project, with its value.
+    #[must_use]
+    pub fn object(&self) -> Option<(&'static str, &str)> {
+        ["service", "route", "loss"].into_iter().find_map(|label| Some((label, self.alert.labels.get(label)?.as_str())))
+    }
+}
+
+/// A member sees the alerts whose object is of the project. An operator's rule can put any data
+/// into labels and annotations, so only those remain that cannot name another project.
 impl Visible for AlertView {
     fn restrict(&mut self, rights: &Rights) -> bool {
+        let Some((label, object)) = self.object().filter(|(_, name)| rights.sees(name)) else { return false };
+        let next = match label {
+            "route" => "shoal route ls".to_owned(),
+            "loss" => "shoal volume ls".to_owned(),
+            _ => format!("shoal service ps {object}"),
+        };
         let Alert { labels, annotations, active_ms: _, fired_ms: _, value } = &mut self.alert;
-        let Some(service) = labels.get("service").filter(|name| rights.sees(name)).cloned() else { return false };
-        labels.retain(|name, _| [ALERTNAME, SEVERITY, NODE, "service"].contains(&name.as_str()));
+        labels.retain(|name, _| [ALERTNAME, SEVERITY, NODE, label].contains(&name.as_str()));
         annotations.retain(|name, _| name == annotation::EXIT_CODE);
-        annotations.insert(annotation::NEXT.to_owned(), format!("shoal service ps {service}"));
+        annotations.insert(annotation::NEXT.to_owned(), next);
         value.clear();
         true
     }

@@ -63,9 +63,15 @@ async fn round(context: &Context, onsets: &mut Onsets, is_due: bool) -> Option<(
         let members = Members::of(core, me);
         (is_due || members != *before).then(|| (members, problems(core, now)))
     };
-    let Some((members, problems)) = context.handle.query(query).await? else { return Some(()) };
+    let Some((members, mut problems)) = context.handle.query(query).await? else { return Some(()) };
     if members != *context.alerts.members() {
         context.alerts.members.send_replace(members.clone().into());
+    }
+    let directory = context.fleet.identity().directory();
+    for problem in &mut problems {
+        if let Some((_, owner)) = directory.owner(&problem.condition.subject.name) {
+            problem.assign(owner);
+        }
     }
     let now = now_ms();
     onsets.update(&problems, now);

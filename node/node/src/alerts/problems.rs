@@ -4,6 +4,7 @@
 //! normal deployment writes none.
 
 use super::members::{Members, Silence};
+use access::directory::Project;
 use alerts::alert::{ALERTNAME, NODE, SEVERITY, annotation};
 use alerts::rule::lifecycle::Records;
 use alerts::{Alert, Fingerprint};
@@ -30,7 +31,7 @@ pub(super) struct Problem {
     pub(super) condition: Condition,
     /// The stack of the service that the condition is about.
     pub(super) stack: Option<String>,
-    /// The id of that service's project.
+    /// The id of the project that has the service, route or loss.
     pub(super) project_id: Option<String>,
     pub(super) culprit: Option<Culprit>,
 }
@@ -53,6 +54,19 @@ impl Problem {
     /// Returns the identity of the alert: the hash of its labels without the severity.
     pub(super) fn id(&self) -> Fingerprint {
         Fingerprint::of(&self.labels())
+    }
+
+    /// Gives the problem of a route or a loss to `owner`, the project that has its name. A loss
+    /// from before the project's creation stays with the operators.
+    pub(super) fn assign(&mut self, owner: &Project) {
+        let is_own = match self.condition.subject.of_type {
+            SubjectType::Route => true,
+            SubjectType::Loss => self.condition.since_ms >= owner.created_ms,
+            _ => false,
+        };
+        if is_own {
+            self.project_id = Some(owner.id.clone());
+        }
     }
 
     fn labels(&self) -> Labels {
@@ -139,7 +153,7 @@ impl Onsets {
 }
 
 /// Restates an outage that a node, a path or a volume causes as a problem of each service itself.
-/// The members of a project see only the alerts about its services.
+/// The members of a project see no alerts about those three.
 pub(super) fn outages(condition: &Condition) -> Vec<Condition> {
     let root = condition.caused_by.as_ref().map(|root| root.subject.of_type);
     let is_hidden = match condition.subject.of_type {

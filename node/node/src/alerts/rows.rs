@@ -22,7 +22,10 @@ const CONFIRM_WITHIN: Duration = Duration::from_millis(250);
 
 /// Returns the name that ties an alert to a project, or else an empty text.
 pub(super) fn object(labels: &promql::series::Labels) -> &str {
-    ["service", "route", "volume", "stack"].into_iter().find_map(|label| labels.get(label)).map_or("", String::as_str)
+    ["service", "route", "loss", "volume", "stack"]
+        .into_iter()
+        .find_map(|label| labels.get(label))
+        .map_or("", String::as_str)
 }
 
 /// Returns the alerts whose keys begin with `prefix`, each with its key.

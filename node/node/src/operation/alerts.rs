@@ -38,9 +38,10 @@ impl Operation for request::AlertList {
         if call.rights.mesh.is_none() {
             let services = context.visible_services(call).await?;
             let directory = context.fleet.identity().directory();
-            views.retain(|AlertView { alert, .. }| {
-                let service = alert.labels.get("service").filter(|name| services.contains(*name));
-                service.and_then(|name| directory.owner(name)).is_some_and(|(_, project)| is_about(alert, project))
+            views.retain(|view| {
+                let object = view.object().filter(|(label, name)| *label != "service" || services.contains(*name));
+                let owner = object.and_then(|(_, name)| directory.owner(name));
+                owner.is_some_and(|(_, project)| is_about(&view.alert, project))
             });
         }
         views.sort_by(|one, other| other.state.cmp(&one.state).then_with(|| one.alert.labels.cmp(&other.alert.labels)));

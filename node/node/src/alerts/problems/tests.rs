@@ -112,6 +112,19 @@ fn a_node_that_loses_most_others_suspects_a_partition() {
 }
 
 #[test]
+fn a_project_gets_the_alerts_of_its_routes_and_losses() {
+    let is_given = |text: &str, created_ms: u64| {
+        let mut found = problem(text);
+        found.assign(&Project { created_ms, ..Project::default() });
+        found.labels().contains_key(PROJECT_ID)
+    };
+    assert!(is_given("route-no-backend critical route shop-www", 1));
+    assert!(is_given("data-lost critical loss shop_data/1", 0));
+    assert!(!is_given("data-lost critical loss shop_data/1", 1));
+    assert!(!is_given("node-down critical node shop-1", 0));
+}
+
+#[test]
 fn a_project_gets_an_alert_when_its_service_is_down_with_a_node() {
     for (text, expected) in [
         ("replica-missing critical service db hidden", "ServiceDegraded db critical p1"),
