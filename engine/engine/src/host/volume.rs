@@ -369,7 +369,8 @@ impl Volumes {
         let is_durable = !self.is_one_off(volume);
         let fill = |place: &Path| copy::tree(from.as_fd(), File::open(place)?.as_fd(), &owners, is_durable);
         if own {
-            fs::create_dir(&draft).and_then(|()| fill(&draft)).step(step)?;
+            let filled = fs::create_dir(&draft).and_then(|()| fill(&draft));
+            filled.inspect_err(|_| drop(remove_tree(&draft))).step(step)?;
             // The staging directory now holds the volume's future content. Copy the SELinux label
             // of the volume's data directory to it, because an earlier container may have
             // relabelled the volume.

@@ -228,10 +228,9 @@ fn places(engine: &Engine) -> Result<BTreeMap<String, Places>, EngineError> {
     for volume in volumes.list()?.into_iter().filter(|volume| volume.options.is_empty()) {
         // An anonymous volume has no label.
         if let Some(id) = volume.labels.get(PROJECT_ID_LABEL).or_else(|| owners.get(&volume.maker)) {
-            let content = volumes.path(&volume);
-            // An import unpacks beside the content.
-            let staging = content.with_file_name(".shoal-import");
-            places.entry(id.clone()).or_default().folders.extend([content, staging]);
+            // Imports and copies from an image are staged beside the content.
+            let folder = volumes.path(&volume).parent().map(Path::to_owned);
+            places.entry(id.clone()).or_default().folders.extend(folder);
         }
     }
     Ok(places)

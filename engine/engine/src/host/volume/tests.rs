@@ -146,6 +146,16 @@ fn empty_volume_is_populated_once_and_symlinks_cannot_escape() {
 }
 
 #[test]
+fn a_failed_populate_leaves_no_files() {
+    let (root, volumes) = scratch("failed-fill");
+    let image = root.join("image");
+    fs::create_dir_all(image.join("d/".repeat(210))).expect("a scratch folder");
+    let volume = make(&volumes, "data");
+    volumes.populate(&volume, &image, Path::new("/d"), 0).expect_err("the tree is too deep");
+    assert!(!root.join("data/volumes/data/filling").exists());
+}
+
+#[test]
 fn interrupted_populate_recovers_without_losing_user_data() {
     let (root, volumes) = scratch("refill");
     let image = root.join("image");
