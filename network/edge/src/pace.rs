@@ -19,7 +19,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(4);
 /// The pause that trials can owe before they are shortened. It allows a burst of 10 ms.
 const TRIAL_DEBT_MAX: Duration = Duration::from_millis(30);
 /// The most time that counts for one step. The thread may have waited for a CPU meanwhile.
-const STEP_MAX: Duration = Duration::from_nanos(25);
+const STEP_MAX: Duration = Duration::from_nanos(250);
 /// A pause is this many times as long as the work before it.
 const PAUSE_FACTOR: u32 = 3;
 /// The most requests of one party that wait. Each holds its header.
