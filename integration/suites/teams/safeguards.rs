@@ -130,8 +130,6 @@ fn each_project_has_its_own_ids_and_volumes_keep_their_owners() {
     assert_eq!(shoal(node, &format!("exec {second} cat /proc/sys/net/core/somaxconn")).trim(), "999");
     let mounts = shoal(node, &format!("exec {second} cat /proc/mounts"));
     assert!(mounts.contains("ptmxmode=666,max=128"), "{mounts}");
-    let rules = Cmd::new("nsenter").args(["-n", "-t", pid.trim(), "nft", "list", "tables"]).ok();
-    assert!(rules.contains("shoal-neighbours"), "{rules}");
     let interfaces = shoal(node, &format!("exec {second} cat /proc/net/dev"));
     let shown = shoal(node, &format!("exec {second} find /sys/class/net -type l"));
     assert_eq!(shown.lines().count(), interfaces.matches(':').count(), "{shown}");

@@ -135,6 +135,8 @@ fn connections_are_charged_to_their_sender(mesh: &Mesh, replicas: &[Container; 2
         let address = *remote.addresses().first().expect("an address");
         assert!(charged.contains(&format!("{address} : jump")), "{} omits {address}: {charged}", node.name);
     }
+    let tables = at(&replicas[0].netns, || integration::Cmd::new("nft").arg("list tables").ok());
+    assert!(tables.contains("shoal-neighbours"), "{tables}");
     let is_reported = || shoal(&mesh.nodes[0], "mesh doctor").run().stdout.contains("connection-share-used");
     assert!(!is_reported());
     at(&replicas[0].netns, || {
