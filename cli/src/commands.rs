@@ -511,6 +511,7 @@ const PROJECT: &[Command] = &[
     command!("audit", accounts::project::audit(accounts::project::Listing))
         .about("Show who changed what in a project, oldest first"),
     Command::group("member", "Manage the members of a project", MEMBER),
+    command!("leave", accounts::project::leave(&accounts::project::Leave)),
     command!("immutable", accounts::repositories::immutable(accounts::repositories::Immutable)),
     command!("retention", accounts::repositories::retention(accounts::repositories::RetentionRules)),
     Command::group("webhook", "Manage the receivers of the events in a project's repositories", WEBHOOK),

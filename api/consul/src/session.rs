@@ -129,7 +129,7 @@ impl From<Session> for Shown {
 
 pub(crate) async fn create(request: Request) -> Answer {
     let config = request.parse_body::<Create>()?.into_config()?;
-    let bound = request.context().bind_session(request.rights(), config).await;
+    let bound = request.context().bind_session(request.principal(), config).await;
     let config = bound.map_err(|problem| Error::new(500, problem))?;
     let id = SessionId(rand::random());
     request.change_store(Command::CreateSession { id, config }).await?;

@@ -195,13 +195,20 @@ impl Team {
             ("anna", "project update test --replicas none", "needs an operator"),
             ("anna", "robot create test/ci --role administrator", "viewer or a developer"),
             ("anna", "project member add test anna --role viewer", "last administrator"),
-            ("root", "user rm anna", "last administrator"),
+            ("anna", "project leave test", "last administrator"),
+            ("anna", "project leave prod", "not a member"),
             ("root", "user update root --disable", "last administrator"),
             ("root", "project rm test", "service test_web"),
             ("root", "project create test-2", "same names"),
         ] {
             self.says(self.on(context, line), false, text);
         }
+        for line in ["project create spare0", "project member add spare0 anna"] {
+            let _ = self.on("root", line).ok();
+        }
+        self.says(self.on("anna", "project leave spare0"), true, "spare0");
+        self.says(self.on("anna", "project inspect spare0"), false, "not a name of a project");
+        let _ = self.on("root", "project rm spare0").ok();
         let personal = self.on("anna", "user token create laptop").ok();
         for (token, request, body) in [
             (personal.trim(), "POST /v1/account/tokens", r#"{"name": "longer"}"#),

@@ -241,7 +241,7 @@ impl Reader<'_> {
             }
         }
         let removals: BTreeMap<String, Removal> = self.read("removed/");
-        for (key, MemberRow { project_id, user_id, role, removal }) in self.read("member/") {
+        for (key, MemberRow { project_id, user_id, role, removal, since_ms: _ }) in self.read("member/") {
             if removals
                 .get(&key)
                 .is_some_and(|last| last.project_id == project_id && removal.as_ref() != Some(&last.id))

@@ -123,6 +123,14 @@ pub(crate) struct Rm {
     names: Vec<String>,
 }
 
+/// End your own membership in projects
+#[derive(Debug, Args)]
+pub(crate) struct Leave {
+    /// Names of the projects
+    #[arg(required = true)]
+    names: Vec<String>,
+}
+
 /// The arguments of a list about one project.
 #[derive(Debug, Args)]
 pub(crate) struct Listing {
@@ -320,6 +328,10 @@ fn adopt_service(accounts: &Accounts, project: &str, name: &str) -> Result<Strin
 
 pub(crate) fn rm(accounts: &Accounts, args: &Rm) -> Result<(), Error> {
     each(&args.names, |name| Ok(accounts.call(request::ProjectRemove { project: name.to_owned() })?.subject))
+}
+
+pub(crate) fn leave(accounts: &Accounts, args: &Leave) -> Result<(), Error> {
+    each(&args.names, |name| Ok(accounts.call(request::ProjectLeave { project: name.to_owned() })?.subject))
 }
 
 pub(crate) fn audit(accounts: &Accounts, Listing { project, output }: Listing) -> Result<(), Error> {

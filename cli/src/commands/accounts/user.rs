@@ -178,7 +178,19 @@ fn change_own_password(accounts: &Accounts, from_stdin: bool) -> Result<(), Erro
 }
 
 pub(crate) fn rm(accounts: &Accounts, args: &Rm) -> Result<(), Error> {
-    each(&args.names, |name| Ok(accounts.call(request::UserRemove { user: name.to_owned() })?.subject))
+    each(&args.names, |name| {
+        let projects = accounts.call(request::ProjectList)?;
+        let removed = accounts.call(request::UserRemove { user: name.to_owned() })?.subject;
+        for project in projects {
+            let administrators =
+                project.members.iter().filter(|(_, role)| **role == access::ProjectRole::Administrator);
+            if administrators.map(|(member, _)| member.as_str()).eq([name]) {
+                let cure = format!("shoal project member add {} USER --role administrator", project.name);
+                warn(&[format!("{name} was the last administrator of {}; appoint another: {cure}", project.name)]);
+            }
+        }
+        Ok(removed)
+    })
 }
 
 pub(crate) fn create_token(accounts: &Accounts, CreateToken { ttl, name }: CreateToken) -> Result<(), Error> {

@@ -189,7 +189,13 @@ impl Directory {
     }
 
     /// Gives a user, a `group:NAME` or a `robot:PROJECT/NAME` a role in a project.
-    pub fn set_member(&self, project: &str, member: &str, role: ProjectRole) -> Result<Vec<Write>, Refusal> {
+    pub fn set_member(
+        &self,
+        project: &str,
+        member: &str,
+        role: ProjectRole,
+        now_ms: u64,
+    ) -> Result<Vec<Write>, Refusal> {
         let Project { id, members, .. } = self.project(project)?;
         let user_id = match member.strip_prefix(GROUP_PREFIX) {
             Some(group) if (1..=GROUP_BYTES_MAX).contains(&group.len()) && !group.contains(char::is_control) => None,
@@ -204,8 +210,24 @@ impl Directory {
             self.check_not_last_administrator(project, member)?;
         }
         let removal = self.document::<Removal>(&format!("removed/{project}/{member}")).map(|last| last.id);
-        let row = MemberRow { project_id: id.clone(), user_id, role, removal };
+        let since_ms = self.developer_since(project, member).unwrap_or(now_ms);
+        let row = MemberRow { project_id: id.clone(), user_id, role, removal, since_ms };
         Ok(vec![Write::put(format!("member/{project}/{member}"), &row)])
+    }
+
+    /// Returns the project in which a user has been a developer for longest. Another project cannot
+    /// change the result by adding the user.
+    pub fn first_project(&self, user: &str) -> Option<&str> {
+        let groups = self.logins.get(user)?.groups.iter().map(|group| format!("{GROUP_PREFIX}{group}"));
+        let names: Vec<String> = groups.chain([user.to_owned()]).collect();
+        let since = |project: &str| names.iter().filter_map(|member| self.developer_since(project, member)).min();
+        let joined = self.projects.keys().filter_map(|project| Some((since(project)?, project.as_str())));
+        joined.min().map(|(_, project)| project)
+    }
+
+    fn developer_since(&self, project: &str, member: &str) -> Option<u64> {
+        self.projects.get(project)?.members.get(member).filter(|role| **role >= ProjectRole::Developer)?;
+        self.document::<MemberRow>(&format!("member/{project}/{member}")).map(|row| row.since_ms)
     }
 
     /// Returns the id of the robot `member`, if it can have `role` in `project`.
@@ -243,7 +265,7 @@ impl Directory {
     }
 
     /// A disabled user is no substitute for `member`.
-    pub(super) fn check_not_last_administrator(&self, project: &str, member: &str) -> Result<(), Refusal> {
+    fn check_not_last_administrator(&self, project: &str, member: &str) -> Result<(), Refusal> {
         let members = &self.project(project)?.members;
         let is_substitute = |(other, role): (&String, &ProjectRole)| {
             let is_disabled = self.users.get(other).is_some_and(|user| user.is_disabled);

@@ -138,6 +138,9 @@ pub(super) struct MemberRow {
     pub(super) role: ProjectRole,
     /// The id of the last [`Removal`] that the writer knew. Any other removal overrides this row.
     pub(super) removal: Option<String>,
+    /// The time since which the member has been at least a developer, in ms since 1970.
+    #[serde(default)]
+    pub(super) since_ms: u64,
 }
 
 /// The last removal of a member, in the row `removed/PROJECT/MEMBER`.

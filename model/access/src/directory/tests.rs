@@ -27,28 +27,38 @@ fn team() -> Directory {
         directory.apply(|it| it.create_user(name, "hash".into(), role, 0));
     }
     directory.apply(|it| it.create_project("test", Limits::default(), false, 0));
-    directory.apply(|it| it.set_member("test", "anna", Administrator));
-    directory.apply(|it| it.set_member("test", "ben", Developer));
+    directory.apply(|it| it.set_member("test", "anna", Administrator, 5));
+    directory.apply(|it| it.set_member("test", "ben", Developer, 5));
     directory
 }
 
 #[test]
 fn the_last_administrator_stays() {
     let mut it = team();
-    it.apply(|it| it.set_member("test", "ben", Administrator));
+    it.apply(|it| it.set_member("test", "ben", Administrator, 5));
     it.apply(|it| it.update_user("ben", Some(Role::Operator), true));
     let attempts = [
         it.remove_user("root"),
         it.update_user("root", Some(Role::Reader), false),
         it.update_user("root", Some(Role::Operator), true),
-        it.remove_user("anna"),
         it.remove_member("test", "anna"),
-        it.set_member("test", "anna", Developer),
+        it.set_member("test", "anna", Developer, 5),
     ];
     assert!(attempts.iter().all(|result| matches!(result, Err(Refusal::Conflict(_)))), "{attempts:?}");
     it.apply(|it| it.update_user("ben", Some(Role::Operator), false));
     it.apply(|it| it.remove_user("root"));
     it.apply(|it| it.remove_user("anna"));
+}
+
+#[test]
+fn a_project_neither_captures_nor_keeps_a_user_that_it_adds() {
+    let mut it = team();
+    it.apply(|it| it.create_project("a", Limits::default(), false, 0));
+    it.apply(|it| it.set_member("a", "ben", Viewer, 1));
+    it.apply(|it| it.set_member("a", "ben", Administrator, 6));
+    it.apply(|it| it.set_member("test", "ben", Administrator, 7));
+    assert_eq!(it.first_project("ben"), Some("test"));
+    it.apply(|it| it.remove_user("ben"));
 }
 
 #[test]
@@ -134,7 +144,7 @@ fn a_provider_cannot_take_a_name_and_its_users_end_with_it() {
     let provider = serde_json::json!({"issuer": {"url": "https://a"}, "client_id": "", "scopes": [],
         "name_claim": "", "groups_claim": ""});
     it.apply(|_| Ok(vec![Write::put("provider", &provider)]));
-    it.apply(|it| it.set_member("test", "group:qa", Viewer));
+    it.apply(|it| it.set_member("test", "group:qa", Viewer, 5));
     it.apply(|it| it.record_login(&login("cleo", "1"), 0));
     assert_eq!(it.rights("cleo").unwrap().role_for("test"), Some(Viewer));
     assert!(it.record_login(&login("cleo", "2"), 0).is_err() && it.record_login(&login("root", "1"), 0).is_err());
@@ -162,9 +172,9 @@ fn a_reset_and_a_removal_win_over_later_changes_on_the_other_side() {
     it.apply(|it| it.reset_password("ben", "reset".into()));
     it.apply(|it| it.remove_member("test", "ben"));
     it.apply(|_| other.set_password("ben", "stolen".into()));
-    it.apply(|_| other.set_member("test", "ben", Administrator));
+    it.apply(|_| other.set_member("test", "ben", Administrator, 5));
     assert_eq!(state(&it), ("reset".to_owned(), None));
     it.apply(|it| it.set_password("ben", "own".into()));
-    it.apply(|it| it.set_member("test", "ben", Viewer));
+    it.apply(|it| it.set_member("test", "ben", Viewer, 5));
     assert_eq!(state(&it), ("own".to_owned(), Some(Viewer)));
 }

@@ -112,6 +112,8 @@ impl Directory {
     }
 
     /// Removes a user with the memberships and tokens. It also removes an unreadable row.
+    ///
+    /// A project can lose its last administrator, or it could keep any user from being removed.
     pub fn remove_user(&self, name: &str) -> Result<Vec<Write>, Refusal> {
         let key = format!("user/{name}");
         if self.unreadable.contains(&key) {
@@ -119,7 +121,6 @@ impl Directory {
         }
         let id = self.user(name)?.id.as_str();
         self.check_not_last_operator(name)?;
-        self.projects.keys().try_for_each(|project| self.check_not_last_administrator(project, name))?;
         Ok([vec![Write::delete(key)], self.delete_where(|_, row| row["user_id"] == id)].concat())
     }
 

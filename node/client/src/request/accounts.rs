@@ -44,6 +44,9 @@ endpoints! {
         user: Option<String>,
     };
 
+    /// End the caller's membership in a project
+    ProjectLeave(project): SignedIn DELETE "/v1/account/projects/{project}" => Done;
+
     /// List users
     UserList: Operator GET "/v1/users" => Vec<UserView> where needs_member: true;
 

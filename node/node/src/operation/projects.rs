@@ -6,7 +6,7 @@ mod objects;
 mod withdrawal;
 
 use super::context::{Call, Context, FleetOperation, Operation};
-use super::users::{change, change_one, current, refused};
+use super::users::{change, change_one, current, own_name, refused};
 use crate::fleet::Fleet;
 use access::directory::{Directory, Limits, Project, ROBOT_LIFETIME_MS, ROBOT_PREFIX, Refusal, Write, covers_host};
 use client::permission::role_name;
@@ -295,7 +295,7 @@ impl FleetOperation for request::ProjectMemberSet {
             call.require(access::ProjectRole::Administrator, robot)?;
         }
         let action = format!("make {member} {}", role_name(body.role));
-        update(fleet, call, &project, action, |it| it.set_member(&project, &member, body.role)).await
+        update(fleet, call, &project, action, |it| it.set_member(&project, &member, body.role, now_ms())).await
     }
 }
 
@@ -303,6 +303,24 @@ impl FleetOperation for request::ProjectMemberRemove {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<ProjectView, Problem> {
         let Self { project, member } = self;
         update(fleet, call, &project, format!("remove member {member}"), |it| it.remove_member(&project, &member)).await
+    }
+}
+
+impl FleetOperation for request::ProjectLeave {
+    async fn run(self, fleet: &Fleet, call: &Call) -> Result<Done, Problem> {
+        let project = &self.project;
+        let user = own_name(&fleet.identity().directory(), call);
+        let user = user.ok_or_else(|| Problem::forbidden("only a user can leave a project"))?;
+        let plan = |directory: &Directory| {
+            if !directory.projects.get(project).is_some_and(|own| own.members.contains_key(&user)) {
+                return Err(Refusal::NotFound(format!(
+                    "{user} is not a member of {project:?}, or only through a group; `shoal whoami` lists your projects"
+                )));
+            }
+            directory.remove_member(project, &user)
+        };
+        let action = format!("update project {project}: remove member {user}");
+        change_one(fleet, &call.about([project]), action, project, plan).await
     }
 }
 

@@ -81,7 +81,7 @@ fn with_password(call: &Call) -> Result<&str, Problem> {
     credential.and_then(access::Credential::logged_in_user).ok_or_else(|| Problem::forbidden(detail))
 }
 
-fn own_name(directory: &Directory, call: &Call) -> Option<String> {
+pub(super) fn own_name(directory: &Directory, call: &Call) -> Option<String> {
     directory.user_of(&call.credential.as_ref()?.subject).map(str::to_owned)
 }
 

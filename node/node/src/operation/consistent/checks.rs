@@ -1,10 +1,10 @@
 //! Ties Consul's sessions to the checks in the catalog.
 
 use crate::locks::Consistency;
-use crate::operation::Context;
+use crate::operation::{Context, Principal};
 use ::catalog::{Catalog, Status};
 use ::locks::{Command, SessionConfig, SessionId, State};
-use access::{ProjectRole, Rights};
+use access::ProjectRole;
 use client::Problem;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -30,9 +30,14 @@ fn failure(catalog: &Catalog, node: &str, id: &str) -> Option<String> {
 impl Context {
     /// Puts a new session on this node unless it names one, and fails if one of its checks does.
     /// The session of a project's member gets a name that the project owns.
-    pub async fn bind_session(&self, rights: &Rights, mut config: SessionConfig) -> Result<SessionConfig, Problem> {
-        let project = rights.projects.iter().find(|(_, role)| **role >= ProjectRole::Developer);
-        if let Some((project, _)) = project.filter(|_| !rights.allows(ProjectRole::Developer, &config.name)) {
+    pub async fn bind_session(&self, caller: &Principal, mut config: SessionConfig) -> Result<SessionConfig, Problem> {
+        let rights = &caller.rights;
+        let directory = self.fleet.identity().directory();
+        let user = caller.credential.as_ref().and_then(|credential| directory.user_of(&credential.subject));
+        let first = user.and_then(|user| directory.first_project(user));
+        let writable = rights.projects.iter().filter(|(_, role)| **role >= ProjectRole::Developer);
+        let project = writable.map(|(project, _)| project).min_by_key(|project| Some(project.as_str()) != first);
+        if let Some(project) = project.filter(|_| !rights.allows(ProjectRole::Developer, &config.name)) {
             config.name = confinement::own_name(project, &config.name);
             config.name.truncate(config.name.floor_char_boundary(::locks::limits::MAX_NAME));
         }
