@@ -176,15 +176,17 @@ async fn admit(
     {
         return Err(Error::new(500, "No path to datacenter"));
     }
+    let mut slots = RequestSlots::of(&party);
     // Blocking queries and renewals of sessions must not wait behind writes.
-    if route.method == "GET" || body.is_end_stream() {
-        return Ok((route.handler)(Request { rest, query, body: Bytes::new(), caller, shared }));
-    }
-    let mut slots = RequestSlots::default();
-    slots.add(&BODIES, &party).await?;
-    let body = read_body(body).await?;
-    caller.principal.confirm(&shared.context).await?;
-    caller.check_project(&shared.context)?;
+    let body = if route.method == "GET" || body.is_end_stream() {
+        Bytes::new()
+    } else {
+        slots.add(&BODIES, &party).await?;
+        let body = read_body(body).await?;
+        caller.principal.confirm(&shared.context).await?;
+        caller.check_project(&shared.context)?;
+        body
+    };
     let answer: BoxFuture<'static, Answer> =
         Box::pin(slots.hold((route.handler)(Request { rest, query, body, caller, shared })));
     Ok(answer)

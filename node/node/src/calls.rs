@@ -1,6 +1,6 @@
 //! Helpers for remote procedure calls between nodes, with JSON requests and responses.
 
-use crate::request_slots::CallSlot;
+use crate::request_slots::{CallSlot, current_party};
 use p2p::Mesh;
 use p2p::id::IdError;
 use p2p::mesh::{self, Refusal};
@@ -62,10 +62,20 @@ pub(crate) async fn call<T: DeserializeOwned>(
     protocol: &str,
     ask: &impl Serialize,
 ) -> Result<T, CallError> {
+    let slot = CallSlot::take(format!("{peer}{protocol}")).await.ok_or(CallError::Busy)?;
+    call_in(slot, mesh, peer, protocol, ask).await
+}
+
+/// Like [`call`], with a slot that the caller has taken.
+pub(crate) async fn call_in<T: DeserializeOwned>(
+    slot: CallSlot,
+    mesh: &Mesh,
+    peer: p2p::NodeId,
+    protocol: &str,
+    ask: &impl Serialize,
+) -> Result<T, CallError> {
     let bytes = serde_json::to_vec(ask).expect("the value serializes to JSON");
-    let target = format!("{peer}{protocol}");
-    let slot = CallSlot::take(target).await.ok_or(CallError::Busy)?;
-    let answer = mesh.call(peer, protocol, bytes).await;
+    let answer = mesh.call_for(current_party(), peer, protocol, bytes).await;
     slot.release();
     serde_json::from_slice(&answer?).map_err(CallError::Answer)
 }

@@ -192,8 +192,10 @@ impl Handle {
         &self,
         query: impl FnOnce(&Core, Ms) -> T + Send + 'static,
     ) -> Option<T> {
+        let permit = request_slots::query_slot().await;
         let (sender, receiver) = oneshot::channel();
         let query = Box::new(move |core: &Core, now: Ms| {
+            let _permit = permit;
             let _ = sender.send(query(core, now));
         });
         self.inputs.send(Input::Query(query)).await.ok()?;

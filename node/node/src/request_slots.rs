@@ -7,7 +7,7 @@ use client::{Problem, ProblemKind};
 use kernel::sync::locked;
 use serve::limiter::{Limiter, Party, Permit};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, LazyLock, Mutex, Weak};
 use std::time::Duration;
 use tokio::task::futures::TaskLocalFuture;
 
@@ -18,7 +18,12 @@ const ADMITTED_WITHIN: Duration = Duration::from_secs(60);
 const CALLS_MAX: usize = 32;
 /// The time for which an unanswered call keeps its slot, and the longest wait for one.
 const CALL_WITHIN: Duration = Duration::from_secs(10);
+/// Maximum number of projects' queries that wait for the scheduler, and of those of one project. The
+/// scheduler takes queries and events from one queue.
+const QUERIES_MAX: usize = 32;
+const QUERIES_EACH_MAX: usize = 4;
 
+static QUERIES: LazyLock<Limiter> = LazyLock::new(|| Limiter::new(QUERIES_MAX, 0).with_share_max(QUERIES_EACH_MAX));
 /// The slots of the calls in progress, by peer and protocol.
 static CALLS: Mutex<BTreeMap<String, Weak<Limiter>>> = Mutex::new(BTreeMap::new());
 
@@ -34,6 +39,11 @@ pub struct RequestSlots {
 }
 
 impl RequestSlots {
+    /// Returns no slots, for work that only uses the shares of `party` at the scheduler and at peers.
+    pub fn of(party: &Party) -> Self {
+        Self { permits: Vec::new(), party: (*party != Party::Operators).then(|| party.clone()) }
+    }
+
     /// Waits for a further slot of `limiter`. Operators need none.
     pub async fn add(&mut self, limiter: &Limiter, party: &Party) -> Result<(), Problem> {
         if *party != Party::Operators {
@@ -55,6 +65,19 @@ impl RequestSlots {
     /// Holds the slots during `work`, and during the blocking work that the node starts for it.
     pub fn hold<F: Future>(self, work: F) -> TaskLocalFuture<Self, F> {
         CURRENT.scope(self, work)
+    }
+}
+
+/// Returns the party for which this task works.
+pub(crate) fn current_party() -> Party {
+    CURRENT.try_with(|slots| slots.party.clone()).ok().flatten().unwrap_or(Party::Operators)
+}
+
+/// Waits until this task may put a query into the scheduler's queue. Operators need no slot.
+pub(crate) async fn query_slot() -> Option<Permit> {
+    match current_party() {
+        Party::Operators => None,
+        party => Some(QUERIES.acquire(&party).await),
     }
 }
 
@@ -99,7 +122,7 @@ mod tests {
     #[tokio::test]
     async fn abandoned_calls_count_towards_a_share() {
         let party = Party::named("project:test");
-        let slots = RequestSlots { permits: Vec::new(), party: Some(party.clone()) };
+        let slots = RequestSlots::of(&party);
         for _ in 0..CALLS_MAX / 2 {
             slots.clone().hold(CallSlot::take("peer".to_owned())).await.unwrap().release();
             assert!(slots.clone().hold(CallSlot::take("peer".to_owned())).await.is_some());
@@ -120,5 +143,14 @@ mod tests {
         assert!(limiter.try_acquire(&Party::named("project:prod")).is_some());
         drop(release);
         RequestSlots::default().add(&limiter, &party).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_project_has_few_queries_in_the_queue_of_the_scheduler() {
+        use futures::FutureExt as _;
+        let slot = |name: &str| RequestSlots::of(&Party::named(name)).hold(query_slot()).now_or_never();
+        let held = Vec::from_iter((0..QUERIES_MAX).map_while(|_| slot("project:flood")));
+        assert_eq!(held.len(), QUERIES_EACH_MAX);
+        assert!(slot("project:other").is_some() && slot("operators").is_some());
     }
 }

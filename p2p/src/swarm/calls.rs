@@ -1,4 +1,6 @@
 //! Request/response calls between members. Each call uses its own stream, with one frame each way.
+//!
+//! A call for a project has a further frame in front, which names the party whose share it uses.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,7 +8,7 @@ use std::time::Duration;
 use futures::AsyncWriteExt as _;
 use libp2p::{PeerId, Stream, StreamProtocol};
 use libp2p_stream::OpenStreamError;
-use tokio::sync::Semaphore;
+use serve::limiter::{Limiter, Party};
 use tracing::{Instrument as _, info_span};
 
 use super::inbound::Inbound;
@@ -23,6 +25,12 @@ use crate::wire;
 pub const CALL_TIME: Duration = Duration::from_secs(10);
 /// Maximum number of requests handled concurrently per protocol. Further requests wait.
 pub const CALLS_MAX: usize = 64;
+/// The part of [`CALLS_MAX`] that only operators and the nodes themselves can use.
+const CALLS_RESERVED: usize = 16;
+/// The longest wait of a project's request for its share. The refusal must still reach the caller.
+const SHARE_WITHIN: Duration = Duration::from_secs(5);
+/// The start of the frame that names a party. No request in JSON or postcard begins like this.
+const PARTY_PREFIX: &[u8] = b"\xffparty/1 ";
 /// Maximum number of queued or running requests from one member, so that a single member cannot use
 /// up all of [`CALLS_MAX`].
 const CALLS_EACH_MAX: usize = 48;
@@ -42,16 +50,21 @@ pub(crate) async fn call(
     control: libp2p_stream::Control,
     peer: PeerId,
     protocol: StreamProtocol,
+    party: &Party,
     bytes: Vec<u8>,
 ) -> Result<Vec<u8>, Failure> {
     if bytes.len() > CALL_MAX {
         let words = format!("the request has {} bytes, at most {CALL_MAX} are allowed", bytes.len());
         return Err(Failure::Never(words));
     }
+    let mut frames = wire::frame(&bytes);
+    if *party != Party::Operators {
+        frames = [wire::frame(&[PARTY_PREFIX, party.name().as_bytes()].concat()), frames].concat();
+    }
     let work = async {
         let mut pauses = AGAIN_AFTER.iter();
         loop {
-            match once(control.clone(), peer, protocol.clone(), &bytes).await {
+            match once(control.clone(), peer, protocol.clone(), &frames).await {
                 Ok(answer) => return Ok(answer),
                 Err(Failure::Link(words)) => match pauses.next() {
                     Some(pause) => tokio::time::sleep(*pause).await,
@@ -80,7 +93,7 @@ async fn once(
     mut control: libp2p_stream::Control,
     peer: PeerId,
     protocol: StreamProtocol,
-    bytes: &[u8],
+    frames: &[u8],
 ) -> Result<Vec<u8>, Failure> {
     let link = |error: std::io::Error| Failure::Link(error.to_string());
     let mut stream = control.open_stream(peer, protocol).await.map_err(|error| match error {
@@ -89,7 +102,7 @@ async fn once(
         error @ OpenStreamError::UnsupportedProtocol(_) => Failure::Link(error.to_string()),
         other => Failure::Never(other.to_string()),
     })?;
-    stream.write_all(&wire::frame(bytes)).await.map_err(link)?;
+    stream.write_all(frames).await.map_err(link)?;
     stream.flush().await.map_err(link)?;
     let answer = read_frame(&mut stream, CALL_MAX + 1).await.map_err(Failure::Link)?;
     let answer = answer.ok_or_else(|| Failure::Link("the peer closed the stream without an answer".to_owned()))?;
@@ -160,7 +173,7 @@ pub(crate) fn serve(
     // Use `spawn_finite`, so that the supervisor does not treat a normal exit of this task as a
     // failure. The task exits normally when the receiver of the incoming streams is dropped.
     acceptors.spawn_finite(&name, async move {
-        let slots = Arc::new(Semaphore::new(CALLS_MAX));
+        let slots = Limiter::new(CALLS_MAX, CALLS_RESERVED);
         while let Some((peer, stream)) = streams.recv().await {
             let Some((node, _)) = node_of(&peer) else { continue };
             if let Serve::Streams(sender) = &*serve
@@ -173,27 +186,23 @@ pub(crate) fn serve(
             let Some(permit) = limiter.try_acquire(node) else { continue };
             let admitted = admitted.clone();
             let serve = Arc::clone(&serve);
-            let slots = Arc::clone(&slots);
+            let slots = slots.clone();
             tokio::spawn(async move {
-                // Acquire the concurrency semaphore only after the peer has authenticated, so that
-                // non-members cannot exhaust it.
+                // Take a slot only after the peer has authenticated, so that non-members cannot
+                // exhaust them.
                 if let Some(role) = role_of(&admitted, node).await.filter(|role| *role >= least) {
-                    let slot = match role {
-                        Role::Member | Role::Operator => slots.acquire_owned().await.ok(),
-                        // Only its own permits limit a worker, so that it cannot block the others.
-                        Role::Worker => None,
-                    };
+                    // Only its own permits limit a worker, so that it cannot block the others.
+                    let slots = role.is_trusted().then_some(&slots);
                     match &*serve {
                         Serve::Calls(handler) => {
                             let span = info_span!("call", peer = %node);
-                            let work = answer(stream, node, Arc::clone(handler)).instrument(span);
+                            let work = answer(stream, node, Arc::clone(handler), slots).instrument(span);
                             let _ = tokio::time::timeout(CALL_TIME * 2, work).await;
                         }
                         Serve::Streams(sender) => {
                             let _ = sender.send((node, stream)).await;
                         }
                     }
-                    drop(slot);
                 }
                 drop(permit);
             });
@@ -202,9 +211,23 @@ pub(crate) fn serve(
     Ok(())
 }
 
-async fn answer(mut stream: Stream, node: NodeId, handler: Handler) -> Result<(), String> {
-    let Some(request) = read_frame(&mut stream, CALL_MAX).await? else { return Ok(()) };
-    let (status, content) = match handler(node, request).await {
+async fn answer(mut stream: Stream, node: NodeId, handler: Handler, slots: Option<&Limiter>) -> Result<(), String> {
+    let Some(mut request) = read_frame(&mut stream, CALL_MAX).await? else { return Ok(()) };
+    let mut party = Party::Operators;
+    if let Some(name) = request.strip_prefix(PARTY_PREFIX) {
+        party = Party::named(&String::from_utf8_lossy(name));
+        request = read_frame(&mut stream, CALL_MAX).await?.ok_or("the request is missing")?;
+    }
+    let within = if party == Party::Operators { CALL_TIME } else { SHARE_WITHIN };
+    let slot = match slots {
+        Some(slots) => tokio::time::timeout(within, slots.acquire(&party)).await.map(Some),
+        None => Ok(None),
+    };
+    let handled = match &slot {
+        Ok(_) => handler(node, request).await,
+        Err(_) => Err(Refusal::new("your share of the calls to that node is in use; try again")),
+    };
+    let (status, content) = match handled {
         Ok(bytes) if bytes.len() <= CALL_MAX => (0, bytes),
         Ok(bytes) => (1, format!("the answer has {} bytes, at most {CALL_MAX} are allowed", bytes.len()).into_bytes()),
         Err(refusal) => (1, refusal.reason.into_bytes()),

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use libp2p::StreamProtocol;
+use serve::limiter::Party;
 use tokio::sync::oneshot;
 
 use super::{Task, calls};
@@ -142,7 +143,14 @@ impl Task {
         Ok(peer)
     }
 
-    pub(super) fn call(&mut self, peer: NodeId, protocol: String, bytes: Vec<u8>, mut answer: Reply<Vec<u8>>) {
+    pub(super) fn call(
+        &mut self,
+        party: Party,
+        peer: NodeId,
+        protocol: String,
+        bytes: Vec<u8>,
+        mut answer: Reply<Vec<u8>>,
+    ) {
         let failed = move |protocol: &str, reason: String| Error::Call { peer, protocol: protocol.to_owned(), reason };
         let named = StreamProtocol::try_from_owned(protocol.clone()).map_err(|error| error.to_string());
         match named.and_then(|named| self.reach(peer, &protocol).map(|id| (named, id))) {
@@ -153,7 +161,7 @@ impl Task {
                 tokio::spawn(async move {
                     let work = async {
                         calls::check_callee(&admitted, peer, &protocol).await.map_err(calls::Failure::Link)?;
-                        calls::call(control, id, named, bytes).await
+                        calls::call(control, id, named, &party, bytes).await
                     };
                     // Cancel the call if the caller gives up, so that it is not delivered late.
                     let result = tokio::select! {

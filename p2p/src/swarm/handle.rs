@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use serve::limiter::Party;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::Task;
@@ -280,8 +281,16 @@ impl Mesh {
     /// [`Error::Call`] when the peer is unknown, unreachable, does not serve the protocol or is too
     /// slow; [`Error::Declined`] when its handler refuses.
     pub async fn call(&self, peer: NodeId, protocol: &str, bytes: Vec<u8>) -> Result<Vec<u8>, Error> {
+        self.call_for(Party::Operators, peer, protocol, bytes).await
+    }
+
+    /// Like [`Mesh::call`], but the call uses the share of `party` among the peer's handlers.
+    ///
+    /// # Errors
+    /// Also [`Error::Declined`] if that share stays in use for five seconds.
+    pub async fn call_for(&self, party: Party, peer: NodeId, protocol: &str, bytes: Vec<u8>) -> Result<Vec<u8>, Error> {
         let protocol = protocol.to_owned();
-        self.request(move |task, answer| task.call(peer, protocol, bytes, answer)).await?
+        self.request(move |task, answer| task.call(party, peer, protocol, bytes, answer)).await?
     }
 
     /// Registers `handler` for calls on `protocol` (`/shoal/NAME/VERSION`). A bounded number of

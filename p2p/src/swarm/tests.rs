@@ -330,6 +330,30 @@ async fn workers_cannot_exhaust_the_call_slots_of_members() {
 }
 
 #[tokio::test]
+async fn a_project_has_one_share_of_the_handlers_from_all_its_nodes() {
+    let dir = tempfile::tempdir().unwrap();
+    let a = Mesh::start(config(dir.path(), "a", Intent::ResumeOrCreate)).await.unwrap();
+    let handler: crate::mesh::Handler = Arc::new(|_, bytes| {
+        Box::pin(async move { if bytes == b"stall" { std::future::pending().await } else { Ok(bytes) } })
+    });
+    a.serve("/shoal/echo/1", handler).await.unwrap();
+    let token = a.token_create(token_options(), actor()).await.unwrap();
+    let b = Mesh::start(config(dir.path(), "b", Intent::Join(token.clone()))).await.unwrap();
+    let c = Mesh::start(config(dir.path(), "c", Intent::Join(token))).await.unwrap();
+    let party = serve::limiter::Party::named;
+    let stall = |from: &Mesh| {
+        let (from, to) = (from.clone(), a.id());
+        Box::pin(async move { from.call_for(party("project:test"), to, "/shoal/echo/1", b"stall".to_vec()).await })
+    };
+    let flood = [&b, &c].into_iter().cycle().take(super::calls::CALLS_MAX).map(stall);
+    let (refused, _, _stalled) = futures::future::select_all(flood).await;
+    assert!(matches!(refused, Err(Error::Declined { .. })), "{refused:?}");
+    for name in ["project:prod", "operators"] {
+        assert_eq!(b.call_for(party(name), a.id(), "/shoal/echo/1", vec![7]).await.unwrap(), [7]);
+    }
+}
+
+#[tokio::test]
 async fn a_joining_node_tries_direct_addresses_before_relays() {
     use futures::StreamExt as _;
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();

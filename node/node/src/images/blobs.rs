@@ -6,6 +6,7 @@
 
 use crate::error::{HolderError, HostError};
 use crate::host::traits::Images;
+use crate::request_slots::current_party;
 use crate::{Handle, blocking, calls};
 use futures::future::BoxFuture;
 use image::Store;
@@ -15,6 +16,7 @@ use p2p::Mesh;
 use p2p::membership::{Liveness, Member, Role};
 use p2p::mesh::{Error, Refusal};
 use serde::{Deserialize, Serialize};
+use serve::limiter::Party;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -127,21 +129,33 @@ async fn is_assigned(handle: &Handle, images: Arc<dyn Images>, peer: p2p::NodeId
 pub(crate) struct Holders {
     mesh: Mesh,
     protocol: &'static str,
+    party: Party,
     peers: Mutex<Vec<p2p::NodeId>>,
     turn: AtomicUsize,
 }
 
 impl Holders {
-    /// Uses `peers`, which answer [`Want::Part`] on `protocol`.
+    /// Uses `peers`, which answer [`Want::Part`] on `protocol`, for the party of the current task.
     pub(crate) fn new(mesh: &Mesh, protocol: &'static str, peers: Vec<p2p::NodeId>) -> Self {
-        Self { mesh: mesh.clone(), protocol, peers: Mutex::new(peers), turn: AtomicUsize::new(0) }
+        Self {
+            mesh: mesh.clone(),
+            protocol,
+            party: current_party(),
+            peers: Mutex::new(peers),
+            turn: AtomicUsize::new(0),
+        }
+    }
+
+    /// Charges the requests to `party`.
+    pub(crate) fn for_party(self, party: Party) -> Self {
+        Self { party, ..self }
     }
 
     /// Requests one chunk of a blob from `peer`. Uses the short timeout [`OTHERS_WITHIN`] if the
     /// peer is down, or if other peers could supply the chunk instead (`others`). Otherwise uses
     /// the normal request timeout.
     async fn part(&self, peer: p2p::NodeId, others: bool, want: Vec<u8>) -> Result<Vec<u8>, Error> {
-        let mut call = std::pin::pin!(self.mesh.call(peer, self.protocol, want));
+        let mut call = std::pin::pin!(self.mesh.call_for(self.party.clone(), peer, self.protocol, want));
         loop {
             if let Ok(answer) = tokio::time::timeout(OTHERS_WITHIN, &mut call).await {
                 return answer;
@@ -228,7 +242,7 @@ async fn find(mesh: &Mesh, want: &Want, reach: Reach) -> Result<(BTreeMap<String
     let lives =
         |member: &Member| member.role >= Role::Member && matches!(member.liveness, Liveness::Alive | Liveness::Suspect);
     let queries = members.into_iter().filter(|member| !member.is_self && lives(member)).map(|member| {
-        let call = mesh.call(member.id, PROTOCOL, ask.clone());
+        let call = mesh.call_for(current_party(), member.id, PROTOCOL, ask.clone());
         async move {
             let answer = tokio::time::timeout(FIND_WITHIN, call).await.ok()?.ok()?;
             Some((String::from_utf8(answer).ok()?, member.id))

@@ -178,27 +178,24 @@ pub(crate) async fn notify_pushed(mesh: &Mesh, to: &NodeId, repository: &str) {
 }
 
 /// Asks a node, possibly this one, which of `ports` are already in use by processes on its host.
-/// Returns an empty list if the node does not answer. Fails if the caller's share of the calls is
-/// in use, because a member could otherwise skip the check at will.
+/// Returns `None` if the node does not answer. Fails if the caller's share of the calls is in use,
+/// because a member could otherwise skip the check at will.
 pub(crate) async fn ask_held(
     mesh: &Mesh,
     worker: &Worker,
     to: &NodeId,
     ports: &[HostPort],
-) -> Result<Vec<Held>, CallError> {
+) -> Result<Option<Vec<Held>>, CallError> {
     if *to == NodeId::new(mesh.id()) {
-        return Ok(held_here(worker, ports.to_vec()).await);
+        return Ok(Some(held_here(worker, ports.to_vec()).await));
     }
     let ask = Ask::Held { ports: ports.to_vec() };
-    let Ok(peer) = to.parse::<p2p::NodeId>() else { return Ok(Vec::new()) };
-    let target = format!("{peer}{PROTOCOL}");
-    let slot = tokio::time::timeout(HELD_SLOT_WITHIN, CallSlot::take(target)).await;
+    let peer = to.parse::<p2p::NodeId>()?;
+    let slot = tokio::time::timeout(HELD_SLOT_WITHIN, CallSlot::take(format!("{peer}{PROTOCOL}"))).await;
     let slot = slot.ok().flatten().ok_or(CallError::Busy)?;
-    // The call must not wait for a second slot.
-    let request = RequestSlots::default().hold(calls::call::<Vec<Held>>(mesh, peer, PROTOCOL, &ask));
-    let Ok(answer) = tokio::time::timeout(HELD_WITHIN, request).await else { return Ok(Vec::new()) };
-    slot.release();
-    Ok(answer.unwrap_or_default())
+    // The call uses no share at the peer, where a member could make it wait until the timeout.
+    let request = RequestSlots::default().hold(calls::call_in(slot, mesh, peer, PROTOCOL, &ask));
+    Ok(tokio::time::timeout(HELD_WITHIN, request).await.ok().and_then(Result::ok))
 }
 
 async fn held_here(worker: &Worker, ports: Vec<HostPort>) -> Vec<Held> {

@@ -128,8 +128,8 @@ impl MeshRegistry {
         let registry = self.clone();
         self.handle.tasks.spawn("registry download", async move {
             let _permits = (queued, registry.transfers.acquire(&party).await);
-            let outcome =
-                registry.transfer(Descriptor::new("", digest, size), holders, party != Party::Operators).await;
+            let transfer = registry.transfer(Descriptor::new("", digest, size), holders, party != Party::Operators);
+            let outcome = crate::request_slots::RequestSlots::of(&party).hold(transfer).await;
             if let Err(error) = &outcome {
                 tracing::warn!(%digest, "failed to copy a blob of the registry: {error}");
             }

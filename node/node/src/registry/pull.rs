@@ -29,13 +29,14 @@ struct Source {
     repository: String,
     /// True if this node has a store of its own.
     is_member: bool,
+    party: Party,
     holders: Mutex<HashMap<Digest, NodeId>>,
 }
 
 impl Source {
     /// Finds a holder in this repository only, so that a manifest cannot name foreign blobs.
     async fn holder(&self, digest: Digest) -> io::Result<NodeId> {
-        let Self { registry, repository, is_member, holders } = self;
+        let Self { registry, repository, is_member, party: _, holders } = self;
         if let Some(known) = locked(holders).get(&digest) {
             return Ok(*known);
         }
@@ -53,7 +54,10 @@ impl Source {
         let mesh = &self.registry.mesh;
         let holder = self.holder(digest).await.map_err(HostError::of)?;
         if holder != mesh.id() {
-            return Ok(Holders::new(mesh, READS, vec![holder]).read(digest, range).await?);
+            return Ok(Holders::new(mesh, READS, vec![holder])
+                .for_party(self.party.clone())
+                .read(digest, range)
+                .await?);
         }
         let part = self.registry.part(digest, range.start, range.end - range.start).await.map_err(HostError::of)?;
         if part.is_empty() { Err(HostError::of(io::Error::from(io::ErrorKind::UnexpectedEof))) } else { Ok(part) }
@@ -77,7 +81,8 @@ impl MeshRegistry {
             let cause = format!("the mesh's registry has no image {image}; see: shoal registry tags {repository}");
             return Some(Err(HostError::of(io::Error::other(cause))));
         };
-        let source = Source { registry: self.clone(), repository, is_member, holders: Mutex::default() };
+        let party = crate::request_slots::current_party();
+        let source = Source { registry: self.clone(), repository, is_member, party, holders: Mutex::default() };
         let images = Arc::clone(images);
         let image = image.to_owned();
         let fetch = move || {

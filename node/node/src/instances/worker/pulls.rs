@@ -82,7 +82,8 @@ impl Worker {
             () = &mut abandoned => return Err(ImageError::Ended),
         };
         let unwanted = Arc::new(AtomicBool::new(false));
-        let mut obtained = std::pin::pin!(self.obtain(image, &unwanted));
+        let mut obtained =
+            std::pin::pin!(crate::request_slots::RequestSlots::of(party).hold(self.obtain(image, &unwanted)));
         tokio::select! {
             outcome = &mut obtained => return outcome,
             () = &mut abandoned => unwanted.store(true, Ordering::Relaxed),

@@ -177,9 +177,9 @@ pub(super) async fn held_ports(
     let nodes = context.query(query).await?;
     let ports = &ports;
     let pending = nodes.iter().map(|(id, _)| async move {
-        let held = requests::ask_held(&context.mesh, &context.worker, id, ports).await?;
+        let Some(held) = requests::ask_held(&context.mesh, &context.worker, id, ports).await? else { return Ok(None) };
         let held = crate::routes::edge::peers::without_released(&context.mesh, &context.edge, id, held).await;
-        Ok::<_, crate::calls::CallError>(held)
+        Ok::<_, crate::calls::CallError>(Some(held))
     });
     let answers = futures::future::join_all(pending).await;
     let mut warnings = Vec::new();
@@ -188,6 +188,12 @@ pub(super) async fn held_ports(
             let detail = format!("failed to check the ports on {name}: {error}");
             Problem::new(client::ProblemKind::Unavailable, "busy", detail)
         })?;
+        let Some(all) = all else {
+            warnings.push(format!(
+                "{name} did not answer, so a program or container there may already use the published ports"
+            ));
+            continue;
+        };
         for held in all {
             let taken = Message::about_host(held.to_string(), &format!("port {} is taken", held.port));
             if held.is_published {
