@@ -4,11 +4,11 @@
 use crate::filter::Filter;
 use crate::reply::{Answer, Error, Reply};
 use access::rights::owns;
-use bytes::Bytes;
 use catalog::{Catalog, Index, Topic};
 use client::Problem;
 use kernel::sync::locked;
-use serve::limiter::{Limiter, Party, Permit};
+use serve::limiter::{Limiter, Party};
+use serve::unsent::{Budget, Reservation};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
@@ -26,29 +26,6 @@ const UNSENT_BYTES_MAX: usize = 512 << 20;
 const RESERVED_BYTES: usize = 64 << 20;
 /// The largest answer that only the number of connections limits. Larger ones count in this unit.
 const SMALL_BYTES_MAX: usize = 64 << 10;
-
-/// A share of the memory for answers.
-#[derive(Debug)]
-pub(crate) struct Reservation(Vec<Permit>);
-
-impl Reservation {
-    /// Keeps the share for as long as the body of `reply` exists.
-    pub(crate) fn attach(self, mut reply: Reply) -> Reply {
-        struct Body {
-            bytes: Bytes,
-            _permits: Vec<Permit>,
-        }
-        impl AsRef<[u8]> for Body {
-            fn as_ref(&self) -> &[u8] {
-                &self.bytes
-            }
-        }
-        if !self.0.is_empty() {
-            reply.body = Bytes::from_owner(Body { bytes: reply.body, _permits: self.0 });
-        }
-        reply
-    }
-}
 
 /// An endpoint that reads the catalog.
 pub(crate) struct View {
@@ -91,7 +68,7 @@ pub(crate) struct Answers {
     cache: Mutex<Cache>,
     renders: Limiter,
     filtered_renders: Limiter,
-    unsent: Limiter,
+    unsent: Budget,
     /// The last time at which this node was found to be a member.
     pub(crate) member_at: Mutex<Option<Instant>>,
 }
@@ -124,7 +101,7 @@ impl Cache {
 impl Default for Answers {
     fn default() -> Self {
         let [renders, filtered_renders] = [RENDERS_MAX; 2].map(|count| Limiter::new(count, 0));
-        let unsent = Limiter::new(UNSENT_BYTES_MAX / SMALL_BYTES_MAX, RESERVED_BYTES / SMALL_BYTES_MAX);
+        let unsent = Budget::new(UNSENT_BYTES_MAX, RESERVED_BYTES, SMALL_BYTES_MAX);
         Self { cache: Mutex::default(), renders, filtered_renders, unsent, member_at: Mutex::default() }
     }
 }
@@ -168,14 +145,15 @@ impl Answers {
 
     /// Reserves the memory for an answer of about `bytes` bytes.
     pub(crate) fn reserve(&self, party: &Party, bytes: usize) -> Result<Reservation, Error> {
-        let units = if bytes > SMALL_BYTES_MAX { bytes.div_ceil(SMALL_BYTES_MAX) } else { 0 };
-        let permits: Option<Vec<Permit>> = (0..units).map(|_| self.unsent.try_acquire(party)).collect();
-        permits.map(Reservation).ok_or_else(|| Error::new(429, "too many large answers are being sent; try again"))
+        self.unsent
+            .reserve(party, bytes)
+            .ok_or_else(|| Error::new(429, "too many large answers are being sent; try again"))
     }
 
     /// Counts a finished answer towards the memory for answers.
     pub(crate) fn hold(&self, party: &Party, reply: Reply) -> Answer {
-        Ok(self.reserve(party, reply.body.len())?.attach(reply))
+        let reservation = self.reserve(party, reply.body.len())?;
+        Ok(reply.counted(reservation))
     }
 }
 
@@ -197,21 +175,6 @@ mod tests {
         assert!(Arc::ptr_eq(&first, &cache.slot(&key, index("a"))));
         assert!(!Arc::ptr_eq(&first, &cache.slot(&("other", Arguments::default()), index("a"))));
         assert!(!Arc::ptr_eq(&first, &cache.slot(&key, index("b"))));
-    }
-
-    #[test]
-    fn a_large_answer_counts_until_its_last_copy_is_gone() {
-        let answers = Answers::default();
-        let reply =
-            answers.reserve(&Party::Operators, UNSENT_BYTES_MAX).unwrap().attach(Reply::bytes("text/plain", "large"));
-        let body = reply.body.clone();
-        drop(reply);
-        assert!(
-            answers.reserve(&Party::Operators, SMALL_BYTES_MAX).is_ok()
-                && answers.reserve(&Party::Operators, SMALL_BYTES_MAX + 1).is_err()
-        );
-        drop(body);
-        assert!(answers.reserve(&Party::Operators, UNSENT_BYTES_MAX).is_ok());
     }
 
     #[test]

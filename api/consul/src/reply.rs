@@ -26,6 +26,11 @@ pub(crate) struct Reply {
 }
 
 impl Reply {
+    /// Keeps `reservation` for as long as the body exists.
+    pub(crate) fn counted(self, reservation: serve::unsent::Reservation) -> Self {
+        Self { body: reservation.attach(self.body), ..self }
+    }
+
     /// Creates a response without a body.
     pub(crate) fn empty(status: u16) -> Self {
         Self { status, body: Bytes::new(), media_type: None, index: None, headers: Vec::new() }

@@ -56,10 +56,10 @@ impl Request {
         const INLINE_BYTES_MAX: usize = 256 << 10;
         let reservation = self.shared.answers.reserve(&self.party(), bytes)?;
         if bytes <= INLINE_BYTES_MAX {
-            return Ok(reservation.attach(self.json(&value)));
+            return Ok(self.json(&value).counted(reservation));
         }
         let is_pretty = self.query.has("pretty");
-        let encode = move || reservation.attach(Reply::json(&value, is_pretty));
+        let encode = move || Reply::json(&value, is_pretty).counted(reservation);
         Ok(tokio::task::spawn_blocking(encode).await.map_err(|_| Problem::ending())?)
     }
 }

@@ -102,7 +102,7 @@ impl Dispatch for Context {
         Box::pin(async move {
             self.check_member(route.endpoint).await?;
             call.principal.confirm(&self).await?;
-            (route.handler)(Backend::Node(self), call).await
+            route.answer(Backend::Node(self), call).await
         })
     }
 }

@@ -238,7 +238,7 @@ impl Server {
                                   the audit log; try again, or use the command line";
                     return Err(Problem::new(ProblemKind::Unavailable, "the node did not answer", detail));
                 }
-                let response = (route.handler)(self.host.clone(), request).await?;
+                let response = route.answer(self.host.clone(), request).await?;
                 return Ok(browser::stream_until(response, self.upstream.until_answers(true)));
             }
             let sent = tokio::select! {

@@ -5,6 +5,7 @@ pub mod client;
 pub mod limiter;
 mod server;
 pub mod tls;
+pub mod unsent;
 
 pub use hyper::{Request, Response};
 pub use server::{Connection, Limits, Listener, Slot, Stream, WhenFull, accept, handshake, http1};

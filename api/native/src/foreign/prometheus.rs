@@ -7,17 +7,14 @@ use super::{Form, respond, success};
 use crate::backend::Backend;
 use crate::call::Call;
 use crate::reply::Answer;
-use client::{Problem, ProblemKind, request};
-use hyper::body::Bytes;
+use client::{Problem, request};
 use node::fleet::promql::problem;
 use observe::select::Want;
 use observe::series::{Millis, NAME};
 use parameters::{duration, label_name, limit, now, time};
 use promql::{LabelSet, Range, Value};
 use serde_json::{Map, json};
-use serve::limiter::{Limiter, Party, Permit};
 use std::collections::HashMap;
-use std::sync::LazyLock;
 use std::time::Duration;
 use text::prometheus::{Line, parse};
 
@@ -26,41 +23,6 @@ use text::prometheus::{Line, parse};
 const VERSION: &str = "3.5.0";
 /// The metadata lists the metrics that had samples this recently.
 const METADATA_RANGE_MS: Millis = 3_600_000;
-/// The most memory for large answers that their clients have not read yet. One may have 80 MB.
-const UNSENT_BYTES_MAX: usize = 192 << 20;
-/// An answer up to this size does not count, so that a stalled client blocks no usual panel.
-const SMALL_BYTES_MAX: usize = 512 << 10;
-/// The part that only operators can use. Half of the rest holds about two million points.
-const UNSENT_BYTES_RESERVED: usize = 16 << 20;
-
-/// Each slot stands for [`SMALL_BYTES_MAX`].
-static UNSENT_BYTES: LazyLock<Limiter> =
-    LazyLock::new(|| Limiter::new(UNSENT_BYTES_MAX / SMALL_BYTES_MAX, UNSENT_BYTES_RESERVED / SMALL_BYTES_MAX));
-
-/// An answer that holds its share of [`UNSENT_BYTES`] until the connection has written it.
-struct Unsent {
-    json: Vec<u8>,
-    _share: Vec<Permit>,
-}
-
-impl AsRef<[u8]> for Unsent {
-    fn as_ref(&self) -> &[u8] {
-        &self.json
-    }
-}
-
-/// Counts a large answer in `budget`, or refuses it.
-fn counted(json: Vec<u8>, budget: &Limiter, party: &Party) -> Result<Bytes, Problem> {
-    if json.len() <= SMALL_BYTES_MAX {
-        return Ok(json.into());
-    }
-    let share: Option<Vec<Permit>> = json.chunks(SMALL_BYTES_MAX).map(|_| budget.try_acquire(party)).collect();
-    let share = share.ok_or_else(|| {
-        let detail = "too many bytes of answers wait for their clients; ask for fewer points, or try again";
-        Problem::new(ProblemKind::Unavailable, "busy", detail)
-    })?;
-    Ok(Bytes::from_owner(Unsent { json, _share: share }))
-}
 
 pub(super) async fn query(backend: Backend, call: Call) -> Answer {
     let form = Form::of_query_and_body(&call)?;
@@ -82,9 +44,8 @@ async fn evaluate(backend: &Backend, call: &Call, form: &Form, range: Range) -> 
     let range = lookback.map_or(range, |lookback| range.with_lookback(lookback));
     let timeout = duration(form, "timeout")?.map(|timeout| Duration::from_millis(timeout.max(0).unsigned_abs()));
     let limit = limit(form)?;
-    let party = backend.fleet().charged(node::fleet::party(&call.principal.rights));
-    let encode = move |answer| counted(json::answer(answer, range.end(), limit), &UNSENT_BYTES, &party);
-    Ok(respond(200, backend.fleet().query(&call.principal, text, range, timeout, encode).await??))
+    let encode = move |answer| json::answer(answer, range.end(), limit);
+    Ok(respond(200, backend.fleet().query(&call.principal, text, range, timeout, encode).await?))
 }
 
 pub(super) async fn series(backend: Backend, call: Call) -> Answer {
@@ -107,9 +68,8 @@ async fn find(backend: &Backend, call: &Call, form: &Form, want: Want) -> Answer
     let range = (time(form, "start")?.unwrap_or(0), time(form, "end")?.unwrap_or(Millis::MAX));
     let limit = limit(form)?;
     let are_words = want != Want::Series;
-    let party = backend.fleet().charged(node::fleet::party(&call.principal.rights));
-    let encode = move |found, warnings| counted(json::list(found, are_words, warnings, limit), &UNSENT_BYTES, &party);
-    Ok(respond(200, backend.fleet().find_series(&call.principal, selectors, range, want, encode).await??))
+    let encode = move |found, warnings| json::list(found, are_words, warnings, limit);
+    Ok(respond(200, backend.fleet().find_series(&call.principal, selectors, range, want, encode).await?))
 }
 
 /// Describes the stored metrics with the types and help texts that `/metrics` has for them.
@@ -191,20 +151,4 @@ pub(super) async fn ready(_: Backend, _: Call) -> Answer {
 
 fn missing(name: &str) -> Problem {
     Problem::bad_request(format!("invalid parameter \"{name}\": it is missing"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn unread_answers_block_only_other_large_ones() {
-        let budget = Limiter::new(6, 0);
-        let answer = |bytes| counted(vec![0; bytes], &budget, &Party::Readers);
-        let unread = answer(SMALL_BYTES_MAX + 1).unwrap();
-        assert!(answer(SMALL_BYTES_MAX + 1).is_err() && answer(SMALL_BYTES_MAX).is_ok());
-        assert!(counted(vec![0; SMALL_BYTES_MAX + 1], &budget, &Party::Project("prod".to_owned())).is_ok());
-        drop(unread);
-        assert!(answer(SMALL_BYTES_MAX + 1).is_ok());
-    }
 }

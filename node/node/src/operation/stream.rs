@@ -98,7 +98,8 @@ pub(super) async fn table(
     show: fn(&Row) -> Value,
 ) -> Result<Events, Problem> {
     let feed = context.state.feeds.of(&context.mesh, &context.handle.tasks, context.clock.base_ms, table).await?;
-    let (sender, mut receiver) = tokio::sync::mpsc::channel(64);
+    // An event can have the size of a row, and the client may never read it.
+    let (sender, mut receiver) = tokio::sync::mpsc::channel(1);
     let prefix = prefix.unwrap_or_default();
     let mesh = context.mesh.clone();
     let rights = call.rights.clone();
@@ -208,6 +209,10 @@ impl TableWatch {
         rows.retain(|row| self.sees(&row.key));
         for key in self.sent.missing(self.table, &rows) {
             self.gone(&key, None).await?;
+        }
+        // A member who reads slowly must not keep a copy of all rows in memory.
+        if !self.rights.is_operator() {
+            return self.catch_up(rows.into_iter().map(|row| row.key).collect(), id).await;
         }
         for row in &rows {
             self.row(row, None).await?;
