@@ -131,16 +131,12 @@ struct Local {
 }
 
 impl Local {
-    async fn read(request: &Request) -> Result<Self, Error> {
-        Ok(Self::new(Self::node_name(request).await?, request.context(), request.rights()))
-    }
-
     async fn node_name(request: &Request) -> Result<String, Error> {
         Ok(request.catalog().await?.local().map(|node| node.name.clone()).unwrap_or_default())
     }
 
     /// Answers on another thread, because a filter can take seconds.
-    async fn render(request: &Request, render: fn(&Self, &Filter, bool) -> Answer) -> Answer {
+    async fn render(request: &Request, render: impl FnOnce(&Self, &Filter, bool) -> Answer + Send + 'static) -> Answer {
         let node = Self::node_name(request).await?;
         let context = Arc::clone(request.context());
         let is_pretty = request.query.has("pretty");
@@ -227,32 +223,45 @@ impl Health {
 }
 
 pub(crate) async fn health_by_name(request: Request) -> Answer {
-    let name = request.name("service Name")?;
-    let local = Local::read(&request).await?;
-    let named = local.instances.iter().filter(|instance| instance.name.eq_ignore_ascii_case(name));
-    let (healths, documents): (Vec<_>, Vec<_>) = named.map(|instance| local.health(instance)).unzip();
-    Ok(health_reply(&request, healths.into_iter().max(), &documents.into()))
+    let name = request.name("service Name")?.to_owned();
+    health_reply(&request, move |local| {
+        let named = local.instances.iter().filter(|instance| instance.name.eq_ignore_ascii_case(&name));
+        let (healths, documents): (Vec<_>, Vec<_>) = named.map(|instance| local.health(instance)).unzip();
+        (healths.into_iter().max(), documents.into())
+    })
+    .await
 }
 
 pub(crate) async fn health_by_id(request: Request) -> Answer {
-    let id = request.name("serviceID")?;
-    let local = Local::read(&request).await?;
-    let (health, document) = local.instances.iter().find(|it| it.id == id).map(|it| local.health(it)).unzip();
-    let absent = || json!({"AggregatedStatus": "critical", "Service": null, "Checks": null});
-    Ok(health_reply(&request, health, &document.unwrap_or_else(absent)))
+    let id = request.name("serviceID")?.to_owned();
+    health_reply(&request, move |local| {
+        let (health, document) = local.instances.iter().find(|it| it.id == id).map(|it| local.health(it)).unzip();
+        let absent = || json!({"AggregatedStatus": "critical", "Service": null, "Checks": null});
+        (health, document.unwrap_or_else(absent))
+    })
+    .await
 }
 
-/// Load balancers read only the status code.
-fn health_reply(request: &Request, health: Option<Health>, document: &Value) -> Reply {
-    let status = match health {
-        None => 404,
-        Some(Health::Of(Status::Passing)) => 200,
-        Some(Health::Of(Status::Warning)) => 429,
-        Some(Health::Of(Status::Critical) | Health::Maintenance) => 503,
-    };
-    let reply = match request.query.get("format") {
-        Some("text") => Reply::bytes(TEXT, health.map_or("critical", Health::word)),
-        _ => request.json(document),
-    };
-    reply.with_status(status)
+/// Answers with the state and the document that `find` returns. Load balancers read only the status
+/// code.
+async fn health_reply(
+    request: &Request,
+    find: impl FnOnce(&Local) -> (Option<Health>, Value) + Send + 'static,
+) -> Answer {
+    let is_text = request.query.get("format") == Some("text");
+    Local::render(request, move |local, _, is_pretty| {
+        let (health, document) = find(local);
+        let status = match health {
+            None => 404,
+            Some(Health::Of(Status::Passing)) => 200,
+            Some(Health::Of(Status::Warning)) => 429,
+            Some(Health::Of(Status::Critical) | Health::Maintenance) => 503,
+        };
+        let reply = match is_text {
+            true => Reply::bytes(TEXT, health.map_or("critical", Health::word)),
+            false => Reply::json(&document, is_pretty),
+        };
+        Ok(reply.with_status(status))
+    })
+    .await
 }

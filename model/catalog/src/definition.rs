@@ -7,6 +7,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use url::{Host, Url};
 
+/// Maximum number of tags of a service. The document of each of its checks repeats them.
+const TAGS_MAX: usize = 256;
+
 /// The interval of a check that names none.
 pub const INTERVAL_MS: u64 = 10_000;
 /// The timeout of a check that names none.
@@ -69,6 +72,7 @@ impl Service {
         let Self { id, name, tags, address, port: _, meta, weights, enable_tag_override: _ } = self;
         check_name("service name", name)?;
         check_name("service ID", id)?;
+        require(tags.len() <= TAGS_MAX, "tag", format_args!("a service has at most {TAGS_MAX}"))?;
         // The rules of Traefik's tags can be long.
         require(!tags.iter().any(|tag| tag.contains(char::is_control)), "tag", "it contains a control character")?;
         if !address.is_empty() {

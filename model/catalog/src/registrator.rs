@@ -22,6 +22,8 @@ const PORTS_MAX: usize = 64;
 const TEXT_BYTES_MAX: usize = 200;
 /// The most bytes in all tags of an instance.
 const TAGS_BYTES_MAX: usize = 8 << 10;
+/// The most memory for the tags and the meta of all ports of a container. Every member holds them.
+const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
 /// Consul allows 64 entries of meta. The rest is left for shoal's own.
 const META_MAX: usize = 60;
 /// Consul's limits for the key and the value of meta.
@@ -91,6 +93,7 @@ pub fn describe(subject: &Subject<'_>, settings: &Settings) -> (Vec<Definition>,
     let ports: Vec<&Port> = subject.ports.iter().filter(|port| seen.insert((port.target, port.is_udp))).collect();
     let mut errors = BTreeSet::new();
     let mut definitions = Vec::new();
+    let mut bytes = 0;
     for port in ports.iter().filter(|port| !settings.ignores(port.target)) {
         let mut reader = Reader { settings, port, errors: &mut errors };
         if definitions.len() == PORTS_MAX {
@@ -107,6 +110,12 @@ pub fn describe(subject: &Subject<'_>, settings: &Settings) -> (Vec<Definition>,
             weights: Default::default(),
             enable_tag_override: false,
         };
+        let texts = service.tags.iter().chain(service.meta.iter().flat_map(|(key, value)| [key, value]));
+        bytes += texts.map(|text| size_of::<String>() + text.len()).sum::<usize>();
+        if bytes > ATTRIBUTE_BYTES_MAX {
+            reader.refuse("tags", "the tags and meta of all ports exceed 64 KiB, so some ports are not registered");
+            break;
+        }
         definitions.push(Definition { checks: reader.check(&service).into_iter().collect(), service });
     }
     (definitions, errors)
@@ -239,7 +248,8 @@ impl<'a> Reader<'a, '_> {
                 // Without the slash, a value such as `@host/` would send the check to another host.
                 let path = |text: &'a str| Some(text).filter(|text| text.starts_with('/') && is_word(text));
                 let path = self.parse(kind, "expected a path such as /health", path)?;
-                let method = |text: &'a str| Some(text).filter(|text| text.bytes().all(|b| b.is_ascii_uppercase()));
+                let is_method = |text: &&str| is_word(text) && text.bytes().all(|byte| byte.is_ascii_uppercase());
+                let method = |text: &'a str| Some(text).filter(is_method);
                 let method = self.parse("check_http_method", "expected a method such as HEAD", method);
                 Some(Probe::Http {
                     url: format!("{}://{address}{path}", kind.trim_start_matches("check_")),

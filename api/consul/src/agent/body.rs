@@ -192,6 +192,11 @@ impl CheckBody {
         refuse("check", &lacking)?;
         let initial = initial(&self.status)?;
         let skips_verify = self.tls_skip_verify;
+        // Each value gets a copy of its header's name.
+        let header_bytes: usize = self.header.iter().map(|(name, all)| name.len() * all.len()).sum();
+        if header_bytes > catalog::registration::REGISTRATION_BYTES_MAX {
+            return Err(Error::bad_request("Invalid check: its headers are too large"));
+        }
         let headers = self.header.iter().flat_map(|(name, all)| all.iter().map(|value| (name.clone(), value.clone())));
         let headers = headers.collect();
         let probes = [
@@ -310,6 +315,12 @@ mod tests {
         let go = r#"{"Service": "db", "Check": {}, "Checks": null, "Connect": {}, "Proxy": {"Expose": {}}, "Kind": "",
             "Namespace": "default", "TaggedAddresses": {}, "CreateIndex": 0, "ModifyIndex": 0, "ContentHash": ""}"#;
         assert_eq!(definition(go).unwrap().checks, []);
+    }
+
+    #[test]
+    fn large_headers_are_refused_before_they_are_copied() {
+        let check = serde_json::json!({"ttl": "1s", "header": {"a".repeat(200): vec![""; 200]}});
+        assert!(definition(&format!(r#"{{"name": "a", "check": {check}}}"#)).is_err());
     }
 
     #[test]

@@ -104,3 +104,11 @@ fn bad_settings_are_named_and_skipped() {
     let (definitions, errors) = run(IMAGE, &Vec::from_iter(100..165), &Settings::default());
     assert_eq!((definitions.len(), errors.len()), (PORTS_MAX, 1));
 }
+
+#[test]
+fn settings_for_all_ports_have_one_budget() {
+    let text = format!("TAGS={} CHECK_HTTP=/ CHECK_HTTP_METHOD={}", "a,".repeat(1_000), "A".repeat(201));
+    let (definitions, errors) = run(REPLICA, &[1, 2, 3, 4], &settings(&text));
+    assert_eq!(definitions.len(), 2);
+    assert_eq!(errors, ["SERVICE_CHECK_HTTP_METHOD", "SERVICE_TAGS"]);
+}

@@ -165,9 +165,12 @@ fn a_faulty_definition_changes_nothing() {
     let named = |id: &str| CheckDefinition { id: id.to_owned(), ..tcp() };
     let mut replica = service("a", []);
     replica.service.meta.insert("shoal-replica".to_owned(), "x".to_owned());
+    let mut tagged = service("a", []);
+    tagged.service.tags = vec!["a".to_owned(); 257];
     let mut registry = Registry::default();
     for (definition, field) in [
         (replica, "service metadata"),
+        (tagged, "tag"),
         (service("a\n", []), "service ID"),
         (service("a", [at("db")]), "check service:a"),
         (service("a", [named("serfHealth")]), "check ID"),
