@@ -76,6 +76,8 @@ const LISTEN_FIRST_MS: u64 = 10_000;
 /// Maximum number of outstanding reservations (requests to a node to run an instance) sent by this
 /// node. Each times out after [`RESERVE_MS_MAX`].
 const PENDING_MAX: usize = 256;
+/// The part of [`PENDING_MAX`] that only services outside projects can use.
+const PENDING_RESERVED: usize = 32;
 /// The limit that replaces [`PENDING_MAX`] for the replicas of lost nodes. It is higher, so that a
 /// large deploy cannot delay a failover.
 const PENDING_FAILOVER_MAX: usize = 2 * PENDING_MAX;
@@ -343,6 +345,7 @@ struct Known {
 #[derive(Debug, Clone)]
 struct Pending {
     service: String,
+    project: Option<String>,
     service_id: String,
     slot: Slot,
     node: NodeId,

@@ -17,6 +17,17 @@ pub fn take<T>(items: Vec<T>, max: usize, name: impl Fn(&T) -> String) -> Vec<T>
     in_turns::<T>(named, 0).into_iter().take(max).map(|(_, item)| item).collect()
 }
 
+/// Drops the items with the longest names until all names fit into `bytes_max`.
+pub fn shortest<T>(mut items: Vec<T>, bytes_max: usize, length: impl Fn(&T) -> usize) -> Vec<T> {
+    items.sort_by_key(&length);
+    let mut bytes = 0;
+    items.retain(|item| {
+        bytes += length(item);
+        bytes <= bytes_max
+    });
+    items
+}
+
 fn in_turns<T>(items: Vec<(String, T)>, depth: usize) -> Vec<(String, T)> {
     if depth == WORDS_MAX || items.len() < 2 {
         return items;
@@ -41,5 +52,10 @@ mod tests {
         let names = vec!["team-a_1", "team-a_2", "team-a_3", "team-b_db", "web"];
         assert_eq!(take(names.clone(), 5, |name| (*name).to_owned()), names);
         assert_eq!(take(names, 3, |name| (*name).to_owned()), ["team-a_1", "web", "team-b_db"]);
+    }
+
+    #[test]
+    fn long_names_push_out_no_short_ones() {
+        assert_eq!(shortest(vec!["a_long", "a_longer", "db"], 10, |name| name.len()), ["db", "a_long"]);
     }
 }

@@ -39,6 +39,10 @@ pub const SLOW_START_MS: u64 = 3_000;
 /// The wait of an instance whose service may have been removed while its node was down.
 const TABLE_WAIT: &str = "its node to compare its table with another member";
 
+/// Maximum size of the message in an instance's row. An error can quote any field of a spec, and
+/// every member stores the row.
+const MESSAGE_BYTES_MAX: usize = 4 << 10;
+
 impl Core {
     /// Accepts or refuses a request to run an instance on this node, based on this node's own
     /// state.
@@ -707,6 +711,7 @@ impl Core {
         if self.instance(&row.id).is_none_or(|before| before.phase != row.phase) {
             row.changed_ms = self.now;
         }
+        row.message.truncate(row.message.floor_char_boundary(MESSAGE_BYTES_MAX));
         self.index(row.clone());
         self.actions.push_back(Action::PutInstance(Box::new(row)));
     }

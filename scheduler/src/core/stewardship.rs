@@ -10,7 +10,8 @@ mod update;
 use super::homes::Affinity;
 use super::spread::Forecast;
 use super::{
-    AVOID_MS, Action, Core, Known, LISTEN_FIRST_MS, PENDING_FAILOVER_MAX, PENDING_MAX, Pending, RESERVE_MS_MAX,
+    AVOID_MS, Action, Core, Known, LISTEN_FIRST_MS, PENDING_FAILOVER_MAX, PENDING_MAX, PENDING_RESERVED, Pending,
+    RESERVE_MS_MAX,
 };
 use crate::condition::one_line;
 use crate::health::{Next, after_end};
@@ -539,6 +540,7 @@ impl Core {
             let id = self.rng.id(self.now);
             let pending = Pending {
                 service: name.clone(),
+                project: known.service.spec.project().map(str::to_owned),
                 service_id: known.row.id.clone(),
                 slot: slot.clone(),
                 node: node.clone(),
@@ -555,19 +557,24 @@ impl Core {
         placed
     }
 
-    /// Drops the slots that must wait because this node has too many unanswered requests.
+    /// Drops the slots that must wait because this node has too many unanswered requests. A project
+    /// gets another request only while it has fewer than remain unreserved.
     fn limit_requests(&self, known: &Known, due: &mut Vec<(Slot, u32)>) {
-        if self.pending.len() + due.len() <= PENDING_MAX {
+        if 2 * (self.pending.len() + due.len()) <= PENDING_MAX - PENDING_RESERVED {
             return;
         }
         let is_lost =
             |row: &&InstanceRow| !row.phase.ended() && self.standing_of(&known.service, row) == NodeEffect::Lost;
         let lost: BTreeSet<&Slot> = self.instances_of(&known.row.id).filter(is_lost).map(|row| &row.slot).collect();
         let mut requests = self.pending.len();
+        let project = known.service.spec.project();
+        let mut own = self.pending.values().filter(|pending| pending.project.as_deref() == project).count();
         due.retain(|(slot, _)| {
-            let is_allowed = requests < if lost.contains(slot) { PENDING_FAILOVER_MAX } else { PENDING_MAX };
+            let limit = if lost.contains(slot) { PENDING_FAILOVER_MAX } else { PENDING_MAX };
+            let is_allowed = requests + project.map_or(0, |_| own + PENDING_RESERVED) < limit;
             if is_allowed {
                 requests += 1;
+                own += 1;
             }
             is_allowed
         });

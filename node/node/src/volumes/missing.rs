@@ -17,6 +17,8 @@ use std::time::Duration;
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 /// Maximum number of published volumes, which keeps the node's facts small.
 const PUBLISHED_MAX: usize = 256;
+/// Maximum size of their names. Members ignore the facts of a worker above 64 KiB.
+const PUBLISHED_BYTES_MAX: usize = 32 * PUBLISHED_MAX;
 
 /// A volume or a host folder that services use on this node.
 #[derive(Default)]
@@ -114,7 +116,9 @@ async fn check(context: &Context) -> Option<()> {
         }
     }
     engine.allow_emptying(may_be_empty);
-    let missing = BTreeMap::from_iter(scheduler::fair::take(missing, PUBLISHED_MAX, |(volume, _)| volume.clone()));
+    let missing = scheduler::fair::take(missing, PUBLISHED_MAX, |(volume, _)| volume.clone());
+    let missing =
+        BTreeMap::from_iter(scheduler::fair::shortest(missing, PUBLISHED_BYTES_MAX, |(volume, _)| volume.len()));
     if missing != published {
         for (volume, data) in missing.iter().filter(|(volume, _)| !published.contains_key(*volume)) {
             let text = format!("its data is missing on this node: {}", data.reason);

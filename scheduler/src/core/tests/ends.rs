@@ -296,3 +296,15 @@ fn a_reservation_that_overtakes_its_service_row_is_started() {
         assert_eq!((sim.starts, early.message.as_str()), (2, ""), "slot {slot}");
     }
 }
+
+#[test]
+fn the_row_of_an_instance_cuts_a_long_error() {
+    let mut sim = Sim::new(1, 1);
+    sim.put_service(spec("a:1", 1), 1, None);
+    sim.run(5_000);
+    let core = sim.cores[0].as_mut().unwrap();
+    let id = core.instances().next().unwrap().id.clone();
+    let seen = crate::workload::Observed::Ended { code: Some(1), message: "é".repeat(10_000) };
+    core.handle(sim.now, Event::Container { id: id.clone(), seen });
+    assert!((1_000..5_000).contains(&core.instance(&id).unwrap().message.len()));
+}

@@ -193,3 +193,21 @@ fn a_large_deploy_does_not_delay_a_failover() {
     assert_eq!(core.pending.values().filter(|pending| pending.service == "web").count(), 1);
     assert_eq!(core.pending.len(), PENDING_MAX + 1);
 }
+
+#[test]
+fn a_project_leaves_requests_to_other_projects_and_to_operators() {
+    let mut sim = Sim::new(1, 1);
+    sim.put_service(spec("a:1", 1), 1, None);
+    sim.run(5_000);
+    // From here on, no request is answered.
+    let core = sim.cores[0].as_mut().unwrap();
+    for (name, project, requests) in [("a_1", "a", 112), ("a_2", "a", 0), ("b_1", "b", 56), ("own", "", 88)] {
+        let mut deploy = core.service("web").unwrap().0.clone();
+        deploy.id = name.to_owned();
+        deploy.spec = ServiceSpec { name: name.to_owned(), ..spec("a:1", 1_000) };
+        deploy.spec.template.container.labels.insert(service::PROJECT_LABEL.to_owned(), project.to_owned());
+        core.handle(sim.now, Event::Service(Box::new(deploy)));
+        while core.poll_action().is_some() {}
+        assert_eq!(core.pending.values().filter(|pending| pending.service == name).count(), requests, "{name}");
+    }
+}
