@@ -102,9 +102,11 @@ impl Allowance {
             fault: _,
         } = route;
         numbers::check("route", &json!(route), &Value::Null)?;
-        let hosts = rule.required_hosts().unwrap_or_default();
+        let mut hosts = rule.required_hosts().unwrap_or_default();
         let reason = format_args!("the rule {rule} matches hosts of other projects; begin it with Host(`NAME`) &&");
         require(!hosts.is_empty(), "routes.rule", reason)?;
+        // Certificates and authorities for clients follow every host that the rule names.
+        hosts.extend(rule.hosts());
         hosts.into_iter().chain(domains.iter().map(String::as_str)).try_for_each(|host| self.check_host(host))?;
         entry_points.iter().try_for_each(|name| self.check_entry_point(name))?;
         targets.iter().try_for_each(|target| resolve(&self.project, Reference::Backend, &target.endpoint.service))

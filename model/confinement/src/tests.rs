@@ -165,6 +165,7 @@ fn a_service_takes_only_what_its_project_was_given() {
         ("", label("Host(")),
         ("routes.host", label("Host(`example.com`)")),
         ("routes.host", label("Host(`a.shop.apps.example.com`)")),
+        ("routes.host", label("Host(`own.apps.example.com`) && Host(`example.com`)")),
         ("routes.host", label("Host(`evilapps.example.com`)")),
         ("routes.host", label("Host(`PROD.apps.example.com`)")),
         ("routes.host", route("Host(`*.apps.example.com`)", "test_api")),
