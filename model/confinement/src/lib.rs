@@ -28,7 +28,7 @@ pub use numbers::STOP_GRACE_MS_MAX;
 pub use route::{backends, check_backends};
 pub use safeguards::{check_image_volumes, former_port, harden};
 pub use services::{adopt, check_owned, check_replica, check_service, may_return};
-pub use sizes::{check_log_attributes, schedule_points};
+pub use sizes::{REPLICA_VOLUMES_MAX, SHARES, Share, check_log_attributes};
 
 /// A field that a member of a project may not set in this way.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

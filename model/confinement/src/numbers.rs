@@ -22,6 +22,8 @@ const COUNT_MAX: u64 = 1_000_000_000;
 const HANDLES_MAX: u64 = 1 << 20;
 /// The bound for the bytes of one log file, queue or buffer.
 const BUFFER_MAX: u64 = 1 << 30;
+/// The shortest interval of all policies applies to a store, whose upkeep makes all backups wait.
+const VERIFY_MS_MIN: u64 = 24 * 3_600_000;
 /// Each rotation renames all files of a log.
 const LOG_FILES_MAX: u64 = 100;
 /// Most sysctls are an `int` in the kernel.
@@ -33,6 +35,7 @@ const CPU_MAX: u64 = 8191;
 fn bounds(field: &str) -> (u64, u64) {
     match field {
         "stop_grace_ms" => (0, STOP_GRACE_MS_MAX),
+        "verify_ms" => (VERIFY_MS_MIN, DURATION_MS_MAX),
         "uid" | "gid" | "priority" => (0, u64::from(u32::MAX - 1)),
         "cpu_nanos" | "shm_size" | "memory_swap" | "memory_reservation" | "query_target" => (0, AMOUNT_MAX),
         _ if field.ends_with("_bytes") => (0, AMOUNT_MAX),
@@ -98,5 +101,16 @@ fn check_text(path: &str, text: &str) -> Verdict {
         _ if field.starts_with("sysctls.kernel.shm") => all_up_to(AMOUNT_MAX),
         _ if field.starts_with("sysctls.") => all_up_to(SYSCTL_MAX),
         _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_shared_store_is_verified_at_most_daily() {
+        let fits = |ms: u64| check("spec.backup.verify_ms", &ms.into(), &Value::Null).is_ok();
+        assert_eq!([0, 1_000, VERIFY_MS_MIN].map(fits), [true, false, true]);
     }
 }

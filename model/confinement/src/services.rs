@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 const RESERVED_LABELS: [&str; 5] =
     ["shoal.", "com.docker.compose.", "com.docker.swarm.", "io.kubernetes.", "io.podman."];
 /// The beginning of the labels that name the service's own ports in DNS.
-const SRV_LABEL: &str = "shoal.srv.";
+pub(crate) const SRV_LABEL: &str = "shoal.srv.";
 
 /// Marks a spec with its project, and puts it on the project's network if it names none.
 pub fn adopt(project: &str, spec: &mut ServiceSpec) {

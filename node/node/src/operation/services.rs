@@ -476,7 +476,9 @@ async fn write(
     before: Option<&ServiceRow>,
 ) -> Result<String, Problem> {
     let row = admitted.row();
-    super::store_shares::check_schedule(context, &row.spec, before.map(|old| &old.spec)).await?;
+    if let Some(project) = row.spec.project() {
+        super::store_shares::check_costs(context, project, &[&row.spec]).await?;
+    }
     confine::create_project_network(context, call, &row.spec).await?;
     let mut signed = row.clone();
     let sign = move |core: &Core, _| {

@@ -25,8 +25,6 @@ const TABLE_BYTES_MAX: usize = 8 << 20;
 const OBJECTS_MAX: usize = 1_000;
 /// Maximum size of a project's services, and of its stacks, with their histories.
 const OBJECTS_BYTES_MAX: usize = 32 << 20;
-/// Maximum cost of the schedules of a project's jobs, which every member's scheduler searches.
-const SCHEDULE_POINTS_MAX: usize = 2_500;
 /// Maximum number of a project's secrets, and of its configs.
 const FILES_MAX: usize = 250;
 /// Maximum size of all stored versions of a project's secrets, and of its configs.
@@ -173,23 +171,45 @@ pub(super) async fn check_object(
     within(project, &format!("bytes of {kind}"), total, OBJECTS_BYTES_MAX)
 }
 
-/// Fails if a confined job makes the schedules of its project grow beyond their share.
-pub(super) async fn check_schedule(
-    context: &Context,
-    spec: &ServiceSpec,
-    before: Option<&ServiceSpec>,
-) -> Result<(), Problem> {
-    let points = confinement::schedule_points(spec);
-    let grows = points > before.map_or(0, confinement::schedule_points);
-    let Some(project) = spec.project().filter(|_| grows) else { return Ok(()) };
+/// Fails if writing `specs`, in any order, takes `project` beyond one of [`confinement::SHARES`].
+pub(super) async fn check_costs(context: &Context, project: &str, specs: &[&ServiceSpec]) -> Result<(), Problem> {
+    let costs = |spec: &ServiceSpec| confinement::SHARES.map(|share| (share.cost)(spec));
+    let written = Vec::from_iter(specs.iter().map(|spec| (spec.name.clone(), costs(spec))));
     let owner = project.to_owned();
-    let name = spec.name.clone();
-    let others = move |core: &Core, _| -> usize {
-        let specs = core.services().map(|(row, _)| &row.spec);
-        let own = specs.filter(|other| other.name != name && other.project() == Some(owner.as_str()));
-        own.map(confinement::schedule_points).sum()
+    let count = move |core: &Core, _| {
+        let own = core.services().map(|(row, _)| &row.spec).filter(|spec| spec.project() == Some(owner.as_str()));
+        BTreeMap::from_iter(own.map(|spec| (spec.name.clone(), costs(spec))))
     };
-    within(project, "points of schedules", context.query(others).await? + points, SCHEDULE_POINTS_MAX)
+    let stored = context.query(count).await?;
+    for (at, share) in confinement::SHARES.iter().enumerate() {
+        let before = |name: &String| stored.get(name).map_or(0, |costs| costs[at]);
+        let added: usize = written.iter().map(|(name, costs)| costs[at].saturating_sub(before(name))).sum();
+        if added > 0 {
+            within(project, share.unit, stored.keys().map(before).sum::<usize>() + added, share.limit)?;
+        }
+    }
+    Ok(())
+}
+
+/// Fails if a release that writes `specs` would stop halfway at a share of their project. The
+/// services that it removes still count, because they go last.
+pub(super) async fn check_release(context: &Context, specs: &[&ServiceSpec]) -> Result<(), Problem> {
+    let Some(project) = specs.iter().find_map(|spec| spec.project()) else { return Ok(()) };
+    let specs = Vec::from_iter(specs.iter().copied().filter(|spec| spec.project() == Some(project)));
+    let rows = context.mesh.rows_with(Table::SERVICE, project, true).await?;
+    let own = rows.iter().filter(|row| owns(project, &row.key.id));
+    let stored: BTreeMap<&str, usize> = own.map(|row| (row.key.id.as_str(), row.body.0.len())).collect();
+    let new = Vec::from_iter(specs.iter().filter(|spec| !stored.contains_key(spec.name.as_str())));
+    if !new.is_empty() {
+        within(project, "services", stored.len() + new.len(), OBJECTS_MAX)?;
+    }
+    let size = |spec: &ServiceSpec| serde_json::to_vec(spec).map_or(0, |json| json.len());
+    let growth = |spec: &&ServiceSpec| size(spec).saturating_sub(stored.get(spec.name.as_str()).map_or(0, |old| *old));
+    let added: usize = specs.iter().map(growth).sum();
+    if added > 0 {
+        within(project, "bytes of services", stored.values().sum::<usize>() + added, OBJECTS_BYTES_MAX)?;
+    }
+    check_costs(context, project, &specs).await
 }
 
 /// The number of additions by day, party and kind of object.

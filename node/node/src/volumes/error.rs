@@ -9,6 +9,8 @@ use thiserror::Error;
 /// Failure of a request about volumes, on this node or another one.
 #[derive(Debug, Error)]
 pub(crate) enum VolumeError {
+    #[error("project {project} has {count} volumes in all replicas; remove unused ones with `shoal volume rm`")]
+    TooMany { project: String, count: usize },
     /// The node has reached its limit of concurrent copies.
     #[error("this node has {max} copies under way: try again later", max = COPIES_MAX)]
     Full,

@@ -40,6 +40,9 @@ pub(crate) async fn claim(
             return written.map(|_| false).map_err(failed);
         }
     };
+    if before.is_none() {
+        check_share(mesh, volume).await?;
+    }
     // The service must not start with stale data.
     set_arrival_aside(mesh, engine, volume, name).await?;
     let rows = mesh.rows_with(Table::VOLUME_HOME, &format!("{volume}/"), true).await?;
@@ -73,6 +76,16 @@ pub(crate) async fn claim(
         Err(Error::Changed { .. }) => Ok(false),
         Err(error) => Err(failed(error)),
     }
+}
+
+/// Fails if the project that owns `volume` may have no further home. Homes outlast their services.
+pub(crate) async fn check_share(mesh: &Mesh, volume: &str) -> Result<(), VolumeError> {
+    let serve::limiter::Party::Project(project) = crate::party::of_name(mesh, Some(volume)).await else {
+        return Ok(());
+    };
+    let rows = mesh.rows_with(Table::VOLUME_HOME, &project, true).await?;
+    let count = rows.iter().filter(|row| access::rights::owns(&project, &row.key.id)).count();
+    if count < confinement::REPLICA_VOLUMES_MAX { Ok(()) } else { Err(VolumeError::TooMany { project, count }) }
 }
 
 /// Renames the copy of `volume` that a cancelled move has left on this node as `name`.

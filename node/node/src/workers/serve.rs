@@ -93,6 +93,9 @@ impl Server {
         self.require(peer, move |own| own.slot.volume_number() == Some(slot) && own.volumes.contains(&wanted)).await?;
         let key = Key::global(Table::VOLUME_HOME, VolumeHome::key(&volume, slot));
         let before = self.mesh.get(key.clone()).await?;
+        if before.is_none() {
+            crate::volumes::homes::check_share(&self.mesh, &volume).await?;
+        }
         let home = before.as_ref().map(|row| row.body.parse()).transpose()?;
         let now = kernel::time::now() / 1_000_000;
         // In the other cases, the worker finds the outcome in its copy of the row.

@@ -103,7 +103,8 @@ impl Draft {
         crate::operation::services::schedule::check_release(context, specs).await
     }
 
-    /// Fails if the result of the release would exceed the stack's quota, or `new_quota`.
+    /// Fails if the result of the release would exceed the stack's quota, `new_quota`, or a share of
+    /// its project.
     pub(super) async fn check_quota(
         &self,
         context: &Context,
@@ -118,6 +119,7 @@ impl Draft {
                 Step::Keep(_) => {}
             }
         }
+        crate::operation::store_shares::check_release(context, &Vec::from_iter(&specs)).await?;
         crate::operation::quotas::check_release(context, &self.row.name, specs, removed, new_quota).await
     }
 

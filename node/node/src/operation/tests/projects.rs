@@ -87,6 +87,23 @@ async fn a_developer_stores_only_the_share_of_its_project() {
 }
 
 #[tokio::test]
+async fn a_release_is_checked_against_the_shares_as_a_whole() {
+    let bench = Bench::start().await;
+    for (count, expressions, refusal) in [(1_000, 2, ""), (1_001, 0, "1000 services"), (900, 3, "points of schedules")]
+    {
+        let specs = Vec::from_iter((0..count).map(|number| {
+            let mut job = ServiceSpec { name: format!("shop_{number}"), ..spec("a:1", 1) };
+            job.template.container.labels.insert(service::PROJECT_LABEL.to_owned(), "shop".to_owned());
+            job.schedule = Some(Schedule { cron: vec!["* * * * *".to_owned(); expressions], ..Schedule::default() });
+            job
+        }));
+        let checked = store_shares::check_release(&bench.context, &Vec::from_iter(&specs)).await;
+        let detail = checked.err().map(|problem| problem.detail).unwrap_or_default();
+        assert!(detail.contains(refusal) && detail.is_empty() == refusal.is_empty(), "{count}: {detail}");
+    }
+}
+
+#[tokio::test]
 async fn a_wrong_name_lists_the_losses_of_the_callers_projects() {
     let bench = Bench::start().await;
     for volume in ["shop_a", "bank_a"] {
