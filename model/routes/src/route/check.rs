@@ -18,6 +18,10 @@ pub(crate) const MIDDLEWARES_MAX: usize = 64;
 const BODY_PASSES_MAX: usize = 6;
 /// The most bytes of headers that a route sets. As in HTTP/2, each field counts 32 more.
 const HEADER_BYTES_MAX: usize = 128 * 1024;
+/// The most bytes of a check's request, counted in that way. Each instance's row has a copy.
+const PROBE_BYTES_MAX: usize = 4 * 1024;
+/// The most bytes in the name, the path and the domain of a sticky cookie. Each backend has a copy.
+const COOKIE_BYTES_MAX: usize = 512;
 /// The first line of a certificate in PEM.
 pub(crate) const PEM_CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----";
 /// The most targets of a route. Each container of a scaled compose service can be one.
@@ -334,6 +338,8 @@ fn upstream(upstream: &Upstream) -> Checked {
 }
 
 fn sticky(Sticky { name, secure: _, http_only: _, same_site, max_age_s: _, path, domain }: &Sticky) -> Checked {
+    let bytes = [name, path, domain].into_iter().flatten().map(String::len).sum();
+    at_most(bytes, COOKIE_BYTES_MAX, "the size of a sticky cookie")?;
     name.as_deref().map_or(Ok(()), cookie_name)?;
     if let Some(mode) = same_site {
         let is_known = ["none", "lax", "strict"].iter().any(|known| mode.eq_ignore_ascii_case(known));
@@ -349,8 +355,11 @@ pub(crate) fn health_check(Check { probe, port, interval_ms, timeout_ms, success
     duration(*timeout_ms, "the timeout of a check")?;
     require(*success > 0 && *failure > 0, "a check needs at least 1 success and 1 failure")?;
     match probe {
-        Probe::Tcp | Probe::Grpc { service: _ } => Ok(()),
+        Probe::Tcp => Ok(()),
+        Probe::Grpc { service } => at_most(service.len(), PROBE_BYTES_MAX, "the size of a check's request"),
         Probe::Http { method, path: target, headers, status } => {
+            let bytes: usize = headers.iter().map(|(name, value)| name.len() + value.len() + 32).sum();
+            at_most(method.len() + target.len() + bytes, PROBE_BYTES_MAX, "the size of a check's request")?;
             valid(method.parse::<Method>().is_ok(), method, "HTTP method")?;
             path(target)?;
             headers.iter().try_for_each(header)?;
@@ -397,6 +406,16 @@ mod tests {
     }
 
     #[test]
+    fn the_request_of_a_check_is_small() {
+        for (count, fits) in [(100, true), (200, false)] {
+            let headers = vec![("a".to_owned(), String::new()); count];
+            let probe = Probe::Http { method: "GET".to_owned(), path: "/".to_owned(), headers, status: (200, 299) };
+            let check = Check { probe, port: None, interval_ms: 1, timeout_ms: 1, success: 1, failure: 1 };
+            assert_eq!(health_check(&check).is_ok(), fits);
+        }
+    }
+
+    #[test]
     fn each_bad_setting_is_named() {
         let step = |step: Value| json!({"middlewares": [step]});
         for (fields, expected) in [
@@ -410,6 +429,7 @@ mod tests {
             (json!({"limits": {"idle_ms": u64::MAX}}), "365d"),
             (json!({"targets": [{"endpoint": {"service": "a", "port": 0}, "weight": 1}]}), "port"),
             (json!({"upstream": {"balancing": {"sticky": {"path": "/; Secure"}}}}), "cookie attribute"),
+            (json!({"upstream": {"balancing": {"sticky": {"path": "/".repeat(513)}}}}), "size of a sticky cookie"),
             (step(json!({"headers": {"request": [["X", "a\r\nb"]]}})), "no header value"),
             (step(json!({"headers": {"response": [["Content-Length", "1"]]}})), "cannot be changed"),
             (step(json!({"replace_path_regex": {"regex": "(", "replacement": ""}})), "regular expression"),

@@ -10,6 +10,8 @@ pub const PROJECT_COST_MAX: usize = 250_000;
 const TARGET: usize = 100;
 /// The table of a rate limit, which can grow to 3 MB.
 const RATE_LIMIT: usize = 2_000;
+/// The ranges into which an allow list is split around those of containers.
+const ALLOW_LIST: usize = 50;
 /// A health check of one target in each millisecond.
 const CHECK: usize = 500_000;
 /// The factor for the rule of a TCP route, because the proxy does not pace connections.
@@ -28,7 +30,11 @@ impl Route {
         let interval = self.upstream.check.as_ref().and_then(|check| usize::try_from(check.interval_ms).ok());
         let targets = self.targets.len().max(1) * (TARGET + interval.map_or(0, |ms| CHECK / ms.max(1)));
         let middlewares: usize = self.middlewares.iter().map(Middleware::cost).sum();
-        points(self) + rule * factor + ranking + targets + middlewares
+        // Each further target has a copy of the upstream's settings, and its check one of the headers.
+        let headers =
+            self.middlewares.iter().filter(|step| interval.is_some() && matches!(step, Middleware::Headers(_)));
+        let copied = points(&self.upstream) + headers.map(Middleware::size).sum::<usize>();
+        points(self) + rule * factor + ranking + targets + middlewares + self.targets.len().saturating_sub(1) * copied
     }
 
     /// Returns a fault if the proxy refuses to run one of the route's regular expressions.
@@ -64,7 +70,8 @@ impl Middleware {
 
     fn cost(&self) -> usize {
         let table = if matches!(self, Self::RateLimit(_)) { RATE_LIMIT } else { 0 };
-        table + self.expressions().iter().map(Expression::size).sum::<usize>()
+        let parts = if matches!(self, Self::IpAllowList(_)) { ALLOW_LIST } else { 0 };
+        table + parts + self.expressions().iter().map(Expression::size).sum::<usize>()
     }
 
     fn expressions(&self) -> Vec<Expression> {
@@ -100,6 +107,17 @@ mod tests {
         let fault = |rule: &str| Route::new("a", rule.parse().unwrap()).size_fault();
         assert_eq!(fault("PathRegexp(`a{16000}`)"), None);
         assert!(fault("PathRegexp(`a{17000}`)").unwrap().contains("too large"));
+    }
+
+    #[test]
+    fn the_settings_of_the_upstream_count_for_each_target() {
+        let cost = |path: &str| {
+            let targets = vec![serde_json::json!({"endpoint": {"service": "a", "port": 80}, "weight": 1}); 100];
+            let upstream = serde_json::json!({"balancing": {"sticky": {"path": path}}});
+            let route = serde_json::json!({"name": "a", "rule": "Host(`a`)", "targets": targets, "upstream": upstream});
+            serde_json::from_value::<Route>(route).unwrap().cost()
+        };
+        assert_eq!(cost(&"/".repeat(1 + POINT_BYTES)) - cost("/"), 100);
     }
 
     #[test]

@@ -19,17 +19,22 @@ use routes::middleware::Middleware;
 use routes::route::{Source, TlsMode};
 use routes::upstream::{Check, Protocol};
 use scheduler::core::{Core, Event, NOT_CHECKED};
+use serve::limiter::{Limiter, Party, Permit};
 use service::{NodeId, Phase};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 use tracing::info;
 
 /// Maximum number of attempts at a time. Each holds a socket.
 const ATTEMPTS_MAX: usize = 256;
+/// The part of [`ATTEMPTS_MAX`] that projects cannot use.
+const ATTEMPTS_RESERVED: usize = 32;
+/// Maximum number of different checks of a project's replica.
+const PLANS_MAX: usize = 64;
 /// Longest pause after a failed attempt while an instance has never passed. A long interval would
 /// otherwise delay every start.
 const STARTING_INTERVAL: Duration = Duration::from_millis(500);
@@ -48,6 +53,8 @@ pub(crate) struct Subject {
     pub(crate) address: IpAddr,
     /// The check of `x-mesh.ready`.
     pub(crate) ready: Option<Check>,
+    /// The party whose share the attempts use.
+    pub(crate) party: Party,
 }
 
 /// A handle to the checks of this node; clones share it.
@@ -60,7 +67,7 @@ pub(crate) struct Checks {
 #[derive(Debug, Default)]
 struct State {
     /// The checks that routes ask for, by the name of their target. `None` until routes are known.
-    of_routes: Option<BTreeMap<String, Vec<Plan>>>,
+    of_routes: Option<BTreeMap<String, Vec<Arc<Plan>>>>,
     /// The checks of each instance and of each container, by id.
     instances: BTreeMap<String, Vec<Run>>,
     containers: BTreeMap<String, Vec<Run>>,
@@ -70,8 +77,9 @@ struct State {
 /// The progress of one check on one subject.
 #[derive(Debug)]
 struct Run {
-    plan: Plan,
+    plan: Arc<Plan>,
     address: IpAddr,
+    party: Party,
     /// The reason why the subject gets no traffic.
     failure: Option<String>,
     /// The numbers of passes and of failures in a row. One of them is 0.
@@ -81,11 +89,36 @@ struct Run {
     next: Next,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug)]
 enum Next {
     At(Instant),
-    /// The attempt with this number is under way.
-    Attempt(u64),
+    /// The attempt with this number is under way. Dropping the sender ends it.
+    Attempt {
+        number: u64,
+        _running: oneshot::Sender<()>,
+    },
+    /// The subject has too many checks, so none runs.
+    Never,
+}
+
+/// An attempt that may begin.
+struct Attempt {
+    number: u64,
+    plan: Arc<Plan>,
+    address: IpAddr,
+    outdated: oneshot::Receiver<()>,
+    _slot: Permit,
+}
+
+impl Attempt {
+    /// Returns the number and the result, or `None` if the check was removed meanwhile.
+    async fn run(self) -> Option<(u64, Result<(), String>)> {
+        let Self { number, plan, address, outdated, _slot } = self;
+        tokio::select! {
+            result = probe::attempt(&plan, address) => Some((number, result)),
+            _ = outdated => None,
+        }
+    }
 }
 
 impl Checks {
@@ -122,6 +155,7 @@ impl Checks {
     /// return other containers.
     pub(crate) async fn run(self, handle: Handle, me: NodeId, changed: impl Fn()) {
         let mut attempts = FuturesUnordered::new();
+        let slots = Limiter::new(ATTEMPTS_MAX, ATTEMPTS_RESERVED);
         let mut reported = BTreeSet::new();
         let mut compare_at = Instant::now();
         loop {
@@ -129,13 +163,11 @@ impl Checks {
                 self.compare(&handle, &me, &mut reported).await;
                 compare_at = Instant::now() + COMPARE_EVERY;
             }
-            let (due, next) = self.state().begin(Instant::now(), ATTEMPTS_MAX - attempts.len());
-            for (number, plan, address) in due {
-                attempts.push(async move { (number, probe::attempt(&plan, address).await) });
-            }
+            let (due, next) = self.state().begin(Instant::now(), &slots);
+            attempts.extend(due.into_iter().map(Attempt::run));
             tokio::select! {
-                Some((number, result)) = attempts.next() => {
-                    if self.state().finish(number, result, Instant::now()) {
+                Some(ended) = attempts.next() => {
+                    if ended.is_some_and(|(number, result)| self.state().finish(number, result, Instant::now())) {
                         compare_at = Instant::now();
                         changed();
                     }
@@ -183,20 +215,30 @@ impl State {
         events
     }
 
-    /// Begins at most `limit` attempts that are due. Also returns the time of the next one.
-    fn begin(&mut self, now: Instant, limit: usize) -> (Vec<(u64, Plan, IpAddr)>, Option<Instant>) {
+    /// Begins the attempts that are due and get a slot. Also returns the time of the next one.
+    fn begin(&mut self, now: Instant, slots: &Limiter) -> (Vec<Attempt>, Option<Instant>) {
         let runs = self.instances.values_mut().chain(self.containers.values_mut()).flatten();
         let mut waiting: Vec<(Instant, &mut Run)> =
             runs.filter_map(|run| if let Next::At(at) = run.next { Some((at, run)) } else { None }).collect();
         waiting.sort_by_key(|(at, _)| *at);
         let mut due = Vec::new();
-        for (at, run) in waiting.into_iter().take(limit) {
+        let mut busy = BTreeSet::new();
+        for (at, run) in waiting {
             if at > now {
                 return (due, Some(at));
             }
+            if busy.contains(&run.party) {
+                continue;
+            }
+            let Some(slot) = slots.try_acquire(&run.party) else {
+                busy.insert(run.party.clone());
+                continue;
+            };
             self.attempts += 1;
-            run.next = Next::Attempt(self.attempts);
-            due.push((self.attempts, run.plan.clone(), run.address));
+            let number = self.attempts;
+            let (running, outdated) = oneshot::channel();
+            run.next = Next::Attempt { number, _running: running };
+            due.push(Attempt { number, plan: Arc::clone(&run.plan), address: run.address, outdated, _slot: slot });
         }
         (due, None)
     }
@@ -205,7 +247,8 @@ impl State {
     fn finish(&mut self, number: u64, result: Result<(), String>, now: Instant) -> bool {
         let instances = self.instances.iter_mut().map(|entry| (false, entry));
         for (is_container, (id, runs)) in instances.chain(self.containers.iter_mut().map(|entry| (true, entry))) {
-            let Some(run) = runs.iter_mut().find(|run| run.next == Next::Attempt(number)) else { continue };
+            let is_attempted = |run: &&mut Run| matches!(run.next, Next::Attempt { number: own, .. } if own == number);
+            let Some(run) = runs.iter_mut().find(is_attempted) else { continue };
             let before = run.failure.clone();
             run.record(result, now);
             if let (true, None, Some(cause)) = (is_container, &before, &run.failure) {
@@ -242,9 +285,9 @@ impl Run {
     }
 }
 
-/// Returns the checks of `routes`, by the name of their target.
-fn plans(routes: &[Route]) -> BTreeMap<String, Vec<Plan>> {
-    let mut plans: BTreeMap<String, Vec<Plan>> = BTreeMap::new();
+/// Returns the different checks of `routes`, by the name of their target.
+fn plans(routes: &[Route]) -> BTreeMap<String, Vec<Arc<Plan>>> {
+    let mut plans: BTreeMap<String, Vec<Arc<Plan>>> = BTreeMap::new();
     for route @ Route { upstream, targets, .. } in routes.iter().filter(|route| route.fault.is_none()) {
         let Some(check) = &upstream.check else { continue };
         for endpoint in targets.iter().map(|target| &target.endpoint) {
@@ -256,7 +299,10 @@ fn plans(routes: &[Route]) -> BTreeMap<String, Vec<Plan>> {
                 (Protocol::Http, None, HeaderMap::new())
             };
             let plan = Plan { check: check.clone(), port, protocol, proxy_protocol, headers };
-            plans.entry(endpoint.service.clone()).or_default().push(plan);
+            let known = plans.entry(endpoint.service.clone()).or_default();
+            if !known.iter().any(|other| **other == plan) {
+                known.push(Arc::new(plan));
+            }
         }
     }
     plans
@@ -298,35 +344,43 @@ fn client_headers(route: &Route) -> HeaderMap {
 fn renew(
     before: Option<Vec<Run>>,
     subject: &Subject,
-    of_routes: &BTreeMap<String, Vec<Plan>>,
+    of_routes: &BTreeMap<String, Vec<Arc<Plan>>>,
     failure: Option<&str>,
 ) -> Vec<Run> {
-    let Subject { id: _, names, address, ready } = subject;
+    let Subject { id: _, names, address, ready, party } = subject;
     let own = ready.as_ref().and_then(|check| {
-        Some(Plan {
+        Some(Arc::new(Plan {
             check: check.clone(),
             port: check.port?,
             protocol: Protocol::Http,
             proxy_protocol: None,
             headers: HeaderMap::new(),
-        })
+        }))
     });
+    let new = |plan: &Arc<Plan>, failure: Option<&str>, next| Run {
+        plan: Arc::clone(plan),
+        address: *address,
+        party: party.clone(),
+        failure: failure.map(str::to_owned),
+        passes: 0,
+        failures: 0,
+        has_passed: failure.is_none(),
+        next,
+    };
+    let plans = || own.iter().chain(names.iter().filter_map(|name| of_routes.get(name)).flatten());
+    if let Some(excess) = plans().nth(PLANS_MAX).filter(|_| *party != Party::Operators) {
+        let failure = format!("the service has over {PLANS_MAX} different checks; remove those of some routes");
+        return vec![new(excess, Some(&failure), Next::Never)];
+    }
     let mut before = before.unwrap_or_default();
+    before.retain(|run| !matches!(run.next, Next::Never));
     let mut runs = Vec::<Run>::new();
-    for plan in own.iter().chain(names.iter().filter_map(|name| of_routes.get(name)).flatten()) {
+    for plan in plans() {
         let is_same = |run: &Run| run.plan == *plan && run.address == *address;
         if let Some(index) = before.iter().position(is_same) {
             runs.push(before.swap_remove(index));
         } else if !runs.iter().any(is_same) {
-            runs.push(Run {
-                plan: plan.clone(),
-                address: *address,
-                failure: failure.map(str::to_owned),
-                passes: 0,
-                failures: 0,
-                has_passed: failure.is_none(),
-                next: Next::At(Instant::now()),
-            });
+            runs.push(new(plan, failure, Next::At(Instant::now())));
         }
     }
     runs
@@ -355,7 +409,9 @@ fn running(core: &Core, me: &NodeId, state: &State) -> Vec<(Subject, Option<Stri
         // Any other instance without an address uses the host's network.
         let address = row.addresses.iter().copied().min().unwrap_or_else(|| Ipv4Addr::LOCALHOST.into());
         let ready = row.ready.as_ref().and_then(Readiness::check).cloned();
-        (Subject { id: row.id.clone(), names: vec![row.service.clone()], address, ready }, row.unready.clone())
+        let project = core.service(&row.service).and_then(|(row, _)| row.spec.project());
+        let party = project.map_or(Party::Operators, |project| Party::Project(project.to_owned()));
+        (Subject { id: row.id.clone(), names: vec![row.service.clone()], address, ready, party }, row.unready.clone())
     })
     .collect()
 }
@@ -367,13 +423,14 @@ mod tests {
 
     fn subject(id: &str) -> Subject {
         let check = Check { probe: Probe::Tcp, port: Some(80), interval_ms: 9, timeout_ms: 9, success: 2, failure: 3 };
-        Subject { id: id.to_owned(), names: Vec::new(), address: Ipv4Addr::LOCALHOST.into(), ready: Some(check) }
+        let address = Ipv4Addr::LOCALHOST.into();
+        Subject { id: id.to_owned(), names: Vec::new(), address, ready: Some(check), party: Party::named(id) }
     }
 
     /// Ends the next attempt of every check with a pass or a failure.
     fn attempt(checks: &Checks, passes: bool) {
-        let (due, _) = checks.state().begin(Instant::now() + Duration::from_secs(1), ATTEMPTS_MAX);
-        for (number, _, _) in due {
+        let (due, _) = checks.state().begin(Instant::now() + Duration::from_secs(1), &Limiter::new(8, 0));
+        for Attempt { number, .. } in due {
             checks.state().finish(number, if passes { Ok(()) } else { Err("refused".to_owned()) }, Instant::now());
         }
     }
@@ -401,5 +458,26 @@ mod tests {
         attempt(&checks, true);
         attempt(&checks, true);
         assert_eq!(events(), [Event::Checked { id: "c".to_owned(), failure: None }]);
+    }
+
+    #[test]
+    fn silent_replicas_use_only_the_share_of_their_project_until_they_are_gone() {
+        let checks = Checks::default();
+        let silent = (0..20).map(|number| Subject { id: number.to_string(), ..subject("project:test") });
+        checks.update(&[], &Vec::from_iter(silent.chain([subject("project:prod")])));
+        let (mut due, _) = checks.state().begin(Instant::now(), &Limiter::new(8, 0));
+        assert_eq!(due.len(), 4 + 1);
+        checks.update(&[], &[]);
+        assert!(due.iter_mut().all(|attempt| attempt.outdated.try_recv() == Err(oneshot::error::TryRecvError::Closed)));
+    }
+
+    #[test]
+    fn a_replica_of_a_project_with_too_many_checks_gets_no_traffic() {
+        let subject = Subject { names: vec!["web".to_owned()], ..subject("project:test") };
+        let own = renew(None, &subject, &BTreeMap::new(), None);
+        let of_routes = BTreeMap::from([("web".to_owned(), vec![Arc::clone(&own[0].plan); PLANS_MAX])]);
+        let refused = renew(Some(own), &subject, &of_routes, None);
+        assert!(failure(&refused).unwrap().contains("different checks"));
+        assert!(matches!(renew(Some(refused), &subject, &BTreeMap::new(), None)[0].next, Next::At(_)));
     }
 }

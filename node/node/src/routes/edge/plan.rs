@@ -15,6 +15,7 @@ use routes::route::{Kind, PROJECT_COST_MAX, Source, Tls, TlsMode};
 use routes::snapshot::{Backend, EntryPoint, Pool};
 use routes::traefik::{self, Translation, Workload};
 use routes::upstream::{Endpoint, Target};
+use serve::limiter::Party;
 use service::ProxyFacts;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -190,13 +191,15 @@ pub(super) fn derive(stored: &[Route], names: &Names<'_>, entry_points: &[EntryP
 /// Takes the ranges of `containers` out of the wider ranges of all allow lists. A range of all
 /// addresses stays whole, because it admits outsiders too.
 pub(super) fn exclude_containers(routes: &mut [Route], containers: &[IpNet]) {
-    let narrow = |range: &IpNet| {
-        let is_kept = range.prefix_len() == 0 || containers.iter().any(|own| own.contains(range));
-        if is_kept { vec![*range] } else { without(*range, containers) }
+    let is_kept = |range: &IpNet| {
+        let overlaps = |own: &IpNet| range.contains(own);
+        range.prefix_len() == 0 || containers.iter().any(|own| own.contains(range)) || !containers.iter().any(overlaps)
     };
     for middleware in routes.iter_mut().flat_map(|route| &mut route.middlewares) {
         if let Middleware::IpAllowList(list) = middleware {
-            let ranges: Vec<IpNet> = list.ranges.iter().flat_map(narrow).collect();
+            let (mut ranges, wide): (Vec<IpNet>, Vec<IpNet>) = list.ranges.iter().copied().partition(is_kept);
+            // Each range splits into dozens, so repeated and nested ones are merged first.
+            ranges.extend(IpNet::aggregate(&wide).into_iter().flat_map(|range| without(range, containers)));
             // A list that consists of such ranges alone can only mean their containers.
             if !ranges.is_empty() {
                 list.ranges = ranges;
@@ -225,7 +228,7 @@ pub(super) fn checked_containers(plan: &Plan, names: &Names<'_>) -> Vec<Subject>
             let subject = subjects.entry(&container.id).or_insert_with(|| {
                 let declared = Declared::from_labels(&container.labels).ok().flatten();
                 let ready = declared.and_then(|declared| declared.ready?.check().cloned());
-                Subject { id: container.id.clone(), names: Vec::new(), address, ready }
+                Subject { id: container.id.clone(), names: Vec::new(), address, ready, party: Party::Operators }
             });
             subject.names.push(name.clone());
         }

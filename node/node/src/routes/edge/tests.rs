@@ -122,7 +122,7 @@ fn an_allow_list_admits_containers_only_if_it_names_their_range() {
         ..Route::from_address("shop.test").unwrap()
     };
     let kept = route(&["10.208.0.0/12", "0.0.0.0/0", "192.168.0.0/16", "fc00::/7"]);
-    let mut all = [route(&["10.0.0.0/8"]), kept.clone()];
+    let mut all = [route(&["10.0.0.0/8", "10.0.0.0/8"]), kept.clone()];
     let mut plan = Plan { ranges: vec!["10.208.0.0/12".parse().unwrap()], routes: all.to_vec(), ..Plan::default() };
     assert_eq!((plan.narrowed_by_new_project().len(), plan.narrowing(&all[0])), (1, None));
     plan.has_projects = true;
