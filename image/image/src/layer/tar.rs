@@ -33,6 +33,14 @@ const DEVICE_MINOR_MAX: u32 = 0xf_ffff;
 /// Maximum total size of a layer's paths, link targets, xattrs and sparse maps. Callers keep this
 /// metadata in memory, so it must be bounded. The limit allows about five million 100-byte paths.
 const METADATA_BYTES_MAX: u64 = 512 << 20;
+/// That limit for the layer of a project, where each entry also counts [`ENTRY_BYTES`]. It allows
+/// about 450,000 files. Several projects can unpack layers at once inside the node's process.
+const PROJECT_METADATA_BYTES_MAX: u64 = 128 << 20;
+/// The memory of an entry in a layer's index, and that of an xattr, without their texts.
+const ENTRY_BYTES: u64 = 192;
+const XATTR_BYTES: usize = 96;
+/// Maximum number of xattrs of one entry. Most file systems store fewer.
+const XATTRS_MAX: usize = 1_024;
 
 /// An error from reading an invalid or unsafe tar stream.
 #[derive(Debug, thiserror::Error)]
@@ -123,7 +131,7 @@ pub struct Entry {
 impl Entry {
     /// Returns the size of the entry's variable-length metadata in bytes.
     fn metadata_bytes(&self) -> u64 {
-        let xattrs: usize = self.xattrs.iter().map(|(name, value)| name.len() + value.len()).sum();
+        let xattrs: usize = self.xattrs.iter().map(|(name, value)| name.len() + value.len() + XATTR_BYTES).sum();
         let extents = self.sparse.as_ref().map_or(0, |extents| extents.len() * size_of::<Extent>());
         (self.path.len() + self.link.len() + xattrs + extents) as u64
     }
@@ -142,12 +150,27 @@ pub struct Reader<R> {
     ended: bool,
     /// The unused part of the [`METADATA_BYTES_MAX`] budget.
     metadata_left: u64,
+    /// The part of the budget that each entry takes besides its texts.
+    entry_bytes: u64,
 }
 
 impl<R: Read> Reader<R> {
     /// Creates a reader that starts at the current position of `inner`.
     pub fn new(inner: R) -> Self {
-        Self { inner, position: 0, remaining: 0, padding: 0, ended: false, metadata_left: METADATA_BYTES_MAX }
+        Self {
+            inner,
+            position: 0,
+            remaining: 0,
+            padding: 0,
+            ended: false,
+            metadata_left: METADATA_BYTES_MAX,
+            entry_bytes: 0,
+        }
+    }
+
+    /// Like [`Self::new`], with the smaller budget for metadata that a project's layer has.
+    pub(crate) fn for_project(inner: R) -> Self {
+        Self { metadata_left: PROJECT_METADATA_BYTES_MAX, entry_bytes: ENTRY_BYTES, ..Self::new(inner) }
     }
 
     /// Returns the number of bytes read so far.
@@ -205,12 +228,9 @@ impl<R: Read> Reader<R> {
                 b'L' | b'K' => return Err(header(at, "a second long name for one entry: readers disagree about it")),
                 _ => {
                     let entry = self.entry(&raw, pax.unwrap_or_default(), long_name, long_link)?;
-                    self.metadata_left = self.metadata_left.checked_sub(entry.metadata_bytes()).ok_or_else(|| {
-                        header(
-                            at,
-                            &format!("the names and attributes of the layer have more than {METADATA_BYTES_MAX} bytes"),
-                        )
-                    })?;
+                    let left = self.metadata_left.checked_sub(entry.metadata_bytes() + self.entry_bytes);
+                    let refusal = "the names and attributes of the files take too much memory; use several layers";
+                    self.metadata_left = left.ok_or_else(|| header(at, refusal))?;
                     return Ok(Some(entry));
                 }
             }

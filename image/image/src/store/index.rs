@@ -4,7 +4,6 @@
 //!
 //! Kernel support is detected by mounting an empty layer as a test.
 
-use crate::layer::tar::Reader;
 use crate::progress::{Progress, Silent};
 use crate::store::erofs::tree::{Tree, TreeError};
 use crate::store::erofs::{self, NotIndexable};
@@ -113,7 +112,7 @@ impl Store {
         let plain = self.read_layer(blob, diff_id, progress, |plain| {
             let buffer = vec![0; COPY_BYTES];
             let to = tar.as_ref().map(Uncached::new);
-            let mut reader = Reader::new(Tee { from: plain, to, buffer, start: 0, end: 0, failed: &mut failed });
+            let mut reader = self.layer_reader(Tee { from: plain, to, buffer, start: 0, end: 0, failed: &mut failed });
             while let Some(entry) = reader.next_entry()? {
                 match tree.add(&entry) {
                     Ok(()) => {}

@@ -355,6 +355,11 @@ impl Store {
         })
     }
 
+    /// Returns the reader for the tar of a layer. A project's layer gets less memory.
+    pub(super) fn layer_reader<R: Read>(&self, tar: R) -> Reader<R> {
+        if self.keeps_reserve { Reader::for_project(tar) } else { Reader::new(tar) }
+    }
+
     /// Unpacks a layer into `dir`. `read` must pass the tar to its argument, and return its size.
     pub(crate) fn make_directory(
         &self,
@@ -367,7 +372,7 @@ impl Store {
         let mut extractor = Extractor::new(root, Options { whiteouts: Whiteouts::overlay(), owners });
         let mut below = Below::default();
         let plain = read(&mut |plain| {
-            let mut reader = Reader::new(plain);
+            let mut reader = self.layer_reader(plain);
             match extractor.layer(&mut reader) {
                 Ok(()) => below = Below::implied(extractor.implied()),
                 Err(ExtractError::Below { path, reason }) => below = Below::needs(format!("{path}: {reason}")),

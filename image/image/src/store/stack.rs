@@ -7,7 +7,6 @@
 //! there are more than overlayfs accepts.
 
 use crate::layer::extract::{Extractor, Options, Whiteouts};
-use crate::layer::tar::Reader;
 use crate::layer::{LayerError, RootEntry};
 use crate::progress::{Event, Progress};
 use crate::store::layer_ref::Layer;
@@ -244,7 +243,7 @@ pub(crate) fn merge(
     let mut extractor = Extractor::new(root, Options { whiteouts: Whiteouts::Merge, owners });
     let mut plain = 0;
     let mut unpack = |tar: &mut dyn Read| -> Result<(), LayerError> {
-        let mut reader = Reader::new(tar);
+        let mut reader = store.layer_reader(tar);
         extractor.layer(&mut reader)?;
         Ok(reader.drain()?)
     };

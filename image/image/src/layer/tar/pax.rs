@@ -2,7 +2,7 @@
 //!
 //! Global headers are ignored, or rejected if they would alter the names or contents of entries.
 
-use super::{Extent, TarError, XATTR_NAME_BYTES_MAX, XATTR_VALUE_BYTES_MAX, header};
+use super::{Extent, TarError, XATTR_NAME_BYTES_MAX, XATTR_VALUE_BYTES_MAX, XATTRS_MAX, header};
 
 /// The values of a PAX header, which apply to the next entry.
 #[derive(Debug, Default)]
@@ -96,6 +96,9 @@ impl Pax {
         }
         if value.len() > XATTR_VALUE_BYTES_MAX {
             return Err(header(at, "an extended attribute is larger than 64 KiB"));
+        }
+        if self.xattrs.len() == XATTRS_MAX {
+            return Err(header(at, "an entry has more than 1,024 extended attributes"));
         }
         match self.xattrs.iter_mut().find(|(other, _)| other == name) {
             Some(other) => other.1 = value.to_vec(),

@@ -98,3 +98,15 @@ fn device_numbers_that_the_kernel_would_cut_off_are_refused() {
     assert!(device(4096, 0).unwrap_err().to_string().contains("device number"));
     assert!(device(0, 1 << 20).unwrap_err().to_string().contains("device number"));
 }
+
+#[test]
+fn small_attributes_and_the_entries_of_a_project_count_with_their_memory() {
+    let mut entry = Reader::new(archive().as_slice()).next_entry().unwrap().unwrap();
+    let plain = entry.metadata_bytes();
+    entry.xattrs.push((b"a".to_vec(), Vec::new()));
+    assert!(entry.metadata_bytes() - plain > size_of::<(Vec<u8>, Vec<u8>)>() as u64);
+    let raw = archive();
+    let mut reader = Reader::for_project(raw.as_slice());
+    reader.next_entry().unwrap();
+    assert_eq!(PROJECT_METADATA_BYTES_MAX - reader.metadata_left, plain + ENTRY_BYTES);
+}

@@ -315,22 +315,22 @@ impl Tree {
         if let Content::Directory(children) = &mut self.nodes[parent].content {
             children.remove(name);
         }
-        let children = match &mut self.nodes[id].content {
-            Content::Directory(children) => std::mem::take(children),
-            _ => {
-                self.nodes[id].links -= 1;
-                return;
-            }
-        };
-        self.last = None;
-        self.nodes[parent].links -= 1;
-        for (name, child) in children {
-            self.unlink(id, &name, child);
+        if matches!(self.nodes[id].content, Content::Directory(_)) {
+            self.last = None;
+            self.nodes[parent].links -= 1;
         }
-        // Mark this directory as removed by setting its link count to 0. Do this only after the
-        // loop above. Unlinking a subdirectory decrements this directory's link count, which would
-        // underflow if it were already 0.
-        self.nodes[id].links = 0;
+        // Symlinks let a layer build a tree that is too deep for recursion.
+        let mut removed = vec![id];
+        while let Some(id) = removed.pop() {
+            let node = &mut self.nodes[id];
+            match &mut node.content {
+                Content::Directory(children) => {
+                    removed.extend(std::mem::take(children).into_values());
+                    node.links = 0;
+                }
+                _ => node.links -= 1,
+            }
+        }
     }
 
     /// Returns the paths of directories that have no tar entry of their own.
@@ -435,6 +435,12 @@ mod tests {
         }
         let implied = tree.implied();
         assert_eq!(implied, [b"a".to_vec(), b"a/b/new".to_vec()]);
+    }
+
+    #[test]
+    fn a_deep_tree_is_replaced_on_a_small_stack() {
+        let replace = || tree([format!("{}file", "d/".repeat(2000)), "d".to_owned()]).is_ok();
+        assert!(std::thread::Builder::new().stack_size(128 << 10).spawn(replace).unwrap().join().unwrap());
     }
 
     #[test]
