@@ -27,7 +27,8 @@ impl Operation for request::TemplateData {
         reads.iter().try_for_each(|read| check_read(call, read))?;
         let wait = Duration::from_millis(wait_ms.min(WAIT_MS_MAX));
         let sources = &context.worker.templates().for_clients;
-        let snapshot = sources.changed(&Arc::new(reads), &call.rights, known, wait).await?;
+        let snapshot =
+            sources.changed(&Arc::new(reads), &call.rights, known, wait).await?.map(|(snapshot, _)| snapshot);
         let digest = snapshot.as_ref().map(Snapshot::digest).or(known).unwrap_or_default();
         Ok(TemplateAnswers { digest, snapshot })
     }

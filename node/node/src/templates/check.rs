@@ -3,8 +3,9 @@
 use crate::error::HostError;
 use crate::host::traits::{Engine, Running};
 use scheduler::exec::ExecRequest;
+use serve::limiter::{Limiter, Party};
 use std::os::fd::OwnedFd;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::unix::pipe::Receiver;
@@ -15,6 +16,11 @@ const CHECK_WITHIN: Duration = Duration::from_secs(30);
 const END_WITHIN: Duration = Duration::from_secs(2);
 /// The number of bytes of a check's output that the node's log gets.
 const OUTPUT_BYTES_MAX: u64 = 2_048;
+/// Maximum number of checks at once, and the part that projects cannot use. Each takes a thread.
+const RUNNING_MAX: usize = 64;
+const RUNNING_RESERVED: usize = 16;
+
+static RUNNING: LazyLock<Limiter> = LazyLock::new(|| Limiter::new(RUNNING_MAX, RUNNING_RESERVED));
 
 /// A check that has not accepted a file. It omits the output, because readers see conditions.
 #[derive(Debug, thiserror::Error)]
@@ -33,11 +39,13 @@ pub(super) async fn run(
     container: String,
     args: Vec<String>,
     path: &str,
+    project: Option<String>,
 ) -> Result<(), CheckError> {
+    let permit = RUNNING.acquire(&project.map_or(Party::Operators, Party::Project)).await;
     let request =
         ExecRequest { args, env: vec![format!("{}={path}", templates::FILE_VARIABLE)], ..ExecRequest::default() };
     let Running { output, errors, wait, kill, .. } = crate::blocking(move || engine.exec(&container, &request)).await?;
-    let exit = crate::spawn_blocking(wait);
+    let exit = crate::spawn_blocking(move || (wait(), permit).0);
     let ended = async { tokio::join!(exit, beginning(output), beginning(errors)) };
     let Ok((code, output, errors)) = tokio::time::timeout(CHECK_WITHIN, ended).await else {
         kill();

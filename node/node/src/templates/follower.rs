@@ -186,7 +186,9 @@ impl Follower {
             let draft = on_thread(move || file.draft(&reference, text.as_bytes())).await?;
             if !subject.rendering.check.is_empty() {
                 let path = rendered::path_in_container(&draft);
-                check::run(Arc::clone(&self.engine), container.clone(), subject.rendering.check.clone(), &path).await?;
+                let command = subject.rendering.check.clone();
+                let project = subject.stored.project.clone();
+                check::run(Arc::clone(&self.engine), container.clone(), command, &path, project).await?;
             }
             self.report.clear();
             if on_change == OnChange::Restart {

@@ -96,7 +96,7 @@ pub(super) struct Renderer {
     /// The digest of the data of the last outcome.
     known: Option<u64>,
     failures: u32,
-    /// Covers the text of the last outcome, which the caller may still hold.
+    /// Covers `reads`, and the text of the last outcome, which the caller may still hold.
     output: Charge,
 }
 
@@ -137,25 +137,31 @@ impl Renderer {
 
     async fn render(&mut self, wait: Duration) -> Result<Option<(Outcome, u64)>, Problem> {
         let rights = &crate::catalog::rights_of_container(self.subject.stored.project.as_deref(), access::Role::Reader);
-        let first = self.sources.changed(&self.reads, rights, self.known, wait).await?;
-        let Some(mut snapshot) = first else { return Ok(None) };
+        let mut next = self.sources.changed(&self.reads, rights, self.known, wait).await?;
         for _ in 0..PASSES_MAX {
+            let Some((snapshot, permit)) = next else { return Ok(None) };
             if !self.reads.is_empty() {
                 self.sources.check_project(&self.subject.stored).await?;
             }
             self.known = Some(snapshot.digest());
             let now_ms = kernel::time::now() / 1_000_000;
             let subject = Arc::clone(&self.subject);
-            let (outcome, reads) = self.sources.compute(rights, move || subject.render(&snapshot, now_ms)).await?;
+            let render = move || {
+                let (outcome, reads) = subject.render(&snapshot, now_ms);
+                let bytes = serde_json::to_vec(&reads).map_or(0, |json| json.len()) + reads.len() * size_of::<Read>();
+                drop((snapshot, permit));
+                (outcome, reads, bytes)
+            };
+            let (outcome, reads, read_bytes) = self.sources.compute(rights, render).await?;
+            let bytes = if let Outcome::Changed(text) = &outcome { text.len() } else { 0 };
+            self.output.resize((bytes + read_bytes) * COPIES).map_err(|cause| Problem::refused(cause.to_string()))?;
             self.reads = Arc::new(reads);
             if outcome != Outcome::Incomplete {
-                let bytes = if let Outcome::Changed(text) = &outcome { text.len() } else { 0 };
-                self.output.resize(bytes * COPIES).map_err(|cause| Problem::refused(cause.to_string()))?;
                 return Ok(Some((outcome, now_ms)));
             }
-            snapshot = self.sources.changed(&self.reads, rights, None, Duration::ZERO).await?.unwrap_or_default();
+            next = self.sources.changed(&self.reads, rights, None, Duration::ZERO).await?;
         }
-        self.known = Some(snapshot.digest());
+        self.known = next.map(|(snapshot, _)| snapshot.digest());
         Ok(Some((Outcome::Incomplete, 0)))
     }
 }

@@ -12,7 +12,7 @@ use futures::stream::FuturesUnordered;
 use p2p::Mesh;
 use p2p::mesh::Change;
 use p2p::table::{Key, Row, Table};
-use serve::limiter::{Limiter, Party};
+use serve::limiter::{Limiter, Party, Permit};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,6 +27,9 @@ const JOIN_FOR: Duration = Duration::from_millis(50);
 const ROWS_WITHIN: Duration = Duration::from_secs(10);
 /// Maximum number of snapshots and renderings that are computed at once.
 const COMPUTATIONS_MAX: usize = 2;
+/// Maximum number of snapshots that are built or wait for their rendering. Each can have 16 MiB, so
+/// a project gets one.
+const SNAPSHOTS_MAX: usize = 16;
 
 /// The places from which templates read.
 #[derive(Clone)]
@@ -36,6 +39,7 @@ pub(crate) struct Sources {
     mesh: Mesh,
     handle: Handle,
     permits: Limiter,
+    snapshots: Limiter,
     /// True once this node has had all rows.
     has_rows: Arc<AtomicBool>,
 }
@@ -50,30 +54,33 @@ struct Versions {
 impl Sources {
     pub(crate) fn new(catalogs: Catalogs, locks: Locks, mesh: Mesh, handle: Handle) -> Self {
         let permits = Limiter::new(COMPUTATIONS_MAX, 0);
-        Self { catalogs, locks, mesh, handle, permits, has_rows: Arc::default() }
+        let snapshots = Limiter::new(SNAPSHOTS_MAX, 0).with_share_max(1);
+        Self { catalogs, locks, mesh, handle, permits, snapshots, has_rows: Arc::default() }
     }
 
     /// Returns the answers to `reads` as soon as their digest is not `known`, or `None` after
     /// `wait`. Fails if a source is not ready, so that no template sees an empty list instead.
-    /// `rights` limit the services in the answers. The caller checks the keys.
+    /// `rights` limit the services in the answers. The caller checks the keys, and keeps the permit
+    /// for as long as the snapshot.
     pub(crate) async fn changed(
         &self,
         reads: &Arc<BTreeSet<Read>>,
         rights: &Rights,
         known: Option<u64>,
         wait: Duration,
-    ) -> Result<Option<Snapshot>, Problem> {
+    ) -> Result<Option<(Snapshot, Permit)>, Problem> {
         let deadline = Instant::now() + wait;
         let sources: BTreeSet<Source> = reads.iter().map(Read::source).collect();
         loop {
             let keys = sources.contains(&Source::Keys).then(|| self.locks.watch());
             let rows = if sources.contains(&Source::Table) { Some(self.mesh.watch(Table::KV).await?) } else { None };
+            let permit = self.snapshots.acquire(&party(rights)).await;
             let (snapshot, versions) = self.snapshot(reads, rights, &sources).await?;
             if Some(snapshot.digest()) != known {
-                return Ok(Some(snapshot));
+                return Ok(Some((snapshot, permit)));
             }
             // Many may wait, and a snapshot can be large.
-            drop(snapshot);
+            drop((snapshot, permit));
             let mut topics: FuturesUnordered<_> =
                 versions.topics.iter().map(|(topic, version)| self.catalogs.changed(topic, *version, wait)).collect();
             let change = async {
@@ -119,9 +126,7 @@ impl Sources {
         rights: &Rights,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Problem> {
-        // The services of operators render with the rights of a reader.
-        let party = if rights.mesh.is_some() { Party::Operators } else { crate::party::party(rights) };
-        let permit = self.permits.acquire(&party).await;
+        let permit = self.permits.acquire(&party(rights)).await;
         crate::spawn_blocking(move || (work(), permit).0).await.map_err(|_| Problem::ending())
     }
 
@@ -192,6 +197,11 @@ impl Sources {
     }
 }
 
+/// The services of operators render with the rights of a reader.
+fn party(rights: &Rights) -> Party {
+    if rights.mesh.is_some() { Party::Operators } else { crate::party::party(rights) }
+}
+
 /// Waits until a key in `reads` changes, or changes may have been lost.
 async fn row_changed(rows: Option<mpsc::Receiver<Change>>, reads: &BTreeSet<Read>) -> Option<()> {
     let mut rows = rows?;
@@ -217,6 +227,11 @@ mod tests {
         let member =
             |name: &str| Rights { mesh: None, projects: [(name.to_owned(), access::ProjectRole::Developer)].into() };
         let shop = member("shop");
+        let reads = Arc::default();
+        let snapshot = |rights| sources.changed(&reads, rights, None, Duration::ZERO).now_or_never();
+        let bank = member("bank");
+        let held = snapshot(&shop);
+        assert!(held.is_some() && snapshot(&shop).is_none() && snapshot(&bank).is_some());
         let mut slow = Vec::new();
         for _ in 0..COMPUTATIONS_MAX {
             let (finish, finished) = std::sync::mpsc::channel::<()>();
