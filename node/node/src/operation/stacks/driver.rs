@@ -19,16 +19,20 @@ use p2p::table::Table;
 use scheduler::condition::one_line;
 use scheduler::core::Core;
 use scheduler::release::{Action, Driver, Majority};
+use serve::limiter::{Limiter, Party};
 use service::stack::{MIXED, OnFailure, ReleaseOrigin, ReleaseState, StackRow};
 use service::{Ms, NodeId, Quota, ServiceRow, ServiceSpec};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
-use tracing::{debug, info, warn};
+use tracing::{Instrument as _, debug, info, warn};
 
 /// The interval at which a running release is examined.
 const ROUND_EVERY: Duration = Duration::from_millis(250);
+/// Maximum number of rounds at once. A project gets one, and its slow steps delay no other.
+const ROUNDS_MAX: usize = 32;
 /// The interval at which the services are compared with a secret or config that has a conflict.
 const REPEAT_EVERY: Duration = Duration::from_secs(3);
 /// Maximum number of attempts to change a service that others change at the same time.
@@ -51,6 +55,9 @@ pub(in crate::operation) async fn run(context: Arc<Context>) {
     let mut repetitions = tokio::time::interval(REPEAT_EVERY);
     repetitions.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut active = BTreeSet::new();
+    let slots = Limiter::new(ROUNDS_MAX, 1).with_share_max(1);
+    let mut tasks = JoinSet::new();
+    let mut running = BTreeSet::new();
     loop {
         let Ok(mut changes) = context.mesh.watch(Table::STACK).await else { return };
         let Ok(rows) = context.mesh.rows(Table::STACK).await else { return };
@@ -77,15 +84,27 @@ pub(in crate::operation) async fn run(context: Arc<Context>) {
                 },
                 _ = repetitions.tick(), if !lost.is_empty() => lost.repeat_rotations(&context).await,
                 _ = rounds.tick(), if !active.is_empty() => {
-                    for stack in std::mem::take(&mut active) {
-                        if round(&context, &stack).await {
-                            active.insert(stack);
-                        }
+                    for stack in active.extract_if(.., |stack| running.insert(stack.clone())) {
+                        tasks.spawn(round_in_turn(Arc::clone(&context), slots.clone(), stack).in_current_span());
                     }
+                }
+                Some(ended) = tasks.join_next() => {
+                    // The supervisor reports the end of this task after a panic.
+                    let Ok((stack, is_active)) = ended else { return };
+                    running.remove(&stack);
+                    active.extend(is_active.then_some(stack));
                 }
             }
         }
     }
+}
+
+/// Runs a [`round`] when the stack's project has its turn.
+async fn round_in_turn(context: Arc<Context>, slots: Limiter, stack: String) -> (String, bool) {
+    let party = context.fleet.owner_id(&stack).map_or(Party::Operators, Party::Project);
+    let _slot = slots.acquire(&party).await;
+    let is_active = round(&context, &stack).await;
+    (stack, is_active)
 }
 
 /// Takes the steps that are due. Returns false if the stack needs no further round.
