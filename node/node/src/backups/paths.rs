@@ -3,16 +3,19 @@
 //! The messages come as text from another process or node, whose folders this node does not know.
 
 /// The characters that messages put around a path.
-const BOUNDS: [char; 9] = [' ', '\n', ':', '=', '"', '\'', '`', '(', '['];
+const BOUNDS: [char; 8] = [' ', ':', '=', '"', '\'', '`', '(', '['];
 
-/// Shortens each absolute path to `.../NAME`.
+/// Shortens each absolute path to `.../NAME`. A folder's name can contain spaces and quotes, so a
+/// path reaches to the last slash before the next cause or line of the message.
 pub(crate) fn without_folders(text: &str) -> String {
-    let shorten = |word: &str| match word.rsplit_once('/') {
+    let shorten = |part: &str| {
         // Two slashes follow the scheme of a URL.
-        Some((_, name)) if word.starts_with('/') && !word.starts_with("//") => format!(".../{name}"),
-        _ => word.to_owned(),
+        let is_start = |at: &usize| (*at == 0 || part[..*at].ends_with(BOUNDS)) && !part[*at..].starts_with("//");
+        let start = part.match_indices('/').map(|(at, _)| at).find(is_start);
+        let path = start.zip(part.rfind('/'));
+        path.map_or_else(|| part.to_owned(), |(start, last)| format!("{}...{}", &part[..start], &part[last..]))
     };
-    text.split_inclusive(BOUNDS).map(shorten).collect()
+    text.split_inclusive('\n').flat_map(|line| line.split_inclusive(": ")).map(shorten).collect()
 }
 
 /// Like [`without_folders`], and the node's log gets the original for operators.
@@ -30,7 +33,8 @@ mod tests {
 
     #[test]
     fn only_absolute_paths_are_shortened() {
-        assert_eq!(hide_folders("read /srv/a/b: `/srv/c` in n1:/srv/d"), "read .../b: `.../c` in n1:.../d");
+        assert_eq!(hide_folders("read /srv/a/b: `/srv/c` in n1:/srv/d"), "read .../b: `.../d");
+        assert_eq!(hide_folders("open /mnt/my disk/(old)/a: no input/output"), "open .../a: no input/output");
         let kept = "data/ab in s3:https://example.com:9000/bucket, .../b: Input/output error";
         assert_eq!(hide_folders(kept), kept);
     }

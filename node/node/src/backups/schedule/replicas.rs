@@ -87,12 +87,17 @@ impl Facts {
         facts.members = members.map(|node| (node.id.clone(), node.liveness == NodeLiveness::Alive)).collect();
         let stores = choice::stores(choice::candidates(core));
         facts.retired = facts.members.keys().filter(|node| !stores.contains(node)).cloned().collect();
+        let homes = Vec::from_iter(core.homes().map(|home| (home, (u64::from(home.slot) + 1).to_string())));
         let numbers: BTreeSet<u32> = core.homes().map(|home| home.slot).collect();
         for (row, service) in services {
             let Some(policy) = row.spec.backup.clone().map(Arc::new) else { continue };
             let count = service.spec.replicas();
             let slots: BTreeSet<Slot> = match count {
-                Some(_) => numbers.iter().copied().chain([0]).map(Slot::Number).collect(),
+                Some(count) => {
+                    let mounts = policy.mounts(&row.spec.template.container.mounts);
+                    let with_homes = mounts.flat_map(|mount| numbers_with_homes(&homes, row, mount));
+                    numbers.range(..count).copied().chain(with_homes).chain([0]).map(Slot::Number).collect()
+                }
                 None => core.instances_of(&row.id).map(|instance| instance.slot.clone()).collect(),
             };
             for slot in slots {
@@ -182,6 +187,22 @@ fn locate(core: &Core, row: &ServiceRow, mount: &Mount, slot: &Slot) -> Option<L
         is_moving: home.moving_to.is_some(),
         volume,
     })
+}
+
+/// Returns the slots in which `mount` has a home. `homes` are sorted by volume, and each comes with
+/// the number by which names show its slot. Trying every slot of the mesh would take too long.
+fn numbers_with_homes(homes: &[(&service::VolumeHome, String)], row: &ServiceRow, mount: &Mount) -> Vec<u32> {
+    let last = Slot::Number(u32::MAX - 1);
+    let pattern = fill_for_slot(&mount.source, &row.spec, &row.id, &last).unwrap_or_default();
+    let parts = Vec::from_iter(pattern.split(&u32::MAX.to_string()));
+    let first = homes.partition_point(|(home, _)| home.volume.as_str() < parts[0]);
+    let alike =
+        homes[first..].iter().map_while(|(home, number)| Some((home, number, home.volume.strip_prefix(parts[0])?)));
+    let own = alike.filter(|(_, number, rest)| {
+        parts[1..].iter().try_fold(*rest, |rest, part| rest.strip_prefix(number.as_str())?.strip_prefix(part))
+            == Some("")
+    });
+    own.map(|(home, _, _)| home.slot).collect()
 }
 
 /// Returns true if the options of a volume name a network file system.
