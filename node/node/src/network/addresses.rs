@@ -107,9 +107,10 @@ pub(super) fn symptoms(core: &Core, addresses: &[FloatingAddress]) -> Vec<Sympto
     let symptom = |address: &FloatingAddress| {
         let cause = match &holders(core, address.ip).map(Node::name).collect::<Vec<_>>()[..] {
             [_] => return None,
-            [] if candidates(core, address).is_empty() => {
-                "no node is on its LAN and satisfies its constraints".to_owned()
-            }
+            [] if candidates(core, address).is_empty() => match address.parsed_constraints() {
+                Ok(_) => "no node is on its LAN and satisfies its constraints".to_owned(),
+                Err(error) => format!("remove and add it again, because a constraint is invalid: {error}"),
+            },
             [] => "no node holds it".to_owned(),
             names => format!("several nodes hold it: {}", names.join(", ")),
         };
@@ -164,5 +165,18 @@ impl Keeper {
     /// See [`floating::Keeper::stop`].
     pub(super) fn stop(&self, for_good: bool) {
         self.running().iter().for_each(|(keeper, _)| keeper.stop(for_good));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_invalid_stored_constraint_is_named_as_the_cause() {
+        let core = Core::new(scheduler::core::Config { me: NodeId::new("a"), seed: 1 }, 0);
+        let address = serde_json::json!({"ip": "192.0.2.1", "constraints": ["no operator"]});
+        let found = symptoms(&core, &[serde_json::from_value(address).unwrap()]);
+        assert!(matches!(&found[..], [Symptom::Holders { cause, .. }] if cause.contains("invalid")), "{found:?}");
     }
 }
