@@ -43,6 +43,8 @@ const RATIO_FREE_BYTES: u64 = 1 << 30;
 const RATIO_MAX: u64 = 200;
 /// Disk space that unpacking must leave free.
 const DISK_RESERVE_BYTES: u64 = 64 * 1024 * 1024;
+/// The bytes of a layer after which the free space is read again, because others write too.
+const RECHECK_BYTES: u64 = 1 << 20;
 
 /// The on-disk format of a layer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
@@ -546,6 +548,10 @@ impl Plain<'_> {
 impl Read for Plain<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let read = self.stream.read(buffer)?;
+        if (self.read + read as u64) / RECHECK_BYTES > self.read / RECHECK_BYTES {
+            let available = sys::free_bytes(self.store.path())?.saturating_sub(DISK_RESERVE_BYTES);
+            self.max = self.max.min(self.read.saturating_add(available));
+        }
         self.read += read as u64;
         if self.read > self.max {
             self.exceeded = Some(self.max);
@@ -623,6 +629,17 @@ mod tests {
         let layer = store.ensure_layer(&blob, &blob.digest, Form::Index, &crate::progress::Silent).unwrap();
         assert!(layout::same_file(&store.open_blob(&blob.digest).unwrap(), &layer.tar()));
         assert!(store.verify_blob(&blob.digest).unwrap());
+    }
+
+    #[test]
+    fn the_limit_of_a_layer_follows_the_free_space() {
+        let (_dir, store) = scratch();
+        let blob = store.put("x/y", &vec![0; 2 << 20]).unwrap();
+        let mut plain = store.plain_layer(&blob, &blob.digest, &crate::progress::Silent).unwrap();
+        // The disk had more space at the start.
+        plain.max = u64::MAX;
+        io::copy(&mut plain, &mut io::sink()).unwrap();
+        assert!(plain.max < u64::MAX);
     }
 
     #[test]
