@@ -94,8 +94,12 @@ impl Mirror {
 
     /// Returns the paths and summaries of the readable mirrors in `folder`.
     pub fn list(folder: &Path) -> Vec<(PathBuf, Summary)> {
+        Self::list_with_remains(folder).into_iter().filter(|(path, _)| path.extension().is_none()).collect()
+    }
+
+    /// Like [`Self::list`], and with the removed mirrors whose files still take space.
+    pub fn list_with_remains(folder: &Path) -> Vec<(PathBuf, Summary)> {
         let paths = fs::read_dir(folder).into_iter().flatten().flatten().map(|found| found.path());
-        let paths = paths.filter(|path| path.extension().is_none());
         paths.filter_map(|path| Self::inspect(&path).ok().map(|summary| (path, summary))).collect()
     }
 
@@ -120,7 +124,7 @@ impl Mirror {
             if is_abandoned && let Ok(Some(_lock)) = lock(&path, Duration::ZERO) {
                 // Remains keep their name, so this loop cannot meet them again after a failure.
                 let removed = match path.extension() {
-                    Some(_) => fs::remove_dir_all(&path).at("remove", &path),
+                    Some(_) => remove_remains(&path).at("remove", &path),
                     None => remove(&path),
                 };
                 result = result.and(removed);
@@ -230,7 +234,18 @@ fn lock(path: &Path, within: Duration) -> Result<Option<File>, Error> {
 
 /// Removes a locked mirror. The rename ensures that a crash leaves no mirror with missing files.
 fn remove(path: &Path) -> Result<(), Error> {
-    rename_aside(path).and_then(fs::remove_dir_all).at("remove", path)
+    rename_aside(path).and_then(|gone| remove_remains(&gone)).at("remove", path)
+}
+
+/// Deletes the folders first, because the listing tells whose files they hold.
+fn remove_remains(path: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(path)? {
+        let entry = entry?;
+        if entry.file_type()?.is_dir() {
+            fs::remove_dir_all(entry.path())?;
+        }
+    }
+    fs::remove_dir_all(path)
 }
 
 fn rename_aside(path: &Path) -> io::Result<PathBuf> {

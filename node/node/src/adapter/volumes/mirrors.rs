@@ -258,7 +258,7 @@ pub(crate) fn project_mirrors(volumes: &Volumes) -> Vec<(String, PathBuf)> {
         let id = labels.first()?.get(PROJECT_ID_LABEL)?;
         labels.iter().all(|own| own.get(PROJECT_ID_LABEL) == Some(id)).then(|| (id.clone(), path))
     };
-    Mirror::list(&volumes.mirrors()).into_iter().filter_map(owned).collect()
+    Mirror::list_with_remains(&volumes.mirrors()).into_iter().filter_map(owned).collect()
 }
 
 pub(super) fn discard(volumes: &Volumes, id: &MirrorId, keep_standby: bool) -> Result<(), Failure> {
@@ -333,11 +333,13 @@ mod tests {
         let aside = to.volumes().list().unwrap().into_iter().find(|volume| volume.name.starts_with("data.superseded-"));
         assert_eq!([read("data"), read(&aside.unwrap().name)], ["new", "namesake"]);
 
-        let about = serde_json::to_value(About { id: id.clone(), labels: Vec::new() }).unwrap();
+        let labels = vec![[(PROJECT_ID_LABEL.to_owned(), "shop".to_owned())].into(); 2];
+        let about = serde_json::to_value(About { id: id.clone(), labels }).unwrap();
         drop(Mirror::create(&path(&to.volumes(), &id), 2, about).unwrap());
         let folders = || std::fs::read_dir(to.volumes().mirrors()).unwrap().count();
         discard(&to.volumes(), &id, false).unwrap();
         assert_eq!((list(&to.volumes()).len(), folders()), (0, 1), "only the sweep deletes files");
+        assert_eq!(project_mirrors(&to.volumes()).len(), 1, "they count for their project until then");
         sweep(&to.volumes()).unwrap();
         assert_eq!(folders(), 0);
     }
