@@ -144,6 +144,12 @@ fn a_project_that_fills_the_disk_is_stopped_until_it_removes_the_data() {
     std::fs::write(&archive, [0_u8; 1024]).unwrap();
     let import = format!("volume import n1:test_more {}", archive.display());
     team.refused(&import, "nearly full");
+    let seeded = "--container-label shoal.project=prod --network none --mount type=volume,src=prod_seed,dst=/bin";
+    team.operator(&format!("service create -d --name prod_seeded {seeded} {IMAGE} true"));
+    eventually("the copy from the image stops at the reserve", PATIENCE, || {
+        team.operator("service ps --no-trunc prod_seeded").contains("nearly full").then_some(())
+    });
+    team.operator("service rm prod_seeded");
 
     let _ = team.developer("service rm test_db").ok();
     eventually("the volume is removed", PATIENCE, || {

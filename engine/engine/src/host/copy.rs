@@ -29,6 +29,8 @@ const REPLACE_MAX: usize = 8;
 /// From this number of files on, a copy syncs their whole file system. That is faster than a sync
 /// of each file, but also waits for the writes of other programs.
 const SYNCS_MAX: usize = 64;
+/// The most bytes of a file that are copied after one call of [`Admit`].
+const PART_BYTES_MAX: i64 = 16 << 20;
 /// The kernel's size limit for the value of an extended attribute, and for the list of names.
 const XATTR_BYTES_MAX: usize = 64 << 10;
 /// Flags that open a directory, but not a symlink to one.
@@ -40,10 +42,22 @@ pub(crate) type Owners<'a> = &'a (dyn Fn(u32, u32) -> (u32, u32) + Sync);
 /// The mapping that preserves owners.
 pub(crate) const SAME: Owners<'static> = &|user, group| (user, group);
 
+/// Fails if a copy may not write this many more bytes.
+pub(crate) type Admit<'a> = &'a dyn Fn(u64) -> io::Result<()>;
+
+/// The check that admits everything.
+pub(crate) const UNLIMITED: Admit<'static> = &|_| Ok(());
+
 /// Copies the content, owner, mode and attributes of one directory into another, empty one. With
 /// `is_durable`, the copied files survive a power failure.
-pub(crate) fn tree(from: BorrowedFd<'_>, to: BorrowedFd<'_>, owners: Owners<'_>, is_durable: bool) -> io::Result<()> {
-    let mut copier = Copier::new(to, owners, true, false)?;
+pub(crate) fn tree(
+    from: BorrowedFd<'_>,
+    to: BorrowedFd<'_>,
+    owners: Owners<'_>,
+    is_durable: bool,
+    admit: Admit<'_>,
+) -> io::Result<()> {
+    let mut copier = Copier { admit, ..Copier::new(to, owners, true, false)? };
     copier.directory(from, to, &mut Vec::new(), true)?;
     if is_durable && !copier.written.is_empty() { copier.sync() } else { Ok(()) }
 }
@@ -113,6 +127,7 @@ struct Copier<'a> {
     links: HashMap<(u64, u64), OsString>,
     root: OwnedFd,
     owners: Owners<'a>,
+    admit: Admit<'a>,
     attributes: bool,
     /// Replace existing files and merge into existing directories.
     merge: bool,
@@ -128,6 +143,7 @@ impl<'a> Copier<'a> {
             links: HashMap::new(),
             root: root.try_clone_to_owned()?,
             owners,
+            admit: UNLIMITED,
             attributes,
             merge,
             unpacked: None,
@@ -186,6 +202,7 @@ impl<'a> Copier<'a> {
             Err(Errno::ENOENT) if path.len() > 1 => return Ok(()),
             other => other?,
         };
+        (self.admit)(0)?;
         let kind = SFlag::from_bits_truncate(stat.st_mode) & SFlag::S_IFMT;
         if kind == SFlag::S_IFDIR {
             let is_implied = self.unpacked.is_some_and(|unpacked| {
@@ -286,7 +303,7 @@ impl<'a> Copier<'a> {
         let mut source =
             super::rootfs::open_if_regular(|flags| Ok(openat(from, name, flags | OFlag::O_NOFOLLOW, Mode::empty())?))?;
         let mut target = File::from(self.target(to, new)?);
-        self.bytes += content(&mut source, &mut target)?;
+        self.bytes += content(&mut source, &mut target, self.admit)?;
         self.finish(source.as_fd(), target.as_fd(), &fstat(source.as_fd())?)?;
         let written = self.written.entry(fstat(target.as_fd())?.st_dev).or_default();
         if written.len() < SYNCS_MAX {
@@ -372,7 +389,7 @@ impl<'a> Copier<'a> {
 }
 
 /// Copies a file's data, preserving holes, and returns the bytes copied.
-fn content(source: &mut File, target: &mut File) -> io::Result<u64> {
+fn content(source: &mut File, target: &mut File, admit: Admit<'_>) -> io::Result<u64> {
     let length = source.metadata()?.len();
     let mut copied = 0;
     let mut offset = 0;
@@ -396,13 +413,15 @@ fn content(source: &mut File, target: &mut File) -> io::Result<u64> {
             Err(Errno::EINVAL | Errno::EOPNOTSUPP) => break,
             Err(error) => return Err(error.into()),
         };
-        let end = lseek(&*source, start, Whence::SeekHole)?;
+        let end = lseek(&*source, start, Whence::SeekHole)?.min(start.saturating_add(PART_BYTES_MAX));
         lseek(&*source, start, Whence::SeekSet)?;
         lseek(&*target, start, Whence::SeekSet)?;
         let many = u64::try_from(end - start).unwrap_or(0);
+        admit(many)?;
         copied += io::copy(&mut io::Read::take(&mut *source, many), target)?;
         offset = end;
     }
+    admit(length.saturating_sub(copied))?;
     Ok(copied + io::copy(source, target)?)
 }
 
@@ -429,6 +448,22 @@ mod tests {
     use std::os::unix::fs::MetadataExt;
 
     #[test]
+    fn a_large_file_is_admitted_in_parts() {
+        let open = |name: &str| {
+            let path = std::env::temp_dir().join(format!("shoal-parts-{}-{name}", std::process::id()));
+            let file = File::create_new(&path).unwrap();
+            fs::remove_file(path).unwrap();
+            file
+        };
+        let [mut from, mut to] = ["from", "to"].map(open);
+        from.write_all(&vec![1; 17 << 20]).unwrap();
+        let calls = std::cell::Cell::new(0);
+        let admit = |_| if calls.replace(1) == 0 { Ok(()) } else { Err(io::Error::other("full")) };
+        content(&mut from, &mut to, &admit).unwrap_err();
+        assert_eq!(to.metadata().unwrap().len(), 16 << 20);
+    }
+
+    #[test]
     fn sparse_files_keep_their_holes_and_data() {
         let scratch = std::env::temp_dir().join(format!("shoal-sparse-{}", std::process::id()));
         fs::create_dir(&scratch).unwrap();
@@ -451,7 +486,7 @@ mod tests {
             }
             from.set_len(length).unwrap();
             from.rewind().unwrap();
-            content(&mut from, &mut to).unwrap();
+            content(&mut from, &mut to, UNLIMITED).unwrap();
             let meta = to.metadata().unwrap();
             assert_eq!(meta.len(), length, "{name}");
             assert!(meta.blocks() * 512 < 1 << 20, "{name}: {} blocks", meta.blocks());

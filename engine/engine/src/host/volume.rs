@@ -50,6 +50,8 @@ pub struct Volumes {
     /// The directory for the move markers that a full or read-only data disk cannot store.
     markers: PathBuf,
     identities: PathBuf,
+    /// See [`Volumes::keeping_reserve`].
+    keeps_reserve: bool,
 }
 
 impl Volumes {
@@ -60,7 +62,14 @@ impl Volumes {
             containers: roots.data.join("containers"),
             markers: roots.run.join("leaving-volumes"),
             identities: roots.data.join("volume-identities"),
+            keeps_reserve: false,
         }
+    }
+
+    /// Sets whether [`Self::populate`] copies for a project, and so leaves the disk's reserve.
+    #[must_use]
+    pub fn keeping_reserve(self, keeps_reserve: bool) -> Self {
+        Self { keeps_reserve, ..self }
     }
 
     /// Creates a volume, or returns the existing one with that name. An empty name creates an
@@ -367,7 +376,8 @@ impl Volumes {
         let owners = move |user: u32, group: u32| (user.saturating_sub(first), group.saturating_sub(first));
         // Files that a power failure empties would stay, because a volume is filled only once.
         let is_durable = !self.is_one_off(volume);
-        let fill = |place: &Path| copy::tree(from.as_fd(), File::open(place)?.as_fd(), &owners, is_durable);
+        let admit = |length: u64| if own && self.keeps_reserve { check_project_reserve(&to, length) } else { Ok(()) };
+        let fill = |place: &Path| copy::tree(from.as_fd(), File::open(place)?.as_fd(), &owners, is_durable, &admit);
         if own {
             let filled = fs::create_dir(&draft).and_then(|()| fill(&draft));
             filled.inspect_err(|_| drop(remove_tree(&draft))).step(step)?;
@@ -516,7 +526,7 @@ fn move_in(whole: &Path, to: &Path) -> io::Result<()> {
         }
     }
     clear_tree(whole)?;
-    copy::tree(File::open(whole)?.as_fd(), File::open(to)?.as_fd(), copy::SAME, false)?;
+    copy::tree(File::open(whole)?.as_fd(), File::open(to)?.as_fd(), copy::SAME, false, copy::UNLIMITED)?;
     fs::remove_dir(whole)
 }
 

@@ -205,7 +205,9 @@ impl Engine {
         volume: &volume::Volume,
     ) -> Result<(), EngineError> {
         if !mount.no_copy && !container.data.join(FILLED).exists() {
-            self.volumes().populate(volume, rootfs, Path::new(&mount.target), self.mapped_from(container))?;
+            let is_confined = container::overlay::confined_to(&container.record.config).is_some();
+            let volumes = self.volumes().keeping_reserve(is_confined);
+            volumes.populate(volume, rootfs, Path::new(&mount.target), self.mapped_from(container))?;
         }
         Ok(())
     }
