@@ -19,9 +19,14 @@ use std::collections::HashMap;
 use std::io;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
-/// Maximum number of members that a worker asks whether an image is in the registry.
-const ASKED_MAX: usize = 3;
+/// The number of members that a worker asks even if that takes longer than [`ASK_FOR`].
+const ASKED_MIN: usize = 3;
+/// The time for which a worker keeps asking. A member refuses until it knows the assignment.
+const ASK_FOR: Duration = Duration::from_secs(5);
+/// The pause after all members have refused.
+const ASK_AGAIN: Duration = Duration::from_millis(250);
 
 /// The reader of one image's blobs.
 struct Source {
@@ -127,11 +132,42 @@ impl MeshRegistry {
 
     /// Sends `read` to a member, because a worker has no rows of the registry.
     async fn ask_a_member<T: DeserializeOwned>(&self, read: Read) -> Option<T> {
-        for member in self.live_members().await.ok()?.into_iter().take(ASKED_MAX) {
-            if let Ok(found) = self.ask(member, READS, &read).await {
-                return Some(found);
-            }
+        first_answer(&self.live_members().await.ok()?, |member| self.ask(member, READS, &read)).await
+    }
+}
+
+/// Asks the members in turn until one answers, or [`ASK_FOR`] has passed.
+async fn first_answer<M: Copy + Sync, T, F>(members: &[M], ask: impl Fn(M) -> F) -> Option<T>
+where
+    F: Future<Output = io::Result<T>>,
+{
+    let start = Instant::now();
+    let mut asked = 0;
+    while !members.is_empty() && (asked < ASKED_MIN.min(members.len()) || start.elapsed() < ASK_FOR) {
+        if let Ok(answer) = ask(members[asked % members.len()]).await {
+            return Some(answer);
         }
-        None
+        asked += 1;
+        if asked.is_multiple_of(members.len()) {
+            tokio::time::sleep(ASK_AGAIN).await;
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_worker_asks_until_a_member_knows_its_assignment() {
+        let rounds = std::cell::Cell::new(0);
+        let ask = |member: u8| {
+            rounds.set(rounds.get() + u8::from(member == 1));
+            let knows = member == 4 && rounds.get() == 2;
+            std::future::ready(if knows { Ok(member) } else { Err(io::Error::other("denied")) })
+        };
+        assert_eq!(first_answer(&[1, 2, 3, 4], ask).await, Some(4));
+        assert_eq!(first_answer(&[], ask).await, None);
     }
 }
