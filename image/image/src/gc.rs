@@ -16,7 +16,7 @@ use crate::store::{ImageRecord, Store, StoreError, built, layers, layout, lease,
 use mark::{Known, add_pushed, mark, walk};
 use oci::digest::Algorithm;
 use oci::{Descriptor, Digest};
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
@@ -189,15 +189,8 @@ impl Store {
     /// `used` and the built-in registry do not need. Both include blobs, unpacked layers and
     /// compressed copies.
     pub fn images_usage(&self, used: &[&ImageRecord]) -> Result<(u64, u64), StoreError> {
-        let mut needed = HashSet::new();
         let mut known = Known::default();
-        for image in used {
-            let diff_ids = known.diff_ids(self, &image.id)?;
-            needed.extend(oci::config::chain_ids(&diff_ids));
-            needed.extend(diff_ids);
-            let documents = [&image.target, &image.manifest, &image.config];
-            needed.extend(image.layers.iter().chain(documents).map(|blob| blob.digest));
-        }
+        let mut needed = parts(self, &mut known, used)?;
         add_pushed(self, &mut known, &mut needed)?;
         add_derived(self, Options::default(), &mut needed)?;
         let mut paths = content_paths(self)?;
@@ -209,6 +202,31 @@ impl Store {
         let idle = measure(self.reachable()?);
         Ok((used + idle, idle))
     }
+
+    /// Returns the bytes and inodes of the blobs and unpacked layers of the images `targets`.
+    pub(crate) fn space_of(&self, targets: &BTreeSet<Digest>) -> Result<[u64; 2], StoreError> {
+        let images = self.images()?;
+        let own: Vec<&ImageRecord> = images.iter().filter(|image| targets.contains(&image.target.digest)).collect();
+        let needed = parts(self, &mut Known::default(), &own)?;
+        let paths = content_paths(self)?;
+        let mut budget = u64::MAX;
+        let paths = needed.iter().filter_map(|digest| paths.get(digest)).flatten();
+        let spaces = paths.map(|path| usage::bytes_and_inodes(path, &mut budget));
+        Ok(spaces.fold([0, 0], |sum, own| [sum[0] + own[0], sum[1] + own[1]]))
+    }
+}
+
+/// Returns the digests of the blobs and layers of `images`.
+fn parts(store: &Store, known: &mut Known, images: &[&ImageRecord]) -> Result<HashSet<Digest>, StoreError> {
+    let mut needed = HashSet::new();
+    for image in images {
+        let diff_ids = known.diff_ids(store, &image.id)?;
+        needed.extend(oci::config::chain_ids(&diff_ids));
+        needed.extend(diff_ids);
+        let documents = [&image.target, &image.manifest, &image.config];
+        needed.extend(image.layers.iter().chain(documents).map(|blob| blob.digest));
+    }
+    Ok(needed)
 }
 
 /// Returns the blob and the layer directories of each digest.

@@ -71,6 +71,8 @@ pub struct Store {
     used: Arc<[Digest]>,
     /// See [`Store::keeping_reserve`].
     keeps_reserve: bool,
+    /// See [`Store::within_share`].
+    share: Option<Arc<reserve::Share>>,
 }
 
 #[derive(Debug)]
@@ -127,6 +129,7 @@ impl Store {
             lease: Arc::default(),
             used: Arc::default(),
             keeps_reserve: false,
+            share: None,
         })
     }
 

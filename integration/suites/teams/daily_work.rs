@@ -1,6 +1,6 @@
 //! A developer works from another machine without an operator, and only in the own project.
 
-use crate::mesh::rig::{IMAGE, Mesh, PATIENCE, archive};
+use crate::mesh::rig::{IMAGE, Mesh, PATIENCE, archive, noise};
 use crate::page::client::Client;
 use integration::{Cmd, Host, eventually};
 
@@ -160,6 +160,58 @@ fn a_project_that_fills_the_disk_is_stopped_until_it_removes_the_data() {
     create("test");
     started("test");
     assert_eq!(running("prod"), innocent);
+}
+
+#[test]
+fn the_images_of_a_project_leave_space_to_others_and_a_last_copy_stays() {
+    let team = Team::on(Mesh::of(vec![(Host::new("node").with_disk(1024), API)]));
+    let node = &team.mesh.nodes[0];
+    team.operator(&format!("registry enable --plain-http {}", node.address));
+    let name = |repository: &str| format!("{}/{repository}:1", node.address);
+    let token = team.operator("robot create prod/push --role developer");
+    for repository in ["test/last", "test/spare", "test/large", "prod/app"] {
+        let folder = integration::Scratch::new("image");
+        let file = noise(folder.path(), IMAGE, if repository == "test/large" { 24 } else { 4 });
+        let login =
+            if repository == "prod/app" { format!("prod/push:{token}") } else { format!("test/ci:{}", team.token) };
+        let push = format!("image copy -q --tls-verify=false --dest-creds {login}");
+        let sides = [format!("oci-archive:{}", file.display()), format!("docker://{}", name(repository))];
+        eventually("the registry takes the image", PATIENCE, || {
+            let copy = team.mesh.client.shoal(push.split(' ')).args(&sides).deadline(PATIENCE);
+            copy.env("no_proxy", "*").env("NO_PROXY", "*").run().status.success().then_some(())
+        });
+    }
+    let deploy = |repository: &str, expected: &str| {
+        let service = repository.replace('/', "_");
+        let flags =
+            format!("--container-label shoal.project={} --network none --stop-grace-period 0s", &repository[..4]);
+        team.operator(&format!("service create -d --name {service} {flags} {} sleep 600", name(repository)));
+        let line = if expected == "Up" { "ps --filter name=" } else { "service ps --no-trunc " };
+        eventually(&format!("{service} shows: {expected}"), PATIENCE, || {
+            team.operator(&format!("{line}{service}")).contains(expected).then_some(())
+        });
+    };
+    let has = |repository: &str| team.operator("images").contains(repository);
+    deploy("test/last", "Up");
+    deploy("test/spare", "Up");
+    team.operator("service rm test_last test_spare");
+    eventually("nothing uses the images", PATIENCE, || {
+        let needed = std::fs::read_to_string(node.host.disk().path().join("service-images")).ok()?;
+        (needed.is_empty() && team.operator("ps -aq").is_empty()).then_some(())
+    });
+    team.operator("registry rm --all --force test/last");
+
+    // The large image fits into the 40 MiB above the reserve, but not into half of them.
+    node.host.disk().flush();
+    let blocks = |format: &str| {
+        Cmd::new("stat").args(["-f", "-c", format]).arg(node.host.disk().path()).ok().trim().parse::<u64>().unwrap()
+    };
+    let length = (blocks("%a") - blocks("%b") / 10) * 4096 - (40 << 20);
+    let _ = Cmd::new("fallocate").arg(format!("--length={length}")).arg(node.host.disk().path().join("filler")).ok();
+    deploy("test/large", "exceed their share");
+    assert_eq!([has("test/last"), has("test/spare")], [true, false]);
+    team.operator("service rm test_large");
+    deploy("prod/app", "Up");
 }
 
 impl Team {

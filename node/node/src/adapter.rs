@@ -270,12 +270,7 @@ impl Containers for Host {
                 .map_err(|refusal| HostError::NotConfined { refusal })?;
         }
         self.cgroups.prepare(&instance.service.spec, policy);
-        let refusals = image::store::reserve::refusals();
         let started = self.engine.start(&id);
-        if started.is_err() {
-            // The next replica then has space to unpack its image.
-            self.evict_images(refusals);
-        }
         self.former_ports.recheck();
         started.map_err(|error| StartError { kind: kind_of_start(&error), cause: without_holder(error) })?;
         // Ignore a failure to open the ports, because the next update of the forwarding rules opens

@@ -1,11 +1,14 @@
-//! Keeps the images of projects out of the last bytes and inodes of a disk. A node charges images
-//! to no project, so it would stop other projects for the lack of space.
+//! Keeps the images of projects out of the last bytes and inodes of a disk, for whose lack a node
+//! would stop other projects. One project's images get half of what everything else leaves.
 
 use super::{Store, StoreError};
+use oci::Digest;
 use rustix::fs::StatVfs;
+use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 /// The reserve is a tenth of a disk, up to this size. Half of it lasts a fast writer for seconds.
 const BYTES_MAX: u64 = 8 << 30;
@@ -13,6 +16,15 @@ const BYTES_MAX: u64 = 8 << 30;
 const INODES_MAX: u64 = 1 << 19;
 
 static REFUSALS: AtomicU64 = AtomicU64::new(0);
+
+/// The share of one project in one operation.
+#[derive(Debug)]
+pub(super) struct Share {
+    /// The manifests and indexes of the images that count for the project.
+    targets: BTreeSet<Digest>,
+    /// The result of [`floor`] before the first write.
+    floor: OnceLock<[u64; 2]>,
+}
 
 /// Returns the reserved bytes and inodes of a disk.
 pub fn of(disk: &StatVfs) -> [u64; 2] {
@@ -35,7 +47,7 @@ pub fn check(path: &Path, length: u64) -> io::Result<()> {
 
 /// Fails if `length` more bytes would take the reserve of `disk`.
 pub fn check_disk(disk: &StatVfs, length: u64) -> io::Result<()> {
-    if fits(disk, length) {
+    if fits(disk, of(disk), length) {
         return Ok(());
     }
     count_refusal();
@@ -44,8 +56,17 @@ pub fn check_disk(disk: &StatVfs, length: u64) -> io::Result<()> {
     Err(io::Error::new(io::ErrorKind::StorageFull, message))
 }
 
-fn fits(disk: &StatVfs, length: u64) -> bool {
+/// Returns the free bytes and inodes at which images that now take `held` would take as much as is
+/// left above the reserve.
+fn floor(disk: &StatVfs, held: [u64; 2]) -> [u64; 2] {
     let [bytes, inodes] = of(disk);
+    let half = |reserve: u64, free: u64, held: u64| reserve.saturating_add(free.saturating_sub(reserve).midpoint(held));
+    // btrfs reports no inodes.
+    let inodes = if disk.f_files == 0 { 0 } else { half(inodes, disk.f_favail, held[1]) };
+    [half(bytes, disk.f_bavail.saturating_mul(disk.f_frsize), held[0]), inodes]
+}
+
+fn fits(disk: &StatVfs, [bytes, inodes]: [u64; 2], length: u64) -> bool {
     let free = disk.f_bavail.saturating_mul(disk.f_frsize);
     // Some FUSE file systems report no size.
     disk.f_blocks == 0 || (free >= bytes.saturating_add(length) && disk.f_favail >= inodes)
@@ -58,10 +79,36 @@ impl Store {
         Self { keeps_reserve, ..self }
     }
 
+    /// Returns a handle that keeps the reserve, and writes only while the images `targets` and its
+    /// own data take less than is left above the reserve.
+    #[must_use]
+    pub fn within_share(self, targets: BTreeSet<Digest>) -> Self {
+        Self { keeps_reserve: true, share: Some(Arc::new(Share { targets, floor: OnceLock::new() })), ..self }
+    }
+
     /// Fails if this handle may not write `length` more bytes.
-    pub(super) fn check_reserve(&self, length: u64) -> Result<(), StoreError> {
+    pub fn check_reserve(&self, length: u64) -> Result<(), StoreError> {
+        if !self.keeps_reserve {
+            return Ok(());
+        }
         let failed = |source| StoreError::Io { step: "write to", path: self.path().to_owned(), source };
-        if self.keeps_reserve { check(self.path(), length).map_err(failed) } else { Ok(()) }
+        let disk = rustix::fs::statvfs(self.path()).map_err(|errno| failed(errno.into()))?;
+        check_disk(&disk, length).map_err(failed)?;
+        let Some(share) = &self.share else { return Ok(()) };
+        let limit = match share.floor.get() {
+            Some(limit) => *limit,
+            None => {
+                let held = self.space_of(&share.targets)?;
+                *share.floor.get_or_init(|| floor(&disk, held))
+            }
+        };
+        if fits(&disk, limit, length) {
+            return Ok(());
+        }
+        count_refusal();
+        let message = "the project's images would exceed their share of this node's disk; \
+                       remove services, or ask an operator to prune images or free space";
+        Err(failed(io::Error::new(io::ErrorKind::StorageFull, message)))
     }
 }
 
@@ -73,10 +120,22 @@ mod tests {
     fn a_write_leaves_a_tenth_of_the_bytes_and_inodes() {
         let mut disk = rustix::fs::statvfs("/").unwrap();
         [disk.f_frsize, disk.f_blocks, disk.f_bavail, disk.f_files, disk.f_favail] = [1, 1000, 150, 100, 10];
-        assert!(fits(&disk, 50));
-        assert!(!fits(&disk, 51));
+        assert!(fits(&disk, of(&disk), 50));
+        assert!(!fits(&disk, of(&disk), 51));
         disk.f_favail = 9;
-        assert!(!fits(&disk, 0));
+        assert!(!fits(&disk, of(&disk), 0));
+    }
+
+    #[test]
+    fn the_images_of_a_project_get_half_of_what_the_rest_leaves() {
+        let mut disk = rustix::fs::statvfs("/").unwrap();
+        [disk.f_frsize, disk.f_blocks, disk.f_bavail, disk.f_files, disk.f_favail] = [1, 1000, 700, 100, 50];
+        let admits = |disk: &StatVfs, held, length| fits(disk, floor(disk, held), length);
+        assert!(admits(&disk, [0, 0], 300) && !admits(&disk, [0, 0], 301));
+        assert!(admits(&disk, [400, 40], 100) && !admits(&disk, [400, 40], 101));
+        assert!(!admits(&disk, [0, 42], 0));
+        [disk.f_files, disk.f_favail] = [0, 0];
+        assert!(admits(&disk, [0, 42], 0));
     }
 
     #[test]

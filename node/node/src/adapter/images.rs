@@ -14,12 +14,11 @@ use image::mirror::{MirrorOptions, Outcome, Outcomes, Rules};
 use image::pull::{PullError, PullOptions};
 use image::remote::Limits;
 use image::remote::config::Replica;
-use image::store::reserve;
 use kernel::sync::locked;
 use oci::{Descriptor, Digest};
 use scheduler::mirror::{FAILED_MAX, Policy, Report, chain};
 use service::FailureKind;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
@@ -102,38 +101,23 @@ fn block_on_unless<T>(unwanted: &(dyn Fn() -> bool + Sync), transfer: impl Futur
 }
 
 impl Host {
-    /// Removes the unused images of projects if [`reserve::refusals`] has grown beyond `refusals`.
-    /// Returns true if that has freed space.
-    pub(super) fn evict_images(&self, refusals: u64) -> bool {
-        if reserve::refusals() == refusals {
-            return false;
-        }
-        let freed = HostImages::open(&self.roots).and_then(|images| images.evict());
-        freed
-            .inspect_err(|error| tracing::warn!("failed to remove unused images: {error}"))
-            .is_ok_and(|bytes| bytes > 0)
-    }
-
-    /// Runs the `transfer` of an image. A project's image stays out of the disk's reserve. It can
-    /// be evicted only if it is new here and `has_registry`, because a peer's may be the last copy.
+    /// Runs the `transfer` of an image, within the share of `project` if there is one.
     fn store_image<E: From<HostError>>(
         &self,
         reference: &oci::Reference,
-        is_trusted: bool,
-        has_registry: bool,
-        transfer: impl Fn(&Store) -> Result<Descriptor, E>,
+        project: Option<&str>,
+        transfer: impl FnOnce(&Store) -> Result<Descriptor, E>,
     ) -> Result<(), E> {
         let images = HostImages::open(&self.roots).map_err(HostError::of)?;
         let earlier = images.store.layout().index().map_err(HostError::of)?;
-        let attempt = || {
-            let refusals = reserve::refusals();
-            let outcome = transfer(&images.store.leased().keeping_reserve(!is_trusted));
-            (outcome.is_err() && self.evict_images(refusals), outcome)
-        };
-        let (has_freed, first) = attempt();
-        let target = if has_freed { attempt().1? } else { first? };
-        if !is_trusted && has_registry && earlier.manifests.iter().all(|entry| entry.digest != target.digest) {
-            images.allow_eviction(reference, &target.digest).map_err(HostError::of)?;
+        let store = project.map_or_else(|| Ok(images.store.leased()), |project| images.store_for(project));
+        let target = transfer(&store.map_err(HostError::of)?)?;
+        if let Some(project) = project {
+            let is_new = earlier.manifests.iter().all(|entry| entry.digest != target.digest);
+            images.charge(project, reference, &target.digest, is_new).map_err(HostError::of)?;
+            if is_new {
+                images.keep_within_share(project, reference, &target.digest).map_err(HostError::of)?;
+            }
         }
         tag_too(&images.store, reference, &target).map_err(E::from)
     }
@@ -144,7 +128,7 @@ impl Host {
         image: &str,
         target: &str,
         read: ReadPart<'_>,
-        is_trusted: bool,
+        project: Option<&str>,
         is_checked: bool,
     ) -> Result<(), HostError> {
         let reference: oci::Reference = image.parse().map_err(HostError::of)?;
@@ -156,7 +140,7 @@ impl Host {
             // so refuse the transfer; the image must come from its registry.
             return Err(HostError::Unsigned { image: image.to_owned() });
         }
-        self.store_image(&reference, is_trusted, !is_checked, |store| {
+        self.store_image(&reference, project, |store| {
             match is_checked {
                 true => block_on(image::peers::fetch(store, &reference, &target, read))??,
                 false => block_on(image::peers::fetch_untrusted(store, &reference, &target, read))??,
@@ -238,10 +222,10 @@ impl Images for Host {
         in_time.map_err(HostError::of)?.map(|manifest| *manifest.digest()).map_err(HostError::of)
     }
 
-    fn pull(&self, image: &str, is_trusted: bool, unwanted: &(dyn Fn() -> bool + Sync)) -> Result<(), StartError> {
+    fn pull(&self, image: &str, project: Option<&str>, unwanted: &(dyn Fn() -> bool + Sync)) -> Result<(), StartError> {
         let reference: oci::Reference = image.parse().map_err(HostError::of)?;
-        self.store_image(&reference, is_trusted, true, |store| {
-            let pull = async |options: &PullOptions| match is_trusted {
+        self.store_image(&reference, project, |store| {
+            let pull = async |options: &PullOptions| match project.is_none() {
                 true => image::pull::pull(store, &reference, options, &image::progress::Silent).await,
                 false => image::pull::pull_untrusted(store, &reference, options).await,
             };
@@ -269,6 +253,14 @@ impl Images for Host {
         ::engine::host::images::protect(self.engine.roots(), images).map_err(HostError::of)
     }
 
+    fn evictable_images(&self) -> Result<BTreeMap<String, BTreeSet<String>>, HostError> {
+        HostImages::open(&self.roots).and_then(|images| images.evictable()).map_err(HostError::of)
+    }
+
+    fn evict_images(&self, confirmed: &BTreeSet<String>) -> Result<(), HostError> {
+        HostImages::open(&self.roots).and_then(|images| images.evict(confirmed)).map_err(HostError::of)
+    }
+
     fn blob(&self, digest: &str, offset: u64, bytes: u64) -> Result<Vec<u8>, HostError> {
         let digest: Digest = digest.parse().map_err(HostError::of)?;
         let file = self.engine.images().map_err(HostError::of)?.open_blob(&digest).map_err(HostError::of)?;
@@ -279,12 +271,18 @@ impl Images for Host {
         Ok(part)
     }
 
-    fn fetch(&self, image: &str, target: &str, read: ReadPart<'_>, is_trusted: bool) -> Result<(), HostError> {
-        self.fetch_as(image, target, read, is_trusted, is_trusted)
+    fn fetch(&self, image: &str, target: &str, read: ReadPart<'_>, project: Option<&str>) -> Result<(), HostError> {
+        self.fetch_as(image, target, read, project, project.is_none())
     }
 
-    fn fetch_checked(&self, image: &str, target: &str, read: ReadPart<'_>, is_trusted: bool) -> Result<(), HostError> {
-        self.fetch_as(image, target, read, is_trusted, true)
+    fn fetch_checked(
+        &self,
+        image: &str,
+        target: &str,
+        read: ReadPart<'_>,
+        project: Option<&str>,
+    ) -> Result<(), HostError> {
+        self.fetch_as(image, target, read, project, true)
     }
 
     fn use_mirrors(&self, site: &str, policies: &[Policy]) {
@@ -331,7 +329,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let roots = Roots::below(folder.path());
         let images = HostImages::open(&roots).unwrap();
-        let names = ["unused", "service", "operator", "tagged"].map(|word| {
+        let names = ["unused", "service", "operator", "tagged", "last"].map(|word| {
             let store = images.store.leased();
             let layer = store.put(media::OCI_LAYER, word.as_bytes()).unwrap();
             let rootfs = serde_json::json!({"type": "layers", "diff_ids": [layer.digest]});
@@ -342,7 +340,7 @@ mod tests {
             let name: oci::Reference = format!("r.example/{word}:1").parse().unwrap();
             store.tag_copy(&name, &target).unwrap();
             if word != "operator" {
-                images.allow_eviction(&name, &target.digest).unwrap();
+                images.charge("shop", &name, &target.digest, true).unwrap();
             }
             if word == "tagged" {
                 store.tag_copy(&"r.example/tagged:keep".parse().unwrap(), &target).unwrap();
@@ -350,8 +348,11 @@ mod tests {
             name
         });
         ::engine::host::images::protect(&roots, &BTreeSet::from([names[1].to_string()])).unwrap();
-        assert!(images.evict().unwrap() > 0);
-        assert_eq!(names.map(|name| images.store.image(&name).unwrap().is_some()), [false, true, true, true]);
+        let mut confirmed = images.evictable().unwrap().remove("shop").unwrap();
+        assert_eq!(confirmed.len(), 2);
+        confirmed.retain(|source| !source.starts_with("r.example/last@"));
+        images.evict(&confirmed).unwrap();
+        assert_eq!(names.map(|name| images.store.image(&name).unwrap().is_some()), [false, true, true, true, true]);
     }
 
     #[test]
@@ -385,7 +386,7 @@ mod tests {
             let read = |_: Digest, _: Range<u64>| -> BoxFuture<'_, Result<Vec<u8>, HostError>> {
                 Box::pin(async { Err(HostError::Unwanted) })
             };
-            tokio::task::block_in_place(|| host.fetch("r.example/a:1", &target, &read, true)).unwrap_err()
+            tokio::task::block_in_place(|| host.fetch("r.example/a:1", &target, &read, None)).unwrap_err()
         };
         let host = open(r#"{"default":[{"type":"reject"}]}"#).unwrap();
         assert!(matches!(fetch(host), HostError::Unsigned { .. }));

@@ -92,7 +92,7 @@ impl Images for Idle {
     fn resolve_public(&self, _: &str) -> Result<Digest, HostError> {
         cannot()
     }
-    fn pull(&self, _: &str, _: bool, _: &(dyn Fn() -> bool + Sync)) -> Result<(), StartError> {
+    fn pull(&self, _: &str, _: Option<&str>, _: &(dyn Fn() -> bool + Sync)) -> Result<(), StartError> {
         Ok(())
     }
     fn holds(&self, _: &str) -> Option<String> {
@@ -104,7 +104,7 @@ impl Images for Idle {
     fn blob(&self, _: &str, _: u64, _: u64) -> Result<Vec<u8>, HostError> {
         cannot()
     }
-    fn fetch(&self, _: &str, _: &str, _: ReadPart<'_>, _: bool) -> Result<(), HostError> {
+    fn fetch(&self, _: &str, _: &str, _: ReadPart<'_>, _: Option<&str>) -> Result<(), HostError> {
         cannot()
     }
     /// Simulates a mirror job that never finishes: blocks until the job is cancelled.

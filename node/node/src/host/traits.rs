@@ -80,9 +80,10 @@ pub trait Images: Send + Sync + 'static {
     }
     /// Returns the digest of the manifest that the image's registry serves without credentials.
     fn resolve_public(&self, image: &str) -> Result<Digest, HostError>;
-    /// Fetches an image from its registry. Unless it `is_trusted`, it must not get the content of
-    /// other images by naming their digests. `unwanted` is polled, and cancels the pull.
-    fn pull(&self, image: &str, is_trusted: bool, unwanted: &(dyn Fn() -> bool + Sync)) -> Result<(), StartError>;
+    /// Fetches an image from its registry. The image of a `project` counts for its share of the
+    /// disk, and must not get the content of other images by naming their digests. `unwanted` is
+    /// polled, and cancels the pull.
+    fn pull(&self, image: &str, project: Option<&str>, unwanted: &(dyn Fn() -> bool + Sync)) -> Result<(), StartError>;
     /// Returns the OCI descriptor of a locally stored image as JSON, or `None` if this host does
     /// not have the image.
     fn holds(&self, image: &str) -> Option<String>;
@@ -92,15 +93,29 @@ pub trait Images: Send + Sync + 'static {
     }
     /// Replaces the list of the images that `image prune` keeps.
     fn protect_images(&self, images: &BTreeSet<String>) -> Result<(), HostError>;
+    /// Returns the unused images of each project, as `REPOSITORY@DIGEST`.
+    fn evictable_images(&self) -> Result<BTreeMap<String, BTreeSet<String>>, HostError> {
+        Ok(BTreeMap::new())
+    }
+    /// Removes the data of failed transfers, and the given [`Self::evictable_images`].
+    fn evict_images(&self, _confirmed: &BTreeSet<String>) -> Result<(), HostError> {
+        Ok(())
+    }
     /// Returns a part of a blob, at most `bytes` long.
     fn blob(&self, digest: &str, offset: u64, bytes: u64) -> Result<Vec<u8>, HostError>;
     /// Downloads an image from peers, verifies it and stores it under the name `image`. `target` is
     /// the image's OCI descriptor as JSON, and `read` fetches blob data. Data received before a
-    /// failure is kept for the next attempt. `is_trusted` is as in [`Self::pull`].
-    fn fetch(&self, image: &str, target: &str, read: ReadPart<'_>, is_trusted: bool) -> Result<(), HostError>;
+    /// failure is kept for the next attempt. `project` is as in [`Self::pull`].
+    fn fetch(&self, image: &str, target: &str, read: ReadPart<'_>, project: Option<&str>) -> Result<(), HostError>;
     /// Like [`Self::fetch`], from peers that have checked the image.
-    fn fetch_checked(&self, image: &str, target: &str, read: ReadPart<'_>, is_trusted: bool) -> Result<(), HostError> {
-        self.fetch(image, target, read, is_trusted)
+    fn fetch_checked(
+        &self,
+        image: &str,
+        target: &str,
+        read: ReadPart<'_>,
+        project: Option<&str>,
+    ) -> Result<(), HostError> {
+        self.fetch(image, target, read, project)
     }
     /// Copies the images that a mirror policy selects from one repository to another. `unwanted` is
     /// polled during the copy and cancels it by returning true. Blobs copied by an earlier attempt

@@ -324,9 +324,10 @@ pub(crate) async fn fetch(
     images: &Arc<dyn Images>,
     image: &str,
     reach: Reach,
-    is_trusted: bool,
+    project: Option<&str>,
 ) -> Result<(), FetchError> {
-    let (target, peers) = locate(mesh, image, reach, is_trusted).await?;
+    let (target, peers) = locate(mesh, image, reach, project.is_none()).await?;
+    let project = project.map(str::to_owned);
     debug!(image, holders = peers.len(), "fetching the image from other nodes");
     let holders = Holders::new(mesh, PROTOCOL, peers);
     let images = Arc::clone(images);
@@ -337,7 +338,7 @@ pub(crate) async fn fetch(
             Box::pin(async move { Ok(part.await?) })
         };
         // The peers have checked the image before they gave it this name.
-        images.fetch_checked(&image, &target, &read, is_trusted)
+        images.fetch_checked(&image, &target, &read, project.as_deref())
     });
     Ok(fetched.await?)
 }

@@ -39,6 +39,8 @@ const OPERATIONS_RESERVED: usize = 1;
 const PULLS_MAX: usize = 10;
 /// The part of [`PULLS_MAX`] that projects cannot use.
 const PULLS_RESERVED: usize = 2;
+/// The owner of an image whose service is not known yet. No project has this name.
+const UNKNOWN_PROJECT: &str = "-";
 /// Maximum number of containers being stopped at once. The limit is high, because each stop only
 /// occupies a thread that waits for the container to exit.
 const STOPS_MAX: usize = 128;
@@ -538,8 +540,13 @@ impl Worker {
         self.send(id, Observed::Starting).await;
         let engine = Arc::clone(&self.engine);
         let config = Arc::clone(&request);
+        let refusals = image::store::reserve::refusals();
         let started = blocking(move || engine.start(&config, &files, &policy)).await;
         drop(permit);
+        if started.is_err() {
+            // The next replica then has space to unpack its image.
+            self.evict_images(refusals).await;
+        }
         match started {
             // The container has started. The scheduler learns its state only from listings of the
             // engine's containers, so record the container and read it right away.
@@ -623,15 +630,19 @@ impl Worker {
     /// Gets an image from the first that has it: the peers at this site, this site's copy of its
     /// registry (which falls back to the registry), all peers, its registry.
     /// Setting `unwanted` cancels a pull from a registry outside the mesh.
-    async fn obtain(&self, image: &str, unwanted: &Arc<AtomicBool>) -> Result<(), ImageError> {
+    async fn obtain(&self, image: &str, party: &Party, unwanted: &Arc<AtomicBool>) -> Result<(), ImageError> {
         let images: Arc<dyn Images> = self.engine();
         let is_trusted = crate::images::is_trusted(&self.handle, image).await;
+        let project = (!is_trusted).then_some(match party {
+            Party::Project(name) => name.as_str(),
+            Party::Operators | Party::Readers | Party::Unknown => UNKNOWN_PROJECT,
+        });
         // Under a policy that requires signatures, the image takes the route like any other.
-        match self.registry.pull(&images, image, is_trusted).await {
+        match self.registry.pull(&images, image, project).await {
             None | Some(Err(HostError::Unsigned { .. })) => {}
             Some(Ok(())) => return Ok(()),
             Some(Err(cause)) => {
-                let fetched = blobs::fetch(&self.mesh, &images, image, blobs::Reach::Mesh, is_trusted).await;
+                let fetched = blobs::fetch(&self.mesh, &images, image, blobs::Reach::Mesh, project).await;
                 return fetched.map_err(|peers| ImageError::Pull { cause: cause.into(), peers });
             }
         }
@@ -639,11 +650,12 @@ impl Worker {
             let images = Arc::clone(&images);
             let name = image.to_owned();
             let unwanted = Arc::clone(unwanted);
-            blocking(move || images.pull(&name, is_trusted, &|| unwanted.load(Ordering::Relaxed)))
+            let project = project.map(str::to_owned);
+            blocking(move || images.pull(&name, project.as_deref(), &|| unwanted.load(Ordering::Relaxed)))
         };
         let is_mirrored = images.is_mirrored_nearby(image);
         if (is_mirrored || blobs::has_other_sites(&self.mesh).await)
-            && blobs::fetch(&self.mesh, &images, image, blobs::Reach::Site, is_trusted).await.is_ok()
+            && blobs::fetch(&self.mesh, &images, image, blobs::Reach::Site, project).await.is_ok()
         {
             info!(image, "the image came from another node");
             return Ok(());
@@ -654,7 +666,8 @@ impl Worker {
         }
         // Only an operator can put an image without a registry on a host.
         let is_local = crate::images::pin::names_no_registry(image);
-        let Err(peers) = blobs::fetch(&self.mesh, &images, image, blobs::Reach::Mesh, is_trusted || is_local).await
+        let Err(peers) =
+            blobs::fetch(&self.mesh, &images, image, blobs::Reach::Mesh, project.filter(|_| !is_local)).await
         else {
             info!(image, "the image came from another node");
             return Ok(());

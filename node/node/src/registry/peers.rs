@@ -79,12 +79,36 @@ impl MeshRegistry {
                 serde_json::to_vec(&hosted::find(&self.mesh, &image).await.map_err(io::Error::other)?)?
             }
             Read::Private { image } => serde_json::to_vec(&self.is_private_name(&image).await)?,
+            Read::Stored { image } => serde_json::to_vec(&self.is_stored(&image).await?)?,
             Read::Sizes { digests, .. } if digests.len() > BATCH_MAX => return Err(io::ErrorKind::InvalidInput.into()),
             Read::Sizes { repository, digests, renews } => {
                 serde_json::to_vec(&self.sizes(me, &repository, &digests, renews).await?)?
             }
             Read::Part { digest, offset, bytes } => self.part(digest, offset, bytes).await?,
         })
+    }
+
+    /// Returns whether `image` has a row and live members have all its content, or `None` if it
+    /// belongs to another registry.
+    pub(super) async fn is_stored(&self, image: &str) -> io::Result<Option<bool>> {
+        let Some(found) = hosted::find(&self.mesh, image).await.map_err(io::Error::other)? else { return Ok(None) };
+        let Some(target) = found.target else { return Ok(Some(false)) };
+        let repository = found.repository.clone();
+        let mut missing =
+            Vec::from_iter(self.on_disk(move |storage| closure(storage, &repository, target.digest)).await?);
+        // A manifest that this member lacks hides its blobs.
+        if missing.len() == 1 {
+            return Ok(Some(false));
+        }
+        for member in self.live_members().await? {
+            let mut sizes =
+                self.sizes(member, &found.repository, &missing, false).await.unwrap_or_default().into_iter();
+            missing.retain(|_| sizes.next().flatten().is_none());
+            if missing.is_empty() {
+                break;
+            }
+        }
+        Ok(Some(missing.is_empty()))
     }
 
     /// Returns true if `read` concerns only images that members have assigned to `worker`.
@@ -95,6 +119,10 @@ impl MeshRegistry {
         let images = self.handle.query(images).await.unwrap_or_default();
         let (repository, digests) = match read {
             Read::Resolve { image } | Read::Private { image } => return Ok(images.contains(image)),
+            // The work has ended, but only a node that has had the image knows its digest.
+            Read::Stored { image } => {
+                return Ok(image.parse::<oci::Reference>().is_ok_and(|name| name.digest().is_some()));
+            }
             Read::Sizes { repository, digests, .. } => (Some(repository), digests.as_slice()),
             Read::Part { digest, .. } => (None, std::slice::from_ref(digest)),
         };

@@ -75,7 +75,7 @@ impl MeshRegistry {
         &self,
         images: &Arc<dyn Images>,
         image: &str,
-        is_trusted: bool,
+        project: Option<&str>,
     ) -> Option<Result<(), HostError>> {
         let is_member = self.mesh.role(self.mesh.id()).await.ok()?.is_trusted();
         let Hosted { repository, target } = match is_member {
@@ -90,19 +90,29 @@ impl MeshRegistry {
         let source = Source { registry: self.clone(), repository, is_member, party, holders: Mutex::default() };
         let images = Arc::clone(images);
         let image = image.to_owned();
+        let project = project.map(str::to_owned);
         let fetch = move || {
             let read =
                 |digest, range| -> BoxFuture<'_, Result<Vec<u8>, HostError>> { Box::pin(source.read(digest, range)) };
-            let mut outcome = images.fetch(&image, &target, &read, is_trusted);
+            let mut outcome = images.fetch(&image, &target, &read, project.as_deref());
             for _ in 1..ATTEMPTS {
                 if matches!(outcome, Err(HostError::Holder(_))) {
                     locked(&source.holders).clear();
-                    outcome = images.fetch(&image, &target, &read, is_trusted);
+                    outcome = images.fetch(&image, &target, &read, project.as_deref());
                 }
             }
             outcome
         };
         Some(crate::blocking(fetch).await)
+    }
+
+    /// Returns whether the members can serve `image`, or `None` if it belongs to another registry.
+    pub(crate) async fn serves(&self, image: &str) -> Option<bool> {
+        let answer = match self.mesh.role(self.mesh.id()).await {
+            Ok(role) if role.is_trusted() => self.is_stored(image).await.ok(),
+            _ => self.ask_a_member(Read::Stored { image: image.to_owned() }).await,
+        };
+        answer.unwrap_or(Some(false))
     }
 
     /// Returns whether `image` has no digest, and is in a repository of the mesh outside `project`.

@@ -4,6 +4,7 @@ use super::{Container, Engine, mount_points};
 use crate::container::image::{check_confined_lists, check_lists, defaults, has_processor, likeness};
 use crate::container::record::{ImageDefaults, Record};
 use crate::error::EngineError;
+use crate::host::images::Images;
 use crate::host::shift;
 use crate::host::userns::Holder;
 use container::ContainerConfig;
@@ -119,7 +120,12 @@ impl Engine {
         let record = &container.record;
         let step = || format!("create the root file system of {}", record.image);
         let failed = |error| image_error(&step(), error);
-        let store = self.images()?.keeping_reserve(container::overlay::confined_to(&record.config).is_some());
+        let store = match container::overlay::confined_to(&record.config) {
+            Some(project) => {
+                Images::open(self.roots()).and_then(|images| images.store_for(&project)).map_err(failed)?
+            }
+            None => self.images()?,
+        };
         let image = image_of_record(&store, record).map_err(failed)?;
         let label = self.labels(container)?.files;
         let (uids, gids) = self.id_mappings(container)?;

@@ -1,15 +1,23 @@
-//! Shares the node's image pulls between projects, and cancels the pulls that nothing needs.
+//! Shares the node's image pulls between projects, cancels the pulls that nothing needs, and makes
+//! space for the others.
 
 use super::{ImageError, Worker, party_of};
+use futures::StreamExt as _;
+use image::store::reserve;
 use scheduler::core::Core;
 use scheduler::workload::{InstanceConfig, Observed};
 use serve::limiter::Party;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// Interval at which a waiting or running pull checks that its image is still needed.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
+/// The time that registries get to confirm unused images. A pull of any project waits for it.
+const CONFIRM_WITHIN: Duration = Duration::from_secs(5);
+/// The number of one project's unused images that are asked for at once.
+const CONFIRMATIONS_MAX: usize = 4;
 
 /// Returns the party of a service that has `image`. Operators come first.
 fn user_of(core: &Core, image: &str) -> Option<Party> {
@@ -82,13 +90,60 @@ impl Worker {
             () = &mut abandoned => return Err(ImageError::Ended),
         };
         let unwanted = Arc::new(AtomicBool::new(false));
-        let mut obtained =
-            std::pin::pin!(crate::request_slots::RequestSlots::of(party).hold(self.obtain(image, &unwanted)));
+        let mut obtained = std::pin::pin!(crate::request_slots::RequestSlots::of(party).hold(async {
+            let refusals = reserve::refusals();
+            let outcome = self.obtain(image, party, &unwanted).await;
+            if outcome.is_ok() || !self.evict_images(refusals).await {
+                return outcome;
+            }
+            let refusals = reserve::refusals();
+            let outcome = self.obtain(image, party, &unwanted).await;
+            if outcome.is_err() {
+                // The data of a refused transfer counts for no project.
+                self.evict_images(refusals).await;
+            }
+            outcome
+        }));
         tokio::select! {
             outcome = &mut obtained => return outcome,
             () = &mut abandoned => unwanted.store(true, Ordering::Relaxed),
         }
         // The transfer has a thread, and counts towards the limit until that thread ends.
         obtained.await
+    }
+
+    /// Makes space if [`reserve::refusals`] has grown beyond `refusals`, and then returns true.
+    /// Only the unused images that their registries still have are removed.
+    pub(super) async fn evict_images(&self, refusals: u64) -> bool {
+        if reserve::refusals() == refusals {
+            return false;
+        }
+        let evict = async {
+            let engine = self.engine();
+            let unused = crate::blocking(move || engine.evictable_images()).await?;
+            let asked = unused.into_iter().map(|(project, images)| self.confirmed(project, images));
+            let confirmed: BTreeSet<String> = futures::future::join_all(asked).await.into_iter().flatten().collect();
+            let engine = self.engine();
+            crate::blocking(move || engine.evict_images(&confirmed)).await
+        };
+        evict.await.inspect_err(|error| tracing::warn!("failed to remove unused images: {error}")).is_ok()
+    }
+
+    /// Returns those of a project's pinned `images` that their registries confirm in time.
+    async fn confirmed(&self, project: String, images: BTreeSet<String>) -> Vec<String> {
+        // In the random order of a hash set, images without an answer cannot hide others for good.
+        let images: std::collections::HashSet<String> = images.into_iter().collect();
+        let questions: Vec<_> = images.into_iter().map(|image| self.confirm(&project, image)).collect();
+        let answers = futures::stream::iter(questions).buffer_unordered(CONFIRMATIONS_MAX);
+        let answers: Vec<Option<String>> = answers.take_until(tokio::time::sleep(CONFIRM_WITHIN)).collect().await;
+        answers.into_iter().flatten().collect()
+    }
+
+    async fn confirm(&self, project: &str, image: String) -> Option<String> {
+        if let Some(is_served) = self.registry.serves(&image).await {
+            return is_served.then_some(image);
+        }
+        let engine = self.engine();
+        crate::images::pin::look_up(Some(project), move || engine.resolve(&image).map(|_| image)).await.ok()
     }
 }

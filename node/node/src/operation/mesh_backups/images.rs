@@ -323,7 +323,7 @@ fn load(
     let read = |digest, range| -> BoxFuture<'_, Result<Vec<u8>, HostError>> {
         Box::pin(std::future::ready(part(digest, range)))
     };
-    match images.fetch(image, &serde_json::to_string(target).map_err(HostError::of)?, &read, true) {
+    match images.fetch(image, &serde_json::to_string(target).map_err(HostError::of)?, &read, None) {
         // The backup lacks this host's platform. The name needs only a whole one.
         Err(HostError::Engine { .. }) if is_index => {
             store.tag(&image.parse::<Reference>().map_err(HostError::of)?, target).map_err(HostError::of)
