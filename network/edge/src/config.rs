@@ -60,11 +60,13 @@ impl Config {
     /// Compiles `snapshot`. A route takes over the state of the `previous` route with its name.
     pub(crate) fn new(snapshot: Snapshot, previous: Option<&Self>) -> Self {
         let tls = Arc::new(Tls::new(&snapshot, previous.map(|config| &*config.tls)));
-        let previous = previous.iter().flat_map(|config| &config.routes);
-        let previous: HashMap<&str, &ActiveRoute> = previous.map(|old| (old.route.name.as_str(), &**old)).collect();
+        let old_routes = previous.map_or(&[][..], |config| config.routes.as_slice());
+        let previous: HashMap<&str, &ActiveRoute> =
+            old_routes.iter().map(|old| (old.route.name.as_str(), &**old)).collect();
         let activate = |route: &Route| ActiveRoute::new(route, &snapshot, previous.get(route.name.as_str()).copied());
         let rules_test_forwarding = snapshot.routes.iter().any(|route| crate::forwarded::is_tested_by(&route.rule));
-        let routes = snapshot.routes.iter().map(activate).collect();
+        let routes: Vec<_> = snapshot.routes.iter().map(activate).collect();
+        crate::middleware::share_clients(&routes, old_routes);
         let announce = |port| Some((port, HeaderValue::try_from(format!("h3=\":{port}\"; ma=86400")).ok()?));
         let with_http3 = snapshot.entry_points.iter().filter(|entry_point| entry_point.http3);
         let alt_svc = with_http3.filter_map(|entry_point| announce(entry_point.port)).collect();

@@ -17,6 +17,7 @@ mod rewrite;
 
 pub(crate) use basic_auth::party;
 pub(crate) use context::Context;
+pub(crate) use rate_limit::share_clients;
 
 use crate::forwarded::Origin;
 use crate::message::{Client, Request, Response};
@@ -105,6 +106,11 @@ impl Chain {
 
     pub(crate) fn is_empty(&self) -> bool {
         self.links.as_ref().is_ok_and(Vec::is_empty)
+    }
+
+    fn rate_limits(&self) -> impl Iterator<Item = &rate_limit::RateLimit> {
+        let steps = self.links.iter().flatten().map(|link| &*link.step);
+        steps.filter_map(|step| if let Step::RateLimit(limit) = step { Some(limit) } else { None })
     }
 
     /// Applies the middlewares that keep no state and call no server. If one of them answers,

@@ -4,19 +4,25 @@
 
 use super::address;
 use super::context::{self, Refusal};
+use crate::config::ActiveRoute;
 use crate::forwarded::{self, Origin};
 use http::header::{HOST, RETRY_AFTER};
 use http::{HeaderMap, StatusCode};
 use kernel::sync::locked;
 use routes::middleware::{self, RateKey};
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// The clients in each of the two generations of buckets, which take about 3 MB together. A client
 /// is forgotten only after this many others have sent requests since its last one.
 const CLIENTS_MAX: usize = 50_000;
+/// The clients of all rate limits of one party, in equal parts. One shared table would let a flood
+/// of one route push out the clients of another.
+const PARTY_CLIENTS_MAX: usize = 4 * CLIENTS_MAX;
+/// The clients of a rate limit that was removed. An open request can keep it alive for long.
+const CLIENTS_MIN: usize = 100;
 /// A request waits for a token at most this long, and at most half the time between two tokens.
 const DELAY_MAX: Duration = Duration::from_millis(500);
 
@@ -35,8 +41,29 @@ struct Buckets {
     interval: Duration,
     /// The time in which an empty bucket fills.
     capacity: Duration,
+    clients_max: usize,
     current: HashMap<u64, Duration>,
     previous: HashMap<u64, Duration>,
+}
+
+/// Divides the clients of each party among the rate limits of its `routes`, and shrinks those that
+/// only the `previous` routes have.
+pub(crate) fn share_clients(routes: &[Arc<ActiveRoute>], previous: &[Arc<ActiveRoute>]) {
+    let mut parties: BTreeMap<_, Vec<&RateLimit>> = BTreeMap::new();
+    for active in routes {
+        parties.entry(&active.party).or_default().extend(active.chain.rate_limits());
+    }
+    let mut kept = HashSet::new();
+    for limits in parties.values() {
+        for &limit in limits {
+            kept.insert(std::ptr::from_ref(limit));
+            locked(&limit.buckets).resize(PARTY_CLIENTS_MAX / limits.len());
+        }
+    }
+    let old = previous.iter().flat_map(|active| active.chain.rate_limits());
+    for limit in old.filter(|limit| !kept.contains(&std::ptr::from_ref(*limit))) {
+        locked(&limit.buckets).resize(CLIENTS_MIN);
+    }
 }
 
 impl RateLimit {
@@ -72,13 +99,25 @@ impl Buckets {
         let nanoseconds = period_ms.saturating_mul(1_000_000).checked_div(*average).unwrap_or(0);
         let interval = Duration::from_nanos(nanoseconds);
         let capacity = interval.saturating_mul(u32::try_from(*burst).unwrap_or(u32::MAX).max(1));
-        Self { interval, capacity, current: HashMap::new(), previous: HashMap::new() }
+        Self { interval, capacity, clients_max: CLIENTS_MAX, current: HashMap::new(), previous: HashMap::new() }
+    }
+
+    /// Sets the size of a generation, and frees the memory beyond it.
+    fn resize(&mut self, clients: usize) {
+        let clients = clients.clamp(CLIENTS_MIN, CLIENTS_MAX);
+        self.clients_max = clients;
+        for table in [&mut self.current, &mut self.previous] {
+            if table.len() > clients {
+                *table = table.drain().take(clients).collect();
+            }
+            table.shrink_to(clients);
+        }
     }
 
     /// Takes a token and returns the time to wait for it. If the wait is too long, it takes none
     /// and returns the wait as an error.
     fn take(&mut self, now: Duration, key: u64) -> Result<Duration, Duration> {
-        if self.current.len() >= CLIENTS_MAX && !self.current.contains_key(&key) {
+        if self.current.len() >= self.clients_max && !self.current.contains_key(&key) {
             self.previous = std::mem::take(&mut self.current);
         }
         let full_at = self.current.entry(key).or_insert_with(|| self.previous.remove(&key).unwrap_or(now));
@@ -128,5 +167,39 @@ mod tests {
             assert!(key % 1000 != 0 || buckets.take(ms(0), 0).is_err());
         }
         assert!(buckets.current.len() + buckets.previous.len() <= 2 * CLIENTS_MAX);
+    }
+
+    #[test]
+    fn the_rate_limits_of_a_project_share_their_memory() {
+        use crate::config::Config;
+        let route = |name: String| {
+            let limit = middleware::RateLimit { average: 1, period_ms: 1000, burst: 1, key: RateKey::Host };
+            let middlewares = vec![middleware::Middleware::RateLimit(limit)];
+            routes::Route { name, middlewares, ..routes::Route::from_address("a.test").unwrap() }
+        };
+        let config = |count: usize, previous: Option<&Config>| {
+            let names = ["blog".to_owned()].into_iter().chain((0..count).map(|number| format!("shop-{number}")));
+            Config::new(routes::Snapshot { routes: names.map(route).collect(), ..Default::default() }, previous)
+        };
+        let first = config(1, None);
+        let limit = |position: usize| first.routes[position].chain.rate_limits().next().unwrap();
+        let flood = |position: usize| {
+            let mut buckets = locked(&limit(position).buckets);
+            for key in 0..2 * CLIENTS_MAX as u64 {
+                buckets.take(ms(0), key).ok();
+            }
+        };
+        let room = |position: usize| {
+            let buckets = locked(&limit(position).buckets);
+            buckets.current.capacity().max(buckets.previous.capacity())
+        };
+        flood(1);
+        let second = config(100, Some(&first));
+        assert!(100 * room(1) <= 2 * PARTY_CLIENTS_MAX, "a full table shrinks");
+        flood(0);
+        flood(1);
+        assert!(room(0) >= CLIENTS_MAX && 100 * room(1) <= 2 * PARTY_CLIENTS_MAX);
+        config(0, Some(&second));
+        assert!(room(0) >= CLIENTS_MAX && room(1) <= 2 * CLIENTS_MIN);
     }
 }
