@@ -190,7 +190,7 @@ impl Pending<'_> {
                 Task::Headers(step, origin) => step.leave(&mut response.head.headers, origin, context.origin.secure),
                 Task::AuthCookies(cookies) => forward_auth::add_cookies(&mut response.head.headers, cookies),
                 Task::Buffer(settings) => Box::pin(buffering::response(settings, response, context)).await,
-                Task::Compress(step, encoding) => step.leave(response, encoding),
+                Task::Compress(step, encoding) => step.leave(response, encoding, context),
                 Task::ErrorPage(page, backends, headers) => {
                     if error_page::applies(page, response.head.status) {
                         Box::pin(error_page::replace(&page.page, backends, headers, response, context)).await;

@@ -3,14 +3,18 @@
 //! Only a request that exhausts a [`Work::trial`] waits. Such requests get a quarter of the time.
 //! Slow trials get another quarter, and beyond that the party's trials are shortened. The two sums
 //! are separate, so that a few long URLs do not pause the cheap requests of other clients.
+//! Compression shares the first quarter.
 
+use http_body::{Body, Frame};
 use routes::expression::{SHORT_TRIAL_STEPS_MAX, Work};
 use serve::limiter::Party;
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
+use std::pin::Pin;
 use std::rc::Rc;
-use std::task::Poll;
+use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
+use tokio::task::JoinHandle;
 
 /// Shorter work is not counted. Steps are an upper bound, and ordinary routes stay far below it.
 const FREE: Duration = Duration::from_micros(50);
@@ -20,6 +24,8 @@ const PAUSE_MIN: Duration = Duration::from_millis(4);
 const TRIAL_DEBT_MAX: Duration = Duration::from_millis(30);
 /// The most time that counts for one step. The thread may have waited for a CPU meanwhile.
 const STEP_MAX: Duration = Duration::from_nanos(250);
+/// The most time that counts for one poll of a [`Paced`] body, for the same reason.
+const POLL_MAX: Duration = Duration::from_millis(20);
 /// A pause is this many times as long as the work before it.
 const PAUSE_FACTOR: u32 = 3;
 /// The most requests of one party that wait. Each holds its header.
@@ -42,6 +48,17 @@ impl Pause {
     fn shortens_trials(&self, now: Instant) -> bool {
         self.trials_until.get() > now + TRIAL_DEBT_MAX
     }
+
+    fn is_due(&self) -> bool {
+        self.until.get() > Instant::now() + PAUSE_MIN
+    }
+
+    async fn wait(self: Rc<Self>) {
+        let _first = self.queue.lock().await;
+        while self.is_due() {
+            tokio::time::sleep_until(self.until.get().into()).await;
+        }
+    }
 }
 
 impl Pace {
@@ -53,10 +70,7 @@ impl Pace {
     async fn turn(&self, party: &Party) -> Option<()> {
         let Some(pause) = self.pause_of(party) else { return Some(()) };
         (Rc::strong_count(&pause) <= WAITING_MAX).then_some(())?;
-        let _first = pause.queue.lock().await;
-        while pause.until.get() > Instant::now() + PAUSE_MIN {
-            tokio::time::sleep_until(pause.until.get().into()).await;
-        }
+        pause.wait().await;
         Some(())
     }
 
@@ -128,6 +142,45 @@ impl Pace {
     }
 }
 
+/// A body that computes in each poll, and waits for the turn of its party before that.
+pub(crate) struct Paced<B> {
+    body: B,
+    pace: Rc<Pace>,
+    party: Party,
+    /// A task does the waiting, because the body of a slow client would block the queue.
+    turn: Option<JoinHandle<()>>,
+}
+
+impl<B> Paced<B> {
+    pub(crate) fn new(body: B, pace: &Rc<Pace>, party: &Party) -> Self {
+        Self { body, pace: Rc::clone(pace), party: party.clone(), turn: None }
+    }
+}
+
+impl<B: Body + Unpin> Body for Paced<B> {
+    type Data = B::Data;
+    type Error = B::Error;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<B::Data>, B::Error>>> {
+        let Self { body, pace, party, turn } = self.get_mut();
+        if turn.is_none() {
+            let pause = pace.pause_of(party).filter(|pause| pause.is_due() || pause.queue.try_lock().is_err());
+            *turn = pause.map(|pause| tokio::task::spawn_local(pause.wait()));
+        }
+        if let Some(task) = turn {
+            ready!(Pin::new(task).poll(cx)).ok();
+        }
+        *turn = None;
+        let start = Instant::now();
+        let frame = Pin::new(body).poll_frame(cx);
+        let time = start.elapsed();
+        if time > FREE {
+            pace.charge(time.min(POLL_MAX), false, party);
+        }
+        frame
+    }
+}
+
 /// Returns true if a task of [`Pace::run`] has exhausted its trial. It has then waited for its
 /// turn, and must repeat its last step.
 pub(crate) async fn must_repeat(work: &Work) -> bool {
@@ -196,5 +249,40 @@ mod tests {
             work.spend(steps);
             assert_eq!(pace.run(&party, &work, must_repeat(&work)).await, expected);
         }
+    }
+
+    /// An endless body that takes 2 ms for each frame.
+    struct Busy;
+
+    impl Body for Busy {
+        type Data = bytes::Bytes;
+        type Error = ();
+
+        fn poll_frame(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Self::Data>, ()>>> {
+            std::thread::sleep(Duration::from_millis(2));
+            Poll::Ready(Some(Ok(Frame::data(bytes::Bytes::new()))))
+        }
+    }
+
+    #[tokio::test]
+    async fn the_bodies_of_a_party_get_a_quarter_of_the_time_and_a_stalled_one_blocks_none() {
+        use futures::FutureExt as _;
+        let [busy, other] = ["a", "b"].map(|name| Party::Project(name.to_owned()));
+        let pace = Rc::new(Pace::default());
+        let next = async |body: &mut Paced<Busy>| poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await.is_some();
+        let test = async {
+            let start = Instant::now();
+            pace.charge(Duration::from_secs(1), false, &busy);
+            let mut stalled = Paced::new(Busy, &pace, &busy);
+            assert!(next(&mut stalled).now_or_never().is_none());
+            assert!(next(&mut Paced::new(Busy, &pace, &other)).now_or_never().is_some());
+            pace.pause_of(&busy).unwrap().until.set(start);
+            for _ in 0..11 {
+                assert!(next(&mut Paced::new(Busy, &pace, &busy)).await);
+            }
+            assert!(start.elapsed() + PAUSE_MIN >= Duration::from_millis(10 * 2 * 4));
+        };
+        let test = tokio::time::timeout(Duration::from_secs(30), test);
+        tokio::task::LocalSet::new().run_until(test).await.unwrap();
     }
 }

@@ -28,7 +28,7 @@ use std::sync::atomic::Ordering::Relaxed;
 pub(crate) struct Proxy {
     config: RefCell<Arc<Config>>,
     connections: Connections,
-    pace: Pace,
+    pace: Rc<Pace>,
     /// The TCP connections of clients.
     pub(crate) clients: Rc<Clients>,
     pub(crate) totals: Arc<Totals>,
@@ -44,7 +44,7 @@ impl Proxy {
         Rc::new(Self {
             config,
             connections: Connections::default(),
-            pace: Pace::default(),
+            pace: Rc::default(),
             clients: Rc::default(),
             totals,
             recorder,
@@ -162,6 +162,7 @@ impl Proxy {
         let has_projects = !self.config.borrow().snapshot.projects.is_empty();
         let context = Context {
             work: &work,
+            pace: &self.pace,
             party: has_projects.then_some(&active.party),
             client: &client,
             origin,

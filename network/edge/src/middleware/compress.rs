@@ -5,6 +5,7 @@
 
 use super::context;
 use crate::message::{Body, BodyError, Response};
+use crate::pace::Paced;
 use bytes::Bytes;
 use http::header::{self, ACCEPT_ENCODING, CONTENT_ENCODING};
 use http::{HeaderMap, HeaderValue};
@@ -77,7 +78,7 @@ impl Compress {
         (best > 0.0 && weight(request, "identity").is_none_or(|identity| identity <= best)).then_some(encoding)
     }
 
-    pub(super) fn leave(&self, response: &mut Response, encoding: Option<Encoding>) {
+    pub(super) fn leave(&self, response: &mut Response, encoding: Option<Encoding>, context: &context::Context<'_>) {
         if !self.is_compressible(response) {
             return;
         }
@@ -87,7 +88,11 @@ impl Compress {
         headers.insert(CONTENT_ENCODING, HeaderValue::from_static(token(encoding)));
         headers.remove(header::CONTENT_LENGTH);
         headers.remove(header::ACCEPT_RANGES);
-        response.body = Body::stream(Compressed::new(std::mem::take(&mut response.body), encoder));
+        let body = Compressed::new(std::mem::take(&mut response.body), encoder);
+        response.body = match context.party {
+            Some(party) => Body::stream(Paced::new(body, context.pace, party)),
+            None => Body::stream(body),
+        };
     }
 
     fn is_compressible(&self, response: &Response) -> bool {

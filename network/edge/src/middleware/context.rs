@@ -2,6 +2,7 @@
 
 use crate::forwarded::{self, Origin};
 use crate::message::{Body, Client, Request, Response, is_hop_by_hop};
+use crate::pace::Pace;
 use crate::upstream::{Connections, Trust};
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
@@ -22,6 +23,7 @@ pub(crate) struct Context<'a> {
     pub(crate) limits: &'a Limits,
     pub(crate) connections: &'a Connections,
     pub(crate) work: &'a Work,
+    pub(crate) pace: &'a Rc<Pace>,
     /// The owner of the route, if projects share the proxy.
     pub(crate) party: Option<&'a serve::limiter::Party>,
     /// The name of the user whose password was right.
