@@ -4,7 +4,8 @@ use super::files::File;
 use super::{Context, LINES_MAX, log_lines, rows};
 use crate::fleet::rules::Evaluated;
 use crate::fleet::{self, FleetError, Work, now_ms};
-use alerts::alert::annotation;
+use access::directory::Directory;
+use alerts::alert::{ALERTNAME, annotation};
 use alerts::rule::lifecycle::{Round, plan};
 use alerts::rule::{self, Group, Kind, Queries, Rule, Sample};
 use alerts::{Alert, Fingerprint};
@@ -12,9 +13,11 @@ use client::Problem;
 use client::view::RuleEvaluation;
 use observe::logs::Search;
 use observe::metrics::MESH_WIDE;
-use promql::series::{Labels, Millis, Series};
+use observe::metrics::names::PROJECT_ID;
+use promql::series::{Labels, Millis, NAME, Series};
 use promql::{LabelSet, Query, Range, STALE, Value};
 use scheduler::condition::one_line;
+use scheduler::fair;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -96,7 +99,12 @@ impl Evaluation {
         };
         let Found { mut samples, silent, defaults } = found;
         let directory = self.context.fleet.identity().directory();
-        let shares = cut_to_shares(&mut samples, |name| directory.owner(name).map(|(project, _)| project));
+        let mut shares = Ok(());
+        if samples.len() > OF_PROJECT_MAX {
+            let stored = rows::of_rule(&self.context.mesh, &self.file.rule_key(self.group(), rule)).await?;
+            let stored = stored.values().map(|record| &record.alert);
+            shares = cut_to_shares(&mut samples, rule, stored, &directory);
+        }
         let queries = Queries::default();
         let cancel = queries.cancel_flag();
         let Ok(alerts) = tokio::time::timeout(EXPAND_WITHIN, self.expand(rule, samples, queries)).await else {
@@ -261,20 +269,41 @@ impl Evaluation {
     }
 }
 
-/// Drops the samples of each project beyond its share, and then returns the error for the rule to
-/// show. The same samples stay in every round.
-fn cut_to_shares<'a>(samples: &mut Vec<Sample>, owner: impl Fn(&str) -> Option<&'a str>) -> Result<(), Problem> {
-    if samples.len() <= OF_PROJECT_MAX {
-        return Ok(());
-    }
+/// Drops the samples of each project beyond its share, and those that would fail the rule. It then
+/// returns the error for the rule to show. The samples of `stored` alerts stay, so that a flood
+/// resolves none.
+fn cut_to_shares<'a>(
+    samples: &mut Vec<Sample>,
+    rule: &Rule,
+    stored: impl Iterator<Item = &'a Alert>,
+    directory: &Directory,
+) -> Result<(), Problem> {
+    let stored: BTreeSet<_> = stored.map(|alert| identity(&alert.labels, rule)).collect();
+    let is_new = |sample: &Sample| !stored.contains(&identity(&sample.0, rule));
+    let owner = |sample: &Sample| owner(&sample.0, directory);
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     samples.sort_by(|one, other| one.0.cmp(&other.0));
-    samples.retain(|(labels, _)| {
-        let Some(project) = owner(rows::object(labels)) else { return true };
+    samples.sort_by_cached_key(is_new);
+    samples.retain(|sample| {
+        let Some(project) = owner(sample) else { return true };
         let count = counts.entry(project).or_default();
         *count += 1;
         *count <= OF_PROJECT_MAX
     });
+    let count = samples.len();
+    if count > rule::ALERTS_MAX {
+        // Any project may have caused the samples without an owner, so together they get one share.
+        let name = |sample: &Sample| owner(sample).map_or_else(|| words(&sample.0, rule), str::to_owned);
+        let (mut chosen, others): (Vec<_>, Vec<_>) = samples.iter().cloned().partition(|one| owner(one).is_some());
+        chosen.extend(fair::take(others, OF_PROJECT_MAX, name));
+        chosen.retain(is_new);
+        samples.retain(|sample| !is_new(sample));
+        samples.truncate(rule::ALERTS_MAX);
+        let room = rule::ALERTS_MAX - samples.len();
+        samples.extend(fair::take(chosen, room, name));
+        let error = rule::ResultError::TooMany { count, limit: rule::ALERTS_MAX };
+        return Err(Problem::refused(format!("some of its alerts are left out, because {error}")));
+    }
     counts.retain(|_, count| *count > OF_PROJECT_MAX);
     if counts.is_empty() {
         return Ok(());
@@ -283,17 +312,81 @@ fn cut_to_shares<'a>(samples: &mut Vec<Sample>, owner: impl Fn(&str) -> Option<&
     Err(Problem::refused(format!("its alerts beyond {OF_PROJECT_MAX} are left out for these projects: {projects}")))
 }
 
+/// Returns the name of the project that a sample is about.
+fn owner<'a>(labels: &Labels, directory: &'a Directory) -> Option<&'a str> {
+    let by_id = labels.get(PROJECT_ID).and_then(|id| directory.projects.iter().find(|(_, project)| project.id == *id));
+    by_id.map(|(name, _)| name.as_str()).or_else(|| Some(directory.owner(rows::object(labels))?.0))
+}
+
+/// Returns the labels that a sample and its alert have in common.
+fn identity(labels: &Labels, rule: &Rule) -> Labels {
+    let mut labels = labels.clone();
+    labels.retain(|name, _| name != NAME && name != ALERTNAME && !rule.labels.contains_key(name));
+    labels
+}
+
+/// Joins the values of a sample's labels. The name of a container begins with that of its project.
+fn words(labels: &Labels, rule: &Rule) -> String {
+    Vec::from_iter(identity(labels, rule).into_values()).join("/")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    /// Cuts samples that have only `label`, and returns the values that stay, and the error.
+    fn cut(label: &str, values: impl Iterator<Item = String>, stored: &[&str]) -> (Vec<String>, Option<String>) {
+        let text = "groups: [{name: g, rules: [{alert: A, expr: up, labels: {severity: warning}}]}]";
+        let rule = rule::parse(text, &|_| Ok(())).unwrap().remove(0).rules.remove(0);
+        let sample =
+            |value: String| (Labels::from([(label.to_owned(), value), (NAME.to_owned(), "up".to_owned())]), 1.0);
+        let alerts = |samples: &[Sample]| rule.alerts(samples, 0, 0, &Queries::default()).unwrap();
+        let stored = alerts(&Vec::from_iter(stored.iter().map(|value| sample((*value).to_owned()))));
+        let mut directory = Directory::default();
+        for name in ["shop", "a", "b", "c", "d", "e"] {
+            directory.projects.entry(name.to_owned()).or_default().id = format!("id-{name}");
+        }
+        let mut samples = Vec::from_iter(values.map(sample));
+        let result = cut_to_shares(&mut samples, &rule, stored.iter().map(|(_, alert)| alert), &directory);
+        let kept = alerts(&samples).iter().map(|(_, alert)| alert.label(label).to_owned()).collect();
+        (kept, result.err().map(|problem| problem.detail))
+    }
+
+    fn names(project: &str, count: usize) -> impl Iterator<Item = String> {
+        (0..count).map(move |number| format!("{project}_{number}"))
+    }
+
     #[test]
     fn alerts_beyond_the_share_of_a_project_are_reported() {
-        let names = (0..=OF_PROJECT_MAX).map(|number| format!("shop_{number}")).chain(["web".to_owned()]);
-        let mut samples = Vec::from_iter(names.map(|name| (Labels::from([("service".to_owned(), name)]), 1.0)));
-        let owner = |name: &str| name.starts_with("shop_").then_some("shop");
-        assert!(cut_to_shares(&mut samples, owner).unwrap_err().detail.ends_with("projects: shop"));
-        assert_eq!(samples.len(), OF_PROJECT_MAX + 1);
-        assert!(cut_to_shares(&mut samples, owner).is_ok());
+        let (kept, error) = cut("service", names("shop", OF_PROJECT_MAX + 1).chain(names("web", 1)), &["shop_99"]);
+        assert!(error.unwrap().ends_with("projects: shop"));
+        assert!(kept.len() == OF_PROJECT_MAX + 1 && kept.contains(&"shop_99".to_owned()));
+        assert_eq!(cut("service", kept.into_iter(), &[]).1, None);
+    }
+
+    #[test]
+    fn a_flood_without_an_owner_leaves_the_old_and_new_alerts_of_others() {
+        let flood = names("shop", 900).chain((0..900).map(|number| format!("x{number}")));
+        let (kept, error) = cut("name", flood.chain(names("web", 1)).chain(names("zoo", 1)), &["zoo_0"]);
+        assert!(error.unwrap().contains("left out"));
+        assert_eq!(kept.len(), OF_PROJECT_MAX + 1);
+        assert!(kept.contains(&"web_0".to_owned()) && kept.contains(&"zoo_0".to_owned()));
+    }
+
+    #[test]
+    fn several_projects_at_their_shares_do_not_fail_a_rule() {
+        let full = ["a", "b", "c", "d", "e"].into_iter().flat_map(|project| names(project, OF_PROJECT_MAX));
+        let (kept, _) = cut("service", full.chain(names("shop", 1)), &[]);
+        assert!(kept.len() == rule::ALERTS_MAX && kept.contains(&"shop_0".to_owned()));
+    }
+
+    #[test]
+    fn the_id_of_a_project_counts_before_the_name_of_an_object() {
+        let mut directory = Directory::default();
+        directory.projects.entry("shop".to_owned()).or_default().id = "1".to_owned();
+        directory.projects.entry("blog".to_owned()).or_default().id = "2".to_owned();
+        let labels =
+            [(PROJECT_ID, "1"), ("route", "blog-www")].map(|(name, value)| (name.to_owned(), value.to_owned()));
+        assert_eq!(owner(&labels.into(), &directory), Some("shop"));
     }
 }
