@@ -98,8 +98,8 @@ pub enum WhenFull {
     Wait,
     /// It is closed at once.
     Close,
-    /// [`http1`] closes an anonymous [`Connection`] instead: the oldest one of the address that has
-    /// the most. An address at its own limit loses its own oldest one.
+    /// An anonymous [`Connection`] is closed instead: the oldest one of the address that has the
+    /// most. An address at its own limit loses its own oldest one.
     Displace,
 }
 
@@ -118,8 +118,15 @@ pub struct Slot {
     connection: Arc<Connection>,
 }
 
-/// A connection, which is anonymous until [`Self::assign`] succeeds. With [`WhenFull::Displace`],
-/// each request has an `Arc<Connection>` as an extension.
+impl Slot {
+    /// Returns the connection that holds the slot.
+    pub fn connection(&self) -> Arc<Connection> {
+        Arc::clone(&self.connection)
+    }
+}
+
+/// A connection, which is anonymous until [`Self::assign`] succeeds. Each request of [`http1`] has
+/// an `Arc<Connection>` as an extension.
 #[derive(Debug, Default)]
 pub struct Connection {
     address: Option<IpAddr>,
@@ -138,6 +145,11 @@ impl Connection {
             self.permit.set(Some(permit)).ok();
         }
         matches!(self.permit.get(), Some(Some(_)))
+    }
+
+    /// Ends the connection with its requests.
+    pub fn close(&self) {
+        self.displaced.notify_one();
     }
 }
 
@@ -167,7 +179,7 @@ impl Slots {
         }
         candidates.sort_by_cached_key(|connection| std::cmp::Reverse(counts[&connection.address]));
         let chosen = candidates.iter().find(|connection| connection.permit.set(None).is_ok());
-        chosen.inspect(|connection| connection.displaced.notify_one()).is_some()
+        chosen.inspect(|connection| connection.close()).is_some()
     }
 
     /// Waits for a connection that the limits allow.
@@ -236,9 +248,18 @@ pub async fn accept<L: Listener, F: Future<Output = ()> + Send + 'static>(
             biased;
             () = &mut stop => return tasks,
             (stream, peer, slot) = slots.admit(&mut listener) => {
-                spawn(&mut tasks, Box::pin(connection(stream, peer, slot)));
+                let open = slot.connection();
+                let served = Box::pin(connection(stream, peer, slot));
+                spawn(&mut tasks, Box::pin(until_closed(open, served)));
             }
         }
+    }
+}
+
+async fn until_closed(connection: Arc<Connection>, served: BoxFuture<()>) {
+    tokio::select! {
+        () = served => {}
+        () = connection.displaced.notified() => {}
     }
 }
 
@@ -269,23 +290,14 @@ where
     B: Body<Data: Send, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static,
 {
     let connection = move |stream: L::Stream, peer: L::Peer, slot: Slot| {
-        let connection = Arc::clone(&slot.connection);
-        let extension = (limits.when_full == WhenFull::Displace).then(|| Arc::clone(&connection));
+        let connection = slot.connection();
         let handler = handler.clone();
         let handler: Handler<B> = Box::new(move |mut request| {
-            if let Some(connection) = &extension {
-                request.extensions_mut().insert(Arc::clone(connection));
-            }
+            request.extensions_mut().insert(Arc::clone(&connection));
             let response = handler(request, peer.clone());
             Box::pin(async move { Ok(response.await) })
         });
-        let served = http1_connection(Box::new(Counted { stream, _slot: slot }), tls.clone(), limits, handler);
-        async move {
-            tokio::select! {
-                () = served => {}
-                () = connection.displaced.notified() => {}
-            }
-        }
+        http1_connection(Box::new(Counted { stream, _slot: slot }), tls.clone(), limits, handler)
     };
     accept(listener, limits, std::future::pending(), connection).await;
 }

@@ -42,7 +42,7 @@ use hyper::body::Body;
 use image::repositories::Storage;
 use oci::digest::Digest;
 use reply::{Reply, accepted, full, json, refuse};
-use serve::limiter::{Limiter, Permit};
+use serve::limiter::Limiter;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
@@ -293,11 +293,11 @@ impl Registry {
     }
 
     /// Counts a request that another registry will answer towards its client's share of this one.
-    pub async fn admit_forwarded(&self, parts: &Parts) -> Result<Vec<Permit>, Refusal> {
+    pub async fn admit_forwarded(&self, parts: &Parts) -> Result<Vec<Arc<dyn Send + Sync>>, Refusal> {
         let mut visitor = self.stranger(parts);
         // Wrong credentials leave the client anonymous. The other registry sends the challenge.
         let _ = self.admission.login(visitor.address, self.identify(parts, &mut visitor)).await;
-        self.admission.forward(&party::of(&visitor.rights), visitor.address).await
+        self.admission.forward(&party::of(&visitor.rights), visitor.address, parts.extensions.get()).await
     }
 
     /// Runs `work`, which may block on disk or garbage collection, without stalling other tasks.
@@ -322,7 +322,12 @@ impl Registry {
         }
         self.admission.login(visitor.address, self.identify(parts, visitor)).await?;
         let party = party::of(&visitor.rights);
-        let slot = self.admission.request(&party, visitor.address);
+        let connection = parts.extensions.get::<Arc<serve::Connection>>();
+        if let Some(connection) = connection.filter(|_| visitor.user.is_some()) {
+            // Beyond the share, the connection works but can be displaced.
+            connection.assign(&self.admission.connections, &party);
+        }
+        let slot = self.admission.request(&party, visitor.address, connection);
         if slot.is_err() {
             // A client with an account begins without credentials, and needs the challenge.
             self.require_credentials(parts, visitor)?;

@@ -9,7 +9,7 @@ use futures::FutureExt as _;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::server::graceful::{GracefulShutdown, Watcher};
-use serve::{Limits, Stream};
+use serve::{Connection, Limits, Stream, WhenFull};
 use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
@@ -23,13 +23,19 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 
-/// Maximum number of open connections. Further ones wait in the listen backlog.
-const CONNECTIONS_MAX: usize = 1024;
+/// Maximum number of open connections. A further one replaces one without an account.
+pub(crate) const CONNECTIONS_MAX: usize = 1024;
 /// Timeout for the TLS handshake and for request headers.
 const HEADERS_WITHIN: Duration = Duration::from_secs(30);
 /// Maximum number of connections per IPv4 address or IPv6 /64, so that one client cannot exhaust
-/// the server. Further connections are closed immediately.
+/// the server.
 const CONNECTIONS_PER_ADDRESS_MAX: usize = CONNECTIONS_MAX / 2;
+const LIMITS: Limits = Limits {
+    when_full: WhenFull::Displace,
+    per_address: Some(CONNECTIONS_PER_ADDRESS_MAX),
+    headers_within: Some(HEADERS_WITHIN),
+    ..Limits::new(CONNECTIONS_MAX)
+};
 /// Idle timeout between requests on a connection.
 const IDLE_MAX: Duration = Duration::from_secs(90);
 /// Time after which a connection is closed if a request is in progress but no data has moved in
@@ -68,17 +74,12 @@ pub async fn serve(
     tls: Option<TlsAcceptor>,
     stop: impl Future<Output = ()>,
 ) {
-    let limits = Limits {
-        per_address: Some(CONNECTIONS_PER_ADDRESS_MAX),
-        headers_within: Some(HEADERS_WITHIN),
-        ..Limits::new(CONNECTIONS_MAX)
-    };
     // The periodic work blocks on the disk, so it must not share a task with the listener.
     let mut upkeep = tokio::task::JoinSet::new();
     let own = Arc::clone(&registry);
     upkeep.spawn(async move { own.maintain().await });
     tokio::select! {
-        () = serve_within(Arc::clone(&registry), listener, tls, stop, limits, IDLE_MAX) => {}
+        () = serve_within(Arc::clone(&registry), listener, tls, stop, LIMITS, IDLE_MAX) => {}
         _ = upkeep.join_next() => tracing::error!("fatal: the registry's periodic task exited"),
     }
     registry.flush(GRACE).await;
@@ -98,7 +99,7 @@ async fn serve_within(
         let handshake = serve::handshake(Box::new(Socket::new(stream)), tls.clone(), limits);
         let registry = Arc::clone(&registry);
         let watcher = graceful.watcher();
-        let client = (Client(peer.ip().to_canonical()), tls.is_some().then_some(Encrypted));
+        let client = (Client(peer.ip().to_canonical()), tls.is_some().then_some(Encrypted), slot.connection());
         async move {
             if let Some(stream) = handshake.await {
                 connection(registry, stream, client, watcher, timeouts).await;
@@ -122,7 +123,7 @@ struct Timeouts {
 fn connection(
     registry: Arc<Registry>,
     stream: Box<dyn Stream>,
-    (client, encrypted): (Client, Option<Encrypted>),
+    (client, encrypted, open): (Client, Option<Encrypted>, Arc<Connection>),
     watcher: Watcher,
     timeouts: Timeouts,
 ) -> impl Future<Output = ()> + Send {
@@ -133,6 +134,7 @@ fn connection(
         let registry = Arc::clone(&registry);
         let running = Running::begin(&seen);
         request.extensions_mut().insert(client);
+        request.extensions_mut().insert(Arc::clone(&open));
         if let Some(encrypted) = encrypted {
             request.extensions_mut().insert(encrypted);
         }
@@ -412,5 +414,38 @@ mod tests {
             stream.read_to_end(&mut answer).await.unwrap();
             assert!(answer.starts_with(b"HTTP/1.1 200"));
         }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn two_addresses_keep_out_no_third_and_close_no_connection_of_an_account() {
+        let (dir, store) = scratch();
+        let file = dir.path().join("htpasswd");
+        std::fs::write(&file, format!("test:{}\n", bcrypt::hash("test", 4).unwrap())).unwrap();
+        let storage = Storage::open(&dir.path().join("registry"), Arc::new(store)).unwrap();
+        let registry = Arc::new(Registry::new(storage, Some(crate::users::Users::open(&file).unwrap()), false));
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let limits = Limits { connections: 4, per_address: Some(2), ..LIMITS };
+        tokio::spawn(serve_within(registry, listener, None, std::future::pending(), limits, IDLE_MAX));
+        let connect = async |last: u8| {
+            let socket = tokio::net::TcpSocket::new_v4().unwrap();
+            socket.bind(SocketAddr::from(([127, 0, 0, last], 0))).unwrap();
+            socket.connect(address).await.unwrap()
+        };
+        let log_in = async |stream: &mut TcpStream| {
+            let request = b"GET /v2/ HTTP/1.1\r\nhost: x\r\nauthorization: Basic dGVzdDp0ZXN0\r\n\r\n";
+            stream.write_all(request).await.unwrap();
+            let mut answer = Vec::new();
+            while !answer.ends_with(b"}") {
+                answer.push(tokio::time::timeout(HEADERS_WITHIN / 2, stream.read_u8()).await.unwrap().unwrap());
+            }
+            assert!(answer.starts_with(b"HTTP/1.1 200"));
+        };
+        let mut known = connect(2).await;
+        log_in(&mut known).await;
+        let mut silent = [connect(2).await, connect(3).await, connect(3).await];
+        log_in(&mut connect(4).await).await;
+        assert!(is_closed(&mut silent[1]).await);
+        log_in(&mut known).await;
     }
 }

@@ -10,12 +10,13 @@ use http_body_util::BodyExt as _;
 use http_body_util::combinators::UnsyncBoxBody;
 use hyper::body::{Body, Frame, SizeHint};
 use kernel::sync::locked;
+use serve::Connection;
 use serve::limiter::{Limiter, Party, Permit};
 use std::collections::HashMap;
 use std::io;
 use std::net::IpAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll};
 use tokio::sync::oneshot;
 
@@ -30,12 +31,21 @@ const LARGE_BYTES: u64 = 256 << 10;
 const LARGE_MAX: usize = 64;
 /// Maximum number of forwarded requests. Each takes one of the 512 streams of a link of the mesh.
 const FORWARDED_MAX: usize = 128;
+/// Maximum number of connections of accounts that no new connection displaces. The rest of a
+/// server's connections thus stays open to newcomers.
+const CONNECTIONS_MAX: usize = crate::serve::CONNECTIONS_MAX * 3 / 4;
+
+/// Counts a request until it is dropped.
+type Slot = Arc<dyn Send + Sync>;
+/// The address of an anonymous request, and its slot, which holds its connection.
+type Anonymous = (IpAddr, Weak<Option<Arc<Connection>>>);
 
 #[derive(Debug)]
 pub(super) struct Admission {
     accounts: Limiter,
-    /// Separate, because one client can have many addresses.
-    anonymous: Limiter,
+    pub(super) connections: Limiter,
+    /// The oldest comes first. Shares would not do, because one client can have many addresses.
+    anonymous: Mutex<Vec<Anonymous>>,
     large: Limiter,
     forwarded: Limiter,
     /// The oldest comes first. Dropping a sender ends its request.
@@ -47,7 +57,8 @@ impl Default for Admission {
     fn default() -> Self {
         Self {
             accounts: Limiter::new(REQUESTS_MAX, 0),
-            anonymous: Limiter::new(REQUESTS_MAX, 0),
+            connections: Limiter::new(CONNECTIONS_MAX, CONNECTIONS_MAX / RESERVED_ONE_IN),
+            anonymous: Mutex::default(),
             large: Limiter::new(LARGE_MAX, 0),
             forwarded: Limiter::new(FORWARDED_MAX, FORWARDED_MAX / RESERVED_ONE_IN),
             logins: Mutex::default(),
@@ -67,6 +78,16 @@ fn network(address: IpAddr) -> IpAddr {
         IpAddr::V6(address) => IpAddr::V6((address.to_bits() & !u128::from(u64::MAX)).into()),
         address => address,
     }
+}
+
+/// Returns the position of the oldest entry of the address that has the most, and their number.
+fn busiest<T>(entries: &[(IpAddr, T)]) -> (usize, usize) {
+    let mut counts: HashMap<IpAddr, usize> = HashMap::new();
+    for (address, _) in entries {
+        *counts.entry(*address).or_default() += 1;
+    }
+    let highest = counts.values().copied().max().unwrap_or(0);
+    (entries.iter().position(|(address, _)| counts[address] == highest).unwrap_or(0), highest)
 }
 
 impl Admission {
@@ -95,31 +116,56 @@ impl Admission {
         logins.retain(|(_, sender)| !sender.is_closed());
         logins.push((address, sender));
         if logins.len() > self.logins_max {
-            let mut counts: HashMap<IpAddr, usize> = HashMap::new();
-            for (address, _) in logins.iter() {
-                *counts.entry(*address).or_default() += 1;
-            }
-            let highest = counts.values().max();
-            let oldest = logins.iter().position(|(address, _)| counts.get(address) == highest);
-            logins.remove(oldest.unwrap_or(0));
+            let (oldest, _) = busiest(&logins);
+            logins.remove(oldest);
         }
     }
 
     /// Takes the slot of one request.
-    pub(super) fn request(&self, party: &Party, address: IpAddr) -> Result<Option<Permit>, Refusal> {
-        let permit = match party {
+    pub(super) fn request(
+        &self,
+        party: &Party,
+        address: IpAddr,
+        connection: Option<&Arc<Connection>>,
+    ) -> Result<Option<Slot>, Refusal> {
+        let slot = match party {
             Party::Operators => return Ok(None),
-            Party::Unknown => self.anonymous.try_acquire(&Party::Project(network(address).to_string())),
-            Party::Readers | Party::Project(_) => self.accounts.try_acquire(party),
+            Party::Unknown => self.add_anonymous(network(address), connection),
+            Party::Readers | Party::Project(_) => self.accounts.try_acquire(party).map(|own| Arc::new(own) as Slot),
         };
-        permit.map(Some).ok_or_else(|| busy("requests"))
+        slot.map(Some).ok_or_else(|| busy("requests"))
+    }
+
+    /// In a full pool, the request displaces the oldest one of an address that has more. That one
+    /// loses its connection, because nothing else ends an answer that the client does not read.
+    fn add_anonymous(&self, address: IpAddr, connection: Option<&Arc<Connection>>) -> Option<Slot> {
+        let mut requests = locked(&self.anonymous);
+        requests.retain(|(_, slot)| slot.strong_count() > 0);
+        let own = requests.iter().filter(|(other, _)| *other == address).count();
+        (own < REQUESTS_MAX / 2).then_some(())?;
+        if requests.len() >= REQUESTS_MAX {
+            let (oldest, highest) = busiest(&requests);
+            (own < highest).then_some(())?;
+            if let Some(Some(displaced)) = requests.remove(oldest).1.upgrade().as_deref() {
+                displaced.close();
+            }
+        }
+        let slot = Arc::new(connection.cloned());
+        requests.push((address, Arc::downgrade(&slot)));
+        Some(slot)
     }
 
     /// Takes the slot of one request, and waits until it may be forwarded.
-    pub(super) async fn forward(&self, party: &Party, address: IpAddr) -> Result<Vec<Permit>, Refusal> {
-        let slot = self.request(party, address)?;
+    pub(super) async fn forward(
+        &self,
+        party: &Party,
+        address: IpAddr,
+        connection: Option<&Arc<Connection>>,
+    ) -> Result<Vec<Slot>, Refusal> {
+        let mut slots = Vec::from_iter(self.request(party, address, connection)?);
         let stream = self.forwarded.acquire(party).await;
-        Ok(slot.into_iter().chain([stream]).collect())
+        slots.push(Arc::new(stream));
+        Ok(slots)
     }
 
     /// Waits until a document of `length` bytes may be read into memory.
@@ -131,12 +177,12 @@ impl Admission {
     }
 
     /// Keeps the slot of a request until the last byte of its answer has been written.
-    pub(super) fn hold(&self, party: &Party, slot: Option<Permit>, answer: Answer) -> Reply {
+    pub(super) fn hold(&self, party: &Party, slot: Option<Slot>, answer: Answer) -> Reply {
         let Some(slot) = slot else { return Ok(answer) };
         let mut permits = vec![slot];
         // Blobs are streamed, and give no hint.
         if answer.body().size_hint().lower() > LARGE_BYTES {
-            permits.push(self.large.try_acquire(party).ok_or_else(|| busy("large answers"))?);
+            permits.push(Arc::new(self.large.try_acquire(party).ok_or_else(|| busy("large answers"))?));
         }
         Ok(answer.map(|inner| Held { inner, permits: permits.into() }.boxed_unsync()))
     }
@@ -145,7 +191,7 @@ impl Admission {
 /// A body or one of its frames. The server drops a body while its last frame is still unwritten.
 struct Held<T> {
     inner: T,
-    permits: Arc<[Permit]>,
+    permits: Arc<[Slot]>,
 }
 
 impl AsRef<[u8]> for Held<Bytes> {
@@ -187,7 +233,7 @@ mod tests {
     async fn an_unwritten_answer_uses_only_the_share_of_its_project() {
         let admission = Admission { accounts: Limiter::new(2, 0), ..Admission::default() };
         let [shop, blog] = ["shop", "blog"].map(|name| Party::Project(name.to_owned()));
-        let request = |party: &Party| admission.request(party, address(1));
+        let request = |party: &Party| admission.request(party, address(1), None);
         let answer = admission.hold(&shop, request(&shop).unwrap(), Answer::new(full("x".into()))).unwrap();
         let frame = answer.into_body().frame().await;
         assert!(request(&shop).is_err());
@@ -213,5 +259,28 @@ mod tests {
         let mut ended = || logins.each_mut().map(|login| login.now_or_never().is_some());
         assert_eq!(ended(), [false; 4]);
         assert_eq!(ended(), [false, true, false, false]);
+    }
+
+    #[tokio::test]
+    async fn an_anonymous_request_closes_the_oldest_of_the_busiest_address() {
+        use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+        let admission = Arc::new(Admission::default());
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut oldest = tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let own = Arc::clone(&admission);
+        tokio::spawn(serve::http1(listener, None, serve::Limits::new(1), move |request, _| {
+            let slot = own.request(&Party::Unknown, address(1), request.extensions().get()).unwrap();
+            let endless = http_body_util::StreamBody::new(futures::stream::pending::<io::Result<Frame<Bytes>>>());
+            std::future::ready(own.hold(&Party::Unknown, slot, Answer::new(endless.boxed_unsync())).unwrap())
+        }));
+        oldest.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
+        oldest.read_u8().await.unwrap();
+        let request = |last: u8| admission.request(&Party::Unknown, address(last), None).ok();
+        let held = Vec::from_iter((1..=12).flat_map(|last| std::iter::from_fn(move || request(last))));
+        assert!(held.len() >= REQUESTS_MAX && request(12).is_none());
+        assert!(request(99).is_some());
+        assert!(locked(&admission.anonymous).len() <= REQUESTS_MAX);
+        let mut rest = Vec::new();
+        tokio::time::timeout(std::time::Duration::from_secs(20), oldest.read_to_end(&mut rest)).await.unwrap().ok();
     }
 }
