@@ -490,7 +490,15 @@ fn silences(team: &Team) {
     let own = team.developer("alert silence service=test_web --for 1h").ok();
     let listed = team.developer("alert silence ls").ok();
     assert!(listed.contains("test_web") && !listed.contains("test_db"), "{listed}");
-    team.refused("alert silence service=prod_web --for 1h", FOREIGN);
+    for matcher in ["service=prod_web", "route=prod-www", "loss=prod_data/1"] {
+        team.refused(&format!("alert silence {matcher} --for 1h"), FOREIGN);
+    }
+    for matcher in ["route=test-www", "loss=test_data/1"] {
+        let id = team.developer(&format!("alert silence {matcher} --for 1h")).ok();
+        let listed = team.developer("alert silence ls").ok();
+        assert!(listed.contains("shoal_project_id"), "{listed}");
+        let _ = team.developer(&format!("alert silence rm {}", id.trim())).ok();
+    }
     for matcher in ["node=n1", "service!=test_web", "service=~test_web|prod_web"] {
         team.refused(&format!("alert silence {matcher} --for 1h"), "service=NAME");
     }

@@ -6,6 +6,7 @@ use access::ProjectRole;
 use alerts::notify::{Facts, Inhibition, Matcher, Operator, Silence, SilenceState, all_match};
 use client::view::{Done, InhibitionView, SilenceAsk, SilenceView};
 use client::{Problem, request};
+use observe::metrics::names::PROJECT_ID;
 use p2p::mesh::Written;
 use service::Ms;
 use std::sync::Arc;
@@ -36,8 +37,8 @@ impl Operation for request::SilenceList {
 
 impl Operation for request::SilenceAdd {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<SilenceView, Problem> {
-        let SilenceAsk { id, matchers, starts_ms, ends_ms, duration_ms, created_by, comment } = self.body;
-        let project_id = owner(context, call, &matchers)?;
+        let SilenceAsk { id, mut matchers, starts_ms, ends_ms, duration_ms, created_by, comment } = self.body;
+        let project_id = confine(context, call, &mut matchers)?;
         let store = context.notifications();
         let now = context.clock.unix_ms();
         let mut silences = store.silences().await?;
@@ -134,25 +135,33 @@ impl Operation for request::InhibitionRemove {
     }
 }
 
-/// Returns the id of the project to which `matchers` confine a silence, or `None` for an operator.
-fn owner(context: &Context, call: &Call, matchers: &[Matcher]) -> Result<Option<String>, Problem> {
+/// Confines the `matchers` of a member to a project and returns its id, or `None` for an operator.
+fn confine(context: &Context, call: &Call, matchers: &mut Vec<Matcher>) -> Result<Option<String>, Problem> {
     if call.rights.is_operator() {
         return Ok(None);
     }
-    let refused = || Problem::forbidden("a member's silence needs the matcher service=NAME, and no regular expression");
-    let mut service = None;
-    for matcher in matchers {
-        match matcher.parts() {
-            ("service", Operator::Equal, name) => service = Some(name),
-            (_, Operator::Equal | Operator::NotEqual, _) => {}
-            (_, Operator::Matches | Operator::NotMatches, _) => return Err(refused()),
-        }
+    let refused = || {
+        Problem::forbidden("a member's silence needs service=NAME, route=NAME or loss=NAME, and no regular expression")
+    };
+    if matchers.iter().any(|matcher| matches!(matcher.parts().1, Operator::Matches | Operator::NotMatches)) {
+        return Err(refused());
     }
+    let value_of = |wanted: &str| {
+        let mut parts = matchers.iter().map(Matcher::parts);
+        parts.find(|(label, operator, _)| *label == wanted && *operator == Operator::Equal).map(|(_, _, name)| name)
+    };
     // An alert must meet all matchers, so one of them is enough to confine the silence.
-    let service = service.ok_or_else(refused)?;
-    call.require(ProjectRole::Developer, service)?;
+    let service = value_of("service");
+    let name = service.or_else(|| value_of("route")).or_else(|| value_of("loss")).ok_or_else(refused)?;
+    call.require(ProjectRole::Developer, name)?;
     let directory = context.fleet.identity().directory();
-    let (_, project) = directory.owner(service).ok_or_else(refused)?;
+    let (_, project) = directory.owner(name).ok_or_else(refused)?;
+    if service.is_none() {
+        // A route can lead to a foreign service, and a loss can be older than the project.
+        let own: Matcher = format!("{PROJECT_ID}={}", project.id).parse().map_err(Problem::failed)?;
+        matchers.retain(|matcher| *matcher != own);
+        matchers.push(own);
+    }
     Ok(Some(project.id.clone()))
 }
 

@@ -262,6 +262,17 @@ fn a_route_stops_on_a_port_that_its_project_has_lost() {
 }
 
 #[test]
+fn the_name_of_a_route_from_labels_gives_its_alerts_to_its_project() {
+    let mut cluster = cluster("test", "web");
+    let service = cluster.services.get_mut("test_web").unwrap();
+    let labels = [(RULE.0.to_owned(), RULE.1.to_owned())].into();
+    service.workload = Some(routes::traefik::Workload { name: "test_web".to_owned(), labels, ports: vec![80] });
+    service.project = Some("test".to_owned());
+    let name = derive(&cluster, &[]).0.routes.remove(0).name;
+    assert_eq!(with_project().owner(&name).map(|(project, _)| project), Some("test"), "{name}");
+}
+
+#[test]
 fn a_fault_that_members_read_names_no_other_workload() {
     let directory = with_project();
     let cluster = Cluster::default();
