@@ -102,6 +102,7 @@ impl Allowance {
             fault: _,
         } = route;
         numbers::check("route", &json!(route), &Value::Null)?;
+        rule.check_hosts().or_else(|error| require(false, "routes.rule", format_args!("{}", error.cause)))?;
         let mut hosts = rule.required_hosts().unwrap_or_default();
         let reason = format_args!("the rule {rule} matches hosts of other projects; begin it with Host(`NAME`) &&");
         require(!hosts.is_empty(), "routes.rule", reason)?;

@@ -164,6 +164,8 @@ fn a_service_takes_only_what_its_project_was_given() {
         ("routes.rule", label("HostRegexp(`.+`)")),
         ("", label("Host(")),
         ("routes.host", label("Host(`example.com`)")),
+        ("routes.host", label("Host(`test.example.com`) && (Path(`/`) || Host(`example.com`))")),
+        ("routes.rule", label("Host(`a/b.apps.example.com`)")),
         ("routes.host", label("Host(`a.shop.apps.example.com`)")),
         ("routes.host", label("Host(`own.apps.example.com`) && Host(`example.com`)")),
         ("routes.host", label("Host(`evilapps.example.com`)")),

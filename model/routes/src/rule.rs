@@ -10,6 +10,7 @@ pub(crate) use matcher::{Subject, is_host_name, parse_network, unbracketed};
 
 use crate::expression::Expression;
 use crate::path;
+use crate::route::Kind;
 use matcher::Matcher;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -51,6 +52,11 @@ impl Rule {
             return Err(refuse("write HOST or HOST/PATH without a scheme, as in shop.example.com/api"));
         }
         let (host, path) = address.split_at(address.find('/').unwrap_or(address.len()));
+        if !host.is_ascii()
+            && let Some(ascii) = idna::domain_to_ascii(host).ok().filter(|ascii| is_host_name(ascii))
+        {
+            return Err(refuse(&format!("write the host name in its ASCII form, {ascii}")));
+        }
         if address.is_empty() || !(matches!(host, "" | "*") || is_host_name(host)) {
             return Err(refuse("expected a host name in ASCII without a port, such as shop.example.com"));
         }
@@ -66,6 +72,24 @@ impl Rule {
             (host, path) => format!("{} && {}", call("Host", host), call("PathUnder", path)),
         };
         text.parse()
+    }
+
+    /// Builds the rule for exactly these `hosts`, which may contain any characters. It is no longer
+    /// than a rule that they come from.
+    pub fn for_hosts<'a>(kind: Kind, hosts: impl IntoIterator<Item = &'a str>) -> Result<Self, RuleError> {
+        let matcher = if kind == Kind::Tcp { "HostSNI" } else { "Host" };
+        format!("{matcher}({})", Vec::from_iter(hosts.into_iter().map(quoted)).join(",")).parse()
+    }
+
+    /// Refuses a host that no request can have. Call this only for user input, because a stored
+    /// rule must stay readable.
+    pub fn check_hosts(&self) -> Result<(), RuleError> {
+        let mut hosts = Vec::new();
+        self.condition.visit(false, &mut |_, matcher, _| hosts.extend(matcher.hosts().into_iter().flatten()));
+        let is_valid = |host: &str| is_host_name(host) || host.parse::<std::net::Ipv6Addr>().is_ok();
+        let Some(host) = hosts.into_iter().find(|host| !is_valid(host)) else { return Ok(()) };
+        let cause = format!("{host:?} never matches; write a host name without a scheme, a port or a path");
+        Err(RuleError::new(&self.text.replace(char::is_control, " "), cause))
     }
 
     /// Returns the rule as it was written.
@@ -148,9 +172,13 @@ impl Rule {
 
 /// Writes a matcher with one argument, which may contain any characters.
 fn call(matcher: &str, argument: &str) -> String {
+    format!("{matcher}({})", quoted(argument))
+}
+
+fn quoted(argument: &str) -> String {
     match argument.contains('`') {
-        true => format!("{matcher}(\"{}\")", argument.replace('\\', "\\\\").replace('"', "\\\"")),
-        false => format!("{matcher}(`{argument}`)"),
+        true => format!("\"{}\"", argument.replace('\\', "\\\\").replace('"', "\\\"")),
+        false => format!("`{argument}`"),
     }
 }
 
@@ -280,6 +308,22 @@ mod tests {
         for address in ["", "https://a.test", "a.test:80", "a b", "a.test/x?y", "a.test/*", "a.*.test", "a`)||Host(`b"]
         {
             assert!(Rule::from_address(address).is_err(), "{address}");
+        }
+    }
+
+    #[test]
+    fn an_international_name_gets_its_ascii_form_as_a_hint() {
+        assert!(Rule::from_address("*.Bücher.test/a").unwrap_err().cause.ends_with(" *.xn--bcher-kva.test"));
+    }
+
+    #[test]
+    fn a_host_that_never_matches_is_readable_but_refused() {
+        let check = |host: &str| format!("Path(`/`) && !Host(`{host}`)").parse::<Rule>().unwrap().check_hosts();
+        for host in ["A.test.", "*.a.test", "*", "a_b", "127.0.0.1", "[::1]"] {
+            assert_eq!(check(host), Ok(()));
+        }
+        for host in ["a.test\n", "a.test/x", "a.test:80", "a.test,b.test", "a.*.test", "."] {
+            assert!(!check(host).unwrap_err().to_string().contains('\n'));
         }
     }
 

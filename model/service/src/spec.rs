@@ -455,6 +455,10 @@ impl ServiceSpec {
         }
         self.check_placeholders()?;
         self.check_constraints()?;
+        self.routes
+            .iter()
+            .try_for_each(|route| route.rule.check_hosts())
+            .map_err(|error| self.error("routes", error))?;
         self.accept()
     }
 

@@ -91,6 +91,7 @@ impl Project {
             route.name = format!("{stem}-{number}");
         }
         route.check().map_err(|error| (&entry.place, error.cause))?;
+        route.rule.check_hosts().map_err(|error| (&entry.place, error.cause))?;
         Ok(route)
     }
 }

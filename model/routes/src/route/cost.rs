@@ -3,12 +3,13 @@
 use super::{Kind, Route};
 use crate::expression::Expression;
 use crate::middleware::Middleware;
+use crate::rule::Rule;
 
 /// The points of all routes of a project. They suffice for about 1,800 plain routes.
 pub const PROJECT_COST_MAX: usize = 250_000;
 /// The balancer and the statistics of one target.
 const TARGET: usize = 100;
-/// The table of a rate limit, which can grow to 3 MB.
+/// A rate limit. Each takes a part of the clients that the proxy remembers for the project.
 const RATE_LIMIT: usize = 2_000;
 /// The ranges into which an allow list is split around those of containers.
 const ALLOW_LIST: usize = 50;
@@ -51,10 +52,7 @@ impl Route {
         self.targets.clear();
         self.middlewares.clear();
         self.upstream = crate::upstream::Upstream::default();
-        let matcher = if self.kind == Kind::Tcp { "HostSNI" } else { "Host" };
-        let hosts = self.rule.required_hosts().unwrap_or_default().into_iter();
-        let hosts = Vec::from_iter(hosts.filter(|host| !host.contains('`'))).join("`,`");
-        if let Ok(rule) = format!("{matcher}(`{hosts}`)").parse() {
+        if let Ok(rule) = Rule::for_hosts(self.kind, self.rule.required_hosts().unwrap_or_default()) {
             self.rule = rule;
             self.priority = Some(i64::MAX);
         }

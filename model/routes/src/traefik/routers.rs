@@ -165,6 +165,8 @@ impl Translator<'_> {
         let rule = rule.parse().map_err(|error| format!("the label {label} gives no route: {error}"))?;
         let suffix = if kind == Kind::Tcp { "traefik-tcp" } else { "traefik" };
         let mut route = Route::new(format!("{name}@{suffix}"), rule);
+        // Traefik serves the other hosts of such a rule, and the router may protect them.
+        self.notes.extend(route.rule.check_hosts().err().map(|error| format!("in the label {label}, {}", error.cause)));
         route.kind = kind;
         route.source = Source::Traefik(self.labels.workload.name.clone());
         // Traefik waits for a response without limit, and no label could raise a limit.

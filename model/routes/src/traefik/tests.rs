@@ -390,3 +390,10 @@ fn routers_cannot_multiply_a_middleware_without_bound() {
     assert_eq!(fault(2), None);
     assert!(fault(64).unwrap().contains("too many labels"));
 }
+
+#[test]
+fn a_host_that_never_matches_gets_a_note() {
+    let Translation { routes, notes } = run(&[workload("web", &["http.routers.r.rule=Host(`a.test`, `b.test/x`)"])]);
+    assert_eq!(routes[0].fault, None);
+    assert!(notes.concat().contains("never matches"), "{notes:?}");
+}

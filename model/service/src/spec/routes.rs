@@ -16,3 +16,16 @@ impl ServiceSpec {
         ready.iter().try_for_each(Readiness::validate).map_err(|error| ("ready", error.to_string()))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_host_that_never_matches_stays_only_in_a_stored_spec() {
+        let routes = vec![Route::new("a", "Host(`a.test/x`)".parse().unwrap())];
+        let spec = ServiceSpec { routes, ..ServiceSpec::new("web", "a") };
+        assert!(spec.clone().accept().is_ok());
+        assert_eq!(spec.accept_new().unwrap_err().field, "routes");
+    }
+}

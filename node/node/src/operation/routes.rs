@@ -221,6 +221,7 @@ async fn check(context: &Context, route: &Route, name: &str, is_new: bool) -> Re
     if let Err(error) = route.check() {
         return refused(error.to_string());
     }
+    route.rule.check_hosts().map_err(Problem::refused)?;
     let settings = rows::read_settings(&context.mesh).await?;
     let known: Vec<String> = settings.entry_points().into_iter().flat_map(|entry_point| entry_point.names).collect();
     if let Some(unknown) = route.entry_points.iter().find(|name| !known.contains(name)) {

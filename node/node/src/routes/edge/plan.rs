@@ -8,13 +8,13 @@ use crate::instances::checks::Subject;
 use access::directory::{Project, covers_host, covers_port};
 use container::HostPort;
 use ipnet::IpNet;
-use routes::Route;
 use routes::declared::{self, Declared};
 use routes::middleware::{ErrorPage, Middleware, Page};
 use routes::route::{Kind, PROJECT_COST_MAX, Source, Tls, TlsMode};
 use routes::snapshot::{Backend, EntryPoint, Pool};
 use routes::traefik::{self, Translation, Workload};
 use routes::upstream::{Endpoint, Target};
+use routes::{Route, Rule};
 use serve::limiter::Party;
 use service::ProxyFacts;
 use std::collections::{BTreeMap, BTreeSet};
@@ -403,9 +403,7 @@ fn stop_on_lost_hosts(route: &mut Route, name: &str, project: &Project) {
     route.tls.own_certificate = true;
     // On its other hosts it keeps its requests, because a broader route may lack its log-in.
     kept.extend(project.hosts.iter().filter(|own| lost.iter().any(|host| covers_host(host, own))).cloned());
-    let matcher = if route.kind == Kind::Http { "Host" } else { "HostSNI" };
-    let on_kept = Vec::from_iter(kept.iter().map(|host| format!("{matcher}(`{host}`)"))).join(" || ");
-    if !kept.is_empty()
+    if let Ok(on_kept) = Rule::for_hosts(route.kind, kept.iter().map(String::as_str))
         && let Ok(rule) = format!("({on_kept}) && ({})", route.rule).parse()
     {
         route.rule = rule;
@@ -413,7 +411,7 @@ fn stop_on_lost_hosts(route: &mut Route, name: &str, project: &Project) {
     }
     // A TCP route or a demand for client certificates would act before priorities count.
     if route.kind == Kind::Tcp
-        && let Ok(rule) = format!("Host(`{first}`)").parse()
+        && let Ok(rule) = Rule::for_hosts(Kind::Http, [first.as_str()])
     {
         route.kind = Kind::Http;
         route.rule = rule;

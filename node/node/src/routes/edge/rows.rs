@@ -8,9 +8,9 @@ use client::Problem;
 use client::view::ProxySettings;
 use p2p::Mesh;
 use p2p::table::{Body, Key, Row, Table};
-use routes::Route;
 use routes::middleware::Middleware;
-use routes::route::Source;
+use routes::route::{Kind, Source};
+use routes::{Route, Rule};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -141,10 +141,10 @@ fn blocking_route(body: &Body, cause: &str) -> Option<Route> {
     let row: Value = body.parse().unwrap_or_default();
     let fault = format!("failed to read the stored route: {cause}; upgrade shoal on this node, or remove the route");
     let old = &row["route"];
-    let (matcher, anything) =
-        if old["kind"] == "tcp" { ("HostSNI", "HostSNI(`*`)") } else { ("Host", "PathPrefix(`/`)") };
+    let (kind, anything) =
+        if old["kind"] == "tcp" { (Kind::Tcp, "HostSNI(`*`)") } else { (Kind::Http, "PathPrefix(`/`)") };
     let hosts = row["hosts"].as_array().into_iter().flatten().filter_map(Value::as_str);
-    let hosts = hosts.map(|host| format!("{matcher}(`{host}`)")).collect::<Vec<_>>().join(" || ");
+    let hosts = Rule::for_hosts(kind, hosts).map(String::from).unwrap_or_default();
     with_fault(old, &old["rule"], &old["priority"], &fault)
         .or_else(|| with_fault(old, &hosts.into(), &PRIORITY_MAX.into(), &fault))
         .or_else(|| with_fault(old, &anything.into(), &PRIORITY_MAX.into(), &fault))

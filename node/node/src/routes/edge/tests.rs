@@ -316,6 +316,35 @@ fn an_unreadable_row_blocks_at_least_its_own_requests() {
     assert_eq!(read(&json!(7)).rule.as_str(), "PathPrefix(`/`)");
 }
 
+/// A host below `*.a.test` that ends its matcher if it is not quoted.
+const BREAKING_HOST: &str = r#"Host("x`)) || PathPrefix(`/`) || (Host(`y.a.test")"#;
+
+#[test]
+fn no_host_makes_an_unreadable_row_block_other_hosts() {
+    let many = Vec::from_iter((0..1_000).map(|number| format!("`h{number}.a.test`"))).join(",");
+    for rule in [BREAKING_HOST.to_owned(), format!("Host({many})"), "Host(`a/b\n`)".to_owned()] {
+        let route = Route::new("test-a", rule.parse().unwrap());
+        let mut row: Value = rows::route_body(&route).parse().unwrap();
+        let read = |row: &Value| rows::route(&route.name, &Body::json(row).unwrap()).unwrap().0;
+        assert_eq!(read(&row), route);
+        row["route"]["rule"] = "Newer(`a`)".into();
+        assert_eq!(read(&row).rule.required_hosts(), route.rule.required_hosts());
+    }
+}
+
+#[test]
+fn no_host_makes_a_stopped_route_take_other_hosts() {
+    let mut directory = with_project();
+    let project = directory.projects.get_mut("test").unwrap();
+    project.hosts.push("*.a.test".to_owned());
+    project.former_hosts.extend(["lost.test".to_owned()]);
+    let cluster = Cluster::default();
+    let names = Names { directory: Some(&directory), ..Names::new(&cluster, &[]) };
+    let route = Route::new("test-a", format!("Host(`lost.test`) || {BREAKING_HOST}").parse().unwrap());
+    let stopped = plan::derive(&[route], &names, &ProxySettings::default().entry_points()).routes.remove(0);
+    assert!(stopped.fault.is_some() && stopped.rule.required_hosts().is_some(), "{stopped:?}");
+}
+
 #[test]
 fn only_routes_from_labels_give_up_an_open_port() {
     let all = ProxySettings::default().entry_points();
