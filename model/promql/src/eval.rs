@@ -17,7 +17,7 @@ use crate::math::{clamp, rank, seconds};
 use crate::pattern::MAX_SEARCH_STEPS;
 use crate::series::Millis;
 use crate::tree::{Aggregate, Grid, Grouping, Histogram, Map, Matrix, Relabel, Root, Scalar, Source, Vector, Window};
-use context::{ABSENT, Column, Context, Sink, distinct, has_value, is_present, same_labels, united, weight};
+use context::{ABSENT, Column, Context, Sink, bounded, distinct, has_value, is_present, same_labels, united, weight};
 use histogram::Estimate;
 use std::collections::HashSet;
 use window::Windows;
@@ -349,7 +349,7 @@ impl Context<'_> {
                     }
                 }
             }
-            *labels = labels.with(target, &value);
+            *labels = bounded(labels.with(target, &value))?;
         }
         distinct(columns)
     }

@@ -161,6 +161,21 @@ fn memory_and_time_are_bounded() {
 }
 
 #[test]
+fn labels_and_the_notes_that_quote_them_are_bounded() {
+    let doubled = |label: &str, times: usize| {
+        let seed = format!("label_replace(vector(1), '{label}', 'x', '', '')");
+        (0..times).fold(seed, |inner, _| format!("label_join({inner}, '{label}', '', '{label}', '{label}')"))
+    };
+    let joined = format!("{} * on () group_left (b) {}", doubled("a", 15), doubled("b", 15));
+    for query in [doubled("a", 16), joined] {
+        assert!(show(&query, &[], 0).ends_with("exceed 64 KiB"), "{query}");
+    }
+    let query = format!("histogram_quantile(0.5, {})", doubled("le", 15)).parse().unwrap();
+    let warnings = evaluate(&query, &[], Range::instant(0)).unwrap().warnings;
+    assert!(warnings.len() == 1 && warnings[0].len() < 600);
+}
+
+#[test]
 fn selections_cover_offsets_and_subqueries_once() {
     let query: Query = "a / a + max_over_time(rate(b[1m] offset 1m)[10m:5m]) + c @ start()".parse().unwrap();
     let selections = query.selections(Range::new(60 * MINUTE, 71 * MINUTE, MINUTE).unwrap());

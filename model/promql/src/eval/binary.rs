@@ -1,6 +1,6 @@
 //! The binary operators. Series are matched once, and then combined at each step.
 
-use super::context::{ABSENT, Column, Context, Groups, has_value, is_present, united};
+use super::context::{ABSENT, Column, Context, Groups, bounded, has_value, is_present, united, weight};
 use crate::error::Error;
 use crate::labels::{LabelSet, is_of_metric};
 use crate::tree::{Grouping, Join, Operation, SetOperator};
@@ -105,7 +105,7 @@ pub(super) fn join(
                     )));
                 }
             }
-            let mut combined = context.column(result_labels(join, &column.labels, &partner.labels), len)?;
+            let mut combined = context.column(result_labels(context, join, &column.labels, &partner.labels)?, len)?;
             combined.values.copy_from_slice(&values);
             result.push(combined);
         }
@@ -148,7 +148,7 @@ fn check_unique(
     Ok(())
 }
 
-fn result_labels(join: &Join, many: &LabelSet, one: &LabelSet) -> LabelSet {
+fn result_labels(context: &Context<'_>, join: &Join, many: &LabelSet, one: &LabelSet) -> Result<LabelSet, Error> {
     let is_comparison = join.operation.operator.is_comparison();
     let mut text = String::new();
     many.write_kept(&mut text, |label| {
@@ -159,7 +159,10 @@ fn result_labels(join: &Join, many: &LabelSet, one: &LabelSet) -> LabelSet {
         };
         is_matched && (is_comparison || !is_of_metric(label))
     });
-    let included = join.included.iter().flatten();
-    let labels = included.fold(LabelSet::from_joined(&text), |labels, label| labels.with(label, one.get(label)));
-    if is_comparison && !join.operation.is_filter { labels.without_metric() } else { labels }
+    let mut labels = LabelSet::from_joined(&text);
+    for label in join.included.iter().flatten() {
+        context.work(weight(&labels) + weight(one))?;
+        labels = bounded(labels.with(label, one.get(label)))?;
+    }
+    Ok(if is_comparison && !join.operation.is_filter { labels.without_metric() } else { labels })
 }

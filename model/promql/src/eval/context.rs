@@ -15,6 +15,10 @@ pub(super) const ABSENT: f64 = STALE;
 const WORK_BETWEEN_CHECKS: usize = 100_000;
 /// The most warnings, and the most infos, in an answer.
 const MAX_NOTES: usize = 10;
+/// The most characters of a warning or an info, which may quote a label.
+const MAX_NOTE_CHARS: usize = 500;
+/// The most bytes in the labels that a query gives a series. Errors quote them, outside the budget.
+const MAX_LABEL_BYTES: usize = 64 << 10;
 /// The memory of a column apart from its values and its label text, in values.
 const COLUMN_OVERHEAD: usize = 12;
 
@@ -76,11 +80,11 @@ impl<'a> Context<'a> {
     }
 
     pub(super) fn warn(&self, text: &str) {
-        note(&self.warnings, format!("PromQL warning: {text}"));
+        note(&self.warnings, format!("PromQL warning: {text:.MAX_NOTE_CHARS$}"));
     }
 
     pub(super) fn inform(&self, text: &str) {
-        note(&self.infos, format!("PromQL info: {text}"));
+        note(&self.infos, format!("PromQL info: {text:.MAX_NOTE_CHARS$}"));
     }
 
     pub(super) fn check_quantiles(&self, shares: &[f64]) {
@@ -100,6 +104,14 @@ fn note(notes: &RefCell<BTreeSet<String>>, text: String) {
 /// Returns the memory of a series without its values, in values.
 pub(super) fn weight(labels: &LabelSet) -> usize {
     COLUMN_OVERHEAD + labels.joined().len() / 8
+}
+
+/// Refuses labels that an operator has made too long.
+pub(super) fn bounded(labels: LabelSet) -> Result<LabelSet, Error> {
+    if labels.joined().len() > MAX_LABEL_BYTES {
+        return Err(Error::execution(format!("the labels of a series exceed {} KiB", MAX_LABEL_BYTES >> 10)));
+    }
+    Ok(labels)
 }
 
 #[inline]
