@@ -73,6 +73,16 @@ impl Pattern {
         Ok(Self(tokens))
     }
 
+    /// Returns the number of wildcards. Each character or range in a class counts as one.
+    pub fn wildcards(&self) -> usize {
+        let count = |token: &Token| match token {
+            Token::Literal(_) => 0,
+            Token::Class { ranges, .. } => ranges.len(),
+            Token::Star | Token::Directories | Token::Anything => 1,
+        };
+        self.0.iter().map(count).sum()
+    }
+
     /// Returns true if the pattern matches all of `path`.
     pub fn matches(&self, path: &[u8]) -> bool {
         // Most patterns begin or end with a literal, which rejects most paths without allocating.

@@ -25,6 +25,13 @@ const JOB_TTL_MS_MAX: u64 = 60 * 60 * 1000;
 const ITEMS_MAX: usize = 16;
 /// Maximum length of a URL, a name or a pattern.
 const TEXT_BYTES_MAX: usize = 512;
+/// Maximum number of wildcards in all patterns of a rule.
+const WILDCARDS_MAX: usize = 16;
+/// The cost of looking at a value, in bytes of its text.
+const VALUE_BYTES: usize = 16;
+/// Maximum work of matching a rule, which anybody can cause with an unsigned token. A value costs
+/// its bytes once, and again for each wildcard. Only a claim that is a list can reach the limit.
+const MATCH_BYTES_MAX: usize = (VALUE_BYTES + TEXT_BYTES_MAX) * (ITEMS_MAX + WILDCARDS_MAX);
 /// Maximum size of an issuer's CA certificates.
 const CA_BYTES_MAX: usize = 16 << 10;
 /// Claims that do not tell one job of an issuer from another, because a job can choose them or
@@ -44,6 +51,8 @@ pub enum Invalid {
     TooMany(&'static str),
     #[error("the pattern of the claim `{0}` has an incomplete character class or escape")]
     Pattern(String),
+    #[error("the patterns of a rule can have {WILDCARDS_MAX} wildcards together; `[a-z0-9]` counts as two")]
+    Wildcards,
     #[error(
         "the rule would admit every job of the issuer; require a claim whose pattern does not begin with a wildcard, \
          such as repository=acme/shop"
@@ -173,10 +182,14 @@ impl TrustRule {
         if claims.len() > ITEMS_MAX {
             return Err(Invalid::TooMany("claims"));
         }
+        let mut wildcards = 0;
         for (name, pattern) in claims {
             check_text("the name of a claim", name)?;
             check_text("a pattern", pattern)?;
-            Pattern::recursive(pattern).map_err(|_| Invalid::Pattern(name.clone()))?;
+            wildcards += Pattern::recursive(pattern).map_err(|_| Invalid::Pattern(name.clone()))?.wildcards();
+        }
+        if wildcards > WILDCARDS_MAX {
+            return Err(Invalid::Wildcards);
         }
         let restricts = |(name, pattern): (&String, &String)| {
             !COMMON_CLAIMS.contains(&name.as_str()) && !pattern.starts_with(['*', '?', '['])
@@ -192,13 +205,19 @@ impl TrustRule {
 
     /// Returns true if a token with these claims meets the rule. It checks no signature or time.
     pub fn admits(&self, claims: &Claims) -> bool {
+        let mut work = 0;
         let matches = |(name, pattern): (&String, &String)| {
-            let pattern = Pattern::recursive(pattern);
-            pattern.is_ok_and(|pattern| claims.values(name).iter().any(|value| pattern.matches(value.as_bytes())))
+            let Ok(pattern) = Pattern::recursive(pattern) else { return false };
+            let passes = 1 + pattern.wildcards();
+            let mut affordable = claims.values(name).take_while(|value| {
+                work += (VALUE_BYTES + value.len()) * passes;
+                work <= MATCH_BYTES_MAX
+            });
+            affordable.any(|value| pattern.matches(value.as_bytes()))
         };
         self.validate().is_ok()
             && claims.text("iss") == Some(&self.issuer)
-            && claims.values("aud").contains(&self.audience)
+            && claims.values("aud").take(ITEMS_MAX).any(|audience| audience == self.audience)
             && self.claims.iter().all(matches)
     }
 }
@@ -223,7 +242,7 @@ impl Claims {
     }
 
     /// Returns the items of a list, or a single value, as texts.
-    pub fn values(&self, name: &str) -> Vec<String> {
+    pub fn values(&self, name: &str) -> impl Iterator<Item = String> {
         let items = match self.get(name) {
             Some(Value::Array(items)) => items.as_slice(),
             other => other.map(std::slice::from_ref).unwrap_or_default(),
@@ -233,7 +252,7 @@ impl Claims {
             Value::Bool(_) | Value::Number(_) => Some(item.to_string()),
             Value::Null | Value::Array(_) | Value::Object(_) => None,
         };
-        items.iter().filter_map(text).filter(|text| text.len() <= TEXT_BYTES_MAX).collect()
+        items.iter().filter_map(text).filter(|text| text.len() <= TEXT_BYTES_MAX)
     }
 
     /// Returns true if the claim exists.
@@ -312,5 +331,22 @@ mod tests {
             claims[name] = value;
             assert!(!admits(claims), "{name}");
         }
+    }
+
+    #[test]
+    fn the_work_of_matching_a_rule_is_bounded() {
+        let stars = "a*".repeat(WILDCARDS_MAX);
+        for more in ["a?", "a*", "a[bc]"] {
+            assert_eq!(rule(&[("a", &stars), ("b", more)]).validate(), Err(Invalid::Wildcards));
+        }
+        assert_eq!(rule(&[("a", "a[abcdefghijklmnopq]")]).validate(), Err(Invalid::Wildcards));
+        let admits = |pattern: &str, values: Vec<String>| {
+            let claims = json!({"iss": "https://ci.example", "aud": "shoal", "a": values});
+            rule(&[("a", pattern)]).admits(&serde_json::from_value(claims).unwrap())
+        };
+        let [good, bad] = ["a", "b"].map(|letter| letter.repeat(TEXT_BYTES_MAX));
+        assert!(admits(&stars, vec![good.clone()]));
+        assert!(!admits(&stars, vec![bad, good]));
+        assert!(admits("group-299", (0..300).map(|number| format!("group-{number}")).collect()));
     }
 }

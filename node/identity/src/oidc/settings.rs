@@ -148,7 +148,7 @@ pub fn remove_rule(directory: &Directory, project: &str, name: &str) -> Result<V
 pub(crate) fn account(directory: &Directory, provider: &Provider, claims: &Claims) -> Option<ProviderLogin> {
     let id = claims.text("sub").filter(|id| (1..=255).contains(&id.len()))?;
     let origin = Origin { document: PROVIDER_KEY.to_owned(), subject: provider.subject(id) };
-    let groups: BTreeSet<String> = claims.values(&provider.groups_claim).into_iter().collect();
+    let groups: BTreeSet<String> = claims.values(&provider.groups_claim).collect();
     let known = directory.users.iter().find(|(_, user)| user.provider.as_ref() == Some(&origin));
     if let Some((name, _)) = known {
         return Some(ProviderLogin { name: name.clone(), origin, groups });
