@@ -8,7 +8,7 @@ mod json;
 mod lock;
 
 pub use json::{DOCUMENT_BYTES_MAX, FileError, load, read, save, save_unsynced, sync};
-pub use lock::{flock, is_locked, open_lock, try_lock};
+pub use lock::{flock, is_locked, lock_byte, open_lock, try_lock};
 
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use std::fs::{File, OpenOptions};

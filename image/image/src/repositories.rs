@@ -13,7 +13,7 @@
 //! repositories/NAME/_blobs/ALG/HEX     empty
 //! repositories/NAME/_referrers/ALG/HEX/ALG-HEX   descriptor of a referrer of ALG/HEX
 //! uploads/ID/{repository,data}         an unfinished upload
-//! locks/KIND-XX                        empty; locked while a repository or a link changes
+//! locks/KIND                           empty; a byte is locked while its object changes
 //! ```
 //!
 //! No component of a repository name starts with `_`, so these directories never collide with
@@ -43,9 +43,11 @@ pub const ORPHAN_GRACE: Duration = Duration::from_secs(6 * 3600);
 /// Recursion limit for repository directories. A 255-byte name has at most 128 components.
 const DEPTH_MAX: usize = 130;
 
-/// Number of hex digits in a lock file's name. The lock file for a tag or digest is chosen by
-/// hashing it, so two digits give a fixed set of 256 lock files for each kind of object.
-const LOCK_DIGITS: usize = 2;
+/// Number of hex digits of a name's hash that give the offset of its byte in a lock file. With 60
+/// bits, no project finds a name that shares a lock with a name of another.
+const LOCK_DIGITS: usize = 15;
+/// Age after which an empty folder is removed. A writer may be about to fill a newer one.
+const EMPTY_AFTER: Duration = Duration::from_secs(60);
 /// Age after which a temporary file counts as abandoned.
 const HALF_WRITTEN_AFTER: Duration = Duration::from_secs(3600);
 
@@ -108,7 +110,7 @@ impl Storage {
     }
 
     /// Takes cross-process locks on the tags or digests `keys` in repository `name`. The locks are
-    /// held until the returned files are dropped.
+    /// held until the returned file is dropped.
     ///
     /// To avoid deadlocks, take manifest locks before tag locks, and never hold a blob lock
     /// together with another lock.
@@ -117,26 +119,21 @@ impl Storage {
         kind: Kind,
         name: &str,
         keys: impl IntoIterator<Item = std::borrow::Cow<'a, str>>,
-    ) -> io::Result<Vec<fs::File>> {
-        // Map each key to its lock file by hashing. Several keys can map to the same file, and
-        // locking it twice would deadlock, so collect the names in a set. The set is also sorted,
-        // so all processes lock the files in the same order.
-        let stripes: BTreeSet<String> = keys.into_iter().map(|key| Self::stripe(name, &key)).collect();
-        let open = |stripe: &String| {
-            let file = self.lock_file(kind, stripe)?;
-            file.lock()?;
-            Ok(file)
-        };
-        stripes.iter().map(open).collect()
+    ) -> io::Result<fs::File> {
+        // The set is sorted, so all processes take the locks in the same order.
+        let offsets: BTreeSet<i64> = keys.into_iter().map(|key| Self::offset(name, &key)).collect();
+        self.lock(kind, offsets, false)
     }
 
-    fn stripe(name: &str, key: &str) -> String {
-        Digest::sha256(format!("{name}\0{key}").as_bytes()).hex()[..LOCK_DIGITS].to_owned()
+    fn offset(name: &str, key: &str) -> i64 {
+        let hash = Digest::sha256(format!("{name}\0{key}").as_bytes());
+        i64::from_str_radix(&hash.hex()[..LOCK_DIGITS], 16).expect("the digits fit")
     }
 
-    fn lock_file(&self, kind: Kind, stripe: &str) -> io::Result<fs::File> {
-        let path = self.root.join("locks").join(format!("{}-{stripe}", kind.text()));
-        fs::File::options().create(true).truncate(false).write(true).open(path)
+    fn lock(&self, kind: Kind, offsets: impl IntoIterator<Item = i64>, is_shared: bool) -> io::Result<fs::File> {
+        let lock = file::open_lock(&self.root.join("locks").join(kind.text()))?;
+        offsets.into_iter().try_for_each(|offset| file::lock_byte(&lock, offset, is_shared))?;
+        Ok(lock)
     }
 
     /// Removes temporary files left by killed servers. Ignores errors, since the next sweep
@@ -267,11 +264,23 @@ impl Storage {
 
     /// Removes a manifest with its tags and referrer entry. Returns `false` if it was not there.
     pub fn delete_manifest(&self, name: &str, digest: &Digest, subject: Option<&Digest>) -> io::Result<bool> {
+        self.delete_tagged(name, digest, subject, || self.tags(name))
+    }
+
+    /// Like [`Storage::delete_manifest`], but looks only at the tags that `tags` returns. A caller
+    /// that holds the repository's lock knows them, and need not read all tags for each manifest.
+    pub fn delete_tagged(
+        &self,
+        name: &str,
+        digest: &Digest,
+        subject: Option<&Digest>,
+        tags: impl FnOnce() -> io::Result<Vec<String>>,
+    ) -> io::Result<bool> {
         let repository = self.repository(name);
         let _turn = self.locked(Kind::Manifest, name, [digest.to_string().into()])?;
         let names_it =
             |tag: &str| self.tag(name, tag).map(|found| found.is_some_and(|descriptor| descriptor.digest == *digest));
-        for tag in self.tags(name)? {
+        for tag in tags()? {
             if names_it(&tag)? {
                 // Lock the tag and check again that it points to this manifest. A concurrent push
                 // may have moved it to another manifest since the first check.
@@ -635,6 +644,24 @@ mod tests {
             assert!(ends.contains(&true) && ends.contains(&false));
         });
         assert_eq!(storage.blob("a/b", &digest).unwrap(), Some(1));
+    }
+
+    #[test]
+    fn a_repository_waits_only_for_its_own_lock() {
+        let (dir, store) = scratch();
+        let storage = Storage::open(&dir.path().join("registry"), Arc::new(store)).unwrap();
+        let held = storage.lock_repository("shop/a", false).unwrap();
+        let (done, is_done) = mpsc::channel();
+        std::thread::spawn(move || {
+            (0..2000).for_each(|number| drop(storage.lock_repository(&format!("blog/{number}"), false).unwrap()));
+            done.send(()).unwrap();
+            let _shared = [(); 2].map(|()| storage.lock_repository("shop/a", true).unwrap());
+            done.send(()).unwrap();
+        });
+        is_done.recv_timeout(Duration::from_secs(60)).unwrap();
+        assert!(is_done.recv_timeout(Duration::from_millis(100)).is_err());
+        drop(held);
+        is_done.recv_timeout(Duration::from_secs(60)).unwrap();
     }
 
     #[test]

@@ -135,14 +135,27 @@ impl Contents {
         attached: &HashMap<Digest, Vec<Digest>>,
     ) -> BTreeSet<Digest> {
         let mut reached = BTreeSet::new();
-        let mut next: Vec<Digest> = roots.into_iter().collect();
+        self.reach(roots.into_iter().collect(), attached, &mut reached);
+        reached
+    }
+
+    /// Returns the position of the first image that is `part` or needs it. It visits each manifest
+    /// once, however many images share it.
+    pub(crate) fn first_needing(&self, mut images: impl Iterator<Item = Digest>, part: &Digest) -> Option<usize> {
+        let mut reached = BTreeSet::new();
+        images.position(|image| {
+            self.reach(vec![image], &HashMap::new(), &mut reached);
+            reached.contains(part)
+        })
+    }
+
+    fn reach(&self, mut next: Vec<Digest>, attached: &HashMap<Digest, Vec<Digest>>, reached: &mut BTreeSet<Digest>) {
         while let Some(digest) = next.pop() {
             if reached.insert(digest) {
                 next.extend(self.manifests.get(&digest).into_iter().flat_map(Stored::parts).map(|(child, _)| child));
                 next.extend(attached.get(&digest).into_iter().flatten());
             }
         }
-        reached
     }
 
     /// Returns the signatures and other attachments of each manifest: its referrers, and the
@@ -174,4 +187,23 @@ impl Tag {
 /// clients list referrers for registries that cannot.
 pub(crate) fn tag_subject(tag: &str) -> Option<Digest> {
     tag.split('.').next()?.replacen('-', ":", 1).parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn images_that_share_their_manifests_are_searched_together() {
+        // A search for each image would take 100 million steps.
+        let digests = Vec::from_iter((0..20_000_u32).map(|number| Digest::sha256(&number.to_be_bytes())));
+        let mut contents = Contents::default();
+        for pair in digests.windows(2) {
+            let references = References { children: vec![(pair[0], 1)], subject: None }.into();
+            let descriptor = Descriptor::new(String::new(), pair[1], 1);
+            contents.manifests.insert(pair[1], Stored { descriptor, pushed: 0, references });
+        }
+        let first = |part: &Digest| contents.first_needing(digests.iter().copied().step_by(2), part);
+        assert_eq!((first(&digests[5]), first(&digests[19_999])), (Some(3), None));
+    }
 }

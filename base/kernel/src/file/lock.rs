@@ -25,6 +25,19 @@ pub fn try_lock(file: &File) -> io::Result<bool> {
     }
 }
 
+/// Waits for a lock on the byte at `offset`, which the file need not have. The lock ends when the
+/// file's last descriptor is closed.
+pub fn lock_byte(file: &File, offset: i64, is_shared: bool) -> io::Result<()> {
+    let l_type = short(if is_shared { libc::F_RDLCK } else { libc::F_WRLCK });
+    let lock = libc::flock { l_type, l_start: offset, l_len: 1, ..whole() };
+    loop {
+        match fcntl(file, FcntlArg::F_OFD_SETLKW(&lock)) {
+            Err(Errno::EINTR) => {}
+            result => return result.map(drop).map_err(io::Error::from),
+        }
+    }
+}
+
 /// Returns whether another open file holds the lock of [`try_lock`], without taking it.
 pub fn is_locked(file: &File) -> io::Result<bool> {
     let mut lock = whole();
@@ -34,6 +47,9 @@ pub fn is_locked(file: &File) -> io::Result<bool> {
 
 /// Returns the `flock` struct that describes a write lock on a whole file.
 fn whole() -> libc::flock {
-    let short = |number: i32| i16::try_from(number).expect("the kernel's constants are small");
     libc::flock { l_type: short(libc::F_WRLCK), l_whence: short(libc::SEEK_SET), l_start: 0, l_len: 0, l_pid: 0 }
+}
+
+fn short(number: i32) -> i16 {
+    i16::try_from(number).expect("the kernel's constants are small")
 }

@@ -15,14 +15,12 @@ impl Storage {
     /// deletions that depend on the repository's content take it alone. Take it before all other
     /// locks but that of the project.
     pub fn lock_repository(&self, name: &str, is_shared: bool) -> io::Result<File> {
-        let file = self.lock_file(Kind::Repository, &Self::stripe(name, ""))?;
-        if is_shared { file.lock_shared() } else { file.lock() }.map(|()| file)
+        self.lock(Kind::Repository, [Self::offset(name, "")], is_shared)
     }
 
     /// Locks a project's quota across processes until the file is dropped. Take it first.
     pub fn lock_project(&self, name: &str) -> io::Result<File> {
-        let file = self.lock_file(Kind::Project, &Self::stripe(name, ""))?;
-        file.lock().map(|()| file)
+        self.lock(Kind::Project, [Self::offset(name, "")], false)
     }
 
     /// Returns true if the repository lists the blob, even if this host lacks its content.

@@ -10,7 +10,6 @@ use crate::route::{self, Name};
 use access::registry::EventKind;
 use http::StatusCode;
 use oci::Digest;
-use std::collections::HashMap;
 use std::io;
 
 /// The object of a deletion.
@@ -24,29 +23,29 @@ pub enum Deletion {
 }
 
 impl Deletion {
-    /// Returns true if the deletion removes `tag`, or something that its image needs.
-    fn breaks(&self, contents: &Contents, tag: &Tag) -> bool {
-        match self {
-            Self::Image(Name::Tag(name)) => tag.name == *name,
-            _ => self.breaks_image(contents, tag.digest),
-        }
+    /// Returns the first of `tags` that the deletion removes, or whose image it breaks.
+    fn broken_tag<'a>(&self, contents: &Contents, tags: impl Iterator<Item = &'a Tag>) -> Option<&'a Tag> {
+        let tags = Vec::from_iter(tags);
+        let position = match self {
+            Self::Image(Name::Tag(name)) => tags.iter().position(|tag| tag.name == *name),
+            _ => self.broken_image(contents, tags.iter().map(|tag| tag.digest)),
+        };
+        position.map(|position| tags[position])
     }
 
-    fn breaks_image(&self, contents: &Contents, image: Digest) -> bool {
+    /// Returns the position of the first image that needs something that the deletion removes.
+    fn broken_image(&self, contents: &Contents, mut images: impl Iterator<Item = Digest>) -> Option<usize> {
         match self {
-            Self::Image(Name::Tag(_)) => false,
-            Self::Image(Name::Digest(digest)) | Self::Blob(digest) => {
-                contents.closure([image], &HashMap::new()).contains(digest)
-            }
-            Self::Repository => true,
+            Self::Image(Name::Tag(_)) => None,
+            Self::Image(Name::Digest(digest)) | Self::Blob(digest) => contents.first_needing(images, digest),
+            Self::Repository => images.next().map(|_| 0),
         }
     }
 
     fn breaks_used(&self, repository: &str, contents: &Contents, in_use: &InUse) -> bool {
-        let mut tags =
-            contents.tags.iter().filter(|tag| in_use.tags.contains(&(repository.to_owned(), tag.name.clone())));
-        let mut images = contents.manifests.keys().filter(|digest| in_use.digests.contains(digest));
-        tags.any(|tag| self.breaks(contents, tag)) || images.any(|image| self.breaks_image(contents, *image))
+        let tags = contents.tags.iter().filter(|tag| in_use.tags.contains(&(repository.to_owned(), tag.name.clone())));
+        let images = contents.manifests.keys().filter(|digest| in_use.digests.contains(digest));
+        self.broken_tag(contents, tags).is_some() || self.broken_image(contents, images.copied()).is_some()
     }
 }
 
@@ -76,9 +75,9 @@ impl Registry {
                 let needs_all =
                     !is_missing && !matches!(deletion, Deletion::Image(Name::Tag(_)) | Deletion::Repository);
                 let contents = if needs_all { self.whole_contents(repository)? } else { contents };
-                let mut immutable =
+                let immutable =
                     contents.tags.iter().filter(|tag| settings.is_some_and(|own| own.is_immutable(&tag.name)));
-                if let Some(tag) = immutable.find(|tag| deletion.breaks(&contents, tag)) {
+                if let Some(tag) = deletion.broken_tag(&contents, immutable) {
                     return Err(conflict(format!("the tag {repository}:{} is immutable", tag.name)));
                 }
                 if in_use.as_ref().is_some_and(|in_use| deletion.breaks_used(repository, &contents, in_use)) {
@@ -145,12 +144,8 @@ impl Registry {
 
     pub(super) fn remove_manifest(&self, repository: &str, contents: &Contents, digest: Digest) -> io::Result<Change> {
         let subject = contents.manifests.get(&digest).and_then(|stored| stored.references.subject);
-        self.storage.delete_manifest(repository, &digest, subject.as_ref())?;
-        Ok(Change::ManifestRemoved {
-            repository: repository.to_owned(),
-            digest,
-            subject,
-            tags: contents.tags_of(&digest),
-        })
+        let tags = contents.tags_of(&digest);
+        self.storage.delete_tagged(repository, &digest, subject.as_ref(), || Ok(tags.clone()))?;
+        Ok(Change::ManifestRemoved { repository: repository.to_owned(), digest, subject, tags })
     }
 }
