@@ -135,11 +135,25 @@ impl Sender<'_> {
                 let sends_copies =
                     self.process.handle.query(|core, _| recorder::sends_copies(core)).await == Some(true);
                 // The mark of a series' end is derived from the sample one interval before it.
-                let selection = Selection { selector: selector.clone(), since: after - 2 * interval, until };
+                let since = after - 2 * interval;
+                let is_shortest = until - after <= interval;
+                let selector = selector.clone();
                 let origin = origin.clone();
-                let read = move |host: &Host| Ok(Window::read(host, &origin, selection, after, sends_copies));
+                let directory = self.fleet.identity().directory();
+                let read = move |host: &Host| {
+                    let read = |selector| {
+                        Window::read(host, &origin, Selection { selector, since, until }, after, sends_copies)
+                    };
+                    Ok(match read(selector.clone()) {
+                        Err(QueryError::Limit { .. }) if is_shortest => {
+                            let projects = directory.projects.iter().map(|(name, own)| (name.clone(), own.id.clone()));
+                            Window::read_in_parts(&selector, &Vec::from_iter(projects), read)
+                        }
+                        window => window,
+                    })
+                };
                 match self.fleet.blocking(Work::Forward, read).await? {
-                    Err(QueryError::Limit { .. }) if until - after > interval => length = (until - after) / 2,
+                    Err(QueryError::Limit { .. }) if !is_shortest => length = interval.max((until - after) / 2),
                     window => self.send(window?, until).await?,
                 }
             }

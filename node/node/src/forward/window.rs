@@ -3,8 +3,10 @@
 use super::remote_write::Requests;
 use crate::fleet::now_ms;
 use observe::Host;
+use observe::metrics::names::PROJECT_ID;
 use observe::metrics::{NODE, QueryError, SampleBudget};
 use observe::select::{self, Origin, Read, Want};
+use observe::selector::{Operator, Selector};
 use observe::series::{Millis, Series};
 use promql::{Input, LabelSet, Selection};
 use std::time::{Duration, Instant};
@@ -61,6 +63,49 @@ impl Window {
         }
         Ok(Self { own: own.finish(), shared: shared.finish(), warning: found.warnings.pop() })
     }
+
+    /// Reads in parts a window that is too large and cannot be shorter. It leaves out each project
+    /// that exceeds a limit alone. `projects` has their names and ids.
+    pub(super) fn read_in_parts(
+        selector: &Selector,
+        projects: &[(String, String)],
+        read: impl Fn(Selector) -> Result<Self, QueryError>,
+    ) -> Result<Self, QueryError> {
+        let mut window = read(selector.clone().with(PROJECT_ID, ""))?;
+        let mut add = |part: Option<Selector>| match part.map(&read) {
+            None | Some(Err(QueryError::Limit { .. })) => Ok(false),
+            Some(Err(error)) => Err(error),
+            Some(Ok(Self { own, shared, warning })) => {
+                window.own.extend(own);
+                window.shared.extend(shared);
+                window.warning = window.warning.take().or(warning);
+                Ok(true)
+            }
+        };
+        let ids = |group: &[(String, String)]| Vec::from_iter(group.iter().map(|(_, id)| id.as_str())).join("|");
+        let mut lost = Vec::new();
+        if !add(selector.clone().and(PROJECT_ID, Operator::NotMatches, &format!("|{}", ids(projects))).ok())? {
+            lost.push("those that were removed");
+        }
+        // Each read passes over all recent samples, so halve the group instead of trying each one.
+        let mut groups = vec![projects];
+        while let Some(group) = groups.pop() {
+            let part = match group {
+                [] => continue,
+                [(_, id)] => Some(selector.clone().with(PROJECT_ID, id)),
+                _ => selector.clone().and(PROJECT_ID, Operator::Matches, &ids(group)).ok(),
+            };
+            match (add(part)?, group) {
+                (true, _) => {}
+                (false, [(name, _)]) => lost.push(name.as_str()),
+                (false, _) => groups.extend(group.chunks(group.len().div_ceil(2))),
+            }
+        }
+        if !lost.is_empty() {
+            window.warning = Some(format!("these projects have too many series: {}", lost.join(", ")));
+        }
+        Ok(window)
+    }
 }
 
 /// A node's own series have its name and an `instance`. The result of a rule may keep both, but by
@@ -89,5 +134,22 @@ mod tests {
         ] {
             assert_eq!(writers(&LabelSet::from_joined(&labels.replace(' ', "\0")), "n1"), expected);
         }
+    }
+
+    #[test]
+    fn a_project_with_too_many_series_loses_only_its_own() {
+        let projects = ["a", "b", "c", "d", "e"].map(|name| (format!("team-{name}"), name.to_owned()));
+        let stored = [("", 6), ("a", 6), ("b", 11), ("c", 6), ("d", 1), ("e", 1), ("removed", 6)];
+        let read = |selector: Selector| {
+            let found = stored.iter().filter(|(id, _)| selector.allows(PROJECT_ID, id));
+            if found.clone().map(|(_, size)| size).sum::<usize>() > 10 {
+                return Err(QueryError::Limit { exceeded: String::new(), advice: "" });
+            }
+            Ok(Window { own: found.map(|(id, _)| id.as_bytes().to_vec()).collect(), shared: Vec::new(), warning: None })
+        };
+        let mut window = Window::read_in_parts(&Selector::default(), &projects, read).unwrap();
+        window.own.sort();
+        assert_eq!(window.own, ["", "a", "c", "d", "e", "removed"].map(str::as_bytes));
+        assert_eq!(window.warning.unwrap(), "these projects have too many series: team-b");
     }
 }
