@@ -7,6 +7,7 @@
 mod conditions;
 mod evaluate;
 pub(crate) mod files;
+mod flood;
 mod groups;
 mod members;
 mod problems;

@@ -89,10 +89,10 @@ impl Evaluation {
 
     async fn evaluate(&mut self, rule: &Rule) -> Result<(), Problem> {
         let found = match &rule.kind {
-            Kind::Alert(query) => self.query(query).await?,
+            Kind::Alert(query) => self.query(query, true).await?,
             Kind::Search { query, above, within_ms } => self.search(query, *above, *within_ms).await?,
             Kind::Record(query) => {
-                let samples = self.query(query).await?.samples;
+                let samples = self.query(query, false).await?.samples;
                 let samples = rule.records(samples, self.group().limit).map_err(Problem::refused)?;
                 return Ok(self.store(rule.id, samples).await?);
             }
@@ -120,14 +120,21 @@ impl Evaluation {
         self.update(rule, alerts, silent).await.and(shares)
     }
 
-    async fn query(&self, query: &Query) -> Result<Found, Problem> {
+    /// Runs a query. `is_for_alerts` keeps a project with too many series from failing it.
+    async fn query(&self, query: &Query, is_for_alerts: bool) -> Result<Found, Problem> {
         let outcome = self.context.fleet.promql(query, Range::instant(self.query_time())).await?;
         let samples = match outcome.answer.value {
             Value::Scalar(value) => vec![(Labels::new(), value)],
-            Value::Vector(samples) if samples.len() > SERIES_MAX => {
-                return Err(Problem::refused(rule::ResultError::TooMany { count: samples.len(), limit: SERIES_MAX }));
+            Value::Vector(mut samples) => {
+                let count = samples.len();
+                if is_for_alerts && count > SERIES_MAX {
+                    super::flood::cut(&mut samples, &self.context.fleet.identity().directory());
+                }
+                if samples.len() > SERIES_MAX {
+                    return Err(Problem::refused(rule::ResultError::TooMany { count, limit: SERIES_MAX }));
+                }
+                samples.iter().map(|(labels, value)| (labels.to_labels(), *value)).collect()
             }
-            Value::Vector(samples) => samples.iter().map(|(labels, value)| (labels.to_labels(), *value)).collect(),
             Value::Matrix(_) | Value::String(_) => return Err(Problem::refused("the query is no instant vector")),
         };
         Ok(Found { samples, silent: outcome.silent, defaults: Vec::new() })
@@ -186,7 +193,7 @@ impl Evaluation {
                 return alerts.map_err(Problem::refused);
             }
             for text in wanted {
-                let found = async { self.query(&text.parse().map_err(Problem::refused)?).await }.await;
+                let found = async { self.query(&text.parse().map_err(Problem::refused)?, false).await }.await;
                 queries.answer(text, found.map(|found| found.samples).map_err(|problem| problem.detail));
             }
         }

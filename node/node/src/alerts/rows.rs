@@ -20,12 +20,12 @@ const ROW_BYTES_MAX: usize = 80 << 10;
 /// a dead peer must not delay the next evaluation.
 const CONFIRM_WITHIN: Duration = Duration::from_millis(250);
 
+/// The labels that can tie an alert to a project. The first one that it has counts.
+pub(super) const OBJECT_LABELS: [&str; 5] = ["service", "route", "loss", "volume", "stack"];
+
 /// Returns the name that ties an alert to a project, or else an empty text.
 pub(super) fn object(labels: &promql::series::Labels) -> &str {
-    ["service", "route", "loss", "volume", "stack"]
-        .into_iter()
-        .find_map(|label| labels.get(label))
-        .map_or("", String::as_str)
+    OBJECT_LABELS.into_iter().find_map(|label| labels.get(label)).map_or("", String::as_str)
 }
 
 /// Returns the alerts whose keys begin with `prefix`, each with its key.
