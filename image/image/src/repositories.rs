@@ -136,8 +136,8 @@ impl Storage {
         Ok(lock)
     }
 
-    /// Removes temporary files left by killed servers. Ignores errors, since the next sweep
-    /// retries.
+    /// Removes empty folders, and temporary files left by killed servers. Ignores errors, since the
+    /// next sweep retries.
     pub fn sweep(&self) {
         sweep(&self.root.join("repositories"), 0);
     }
@@ -146,7 +146,7 @@ impl Storage {
         self.root.join("repositories").join(name)
     }
 
-    /// Returns `true` if anything was ever pushed to the repository.
+    /// Returns `true` if the repository has content, or had some since about the last sweep.
     pub fn exists(&self, name: &str) -> bool {
         ["_manifests", "_blobs"].iter().any(|part| self.repository(name).join(part).is_dir())
     }
@@ -324,8 +324,18 @@ impl Storage {
 
     /// Returns all repository names in lexical order.
     pub fn repositories(&self) -> io::Result<Vec<String>> {
+        self.repositories_below(|_| true)
+    }
+
+    /// Like [`Storage::repositories`], for the names whose first component `is_wanted` accepts. It
+    /// does not read the folders of the others.
+    pub fn repositories_below(&self, is_wanted: impl Fn(&str) -> bool) -> io::Result<Vec<String>> {
         let mut found = BTreeSet::new();
-        walk(&self.root.join("repositories"), "", 0, &mut found)?;
+        for name in list(&self.root.join("repositories"))? {
+            if is_wanted(&name) && self.repository(&name).is_dir() {
+                walk(&self.repository(&name), &name, 1, &mut found)?;
+            }
+        }
         Ok(found.into_iter().collect())
     }
 }
@@ -552,19 +562,23 @@ pub(crate) fn write_atomic(path: &Path, bytes: &[u8]) -> io::Result<()> {
     }
 }
 
-/// Recursively removes abandoned temporary files.
+/// Recursively removes abandoned temporary files and empty folders.
 fn sweep(folder: &Path, depth: usize) {
     for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
         let Ok(metadata) = entry.metadata() else { continue };
+        let age = metadata.modified().ok().and_then(|at| at.elapsed().ok());
         if metadata.is_dir() {
             // `DEPTH_MAX` covers only the components of a repository name. Allow extra levels for
             // directories inside a repository, such as `_referrers/ALG/HEX`.
             if depth < DEPTH_MAX + 4 {
                 sweep(&entry.path(), depth + 1);
             }
+            if age.is_some_and(|age| age > EMPTY_AFTER) {
+                // This fails unless the folder is empty.
+                let _ = fs::remove_dir(entry.path());
+            }
             continue;
         }
-        let age = metadata.modified().ok().and_then(|at| at.elapsed().ok());
         if entry.file_name().as_encoded_bytes().starts_with(b".") && age.is_some_and(|age| age > HALF_WRITTEN_AFTER) {
             let _ = fs::remove_file(entry.path());
         }

@@ -238,7 +238,7 @@ impl Registry {
         Arc::clone(&self.stats)
     }
 
-    /// Removes stale temporary files and leases, and uploads idle for a day. Call it hourly.
+    /// Removes stale files, folders and leases, and uploads idle for a day. Call it hourly.
     pub fn sweep(&self) {
         self.uploads.sweep_abandoned(&self.storage);
         self.storage.sweep();

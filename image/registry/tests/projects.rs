@@ -363,3 +363,29 @@ async fn an_operator_gives_a_project_only_repositories_below_its_name() {
         fixture.push("the-operator", image, &["{}"]).await.unwrap();
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_creates_a_limited_number_of_repositories() {
+    let fixture = Fixture::new(None, Settings::default());
+    fixture.push("test-1", "test/2/3/4/5/6/7/8:1", &["{}"]).await.unwrap();
+    assert_eq!(fixture.push("test-1", "test/2/3/4/5/6/7/8/9:1", &["{}"]).await, Err(403));
+    let root = fixture.folder.path().join("registry/repositories");
+    for number in 1..1000 {
+        std::fs::create_dir_all(root.join(format!("test-{number}/_blobs"))).unwrap();
+    }
+    let mount = format!("POST /v2/test/new/blobs/uploads/?mount={}&from=test/2/3/4/5/6/7/8", digest("{}"));
+    for line in [mount.as_str(), "POST /v2/test/new/blobs/uploads/"] {
+        assert_eq!(fixture.status("test-1", line).await, 403, "{line}");
+    }
+    let empty = json!({"schemaVersion": 2, "mediaType": media::OCI_INDEX, "manifests": []});
+    assert_eq!(fixture.put("test-1", "test/new", "1", empty).await, Err(403));
+    for (token, image) in [("test-1", "test-1:1"), ("prod-1", "prod/a:1"), ("the-operator", "test/b:1")] {
+        fixture.push(token, image, &["{}"]).await.unwrap();
+    }
+    for folder in ["test-1", "test-2", "test-2/_blobs", "test-3", "test-3/_blobs"] {
+        std::fs::File::open(root.join(folder)).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+    }
+    fixture.registry.sweep();
+    assert_eq!(["test-1", "test-2", "test-4"].map(|name| root.join(name).exists()), [true, false, true]);
+    assert_eq!(fixture.status("test-1", &mount).await, 201);
+}

@@ -168,6 +168,7 @@ impl Registry {
     /// Stores a manifest and its tags, if it fits into the quota and moves no immutable tag.
     fn store_manifest(&self, target: &Target<'_>, manifest: &Manifest, tags: &[String]) -> Result<Descriptor, Refusal> {
         let repository = target.repository;
+        self.admit_repository(target)?;
         let mut descriptor = manifest.descriptor();
         descriptor.platform = None;
         descriptor.artifact_type = manifest.artifact_type().map(str::to_owned);

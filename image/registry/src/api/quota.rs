@@ -23,6 +23,10 @@ const UNFINISHED_FACTOR: u64 = 2;
 /// The blobs that no manifest needs may take this many times the quota. They stay for hours, or for
 /// as long as a client checks them, so pushing and deleting would otherwise fill the disk.
 const GARBAGE_FACTOR: u64 = 10;
+/// Maximum number of a project's repositories, and of the components of a name. The catalog and the
+/// garbage collection read every folder. Concurrent pushes can exceed the first by a few.
+const REPOSITORIES_MAX: usize = 1_000;
+const COMPONENTS_MAX: usize = 8;
 
 /// A push to a project that has a quota.
 #[derive(Debug)]
@@ -57,9 +61,21 @@ impl Quota {
 impl Registry {
     /// Returns the repositories that a project owns.
     pub(super) fn repositories_of(&self, project: &str) -> Result<Vec<String>, Refusal> {
-        let mut names = self.storage.repositories()?;
-        names.retain(|name| access::rights::owns(project, name));
-        Ok(names)
+        Ok(self.storage.repositories_below(|first| access::rights::owns(project, first))?)
+    }
+
+    /// Fails if a member's push would create a repository beyond the limits. It blocks on the disk.
+    pub(super) fn admit_repository(&self, target: &Target<'_>) -> Result<(), Refusal> {
+        let is_limited = !target.visitor.rights.is_operator() && !self.storage.exists(target.repository);
+        let Some(project) = target.project.as_ref().filter(|_| is_limited) else { return Ok(()) };
+        let message = if target.repository.split('/').count() > COMPONENTS_MAX {
+            format!("the name of a repository can have {COMPONENTS_MAX} components")
+        } else if self.repositories_of(&project.name)?.len() >= REPOSITORIES_MAX {
+            format!("project {} has {REPOSITORIES_MAX} repositories: delete some, and wait an hour", project.name)
+        } else {
+            return Ok(());
+        };
+        Err(Refusal::new(Code::Denied, message))
     }
 
     /// Returns the manifests of a project and their blobs. It blocks on the disk.

@@ -38,8 +38,11 @@ impl Registry {
         let digest = value(query, "digest").map(route::digest).transpose()?;
         let project = target.project.as_ref().filter(|_| !target.visitor.rights.is_operator());
         let project = project.map(|project| project.name.as_str());
-        let upload =
-            self.off(|| self.uploads.start(&self.storage, repository, &target.visitor.name(), project)).await?;
+        let start = || {
+            self.admit_repository(target)?;
+            self.uploads.start(&self.storage, repository, &target.visitor.name(), project)
+        };
+        let upload = self.off(start).await?;
         let mut upload = upload.lock_owned().await;
         let Some(digest) = digest else { return Ok(upload_answer(StatusCode::ACCEPTED, repository, &upload)) };
         if let Err(refusal) = self.receive(target, &mut upload, headers, body).await {
@@ -148,6 +151,7 @@ impl Registry {
     ) -> Reply {
         let repository = target.repository;
         let add = || {
+            self.admit_repository(target)?;
             let Some(quota) = Quota::of(target) else { return store() };
             self.admit_blob(&quota, digest, size)?;
             let stored = store();
