@@ -13,6 +13,12 @@ use std::collections::BTreeMap;
 /// Maximum size of a manifest or index in bytes. distribution-spec expects registries to accept at
 /// least this size.
 pub const MANIFEST_BYTES_MAX: u64 = 4 * 1024 * 1024;
+/// Maximum [`weight`] of a manifest or index. It admits 5,000 descriptors with annotations.
+pub const MANIFEST_WEIGHT_MAX: usize = 131_072;
+/// The weight of a list or an object that is not empty. It allocates memory for several entries.
+const COLLECTION_WEIGHT: usize = 8;
+/// The memory that one unit of [`weight`] can take when parsed.
+const WEIGHT_BYTES: usize = 80;
 
 /// Media type constants.
 pub mod media {
@@ -107,6 +113,9 @@ pub enum ManifestError {
     /// Larger than [`MANIFEST_BYTES_MAX`].
     #[error("manifest has {bytes} bytes, more than the {MANIFEST_BYTES_MAX} that are accepted")]
     TooLarge { bytes: u64 },
+    /// Heavier than [`MANIFEST_WEIGHT_MAX`].
+    #[error("manifest {digest} has more than the {MANIFEST_WEIGHT_MAX} JSON entries that are accepted")]
+    TooManyEntries { digest: Digest },
     /// The document is not valid JSON or does not match its schema.
     #[error("manifest {digest} is not valid")]
     Json { digest: Digest, source: serde_json::Error },
@@ -272,6 +281,9 @@ impl Manifest {
             return Err(ManifestError::TooLarge { bytes: raw.len() as u64 });
         }
         let digest = Digest::of(algorithm, &raw);
+        if weight(&raw) > MANIFEST_WEIGHT_MAX {
+            return Err(ManifestError::TooManyEntries { digest });
+        }
         let json = |source| ManifestError::Json { digest, source };
         let shape: Shape = serde_json::from_slice(&raw).map_err(json)?;
         if shape.schema_version != 2 {
@@ -316,6 +328,12 @@ impl Manifest {
     #[must_use]
     pub fn raw(&self) -> &[u8] {
         &self.raw
+    }
+
+    /// Estimates the memory of the original bytes and the parsed entries.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        self.raw.len() + weight(&self.raw) * WEIGHT_BYTES
     }
 
     /// Returns the digest of the original bytes.
@@ -400,6 +418,26 @@ impl Manifest {
     }
 }
 
+/// Estimates the number of entries for which parsing a JSON document allocates memory.
+#[must_use]
+pub fn weight(json: &[u8]) -> usize {
+    let mut total = 0;
+    let mut in_string = false;
+    let mut bytes = json.iter().copied().peekable();
+    while let Some(byte) = bytes.next() {
+        match (byte, in_string) {
+            (b'"', _) => in_string = !in_string,
+            (b'\\', true) => {
+                bytes.next();
+            }
+            (b',', false) => total += 1,
+            (b'[' | b'{', false) if !matches!(bytes.peek(), Some(b']' | b'}')) => total += COLLECTION_WEIGHT,
+            _ => {}
+        }
+    }
+    total
+}
+
 /// The fields used to detect a document's type.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -454,6 +492,13 @@ mod tests {
         assert!(parsed.image().unwrap().is_image());
         assert_eq!(parsed.artifact_type(), Some(media::OCI_CONFIG));
         assert_eq!(parsed.descriptor().size, raw.len() as u64);
+    }
+
+    #[test]
+    fn the_entries_of_a_manifest_are_bounded_before_it_is_parsed() {
+        let parse = |count| Manifest::parse(manifest(&format!(r#""x":[{}0],"#, r#"{"":0},"#.repeat(count))), None);
+        assert!(parse(1000).unwrap().memory_bytes() > 500_000);
+        assert!(matches!(parse(MANIFEST_WEIGHT_MAX / 9), Err(ManifestError::TooManyEntries { .. })));
     }
 
     #[test]

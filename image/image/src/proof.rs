@@ -13,6 +13,7 @@ use crate::remote::transport::next_chunk;
 use crate::store::{ImageRecord, Store, StoreError};
 use kernel::sync::locked;
 use oci::digest::Hasher;
+use oci::manifest::weight;
 use oci::{Descriptor, Digest, Platform, Reference};
 use std::collections::HashSet;
 use std::io;
@@ -22,8 +23,10 @@ use std::sync::Mutex;
 const CONFIG_BYTES_MAX: usize = 512 << 10;
 /// Maximum [`weight`] of an untrusted config. It then takes a few megabytes when parsed.
 const CONFIG_WEIGHT_MAX: usize = 32_768;
-/// The weight of a list or an object that is not empty. It allocates memory for several entries.
-const COLLECTION_WEIGHT: usize = 8;
+/// Maximum size of an untrusted image's descriptors: 1 KiB for each of docker's 128 layers.
+const DESCRIPTORS_BYTES_MAX: usize = 128 << 10;
+/// Maximum [`weight`] of those descriptors. A layer with annotations has about 22.
+const DESCRIPTORS_WEIGHT_MAX: usize = 4096;
 
 impl Store {
     /// Fails if the config of an untrusted image would take much memory. Does not parse it.
@@ -40,23 +43,18 @@ impl Store {
     }
 }
 
-/// Estimates the number of entries for which parsing a JSON document allocates memory.
-fn weight(json: &[u8]) -> usize {
-    let mut total = 0;
-    let mut in_string = false;
-    let mut bytes = json.iter().copied().peekable();
-    while let Some(byte) = bytes.next() {
-        match (byte, in_string) {
-            (b'"', _) => in_string = !in_string,
-            (b'\\', true) => {
-                bytes.next();
-            }
-            (b',', false) => total += 1,
-            (b'[' | b'{', false) if !matches!(bytes.peek(), Some(b']' | b'}')) => total += COLLECTION_WEIGHT,
-            _ => {}
-        }
+/// Fails if the descriptors of an untrusted image would take much memory. Each listing of the store
+/// holds those of all images.
+fn check_descriptors(record: &ImageRecord) -> Result<(), StoreError> {
+    let json = serde_json::to_vec(&(&record.target, &record.manifest, &record.config, &record.layers));
+    if json.is_ok_and(|json| json.len() <= DESCRIPTORS_BYTES_MAX && weight(&json) <= DESCRIPTORS_WEIGHT_MAX) {
+        return Ok(());
     }
-    total
+    let reason = format!(
+        "its descriptors exceed a project's limit of {DESCRIPTORS_BYTES_MAX} bytes or {DESCRIPTORS_WEIGHT_MAX} \
+         entries; build it with fewer layers or annotations"
+    );
+    Err(StoreError::Invalid { name: record.id.to_string(), reason })
 }
 
 /// The blobs that one pull has downloaded itself.
@@ -91,6 +89,7 @@ impl Claims {
             let reason = "its index leads to a manifest that its source has not delivered".to_owned();
             return Err(StoreError::Invalid { name: reference.to_string(), reason });
         }
+        check_descriptors(&record)?;
         store.check_config_size(&record)?;
         let is_sibling = |other: &&ImageRecord| other.digests.iter().any(|name| name.name() == reference.name());
         let mut known = HashSet::new();
@@ -230,6 +229,24 @@ mod tests {
                 let copied = copy(&store, &from, &to, &options, &Silent).await;
                 assert_eq!(copied.is_ok(), withheld.is_none(), "{to:?}: {copied:?}");
             }
+        }
+    }
+
+    #[test]
+    fn the_descriptors_of_an_untrusted_image_are_bounded() {
+        let (_dir, store) = scratch();
+        let record = store.record(&image(&store, b"a"), &Platform::host()).unwrap();
+        let name: Reference = "r.test/test/a:1".parse().unwrap();
+        let cases = [
+            (serde_json::json!("small"), true),
+            (serde_json::json!("a".repeat(DESCRIPTORS_BYTES_MAX)), false),
+            (serde_json::json!(vec![0; DESCRIPTORS_WEIGHT_MAX]), false),
+        ];
+        for (value, fits) in cases {
+            let mut manifest = ImageManifest::new(record.config.clone(), record.layers.clone());
+            manifest.layers[0].extra.insert("x".to_owned(), value);
+            let target = store.put(media::OCI_MANIFEST, &serde_json::to_vec(&manifest).unwrap()).unwrap();
+            assert_eq!(Claims::of(&store, &name, &target, &target.digest).is_ok(), fits);
         }
     }
 

@@ -304,7 +304,7 @@ pub(crate) async fn collect(
                 if fetched.raw().len() as u64 != child.size || fetched.media_type() != child.media_type {
                     return Err(unusable("a manifest's size or type does not match its index entry"));
                 }
-                bytes += fetched.raw().len();
+                bytes += fetched.memory_bytes();
                 queue.push_back((fetched, depth + 1));
             }
         }

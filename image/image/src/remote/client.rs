@@ -380,9 +380,9 @@ impl Repository {
             let url = response.url().clone();
             next = next_page(&response, target, &path);
             let raw = transport::bounded(response, MANIFEST_BYTES_MAX).await?.to_vec();
-            bytes += raw.len();
             let index = Manifest::parse(raw, Some(media::OCI_INDEX))
                 .map_err(|error| Error::protocol(&url, &format!("sent a referrers list that is not valid: {error}")))?;
+            bytes += index.memory_bytes();
             all.extend(index.children().cloned());
             if all.len() > REFERRERS_MAX || bytes > REFERRERS_BYTES_MAX || page >= PAGES_MAX {
                 let reason =
@@ -426,7 +426,10 @@ impl Repository {
         all.push(referrer);
         let index = oci::manifest::ImageIndex::new(all);
         let raw = serde_json::to_vec(&index).expect("an index always serializes");
-        let manifest = Manifest::parse(raw, Some(media::OCI_INDEX)).expect("an index we wrote is valid");
+        let manifest = Manifest::parse(raw, Some(media::OCI_INDEX)).map_err(|error| Error::Url {
+            url: format!("{}/{}:{}", self.registry, self.name, fallback_tag(subject)),
+            reason: error.to_string(),
+        })?;
         self.push_manifest(&fallback_tag(subject), &manifest).await.map(drop)
     }
 

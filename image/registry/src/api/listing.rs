@@ -7,13 +7,15 @@ use crate::error::{Code, Refusal};
 use http::StatusCode;
 use http::header::CONTENT_TYPE;
 use oci::digest::Digest;
-use oci::manifest::media;
+use oci::manifest::{MANIFEST_WEIGHT_MAX, media, weight};
 use oci_spec::distribution::{RepositoryListBuilder, TagListBuilder};
 
 /// Default and maximum number of names per page.
 const PAGE_MAX: usize = 1000;
 /// Maximum size of a page of referrers, equal to the manifest size limit.
 const REFERRERS_BYTES_MAX: usize = 4 << 20;
+/// The [`weight`] that is set aside for the index around the referrers.
+const INDEX_WEIGHT: usize = 32;
 
 impl Registry {
     /// Returns the repositories from which a client may pull.
@@ -61,14 +63,7 @@ impl Registry {
             all.retain(|descriptor| descriptor.digest.to_string().as_str() > last);
         }
         all.sort_by_key(|descriptor| descriptor.digest.to_string());
-        // Put only as many referrers on this page as fit in `REFERRERS_BYTES_MAX`. The distribution
-        // spec requires pagination when the list is too large for one manifest.
-        let mut bytes = 0;
-        let fits = all.iter().take_while(|descriptor| {
-            bytes += document(descriptor).len() + 1;
-            bytes < REFERRERS_BYTES_MAX
-        });
-        let count = fits.count().max(1).min(all.len());
+        let count = fitting_referrers(&all).max(1).min(all.len());
         let next = (count < all.len()).then(|| {
             let mut next = url::form_urlencoded::Serializer::new(String::new());
             next.append_pair("last", &all[count - 1].digest.to_string());
@@ -86,6 +81,20 @@ impl Registry {
         }
         Ok(answer)
     }
+}
+
+/// Returns how many referrers fit on a page. The distribution spec requires pagination when the
+/// list is too large for one manifest.
+fn fitting_referrers(all: &[oci::Descriptor]) -> usize {
+    let mut bytes = 0;
+    let mut entries = INDEX_WEIGHT;
+    let fits = all.iter().take_while(|descriptor| {
+        let json = document(descriptor);
+        bytes += json.len() + 1;
+        entries += weight(json.as_ref()) + 1;
+        bytes < REFERRERS_BYTES_MAX && entries <= MANIFEST_WEIGHT_MAX
+    });
+    fits.count()
 }
 
 /// Returns the sort key for a tag or repository name. Distribution-spec "Listing Tags" requires
@@ -121,4 +130,20 @@ fn page(
     });
     all.truncate(count);
     Ok((all, next))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_page_of_referrers_can_be_parsed() {
+        let mut referrer = oci::Descriptor::of(media::OCI_MANIFEST, b"a");
+        referrer.annotations = (0..400).map(|number| (number.to_string(), String::new())).collect();
+        let mut all = vec![referrer; 400];
+        all.truncate(fitting_referrers(&all));
+        assert!(all.len() > 300);
+        let page = serde_json::to_vec(&oci::manifest::ImageIndex::new(all)).unwrap();
+        oci::manifest::Manifest::parse(page, None).unwrap();
+    }
 }
