@@ -349,9 +349,10 @@ fn idle(store: &Store, options: Options, trash: &Trash) -> Result<Vec<(PathBuf, 
     for (path, name) in names(&store.path().join("partial"))? {
         let data = path.with_extension("");
         let done = name
-            .split('.')
+            .replacen('-', ":", 1)
+            .split(['.', '-'])
             .next()
-            .and_then(|stem| stem.replacen('-', ":", 1).parse::<Digest>().ok())
+            .and_then(|digest| digest.parse::<Digest>().ok())
             .is_none_or(|digest| store.has(&digest).unwrap_or(false));
         if (done || is_old(&path) || options.partial) && is_idle(&data) {
             items.push((path, Item::Leftover));

@@ -58,7 +58,7 @@ pub async fn fetch_untrusted<E: From<PullError>>(
     target: &Descriptor,
     read: ReadPart<'_, E>,
 ) -> Result<(), E> {
-    fetch_with(store, reference, target, read, false).await
+    fetch_with(&store.downloading_apart(reference), reference, target, read, false).await
 }
 
 async fn fetch_with<E: From<PullError>>(

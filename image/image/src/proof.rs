@@ -216,6 +216,35 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn untrusted_downloads_share_no_partial_file_with_other_repositories() {
+        let (_there, source) = scratch();
+        let target = image(&source, b"shared");
+        let layer = source.record(&target, &Platform::host()).unwrap().layers.remove(0);
+        let mut options = PullOptions::default();
+        options.config.insecure = true;
+        let name = serve(&source, &target, None);
+        let other: Reference = format!("{}-other:1", name.name()).parse().unwrap();
+        let read = |digest: Digest, _: Range<u64>| -> BoxFuture<'_, Result<Vec<u8>, PullError>> {
+            Box::pin(std::future::ready(Ok(source.read_blob(&digest, 1 << 20).unwrap())))
+        };
+        for is_from_peers in [false, true] {
+            let (_here, store) = scratch();
+            let _stalled = [store.clone(), store.downloading_apart(&other)].map(|holder| {
+                let Ok(crate::Claim::Mine(partial)) = holder.claim(&layer.digest, layer.size) else { panic!("busy") };
+                partial.write_at(0, b"wrong").unwrap();
+                partial
+            });
+            let download = async {
+                match is_from_peers {
+                    true => crate::peers::fetch_untrusted(&store, &name, &target, &read).await,
+                    false => pull_untrusted(&store, &name, &options).await.map(drop),
+                }
+            };
+            tokio::time::timeout(std::time::Duration::from_secs(30), download).await.unwrap().unwrap();
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn a_copy_reuses_no_blob_that_its_source_lacks() {
         use crate::copy::{CopyOptions, Place, copy};
         let (dir, store) = scratch();

@@ -159,7 +159,7 @@ pub async fn pull_untrusted(
     options: &PullOptions,
 ) -> Result<ImageRecord, PullError> {
     let downloads = Downloads::default();
-    pull_with(store, reference, options, Mode::Untrusted(&downloads), &downloads).await
+    pull_with(&store.downloading_apart(reference), reference, options, Mode::Untrusted(&downloads), &downloads).await
 }
 
 /// The work of a pull besides the download.

@@ -66,6 +66,8 @@ use std::time::{Duration, Instant};
 #[derive(Debug, Clone)]
 pub struct Store {
     inner: Arc<Inner>,
+    /// The repository given to [`Store::downloading_apart`], or empty.
+    apart: Arc<str>,
     lease: Arc<Mutex<Option<Lease>>>,
     /// Digests that need no lease, because a record in `uses/` protects them.
     used: Arc<[Digest]>,
@@ -126,6 +128,7 @@ impl Store {
         let layout = Layout::create(path)?.with_spare();
         Ok(Self {
             inner: Arc::new(Inner { layout, recent: Mutex::default() }),
+            apart: Arc::default(),
             lease: Arc::default(),
             used: Arc::default(),
             keeps_reserve: false,

@@ -243,6 +243,7 @@ fn a_dry_run_reports_without_removing() {
 #[test]
 fn a_partial_download_is_kept_for_resuming() {
     let (_dir, store) = scratch();
+    let store = store.downloading_apart(&"r.test/a:1".parse().unwrap());
     let digest = Digest::sha256(b"hello");
     if let crate::Claim::Mine(partial) = store.claim(&digest, 5).unwrap() {
         partial.write_at(0, b"hel").unwrap();

@@ -8,8 +8,8 @@
 use crate::store::ingest::publish;
 use crate::store::{Store, StoreError};
 use kernel::sync::locked;
-use oci::Digest;
 use oci::digest::Hasher;
+use oci::{Digest, Reference};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Write;
@@ -65,6 +65,12 @@ struct State {
 }
 
 impl Store {
+    /// Returns a handle that shares its partial files only with the untrusted downloads from the
+    /// repository of `reference`. It can then neither block nor corrupt any other download.
+    pub(crate) fn downloading_apart(&self, reference: &Reference) -> Self {
+        Self { apart: reference.name().into(), ..self.clone() }
+    }
+
     /// Tries to become the only downloader of a blob, and protects the blob from garbage
     /// collection. Returns [`Claim::Busy`] instead of waiting if another process is downloading it.
     pub fn claim(&self, digest: &Digest, size: u64) -> Result<Claim, StoreError> {
@@ -77,14 +83,17 @@ impl Store {
         let holder = std::fs::read_to_string(self.partial_path(digest, "").with_extension(ORIGIN));
         match self.claim(digest, size)? {
             Claim::Busy if holder.is_ok_and(|holder| !holder.is_empty() && holder != origin) => {
-                let suffix = format!("-{}", Digest::sha256(origin.as_bytes()).hex());
-                self.claim_file(digest, size, self.partial_path(digest, &suffix))
+                self.claim_file(digest, size, self.partial_path(digest, origin))
             }
             claim => Ok(claim),
         }
     }
 
-    fn partial_path(&self, digest: &Digest, suffix: &str) -> PathBuf {
+    fn partial_path(&self, digest: &Digest, origin: &str) -> PathBuf {
+        let suffix = match (&*self.apart, origin) {
+            ("", "") => String::new(),
+            (repository, _) => format!("-{}", Digest::sha256(format!("{repository} {origin}").as_bytes()).hex()),
+        };
         self.path().join("partial").join(format!("{}-{}{suffix}", digest.algorithm().name(), digest.hex()))
     }
 
