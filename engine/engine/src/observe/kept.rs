@@ -1,5 +1,6 @@
 //! The data that a container has handed over for archiving, and the description stored with it.
 
+use container::overlay::{PROJECT_ID_LABEL, PROJECT_LABEL};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -7,6 +8,21 @@ use text::time::Nanos;
 
 /// The version of `container.json`.
 pub const DESCRIPTION_VERSION: u32 = 1;
+/// Maximum size of a description's labels. A log search loads thousands of descriptions.
+const LABELS_BYTES_MAX: usize = 3 << 10;
+/// The size that each label has besides its key and value.
+const LABEL_OVERHEAD_BYTES: usize = 32;
+/// The labels that tell the owner of logs and samples. They are kept first, in this order.
+const OWNER_LABELS: [&str; 8] = [
+    PROJECT_ID_LABEL,
+    PROJECT_LABEL,
+    "shoal.service",
+    "shoal.instance",
+    "com.docker.stack.namespace",
+    "com.docker.compose.project",
+    "com.docker.compose.service",
+    "com.docker.compose.container-number",
+];
 
 /// The description of a container in `container.json`. It leaves out the command and the
 /// environment, because they may hold secrets.
@@ -37,6 +53,23 @@ pub struct Description {
     pub exit_code: i32,
     pub oom_killed: bool,
     pub restart_count: u32,
+}
+
+impl Description {
+    /// Returns a copy with only the labels that fit into [`LABELS_BYTES_MAX`].
+    pub(crate) fn bounded(&self) -> Self {
+        let owner = OWNER_LABELS.iter().filter_map(|key| self.labels.get_key_value(*key));
+        let others = self.labels.iter().filter(|(key, _)| !OWNER_LABELS.contains(&key.as_str()));
+        let mut labels = BTreeMap::new();
+        let mut left = LABELS_BYTES_MAX;
+        for (key, value) in owner.chain(others) {
+            if let Some(rest) = left.checked_sub(LABEL_OVERHEAD_BYTES + key.len() + value.len()) {
+                left = rest;
+                labels.insert(key.clone(), value.clone());
+            }
+        }
+        Self { labels, ..self.clone() }
+    }
 }
 
 /// A directory in `data/observe/removed` or `data/observe/rotated`.

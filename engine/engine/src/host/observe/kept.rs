@@ -121,7 +121,8 @@ pub(crate) fn describe(folder: &Path, description: &Description) -> bool {
             folder.ancestors().nth(depth).map(create_private);
         }
     }
-    let is_saved = file::save_unsynced(&folder.join(DESCRIPTION), description, Unsynced::Dispensable).is_ok();
+    let is_saved =
+        file::save_unsynced(&folder.join(DESCRIPTION), &description.bounded(), Unsynced::Dispensable).is_ok();
     if !is_saved {
         fs::remove_dir(folder).ok();
     }
@@ -190,6 +191,19 @@ mod tests {
             assert_eq!(take("b", 1 << 30).len(), ROTATED_FILES_MAX);
         }
         fs::remove_dir_all(&data).unwrap();
+    }
+
+    #[test]
+    fn a_description_keeps_few_labels_and_those_of_its_owner_first() {
+        let folder = std::env::temp_dir().join(format!("shoal-labels-{}", std::process::id()));
+        let labels = (0..500).map(|number| (format!("a{number}"), "b".repeat(number))).collect();
+        let mut description = Description { labels, ..Description::default() };
+        description.labels.insert("shoal.project-id".into(), "p".repeat(200));
+        assert!(describe(&folder, &description));
+        assert!(fs::metadata(folder.join(DESCRIPTION)).unwrap().len() <= 4096);
+        let stored: Description = file::load(&folder.join(DESCRIPTION)).unwrap();
+        assert!(stored.labels.contains_key("shoal.project-id") && stored.labels.contains_key("a0"));
+        fs::remove_dir_all(&folder).unwrap();
     }
 
     #[test]
