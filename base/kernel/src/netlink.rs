@@ -143,6 +143,19 @@ impl Socket {
 
     /// Sends a request and passes each reply to `visit`, so that a large dump needs little memory.
     pub fn query_each(&mut self, buffer: &Buffer, mut visit: impl FnMut(Message)) -> io::Result<()> {
+        self.try_query_each(buffer, |message| {
+            visit(message);
+            Ok(())
+        })
+    }
+
+    /// Like [`Self::query_each`], but stops at the first error of `visit`. The socket is then
+    /// unusable, because the remaining replies are unread.
+    pub fn try_query_each(
+        &mut self,
+        buffer: &Buffer,
+        mut visit: impl FnMut(Message) -> io::Result<()>,
+    ) -> io::Result<()> {
         self.send(buffer)?;
         loop {
             for message in self.receive()? {
@@ -155,7 +168,7 @@ impl Socket {
                     }
                     _ => {
                         let single = message.flags & MULTI == 0;
-                        visit(message);
+                        visit(message)?;
                         if single {
                             return Ok(());
                         }

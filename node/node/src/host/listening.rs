@@ -6,11 +6,13 @@
 //! `/proc/net/udp`, which is cheap and needs no kernel module.
 
 use container::{HostPort, Protocol};
+use kernel::netlink::message::{Buffer, DUMP};
 use kernel::netlink::{self, Family};
 use kernel::socket::{TCP_LISTEN, UDP_BOUND, parse_table};
 use network::host::{container_ports, forwarded_ports, is_resolver};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::Read as _;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 use std::{fmt, io};
@@ -26,6 +28,11 @@ const INET6: u8 = 10;
 const ESTABLISHED: u8 = 1;
 /// Timeout for the netlink reply, which is normally immediate.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+/// Maximum number of a container's listening sockets that are read. All containers wait meanwhile.
+const SOCKETS_MAX: usize = 4096;
+/// Maximum size of a container's table in `/proc`, about 500 sockets. The kernel walks the sockets
+/// from the start for each page.
+const TABLE_BYTES_MAX: u64 = 64 << 10;
 
 /// Returns all listening TCP ports of this host.
 pub(crate) fn tcp_ports() -> BTreeSet<u16> {
@@ -33,6 +40,7 @@ pub(crate) fn tcp_ports() -> BTreeSet<u16> {
 }
 
 /// Returns the open ports in the network namespace of process `pid`, except those on loopback.
+/// Fails if the namespace has too many sockets to read them quickly.
 pub(crate) fn reachable_ports(pid: i32, protocol: Protocol) -> io::Result<BTreeSet<u16>> {
     let sockets = sockets(Some(pid), protocol)?;
     Ok(sockets.iter().filter(|socket| !socket.address.is_loopback()).map(|socket| socket.port).collect())
@@ -151,16 +159,19 @@ impl Socket {
 /// Returns the listening sockets in the network namespace of process `pid`, or else of this host.
 fn sockets(pid: Option<i32>, protocol: Protocol) -> io::Result<Vec<Socket>> {
     let process = pid.map_or_else(|| "/proc/self".to_owned(), |pid| format!("/proc/{pid}"));
+    let bytes_max = if pid.is_some() { TABLE_BYTES_MAX } else { u64::MAX };
     let queried = match (protocol, pid) {
-        (Protocol::Tcp, None) => ask_kernel(),
-        (Protocol::Tcp, Some(_)) => netlink::in_namespace(format!("{process}/ns/net").as_ref(), ask_kernel).flatten(),
-        _ => return read_tables(&process, protocol),
+        (Protocol::Tcp, None) => ask_kernel(usize::MAX),
+        (Protocol::Tcp, Some(_)) => {
+            netlink::in_namespace(format!("{process}/ns/net").as_ref(), || ask_kernel(SOCKETS_MAX)).flatten()
+        }
+        _ => return read_tables(&process, protocol, bytes_max),
     };
-    queried.or_else(|_| read_tables(&process, protocol))
+    queried.or_else(|_| read_tables(&process, protocol, bytes_max))
 }
 
 /// Queries netlink for the listening TCP sockets in the network namespace of this thread.
-fn ask_kernel() -> io::Result<Vec<Socket>> {
+fn ask_kernel(sockets_max: usize) -> io::Result<Vec<Socket>> {
     let mut socket = netlink::Socket::open(Family::Sockets)?;
     socket.set_timeout(ANSWER_WITHIN)?;
     let mut found = Vec::new();
@@ -168,20 +179,29 @@ fn ask_kernel() -> io::Result<Vec<Socket>> {
         let mut request = [0; REQUEST_BYTES];
         request[..2].copy_from_slice(&[family, Protocol::Tcp.number()]);
         request[4..8].copy_from_slice(&(1u32 << TCP_LISTEN).to_ne_bytes());
-        // `struct inet_diag_msg` has the port at byte 4, the address at 8 and the inode at 68.
-        found.extend(socket.dump(BY_FAMILY, &request)?.iter().filter_map(|answer| {
-            let address = answer.payload.get(8..)?;
-            Some(Socket {
-                address: match family {
-                    INET => IpAddr::from(*address.first_chunk::<4>()?),
-                    _ => IpAddr::from(*address.first_chunk::<16>()?).to_canonical(),
-                },
-                port: u16::from_be_bytes(*answer.payload.get(4..)?.first_chunk()?),
-                inode: u32::from_ne_bytes(*answer.payload.get(68..)?.first_chunk()?).into(),
-            })
-        }));
+        socket.try_query_each(&Buffer::message(BY_FAMILY, DUMP, &request), |answer| {
+            found.extend(parse_answer(family, &answer.payload));
+            if found.len() > sockets_max { Err(too_many()) } else { Ok(()) }
+        })?;
     }
     Ok(found)
+}
+
+/// Parses a `struct inet_diag_msg`. It has the port at byte 4, the address at 8, the inode at 68.
+fn parse_answer(family: u8, payload: &[u8]) -> Option<Socket> {
+    let address = payload.get(8..)?;
+    Some(Socket {
+        address: match family {
+            INET => IpAddr::from(*address.first_chunk::<4>()?),
+            _ => IpAddr::from(*address.first_chunk::<16>()?).to_canonical(),
+        },
+        port: u16::from_be_bytes(*payload.get(4..)?.first_chunk()?),
+        inode: u32::from_ne_bytes(*payload.get(68..)?.first_chunk()?).into(),
+    })
+}
+
+fn too_many() -> io::Error {
+    io::Error::other("failed to list the sockets: there are too many")
 }
 
 /// Returns the user whose socket has an open connection from `client` to `port` of 127.0.0.1.
@@ -197,17 +217,22 @@ pub(crate) fn user_of_client(client: SocketAddr, port: u16) -> Option<u32> {
     request[48..].fill(u8::MAX);
     let mut socket = netlink::Socket::open(Family::Sockets).ok()?;
     socket.set_timeout(ANSWER_WITHIN).ok()?;
-    let answer = socket.query(&netlink::message::Buffer::message(BY_FAMILY, 0, &request)).ok()?.pop()?;
+    let answer = socket.query(&Buffer::message(BY_FAMILY, 0, &request)).ok()?.pop()?;
     // The state is at byte 1 and the user at 64. A closed socket seems to belong to root.
     let user = u32::from_ne_bytes(*answer.payload.get(64..)?.first_chunk()?);
     (answer.payload[1] == ESTABLISHED).then_some(user)
 }
 
 /// Reads the listening sockets from the tables below `process`, a directory in `/proc`.
-fn read_tables(process: &str, protocol: Protocol) -> io::Result<Vec<Socket>> {
-    let read = |end: &str| std::fs::read_to_string(format!("{process}/net/{}{end}", protocol.name()));
+fn read_tables(process: &str, protocol: Protocol, bytes_max: u64) -> io::Result<Vec<Socket>> {
+    let read = |end: &str| {
+        io::read_to_string(std::fs::File::open(format!("{process}/net/{}{end}", protocol.name()))?.take(bytes_max))
+    };
     // A kernel without IPv6 has no `tcp6` or `udp6` file.
     let tables = [read("")?, read("6").unwrap_or_default()];
+    if tables.iter().any(|table| table.len() as u64 >= bytes_max) {
+        return Err(too_many());
+    }
     let state = if protocol == Protocol::Tcp { TCP_LISTEN } else { UDP_BOUND };
     let entries = tables.iter().flat_map(|table| parse_table(table)).filter(|entry| entry.state == state);
     let sockets = entries.map(|entry| Socket {
@@ -233,15 +258,25 @@ mod tests {
         let wanted: Vec<_> = listeners.iter().flatten().map(|one| one.local_addr().unwrap()).collect();
         let client = TcpStream::connect(wanted[0]).unwrap();
         let connected = client.local_addr().unwrap();
-        let [queried, read] = [ask_kernel(), read_tables("/proc/self", Protocol::Tcp)].map(|found| {
-            let mut found = found.unwrap();
-            found.retain(|socket| {
-                wanted.iter().chain([&connected]).any(|own| *own == (socket.address, socket.port).into())
+        let [queried, read] =
+            [ask_kernel(usize::MAX), read_tables("/proc/self", Protocol::Tcp, u64::MAX)].map(|found| {
+                let mut found = found.unwrap();
+                found.retain(|socket| {
+                    wanted.iter().chain([&connected]).any(|own| *own == (socket.address, socket.port).into())
+                });
+                found
             });
-            found
-        });
         assert_eq!(queried.len(), wanted.len(), "{queried:?}");
         assert_eq!(queried, read);
+    }
+
+    #[test]
+    fn too_many_sockets_are_an_error_and_not_a_shorter_list() {
+        let _tcp = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+        let _udp = [(); 3].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
+        for outcome in [ask_kernel(2), read_tables("/proc/self", Protocol::Udp, 256)] {
+            assert_eq!(outcome.unwrap_err().to_string(), too_many().to_string());
+        }
     }
 
     #[test]
