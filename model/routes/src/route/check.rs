@@ -14,6 +14,8 @@ use http::{HeaderName, HeaderValue, Method, Uri};
 const NAME_BYTES_MAX: usize = 400;
 /// The most middlewares of a route. Each request runs through all of them.
 pub(crate) const MIDDLEWARES_MAX: usize = 64;
+/// The most middlewares of a route that call a server. Each keeps headers during the request.
+const CALLS_MAX: usize = 8;
 /// The most middlewares of a route that buffer or compress. Each processes the whole body.
 const BODY_PASSES_MAX: usize = 6;
 /// The most bytes of headers that a route sets. As in HTTP/2, each field counts 32 more.
@@ -199,6 +201,10 @@ fn limits(&Limits { body_bytes: _, connect_ms, response_ms, idle_ms }: &Limits) 
 fn chain(steps: &[Middleware]) -> Checked {
     let passes = steps.iter().filter(|step| matches!(step, Middleware::Buffering(_) | Middleware::Compress(_)));
     at_most(passes.count(), BODY_PASSES_MAX, "the number of middlewares that buffer or compress")?;
+    let calls = steps.iter().filter(|step| {
+        matches!(step, Middleware::ForwardAuth(_) | Middleware::ErrorPage(ErrorPage { page: Page::Service { .. }, .. }))
+    });
+    at_most(calls.count(), CALLS_MAX, "the number of middlewares that call a server")?;
     let changes = steps.iter().filter_map(|step| if let Middleware::Headers(own) = step { Some(own) } else { None });
     let fields = changes.flat_map(|own| own.request.iter().chain(&own.response).chain(&own.secure_response));
     at_most(
@@ -436,6 +442,7 @@ mod tests {
             (step(json!({"forward_auth": {"address": "auth:80"}})), "URL"),
             (step(json!({"ip_allow_list": {}})), "empty"),
             (json!({"middlewares": vec![json!({"compress": {}}); 7]}), "buffer or compress"),
+            (json!({"middlewares": vec![json!({"forward_auth": {"address": "http://a"}}); 9]}), "call a server"),
             (step(json!({"headers": {"request": vec![["a", "b"]; 4_000]}})), "all headers"),
         ] {
             let cause = check(fields).unwrap_err();

@@ -11,6 +11,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri};
 use kernel::sync::locked;
 use routes::expression::{Expression, Work};
 use routes::middleware;
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -251,7 +252,8 @@ impl Server {
 
 /// Adds the server's cookies to the response, in place of the backend's cookies with these names.
 pub(super) fn add_cookies(headers: &mut HeaderMap, cookies: Vec<HeaderValue>) {
-    let is_kept = |own: &&HeaderValue| cookies.iter().all(|cookie| cookie_name(cookie) != cookie_name(own));
+    let names: BTreeSet<&[u8]> = cookies.iter().map(cookie_name).collect();
+    let is_kept = |own: &&HeaderValue| !names.contains(cookie_name(own));
     let kept: Vec<HeaderValue> = headers.get_all(SET_COOKIE).iter().filter(is_kept).cloned().collect();
     headers.remove(SET_COOKIE);
     for cookie in kept.into_iter().chain(cookies) {
@@ -280,5 +282,14 @@ mod tests {
         server.host = "auth..invalid".to_owned();
         server.resolved.as_mut().unwrap().get_mut().unwrap().1 -= DNS_LIFETIME;
         assert_eq!(server.addresses(&[]).await, known);
+    }
+
+    #[test]
+    fn a_cookie_of_the_server_replaces_only_those_with_its_name() {
+        let mut headers = HeaderMap::new();
+        for cookies in [["a=1", "b=1"], ["b =2", "c=2"]] {
+            add_cookies(&mut headers, cookies.map(HeaderValue::from_static).into());
+        }
+        assert_eq!(Vec::from_iter(headers.get_all(SET_COOKIE)), ["a=1", "b =2", "c=2"]);
     }
 }
