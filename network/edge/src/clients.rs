@@ -4,6 +4,7 @@
 use crate::activity::{Activity, Idle};
 use kernel::sync::locked;
 use routes::Snapshot;
+use serve::limiter::Party;
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -27,6 +28,9 @@ pub(crate) const ADMISSION_WITHIN: Duration = UNUSED_MIN.saturating_mul(2);
 /// The connections that one address may have once two thirds of all are in use. The descriptors
 /// then still suffice for one backend connection each.
 const CROWDED_ADDRESS_MAX: usize = 64;
+/// The open requests of one address, if a project sends or serves them. Each holds its headers and
+/// buffers outside the project's quota. WebSockets count too.
+const PROJECT_REQUESTS_MAX: usize = 4096;
 
 /// The clients that count as one address.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -60,10 +64,22 @@ pub(crate) struct Admitted(Addresses, Share);
 impl Addresses {
     /// Counts a new connection. Refuses it if the address `is_limited` and has its share.
     pub(crate) fn admit(&self, snapshot: &Snapshot, peer: SocketAddr, is_limited: bool) -> Option<Admitted> {
+        self.count(Share::of(snapshot, peer)?, if is_limited { CROWDED_ADDRESS_MAX } else { usize::MAX })
+    }
+
+    /// Counts a request to a route of `party`, unless `client` has [`PROJECT_REQUESTS_MAX`].
+    pub(crate) fn admit_request(&self, snapshot: &Snapshot, client: IpAddr, party: &Party) -> Option<Admitted> {
+        let peer = SocketAddr::new(client, 0);
         let share = Share::of(snapshot, peer)?;
+        let is_to_project = matches!(party, Party::Project(name) if snapshot.projects.contains(name));
+        let is_limited = (is_to_project || !matches!(share, Share::Address(_))) && !stands_for_many(snapshot, peer);
+        self.count(share, if is_limited { PROJECT_REQUESTS_MAX } else { usize::MAX })
+    }
+
+    fn count(&self, share: Share, max: usize) -> Option<Admitted> {
         let mut counts = locked(&self.0);
         let count = counts.entry(share.clone()).or_default();
-        if is_limited && *count >= CROWDED_ADDRESS_MAX {
+        if *count >= max {
             return None;
         }
         *count += 1;
@@ -87,6 +103,8 @@ pub(crate) struct Streams {
     open: AtomicUsize,
     /// Counts only the requests that began in a crowded proxy, so that the others take no lock.
     crowded: Addresses,
+    /// In a mesh with projects, counts all requests, also those of HTTP/1.1.
+    pub(crate) requests: Addresses,
 }
 
 /// Counts one request until it is dropped.
@@ -132,13 +150,17 @@ impl Drop for OpenStream {
     }
 }
 
-/// Returns true if `peer` gets only its share while `open` of `max` connections are in use. Other
-/// proxies and local tunnels stand for many clients, and have no such limit.
+/// Returns true if `peer` gets only its share while `open` of `max` connections are in use.
 pub(crate) fn is_limited(snapshot: &Snapshot, peer: SocketAddr, open: usize, max: usize) -> bool {
+    open >= threshold(max) && !stands_for_many(snapshot, peer)
+}
+
+/// Returns true for other proxies and local tunnels, which have no limit of their own.
+fn stands_for_many(snapshot: &Snapshot, peer: SocketAddr) -> bool {
     let ip = peer.ip().to_canonical();
     let senders = snapshot.entry_points.iter().flat_map(|entry_point| &entry_point.proxy_protocol);
     let mut proxies = senders.chain(&snapshot.settings.trusted_proxies);
-    open >= threshold(max) && !ip.is_loopback() && !proxies.any(|network| network.contains(&ip))
+    ip.is_loopback() || proxies.any(|network| network.contains(&ip))
 }
 
 fn threshold(max: usize) -> usize {
@@ -301,5 +323,27 @@ mod tests {
         let since = Instant::now();
         let all = (0..600).map(|id| (Idle::Unused(since), id)).collect();
         assert_eq!(select(all, since + UNUSED_MIN, false, percent).count(), 600 - 360);
+    }
+
+    #[test]
+    fn the_requests_from_and_to_a_project_are_limited_in_an_empty_proxy() {
+        let snapshot = Snapshot {
+            container_ranges: vec!["10.0.0.0/24".parse().unwrap()],
+            owners: [(IpAddr::from([10, 0, 0, 1]), Some("shop".to_owned()))].into(),
+            projects: ["shop".to_owned()].into(),
+            ..Snapshot::default()
+        };
+        let requests = Addresses::default();
+        for (client, party, is_limited) in [
+            ("10.0.0.1", "ops", true),
+            ("192.0.2.1", "shop", true),
+            ("192.0.2.1", "ops", false),
+            ("127.0.0.1", "shop", false),
+        ] {
+            let party = Party::Project(party.to_owned());
+            let admit = |client: &str| requests.admit_request(&snapshot, client.parse().unwrap(), &party);
+            let _held: Vec<_> = (0..PROJECT_REQUESTS_MAX).map(|_| admit(client).unwrap()).collect();
+            assert_eq!((admit(client).is_none(), admit("192.0.2.2").is_some()), (is_limited, true), "{client}");
+        }
     }
 }

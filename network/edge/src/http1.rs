@@ -18,3 +18,4 @@ mod wire;
 
 pub(crate) use decode::may_trail;
 pub(crate) use server::serve;
+pub(crate) use syntax::FIELDS_MAX;

@@ -134,17 +134,25 @@ impl Proxy {
         if let Verdict::Pass(active) | Verdict::Answer(Some(active), _) = &verdict {
             record.route(&active.stats);
         }
+        let mut is_refused = false;
+        if let Verdict::Pass(active) = &verdict
+            && !config.snapshot.projects.is_empty()
+        {
+            record.share = self.totals.streams.requests.admit_request(&config.snapshot, origin.address, &active.party);
+            is_refused = record.share.is_none();
+        }
         if matches!(verdict, Verdict::Pass(_)) && matches!(request.head.version, Version::HTTP_2 | Version::HTTP_3) {
             let connections = usize::try_from(self.totals.connections_open.load(Relaxed)).unwrap_or(usize::MAX);
             if let Some(percent) = self.totals.streams.excess_percent(&config.snapshot, origin.address, connections) {
                 self.clients.close_unused(percent);
             }
             record.stream = self.totals.streams.admit(&config.snapshot, origin.address, connections);
-            if record.stream.is_none() {
-                record.attempts.error = Some("the client has too many open requests");
-                let refusal = Box::new(Response::status(StatusCode::TOO_MANY_REQUESTS));
-                return (origin, record, Verdict::Answer(None, refusal));
-            }
+            is_refused |= record.stream.is_none();
+        }
+        if is_refused {
+            record.attempts.error = Some("the client has too many open requests");
+            let refusal = Box::new(Response::status(StatusCode::TOO_MANY_REQUESTS));
+            return (origin, record, Verdict::Answer(None, refusal));
         }
         (origin, record, verdict)
     }

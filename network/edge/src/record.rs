@@ -6,7 +6,7 @@
 
 use crate::access_log::line::{self, Arrival, Clock, Ending, Line};
 use crate::access_log::{AccessLog, Buffer};
-use crate::clients::OpenStream;
+use crate::clients::{Admitted, OpenStream};
 use crate::message::{Client, OnEnd, Request, Response, Transfer};
 use crate::stats::{RouteStats, Sample, Totals};
 use crate::upstream::Attempts;
@@ -37,6 +37,8 @@ pub(crate) struct Record {
     pub(crate) attempts: Attempts,
     /// Counts a request of HTTP/2 or HTTP/3 until its response has ended.
     pub(crate) stream: Option<OpenStream>,
+    /// Counts a request in a mesh with projects for as long.
+    pub(crate) share: Option<Admitted>,
     recorder: Rc<Recorder>,
     route: Option<RouteStats>,
     line: Line,
@@ -90,6 +92,7 @@ impl Recorder {
         Box::new(Record {
             attempts,
             stream: None,
+            share: None,
             recorder: self.clone(),
             route: None,
             line,

@@ -5,7 +5,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use http::StatusCode;
 
 /// The most fields in one head. HAProxy allows 101, and each takes 32 bytes of stack.
-pub(super) const FIELDS_MAX: usize = 256;
+pub(crate) const FIELDS_MAX: usize = 256;
 pub(super) const BAD: StatusCode = StatusCode::BAD_REQUEST;
 pub(super) const TOO_LARGE: StatusCode = StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE;
 

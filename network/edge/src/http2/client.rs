@@ -6,6 +6,7 @@ use super::interim::INTERIM_MAX;
 use super::wire::{Role, Wire};
 use super::{fields, websocket};
 use crate::activity::{Activity, Open};
+use crate::http1::FIELDS_MAX;
 use crate::message::{Body, BodyError, Interim, Request, Response};
 use crate::timer::Timer;
 use bytes::Bytes;
@@ -122,6 +123,11 @@ impl Connection {
         self.activity.count() < self.sender.current_max_send_streams().min(STREAMS_MAX.into())
     }
 
+    /// Returns true if the connection has no request, and the backend allows none.
+    pub(crate) fn is_spent(&self) -> bool {
+        self.activity.count() == 0 && !self.has_free_stream()
+    }
+
     /// Sends `request` and returns the response as soon as its head arrives. The request keeps its
     /// head, and its body unless that is a stream. The upload continues during the response.
     pub(crate) async fn send(&self, request: &mut Request, limits: &Limits) -> Result<Response, Failure> {
@@ -189,7 +195,8 @@ struct Progress {
 impl Progress {
     /// Returns true if the next head of the stream, with these fields beside `:status`, is valid.
     fn accepts(&self, headers: &http::HeaderMap) -> bool {
-        self.counts.confirm(self.stream.borrow().stream_id(), headers.len() + 1) && fields::are_valid(headers)
+        let is_whole = self.counts.confirm(self.stream.borrow().stream_id(), headers.len() + 1);
+        is_whole && headers.len() <= FIELDS_MAX && fields::are_valid(headers)
     }
 
     /// Resets the stream for a malformed response, unless it has ended already.

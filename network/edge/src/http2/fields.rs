@@ -1,5 +1,6 @@
 //! The rules for the fields of HTTP/2 and HTTP/3 (RFC 9113, section 8; RFC 9114, section 4).
 
+use crate::http1::FIELDS_MAX;
 use crate::message::{Body, HEADER_BYTES_MAX, is_hop_by_hop};
 use bytes::Bytes;
 use http::header::{CONTENT_LENGTH, COOKIE, DATE, Entry, HOST, TE};
@@ -37,7 +38,7 @@ pub(crate) fn normalise_request(head: &mut request::Parts) -> Result<(), Refusal
     join_cookies(&mut head.headers).ok_or(Refusal::Malformed)?;
     // The size that the header would have in HTTP/1.1.
     let size: usize = head.headers.iter().map(|(name, value)| name.as_str().len() + value.len() + 4).sum();
-    if size + target.as_str().len() > HEADER_BYTES_MAX {
+    if size + target.as_str().len() > HEADER_BYTES_MAX || head.headers.len() > FIELDS_MAX {
         return Err(Refusal::Status(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE));
     }
     head.uri = Uri::from(target);
@@ -112,7 +113,12 @@ fn join_cookies(headers: &mut HeaderMap) -> Option<()> {
     if cookies.iter().nth(1).is_some() {
         let parts: Vec<&[u8]> = cookies.iter().map(HeaderValue::as_bytes).filter(|part| !part.is_empty()).collect();
         let joined = HeaderValue::from_maybe_shared(Bytes::from(parts.join(&b"; "[..]))).ok()?;
+        let is_oversized = parts.len() > FIELDS_MAX;
         headers.insert(COOKIE, joined);
+        if is_oversized {
+            // The copy lacks the room that the removed fields took.
+            *headers = headers.clone();
+        }
     }
     Some(())
 }
@@ -168,6 +174,14 @@ mod tests {
     fn a_header_above_the_limit_gets_431() {
         assert!(normalised("http://a/", &[("x", &"a".repeat(HEADER_BYTES_MAX - 100))]).is_ok());
         let refusal = normalised("http://a/", &[("x", &"a".repeat(HEADER_BYTES_MAX))]).err();
+        assert_eq!(refusal, Some(Refusal::Status(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE)));
+    }
+
+    #[test]
+    fn a_request_has_as_many_fields_as_in_http1_after_its_cookies_are_joined() {
+        assert!(normalised("http://a/", &[("x", "a"); FIELDS_MAX - 1]).is_ok());
+        assert!(normalised("http://a/", &[("cookie", "a"); 2 * FIELDS_MAX]).is_ok());
+        let refusal = normalised("http://a/", &[("x", "a"); FIELDS_MAX]).err();
         assert_eq!(refusal, Some(Refusal::Status(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE)));
     }
 }
