@@ -13,7 +13,7 @@ mod sticky;
 mod tests;
 
 pub(crate) use member::Outcome;
-pub(crate) use state::Unavailable;
+pub(crate) use state::{ATTEMPTS_MAX, Unavailable};
 
 use crate::message::Client;
 use crate::{demand, forwarded};

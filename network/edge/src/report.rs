@@ -5,11 +5,12 @@ mod explain;
 pub(crate) use explain::explain;
 
 use crate::access_log::AccessLog;
-use crate::balance::View;
+use crate::balance::{BackendView, View};
 use crate::config::{ActiveRoute, Config};
 use crate::stats::{BackendStats, Totals};
 use routes::control::Answers;
 use routes::stats::{BackendCounts, Counts, RouteCounts, Stats};
+use std::collections::HashMap;
 use std::sync::atomic::Ordering::Relaxed;
 
 /// Reads the counters of the process and of the `wanted` routes.
@@ -41,8 +42,12 @@ pub(crate) fn metrics(config: &Config, totals: &Totals, log: &AccessLog) -> Stri
 
 fn route_counts(active: &ActiveRoute) -> RouteCounts {
     let View { backends: states, queued, circuit_open } = active.balancer.view();
+    let mut by_address: HashMap<_, Vec<&BackendView>> = HashMap::new();
+    for state in &states {
+        by_address.entry(state.backend.address).or_default().push(state);
+    }
     let of_backend = |BackendStats { backend, counters, names: _ }: &BackendStats| {
-        let states = || states.iter().filter(|state| state.backend.address == backend.address);
+        let states = || by_address.get(&backend.address).into_iter().flatten();
         BackendCounts {
             name: backend.name.clone(),
             address: backend.address.to_string(),

@@ -18,7 +18,7 @@ use self::budget::Budgets;
 use self::connect::{Destination, Unreachable};
 use self::pool::Pool;
 use self::source::Source;
-use crate::balance::{Balancer, Lease, Outcome, Unavailable};
+use crate::balance::{ATTEMPTS_MAX, Balancer, Lease, Outcome, Unavailable};
 use crate::http1::client::Failure;
 use crate::message::{Body, Client, Request, Response};
 use http::StatusCode;
@@ -157,7 +157,7 @@ impl Connections {
         let limits = Limits { idle_ms: defaults.response_ms, ..defaults };
         let mut reason = "no backend";
         let mut is_repeated = false;
-        for &address in addresses {
+        for &address in addresses.iter().take(ATTEMPTS_MAX) {
             let tls = tls.map(|(name, trust)| tls::Peer::new(name, address, trust.clone(), false));
             let pool = &self.pool;
             let destination = Destination::new(address, tls);

@@ -16,6 +16,8 @@ use std::time::{Duration, Instant};
 /// The interval at which the node is told again of a request for a sleeping service. The node
 /// process may have been down, or its write may have lost against another.
 pub(super) const WAKE_AGAIN: Duration = Duration::from_millis(500);
+/// The most backends that one request tries. Each choice compares all backends with those tried.
+pub(crate) const ATTEMPTS_MAX: usize = 32;
 
 /// The reason why a request gets no backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -132,6 +134,9 @@ impl State {
 
     /// Chooses a backend. [`Unavailable::QueueFull`] means that the request has to wait.
     pub(super) fn choose(&mut self, now: Instant, demand: Demand, tried: &[SocketAddr]) -> Result<Choice, Unavailable> {
+        if tried.len() >= ATTEMPTS_MAX {
+            return Err(Unavailable::AllTried);
+        }
         let limit = self.limit();
         let pinned = demand.pin.and_then(|pin| self.pinned(now, pin, tried));
         let (group, position, reason) = match pinned {
@@ -163,7 +168,7 @@ impl State {
             }
         }
         // A refused connection is no failed request while another backend can take the request.
-        let continues = outcome == Outcome::Unreachable && choice.tried + 1 < self.serving().count();
+        let continues = outcome == Outcome::Unreachable && choice.tried + 1 < self.serving().take(ATTEMPTS_MAX).count();
         if let Some((breaker, settings)) = self.breaker.as_mut().zip(self.settings.circuit_breaker)
             && !continues
         {
@@ -282,7 +287,7 @@ impl State {
         tried: &[SocketAddr],
     ) -> Result<(usize, usize, &'static str), Unavailable> {
         let is_untried = |member: &Member| !tried.contains(&member.backend.address);
-        // Ejected backends are the last resort: a request fails only if all backends refuse it.
+        // Ejected backends are the last resort: a request tries them before it fails.
         let healthy = self.serving().any(|member| is_untried(member) && !member.is_ejected(now));
         if !healthy && !self.serving().any(is_untried) {
             if self.wake_at.is_some() && self.serving().next().is_none() {

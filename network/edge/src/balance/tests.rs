@@ -399,3 +399,13 @@ fn a_removed_backend_is_in_demand_until_its_last_request_ends() {
     assert_eq!(demand(&rig), (1, 0, 0));
     assert_eq!([rig.state.due_wakes(rig.now).len(), rig.state.due_wakes(rig.now).len()], [1, 0]);
 }
+
+#[test]
+fn a_request_tries_only_some_of_very_many_backends() {
+    let mut rig = Rig::new(json!({}), &String::from_iter('0'..='z'));
+    let mut tried = Vec::new();
+    while let Ok(choice) = rig.state.admit(rig.now, Demand::default(), &tried) {
+        tried.push(choice.backend.address);
+    }
+    assert_eq!(tried.len(), ATTEMPTS_MAX);
+}
