@@ -10,11 +10,13 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ClientHello, NoServerSessionStorage, ProducesTickets, ResolvesServerCert, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
 use rustls::{RootCertStore, ServerConfig};
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, LazyLock, Mutex};
 
 /// The ALPN protocol of the ACME challenge tls-alpn-01 (RFC 8737).
 pub(crate) const ACME_ALPN: &[u8] = b"acme-tls/1";
+/// The most cached configurations. Each has a copy of the authorities of its hosts.
+const CONFIGS_MAX: usize = 128;
 
 /// The cryptography of every TLS connection of a client.
 pub(crate) static PROVIDER: LazyLock<Arc<rustls::crypto::CryptoProvider>> =
@@ -48,33 +50,33 @@ pub(crate) struct Tls {
     certificates: Arc<Certificates>,
     challenges: Arc<Certificates>,
     authorities: Vec<Authority>,
-    /// Built on first use. The key holds positions in `authorities`, which bound the map.
+    /// Built on first use. The key holds positions in `authorities`.
     configs: Mutex<HashMap<ConfigKey, Arc<ServerConfig>>>,
 }
 
 type ConfigKey = (Purpose, Vec<usize>);
 
-/// The `client_ca` of one route.
+/// The `client_ca` of one or more routes.
 #[derive(Debug)]
 struct Authority {
     pem: Arc<str>,
-    /// The hosts of the route. An empty list means any host.
-    hosts: Vec<String>,
+    hosts: HashSet<String>,
+    /// True if one of the routes names no host.
+    covers_all: bool,
     roots: RootCertStore,
     /// `None` if the PEM has no usable certificate. The route then accepts no client.
     verifier: Option<Arc<dyn ClientCertVerifier>>,
 }
 
 impl Authority {
-    fn new(pem: &str, hosts: Vec<String>) -> Self {
+    fn new(pem: &str) -> Self {
         let roots = roots(pem);
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots.clone()), PROVIDER.clone()).build();
-        Self { pem: pem.into(), hosts, roots, verifier: verifier.ok() }
+        Self { pem: pem.into(), hosts: HashSet::new(), covers_all: false, roots, verifier: verifier.ok() }
     }
 
     fn covers(&self, name: &str) -> bool {
-        let wildcard = wildcard(name);
-        self.hosts.is_empty() || self.hosts.iter().any(|host| host == name || Some(host) == wildcard.as_ref())
+        self.covers_all || self.hosts.contains(name) || wildcard(name).is_some_and(|host| self.hosts.contains(&host))
     }
 }
 
@@ -93,12 +95,19 @@ fn wildcard(name: &str) -> Option<String> {
 impl Tls {
     /// Compiles the settings. Keys that `previous` has parsed already are not parsed again.
     pub(crate) fn new(snapshot: &Snapshot, previous: Option<&Self>) -> Self {
-        let authority = |route: &routes::Route| Some(Authority::new(route.tls.client_ca.as_ref()?, route.rule.hosts()));
+        let mut authorities = BTreeMap::new();
+        for route in &snapshot.routes {
+            let Some(pem) = &route.tls.client_ca else { continue };
+            let authority = authorities.entry(pem).or_insert_with(|| Authority::new(pem));
+            let hosts = route.rule.hosts();
+            authority.covers_all |= hosts.is_empty();
+            authority.hosts.extend(hosts);
+        }
         let previous = previous.map(|tls| &*tls.certificates);
         Self {
             certificates: Arc::new(Certificates::new(&snapshot.certificates, previous)),
             challenges: Arc::new(Certificates::new(&snapshot.challenges.tls_alpn, None)),
-            authorities: snapshot.routes.iter().filter_map(authority).collect(),
+            authorities: authorities.into_values().collect(),
             configs: Mutex::default(),
         }
     }
@@ -130,6 +139,9 @@ impl Tls {
             return Some(config.clone());
         }
         let config = Arc::new(self.build(&key)?);
+        if configs.len() >= CONFIGS_MAX {
+            configs.clear();
+        }
         configs.insert(key, config.clone());
         Some(config)
     }
@@ -240,4 +252,32 @@ fn parse(certificate: &Certificate) -> Result<Arc<CertifiedKey>, Box<dyn std::er
     }
     let key = PROVIDER.key_provider.load_private_key(PrivateKeyDer::from_pem_slice(certificate.key.as_bytes())?)?;
     Ok(Arc::new(CertifiedKey::new(chain, key)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn route((address, pem): (&str, &str)) -> routes::Route {
+        let mut route = routes::Route::from_address(address).unwrap();
+        route.tls.client_ca = Some(pem.to_owned());
+        route
+    }
+
+    #[test]
+    fn routes_with_one_client_ca_share_an_authority_for_their_hosts() {
+        let all = [("a.test/x", "1"), ("a.test/y", "1"), ("*.b.test", "1"), ("/any", "2"), ("a.test", "2")];
+        let tls = Tls::new(&Snapshot { routes: all.map(route).into(), ..Snapshot::default() }, None);
+        let count = |name: &str| tls.authorities.iter().filter(|authority| authority.covers(name)).count();
+        assert_eq!(["a.test", "x.b.test", "c.test"].map(count), [2, 2, 1]);
+    }
+
+    #[test]
+    fn many_hosts_with_their_own_authorities_do_not_grow_the_cache() {
+        let names = Vec::from_iter((0..=CONFIGS_MAX).map(|number| format!("h{number}.test")));
+        let routes = names.iter().map(|name| route((name.as_str(), name.as_str()))).collect();
+        let tls = Tls::new(&Snapshot { routes, ..Snapshot::default() }, None);
+        assert!(names.iter().all(|name| tls.config(name, Purpose::Http).is_some()));
+        assert!(locked(&tls.configs).len() <= CONFIGS_MAX);
+    }
 }
