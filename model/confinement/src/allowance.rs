@@ -78,7 +78,7 @@ impl Allowance {
         let mut labels = spec.template.container.labels.clone();
         labels.extend(spec.labels.clone());
         let workload = Workload { name: spec.name.clone(), labels, ports: vec![80] };
-        spec.declared_routes().chain(traefik::translate(&[workload], &self.entry_points).routes).collect()
+        spec.declared_routes().chain(traefik::translate_project(&[workload], &self.entry_points).routes).collect()
     }
 
     /// Checks that a route takes only the project's requests, and has only its services as targets.

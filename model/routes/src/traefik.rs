@@ -12,11 +12,14 @@ mod services;
 
 pub use labels::Workload;
 
-use crate::route::{Kind, Route};
+use crate::route::{Kind, Route, Source, TlsMode};
 use crate::snapshot::EntryPoint;
 use labels::{Catalog, Labels};
 use routers::Router;
 use std::collections::{BTreeMap, BTreeSet};
+
+/// The most bytes of a project's labels. Every node translates them again for each change.
+const PROJECT_BYTES_MAX: usize = 1 << 20;
 
 /// The routes that labels define.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -33,10 +36,34 @@ pub struct Translation {
 /// `entry_points` are all that the settings define, whether they are open or not.
 #[must_use]
 pub fn translate(workloads: &[Workload], entry_points: &[EntryPoint]) -> Translation {
+    translate_all(workloads, entry_points, false)
+}
+
+/// Translates the labels of a project, whose routers may copy less than those of operators.
+#[must_use]
+pub fn translate_project(workloads: &[Workload], entry_points: &[EntryPoint]) -> Translation {
+    translate_all(workloads, entry_points, true)
+}
+
+/// Returns a route if the labels of a project are too large to translate. It takes no request, and
+/// only shows the fault. The project's other routes must stop, because the labels may guard them.
+#[must_use]
+pub fn oversized(workloads: &[Workload]) -> Option<Route> {
+    let all = workloads.iter().flat_map(|workload| &workload.labels);
+    let bytes: usize = all.map(|(key, value)| section::size(key, value, labels::ITEM_BYTES)).sum();
+    let first = workloads.first().filter(|_| bytes > PROJECT_BYTES_MAX)?;
+    let mut route = Route::new("labels@traefik", "Host(`labels.invalid`)".parse().expect("the rule is valid"));
+    route.source = Source::Traefik(first.name.clone());
+    route.tls.mode = TlsMode::Off;
+    routers::refuse(&mut route, "the Traefik labels of the project are too large; remove some");
+    Some(route)
+}
+
+fn translate_all(workloads: &[Workload], entry_points: &[EntryPoint], is_project: bool) -> Translation {
     let mut notes = BTreeSet::new();
     let mut all: Vec<Labels<'_>> = workloads.iter().filter_map(|workload| Labels::read(workload, &mut notes)).collect();
     all.sort_by_key(|labels| &labels.workload.name);
-    let catalog = Catalog::new(&all);
+    let catalog = Catalog::new(&all, is_project);
     let mut by_name: BTreeMap<String, Vec<Router>> = BTreeMap::new();
     let mut found: Vec<Router> =
         all.iter().flat_map(|labels| routers::translate(labels, &catalog, entry_points, &mut notes)).collect();

@@ -7,8 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The bytes of labels that all routers may copy by naming services and middlewares.
 const COPIED_BYTES_MAX: usize = 4 << 20;
-/// Each workload adds this much, so that a large mesh can share its middlewares.
+/// Each workload outside projects adds this much, so that a large mesh can share its middlewares.
 const COPIED_BYTES_EACH: usize = 16 << 10;
+/// The bytes that each item of a project's label counts more. It may be a regular expression.
+pub(super) const ITEM_BYTES: usize = 64;
 
 /// A service of the mesh, or a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -139,12 +141,13 @@ pub(super) struct Catalog<'a> {
     definitions: BTreeMap<String, Vec<Definition<'a>>>,
     /// The bytes that routers may still copy.
     left: Cell<usize>,
+    item_bytes: usize,
 }
 
 impl<'a> Catalog<'a> {
-    pub(super) fn new(all: &'a [Labels<'a>]) -> Self {
-        let mut catalog =
-            Self { definitions: BTreeMap::new(), left: Cell::new(COPIED_BYTES_MAX + all.len() * COPIED_BYTES_EACH) };
+    pub(super) fn new(all: &'a [Labels<'a>], is_project: bool) -> Self {
+        let (extra, item_bytes) = if is_project { (0, ITEM_BYTES) } else { (all.len() * COPIED_BYTES_EACH, 0) };
+        let mut catalog = Self { definitions: BTreeMap::new(), left: Cell::new(COPIED_BYTES_MAX + extra), item_bytes };
         for labels in all {
             let groups = [&labels.http, &labels.tcp].into_iter().flat_map(|own| [&own.services, &own.middlewares]);
             for section in groups.flat_map(BTreeMap::values) {
@@ -160,7 +163,7 @@ impl<'a> Catalog<'a> {
         definitions.iter().enumerate().all(|(index, (_, section))| {
             // Further definitions of a middleware are only compared with the first.
             let divisor = if index > 0 && noun == "middleware" { 64 } else { 1 };
-            self.left.set(self.left.get().saturating_sub(section.bytes() / divisor));
+            self.left.set(self.left.get().saturating_sub(section.bytes(self.item_bytes) / divisor));
             self.left.get() > 0
         })
     }

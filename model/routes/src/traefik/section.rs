@@ -44,9 +44,9 @@ impl<'a> Section<'a> {
         self.options.len() == other.options.len() && self.options.iter().zip(&other.options).all(same)
     }
 
-    /// Returns the length of all labels.
-    pub(super) fn bytes(&self) -> usize {
-        self.options.values().map(|label| label.key.len() + label.value.len()).sum()
+    /// Returns the [`size`] of all labels.
+    pub(super) fn bytes(&self, item_bytes: usize) -> usize {
+        self.options.values().map(|label| size(label.key, label.value, item_bytes)).sum()
     }
 
     /// Returns the first word of the first option, such as `basicauth`.
@@ -161,6 +161,11 @@ impl<'a> Section<'a> {
     pub(super) fn networks(&mut self, option: &str) -> Read<Vec<IpNet>> {
         self.parsed_list(option, |text| parse_network(text).map_err(|_| "a list of IP addresses and networks"))
     }
+}
+
+/// Returns the length of a label, and `item_bytes` more for each item of its value.
+pub(super) fn size(key: &str, value: &str, item_bytes: usize) -> usize {
+    key.len() + value.len() + item_bytes * value.split(',').count()
 }
 
 /// Parses a switch as Go does.

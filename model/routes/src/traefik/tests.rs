@@ -2,7 +2,6 @@
 
 use super::*;
 use crate::middleware::Middleware;
-use crate::route::TlsMode;
 use serde_json::Value;
 
 const RULE: &str = "http.routers.r.rule=Host(`a.test`)";
@@ -368,6 +367,15 @@ proptest::proptest! {
     ) {
         run(&[workload("app", &labels.iter().map(String::as_str).collect::<Vec<_>>())]);
     }
+}
+
+#[test]
+fn the_routers_of_a_project_pay_for_each_item_of_a_list() {
+    let list = format!("http.middlewares.m.headers.accesscontrolalloworiginlistregex={}", ["a"; 1_100].join(","));
+    let names = format!("http.routers.r.middlewares={}", ["m"; 60].join(","));
+    let workloads = [workload("a", &[&list]), workload("b", &[RULE, &names])];
+    assert!(translate_project(&workloads, &[]).routes[0].fault.as_ref().unwrap().contains("too many labels"));
+    assert_eq!(run(&workloads).routes[0].fault, None);
 }
 
 #[test]

@@ -11,6 +11,9 @@ use service::{InstanceRow, LIST_MAX, Node, NodeId, NodeLiveness, OverlayFacts, P
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
+/// Instances cost points in groups of this size, so that most changes of them need no new plan.
+const CHARGED_GROUP: usize = 8;
+
 /// The services and nodes of the mesh, as one node sees them.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Cluster {
@@ -97,6 +100,8 @@ pub(super) struct Service {
     pub(super) routes: Vec<Route>,
     /// The instances that get new requests.
     pub(super) instances: Vec<Instance>,
+    /// The number of `instances` that count towards the cost of a project's route.
+    pub(super) charged_instances: usize,
 }
 
 /// An instance or a container that gets new requests.
@@ -249,7 +254,10 @@ impl Service {
             }
         }
         let published = spec.ports.iter().filter(|port| port.protocol == container::Protocol::Tcp);
-        let has_labels = labels.keys().any(|key| key.to_ascii_lowercase().starts_with("traefik"));
+        let is_of_traefik = |key: &String| key.to_ascii_lowercase().starts_with("traefik");
+        // The labels of compose give the default host.
+        labels.retain(|key, _| is_of_traefik(key) || key.starts_with("com.docker.compose."));
+        let has_labels = labels.keys().any(is_of_traefik);
         let ports = published.map(|port| port.target).collect();
         let mut networks = spec.memberships();
         let aliases: Vec<String> =
@@ -267,6 +275,7 @@ impl Service {
             is_traefik: false,
             may_sleep: spec.autoscale.as_ref().is_some_and(|autoscale| autoscale.min == 0),
             routes: routes::declared::owned(&spec.name, &spec.routes).collect(),
+            charged_instances: spec.project().map_or(0, |_| instances.len() / CHARGED_GROUP * CHARGED_GROUP),
             instances,
         }
     }

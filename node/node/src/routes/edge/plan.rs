@@ -19,6 +19,11 @@ use serve::limiter::Party;
 use service::ProxyFacts;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// The points for the state and the statistics of one backend of a route.
+const BACKEND_COST: usize = 10;
+/// The most different `client_ca` of a project on one host. A handshake is verified for each.
+const AUTHORITIES_MAX: usize = 4;
+
 /// The routes of one node, and their consequences for the rest of the node.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Plan {
@@ -306,14 +311,15 @@ fn label_routes(names: &Names<'_>, owners: &[(String, &LocalContainer)], entry_p
         ports: own.exposed.iter().copied().collect(),
     });
     // Labels can use and contradict those of other workloads, so each project is translated alone.
-    let mut groups = BTreeMap::from([(None, Vec::new())]);
-    for service in names.cluster.services.values() {
-        groups.entry(service.project.as_deref()).or_default().extend(service.workload.clone());
-    }
+    let mut groups = workloads_by_project(names.cluster);
     groups.entry(None).or_default().extend(of_containers);
     let mut all = Translation::default();
     for (project, workloads) in groups {
-        let Translation { mut routes, notes } = traefik::translate(&workloads, entry_points);
+        let Translation { mut routes, notes } = match project.map(|_| traefik::oversized(&workloads)) {
+            Some(Some(route)) => Translation { routes: vec![route], notes: Vec::new() },
+            Some(None) => traefik::translate_project(&workloads, entry_points),
+            None => traefik::translate(&workloads, entry_points),
+        };
         if let Some(project) = project {
             for route in &mut routes {
                 route.name = confinement::own_name(project, &route.name);
@@ -328,6 +334,14 @@ fn label_routes(names: &Names<'_>, owners: &[(String, &LocalContainer)], entry_p
         all.notes.extend(notes);
     }
     all
+}
+
+fn workloads_by_project(cluster: &Cluster) -> BTreeMap<Option<&str>, Vec<Workload>> {
+    let mut groups: BTreeMap<_, Vec<Workload>> = BTreeMap::new();
+    for service in cluster.services.values() {
+        groups.entry(service.project.as_deref()).or_default().extend(service.workload.clone());
+    }
+    groups
 }
 
 /// Turns the fault of an operator's route into a note if members can read it, because it can quote
@@ -358,19 +372,50 @@ fn confine(route: &mut Route, cluster: &Cluster) {
 }
 
 /// Adds a route to the `total` of the project `name`, and stops it far above the limit. Admission
-/// sees neither simultaneous writes nor the labels that a router takes from another service.
-fn stop_above_cost(route: &mut Route, name: &str, project: &Project, total: &mut usize) {
-    match *total + route.cost() {
+/// sees no replicas, no simultaneous writes, and no labels that routers take from other services.
+fn stop_above_cost(route: &mut Route, name: &str, project: &Project, cluster: &Cluster, total: &mut usize) {
+    let services = endpoints_mut(route).filter_map(|endpoint| cluster.services.get(&endpoint.service));
+    let backends: usize = services.map(|service| service.charged_instances).sum();
+    match *total + route.cost() + backends * BACKEND_COST {
         sum if sum <= 2 * PROJECT_COST_MAX => *total = sum,
         _ => {
             let is_own = |host: &str| project.hosts.iter().any(|own| covers_host(own, host));
             let is_confined = route.rule.required_hosts().is_some_and(|hosts| hosts.into_iter().all(is_own));
             let selection = (route.rule.clone(), route.priority);
-            route.shed(format!("the routes of project {name} cost too much; remove or simplify some"));
+            route
+                .shed(format!("the routes or Traefik labels of project {name} cost too much; remove or simplify some"));
             // An operator may have given the project one path of a foreign host.
             if !is_confined {
                 (route.rule, route.priority) = selection;
             }
+        }
+    }
+}
+
+/// The `client_ca` of a project's routes.
+#[derive(Default)]
+struct Authorities {
+    numbers: BTreeMap<String, usize>,
+    by_host: BTreeMap<String, BTreeSet<usize>>,
+}
+
+impl Authorities {
+    /// Adds the authority of `route`, or stops the route if one of its hosts has too many others.
+    fn add(&mut self, route: &mut Route) {
+        let Some(pem) = &route.tls.client_ca else { return };
+        let next = self.numbers.len();
+        let number = *self.numbers.entry(pem.clone()).or_insert(next);
+        let hosts = route.rule.hosts();
+        let is_full = |known: &BTreeSet<usize>| known.len() >= AUTHORITIES_MAX && !known.contains(&number);
+        if let Some(host) = hosts.iter().find(|host| self.by_host.get(*host).is_some_and(is_full)) {
+            route.fault = Some(format!("the routes of {host} have more than {AUTHORITIES_MAX} different client_ca"));
+            route.tls.client_ca = None;
+            route.targets.clear();
+            route.middlewares.clear();
+            return;
+        }
+        for host in hosts {
+            self.by_host.entry(host).or_default().insert(number);
         }
     }
 }
@@ -427,7 +472,11 @@ fn resolve(
     entry_points: &[EntryPoint],
 ) -> BTreeMap<String, BTreeSet<Endpoint>> {
     let mut taken = BTreeSet::new();
-    let mut costs: BTreeMap<String, usize> = BTreeMap::new();
+    // Labels that were too large to translate take all points, so no route serves their pages.
+    let groups = workloads_by_project(names.cluster).into_iter();
+    let large = groups.filter_map(|(project, workloads)| project.filter(|_| traefik::oversized(&workloads).is_some()));
+    let mut costs: BTreeMap<String, usize> = large.map(|name| (name.to_owned(), 2 * PROJECT_COST_MAX)).collect();
+    let mut authorities: BTreeMap<String, Authorities> = BTreeMap::new();
     let each = |route: &mut Route| {
         route.name = unique(std::mem::take(&mut route.name), &mut taken);
         names.resolve(route);
@@ -435,9 +484,10 @@ fn resolve(
         // A stored route may be older than the limit.
         route.fault = route.fault.take().or_else(|| route.size_fault());
         if let Some((name, project)) = names.project_of(route) {
-            stop_above_cost(route, name, project, costs.entry(name.to_owned()).or_default());
+            stop_above_cost(route, name, project, names.cluster, costs.entry(name.to_owned()).or_default());
             stop_on_lost_ports(route, name, project, entry_points);
             stop_on_lost_hosts(route, name, project);
+            authorities.entry(name.to_owned()).or_default().add(route);
         }
         (route.name.clone(), endpoints_mut(route).map(|endpoint| endpoint.clone()).collect())
     };

@@ -285,6 +285,59 @@ fn a_fault_that_members_read_names_no_other_workload() {
     assert!(plan.notes.concat().contains("zebra"), "{:?}", plan.notes);
 }
 
+/// Returns the faults of all routes, where the project `test` has the `stored` ones and `service`.
+fn project_faults(stored: &[Route], service: Service) -> Vec<String> {
+    let directory = with_project();
+    let cluster = Cluster { services: [("test_web".to_owned(), service)].into(), ..Cluster::default() };
+    let names = Names { directory: Some(&directory), ..Names::new(&cluster, &[]) };
+    let plan = plan::derive(stored, &names, &ProxySettings::default().entry_points());
+    plan.routes.into_iter().map(|route| route.fault.unwrap_or_default()).collect()
+}
+
+fn project_service(labels: &[(&str, &str)], replicas: usize) -> Service {
+    let mut spec = ServiceSpec::new("test_web", "a");
+    confinement::adopt("test", &mut spec);
+    spec.labels.extend(labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())));
+    let instance = Instance { name: String::new(), address: [10, 208, 0, 2].into(), node: String::new() };
+    Service::new(&spec, vec![instance; replicas])
+}
+
+fn project_route() -> Route {
+    Route { name: "test-a".to_owned(), ..Route::from_address("a.test").unwrap() }
+}
+
+#[test]
+fn too_large_labels_stop_all_routes_of_their_project() {
+    let list = ",".repeat(17_000);
+    let port = ("traefik.http.services.web.loadbalancer.server.port", "80");
+    let faults = |key: &str| project_faults(&[project_route()], project_service(&[RULE, port, (key, &list)], 1));
+    assert_eq!(faults("description"), ["", ""]);
+    let stopped = faults("traefik.http.routers.other.entrypoints");
+    assert!(stopped.len() == 2 && stopped.iter().all(|fault| fault.contains("Traefik labels")), "{stopped:?}");
+}
+
+#[test]
+fn each_backend_of_a_route_costs_its_project_points() {
+    let target = |port| json!({"endpoint": {"service": "test_web", "port": port}, "weight": 1});
+    let route = Route { targets: serde_json::from_value((1..=256).map(target).collect()).unwrap(), ..project_route() };
+    let fault = |replicas| project_faults(std::slice::from_ref(&route), project_service(&[], replicas)).concat();
+    assert_eq!(fault(100), "");
+    assert!(fault(200).contains("cost too much"));
+}
+
+#[test]
+fn a_project_has_few_different_client_authorities_on_one_host() {
+    let route = |pem: &str| {
+        let mut route = project_route();
+        route.tls.client_ca = Some(pem.to_owned());
+        route
+    };
+    let mut stored = ["a", "b", "c", "d", "e", "a", "e"].map(route);
+    stored[6].rule = "Host(`b.test`)".parse().unwrap();
+    let faults = project_faults(&stored, project_service(&[], 1));
+    assert_eq!(Vec::from_iter((0..7).filter(|at| !faults[*at].is_empty())), [4]);
+}
+
 #[test]
 fn a_declared_host_name_can_mean_an_outside_server() {
     let mut web = container("shop", "web", 1, &[]);
