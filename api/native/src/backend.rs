@@ -29,7 +29,7 @@ type Handler = fn(Backend, Call) -> BoxFuture<'static, Answer>;
 /// An endpoint and its handler.
 pub(crate) struct Route {
     pub(crate) endpoint: &'static Endpoint,
-    handler: Handler,
+    pub(crate) handler: Handler,
 }
 
 impl Route {

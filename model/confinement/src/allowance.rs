@@ -8,7 +8,7 @@ use routes::snapshot::EntryPoint;
 use routes::traefik::{self, Workload};
 use serde_json::{Value, json};
 use service::{BackupPolicy, BackupTarget, Port, PortMode, Priority, ServiceSpec};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 /// The entry points that all projects share.
@@ -51,7 +51,12 @@ impl Allowance {
             let is_own = |_: &str, source: &Source| matches!(source, Source::Compose(own) | Source::Traefik(own) if *own == spec.name);
             self.check_cost(routes.iter().map(Route::cost).sum(), is_own)?;
         }
-        routes.iter().filter(|route| !kept.contains(route)).try_for_each(|route| self.check_reach(route))
+        // A Traefik that an operator runs reads only the labels of the service, or of its containers.
+        let of_service = [spec, before].map(|spec| self.routes_for_traefik(spec, &spec.labels));
+        let of_containers = [spec, before].map(|spec| self.routes_for_traefik(spec, &spec.template.container.labels));
+        [[routes, kept], of_service, of_containers].iter().try_for_each(|[routes, kept]| {
+            routes.iter().filter(|route| !kept.contains(route)).try_for_each(|route| self.check_reach(route))
+        })
     }
 
     /// Checks a route of `shoal route add`.
@@ -75,10 +80,23 @@ impl Allowance {
 
     /// Returns the routes that a service declares, or describes in Traefik's labels.
     fn routes_of(&self, spec: &ServiceSpec) -> Vec<Route> {
-        let mut labels = spec.template.container.labels.clone();
-        labels.extend(spec.labels.clone());
+        let labels = spec.traefik_workload().map(|workload| workload.labels).unwrap_or_default();
+        spec.declared_routes().chain(self.translate(spec, labels)).collect()
+    }
+
+    /// Returns the routes of a part of the labels, without those that get Traefik's default host
+    /// because their rule is in the other part.
+    fn routes_for_traefik(&self, spec: &ServiceSpec, labels: &BTreeMap<String, String>) -> Vec<Route> {
+        let default_rule = format!("Host(`{}`)", spec.name.replace(['_', '.'], "-").to_ascii_lowercase());
+        let mut routes = self.translate(spec, labels.clone());
+        routes.retain(|route| route.rule.as_str() != default_rule);
+        routes
+    }
+
+    fn translate(&self, spec: &ServiceSpec, labels: BTreeMap<String, String>) -> Vec<Route> {
+        // With a fixed port, a change of the published ports leaves an operator's route as it is.
         let workload = Workload { name: spec.name.clone(), labels, ports: vec![80] };
-        spec.declared_routes().chain(traefik::translate_project(&[workload], &self.entry_points).routes).collect()
+        traefik::translate_project(&[workload], &self.entry_points).routes
     }
 
     /// Checks that a route takes only the project's requests, and has only its services as targets.
@@ -107,7 +125,8 @@ impl Allowance {
         let reason = format_args!("the rule {rule} matches hosts of other projects; begin it with Host(`NAME`) &&");
         require(!hosts.is_empty(), "routes.rule", reason)?;
         // Certificates and authorities for clients follow every host that the rule names.
-        hosts.extend(rule.hosts());
+        let named = rule.hosts();
+        hosts.extend(named.iter().map(String::as_str));
         hosts.into_iter().chain(domains.iter().map(String::as_str)).try_for_each(|host| self.check_host(host))?;
         entry_points.iter().try_for_each(|name| self.check_entry_point(name))?;
         targets.iter().try_for_each(|target| resolve(&self.project, Reference::Backend, &target.endpoint.service))

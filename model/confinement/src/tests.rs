@@ -177,6 +177,23 @@ fn a_service_takes_only_what_its_project_was_given() {
 }
 
 #[test]
+fn no_label_hides_a_foreign_route_in_the_other_place() {
+    let rule = "traefik.http.routers.a.rule";
+    let own = "Host(`test.example.com`)";
+    let foreign = "Host(`example.com`)";
+    for (of_service, of_container, fits) in [
+        (json!({rule: own}), json!({"traefik.enable": "true"}), true),
+        (json!({rule: foreign, "traefik.enable": "false"}), json!({}), true),
+        (json!({rule: foreign}), json!({"traefik.enable": "false"}), false),
+        (json!({"traefik.enable": "false"}), json!({rule: foreign}), false),
+        (json!({rule: own}), json!({rule: foreign}), false),
+    ] {
+        let spec = spec(json!({"labels": of_service, "template": {"labels": of_container}}));
+        assert_eq!(allowance().check_service(&spec, None).is_ok(), fits, "{of_service} {of_container}");
+    }
+}
+
+#[test]
 fn the_settings_of_an_operator_may_stay() {
     let before = spec(json!({"ports": [{"target": 80, "published": 443}], "priority": 90, "lost_after_ms": u64::MAX}));
     assert_eq!(allowance().check_service(&before, Some(&before)), Ok(()));

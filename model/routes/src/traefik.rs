@@ -102,6 +102,12 @@ pub fn wants_routes(labels: &BTreeMap<String, String>) -> bool {
     Labels::read(&workload, &mut BTreeSet::new()).is_some_and(has_routers)
 }
 
+/// Returns true if this label keeps its workload out of routing.
+#[must_use]
+pub fn is_disabling(key: &str, value: &str) -> bool {
+    key.eq_ignore_ascii_case("traefik.enable") && section::boolean(value) != Some(true)
+}
+
 /// Returns true if `image` is Traefik, from any registry and with any tag. Other images of its
 /// makers, such as `traefik/whoami`, are not.
 #[must_use]

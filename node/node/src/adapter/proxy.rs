@@ -138,7 +138,7 @@ impl Host {
 /// declare routes, or make its container a replica of another service. It may opt out of routes.
 fn trusted_labels(own: &BTreeMap<String, String>, image: &BTreeMap<String, String>) -> BTreeMap<String, String> {
     let is_harmless = |(key, value): &(&String, &String)| match key.to_ascii_lowercase().as_str() {
-        "traefik.enable" => !["true", "t", "1"].iter().any(|yes| value.trim().eq_ignore_ascii_case(yes)),
+        "traefik.enable" => routes::traefik::is_disabling(key, value),
         key => !RESERVED_LABELS.iter().any(|prefix| key.starts_with(prefix)),
     };
     image.iter().filter(is_harmless).chain(own).map(|(key, value)| (key.clone(), value.clone())).collect()

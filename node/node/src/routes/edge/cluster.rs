@@ -245,20 +245,6 @@ impl Members {
 impl Service {
     pub(super) fn new(spec: &ServiceSpec, instances: Vec<Instance>) -> Self {
         let container = &spec.template.container;
-        let mut labels = container.labels.clone();
-        for (key, value) in &spec.labels {
-            // `traefik.enable=false` keeps a service out, in whichever of the two places it stands.
-            let is_off = |own: &String| !["true", "t", "1"].iter().any(|yes| own.eq_ignore_ascii_case(yes));
-            if !(key.eq_ignore_ascii_case("traefik.enable") && labels.get(key).is_some_and(is_off)) {
-                labels.insert(key.clone(), value.clone());
-            }
-        }
-        let published = spec.ports.iter().filter(|port| port.protocol == container::Protocol::Tcp);
-        let is_of_traefik = |key: &String| key.to_ascii_lowercase().starts_with("traefik");
-        // The labels of compose give the default host.
-        labels.retain(|key, _| is_of_traefik(key) || key.starts_with("com.docker.compose."));
-        let has_labels = labels.keys().any(is_of_traefik);
-        let ports = published.map(|port| port.target).collect();
         let mut networks = spec.memberships();
         let aliases: Vec<String> =
             networks.values().flat_map(|own| &own.aliases).chain(&spec.aliases).cloned().collect();
@@ -271,7 +257,7 @@ impl Service {
             aliases: inner.map(str::to_owned).into_iter().chain(aliases).collect(),
             declared: spec.declared_names().map(str::to_owned).collect(),
             networks: networks.into_keys().collect(),
-            workload: has_labels.then(|| Workload { name: spec.name.clone(), labels, ports }),
+            workload: spec.traefik_workload(),
             is_traefik: false,
             may_sleep: spec.autoscale.as_ref().is_some_and(|autoscale| autoscale.min == 0),
             routes: routes::declared::owned(&spec.name, &spec.routes).collect(),
