@@ -55,7 +55,7 @@ pub enum State {
     Firing,
 }
 
-/// Alertmanager's hash of a set of labels. It prints as 16 hexadecimal digits.
+/// A hash of a set of labels, which identifies an alert. It prints as 16 hexadecimal digits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Fingerprint(pub u64);
 
@@ -82,10 +82,20 @@ impl Alert {
 }
 
 impl Fingerprint {
-    /// Hashes the names and values in the order of the names.
+    /// Hashes the labels with SHA-256. A project chooses some labels, and must not be able to give
+    /// its alert the identity of another.
     pub fn of(labels: &Labels) -> Self {
-        let texts = labels.iter().flat_map(|(name, value)| [name, value]);
-        Self(text::hash::fnv64(texts.flat_map(|text| text.bytes().chain([0xff]))))
+        let digest = oci::Digest::sha256(&Vec::from_iter(Self::bytes(labels)));
+        Self(digest.hash()[..8].iter().fold(0, |number, byte| number << 8 | u64::from(*byte)))
+    }
+
+    /// Returns the hash that Alertmanager shows for these labels. Anybody can forge it.
+    pub fn of_alertmanager(labels: &Labels) -> Self {
+        Self(text::hash::fnv64(Self::bytes(labels)))
+    }
+
+    fn bytes(labels: &Labels) -> impl Iterator<Item = u8> {
+        labels.iter().flat_map(|(name, value)| [name, value]).flat_map(|text| text.bytes().chain([0xff]))
     }
 }
 

@@ -4,10 +4,17 @@
 use text::hash;
 
 /// Returns a 64-bit hash of two strings that is stable across versions: FNV-1a followed by the
-/// splitmix64 finalizer.
+/// splitmix64 finalizer. Anybody can find a text with a given result, so use [`digest`] to identify
+/// a text that a project chooses.
 #[must_use]
 pub fn mix(first: &str, second: &str) -> u64 {
     hash::mix(hash::fnv64(first.bytes().chain([0xff]).chain(second.bytes())))
+}
+
+/// Returns the first 128 bits of the SHA-256 of `text`, as 32 hexadecimal digits.
+#[must_use]
+pub fn digest(text: &str) -> String {
+    oci::Digest::sha256(text.as_bytes()).hex()[..32].to_owned()
 }
 
 /// A small seeded pseudo-random number generator (splitmix64), which makes every choice
@@ -59,6 +66,7 @@ mod tests {
 
     #[test]
     fn the_hash_never_changes() {
+        assert_eq!(digest("abc"), "ba7816bf8f01cfea414140de5dae2223");
         assert_eq!(mix("a", "b"), 0x552d_4556_57d9_1379);
     }
 }

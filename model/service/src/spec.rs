@@ -563,6 +563,9 @@ impl ServiceSpec {
     }
 
     /// Hashes the template, the host-mode ports and the time of the lease.
+    ///
+    /// The revision of a confined service decides whether a member may enter a replica, and a member
+    /// chooses its text. It is therefore a cryptographic hash, and longer than any other revision.
     pub fn revision(&self) -> String {
         if let Some(revision) = self.withheld_revision() {
             return revision.to_owned();
@@ -574,7 +577,10 @@ impl ServiceSpec {
         // `canonical` leaves out the networks that have no settings.
         text.extend(self.template.overlays.keys().map(|name| format!("{name:?}")));
         text.extend(self.partition.lease().map(|lease_ms| format!("lease{lease_ms}")));
-        format!("{:016x}", crate::random::mix("revision", &text))
+        match self.project() {
+            Some(_) => crate::random::digest(&text),
+            None => format!("{:016x}", crate::random::mix("revision", &text)),
+        }
     }
 
     fn error(&self, field: &str, reason: impl ToString) -> ServiceError {
@@ -734,6 +740,14 @@ fn canonical(value: &serde_json::Value, out: &mut String) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_revision_of_a_confined_service_never_equals_that_of_another() {
+        let mut spec = ServiceSpec::new("web", "a");
+        assert_eq!(spec.revision().len(), 16);
+        spec.template.container.labels.insert(crate::PROJECT_LABEL.to_owned(), "shop".to_owned());
+        assert_eq!(spec.revision().len(), 32);
+    }
 
     #[test]
     fn the_declared_names_are_limited() {

@@ -35,7 +35,7 @@ impl StandbyRow {
     #[must_use]
     pub fn key(&self) -> String {
         let names: Vec<&str> = self.volumes.keys().map(String::as_str).collect();
-        format!("{}/{:016x}", self.home, crate::random::mix("standby", &names.join("/")))
+        format!("{}/{}", self.home, crate::random::digest(&names.join("/")))
     }
 
     /// Returns true for the row of the home.

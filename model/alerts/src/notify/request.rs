@@ -74,7 +74,7 @@ fn webhook(notification: &Notification) -> Value {
     let entry = |alert: &Notice| {
         let mut entry = fields(alert, &alert.ends_ms.map_or_else(|| NEVER.to_owned(), rfc3339));
         entry["status"] = status(alert.ends_ms.is_none()).into();
-        entry["fingerprint"] = alert.fingerprint().into();
+        entry["fingerprint"] = crate::Fingerprint::of_alertmanager(&alert.labels).to_string().into();
         entry
     };
     let Notification { receiver, group, reason, alerts, repeat_ms: _ } = notification;

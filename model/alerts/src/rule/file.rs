@@ -131,7 +131,7 @@ fn rule(node: &Node, group: &Node, check_search: CheckSearch<'_>) -> Result<Rule
     let mut labels = entries(group, "labels", has_templates)?;
     labels.extend(entries(node, "labels", has_templates)?);
     Ok(Rule {
-        id: text::hash::fnv64(name.bytes().chain(Fingerprint::of(&labels).0.to_be_bytes())),
+        id: text::hash::fnv64(name.bytes().chain(Fingerprint::of_alertmanager(&labels).0.to_be_bytes())),
         name,
         kind,
         for_ms: time(node, "for")?.unwrap_or(0),

@@ -24,7 +24,7 @@ impl Operation for request::AlertList {
         let list = context.with_routing(move |facts, posted, now| {
             let muting = facts.muting(now);
             let view = |alert: &Alert| AlertView {
-                fingerprint: alert.fingerprint().to_string(),
+                fingerprint: alerts::Fingerprint::of_alertmanager(&alert.labels).to_string(),
                 state: alert.state(),
                 silenced_by: muting.silenced_by(&alert.labels).into_iter().map(str::to_owned).collect(),
                 inhibited_by: muting.inhibited_by(&alert.labels).into_iter().map(str::to_owned).collect(),

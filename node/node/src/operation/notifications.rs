@@ -164,7 +164,7 @@ fn firing_views(facts: &Facts, posted: &BTreeMap<String, Notice>, now: u64) -> V
         let receivers = facts.receivers.iter().filter(|receiver| receiver.route.accepts(&alert.labels));
         FiringView {
             alert: Notice { ends_ms: expiry, ..alert.clone() },
-            fingerprint: fingerprint.clone(),
+            fingerprint: alerts::Fingerprint::of_alertmanager(&alert.labels).to_string(),
             posted: expiry.is_some(),
             receivers: receivers.map(|receiver| receiver.name.clone()).collect(),
             silenced_by: owned(muting.silenced_by(&alert.labels)),

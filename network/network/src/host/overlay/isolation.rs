@@ -74,8 +74,11 @@ pub(super) fn remove_bridge_table() {
 }
 
 /// Returns the name of a set or chain that belongs to `parts`. Network names may be too long.
+///
+/// The hash is cryptographic, or a project could name a network so that it gets another's set.
 fn named<'a>(prefix: &str, parts: impl IntoIterator<Item = &'a str>) -> String {
-    format!("{prefix}-{:016x}", plan::spread(&Vec::from_iter(parts)))
+    let digest = oci::Digest::sha256(Vec::from_iter(parts).join("\0").as_bytes());
+    format!("{prefix}-{}", &digest.hex()[..24])
 }
 
 /// Returns the name of a chain that all containers with the same networks share.
