@@ -126,7 +126,10 @@ impl Source<'_> {
     /// The firewall admits other hosts to a replica's own address only on published and routed
     /// ports, so those come first.
     fn ports(&self, row: &InstanceRow, spec: &ServiceSpec, node: &Node, settings: &Settings) -> Vec<Port> {
-        if spec.template.container.networks.contains(&NetworkRef::None) {
+        // The host runs the checks, and `spec` may not be the replica's. A project's check must
+        // therefore go to no address that the spec chooses, and to no other port of the host.
+        let is_confined = spec.project().is_some();
+        if spec.template.container.networks.contains(&NetworkRef::None) || (is_confined && row.addresses.is_empty()) {
             return Vec::new();
         }
         let own = row.addresses.iter().copied().min_by_key(IpAddr::is_ipv6).unwrap_or_else(|| address(node));
@@ -134,6 +137,7 @@ impl Source<'_> {
         let on_host = spec.ports.iter().filter(|port| port.mode == PortMode::Host);
         let published = ingress.chain(on_host).map(|port| {
             let is_mapped = port.mode == PortMode::Host && port.published != 0 && !row.addresses.is_empty();
+            let is_mapped = is_mapped && !(is_confined && port.host_ip.is_some());
             let mapped = (port.host_ip.unwrap_or_else(|| address(node)), port.published);
             let address = if is_mapped { mapped } else { (own, port.target) }.into();
             Port { target: port.target, is_udp: port.protocol == Protocol::Udp, address }
@@ -245,5 +249,15 @@ mod tests {
         let row = ServiceRow { previous: Some(Box::new(named("old"))), ..service(&named("new")) };
         let rows = [InstanceRow { revision: named("old").revision(), ..running("1", "up") }, running("2", "up")];
         assert_eq!(listed(&row, &rows, &[]), ["1 old 10.208.0.2:0 passing", "2 new 10.208.0.2:0 passing"]);
+    }
+
+    #[test]
+    fn the_entry_of_a_project_has_no_address_that_its_spec_chooses() {
+        let mut spec = ServiceSpec::new("web", "a");
+        spec.template.container.labels.insert(service::PROJECT_LABEL.to_owned(), "web".to_owned());
+        let host_ip = Some([10, 208, 9, 9].into());
+        spec.ports = vec![service::Port { mode: PortMode::Host, host_ip, ..service::Port::new(8443, 443) }];
+        let rows = [running("1", "up"), InstanceRow { addresses: Vec::new(), ..running("2", "up") }];
+        assert_eq!(listed(&service(&spec), &rows, &[]), ["1 web 10.208.0.2:443 passing"]);
     }
 }
