@@ -32,7 +32,6 @@ pub(super) struct Sink {
     mount_from: Option<String>,
 }
 
-#[expect(clippy::large_enum_variant, reason = "only one value exists per copy")]
 enum Kind {
     Registry { repository: Repository, reference: Reference },
     Layout { layout: Layout, name: Option<String> },

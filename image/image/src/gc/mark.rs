@@ -132,7 +132,8 @@ impl Known {
             Ok(raw) => {
                 serde_json::from_slice::<ConfigLayers>(&raw).map(|config| config.rootfs.diff_ids).unwrap_or_default()
             }
-            Err(StoreError::Missing { .. }) => return Ok(Vec::new()),
+            // An index can name any blob as a config, and no image with such a config ever ran.
+            Err(StoreError::Missing { .. } | StoreError::TooLarge { .. }) => return Ok(Vec::new()),
             Err(error) => return Err(error),
         };
         self.diff_ids.insert(*config, diff_ids.clone());

@@ -323,3 +323,13 @@ fn stale_layer_locks_are_removed() {
     assert_eq!(run(&store, Options::default()).unwrap().leftovers, 1);
     assert!(!lock.exists());
 }
+
+#[test]
+fn a_large_blob_that_an_index_calls_a_config_stops_no_collection() {
+    let (_dir, store) = scratch();
+    let size = usize::try_from(oci::config::CONFIG_BYTES_MAX).unwrap() + 1;
+    let children = vec![image(&store, b"good"), store.put(media::OCI_CONFIG, &vec![0; size]).unwrap()];
+    let raw = serde_json::to_vec(&oci::manifest::ImageIndex::new(children)).unwrap();
+    store.tag(&"a:1".parse().unwrap(), &store.put(media::OCI_INDEX, &raw).unwrap()).unwrap();
+    run(&store, Options::default()).unwrap();
+}

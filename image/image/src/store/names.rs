@@ -244,16 +244,13 @@ impl Store {
 
     /// Removes a name but keeps the image. Returns `true` if the name existed.
     pub fn untag(&self, name: &Reference) -> Result<bool, StoreError> {
-        let text = name.to_string();
         self.layout().update_index(|index| {
-            let place = index.manifests.iter().position(|entry| entry.ref_name() == Some(text.as_str()));
-            match place {
-                Some(place) => {
-                    forget(index, place);
-                    Ok(true)
-                }
-                None => Ok(false),
+            let mut existed = false;
+            while let Some(place) = index.manifests.iter().position(|entry| has_name(entry, name)) {
+                forget(index, place);
+                existed = true;
             }
+            Ok(existed)
         })
     }
 
@@ -276,12 +273,11 @@ impl Store {
     /// another process has given the image a new name in the meantime, the image is kept under that
     /// name.
     pub fn forget_seen(&self, image: &ImageRecord) -> Result<(), StoreError> {
-        let seen: Vec<String> = image.names.iter().chain(&image.digests).map(ToString::to_string).collect();
+        let is_seen = |entry: &Descriptor| image.names.iter().chain(&image.digests).any(|name| has_name(entry, name));
         self.layout().update_index(|index| {
-            index.manifests.retain(|entry| {
-                entry.digest != image.target.digest
-                    || entry.ref_name().is_some_and(|name| !seen.iter().any(|seen| seen == name))
-            });
+            index
+                .manifests
+                .retain(|entry| entry.digest != image.target.digest || (entry.ref_name().is_some() && !is_seen(entry)));
             Ok(())
         })
     }
@@ -401,6 +397,15 @@ impl Store {
             _ => Ok(()),
         }
     }
+}
+
+/// Returns true if `entry` has this name. Beside a digest, a tag means nothing.
+fn has_name(entry: &Descriptor, name: &Reference) -> bool {
+    let without_tag = |name: &Reference| name.digest().map(|digest| name.pinned(*digest));
+    entry.ref_name().is_some_and(|text| match without_tag(name) {
+        Some(pinned) => text.parse::<Reference>().is_ok_and(|own| without_tag(&own) == Some(pinned)),
+        None => text == name.to_string(),
+    })
 }
 
 /// Adds the name of an index entry to `record`. Ignores names that are not valid references.
@@ -527,6 +532,18 @@ mod tests {
         let seen = store.image(&two).unwrap().unwrap();
         store.forget_seen(&seen).unwrap();
         assert_eq!(store.images().unwrap(), []);
+    }
+
+    #[test]
+    fn an_image_that_was_pulled_with_a_tag_and_a_digest_can_be_removed() {
+        let (_dir, store) = scratch();
+        let target = image(&store, b"x");
+        let name: Reference = format!("one:1@{}", target.digest).parse().unwrap();
+        store.tag(&name, &target).unwrap();
+        store.forget_seen(&store.images().unwrap()[0]).unwrap();
+        assert_eq!(store.images().unwrap(), []);
+        store.tag(&name, &target).unwrap();
+        assert!(store.untag(&store.images().unwrap()[0].digests[0]).unwrap());
     }
 
     #[test]
