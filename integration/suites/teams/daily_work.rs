@@ -169,11 +169,14 @@ fn the_images_of_a_project_leave_space_to_others_and_a_last_copy_stays() {
     team.operator(&format!("registry enable --plain-http {}", node.address));
     let name = |repository: &str| format!("{}/{repository}:1", node.address);
     let token = team.operator("robot create prod/push --role developer");
-    for repository in ["test/last", "test/spare", "test/large", "prod/app"] {
+    for repository in ["prod/last", "test/deleted", "test/spare", "test/large", "prod/app"] {
         let folder = integration::Scratch::new("image");
         let file = noise(folder.path(), IMAGE, if repository == "test/large" { 24 } else { 4 });
-        let login =
-            if repository == "prod/app" { format!("prod/push:{token}") } else { format!("test/ci:{}", team.token) };
+        let login = if repository.starts_with("prod/") {
+            format!("prod/push:{token}")
+        } else {
+            format!("test/ci:{}", team.token)
+        };
         let push = format!("image copy -q --tls-verify=false --dest-creds {login}");
         let sides = [format!("oci-archive:{}", file.display()), format!("docker://{}", name(repository))];
         eventually("the registry takes the image", PATIENCE, || {
@@ -192,14 +195,16 @@ fn the_images_of_a_project_leave_space_to_others_and_a_last_copy_stays() {
         });
     };
     let has = |repository: &str| team.operator("images").contains(repository);
-    deploy("test/last", "Up");
-    deploy("test/spare", "Up");
-    team.operator("service rm test_last test_spare");
+    for repository in ["prod/last", "test/deleted", "test/spare"] {
+        deploy(repository, "Up");
+    }
+    team.operator("service rm prod_last test_deleted test_spare");
     eventually("nothing uses the images", PATIENCE, || {
         let needed = std::fs::read_to_string(node.host.disk().path().join("service-images")).ok()?;
         (needed.is_empty() && team.operator("ps -aq").is_empty()).then_some(())
     });
-    team.operator("registry rm --all --force test/last");
+    team.operator("registry rm --all --force prod/last");
+    team.operator("registry rm --all --force test/deleted");
 
     // The large image fits into the 40 MiB above the reserve, but not into half of them.
     node.host.disk().flush();
@@ -209,7 +214,7 @@ fn the_images_of_a_project_leave_space_to_others_and_a_last_copy_stays() {
     let length = (blocks("%a") - blocks("%b") / 10) * 4096 - (40 << 20);
     let _ = Cmd::new("fallocate").arg(format!("--length={length}")).arg(node.host.disk().path().join("filler")).ok();
     deploy("test/large", "exceed their share");
-    assert_eq!([has("test/last"), has("test/spare")], [true, false]);
+    assert_eq!(["prod/last", "test/deleted", "test/spare"].map(has), [true, false, false]);
     team.operator("service rm test_large");
     deploy("prod/app", "Up");
 }

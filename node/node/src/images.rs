@@ -15,6 +15,16 @@ use oci::Reference;
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
+/// The answer of a registry about an image.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Availability {
+    Stored,
+    Deleted,
+    /// The registry did not answer, or cannot serve all of the image now.
+    Unknown,
+}
+
 /// Starts serving images and running mirrors. Returns the handle that wakes mirrors.
 pub(crate) async fn start(
     node: &mut Startup,

@@ -119,6 +119,11 @@ impl Host {
                 images.keep_within_share(project, reference, &target.digest).map_err(HostError::of)?;
             }
         }
+        // A member chooses the tag and the digest, and others run the tags of shared repositories.
+        let repository = crate::images::local_repository(reference).unwrap_or_else(|| reference.repository());
+        if project.is_some_and(|project| !access::rights::owns(project, repository)) {
+            return Ok(());
+        }
         tag_too(&images.store, reference, &target).map_err(E::from)
     }
 

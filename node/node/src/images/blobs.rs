@@ -326,7 +326,9 @@ pub(crate) async fn fetch(
     reach: Reach,
     project: Option<&str>,
 ) -> Result<(), FetchError> {
-    let (target, peers) = locate(mesh, image, reach, project.is_none()).await?;
+    // Only an operator can put an image without a registry on a host.
+    let is_trusted = project.is_none() || super::pin::names_no_registry(image);
+    let (target, peers) = locate(mesh, image, reach, is_trusted).await?;
     let project = project.map(str::to_owned);
     debug!(image, holders = peers.len(), "fetching the image from other nodes");
     let holders = Holders::new(mesh, PROTOCOL, peers);

@@ -545,7 +545,7 @@ impl Worker {
         drop(permit);
         if started.is_err() {
             // The next replica then has space to unpack its image.
-            self.evict_images(refusals).await;
+            self.evict_images(refusals, &party_of(&request.service.spec)).await;
         }
         match started {
             // The container has started. The scheduler learns its state only from listings of the
@@ -664,11 +664,8 @@ impl Worker {
         if matches!(pulled, Some(Ok(()))) {
             return Ok(());
         }
-        // Only an operator can put an image without a registry on a host.
         let is_local = crate::images::pin::names_no_registry(image);
-        let Err(peers) =
-            blobs::fetch(&self.mesh, &images, image, blobs::Reach::Mesh, project.filter(|_| !is_local)).await
-        else {
+        let Err(peers) = blobs::fetch(&self.mesh, &images, image, blobs::Reach::Mesh, project).await else {
             info!(image, "the image came from another node");
             return Ok(());
         };

@@ -4,6 +4,7 @@ use super::content;
 use super::handle::MeshRegistry;
 use super::protocol::{BATCH_MAX, ORDERS, Order, READS, Read, WORK_WITHIN};
 use crate::calls;
+use crate::images::Availability;
 use crate::images::hosted;
 use futures::future::{BoxFuture, join_all};
 use image::repositories::Storage;
@@ -79,7 +80,7 @@ impl MeshRegistry {
                 serde_json::to_vec(&hosted::find(&self.mesh, &image).await.map_err(io::Error::other)?)?
             }
             Read::Private { image } => serde_json::to_vec(&self.is_private_name(&image).await)?,
-            Read::Stored { image } => serde_json::to_vec(&self.is_stored(&image).await?)?,
+            Read::Stored { image } => serde_json::to_vec(&self.availability(&image).await?)?,
             Read::Sizes { digests, .. } if digests.len() > BATCH_MAX => return Err(io::ErrorKind::InvalidInput.into()),
             Read::Sizes { repository, digests, renews } => {
                 serde_json::to_vec(&self.sizes(me, &repository, &digests, renews).await?)?
@@ -88,17 +89,17 @@ impl MeshRegistry {
         })
     }
 
-    /// Returns whether `image` has a row and live members have all its content, or `None` if it
-    /// belongs to another registry.
-    pub(super) async fn is_stored(&self, image: &str) -> io::Result<Option<bool>> {
+    /// Returns whether live members have all content of `image`, or `None` if it belongs to another
+    /// registry.
+    pub(super) async fn availability(&self, image: &str) -> io::Result<Option<Availability>> {
         let Some(found) = hosted::find(&self.mesh, image).await.map_err(io::Error::other)? else { return Ok(None) };
-        let Some(target) = found.target else { return Ok(Some(false)) };
+        let Some(target) = found.target else { return Ok(Some(Availability::Deleted)) };
         let repository = found.repository.clone();
         let mut missing =
             Vec::from_iter(self.on_disk(move |storage| closure(storage, &repository, target.digest)).await?);
         // A manifest that this member lacks hides its blobs.
         if missing.len() == 1 {
-            return Ok(Some(false));
+            return Ok(Some(Availability::Unknown));
         }
         for member in self.live_members().await? {
             let mut sizes =
@@ -108,7 +109,7 @@ impl MeshRegistry {
                 break;
             }
         }
-        Ok(Some(missing.is_empty()))
+        Ok(Some(if missing.is_empty() { Availability::Stored } else { Availability::Unknown }))
     }
 
     /// Returns true if `read` concerns only images that members have assigned to `worker`.

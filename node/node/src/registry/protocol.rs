@@ -28,7 +28,7 @@ pub(super) enum Read {
     Resolve { image: String },
     /// Asks for the result of [`MeshRegistry::is_private_name`].
     Private { image: String },
-    /// Asks for the result of [`MeshRegistry::is_stored`].
+    /// Asks for the result of [`MeshRegistry::availability`].
     Stored { image: String },
     /// Asks for the size of each digest, if the member has its content and lists it in the
     /// repository. `renews` protects those blobs from garbage collection, as a push does.

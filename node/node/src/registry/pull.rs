@@ -8,7 +8,7 @@ use crate::error::HostError;
 use crate::host::traits::Images;
 use crate::images::blobs::Holders;
 use crate::images::hosted::{self, Hosted};
-use crate::images::local_repository;
+use crate::images::{Availability, local_repository};
 use futures::future::BoxFuture;
 use kernel::sync::locked;
 use oci::{Digest, Reference};
@@ -107,12 +107,12 @@ impl MeshRegistry {
     }
 
     /// Returns whether the members can serve `image`, or `None` if it belongs to another registry.
-    pub(crate) async fn serves(&self, image: &str) -> Option<bool> {
+    pub(crate) async fn serves(&self, image: &str) -> Option<Availability> {
         let answer = match self.mesh.role(self.mesh.id()).await {
-            Ok(role) if role.is_trusted() => self.is_stored(image).await.ok(),
+            Ok(role) if role.is_trusted() => self.availability(image).await.ok(),
             _ => self.ask_a_member(Read::Stored { image: image.to_owned() }).await,
         };
-        answer.unwrap_or(Some(false))
+        answer.unwrap_or(Some(Availability::Unknown))
     }
 
     /// Returns whether `image` has no digest, and is in a repository of the mesh outside `project`.

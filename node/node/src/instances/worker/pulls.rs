@@ -2,7 +2,10 @@
 //! space for the others.
 
 use super::{ImageError, Worker, party_of};
+use crate::error::HostError;
+use crate::images::Availability;
 use futures::StreamExt as _;
+use image::pull::PullError;
 use image::store::reserve;
 use scheduler::core::Core;
 use scheduler::workload::{InstanceConfig, Observed};
@@ -93,14 +96,14 @@ impl Worker {
         let mut obtained = std::pin::pin!(crate::request_slots::RequestSlots::of(party).hold(async {
             let refusals = reserve::refusals();
             let outcome = self.obtain(image, party, &unwanted).await;
-            if outcome.is_ok() || !self.evict_images(refusals).await {
+            if outcome.is_ok() || !self.evict_images(refusals, party).await {
                 return outcome;
             }
             let refusals = reserve::refusals();
             let outcome = self.obtain(image, party, &unwanted).await;
             if outcome.is_err() {
                 // The data of a refused transfer counts for no project.
-                self.evict_images(refusals).await;
+                self.evict_images(refusals, party).await;
             }
             outcome
         }));
@@ -113,15 +116,16 @@ impl Worker {
     }
 
     /// Makes space if [`reserve::refusals`] has grown beyond `refusals`, and then returns true.
-    /// Only the unused images that their registries still have are removed.
-    pub(super) async fn evict_images(&self, refusals: u64) -> bool {
+    /// It removes the unused images that their registries still have. An image that its registry has
+    /// deleted may be the last copy, so only `party`, which needs the space, loses those.
+    pub(super) async fn evict_images(&self, refusals: u64, party: &Party) -> bool {
         if reserve::refusals() == refusals {
             return false;
         }
         let evict = async {
             let engine = self.engine();
             let unused = crate::blocking(move || engine.evictable_images()).await?;
-            let asked = unused.into_iter().map(|(project, images)| self.confirmed(project, images));
+            let asked = unused.into_iter().map(|(project, images)| self.confirmed(project, images, party));
             let confirmed: BTreeSet<String> = futures::future::join_all(asked).await.into_iter().flatten().collect();
             let engine = self.engine();
             crate::blocking(move || engine.evict_images(&confirmed)).await
@@ -130,20 +134,38 @@ impl Worker {
     }
 
     /// Returns those of a project's pinned `images` that their registries confirm in time.
-    async fn confirmed(&self, project: String, images: BTreeSet<String>) -> Vec<String> {
+    async fn confirmed(&self, project: String, images: BTreeSet<String>, party: &Party) -> Vec<String> {
         // In the random order of a hash set, images without an answer cannot hide others for good.
         let images: std::collections::HashSet<String> = images.into_iter().collect();
-        let questions: Vec<_> = images.into_iter().map(|image| self.confirm(&project, image)).collect();
+        let is_own = *party == Party::Project(project.clone());
+        let questions: Vec<_> = images.into_iter().map(|image| self.confirm(&project, image, is_own)).collect();
         let answers = futures::stream::iter(questions).buffer_unordered(CONFIRMATIONS_MAX);
         let answers: Vec<Option<String>> = answers.take_until(tokio::time::sleep(CONFIRM_WITHIN)).collect().await;
         answers.into_iter().flatten().collect()
     }
 
-    async fn confirm(&self, project: &str, image: String) -> Option<String> {
-        if let Some(is_served) = self.registry.serves(&image).await {
-            return is_served.then_some(image);
-        }
-        let engine = self.engine();
-        crate::images::pin::look_up(Some(project), move || engine.resolve(&image).map(|_| image)).await.ok()
+    async fn confirm(&self, project: &str, image: String, may_be_last: bool) -> Option<String> {
+        let availability = match self.registry.serves(&image).await {
+            Some(availability) => availability,
+            None => {
+                let engine = self.engine();
+                let name = image.clone();
+                availability(&crate::images::pin::look_up(Some(project), move || engine.resolve(&name)).await)
+            }
+        };
+        (availability == Availability::Stored || (may_be_last && availability == Availability::Deleted))
+            .then_some(image)
+    }
+}
+
+/// Reads the answer of an outside registry.
+fn availability(resolved: &Result<oci::Digest, HostError>) -> Availability {
+    match resolved {
+        Ok(_) => Availability::Stored,
+        Err(HostError::Engine { cause }) => match cause.downcast_ref() {
+            Some(PullError::Remote { source, .. }) if source.is_not_found() => Availability::Deleted,
+            _ => Availability::Unknown,
+        },
+        Err(_) => Availability::Unknown,
     }
 }
