@@ -87,7 +87,7 @@ impl Allowance {
     /// Returns the routes of a part of the labels, without those that get Traefik's default host
     /// because their rule is in the other part.
     fn routes_for_traefik(&self, spec: &ServiceSpec, labels: &BTreeMap<String, String>) -> Vec<Route> {
-        let default_rule = format!("Host(`{}`)", spec.name.replace(['_', '.'], "-").to_ascii_lowercase());
+        let default_rule = format!("Host(`{}`)", traefik::default_host(&spec.name));
         let mut routes = self.translate(spec, labels.clone());
         routes.retain(|route| route.rule.as_str() != default_rule);
         routes

@@ -102,6 +102,13 @@ pub fn wants_routes(labels: &BTreeMap<String, String>) -> bool {
     Labels::read(&workload, &mut BTreeSet::new()).is_some_and(has_routers)
 }
 
+/// Returns the host of a router without a rule, for the workload `name`.
+#[must_use]
+pub fn default_host(name: &str) -> String {
+    let name = name.to_ascii_lowercase();
+    Vec::from_iter(name.split(|next: char| !next.is_ascii_alphanumeric()).filter(|word| !word.is_empty())).join("-")
+}
+
 /// Returns true if this label keeps its workload out of routing.
 #[must_use]
 pub fn is_disabling(key: &str, value: &str) -> bool {

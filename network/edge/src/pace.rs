@@ -42,6 +42,8 @@ struct Pause {
     /// The end of the pause that the trials owe. No request waits for it.
     trials_until: Cell<Instant>,
     queue: tokio::sync::Mutex<()>,
+    /// Each waiting request has a clone. Bodies wait too, but must not get requests refused.
+    requests: Rc<()>,
 }
 
 impl Pause {
@@ -69,7 +71,7 @@ impl Pace {
     /// Waits until `party` may work. Returns `None` if too many of its requests wait.
     async fn turn(&self, party: &Party) -> Option<()> {
         let Some(pause) = self.pause_of(party) else { return Some(()) };
-        (Rc::strong_count(&pause) <= WAITING_MAX).then_some(())?;
+        let _waiting = Some(Rc::clone(&pause.requests)).filter(|own| Rc::strong_count(own) <= WAITING_MAX)?;
         pause.wait().await;
         Some(())
     }
@@ -86,6 +88,7 @@ impl Pace {
                 until: start.into(),
                 trials_until: start.into(),
                 queue: ().into(),
+                requests: Rc::default(),
             });
             self.0.borrow_mut().push(pause.clone());
             pause

@@ -168,7 +168,10 @@ impl Proxy {
         let client = request.client.clone();
         let work = Work::trial();
         let has_projects = !self.config.borrow().snapshot.projects.is_empty();
+        let is_of_project =
+            matches!(&active.party, Party::Project(name) if self.config.borrow().snapshot.projects.contains(name));
         let context = Context {
+            is_of_project,
             work: &work,
             pace: &self.pace,
             party: has_projects.then_some(&active.party),

@@ -58,7 +58,7 @@ pub(crate) async fn call(
         return Err(Failure::Never(words));
     }
     let mut frames = wire::frame(&bytes);
-    if *party != Party::Operators {
+    if matches!(party, Party::Project(_)) {
         frames = [wire::frame(&[PARTY_PREFIX, party.name().as_bytes()].concat()), frames].concat();
     }
     let work = async {

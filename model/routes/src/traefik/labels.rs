@@ -95,9 +95,7 @@ impl<'a> Labels<'a> {
         let label = |name: &str| self.workload.labels.get(&format!("com.docker.compose.{name}"));
         let in_project =
             label("service").zip(label("project")).map(|(service, project)| format!("{service}-{project}"));
-        let name = in_project.as_ref().unwrap_or(&self.workload.name).to_ascii_lowercase();
-        let words = name.split(|next: char| !next.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
-        words.collect::<Vec<_>>().join("-")
+        super::default_host(in_project.as_ref().unwrap_or(&self.workload.name))
     }
 
     fn insert(&mut self, lower: &str, key: &'a str, value: &'a str) -> Read<()> {

@@ -89,7 +89,7 @@ impl Compress {
         headers.remove(header::CONTENT_LENGTH);
         headers.remove(header::ACCEPT_RANGES);
         let body = Compressed::new(std::mem::take(&mut response.body), encoder);
-        response.body = match context.party {
+        response.body = match context.party.filter(|_| context.is_of_project) {
             Some(party) => Body::stream(Paced::new(body, context.pace, party)),
             None => Body::stream(body),
         };

@@ -26,6 +26,8 @@ pub(crate) struct Context<'a> {
     pub(crate) pace: &'a Rc<Pace>,
     /// The owner of the route, if projects share the proxy.
     pub(crate) party: Option<&'a serve::limiter::Party>,
+    /// True if a project owns the route, and not an operator.
+    pub(crate) is_of_project: bool,
     /// The name of the user whose password was right.
     pub(crate) user: Cell<Option<HeaderValue>>,
 }

@@ -34,7 +34,7 @@ const ATTEMPTS_MAX: usize = 256;
 /// The part of [`ATTEMPTS_MAX`] that projects cannot use.
 const ATTEMPTS_RESERVED: usize = 32;
 /// Maximum number of different checks of a project's replica.
-const PLANS_MAX: usize = 64;
+const PLANS_MAX: usize = 128;
 /// Longest pause after a failed attempt while an instance has never passed. A long interval would
 /// otherwise delay every start.
 const STARTING_INTERVAL: Duration = Duration::from_millis(500);

@@ -218,6 +218,8 @@ impl ServiceWrite for request::ServiceUpdate {
         let accept = |spec: &ServiceSpec| spec.clone().accept().map_err(Problem::refused);
         let service = accept(&spec)?;
         let old = accept(&before.spec)?;
+        let mut new_routes = spec.routes.iter().filter(|route| !before.spec.routes.contains(route));
+        new_routes.try_for_each(|route| route.rule.check_hosts()).map_err(Problem::refused)?;
         if spec == before.spec {
             return written(context, &before.spec.name, "unchanged".to_owned(), warnings).await;
         }

@@ -437,8 +437,8 @@ fn stop_on_lost_ports(route: &mut Route, name: &str, project: &Project, entry_po
 /// way to all others on that host.
 fn stop_on_lost_hosts(route: &mut Route, name: &str, project: &Project) {
     route.tls.domains.retain(|domain| !project.has_lost(domain));
-    let hosts = route.rule.required_hosts().unwrap_or_default().into_iter().map(str::to_owned);
-    let (lost, mut kept): (Vec<String>, Vec<String>) = hosts.partition(|host| project.has_lost(host));
+    let (lost, mut kept): (Vec<String>, Vec<String>) =
+        route.rule.hosts().into_iter().partition(|host| project.has_lost(host));
     let Some(first) = lost.first() else { return };
     route.fault = Some(format!(
         "{first} was taken from project {name}; remove it from the route, or ask an operator to give it back"
@@ -446,6 +446,7 @@ fn stop_on_lost_hosts(route: &mut Route, name: &str, project: &Project) {
     route.targets.clear();
     route.middlewares.clear();
     route.tls.own_certificate = true;
+    route.tls.client_ca = None;
     // On its other hosts it keeps its requests, because a broader route may lack its log-in.
     kept.extend(project.hosts.iter().filter(|own| lost.iter().any(|host| covers_host(host, own))).cloned());
     if let Ok(on_kept) = Rule::for_hosts(route.kind, kept.iter().map(String::as_str))
