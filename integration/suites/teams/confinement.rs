@@ -42,7 +42,7 @@ configs: {peers: {file: value}}
 const VALUE: &str = "{{range services}}{{.Name}} {{end}}";
 
 /// The refused field, the keys of a service, and further sections of the compose file.
-const ATTACKS: [(&str, &str, &str); 29] = [
+const ATTACKS: [(&str, &str, &str); 32] = [
     ("privileged", "privileged: true", ""),
     ("cap_add", "cap_add: [SYS_ADMIN]", ""),
     ("security_opt", "security_opt: ['seccomp=unconfined']", ""),
@@ -68,6 +68,17 @@ const ATTACKS: [(&str, &str, &str); 29] = [
     ("ports", "ports: ['22:22']", ""),
     ("routes.host", "expose: [80], x-mesh: {routes: [prod.example.com]}", ""),
     ("routes.rule", "labels: {traefik.http.routers.a.rule: 'PathPrefix(`/`)'}", ""),
+    (
+        "routes.host",
+        "labels: {traefik.http.routers.a.rule: 'Host(`a.test.example.com`) && Host(`prod.example.com`)'}",
+        "",
+    ),
+    (
+        "routes.rule",
+        "labels: {traefik.http.routers.a.rule: 'PathPrefix(`/`)'}, deploy: {labels: {traefik.enable: 'false'}}",
+        "",
+    ),
+    ("volumes in all replicas", "volumes: ['v:/v'], deploy: {replicas: 5000}", "volumes: {v: {}}"),
     ("priority", "x-mesh: {priority: 100}", ""),
     ("backup.to", "volumes: ['v:/v'], x-mesh: {backup: {to: [/etc]}}", "volumes: {v: {}}"),
     ("keys", "configs: [{source: c, x-mesh: {template: {keys: [/]}}}]", "configs: {c: {file: value}}"),

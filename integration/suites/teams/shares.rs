@@ -103,6 +103,37 @@ fn expensive_hashes_of_one_project_delay_no_other_login() {
 }
 
 #[test]
+fn checks_that_get_no_answer_delay_no_check_of_another_project() {
+    let (mesh, [operator, ..]) = start();
+    let node = &mesh.nodes[0];
+    let create = |project: &str, flags: &str, program: &str| {
+        shoal(node, &format!("network create -d overlay --label shoal.project={project} {project}_net"));
+        let owner = format!("--name {project}_web --network {project}_net --container-label shoal.project={project}");
+        shoal(node, &format!("service create -d --stop-grace-period 0s {flags} {owner} {IMAGE} {program}"));
+    };
+    let add_route = |project: &str, number: u32| {
+        let probe =
+            json!({"http": {"method": "GET", "path": format!("/{number}"), "headers": [], "status": [200, 499]}});
+        let check = json!({"probe": probe, "interval_ms": 60_000, "timeout_ms": 600_000, "success": 1, "failure": 1});
+        let name = format!("{project}-{number}");
+        let route = json!({
+            "name": name, "rule": format!("Host(`{name}.example.com`)"), "tls": {"mode": "off"},
+            "targets": [{"endpoint": {"service": format!("{project}_web"), "port": 8000}, "weight": 1}],
+            "upstream": {"check": check},
+        });
+        operator.send("PUT", &format!("/v1/http-routes/{name}"), &route.to_string()).json();
+    };
+    create("test", "--replicas 5", "nc -ll -p 8000 -e sleep 600");
+    eventually("the silent replicas run", PATIENCE, || shoal(node, "service ls").contains("5/5").then_some(()));
+    (0..60).for_each(|number| add_route("test", number));
+    add_route("prod", 0);
+    create("prod", "--replicas 1", "probe serve 8000");
+    node.host.await_listener(80, PATIENCE);
+    let client = Client::plain(&node.host, 80).with(&[("host", "prod-0.example.com")]);
+    eventually("the other project passes its check", PATIENCE, || (client.get("/").status == 200).then_some(()));
+}
+
+#[test]
 fn a_viewer_cannot_keep_others_from_following_logs() {
     let (_mesh, [operator, test, prod]) = start();
     let follow = |client: &Client| client.get("/v1/observe/logs?follow=1");
