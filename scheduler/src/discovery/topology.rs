@@ -284,8 +284,14 @@ impl<'a> Sources<'a> {
         let replicas = self.instances.iter().filter(|row| !row.phase.ended()).filter_map(|row| {
             let node = node(&row.node)?;
             let spec = specs.get(row.service_id.as_str())?;
-            let networks = memberships.get(row.service_id.as_str())?.clone();
-            let mut replica = replica(row, spec, node, networks, of_instances.remove(&(&row.node, row.id.as_str())))?;
+            let member = of_instances.remove(&(&row.node, row.id.as_str()));
+            let mut networks = memberships.get(row.service_id.as_str())?.clone();
+            // After an update to the mode `none` or `host`, an old replica still has its interface.
+            // Without networks, its host would filter it like a container on `mesh`.
+            if let Some(member) = member.filter(|member| networks.is_empty() && member.node == *self.me) {
+                networks.clone_from(&member.row.networks);
+            }
+            let mut replica = replica(row, spec, node, networks, member)?;
             replica.addresses.retain(|address| self.owns(node, address));
             Some(replica)
         });
@@ -465,6 +471,17 @@ pub(super) mod tests {
         assert_eq!(isolation.networks["front"], [ip("10.208.1.2")].into());
         assert_eq!(isolation.networks[NETWORK], [ip("10.208.2.2")].into());
         assert_eq!(isolation.containers.len(), 1);
+    }
+
+    #[test]
+    fn an_old_replica_stays_isolated_after_an_update_to_no_network() {
+        let mut world = World::default();
+        world.service("shop_web", &[]).template.container.networks = vec![container::NetworkRef::None];
+        world.instances[0].node = "a".into();
+        world.container("old", "a", "10.208.1.2", on(&["shop_project"]));
+        world.members[0].row.instance = Some(world.instances[0].id.clone());
+        let isolated = world.isolation().containers;
+        assert!(isolated.iter().map(|own| &own.networks).eq([&["shop_project".to_owned()].into()]), "{isolated:?}");
     }
 
     #[test]
