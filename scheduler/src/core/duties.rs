@@ -42,6 +42,9 @@ const TABLE_WAIT: &str = "its node to compare its table with another member";
 /// Maximum size of the message in an instance's row. An error can quote any field of a spec, and
 /// every member stores the row.
 const MESSAGE_BYTES_MAX: usize = 4 << 10;
+/// Maximum number of a slot's instances of earlier revisions. With only one, the node of the older
+/// instance could stop it for the newer one, while that stops for the older one.
+const OUTDATED_MAX: usize = 2;
 
 impl Core {
     /// Accepts or refuses a request to run an instance on this node, based on this node's own
@@ -581,6 +584,12 @@ impl Core {
         }
         if is_outdated && !row.works() && others.iter().any(|other| other.works() && other.generation < row.generation)
         {
+            return Some("its update was abandoned".to_owned());
+        }
+        // Updates that never finish must not pile up instances beyond every quota.
+        let rank = |own: &InstanceRow| (!own.works(), own.generation);
+        let better = others.iter().filter(|other| other.revision != known.service.revision && rank(other) < rank(row));
+        if is_outdated && better.count() >= OUTDATED_MAX {
             return Some("its update was abandoned".to_owned());
         }
         self.leaving(row, &known, replaced).or_else(|| self.duplicate(row, &others))

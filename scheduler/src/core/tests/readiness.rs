@@ -74,3 +74,14 @@ fn a_health_check_that_only_tells_readiness_restarts_nothing() {
         assert_eq!((row(&sim, "a:1").works(), sim.starts), (health == HealthStatus::Healthy, 1));
     }
 }
+
+#[test]
+fn updates_that_never_become_ready_leave_few_instances() {
+    let mut sim = Sim::new(2, 1);
+    for generation in 1..=8 {
+        let previous = (generation > 1).then(|| checked(&format!("a:{}", generation - 1)));
+        sim.put_service(checked(&format!("a:{generation}")), generation, previous);
+        sim.run(20_000);
+    }
+    assert_eq!((sim.count("a:8"), sim.running.len()), (1, 3));
+}
