@@ -246,6 +246,24 @@ fn a_failed_update_that_confines_a_service_rolls_back_inside_the_project() {
     assert_eq!(template["labels"]["shoal.project"], "test");
 }
 
+#[test]
+fn a_member_changes_no_service_with_a_privileged_replica_from_before() {
+    let mesh = mesh();
+    let [operator, developer] = clients(&mesh.nodes[0]);
+    let mut wider = spec();
+    wider["template"]["labels"] = json!({"shoal.project": ""});
+    wider["template"]["cap_add"] = json!(["SYS_PTRACE"]);
+    wider["template"]["stop_grace_ms"] = json!(10_000);
+    assert_reply(create(&operator, &wider), 201, "SYS_PTRACE");
+    running(&operator);
+    let update = |client: &Client, spec: &Value| client.send("PUT", "/v1/services/test_web", &spec.to_string());
+    let mut confined = spec();
+    confined["template"]["labels"] = json!({"shoal.project": "test"});
+    assert_reply(update(&operator, &confined), 200, "shoal.project-id");
+    assert_reply(update(&developer, &spec()), 403, "from before its confinement");
+    eventually("the old replica ends", PATIENCE, || (update(&developer, &spec()).status == 200).then_some(()));
+}
+
 /// Returns the template of the only service.
 fn stored_template(node: &Node) -> Value {
     node.json(&["service", "ls"])[0]["service"]["spec"]["template"].clone()

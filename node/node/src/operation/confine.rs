@@ -30,6 +30,8 @@ use std::ops::RangeInclusive;
 
 /// The most networks of one project, so that it cannot use up those of the mesh.
 const NETWORKS_MAX: usize = 64;
+/// The length of [`ServiceSpec::revision`] outside projects. That of a confined spec is longer.
+const UNCONFINED_REVISION_DIGITS: usize = 16;
 
 impl Call {
     /// Returns the project to which the caller's object `name` is confined. An operator has none.
@@ -73,6 +75,7 @@ pub(super) async fn admit_service(
     };
     owner::mark_for_member(context, project, spec, before)?;
     check_reach(project, spec, before)?;
+    check_old_replicas(context, project, &spec.name).await?;
     if call.is_checked_release {
         return Ok(());
     }
@@ -87,6 +90,28 @@ fn check_reach(project: &str, spec: &ServiceSpec, before: Option<&ServiceSpec>) 
         confinement::check_service(project, before).map_err(needs_operator(project, before))?;
     }
     confinement::check_service(project, spec).map_err(refused("service", &spec.name))
+}
+
+/// Fails while the service has a replica from a spec that breaks the rules. Parts of a new spec,
+/// such as its routes and networks, apply to old replicas too.
+async fn check_old_replicas(context: &Context, project: &str, name: &str) -> Result<(), Problem> {
+    let service = name.to_owned();
+    let project = project.to_owned();
+    let query = move |core: &Core, _| {
+        let Some((row, _)) = core.service(&service) else { return true };
+        let live = core.instances_of(&row.id).filter(|instance| !instance.phase.ended());
+        let revisions = std::collections::BTreeSet::from_iter(live.map(|instance| instance.revision.as_str()));
+        revisions.into_iter().filter(|revision| revision.len() == UNCONFINED_REVISION_DIGITS).all(|revision| {
+            let spec = row.specs().find(|spec| spec.revision() == revision);
+            spec.is_some_and(|spec| confinement::check_service(&project, spec).is_ok())
+        })
+    };
+    if context.query(query).await? {
+        return Ok(());
+    }
+    Err(Problem::forbidden(format!(
+        "{name} still has a replica from before its confinement; try again when its update has ended"
+    )))
 }
 
 /// Marks and checks everything in a stack's definition, before any of it is stored.
@@ -132,6 +157,7 @@ pub(super) async fn admit_stack(
         let before = spec_of(deployed, &spec.name);
         owner::mark_for_member(context, project, spec, before)?;
         check_reach(project, spec, before)?;
+        check_old_replicas(context, project, &spec.name).await?;
         owner::check_safeguards(context, spec, before)?;
         allowance.check_service(spec, before).map_err(refused("service", &spec.name))?;
         check_new_mounts(context, spec, before).await?;
@@ -169,6 +195,7 @@ pub(super) async fn check_rollback(
         confinement::check_replica(project, spec).map_err(needs_operator(project, spec))?;
         images::check_earlier(context, project, spec)?;
         check_reach(project, spec, before)?;
+        check_old_replicas(context, project, &spec.name).await?;
         allowance.check_service(spec, before).map_err(refused("service", &spec.name))?;
         check_new_mounts(context, spec, before).await?;
     }

@@ -146,7 +146,7 @@ impl Facts {
                 volumes: BTreeSet::new(),
                 changed_ms: row.updated_ms,
                 replaced_ms: 0,
-                activity: activity(instances.iter().copied().filter(|it| it.node == found.node)),
+                activity: activity(core, row, instances.iter().copied().filter(|it| it.node == found.node)),
                 is_spare,
                 is_confined: row.spec.project().is_some(),
                 project_id: row.spec.project_id().map(str::to_owned),
@@ -210,9 +210,15 @@ fn is_shared(mount: &Mount) -> bool {
     mount.driver_options.iter().any(|option| ["type=nfs", "type=nfs4", "type=cifs"].contains(&option.as_str()))
 }
 
-fn activity<'a>(instances: impl Iterator<Item = &'a InstanceRow>) -> Activity {
+fn activity<'a>(core: &Core, row: &ServiceRow, instances: impl Iterator<Item = &'a InstanceRow>) -> Activity {
+    let is_of_project = |it: &InstanceRow| {
+        core.service(&it.service).is_some_and(|(_, current)| current.revision == it.revision)
+            || row.specs().any(|spec| spec.project_id() == row.spec.project_id() && spec.revision() == it.revision)
+    };
     match instances.max_by_key(|it| (it.works(), it.phase == Phase::Running)) {
         None => Activity::Stopped,
+        // A member writes the hooks, which must not run in a replica from before the confinement.
+        Some(it) if row.spec.project().is_some() && !is_of_project(it) => Activity::Starting(None),
         Some(it) if it.works() => Activity::Ready(it.container_name()),
         Some(it) => Activity::Starting((it.phase == Phase::Running).then(|| it.container_name())),
     }
