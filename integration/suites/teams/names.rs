@@ -74,6 +74,13 @@ fn the_names_in_a_route_do_not_cross_projects() {
     );
     let route = shoal(node, "route inspect test-a");
     assert!(route.contains("test.prod.mesh") && !route.contains("prod_test"), "{route}");
+
+    shoal(node, &format!("run -d --name test-ops {IMAGE} probe serve 8000"));
+    shoal(node, "route add b.example.com --name test-b --service test-ops:8000");
+    eventually("the route to an operator's container stops", PATIENCE, || {
+        developer.get("/v1/http-routes/test-b").body.contains("would leave project test").then_some(())
+    });
+    answers(node, "b", "503");
 }
 
 #[test]

@@ -371,6 +371,16 @@ fn confine(route: &mut Route, cluster: &Cluster) {
     }
 }
 
+/// Makes a route of the project `name` answer 503 if it leads to a container outside services. Only
+/// operators start those, whatever their names.
+fn stop_on_containers(route: &mut Route, name: &str, names: &Names<'_>) {
+    if endpoints_mut(route).any(|endpoint| names.containers(&endpoint.service).next().is_some()) {
+        route.fault = Some(format!("the route would leave project {name}: one of its servers is not a service"));
+        route.targets.clear();
+        route.middlewares.clear();
+    }
+}
+
 /// Adds a route to the `total` of the project `name`, and stops it far above the limit. Admission
 /// sees no replicas, no simultaneous writes, and no labels that routers take from other services.
 fn stop_above_cost(route: &mut Route, name: &str, project: &Project, cluster: &Cluster, total: &mut usize) {
@@ -485,6 +495,7 @@ fn resolve(
         // A stored route may be older than the limit.
         route.fault = route.fault.take().or_else(|| route.size_fault());
         if let Some((name, project)) = names.project_of(route) {
+            stop_on_containers(route, name, names);
             stop_above_cost(route, name, project, names.cluster, costs.entry(name.to_owned()).or_default());
             stop_on_lost_ports(route, name, project, entry_points);
             stop_on_lost_hosts(route, name, project);
