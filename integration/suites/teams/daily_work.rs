@@ -50,7 +50,10 @@ fn a_developer_restores_only_the_backups_of_the_project() {
     assert_eq!(team.with_token(&prod, "volume snapshots -q").ok().trim(), "");
     let _ = team.developer("volume restore test_data --as n2:test_copy").ok();
     assert_eq!(std::fs::read_to_string(marker("test_copy")).unwrap(), "own");
-    let _ = home.shoal(["create", "-v", "test_copy:/a", IMAGE, "true"]).ok();
+    // A project's pull sets no tag on the node.
+    let images = home.shoal(["images", "-aq"]).ok();
+    let image = images.lines().next().unwrap();
+    let _ = home.shoal(["create", "-v", "test_copy:/a", image, "true"]).ok();
     team.refused("volume restore test_data --as n2:test_copy --replace", "needs an operator");
     team.operator(&format!("volume restore test_data --as n2:test_kept --snapshot {foreign}"));
     let listed = team.developer("volume ls -q").ok();
@@ -79,7 +82,7 @@ fn a_developer_restores_only_the_backups_of_the_project() {
     team.refused("volume backup test_host", "cannot mount");
     team.refused("volume export n1:test_host", "cannot mount");
     team.refused("volume restore test_data --as test_host --replace", "cannot mount");
-    let _ = home.shoal(["create", "-v", "test_data:/a", "-v", "prod_data:/b", IMAGE, "true"]).ok();
+    let _ = home.shoal(["create", "-v", "test_data:/a", "-v", "prod_data:/b", image, "true"]).ok();
     team.refused("volume backup test_data", "needs an operator");
 
     let host = &team.mesh.nodes[0].host;

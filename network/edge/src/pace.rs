@@ -246,7 +246,8 @@ mod tests {
         let party = Party::Project("a".to_owned());
         let pace = Pace::default();
         pace.charge(2 * FREE, false, &party);
-        let _waiting = vec![pace.pause_of(&party); WAITING_MAX];
+        let pause = pace.pause_of(&party).unwrap();
+        let _waiting = vec![Rc::clone(&pause.requests); WAITING_MAX];
         for (steps, expected) in [(90_000, Some(false)), (110_000, None)] {
             let work = Work::trial();
             work.spend(steps);
