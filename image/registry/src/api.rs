@@ -52,6 +52,8 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Notify, mpsc};
 use tracing::{debug, warn};
 
+/// Maximum number of open connections. A further one replaces one without an account.
+pub(crate) const CONNECTIONS_MAX: usize = 1024;
 /// Maximum number of registry requests that may block at the same time on disk I/O or on the
 /// garbage collector's lock. Each blocked request occupies a thread. The value is far below tokio's
 /// thread limit, so that threads remain for other requests.

@@ -2,7 +2,7 @@
 //!
 //! It limits connections, closes slow or idle ones, and shuts down gracefully.
 
-use super::api::{Client, Encrypted, Registry};
+use super::api::{CONNECTIONS_MAX, Client, Encrypted, Registry};
 use super::stats::Stats;
 use super::wakeups::{Socket, repolled};
 use futures::FutureExt as _;
@@ -23,8 +23,6 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 
-/// Maximum number of open connections. A further one replaces one without an account.
-pub(crate) const CONNECTIONS_MAX: usize = 1024;
 /// Timeout for the TLS handshake and for request headers.
 const HEADERS_WITHIN: Duration = Duration::from_secs(30);
 /// Maximum number of connections per IPv4 address or IPv6 /64, so that one client cannot exhaust

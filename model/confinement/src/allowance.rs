@@ -51,7 +51,7 @@ impl Allowance {
             let is_own = |_: &str, source: &Source| matches!(source, Source::Compose(own) | Source::Traefik(own) if *own == spec.name);
             self.check_cost(routes.iter().map(Route::cost).sum(), is_own)?;
         }
-        // A Traefik that an operator runs reads only the labels of the service, or of its containers.
+        // An operator's Traefik reads only the labels of the service, or of its containers.
         let of_service = [spec, before].map(|spec| self.routes_for_traefik(spec, &spec.labels));
         let of_containers = [spec, before].map(|spec| self.routes_for_traefik(spec, &spec.template.container.labels));
         [[routes, kept], of_service, of_containers].iter().try_for_each(|[routes, kept]| {

@@ -1,6 +1,7 @@
 //! The rules that keep the replicas of a service inside their project.
 
 use crate::networks::default_network;
+use crate::sizes::SRV_LABEL;
 use crate::{Reference, Verdict, containers, forbid, require, resolve};
 use container::overlay::{Membership, NETWORK};
 use container::{MountKind, NetworkRef};
@@ -10,8 +11,6 @@ use std::collections::BTreeMap;
 /// The beginnings of the labels by which shoal and other tools recognize their containers.
 const RESERVED_LABELS: [&str; 5] =
     ["shoal.", "com.docker.compose.", "com.docker.swarm.", "io.kubernetes.", "io.podman."];
-/// The beginning of the labels that name the service's own ports in DNS.
-pub(crate) const SRV_LABEL: &str = "shoal.srv.";
 
 /// Marks a spec with its project, and puts it on the project's network if it names none.
 pub fn adopt(project: &str, spec: &mut ServiceSpec) {

@@ -1,11 +1,12 @@
 //! The bounds for the parts of a spec whose cost exceeds their own size.
 
-use crate::services::SRV_LABEL;
 use crate::{Verdict, require};
 use container::{Mount, MountKind};
 use service::{Placeholder, STACK_LABEL, ServiceSpec, walk_placeholders};
 use std::collections::BTreeMap;
 
+/// The beginning of the labels that name the service's own ports in DNS.
+pub(crate) const SRV_LABEL: &str = "shoal.srv.";
 /// Maximum size of the labels that placeholders insert into the environment.
 const ENV_BYTES_MAX: usize = 64 << 10;
 /// The bound for the host name and for all mounts, which every member expands for each replica.

@@ -8,7 +8,7 @@ pub(crate) use check::{MIDDLEWARES_MAX, PEM_CERTIFICATE, middleware as check_mid
 pub use cost::PROJECT_COST_MAX;
 
 use crate::middleware::Middleware;
-use crate::rule::{Rule, RuleError};
+use crate::rule::{Rule, RuleError, quoted};
 use crate::upstream::{Target, Upstream};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -46,6 +46,15 @@ pub struct Route {
     /// The reason why the route cannot be served as written. A route with a fault answers 503.
     #[serde(default)]
     pub fault: Option<String>,
+}
+
+impl Rule {
+    /// Builds the rule for exactly these `hosts`, which may contain any characters. It is no longer
+    /// than a rule that they come from.
+    pub fn for_hosts<'a>(kind: Kind, hosts: impl IntoIterator<Item = &'a str>) -> Result<Self, RuleError> {
+        let matcher = if kind == Kind::Tcp { "HostSNI" } else { "Host" };
+        format!("{matcher}({})", Vec::from_iter(hosts.into_iter().map(quoted)).join(",")).parse()
+    }
 }
 
 impl Route {

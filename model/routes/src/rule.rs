@@ -10,7 +10,6 @@ pub(crate) use matcher::{Subject, is_host_name, parse_network, unbracketed};
 
 use crate::expression::Expression;
 use crate::path;
-use crate::route::Kind;
 use matcher::Matcher;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -72,13 +71,6 @@ impl Rule {
             (host, path) => format!("{} && {}", call("Host", host), call("PathUnder", path)),
         };
         text.parse()
-    }
-
-    /// Builds the rule for exactly these `hosts`, which may contain any characters. It is no longer
-    /// than a rule that they come from.
-    pub fn for_hosts<'a>(kind: Kind, hosts: impl IntoIterator<Item = &'a str>) -> Result<Self, RuleError> {
-        let matcher = if kind == Kind::Tcp { "HostSNI" } else { "Host" };
-        format!("{matcher}({})", Vec::from_iter(hosts.into_iter().map(quoted)).join(",")).parse()
     }
 
     /// Refuses a host that no request can have. Call this only for user input, because a stored
@@ -175,7 +167,7 @@ fn call(matcher: &str, argument: &str) -> String {
     format!("{matcher}({})", quoted(argument))
 }
 
-fn quoted(argument: &str) -> String {
+pub(crate) fn quoted(argument: &str) -> String {
     match argument.contains('`') {
         true => format!("\"{}\"", argument.replace('\\', "\\\\").replace('"', "\\\"")),
         false => format!("`{argument}`"),

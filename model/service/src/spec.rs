@@ -564,8 +564,8 @@ impl ServiceSpec {
 
     /// Hashes the template, the host-mode ports and the time of the lease.
     ///
-    /// The revision of a confined service decides whether a member may enter a replica, and a member
-    /// chooses its text. It is therefore a cryptographic hash, and longer than any other revision.
+    /// The revision of a confined service decides whether a member may enter a replica, and a
+    /// member chooses its text. It is therefore a cryptographic hash, and longer than any other.
     pub fn revision(&self) -> String {
         if let Some(revision) = self.withheld_revision() {
             return revision.to_owned();

@@ -66,7 +66,8 @@ impl Config {
         let activate = |route: &Route| ActiveRoute::new(route, &snapshot, previous.get(route.name.as_str()).copied());
         let rules_test_forwarding = snapshot.routes.iter().any(|route| crate::forwarded::is_tested_by(&route.rule));
         let routes: Vec<_> = snapshot.routes.iter().map(activate).collect();
-        crate::middleware::share_clients(&routes, old_routes);
+        let chains = routes.iter().map(|active| (&active.party, &active.chain));
+        crate::middleware::share_clients(chains, old_routes.iter().map(|active| &active.chain));
         let announce = |port| Some((port, HeaderValue::try_from(format!("h3=\":{port}\"; ma=86400")).ok()?));
         let with_http3 = snapshot.entry_points.iter().filter(|entry_point| entry_point.http3);
         let alt_svc = with_http3.filter_map(|entry_point| announce(entry_point.port)).collect();

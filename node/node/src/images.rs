@@ -15,6 +15,10 @@ use oci::Reference;
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
+/// The registry name that marks an image as having no registry. Such an image can be fetched only
+/// from other nodes of the mesh.
+const NO_REGISTRY: &str = "localhost";
+
 /// The answer of a registry about an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -23,6 +27,11 @@ pub(crate) enum Availability {
     Deleted,
     /// The registry did not answer, or cannot serve all of the image now.
     Unknown,
+}
+
+/// Returns true for `localhost/` images, which can only come from the mesh.
+pub(crate) fn names_no_registry(image: &str) -> bool {
+    image.parse::<Reference>().is_ok_and(|reference| reference.registry() == NO_REGISTRY)
 }
 
 /// Starts serving images and running mirrors. Returns the handle that wakes mirrors.
@@ -67,7 +76,7 @@ pub(crate) fn is_loopback(registry: &str) -> bool {
 /// Returns true if an operator has chosen or built `image`. Of any other index, a node has checked
 /// only its own entry.
 pub(crate) async fn trusts_all_entries(handle: &crate::Handle, image: &str) -> bool {
-    pin::names_no_registry(image) || is_trusted(handle, image).await
+    names_no_registry(image) || is_trusted(handle, image).await
 }
 
 /// Returns true if a service outside all projects has `image`, so that an operator has chosen it.

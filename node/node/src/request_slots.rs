@@ -18,8 +18,8 @@ const ADMITTED_WITHIN: Duration = Duration::from_secs(60);
 const CALLS_MAX: usize = 32;
 /// The time for which an unanswered call keeps its slot, and the longest wait for one.
 const CALL_WITHIN: Duration = Duration::from_secs(10);
-/// Maximum number of projects' queries that wait for the scheduler, and of those of one project. The
-/// scheduler takes queries and events from one queue.
+/// Maximum number of projects' queries that wait for the scheduler, and of those of one project.
+/// The scheduler takes queries and events from one queue.
 const QUERIES_MAX: usize = 32;
 const QUERIES_EACH_MAX: usize = 4;
 
@@ -39,7 +39,7 @@ pub struct RequestSlots {
 }
 
 impl RequestSlots {
-    /// Returns no slots, for work that only uses the shares of `party` at the scheduler and at peers.
+    /// Returns no slots, for work that only uses `party`'s shares of the scheduler and of peers.
     pub fn of(party: &Party) -> Self {
         Self { permits: Vec::new(), party: (*party != Party::Operators).then(|| party.clone()) }
     }

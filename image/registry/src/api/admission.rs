@@ -33,7 +33,7 @@ const LARGE_MAX: usize = 64;
 const FORWARDED_MAX: usize = 128;
 /// Maximum number of connections of accounts that no new connection displaces. The rest of a
 /// server's connections thus stays open to newcomers.
-const CONNECTIONS_MAX: usize = crate::serve::CONNECTIONS_MAX * 3 / 4;
+const CONNECTIONS_MAX: usize = super::CONNECTIONS_MAX * 3 / 4;
 
 /// Counts a request until it is dropped.
 type Slot = Arc<dyn Send + Sync>;

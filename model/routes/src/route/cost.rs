@@ -31,7 +31,7 @@ impl Route {
         let interval = self.upstream.check.as_ref().and_then(|check| usize::try_from(check.interval_ms).ok());
         let targets = self.targets.len().max(1) * (TARGET + interval.map_or(0, |ms| CHECK / ms.max(1)));
         let middlewares: usize = self.middlewares.iter().map(Middleware::cost).sum();
-        // Each further target has a copy of the upstream's settings, and its check one of the headers.
+        // Each further target copies the upstream's settings, and its check the headers.
         let headers =
             self.middlewares.iter().filter(|step| interval.is_some() && matches!(step, Middleware::Headers(_)));
         let copied = points(&self.upstream) + headers.map(Middleware::size).sum::<usize>();

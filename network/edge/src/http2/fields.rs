@@ -116,7 +116,7 @@ fn join_cookies(headers: &mut HeaderMap) -> Option<()> {
         let is_oversized = parts.len() > FIELDS_MAX;
         headers.insert(COOKIE, joined);
         if is_oversized {
-            // The copy lacks the room that the removed fields took.
+            // The copy lacks the memory that the removed fields took.
             *headers = headers.clone();
         }
     }

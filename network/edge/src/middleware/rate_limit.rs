@@ -2,9 +2,8 @@
 //!
 //! A bucket is stored as the time at which it is full again (the generic cell rate algorithm).
 
-use super::address;
 use super::context::{self, Refusal};
-use crate::config::ActiveRoute;
+use super::{Chain, address};
 use crate::forwarded::{self, Origin};
 use http::header::{HOST, RETRY_AFTER};
 use http::{HeaderMap, StatusCode};
@@ -12,7 +11,7 @@ use kernel::sync::locked;
 use routes::middleware::{self, RateKey};
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 /// The clients in each of the two generations of buckets, which take about 3 MB together. A client
@@ -48,10 +47,13 @@ struct Buckets {
 
 /// Divides the clients of each party among the rate limits of its `routes`, and shrinks those that
 /// only the `previous` routes have.
-pub(crate) fn share_clients(routes: &[Arc<ActiveRoute>], previous: &[Arc<ActiveRoute>]) {
+pub(crate) fn share_clients<'a>(
+    routes: impl Iterator<Item = (impl Ord, &'a Chain)>,
+    previous: impl Iterator<Item = &'a Chain>,
+) {
     let mut parties: BTreeMap<_, Vec<&RateLimit>> = BTreeMap::new();
-    for active in routes {
-        parties.entry(&active.party).or_default().extend(active.chain.rate_limits());
+    for (party, chain) in routes {
+        parties.entry(party).or_default().extend(chain.rate_limits());
     }
     let mut kept = HashSet::new();
     for limits in parties.values() {
@@ -60,7 +62,7 @@ pub(crate) fn share_clients(routes: &[Arc<ActiveRoute>], previous: &[Arc<ActiveR
             locked(&limit.buckets).resize(PARTY_CLIENTS_MAX / limits.len());
         }
     }
-    let old = previous.iter().flat_map(|active| active.chain.rate_limits());
+    let old = previous.flat_map(Chain::rate_limits);
     for limit in old.filter(|limit| !kept.contains(&std::ptr::from_ref(*limit))) {
         locked(&limit.buckets).resize(CLIENTS_MIN);
     }
@@ -189,17 +191,17 @@ mod tests {
                 buckets.take(ms(0), key).ok();
             }
         };
-        let room = |position: usize| {
+        let capacity = |position: usize| {
             let buckets = locked(&limit(position).buckets);
             buckets.current.capacity().max(buckets.previous.capacity())
         };
         flood(1);
         let second = config(100, Some(&first));
-        assert!(100 * room(1) <= 2 * PARTY_CLIENTS_MAX, "a full table shrinks");
+        assert!(100 * capacity(1) <= 2 * PARTY_CLIENTS_MAX, "a full table shrinks");
         flood(0);
         flood(1);
-        assert!(room(0) >= CLIENTS_MAX && 100 * room(1) <= 2 * PARTY_CLIENTS_MAX);
+        assert!(capacity(0) >= CLIENTS_MAX && 100 * capacity(1) <= 2 * PARTY_CLIENTS_MAX);
         config(0, Some(&second));
-        assert!(room(0) >= CLIENTS_MAX && room(1) <= 2 * CLIENTS_MIN);
+        assert!(capacity(0) >= CLIENTS_MAX && capacity(1) <= 2 * CLIENTS_MIN);
     }
 }

@@ -85,7 +85,7 @@ impl Pool {
     /// Returns the place to which a new connection returns after each request.
     pub(super) fn list(&self, destination: &Destination) -> Option<Weak<Idle>> {
         let mut lists = self.lists.borrow_mut();
-        // A full pool makes room, so that the backends of one route cannot keep others out.
+        // A full pool evicts, so that the backends of one route cannot keep others out.
         if Rc::strong_count(&self.place) > CONNECTIONS_MAX {
             for list in lists.values() {
                 drop_older_half(&mut list.http1.borrow_mut());
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn all_destinations_share_one_limit_and_a_full_pool_makes_room() {
+    async fn all_destinations_share_one_limit_and_a_full_pool_evicts() {
         let test = async {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();

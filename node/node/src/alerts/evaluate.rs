@@ -306,8 +306,8 @@ fn cut_to_shares<'a>(
         chosen.retain(is_new);
         samples.retain(|sample| !is_new(sample));
         samples.truncate(rule::ALERTS_MAX);
-        let room = rule::ALERTS_MAX - samples.len();
-        samples.extend(fair::take(chosen, room, name));
+        let remaining = rule::ALERTS_MAX - samples.len();
+        samples.extend(fair::take(chosen, remaining, name));
         let error = rule::ResultError::TooMany { count, limit: rule::ALERTS_MAX };
         return Err(Problem::refused(format!("some of its alerts are left out, because {error}")));
     }

@@ -327,7 +327,7 @@ pub(crate) async fn fetch(
     project: Option<&str>,
 ) -> Result<(), FetchError> {
     // Only an operator can put an image without a registry on a host.
-    let is_trusted = project.is_none() || super::pin::names_no_registry(image);
+    let is_trusted = project.is_none() || super::names_no_registry(image);
     let (target, peers) = locate(mesh, image, reach, is_trusted).await?;
     let project = project.map(str::to_owned);
     debug!(image, holders = peers.len(), "fetching the image from other nodes");

@@ -3,7 +3,7 @@
 //! The registry decides. If it fails, a service keeps its deployed digest, unless a node has set
 //! the tag since. A node's older tag would be a downgrade. No layers are fetched.
 
-use super::{blobs, hosted};
+use super::{NO_REGISTRY, blobs, hosted};
 use crate::blocking;
 use crate::error::HostError;
 use crate::host::traits::Images;
@@ -19,9 +19,6 @@ use thiserror::Error;
 
 /// Timeout for the registry to resolve a tag. It is short because a user is waiting.
 const REGISTRY_WITHIN: Duration = Duration::from_secs(4);
-/// The registry name that marks an image as having no registry. Such an image can be fetched only
-/// from other nodes of the mesh.
-const NO_REGISTRY: &str = "localhost";
 /// Maximum number of questions to registries on behalf of projects. Each occupies two threads.
 const LOOKUPS_MAX: usize = 24;
 
@@ -142,11 +139,6 @@ fn substitute(tag: &Reference, known: Known, why: &TagError) -> Option<Resolved>
     let warning = format!("failed to resolve image {name} ({why}); using {source}, {digest}{notes}");
     let is_kept = deployed.is_some_and(|(own, _)| own == digest) && newer.is_none();
     Some(Resolved { image: pinned(tag, digest), is_kept, warning: (!is_exact).then_some(warning) })
-}
-
-/// Returns true for `localhost/` images, which can only come from the mesh.
-pub(crate) fn names_no_registry(image: &str) -> bool {
-    image.parse::<Reference>().is_ok_and(|reference| reference.registry() == NO_REGISTRY)
 }
 
 /// Parses the name of an image, unless it has a digest.

@@ -664,7 +664,7 @@ impl Worker {
         if matches!(pulled, Some(Ok(()))) {
             return Ok(());
         }
-        let is_local = crate::images::pin::names_no_registry(image);
+        let is_local = crate::images::names_no_registry(image);
         let Err(peers) = blobs::fetch(&self.mesh, &images, image, blobs::Reach::Mesh, project).await else {
             info!(image, "the image came from another node");
             return Ok(());

@@ -152,13 +152,13 @@ where
     F: Future<Output = io::Result<T>>,
 {
     let start = Instant::now();
-    let mut asked = 0;
-    while !members.is_empty() && (asked < ASKED_MIN.min(members.len()) || start.elapsed() < ASK_FOR) {
-        if let Ok(answer) = ask(members[asked % members.len()]).await {
+    let mut attempts = 0;
+    while !members.is_empty() && (attempts < ASKED_MIN.min(members.len()) || start.elapsed() < ASK_FOR) {
+        if let Ok(answer) = ask(members[attempts % members.len()]).await {
             return Some(answer);
         }
-        asked += 1;
-        if asked.is_multiple_of(members.len()) {
+        attempts += 1;
+        if attempts.is_multiple_of(members.len()) {
             tokio::time::sleep(ASK_AGAIN).await;
         }
     }

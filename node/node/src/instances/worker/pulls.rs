@@ -116,8 +116,8 @@ impl Worker {
     }
 
     /// Makes space if [`reserve::refusals`] has grown beyond `refusals`, and then returns true.
-    /// It removes the unused images that their registries still have. An image that its registry has
-    /// deleted may be the last copy, so only `party`, which needs the space, loses those.
+    /// It removes the unused images that their registries still have. An image that its registry
+    /// has deleted may be the last copy, so only `party`, which needs the space, loses those.
     pub(super) async fn evict_images(&self, refusals: u64, party: &Party) -> bool {
         if reserve::refusals() == refusals {
             return false;
@@ -125,8 +125,8 @@ impl Worker {
         let evict = async {
             let engine = self.engine();
             let unused = crate::blocking(move || engine.evictable_images()).await?;
-            let asked = unused.into_iter().map(|(project, images)| self.confirmed(project, images, party));
-            let confirmed: BTreeSet<String> = futures::future::join_all(asked).await.into_iter().flatten().collect();
+            let answers = unused.into_iter().map(|(project, images)| self.confirmed(project, images, party));
+            let confirmed: BTreeSet<String> = futures::future::join_all(answers).await.into_iter().flatten().collect();
             let engine = self.engine();
             crate::blocking(move || engine.evict_images(&confirmed)).await
         };

@@ -103,8 +103,8 @@ impl Draft {
         crate::operation::services::schedule::check_release(context, specs).await
     }
 
-    /// Fails if the result of the release would exceed the stack's quota, `new_quota`, or a share of
-    /// its project.
+    /// Fails if the result of the release would exceed the stack's quota, `new_quota`, or a share
+    /// of its project.
     pub(super) async fn check_quota(
         &self,
         context: &Context,
