@@ -121,7 +121,8 @@ impl Bench {
     }
 
     async fn call<R: Operation>(&self, request: R) -> Result<R::Response, Problem> {
-        self.context.call(&operator("me"), request).await
+        // Unoptimized, a long test with these large futures would overflow its thread's stack.
+        Box::pin(self.context.call(&operator("me"), request)).await
     }
 
     async fn shown(&self, name: &str) -> Option<ServiceRow> {
