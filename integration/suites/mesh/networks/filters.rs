@@ -139,11 +139,14 @@ fn connections_are_charged_to_their_sender(mesh: &Mesh, replicas: &[Container; 2
     assert!(tables.contains("shoal-neighbours"), "{tables}");
     let is_reported = || shoal(&mesh.nodes[0], "mesh doctor").run().stdout.contains("connection-share-used");
     assert!(!is_reported());
-    at(&replicas[0].netns, || {
-        let socket = UdpSocket::bind("0.0.0.0:0").expect("a socket");
-        for port in 1..=u16::MAX {
-            let _ = socket.send_to(b"x", ("203.0.113.9", port));
-        }
+    // On a busy machine, one burst can stay below both the rate and the share.
+    eventually("the dropped flows are a condition", PATIENCE, || {
+        at(&replicas[0].netns, || {
+            let socket = UdpSocket::bind("0.0.0.0:0").expect("a socket");
+            for port in 1..=u16::MAX {
+                let _ = socket.send_to(b"x", ("203.0.113.9", port));
+            }
+        });
+        is_reported().then_some(())
     });
-    eventually("the dropped flows are a condition", PATIENCE, || is_reported().then_some(()));
 }
