@@ -139,14 +139,21 @@ fn connections_are_charged_to_their_sender(mesh: &Mesh, replicas: &[Container; 2
     assert!(tables.contains("shoal-neighbours"), "{tables}");
     let is_reported = || shoal(&mesh.nodes[0], "mesh doctor").run().stdout.contains("connection-share-used");
     assert!(!is_reported());
-    // On a busy machine, one burst can stay below both the rate and the share.
-    eventually("the dropped flows are a condition", PATIENCE, || {
-        at(&replicas[0].netns, || {
-            let socket = UdpSocket::bind("0.0.0.0:0").expect("a socket");
-            for port in 1..=u16::MAX {
-                let _ = socket.send_to(b"x", ("203.0.113.9", port));
-            }
-        });
-        is_reported().then_some(())
+    // A busy machine cannot exceed the rate. Flows that do not expire fill the share at any speed.
+    let host = mesh.nodes[0].host.netns_path();
+    let setting = |name: &str| format!("/proc/sys/net/netfilter/nf_conntrack_{name}");
+    at(&host, move || std::fs::write(setting("udp_timeout"), "600")).expect("the timeout is set");
+    let read = |name: &'static str| -> u32 {
+        let text = at(&host, move || std::fs::read_to_string(setting(name))).expect("the setting exists");
+        text.trim().parse().expect("a number")
+    };
+    let most_of_a_share = read("max") / 4 * 17 / 20;
+    eventually("the flows nearly fill the share", PATIENCE * 6, || {
+        let socket = at(&replicas[0].netns, || UdpSocket::bind("0.0.0.0:0")).expect("a socket");
+        for port in 1..=8192 {
+            let _ = socket.send_to(b"x", ("203.0.113.9", port));
+        }
+        (read("count") >= most_of_a_share).then_some(())
     });
+    eventually("the used share is a condition", PATIENCE, || is_reported().then_some(()));
 }
