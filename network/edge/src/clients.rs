@@ -31,6 +31,9 @@ const CROWDED_ADDRESS_MAX: usize = 64;
 /// The open requests of one address, if a project sends or serves them. Each holds its headers and
 /// buffers outside the project's quota. WebSockets count too.
 const PROJECT_REQUESTS_MAX: usize = 4096;
+/// The open requests to the routes of one project get this many bytes of the host's memory each.
+/// That is four times the most that a request holds.
+const MEMORY_PER_REQUEST: u64 = 1200 << 10;
 
 /// The clients that count as one address.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -39,6 +42,8 @@ enum Share {
     Address(IpAddr),
     Project(String),
     UnknownContainers,
+    /// All clients of the routes of a project.
+    Routes(String),
 }
 
 impl Share {
@@ -68,10 +73,10 @@ impl Addresses {
     }
 
     /// Counts a request to a route of `party`, unless `client` has [`PROJECT_REQUESTS_MAX`].
-    pub(crate) fn admit_request(&self, snapshot: &Snapshot, client: IpAddr, party: &Party) -> Option<Admitted> {
+    fn admit_request(&self, snapshot: &Snapshot, client: IpAddr, party: &Party) -> Option<Admitted> {
         let peer = SocketAddr::new(client, 0);
         let share = Share::of(snapshot, peer)?;
-        let is_to_project = matches!(party, Party::Project(name) if snapshot.projects.contains(name));
+        let is_to_project = project(party, snapshot).is_some();
         let is_limited = (is_to_project || !matches!(share, Share::Address(_))) && !stands_for_many(snapshot, peer);
         self.count(share, if is_limited { PROJECT_REQUESTS_MAX } else { usize::MAX })
     }
@@ -104,8 +109,13 @@ pub(crate) struct Streams {
     /// Counts only the requests that began in a crowded proxy, so that the others take no lock.
     crowded: Addresses,
     /// In a mesh with projects, counts all requests, also those of HTTP/1.1.
-    pub(crate) requests: Addresses,
+    requests: Addresses,
+    /// The most open requests to the routes of one project.
+    project_max: usize,
 }
+
+/// Counts a request for its client, and for the project of its route, until it is dropped.
+pub(crate) type RequestShares = (Admitted, Option<Admitted>);
 
 /// Counts one request until it is dropped.
 #[derive(Debug)]
@@ -116,7 +126,19 @@ pub(crate) struct OpenStream {
 
 impl Streams {
     pub(crate) fn new(connections_max: usize) -> Arc<Self> {
-        Arc::new(Self { connections_max, ..Self::default() })
+        let memory = rustix::system::sysinfo();
+        let bytes = memory.totalram.saturating_mul(memory.mem_unit.into());
+        let project_max = usize::try_from(bytes / MEMORY_PER_REQUEST).unwrap_or(usize::MAX);
+        Arc::new(Self { connections_max, project_max, ..Self::default() })
+    }
+
+    /// Counts a request to a route of `party`, unless `client` or that project has its share.
+    pub(crate) fn admit_request(&self, snapshot: &Snapshot, client: IpAddr, party: &Party) -> Option<RequestShares> {
+        let of_client = self.requests.admit_request(snapshot, client, party)?;
+        let Some(project) = project(party, snapshot) else { return Some((of_client, None)) };
+        // One address cannot use it all.
+        let max = self.project_max.max(2 * PROJECT_REQUESTS_MAX);
+        Some((of_client, Some(self.requests.count(Share::Routes(project.to_owned()), max)?)))
     }
 
     /// Adds the requests to a number of connections, each of which stands for two descriptors.
@@ -148,6 +170,12 @@ impl Drop for OpenStream {
     fn drop(&mut self) {
         self.streams.open.fetch_sub(1, Relaxed);
     }
+}
+
+/// Returns the name of the project that `party` is. The routes of operators form parties too.
+pub(crate) fn project<'a>(party: &'a Party, snapshot: &Snapshot) -> Option<&'a str> {
+    let Party::Project(name) = party else { return None };
+    snapshot.projects.contains(name).then_some(name)
 }
 
 /// Returns true if `peer` gets only its share while `open` of `max` connections are in use.
@@ -345,5 +373,16 @@ mod tests {
             let _held: Vec<_> = (0..PROJECT_REQUESTS_MAX).map(|_| admit(client).unwrap()).collect();
             assert_eq!((admit(client).is_none(), admit("192.0.2.2").is_some()), (is_limited, true), "{client}");
         }
+    }
+
+    #[test]
+    fn many_addresses_together_get_a_bounded_share_of_a_project() {
+        let snapshot = Snapshot { projects: ["shop", "blog"].map(String::from).into(), ..Snapshot::default() };
+        let streams = Streams::default();
+        let admit = |client: u8, party: &str| {
+            streams.admit_request(&snapshot, [192, 0, 2, client].into(), &Party::Project(party.to_owned()))
+        };
+        let _held = [1, 2].map(|client| Vec::from_iter(std::iter::from_fn(|| admit(client, "shop"))));
+        assert_eq!(["shop", "blog", "ops"].map(|party| admit(3, party).is_some()), [false, true, true]);
     }
 }

@@ -33,6 +33,8 @@ pub(crate) struct Config {
 pub(crate) struct ActiveRoute {
     pub(crate) route: Route,
     pub(crate) party: serve::limiter::Party,
+    /// The name of the project that owns the route. An operator's route has none.
+    pub(crate) project: Option<String>,
     pub(crate) chain: Chain,
     pub(crate) balancer: Balancer,
     pub(crate) stats: RouteStats,
@@ -40,9 +42,11 @@ pub(crate) struct ActiveRoute {
 
 impl ActiveRoute {
     fn new(route: &Route, snapshot: &Snapshot, old: Option<&Self>) -> Arc<Self> {
+        let party = crate::middleware::party(route, &snapshot.projects);
         Arc::new(Self {
             route: route.clone(),
-            party: crate::middleware::party(route, &snapshot.projects),
+            project: crate::clients::project(&party, snapshot).map(str::to_owned),
+            party,
             chain: Chain::new(route, snapshot, old.map(|old| &old.chain)),
             balancer: Balancer::new(route, snapshot, old.map(|old| &old.balancer)),
             stats: RouteStats::new(route, snapshot, old.map(|old| &old.stats)),

@@ -138,7 +138,7 @@ impl Proxy {
         if let Verdict::Pass(active) = &verdict
             && !config.snapshot.projects.is_empty()
         {
-            record.share = self.totals.streams.requests.admit_request(&config.snapshot, origin.address, &active.party);
+            record.share = self.totals.streams.admit_request(&config.snapshot, origin.address, &active.party);
             is_refused = record.share.is_none();
         }
         if matches!(verdict, Verdict::Pass(_)) && matches!(request.head.version, Version::HTTP_2 | Version::HTTP_3) {
@@ -150,7 +150,7 @@ impl Proxy {
             is_refused |= record.stream.is_none();
         }
         if is_refused {
-            record.attempts.error = Some("the client has too many open requests");
+            record.attempts.error = Some("the client or the project has too many open requests");
             let refusal = Box::new(Response::status(StatusCode::TOO_MANY_REQUESTS));
             return (origin, record, Verdict::Answer(None, refusal));
         }
@@ -168,10 +168,8 @@ impl Proxy {
         let client = request.client.clone();
         let work = Work::trial();
         let has_projects = !self.config.borrow().snapshot.projects.is_empty();
-        let is_of_project =
-            matches!(&active.party, Party::Project(name) if self.config.borrow().snapshot.projects.contains(name));
         let context = Context {
-            is_of_project,
+            is_of_project: active.project.is_some(),
             work: &work,
             pace: &self.pace,
             party: has_projects.then_some(&active.party),
@@ -189,7 +187,11 @@ impl Proxy {
         }
         let mut response = match answer {
             Some(answer) => answer,
-            None => self.connections.forward(&active.route, &active.balancer, request, &mut record.attempts).await,
+            None => {
+                self.connections
+                    .forward(&active.route, active.project.as_deref(), &active.balancer, request, &mut record.attempts)
+                    .await
+            }
         };
         pending.leave(&mut response, &context).await;
         response
@@ -213,7 +215,9 @@ impl Handler for Proxy {
                 response
             }
             Verdict::Pass(active) if active.chain.is_empty() => {
-                self.connections.forward(&active.route, &active.balancer, request, &mut record.attempts).await
+                self.connections
+                    .forward(&active.route, active.project.as_deref(), &active.balancer, request, &mut record.attempts)
+                    .await
             }
             Verdict::Pass(active) => Box::pin(self.run_chain(&active, request, &origin, &mut record)).await,
         };

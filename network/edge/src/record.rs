@@ -6,7 +6,7 @@
 
 use crate::access_log::line::{self, Arrival, Clock, Ending, Line};
 use crate::access_log::{AccessLog, Buffer};
-use crate::clients::{Admitted, OpenStream};
+use crate::clients::{OpenStream, RequestShares};
 use crate::message::{Client, OnEnd, Request, Response, Transfer};
 use crate::stats::{RouteStats, Sample, Totals};
 use crate::upstream::Attempts;
@@ -38,7 +38,7 @@ pub(crate) struct Record {
     /// Counts a request of HTTP/2 or HTTP/3 until its response has ended.
     pub(crate) stream: Option<OpenStream>,
     /// Counts a request in a mesh with projects for as long.
-    pub(crate) share: Option<Admitted>,
+    pub(crate) share: Option<RequestShares>,
     recorder: Rc<Recorder>,
     route: Option<RouteStats>,
     line: Line,

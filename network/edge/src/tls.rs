@@ -1,5 +1,7 @@
 //! TLS towards clients: selects the certificate by server name, and verifies client certificates.
 
+mod meter;
+
 use crate::message::{ClientTls, Identity};
 use kernel::sync::locked;
 use routes::Snapshot;
@@ -54,7 +56,8 @@ pub(crate) struct Tls {
     configs: Mutex<HashMap<ConfigKey, Arc<ServerConfig>>>,
 }
 
-type ConfigKey = (Purpose, Vec<usize>);
+/// The purpose, the positions of the authorities, and the project that pays for their checks.
+type ConfigKey = (Purpose, Vec<usize>, Option<String>);
 
 /// The `client_ca` of one or more routes.
 #[derive(Debug)]
@@ -63,6 +66,8 @@ struct Authority {
     hosts: HashSet<String>,
     /// True if one of the routes names no host.
     covers_all: bool,
+    /// The project that owns a route, by each of the route's hosts.
+    projects: HashMap<String, String>,
     roots: RootCertStore,
     /// `None` if the PEM has no usable certificate. The route then accepts no client.
     verifier: Option<Arc<dyn ClientCertVerifier>>,
@@ -72,7 +77,14 @@ impl Authority {
     fn new(pem: &str) -> Self {
         let roots = roots(pem);
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots.clone()), PROVIDER.clone()).build();
-        Self { pem: pem.into(), hosts: HashSet::new(), covers_all: false, roots, verifier: verifier.ok() }
+        Self {
+            pem: pem.into(),
+            hosts: HashSet::new(),
+            covers_all: false,
+            projects: HashMap::new(),
+            roots,
+            verifier: verifier.ok(),
+        }
     }
 
     fn covers(&self, name: &str) -> bool {
@@ -101,6 +113,10 @@ impl Tls {
             let authority = authorities.entry(pem).or_insert_with(|| Authority::new(pem));
             let hosts = route.rule.hosts();
             authority.covers_all |= hosts.is_empty();
+            let party = crate::middleware::party(route, &snapshot.projects);
+            if let Some(project) = crate::clients::project(&party, snapshot) {
+                authority.projects.extend(hosts.iter().map(|host| (host.clone(), project.to_owned())));
+            }
             authority.hosts.extend(hosts);
         }
         let previous = previous.map(|tls| &*tls.certificates);
@@ -133,7 +149,7 @@ impl Tls {
     /// is optional, because other routes of the same host may not need one.
     pub(crate) fn config(&self, name: &str, purpose: Purpose) -> Option<Arc<ServerConfig>> {
         let applies = |at: &usize| purpose != Purpose::AcmeChallenge && self.authorities[*at].covers(name);
-        let key = (purpose, (0..self.authorities.len()).filter(applies).collect());
+        let key = (purpose, (0..self.authorities.len()).filter(applies).collect(), self.payer(name).cloned());
         let mut configs = locked(&self.configs);
         if let Some(config) = configs.get(&key) {
             return Some(config.clone());
@@ -150,18 +166,30 @@ impl Tls {
     pub(crate) fn client_verifier(&self, name: &str) -> Arc<dyn ClientCertVerifier> {
         let covering: Vec<usize> =
             (0..self.authorities.len()).filter(|at| self.authorities[*at].covers(name)).collect();
-        self.verifier(&covering)
+        self.verifier(&covering, self.payer(name))
     }
 
-    fn verifier(&self, authorities: &[usize]) -> Arc<dyn ClientCertVerifier> {
+    /// Returns the project whose authorities check the clients of `name`.
+    fn payer(&self, name: &str) -> Option<&String> {
+        // The owner of the exact name must not depend on the project that has the wildcard.
+        let is_named = self.authorities.iter().any(|own| own.hosts.contains(name));
+        let host = if is_named { name.to_owned() } else { wildcard(name)? };
+        self.authorities.iter().find_map(|own| own.projects.get(&host))
+    }
+
+    fn verifier(&self, authorities: &[usize], project: Option<&String>) -> Arc<dyn ClientCertVerifier> {
         let roots: RootCertStore =
             authorities.iter().flat_map(|at| self.authorities[*at].roots.roots.clone()).collect();
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), PROVIDER.clone());
-        verifier.allow_unauthenticated().build().unwrap_or_else(|_| WebPkiClientVerifier::no_client_auth())
+        let inner = verifier.allow_unauthenticated().build().unwrap_or_else(|_| WebPkiClientVerifier::no_client_auth());
+        match project {
+            Some(project) => Arc::new(meter::Metered { inner, project: project.clone() }),
+            None => inner,
+        }
     }
 
-    fn build(&self, (purpose, authorities): &ConfigKey) -> Option<ServerConfig> {
-        let verifier = self.verifier(authorities);
+    fn build(&self, (purpose, authorities, project): &ConfigKey) -> Option<ServerConfig> {
+        let verifier = self.verifier(authorities, project.as_ref());
         let (certificates, protocols): (_, &[&[u8]]) = match purpose {
             Purpose::Http => (&self.certificates, &[b"h2", b"http/1.1", b"http/1.0"]),
             Purpose::Tcp => (&self.certificates, &[]),
@@ -188,10 +216,12 @@ impl Tls {
                     .is_some_and(|verifier| verifier.verify_client_cert(leaf, intermediates, UnixTime::now()).is_ok())
             };
             let subject = x509_parser::parse_x509_certificate(leaf).map(|(_, parsed)| parsed.subject().to_string());
-            Identity {
-                subject: subject.unwrap_or_default(),
-                authorities: self.authorities.iter().filter(accepts).map(|authority| authority.pem.clone()).collect(),
-            }
+            let check = || self.authorities.iter().filter(accepts).map(|authority| authority.pem.clone()).collect();
+            let authorities = match self.payer(&name) {
+                Some(project) => meter::charge(project, check),
+                None => check(),
+            };
+            Identity { subject: subject.unwrap_or_default(), authorities }
         });
         ClientTls { name, identity }
     }

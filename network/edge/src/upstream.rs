@@ -88,6 +88,7 @@ impl Connections {
     pub(crate) async fn forward(
         &self,
         route: &Route,
+        project: Option<&str>,
         balancer: &Balancer,
         request: &mut Request,
         attempts: &mut Attempts,
@@ -122,6 +123,7 @@ impl Connections {
                 source: &source,
                 limits: &route.limits,
                 single_use: false,
+                project,
                 is_repeated: &mut attempts.is_repeated,
             };
             let error = match attempt.run().await {
@@ -168,6 +170,8 @@ impl Connections {
                 source: &source,
                 limits: &limits,
                 single_use,
+                // Without ALPN, the server gets HTTP/1.1.
+                project: None,
                 is_repeated: &mut is_repeated,
             };
             match attempt.run().await {

@@ -17,7 +17,8 @@ use http::uri::{Authority, Scheme};
 use http::{HeaderValue, Method, StatusCode, Uri};
 use http_body::Body as _;
 use routes::route::Limits;
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
 use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
@@ -37,11 +38,16 @@ const CONNECTION_WINDOW: u32 = STREAMS_MAX as u32 * STREAM_WINDOW;
 /// The memory that unread small frames may use. `h2` ends the connection above it, and its default
 /// is too low for a few slow readers of an event stream.
 const SMALL_FRAME_BYTES_MAX: usize = 128 << 20;
+/// The memory for small frames of one thread's connections to a project. Each new one takes a
+/// sixteenth of the rest, and at least [`STREAM_WINDOW`].
+const PROJECT_FRAME_BYTES_MAX: usize = 256 << 20;
 /// The most bytes of one request that wait inside `h2` for the socket.
 const SEND_BUFFER_BYTES: usize = 64 << 10;
 /// The time after which a connection without requests closes.
 const IDLE_LIMIT: Duration = Duration::from_secs(60);
 
+/// The time that a connection without a handle gets to say goodbye. Its backend may not be reading.
+const CLOSE_LIMIT: Duration = Duration::from_secs(2);
 /// The longest silence of a backend towards a half-closed client, on a route without a limit for
 /// the response. Such a client has usually gone, and HTTP/2 cannot tell the backend.
 const HALF_CLOSED_SILENCE_MS: u64 = 30_000;
@@ -53,7 +59,44 @@ pub(crate) struct Connection {
     sender: SendRequest<Bytes>,
     activity: Rc<Activity>,
     counts: FieldCounts,
+    frames: Rc<FrameBudget>,
     scheme: Scheme,
+}
+
+thread_local! {
+    /// The sum of the [`FrameBudget`]s of each project.
+    static TAKEN: RefCell<HashMap<String, usize>> = RefCell::default();
+}
+
+/// The memory for the unread small frames of a connection. They last as long as its responses.
+#[derive(Debug, Default)]
+struct FrameBudget {
+    project: Option<String>,
+    bytes: usize,
+}
+
+impl FrameBudget {
+    fn take(project: Option<&str>) -> Self {
+        let Some(name) = project else { return Self { project: None, bytes: SMALL_FRAME_BYTES_MAX } };
+        TAKEN.with_borrow_mut(|all| {
+            let taken = all.entry(name.to_owned()).or_default();
+            let bytes = (PROJECT_FRAME_BYTES_MAX.saturating_sub(*taken) / 16).max(STREAM_WINDOW as usize);
+            *taken += bytes;
+            Self { project: Some(name.to_owned()), bytes }
+        })
+    }
+}
+
+impl Drop for FrameBudget {
+    fn drop(&mut self) {
+        let Some(name) = self.project.take() else { return };
+        // The thread may be ending.
+        let _ = TAKEN.try_with(|all| {
+            let mut all = all.borrow_mut();
+            let rest = all.remove(&name).map(|taken| taken - self.bytes).filter(|rest| *rest > 0);
+            all.extend(rest.map(|rest| (name, rest)));
+        });
+    }
 }
 
 /// The reason why a request got no response.
@@ -77,18 +120,19 @@ pub(crate) enum Failure {
 
 impl Connection {
     /// Starts HTTP/2 on `stream` and waits for the backend's settings. The caller limits the time.
-    pub(crate) async fn handshake<S>(stream: S, is_tls: bool) -> io::Result<Self>
+    pub(crate) async fn handshake<S>(stream: S, is_tls: bool, project: Option<&str>) -> io::Result<Self>
     where
         S: AsyncRead + AsyncWrite + Unpin + 'static,
     {
         let wire = Wire::new(stream, Role::Client);
         let counts = wire.counts();
+        let frames = Rc::new(FrameBudget::take(project));
         let mut builder = h2::client::Builder::new();
         builder
             .enable_push(false)
             .initial_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
-            .data_frame_budget(SMALL_FRAME_BYTES_MAX)
+            .data_frame_budget(frames.bytes)
             .max_concurrent_reset_streams(STREAMS_MAX.into())
             .max_header_list_size(fields::SECTION_BYTES_MAX)
             .max_send_buffer_size(SEND_BUFFER_BYTES);
@@ -108,9 +152,10 @@ impl Connection {
         let watched = activity.clone();
         let mut timer = Timer::default();
         spawn_local(poll_fn(move |cx| {
-            if drive(cx) { Poll::Ready(()) } else { timer.poll_until(cx, watched.idle_deadline(IDLE_LIMIT)) }
+            let limit = if Rc::strong_count(&watched) == 1 { CLOSE_LIMIT } else { IDLE_LIMIT };
+            if drive(cx) { Poll::Ready(()) } else { timer.poll_until(cx, watched.idle_deadline(limit)) }
         }));
-        Ok(Self { sender, activity, counts, scheme: if is_tls { Scheme::HTTPS } else { Scheme::HTTP } })
+        Ok(Self { sender, activity, counts, frames, scheme: if is_tls { Scheme::HTTPS } else { Scheme::HTTP } })
     }
 
     /// Returns true if the connection has ended or the backend has sent GOAWAY.
@@ -137,7 +182,13 @@ impl Connection {
         let stream = Sending::new(stream.into());
         let last = Cell::new(Instant::now());
         let counts = self.counts.clone();
-        let progress = Rc::new(Progress { last, stream: stream.clone(), counts, _open: self.activity.open() });
+        let progress = Rc::new(Progress {
+            last,
+            stream: stream.clone(),
+            counts,
+            _frames: self.frames.clone(),
+            _open: self.activity.open(),
+        });
         let upload = (!is_empty).then(|| match &mut request.body {
             Body::Full(bytes) => Outgoing::new(stream, Body::Full(bytes.clone())),
             body => Outgoing::new(stream, std::mem::take(body)),
@@ -189,6 +240,7 @@ struct Progress {
     last: Cell<Instant>,
     stream: Sending,
     counts: FieldCounts,
+    _frames: Rc<FrameBudget>,
     _open: Open,
 }
 
@@ -402,7 +454,8 @@ mod tests {
         let last = Cell::new(Instant::now() - Duration::from_secs(30));
         let stream = Sending::new(stream.into());
         let counts = FieldCounts::default();
-        let progress = Rc::new(Progress { last, stream, counts, _open: Activity::new().open() });
+        let progress =
+            Rc::new(Progress { last, stream, counts, _frames: Rc::default(), _open: Activity::new().open() });
         let mut call = Call { response, upload: None, progress, timer: Timer::default(), interim_left: 0 };
         let peer = ([127, 0, 0, 1], 1).into();
         let client = Rc::new(Client { peer, local: peer, port: 80, tls: None });
@@ -413,5 +466,16 @@ mod tests {
         let limits = Limits { response_ms: None, ..Limits::default() };
         let waiting = poll_fn(|cx| call.poll(cx, &request, &limits));
         assert!(tokio::time::timeout(Duration::from_secs(5), waiting).await.unwrap().is_err());
+    }
+
+    #[test]
+    fn the_connections_of_a_project_share_the_memory_for_small_frames() {
+        let held = Vec::from_iter((0..1000).map(|_| FrameBudget::take(Some("a"))));
+        let sum: usize = held.iter().map(|own| own.bytes).sum();
+        assert!(sum <= PROJECT_FRAME_BYTES_MAX + held.len() * STREAM_WINDOW as usize);
+        let first = held[0].bytes;
+        assert_eq!(FrameBudget::take(Some("b")).bytes, first);
+        drop(held);
+        assert_eq!(FrameBudget::take(Some("a")).bytes, first);
     }
 }

@@ -26,6 +26,8 @@ pub(super) struct Attempt<'a> {
     pub(super) limits: &'a Limits,
     /// True if the request gets a new connection, which no other request may use.
     pub(super) single_use: bool,
+    /// The project that owns the route.
+    pub(super) project: Option<&'a str>,
     /// Set once a reused connection has lost the request. Only new connections follow, so this
     /// happens at most once for a request.
     pub(super) is_repeated: &'a mut bool,
@@ -92,7 +94,7 @@ impl Attempt<'_> {
             let connection = http1::Connection::new(stream, list.map(|list| list as Weak<dyn Keeper>));
             return connection.send(self.call(), self.source.body()).await.map(Answer::Http1).map_err(Error::Failed);
         }
-        let handshake = http2::Connection::handshake(stream, self.destination.tls.is_some());
+        let handshake = http2::Connection::handshake(stream, self.destination.tls.is_some(), self.project);
         let connection = connect::within(limit, Box::pin(handshake)).await.map_err(|_| Unreachable::NoHttp2)?;
         if let Some(list) = list.as_ref().and_then(Weak::<Idle>::upgrade) {
             list.add_shared(connection.clone());

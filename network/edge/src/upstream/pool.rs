@@ -193,7 +193,7 @@ mod tests {
                 handshake.await.unwrap().accept().await;
             });
             let pool = Pool::default();
-            let connection = http2::Connection::handshake(near, false).await.unwrap();
+            let connection = http2::Connection::handshake(near, false, None).await.unwrap();
             pool.list(&destination(1)).unwrap().upgrade().unwrap().add_shared(connection);
             assert!(pool.share(&destination(1)).is_none());
             tokio::time::timeout(Duration::from_secs(10), backend).await.unwrap().unwrap();
