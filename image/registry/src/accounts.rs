@@ -32,6 +32,8 @@ pub struct Account {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Project {
     pub name: String,
+    /// The time of its creation, in ms since 1970.
+    pub created_ms: u64,
     /// Anyone may pull, even without an account.
     pub is_public: bool,
     /// The limit on the size of all its images.

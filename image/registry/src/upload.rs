@@ -263,6 +263,11 @@ impl Uploads {
         }
     }
 
+    /// Returns the ids of the uploads to the repositories that `is_wanted` accepts.
+    pub(crate) fn ids(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<String> {
+        self.state().kept.iter().filter(|(_, kept)| is_wanted(&kept.repository)).map(|(id, _)| id.clone()).collect()
+    }
+
     /// Removes uploads that have been idle for a day, and refreshes the in-memory list of uploads.
     pub(crate) fn sweep_abandoned(&self, storage: &Storage) {
         sweep(&mut self.state(), storage, ABANDONED_AFTER);

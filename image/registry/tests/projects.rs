@@ -90,6 +90,7 @@ impl Fixture {
         let storage = Storage::open(&folder.path().join("registry"), Arc::new(store.clone())).unwrap();
         let project = |name: &str| Project {
             name: name.into(),
+            created_ms: 0,
             is_public: name == "open",
             quota_bytes,
             settings: settings.clone(),
@@ -157,6 +158,38 @@ fn manifest(blobs: &[&str]) -> Value {
 fn index(blobs: &[&str]) -> Value {
     let child = descriptor(media::OCI_MANIFEST, &manifest(blobs).to_string());
     json!({"schemaVersion": 2, "mediaType": media::OCI_INDEX, "manifests": [child]})
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_blob_is_deleted_only_after_its_image() {
+    let fixture = Fixture::new(None, Settings::default());
+    let image = fixture.push("test-1", "test/a:1", &["config", "layer"]).await.unwrap();
+    let line = format!("DELETE /v2/test/a/blobs/{}", digest("layer"));
+    assert_eq!(fixture.status("test-1", &line).await, 409);
+    assert_eq!(fixture.status("test-1", &format!("DELETE /v2/test/a/manifests/{image}")).await, 202);
+    assert_eq!(fixture.status("test-1", &line).await, 202);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_project_reads_no_blob_of_an_earlier_one() {
+    let fixture = Fixture::new(None, Settings::default());
+    fixture.push("test-1", "test/image:1", &["config", "marker"]).await.unwrap();
+    let push = format!("POST /v2/test/a/blobs/uploads/?digest={}", digest("marker"));
+    assert_eq!(fixture.ask("test-1", &push, "marker").await.0, 201);
+    fixture.world.projects.lock().unwrap()[0].created_ms = u64::from(u32::MAX) * 1000;
+    let storage = Storage::open(&fixture.folder.path().join("registry"), Arc::new(fixture.store.clone())).unwrap();
+    let registry = Arc::new(Registry::new(storage, None, false).with_accounts(fixture.world.clone()));
+    let get = |name: &str| format!("GET /v2/test/{name}/blobs/{}", digest("marker"));
+    let gone = async {
+        while fixture.status("test-1", &get("a")).await != 404 {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::select! {
+        () = registry.maintain() => {}
+        outcome = tokio::time::timeout(Duration::from_secs(30), gone) => outcome.unwrap(),
+    }
+    assert_eq!(fixture.status("test-1", &get("image")).await, 200);
 }
 
 #[tokio::test(flavor = "multi_thread")]

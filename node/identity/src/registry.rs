@@ -76,6 +76,7 @@ impl Accounts for Identity {
 fn project(name: &str, project: &access::directory::Project) -> Project {
     Project {
         name: name.to_owned(),
+        created_ms: project.created_ms,
         is_public: project.is_public,
         quota_bytes: project.quota.storage_bytes,
         settings: project.registry.clone(),

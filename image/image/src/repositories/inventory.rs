@@ -33,6 +33,19 @@ impl Storage {
         Ok(links(&self.repository(name).join("_blobs"))?.into_iter().map(|(digest, _)| digest).collect())
     }
 
+    /// Stops listing the blobs that were last pushed before `end`, unless there is a manifest.
+    pub fn unlink_orphans(&self, name: &str, end: SystemTime) -> io::Result<()> {
+        let _turn = self.lock_repository(name, false)?;
+        if links(&self.repository(name).join("_manifests"))?.is_empty() {
+            for (digest, path) in links(&self.repository(name).join("_blobs"))? {
+                if path.metadata().and_then(|found| found.modified()).is_ok_and(|pushed| pushed < end) {
+                    self.delete_blob(name, &digest)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// Returns true if the repository has neither a manifest nor a blob.
     pub fn is_empty(&self, name: &str) -> bool {
         let has_link = |part: &str, algorithm: Algorithm| {

@@ -11,6 +11,7 @@ use access::registry::EventKind;
 use http::StatusCode;
 use oci::Digest;
 use std::io;
+use std::time::SystemTime;
 
 /// The object of a deletion.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,7 +63,9 @@ impl Registry {
         let project = self.project_of(repository);
         let settings = project.as_ref().map(|project| &project.settings).filter(|own| !own.immutable_tags.is_empty());
         let in_use = if force { None } else { Some(self.in_use().await?) };
-        let is_checked = settings.is_some() || in_use.is_some();
+        // An image without one of its layers would fail every backup of the mesh.
+        let keeps_images = project.is_some() && matches!(deletion, Deletion::Blob(_));
+        let is_checked = settings.is_some() || in_use.is_some() || keeps_images;
         if is_checked {
             self.contents(repository).await?;
         }
@@ -80,6 +83,9 @@ impl Registry {
                 if let Some(tag) = deletion.broken_tag(&contents, immutable) {
                     return Err(conflict(format!("the tag {repository}:{} is immutable", tag.name)));
                 }
+                if keeps_images && deletion.broken_image(&contents, contents.manifests.keys().copied()).is_some() {
+                    return Err(conflict(format!("an image of {repository} needs the blob; delete the image instead")));
+                }
                 if in_use.as_ref().is_some_and(|in_use| deletion.breaks_used(repository, &contents, in_use)) {
                     let cause = "a service or container uses the image, or can roll back to it";
                     return Err(conflict(format!("failed to delete from {repository}: {cause}; --force deletes it")));
@@ -93,6 +99,20 @@ impl Registry {
             self.emit(EventKind::Delete, origin, Vec::new(), Some(*digest));
         }
         self.commit_deletions(origin, &changes).await
+    }
+
+    /// Removes the blobs that were pushed before `end` to those repositories of the project `name`
+    /// that have no manifest. The project's removal does not count them as its objects.
+    pub(super) async fn remove_orphans(&self, name: &str, end: SystemTime) -> Result<(), Refusal> {
+        let is_own = |first: &str| access::rights::owns(name, first);
+        for repository in self.off(|| Ok(self.storage.repositories_below(is_own)?)).await? {
+            // Of two overlapping projects, the other one keeps the repository.
+            if self.project_of(&repository).is_none_or(|project| project.name == name) {
+                self.refresh(&repository).await?;
+                self.off(|| Ok(self.storage.unlink_orphans(&repository, end)?)).await?;
+            }
+        }
+        Ok(())
     }
 
     pub(super) async fn in_use(&self) -> Result<InUse, Refusal> {

@@ -6,9 +6,9 @@ use crate::party::PARTY;
 use crate::webhooks::WebhookStatus;
 use kernel::sync::locked;
 use serve::limiter::Party;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use text::prometheus::Exposition;
 
 /// Interval at which refused pushes, the settings of webhooks and due retention are looked at.
@@ -72,15 +72,40 @@ impl Registry {
 
     async fn follow_projects(&self) {
         let Some(accounts) = &self.accounts else { return };
+        let mut known = BTreeSet::new();
         loop {
+            let projects = accounts.projects();
+            let writable = projects.iter().filter(|_| !self.read_only);
+            let current = BTreeSet::from_iter(writable.map(|own| (own.name.clone(), own.created_ms)));
+            for (name, _) in known.difference(&current) {
+                self.forget(name).await;
+            }
+            // This registry may have missed the removal of an earlier project with the name.
+            for (name, created_ms) in current.difference(&known) {
+                self.remove_orphans(name, UNIX_EPOCH + Duration::from_millis(*created_ms)).await.ok();
+            }
+            known = current;
             let mut all = BTreeMap::new();
-            for project in accounts.projects() {
+            for project in projects {
                 let before = locked(&self.upkeep).get(&project.name).cloned().unwrap_or_default();
                 let work = PARTY.scope(Party::Project(project.name.clone()), self.keep_up(&project, before));
                 all.insert(project.name.clone(), work.await);
             }
             *locked(&self.upkeep) = all;
             tokio::time::sleep(TICK).await;
+        }
+    }
+
+    /// Removes the unfinished pushes of a removed project. After a failure they expire as usual.
+    async fn forget(&self, name: &str) {
+        let is_left =
+            |repository: &str| access::rights::owns(name, repository) && self.project_of(repository).is_none();
+        for id in self.uploads.ids(is_left) {
+            self.uploads.remove(&self.storage, &id);
+            self.ledger.end_upload(&id);
+        }
+        if is_left(name) && self.remove_orphans(name, SystemTime::now()).await.is_ok() {
+            self.has_garbage.notify_one();
         }
     }
 
