@@ -205,9 +205,8 @@ impl Store {
 
     /// Returns the bytes and inodes of the blobs and unpacked layers of the images `targets`.
     pub(crate) fn space_of(&self, targets: &BTreeSet<Digest>) -> Result<[u64; 2], StoreError> {
-        let images = self.images()?;
-        let own: Vec<&ImageRecord> = images.iter().filter(|image| targets.contains(&image.target.digest)).collect();
-        let needed = parts(self, &mut Known::default(), &own)?;
+        let own = self.images_among(|digest| targets.contains(digest))?;
+        let needed = parts(self, &mut Known::default(), &Vec::from_iter(&own))?;
         let paths = content_paths(self)?;
         let mut budget = u64::MAX;
         let paths = needed.iter().filter_map(|digest| paths.get(digest)).flatten();

@@ -62,11 +62,16 @@ impl Store {
     /// Lists all images in index order, one record per top-level manifest or index. Skips artifacts
     /// and images whose manifest is missing.
     pub fn images(&self) -> Result<Vec<ImageRecord>, StoreError> {
+        self.images_among(|_| true)
+    }
+
+    /// Like [`Store::images`], but reads only those whose top-level digest `is_wanted` accepts.
+    pub(crate) fn images_among(&self, is_wanted: impl Fn(&Digest) -> bool) -> Result<Vec<ImageRecord>, StoreError> {
         let index = self.layout().index()?;
         let host = Platform::host();
         let mut records: Vec<ImageRecord> = Vec::new();
         let mut places: BTreeMap<Digest, usize> = BTreeMap::new();
-        for entry in &index.manifests {
+        for entry in index.manifests.iter().filter(|entry| is_wanted(&entry.digest)) {
             let place = match places.get(&entry.digest) {
                 Some(place) => *place,
                 None => match self.record(entry, &host) {
