@@ -59,6 +59,22 @@ impl Allowance {
         })
     }
 
+    /// Checks the new routes of an operator's `spec`, because each proxy holds them to the hosts.
+    pub fn check_hosts(&self, spec: &ServiceSpec, before: Option<&ServiceSpec>) -> Verdict {
+        let kept = before.filter(|before| before.project().is_some()).map(|before| self.routes_of(before));
+        let mut routes = self.routes_of(spec);
+        routes.retain(|route| kept.iter().flatten().all(|old| old.rule != route.rule || old.tls != route.tls));
+        routes.iter_mut().try_for_each(|route| {
+            if matches!(route.source, Source::Traefik(_)) {
+                // The proxy ignores those that the rule does not name.
+                route.tls.domains.clear();
+            }
+            let ports = route.ports(&self.entry_points);
+            let has_own_ports = !ports.is_empty() && ports.into_iter().all(|port| self.has_port(port));
+            crate::check_hosts(&self.project, &self.hosts, route, has_own_ports)
+        })
+    }
+
     /// Checks a route of `shoal route add`.
     pub fn check_route(&self, route: &Route) -> Verdict {
         self.check_reach(route)?;
@@ -121,9 +137,8 @@ impl Allowance {
         } = route;
         numbers::check("route", &json!(route), &Value::Null)?;
         rule.check_hosts().or_else(|error| require(false, "routes.rule", format_args!("{}", error.cause)))?;
+        crate::check_hosts(&self.project, &self.hosts, route, false)?;
         let mut hosts = rule.required_hosts().unwrap_or_default();
-        let reason = format_args!("the rule {rule} matches hosts of other projects; begin it with Host(`NAME`) &&");
-        require(!hosts.is_empty(), "routes.rule", reason)?;
         // Certificates and authorities for clients follow every host that the rule names.
         let named = rule.hosts();
         hosts.extend(named.iter().map(String::as_str));
@@ -139,12 +154,8 @@ impl Allowance {
             covers_host(own, other) && (covers_host(other, &host) || covers_host(&host, other))
         };
         let gives = |own: &String| covers_host(own, &host) && !foreign_hosts.iter().any(|other| is_closer(other, own));
-        let is_given = hosts.iter().any(gives);
-        let reason = format_args!(
-            "{host} is not a host name of project {project}; `shoal project inspect {project}` lists them, and an \
-             operator can add one"
-        );
-        require(is_given, "routes.host", reason)?;
+        let reason = format_args!("{host} is not a host name of project {project}, but of another one");
+        require(hosts.iter().any(gives), "routes.host", reason)?;
         let is_taken = taken_hosts.iter().any(|taken| covers_host(&host, taken));
         require(!is_taken, "routes.host", format_args!("{host} is in use outside project {project}; choose another"))
     }

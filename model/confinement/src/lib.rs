@@ -25,7 +25,7 @@ pub use containers::is_public_address;
 pub use names::{Reference, own_name, resolve, steers_proxy};
 pub use networks::{check_network, default_network};
 pub use numbers::STOP_GRACE_MS_MAX;
-pub use route::{backends, check_backends};
+pub use route::{backends, check_backends, check_hosts};
 pub use safeguards::{check_image_volumes, former_port, harden};
 pub use services::{adopt, check_owned, check_replica, check_service, may_return};
 pub use sizes::{REPLICA_VOLUMES_MAX, SHARES, Share, check_log_attributes};

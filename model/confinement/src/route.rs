@@ -1,9 +1,27 @@
-//! The rules for the servers to which a route sends requests.
+//! The rules for the hosts of a route, and for the servers to which it sends requests.
 
 use crate::{Reference, Verdict, require, resolve};
+use access::directory::covers_host;
 use routes::Route;
 use routes::middleware::{ErrorPage, ForwardAuth, Middleware, Page};
 use routes::upstream::{Endpoint, Target};
+
+/// Checks that `route` takes requests and certificates only for `hosts`, which `project` has. On
+/// ports of the project, it need not name a host.
+pub fn check_hosts(project: &str, hosts: &[String], route: &Route, has_own_ports: bool) -> Verdict {
+    let rule = &route.rule;
+    let required = rule.required_hosts().unwrap_or_default();
+    let reason = format_args!("the rule {rule} matches hosts of other projects; begin it with Host(`NAME`) &&");
+    require(has_own_ports || !required.is_empty(), "routes.rule", reason)?;
+    let named = rule.hosts();
+    required.into_iter().chain(named.iter().chain(&route.tls.domains).map(String::as_str)).try_for_each(|host| {
+        let reason = format_args!(
+            "{host} is not a host name of project {project}; `shoal project inspect {project}` lists them, and an \
+             operator can add one"
+        );
+        require(hosts.iter().any(|own| covers_host(own, &host.to_ascii_lowercase())), "routes.host", reason)
+    })
+}
 
 /// Returns every server that the proxy asks for this route. `None` stands for a URL whose host is
 /// no service, and which the proxy would therefore reach from the host's network.

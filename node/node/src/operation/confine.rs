@@ -13,6 +13,7 @@ use super::volume_users::check_new_mounts;
 use crate::network::rows::{ID_CHARS, overlays};
 use crate::routes::edge::rows;
 use access::ProjectRole;
+use access::directory::{Project, covers_host};
 use access::rights::owns;
 use client::Problem;
 use client::view::StackDefinition;
@@ -71,7 +72,11 @@ pub(super) async fn admit_service(
         }
         owner::mark_for_operator(context, spec, before)?;
         check_owned(spec)?;
-        return if call.is_checked_release { Ok(()) } else { owner::check_safeguards(context, spec, before) };
+        if call.is_checked_release {
+            return Ok(());
+        }
+        owner::check_safeguards(context, spec, before)?;
+        return check_hosts(context, spec, before).await;
     };
     owner::mark_for_member(context, project, spec, before)?;
     check_reach(project, spec, before)?;
@@ -83,6 +88,26 @@ pub(super) async fn admit_service(
     allowance(context, project).await?.check_service(spec, before).map_err(refused("service", &spec.name))?;
     check_new_mounts(context, spec, before).await?;
     images::admit(context, call, project, std::slice::from_mut(spec)).await
+}
+
+/// Fails if an operator gives a project's service a route that no proxy would serve.
+async fn check_hosts(context: &Context, spec: &ServiceSpec, before: Option<&ServiceSpec>) -> Result<(), Problem> {
+    let Some(project) = spec.project() else { return Ok(()) };
+    let directory = context.fleet.identity().directory();
+    let allowance = Allowance {
+        project: project.to_owned(),
+        hosts: directory.projects.get(project).map(|own| own.hosts.clone()).unwrap_or_default(),
+        ports: ports_of(context, project),
+        entry_points: rows::read_settings(&context.mesh).await?.entry_points(),
+        ..Allowance::default()
+    };
+    allowance.check_hosts(spec, before).map_err(|refusal| {
+        Problem::forbidden(format!(
+            "service {}: {refusal}; use `shoal project update {project} --domains`, or `shoal route add` for a part \
+             of another host",
+            spec.name
+        ))
+    })
 }
 
 fn check_reach(project: &str, spec: &ServiceSpec, before: Option<&ServiceSpec>) -> Result<(), Problem> {
@@ -126,14 +151,16 @@ pub(super) async fn admit_stack(
         for network in definition.networks.iter().filter(|new| existing.iter().all(|old| old.name != new.name)) {
             owner::check_new_network(context, call, network, Some(stack))?;
         }
-        return definition.services.iter_mut().try_for_each(|spec| {
+        for spec in &mut definition.services {
             let before = spec_of(deployed, &spec.name);
             if before.is_none() {
                 owner::check_new_service(context, call, spec)?;
             }
             owner::mark_for_operator(context, spec, before)?;
-            owner::check_safeguards(context, spec, before)
-        });
+            owner::check_safeguards(context, spec, before)?;
+            check_hosts(context, spec, before).await?;
+        }
+        return Ok(());
     };
     let StackDefinition {
         services,
@@ -184,6 +211,9 @@ pub(super) async fn check_rollback(
         check_return(context, spec, spec_of(deployed, &spec.name))?;
         if deployed.iter().all(|row| row.spec.name != spec.name && row.spec.project_id() != spec.project_id()) {
             owner::check_current(context, spec)?;
+        }
+        if project.is_none() {
+            check_hosts(context, spec, spec_of(deployed, &spec.name)).await?;
         }
     }
     let Some(project) = project else { return Ok(()) };
@@ -428,7 +458,11 @@ async fn allowance(context: &Context, project: &str) -> Result<Allowance, Proble
         // A stopped route does not keep a host from its next project.
         let stopped = directory.owner(owner).filter(|_| route.fault.is_some());
         let mut used = route.rule.hosts();
-        used.retain(|host| !owns(project, owner) && stopped.is_none_or(|(_, other)| !other.has_lost(host)));
+        let is_free = |other: &Project, host: &str| match route.source {
+            Source::Command => other.has_lost(host),
+            Source::Compose(_) | Source::Traefik(_) => !other.hosts.iter().any(|own| covers_host(own, host)),
+        };
+        used.retain(|host| !owns(project, owner) && stopped.is_none_or(|(_, other)| !is_free(other, host)));
         used
     });
     let given = directory.projects.values().flat_map(|other| &other.hosts).filter(|host| !hosts.contains(host));

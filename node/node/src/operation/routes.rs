@@ -8,16 +8,18 @@ use crate::routes::edge::peers::{self, Ask};
 use crate::routes::edge::{State, proxy, rows};
 use access::Message;
 use client::permission::Visible as _;
-use client::view::{Done, NodeLog, NodeStats, ProxySettings, RouteChange, RouteDetails, RouteList};
+use client::view::{
+    CertificateState, CertificateView, Done, NodeLog, NodeStats, ProxySettings, RouteChange, RouteDetails, RouteList,
+};
 use client::{Problem, ProblemKind, request};
 use p2p::table::{Key, Row};
 use routes::Route;
 use routes::control::Request;
 use routes::explain::Explanation;
-use routes::route::Source;
+use routes::route::{Source, TlsMode};
 use scheduler::core::Core;
 use service::{NodeId, NodeLiveness};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// The most stored routes. Every change rewrites the whole snapshot on every node.
@@ -26,8 +28,13 @@ const ROUTES_MAX: usize = 10_000;
 const TAIL_DEFAULT: usize = 100;
 
 impl Operation for request::HttpRouteList {
-    async fn run(self, context: &Arc<Context>, _: &Call) -> Result<RouteList, Problem> {
-        Ok(view::list(&*fresh(context).await?))
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<RouteList, Problem> {
+        let mut list = view::list(&*fresh(context).await?);
+        let missing = missing_certificates(context, call);
+        for details in &mut list.routes {
+            details.warnings.extend(missing(&details.route));
+        }
+        Ok(list)
     }
 }
 
@@ -36,6 +43,7 @@ impl Operation for request::HttpRouteGet {
         let state = fresh(context).await?;
         let name = &self.name;
         let mut details = view::details(find(&state, name)?, &state);
+        details.warnings.extend(missing_certificates(context, call)(&details.route));
         // A route from labels has any name, and belongs to the project of its service.
         let is_visible = call.rights.mesh.is_some() || details.restrict(&call.rights);
         if is_visible { Ok(details) } else { Err(not_found(name)) }
@@ -59,7 +67,7 @@ impl Operation for request::HttpRoutePut {
             return Ok(RouteChange { route, created, durability: None, warnings: Vec::from_iter(given) });
         }
         let (unbound, foreign) = bind(context, &route).await?;
-        let body = rows::route_body_with(&route, unbound);
+        let body = rows::route_body_with(&route, rows::Origin { unbound, is_confined: !call.rights.is_operator() });
         let wanted = key.clone();
         let is_allowed = move |get: &dyn Fn(&Key) -> Option<Row>| !must_create || get(&wanted).is_none();
         let written = context.put_if(call, key, body, is_allowed).await?;
@@ -68,8 +76,28 @@ impl Operation for request::HttpRoutePut {
             None => vec!["the route is stored, but the proxy of this node has not confirmed it yet".to_owned()],
         };
         warnings.extend(given);
+        warnings.extend(missing_certificates(context, call)(&route));
         warnings.extend(foreign.into_iter().filter(|_| call.rights.is_operator()));
         Ok(RouteChange { route, created, durability: Some(durability_name(written.durability)), warnings })
+    }
+}
+
+/// Returns a function that warns a member, who cannot list certificates, of a route without one.
+fn missing_certificates(context: &Context, call: &Call) -> impl Fn(&Route) -> Vec<String> + use<> {
+    let all = if call.rights.mesh.is_none() { context.certificates.loaded() } else { Vec::new() };
+    let cause = |view: CertificateView| match view.state {
+        CertificateState::Valid | CertificateState::Pending | CertificateState::Ordering => None,
+        CertificateState::Unavailable => Some((view.name, format!("tell an operator that {}", view.error?))),
+        // The error can quote the operator's DNS hook.
+        CertificateState::Failed | CertificateState::Expired => Some((
+            view.name,
+            "check that the name leads to the mesh; `shoal route cert ls` tells an operator more".into(),
+        )),
+    };
+    let causes: BTreeMap<String, String> = all.into_iter().filter_map(cause).collect();
+    move |route| {
+        let hosts = route.rule.hosts().into_iter().filter(|_| route.tls.mode != TlsMode::Off);
+        hosts.filter_map(|host| Some(format!("{host} has no certificate; {}", causes.get(&host)?))).collect()
     }
 }
 

@@ -114,9 +114,19 @@ impl Plan {
     }
 }
 
+/// Holds a stored route to the circumstances in which it was admitted. Returns notes about that.
+pub(super) fn apply_origin(route: &mut Route, origin: &rows::Origin, names: &Names<'_>) -> Vec<String> {
+    let notes = skip_later_services(route, &origin.unbound, names);
+    if let Some((project, _)) = names.project_of(route).filter(|_| origin.is_confined) {
+        // A member's route names hosts on every port.
+        confine(route, project, names, &[]);
+    }
+    notes
+}
+
 /// Keeps the services of other owners from answering to the `unbound` names of a stored route.
 /// Returns a note for each such service.
-pub(super) fn skip_later_services(route: &mut Route, unbound: &BTreeSet<String>, names: &Names<'_>) -> Vec<String> {
+fn skip_later_services(route: &mut Route, unbound: &BTreeSet<String>, names: &Names<'_>) -> Vec<String> {
     let owner = names.project_of(route).map(|(name, _)| name);
     let mut notes = Vec::new();
     for name in unbound {
@@ -355,10 +365,10 @@ fn withhold_fault(route: &mut Route, names: &Names<'_>) -> Option<String> {
     Some(format!("route {}: {}", route.name, std::mem::replace(fault, general.to_owned())))
 }
 
-/// Makes the route of a project's service answer 503 if it leads out of the project.
-fn confine(route: &mut Route, cluster: &Cluster) {
-    let (Source::Compose(owner) | Source::Traefik(owner)) = &route.source else { return };
-    let Some(project) = cluster.services.get(owner).and_then(|service| service.project.as_deref()) else { return };
+/// Makes a route that the members of `project` control answer 503 if it leads out of the project,
+/// or takes the requests of other hosts.
+fn confine(route: &mut Route, project: &str, names: &Names<'_>, entry_points: &[EntryPoint]) {
+    let cluster = names.cluster;
     let is_on_host = |endpoint: &&Endpoint| cluster.services.get(&endpoint.service).is_some_and(|own| own.is_on_host);
     let on_host = confinement::backends(route).flatten().find(is_on_host);
     let on_host = on_host.map(|endpoint| format!("{} is on the network of its host", endpoint.service));
@@ -368,6 +378,20 @@ fn confine(route: &mut Route, cluster: &Cluster) {
         route.fault = Some(format!("the route would leave project {project}: {cause}"));
         route.targets.clear();
         route.middlewares.clear();
+    }
+    let Some(own) = names.directory.and_then(|directory| directory.projects.get(project)) else { return };
+    // A lost host has a fault of its own.
+    let hosts = [&own.hosts[..], &own.former_hosts].concat();
+    let ports = route.ports(entry_points);
+    let is_own_port = |port: &u16| covers_port(&own.ports, *port) || covers_port(&own.former_ports, *port);
+    if let Err(refusal) =
+        confinement::check_hosts(project, &hosts, route, !ports.is_empty() && ports.iter().all(is_own_port))
+    {
+        route.fault.get_or_insert(refusal.reason);
+        route.tls.domains.clear();
+        let mut kept = route.rule.hosts();
+        kept.retain(|host| own.hosts.iter().any(|pattern| covers_host(pattern, host)));
+        give_way(route, &kept, "foreign.invalid");
     }
 }
 
@@ -453,12 +477,17 @@ fn stop_on_lost_hosts(route: &mut Route, name: &str, project: &Project) {
     route.fault = Some(format!(
         "{first} was taken from project {name}; remove it from the route, or ask an operator to give it back"
     ));
+    kept.extend(project.hosts.iter().filter(|own| lost.iter().any(|host| covers_host(host, own))).cloned());
+    give_way(route, &kept, first);
+}
+
+/// Makes a route with a fault take only the requests for the hosts `kept`, where a broader route
+/// may lack its log-in. Without any, it ranks last, and a TCP route moves to the host `other`.
+fn give_way(route: &mut Route, kept: &[String], other: &str) {
     route.targets.clear();
     route.middlewares.clear();
     route.tls.own_certificate = true;
     route.tls.client_ca = None;
-    // On its other hosts it keeps its requests, because a broader route may lack its log-in.
-    kept.extend(project.hosts.iter().filter(|own| lost.iter().any(|host| covers_host(host, own))).cloned());
     if let Ok(on_kept) = Rule::for_hosts(route.kind, kept.iter().map(String::as_str))
         && let Ok(rule) = format!("({on_kept}) && ({})", route.rule).parse()
     {
@@ -467,7 +496,7 @@ fn stop_on_lost_hosts(route: &mut Route, name: &str, project: &Project) {
     }
     // A TCP route or a demand for client certificates would act before priorities count.
     if route.kind == Kind::Tcp
-        && let Ok(rule) = Rule::for_hosts(Kind::Http, [first.as_str()])
+        && let Ok(rule) = Rule::for_hosts(Kind::Http, [other])
     {
         route.kind = Kind::Http;
         route.rule = rule;
@@ -491,7 +520,11 @@ fn resolve(
     let each = |route: &mut Route| {
         route.name = unique(std::mem::take(&mut route.name), &mut taken);
         names.resolve(route);
-        confine(route, names.cluster);
+        if let Source::Compose(owner) | Source::Traefik(owner) = &route.source
+            && let Some(project) = names.cluster.services.get(owner).and_then(|service| service.project.as_deref())
+        {
+            confine(route, project, names, entry_points);
+        }
         // A stored route may be older than the limit.
         route.fault = route.fault.take().or_else(|| route.size_fault());
         if let Some((name, project)) = names.project_of(route) {

@@ -27,9 +27,19 @@ struct RouteRow {
     /// The hosts of the rule, for a node that cannot read the rule.
     hosts: Vec<String>,
     route: Route,
-    /// The [`server_names`] that meant no service when the route was stored.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     unbound: BTreeSet<String>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_confined: bool,
+}
+
+/// The circumstances in which a route was stored.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(crate) struct Origin {
+    /// The [`server_names`] that meant no service.
+    pub(crate) unbound: BTreeSet<String>,
+    /// True if a member stored it, so that it must stay within its project.
+    pub(crate) is_confined: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -43,15 +53,15 @@ struct SettingsRow {
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Stored {
     pub(crate) routes: Vec<Route>,
-    /// The names that meant no service when a route was stored, by the route's name.
-    pub(crate) unbound: BTreeMap<String, BTreeSet<String>>,
+    /// The origins by the names of their routes.
+    pub(crate) origins: BTreeMap<String, Origin>,
     /// The settings, or the reason why this build cannot read them.
     pub(crate) settings: Result<ProxySettings, String>,
 }
 
 impl Default for Stored {
     fn default() -> Self {
-        Self { routes: Vec::new(), unbound: BTreeMap::new(), settings: Ok(ProxySettings::default()) }
+        Self { routes: Vec::new(), origins: BTreeMap::new(), settings: Ok(ProxySettings::default()) }
     }
 }
 
@@ -74,12 +84,11 @@ pub(crate) fn server_names(route: &Route) -> BTreeSet<String> {
 }
 
 pub(crate) fn route_body(route: &Route) -> Body {
-    route_body_with(route, BTreeSet::new())
+    route_body_with(route, Origin::default())
 }
 
-/// Returns the row of a route whose `unbound` names mean no service at present.
-pub(crate) fn route_body_with(route: &Route, unbound: BTreeSet<String>) -> Body {
-    let row = RouteRow { v: VERSION, hosts: route.rule.hosts(), route: route.clone(), unbound };
+pub(crate) fn route_body_with(route: &Route, Origin { unbound, is_confined }: Origin) -> Body {
+    let row = RouteRow { v: VERSION, hosts: route.rule.hosts(), route: route.clone(), unbound, is_confined };
     Body::json(&row).expect("the value serializes to JSON")
 }
 
@@ -94,9 +103,9 @@ pub(crate) async fn read(mesh: &Mesh) -> Result<Stored, p2p::mesh::Error> {
         match key.id.strip_prefix(ROUTE_PREFIX) {
             _ if deleted => {}
             Some(name) => {
-                if let Some((route, unbound)) = route(name, &body) {
+                if let Some((route, origin)) = route(name, &body) {
                     stored.routes.push(route);
-                    stored.unbound.insert(name.to_owned(), unbound);
+                    stored.origins.insert(name.to_owned(), origin);
                 }
             }
             None if key.id == SETTINGS => stored.settings = settings(&body),
@@ -127,12 +136,13 @@ fn check_version(version: u32) -> Result<(), String> {
 }
 
 /// Returns the route in a row, or a route with a fault that takes at least the same requests.
-/// The second value holds its unbound names.
-pub(super) fn route(name: &str, body: &Body) -> Option<(Route, BTreeSet<String>)> {
+pub(super) fn route(name: &str, body: &Body) -> Option<(Route, Origin)> {
     let read = body.parse::<RouteRow>().map_err(|error| error.to_string());
-    let read = read.and_then(|row| check_version(row.v).map(|()| (row.route, row.unbound)));
-    let (route, unbound) = read.map_or_else(|cause| Some((blocking_route(body, &cause)?, BTreeSet::new())), Some)?;
-    Some((Route { name: name.to_owned(), source: Source::Command, ..route }, unbound))
+    let read = read.and_then(|RouteRow { v, hosts: _, route, unbound, is_confined }| {
+        check_version(v).map(|()| (route, Origin { unbound, is_confined }))
+    });
+    let (route, origin) = read.map_or_else(|cause| Some((blocking_route(body, &cause)?, Origin::default())), Some)?;
+    Some((Route { name: name.to_owned(), source: Source::Command, ..route }, origin))
 }
 
 /// Builds a route that answers 503 from the parts of a row that are readable: its rule, or else its

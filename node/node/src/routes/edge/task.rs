@@ -350,8 +350,8 @@ impl Task {
         let mut stored = self.stored.routes.clone();
         let mut notes = Vec::new();
         for route in &mut stored {
-            if let Some(unbound) = self.stored.unbound.get(&route.name) {
-                notes.extend(plan::skip_later_services(route, unbound, &names));
+            if let Some(origin) = self.stored.origins.get(&route.name) {
+                notes.extend(plan::apply_origin(route, origin, &names));
             }
         }
         let mut plan = plan::derive(&stored, &names, all);

@@ -143,16 +143,17 @@ fn a_later_service_does_not_hide_the_container_of_a_stored_route() {
     route.targets = vec![routes::upstream::Target { endpoint, weight: 1 }];
     route.middlewares = serde_json::from_value(json!([{"forward_auth": {"address": "http://shop_web"}}])).unwrap();
     let containers = [container("shop", "web", 1, &[])];
-    let (_, later) = rows::route("r", &rows::route_body_with(&route, rows::server_names(&route))).unwrap();
-    let earlier = BTreeSet::new();
-    for (project, unbound, expected) in
+    let origin = rows::Origin { unbound: rows::server_names(&route), is_confined: false };
+    let (_, later) = rows::route("r", &rows::route_body_with(&route, origin)).unwrap();
+    let earlier = rows::Origin::default();
+    for (project, origin, expected) in
         [(Some("shop"), &later, "shop-web-1"), (None, &later, "shop_web.1"), (Some("shop"), &earlier, "shop_web.1")]
     {
         let mut services = cluster("shop", "web");
         services.services.get_mut("shop_web").unwrap().project = project.map(str::to_owned);
         let names = Names::new(&services, &containers);
         let mut route = route.clone();
-        plan::skip_later_services(&mut route, unbound, &names);
+        plan::apply_origin(&mut route, origin, &names);
         let pools = plan::pools(&plan::derive(&[route], &names, &[]), &names, &BTreeSet::new());
         let backends = pools.into_iter().flat_map(|pool| pool.backends);
         assert_eq!(Vec::from_iter(backends.map(|own| own.name)), [expected]);
@@ -287,7 +288,8 @@ fn a_fault_that_members_read_names_no_other_workload() {
 
 /// Returns the faults of all routes, where the project `test` has the `stored` ones and `service`.
 fn project_faults(stored: &[Route], service: Service) -> Vec<String> {
-    let directory = with_project();
+    let mut directory = with_project();
+    directory.projects.get_mut("test").unwrap().hosts.push("shop.test".to_owned());
     let cluster = Cluster { services: [("test_web".to_owned(), service)].into(), ..Cluster::default() };
     let names = Names { directory: Some(&directory), ..Names::new(&cluster, &[]) };
     let plan = plan::derive(stored, &names, &ProxySettings::default().entry_points());
@@ -304,6 +306,50 @@ fn project_service(labels: &[(&str, &str)], replicas: usize) -> Service {
 
 fn project_route() -> Route {
     Route { name: "test-a".to_owned(), ..Route::from_address("a.test").unwrap() }
+}
+
+#[test]
+fn the_proxy_holds_the_labels_of_a_project_to_its_hosts() {
+    let port = ("traefik.http.services.web.loadbalancer.server.port", "80");
+    let mut directory = with_project();
+    directory.projects.get_mut("test").unwrap().hosts.push("own.test".to_owned());
+    for (rule, is_served) in [("Host(`own.test`)", true), ("Host(`other.test`)", false), ("Path(`/`)", false)] {
+        let service = project_service(&[(RULE.0, rule), port], 1);
+        let cluster = Cluster { services: [("test_web".to_owned(), service)].into(), ..Cluster::default() };
+        let names = Names { directory: Some(&directory), ..Names::new(&cluster, &[]) };
+        let route = plan::derive(&[], &names, &ProxySettings::default().entry_points()).routes.remove(0);
+        assert_eq!((route.fault.is_none(), !route.targets.is_empty()), (is_served, is_served), "{route:?}");
+        assert_eq!(route.priority == Some(i64::MIN), !is_served, "{route:?}");
+    }
+}
+
+#[test]
+fn only_an_operator_stores_a_route_that_reaches_a_service_on_the_host() {
+    let mut directory = with_project();
+    directory.projects.get_mut("test").unwrap().hosts.push("a.test".to_owned());
+    let mut service = project_service(&[], 0);
+    service.is_on_host = true;
+    let cluster = Cluster { services: [("test_web".to_owned(), service)].into(), ..Cluster::default() };
+    let names = Names { directory: Some(&directory), ..Names::new(&cluster, &[]) };
+    let targets = serde_json::from_value(json!([{"endpoint": {"service": "test_web", "port": 22}, "weight": 1}]));
+    let route = Route { targets: targets.unwrap(), ..project_route() };
+    for is_confined in [true, false] {
+        let body = rows::route_body_with(&route, rows::Origin { is_confined, ..rows::Origin::default() });
+        let (mut route, origin) = rows::route("test-a", &body).unwrap();
+        plan::apply_origin(&mut route, &origin, &names);
+        assert_eq!(route.targets.is_empty(), is_confined, "{route:?}");
+    }
+}
+
+#[test]
+fn too_large_labels_take_no_host_that_they_do_not_name() {
+    let mut directory = with_project();
+    directory.projects.get_mut("test").unwrap().hosts.push("*.example.com".to_owned());
+    let service = project_service(&[RULE, ("traefik.http.routers.other.entrypoints", &",".repeat(17_000))], 1);
+    let cluster = Cluster { services: [("test_web".to_owned(), service)].into(), ..Cluster::default() };
+    let names = Names { directory: Some(&directory), ..Names::new(&cluster, &[]) };
+    let route = plan::derive(&[], &names, &ProxySettings::default().entry_points()).routes.remove(0);
+    assert_eq!(route.rule.hosts(), ["labels.invalid"]);
 }
 
 #[test]
