@@ -32,6 +32,37 @@ impl Usage {
         let [replicas, cpu_nanos, memory_bytes] = Resource::ALL.map(|resource| resource.total(stack));
         Self { cpu_nanos, memory_bytes, replicas }
     }
+
+    /// Counts an instance with its reservation.
+    pub(crate) fn add(&mut self, reserved: container::Amount) {
+        self.cpu_nanos = self.cpu_nanos.saturating_add(reserved.cpu_nanos);
+        self.memory_bytes = self.memory_bytes.saturating_add(reserved.memory_bytes);
+        self.replicas += 1;
+    }
+
+    /// Returns true if it has more of any resource than `other`.
+    pub(crate) fn exceeds(self, other: Self) -> bool {
+        self.cpu_nanos > other.cpu_nanos || self.memory_bytes > other.memory_bytes || self.replicas > other.replicas
+    }
+}
+
+/// Refuses a change of `spec` if the outdated instances of `project` hold more than its quota.
+pub(crate) fn check_leftovers(
+    project: &str,
+    quota: &Quota,
+    held: Usage,
+    spec: &ServiceSpec,
+) -> Result<(), ServiceError> {
+    let [replicas, cpu_nanos, memory_bytes] = Resource::ALL.map(|own| own.limit(quota).unwrap_or(u64::MAX));
+    if !held.exceeds(Usage { cpu_nanos, memory_bytes, replicas }) {
+        return Ok(());
+    }
+    let reason = format!(
+        "project {project} has {} replicas that are stopping or outdated, and they alone exceed its quota; wait until \
+         they have ended, or finish the updates in `shoal service ls`",
+        held.replicas
+    );
+    Err(Resource::Replicas.error(&Demand { spec, replicas: 0 }, reason))
 }
 
 /// Checks a change of the services of `owner`, such as `stack shop`. It passes if each resource

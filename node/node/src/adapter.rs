@@ -283,11 +283,16 @@ impl Containers for Host {
         self.user_namespaces.missing(&self.engine)
     }
 
+    fn check_disk_share(&self, project_id: &str) -> Result<(), HostError> {
+        self.disk_shares.admit(project_id)
+    }
+
     fn enforce_disk_shares(&self) -> Result<BTreeSet<String>, HostError> {
         self.disk_shares.enforce(&self.engine).map_err(HostError::of)
     }
 
     fn limit_projects(&self, policies: &Policies) -> Result<(), HostError> {
+        self.disk_shares.follow(policies);
         let limited = self.cgroups.update(&self.engine, policies);
         self.former_ports.enforce(&self.engine, policies).and(limited).map_err(HostError::of)
     }

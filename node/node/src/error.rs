@@ -63,8 +63,8 @@ pub enum HostError {
     #[error("the project has its {max} volumes on this node; remove one with `shoal volume rm`")]
     TooManyVolumes { max: usize },
     #[error(
-        "the project has used up its share of this node's nearly full disk; remove data with `shoal service rm` and \
-         `shoal volume rm`"
+        "the project has used up its disk quota, or its share of this node's nearly full disk; remove data with \
+         `shoal service rm` and `shoal volume rm`, and try again some seconds later"
     )]
     DiskShare,
     /// Every candidate subnet for this node's containers is already in use on this host.

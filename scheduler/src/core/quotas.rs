@@ -1,11 +1,12 @@
 //! Keeps the quotas of stacks and projects, and counts the replicas that their services ask for.
 
 use super::{Core, Known};
-use crate::quota::{self, Demand};
+use crate::presence::Presence;
+use crate::quota::{self, Demand, Usage};
 use crate::reconcile::wanted;
 use access::directory::{PortRange, covers_port};
 use access::rights::owns;
-use service::{Overlap, Quota, Service, ServiceError, ServiceSpec};
+use service::{InstanceRow, Overlap, Phase, Quota, Service, ServiceError, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug, Default)]
@@ -83,6 +84,35 @@ impl Core {
         let before = self.project_demands(project);
         let after = self.demands_after(&before, changed, removed);
         quota::check(&format!("project {project}"), limits, &before, &after)
+    }
+
+    /// Fails while the instances that no spec counts any more hold more than a whole quota, unless
+    /// `changed` adds none. Instances that wait for their replacement hold back only growth, so
+    /// that a failed update can be corrected.
+    pub fn check_leftovers(&self, (project, limits): (&str, &Quota), changed: &[Service]) -> Result<(), ServiceError> {
+        let is_ready = |row: &&InstanceRow| self.nodes.get(&row.node).map(Presence::of) == Some(Presence::Ready);
+        let mut stopping = Usage::default();
+        let mut all = Usage::default();
+        for row in self.instances().filter(|row| owns(project, &row.service) && !row.phase.ended()).filter(is_ready) {
+            let known = self.services.get(&row.service).filter(|known| known.row.id == row.service_id);
+            if row.phase == Phase::Stopping || known.is_none() {
+                stopping.add(row.reserved);
+                all.add(row.reserved);
+            } else if known.is_some_and(|known| known.service.revision != row.revision) {
+                all.add(row.reserved);
+            }
+        }
+        for service in changed {
+            let before = self.services.get(&service.spec.name).map(|known| &known.service);
+            let [old, new] = [before, Some(service)].map(|own| Usage::of(own.map(|own| self.demand(own)).as_slice()));
+            let held = match before {
+                _ if new.exceeds(old) => all,
+                Some(before) if before.revision != service.revision => stopping,
+                Some(_) | None => continue,
+            };
+            quota::check_leftovers(project, limits, held, &service.spec)?;
+        }
+        Ok(())
     }
 
     fn demand<'a>(&self, service: &'a Service) -> Demand<'a> {

@@ -64,7 +64,7 @@ function Members({ name, members }) {
 
 /** @param {Api.ProjectView} view */
 function Limits(view) {
-  const { cpu_nanos, memory_bytes, replicas, storage_bytes } = view.quota;
+  const { cpu_nanos, memory_bytes, replicas, storage_bytes, disk_bytes } = view.quota;
   /** @param {number | null | undefined} limit @param {(value: number) => string} show */
   const shown = (limit, show) => (typeof limit === "number" ? show(limit) : "no limit");
   return html`<${Card} title="Limits">
@@ -76,6 +76,7 @@ function Limits(view) {
       ["Memory", shown(memory_bytes, bytes)],
       ["Replicas", shown(replicas, number)],
       ["Storage", shown(storage_bytes, bytes)],
+      ["Disk of each node", shown(disk_bytes, bytes)],
     ]} />
   <//>`;
 }

@@ -47,6 +47,9 @@ struct LimitFlags {
     /// Maximum size of all repositories together, or `none`
     #[arg(long, value_name = "SIZE")]
     storage: Option<String>,
+    /// Maximum size of volumes and containers on each node, or `none`
+    #[arg(long, value_name = "SIZE")]
+    disk: Option<String>,
 }
 
 /// Create a project, which owns all objects with its name
@@ -184,7 +187,7 @@ fn limit<E: std::fmt::Display>(
 impl LimitFlags {
     /// Returns the limits that the flags change. `old` supplies the other parts of the quota.
     fn changes(&self, old: Quota) -> Result<ProjectLimits, Error> {
-        let Self { domains, ports, egress, relax, cpus, memory, replicas, processes, storage } = self;
+        let Self { domains, ports, egress, relax, cpus, memory, replicas, processes, storage, disk } = self;
         let given = |list: &Vec<String>| Vec::from_iter(list.iter().filter(|item| *item != NONE).cloned());
         let ranges =
             |list: Vec<String>| list.iter().map(|text| parsed("ports", text, str::parse::<PortRange>)).collect();
@@ -194,9 +197,11 @@ impl LimitFlags {
             replicas: limit("replicas", replicas.as_deref(), old.replicas, str::parse::<u64>)?,
             processes: processes.or(old.processes),
             storage_bytes: limit("storage", storage.as_deref(), old.storage_bytes, parse_bytes)?,
+            disk_bytes: limit("disk", disk.as_deref(), old.disk_bytes, parse_bytes)?,
         };
         let ports: Option<Result<Vec<PortRange>, Error>> = ports.as_ref().map(given).map(ranges);
-        let has_quota = processes.is_some() || [cpus, memory, replicas, storage].iter().any(|flag| flag.is_some());
+        let has_quota =
+            processes.is_some() || [cpus, memory, replicas, storage, disk].iter().any(|flag| flag.is_some());
         Ok(ProjectLimits {
             hosts: domains.as_ref().map(given),
             ports: ports.transpose()?,
@@ -254,13 +259,14 @@ pub(crate) fn update(accounts: &Accounts, Update { public, private, limits, name
 pub(crate) fn ls(accounts: &Accounts, output: &Output) -> Result<(), Error> {
     let headings = ["NAME", "IMAGES", "MEMBERS", "DOMAINS", "PORTS", "QUOTA"];
     output.print(&headings, &accounts.call(request::ProjectList)?, |project| {
-        let Quota { cpu_nanos, memory_bytes, replicas, processes, storage_bytes } = project.quota;
+        let Quota { cpu_nanos, memory_bytes, replicas, processes, storage_bytes, disk_bytes } = project.quota;
         let quota = [
             cpu_nanos.map(|nanos| format!("{} CPUs", show_cpus(nanos))),
             memory_bytes.map(|bytes| format!("{} memory", show_memory(bytes))),
             replicas.map(|count| format!("{count} replicas")),
             processes.map(|count| format!("{count} processes")),
             storage_bytes.map(|bytes| format!("{} storage", show_memory(bytes))),
+            disk_bytes.map(|bytes| format!("{} disk", show_memory(bytes))),
         ];
         let cells = vec![
             project.name.clone(),

@@ -27,6 +27,8 @@ pub struct ContainerPolicy {
     pub relaxed: Vec<String>,
     pub memory_bytes: Option<u64>,
     pub processes: u64,
+    #[serde(default)]
+    pub disk_bytes: Option<u64>,
     /// The ports of the host that the containers may no longer publish.
     #[serde(default)]
     pub former_ports: Vec<PortRange>,
@@ -45,6 +47,7 @@ impl ContainerPolicy {
             relaxed: project.relaxed.clone(),
             memory_bytes: project.quota.memory_bytes,
             processes: project.quota.processes.unwrap_or(PROCESSES_DEFAULT),
+            disk_bytes: project.quota.disk_bytes,
             former_ports: project.former_ports.clone(),
         }
     }

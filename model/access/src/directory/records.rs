@@ -92,6 +92,8 @@ pub struct Quota {
     pub processes: Option<u64>,
     /// The size of the project's repositories.
     pub storage_bytes: Option<u64>,
+    /// The size of the project's volumes and containers on each node.
+    pub disk_bytes: Option<u64>,
 }
 
 impl Project {

@@ -1,10 +1,12 @@
-//! Stops the containers of a project that is filling a disk of this host, and refuses new ones.
+//! Stops the containers of a project that is filling a disk of this host or exceeds its quota
+//! there, and refuses new ones.
 
 mod deleted;
 mod gauge;
 
 use crate::error::HostError;
 use ::engine::{Engine, EngineError};
+use access::directory::policy::Policies;
 use container::overlay::{PROJECT_ID_LABEL, owner_id};
 use gauge::{Amounts, Gauge, Supply, UNCOUNTED};
 use kernel::file::Unsynced;
@@ -18,7 +20,7 @@ use std::time::{Duration, Instant};
 
 /// Interval of measurements while the free space stays equal, as growth and removals can cancel.
 const MEASURE_EVERY: Duration = Duration::from_secs(600);
-/// The interval while a reserve is in use.
+/// The interval while a reserve is in use, or a project has a quota.
 const MEASURE_LOW_EVERY: Duration = Duration::from_secs(5);
 /// A measurement that is not urgent waits this many times as long as the last one took.
 const REST_FACTOR: u32 = 20;
@@ -62,6 +64,8 @@ pub(super) struct DiskShares {
     measurements: Mutex<Measurements>,
     /// The ids of the stopped projects. With its own lock, no start waits for a measurement.
     stopped: Mutex<BTreeSet<String>>,
+    /// The quotas in bytes, by the ids of their projects.
+    quotas: Mutex<Amounts>,
 }
 
 #[derive(Debug, Default)]
@@ -73,6 +77,10 @@ struct Measurements {
     disks: Vec<Disk>,
     /// The end and the duration of the last one.
     last: Option<(Instant, Duration)>,
+    /// The projects that the last one found filling a disk.
+    filling: BTreeSet<String>,
+    /// The bytes of each project on all disks, by its id.
+    totals: Amounts,
 }
 
 impl DiskShares {
@@ -81,14 +89,27 @@ impl DiskShares {
         if locked(&self.stopped).contains(project_id) { Err(HostError::DiskShare) } else { Ok(()) }
     }
 
+    /// Returns the most bytes that the project with this id may store.
+    pub(super) fn quota(&self, project_id: &str) -> Option<u64> {
+        locked(&self.quotas).get(project_id).copied()
+    }
+
+    /// Takes the quotas for the next rounds from `policies`.
+    pub(super) fn follow(&self, policies: &Policies) {
+        *locked(&self.quotas) = policies.iter().filter_map(|(id, own)| Some((id.clone(), own.disk_bytes?))).collect();
+    }
+
     /// See [`crate::host::traits::Containers::enforce_disk_shares`].
     pub(super) fn enforce(&self, engine: &Engine) -> Result<BTreeSet<String>, EngineError> {
         let mut measurements = locked(&self.measurements);
-        if measurements.is_due(&disks(engine)) {
-            let found = measurements.take(engine)?;
-            *locked(&self.stopped) = found;
+        let quotas = locked(&self.quotas).clone();
+        if measurements.is_due(&disks(engine), !quotas.is_empty()) {
+            measurements.filling = measurements.take(engine)?;
         }
-        let stopped = locked(&self.stopped).clone();
+        let is_over = |(id, quota): &(String, u64)| measurements.totals.get(id).is_some_and(|total| total > quota);
+        let mut stopped = measurements.filling.clone();
+        stopped.extend(quotas.into_iter().filter(is_over).map(|(id, _)| id));
+        locked(&self.stopped).clone_from(&stopped);
         // Each round looks again, because a start may have been admitted before.
         let containers = if stopped.is_empty() { Vec::new() } else { engine.all()?.0 };
         for found in containers {
@@ -97,7 +118,10 @@ impl DiskShares {
                 && owner_id(&found.record.config).is_some_and(|id| stopped.contains(&id))
                 && let Err(error) = engine.kill(found.id(), "9")
             {
-                tracing::warn!("failed to kill {}, whose project fills the disk: {error}", found.record.name);
+                tracing::warn!(
+                    "failed to kill {}, whose project exceeds its share of the disk: {error}",
+                    found.record.name
+                );
             }
         }
         measurements.save(&engine.roots().data.join(FILE));
@@ -106,7 +130,7 @@ impl DiskShares {
 }
 
 impl Measurements {
-    fn is_due(&self, disks: &[Disk]) -> bool {
+    fn is_due(&self, disks: &[Disk], has_quotas: bool) -> bool {
         let Some((end, duration)) = self.last else { return true };
         let age = end.elapsed();
         let has_rested = age >= duration * REST_FACTOR;
@@ -114,7 +138,7 @@ impl Measurements {
             (true, true) => true,
             (true, false) => has_rested,
             (false, true) => has_rested && age >= MEASURE_LOW_EVERY,
-            (false, false) => has_rested && age >= MEASURE_EVERY,
+            (false, false) => has_rested && age >= if has_quotas { MEASURE_LOW_EVERY } else { MEASURE_EVERY },
         };
         disks.iter().zip(&self.disks).any(|(now, then)| now.supplies.into_iter().zip(then.supplies).any(wants))
             || disks.len() != self.disks.len()
@@ -141,6 +165,8 @@ impl Measurements {
         let start = Instant::now();
         let before = disks(engine);
         let stored: Vec<_> = places(engine)?.into_iter().map(|(id, own)| (id, own.measure())).collect();
+        let total = |own: &BTreeMap<u64, [u64; 2]>| own.values().map(|used| used[0]).fold(0, u64::saturating_add);
+        self.totals = stored.iter().map(|(id, own)| (id.clone(), total(own))).collect();
         self.disks = before;
         self.last = Some((Instant::now(), start.elapsed()));
         let mut found = BTreeSet::new();

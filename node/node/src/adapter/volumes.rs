@@ -6,6 +6,7 @@ mod mirrors;
 pub(super) use mirrors::project_mirrors;
 
 use super::Host;
+use super::disk_shares::DiskShares;
 use crate::error::HostError;
 use crate::host::traits::{
     self, ContentAdoption, Integrity, MirrorId, MirrorJob, MirrorSeen, StandbyVolumes as _, VolumeStatus,
@@ -245,7 +246,12 @@ fn talk(stream: UnixStream) -> io::Result<Transfer<UnixStream>> {
     Ok(Transfer::new(stream))
 }
 
-fn answer(engine: &Engine, talk: &mut Transfer<UnixStream>, stream: &UnixStream) -> Result<(), Failure> {
+fn answer(
+    engine: &Engine,
+    shares: &DiskShares,
+    talk: &mut Transfer<UnixStream>,
+    stream: &UnixStream,
+) -> Result<(), Failure> {
     let volumes = &engine.volumes();
     let (project_id, request) = match talk.word()? {
         Control::Owner(id) => (Some(id), talk.word()?),
@@ -258,6 +264,7 @@ fn answer(engine: &Engine, talk: &mut Transfer<UnixStream>, stream: &UnixStream)
         crate::volumes::check_owner(name, Some(owner_of(&found)), id).map_err(|error| error.to_string())?;
         Ok(Some(found))
     };
+    let admit = || project_id.iter().try_for_each(|id| shares.admit(id)).map_err(io::Error::other);
     match request {
         Control::Export { volume } => {
             find_own(&volume)?;
@@ -273,13 +280,18 @@ fn answer(engine: &Engine, talk: &mut Transfer<UnixStream>, stream: &UnixStream)
             };
             refuse_running()?;
             ::engine::volume::check_name(&volume)?;
+            admit()?;
             let mut archive = temporary_file(engine)?;
             let disk = archive.try_clone()?.into();
-            let _ =
-                io::copy(&mut ReserveGuard::new(talk.receive(), disk).confined(project_id.is_some()), &mut archive)?;
+            // No measurement finds the archive, because it has no name.
+            let quota = project_id.as_ref().and_then(|id| shares.quota(id)).unwrap_or(u64::MAX);
+            let mut upload = ReserveGuard::new(talk.receive(), disk).confined(project_id.is_some()).take(quota);
+            if io::copy(&mut upload, &mut archive)? == quota {
+                return Err("the archive is larger than the project's disk quota".into());
+            }
             archive.rewind()?;
             refuse_running()?;
-            let input = Unpacked { archive, talk, at: 0, punched: 0 };
+            let input = Unpacked { archive, talk, admit: &admit, at: 0, punched: 0 };
             if let Some(own) = find_own(&volume)? {
                 // The folder is missing only if its data was lost. The import reports a failure.
                 std::fs::create_dir(volumes.path(&own)).ok();
@@ -289,7 +301,13 @@ fn answer(engine: &Engine, talk: &mut Transfer<UnixStream>, stream: &UnixStream)
             }
             Ok(talk.say(&Control::Done)?)
         }
-        Control::Mirror(request) => mirrors::receive(volumes, talk, stream, request),
+        Control::Mirror(request) => {
+            // Moves and standbys go on, because they protect existing data.
+            if let Some([_, target]) = request.id.owners.as_deref().filter(|_| request.id.copy_as.is_some()) {
+                shares.admit(target).map_err(|error| error.to_string())?;
+            }
+            mirrors::receive(volumes, talk, stream, request)
+        }
         word => Err(format!("protocol error: unexpected first message {word:?}").into()),
     }
 }
@@ -307,12 +325,15 @@ fn temporary_file(engine: &Engine) -> Result<File, Failure> {
 struct Unpacked<'a> {
     archive: File,
     talk: &'a mut Transfer<UnixStream>,
+    /// Fails once the archive has taken its project beyond its share of the disk.
+    admit: &'a (dyn Fn() -> io::Result<()> + Sync),
     at: u64,
     punched: u64,
 }
 
 impl Read for Unpacked<'_> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        (self.admit)()?;
         let count = self.archive.read(out)?;
         self.talk.busy()?;
         self.at += count as u64;
@@ -333,9 +354,9 @@ impl Read for Unpacked<'_> {
 }
 
 /// Answers one transfer, and reports a failure to the other side.
-fn serve(engine: &Engine, stream: UnixStream) {
+fn serve(engine: &Engine, shares: &DiskShares, stream: UnixStream) {
     let Ok(mut talk) = stream.try_clone().and_then(talk) else { return };
-    if let Err(error) = answer(engine, &mut talk, &stream) {
+    if let Err(error) = answer(engine, shares, &mut talk, &stream) {
         talk.refuse(error.to_string());
     }
 }
@@ -508,7 +529,7 @@ impl traits::Volumes for Host {
     }
 
     fn serve_volume(&self, stream: UnixStream) {
-        serve(&self.engine, stream);
+        serve(&self.engine, &self.disk_shares, stream);
     }
 }
 
@@ -533,7 +554,7 @@ mod tests {
     fn served<T>(engine: &Engine, client: impl FnOnce(UnixStream) -> T) -> T {
         let (near, far) = UnixStream::pair().unwrap();
         std::thread::scope(|scope| {
-            scope.spawn(move || serve(engine, far));
+            scope.spawn(move || serve(engine, &DiskShares::default(), far));
             client(near)
         })
     }

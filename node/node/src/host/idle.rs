@@ -132,6 +132,9 @@ impl Containers for Idle {
     fn missing_user_namespace(&self) -> Option<String> {
         None
     }
+    fn check_disk_share(&self, _: &str) -> Result<(), HostError> {
+        Ok(())
+    }
     fn enforce_disk_shares(&self) -> Result<BTreeSet<String>, HostError> {
         Ok(BTreeSet::new())
     }

@@ -147,7 +147,9 @@ pub trait Containers: Send + Sync + 'static {
     ) -> Result<String, StartError>;
     /// Returns the reason if a container runs without the user namespace that its project requires.
     fn missing_user_namespace(&self) -> Option<String>;
-    /// Kills the containers of the projects that are filling a disk, and returns the projects' ids.
+    /// Fails if the project with this id has exceeded its share of a disk.
+    fn check_disk_share(&self, project_id: &str) -> Result<(), HostError>;
+    /// Kills the containers of the projects above their shares of a disk, and returns their ids.
     fn enforce_disk_shares(&self) -> Result<BTreeSet<String>, HostError>;
     /// Brings the parent cgroups of projects up to date, and removes those without containers.
     fn limit_projects(&self, policies: &Policies) -> Result<(), HostError>;

@@ -112,7 +112,8 @@ fn of_project(context: &Context, name: &str) -> Option<(String, Quota)> {
 }
 
 fn limits(project: &Project) -> Option<Quota> {
-    let access::directory::Quota { cpu_nanos, memory_bytes, replicas, processes: _, storage_bytes: _ } = project.quota;
+    let access::directory::Quota { cpu_nanos, memory_bytes, replicas, processes: _, storage_bytes: _, disk_bytes: _ } =
+        project.quota;
     Some(Quota { cpu_nanos, memory_bytes, replicas }).filter(|quota| *quota != Quota::default())
 }
 
@@ -124,7 +125,10 @@ async fn check_project(
 ) -> Result<(), Problem> {
     let Some((project, quota)) = project else { return Ok(()) };
     let advice = format!("nothing was changed; see `shoal project inspect {project}`");
-    let query = move |core: &Core, _| core.check_project_quota((&project, &quota), &services, &removed);
+    let query = move |core: &Core, _| {
+        core.check_project_quota((&project, &quota), &services, &removed)?;
+        core.check_leftovers((&project, &quota), &services)
+    };
     context.query(query).await?.map_err(|error| Problem::refused(format!("{error}; {advice}")))
 }
 

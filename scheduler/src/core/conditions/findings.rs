@@ -48,7 +48,7 @@ impl Diagnosis<'_> {
     /// Describes the services on `node` of a project that has exceeded its share of the disk.
     fn stopped_services(&self, node: &Node, project_id: &str) -> Vec<Condition> {
         let name = node.name();
-        let cause = format!("{name} runs no replica of the project, whose data has nearly filled its disk");
+        let cause = format!("{name} runs no replica of the project, whose data exceeds its quota or fills the disk");
         let remedy = format!(
             "find the data: shoal volume ls; save it: shoal volume export; remove it: shoal service rm SERVICE, \
              then shoal volume rm {name}:VOLUME"
