@@ -88,6 +88,24 @@ impl From<MemberRole> for ProjectRole {
     }
 }
 
+/// A role of a program in a project.
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum RobotRole {
+    /// Reads state, logs and metrics, and pulls images
+    Viewer,
+    /// Also deploys, pushes, and runs commands in containers
+    Developer,
+}
+
+impl From<RobotRole> for ProjectRole {
+    fn from(role: RobotRole) -> Self {
+        match role {
+            RobotRole::Viewer => Self::Viewer,
+            RobotRole::Developer => Self::Developer,
+        }
+    }
+}
+
 /// Show who you are to the mesh, and your roles
 #[derive(Debug, Args)]
 pub(crate) struct Whoami {

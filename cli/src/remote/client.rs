@@ -193,34 +193,35 @@ fn ssh_failure(mut child: Child) -> Error {
     }
 }
 
+const LOCAL_HINT: &str = "to run the command on this machine instead, put `--context default` after `shoal`";
+
 /// Explains that the node at `url` does not run the command `name` for this caller.
 fn refusal(name: &str, url: &str, detail: String) -> Error {
     let error = Error::new(detail).context(format!("you may not run `shoal {name}` on {url}"));
-    let local = format!("to run the command on this machine instead: shoal --context default {name}");
     match name.split(' ').next().unwrap_or_default() {
         "network" if matches!(name, "network connect" | "network disconnect") => {
             error.hint("for a service, use `shoal service update` with --network-add or --network-rm")
         }
         "volume" | "network" | "mesh" => error.hint("ask an operator to run it; `shoal whoami` shows your roles"),
-        "compose" => error.hint("a project deploys a compose file with `shoal stack deploy`").hint(local),
+        "compose" => error.hint("a project deploys a compose file with `shoal stack deploy`").hint(LOCAL_HINT),
         _ if matches!(name, "events" | "system events") => {
-            error.hint("for the events of a project, use `shoal mesh events`").hint(local)
+            error.hint("for the events of a project, use `shoal mesh events`").hint(LOCAL_HINT)
         }
         _ if matches!(name, "stats" | "container stats") => {
-            error.hint("for the containers of a project, use `shoal service stats`").hint(local)
+            error.hint("for the containers of a project, use `shoal service stats`").hint(LOCAL_HINT)
         }
         "container" | "ps" | "logs" | "exec" | "inspect" | "top" => error
             .hint("for the containers of a project, use `shoal service ps`, `service logs` or `service exec`")
-            .hint(local),
-        _ => error.hint(local),
+            .hint(LOCAL_HINT),
+        _ => error.hint(LOCAL_HINT),
     }
 }
 
 fn https_failure(outcome: std::thread::Result<Result<(), RelayError>>) -> Error {
     match outcome {
-        Ok(Err(error @ RelayError::Refused { status: 401, .. })) => Error::from(error)
-            .hint("log in again with `shoal context login`, or replace the token")
-            .hint("to run the command on this machine instead: shoal --context default COMMAND"),
+        Ok(Err(error @ RelayError::Refused { status: 401, .. })) => {
+            Error::from(error).hint("log in again with `shoal context login`, or replace the token").hint(LOCAL_HINT)
+        }
         Ok(Err(error)) => error.into(),
         Ok(Ok(())) | Err(_) => Error::new("the node closed the connection"),
     }

@@ -193,7 +193,7 @@ impl Team {
             ("anna", "project member add test robot:prod/ci", "not a name of a project"),
             ("anna", "user update anna --role administrator", "needs an operator"),
             ("anna", "project update test --replicas none", "needs an operator"),
-            ("anna", "robot create test/ci --role administrator", "viewer or a developer"),
+            ("anna", "robot create test/ci --role administrator", "viewer, developer"),
             ("anna", "project member add test anna --role viewer", "last administrator"),
             ("anna", "project leave test", "last administrator"),
             ("anna", "project leave prod", "not a member"),

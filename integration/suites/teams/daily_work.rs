@@ -159,10 +159,63 @@ fn a_project_that_fills_the_disk_is_stopped_until_it_removes_the_data() {
         team.developer("volume rm n1:test_data").run().status.success().then_some(())
     });
     node.host.disk().flush();
-    let _ = team.developer(&import).ok();
+    eventually("the next measurement admits the import", PATIENCE, || {
+        team.developer(&import).run().status.success().then_some(())
+    });
     create("test");
     started("test");
     assert_eq!(running("prod"), innocent);
+}
+
+#[test]
+fn a_project_above_its_disk_quota_is_stopped_on_an_empty_disk() {
+    let team = Team::start(&[API]);
+    team.operator("project update test --disk 1m");
+    let flags = "--mount type=volume,src=test_data,dst=/data --network none --stop-grace-period 0s";
+    let _ = team.developer(&format!("service create --name test_db {flags} {IMAGE} sleep 600")).ok();
+    let running = || !team.operator("ps -q").is_empty();
+    let _ = team.developer("service exec test_db dd if=/dev/urandom of=/data/filler bs=1M count=2").run();
+    eventually("the project is stopped", PATIENCE, || {
+        (team.developer("service explain test_db").run().stdout.contains("its quota") && !running()).then_some(())
+    });
+    let archive = team.mesh.client.root().join("empty.tar");
+    std::fs::write(&archive, [0_u8; 1024]).unwrap();
+    team.refused(&format!("volume import n1:test_more {}", archive.display()), "disk quota");
+    team.operator("project update test --disk none");
+    eventually("the replica runs again", PATIENCE, || running().then_some(()));
+}
+
+#[test]
+fn stopping_replicas_hold_at_most_one_more_quota() {
+    let team = Team::start(&[API]);
+    team.operator("project update test --replicas 1");
+    // As process 1, `sleep` ignores SIGTERM.
+    let create = |name: &str| format!("service create -d --name {name} --stop-grace-period 2m {IMAGE} sleep 600");
+    for (count, name) in (1..).zip(["test_a", "test_b"]) {
+        let _ = team.developer(&create(name)).ok();
+        eventually("the replica runs", PATIENCE, || (team.operator("ps -q").lines().count() == count).then_some(()));
+        let _ = team.developer(&format!("service rm {name}")).ok();
+    }
+    team.refused(&create("test_c"), "stopping or outdated");
+}
+
+#[test]
+fn a_stored_route_of_a_member_never_reaches_a_later_service_on_the_host() {
+    let team = Team::start(&[API]);
+    team.operator("project update test --domains *.test.example.com");
+    let _ = team.developer("route add www.test.example.com --name test-www -s test_agent:8000").ok();
+    let unconfined = "--container-label shoal.project= --network host --stop-grace-period 0s";
+    team.operator(&format!("service create -d --name test_agent {unconfined} {IMAGE} probe serve 8000"));
+    eventually("the member reads why the route stops, and that it has no certificate", PATIENCE, || {
+        let listed = team.developer("route ls").run();
+        let text = listed.stdout + &listed.stderr;
+        (text.contains("on the network of its host") && text.contains("has no certificate")).then_some(())
+    });
+
+    let rule = "--label traefik.http.routers.a.rule=Host(`prod.example.com`)";
+    let confined = format!("service create -d --name test_web --container-label shoal.project=test {rule} {IMAGE}");
+    let error = team.mesh.nodes[0].shoal(confined.split(' ')).run().expect_failure().stderr;
+    assert!(error.contains("project update test --domains"), "{error}");
 }
 
 #[test]
@@ -299,6 +352,12 @@ fn volumes_and_networks(team: &Team) {
 
     let _ = team.developer("network create -d overlay test_net").ok();
     assert_eq!(team.developer("network ls --format {{.Name}}").ok().trim(), "test_net");
+    let flags = "--network test_net --mount type=volume,src=test_kept,dst=/data --backup @daily --replicas 0";
+    let created = team.developer(&format!("service create -d --name test_user {flags} {IMAGE}")).run();
+    assert!(created.stderr.contains("second member"), "{}", created.stderr);
+    team.refused("network rm test_net", "--network-rm test_net");
+    team.refused("service exec test_user.2 true", "has no replica 2");
+    let _ = team.developer("service rm test_user").ok();
     team.refused("network create test_bridge", "--driver overlay");
     team.refused("network create -d overlay prod_other", FOREIGN);
     team.refused("network rm prod_net", FOREIGN);

@@ -211,6 +211,13 @@ impl Backups {
         Ok(())
     }
 
+    /// Returns a warning if the schedule of `spec` needs a store of the mesh, and no node has one.
+    pub(crate) async fn store_warning(&self, spec: &service::ServiceSpec) -> Option<String> {
+        spec.backup.as_ref().filter(|policy| policy.targets().contains(&service::BackupTarget::Mesh))?;
+        (self.candidates().await.ok()?.len() < 2)
+            .then(|| format!("the backups of {} fail until the mesh has a second member to store them", spec.name))
+    }
+
     async fn stores(&self) -> Result<(Vec<choice::Candidate>, usize), Error> {
         let nodes = self.candidates().await?;
         let cause = match nodes.len() {
@@ -222,7 +229,8 @@ impl Backups {
         };
         match choice::choose(nodes, &self.me) {
             (_, 0) => {
-                let message = format!("no node can store the backup: {cause}, or back up to a folder or an s3: bucket");
+                let message =
+                    format!("no node can store the backup: {cause}, or set a folder or an s3: bucket as the target");
                 Err(Error::new(ErrorKind::Invalid, message))
             }
             chosen => Ok(chosen),

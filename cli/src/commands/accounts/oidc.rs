@@ -1,6 +1,6 @@
 //! `shoal oidc`: the provider at which users log in, and the CI jobs that projects trust.
 
-use super::{Accounts, MemberRole, expiry, list, mesh_role};
+use super::{Accounts, RobotRole, expiry, list, mesh_role};
 use crate::commands::Global;
 use crate::error::Error;
 use crate::output::each;
@@ -109,9 +109,9 @@ pub(crate) struct AddRule {
     /// Claim that the token must have; `*` stops at `/`, and a final `**` does not
     #[arg(long, value_name = "NAME=PATTERN", required = true)]
     claim: Vec<String>,
-    /// Role in the project; a job cannot be an administrator
-    #[arg(long, value_enum, default_value_t = MemberRole::Developer)]
-    role: MemberRole,
+    /// Role in the project
+    #[arg(long, value_enum, default_value_t = RobotRole::Developer)]
+    role: RobotRole,
     /// Lifetime of a job's session, at most 1h
     #[arg(long, value_parser = parse_duration_ms, default_value = "15m")]
     ttl: u64,

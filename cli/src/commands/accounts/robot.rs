@@ -1,6 +1,6 @@
 //! `shoal robot`: the accounts of programs, each with a role in one project.
 
-use super::{Accounts, MemberRole, expiry};
+use super::{Accounts, RobotRole, expiry};
 use crate::error::Error;
 use crate::output::listing::{Entry, Output};
 use crate::output::{ago, each, now_ms, warn};
@@ -22,9 +22,9 @@ const WARN_BEFORE_MS: u64 = 14 * 86_400_000;
 /// Example: shoal robot create shop/ci --role developer --ttl 30d
 #[derive(Debug, Args)]
 pub(crate) struct Create {
-    /// Role in the project; a robot cannot be an administrator
-    #[arg(long, value_enum, default_value_t = MemberRole::Viewer)]
-    role: MemberRole,
+    /// Role in the project
+    #[arg(long, value_enum, default_value_t = RobotRole::Viewer)]
+    role: RobotRole,
     /// Time until the account expires [default: 90d]
     #[arg(long, value_parser = parse_duration_ms)]
     ttl: Option<u64>,

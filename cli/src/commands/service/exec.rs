@@ -102,7 +102,13 @@ pub(super) fn find(client: &Client, target: &str) -> Result<InstanceView, Error>
     if meant.peek().is_none() {
         // No instance matches. Look up the service, so that an unknown name is reported as a
         // missing service rather than as "no running instance".
-        client.call(&request::ServiceGet { name: target.to_owned() })?;
+        let replica = target.rsplit_once('.').filter(|(_, slot)| slot.parse::<u32>().is_ok());
+        let get = |name: &str| client.call(&request::ServiceGet { name: name.to_owned() });
+        if let Some((service, slot)) = replica.filter(|(service, _)| get(service).is_ok()) {
+            let error = Error::new(format!("service {service} has no replica {slot}"));
+            return Err(error.hint(format!("to list its replicas, run: shoal service ps {service}")));
+        }
+        get(target)?;
     }
     let mut running: Vec<InstanceView> = meant.filter(|view| view.instance.phase == Phase::Running).collect();
     running.sort_by_key(|view| (!view.desired, !view.instance.works()));

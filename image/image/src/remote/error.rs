@@ -169,7 +169,8 @@ impl Error {
                 Some(format!("{host} seems to speak plain HTTP: --tls-verify=false allows that"))
             }
             Self::Connect { reason, host } if is_about_certificate(reason) => Some(format!(
-                "put the registry's CA certificate in /etc/containers/certs.d/{host}/ca.crt, or use --tls-verify=false"
+                "put the registry's CA certificate in /etc/containers/certs.d/{host}/ca.crt, or use --tls-verify=false; \
+                 for a name under .mesh, `shoal route cert ca` prints it"
             )),
             Self::WebPage { .. } => {
                 Some("check the registry's name, and HTTPS_PROXY and NO_PROXY in the environment".to_owned())

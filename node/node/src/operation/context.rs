@@ -111,7 +111,10 @@ impl Principal {
         }
         let needed = match permission {
             _ if permission.admits(&self.rights) => return Ok(()),
-            Permission::Project(role, _) if self.rights.mesh.is_none() || !self.rights.projects.is_empty() => {
+            Permission::Project(..) if self.rights.mesh.is_none() && self.rights.projects.is_empty() => {
+                "a role in a project, and you have none; ask a project's administrator to add you".to_owned()
+            }
+            Permission::Project(role, _) if !self.rights.projects.is_empty() => {
                 format!("the role {} in a project", permission::role_name(*role))
             }
             _ if permission.is_for_readers() => "a reader or an operator of the whole mesh".to_owned(),

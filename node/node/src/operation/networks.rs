@@ -197,7 +197,11 @@ impl Operation for request::NetworkRemove {
         }
         if let Some(user) = user(view) {
             let message = Message::from(format!("network {name} is in use by ")).and(user);
-            return Err(Problem::naming(Problem::conflict, message.and("; disconnect or remove it first")));
+            let advice = match view.services.is_empty() {
+                true => "; disconnect or remove it first".to_owned(),
+                false => format!("; remove it first, or use `shoal service update --network-rm {name}`"),
+            };
+            return Err(Problem::naming(Problem::conflict, message.and(advice)));
         }
         let durability =
             Some(durability_name(context.delete(call, Key::global(Table::NETWORK, name)).await?.durability));

@@ -84,6 +84,7 @@ impl ServiceWrite for request::ServiceCreate {
         warnings.extend(spec.order_warning());
         let service = spec.clone().accept_new().map_err(Problem::refused)?;
         warnings.extend(confine::sharing_warnings(context, &spec, None));
+        warnings.extend(context.backups.store_warning(&spec).await);
         warnings.extend(admission::check_new_single(context, &spec).await?);
         admission::check_constraints(context, &service).await?;
         let _quota = super::quotas::admit(context, call, &service).await?;
@@ -331,6 +332,9 @@ async fn commit(
     warnings.extend(forecast::of_rollout(context, before, row, state).await?);
     warnings.extend(promotion::warning(before, row));
     warnings.extend(confine::sharing_warnings(context, &row.spec, Some(&before.spec)));
+    if row.spec.backup != before.spec.backup {
+        warnings.extend(context.backups.store_warning(&row.spec).await);
+    }
     let effects = forecast::effects(context, service, state).await?;
     warnings.extend(disruption::warnings(&effects));
     if dry_run {

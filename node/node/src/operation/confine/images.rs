@@ -119,7 +119,10 @@ async fn check_image(context: &Context, call: &Call, project: &str, image: &str)
     let digest = pin::look_up(Some(project), move || images.resolve_public(&wanted)).await.map_err(|error| {
         // The cause stays in the log, because the registry may be any server that the host reaches.
         tracing::info!(image, "refused the image of a project's member: {error}");
-        refused("its registry does not serve it without credentials; push it to a repository of your project")
+        refused(
+            "its registry is unreachable, lacks it, or does not serve it without credentials; push it to a repository \
+             of your project in the mesh's registry, which an operator starts with `shoal registry enable`",
+        )
     })?;
     Ok(Some(reference.with_digest(digest).familiar()))
 }
