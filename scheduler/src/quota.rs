@@ -3,10 +3,18 @@
 //! A quota limits what the specs ask for, not what runs. A replica counts with its reservation, or
 //! with its limit if it reserves nothing. The extra instances of an update do not count.
 
+use container::Amount;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use service::{Quota, ServiceError, ServiceSpec};
 use text::quantity::{show_cpus, show_memory};
+
+/// The instances of a project can hold this many times its quota: its replicas, their successors,
+/// and those of an update that has failed before.
+const INSTANCES_FACTOR: u64 = 3;
+/// The reason why a project gets no further instance.
+pub(crate) const INSTANCES_EXCEEDED: &str = "the stopping, outdated and current replicas of its project would hold \
+                                             more than three times its quota; wait, or finish its updates";
 
 /// A service with the number of its replicas that may run at once.
 #[derive(Debug, Clone, Copy)]
@@ -32,37 +40,6 @@ impl Usage {
         let [replicas, cpu_nanos, memory_bytes] = Resource::ALL.map(|resource| resource.total(stack));
         Self { cpu_nanos, memory_bytes, replicas }
     }
-
-    /// Counts an instance with its reservation.
-    pub(crate) fn add(&mut self, reserved: container::Amount) {
-        self.cpu_nanos = self.cpu_nanos.saturating_add(reserved.cpu_nanos);
-        self.memory_bytes = self.memory_bytes.saturating_add(reserved.memory_bytes);
-        self.replicas += 1;
-    }
-
-    /// Returns true if it has more of any resource than `other`.
-    pub(crate) fn exceeds(self, other: Self) -> bool {
-        self.cpu_nanos > other.cpu_nanos || self.memory_bytes > other.memory_bytes || self.replicas > other.replicas
-    }
-}
-
-/// Refuses a change of `spec` if the outdated instances of `project` hold more than its quota.
-pub(crate) fn check_leftovers(
-    project: &str,
-    quota: &Quota,
-    held: Usage,
-    spec: &ServiceSpec,
-) -> Result<(), ServiceError> {
-    let [replicas, cpu_nanos, memory_bytes] = Resource::ALL.map(|own| own.limit(quota).unwrap_or(u64::MAX));
-    if !held.exceeds(Usage { cpu_nanos, memory_bytes, replicas }) {
-        return Ok(());
-    }
-    let reason = format!(
-        "project {project} has {} replicas that are stopping or outdated, and they alone exceed its quota; wait until \
-         they have ended, or finish the updates in `shoal service ls`",
-        held.replicas
-    );
-    Err(Resource::Replicas.error(&Demand { spec, replicas: 0 }, reason))
 }
 
 /// Checks a change of the services of `owner`, such as `stack shop`. It passes if each resource
@@ -101,6 +78,19 @@ pub fn replicas_within(quota: &Quota, stack: &[Demand<'_>], spec: &ServiceSpec) 
         resource.limit(quota)?.saturating_sub(resource.total(&others)).checked_div(resource.of_replica(spec))
     };
     Resource::ALL.into_iter().filter_map(fitting).min().unwrap_or(u64::MAX)
+}
+
+/// Returns the number of instances with the reservation `each` that fit beside those that are
+/// `held`, into [`INSTANCES_FACTOR`] times the quota.
+pub(crate) fn instances_within(quota: &Quota, held: impl Iterator<Item = Amount>, each: Amount) -> usize {
+    let parts = |amount: Amount| [1, amount.cpu_nanos, amount.memory_bytes];
+    let mut free =
+        Resource::ALL.map(|own| own.limit(quota).map_or(u64::MAX, |limit| limit.saturating_mul(INSTANCES_FACTOR)));
+    for amount in held {
+        free.iter_mut().zip(parts(amount)).for_each(|(free, part)| *free = free.saturating_sub(part));
+    }
+    let fitting = free.into_iter().zip(parts(each)).filter_map(|(free, part)| free.checked_div(part)).min();
+    fitting.and_then(|count| usize::try_from(count).ok()).unwrap_or(usize::MAX)
 }
 
 /// Describes the resources of which a stack asks for more than its quota, such as `replicas: 5 of
@@ -260,5 +250,12 @@ mod tests {
         bare.template.container.resources.limits.cpu_nanos = 2_000_000_000;
         assert_eq!(refusal(&[], &[(&bare, 2)]), None);
         assert!(refusal(&[], &[(&bare, 3)]).is_some());
+    }
+
+    #[test]
+    fn instances_count_with_their_own_reservations() {
+        let cpus = |count: u64| Amount { cpu_nanos: count * 1_000_000_000, ..Amount::default() };
+        assert_eq!(instances_within(&QUOTA, [cpus(4), cpus(4)].into_iter(), cpus(2)), 2);
+        assert_eq!(instances_within(&QUOTA, [cpus(20)].into_iter(), cpus(0)), 29);
     }
 }

@@ -186,17 +186,54 @@ fn a_project_above_its_disk_quota_is_stopped_on_an_empty_disk() {
 }
 
 #[test]
-fn stopping_replicas_hold_at_most_one_more_quota() {
+fn neither_stopping_replicas_nor_a_canary_nor_waiting_releases_escape_the_quota() {
     let team = Team::start(&[API]);
-    team.operator("project update test --replicas 1");
+    team.operator("project update test --memory 20m");
+    let waits = |name: &str| {
+        eventually("a replica waits for the quota", PATIENCE, || {
+            team.developer(&format!("service explain {name}")).run().stdout.contains("three times").then_some(())
+        });
+    };
+    let runs = |count: usize| {
+        eventually("the replicas run", PATIENCE, || (team.operator("ps -q").lines().count() == count).then_some(()));
+    };
     // As process 1, `sleep` ignores SIGTERM.
-    let create = |name: &str| format!("service create -d --name {name} --stop-grace-period 2m {IMAGE} sleep 600");
-    for (count, name) in (1..).zip(["test_a", "test_b"]) {
-        let _ = team.developer(&create(name)).ok();
-        eventually("the replica runs", PATIENCE, || (team.operator("ps -q").lines().count() == count).then_some(()));
-        let _ = team.developer(&format!("service rm {name}")).ok();
-    }
-    team.refused(&create("test_c"), "stopping or outdated");
+    let create = |name: &str, flags: &str| {
+        let _ = team
+            .developer(&format!("service create -d --name {name} --reserve-memory 20m {flags} {IMAGE} sleep 600"))
+            .ok();
+    };
+    create("test_a", "--stop-grace-period 2m");
+    runs(1);
+    let _ = team.developer("service rm test_a").ok();
+    create("test_b", "--stop-grace-period 0s --rollout-strategy canary");
+    runs(2);
+    let _ = team.developer("service update -d --reserve-memory 6m test_b").ok();
+    runs(3);
+    let _ = team.developer("service scale -d test_b=3").ok();
+    waits("test_b");
+    assert_eq!(team.operator("ps -q").lines().count(), 3);
+    let _ = team.developer("service rm test_b").ok();
+    team.operator(&format!("kill {}", team.operator("ps -q --filter name=test_a")));
+
+    team.operator("project update test --memory none --replicas 4");
+    let file = team.mesh.client.root().join("compose.yaml");
+    let gate = "command: [sh, -c, 'until [ -e /open ]; do sleep 0.1; done'], deploy: {mode: replicated-job}";
+    let after = "depends_on: {gate: {condition: service_completed_successfully}}";
+    let big = "command: [sleep, '600'], stop_grace_period: 0s, deploy: {replicas: 2}";
+    std::fs::write(
+        &file,
+        format!("services:\n  gate: {{image: {IMAGE}, {gate}}}\n  big: {{image: {IMAGE}, {big}, {after}}}\n"),
+    )
+    .unwrap();
+    let _ = team.developer(&format!("stack deploy -d -c {} test-a", file.display())).ok();
+    runs(1);
+    // This stands for other releases, which take the quota while this one waits.
+    team.operator("project update test --replicas 0");
+    let _ = team.developer("service exec test-a_gate touch /open").run();
+    eventually("the later step is refused", PATIENCE, || {
+        team.developer("stack history test-a").run().stdout.contains("failed").then_some(())
+    });
 }
 
 #[test]

@@ -80,6 +80,10 @@ impl Core {
         {
             return Err("the node has a newer generation of the service".to_owned());
         }
+        // The stewards of a project's services do not know each other's requests.
+        if self.instances_within_quota(&service.spec, false) == 0 {
+            return Err(crate::quota::INSTANCES_EXCEEDED.to_owned());
+        }
         let node = self.nodes.get(&self.me).ok_or_else(|| "the node's capacity is not known yet".to_owned())?;
         let ends_first =
             |row: &InstanceRow| reserve.standby && row.service_id == reserve.service.id && row.slot == reserve.slot;

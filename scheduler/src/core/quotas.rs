@@ -2,11 +2,11 @@
 
 use super::{Core, Known};
 use crate::presence::Presence;
-use crate::quota::{self, Demand, Usage};
+use crate::quota::{self, Demand};
 use crate::reconcile::wanted;
 use access::directory::{PortRange, covers_port};
 use access::rights::owns;
-use service::{InstanceRow, Overlap, Phase, Quota, Service, ServiceError, ServiceSpec};
+use service::{Overlap, Quota, Service, ServiceError, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug, Default)]
@@ -86,33 +86,24 @@ impl Core {
         quota::check(&format!("project {project}"), limits, &before, &after)
     }
 
-    /// Fails while the instances that no spec counts any more hold more than a whole quota, unless
-    /// `changed` adds none. Instances that wait for their replacement hold back only growth, so
-    /// that a failed update can be corrected.
-    pub fn check_leftovers(&self, (project, limits): (&str, &Quota), changed: &[Service]) -> Result<(), ServiceError> {
-        let is_ready = |row: &&InstanceRow| self.nodes.get(&row.node).map(Presence::of) == Some(Presence::Ready);
-        let mut stopping = Usage::default();
-        let mut all = Usage::default();
-        for row in self.instances().filter(|row| owns(project, &row.service) && !row.phase.ended()).filter(is_ready) {
-            let known = self.services.get(&row.service).filter(|known| known.row.id == row.service_id);
-            if row.phase == Phase::Stopping || known.is_none() {
-                stopping.add(row.reserved);
-                all.add(row.reserved);
-            } else if known.is_some_and(|known| known.service.revision != row.revision) {
-                all.add(row.reserved);
-            }
-        }
-        for service in changed {
-            let before = self.services.get(&service.spec.name).map(|known| &known.service);
-            let [old, new] = [before, Some(service)].map(|own| Usage::of(own.map(|own| self.demand(own)).as_slice()));
-            let held = match before {
-                _ if new.exceeds(old) => all,
-                Some(before) if before.revision != service.revision => stopping,
-                Some(_) | None => continue,
-            };
-            quota::check_leftovers(project, limits, held, &service.spec)?;
-        }
-        Ok(())
+    /// Returns the number of further instances of `spec` that its project may have. Specs do not
+    /// show instances that stop, await their replacement, or run an earlier revision.
+    pub(super) fn instances_within_quota(&self, spec: &ServiceSpec, counts_requests: bool) -> usize {
+        let Some((project, limits)) = self.project_quota(&spec.name) else { return usize::MAX };
+        let is_ready = |node| self.nodes.get(node).map(Presence::of) == Some(Presence::Ready);
+        let rows =
+            self.instances().filter(|row| !row.phase.ended() && owns(project, &row.service) && is_ready(&row.node));
+        let requests = self.pending.values().filter(|own| counts_requests && owns(project, &own.service));
+        let held = rows.map(|row| row.reserved).chain(requests.map(|own| own.amount));
+        quota::instances_within(limits, held, spec.template.container.resources.reservations)
+    }
+
+    /// Returns the reason if a service gets no instance because of those that its project has.
+    pub(super) fn quota_wait(&self, known: &Known) -> Option<String> {
+        let fallback = self.fallback(known);
+        let mut specs =
+            [Some(&known.service.spec), fallback.as_ref().map(|own| &own.service.spec)].into_iter().flatten();
+        specs.any(|spec| self.instances_within_quota(spec, false) == 0).then(|| quota::INSTANCES_EXCEEDED.to_owned())
     }
 
     fn demand<'a>(&self, service: &'a Service) -> Demand<'a> {

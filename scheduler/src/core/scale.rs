@@ -88,8 +88,7 @@ impl Core {
             service.spec.mode = Mode::Replicated { replicas };
             let changed = [service];
             let of_stack = stack.and_then(|stack| self.check_quota(stack, &changed, &[], None).err());
-            let error = of_stack.or_else(|| self.check_project_quota(project?, &changed, &[]).err());
-            let error = error.or_else(|| self.check_leftovers(project?, &changed).err())?;
+            let error = of_stack.or_else(|| self.check_project_quota(project?, &changed, &[]).err())?;
             Some((replicas, error.reason))
         };
         refusal(wanted)?;

@@ -264,7 +264,8 @@ impl Core {
             return Some(why);
         }
         if let Some(missing) = wanted.iter().find(|slot| !has_one(slot) && !waits(slot)) {
-            return self.no_fit_for(known, missing, used, None).or_else(|| self.held_back(known, missing));
+            let cause = self.quota_wait(known).or_else(|| self.no_fit_for(known, missing, used, None));
+            return cause.or_else(|| self.held_back(known, missing));
         }
         // An update keeps each old instance until a node has taken the new one, so also check the
         // replicas that still have their old instance.
@@ -279,7 +280,8 @@ impl Core {
         };
         let outdated =
             |slot: &Slot| outdated(slot) && (known.row.open_trial().is_none() || has_candidate(&known.service, slot));
-        self.no_fit_for_successor(known, wanted.iter().find(|slot| outdated(slot) && !waits(slot))?)
+        let slot = wanted.iter().find(|slot| outdated(slot) && !waits(slot))?;
+        self.quota_wait(known).or_else(|| self.no_fit_for_successor(known, slot))
     }
 
     /// Returns the reason why no node can take the instance that a rollout needs for `slot`.
@@ -504,6 +506,11 @@ impl Core {
         forecast: &mut Option<Forecast>,
         wake: &mut Wake,
     ) -> Vec<Slot> {
+        let allowed = if due.is_empty() { 0 } else { self.instances_within_quota(&known.service.spec, true) };
+        if due.len() > allowed {
+            due.truncate(allowed);
+            wake.at(self.now + NO_FIT_RETRY_MS);
+        }
         let wanted_count = due.len();
         self.limit_requests(known, &mut due);
         // An answer triggers an evaluation only of its own service, so the rest needs a timer.

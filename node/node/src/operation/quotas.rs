@@ -49,8 +49,10 @@ impl Operation for request::QuotaRemove {
 /// Fails if `service` would take its stack or its project beyond its quota. The caller holds the
 /// returned lock until the service is stored, so that requests on this node count each other.
 pub(super) async fn admit(context: &Context, call: &Call, service: &Service) -> Result<Option<Permit>, Problem> {
+    if call.is_checked_release {
+        return admit_step(context, call, service).await;
+    }
     let stack = match service.spec.stack() {
-        _ if call.is_checked_release => return Ok(None),
         Some(stack) if stored(context, stack).await?.is_some() => Some(stack),
         Some(_) | None => None,
     };
@@ -63,6 +65,22 @@ pub(super) async fn admit(context: &Context, call: &Call, service: &Service) -> 
     if let Some(stack) = stack {
         check(context, stack, vec![service.clone()], Vec::new(), None).await?;
     }
+    Ok(Some(lock))
+}
+
+/// Holds a step of a release to twice its project's quota. The release may need its old and its new
+/// services at once, but its check has not counted the later steps of other releases.
+async fn admit_step(context: &Context, call: &Call, service: &Service) -> Result<Option<Permit>, Problem> {
+    let Some((project, quota)) = of_project(context, &service.spec.name) else { return Ok(None) };
+    let twice = |limit: Option<u64>| limit.map(|limit| limit.saturating_mul(2));
+    let Quota { cpu_nanos, memory_bytes, replicas } = quota;
+    let quota = Quota { cpu_nanos: twice(cpu_nanos), memory_bytes: twice(memory_bytes), replicas: twice(replicas) };
+    let lock = context.state.quota.enter(&call.rights).await;
+    let changed = [service.clone()];
+    let query = move |core: &Core, _| core.check_project_quota((&project, &quota), &changed, &[]);
+    context.query(query).await?.map_err(|error| {
+        Problem::refused(format!("{error}; this limit is twice the quota, and other releases have used it meanwhile"))
+    })?;
     Ok(Some(lock))
 }
 
@@ -125,10 +143,7 @@ async fn check_project(
 ) -> Result<(), Problem> {
     let Some((project, quota)) = project else { return Ok(()) };
     let advice = format!("nothing was changed; see `shoal project inspect {project}`");
-    let query = move |core: &Core, _| {
-        core.check_project_quota((&project, &quota), &services, &removed)?;
-        core.check_leftovers((&project, &quota), &services)
-    };
+    let query = move |core: &Core, _| core.check_project_quota((&project, &quota), &services, &removed);
     context.query(query).await?.map_err(|error| Problem::refused(format!("{error}; {advice}")))
 }
 
@@ -203,7 +218,7 @@ fn view(core: &Core, stack: &str, quota: Quota) -> QuotaView {
 
 impl Call {
     /// Returns the same authorization for the steps of a release that [`check_release`] has passed.
-    /// They skip the quota, because one service may grow before another shrinks.
+    /// They may exceed the quota, because one service may grow before another shrinks.
     pub(super) fn for_checked_release(&self) -> Self {
         Self { is_checked_release: true, ..self.clone() }
     }
