@@ -59,16 +59,22 @@ impl Allowance {
         })
     }
 
-    /// Checks the new routes of an operator's `spec`, because each proxy holds them to the hosts.
+    /// Checks the new routes of an operator's `spec`, because each proxy holds them to the
+    /// project's hosts and ports.
     pub fn check_hosts(&self, spec: &ServiceSpec, before: Option<&ServiceSpec>) -> Verdict {
         let kept = before.filter(|before| before.project().is_some()).map(|before| self.routes_of(before));
         let mut routes = self.routes_of(spec);
-        routes.retain(|route| kept.iter().flatten().all(|old| old.rule != route.rule || old.tls != route.tls));
+        routes.retain(|route| {
+            kept.iter()
+                .flatten()
+                .all(|old| (&old.rule, &old.tls, &old.entry_points) != (&route.rule, &route.tls, &route.entry_points))
+        });
         routes.iter_mut().try_for_each(|route| {
             if matches!(route.source, Source::Traefik(_)) {
                 // The proxy ignores those that the rule does not name.
                 route.tls.domains.clear();
             }
+            route.entry_points.iter().try_for_each(|name| self.check_entry_point(name))?;
             let ports = route.ports(&self.entry_points);
             let has_own_ports = !ports.is_empty() && ports.into_iter().all(|port| self.has_port(port));
             crate::check_hosts(&self.project, &self.hosts, route, has_own_ports)

@@ -103,8 +103,8 @@ async fn check_hosts(context: &Context, spec: &ServiceSpec, before: Option<&Serv
     };
     allowance.check_hosts(spec, before).map_err(|refusal| {
         Problem::forbidden(format!(
-            "service {}: {refusal}; use `shoal project update {project} --domains`, or `shoal route add` for a part \
-             of another host",
+            "service {}: {refusal}; use `shoal project update {project} --domains` or `--ports`, or store the \
+             route with `shoal route add`",
             spec.name
         ))
     })

@@ -7,6 +7,7 @@ use super::nodes;
 use crate::routes::edge::peers::{self, Ask};
 use crate::routes::edge::{State, proxy, rows};
 use access::Message;
+use access::directory::covers_host;
 use client::permission::Visible as _;
 use client::view::{
     CertificateState, CertificateView, Done, NodeLog, NodeStats, ProxySettings, RouteChange, RouteDetails, RouteList,
@@ -77,9 +78,27 @@ impl Operation for request::HttpRoutePut {
         };
         warnings.extend(given);
         warnings.extend(missing_certificates(context, call)(&route));
+        warnings.extend(wildcard_warning(context, &route).filter(|_| call.rights.is_operator()));
         warnings.extend(foreign.into_iter().filter(|_| call.rights.is_operator()));
         Ok(RouteChange { route, created, durability: Some(durability_name(written.durability)), warnings })
     }
+}
+
+/// Returns a warning if another project's route has a wildcard above a host of `route`. Members
+/// cannot add such a route later.
+fn wildcard_warning(context: &Context, route: &Route) -> Option<String> {
+    let directory = context.fleet.identity().directory();
+    let hosts = route.rule.hosts();
+    context.edge.state()?.plan.routes.iter().find_map(|other| {
+        let (project, _) = directory.owner(&other.name).filter(|(own, _)| !access::rights::owns(own, &route.name))?;
+        let patterns = other.rule.hosts();
+        let is_below = |host: &&String| patterns.iter().any(|own| own != *host && covers_host(own, host));
+        let host = hosts.iter().find(is_below)?;
+        Some(format!(
+            "route {} of project {project} can take the requests for {host}; remove it, or use another host",
+            other.name
+        ))
+    })
 }
 
 /// Returns a function that warns a member, who cannot list certificates, of a route without one.

@@ -1,6 +1,6 @@
 //! The task with which a worker keeps its copies current, and its own rows at the members.
 
-use super::copies::{Changes, RowCopy, fingerprint_of};
+use super::copies::{Changes, RowCopy, fingerprint_of, key_fingerprint};
 use crate::calls::CallError;
 use crate::journal::{self, Subject};
 use crate::startup::Startup;
@@ -57,10 +57,12 @@ async fn update(mesh: &Mesh, waits: bool) -> Result<bool, CallError> {
         held.extend(copies.map(|row| (fingerprint_of(&row), row.key)));
     }
     let answer = worker_calls::ask(mesh, &Ask::Rows { held: held.keys().copied().collect(), waits }).await?;
-    let Changes { new, is_partial, stale, reported } = serde_json::from_slice(&answer).map_err(CallError::Answer)?;
+    let Changes { new, is_partial, stale, pending, reported } =
+        serde_json::from_slice(&answer).map_err(CallError::Answer)?;
     let mut copies: Vec<_> = new.into_iter().map(RowCopy::into_parts).map(|(key, body)| (key, Some(body))).collect();
     let replaced: BTreeSet<Key> = copies.iter().map(|(key, _)| key.clone()).collect();
     let gone = stale.iter().filter_map(|print| held.remove(print)).filter(|key| !replaced.contains(key));
+    let gone = gone.filter(|key| !pending.contains(&key_fingerprint(key.table, &key.id)));
     copies.extend(gone.map(|key| (key, None)));
     mesh.store_copies(copies).await?;
     repair(mesh, reported).await?;

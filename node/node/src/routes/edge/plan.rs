@@ -8,6 +8,7 @@ use crate::instances::checks::Subject;
 use access::directory::{Project, covers_host, covers_port};
 use container::HostPort;
 use ipnet::IpNet;
+use p2p::table::row::{BODY_MAX, KEY_ID_MAX};
 use routes::declared::{self, Declared};
 use routes::middleware::{ErrorPage, Middleware, Page};
 use routes::route::{Kind, PROJECT_COST_MAX, Source, Tls, TlsMode};
@@ -23,6 +24,8 @@ use std::collections::{BTreeMap, BTreeSet};
 const BACKEND_COST: usize = 10;
 /// The most different `client_ca` of a project on one host. A handshake is verified for each.
 const AUTHORITIES_MAX: usize = 4;
+/// The most open ports in one row for a worker.
+const PORTS_PER_ROW: usize = 256;
 
 /// The routes of one node, and their consequences for the rest of the node.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -96,30 +99,52 @@ impl Plan {
     pub(crate) fn for_worker(&self, services: &BTreeSet<String>) -> Vec<Route> {
         let is_given = |endpoint: &Endpoint| services.contains(&endpoint.service);
         let is_checked = |route: &&Route| route.fault.is_none() && route.upstream.check.is_some();
-        let checked = self.routes.iter().filter(is_checked).map(|route| {
-            let mut own = Route::new(format!("check-{}", route.name), route.rule.clone());
-            own.targets.extend(route.targets.iter().filter(|target| is_given(&target.endpoint)).cloned());
-            own.upstream = route.upstream.clone();
-            own.tls.mode = route.tls.mode;
-            // The replica gets these headers with every request anyway.
-            let headers = route.middlewares.iter().filter(|step| matches!(step, Middleware::Headers(_)));
-            own.middlewares.extend(headers.cloned());
-            own
-        });
-        let ports = Route::from_address("ports.invalid").map(|route| {
-            let open = self.open_endpoints.iter().filter(|endpoint| is_given(endpoint));
-            Route { targets: open.map(|endpoint| Target { endpoint: endpoint.clone(), weight: 1 }).collect(), ..route }
+        let checked = self.routes.iter().filter(is_checked).map(|route| check_for_worker(route, is_given));
+        // Each row must fit into the table, however many ports the routes of all projects have.
+        let mut by_service: BTreeMap<&str, Vec<Target>> = BTreeMap::new();
+        for endpoint in self.open_endpoints.iter().filter(|endpoint| is_given(endpoint)) {
+            by_service.entry(&endpoint.service).or_default().push(Target { endpoint: endpoint.clone(), weight: 1 });
+        }
+        let parts = by_service
+            .iter()
+            .flat_map(|(service, all)| (0..).zip(all.chunks(PORTS_PER_ROW)).map(move |it| (service, it)));
+        let ports = parts.filter_map(|(service, (number, targets))| {
+            let route = Route::from_address("ports.invalid").ok()?;
+            Some(Route { name: format!("ports-{service}-{number}"), targets: targets.to_vec(), ..route })
         });
         checked.chain(ports).filter(|route| !route.targets.is_empty()).collect()
     }
 }
 
+/// Returns the stand-in from which a worker runs the checks of `route` for the targets `is_given`.
+fn check_for_worker(route: &Route, is_given: impl Fn(&Endpoint) -> bool) -> Route {
+    let mut own = Route::new(format!("check-{}", route.name), route.rule.clone());
+    own.targets.extend(route.targets.iter().filter(|target| is_given(&target.endpoint)).cloned());
+    own.upstream = route.upstream.clone();
+    own.tls.mode = route.tls.mode;
+    // The replica gets these headers with every request anyway.
+    own.middlewares.extend(route.middlewares.iter().filter(|step| matches!(step, Middleware::Headers(_))).cloned());
+    own
+}
+
+/// Returns a fault if a worker could not store the checks of `route`.
+fn check_fault(route: &Route) -> Option<String> {
+    route.upstream.check.as_ref()?;
+    let own = check_for_worker(route, |_| true);
+    let fits = rows::route_key(&own.name).id.len() <= KEY_ID_MAX && rows::route_body(&own).0.len() <= BODY_MAX;
+    (!fits).then(|| "its name, rule and headers are too large for a route with a health check".to_owned())
+}
+
 /// Holds a stored route to the circumstances in which it was admitted. Returns notes about that.
-pub(super) fn apply_origin(route: &mut Route, origin: &rows::Origin, names: &Names<'_>) -> Vec<String> {
+pub(super) fn apply_origin(
+    route: &mut Route,
+    origin: &rows::Origin,
+    names: &Names<'_>,
+    entry_points: &[EntryPoint],
+) -> Vec<String> {
     let notes = skip_later_services(route, &origin.unbound, names);
     if let Some((project, _)) = names.project_of(route).filter(|_| origin.is_confined) {
-        // A member's route names hosts on every port.
-        confine(route, project, names, &[]);
+        confine(route, project, names, entry_points);
     }
     notes
 }
@@ -380,10 +405,11 @@ fn confine(route: &mut Route, project: &str, names: &Names<'_>, entry_points: &[
         route.middlewares.clear();
     }
     let Some(own) = names.directory.and_then(|directory| directory.projects.get(project)) else { return };
+    stop_on_ports(route, project, own, entry_points, true);
     // A lost host has a fault of its own.
     let hosts = [&own.hosts[..], &own.former_hosts].concat();
     let ports = route.ports(entry_points);
-    let is_own_port = |port: &u16| covers_port(&own.ports, *port) || covers_port(&own.former_ports, *port);
+    let is_own_port = |port: &u16| covers_port(&own.ports, *port);
     if let Err(refusal) =
         confinement::check_hosts(project, &hosts, route, !ports.is_empty() && ports.iter().all(is_own_port))
     {
@@ -391,7 +417,7 @@ fn confine(route: &mut Route, project: &str, names: &Names<'_>, entry_points: &[
         route.tls.domains.clear();
         let mut kept = route.rule.hosts();
         kept.retain(|host| own.hosts.iter().any(|pattern| covers_host(pattern, host)));
-        give_way(route, &kept, "foreign.invalid");
+        give_way(route, &kept);
     }
 }
 
@@ -454,15 +480,29 @@ impl Authorities {
     }
 }
 
-/// Stops a route if the port of one of its entry points was taken from the project `name`.
-fn stop_on_lost_ports(route: &mut Route, name: &str, project: &Project, entry_points: &[EntryPoint]) {
-    // A new route is on the entry points that all projects share.
-    let is_shared = |port: &u16| Route::new(String::new(), route.rule.clone()).ports(entry_points).contains(port);
-    let is_lost = |port: &u16| covers_port(&project.former_ports, *port) && !is_shared(port);
-    let Some(port) = route.ports(entry_points).into_iter().find(is_lost) else { return };
-    route.fault = Some(format!(
-        "port {port} was taken from project {name}; use another entry point, or ask an operator to give it back"
-    ));
+/// Stops a route of the project `name` on a port that the project has lost. A confined route needs
+/// the project's ports. It leaves others, where it would keep a server from speaking first.
+fn stop_on_ports(route: &mut Route, name: &str, project: &Project, entry_points: &[EntryPoint], is_confined: bool) {
+    if route.entry_points.is_empty() {
+        return;
+    }
+    let is_foreign =
+        |port| if is_confined { !covers_port(&project.ports, port) } else { covers_port(&project.former_ports, port) };
+    let ports_of = |names: &[String]| {
+        Route { entry_points: names.to_vec(), ..Route::new(String::new(), route.rule.clone()) }.ports(entry_points)
+    };
+    // A route without entry points is on those that all projects share.
+    let shared = ports_of(&[]);
+    let foreign =
+        |names: &[String]| ports_of(names).into_iter().find(|port| is_foreign(*port) && !shared.contains(port));
+    let Some(port) = foreign(&route.entry_points) else { return };
+    let cause = if covers_port(&project.former_ports, port) { "was taken from" } else { "is not a port of" };
+    route.fault =
+        Some(format!("port {port} {cause} project {name}; use another entry point, or ask an operator for it"));
+    if is_confined {
+        route.entry_points =
+            route.entry_points.iter().filter(|own| foreign(std::slice::from_ref(own)).is_none()).cloned().collect();
+    }
     route.targets.clear();
     route.middlewares.clear();
 }
@@ -478,12 +518,12 @@ fn stop_on_lost_hosts(route: &mut Route, name: &str, project: &Project) {
         "{first} was taken from project {name}; remove it from the route, or ask an operator to give it back"
     ));
     kept.extend(project.hosts.iter().filter(|own| lost.iter().any(|host| covers_host(host, own))).cloned());
-    give_way(route, &kept, first);
+    give_way(route, &kept);
 }
 
 /// Makes a route with a fault take only the requests for the hosts `kept`, where a broader route
-/// may lack its log-in. Without any, it ranks last, and a TCP route moves to the host `other`.
-fn give_way(route: &mut Route, kept: &[String], other: &str) {
+/// may lack its log-in. Without any, it ranks last.
+fn give_way(route: &mut Route, kept: &[String]) {
     route.targets.clear();
     route.middlewares.clear();
     route.tls.own_certificate = true;
@@ -494,13 +534,11 @@ fn give_way(route: &mut Route, kept: &[String], other: &str) {
         route.rule = rule;
         return;
     }
-    // A TCP route or a demand for client certificates would act before priorities count.
-    if route.kind == Kind::Tcp
-        && let Ok(rule) = Rule::for_hosts(Kind::Http, [other])
-    {
-        route.kind = Kind::Http;
-        route.rule = rule;
-    }
+    // A TCP route, a costly rule or a demand for client certificates acts before priorities count.
+    let hosts = route.rule.hosts();
+    let bare = Rule::for_hosts(Kind::Http, hosts.iter().map(String::as_str));
+    route.rule = bare.or_else(|_| Rule::for_hosts(Kind::Http, ["stopped.invalid"])).expect("the rule is valid");
+    route.kind = Kind::Http;
     route.tls = Tls { mode: TlsMode::Optional, own_certificate: true, domains: Vec::new(), client_ca: None };
     route.priority = Some(i64::MIN);
 }
@@ -526,11 +564,11 @@ fn resolve(
             confine(route, project, names, entry_points);
         }
         // A stored route may be older than the limit.
-        route.fault = route.fault.take().or_else(|| route.size_fault());
+        route.fault = route.fault.take().or_else(|| route.size_fault()).or_else(|| check_fault(route));
         if let Some((name, project)) = names.project_of(route) {
             stop_on_containers(route, name, names);
             stop_above_cost(route, name, project, names.cluster, costs.entry(name.to_owned()).or_default());
-            stop_on_lost_ports(route, name, project, entry_points);
+            stop_on_ports(route, name, project, entry_points, false);
             stop_on_lost_hosts(route, name, project);
             authorities.entry(name.to_owned()).or_default().add(route);
         }

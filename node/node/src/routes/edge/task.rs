@@ -351,7 +351,7 @@ impl Task {
         let mut notes = Vec::new();
         for route in &mut stored {
             if let Some(origin) = self.stored.origins.get(&route.name) {
-                notes.extend(plan::apply_origin(route, origin, &names));
+                notes.extend(plan::apply_origin(route, origin, &names, all));
             }
         }
         let mut plan = plan::derive(&stored, &names, all);

@@ -153,7 +153,7 @@ fn a_later_service_does_not_hide_the_container_of_a_stored_route() {
         services.services.get_mut("shop_web").unwrap().project = project.map(str::to_owned);
         let names = Names::new(&services, &containers);
         let mut route = route.clone();
-        plan::apply_origin(&mut route, origin, &names);
+        plan::apply_origin(&mut route, origin, &names, &[]);
         let pools = plan::pools(&plan::derive(&[route], &names, &[]), &names, &BTreeSet::new());
         let backends = pools.into_iter().flat_map(|pool| pool.backends);
         assert_eq!(Vec::from_iter(backends.map(|own| own.name)), [expected]);
@@ -336,7 +336,7 @@ fn only_an_operator_stores_a_route_that_reaches_a_service_on_the_host() {
     for is_confined in [true, false] {
         let body = rows::route_body_with(&route, rows::Origin { is_confined, ..rows::Origin::default() });
         let (mut route, origin) = rows::route("test-a", &body).unwrap();
-        plan::apply_origin(&mut route, &origin, &names);
+        plan::apply_origin(&mut route, &origin, &names, &[]);
         assert_eq!(route.targets.is_empty(), is_confined, "{route:?}");
     }
 }
@@ -350,6 +350,43 @@ fn too_large_labels_take_no_host_that_they_do_not_name() {
     let names = Names { directory: Some(&directory), ..Names::new(&cluster, &[]) };
     let route = plan::derive(&[], &names, &ProxySettings::default().entry_points()).routes.remove(0);
     assert_eq!(route.rule.hosts(), ["labels.invalid"]);
+}
+
+#[test]
+fn each_row_for_a_worker_fits_into_the_table() {
+    let name = "a".repeat(60);
+    let open = (1..=5000).map(|port| routes::upstream::Endpoint { service: name.clone(), port });
+    let routes = Plan { open_endpoints: open.collect(), ..Plan::default() }.for_worker(&[name.clone()].into());
+    assert!(routes.iter().all(|route| rows::route_body(route).0.len() <= p2p::table::row::BODY_MAX));
+    let by_name = std::collections::BTreeMap::from_iter(routes.iter().map(|own| (&own.name, own.targets.len())));
+    assert_eq!(by_name.values().sum::<usize>(), 5000);
+
+    let rule = format!("traefik.http.routers.{}.rule", "a".repeat(600));
+    let port = ("traefik.http.services.web.loadbalancer.server.port", "80");
+    let check = ("traefik.http.services.web.loadbalancer.healthcheck.path", "/");
+    let faults = project_faults(&[], project_service(&[(&rule, RULE.1), port, check], 1)).concat();
+    assert!(faults.contains("too large for a route with a health check"), "{faults}");
+}
+
+#[test]
+fn a_stopped_route_leaves_a_foreign_port_and_its_costly_rule() {
+    let mut directory = with_project();
+    let project = directory.projects.get_mut("test").unwrap();
+    project.hosts.push("a.test".to_owned());
+    project.former_hosts.push("lost.test".to_owned());
+    let cluster = Cluster::default();
+    let names = Names { directory: Some(&directory), ..Names::new(&cluster, &[]) };
+    let mut all = ProxySettings::default().entry_points();
+    let mut later = all[0].clone();
+    later.port = 9000;
+    later.names = ["later".to_owned()].into();
+    all.push(later);
+    let mut route = Route { entry_points: vec!["later".to_owned()], ..project_route() };
+    plan::apply_origin(&mut route, &rows::Origin { is_confined: true, ..rows::Origin::default() }, &names, &all);
+    assert!(route.fault.is_some() && !route.ports(&all).contains(&9000), "{route:?}");
+
+    let costly = Route::new("test-a", "Host(`lost.test`) && PathRegexp(`x{1000}`)".parse().unwrap());
+    assert_eq!(plan::derive(&[costly], &names, &all).routes[0].rule.as_str(), "Host(`lost.test`)");
 }
 
 #[test]
