@@ -204,6 +204,11 @@ impl Server {
     /// Returns the catalog. A container on the networks of one project sees only its part.
     async fn catalog_for(&self, client: IpAddr) -> Option<Arc<catalog::Catalog>> {
         let catalog = self.catalog.current().await.ok()?;
+        // Until a starting node has read its containers, any client may belong to a project.
+        let has_projects = |core: &Core, _| core.services().any(|(row, _)| row.spec.project().is_some());
+        if self.port == Port::Resolvers && self.network.traffic().is_none() && self.handle.query(has_projects).await? {
+            return None;
+        }
         if let Some(id) = self.project_id_of(client) {
             return Some(seen_by(catalog, &self.rights_of_project(id).await?));
         }

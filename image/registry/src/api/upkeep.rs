@@ -98,13 +98,15 @@ impl Registry {
 
     /// Removes the unfinished pushes of a removed project. After a failure they expire as usual.
     async fn forget(&self, name: &str) {
-        let is_left =
-            |repository: &str| access::rights::owns(name, repository) && self.project_of(repository).is_none();
+        // A new project may have the name already. Its clients begin their uploads again.
+        let is_left = |repository: &str| {
+            access::rights::owns(name, repository) && self.project_of(repository).is_none_or(|own| own.name == name)
+        };
         for id in self.uploads.ids(is_left) {
             self.uploads.remove(&self.storage, &id);
             self.ledger.end_upload(&id);
         }
-        if is_left(name) && self.remove_orphans(name, SystemTime::now()).await.is_ok() {
+        if self.project_of(name).is_none() && self.remove_orphans(name, SystemTime::now()).await.is_ok() {
             self.has_garbage.notify_one();
         }
     }
