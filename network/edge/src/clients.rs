@@ -2,11 +2,13 @@
 //! so that one address or project cannot take all of them.
 
 use crate::activity::{Activity, Idle};
+use access::rights::{SEPARATORS, owns};
 use kernel::sync::locked;
-use routes::Snapshot;
+use routes::route::Source;
+use routes::{Route, Snapshot};
 use serve::limiter::Party;
 use std::cell::{Cell, RefCell};
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -170,6 +172,14 @@ impl Drop for OpenStream {
     fn drop(&mut self) {
         self.streams.open.fetch_sub(1, Relaxed);
     }
+}
+
+/// Returns the party whose shares a route uses. Outside `projects`, the first
+/// word of the name decides, which is the same for all routes of a project without services.
+pub(crate) fn party(route: &Route, projects: &BTreeSet<String>) -> Party {
+    let name = if let Source::Compose(owner) | Source::Traefik(owner) = &route.source { owner } else { &route.name };
+    let project = projects.iter().map(String::as_str).find(|project| owns(project, name));
+    Party::Project(project.or_else(|| name.split(SEPARATORS).next()).unwrap_or_default().to_owned())
 }
 
 /// Returns the name of the project that `party` is. The routes of operators form parties too.
@@ -384,5 +394,14 @@ mod tests {
         };
         let _held = [1, 2].map(|client| Vec::from_iter(std::iter::from_fn(|| admit(client, "shop"))));
         assert_eq!(["shop", "blog", "ops"].map(|party| admit(3, party).is_some()), [false, true, true]);
+    }
+
+    #[test]
+    fn more_routes_give_a_project_no_further_share() {
+        let projects = BTreeSet::from(["team-a".to_owned(), "team-b".to_owned()]);
+        for (name, expected) in [("team-a_x", "team-a"), ("team-b", "team-b"), ("new-x", "new"), ("new.y", "new")] {
+            let route = Route { name: name.to_owned(), ..Route::from_address("example.com").unwrap() };
+            assert_eq!(party(&route, &projects), Party::Project(expected.to_owned()));
+        }
     }
 }

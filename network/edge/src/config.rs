@@ -42,7 +42,7 @@ pub(crate) struct ActiveRoute {
 
 impl ActiveRoute {
     fn new(route: &Route, snapshot: &Snapshot, old: Option<&Self>) -> Arc<Self> {
-        let party = crate::middleware::party(route, &snapshot.projects);
+        let party = crate::clients::party(route, &snapshot.projects);
         Arc::new(Self {
             route: route.clone(),
             project: crate::clients::project(&party, snapshot).map(str::to_owned),

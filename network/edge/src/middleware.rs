@@ -15,7 +15,6 @@ mod rate_limit;
 mod redirect;
 mod rewrite;
 
-pub(crate) use basic_auth::party;
 pub(crate) use context::Context;
 pub(crate) use rate_limit::share_clients;
 
@@ -83,7 +82,7 @@ impl Chain {
                 Some(position) => old.remove(position).step.clone(),
                 None => Arc::new(Step::new(source)?),
             };
-            let party = basic_auth::party(route, &snapshot.projects);
+            let party = crate::clients::party(route, &snapshot.projects);
             Ok(Link {
                 party,
                 source: source.clone(),

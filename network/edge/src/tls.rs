@@ -113,7 +113,7 @@ impl Tls {
             let authority = authorities.entry(pem).or_insert_with(|| Authority::new(pem));
             let hosts = route.rule.hosts();
             authority.covers_all |= hosts.is_empty();
-            let party = crate::middleware::party(route, &snapshot.projects);
+            let party = crate::clients::party(route, &snapshot.projects);
             if let Some(project) = crate::clients::project(&party, snapshot) {
                 authority.projects.extend(hosts.iter().map(|host| (host.clone(), project.to_owned())));
             }

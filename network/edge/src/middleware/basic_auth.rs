@@ -2,15 +2,12 @@
 
 use super::context::{self, Invalid, Refusal};
 use access::password::Hash;
-use access::rights::{SEPARATORS, owns};
 use http::header::{AUTHORIZATION, WWW_AUTHENTICATE};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use kernel::sync::locked;
 use ring::hmac;
-use routes::route::Source;
-use routes::{Route, middleware};
+use routes::middleware;
 use serve::limiter::{Limiter, Party};
-use std::collections::BTreeSet;
 use std::sync::{LazyLock, Mutex};
 use tokio::sync::Semaphore;
 
@@ -28,14 +25,6 @@ static HASHING: LazyLock<Limiter> =
 /// Returns slots of which one party gets at most one for every two cores.
 fn threads(cores: usize) -> Limiter {
     Limiter::new(THREADS_MAX, 0).with_share_max(cores / 2)
-}
-
-/// Returns the party whose share the password checks of a route use. Outside `projects`, the first
-/// word of the name decides, which is the same for all routes of a project without services.
-pub(crate) fn party(route: &Route, projects: &BTreeSet<String>) -> Party {
-    let name = if let Source::Compose(owner) | Source::Traefik(owner) = &route.source { owner } else { &route.name };
-    let project = projects.iter().map(String::as_str).find(|project| owns(project, name));
-    Party::Project(project.or_else(|| name.split(SEPARATORS).next()).unwrap_or_default().to_owned())
 }
 
 #[derive(Debug)]
@@ -144,15 +133,6 @@ fn credentials(headers: &HeaderMap) -> Option<(Vec<u8>, Vec<u8>)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn more_routes_give_a_project_no_further_share() {
-        let projects = BTreeSet::from(["team-a".to_owned(), "team-b".to_owned()]);
-        for (name, expected) in [("team-a_x", "team-a"), ("team-b", "team-b"), ("new-x", "new"), ("new.y", "new")] {
-            let route = Route { name: name.to_owned(), ..Route::from_address("example.com").unwrap() };
-            assert_eq!(party(&route, &projects), Party::Project(expected.to_owned()));
-        }
-    }
 
     #[test]
     fn a_project_hashes_on_at_most_half_of_the_cores() {
