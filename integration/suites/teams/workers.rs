@@ -99,3 +99,22 @@ fn a_worker_runs_its_service_and_has_no_power() {
     assert!(mesh.answers(member, 8080).contains(OWN_VARIABLE));
     assert_eq!(shoal(worker, "ps -q").ok(), before, "the restarts have not replaced the replica");
 }
+
+#[test]
+fn a_worker_runs_no_replica_that_it_could_not_report() {
+    let mut mesh = Mesh::with(&[&[]]);
+    let host = Host::new("worker");
+    let address = mesh.lan.plug(&host);
+    mesh.join_as("worker", host, address, &[]);
+    let [member, worker] = &mesh.nodes[..] else { panic!("two nodes") };
+    // JSON needs six bytes for each of these characters.
+    let ready = format!(r#"{{grpc: {{port: 80, service: "{}"}}}}"#, r"\x01".repeat(4000));
+    let place = "deploy: {placement: {constraints: [node.hostname==n2]}}";
+    let service = format!("image: {IMAGE}, command: [sleep, '600'], {place}, x-mesh: {{ready: {ready}}}");
+    let _ = shoal(member, "stack deploy -d -c - a").input(format!("services:\n  web: {{{service}}}\n")).ok();
+    eventually("the refusal is explained", PATIENCE, || {
+        assert_eq!(shoal(worker, "ps -q").ok().trim(), "");
+        let report = shoal(member, "service explain a_web").run().stdout;
+        report.contains("too large for a worker").then_some(())
+    });
+}

@@ -194,7 +194,7 @@ impl Context {
         let published = findings.iter().filter(|finding| finding.symptom.is_published()).cloned().collect();
         let epochs = members.iter().map(|member| (NodeId::new(member.id), member.epoch)).collect();
         self.handle.event(Event::Observation(Observation { findings, epochs })).await;
-        self.publish(&Report { v: 1, epoch: status.epoch, findings: published }).await
+        self.publish(&Report::new(status.epoch, published)).await
     }
 
     /// Returns the symptoms in the rows that the scheduler does not read: mirrors and conflicts.

@@ -11,6 +11,8 @@ use std::net::IpAddr;
 
 /// Maximum number of findings of one node. It keeps the row small while a whole site fails.
 pub const FINDINGS_MAX: usize = 64;
+/// Members drop a worker's report above 64 KiB.
+const REPORT_BYTES_MAX: usize = 60 << 10;
 
 /// The findings that a node has published.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,6 +22,22 @@ pub struct Report {
     /// The start counter of the writing process. A report of an earlier process is ignored.
     pub epoch: u64,
     pub findings: Vec<Finding>,
+}
+
+impl Report {
+    /// Creates a report that fits into a worker's row. The largest findings about single objects are
+    /// left out first, because members of projects can cause those.
+    #[must_use]
+    pub fn new(epoch: u64, mut findings: Vec<Finding>) -> Self {
+        let bytes = |finding: &Finding| serde_json::to_vec(finding).map_or(0, |json| json.len() + 1);
+        let mut total: usize = findings.iter().map(bytes).sum();
+        while total > REPORT_BYTES_MAX {
+            let rank = |at: &usize| (!findings[*at].symptom.share().is_empty(), bytes(&findings[*at]));
+            let Some(last) = (0..findings.len()).max_by_key(rank) else { break };
+            total -= bytes(&findings.remove(last));
+        }
+        Self { v: 1, epoch, findings }
+    }
 }
 
 /// The result of one round of this node's own checks.
@@ -256,5 +274,15 @@ mod tests {
     fn a_symptom_of_a_newer_release_is_kept_as_unknown() {
         let finding: Finding = serde_json::from_str(r#"{"symptom":{"type":"fan","rpm":0},"since_ms":1}"#).unwrap();
         assert_eq!(finding.symptom, Symptom::Other);
+    }
+
+    #[test]
+    fn large_findings_about_routes_leave_space_for_the_others() {
+        let errors = |route: &str, count: usize| {
+            let services = (0..count).map(|number| format!("{number:0250}")).collect();
+            Finding { symptom: Symptom::RouteErrors { route: route.to_owned(), services }, since_ms: 0 }
+        };
+        let kept = [errors("small", 1), Finding { symptom: Symptom::DiskLow { inodes: false }, since_ms: 0 }];
+        assert_eq!(Report::new(1, [&[errors("a", 256), errors("b", 256)], &kept[..]].concat()).findings, kept);
     }
 }

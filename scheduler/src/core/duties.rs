@@ -42,6 +42,12 @@ const TABLE_WAIT: &str = "its node to compare its table with another member";
 /// Maximum size of the message in an instance's row. An error can quote any field of a spec, and
 /// every member stores the row.
 const MESSAGE_BYTES_MAX: usize = 4 << 10;
+/// Members drop a larger row of a worker. Its instance would then count for no capacity or quota.
+const WORKER_ROW_BYTES_MAX: usize = 16 << 10;
+/// A new row leaves the rest to addresses and to three texts of [`SHORT_TEXT_BYTES`].
+const WORKER_NEW_ROW_BYTES_MAX: usize = 8 << 10;
+/// JSON can make a text six times as long.
+const SHORT_TEXT_BYTES: usize = 160;
 /// Maximum number of a slot's instances of earlier revisions. With only one, the node of the older
 /// instance could stop it for the newer one, while that stops for the older one.
 const OUTDATED_MAX: usize = 2;
@@ -168,6 +174,9 @@ impl Core {
             changed_ms: self.now,
             extra: BTreeMap::new(),
         };
+        if self.is_worker(&me) && encoded_bytes(&row) > WORKER_NEW_ROW_BYTES_MAX {
+            return Err("its readiness check, ports and devices are too large for a worker's report".to_owned());
+        }
         self.stop_victims(&row.awaits, &service.spec);
         self.own
             .insert(row.id.clone(), LocalInstance { reserved_with: Some(Arc::new(known)), ..LocalInstance::default() });
@@ -725,9 +734,18 @@ impl Core {
             row.changed_ms = self.now;
         }
         row.message.truncate(row.message.floor_char_boundary(MESSAGE_BYTES_MAX));
+        if self.is_worker(&self.me) && encoded_bytes(&row) > WORKER_ROW_BYTES_MAX {
+            for text in [&mut row.message].into_iter().chain(&mut row.last_log).chain(&mut row.unready) {
+                text.truncate(text.floor_char_boundary(SHORT_TEXT_BYTES));
+            }
+        }
         self.index(row.clone());
         self.actions.push_back(Action::PutInstance(Box::new(row)));
     }
+}
+
+fn encoded_bytes(row: &InstanceRow) -> usize {
+    serde_json::to_vec(row).expect("the value serializes to JSON").len()
 }
 
 /// Advances an instance to `phase`, unless it is already in a later phase.

@@ -211,6 +211,11 @@ impl Core {
         let claims = self.sharing.claims.iter().filter(|(_, slots)| !slots.is_empty());
         let mut waiting: Vec<(&Known, &[Slot])> =
             claims.filter_map(|(name, slots)| Some((self.services.get(name)?.as_ref(), &slots[..]))).collect();
+        // A replica that waits for its project's quota would never use its grant.
+        waiting.retain_mut(|(known, slots)| {
+            *slots = &slots[..slots.len().min(self.instances_within_quota(&known.service.spec, true))];
+            !slots.is_empty()
+        });
         let mut round = Round::default();
         if self.has_ample_capacity(&waiting) {
             return round;

@@ -327,8 +327,11 @@ impl Diagnosis<'_> {
             return None;
         }
         let cause = format!("its target {target} has no ready backend");
+        // Only the routes that services define have such names.
+        let removal =
+            if route.contains('@') { " from its service".to_owned() } else { format!(": shoal route rm {route}") };
         let condition = Condition::new(Kind::RouteNoBackend, SubjectType::Route.named(route), &cause)
-            .remedy(&format!("start {target}, or remove the route: shoal route rm {route}"));
+            .remedy(&format!("start {target}, or remove the route{removal}"));
         Some(self.explained(self.failing(condition, [target])))
     }
 

@@ -361,10 +361,10 @@ fn each_row_for_a_worker_fits_into_the_table() {
     let by_name = std::collections::BTreeMap::from_iter(routes.iter().map(|own| (&own.name, own.targets.len())));
     assert_eq!(by_name.values().sum::<usize>(), 5000);
 
-    let rule = format!("traefik.http.routers.{}.rule", "a".repeat(600));
-    let port = ("traefik.http.services.web.loadbalancer.server.port", "80");
-    let check = ("traefik.http.services.web.loadbalancer.healthcheck.path", "/");
-    let faults = project_faults(&[], project_service(&[(&rule, RULE.1), port, check], 1)).concat();
+    let mut route = Route { name: format!("test-{}", "a".repeat(600)), ..project_route() };
+    let check = json!({"probe": "tcp", "interval_ms": 1000, "timeout_ms": 1000, "success": 1, "failure": 1});
+    route.upstream.check = Some(serde_json::from_value(check).unwrap());
+    let faults = project_faults(&[route], project_service(&[], 1)).concat();
     assert!(faults.contains("too large for a route with a health check"), "{faults}");
 }
 
