@@ -181,6 +181,7 @@ fn a_project_above_its_disk_quota_is_stopped_on_an_empty_disk() {
     let archive = team.mesh.client.root().join("empty.tar");
     std::fs::write(&archive, [0_u8; 1024]).unwrap();
     team.refused(&format!("volume import n1:test_more {}", archive.display()), "disk quota");
+    team.refused("volume restore n1:test_data --as test_again", "disk quota");
     team.operator("project update test --disk none");
     eventually("the replica runs again", PATIENCE, || running().then_some(()));
 }

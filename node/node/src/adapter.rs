@@ -284,7 +284,7 @@ impl Containers for Host {
     }
 
     fn check_disk_share(&self, project_id: &str) -> Result<(), HostError> {
-        self.disk_shares.admit(project_id)
+        self.disk_shares.admit(project_id).map(drop)
     }
 
     fn enforce_disk_shares(&self) -> Result<BTreeSet<String>, HostError> {

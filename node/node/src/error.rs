@@ -63,10 +63,17 @@ pub enum HostError {
     #[error("the project has its {max} volumes on this node; remove one with `shoal volume rm`")]
     TooManyVolumes { max: usize },
     #[error(
-        "the project has used up its disk quota, or its share of this node's nearly full disk; remove data with \
+        "the project has used up its share of this node's nearly full disk; remove data with \
          `shoal service rm` and `shoal volume rm`, and try again some seconds later"
     )]
     DiskShare,
+    #[error(
+        "the project stores {} on this node, and its disk quota is {}; remove data with `shoal service rm` and `shoal \
+         volume rm`, and try again some seconds later",
+        text::quantity::show_memory(*used),
+        text::quantity::show_memory(*quota)
+    )]
+    DiskQuota { used: u64, quota: u64 },
     /// Every candidate subnet for this node's containers is already in use on this host.
     #[error("no subnet is free")]
     NoSubnet,

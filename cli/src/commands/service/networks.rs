@@ -64,8 +64,9 @@ pub(super) fn change(spec: &mut ServiceSpec, new: &[String], gone: &[String], ca
     // Without an overlay network, the service would be on `mesh`, which the user did not ask for.
     if template.overlays.is_empty() && !template.container.networks.iter().any(NetworkRef::is_exclusive) {
         let text = format!("failed to remove the last network of service {}: it needs an overlay network", spec.name);
-        return Err(Error::new(text)
-            .hint(format!("add another in the same command, such as --network-add {NETWORK} or --network-add none")));
+        let other = if spec.project().is_some() { "NETWORK_OF_THE_PROJECT" } else { NETWORK };
+        let hint = format!("add another in the same command, such as --network-add {other} or --network-add none");
+        return Err(Error::new(text).hint(hint));
     }
     if template.overlays == before {
         template.overlays = stored;

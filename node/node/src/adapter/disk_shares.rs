@@ -62,8 +62,8 @@ struct Places {
 #[derive(Debug, Default)]
 pub(super) struct DiskShares {
     measurements: Mutex<Measurements>,
-    /// The ids of the stopped projects. With its own lock, no start waits for a measurement.
-    stopped: Mutex<BTreeSet<String>>,
+    /// The bytes of the stopped projects. With its own lock, no start waits for a measurement.
+    stopped: Mutex<Amounts>,
     /// The quotas in bytes, by the ids of their projects.
     quotas: Mutex<Amounts>,
 }
@@ -84,14 +84,15 @@ struct Measurements {
 }
 
 impl DiskShares {
-    /// Fails if the project with this id may start no container.
-    pub(super) fn admit(&self, project_id: &str) -> Result<(), HostError> {
-        if locked(&self.stopped).contains(project_id) { Err(HostError::DiskShare) } else { Ok(()) }
-    }
-
-    /// Returns the most bytes that the project with this id may store.
-    pub(super) fn quota(&self, project_id: &str) -> Option<u64> {
-        locked(&self.quotas).get(project_id).copied()
+    /// Fails if the project with this id may neither start a container nor store more. Otherwise
+    /// returns its quota in bytes.
+    pub(super) fn admit(&self, project_id: &str) -> Result<Option<u64>, HostError> {
+        let quota = locked(&self.quotas).get(project_id).copied();
+        match (locked(&self.stopped).get(project_id), quota) {
+            (None, _) => Ok(quota),
+            (Some(&used), Some(quota)) if used > quota => Err(HostError::DiskQuota { used, quota }),
+            (Some(_), _) => Err(HostError::DiskShare),
+        }
     }
 
     /// Takes the quotas for the next rounds from `policies`.
@@ -109,7 +110,8 @@ impl DiskShares {
         let is_over = |(id, quota): &(String, u64)| measurements.totals.get(id).is_some_and(|total| total > quota);
         let mut stopped = measurements.filling.clone();
         stopped.extend(quotas.into_iter().filter(is_over).map(|(id, _)| id));
-        locked(&self.stopped).clone_from(&stopped);
+        let used = |id: &String| (id.clone(), measurements.totals.get(id).copied().unwrap_or(0));
+        *locked(&self.stopped) = stopped.iter().map(used).collect();
         // Each round looks again, because a start may have been admitted before.
         let containers = if stopped.is_empty() { Vec::new() } else { engine.all()?.0 };
         for found in containers {

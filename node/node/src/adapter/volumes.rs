@@ -6,7 +6,6 @@ mod mirrors;
 pub(super) use mirrors::project_mirrors;
 
 use super::Host;
-use super::disk_shares::DiskShares;
 use crate::error::HostError;
 use crate::host::traits::{
     self, ContentAdoption, Integrity, MirrorId, MirrorJob, MirrorSeen, StandbyVolumes as _, VolumeStatus,
@@ -48,6 +47,9 @@ const PUNCH_BYTES: u64 = 64 << 20;
 
 /// An error that aborted a volume transfer. Its message is sent to the other side of the transfer.
 type Failure = Box<dyn std::error::Error + Send + Sync>;
+
+/// Returns the disk quota of the project with an id, or fails if the project may store no more.
+type Shares<'a> = dyn Fn(&str) -> Result<Option<u64>, HostError> + Sync + 'a;
 
 /// Placeholder for the node name in the `shoal.moved-to` label. It is used when setting aside a
 /// volume that this host received in a move that was then cancelled.
@@ -248,7 +250,7 @@ fn talk(stream: UnixStream) -> io::Result<Transfer<UnixStream>> {
 
 fn answer(
     engine: &Engine,
-    shares: &DiskShares,
+    shares: &Shares<'_>,
     talk: &mut Transfer<UnixStream>,
     stream: &UnixStream,
 ) -> Result<(), Failure> {
@@ -264,7 +266,7 @@ fn answer(
         crate::volumes::check_owner(name, Some(owner_of(&found)), id).map_err(|error| error.to_string())?;
         Ok(Some(found))
     };
-    let admit = || project_id.iter().try_for_each(|id| shares.admit(id)).map_err(io::Error::other);
+    let admit = || project_id.iter().try_for_each(|id| shares(id).map(drop)).map_err(io::Error::other);
     match request {
         Control::Export { volume } => {
             find_own(&volume)?;
@@ -280,11 +282,10 @@ fn answer(
             };
             refuse_running()?;
             ::engine::volume::check_name(&volume)?;
-            admit()?;
             let mut archive = temporary_file(engine)?;
             let disk = archive.try_clone()?.into();
             // No measurement finds the archive, because it has no name.
-            let quota = project_id.as_ref().and_then(|id| shares.quota(id)).unwrap_or(u64::MAX);
+            let quota = project_id.as_deref().map(shares).transpose()?.flatten().unwrap_or(u64::MAX);
             let mut upload = ReserveGuard::new(talk.receive(), disk).confined(project_id.is_some()).take(quota);
             if io::copy(&mut upload, &mut archive)? == quota {
                 return Err("the archive is larger than the project's disk quota".into());
@@ -304,7 +305,7 @@ fn answer(
         Control::Mirror(request) => {
             // Moves and standbys go on, because they protect existing data.
             if let Some([_, target]) = request.id.owners.as_deref().filter(|_| request.id.copy_as.is_some()) {
-                shares.admit(target).map_err(|error| error.to_string())?;
+                shares(target).map_err(|error| error.to_string())?;
             }
             mirrors::receive(volumes, talk, stream, request)
         }
@@ -354,7 +355,7 @@ impl Read for Unpacked<'_> {
 }
 
 /// Answers one transfer, and reports a failure to the other side.
-fn serve(engine: &Engine, shares: &DiskShares, stream: UnixStream) {
+fn serve(engine: &Engine, shares: &Shares<'_>, stream: UnixStream) {
     let Ok(mut talk) = stream.try_clone().and_then(talk) else { return };
     if let Err(error) = answer(engine, shares, &mut talk, &stream) {
         talk.refuse(error.to_string());
@@ -529,7 +530,7 @@ impl traits::Volumes for Host {
     }
 
     fn serve_volume(&self, stream: UnixStream) {
-        serve(&self.engine, &self.disk_shares, stream);
+        serve(&self.engine, &|id| self.disk_shares.admit(id), stream);
     }
 }
 
@@ -554,7 +555,7 @@ mod tests {
     fn served<T>(engine: &Engine, client: impl FnOnce(UnixStream) -> T) -> T {
         let (near, far) = UnixStream::pair().unwrap();
         std::thread::scope(|scope| {
-            scope.spawn(move || serve(engine, &DiskShares::default(), far));
+            scope.spawn(move || serve(engine, &|_| Ok(None), far));
             client(near)
         })
     }

@@ -242,9 +242,6 @@ impl Backups {
 
     async fn restore_here(&self, repository: &Repository, work: RestoreWork) -> Result<Option<String>, Error> {
         let RestoreWork { snapshot, volume, name, mut labels, replace } = work;
-        if let Some(id) = labels.get(container::overlay::PROJECT_ID_LABEL) {
-            self.engine.check_disk_share(id).map_err(|error| Error::new(ErrorKind::Invalid, error.to_string()))?;
-        }
         if self.volumes_here().await?.get(&name) == Some(&Found::Empty) {
             // Only a new volume gets the label. If this one is in use, the restore says so.
             let roots = self.roots()?.clone();

@@ -199,7 +199,7 @@ impl Operation for request::NetworkRemove {
             let message = Message::from(format!("network {name} is in use by ")).and(user);
             let advice = match view.services.is_empty() {
                 true => "; disconnect or remove it first".to_owned(),
-                false => format!("; remove it first, or use `shoal service update --network-rm {name}`"),
+                false => format!("; remove it first, or use `shoal service update --network-rm {name} SERVICE`"),
             };
             return Err(Problem::naming(Problem::conflict, message.and(advice)));
         }

@@ -142,7 +142,7 @@ async fn check_project(
     removed: Vec<String>,
 ) -> Result<(), Problem> {
     let Some((project, quota)) = project else { return Ok(()) };
-    let advice = format!("nothing was changed; see `shoal project inspect {project}`");
+    let advice = format!("nothing was changed; `shoal project inspect {project}` shows the quota");
     let query = move |core: &Core, _| core.check_project_quota((&project, &quota), &services, &removed);
     context.query(query).await?.map_err(|error| Problem::refused(format!("{error}; {advice}")))
 }

@@ -106,7 +106,7 @@ fn missing_certificates(context: &Context, call: &Call) -> impl Fn(&Route) -> Ve
     let all = if call.rights.mesh.is_none() { context.certificates.loaded() } else { Vec::new() };
     let cause = |view: CertificateView| match view.state {
         CertificateState::Valid | CertificateState::Pending | CertificateState::Ordering => None,
-        CertificateState::Unavailable => Some((view.name, format!("tell an operator that {}", view.error?))),
+        CertificateState::Unavailable => Some((view.name, format!("pass this on to an operator: {}", view.error?))),
         // The error can quote the operator's DNS hook.
         CertificateState::Failed | CertificateState::Expired => Some((
             view.name,

@@ -283,7 +283,7 @@ mod tests {
     fn transfer(from: &Engine, to: &Engine, id: &MirrorId, pass: MirrorPass) -> Result<Sent, String> {
         let (near, far) = UnixStream::pair().unwrap();
         std::thread::scope(|scope| {
-            scope.spawn(move || super::super::serve(to, &super::super::DiskShares::default(), far));
+            scope.spawn(move || super::super::serve(to, &|_| Ok(None), far));
             send(from, &MirrorJob { id: id.clone(), pass }, near, &|_, _| {}).map_err(|error| error.to_string())
         })
     }
