@@ -184,6 +184,10 @@ impl Socket {
     }
 
     fn send(&self, buffer: &Buffer) -> io::Result<()> {
+        // A transaction cannot be split. The kernel doubles the size, which covers its overhead.
+        if buffer.bytes().len() > BUFFER_BYTES {
+            let _ = setsockopt(&self.fd, sockopt::SndBufForce, &buffer.bytes().len());
+        }
         loop {
             match send(self.fd.as_raw_fd(), buffer.bytes(), MsgFlags::empty()) {
                 Ok(_) => return Ok(()),
