@@ -15,13 +15,15 @@ pub enum Tenant<'a> {
     Stack(&'a str),
     /// A service that belongs to no stack.
     Service(&'a str),
+    /// All confined services of a project, whose members could otherwise add tenants at will.
+    Project(&'a str),
 }
 
 impl<'a> Tenant<'a> {
     /// Returns the tenant of a service.
     #[must_use]
     pub fn of(spec: &'a ServiceSpec) -> Self {
-        spec.stack().map_or(Self::Service(&spec.name), Self::Stack)
+        spec.project().map_or_else(|| spec.stack().map_or(Self::Service(&spec.name), Self::Stack), Self::Project)
     }
 }
 
@@ -133,5 +135,14 @@ mod tests {
     #[test]
     fn a_stack_gains_nothing_from_more_services() {
         assert_eq!(fill(&[claim("a", 1, 3), claim("a", 1, 3), claim("b", 1, 3)]), [2, 1, 3]);
+    }
+
+    #[test]
+    fn the_services_of_a_project_are_one_tenant() {
+        let [mut one, mut other] = ["shop_a", "shop_b"].map(|name| ServiceSpec::new(name, "a"));
+        assert_ne!(Tenant::of(&one), Tenant::of(&other));
+        confinement::adopt("shop", &mut one);
+        confinement::adopt("shop", &mut other);
+        assert_eq!(Tenant::of(&one), Tenant::of(&other));
     }
 }

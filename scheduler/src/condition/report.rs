@@ -25,8 +25,8 @@ pub struct Report {
 }
 
 impl Report {
-    /// Creates a report that fits into a worker's row. The largest findings about single objects are
-    /// left out first, because members of projects can cause those.
+    /// Creates a report that fits into a worker's row. The largest findings about single objects
+    /// are left out first, because members of projects can cause those.
     #[must_use]
     pub fn new(epoch: u64, mut findings: Vec<Finding>) -> Self {
         let bytes = |finding: &Finding| serde_json::to_vec(finding).map_or(0, |json| json.len() + 1);
