@@ -17,7 +17,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 /// Maximum size of a response body that is read into memory.
-const ANSWER_BYTES_MAX: u64 = 256 << 20;
+const ANSWER_BYTES_MAX: u64 = crate::endpoint::DOCUMENT_BYTES_MAX as u64;
 /// Maximum length of a line of an event.
 const LINE_BYTES_MAX: u64 = 1 << 20;
 /// Socket read and write timeout. Most requests take milliseconds, but an eviction takes seconds.

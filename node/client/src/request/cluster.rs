@@ -1,6 +1,6 @@
 //! The endpoints for the mesh itself: status, members, tokens, conflicts and backups.
 
-use crate::endpoint::{LARGE_BODY_BYTES_MAX, endpoints};
+use crate::endpoint::{DOCUMENT_BYTES_MAX, endpoints};
 use crate::payload::Payload as _;
 use crate::payload::{Binary, Text};
 use crate::view::{
@@ -123,7 +123,7 @@ endpoints! {
         all_tags: bool,
     } where
         for_page: false,
-        body_bytes_max: LARGE_BODY_BYTES_MAX;
+        body_bytes_max: DOCUMENT_BYTES_MAX;
 
     /// List nodes with labels, resources and availability
     NodeList: Viewer[*] GET "/v1/nodes" => Vec<NodeView>;

@@ -16,8 +16,6 @@ use std::time::Duration;
 
 /// The number of keys that a restore writes at once.
 const WRITES_MAX: usize = 16;
-/// The size of the keys and values in a backup. A restore takes a document of 64 MiB at most.
-const BACKUP_BYTES_MAX: usize = 16 << 20;
 
 impl Operation for request::LockStatus {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<GroupStatus, Problem> {
@@ -58,18 +56,15 @@ pub(super) struct SavedKey {
 /// Adds the consistent keys to a backup's document, except those that a session holds. If it
 /// cannot, it adds the reason instead.
 pub(super) async fn add_to_backup(context: &Context, document: Vec<u8>) -> Result<Vec<u8>, Problem> {
-    let free = |state: &State| -> Result<Vec<_>, String> {
-        if state.bytes() > BACKUP_BYTES_MAX {
-            return Err(format!("they have more than {} MiB", BACKUP_BYTES_MAX >> 20));
-        }
-        Ok(state.saved_keys().map(|(key, entry)| (key.clone(), entry.value.clone(), entry.flags)).collect())
+    let free = |state: &State| -> Vec<_> {
+        state.saved_keys().map(|(key, entry)| (key.clone(), entry.value.clone(), entry.flags)).collect()
     };
     // A backup needs no majority. Without one, it takes the nearest copy, which may be behind.
     let keys = match context.locks.read(Consistency::Linearizable, free).await {
         Err(_) => context.locks.read(Consistency::Stale, free).await,
         current => current,
     };
-    let keys = keys.unwrap_or_else(|error| Err(error.to_string()));
+    let keys = keys.map_err(|error| error.to_string());
     if keys.as_ref().is_ok_and(Vec::is_empty) {
         return Ok(document);
     }

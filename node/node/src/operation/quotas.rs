@@ -104,7 +104,8 @@ pub(super) async fn check_release(
 }
 
 /// Fails if the `wanted` services of a backup would take a stack beyond its quota. A stack whose
-/// quota is in the backup too returns as it was.
+/// quota is in the backup too returns as it was. So does that of a project, whose administrator
+/// could otherwise prevent every restore.
 pub(super) async fn check_restore(context: &Context, saved: &[Row], wanted: &BTreeSet<Key>) -> Result<(), Problem> {
     let mut stacks: BTreeMap<String, Vec<Service>> = BTreeMap::new();
     for row in saved.iter().filter(|row| row.key.table == Table::SERVICE && wanted.contains(&row.key)) {
@@ -115,7 +116,8 @@ pub(super) async fn check_restore(context: &Context, saved: &[Row], wanted: &BTr
         }
     }
     for (stack, services) in stacks {
-        if !saved.iter().any(|row| row.key.table == Table::QUOTA && row.key.id == stack) {
+        let has_quota = saved.iter().any(|row| row.key.table == Table::QUOTA && row.key.id == stack);
+        if !has_quota && context.fleet.owner_id(&stack).is_none() {
             check(context, &stack, services, Vec::new(), None).await?;
         }
     }
