@@ -24,7 +24,7 @@ const SMALL_BYTES_MAX: u64 = 256 << 10;
 /// The size and number of medium bodies: 128 MiB in all.
 const MEDIUM_BYTES_MAX: u64 = 4 << 20;
 const MEDIUM_BODIES_MAX: usize = 32;
-/// Maximum number of larger bodies, which can have 64 MiB each. A party gets one.
+/// Maximum number of larger bodies, of up to 64 MiB except in a restore. A party gets one.
 const LARGE_BODIES_MAX: usize = 4;
 
 static REQUESTS: LazyLock<Limiter> = LazyLock::new(|| Limiter::new(REQUESTS_MAX, 0));
@@ -63,7 +63,9 @@ impl Call {
         if endpoint.permission != Permission::Anyone {
             slots.add(&REQUESTS, &party).await?;
         }
-        let body = tokio::time::timeout(BODY_WITHIN, axum::body::to_bytes(body, endpoint.body_bytes_max)).await;
+        // A body without a maximum size has no maximum time either.
+        let within = if endpoint.body_bytes_max == usize::MAX { Duration::MAX } else { BODY_WITHIN };
+        let body = tokio::time::timeout(within, axum::body::to_bytes(body, endpoint.body_bytes_max)).await;
         let body = body.map_err(|_| Problem::bad_request("the body did not arrive in time"))?;
         let body = body.map_err(|error| Problem::bad_request(format!("the body could not be read: {error}")))?;
         Ok((Self { endpoint, principal, input: Input { path, query, body: body.into() }, parts }, slots))

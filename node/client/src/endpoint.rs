@@ -11,11 +11,8 @@ use serde_json::Value;
 /// Maximum body size of ordinary requests. Large enough for a service spec in which every list has
 /// its maximum allowed length.
 const BODY_BYTES_MAX: usize = 4 << 20;
-/// Maximum body size of restore and key-value requests. Large enough for a backup of 100,000 small
-/// table rows.
+/// Maximum body size of key-value requests and uploads of stacks.
 pub const LARGE_BODY_BYTES_MAX: usize = 64 << 20;
-/// Maximum size of an answer, and so of a backup file. A restore accepts as much.
-pub(crate) const DOCUMENT_BYTES_MAX: usize = 256 << 20;
 /// The characters that are escaped in paths and queries.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 

@@ -16,8 +16,6 @@ use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Maximum size of a response body that is read into memory.
-const ANSWER_BYTES_MAX: u64 = crate::endpoint::DOCUMENT_BYTES_MAX as u64;
 /// Maximum length of a line of an event.
 const LINE_BYTES_MAX: u64 = 1 << 20;
 /// Socket read and write timeout. Most requests take milliseconds, but an eviction takes seconds.
@@ -157,7 +155,7 @@ impl Client {
     /// Like [`Self::call`], but parses the response as `T`. A JSON value keeps the fields that only
     /// a newer node knows.
     pub fn call_as<T: Payload>(&self, request: &impl Request) -> Result<T, ClientError> {
-        T::from_response(read(self.send(self.connect()?, request.to_http()?)?)?).map_err(ClientError::Json)
+        T::from_response(read::<T>(self.send(self.connect()?, request.to_http()?)?)?).map_err(ClientError::Json)
     }
 
     /// Opens a stream of server-sent events. Unless `last_id` is empty, the stream begins after the
@@ -222,7 +220,7 @@ impl Client {
         if status.is_success() || status == StatusCode::SWITCHING_PROTOCOLS {
             return Ok(response);
         }
-        Err(ClientError::refused(Some(status.as_u16()), &read(response)?))
+        Err(ClientError::refused(Some(status.as_u16()), &read::<serde_json::Value>(response)?))
     }
 
     /// Reads a service, applies `change` to its spec and stores the result. Begins again if another
@@ -339,9 +337,9 @@ impl Iterator for Events {
     }
 }
 
-fn read(response: Response<Body>) -> std::io::Result<Vec<u8>> {
+fn read<T: Payload>(response: Response<Body>) -> std::io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    response.into_body().take(ANSWER_BYTES_MAX).read_to_end(&mut bytes)?;
+    response.into_body().take(T::RESPONSE_BYTES_MAX).read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 
@@ -377,6 +375,21 @@ mod tests {
         let error = client.call(&request::NetworkRemove { name: "back".to_owned() }).unwrap_err();
         assert_eq!(error.to_string(), "the node has not answered for 50ms; the change may still take effect");
         assert!(matches!(error, ClientError::Unanswered { process: Some(node), .. } if node == ProcessId::own()));
+    }
+
+    #[test]
+    fn a_backup_may_be_larger_than_other_answers() {
+        let folder = tempfile::tempdir().unwrap();
+        let socket = folder.path().join("node.sock");
+        let listener = std::os::unix::net::UnixListener::bind(&socket).unwrap();
+        let length = serde_json::Value::RESPONSE_BYTES_MAX + 1;
+        let node = std::thread::spawn(move || {
+            let (mut stream, _) = listener.accept().unwrap();
+            let head = format!("HTTP/1.1 200 OK\r\ncontent-length: {length}\r\n\r\n");
+            std::io::copy(&mut head.as_bytes().chain(std::io::repeat(0).take(length)), &mut stream).map(|_| stream)
+        });
+        assert_eq!(Client::new(socket).call(&request::Backup).unwrap().0.len() as u64, length);
+        drop(node.join());
     }
 
     #[test]

@@ -17,6 +17,8 @@ pub trait Payload: Sized + Send + 'static {
     const MEDIA_TYPE: &'static str = "application/octet-stream";
     /// The bytes that stand for an optional body that was not sent.
     const EMPTY: &'static [u8] = b"";
+    /// Maximum size of a response that a client reads into memory.
+    const RESPONSE_BYTES_MAX: u64 = 256 << 20;
 
     /// Returns the OpenAPI `content` object.
     fn content(_: &mut SchemaGenerator) -> Value {
@@ -61,6 +63,9 @@ impl<T: Serialize + DeserializeOwned + JsonSchema + Send + 'static> Payload for 
 pub struct Binary(pub Vec<u8>);
 
 impl Payload for Binary {
+    /// A backup grows with the table, which has no limit for all projects together.
+    const RESPONSE_BYTES_MAX: u64 = u64::MAX;
+
     fn to_bytes(&self) -> Vec<u8> {
         self.0.clone()
     }

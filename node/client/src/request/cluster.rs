@@ -1,6 +1,6 @@
 //! The endpoints for the mesh itself: status, members, tokens, conflicts and backups.
 
-use crate::endpoint::{DOCUMENT_BYTES_MAX, endpoints};
+use crate::endpoint::endpoints;
 use crate::payload::Payload as _;
 use crate::payload::{Binary, Text};
 use crate::view::{
@@ -123,7 +123,8 @@ endpoints! {
         all_tags: bool,
     } where
         for_page: false,
-        body_bytes_max: DOCUMENT_BYTES_MAX;
+        // With any limit, projects could store so much that no backup can be restored.
+        body_bytes_max: usize::MAX;
 
     /// List nodes with labels, resources and availability
     NodeList: Viewer[*] GET "/v1/nodes" => Vec<NodeView>;

@@ -27,8 +27,6 @@ const STAGING: &str = "backup-state";
 const TABLES: &str = "tables.json";
 const MANIFEST: &str = "manifest.json";
 const IMAGES: &str = "images";
-/// Maximum size of the two documents of a snapshot.
-const DOCUMENT_BYTES_MAX: u64 = 1 << 30;
 /// Maximum number of encrypted copies of the keys that are tried. A mesh has fewer recovery keys.
 const LOCKS_MAX: usize = 32;
 /// The snapshots of the state that stay in a repository.
@@ -194,14 +192,15 @@ impl Staging {
     }
 }
 
+/// Reads a document of any size: it grows with the table, and the repository has authenticated it.
 fn read_document(path: &Path) -> io::Result<Vec<u8>> {
     let flags = rustix::fs::OFlags::NOFOLLOW | rustix::fs::OFlags::NONBLOCK;
-    let file = File::options().read(true).custom_flags(flags.bits().cast_signed()).open(path)?;
-    if !file.metadata().is_ok_and(|found| found.is_file() && found.len() <= DOCUMENT_BYTES_MAX) {
-        return Err(io::Error::other(format!("{} is no file of a usual size", path.display())));
+    let mut file = File::options().read(true).custom_flags(flags.bits().cast_signed()).open(path)?;
+    if !file.metadata().is_ok_and(|found| found.is_file()) {
+        return Err(io::Error::other(format!("{} is no regular file", path.display())));
     }
     let mut bytes = Vec::new();
-    file.take(DOCUMENT_BYTES_MAX).read_to_end(&mut bytes).map(|_| bytes)
+    file.read_to_end(&mut bytes).map(|_| bytes)
 }
 
 /// Returns a hash that is equal on all nodes while the state is unchanged.
@@ -215,8 +214,9 @@ fn fingerprint(state: &State) -> String {
         &state.manifest;
     let images: Vec<_> = images.iter().map(|(name, target)| (name, target.digest)).collect();
     let all = (document, v, nodes, workers, images, outside, registry, blobs, gaps);
-    let all = serde_json::to_vec(&all).expect("the value serializes to JSON");
-    blake3::hash(&all).to_hex()[..16].to_owned()
+    let mut hasher = blake3::Hasher::new();
+    serde_json::to_writer(io::BufWriter::new(&mut hasher), &all).expect("the value serializes to JSON");
+    hasher.finalize().to_hex()[..16].to_owned()
 }
 
 /// Removes the staging folders that an earlier process left.

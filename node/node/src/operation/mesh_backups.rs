@@ -161,6 +161,7 @@ impl Context {
         let read = crate::spawn_blocking(move || {
             let fields: serde_json::Value = serde_json::from_slice(&document).unwrap_or_default();
             let reason = fields[BACKUP_LACKS_CONSISTENT_KEYS].as_str().map(str::to_owned);
+            drop(fields);
             (reason, p2p::backup::read(&document), document)
         });
         let (reason, tables, document) = read.await.map_err(|_| Problem::ending())?;
