@@ -174,6 +174,7 @@ async fn a_blob_is_deleted_only_after_its_image() {
 async fn a_new_project_reads_no_blob_of_an_earlier_one() {
     let fixture = Fixture::new(None, Settings::default());
     fixture.push("test-1", "test/image:1", &["config", "marker"]).await.unwrap();
+    fixture.push("test-1", "test/a:1", &["config", "layer"]).await.unwrap();
     let push = format!("POST /v2/test/a/blobs/uploads/?digest={}", digest("marker"));
     assert_eq!(fixture.ask("test-1", &push, "marker").await.0, 201);
     fixture.world.projects.lock().unwrap()[0].created_ms = u64::from(u32::MAX) * 1000;

@@ -33,17 +33,11 @@ impl Storage {
         Ok(links(&self.repository(name).join("_blobs"))?.into_iter().map(|(digest, _)| digest).collect())
     }
 
-    /// Stops listing the blobs that were last pushed before `end`, unless there is a manifest.
-    pub fn unlink_orphans(&self, name: &str, end: SystemTime) -> io::Result<()> {
-        let _turn = self.lock_repository(name, false)?;
-        if links(&self.repository(name).join("_manifests"))?.is_empty() {
-            for (digest, path) in links(&self.repository(name).join("_blobs"))? {
-                if path.metadata().and_then(|found| found.modified()).is_ok_and(|pushed| pushed < end) {
-                    self.delete_blob(name, &digest)?;
-                }
-            }
-        }
-        Ok(())
+    /// Returns the listed blobs that were last pushed before `end`.
+    pub fn blobs_before(&self, name: &str, end: SystemTime) -> io::Result<Vec<Digest>> {
+        let is_old = |path: &Path| path.metadata().and_then(|found| found.modified()).is_ok_and(|pushed| pushed < end);
+        let links = links(&self.repository(name).join("_blobs"))?;
+        Ok(links.into_iter().filter(|(_, path)| is_old(path)).map(|(digest, _)| digest).collect())
     }
 
     /// Returns true if the repository has neither a manifest nor a blob.

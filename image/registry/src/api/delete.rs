@@ -10,6 +10,7 @@ use crate::route::{self, Name};
 use access::registry::EventKind;
 use http::StatusCode;
 use oci::Digest;
+use std::collections::HashSet;
 use std::io;
 use std::time::SystemTime;
 
@@ -101,18 +102,37 @@ impl Registry {
         self.commit_deletions(origin, &changes).await
     }
 
-    /// Removes the blobs that were pushed before `end` to those repositories of the project `name`
-    /// that have no manifest. The project's removal does not count them as its objects.
+    /// Removes the blobs that were pushed before `end` to the repositories of the project `name`,
+    /// and that no manifest needs. The project's removal does not count them as its objects.
     pub(super) async fn remove_orphans(&self, name: &str, end: SystemTime) -> Result<(), Refusal> {
         let is_own = |first: &str| access::rights::owns(name, first);
+        let mut outcome = Ok(());
         for repository in self.off(|| Ok(self.storage.repositories_below(is_own)?)).await? {
             // Of two overlapping projects, the other one keeps the repository.
             if self.project_of(&repository).is_none_or(|project| project.name == name) {
-                self.refresh(&repository).await?;
-                self.off(|| Ok(self.storage.unlink_orphans(&repository, end)?)).await?;
+                outcome = outcome.and(self.unlink_orphans(&repository, end).await);
             }
         }
-        Ok(())
+        outcome
+    }
+
+    async fn unlink_orphans(&self, repository: &str, end: SystemTime) -> Result<(), Refusal> {
+        if self.off(|| Ok(self.storage.blobs_before(repository, end)?)).await?.is_empty() {
+            return Ok(());
+        }
+        self.refresh(repository).await?;
+        self.contents(repository).await?;
+        let unlink = || {
+            let _turn = self.storage.lock_repository(repository, false)?;
+            let contents = self.whole_contents(repository)?;
+            let children = contents.manifests.values().flat_map(|manifest| &manifest.references.children);
+            let needed: HashSet<&Digest> = children.map(|(digest, _)| digest).collect();
+            for digest in self.storage.blobs_before(repository, end)?.iter().filter(|own| !needed.contains(own)) {
+                self.storage.delete_blob(repository, digest)?;
+            }
+            Ok(())
+        };
+        self.off(unlink).await
     }
 
     pub(super) async fn in_use(&self) -> Result<InUse, Refusal> {

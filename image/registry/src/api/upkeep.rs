@@ -17,7 +17,7 @@ const TICK: Duration = Duration::from_secs(1);
 const SWEEP_EVERY: Duration = Duration::from_secs(3600);
 /// Minimum pause between two garbage collections, each of which reads the whole store.
 const COLLECT_PAUSE: Duration = Duration::from_secs(10);
-/// Pause after which a failed retention is tried again.
+/// Pause after which a failed retention or removal of blobs is tried again.
 const RETRY_AFTER: Duration = Duration::from_secs(60);
 /// Interval at which the usage of a project is measured for the metrics.
 const MEASURE_EVERY: Duration = Duration::from_secs(60);
@@ -73,6 +73,8 @@ impl Registry {
     async fn follow_projects(&self) {
         let Some(accounts) = &self.accounts else { return };
         let mut known = BTreeSet::new();
+        // The projects that may have blobs of an earlier one, with the time of the next attempt.
+        let mut uncleared = BTreeMap::new();
         loop {
             let projects = accounts.projects();
             let writable = projects.iter().filter(|_| !self.read_only);
@@ -81,8 +83,16 @@ impl Registry {
                 self.forget(name).await;
             }
             // This registry may have missed the removal of an earlier project with the name.
-            for (name, created_ms) in current.difference(&known) {
-                self.remove_orphans(name, UNIX_EPOCH + Duration::from_millis(*created_ms)).await.ok();
+            uncleared.extend(current.difference(&known).map(|project| (project.clone(), Instant::now())));
+            for (project @ (name, created_ms), due) in &std::mem::take(&mut uncleared) {
+                let created = UNIX_EPOCH + Duration::from_millis(*created_ms);
+                if !current.contains(project) {
+                    continue;
+                } else if *due > Instant::now() {
+                    uncleared.insert(project.clone(), *due);
+                } else if self.remove_orphans(name, created).await.is_err() {
+                    uncleared.insert(project.clone(), Instant::now() + RETRY_AFTER);
+                }
             }
             known = current;
             let mut all = BTreeMap::new();
