@@ -10,36 +10,44 @@ const WORDS_MAX: usize = 5;
 /// Returns up to `max` items. If there are more, the first words of their names take turns, within
 /// each the second words, and so on. Items with the same words keep their order.
 pub fn take<T>(items: Vec<T>, max: usize, name: impl Fn(&T) -> String) -> Vec<T> {
-    if items.len() <= max {
+    fit(items, max, name, |_| 1)
+}
+
+/// Like [`take`], for items whose `cost` may add up to `max`. The next turn goes to the word that
+/// then has had the least.
+pub fn fit<T>(items: Vec<T>, max: usize, name: impl Fn(&T) -> String, cost: impl Fn(&T) -> usize) -> Vec<T> {
+    if items.iter().map(&cost).sum::<usize>() <= max {
         return items;
     }
-    let named = items.into_iter().map(|item| (name(&item), item)).collect();
-    in_turns::<T>(named, 0).into_iter().take(max).map(|(_, item)| item).collect()
+    let named = items.into_iter().map(|item| Named { name: name(&item), cost: cost(&item), item }).collect();
+    with_sums(in_turns(named, 0)).take_while(|(sum, _)| *sum <= max).map(|(_, named)| named.item).collect()
 }
 
-/// Drops the items with the longest names until all names fit into `bytes_max`.
-pub fn shortest<T>(mut items: Vec<T>, bytes_max: usize, length: impl Fn(&T) -> usize) -> Vec<T> {
-    items.sort_by_key(&length);
-    let mut bytes = 0;
-    items.retain(|item| {
-        bytes += length(item);
-        bytes <= bytes_max
-    });
-    items
+struct Named<T> {
+    name: String,
+    cost: usize,
+    item: T,
 }
 
-fn in_turns<T>(items: Vec<(String, T)>, depth: usize) -> Vec<(String, T)> {
+/// Returns each item with the sum of the costs up to it.
+fn with_sums<T>(items: Vec<Named<T>>) -> impl Iterator<Item = (usize, Named<T>)> {
+    items.into_iter().scan(0, |sum, named| {
+        *sum += named.cost;
+        Some((*sum, named))
+    })
+}
+
+fn in_turns<T>(items: Vec<Named<T>>, depth: usize) -> Vec<Named<T>> {
     if depth == WORDS_MAX || items.len() < 2 {
         return items;
     }
-    let mut groups: BTreeMap<String, Vec<(String, T)>> = BTreeMap::new();
+    let mut groups: BTreeMap<String, Vec<Named<T>>> = BTreeMap::new();
     for item in items {
-        let word = item.0.split(['_', '-', '.', '/']).nth(depth).unwrap_or_default().to_owned();
+        let word = item.name.split(['_', '-', '.', '/']).nth(depth).unwrap_or_default().to_owned();
         groups.entry(word).or_default().push(item);
     }
-    let mut ranked =
-        Vec::from_iter(groups.into_values().flat_map(|group| in_turns(group, depth + 1).into_iter().enumerate()));
-    ranked.sort_by_key(|(turn, _)| *turn);
+    let mut ranked = Vec::from_iter(groups.into_values().flat_map(|group| with_sums(in_turns(group, depth + 1))));
+    ranked.sort_by_key(|(sum, _)| *sum);
     ranked.into_iter().map(|(_, item)| item).collect()
 }
 
@@ -55,7 +63,9 @@ mod tests {
     }
 
     #[test]
-    fn long_names_push_out_no_short_ones() {
-        assert_eq!(shortest(vec!["a_long", "a_longer", "db"], 10, |name| name.len()), ["db", "a_long"]);
+    fn neither_long_nor_many_names_push_out_those_of_another_owner() {
+        let fitting = |names: Vec<&'static str>| fit(names, 12, |name| (*name).to_owned(), |name| name.len());
+        assert_eq!(fitting(vec!["a_long", "a_longer", "db"]), ["db", "a_long"]);
+        assert_eq!(fitting(vec!["a_1", "a_2", "a_3", "a_4", "b_long"]), ["a_1", "a_2", "b_long"]);
     }
 }

@@ -833,7 +833,9 @@ fn a_workers_rows_are_limited_in_number_and_size() {
             .is_ok_and(|taken| taken == super::gossip::ReceiveOutcome::New)
     };
     let report = Table::NODE_REPORT.0;
-    for (table, rest, bytes) in [(report, "1", 9), (report, "", 1 << 17), (Table::AUDIT.0, "0999", 9), (900, "", 9)] {
+    for (table, rest, bytes) in
+        [(report, "1", 9), (report, "", (1 << 17) + 1), (Table::AUDIT.0, "0999", 9), (900, "", 9)]
+    {
         assert!(!bring(&mut lab, table, rest, bytes), "{table} {rest} {bytes}");
     }
     assert!(bring(&mut lab, report, "", 9));

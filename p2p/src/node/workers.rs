@@ -12,11 +12,15 @@ use crate::table::schema::{HANDED, REPORTED};
 use crate::table::{Body, Key, Row, Table, Version, codec};
 
 /// Maximum size of the rows in which a worker describes its host.
-const FACTS_BYTES_MAX: usize = 64 << 10;
+const FACTS_BYTES_MAX: usize = 128 << 10;
 /// Maximum size of the other rows of a worker.
 const ROW_BYTES_MAX: usize = 16 << 10;
-/// Maximum number of a worker's rows in `network-member`, with those deleted in the last days.
+/// Maximum number of a worker's live rows in `network-member`.
 const CONTAINERS_MAX: usize = 4_096;
+/// The bound that includes the deleted rows, of which each restart of a replica can leave one.
+const CONTAINER_ROWS_MAX: usize = 16_384;
+/// No valid tombstone has a larger body.
+const TOMBSTONE_BYTES_MAX: usize = 10;
 
 impl Node {
     /// Returns `true` if the worker `peer` may send this row. It must be about the worker itself,
@@ -43,14 +47,21 @@ impl Node {
                 let is_assigned = self.get(&Key::global(Table::ASSIGNMENT, head.id)).is_some();
                 is_small && !is_single && (is_assigned || (is_held && head.deleted))
             }
-            Table::NETWORK_MEMBER => is_small && (is_held || self.count_rows(head.table, peer) < CONTAINERS_MAX),
+            Table::NETWORK_MEMBER if !is_small || (head.deleted && head.body.len() > TOMBSTONE_BYTES_MAX) => false,
+            Table::NETWORK_MEMBER if is_held && (head.deleted || self.get(&row.key).is_some()) => true,
+            Table::NETWORK_MEMBER => {
+                let (live, all) = self.count_rows(head.table, peer);
+                (head.deleted || live < CONTAINERS_MAX) && (is_held || all < CONTAINER_ROWS_MAX)
+            }
             _ => false,
         };
         is_own && head.site.is_some() == (head.table == Table::CAPACITY) && is_allowed()
     }
 
-    fn count_rows(&self, table: Table, owner: NodeId) -> usize {
-        self.replica.rows().table(table).filter(|(_, head)| head.version.owner() == Some(owner)).count()
+    /// Returns the number of an owner's live rows, and of all its rows.
+    fn count_rows(&self, table: Table, owner: NodeId) -> (usize, usize) {
+        let own = self.replica.rows().table(table).filter(|(_, head)| head.version.owner() == Some(owner));
+        own.fold((0, 0), |(live, all), (_, head)| (live + usize::from(!head.deleted), all + 1))
     }
 
     /// Returns `true` if this node is a worker that keeps rows of `table` without syncing them.

@@ -11,7 +11,7 @@ use std::net::IpAddr;
 
 /// Maximum number of findings of one node. It keeps the row small while a whole site fails.
 pub const FINDINGS_MAX: usize = 64;
-/// Members drop a worker's report above 64 KiB.
+/// Members drop a worker's report above 128 KiB.
 const REPORT_BYTES_MAX: usize = 60 << 10;
 
 /// The findings that a node has published.

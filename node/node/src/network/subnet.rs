@@ -120,7 +120,8 @@ pub(super) async fn claim(
 const IMAGES_MAX: usize = 512;
 /// Maximum number of local volumes that a node announces to its peers.
 const VOLUMES_MAX: usize = 512;
-/// Maximum size of their names. Members ignore the facts of a worker above 64 KiB.
+/// Maximum size of their names. Members ignore the facts of a worker above 128 KiB, and each entry
+/// needs up to 80 bytes more.
 const VOLUME_BYTES_MAX: usize = 64 * VOLUMES_MAX;
 /// Maximum number of host IP addresses that a node announces to its peers. A host normally exceeds
 /// it only if it has many container bridges.
@@ -155,7 +156,7 @@ pub(super) fn apply_inventory(facts: &mut NodeFacts, inventory: Inventory) {
     // that time.
     let known = |name: &String| facts.volumes.as_ref().and_then(|known| known.get(name)).cloned().unwrap_or_default();
     let volumes = scheduler::fair::take(volumes, VOLUMES_MAX, String::clone);
-    let volumes = scheduler::fair::shortest(volumes, VOLUME_BYTES_MAX, String::len)
+    let volumes = scheduler::fair::fit(volumes, VOLUME_BYTES_MAX, String::clone, String::len)
         .into_iter()
         .map(|name| (name.clone(), known(&name)))
         .collect();

@@ -15,10 +15,8 @@ use std::time::Duration;
 
 /// Interval between two checks. Each start of a replica checks its volumes too.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
-/// Maximum number of published volumes, which keeps the node's facts small.
-const PUBLISHED_MAX: usize = 256;
-/// Maximum size of their names. Members ignore the facts of a worker above 64 KiB.
-const PUBLISHED_BYTES_MAX: usize = 32 * PUBLISHED_MAX;
+/// Maximum size of the published volumes as JSON. Members ignore a worker's facts above 128 KiB.
+const PUBLISHED_BYTES_MAX: usize = 32 << 10;
 
 /// A volume or a host folder that services use on this node.
 #[derive(Default)]
@@ -116,9 +114,9 @@ async fn check(context: &Context) -> Option<()> {
         }
     }
     engine.allow_emptying(may_be_empty);
-    let missing = scheduler::fair::take(missing, PUBLISHED_MAX, |(volume, _)| volume.clone());
+    let bytes = |entry: &_| serde_json::to_vec(entry).map_or(0, |json| json.len());
     let missing =
-        BTreeMap::from_iter(scheduler::fair::shortest(missing, PUBLISHED_BYTES_MAX, |(volume, _)| volume.len()));
+        BTreeMap::from_iter(scheduler::fair::fit(missing, PUBLISHED_BYTES_MAX, |(volume, _)| volume.clone(), bytes));
     if missing != published {
         for (volume, data) in missing.iter().filter(|(volume, _)| !published.contains_key(*volume)) {
             let text = format!("its data is missing on this node: {}", data.reason);

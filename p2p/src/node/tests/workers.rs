@@ -62,6 +62,21 @@ fn a_worker_writes_no_row_but_its_own() {
 }
 
 #[test]
+fn the_deleted_addresses_of_a_worker_leave_space_for_new_ones() {
+    let mut lab = with_a_worker();
+    let now = lab.now;
+    let version = Version::Owned { owner: id(WORKER), epoch: 5, seq: 5 };
+    for number in 0..4_096 {
+        let key = Key::owned(Table::NETWORK_MEMBER, id(WORKER), &number.to_string());
+        let body = crate::table::tombstone::body(Table::NETWORK_MEMBER, UNIX_MS);
+        let row = codec::encode(&Row { key, version: version.clone(), deleted: true, body });
+        assert_ne!(lab.of(1).absorb(now, id(WORKER), &row), Ok(ReceiveOutcome::Ignored));
+    }
+    let row = owned(Table::NETWORK_MEMBER, WORKER, "new");
+    assert_ne!(lab.of(1).absorb(now, id(WORKER), &row), Ok(ReceiveOutcome::Ignored));
+}
+
+#[test]
 fn a_worker_gets_only_the_membership_even_if_it_asks() {
     let mut lab = with_a_worker();
     let now = lab.now;
