@@ -84,8 +84,9 @@ impl InstanceConfig {
     #[must_use]
     pub fn new(instance: InstanceRow, service: Service, node: NodeFacts) -> Self {
         let mut labels = service.spec.template.container.labels.clone();
-        // The container's monitor reads these labels, and knows nothing of the service.
-        for (key, value) in service.spec.labels.iter().filter(|(key, _)| key.starts_with("prometheus.io/")) {
+        // The engine and the monitor read these labels, and know nothing of the service.
+        let is_for_host = |key: &str| key.starts_with("prometheus.io/") || key == service::ONE_OFF_LABEL;
+        for (key, value) in service.spec.labels.iter().filter(|(key, _)| is_for_host(key)) {
             labels.entry(key.clone()).or_insert_with(|| value.clone());
         }
         labels.insert(LABEL_INSTANCE.to_owned(), instance.id.clone());

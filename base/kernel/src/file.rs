@@ -8,7 +8,7 @@ mod json;
 mod lock;
 
 pub use json::{DOCUMENT_BYTES_MAX, FileError, load, read, save, save_unsynced, sync};
-pub use lock::{flock, is_locked, lock_byte, open_lock, try_lock};
+pub use lock::{flock, is_locked, lock_byte, open_lock, try_lock, try_lock_byte};
 
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use std::fs::{File, OpenOptions};
@@ -192,21 +192,39 @@ fn folder(path: &Path) -> &Path {
     path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."))
 }
 
-/// Returns the total size of all regular files under `folder`, in bytes.
+/// Returns the total size of the regular files under `folder`, in bytes, down to 256 levels.
 pub fn folder_bytes(folder: &Path) -> u64 {
     let mut sum = 0;
-    let mut open = vec![folder.to_owned()];
-    while let Some(folder) = open.pop() {
-        let Ok(entries) = std::fs::read_dir(&folder) else { continue };
-        for entry in entries.flatten() {
-            match entry.metadata() {
-                Ok(meta) if meta.is_dir() => open.push(entry.path()),
-                Ok(meta) if meta.is_file() => sum += meta.len(),
-                _ => {}
-            }
+    walk(folder, |found| {
+        sum += if found.is_file() { found.len() } else { 0 };
+        true
+    });
+    sum
+}
+
+/// Passes the entries under `folder` to `visit`, until that returns false. Returns true if it has
+/// seen them all.
+pub fn walk(folder: &Path, mut visit: impl FnMut(&std::fs::Metadata) -> bool) -> bool {
+    /// Each level keeps a directory open. A list of pending paths would grow with the tree.
+    const DEPTH_MAX: usize = 256;
+    let mut open = Vec::from_iter(std::fs::read_dir(folder));
+    let mut is_whole = !open.is_empty();
+    while let Some(entries) = open.last_mut() {
+        let Some(entry) = entries.find_map(Result::ok) else {
+            open.pop();
+            continue;
+        };
+        let Ok(found) = entry.metadata() else { continue };
+        if !visit(&found) {
+            return false;
+        }
+        if found.is_dir() {
+            let inner = std::fs::read_dir(entry.path()).ok().filter(|_| open.len() < DEPTH_MAX);
+            is_whole &= inner.is_some();
+            open.extend(inner);
         }
     }
-    sum
+    is_whole
 }
 
 /// Turns "not found" into `None`.

@@ -11,6 +11,7 @@ pub mod descriptor;
 pub mod file;
 pub mod heap;
 pub mod machine;
+pub mod memory;
 pub mod mount;
 pub mod netlink;
 pub mod nftables;

@@ -76,6 +76,8 @@ pub fn run(request: &Request, cancel: &Cancel, mut on_event: impl FnMut(Event)) 
     command.env("TZ", "UTC0");
     kernel::child::end_with_thread(&mut command);
     let mut child = command.spawn().map_err(|error| Error::failed("start shoal-backup", &error))?;
+    // Its size depends on the volumes and snapshots, and a failed backup can be repeated.
+    kernel::memory::kill_first(child.id());
     let mut is_capturing = false;
     let answer = converse(&mut child, request, cancel, &mut |event| {
         if let Event::Progress { phase, .. } = &event {

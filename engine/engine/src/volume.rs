@@ -17,6 +17,8 @@ pub const ANONYMOUS: &str = "com.docker.volume.anonymous";
 /// The label key that marks a volume as used by a cluster service. The value is the service's name.
 /// `volume prune` keeps such volumes.
 pub const SERVICE: &str = "shoal.service";
+/// The label of a container that runs a one-off task of a service.
+pub const ONE_OFF: &str = "shoal.one-off";
 /// The label key set on the old local copy of a volume that has moved to another node. The value is
 /// the name of the destination node.
 pub const MOVED: &str = "shoal.moved-to";

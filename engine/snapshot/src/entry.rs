@@ -12,6 +12,11 @@ const SETTLE_NANOS: i128 = 1_000_000_000;
 /// The same for file systems that store whole seconds, or even only every second one.
 const COARSE_SETTLE_NANOS: i128 = 3_000_000_000;
 
+/// The fixed memory of an entry, with its copies in the lists and maps of a transfer.
+pub(crate) const ENTRY_BYTES: usize = 640;
+/// The fixed memory of an extended attribute.
+const XATTR_BYTES: usize = 96;
+
 /// A time since the Unix epoch.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Time {
@@ -99,6 +104,18 @@ pub struct Entry {
 }
 
 impl Entry {
+    /// Returns the memory that the entry takes. A receiver holds its old and its new version.
+    pub(crate) fn cost(&self) -> usize {
+        ENTRY_BYTES + 2 * self.variable_bytes()
+    }
+
+    /// Returns the size of the path, the link target and the attributes.
+    pub(crate) fn variable_bytes(&self) -> usize {
+        let target = if let Kind::Symlink { target } = &self.kind { target.len() } else { 0 };
+        let xattrs: usize = self.xattrs.iter().map(|(name, value)| XATTR_BYTES + name.len() + value.len()).sum();
+        self.path.len() + target + xattrs
+    }
+
     /// Returns `path` as a [`Path`].
     pub fn relative_path(&self) -> &Path {
         Path::new(OsStr::from_bytes(&self.path))

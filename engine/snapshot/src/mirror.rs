@@ -42,6 +42,8 @@ pub enum Error {
     Protocol(&'static str),
     #[error("the target's disk is nearly full; free some space there, for example with `shoal system prune`")]
     Full,
+    #[error("failed to receive the list of files: {0}")]
+    Memory(io::Error),
     #[error("another transfer to this copy is under way; try again when it has ended")]
     Busy,
     #[error("the copy holds no complete moment yet")]

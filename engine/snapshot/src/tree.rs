@@ -2,8 +2,9 @@
 //!
 //! The kernel resolves every path below the root and follows no symbolic link.
 
-use crate::entry::{Entry, Stamp};
+use crate::entry::{ENTRY_BYTES, Entry, Stamp};
 use crate::error::Error;
+use kernel::memory::MemoryShare;
 use rustix::fs::{self, AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags, SeekFrom};
 use rustix::io::Errno;
 use std::ffi::OsStr;
@@ -21,6 +22,8 @@ pub const ENTRIES_MAX: usize = 10_000_000;
 const LISTING_BYTES_MAX: usize = 2 << 30;
 /// The kernel's limit for a list of attribute names, and for one value.
 const XATTR_BYTES_MAX: usize = 1 << 16;
+/// The bound on all values of one file. XFS would allow hundreds of MiB.
+const XATTRS_BYTES_MAX: usize = 4 << 20;
 
 /// XFS lists each ACL a second time, in its own format, under a name that starts with this.
 const XFS_ACL: &[u8] = b"trusted.SGI_ACL_";
@@ -30,11 +33,14 @@ const XFS: u32 = 0x5846_5342;
 /// tmpfs, ramfs, hugetlbfs and FUSE, where a write through `mmap` may leave the times unchanged.
 const UNTRACKED: [u32; 4] = [0x0102_1994, 0x8584_58f6, 0x9584_58f6, 0x6573_5546];
 
+type Names = Vec<Vec<u8>>;
+
 /// An open directory tree.
 #[derive(Debug, Clone)]
 pub struct Tree {
     path: PathBuf,
     root: Arc<OwnedFd>,
+    share: MemoryShare,
 }
 
 /// An open regular file.
@@ -50,7 +56,13 @@ impl Tree {
     pub fn new(path: &Path) -> Result<Self, Error> {
         let root = fs::open(path, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())
             .map_err(|errno| Error::io("open", path, errno))?;
-        Ok(Self { path: path.to_owned(), root: Arc::new(root) })
+        Ok(Self { path: path.to_owned(), root: Arc::new(root), share: MemoryShare::default() })
+    }
+
+    /// Makes the tree's listings count for `share`.
+    #[must_use]
+    pub fn within(self, share: MemoryShare) -> Self {
+        Self { share, ..self }
     }
 
     /// Returns the path at which the tree was opened.
@@ -71,6 +83,7 @@ impl Tree {
         let mut entries = Vec::new();
         let mut pending = vec![root];
         let mut bytes = 0;
+        let mut cost = 0;
         while let Some(entry) = pending.pop() {
             let path = entry.path.clone();
             let is_directory = entry.kind == crate::Kind::Directory;
@@ -78,16 +91,23 @@ impl Tree {
             if !is_directory {
                 continue;
             }
-            let Some((directory, names)) = self.names(&path).map_err(self.failed("list", &path))? else { continue };
+            let Some((directory, names)) = self.names(&path, cost)? else { continue };
             for name in names.iter().rev() {
                 check()?;
                 let below = if path.is_empty() { name.clone() } else { [&path, &b"/"[..], name].concat() };
                 match describe(&directory, name, below.clone(), &mut buffer) {
                     Ok(entry) => {
-                        bytes += weight(&entry);
+                        bytes += entry.variable_bytes();
+                        cost += entry.cost();
+                        self.share.reach(cost).map_err(self.failed("list", b""))?;
                         pending.push(entry);
                     }
                     Err(Errno::NOENT) => {}
+                    Err(Errno::TOOBIG) => {
+                        return Err(self.failed("read", &below)(io::Error::other(
+                            "its extended attributes exceed 4 MiB",
+                        )));
+                    }
                     Err(errno) => return Err(self.failed("read", &below)(errno)),
                 }
                 if entries.len() + pending.len() > ENTRIES_MAX || bytes > LISTING_BYTES_MAX {
@@ -139,14 +159,18 @@ impl Tree {
         }
     }
 
-    /// Opens a directory and returns it with its sorted names.
-    fn names(&self, path: &[u8]) -> rustix::io::Result<Option<(OwnedFd, Vec<Vec<u8>>)>> {
-        let Some(directory) = self.resolve(path, OFlags::RDONLY | OFlags::DIRECTORY)? else { return Ok(None) };
+    /// Opens a directory and returns it with its sorted names. `cost` is the listing's so far.
+    fn names(&self, path: &[u8], cost: usize) -> Result<Option<(OwnedFd, Names)>, Error> {
+        let failed = |errno: Errno| self.failed("list", path)(errno);
+        let Some(directory) = self.resolve(path, OFlags::RDONLY | OFlags::DIRECTORY).map_err(failed)? else {
+            return Ok(None);
+        };
         let mut names = Vec::new();
-        for found in Dir::read_from(&directory)?.take(ENTRIES_MAX + 2) {
-            let name = found?.file_name().to_bytes().to_vec();
+        for found in Dir::read_from(&directory).map_err(failed)?.take(ENTRIES_MAX + 2) {
+            let name = found.map_err(failed)?.file_name().to_bytes().to_vec();
             if name != b"." && name != b".." {
                 names.push(name);
+                self.share.reach(cost + names.len() * ENTRY_BYTES).map_err(self.failed("list", b""))?;
             }
         }
         names.sort_unstable();
@@ -157,11 +181,6 @@ impl Tree {
     pub(crate) fn failed<E: Into<io::Error>>(&self, action: &'static str, path: &[u8]) -> impl FnOnce(E) -> Error {
         move |source| Error::io(action, &self.path.join(OsStr::from_bytes(path)), source)
     }
-}
-
-fn weight(entry: &Entry) -> usize {
-    let target = if let crate::Kind::Symlink { target } = &entry.kind { target.len() } else { 0 };
-    entry.path.len() + target + entry.xattrs.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>()
 }
 
 fn describe(directory: &OwnedFd, name: &[u8], path: Vec<u8>, buffer: &mut [u8]) -> rustix::io::Result<Entry> {
@@ -186,9 +205,13 @@ fn xattrs(path: &[u8], buffer: &mut [u8]) -> rustix::io::Result<Vec<(Vec<u8>, Ve
     let length = fs::llistxattr(path, &mut *buffer)?;
     let names = buffer[..length].to_vec();
     let mut found = Vec::new();
+    let mut left = XATTRS_BYTES_MAX;
     for name in names.split(|byte| *byte == 0).filter(|name| !name.is_empty() && !name.starts_with(XFS_ACL)) {
         match fs::lgetxattr(path, name, &mut *buffer) {
-            Ok(length) => found.push((name.to_vec(), buffer[..length].to_vec())),
+            Ok(length) => {
+                left = left.checked_sub(length).ok_or(Errno::TOOBIG)?;
+                found.push((name.to_vec(), buffer[..length].to_vec()));
+            }
             Err(Errno::NODATA) => {}
             Err(errno) => return Err(errno),
         }

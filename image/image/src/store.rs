@@ -75,6 +75,8 @@ pub struct Store {
     keeps_reserve: bool,
     /// See [`Store::within_share`].
     share: Option<Arc<reserve::Share>>,
+    /// The share from which each layer takes the memory for its metadata.
+    memory: kernel::memory::MemoryShare,
 }
 
 #[derive(Debug)]
@@ -133,6 +135,7 @@ impl Store {
             used: Arc::default(),
             keeps_reserve: false,
             share: None,
+            memory: Default::default(),
         })
     }
 

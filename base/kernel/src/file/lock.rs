@@ -18,7 +18,16 @@ pub fn flock(file: File, how: FlockArg) -> io::Result<Flock<File>> {
 
 /// Locks a file until its last descriptor is closed. Returns false if it is already locked.
 pub fn try_lock(file: &File) -> io::Result<bool> {
-    match fcntl(file, FcntlArg::F_OFD_SETLK(&whole())) {
+    try_to_set(file, &whole())
+}
+
+/// Like [`try_lock`], for the byte at `offset`, which the file need not have.
+pub fn try_lock_byte(file: &File, offset: i64) -> io::Result<bool> {
+    try_to_set(file, &libc::flock { l_start: offset, l_len: 1, ..whole() })
+}
+
+fn try_to_set(file: &File, lock: &libc::flock) -> io::Result<bool> {
+    match fcntl(file, FcntlArg::F_OFD_SETLK(lock)) {
         Ok(_) => Ok(true),
         Err(Errno::EAGAIN | Errno::EACCES) => Ok(false),
         Err(error) => Err(error.into()),

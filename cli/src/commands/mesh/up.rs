@@ -118,6 +118,8 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<(), Error> {
             task => task?,
         };
     let consul = up.settings.consul.listen(&roots.data, &options.mesh.name, &up.settings.api_name, is_consul_new)?;
+    // An invalid size would otherwise show only when a project starts its first replica.
+    engine::host::process::memory_share(&roots.run, "")?;
     protect_from_oom(NODE_OOM_SCORE);
     kernel::heap::use_one_arena();
     let journal = Arc::new(Journal::open(Clock::start(), &options.mesh.dir));

@@ -3,6 +3,11 @@
 use crate::error::AccountError;
 use oci::spec::User;
 
+/// A longer line of `/etc/passwd` names no user. An image can have one of several MiB.
+const USER_LINE_BYTES_MAX: usize = 16 << 10;
+/// The part of an invalid id that an error repeats.
+const NUMBER_CHARS_MAX: usize = 64;
+
 /// A resolved user account.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Account {
@@ -19,6 +24,7 @@ pub fn resolve(text: &str, extra_groups: &[String], passwd: &str, group: &str) -
     let user = if user.is_empty() { "0" } else { user };
     let entry = passwd
         .lines()
+        .filter(|line| line.len() <= USER_LINE_BYTES_MAX)
         .map(|line| line.split(':').collect::<Vec<_>>())
         .filter(|fields| fields.len() >= 6)
         .find(|fields| fields[0] == user || (is_number(user) && fields[2] == user));
@@ -39,7 +45,7 @@ pub fn resolve(text: &str, extra_groups: &[String], passwd: &str, group: &str) -
         && let Some(name) = name
     {
         for line in group.lines() {
-            let fields: Vec<_> = line.split(':').collect();
+            let fields: Vec<_> = line.split(':').take(4).collect();
             if let [_, _, id, members, ..] = fields[..]
                 && members.split(',').any(|member| member == name)
                 && let Ok(id) = number(id)
@@ -77,7 +83,7 @@ fn is_number(text: &str) -> bool {
 
 /// Parses a user or group id. Only decimal digits are accepted: no sign, whitespace or base prefix.
 fn number(text: &str) -> Result<u32, AccountError> {
-    let refuse = || AccountError::Range { text: text.to_owned() };
+    let refuse = || AccountError::Range { text: text.chars().take(NUMBER_CHARS_MAX).collect() };
     if !is_number(text) {
         return Err(refuse());
     }
@@ -119,5 +125,10 @@ mod tests {
         let user = resolve("web", &["wheel".into(), "77".into()], PASSWD, GROUP).unwrap().user;
         assert_eq!(user.additional_gids, [10, 29, 34, 77]);
         assert!(resolve("web", &["ghosts".into()], PASSWD, GROUP).is_err());
+    }
+
+    #[test]
+    fn a_huge_line_names_no_user() {
+        assert!(resolve("web", &[], &format!("web:x:1:1::/{}", ":".repeat(USER_LINE_BYTES_MAX)), "").is_err());
     }
 }

@@ -29,6 +29,8 @@ const REPLACE_MAX: usize = 8;
 /// From this number of files on, a copy syncs their whole file system. That is faster than a sync
 /// of each file, but also waits for the writes of other programs.
 const SYNCS_MAX: usize = 64;
+/// Maximum size of the remembered paths of hard-linked files in a copy for a project.
+const LINK_BYTES_MAX: usize = 16 << 20;
 /// The most bytes of a file that are copied after one call of [`Admit`].
 const PART_BYTES_MAX: i64 = 16 << 20;
 /// The kernel's size limit for the value of an extended attribute, and for the list of names.
@@ -125,6 +127,7 @@ struct Copier<'a> {
     /// Maps the (device, inode) of a hard-linked file to the path of its first copy, relative to
     /// `root`.
     links: HashMap<(u64, u64), OsString>,
+    link_bytes: usize,
     root: OwnedFd,
     owners: Owners<'a>,
     admit: Admit<'a>,
@@ -141,6 +144,7 @@ impl<'a> Copier<'a> {
     fn new(root: BorrowedFd<'_>, owners: Owners<'a>, attributes: bool, merge: bool) -> io::Result<Self> {
         Ok(Self {
             links: HashMap::new(),
+            link_bytes: 0,
             root: root.try_clone_to_owned()?,
             owners,
             admit: UNLIMITED,
@@ -222,6 +226,11 @@ impl<'a> Copier<'a> {
                 return self.link(first, to, new);
             }
             let full = path.iter().map(|part| part.as_bytes()).collect::<Vec<_>>().join(&b'/');
+            self.link_bytes += full.len();
+            // Only a copy without limits admits any size.
+            if self.link_bytes > LINK_BYTES_MAX && (self.admit)(u64::MAX).is_err() {
+                return Err(io::Error::other("the paths of the hard-linked files take too much memory; use fewer"));
+            }
             self.links.insert((stat.st_dev, stat.st_ino), OsString::from(OsStr::from_bytes(&full)));
         }
         match kind {

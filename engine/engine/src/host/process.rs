@@ -1,5 +1,6 @@
 //! Adjusts the OOM score of this process.
 
+use kernel::memory::{MemoryShare, SHARE_VARIABLE};
 use std::fs;
 
 /// The `oom_score_adj` of monitor processes, so that the OOM killer picks them last. It is not
@@ -18,6 +19,20 @@ pub fn protect_from_oom(score: i32) {
     // negative score usually needs CAP_SYS_RESOURCE. The score is never raised.
     let own = own_oom_score();
     let _ = [score, 0].iter().find(|score| own > **score && fs::write(OOM_SCORE, score.to_string()).is_ok());
+}
+
+/// Returns an unused part of the memory that work on the files of `owner` may take. `run` is the
+/// run directory.
+pub fn memory_share(run: &std::path::Path, owner: &str) -> std::io::Result<MemoryShare> {
+    /// One owner gets one of this many parts of the host's memory.
+    const PARTS: u64 = 8;
+    let bytes = match std::env::var(SHARE_VARIABLE).ok().filter(|text| !text.is_empty()) {
+        Some(text) => text::quantity::parse_bytes(&text).map_err(|_| {
+            std::io::Error::other(format!("{SHARE_VARIABLE} is {text:?}, but must be a size such as 2g"))
+        })?,
+        None => kernel::machine::memory_bytes() / PARTS,
+    };
+    Ok(MemoryShare::new(run.join("memory-shares.lock"), owner, bytes.try_into().unwrap_or(usize::MAX)))
 }
 
 /// Returns the default `oom_score_adj` for containers, which is 0 as in docker. Returns `None` if

@@ -102,6 +102,13 @@ pub enum Follow {
     Stop,
 }
 
+impl Entry {
+    /// Returns the memory that the entry takes in a list, which empty lines can fill too.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.text.len().max(size_of::<Self>())
+    }
+}
+
 /// A buffer that keeps only the most recent log lines, up to `tail` lines and `bytes_max` bytes.
 #[derive(Debug)]
 pub(crate) struct Kept {
@@ -120,12 +127,12 @@ impl Kept {
     }
 
     pub(crate) fn push(&mut self, entry: Entry) {
-        self.bytes += entry.text.len();
+        self.bytes += entry.memory_bytes();
         self.entries.push_back(entry);
         while self.entries.len() > self.tail || self.bytes > self.bytes_max {
             self.too_large |= self.entries.len() <= self.tail;
             let Some(gone) = self.entries.pop_front() else { return };
-            self.bytes -= gone.text.len();
+            self.bytes -= gone.memory_bytes();
         }
     }
 }
@@ -202,5 +209,17 @@ impl Joiner {
             .collect();
         lines.sort_by_key(|entry| entry.time);
         lines
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn empty_lines_fill_a_buffer() {
+        let mut kept = Kept::new(usize::MAX, 1_000);
+        (0..1_000).for_each(|_| kept.push(Entry::default()));
+        assert!(kept.too_large);
     }
 }

@@ -3,6 +3,7 @@
 use super::blocks::Sum;
 use super::{At, Error, VERSION};
 use crate::{ENTRIES_MAX, Entry, Kind};
+use kernel::memory::MemoryShare;
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::fs::File;
@@ -79,13 +80,14 @@ pub struct Summary {
 pub(super) struct Incoming {
     nodes: Vec<Node>,
     bytes: usize,
+    cost: usize,
 }
 
 impl Incoming {
-    pub(super) fn push(&mut self, node: Node) -> Result<(), Error> {
-        let target = if let Kind::Symlink { target } = &node.entry.kind { target.len() } else { 0 };
-        let xattrs: usize = node.entry.xattrs.iter().map(|pair| size_of_val(pair) + pair.0.len() + pair.1.len()).sum();
-        self.bytes += node.entry.path.len() + target + xattrs;
+    pub(super) fn push(&mut self, node: Node, memory: &MemoryShare) -> Result<(), Error> {
+        self.bytes += node.entry.variable_bytes();
+        self.cost += node.entry.cost();
+        memory.reach(self.cost).map_err(Error::Memory)?;
         self.nodes.push(node);
         if self.nodes.len() > ENTRIES_MAX || self.bytes > BYTES_MAX {
             return Err(Error::Protocol("the volumes have too many files"));

@@ -5,6 +5,7 @@ use super::listing::{FileId, Incoming, Node, Summary};
 use super::wire::{self, Frame, Wire, Word};
 use super::{Error, Mirror};
 use crate::ENTRIES_MAX;
+use crate::entry::ENTRY_BYTES;
 use std::collections::HashMap;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
@@ -49,9 +50,10 @@ impl Mirror {
                     ids.into_iter().try_for_each(|(id, count)| wire.sums(self.files.sums(id)?, count))?
                 }
                 Word::File { id, size } if received.len() < ENTRIES_MAX => {
+                    self.share.reach(received.len() * ENTRY_BYTES).map_err(Error::Memory)?;
                     received.insert(id, self.receive_file(wire, id, size)?);
                 }
-                Word::Node(node) => listing.push(*node)?,
+                Word::Node(node) => listing.push(*node, &self.share)?,
                 Word::Commit { as_of_ms, is_kept } if as_of_ms.is_some() || !self.has_moment() => {
                     let mut nodes = std::mem::take(&mut listing).finish(self.summary.roots)?;
                     let bytes = self.expect_content(&mut nodes, &mut received)?;

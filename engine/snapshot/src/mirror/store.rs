@@ -11,6 +11,7 @@ use super::listing::{self, FileId, Node, Summary};
 use super::pending::{self, Files};
 use super::{At, Error, VERSION, build, exists};
 use kernel::file::{absent, sync_folder};
+use kernel::memory::MemoryShare;
 use std::collections::HashSet;
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -42,6 +43,7 @@ pub struct Mirror {
     pub(super) nodes: Vec<Node>,
     /// The files that the present transfer has to replace.
     pub(super) damaged: HashSet<FileId>,
+    pub(super) share: MemoryShare,
 }
 
 impl Mirror {
@@ -63,7 +65,21 @@ impl Mirror {
             path.ancestors().skip(1).take(2).try_for_each(sync_folder).at("sync", path)?;
         }
         let summary = Summary { about, roots, ..Self::inspect(path)? };
-        Ok(Self { path: path.to_owned(), _lock: lock, files, summary, nodes: Vec::new(), damaged: HashSet::new() })
+        Ok(Self {
+            path: path.to_owned(),
+            _lock: lock,
+            files,
+            summary,
+            nodes: Vec::new(),
+            damaged: HashSet::new(),
+            share: MemoryShare::default(),
+        })
+    }
+
+    /// Makes the mirror's listings count for `share`.
+    #[must_use]
+    pub fn within(self, share: MemoryShare) -> Self {
+        Self { share, ..self }
     }
 
     /// Opens the mirror at `path`, if there is one.
@@ -78,6 +94,7 @@ impl Mirror {
             summary,
             nodes: Vec::new(),
             damaged: HashSet::new(),
+            share: MemoryShare::default(),
         }))
     }
 
@@ -142,7 +159,14 @@ impl Mirror {
     pub(super) fn load(&mut self) -> Result<(), Error> {
         let is_interrupted = exists(&self.path.join(NEXT))?;
         let path = self.path.join(if is_interrupted { NEXT } else { LISTING });
-        self.nodes = listing::load(&path).and_then(|(_, nodes)| nodes.collect()).at("read", &path)?;
+        let mut cost = 0;
+        let admit = |node: io::Result<Node>| -> Result<Node, Error> {
+            let node = node.at("read", &path)?;
+            cost += node.entry.cost();
+            self.share.reach(cost).map_err(Error::Memory)?;
+            Ok(node)
+        };
+        self.nodes = listing::load(&path).at("read", &path)?.1.map(admit).collect::<Result<_, _>>()?;
         if is_interrupted { self.apply(&HashSet::new()) } else { Ok(()) }
     }
 

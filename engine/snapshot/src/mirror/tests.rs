@@ -247,8 +247,15 @@ fn a_listing_cannot_leave_its_tree() {
     let entries = Tree::new(&rig.0.join("a")).unwrap().list().unwrap();
     let check = |root, path: &str| {
         let mut listing = Incoming::default();
-        entries.iter().for_each(|entry| listing.push(Node { root: 0, entry: entry.clone(), sum: None }).unwrap());
-        listing.push(Node { root, entry: Entry { path: path.into(), ..entries[1].clone() }, sum: None }).unwrap();
+        entries.iter().for_each(|entry| {
+            listing.push(Node { root: 0, entry: entry.clone(), sum: None }, &Default::default()).unwrap()
+        });
+        listing
+            .push(
+                Node { root, entry: Entry { path: path.into(), ..entries[1].clone() }, sum: None },
+                &Default::default(),
+            )
+            .unwrap();
         listing.finish(1).is_ok()
     };
     assert!(check(0, "d/e"));

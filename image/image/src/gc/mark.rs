@@ -3,8 +3,12 @@
 use crate::store::{Store, StoreError, rootfs};
 use oci::manifest::media;
 use oci::{Descriptor, Digest};
-use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
+
+/// Maximum number of cached references, which take about 30 MB. Further documents are read again.
+const CACHED_MAX: usize = 100_000;
+/// A longer list of layers belongs to no image. An index can name any blob as a config.
+const DIFF_IDS_MAX: usize = 1_000;
 
 /// The part of an image config that names layers. Skipping the rest takes no memory.
 #[derive(serde::Deserialize)]
@@ -24,6 +28,8 @@ struct DiffIds {
 pub(super) struct Known {
     children: HashMap<(Digest, String), Vec<Descriptor>>,
     diff_ids: HashMap<Digest, Vec<Digest>>,
+    /// The number of references that were read for `children` and `diff_ids`.
+    count: usize,
     /// The digests referenced by each manifest that was pushed to the built-in registry. Full
     /// descriptors are not cached, to save memory.
     pushed: HashMap<(Digest, Option<String>), Vec<Digest>>,
@@ -66,7 +72,7 @@ pub(super) fn walk(
         needed.insert(target.digest);
         let is_document = target.media_type.is_empty() || media::is_document(&target.media_type);
         if is_document && documents.insert((target.digest, target.media_type.clone(), within)) {
-            todo.extend(known.children(store, &target, within)?.iter().map(|child| (child.clone(), true)));
+            todo.extend(known.children(store, &target, within)?.into_iter().map(|child| (child, true)));
         } else if media::is_image_config(&target.media_type) && configs.insert(target.digest) {
             let diff_ids = known.diff_ids(store, &target.digest)?;
             needed.extend(oci::config::chain_ids(&diff_ids));
@@ -90,21 +96,25 @@ impl Known {
     /// An unreadable manifest is an error, because the collector could otherwise delete blobs that
     /// it still needs. `within` means that `target` was listed by another manifest. In that case,
     /// an intact blob that is not a manifest is accepted and has no children.
-    fn children(&mut self, store: &Store, target: &Descriptor, within: bool) -> Result<&[Descriptor], StoreError> {
-        match self.children.entry((target.digest, target.media_type.clone())) {
-            Entry::Occupied(place) => Ok(place.into_mut()),
-            Entry::Vacant(place) => {
-                let declared = Some(target.media_type.as_str()).filter(|text| !text.is_empty());
-                match store.manifest(&target.digest, declared) {
-                    Ok(manifest) => Ok(place.insert(manifest.children().cloned().collect())),
-                    // A missing manifest is not an error, because a pull usually fetches only one
-                    // of the platforms that an index lists.
-                    Err(StoreError::Missing { .. }) => Ok(&[]),
-                    Err(error) if within && error.is_no_manifest() => Ok(&[]),
-                    Err(error) => Err(StoreError::Unknown { digest: target.digest, source: Box::new(error) }),
-                }
-            }
+    fn children(&mut self, store: &Store, target: &Descriptor, within: bool) -> Result<Vec<Descriptor>, StoreError> {
+        let key = (target.digest, target.media_type.clone());
+        if let Some(known) = self.children.get(&key) {
+            return Ok(known.clone());
         }
+        let declared = Some(target.media_type.as_str()).filter(|text| !text.is_empty());
+        let bare = |child: &Descriptor| Descriptor::new(child.media_type.clone(), child.digest, child.size);
+        let children: Vec<Descriptor> = match store.manifest(&target.digest, declared) {
+            Ok(manifest) => manifest.children().map(bare).collect(),
+            // A missing manifest is not an error, because a pull usually fetches only one of the
+            // platforms that an index lists.
+            Err(StoreError::Missing { .. }) => return Ok(Vec::new()),
+            Err(error) if within && error.is_no_manifest() => return Ok(Vec::new()),
+            Err(error) => return Err(StoreError::Unknown { digest: target.digest, source: Box::new(error) }),
+        };
+        if self.admits(children.len()) {
+            self.children.insert(key, children.clone());
+        }
+        Ok(children)
     }
 
     /// Returns the children of a manifest in the registry, or an empty list if its blob is missing.
@@ -136,7 +146,15 @@ impl Known {
             Err(StoreError::Missing { .. } | StoreError::TooLarge { .. }) => return Ok(Vec::new()),
             Err(error) => return Err(error),
         };
-        self.diff_ids.insert(*config, diff_ids.clone());
+        let diff_ids = if diff_ids.len() > DIFF_IDS_MAX { Vec::new() } else { diff_ids };
+        if self.admits(diff_ids.len()) {
+            self.diff_ids.insert(*config, diff_ids.clone());
+        }
         Ok(diff_ids)
+    }
+
+    fn admits(&mut self, references: usize) -> bool {
+        self.count += references;
+        self.count <= CACHED_MAX
     }
 }

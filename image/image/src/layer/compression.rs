@@ -4,14 +4,16 @@
 //! checksum mismatch is an error.
 
 use flate2::bufread::GzDecoder;
+use kernel::memory::MemoryShare;
 use std::io::{self, BufRead, BufReader, Read};
 
 /// Size of the read buffer.
 const BUFFER_BYTES: usize = 128 * 1024;
-/// Base-2 logarithm of the maximum zstd window: 128 MiB, the default limit of the `zstd` command.
-const ZSTD_WINDOW_LOG_MAX: u32 = 27;
-/// The largest dictionary of an xz stream, in MiB: twice that of `xz -9`.
-const XZ_DICTIONARY_MIB_MAX: u32 = 128;
+/// Base-2 logarithm of the largest zstd window or xz dictionary. 128 MiB is the default limit of
+/// the `zstd` command, and twice the dictionary of `xz -9`.
+const WINDOW_LOG_MAX: u32 = 27;
+/// The same for the largest window of zstd without `--long` and `--ultra`: 8 MiB.
+const USUAL_WINDOW_LOG: u32 = 23;
 /// Memory that the xz decoder needs besides the dictionary, in KiB.
 const XZ_EXTRA_KIB: u32 = 1024;
 
@@ -50,22 +52,50 @@ impl Compression {
 
 /// Returns a reader that decompresses `stream`, and the detected format.
 pub fn plain<'a>(stream: impl Read + Send + 'a) -> io::Result<(Box<dyn Read + Send + 'a>, Compression)> {
-    let (stream, compression) = recognise(stream)?;
+    plain_within(stream, &MemoryShare::default())
+}
+
+/// Like [`plain`], and takes the decoder's window from the share of `memory`.
+pub fn plain_within<'a>(
+    stream: impl Read + Send + 'a,
+    memory: &MemoryShare,
+) -> io::Result<(Box<dyn Read + Send + 'a>, Compression)> {
+    let (mut stream, compression) = recognise(stream)?;
+    let memory = memory.fresh();
     let reader: Box<dyn Read + Send + 'a> = match compression {
         Compression::None => stream,
-        Compression::Gzip => Box::new(Labelled("gzip", Gzip { member: Some(GzDecoder::new(stream)) })),
+        Compression::Gzip => Box::new(Labelled::new("gzip", Gzip { member: Some(GzDecoder::new(stream)) }, memory)),
         Compression::Zstd => {
+            let window_log = if memory.is_limited() { zstd_window_log(stream.fill_buf()?) } else { WINDOW_LOG_MAX };
+            memory.add(1 << window_log)?;
             let mut decoder = zstd::stream::read::Decoder::with_buffer(stream)?;
-            decoder.window_log_max(ZSTD_WINDOW_LOG_MAX)?;
-            Box::new(Labelled("zstd", decoder))
+            decoder.window_log_max(window_log)?;
+            Box::new(Labelled::new("zstd", decoder, memory))
         }
-        Compression::Bzip2 => Box::new(Labelled("bzip2", bzip2::bufread::MultiBzDecoder::new(stream))),
+        Compression::Bzip2 => Box::new(Labelled::new("bzip2", bzip2::bufread::MultiBzDecoder::new(stream), memory)),
         Compression::Xz => {
-            let limit = XZ_DICTIONARY_MIB_MAX * 1024 + XZ_EXTRA_KIB;
-            Box::new(Labelled("xz", Xz(lzma_rust2::XzReader::new_mem_limit(stream, true, limit))))
+            let mib: u32 = 1 << (WINDOW_LOG_MAX - 20 - u32::from(memory.is_limited()));
+            memory.add((mib as usize) << 20)?;
+            let decoder = lzma_rust2::XzReader::new_mem_limit(stream, true, mib * 1024 + XZ_EXTRA_KIB);
+            Box::new(Labelled::new("xz", Xz(decoder, mib), memory))
         }
     };
     Ok((reader, compression))
+}
+
+/// Returns the logarithm of a window that suffices for the frame at `start` and for usual ones
+/// (RFC 8878, section 3.1.1.1).
+fn zstd_window_log(start: &[u8]) -> u32 {
+    const SINGLE_SEGMENT: u8 = 1 << 5;
+    let own = match start {
+        [0x28, _, _, _, flags, window, ..] if flags & SINGLE_SEGMENT == 0 => {
+            10 + u32::from(window >> 3) + u32::from(window & 7 != 0)
+        }
+        _ => {
+            zstd::zstd_safe::get_frame_content_size(start).ok().flatten().and_then(u64::checked_ilog2).unwrap_or(0) + 1
+        }
+    };
+    own.clamp(USUAL_WINDOW_LOG, WINDOW_LOG_MAX)
 }
 
 /// Converts `stream` to a format that is valid for a layer. Bzip2 and xz have no layer media type
@@ -104,19 +134,34 @@ pub(crate) fn is_damage(error: &io::Error) -> bool {
 }
 
 /// A decoder with the name of its format, which it adds to errors about damaged input.
-struct Labelled<R>(&'static str, R);
+struct Labelled<R> {
+    format: &'static str,
+    decoder: R,
+    _window: MemoryShare,
+}
+
+impl<R> Labelled<R> {
+    fn new(format: &'static str, decoder: R, window: MemoryShare) -> Self {
+        Self { format, decoder, _window: window }
+    }
+}
 
 impl<R: Read> Read for Labelled<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.1.read(buffer).map_err(|error| match is_damage(&error) {
-            true => io::Error::new(error.kind(), format!("the {} data is damaged or cut short: {error}", self.0)),
+        self.decoder.read(buffer).map_err(|error| match is_damage(&error) {
+            true => io::Error::new(error.kind(), format!("the {} data is damaged or cut short: {error}", self.format)),
+            // The crate `zstd` has no kinds of errors.
+            false if error.to_string().contains("too much memory") => io::Error::new(
+                io::ErrorKind::Unsupported,
+                "its zstd window is too large: compress it again without `--long` and `--ultra`",
+            ),
             false => error,
         })
     }
 }
 
-/// An xz decoder with a clear error message for oversized dictionaries.
-struct Xz<R: Read>(lzma_rust2::XzReader<R>);
+/// An xz decoder with a clear error message for a dictionary above its limit in MiB.
+struct Xz<R: Read>(lzma_rust2::XzReader<R>, u32);
 
 impl<R: Read> Read for Xz<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
@@ -126,9 +171,7 @@ impl<R: Read> Read for Xz<R> {
         self.0.read(buffer).map_err(|error| match error.kind() {
             io::ErrorKind::OutOfMemory => io::Error::new(
                 io::ErrorKind::Unsupported,
-                format!(
-                    "its xz dictionary is larger than {XZ_DICTIONARY_MIB_MAX} MiB: compress it again with `xz -9` or less"
-                ),
+                format!("its xz dictionary is larger than {} MiB: compress it again with `xz -9` or less", self.1),
             ),
             _ => error,
         })
@@ -322,5 +365,24 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn the_window_of_the_first_frame_counts_for_a_share() {
+        let frame = |window_log: u32| {
+            let mut encoder = zstd::stream::write::Encoder::new(Vec::new(), 1).unwrap();
+            encoder.window_log(window_log).unwrap();
+            io::Write::write_all(&mut encoder, &[0; 1 << 20]).unwrap();
+            encoder.finish().unwrap()
+        };
+        let folder = tempfile::tempdir().unwrap();
+        let memory = MemoryShare::new(folder.path().join("accounts"), "a", 100 << 20);
+        let drain = |mut stream: Box<dyn Read + Send + '_>| io::copy(&mut stream, &mut io::sink());
+        let (large, growing) = (frame(26), [frame(20), frame(26)].concat());
+        let first = plain_within(large.as_slice(), &memory).unwrap().0;
+        assert!(plain_within(large.as_slice(), &memory).is_err());
+        drain(first).unwrap();
+        let refusal = drain(plain_within(growing.as_slice(), &memory).unwrap().0).unwrap_err();
+        assert_eq!(refusal.kind(), io::ErrorKind::Unsupported);
     }
 }

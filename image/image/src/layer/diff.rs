@@ -13,6 +13,7 @@
 use super::tar::{Entry, Kind};
 use super::write::Writer;
 use crate::sys;
+use kernel::memory::MemoryShare;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, Stat};
 use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
@@ -26,6 +27,10 @@ use std::path::Path;
 pub(crate) const DEPTH_MAX: usize = 500;
 /// The kernel's size limit for an xattr value and for the list of xattr names.
 const XATTR_BYTES_MAX: usize = 64 << 10;
+/// The bound on all xattr values of one file. XFS would allow hundreds of MiB.
+const XATTRS_BYTES_MAX: usize = 4 << 20;
+/// The memory of a remembered name without its text.
+const NAME_BYTES: usize = 96;
 
 /// The kind of directory being archived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,6 +83,13 @@ pub fn write_entry<W: Write>(folder: &OwnedFd, name: &OsStr, path: &[u8], first:
     writer.finish()
 }
 
+/// Like [`write_entry`] for the top of a tar. The names that it has to remember count for `memory`.
+pub fn write_within<W: Write>(folder: &OwnedFd, name: &OsStr, memory: MemoryShare, out: W) -> io::Result<W> {
+    let mut writer = Writer::new(out);
+    Walk { memory, ..Walk::new(&mut writer, Form::Whole, 0) }.entry(folder, name, &mut Vec::new(), 0)?;
+    writer.finish()
+}
+
 struct Walk<'a> {
     sink: &'a mut dyn Sink,
     /// Space for the xattr names of one file.
@@ -87,6 +99,9 @@ struct Walk<'a> {
     first: u32,
     /// The first archived path of each hard-linked file, keyed by device and inode.
     links: HashMap<(u64, u64), Vec<u8>>,
+    memory: MemoryShare,
+    /// The memory for the names in the open directories.
+    listed_bytes: usize,
 }
 
 /// Extended attributes as name and value pairs.
@@ -94,14 +109,29 @@ type Attributes = Vec<(Vec<u8>, Vec<u8>)>;
 
 impl<'a> Walk<'a> {
     fn new(sink: &'a mut dyn Sink, form: Form, first: u32) -> Self {
-        Self { sink, names: vec![0; XATTR_BYTES_MAX], form, first, links: HashMap::new() }
+        Self {
+            sink,
+            names: vec![0; XATTR_BYTES_MAX],
+            form,
+            first,
+            links: HashMap::new(),
+            memory: MemoryShare::default(),
+            listed_bytes: 0,
+        }
     }
 
     fn directory(&mut self, folder: &OwnedFd, path: &mut Vec<u8>, depth: usize) -> io::Result<()> {
         if depth > DEPTH_MAX {
             return Err(io::Error::other(format!("directories nest deeper than {DEPTH_MAX}")));
         }
-        let mut names: Vec<Vec<u8>> = sys::list(folder)?.into_iter().map(|(name, _)| name).collect();
+        let above = self.listed_bytes;
+        let mut names = Vec::new();
+        for found in rustix::fs::Dir::read_from(folder)? {
+            let name = found?.file_name().to_bytes().to_vec();
+            self.listed_bytes += NAME_BYTES + name.len();
+            self.memory.reach(self.listed_bytes)?;
+            names.extend(Some(name).filter(|name| name != b"." && name != b".."));
+        }
         names.sort();
         for name in names {
             let name = OsStr::from_bytes(&name);
@@ -121,6 +151,7 @@ impl<'a> Walk<'a> {
             }
             path.truncate(length);
         }
+        self.listed_bytes = above;
         Ok(())
     }
 
@@ -156,6 +187,7 @@ impl<'a> Walk<'a> {
                 (entry.kind, entry.link) = (Kind::HardLink, first.clone());
                 return self.sink.take(entry, None);
             }
+            self.memory.add(NAME_BYTES + path.len())?;
             self.links.insert((stat.st_dev, stat.st_ino), path.clone());
         }
         match kind {
@@ -203,6 +235,7 @@ impl<'a> Walk<'a> {
         };
         let mut kept = Vec::new();
         let mut opaque = false;
+        let mut left = XATTRS_BYTES_MAX;
         for key in self.names[..length].split(|byte| *byte == 0).filter(|key| !key.is_empty()) {
             let mut value = vec![0; XATTR_BYTES_MAX];
             let read = match rustix::fs::lgetxattr(&path, OsStr::from_bytes(key), &mut value) {
@@ -210,6 +243,7 @@ impl<'a> Walk<'a> {
                 Err(rustix::io::Errno::NODATA) => continue,
                 Err(error) => return Err(error.into()),
             };
+            left = left.checked_sub(read).ok_or_else(|| io::Error::other("its extended attributes are too large"))?;
             value.truncate(read);
             value.shrink_to_fit();
             let own = [&b"trusted.overlay."[..], b"user.overlay."].into_iter().find_map(|mark| key.strip_prefix(mark));

@@ -127,6 +127,8 @@ pub struct Extractor {
     buffer: Vec<u8>,
     /// Metadata of `/` from the last layer that has an entry for it.
     root_entry: Option<RootEntry>,
+    /// The share of the current layer's reader. It also pays for the parents without an entry.
+    memory: kernel::memory::MemoryShare,
     /// Number of directories scanned to apply whiteouts.
     #[cfg(test)]
     cleared: usize,
@@ -148,6 +150,7 @@ impl Extractor {
             directory_places: HashMap::new(),
             buffer: vec![0; COPY_BYTES],
             root_entry: None,
+            memory: Default::default(),
             #[cfg(test)]
             cleared: 0,
         }
@@ -160,7 +163,8 @@ impl Extractor {
 
     /// Like [`Self::layer`], but passes each entry through `filter`.
     pub fn filtered_layer<R: Read>(&mut self, reader: &mut Reader<R>, filter: Filter) -> Result<(), ExtractError> {
-        self.made.clear();
+        self.made = HashSet::new();
+        self.memory = reader.memory.clone();
         self.skipped.clear();
         self.steps = 0;
         self.opaque.clear();
@@ -186,8 +190,8 @@ impl Extractor {
 
     /// Returns the paths of parent directories that had to be created implicitly, because the most
     /// recently unpacked layer has no tar entry for them.
-    pub(crate) fn implied(&self) -> Vec<Vec<u8>> {
-        self.implied.values().cloned().collect()
+    pub(crate) fn implied(&self) -> impl Iterator<Item = Vec<u8>> {
+        self.implied.values().cloned()
     }
 
     /// Returns the inodes of parent directories that were created without an entry in the archive.
@@ -465,10 +469,15 @@ impl Extractor {
         {
             self.cleared += 1;
         }
-        for (name, kind) in sys::list(directory)? {
-            if !self.made.contains(&(inode, name.clone())) {
+        // All lower layers together may have filled the directory, so its names are not collected.
+        for found in rustix::fs::Dir::read_from(directory)? {
+            let name = found?.file_name().to_bytes().to_vec();
+            let is_directory = |stat: rustix::fs::Stat| FileType::from_raw_mode(stat.st_mode) == FileType::Directory;
+            if name == b"." || name == b".." {
+                continue;
+            } else if !self.made.contains(&(inode, name.clone())) {
                 remove_at(directory, &name)?;
-            } else if kind == FileType::Directory {
+            } else if sys::stat_at(directory, &name)?.is_some_and(is_directory) {
                 kept.push(name);
             }
         }

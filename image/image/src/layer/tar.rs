@@ -6,6 +6,7 @@
 
 mod pax;
 
+use kernel::memory::MemoryShare;
 use pax::{Pax, decimal, parse_pax, refuse_meaningful_globals};
 use std::io::{self, Read};
 
@@ -65,6 +66,9 @@ pub enum TarError {
         at: u64,
         reason: String,
     },
+    /// The share of memory is used up.
+    #[error(transparent)]
+    Memory(io::Error),
     /// An entry is well-formed but must not be unpacked.
     #[error("entry \"{path}\": {reason}")]
     Refused {
@@ -152,6 +156,7 @@ pub struct Reader<R> {
     metadata_left: u64,
     /// The part of the budget that each entry takes besides its texts.
     entry_bytes: u64,
+    pub(super) memory: MemoryShare,
 }
 
 impl<R: Read> Reader<R> {
@@ -165,12 +170,19 @@ impl<R: Read> Reader<R> {
             ended: false,
             metadata_left: METADATA_BYTES_MAX,
             entry_bytes: 0,
+            memory: MemoryShare::default(),
         }
     }
 
     /// Like [`Self::new`], with the smaller budget for metadata that a project's layer has.
     pub(crate) fn for_project(inner: R) -> Self {
         Self { metadata_left: PROJECT_METADATA_BYTES_MAX, entry_bytes: ENTRY_BYTES, ..Self::new(inner) }
+    }
+
+    /// Charges `memory` for each entry, of which callers keep up to two copies.
+    #[must_use]
+    pub fn within(self, memory: MemoryShare) -> Self {
+        Self { memory, ..self }
     }
 
     /// Returns the number of bytes read so far.
@@ -231,6 +243,8 @@ impl<R: Read> Reader<R> {
                     let left = self.metadata_left.checked_sub(entry.metadata_bytes() + self.entry_bytes);
                     let refusal = "the names and attributes of the files take too much memory; use several layers";
                     self.metadata_left = left.ok_or_else(|| header(at, refusal))?;
+                    let cost = usize::try_from(2 * (entry.metadata_bytes() + ENTRY_BYTES)).unwrap_or(usize::MAX);
+                    self.memory.add(cost).map_err(TarError::Memory)?;
                     return Ok(Some(entry));
                 }
             }
@@ -390,6 +404,7 @@ impl<R: Read> Reader<R> {
             let raw = Header { block: &block, at };
             take_extents(&raw, 0, 21, &mut map)?;
             more = block[504] != 0;
+            self.admit_extents(map.len() as u64)?;
             if map.len() as u64 > EXTENTS_MAX {
                 return Err(header(at, "the sparse map has too many extents"));
             }
@@ -397,6 +412,11 @@ impl<R: Read> Reader<R> {
         // Drop empty extents. GNU tar writes one only to mark the end of the file.
         map.retain(|extent| extent.length > 0);
         Ok((real, map))
+    }
+
+    /// Charges the memory for reading a sparse map with `count` extents.
+    fn admit_extents(&self, count: u64) -> Result<(), TarError> {
+        self.memory.reach(usize::try_from(count).unwrap_or(0) * 4 * size_of::<Extent>()).map_err(TarError::Memory)
     }
 
     /// Reads a PAX 1.0 sparse map: decimal lines at the start of the data, padded to a full block.
@@ -412,7 +432,10 @@ impl<R: Read> Reader<R> {
                 cursor += length + 1;
                 match want {
                     None if number > EXTENTS_MAX => return Err(header(at, "the sparse map has too many extents")),
-                    None => want = Some(number * 2),
+                    None => {
+                        self.admit_extents(number)?;
+                        want = Some(number * 2);
+                    }
                     Some(_) => numbers.push(number),
                 }
                 if want.is_some_and(|want| numbers.len() as u64 >= want) {

@@ -43,8 +43,8 @@ const LAYOUT_CHUNKS: u16 = 4 << 1;
 const CHUNK_INDEXES: u32 = 0x20;
 /// Base-2 logarithm of the maximum number of blocks per chunk.
 const CHUNK_BITS_MAX: u32 = 31;
-/// Maximum number of EROFS chunks per file, which corresponds to a chunk table of 32 MiB. If a file
-/// needs more, its layer is unpacked into a directory instead of being mounted through EROFS.
+/// Maximum number of EROFS chunks of a layer's sparse files, which take 32 MiB in its index. If it
+/// needs more, the layer is unpacked into a directory instead of being mounted through EROFS.
 const CHUNKS_MAX: u64 = 4 << 20;
 /// The block address that marks a hole in a sparse file.
 const HOLE: u32 = u32::MAX;
@@ -97,6 +97,7 @@ impl<'a> Plan<'a> {
             device_blocks: u32::try_from(tar_bytes.div_ceil(BLOCK)).map_err(|_| too_large())?,
         };
         let mut at = (SUPER_OFFSET + 128 + DEVICE_SLOT).next_multiple_of(INODE_BYTES);
+        let mut chunks_left = CHUNKS_MAX;
         // Assign each inode its offset in the image, starting with the root directory (node 0). An
         // inode's number is derived from its offset, and the EROFS superblock has only 16 bits for
         // the root's number, so the root must come early.
@@ -105,7 +106,10 @@ impl<'a> Plan<'a> {
                 plan.chunks.push(None);
                 continue;
             }
-            let chunks = chunks(node)?;
+            let chunks = chunks(node, chunks_left)?;
+            let more = chunks.as_ref().map_or(0, |chunks| chunks.blocks.len().saturating_sub(1));
+            chunks_left -= more as u64;
+            tree.memory.add(more * size_of::<u32>()).map_err(|error| NotIndexable(error.to_string()))?;
             let xattrs = xattr_bytes(node)?;
             let tail = match (&node.content, &chunks) {
                 (_, Some(chunks)) => 8 * chunks.blocks.len() as u64,
@@ -323,7 +327,7 @@ fn is_inline(node: &Node, xattrs: u64) -> bool {
 }
 
 /// Computes the chunk layout of a non-empty file. Returns `None` for other nodes.
-fn chunks(node: &Node) -> Result<Option<Chunks>, NotIndexable> {
+fn chunks(node: &Node, chunks_left: u64) -> Result<Option<Chunks>, NotIndexable> {
     let Content::File { size, offset, extents } = &node.content else { return Ok(None) };
     if *size == 0 {
         return Ok(None);
@@ -358,8 +362,8 @@ fn chunks(node: &Node) -> Result<Option<Chunks>, NotIndexable> {
     let bits = borders.trailing_zeros().checked_sub(u32::from(BLOCK_BITS));
     let bits = bits.ok_or_else(|| NotIndexable("the data of a sparse file do not begin at a block".into()))?;
     let chunk = BLOCK << bits;
-    if size.div_ceil(chunk) > CHUNKS_MAX {
-        return Err(NotIndexable("a sparse file is too large for an index".into()));
+    if size.div_ceil(chunk) > chunks_left {
+        return Err(NotIndexable("its sparse files are too large for an index".into()));
     }
     let mut blocks = vec![HOLE; usize::try_from(size.div_ceil(chunk)).expect("bounded above")];
     let mut stored = *offset;
@@ -431,6 +435,10 @@ fn file_type(content: &Content) -> u8 {
 mod tests {
     use super::*;
     use crate::layer::tar::Extent;
+
+    fn chunks(node: &Node) -> Result<Option<Chunks>, NotIndexable> {
+        super::chunks(node, CHUNKS_MAX)
+    }
 
     fn file(size: u64, extents: Option<Vec<(u64, u64)>>) -> Node {
         let extents = extents.map(|list| list.into_iter().map(|(offset, length)| Extent { offset, length }).collect());

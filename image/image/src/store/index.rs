@@ -106,13 +106,16 @@ impl Store {
             true => None,
             false => Some(File::create_new(&tar_path).map_err(StoreError::io("create", &tar_path))?),
         };
+        let memory = self.memory.fresh();
         let mut tree = Tree::new();
+        tree.memory = memory.clone();
         let mut needs = None;
         let mut failed = None;
         let plain = self.read_layer(blob, diff_id, progress, |plain| {
             let buffer = vec![0; COPY_BYTES];
             let to = tar.as_ref().map(Uncached::new);
-            let mut reader = self.layer_reader(Tee { from: plain, to, buffer, start: 0, end: 0, failed: &mut failed });
+            let mut reader =
+                self.layer_reader(Tee { from: plain, to, buffer, start: 0, end: 0, failed: &mut failed }, &memory);
             while let Some(entry) = reader.next_entry()? {
                 match tree.add(&entry) {
                     Ok(()) => {}

@@ -120,6 +120,8 @@ pub struct Below {
 /// Maximum number of parent directories without a tar entry that are recorded for a layer. A layer
 /// that has more is always unpacked into one directory together with its lower layers.
 const IMPLIED_MAX: usize = 4096;
+/// The same for the size of their paths, which symbolic links can make very long.
+const IMPLIED_BYTES_MAX: usize = 256 << 10;
 
 impl Below {
     /// Describes a layer that cannot be built without its lower layers.
@@ -128,12 +130,29 @@ impl Below {
     }
 
     /// Describes a layer that has no tar entries for the parent directories `paths`.
-    pub(crate) fn implied(mut paths: Vec<Vec<u8>>) -> Self {
-        if paths.len() > IMPLIED_MAX {
-            return Self::needs(format!("it has no tar entry for {} directories", paths.len()));
+    pub(crate) fn implied(paths: impl IntoIterator<Item = Vec<u8>>) -> Self {
+        let (mut implied, mut bytes) = (Vec::new(), 0);
+        for path in paths {
+            bytes += path.len();
+            if implied.len() == IMPLIED_MAX || bytes > IMPLIED_BYTES_MAX {
+                return Self::too_many_implied();
+            }
+            implied.push(hex::encode(path));
         }
-        paths.sort();
-        Self { needs: None, implied: paths.iter().map(hex::encode).collect() }
+        implied.sort();
+        Self { needs: None, implied }
+    }
+
+    /// Takes the memory of the paths from `left`, or drops them and needs the lower layers instead.
+    pub(crate) fn fit(&mut self, left: &mut usize) {
+        match left.checked_sub(self.implied.iter().map(|path| 2 * size_of_val(path) + path.len()).sum()) {
+            Some(rest) => *left = rest,
+            None => *self = Self::too_many_implied(),
+        }
+    }
+
+    fn too_many_implied() -> Self {
+        Self::needs("it has too many directories without a tar entry")
     }
 
     /// Returns the decoded paths of the implicit parent directories.
@@ -358,8 +377,8 @@ impl Store {
     }
 
     /// Returns the reader for the tar of a layer. A project's layer gets less memory.
-    pub(super) fn layer_reader<R: Read>(&self, tar: R) -> Reader<R> {
-        if self.keeps_reserve { Reader::for_project(tar) } else { Reader::new(tar) }
+    pub(super) fn layer_reader<R: Read>(&self, tar: R, memory: &kernel::memory::MemoryShare) -> Reader<R> {
+        if self.keeps_reserve { Reader::for_project(tar).within(memory.clone()) } else { Reader::new(tar) }
     }
 
     /// Unpacks a layer into `dir`. `read` must pass the tar to its argument, and return its size.
@@ -374,7 +393,7 @@ impl Store {
         let mut extractor = Extractor::new(root, Options { whiteouts: Whiteouts::overlay(), owners });
         let mut below = Below::default();
         let plain = read(&mut |plain| {
-            let mut reader = self.layer_reader(plain);
+            let mut reader = self.layer_reader(plain, &self.memory.fresh());
             match extractor.layer(&mut reader) {
                 Ok(()) => below = Below::implied(extractor.implied()),
                 Err(ExtractError::Below { path, reason }) => below = Below::needs(format!("{path}: {reason}")),
@@ -442,7 +461,8 @@ impl Store {
         let path = self.layout().blob_path(&blob.digest);
         let (file, _) = self.stream_blob(&blob.digest)?;
         let packed = Packed { file, done: 0, shown: 0, blob, progress };
-        let (stream, compression) = compression::plain(packed).map_err(StoreError::io("read the layer", &path))?;
+        let (stream, compression) =
+            compression::plain_within(packed, &self.memory).map_err(StoreError::io("read the layer", &path))?;
         let free = sys::free_bytes(self.path()).map_err(StoreError::io("ask for the free space of", self.path()))?;
         let available = free.saturating_sub(DISK_RESERVE_BYTES);
         let ratio = RATIO_FREE_BYTES.max(blob.size.saturating_mul(RATIO_MAX));
@@ -663,6 +683,18 @@ mod tests {
         for blob in [&plain, &packed] {
             let error = store.ensure_layer(blob, &packed.digest, Form::Index, &crate::progress::Silent).unwrap_err();
             assert!(format!("{error:?}").contains("DiffId"), "{error:?}");
+        }
+    }
+
+    #[test]
+    fn the_paths_of_implied_directories_are_bounded_for_a_layer_and_for_an_image() {
+        assert!(Below::implied(vec![vec![b'a'; 100 << 10]; 3]).needs.is_some());
+        assert!(Below::implied(std::iter::repeat(Vec::new())).needs.is_some());
+        let mut left = 3_000;
+        for fits in [true, false] {
+            let mut below = Below::implied([vec![b'a'; 1_000]]);
+            below.fit(&mut left);
+            assert_eq!((below.needs.is_none(), below.implied.len()), (fits, usize::from(fits)));
         }
     }
 }

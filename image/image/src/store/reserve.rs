@@ -80,10 +80,10 @@ impl Store {
     }
 
     /// Returns a handle that keeps the reserve, and writes only while the images `targets` and its
-    /// own data take less than is left above the reserve.
+    /// own data take less than is left above the reserve. It unpacks layers within `memory`.
     #[must_use]
-    pub fn within_share(self, targets: BTreeSet<Digest>) -> Self {
-        Self { keeps_reserve: true, share: Some(Arc::new(Share { targets, floor: OnceLock::new() })), ..self }
+    pub fn within_share(self, targets: BTreeSet<Digest>, memory: kernel::memory::MemoryShare) -> Self {
+        Self { keeps_reserve: true, share: Some(Arc::new(Share { targets, floor: OnceLock::new() })), memory, ..self }
     }
 
     /// Fails if this handle may not write `length` more bytes.

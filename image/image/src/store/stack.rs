@@ -28,6 +28,8 @@ use std::path::{Path, PathBuf};
 const LOWER_MAX: usize = 128;
 /// Maximum number of lower directories before Linux 6.8, where their paths share 4096 bytes.
 const LOWER_MAX_IN_ONE_OPTION: usize = 24;
+/// Maximum memory for the directories without a tar entry in all layers. Further layers are merged.
+const IMPLIED_BYTES_MAX: usize = 8 << 20;
 
 /// An image's layers as directories.
 pub(crate) struct Stack {
@@ -46,11 +48,14 @@ pub(crate) fn make(
     progress: &dyn Progress,
 ) -> Result<Stack, StoreError> {
     let mut layers = Vec::with_capacity(wanted.len());
+    let mut implied_bytes_left = IMPLIED_BYTES_MAX;
     for layer in wanted {
-        layers.push(match layer {
+        let mut layer = match layer {
             Layer::Blob(sealed) => store.ensure_layer(&sealed.blob, &sealed.diff_id, store.layer_form(), progress)?,
             Layer::Tree(id) => store.existing_tree(id)?,
-        });
+        };
+        layer.meta.below.fit(&mut implied_bytes_left);
+        layers.push(layer);
     }
     let alone = layers.iter().all(|layer| layer.meta.below == Below::default());
     let mut merged = if alone { None } else { merged_already(store, wanted)? };
@@ -243,7 +248,7 @@ pub(crate) fn merge(
     let mut extractor = Extractor::new(root, Options { whiteouts: Whiteouts::Merge, owners });
     let mut plain = 0;
     let mut unpack = |tar: &mut dyn Read| -> Result<(), LayerError> {
-        let mut reader = store.layer_reader(tar);
+        let mut reader = store.layer_reader(tar, &store.memory.fresh());
         extractor.layer(&mut reader)?;
         Ok(reader.drain()?)
     };

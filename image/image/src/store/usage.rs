@@ -9,6 +9,8 @@ use std::path::{Path, PathBuf};
 
 /// The levels of a tree that stay open during a walk. Deeper ones are opened again through `..`.
 const OPEN_MAX: usize = 32;
+/// Maximum memory for the names of the subdirectories that are still to be read.
+const PENDING_BYTES_MAX: usize = 64 << 20;
 
 /// Disk space in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -26,7 +28,8 @@ pub fn bytes_below(directory: &Path) -> u64 {
 }
 
 /// Returns the bytes and the number of inodes that a directory and its entries take. Each entry
-/// takes one from `budget`, and the result is incomplete if that reaches zero.
+/// takes one from `budget`, and the result is incomplete if that reaches zero. About a million
+/// unread subdirectories use it up too.
 #[must_use]
 pub fn bytes_and_inodes(directory: &Path, budget: &mut u64) -> [u64; 2] {
     // Each link counts for its fraction of the file, so that links take no memory.
@@ -82,10 +85,10 @@ pub(crate) fn after(paths: impl IntoIterator<Item = PathBuf>, links_seen: &mut L
 /// Visits up to `budget` entries below `top`. The depth is not limited by the length of a path, the
 /// number of open files or the stack.
 fn walk(top: &Path, budget: &mut u64, visit: &mut impl FnMut(&Statx)) {
-    let mut levels = Vec::from_iter(Level::read(CWD, top, budget, visit));
+    let mut levels = Vec::from_iter(Level::read(CWD, top, 0, budget, visit));
     while let Some(mut level) = levels.pop().filter(|_| *budget > 0) {
         if let (Some(folder), Some(name)) = (&level.folder, level.below.pop()) {
-            let inner = Level::read(folder, name.as_c_str(), budget, visit);
+            let inner = Level::read(folder, name.as_c_str(), level.pending_bytes, budget, visit);
             if inner.is_some() && levels.len() >= OPEN_MAX {
                 level.folder = None;
             }
@@ -105,11 +108,19 @@ struct Level {
     inode: Inode,
     /// The subdirectories that are still to be read.
     below: Vec<CString>,
+    /// The memory for the subdirectories of this level and of those above.
+    pending_bytes: usize,
 }
 
 impl Level {
     /// Opens a directory and visits its entries.
-    fn read(parent: impl AsFd, name: impl Arg, budget: &mut u64, visit: &mut impl FnMut(&Statx)) -> Option<Self> {
+    fn read(
+        parent: impl AsFd,
+        name: impl Arg,
+        mut pending_bytes: usize,
+        budget: &mut u64,
+        visit: &mut impl FnMut(&Statx),
+    ) -> Option<Self> {
         let folder = open(parent, name)?;
         let mut below = Vec::new();
         for entry in Dir::read_from(&folder).ok()?.map_while(Result::ok) {
@@ -120,9 +131,13 @@ impl Level {
             *budget = budget.checked_sub(1)?;
             let Some(file) = stat(&folder, name) else { continue };
             visit(&file);
-            below.extend(is_directory(&file).then(|| name.to_owned()));
+            if is_directory(&file) {
+                pending_bytes += 48 + name.count_bytes();
+                *budget = if pending_bytes > PENDING_BYTES_MAX { 0 } else { *budget };
+                below.push(name.to_owned());
+            }
         }
-        Some(Self { inode: inode(&stat(&folder, c"")?), folder: Some(folder), below })
+        Some(Self { inode: inode(&stat(&folder, c"")?), folder: Some(folder), below, pending_bytes })
     }
 }
 

@@ -19,7 +19,7 @@ const CONTAINERS_MAX: usize = 2_000;
 /// Maximum number of processes in the description of a container.
 const PROCESSES_MAX: usize = 500;
 /// Maximum length of a process's command line, which the container chooses.
-const COMMAND_CHARS_MAX: usize = 1_000;
+const COMMAND_BYTES_MAX: u64 = 1_000;
 /// Number of exits in the description of a container.
 const EXITS_MAX: usize = 20;
 /// Number of digits in a full id, and in the short form that lists and links use.
@@ -348,11 +348,12 @@ fn with_processes(engine: &Engine, container: &Container, caller: Caller) -> Con
     if container.state.status.is_active() {
         let addresses = engine.attachments(container).into_iter().flat_map(|attachment| attachment.addresses);
         details.addresses = addresses.map(|address| address.addr().to_string()).collect();
-        details.processes = processes(engine, container);
-    }
-    if details.processes.len() > PROCESSES_MAX {
-        details.warnings.push(format!("{PROCESSES_MAX} of {} processes are listed", details.processes.len()));
-        details.processes.truncate(PROCESSES_MAX);
+        let mut pids = engine.processes(container);
+        if pids.len() > PROCESSES_MAX {
+            details.warnings.push(format!("{PROCESSES_MAX} of {} processes are listed", pids.len()));
+            pids.truncate(PROCESSES_MAX);
+        }
+        details.processes = processes(&pids);
     }
     details
 }
@@ -393,8 +394,9 @@ fn exits(engine: &Engine, id: &str, caller: Caller) -> Vec<Exit> {
     exits.split_off(exits.len().saturating_sub(EXITS_MAX))
 }
 
-fn processes(engine: &Engine, container: &Container) -> Vec<Process> {
-    let rows = engine.top(container, &["-opid,user,stat,%cpu,rss,args".to_owned()]).unwrap_or_default();
+fn processes(pids: &[i32]) -> Vec<Process> {
+    let options = ["-opid,user,stat,%cpu,rss,args".to_owned()];
+    let rows = Engine::describe_processes(pids, &options, COMMAND_BYTES_MAX).unwrap_or_default();
     let process = |row: Vec<String>| {
         let [pid, user, state, cpu, kib, command] = <[String; 6]>::try_from(row).ok()?;
         Some(Process {
@@ -403,7 +405,7 @@ fn processes(engine: &Engine, container: &Container) -> Vec<Process> {
             state,
             cpu_percent: cpu.parse().ok()?,
             memory_bytes: kib.parse::<u64>().ok()?.saturating_mul(1024),
-            command: command.chars().take(COMMAND_CHARS_MAX).collect(),
+            command,
         })
     };
     rows.into_iter().skip(1).filter_map(process).collect()

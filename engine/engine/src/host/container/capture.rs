@@ -37,10 +37,11 @@ impl Engine {
         let held = names.iter().map(|name| store.hold(name.as_ref()));
         let (volumes, trees, holds) = held.collect::<Result<(Vec<_>, Vec<_>, Vec<_>), _>>()?;
         let keeps_reserve = volumes.iter().any(|volume: &Volume| is_of_project(&volume.labels));
+        let share = store.memory_share(volumes.iter().map(|volume| &volume.labels))?;
         Ok(HeldVolumes {
             engine: self.clone(),
             volumes,
-            trees,
+            trees: trees.into_iter().map(|tree: Tree| tree.within(share.sibling())).collect(),
             keeps_reserve,
             staging: store.staging().to_owned(),
             holds,

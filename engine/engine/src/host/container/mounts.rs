@@ -130,11 +130,15 @@ impl Engine {
     }
 
     /// Labels the named volumes of a service's container with the service's name, so that
-    /// `volume prune` keeps them.
+    /// `volume prune` keeps them. A one-off task leaves the name of its service there.
     fn label_volumes(&self, record: &Record) -> Result<(), EngineError> {
         let Some(service) = record.config.labels.get(volume::SERVICE) else { return Ok(()) };
         for mount in record.config.mounts.iter().filter(|mount| mount.kind == MountKind::Volume && !mount.anonymous) {
-            self.volumes().label(&mount.source, volume::SERVICE, service)?;
+            let is_labelled =
+                || self.volumes().find(&mount.source).is_ok_and(|own| own.labels.contains_key(volume::SERVICE));
+            if !record.config.labels.contains_key(volume::ONE_OFF) || !is_labelled() {
+                self.volumes().label(&mount.source, volume::SERVICE, service)?;
+            }
         }
         Ok(())
     }

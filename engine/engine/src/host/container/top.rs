@@ -3,15 +3,28 @@
 use super::{Container, Engine};
 use crate::error::EngineError;
 use std::fs;
+use std::io::Read;
+
+/// Maximum size of the arguments of a row. Thousands of processes can share several MiB of them.
+const ARGUMENT_BYTES_MAX: u64 = 16 << 10;
 
 impl Engine {
     /// Returns a row of headings and a row for each process of a container. `options` are those of
     /// `ps`.
     pub fn top(&self, container: &Container, options: &[String]) -> Result<Vec<Vec<String>>, EngineError> {
+        Self::describe_processes(&self.processes(container), options, ARGUMENT_BYTES_MAX)
+    }
+
+    /// Like [`Self::top`], for the processes `pids`, with up to `argument_bytes` of arguments.
+    pub fn describe_processes(
+        pids: &[i32],
+        options: &[String],
+        argument_bytes: u64,
+    ) -> Result<Vec<Vec<String>>, EngineError> {
         let columns = columns(options)?;
         let mut rows = vec![columns.iter().map(|column| heading(column).to_owned()).collect::<Vec<_>>()];
         // Skip processes that exited after the list was read.
-        for process in self.processes(container).into_iter().filter_map(Process::read) {
+        for process in pids.iter().filter_map(|pid| Process::read(*pid, argument_bytes)) {
             rows.push(columns.iter().map(|column| process.cell(column)).collect());
         }
         Ok(rows)
@@ -87,11 +100,12 @@ struct Process {
 }
 
 impl Process {
-    fn read(pid: i32) -> Option<Self> {
+    fn read(pid: i32, argument_bytes: u64) -> Option<Self> {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
         let (head, tail) = stat.rsplit_once(") ")?;
         let comm = plain(head.split_once('(')?.1);
-        let raw = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
+        let mut raw = Vec::new();
+        fs::File::open(format!("/proc/{pid}/cmdline")).ok()?.take(argument_bytes).read_to_end(&mut raw).ok()?;
         let args = plain(&String::from_utf8_lossy(&raw).trim_end_matches('\0').replace('\0', " "));
         let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
         let value = |key: &str| status.lines().find_map(|line| line.strip_prefix(key)?.split_whitespace().next());
@@ -169,5 +183,11 @@ mod tests {
     #[test]
     fn control_characters_in_process_names_are_replaced() {
         assert_eq!(plain("a\u{1b}[31mRED\nFAKE 1 2\u{9b}é"), "a?[31mRED?FAKE 1 2?é");
+    }
+
+    #[test]
+    fn the_arguments_of_a_process_are_cut() {
+        let rows = Engine::describe_processes(&[std::process::id().cast_signed()], &["-oargs".to_owned()], 3).unwrap();
+        assert_eq!(rows[1][0].len(), 3);
     }
 }

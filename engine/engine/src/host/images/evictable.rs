@@ -49,7 +49,10 @@ impl Images {
     /// Returns a handle with its own lease that writes only within the share of `project`.
     pub fn store_for(&self, project: &str) -> Result<Store, StoreError> {
         let own = self.entries()?.into_iter().filter(|entry| entry.project == project);
-        Ok(self.store.leased().within_share(own.map(|entry| entry.target).collect()))
+        let memory = crate::host::process::memory_share(&self.roots.run, &format!("images of {project}"));
+        let step = "find the project's share of memory in";
+        let memory = memory.map_err(|source| StoreError::Io { step, path: self.roots.run.clone(), source })?;
+        Ok(self.store.leased().within_share(own.map(|entry| entry.target).collect(), memory))
     }
 
     /// Lists the image `target`, which was just fetched as `name`. An image that the store had

@@ -277,7 +277,7 @@ fn behind(path: &Path, decode: Decode, max_file: u32, after: Position, bytes_max
     let mut entries = Vec::new();
     let mut bytes = 0;
     let mut take = |line: &mut Entry| -> io::Result<bool> {
-        bytes += line.text.len();
+        bytes += line.memory_bytes();
         entries.push(std::mem::take(line));
         Ok(bytes < bytes_max)
     };

@@ -113,6 +113,8 @@ struct Scraper {
 impl Scraper {
     fn start(setup: &Setup, id: &str) -> Option<Self> {
         let mut child = background(setup, &["container", "scrape", id])?.stdin(Stdio::piped()).spawn().ok()?;
+        // The page of the container decides its size, and it is outside the container's cgroup.
+        kernel::memory::kill_first(child.id());
         let Some(handle) = i32::try_from(child.id()).ok().and_then(|pid| kernel::process::pidfd_open(pid).ok()) else {
             child.kill().ok();
             return None;

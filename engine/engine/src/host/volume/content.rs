@@ -57,6 +57,7 @@ impl Volumes {
     pub fn export<W: Write>(&self, name: &str, out: W) -> Result<W, Error> {
         let volume = self.find(name)?;
         let step = || format!("export volume {name}");
+        let memory = self.memory_share([&volume.labels])?;
         // The lock only protects against `volume rm`. Do without it if the disk cannot be written.
         let reading = File::create(self.data.join(name).join(READING)).ok();
         reading.as_ref().map_or(Ok(()), File::lock_shared).step(step)?;
@@ -67,7 +68,7 @@ impl Volumes {
             });
         };
         let parent = OwnedFd::from(File::open(parent).step(step)?);
-        let written = diff::write_entry(&parent, last, b"", 0, out).step(step);
+        let written = diff::write_within(&parent, last, memory, out).step(step);
         self.unmount_unused(&volume)?;
         written
     }
@@ -86,6 +87,7 @@ impl Volumes {
 
     fn import_filtered(&self, name: &str, mut input: impl Read + Send, filter: Filter) -> Result<(), Error> {
         let volume = self.find(name)?;
+        let memory = self.memory_share([&volume.labels])?;
         let path = self.data.join(name).join(IMPORTING);
         let mark = File::create(&path).step(|| format!("create {}", path.display()))?;
         if mark.try_lock().is_err() {
@@ -98,7 +100,7 @@ impl Volumes {
             kernel::file::replace(&self.data.join(name).join(PARTIAL), b"")
                 .step(|| format!("record the import into volume {name}"))?;
         }
-        let unpacked = unpack::import(&path, &self.data.join(name), &mut input, filter)
+        let unpacked = unpack::import(&path, &self.data.join(name), &mut input, filter, memory)
             .step(|| format!("unpack the archive into volume {name}"));
         self.unmount_unused(&volume)?;
         unpacked?;
@@ -177,8 +179,9 @@ impl Volumes {
     ) -> Result<Volume, Error> {
         check_name(name)?;
         let volume = self.described(name, labels, &BTreeMap::new(), "");
+        let memory = self.memory_share([labels])?;
         self.write_new(&volume, |draft| {
-            unpack::unpack(File::open(draft.join("_data"))?.into(), &mut input, Some)?;
+            unpack::unpack(File::open(draft.join("_data"))?.into(), &mut input, Some, memory.fresh())?;
             fs::write(draft.join(ARRIVED), mark)?;
             File::open(draft.join(ARRIVED))?.sync_all()?;
             // Flush the unpacked files to disk with one `syncfs`, because that is faster than an
@@ -358,33 +361,18 @@ impl Volumes {
 
     /// Measures a volume's content. Stops at `deadline` and returns what was counted until then.
     pub fn usage(&self, volume: &Volume, deadline: Instant) -> Usage {
-        let mut usage = Usage { whole: true, ..Usage::default() };
+        let mut usage = Usage::default();
         if matches!(options::parse(&volume.options), Ok(Source::Mount { .. })) {
             return Usage::default();
         }
-        let mut folders = vec![self.path(volume)];
-        let mut left = ENTRIES_MAX;
-        while let Some(folder) = folders.pop() {
-            let Ok(entries) = fs::read_dir(&folder) else {
-                usage.whole = false;
-                continue;
-            };
-            for entry in entries.flatten() {
-                if left == 0 || Instant::now() > deadline {
-                    usage.whole = false;
-                    return usage;
-                }
-                left -= 1;
-                let Ok(found) = entry.metadata() else { continue };
-                let changed = found.mtime().saturating_mul(1_000_000_000).saturating_add(found.mtime_nsec());
-                usage.changed = usage.changed.max(Nanos::try_from(changed).unwrap_or(0));
-                if found.is_dir() {
-                    folders.push(entry.path());
-                } else {
-                    usage.bytes += found.blocks() * 512;
-                }
-            }
-        }
+        let mut count = 0;
+        usage.whole = kernel::file::walk(&self.path(volume), |found| {
+            let changed = found.mtime().saturating_mul(1_000_000_000).saturating_add(found.mtime_nsec());
+            usage.changed = usage.changed.max(Nanos::try_from(changed).unwrap_or(0));
+            usage.bytes += if found.is_dir() { 0 } else { found.blocks() * 512 };
+            count += 1;
+            count <= ENTRIES_MAX && Instant::now() <= deadline
+        });
         usage
     }
 }

@@ -3,6 +3,8 @@
 use super::content::{READING, importing};
 use super::{Volumes, mount};
 use crate::volume::{Error, Step, Volume};
+use kernel::memory::MemoryShare;
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::Path;
 
@@ -34,6 +36,16 @@ impl Volumes {
             return Err(Error::Invalid { reason: format!("volume {name} was unmounted just now: try again") });
         }
         Ok((volume, tree, hold))
+    }
+
+    /// Returns the memory for work on the volumes with these labels. Only a project's has a limit.
+    pub fn memory_share<'a>(
+        &self,
+        labels: impl IntoIterator<Item = &'a BTreeMap<String, String>>,
+    ) -> Result<MemoryShare, Error> {
+        let project = labels.into_iter().find_map(|own| own.get(container::overlay::PROJECT_ID_LABEL));
+        let share = project.map(|id| crate::host::process::memory_share(&self.run, &format!("volumes of {id}")));
+        share.unwrap_or_else(|| Ok(MemoryShare::default())).step(|| "find the project's share of memory".to_owned())
     }
 
     /// Returns the folder below which captures stage their files.

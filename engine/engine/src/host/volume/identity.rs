@@ -263,7 +263,14 @@ mod tests {
         assert_eq!(volumes.check("data"), Integrity::Intact, "no file was renamed");
         for is_adopted in [false, true] {
             // The step that removes the marker is left out, as after a kill.
-            unpack::import(&volumes.path(&volume), &volumes.data.join("data"), &mut good.as_slice(), Some).unwrap();
+            unpack::import(
+                &volumes.path(&volume),
+                &volumes.data.join("data"),
+                &mut good.as_slice(),
+                Some,
+                Default::default(),
+            )
+            .unwrap();
             assert_eq!(volumes.check("data").loss(), Some(DataLoss::Mixed));
             assert!(matches!(volumes.acquire(&volume, "c1"), Err(Error::Mixed { .. })));
             match is_adopted {

@@ -11,6 +11,7 @@ use crate::host::rootfs::Rootfs;
 use image::layer::extract::{Extractor, Filter, Options, Whiteouts};
 use image::layer::{compression, tar};
 use image::store::remove_tree;
+use kernel::memory::MemoryShare;
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, open, openat, renameat};
 use nix::sys::stat::{Mode, fstat};
@@ -41,7 +42,13 @@ pub(super) fn confined(mut entry: tar::Entry) -> Option<tar::Entry> {
 }
 
 /// Merges an archive into the directory `content`. `folder` holds the volume's record.
-pub(super) fn import(content: &Path, folder: &Path, input: &mut (dyn Read + Send), filter: Filter) -> io::Result<()> {
+pub(super) fn import(
+    content: &Path,
+    folder: &Path,
+    input: &mut (dyn Read + Send),
+    filter: Filter,
+    memory: MemoryShare,
+) -> io::Result<()> {
     let inside = content.join(STAGING);
     let outside = folder.join(STAGING);
     remove_tree(&inside)?;
@@ -50,7 +57,7 @@ pub(super) fn import(content: &Path, folder: &Path, input: &mut (dyn Read + Send
     // containers' sight, unless the volume is on another mount.
     mkdir(&inside, Mode::S_IRWXU)?;
     let staging = if fs::rename(&inside, &outside).is_ok() { outside } else { inside };
-    let imported = import_through(&staging, content, &folder.join(MIXED), input, filter);
+    let imported = import_through(&staging, content, &folder.join(MIXED), input, filter, memory);
     let removed = remove_tree(&staging);
     imported.and(removed)?;
     Ok(syncfs(fs::File::open(content)?)?)
@@ -62,9 +69,10 @@ fn import_through(
     marker: &Path,
     input: &mut (dyn Read + Send),
     filter: Filter,
+    memory: MemoryShare,
 ) -> io::Result<()> {
     let from = open(staging, DIRECTORY, Mode::empty())?;
-    let extractor = unpack(from.try_clone()?, input, filter)?;
+    let extractor = unpack(from.try_clone()?, input, filter, memory)?;
     // A power failure must not replace old files with empty ones.
     syncfs(&from)?;
     let mut implied = extractor.implied_inodes();
@@ -145,10 +153,16 @@ fn proc_path(directory: &OwnedFd) -> PathBuf {
 
 /// Unpacks a tar archive into `folder`. The kernel confines path resolution to that directory, so
 /// entries cannot escape it.
-pub(super) fn unpack(folder: OwnedFd, input: &mut (dyn Read + Send), filter: Filter) -> io::Result<Extractor> {
+pub(super) fn unpack(
+    folder: OwnedFd,
+    input: &mut (dyn Read + Send),
+    filter: Filter,
+    memory: MemoryShare,
+) -> io::Result<Extractor> {
     let options = Options { whiteouts: Whiteouts::Keep, owners: nix::unistd::geteuid().is_root() };
-    let (plain, _) = compression::plain(input)?;
-    let mut reader = tar::Reader::new(Tail { inner: ReserveGuard::new(plain, folder.try_clone()?), zeros: 0 });
+    let (plain, _) = compression::plain_within(input, &memory)?;
+    let mut reader =
+        tar::Reader::new(Tail { inner: ReserveGuard::new(plain, folder.try_clone()?), zeros: 0 }).within(memory);
     let mut extractor = Extractor::new(folder, options);
     extractor.filtered_layer(&mut reader, filter).map_err(|error| io::Error::other(text::error::chain(&error)))?;
     // Read to the end of the stream even though the tar archive is complete. `input` may verify a

@@ -16,6 +16,8 @@ const LINKS_MAX: usize = 40;
 /// Maximum number of path components resolved one by one per layer. This bounds the CPU time that a
 /// malicious layer with very deep paths can use.
 const STEPS_MAX: u64 = 10_000_000;
+/// The memory that a directory without a tar entry takes besides its path.
+const IMPLIED_BYTES: usize = 64;
 
 impl Extractor {
     /// Opens the parent directory of an entry, creating missing directories.
@@ -126,6 +128,7 @@ impl Extractor {
             if !self.made.insert((inode(&above_fd, entry)?, name.to_vec())) {
                 break;
             }
+            self.memory.add(2 * (IMPLIED_BYTES + name.len())).map_err(failed("open the directory of", &entry.path))?;
             path = above;
         }
         Ok(())
@@ -180,7 +183,11 @@ impl Extractor {
             self.set_opaque(made.as_fd(), entry)?;
         } else if !self.options.whiteouts.apply() || self.options.whiteouts == Whiteouts::Keep {
             let inode = rustix::fs::fstat(&made).map_err(io)?.st_ino;
-            self.implied.insert(inode, self.real_path(&made));
+            let path = self.real_path(&made);
+            self.memory
+                .add(2 * (IMPLIED_BYTES + path.len()))
+                .map_err(failed("create the directory of", &entry.path))?;
+            self.implied.insert(inode, path);
         }
         Ok(made)
     }

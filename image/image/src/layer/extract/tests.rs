@@ -224,7 +224,7 @@ fn a_layer_reports_its_dependencies_on_lower_layers() {
         let root = sys::open_dir(&fixture.root()).unwrap();
         let mut extractor = Extractor::new(root, Options { whiteouts: Whiteouts::OverlayUser, owners: false });
         let done = extractor.layer(&mut Reader::new(tar(entries).as_slice()));
-        let mut implied = extractor.implied();
+        let mut implied = Vec::from_iter(extractor.implied());
         implied.sort();
         done.map(|()| implied.into_iter().map(|path| String::from_utf8(path).unwrap()).collect::<Vec<_>>())
     };

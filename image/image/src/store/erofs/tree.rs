@@ -21,6 +21,8 @@ const STEPS_MAX: u64 = 1 << 28;
 /// Limit on the total path length, in bytes, of parent directories that have no tar entry of their
 /// own. It bounds the memory used to list them.
 const IMPLIED_BYTES_MAX: usize = 64 << 20;
+/// The memory of such a directory without its path.
+const IMPLIED_NODE_BYTES: usize = 512;
 
 /// A file, directory or other inode in a layer's in-memory file tree.
 #[derive(Debug)]
@@ -88,6 +90,8 @@ pub(crate) struct Tree {
     steps: Cell<u64>,
     /// Total path length of the implicitly created directories.
     implied_bytes: usize,
+    /// The share for the directories without a tar entry. The reader counts the others.
+    pub(crate) memory: kernel::memory::MemoryShare,
 }
 
 /// An error from adding a tar entry to a layer's in-memory file tree.
@@ -103,7 +107,14 @@ impl Tree {
     pub(crate) fn new() -> Self {
         let mut root = Node::new(Content::Directory(BTreeMap::new()), 0);
         root.links = 2;
-        Self { nodes: vec![root], root_entry: None, last: None, steps: Cell::new(0), implied_bytes: 0 }
+        Self {
+            nodes: vec![root],
+            root_entry: None,
+            last: None,
+            steps: Cell::new(0),
+            implied_bytes: 0,
+            memory: Default::default(),
+        }
     }
 
     /// Adds a tar entry to the tree.
@@ -243,6 +254,7 @@ impl Tree {
                     if self.implied_bytes > IMPLIED_BYTES_MAX {
                         return Err(refused(entry, "the layer has too many directories without a tar entry"));
                     }
+                    self.memory.add(IMPLIED_NODE_BYTES + end).map_err(|error| refused(entry, &error.to_string()))?;
                     let mut node = Node::new(Content::Directory(BTreeMap::new()), at);
                     node.implied = true;
                     self.insert(at, component, node)
@@ -333,30 +345,32 @@ impl Tree {
         }
     }
 
-    /// Returns the paths of directories that have no tar entry of their own.
-    pub(crate) fn implied(&self) -> Vec<Vec<u8>> {
-        let mut implied = Vec::new();
+    /// Returns the paths of directories that have no tar entry of their own. Together they can be
+    /// far larger than the tree, so each is built on demand.
+    pub(crate) fn implied(&self) -> impl Iterator<Item = Vec<u8>> {
         // The stack of directories to visit, as (node id, length of the parent's path, name).
         // Storing the length lets the loop truncate and reuse a single path buffer.
         let mut todo: Vec<(usize, usize, &[u8])> = vec![(0, 0, b"")];
         let mut path: Vec<u8> = Vec::new();
-        while let Some((id, before, name)) = todo.pop() {
-            path.truncate(before);
-            if !path.is_empty() {
-                path.push(b'/');
-            }
-            path.extend_from_slice(name);
-            let Content::Directory(children) = &self.nodes[id].content else { continue };
-            if self.nodes[id].implied {
-                implied.push(path.clone());
-            }
-            for (name, child) in children {
-                if matches!(self.nodes[*child].content, Content::Directory(_)) {
-                    todo.push((*child, path.len(), name));
+        std::iter::from_fn(move || {
+            loop {
+                let (id, before, name) = todo.pop()?;
+                path.truncate(before);
+                if !path.is_empty() {
+                    path.push(b'/');
+                }
+                path.extend_from_slice(name);
+                let Content::Directory(children) = &self.nodes[id].content else { continue };
+                for (name, child) in children {
+                    if matches!(self.nodes[*child].content, Content::Directory(_)) {
+                        todo.push((*child, path.len(), name));
+                    }
+                }
+                if self.nodes[id].implied {
+                    return Some(path.clone());
                 }
             }
-        }
-        implied
+        })
     }
 
     /// Copies the entry's metadata to a node.
@@ -416,9 +430,9 @@ mod tests {
         // must look up each path component only once, which makes about 2000 steps per directory.
         let deep = "d/".repeat(2000);
         let tree = tree((0..200).map(|number| format!("{deep}{number}/file"))).unwrap();
-        assert_eq!(tree.implied().len(), 2200);
+        assert_eq!(tree.implied().count(), 2200);
         assert!(tree.steps.get() < 200 * 2010, "{} steps", tree.steps.get());
-        assert_eq!(tree.implied()[1999].len(), 2000 * 2 - 1);
+        assert_eq!(tree.implied().nth(1999).unwrap().len(), 2000 * 2 - 1);
     }
 
     #[test]
@@ -433,7 +447,7 @@ mod tests {
         for path in ["a/b/one", "c/two", "a/b/three", "a/b/new/four"] {
             existing(path);
         }
-        let implied = tree.implied();
+        let implied = Vec::from_iter(tree.implied());
         assert_eq!(implied, [b"a".to_vec(), b"a/b/new".to_vec()]);
     }
 
@@ -455,5 +469,23 @@ mod tests {
         let part = "d".repeat(255);
         let deep = [part.as_str(); 15].join("/");
         assert!(matches!(tree((0..20_000).map(|number| format!("{deep}/{number}/file"))), Err(TreeError::Extract(_))));
+    }
+
+    #[test]
+    fn the_sparse_files_of_a_layer_share_one_bound() {
+        let mut tree = Tree::new();
+        for (name, fits) in [(b"a", true), (b"b", false)] {
+            let sparse = Some(vec![Extent { offset: 512, length: 512 }]);
+            tree.add(&Entry { path: name.to_vec(), size: 3 << 29, stored: 512, sparse, ..Entry::default() }).unwrap();
+            assert_eq!(super::super::Plan::new(&tree, 4_096).is_ok(), fits);
+        }
+    }
+
+    #[test]
+    fn directories_without_an_entry_take_memory() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut tree = Tree::new();
+        tree.memory = kernel::memory::MemoryShare::new(folder.path().join("accounts"), "a", 100 << 10);
+        assert!(tree.add(&Entry { path: ("a/".repeat(200) + "f").into_bytes(), ..Entry::default() }).is_err());
     }
 }

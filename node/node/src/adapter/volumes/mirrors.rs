@@ -133,7 +133,8 @@ pub(super) fn receive(
     if let Some((name, [_, target])) = id.copy_as.as_ref().zip(id.owners.as_deref()) {
         drop(reserve(volumes, name, target)?);
     }
-    let mirror = Mirror::create(&path, count, serde_json::to_value(About { id: id.clone(), labels })?)?;
+    let share = volumes.memory_share(&labels)?;
+    let mirror = Mirror::create(&path, count, serde_json::to_value(About { id: id.clone(), labels })?)?.within(share);
     let free = mirror::receivable_bytes(&rustix::fs::statvfs(&path)?);
     if bytes > free && bytes - free > kernel::file::folder_bytes(&path) {
         return Err(
@@ -213,6 +214,7 @@ pub(super) fn install_standby(engine: &Engine, id: &MirrorId) -> Result<(), Fail
     let volumes = &engine.volumes();
     // Like the copy of a move, the volumes count only once their home names this node.
     let copy = format!("{MOVE}standby-of/{}", id.source);
+    // A promotion must not fail for lack of a share of memory. The listing has fitted into one.
     let Some(mirror) = Mirror::open(&path(volumes, id))? else {
         for name in names(id) {
             let is_installed = match arrival(volumes, name)? {
