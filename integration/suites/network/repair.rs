@@ -58,3 +58,22 @@ fn monitors_restore_deleted_filters_and_doctor_reports_missing_ones() {
     let report = host.shoal(["system", "doctor"]).run().stdout;
     assert!(report.contains("no packet filter is missing"), "{report}");
 }
+
+#[test]
+fn a_transaction_may_exceed_the_usual_buffer_of_its_socket() {
+    use kernel::netlink::{Family, Socket};
+    use kernel::nftables::Batch;
+    let commit = || {
+        nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).expect("the tests run as root");
+        let chain = "a".repeat(250);
+        let mut batch = Batch::new("large");
+        batch.table(false).chain(&chain, None);
+        for _ in 0..40_000 {
+            batch.chain_flush(&chain);
+        }
+        let (buffer, last) = batch.finish();
+        assert!(buffer.bytes().len() > 10 << 20);
+        assert_eq!(Socket::open(Family::Netfilter).unwrap().transaction(&buffer, last).unwrap(), []);
+    };
+    std::thread::spawn(commit).join().unwrap();
+}

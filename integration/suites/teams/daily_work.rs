@@ -60,6 +60,7 @@ fn a_developer_restores_only_the_backups_of_the_project() {
     assert!(listed.contains("test_copy") && !listed.contains("test_kept"), "{listed}");
 
     team.refused(&format!("volume restore test_data --as test_other --snapshot {foreign}"), "found no snapshot");
+    let _ = team.developer("service run test_db true").ok();
     team.refused("volume rm test_data", "service test_db used last");
     team.refused("volume restore test_none", "an operator's --from");
     team.refused("volume backup test_data prod_data", FOREIGN);
@@ -254,6 +255,36 @@ fn a_stored_route_of_a_member_never_reaches_a_later_service_on_the_host() {
     let confined = format!("service create -d --name test_web --container-label shoal.project=test {rule} {IMAGE}");
     let error = team.mesh.nodes[0].shoal(confined.split(' ')).run().expect_failure().stderr;
     assert!(error.contains("project update test --domains"), "{error}");
+
+    let _ = team.developer("route add *.test.example.com --name test-all -s test_web:8000").ok();
+    let add = "route add own.test.example.com --name own -s other:80";
+    let warnings = team.mesh.nodes[0].shoal(add.split(' ')).run().stderr;
+    assert!(warnings.contains("route test-all of project test can take"), "{warnings}");
+}
+
+#[test]
+fn no_quota_of_a_project_makes_a_restore_fail() {
+    let team = Team::start(&[API]);
+    let flags = "--replicas 3 --label com.docker.stack.namespace=test --constraint node.hostname==n1";
+    let _ = team
+        .developer(&format!("service create -d --name test_web {flags} --stop-grace-period 0s {IMAGE} sleep 600"))
+        .ok();
+    let replicas = || {
+        let project: serde_json::Value = serde_json::from_str(&team.developer("project inspect test").ok()).unwrap();
+        project.get(0).unwrap_or(&project)["used"]["replicas"].as_u64()
+    };
+    let file = team.mesh.client.root().join("backup.json");
+    team.operator(&format!("mesh backup {}", file.display()));
+    let warnings = team
+        .developer("service update -d --replicas 1 --network-rm test_project --network-add none test_web")
+        .run()
+        .stderr;
+    assert!(warnings.contains("on no network"), "{warnings}");
+    assert_eq!(replicas(), Some(1));
+    team.operator("stack quota set test --replicas 1");
+    team.operator("project update test --replicas 1");
+    team.operator(&format!("mesh restore {}", file.display()));
+    assert_eq!(replicas(), Some(3));
 }
 
 #[test]
@@ -622,4 +653,25 @@ fn silences(team: &Team) {
     });
     assert!(listed.contains("test_web") && listed.contains("test_db"), "{listed}");
     let _ = team.developer(&remove).ok();
+}
+
+#[test]
+fn the_lists_of_a_projects_files_get_a_share_of_the_memory() {
+    let small = Host::new("node").with_env("SHOAL_MEMORY_SHARE", "1m");
+    let team = Team::on(Mesh::of(vec![(Host::new("node"), API), (small, &[])]));
+    for (node, (at, name)) in team.mesh.nodes.iter().zip([("n1", "test_one"), ("n2", "test_two")]) {
+        let _ = team.developer(&format!("volume create {at}:{name}")).ok();
+        let folder = node.host.root().join(format!("data/volumes/{name}/_data"));
+        (0..4_000).for_each(|number| std::fs::write(folder.join(format!("{number:0>200}")), "").unwrap());
+    }
+    let archive = team.mesh.client.root().join("one.tar");
+    let _ = team.developer(&format!("volume export n1:test_one -o {}", archive.display())).ok();
+    for line in [
+        "copy n2:test_two n1:test_sent",
+        "copy n1:test_one n2:test_received",
+        "export n2:test_two -o /dev/null",
+        &format!("import n2:test_imported {}", archive.display()),
+    ] {
+        team.refused(&format!("volume {line}"), "SHOAL_MEMORY_SHARE");
+    }
 }

@@ -43,10 +43,17 @@ pub struct Share {
 }
 
 /// The costs that are products of several fields, and so exceed the size of a spec.
-pub const SHARES: [Share; 3] = [
+pub const SHARES: [Share; 4] = [
     Share { field: "schedule.cron", unit: "points of schedules", cost: schedule_points, limit: 2_500 },
     Share { field: "mounts", unit: "volumes in all replicas", cost: replica_volumes, limit: REPLICA_VOLUMES_MAX },
     Share { field: "networks", unit: "names and ports in all networks", cost: dns_records, limit: 20_000 },
+    // Each choice of networks has its own packet filters, of about 1.5 KB for each network.
+    Share {
+        field: "networks",
+        unit: "networks in all services",
+        cost: |spec| spec.template.overlays.len(),
+        limit: 2_500,
+    },
 ];
 
 /// Checks the attributes of a container's log lines, whose values can come from its image.

@@ -206,7 +206,10 @@ impl Server {
         let catalog = self.catalog.current().await.ok()?;
         // Until a starting node has read its containers, any client may belong to a project.
         let has_projects = |core: &Core, _| core.services().any(|(row, _)| row.spec.project().is_some());
-        if self.port == Port::Resolvers && self.network.traffic().is_none() && self.handle.query(has_projects).await? {
+        if self.port == Port::Resolvers
+            && self.network.may_have_unknown_containers()
+            && self.handle.query(has_projects).await?
+        {
             return None;
         }
         if let Some(id) = self.project_id_of(client) {

@@ -97,6 +97,12 @@ impl Network {
         self.state.borrow().applied.clone()
     }
 
+    /// Returns true if the node may have containers on overlay networks that it does not know yet.
+    pub(crate) fn may_have_unknown_containers(&self) -> bool {
+        let state = self.state.borrow();
+        state.applied.is_none() && !state.has_no_subnet
+    }
+
     /// Gives the floating addresses to other nodes. With `for_good`, none stays if nobody takes it.
     pub(crate) async fn hand_over(&self, for_good: bool) {
         let keeper = self.keeper.clone();

@@ -69,7 +69,7 @@ impl Core {
     }
 
     /// Returns what the services and jobs of a project ask for.
-    pub(super) fn project_demands(&self, project: &str) -> Vec<Demand<'_>> {
+    pub fn project_demands(&self, project: &str) -> Vec<Demand<'_>> {
         let services = self.services().filter(|(row, _)| owns(project, &row.spec.name));
         services.map(|(_, service)| self.demand(service)).collect()
     }

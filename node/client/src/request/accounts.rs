@@ -77,9 +77,6 @@ endpoints! {
     /// List projects
     ProjectList: Viewer[*] GET "/v1/projects" => Vec<ProjectView>;
 
-    /// Get a project
-    ProjectGet(project): Viewer[project] GET "/v1/projects/{project}" => ProjectView;
-
     /// Set a project's host names, ports or quota
     ProjectLimitsSet(project): Operator PATCH "/v1/projects/{project}/limits" (ProjectLimits) => ProjectView where
         example: r#"{"hosts": ["*.shop.example.com"], "ports": [{"first": 8000, "last": 8099}]}"#;
@@ -119,6 +116,9 @@ endpoints! {
 
 endpoints! {
     list project_endpoints;
+
+    /// Get a project
+    ProjectGet(project): Viewer[project] GET "/v1/projects/{project}" => ProjectView;
 
     /// Create a project
     ///

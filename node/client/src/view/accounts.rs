@@ -142,6 +142,9 @@ pub struct ProjectView {
     #[serde(default)]
     pub relaxed: Vec<String>,
     pub quota: Quota,
+    /// The sum of what the project's services ask for. Only a node's answer for one project has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub used: Option<scheduler::quota::Usage>,
     /// The settings of the repositories, without the addresses and secrets of webhooks.
     #[schemars(extend("x-public" = "all"))]
     pub registry: Settings,

@@ -70,6 +70,8 @@ const CONFIRM_EVERY: Duration = Duration::from_millis(100);
 pub(super) struct State {
     pub(super) tunnels: BTreeMap<NodeId, TunnelView>,
     pub(super) applied: Option<Arc<Traffic>>,
+    /// True if the node is known to have no overlay network.
+    pub(super) has_no_subnet: bool,
     /// The last time at which an instance stopped getting new connections.
     pub(super) withdrawn: Option<Instant>,
     /// True while the engine's list of networks is being written.
@@ -138,6 +140,7 @@ pub(super) async fn follow(
         context.state.send_replace(State {
             tunnels,
             applied: data_path.applied.clone(),
+            has_no_subnet: own.is_none(),
             withdrawn: data_path.withdrawn,
             is_mirroring: data_path.mirroring.is_some(),
             mirror_error: data_path.mirror_error.clone(),

@@ -93,7 +93,9 @@ impl SecretVersions {
 
 fn checksum(document: &Map<String, Value>) -> Value {
     let hashed: BTreeMap<_, _> = document.iter().filter(|(name, _)| !UNHASHED.contains(&name.as_str())).collect();
-    blake3::hash(&serde_json::to_vec(&hashed).expect("the value serializes to JSON")).to_hex().as_str().into()
+    let mut hasher = blake3::Hasher::new();
+    serde_json::to_writer(std::io::BufWriter::new(&mut hasher), &hashed).expect("the value serializes to JSON");
+    hasher.finalize().to_hex().as_str().into()
 }
 
 /// Adds the keys and the checksum to a document.
@@ -415,11 +417,14 @@ pub(super) async fn write_rows(
             Err(problem) => failures.push(format!("failed to restore the consistent keys: {}", problem.detail)),
         }
     }
-    let checked = call.for_checked_release();
+    let exempt = Call { ignores_quotas: true, ..call.for_checked_release() };
     for saved in &updates {
-        // The present quota does not count for a service that returns together with its own.
-        let brings_quota = |row: ServiceRow| row.spec.stack().is_some_and(|stack| with_quota.contains(stack));
-        let call = if saved.body.parse::<ServiceRow>().is_ok_and(brings_quota) { &checked } else { call };
+        // The present quota does not count for a service that returns together with its own. A
+        // project must not be able to make a restore fail.
+        let is_exempt = |ServiceRow { spec, .. }| {
+            spec.stack().is_some_and(|stack| with_quota.contains(stack)) || context.fleet.owner_id(&spec.name).is_some()
+        };
+        let call = if saved.body.parse::<ServiceRow>().is_ok_and(is_exempt) { &exempt } else { call };
         match services::restore(context, call, saved, dry_run).await {
             Ok(None) => {}
             Ok(Some(view)) => {

@@ -296,7 +296,26 @@ pub(super) async fn check_data(context: &Context, call: &Call, volume: &str) -> 
         standbys.flat_map(|(holder, _)| holder.volumes.keys().cloned()).chain([volume.clone()]).collect()
     };
     let affected = context.query(query).await?;
-    check_volumes(call, &affected)
+    check_volumes(call, &affected)?;
+    let rights = call.rights.clone();
+    let query = move |core: &Core, _| -> Vec<ServiceSpec> {
+        let is_affected = |source: &str| affected.iter().any(|volume| may_name(source, volume));
+        let specs = core.services().map(|(row, _)| &row.spec).filter(|spec| spec.project().is_none());
+        let own = specs.filter(|spec| rights.allows(ProjectRole::Developer, &spec.name));
+        own.filter(|spec| spec.template.container.mounts.iter().any(|mount| is_affected(&mount.source)))
+            .cloned()
+            .collect()
+    };
+    context.query(query).await?.iter().try_for_each(|spec| check_confined(call, spec))
+}
+
+/// Returns true if the mount source `source` could refer to `volume`. Template variables in the
+/// source, such as `{{.Task.Slot}}`, match any text.
+pub(super) fn may_name(source: &str, volume: &str) -> bool {
+    match (source.split_once("{{"), source.rsplit_once("}}")) {
+        (Some((begin, _)), Some((_, end))) => volume.starts_with(begin) && volume.ends_with(end),
+        _ => source == volume,
+    }
 }
 
 /// Fails unless the caller may run commands in the instance with this id or container id. The

@@ -74,6 +74,8 @@ pub struct Call {
     pub(super) progress: Option<mpsc::Sender<(&'static str, String)>>,
     /// True for the steps of a release whose result was checked for its quota and its schedules.
     pub(super) is_checked_release: bool,
+    /// True for the services that a restore brings back whatever their quotas are now.
+    pub(super) ignores_quotas: bool,
     /// The names whose projects get the call's audit entries. They begin as those of the request.
     pub(super) objects: Vec<String>,
 }
@@ -133,7 +135,15 @@ impl Principal {
     pub(super) fn admit(&self, endpoint: &Endpoint) -> Result<Call, Problem> {
         self.check(endpoint)?;
         let Self { actor, rights, credential, is_page: _ } = self.clone();
-        Ok(Call { actor, rights, credential, progress: None, is_checked_release: false, objects: Vec::new() })
+        Ok(Call {
+            actor,
+            rights,
+            credential,
+            progress: None,
+            is_checked_release: false,
+            ignores_quotas: false,
+            objects: Vec::new(),
+        })
     }
 }
 

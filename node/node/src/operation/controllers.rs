@@ -52,6 +52,7 @@ impl Call {
             credential: None,
             progress: None,
             is_checked_release: false,
+            ignores_quotas: false,
             objects: Vec::new(),
         }
     }

@@ -33,6 +33,7 @@ impl Operation for request::JobGet {
 
 impl Operation for request::JobRun {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<RunView, Problem> {
+        check_start(context, call, &self.name).await?;
         let (Done { subject: name, .. }, id) = change_log(context, call, self.name, "run", |schedule, log, now| {
             request_run(schedule, log, now).map_err(|busy| busy.to_string())
         })
@@ -50,8 +51,16 @@ impl Operation for request::JobPause {
 
 impl Operation for request::JobResume {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
+        check_start(context, call, &self.name).await?;
         pause(context, call, self.name, false).await
     }
+}
+
+/// Fails unless the caller may make a job run.
+async fn check_start(context: &Context, call: &Call, name: &str) -> Result<(), Problem> {
+    let name = name.to_owned();
+    let spec = context.query(move |core, _| find(core, &name).map(|(row, _)| row.spec.clone())).await??;
+    super::confine::check_confined(call, &spec)
 }
 
 async fn pause(context: &Context, call: &Call, name: String, paused: bool) -> Result<Done, Problem> {

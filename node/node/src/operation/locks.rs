@@ -61,8 +61,13 @@ impl Operation for request::LockAcquire {
         let mut changes = context.locks.watch();
         let mut held = context.locks.read(Consistency::Linearizable, other).await.map_err(problem)?;
         let deadline = tokio::time::Instant::now() + Duration::from_millis(self.wait_ms.unwrap_or(0)).min(WAIT_MAX);
+        let mut ended = call.ended(context);
         while let Some(lock) = held {
-            let is_changed = matches!(tokio::time::timeout_at(deadline, changes.changed()).await, Ok(Ok(())));
+            let is_changed = tokio::select! {
+                biased;
+                () = &mut ended => return Err(Problem::unauthenticated("your credential or one of your roles ended during the wait")),
+                changed = tokio::time::timeout_at(deadline, changes.changed()) => matches!(changed, Ok(Ok(()))),
+            };
             if !is_changed || tokio::time::Instant::now() >= deadline {
                 return Ok(LockAttempt { acquired: false, lock });
             }

@@ -49,6 +49,7 @@ fn view(name: &str, project: &Project) -> ProjectView {
         egress,
         relaxed,
         quota,
+        used: None,
         registry,
     }
 }
@@ -82,6 +83,17 @@ impl FleetOperation for request::ProjectList {
 impl FleetOperation for request::ProjectGet {
     async fn run(self, fleet: &Fleet, _: &Call) -> Result<ProjectView, Problem> {
         Ok(view(&self.project, current(fleet).await?.project(&self.project).map_err(refused)?))
+    }
+}
+
+impl Operation for request::ProjectGet {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<ProjectView, Problem> {
+        let project = FleetOperation::run(self, &context.fleet, call).await?;
+        let query = move |core: &scheduler::core::Core, _| ProjectView {
+            used: Some(scheduler::quota::Usage::of(&core.project_demands(&project.name))),
+            ..project
+        };
+        context.query(query).await
     }
 }
 

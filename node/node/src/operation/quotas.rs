@@ -49,6 +49,9 @@ impl Operation for request::QuotaRemove {
 /// Fails if `service` would take its stack or its project beyond its quota. The caller holds the
 /// returned lock until the service is stored, so that requests on this node count each other.
 pub(super) async fn admit(context: &Context, call: &Call, service: &Service) -> Result<Option<Permit>, Problem> {
+    if call.ignores_quotas {
+        return Ok(None);
+    }
     if call.is_checked_release {
         return admit_step(context, call, service).await;
     }
@@ -78,9 +81,10 @@ async fn admit_step(context: &Context, call: &Call, service: &Service) -> Result
     let lock = context.state.quota.enter(&call.rights).await;
     let changed = [service.clone()];
     let query = move |core: &Core, _| core.check_project_quota((&project, &quota), &changed, &[]);
-    context.query(query).await?.map_err(|error| {
-        Problem::refused(format!("{error}; this limit is twice the quota, and other releases have used it meanwhile"))
-    })?;
+    context
+        .query(query)
+        .await?
+        .map_err(|error| Problem::refused(format!("{error}; this limit for a step of a release is twice the quota")))?;
     Ok(Some(lock))
 }
 
@@ -144,7 +148,7 @@ async fn check_project(
     removed: Vec<String>,
 ) -> Result<(), Problem> {
     let Some((project, quota)) = project else { return Ok(()) };
-    let advice = format!("nothing was changed; `shoal project inspect {project}` shows the quota");
+    let advice = format!("nothing was changed; `shoal project inspect {project}` shows the quota and its use");
     let query = move |core: &Core, _| core.check_project_quota((&project, &quota), &services, &removed);
     context.query(query).await?.map_err(|error| Problem::refused(format!("{error}; {advice}")))
 }

@@ -331,6 +331,7 @@ async fn commit(
     warnings.extend(schedule::check(context, call, &row.spec, Some(before)).await?);
     warnings.extend(forecast::of_rollout(context, before, row, state).await?);
     warnings.extend(promotion::warning(before, row));
+    warnings.extend(networks::warning(&before.spec, &row.spec));
     warnings.extend(confine::sharing_warnings(context, &row.spec, Some(&before.spec)));
     if row.spec.backup != before.spec.backup {
         warnings.extend(context.backups.store_warning(&row.spec).await);

@@ -1,5 +1,6 @@
 //! Operations that list, remove and copy the volumes of any node.
 
+use super::confine::may_name;
 use super::context::{Call, Context, FleetOperation, Operation, given};
 use super::volume_users::check_users;
 use super::{homes, nodes};
@@ -152,15 +153,6 @@ fn unneeded(volume: &VolumeSeen, users: &[User], names: &BTreeMap<NodeId, String
     };
     let gone = !volume.service.is_empty() && !users.iter().any(needs);
     gone.then(|| format!("service {} no longer exists", volume.service))
-}
-
-/// Returns true if the mount source `source` could refer to `volume`. Template variables in the
-/// source, such as `{{.Task.Slot}}`, match any text.
-fn may_name(source: &str, volume: &str) -> bool {
-    match (source.split_once("{{"), source.rsplit_once("}}")) {
-        (Some((begin, _)), Some((_, end))) => volume.starts_with(begin) && volume.ends_with(end),
-        _ => source == volume,
-    }
 }
 
 impl Operation for request::VolumeRemove {

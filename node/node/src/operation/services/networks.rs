@@ -31,6 +31,13 @@ pub(super) async fn classify(
     Ok(())
 }
 
+/// Returns a warning if an update takes a service off all networks.
+pub(super) fn warning(before: &ServiceSpec, spec: &ServiceSpec) -> Option<String> {
+    let has_none = |spec: &ServiceSpec| spec.template.container.networks.contains(&NetworkRef::None);
+    (has_none(spec) && !has_none(before))
+        .then(|| format!("{} is then on no network: nothing reaches it, and any route to it answers 503", spec.name))
+}
+
 /// Puts the overlay networks of `spec` into `template.overlays` under their names, and the networks
 /// of single hosts into `container.networks`. Clients may use either field for both.
 ///

@@ -89,11 +89,16 @@ async fn a_developer_stores_only_the_share_of_its_project() {
 #[tokio::test]
 async fn a_release_is_checked_against_the_shares_as_a_whole() {
     let bench = Bench::start().await;
-    for (count, expressions, refusal) in [(1_000, 2, ""), (1_001, 0, "1000 services"), (900, 3, "points of schedules")]
-    {
+    for (count, expressions, networks, refusal) in [
+        (1_000, 2, 2, ""),
+        (1_001, 0, 0, "1000 services"),
+        (900, 3, 0, "points of schedules"),
+        (41, 0, 62, "networks in all services"),
+    ] {
         let specs = Vec::from_iter((0..count).map(|number| {
             let mut job = ServiceSpec { name: format!("shop_{number}"), ..spec("a:1", 1) };
             job.template.container.labels.insert(service::PROJECT_LABEL.to_owned(), "shop".to_owned());
+            job.template.overlays = (0..networks).map(|at| (format!("shop_{at}"), Default::default())).collect();
             job.schedule = Some(Schedule { cron: vec!["* * * * *".to_owned(); expressions], ..Schedule::default() });
             job
         }));
@@ -151,4 +156,26 @@ fn only_the_files_of_a_confined_replica_have_a_total_limit() {
     assert!(crate::secrets::check_total(&own, 17 << 20).is_ok());
     confinement::adopt("shop", &mut own);
     assert_eq!([16 << 20, 17 << 20].map(|bytes| crate::secrets::check_total(&own, bytes).is_ok()), [true, false]);
+}
+
+#[tokio::test]
+async fn a_developer_neither_starts_an_unconfined_job_nor_gives_up_its_volume() {
+    let bench = Bench::start().await;
+    let mut job = ServiceSpec { name: "shop_job".to_owned(), ..spec("a:1", 1) };
+    job.mode = Mode::ReplicatedJob { completions: 1, max_concurrent: 0 };
+    job.schedule = Some(Schedule { cron: vec!["@yearly".to_owned()], ..Schedule::default() });
+    let mounts = json!([{"kind": "volume", "source": "shop_data", "target": "/data"}]);
+    job.template.container.mounts = from_value(mounts).unwrap();
+    bench.call(create(job)).await.unwrap();
+    let name = || "shop_job".to_owned();
+    let (context, developer) = (&bench.context, &developer());
+    context.call(developer, request::JobPause { name: name() }).await.unwrap();
+    let forget = request::HomeForget { volume: "shop_data".to_owned(), node: Some("n1".to_owned()) };
+    for refusal in [
+        context.call(developer, request::JobRun { name: name() }).await.unwrap_err(),
+        context.call(developer, request::JobResume { name: name() }).await.unwrap_err(),
+        context.call(developer, forget).await.unwrap_err(),
+    ] {
+        assert!(refusal.detail.contains("needs an operator"), "{refusal}");
+    }
 }

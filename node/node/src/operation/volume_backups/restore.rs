@@ -237,7 +237,10 @@ async fn restore(
             if step.is_written || content(context, &previous).await? == Content::Empty {
                 discard(context, &previous).await;
             } else {
-                job.note(format!("the replaced data is now in the volume {}:{previous}", context.backups.name));
+                job.note(format!(
+                    "the replaced data is now in the volume {}:{previous}, which counts for any disk quota",
+                    context.backups.name
+                ));
                 step.previous = Some(previous);
             }
         }

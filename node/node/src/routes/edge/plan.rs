@@ -480,8 +480,8 @@ impl Authorities {
     }
 }
 
-/// Stops a route of the project `name` on a port that the project has lost. A confined route needs
-/// the project's ports. It leaves others, where it would keep a server from speaking first.
+/// Stops a route of the project `name` on a port that the project has lost. A confined route is
+/// removed from foreign ports, where it would block protocols in which the server speaks first.
 fn stop_on_ports(route: &mut Route, name: &str, project: &Project, entry_points: &[EntryPoint], is_confined: bool) {
     if route.entry_points.is_empty() {
         return;
@@ -502,6 +502,10 @@ fn stop_on_ports(route: &mut Route, name: &str, project: &Project, entry_points:
     if is_confined {
         route.entry_points =
             route.entry_points.iter().filter(|own| foreign(std::slice::from_ref(own)).is_none()).cloned().collect();
+        // It is now on the shared ports, where it must not hide the project's other routes.
+        if route.entry_points.is_empty() {
+            give_way(route, &[]);
+        }
     }
     route.targets.clear();
     route.middlewares.clear();

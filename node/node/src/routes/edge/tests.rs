@@ -384,6 +384,7 @@ fn a_stopped_route_leaves_a_foreign_port_and_its_costly_rule() {
     let mut route = Route { entry_points: vec!["later".to_owned()], ..project_route() };
     plan::apply_origin(&mut route, &rows::Origin { is_confined: true, ..rows::Origin::default() }, &names, &all);
     assert!(route.fault.is_some() && !route.ports(&all).contains(&9000), "{route:?}");
+    assert_eq!(route.priority, Some(i64::MIN));
 
     let costly = Route::new("test-a", "Host(`lost.test`) && PathRegexp(`x{1000}`)".parse().unwrap());
     assert_eq!(plan::derive(&[costly], &names, &all).routes[0].rule.as_str(), "Host(`lost.test`)");
