@@ -296,14 +296,10 @@ impl Storage {
         remove(&link(&repository.join("_manifests"), digest))
     }
 
-    /// Returns the manifests whose subject is `subject`, ordered by digest.
-    pub fn referrers(&self, name: &str, subject: &Digest) -> io::Result<Vec<Descriptor>> {
+    /// Reads the manifests whose subject is `subject` one by one, ordered by digest.
+    pub fn referrers(&self, name: &str, subject: &Digest) -> io::Result<impl Iterator<Item = io::Result<Descriptor>>> {
         let folder = link(&self.repository(name).join("_referrers"), subject);
-        let mut all = Vec::new();
-        for entry in list(&folder)? {
-            all.extend(read_descriptor(&folder.join(entry))?);
-        }
-        Ok(all)
+        Ok(list(&folder)?.into_iter().filter_map(move |entry| read_descriptor(&folder.join(entry)).transpose()))
     }
 
     /// Returns the descriptor that a tag points to.

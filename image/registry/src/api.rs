@@ -58,6 +58,8 @@ pub(crate) const CONNECTIONS_MAX: usize = 1024;
 /// garbage collector's lock. Each blocked request occupies a thread. The value is far below tokio's
 /// thread limit, so that threads remain for other requests.
 const WAITING_MAX: usize = 64;
+/// The part of one project. Each such request can hold a list of all the project's manifests.
+const PROJECT_WAITING_MAX: usize = 6;
 
 const DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
 const SUBJECT: HeaderName = HeaderName::from_static("oci-subject");
@@ -163,7 +165,7 @@ impl Registry {
             log: Log::default(),
             pushes: None,
             silence_max: body::SILENCE_MAX,
-            waiting: Limiter::new(WAITING_MAX, WAITING_MAX / RESERVED_ONE_IN),
+            waiting: Limiter::new(WAITING_MAX, WAITING_MAX / RESERVED_ONE_IN).with_share_max(PROJECT_WAITING_MAX),
             admission: admission::Admission::default(),
             stats: Arc::default(),
         }

@@ -49,10 +49,16 @@ impl Storage {
         !["_manifests", "_blobs"].iter().any(|part| Algorithm::ALL.iter().any(|algorithm| has_link(part, *algorithm)))
     }
 
-    /// Returns the repository's manifests with the times of their last pushes.
-    pub fn dated_manifests(&self, name: &str) -> io::Result<Vec<(Descriptor, SystemTime)>> {
+    /// Reads the repository's manifests one by one, with the times of their last pushes.
+    pub fn manifests(&self, name: &str) -> io::Result<impl Iterator<Item = io::Result<(Descriptor, SystemTime)>>> {
         let links = links(&self.repository(name).join("_manifests"))?;
-        links.iter().filter_map(|(_, path)| dated(path).transpose()).collect()
+        Ok(links.into_iter().filter_map(|(_, path)| dated(&path).transpose()))
+    }
+
+    /// Returns all of [`Self::manifests`] without their annotations, which can be large.
+    pub fn dated_manifests(&self, name: &str) -> io::Result<Vec<(Descriptor, SystemTime)>> {
+        let bare = |(own, pushed)| (Descriptor { annotations: Default::default(), ..own }, pushed);
+        self.manifests(name)?.map(|found| found.map(bare)).collect()
     }
 
     /// Returns the repository's tags with their manifests and the times of their last pushes.

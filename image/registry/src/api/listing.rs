@@ -55,24 +55,21 @@ impl Registry {
 
     pub(super) fn referrers(&self, repository: &str, subject: &Digest, query: &[(String, String)]) -> Reply {
         let wanted = value(query, "artifactType");
-        let mut all = self.storage.referrers(repository, subject)?;
-        if let Some(wanted) = wanted {
-            all.retain(|descriptor| descriptor.artifact_type.as_deref() == Some(wanted));
-        }
-        if let Some(last) = value(query, "last") {
-            all.retain(|descriptor| descriptor.digest.to_string().as_str() > last);
-        }
-        all.sort_by_key(|descriptor| descriptor.digest.to_string());
-        let count = fitting_referrers(&all).max(1).min(all.len());
-        let next = (count < all.len()).then(|| {
+        let last = value(query, "last");
+        let is_wanted = |own: &oci::Descriptor| {
+            wanted.is_none_or(|wanted| own.artifact_type.as_deref() == Some(wanted))
+                && last.is_none_or(|last| own.digest.to_string().as_str() > last)
+        };
+        let found = self.storage.referrers(repository, subject)?;
+        let (all, has_more) = page_of_referrers(found.filter(|own| own.as_ref().map_or(true, is_wanted)))?;
+        let next = all.last().filter(|_| has_more).map(|last| {
             let mut next = url::form_urlencoded::Serializer::new(String::new());
-            next.append_pair("last", &all[count - 1].digest.to_string());
+            next.append_pair("last", &last.digest.to_string());
             if let Some(wanted) = wanted {
                 next.append_pair("artifactType", wanted);
             }
             format!("/v2/{repository}/referrers/{subject}?{}", next.finish())
         });
-        all.truncate(count);
         let index = serde_json::json!({"schemaVersion": 2, "mediaType": media::OCI_INDEX, "manifests": all});
         let mut answer = with_link(json(StatusCode::OK, document(&index)), next);
         set(answer.headers_mut(), CONTENT_TYPE, media::OCI_INDEX);
@@ -83,18 +80,25 @@ impl Registry {
     }
 }
 
-/// Returns how many referrers fit on a page. The distribution spec requires pagination when the
-/// list is too large for one manifest.
-fn fitting_referrers(all: &[oci::Descriptor]) -> usize {
+/// Reads referrers until a page is full, and returns true if more follow. The distribution spec
+/// requires pagination when the list is too large for one manifest.
+fn page_of_referrers(
+    found: impl Iterator<Item = std::io::Result<oci::Descriptor>>,
+) -> std::io::Result<(Vec<oci::Descriptor>, bool)> {
+    let mut page = Vec::new();
     let mut bytes = 0;
     let mut entries = INDEX_WEIGHT;
-    let fits = all.iter().take_while(|descriptor| {
-        let json = document(descriptor);
+    for descriptor in found {
+        let descriptor = descriptor?;
+        let json = document(&descriptor);
         bytes += json.len() + 1;
         entries += weight(json.as_ref()) + 1;
-        bytes < REFERRERS_BYTES_MAX && entries <= MANIFEST_WEIGHT_MAX
-    });
-    fits.count()
+        if !page.is_empty() && (bytes >= REFERRERS_BYTES_MAX || entries > MANIFEST_WEIGHT_MAX) {
+            return Ok((page, true));
+        }
+        page.push(descriptor);
+    }
+    Ok((page, false))
 }
 
 /// Returns the sort key for a tag or repository name. Distribution-spec "Listing Tags" requires
@@ -140,9 +144,8 @@ mod tests {
     fn a_full_page_of_referrers_can_be_parsed() {
         let mut referrer = oci::Descriptor::of(media::OCI_MANIFEST, b"a");
         referrer.annotations = (0..400).map(|number| (number.to_string(), String::new())).collect();
-        let mut all = vec![referrer; 400];
-        all.truncate(fitting_referrers(&all));
-        assert!(all.len() > 300);
+        let (all, has_more) = page_of_referrers(std::iter::repeat(referrer).map(Ok)).unwrap();
+        assert!(all.len() > 300 && has_more);
         let page = serde_json::to_vec(&oci::manifest::ImageIndex::new(all)).unwrap();
         oci::manifest::Manifest::parse(page, None).unwrap();
     }

@@ -25,6 +25,8 @@ const TAGS_A_PUSH_MAX: usize = 10;
 const CHILDREN_MAX: usize = 1_000;
 /// Maximum size of the types and annotations of a member's manifest, which listings load.
 const DESCRIPTION_BYTES_MAX: usize = 64 << 10;
+/// A manifest with more JSON entries is large once it is parsed, however short it is.
+const SMALL_WEIGHT_MAX: usize = 1_024;
 /// The memory of an annotation besides its texts.
 const ANNOTATION_BYTES: usize = 128;
 /// Maximum length of a media type (RFC 6838). Each tag repeats it.
@@ -89,8 +91,13 @@ impl Registry {
         let repository = target.repository;
         let headers = &parts.headers;
         let length = text(headers, &CONTENT_LENGTH).and_then(|text| text.parse::<u64>().ok());
-        let _memory = self.admission.document(&crate::party::current(), length).await;
+        let party = crate::party::current();
+        let memory = self.admission.document(&party, length).await;
         let raw = self.bounded(body, headers, MANIFEST_BYTES_MAX).await?;
+        let _memory = match memory {
+            None if oci::manifest::weight(&raw) > SMALL_WEIGHT_MAX => self.admission.document(&party, None).await,
+            memory => memory,
+        };
         // A slow body can take hours, so the rights and the project's settings may have changed.
         let mut visitor = self.stranger(parts);
         self.identify(parts, &mut visitor).await?;
@@ -216,7 +223,9 @@ impl Registry {
         }
         for name in self.repositories_of(project)? {
             bytes += ENTRY_BYTES * self.storage.tags(&name)?.len() as u64;
-            bytes += self.storage.dated_manifests(&name)?.iter().map(|(stored, _)| cost(stored)).sum::<u64>();
+            for stored in self.storage.manifests(&name)? {
+                bytes += cost(&stored?.0);
+            }
         }
         if bytes > PROJECT_BYTES_MAX {
             let message = format!("project {project} has too many manifests and tags: delete some, or set a retention");
@@ -270,7 +279,7 @@ fn cost(manifest: &Descriptor) -> u64 {
 }
 
 fn check_size(manifest: &Manifest) -> Result<(), Refusal> {
-    if manifest.media_type().len() > TYPE_BYTES_MAX {
+    if manifest.media_type().len().max(manifest.artifact_type().map_or(0, str::len)) > TYPE_BYTES_MAX {
         return Err(Refusal::new(Code::ManifestInvalid, format!("a media type can have {TYPE_BYTES_MAX} bytes")));
     }
     let annotations = manifest.annotations().iter().map(|(key, value)| ANNOTATION_BYTES + key.len() + value.len());
