@@ -12,7 +12,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
@@ -36,6 +36,17 @@ const PROJECT_REQUESTS_MAX: usize = 4096;
 /// The open requests to the routes of one project get this many bytes of the host's memory each.
 /// That is four times the most that a request holds.
 const MEMORY_PER_REQUEST: u64 = 1200 << 10;
+/// A project may have this many open requests on any host.
+const PROJECT_REQUESTS_MIN: usize = 1024;
+/// One in this many of them may be compressed. An encoder takes over 1 MiB.
+const COMPRESSED_ONE_IN: usize = 16;
+
+/// The most open requests to the routes of one project.
+static PROJECT_MAX: LazyLock<usize> = LazyLock::new(|| {
+    let memory = rustix::system::sysinfo();
+    let bytes = memory.totalram.saturating_mul(memory.mem_unit.into());
+    usize::try_from(bytes / MEMORY_PER_REQUEST).unwrap_or(usize::MAX).max(PROJECT_REQUESTS_MIN)
+});
 
 /// The clients that count as one address.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -74,13 +85,13 @@ impl Addresses {
         self.count(Share::of(snapshot, peer)?, if is_limited { CROWDED_ADDRESS_MAX } else { usize::MAX })
     }
 
-    /// Counts a request to a route of `party`, unless `client` has [`PROJECT_REQUESTS_MAX`].
+    /// Counts a request to a route of `party`, unless `client` has [`address_max`].
     fn admit_request(&self, snapshot: &Snapshot, client: IpAddr, party: &Party) -> Option<Admitted> {
         let peer = SocketAddr::new(client, 0);
         let share = Share::of(snapshot, peer)?;
         let is_to_project = project(party, snapshot).is_some();
         let is_limited = (is_to_project || !matches!(share, Share::Address(_))) && !stands_for_many(snapshot, peer);
-        self.count(share, if is_limited { PROJECT_REQUESTS_MAX } else { usize::MAX })
+        self.count(share, if is_limited { address_max(*PROJECT_MAX) } else { usize::MAX })
     }
 
     fn count(&self, share: Share, max: usize) -> Option<Admitted> {
@@ -112,8 +123,6 @@ pub(crate) struct Streams {
     crowded: Addresses,
     /// In a mesh with projects, counts all requests, also those of HTTP/1.1.
     requests: Addresses,
-    /// The most open requests to the routes of one project.
-    project_max: usize,
 }
 
 /// Counts a request for its client, and for the project of its route, until it is dropped.
@@ -128,19 +137,14 @@ pub(crate) struct OpenStream {
 
 impl Streams {
     pub(crate) fn new(connections_max: usize) -> Arc<Self> {
-        let memory = rustix::system::sysinfo();
-        let bytes = memory.totalram.saturating_mul(memory.mem_unit.into());
-        let project_max = usize::try_from(bytes / MEMORY_PER_REQUEST).unwrap_or(usize::MAX);
-        Arc::new(Self { connections_max, project_max, ..Self::default() })
+        Arc::new(Self { connections_max, ..Self::default() })
     }
 
     /// Counts a request to a route of `party`, unless `client` or that project has its share.
     pub(crate) fn admit_request(&self, snapshot: &Snapshot, client: IpAddr, party: &Party) -> Option<RequestShares> {
         let of_client = self.requests.admit_request(snapshot, client, party)?;
         let Some(project) = project(party, snapshot) else { return Some((of_client, None)) };
-        // One address cannot use it all.
-        let max = self.project_max.max(2 * PROJECT_REQUESTS_MAX);
-        Some((of_client, Some(self.requests.count(Share::Routes(project.to_owned()), max)?)))
+        Some((of_client, Some(self.requests.count(Share::Routes(project.to_owned()), *PROJECT_MAX)?)))
     }
 
     /// Adds the requests to a number of connections, each of which stands for two descriptors.
@@ -172,6 +176,17 @@ impl Drop for OpenStream {
     fn drop(&mut self) {
         self.streams.open.fetch_sub(1, Relaxed);
     }
+}
+
+/// Returns the most open requests of one address, which must not use all those of a project.
+fn address_max(project_max: usize) -> usize {
+    PROJECT_REQUESTS_MAX.min(project_max / 2)
+}
+
+/// Counts a compressed response of a project's route, unless the project has its share.
+pub(crate) fn admit_encoder(project: &str) -> Option<Admitted> {
+    static ENCODERS: LazyLock<Addresses> = LazyLock::new(Addresses::default);
+    ENCODERS.count(Share::Routes(project.to_owned()), *PROJECT_MAX / COMPRESSED_ONE_IN)
 }
 
 /// Returns the party whose shares a route uses. Outside `projects`, the first
@@ -380,9 +395,17 @@ mod tests {
         ] {
             let party = Party::Project(party.to_owned());
             let admit = |client: &str| requests.admit_request(&snapshot, client.parse().unwrap(), &party);
-            let _held: Vec<_> = (0..PROJECT_REQUESTS_MAX).map(|_| admit(client).unwrap()).collect();
+            let _held: Vec<_> = (0..address_max(*PROJECT_MAX)).map(|_| admit(client).unwrap()).collect();
             assert_eq!((admit(client).is_none(), admit("192.0.2.2").is_some()), (is_limited, true), "{client}");
         }
+    }
+
+    #[test]
+    fn a_project_gets_a_bounded_number_of_encoders() {
+        let held = Vec::from_iter(std::iter::from_fn(|| admit_encoder("busy")));
+        assert!(held.len() < *PROJECT_MAX && admit_encoder("other").is_some());
+        drop(held);
+        assert!(admit_encoder("busy").is_some());
     }
 
     #[test]
@@ -392,8 +415,8 @@ mod tests {
         let admit = |client: u8, party: &str| {
             streams.admit_request(&snapshot, [192, 0, 2, client].into(), &Party::Project(party.to_owned()))
         };
-        let _held = [1, 2].map(|client| Vec::from_iter(std::iter::from_fn(|| admit(client, "shop"))));
-        assert_eq!(["shop", "blog", "ops"].map(|party| admit(3, party).is_some()), [false, true, true]);
+        let _held = Vec::from_iter((1..=255).flat_map(|client| std::iter::from_fn(move || admit(client, "shop"))));
+        assert_eq!(["shop", "blog", "ops"].map(|party| admit(0, party).is_some()), [false, true, true]);
     }
 
     #[test]

@@ -84,11 +84,18 @@ impl Compress {
         }
         let headers = &mut response.head.headers;
         context::add_vary(headers, "Accept-Encoding");
+        let share = match context.party.filter(|_| context.is_of_project && encoding.is_some()) {
+            Some(serve::limiter::Party::Project(project)) => match crate::clients::admit_encoder(project) {
+                None => return,
+                share => share,
+            },
+            _ => None,
+        };
         let Some((encoding, Ok(encoder))) = encoding.map(|encoding| (encoding, Encoder::new(encoding))) else { return };
         headers.insert(CONTENT_ENCODING, HeaderValue::from_static(token(encoding)));
         headers.remove(header::CONTENT_LENGTH);
         headers.remove(header::ACCEPT_RANGES);
-        let body = Compressed::new(std::mem::take(&mut response.body), encoder);
+        let body = Compressed { _share: share, ..Compressed::new(std::mem::take(&mut response.body), encoder) };
         response.body = match context.party.filter(|_| context.is_of_project) {
             Some(party) => Body::stream(Paced::new(body, context.pace, party)),
             None => Body::stream(body),
@@ -183,11 +190,12 @@ struct Compressed {
     /// The encoder has had input since its last flush.
     unflushed: bool,
     trailers: Option<HeaderMap>,
+    _share: Option<crate::clients::Admitted>,
 }
 
 impl Compressed {
     fn new(source: Body, encoder: Encoder) -> Self {
-        Self { source, encoder: Some(encoder), input: Bytes::new(), unflushed: false, trailers: None }
+        Self { source, encoder: Some(encoder), input: Bytes::new(), unflushed: false, trailers: None, _share: None }
     }
 }
 

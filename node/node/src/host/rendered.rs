@@ -27,8 +27,8 @@ pub(crate) const INSTANCES_FOLDER: &str = "secrets";
 pub(crate) const FORMAT: u32 = 1;
 /// A new content exists in the node, in the mounted file and in that file's copy.
 pub(crate) const COPIES: usize = 3;
-/// A parsed template of short actions takes about this many times the size of its text.
-const PARSED_FACTOR: usize = 32;
+/// A parsed template of short actions takes up to this many times the size of its text.
+const PARSED_FACTOR: usize = 128;
 
 /// A template with its surroundings. It has no `Debug`, because variables may hold passwords.
 #[derive(Clone, Serialize, Deserialize)]
