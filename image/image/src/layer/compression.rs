@@ -378,7 +378,8 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let memory = MemoryShare::new(folder.path().join("accounts"), "a", 100 << 20);
         let drain = |mut stream: Box<dyn Read + Send + '_>| io::copy(&mut stream, &mut io::sink());
-        let (large, growing) = (frame(26), [frame(20), frame(26)].concat());
+        let large = frame(26);
+        let growing = [frame(20), frame(26)].concat();
         let first = plain_within(large.as_slice(), &memory).unwrap().0;
         assert!(plain_within(large.as_slice(), &memory).is_err());
         drain(first).unwrap();

@@ -131,7 +131,8 @@ impl Below {
 
     /// Describes a layer that has no tar entries for the parent directories `paths`.
     pub(crate) fn implied(paths: impl IntoIterator<Item = Vec<u8>>) -> Self {
-        let (mut implied, mut bytes) = (Vec::new(), 0);
+        let mut implied = Vec::new();
+        let mut bytes = 0;
         for path in paths {
             bytes += path.len();
             if implied.len() == IMPLIED_MAX || bytes > IMPLIED_BYTES_MAX {
@@ -258,7 +259,8 @@ impl Store {
         self.make_once(diff_id, form, |path| self.make_layer(blob, diff_id, form, path, progress))
     }
 
-    /// Builds a layer with `make` unless it exists. A file lock prevents concurrent builds.
+    /// Builds a layer with `make` unless it exists. A file lock prevents concurrent builds, except
+    /// by different projects: one could choose a slow encoding of a layer that another needs.
     pub(crate) fn make_once(
         &self,
         id: &Digest,
@@ -266,7 +268,7 @@ impl Store {
         make: impl FnOnce(&Path) -> Result<LayerOnDisk, StoreError>,
     ) -> Result<LayerOnDisk, StoreError> {
         let path = self.layer_path(id, form);
-        let _lock = layout::Turn::take(path.with_extension(format!("{}.lock", form.suffix())))?;
+        let _lock = layout::Turn::take(path.with_extension(format!("{}{}.lock", form.suffix(), self.project_tag())))?;
         self.layer(id, form)?.map_or_else(|| make(&path), Ok)
     }
 
@@ -300,7 +302,8 @@ impl Store {
         self.name_layer(temporary, diff_id, path, meta)
     }
 
-    /// Writes `meta.json` and moves a finished layer from `temporary` to `path`.
+    /// Writes `meta.json` and moves a finished layer from `temporary` to `path`, unless another
+    /// build of it has finished first.
     pub(crate) fn name_layer(
         &self,
         temporary: TemporaryDir,
@@ -321,6 +324,10 @@ impl Store {
         std::fs::write(&meta_path, raw).map_err(StoreError::io("write", &meta_path))?;
         if meta.boot.is_none() {
             make_durable(temporary.path(), &meta)?;
+        }
+        let _lock = layout::Turn::take(self.layer_file(id, "name.lock"))?;
+        if let Some(earlier) = self.layer(id, meta.form)? {
+            return Ok(earlier);
         }
         // A directory for this layer can already exist if its `meta.json` is outdated or missing.
         // Move it into a temporary directory, which is deleted on drop.
@@ -460,9 +467,14 @@ impl Store {
     ) -> Result<Plain<'a>, StoreError> {
         let path = self.layout().blob_path(&blob.digest);
         let (file, _) = self.stream_blob(&blob.digest)?;
-        let packed = Packed { file, done: 0, shown: 0, blob, progress };
+        let packed = Packed { store: self.clone(), file, done: 0, shown: 0, blob, progress };
         let (stream, compression) =
             compression::plain_within(packed, &self.memory).map_err(StoreError::io("read the layer", &path))?;
+        // These have no media type, and a few MB of them can take minutes to decode.
+        if self.share.is_some() && matches!(compression, Compression::Xz | Compression::Bzip2) {
+            let refusal = io::Error::other("a project's layer must be plain, or compressed with gzip or zstd");
+            return Err(StoreError::io("read the layer", &path)(refusal));
+        }
         let free = sys::free_bytes(self.path()).map_err(StoreError::io("ask for the free space of", self.path()))?;
         let available = free.saturating_sub(DISK_RESERVE_BYTES);
         let ratio = RATIO_FREE_BYTES.max(blob.size.saturating_mul(RATIO_MAX));
@@ -524,6 +536,7 @@ fn make_durable(dir: &Path, meta: &LayerMeta) -> Result<(), StoreError> {
 
 /// A reader of a layer's compressed blob that reports progress.
 struct Packed<'a> {
+    store: Store,
     file: BlobReader,
     done: u64,
     shown: u64,
@@ -533,6 +546,7 @@ struct Packed<'a> {
 
 impl Read for Packed<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.store.check_wanted()?;
         let read = self.file.read(buffer)?;
         self.done += read as u64;
         if read == 0 || self.done - self.shown >= 1024 * 1024 {
@@ -567,6 +581,7 @@ impl Plain<'_> {
 
 impl Read for Plain<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.store.check_wanted()?;
         let read = self.stream.read(buffer)?;
         if (self.read + read as u64) / RECHECK_BYTES > self.read / RECHECK_BYTES {
             let available = sys::free_bytes(self.store.path())?.saturating_sub(DISK_RESERVE_BYTES);
@@ -695,6 +710,31 @@ mod tests {
             let mut below = Below::implied([vec![b'a'; 1_000]]);
             below.fit(&mut left);
             assert_eq!((below.needs.is_none(), below.implied.len()), (fits, usize::from(fits)));
+        }
+    }
+
+    #[test]
+    fn a_project_that_builds_a_layer_holds_up_no_other() {
+        let (_dir, store) = scratch();
+        let of = |project: &str| store.clone().within_share(project, Default::default(), Default::default());
+        let id = Digest::sha256(b"layer");
+        let slow = |path: &Path| {
+            index(&of("shop"));
+            let temporary = store.temporary_dir("layer")?;
+            store.name_layer(temporary, &id, path, LayerMeta::new(Form::Index, 7, None, Below::default()))
+        };
+        assert_eq!(of("slow").make_once(&id, Form::Index, slow).unwrap().meta.plain, 3);
+    }
+
+    #[test]
+    fn an_unwanted_layer_is_not_read() {
+        let (_dir, store) = scratch();
+        let blob = store.put("application/vnd.oci.image.layer.v1.tar", &[0; 1024]).unwrap();
+        for is_unwanted in [false, true] {
+            let handle = || store.clone().within_share("shop", Default::default(), Default::default());
+            let handle = crate::store::reserve::cancellable(std::sync::Arc::new(is_unwanted.into()), handle);
+            let layer = handle.read_layer(&blob, &blob.digest, &crate::progress::Silent, |_| Ok(()));
+            assert_eq!(layer.is_err(), is_unwanted);
         }
     }
 }

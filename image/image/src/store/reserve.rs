@@ -4,10 +4,11 @@
 use super::{Store, StoreError};
 use oci::Digest;
 use rustix::fs::StatVfs;
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 /// The reserve is a tenth of a disk, up to this size. Half of it lasts a fast writer for seconds.
@@ -24,6 +25,29 @@ pub(super) struct Share {
     targets: BTreeSet<Digest>,
     /// The result of [`floor`] before the first write.
     floor: OnceLock<[u64; 2]>,
+    /// A hash of the project's name.
+    tag: u64,
+    unwanted: Option<Arc<AtomicBool>>,
+}
+
+thread_local! {
+    /// The flag of the [`cancellable`] work on this thread.
+    static UNWANTED: RefCell<Option<Arc<AtomicBool>>> = const { RefCell::new(None) };
+}
+
+/// Runs `work`. The handles that it gets from [`Store::within_share`] stop reading layers once
+/// `unwanted` is set.
+pub fn cancellable<T>(unwanted: Arc<AtomicBool>, work: impl FnOnce() -> T) -> T {
+    /// Clears the flag after a panic too, because the thread then does other work.
+    struct Scope;
+    impl Drop for Scope {
+        fn drop(&mut self) {
+            UNWANTED.set(None);
+        }
+    }
+    UNWANTED.set(Some(unwanted));
+    let _scope = Scope;
+    work()
 }
 
 /// Returns the reserved bytes and inodes of a disk.
@@ -82,8 +106,23 @@ impl Store {
     /// Returns a handle that keeps the reserve, and writes only while the images `targets` and its
     /// own data take less than is left above the reserve. It unpacks layers within `memory`.
     #[must_use]
-    pub fn within_share(self, targets: BTreeSet<Digest>, memory: kernel::memory::MemoryShare) -> Self {
-        Self { keeps_reserve: true, share: Some(Arc::new(Share { targets, floor: OnceLock::new() })), memory, ..self }
+    pub fn within_share(self, project: &str, targets: BTreeSet<Digest>, memory: kernel::memory::MemoryShare) -> Self {
+        let tag = text::hash::fnv64(project.bytes());
+        let share = Share { targets, floor: OnceLock::new(), tag, unwanted: UNWANTED.with_borrow(Clone::clone) };
+        Self { keeps_reserve: true, share: Some(Arc::new(share)), memory, ..self }
+    }
+
+    /// Returns a part of a file's name that tells projects apart. It is empty for other handles.
+    pub(super) fn project_tag(&self) -> String {
+        self.share.as_ref().map(|share| format!("-{:016x}", share.tag)).unwrap_or_default()
+    }
+
+    /// Fails if the [`cancellable`] work of this handle is no longer wanted.
+    pub(super) fn check_wanted(&self) -> io::Result<()> {
+        match self.share.as_ref().and_then(|share| share.unwanted.as_ref()) {
+            Some(unwanted) if unwanted.load(Ordering::Relaxed) => Err(io::Error::other("no replica needs it any more")),
+            _ => Ok(()),
+        }
     }
 
     /// Fails if this handle may not write `length` more bytes.

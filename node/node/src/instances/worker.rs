@@ -541,7 +541,20 @@ impl Worker {
         let engine = Arc::clone(&self.engine);
         let config = Arc::clone(&request);
         let refusals = image::store::reserve::refusals();
-        let started = blocking(move || engine.start(&config, &files, &policy)).await;
+        let unwanted = Arc::new(AtomicBool::new(false));
+        let flag = Arc::clone(&unwanted);
+        let start = move || image::store::reserve::cancellable(flag, || engine.start(&config, &files, &policy));
+        let mut start = std::pin::pin!(blocking(start));
+        let started = tokio::select! {
+            biased;
+            started = &mut start => started,
+            // Only the unpacking of a project's image ends early. The operation follows the start.
+            Some(operation) = operations.recv() => {
+                unwanted.store(!matches!(operation, Operation::Start { .. }), Ordering::Relaxed);
+                *next = Some(operation);
+                start.await
+            }
+        };
         drop(permit);
         if started.is_err() {
             // The next replica then has space to unpack its image.
@@ -651,7 +664,9 @@ impl Worker {
             let name = image.to_owned();
             let unwanted = Arc::clone(unwanted);
             let project = project.map(str::to_owned);
-            blocking(move || images.pull(&name, project.as_deref(), &|| unwanted.load(Ordering::Relaxed)))
+            let flag = Arc::clone(&unwanted);
+            let pull = move || images.pull(&name, project.as_deref(), &|| unwanted.load(Ordering::Relaxed));
+            blocking(move || image::store::reserve::cancellable(flag, pull))
         };
         let is_mirrored = images.is_mirrored_nearby(image);
         if (is_mirrored || blobs::has_other_sites(&self.mesh).await)

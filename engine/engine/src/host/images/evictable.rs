@@ -52,7 +52,7 @@ impl Images {
         let memory = crate::host::process::memory_share(&self.roots.run, &format!("images of {project}"));
         let step = "find the project's share of memory in";
         let memory = memory.map_err(|source| StoreError::Io { step, path: self.roots.run.clone(), source })?;
-        Ok(self.store.leased().within_share(own.map(|entry| entry.target).collect(), memory))
+        Ok(self.store.leased().within_share(project, own.map(|entry| entry.target).collect(), memory))
     }
 
     /// Lists the image `target`, which was just fetched as `name`. An image that the store had

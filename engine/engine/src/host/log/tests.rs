@@ -340,7 +340,7 @@ fn reading_resumes_at_a_position_despite_identical_lines() {
     write(10);
     let mut got = 0;
     while got < 10 {
-        let part = query(0).part(&config, &folder.0, Some(next), 12).unwrap();
+        let part = query(0).part(&config, &folder.0, Some(next), 2 * size_of::<crate::log::Entry>()).unwrap();
         assert_eq!(part.entries.len(), 2);
         (got, next) = (got + 2, part.next);
     }
