@@ -222,6 +222,8 @@ pub(crate) enum End {
 pub(crate) fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
     let span = Span::current();
     let slots = request_slots::RequestSlots::current();
+    let unwanted = slots.unwanted.clone().unwrap_or_default();
+    let work = move || image::store::reserve::cancellable(unwanted, work);
     tokio::task::spawn_blocking(move || (span.in_scope(work), slots).0)
 }
 

@@ -7,6 +7,7 @@ use client::{Problem, ProblemKind};
 use kernel::sync::locked;
 use serve::limiter::{Limiter, Party, Permit};
 use std::collections::BTreeMap;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, LazyLock, Mutex, Weak};
 use std::time::Duration;
 use tokio::task::futures::TaskLocalFuture;
@@ -36,12 +37,19 @@ tokio::task_local! {
 pub struct RequestSlots {
     permits: Vec<Arc<Permit>>,
     party: Option<Party>,
+    /// Ends the unpacking of images on the request's threads once it is set.
+    pub(crate) unwanted: Option<Arc<AtomicBool>>,
 }
 
 impl RequestSlots {
     /// Returns no slots, for work that only uses `party`'s shares of the scheduler and of peers.
     pub fn of(party: &Party) -> Self {
-        Self { permits: Vec::new(), party: (*party != Party::Operators).then(|| party.clone()) }
+        Self { permits: Vec::new(), party: (*party != Party::Operators).then(|| party.clone()), unwanted: None }
+    }
+
+    /// Makes the request's threads stop reading a project's layers once `unwanted` is set.
+    pub(crate) fn until(self, unwanted: &Arc<AtomicBool>) -> Self {
+        Self { unwanted: Some(Arc::clone(unwanted)), ..self }
     }
 
     /// Waits for a further slot of `limiter`. Operators need none.
@@ -152,5 +160,21 @@ mod tests {
         let held = Vec::from_iter((0..QUERIES_MAX).map_while(|_| slot("project:flood")));
         assert_eq!(held.len(), QUERIES_EACH_MAX);
         assert!(slot("project:other").is_some() && slot("operators").is_some());
+    }
+
+    #[tokio::test]
+    async fn the_threads_of_an_unwanted_fetch_read_no_layer() {
+        let unpack = || {
+            let folder = tempfile::tempdir().unwrap();
+            let store = image::Store::open(&folder.path().join("images")).unwrap().leased();
+            let blob = store.put("application/vnd.oci.image.layer.v1.tar", &[0; 1024]).unwrap();
+            let store = store.within_share("shop", Default::default(), Default::default());
+            let form = image::store::layers::Form::Directory;
+            let layer = store.ensure_layer(&blob, &blob.digest, form, &image::progress::Silent);
+            layer.err().map(|error| text::error::chain(&error)).unwrap_or_default()
+        };
+        let slots = RequestSlots::default().until(&Arc::new(AtomicBool::new(true)));
+        let refusal = slots.hold(async { crate::spawn_blocking(unpack).await.unwrap() }).await;
+        assert!(refusal.contains("no replica needs it"), "{refusal}");
     }
 }

@@ -664,9 +664,7 @@ impl Worker {
             let name = image.to_owned();
             let unwanted = Arc::clone(unwanted);
             let project = project.map(str::to_owned);
-            let flag = Arc::clone(&unwanted);
-            let pull = move || images.pull(&name, project.as_deref(), &|| unwanted.load(Ordering::Relaxed));
-            blocking(move || image::store::reserve::cancellable(flag, pull))
+            blocking(move || images.pull(&name, project.as_deref(), &|| unwanted.load(Ordering::Relaxed)))
         };
         let is_mirrored = images.is_mirrored_nearby(image);
         if (is_mirrored || blobs::has_other_sites(&self.mesh).await)

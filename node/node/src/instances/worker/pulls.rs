@@ -93,7 +93,7 @@ impl Worker {
             () = &mut abandoned => return Err(ImageError::Ended),
         };
         let unwanted = Arc::new(AtomicBool::new(false));
-        let mut obtained = std::pin::pin!(crate::request_slots::RequestSlots::of(party).hold(async {
+        let mut obtained = std::pin::pin!(crate::request_slots::RequestSlots::of(party).until(&unwanted).hold(async {
             let refusals = reserve::refusals();
             let outcome = self.obtain(image, party, &unwanted).await;
             if outcome.is_ok() || !self.evict_images(refusals, party).await {
