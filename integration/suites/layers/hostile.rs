@@ -276,7 +276,7 @@ fn bombs_of_gzip_and_zstd_are_refused_in_bounded_time_and_memory_and_leave_nothi
             let line = format!("SHOAL_LAYER_FORM={form} {}", mount.line());
             let (took, output, kib) = run_with_peak_memory(&Cmd::new(line));
             assert!(!took && !output.contains("panicked"), "{name}, {form}: {output}");
-            let expected = ["decompression bomb", "read the layer", "too much memory", "but the image config expects"];
+            let expected = ["decompression bomb", "read the layer", "zstd window", "but the image config expects"];
             assert!(expected.iter().any(|words| output.contains(words)), "{name}, {form}: {output}");
             assert!(kib < MEMORY_KIB_MAX, "{name}, {form}: {kib} KiB");
             println!("{name} {form}: {kib} KiB, {}", output.lines().last().unwrap_or_default());
