@@ -165,7 +165,7 @@ fn fill(node: &Node, operator: &Client, developer: &Client, project: &str) {
             &job,
             "--schedule",
             "@every 24h",
-            "--container-label=shoal.project=",
+            &format!("--container-label=shoal.project={project}"),
             IMAGE,
             "true",
         ])
