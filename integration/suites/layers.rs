@@ -434,3 +434,23 @@ fn a_store_path_may_have_the_separators_of_mount_options() {
         shoal().args(["rm", "box"]).ok();
     }
 }
+
+#[test]
+fn an_opaque_marker_above_a_deep_tree_needs_few_descriptors() {
+    let scratch = Scratch::new("layers");
+    let leaves = ["a/", "b/"].map(|level| level.repeat(200));
+    let layer = |file: &str, marker: &str| {
+        let fill = format!("for leaf in {}; do mkdir -p $leaf; touch $leaf/{file} {marker}; done", leaves.join(" "));
+        std::fs::create_dir(scratch.join(file)).unwrap();
+        sh(&scratch.join(file), &format!("{fill}; tar -cf ../layer.tar a b {marker}"));
+        std::fs::read(scratch.join("layer.tar")).unwrap()
+    };
+    load(&scratch, &[layer("old", ""), layer("new", ".wh..wh..opq")]);
+    let flat = scratch.join("flat");
+    let limited = Cmd::new("prlimit").arg("--nofile=100").arg(integration::binaries::shoal());
+    let unpack = ["image", "unpack", "-q", "--rootfs-only", "layers:1"];
+    limited.arg("--root").arg(scratch.join("root")).args(unpack).arg(&flat).ok();
+    for leaf in leaves {
+        assert_eq!(["old", "new"].map(|file| flat.join(&leaf).join(file).exists()), [false, true]);
+    }
+}

@@ -219,7 +219,7 @@ impl Extractor {
         }
         let parent = self.parent(directory, entry)?;
         let result = match whiteout {
-            Name::Opaque => self.make_opaque(&parent, directory, entry),
+            Name::Opaque => self.make_opaque(&parent, entry),
             Name::Removes(target) => self.white_out(&parent, target, entry),
             Name::Plain | Name::Reserved => self.make(&parent, name, entry, data),
         };
@@ -424,9 +424,8 @@ impl Extractor {
     }
 
     /// Hides or removes all lower-layer files in the entry's directory.
-    fn make_opaque(&mut self, parent: &OwnedFd, directory: &[u8], entry: &Entry) -> Result<(), ExtractError> {
+    fn make_opaque(&mut self, parent: &OwnedFd, entry: &Entry) -> Result<(), ExtractError> {
         if self.options.whiteouts.apply() {
-            let _ = directory;
             return self.clear_lower(parent).map_err(failed("clear the directory of", &entry.path));
         }
         self.set_opaque(parent.as_fd(), entry)
@@ -446,13 +445,23 @@ impl Extractor {
     /// Removes all lower-layer files from a directory. Each directory is scanned at most once per
     /// layer, so repeated opaque markers are cheap.
     fn clear_lower(&mut self, directory: &OwnedFd) -> io::Result<()> {
-        let mut open = vec![(directory.try_clone()?, self.clear_level(directory, 0)?)];
-        while let Some((parent, mut names)) = open.pop() {
-            let Some(name) = names.pop() else { continue };
-            let child = open_directory(&parent, &name)?;
-            open.push((parent, names));
-            let below = self.clear_level(&child, open.len())?;
-            open.push((child, below));
+        // A layer can be thousands of levels deep, so only the current directory stays open.
+        let mut current = directory.try_clone()?;
+        let mut names = self.clear_level(&current, 0)?;
+        let mut above = Vec::new();
+        loop {
+            if let Some(name) = names.pop() {
+                above.push((rustix::fs::fstat(&current)?.st_ino, names));
+                current = open_directory(&current, &name)?;
+                names = self.clear_level(&current, above.len())?;
+                continue;
+            }
+            let Some((inode, rest)) = above.pop() else { break };
+            current = open_directory(&current, b"..")?;
+            if rustix::fs::fstat(&current)?.st_ino != inode {
+                return Err(io::Error::other("another process has moved a directory"));
+            }
+            names = rest;
         }
         Ok(())
     }
