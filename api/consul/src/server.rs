@@ -11,7 +11,6 @@ use futures::future::BoxFuture;
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use hyper::body::{Body as _, Incoming};
 use node::request_slots::RequestSlots;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serve::limiter::{Limiter, Party, Permit};
 use serve::{Connection, Limits, WhenFull};
 use std::io;
@@ -55,13 +54,7 @@ pub(crate) struct Budget {
 impl Budget {
     /// Raises the process's limit on open files as far as necessary and allowed.
     pub(crate) fn new() -> Self {
-        let wanted = CONNECTIONS_MAX * DESCRIPTOR_SHARE;
-        let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-        let mut descriptors = current.unwrap_or(wanted);
-        let raised = maximum.unwrap_or(wanted).min(wanted);
-        if descriptors < raised && setrlimit(Resource::Nofile, Rlimit { current: Some(raised), maximum }).is_ok() {
-            descriptors = raised;
-        }
+        let descriptors = kernel::descriptor::raise_limit(CONNECTIONS_MAX * DESCRIPTOR_SHARE);
         let total = usize::try_from(CONNECTIONS_MAX.min(descriptors / DESCRIPTOR_SHARE)).unwrap_or_default();
         Self { total, free: Limiter::new(total, total / OPERATOR_SHARE) }
     }

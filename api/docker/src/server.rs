@@ -12,7 +12,6 @@ use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use percent_encoding::AsciiSet;
 use serve::Limits;
 use std::io;
@@ -45,9 +44,7 @@ pub struct Server {
 impl Server {
     /// Prepares a server on `socket`, and raises the process's limit of open files to the maximum.
     pub fn new(engine: Engine, socket: Socket) -> Self {
-        if let Ok((_, hard)) = getrlimit(Resource::RLIMIT_NOFILE) {
-            setrlimit(Resource::RLIMIT_NOFILE, hard, hard).ok();
-        }
+        kernel::descriptor::raise_limit(u64::MAX);
         Self {
             socket,
             context: Arc::new(Context::new(engine)),

@@ -1,6 +1,7 @@
 //! Helpers for closing, sending and receiving file descriptors, and for inotify and eventfd.
 #![expect(unsafe_code, reason = "I2: this crate makes the system calls of the others")]
 
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 
@@ -10,6 +11,14 @@ pub fn close_inherited() {
     // SAFETY: the process has not opened anything yet, so no Rust value owns these descriptors. On
     // kernels without `close_range` they stay open.
     unsafe { libc::syscall(libc::SYS_close_range, 3, libc::c_uint::MAX, 0) };
+}
+
+/// Raises this process's limit on open files towards `wanted`, as far as its hard limit allows.
+/// Returns the limit that then applies. See `getrlimit(2)`.
+pub fn raise_limit(wanted: u64) -> u64 {
+    let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return wanted };
+    let raised = wanted.clamp(soft, hard);
+    setrlimit(Resource::RLIMIT_NOFILE, raised, hard).map_or(soft, |()| raised)
 }
 
 /// Starts writing a file's dirty pages to disk without waiting, so that a later `fsync` has less to

@@ -15,7 +15,6 @@ use rustic_core::DataId;
 use rustic_core::repofile::{BlobType, Node, NodeType};
 use rustix::fs::{self, AtFlags, FileType, Gid, Mode, OFlags, Timespec, Timestamps, Uid, XattrFlags};
 use rustix::io::Errno;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::fs::File;
@@ -89,8 +88,7 @@ pub(crate) fn unpack(indexed: &Indexed, job: &Job, root: &Node, path: &Path, ext
     let tree =
         root.subtree.filter(|_| root.is_dir()).ok_or_else(|| damage(format!("{:?} is no directory", root.name)))?;
     // Each level holds a descriptor, and a volume may be deeper than the usual limit of 1,024.
-    let limit = getrlimit(Resource::Nofile);
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
+    kernel::descriptor::raise_limit(u64::MAX);
     let top = Arc::new(fs::open(path, DIRECTORY, Mode::empty()).map_err(failed(root))?);
     fs::fchmod(&top, Mode::RWXU).map_err(failed(root))?;
     let (pieces, queue) = mpsc::sync_channel(QUEUED_MAX);

@@ -11,7 +11,7 @@ use clap::Args;
 use client::{Client, request};
 use container::Amount;
 use container::overlay::{NETWORK, overlap, range_of};
-use engine::host::process::{NODE_OOM_SCORE, protect_from_oom};
+use engine::host::process::{NODE_OOM_SCORE, NODE_OPEN_FILES, protect_from_oom};
 use ipnet::{IpNet, Ipv4Net};
 use native::ApiListen;
 use network::host::{Networks, foreign_routes};
@@ -106,6 +106,7 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<(), Error> {
     let listen = tls_listener(&up.settings, &roots);
     let stays = up.join.is_some() && !up.detached && is_member(&options.mesh.dir);
     let creates = up.join.is_none() && !up.detached && !is_member(&options.mesh.dir);
+    kernel::descriptor::raise_limit(NODE_OPEN_FILES);
     let engine = node::adapter::Host::open(&roots)
         .map_err(|error| Error::new(format!("failed to open the engine of this host: {error}")))?;
     let docker_api =

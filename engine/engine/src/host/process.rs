@@ -1,4 +1,4 @@
-//! Adjusts the OOM score of this process.
+//! Adjusts the OOM score of this process, and finds the shares of its memory.
 
 use kernel::memory::{MemoryShare, SHARE_VARIABLE};
 use std::fs;
@@ -9,6 +9,9 @@ pub const MONITOR_OOM_SCORE: i32 = -999;
 /// The `oom_score_adj` of the shoal daemon that runs on each cluster node. dockerd uses the same
 /// value.
 pub const NODE_OOM_SCORE: i32 = -500;
+/// The node's limit on open files, as in its systemd unit. The slots of one project, such as those
+/// for exports of deep trees, can take more than the 1,024 of a shell.
+pub const NODE_OPEN_FILES: u64 = 65_536;
 /// See `proc_pid_oom_score_adj(5)`.
 const OOM_SCORE: &str = "/proc/self/oom_score_adj";
 
@@ -24,7 +27,7 @@ pub fn protect_from_oom(score: i32) {
 /// Returns an unused part of the memory that work on the files of `owner` may take. `run` is the
 /// run directory.
 pub fn memory_share(run: &std::path::Path, owner: &str) -> std::io::Result<MemoryShare> {
-    /// One owner gets one of this many parts of the host's memory.
+    /// One owner gets one of this many parts of the memory that this process can use.
     const PARTS: u64 = 8;
     let bytes = match std::env::var(SHARE_VARIABLE).ok().filter(|text| !text.is_empty()) {
         Some(text) => text::quantity::parse_bytes(&text).map_err(|_| {

@@ -51,10 +51,7 @@ pub(super) struct Listeners {
 /// Raises the limit of open files as far as the process may, and returns the most TCP connections
 /// of clients that fit. A busy client needs a second descriptor for its backend.
 pub(super) fn raise_connection_limit() -> usize {
-    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
-    let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    let descriptors = kernel::descriptor::raise_limit(u64::MAX);
     (descriptors.saturating_sub(DESCRIPTORS_RESERVED) / 3 * 2).max(1).try_into().unwrap_or(usize::MAX)
 }
 
