@@ -33,7 +33,7 @@ const CROWDED_ADDRESS_MAX: usize = 64;
 /// The open requests of one address, if a project sends or serves them. Each holds its headers and
 /// buffers outside the project's quota. WebSockets count too.
 const PROJECT_REQUESTS_MAX: usize = 4096;
-/// The open requests to the routes of one project get this many bytes of the host's memory each.
+/// The open requests to the routes of one project get this many bytes of the usable memory each.
 /// That is four times the most that a request holds.
 const MEMORY_PER_REQUEST: u64 = 1200 << 10;
 /// A project may have this many open requests on any host.
@@ -43,8 +43,7 @@ const COMPRESSED_ONE_IN: usize = 16;
 
 /// The most open requests to the routes of one project.
 static PROJECT_MAX: LazyLock<usize> = LazyLock::new(|| {
-    let memory = rustix::system::sysinfo();
-    let bytes = memory.totalram.saturating_mul(memory.mem_unit.into());
+    let bytes = kernel::machine::usable_memory_bytes();
     usize::try_from(bytes / MEMORY_PER_REQUEST).unwrap_or(usize::MAX).max(PROJECT_REQUESTS_MIN)
 });
 
@@ -137,6 +136,8 @@ pub(crate) struct OpenStream {
 
 impl Streams {
     pub(crate) fn new(connections_max: usize) -> Arc<Self> {
+        // This reads files, which can fail once clients have taken the descriptors.
+        LazyLock::force(&PROJECT_MAX);
         Arc::new(Self { connections_max, ..Self::default() })
     }
 

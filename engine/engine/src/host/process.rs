@@ -33,7 +33,7 @@ pub fn memory_share(run: &std::path::Path, owner: &str) -> std::io::Result<Memor
         Some(text) => text::quantity::parse_bytes(&text).map_err(|_| {
             std::io::Error::other(format!("{SHARE_VARIABLE} is {text:?}, but must be a size such as 2g"))
         })?,
-        None => kernel::machine::memory_bytes() / PARTS,
+        None => kernel::machine::usable_memory_bytes() / PARTS,
     };
     Ok(MemoryShare::new(run.join("memory-shares.lock"), owner, bytes.try_into().unwrap_or(usize::MAX)))
 }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{LazyLock, Mutex};
 use std::{fs, io};
 
-/// One project gets one of this many parts of the host's memory.
+/// One project gets one of this many parts of the memory that the node can use.
 const PARTS: u64 = 16;
 /// All projects together get this many shares.
 const SHARES: usize = 4;
@@ -20,7 +20,7 @@ const OWNER_FILE: &str = "project";
 pub(super) const COPIES_FOLDER: &str = "rendered";
 
 static SHARE: LazyLock<usize> =
-    LazyLock::new(|| usize::try_from(kernel::machine::memory_bytes() / PARTS).unwrap_or(usize::MAX));
+    LazyLock::new(|| usize::try_from(kernel::machine::usable_memory_bytes() / PARTS).unwrap_or(usize::MAX));
 /// The sum of the charges of each project.
 static USED: Mutex<BTreeMap<String, usize>> = Mutex::new(BTreeMap::new());
 /// The charge for each instance's folder.
