@@ -93,15 +93,29 @@ impl MemoryShare {
         self.peak.fetch_add(growth, Ordering::Relaxed);
         Ok(())
     }
+
+    /// Makes the work hold at least `bytes`, which [`Self::add`] then uses first. Takes at most
+    /// three quarters of the share, so it fails only if other work holds the memory.
+    pub fn reserve(&self, bytes: usize) -> io::Result<()> {
+        let Some(mut slots) = self.slots.as_deref().map(locked) else { return Ok(()) };
+        let bytes = bytes.min(slots.share_bytes / 4 * 3);
+        slots.hold(bytes, "try again when its other work has ended")
+    }
 }
 
 impl Slots {
     fn grow(&mut self, bytes: usize) -> io::Result<()> {
+        self.hold(self.used_bytes + bytes, "use fewer files, try again when its other work has ended")?;
+        self.used_bytes += bytes;
+        Ok(())
+    }
+
+    /// Takes slots until they have `bytes` in all. `advice` is for an owner whose share is used up.
+    fn hold(&mut self, bytes: usize, advice: &str) -> io::Result<()> {
         let slot_bytes = (self.share_bytes / usize::from(SLOTS)).max(1);
-        while self.count * slot_bytes < self.used_bytes + bytes {
+        while self.count * slot_bytes < bytes {
             let Some(own) = self.take(self.start..self.start + i64::from(SLOTS))? else {
-                let (size, advice) =
-                    (self.share_bytes >> 20, "use fewer files, try again when its other work has ended");
+                let size = self.share_bytes >> 20;
                 return Err(shortage(&format!("the project's share of {size} MiB allows"), advice));
             };
             if own >= self.start + ASSURED_SLOTS && self.take(0..SHARES * i64::from(SLOTS))?.is_none() {
@@ -109,7 +123,6 @@ impl Slots {
             }
             self.count += 1;
         }
-        self.used_bytes += bytes;
         Ok(())
     }
 
@@ -171,5 +184,14 @@ mod tests {
         drop(first);
         filled(of("a")).unwrap();
         filled(MemoryShare::default()).unwrap().add(usize::MAX).unwrap();
+    }
+
+    #[test]
+    fn a_reservation_of_any_size_fits_alone() {
+        let folder = tempfile::tempdir().unwrap();
+        let first = MemoryShare::new(folder.path().join("accounts"), "a", 100 << 10);
+        first.reserve(usize::MAX).unwrap();
+        assert!(first.fresh().reserve(usize::MAX).is_err());
+        first.add(90 << 10).unwrap();
     }
 }

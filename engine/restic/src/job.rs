@@ -2,6 +2,7 @@
 
 use backup::{Error, ErrorKind, Event, Phase};
 use engine::host::volume::check_project_reserve;
+use kernel::memory::MemoryShare;
 use kernel::sync::locked;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
@@ -20,6 +21,7 @@ pub(crate) struct Job {
     is_in_hooks: AtomicBool,
     /// A folder on the disk that has a project's temporary files.
     watched: OnceLock<PathBuf>,
+    memory: OnceLock<MemoryShare>,
 }
 
 impl Job {
@@ -32,6 +34,7 @@ impl Job {
             warnings: AtomicUsize::new(0),
             is_in_hooks: AtomicBool::new(false),
             watched: OnceLock::new(),
+            memory: OnceLock::new(),
         })
     }
 
@@ -58,6 +61,17 @@ impl Job {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Makes [`Self::reserve_memory`] take from `share`.
+    pub(crate) fn limit_memory(&self, share: MemoryShare) {
+        self.memory.get_or_init(|| share);
+    }
+
+    /// Fails the request if other work keeps it from holding `bytes` of memory.
+    pub(crate) fn reserve_memory(&self, bytes: usize) -> Result<(), Error> {
+        let reserved = self.memory.get().map_or(Ok(()), |share| share.reserve(bytes));
+        reserved.map_err(|error| self.fail(Error::new(ErrorKind::Other, error.to_string())))
     }
 
     pub(crate) fn emit(&self, event: Event) {

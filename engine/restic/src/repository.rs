@@ -192,6 +192,36 @@ pub(crate) fn walk(
     Ok(())
 }
 
+/// Like [`walk`], but reserves the job's memory for each directory before it is read, and for the
+/// paths of the nodes that the caller `keeps`.
+pub(crate) fn walk_within(
+    job: &Job,
+    indexed: &Indexed,
+    root: TreeId,
+    keeps: fn(&Node) -> bool,
+    mut visit: impl FnMut(&[u8], &Node) -> Result<bool, Error>,
+) -> Result<(), Error> {
+    /// A directory needs this many times the size of its JSON: for the text and the parsed nodes.
+    const TREE_FACTOR: usize = 3;
+    /// The size of an entry in the caller's map, without the path.
+    const KEPT_BYTES: usize = 96;
+    let bytes_of = |tree: TreeId| {
+        let place = indexed.get_index_entry(&tree).map(|entry| entry.location);
+        TREE_FACTOR * place.map_or(0, |place| place.uncompressed_length.map_or(place.length, u32::from)) as usize
+    };
+    // For each depth, the memory of all open directories down to it.
+    let mut levels = vec![bytes_of(root)];
+    let mut kept = 0;
+    job.reserve_memory(levels[0])?;
+    walk(indexed, root, |depth, path, node| {
+        kept += if keeps(node) { KEPT_BYTES + path.len() } else { 0 };
+        levels.truncate(depth + 1);
+        levels.push(levels[depth] + node.subtree.map_or(0, bytes_of));
+        job.reserve_memory(levels[depth + 1] + kept)?;
+        visit(path, node)
+    })
+}
+
 /// Returns true if the index has all content of a node.
 pub(crate) fn has_content(indexed: &Indexed, node: &Node) -> bool {
     node.content.iter().flatten().all(|id| indexed.get_index_entry(id).is_ok())

@@ -1,7 +1,7 @@
 //! Restores a volume or the state of a mesh.
 
 use crate::lock::{Lock, Mode, PATIENCE};
-use crate::repository::{Indexed, Repository, damage, damaged, nodes, walk};
+use crate::repository::{Indexed, Repository, damage, damaged, nodes, walk_within};
 use crate::snapshots::{self, MESH, Snapshot, VOLUMES};
 use crate::unpack::{Extent, unpack};
 use crate::verify::check_tree;
@@ -58,8 +58,10 @@ pub(crate) fn volume(
     };
     let filter = Filter { volume: Some(volume.to_owned()), ..Filter::default() };
     let source = Source::open(repository, &filter, start, &[VOLUMES, volume])?;
-    let keeps_reserve = source.snapshot.info.volumes.get(volume).is_some_and(|saved| is_of_project(&saved.labels))
-        || volumes.find(name).is_ok_and(|found| is_of_project(&found.labels));
+    let existing = volumes.find(name).ok().map(|found| found.labels);
+    let owners = source.snapshot.info.volumes.get(volume).map(|saved| &saved.labels).into_iter().chain(&existing);
+    let keeps_reserve = owners.clone().any(is_of_project);
+    repository.job.limit_memory(volumes.memory_share(labels.into_iter().chain(owners)).map_err(engine_error)?);
     let fill = |folder: &Path| {
         if keeps_reserve {
             repository.job.watch_disk(folder);
@@ -129,7 +131,9 @@ impl<'a> Source<'a> {
     fn write(&self, folder: &Path, extent: Extent) -> Result<(), Error> {
         let mut total = 0u64;
         if let Some(tree) = self.root.subtree {
-            walk(&self.indexed, tree, |_, _, node| {
+            // This also reserves the memory for unpacking, which keeps the paths of hard links.
+            let is_linked = |node: &Node| node.meta.links > 1 && !node.is_dir();
+            walk_within(&self.repository.job, &self.indexed, tree, is_linked, |_, node| {
                 total = total.saturating_add(node.meta.size);
                 self.repository.job.check().map(|()| extent.enters(&self.indexed, node))
             })?;

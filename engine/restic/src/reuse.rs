@@ -4,7 +4,8 @@
 //! format allows duplicates, and a prune removes them.
 
 use crate::backend::our_id;
-use crate::repository::{Indexed, Repository, damaged, walk};
+use crate::job::Job;
+use crate::repository::{Indexed, Repository, damaged, walk_within};
 use backup::Error;
 use backup::store::Id;
 use bytes::Bytes;
@@ -25,11 +26,12 @@ pub(crate) struct Reusable {
 
 impl Reusable {
     /// Adds the content of the files below `root`.
-    pub(crate) fn add(&mut self, indexed: &Indexed, root: TreeId) -> Result<(), Error> {
+    pub(crate) fn add(&mut self, job: &Job, indexed: &Indexed, root: TreeId) -> Result<(), Error> {
         if !self.roots.insert(root) {
             return Ok(());
         }
-        walk(indexed, root, |_, _, node| {
+        let keeps_path = |_: &_| false;
+        walk_within(job, indexed, root, keeps_path, |_, node| {
             for id in node.content.iter().flatten() {
                 self.blobs.insert(our_id(id));
             }

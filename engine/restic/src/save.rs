@@ -57,6 +57,7 @@ pub(crate) fn volumes(
     // A hook may put files into a volume that was emptied.
     names.iter().try_for_each(|name| check_data(&engine, name, request))?;
     let held = engine.hold_volumes(&names).map_err(crate::restore::engine_error)?;
+    repository.job.limit_memory(held.share.clone());
     let definition = |volume: &engine::volume::Volume| {
         (
             volume.name.clone(),
@@ -139,7 +140,7 @@ pub(crate) fn mesh(
     let mut draft = Draft::begin(repository, info, vec![root.clone()])?;
     if parent.is_some() {
         let earlier = snapshots::find(repository, &Filter { mesh: true, ..Filter::default() }, parent)?;
-        draft.parent = Arc::new(Parent::load(&draft.indexed, &earlier)?);
+        draft.parent = Arc::new(Parent::load(&repository.job, &draft.indexed, &earlier)?);
         draft.previous = Some(earlier.info.id);
     }
     let total = size(entries.iter().filter(|entry| entry.kind == snapshot::Kind::File));
@@ -194,7 +195,7 @@ impl<'a> Draft<'a> {
         // After a power failure, a file can have new content and its old times.
         let best = related.filter(is_own).filter(|other| other.info.boot == info.boot).max_by_key(shared);
         // Without a whole parent, all files are read.
-        let parent = best.and_then(|best| Parent::load(&indexed, best).ok()).unwrap_or_default();
+        let parent = best.and_then(|best| Parent::load(&repository.job, &indexed, best).ok()).unwrap_or_default();
         let mut reusable = project_id(&info).map(|_| Reusable::default());
         if let Some(reusable) = &mut reusable {
             let all = snapshots::list(repository, &Filter::default())?;
@@ -202,9 +203,10 @@ impl<'a> Draft<'a> {
                 |name: &String| all.iter().rfind(|other| is_own(other) && other.info.volumes.contains_key(name));
             for base in info.volumes.keys().filter_map(newest).chain(best) {
                 // The data of a damaged snapshot is stored again.
-                let _ = reusable.add(&indexed, base.tree);
+                let _ = reusable.add(&repository.job, &indexed, base.tree);
             }
         }
+        repository.job.check()?;
         Ok(Self { repository, lock, indexed, info, paths, parent: Arc::new(parent), reusable, previous, read_bytes: 0 })
     }
 
@@ -255,10 +257,13 @@ impl<'a> Draft<'a> {
         });
         let Archived { file, .. } = self.archive(Phase::Copying, total, items)?;
         if let Some(reusable) = &mut self.reusable {
-            reusable.add(&self.indexed, file.tree)?;
+            reusable.add(&self.repository.job, &self.indexed, file.tree)?;
         }
-        self.parent =
-            Arc::new(Parent::load(&self.indexed, &Snapshot { info: snapshots::info(&file), tree: file.tree })?);
+        self.parent = Arc::new(Parent::load(
+            &self.repository.job,
+            &self.indexed,
+            &Snapshot { info: snapshots::info(&file), tree: file.tree },
+        )?);
         Ok(())
     }
 

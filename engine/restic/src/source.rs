@@ -2,11 +2,11 @@
 
 use crate::job::Job;
 use crate::node;
-use crate::repository::{Indexed, failed, has_content, walk};
+use crate::repository::{Indexed, failed, has_content, walk_within};
 use crate::snapshots::{Snapshot, VOLUMES};
 use backup::{Error, ErrorKind};
 use kernel::sync::locked;
-use rustic_core::repofile::SnapshotFile;
+use rustic_core::repofile::{Node, SnapshotFile};
 use rustic_core::{BackupOptions, ReadSource, ReadSourceEntry, RusticResult};
 use snapshot::{Entry, Kind, Stamp};
 use std::collections::HashMap;
@@ -29,9 +29,9 @@ pub(crate) struct Parent {
 
 impl Parent {
     /// Fails if a tree is missing, because `rustic_core` would not store that tree again.
-    pub(crate) fn load(indexed: &Indexed, snapshot: &Snapshot) -> Result<Self, Error> {
+    pub(crate) fn load(job: &Job, indexed: &Indexed, snapshot: &Snapshot) -> Result<Self, Error> {
         let mut stamps = HashMap::new();
-        walk(indexed, snapshot.tree, |_, path, node| {
+        walk_within(job, indexed, snapshot.tree, Node::is_file, |path, node| {
             if node.is_file() {
                 let stamp = node::stamp(node);
                 let is_settled = stamp.is_settled && has_content(indexed, node);

@@ -526,3 +526,25 @@ fn snapshots_are_copied_once_and_restore_without_their_source() {
     new.restore("again", false).unwrap();
     assert!(fs::read(new.file("again", "file")).unwrap() == bytes);
 }
+
+#[test]
+fn a_restore_for_a_project_needs_its_share_of_the_memory() {
+    let bench = Bench::new();
+    bench.write("file", 100);
+    bench.back_up();
+    let labels = BTreeMap::from([("shoal.project-id".to_owned(), "1".to_owned())]);
+    let restore = Action::Restore {
+        roots: (&bench.roots()).into(),
+        snapshot: None,
+        volume: "data".into(),
+        name: "copy".into(),
+        labels: Some(labels.clone()),
+        replace: false,
+    };
+    let other_work = Volumes::new(&bench.roots()).memory_share([&labels]).unwrap();
+    while other_work.add(1 << 20).is_ok() {}
+    assert!(bench.run(restore.clone()).unwrap_err().message.contains("when its other work has ended"));
+    assert!(!bench.file("copy", "").exists());
+    drop(other_work);
+    bench.run(restore).unwrap();
+}

@@ -26,6 +26,8 @@ pub struct HeldVolumes {
     pub trees: Vec<Tree>,
     /// Whether staging leaves a node's whole reserve. True for the volumes of projects.
     pub keeps_reserve: bool,
+    /// The memory from which the listings of all `trees` take.
+    pub share: kernel::memory::MemoryShare,
     staging: std::path::PathBuf,
     holds: Vec<Hold>,
 }
@@ -43,6 +45,7 @@ impl Engine {
             volumes,
             trees: trees.into_iter().map(|tree: Tree| tree.within(share.sibling())).collect(),
             keeps_reserve,
+            share,
             staging: store.staging().to_owned(),
             holds,
         })
