@@ -82,6 +82,8 @@ pub fn run(store: &Store, options: Options) -> Result<Report, StoreError> {
     add_derived(store, options, &mut needed)?;
     let garbage: Vec<(PathBuf, Item)> =
         everything(store)?.into_iter().filter(|(_, item)| !item.is_needed(&needed)).collect();
+    // A later listing can miss a directory while it is renamed.
+    known.stored.extend(garbage.iter().filter_map(|(_, item)| item.digest()));
     let mut trash = Trash::new(store)?;
     let mut report = Report::default();
     let mut spared: Vec<PathBuf> = Vec::new();
@@ -275,11 +277,15 @@ enum Item {
 }
 
 impl Item {
-    fn is_needed(&self, needed: &HashSet<Digest>) -> bool {
+    fn digest(&self) -> Option<Digest> {
         match self {
-            Self::Blob(digest) | Self::Layer(digest, _) | Self::Record(digest) => needed.contains(digest),
-            Self::Leftover | Self::Link => false,
+            Self::Blob(digest) | Self::Layer(digest, _) | Self::Record(digest) => Some(*digest),
+            Self::Leftover | Self::Link => None,
         }
+    }
+
+    fn is_needed(&self, needed: &HashSet<Digest>) -> bool {
+        self.digest().is_some_and(|digest| needed.contains(&digest))
     }
 
     fn is_leftover(&self) -> bool {

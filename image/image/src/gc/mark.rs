@@ -1,5 +1,6 @@
 //! The mark phase: finds the content that tags, containers and the registry keep.
 
+use super::everything;
 use crate::store::{Store, StoreError, rootfs};
 use oci::manifest::media;
 use oci::{Descriptor, Digest};
@@ -26,9 +27,12 @@ struct DiffIds {
 /// how it is parsed.
 #[derive(Default)]
 pub(super) struct Known {
+    /// The digests that any listing of the store has had. Only these are marked, because a manifest
+    /// or a config can name any number of others.
+    pub(super) stored: HashSet<Digest>,
     children: HashMap<(Digest, String), Vec<Descriptor>>,
     diff_ids: HashMap<Digest, Vec<Digest>>,
-    /// The number of references that were read for `children` and `diff_ids`.
+    /// The number of references in `children` and `diff_ids`.
     count: usize,
     /// The digests referenced by each manifest that was pushed to the built-in registry. Full
     /// descriptors are not cached, to save memory.
@@ -55,31 +59,45 @@ pub(super) fn mark(store: &Store, known: &mut Known) -> Result<HashSet<Digest>, 
     Ok(needed)
 }
 
-/// Returns the digests that are reachable from `todo`, which [`mark`] describes.
+/// Returns the stored digests that are reachable from `todo`, which [`mark`] describes.
 pub(super) fn walk(
     store: &Store,
     known: &mut Known,
     mut todo: Vec<(Descriptor, bool)>,
 ) -> Result<HashSet<Digest>, StoreError> {
+    // The caller has read the roots already. A lease protects content that arrives after this
+    // listing, and a collection adds all its candidates to `stored` before it marks the last time.
+    known.stored.extend(everything(store)?.iter().filter_map(|(_, item)| item.digest()));
     let mut needed = HashSet::new();
-    // Track visited manifests and configs in their own sets instead of using `needed`. A malicious
-    // image can list a victim image's manifest as a layer, which adds the manifest's digest to
-    // `needed` without reading it. If `needed` meant "visited", the victim's manifest would be
-    // skipped and its layers would be deleted.
-    let mut documents = HashSet::new();
-    let mut configs = HashSet::new();
+    // A malicious image can list a victim image's manifest as a layer, which adds the manifest's
+    // digest to `needed` without reading it. If `needed` meant "visited", the victim's manifest
+    // would be skipped and its layers would be deleted.
+    let mut visited = HashSet::new();
+    let mut is_new = |target: &Descriptor, within| visited.insert((target.digest, target.media_type.clone(), within));
+    todo.retain(|(target, within)| is_new(target, *within));
     while let Some((target, within)) = todo.pop() {
         needed.insert(target.digest);
-        let is_document = target.media_type.is_empty() || media::is_document(&target.media_type);
-        if is_document && documents.insert((target.digest, target.media_type.clone(), within)) {
-            todo.extend(known.children(store, &target, within)?.into_iter().map(|child| (child, true)));
-        } else if media::is_image_config(&target.media_type) && configs.insert(target.digest) {
+        if is_document(&target) {
+            let mut children = known.children(store, &target, within)?;
+            children.retain(|child| known.stored.contains(&child.digest) && is_new(child, true));
+            todo.extend(children.into_iter().map(|child| (child, true)));
+        } else if media::is_image_config(&target.media_type) {
             let diff_ids = known.diff_ids(store, &target.digest)?;
-            needed.extend(oci::config::chain_ids(&diff_ids));
-            needed.extend(diff_ids);
+            let layers = oci::config::chain_ids(&diff_ids).into_iter().chain(diff_ids);
+            needed.extend(layers.filter(|digest| known.stored.contains(digest)));
         }
     }
     Ok(needed)
+}
+
+fn is_document(target: &Descriptor) -> bool {
+    target.media_type.is_empty() || media::is_document(&target.media_type)
+}
+
+/// Returns a descriptor of bounded size. All blobs that name no others count as layers.
+fn bare(child: &Descriptor) -> Descriptor {
+    let names_others = is_document(child) || media::is_image_config(&child.media_type);
+    Descriptor::new(if names_others { child.media_type.as_str() } else { media::OCI_LAYER }, child.digest, child.size)
 }
 
 /// Adds the blobs that the repositories of the built-in registry keep.
@@ -102,7 +120,6 @@ impl Known {
             return Ok(known.clone());
         }
         let declared = Some(target.media_type.as_str()).filter(|text| !text.is_empty());
-        let bare = |child: &Descriptor| Descriptor::new(child.media_type.clone(), child.digest, child.size);
         let children: Vec<Descriptor> = match store.manifest(&target.digest, declared) {
             Ok(manifest) => manifest.children().map(bare).collect(),
             // A missing manifest is not an error, because a pull usually fetches only one of the
@@ -154,7 +171,8 @@ impl Known {
     }
 
     fn admits(&mut self, references: usize) -> bool {
-        self.count += references;
-        self.count <= CACHED_MAX
+        let fits = self.count + references <= CACHED_MAX;
+        self.count += if fits { references } else { 0 };
+        fits
     }
 }

@@ -333,3 +333,15 @@ fn a_large_blob_that_an_index_calls_a_config_stops_no_collection() {
     store.tag(&"a:1".parse().unwrap(), &store.put(media::OCI_INDEX, &raw).unwrap()).unwrap();
     run(&store, Options::default()).unwrap();
 }
+
+#[test]
+fn the_collector_remembers_only_digests_that_the_store_has() {
+    let (dir, store) = scratch();
+    let absent = Vec::from_iter((0..100u8).map(|number| Digest::sha256(&[number])));
+    let config = serde_json::json!({"rootfs": {"diff_ids": absent}}).to_string();
+    let mut children = vec![image(&store, b"good"), store.put(media::OCI_CONFIG, config.as_bytes()).unwrap()];
+    children.extend(absent.iter().map(|digest| Descriptor::new(media::OCI_MANIFEST, *digest, 1)));
+    let raw = serde_json::to_vec(&oci::manifest::ImageIndex::new(children)).unwrap();
+    store.tag(&"wide:1".parse().unwrap(), &store.put(media::OCI_INDEX, &raw).unwrap()).unwrap();
+    assert_eq!(store.reachable().unwrap().len(), blobs(dir.path()));
+}
