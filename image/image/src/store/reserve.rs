@@ -38,15 +38,14 @@ thread_local! {
 /// Runs `work`. The handles that it gets from [`Store::within_share`] stop reading layers once
 /// `unwanted` is set.
 pub fn cancellable<T>(unwanted: Arc<AtomicBool>, work: impl FnOnce() -> T) -> T {
-    /// Clears the flag after a panic too, because the thread then does other work.
-    struct Scope;
+    /// Restores the outer flag after a panic too, because the thread then does other work.
+    struct Scope(Option<Arc<AtomicBool>>);
     impl Drop for Scope {
         fn drop(&mut self) {
-            UNWANTED.set(None);
+            UNWANTED.set(self.0.take());
         }
     }
-    UNWANTED.set(Some(unwanted));
-    let _scope = Scope;
+    let _scope = Scope(UNWANTED.replace(Some(unwanted)));
     work()
 }
 
