@@ -23,6 +23,12 @@ pub fn fit<T>(items: Vec<T>, max: usize, name: impl Fn(&T) -> String, cost: impl
     with_sums(in_turns(named, 0)).take_while(|(sum, _)| *sum <= max).map(|(_, named)| named.item).collect()
 }
 
+/// Returns all items in the order in which [`take`] gives them their turns.
+pub fn order<T>(items: Vec<T>, name: impl Fn(&T) -> String) -> impl Iterator<Item = T> {
+    let named = items.into_iter().map(|item| Named { name: name(&item), cost: 1, item }).collect();
+    in_turns(named, 0).into_iter().map(|named| named.item)
+}
+
 struct Named<T> {
     name: String,
     cost: usize,

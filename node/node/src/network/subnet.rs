@@ -4,7 +4,7 @@ use super::tunnels::{is_host, is_local, toward};
 use crate::error::HostError;
 use crate::host::traits::Engine;
 use crate::journal::{self, Subject};
-use crate::{Options, blocking};
+use crate::{Handle, Options, blocking};
 use container::overlay::DEFAULT_RANGE;
 use ipnet::{IpNet, Ipv4Net};
 use p2p::Mesh;
@@ -12,7 +12,7 @@ use p2p::membership::Role;
 use p2p::table::Table;
 use scheduler::workload::Inventory;
 use service::subnets::{candidates, check_range, range, subnet6};
-use service::{NodeFacts, NodeId, OverlayFacts, WorkerRow, image_key, short_digest};
+use service::{NodeFacts, NodeId, OverlayFacts, ServiceSpec, WorkerRow, image_key, short_digest};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -101,7 +101,7 @@ pub(super) async fn claim(
     let candidates = candidates(of_mesh.or(options.range).unwrap_or(DEFAULT_RANGE), me, &taken);
     let candidates: Vec<_> = candidates.into_iter().map(|subnet| (subnet, subnet6(&cluster, subnet))).collect();
     // The periodic refresh tries again, and reports a failure.
-    apply_inventory(facts, inventory(engine).await);
+    apply_inventory(facts, inventory(engine).await, Vec::new());
     let engine = Arc::clone(engine);
     match blocking(move || engine.claim(&candidates)).await {
         Ok(Some((subnet, since_ms))) => {
@@ -135,12 +135,37 @@ pub(super) async fn inventory(engine: &Arc<dyn Engine>) -> Inventory {
         .unwrap_or_else(|error| Inventory { errors: vec![HostError::from(error).to_string()], ..Inventory::default() })
 }
 
+/// The image of a service.
+pub(super) struct ImageUse {
+    service: String,
+    image: String,
+}
+
+/// Returns the images of all services, if the node cannot announce all images of `inventory`.
+pub(super) async fn image_uses(handle: &Handle, inventory: &Inventory) -> Vec<ImageUse> {
+    if inventory.images.len() + inventory.image_names.len() <= IMAGES_MAX {
+        return Vec::new();
+    }
+    let of =
+        |spec: &ServiceSpec| ImageUse { service: spec.name.to_string(), image: spec.template.container.image.clone() };
+    handle.query(move |core, _| core.services().map(|(row, _)| of(&row.spec)).collect()).await.unwrap_or_default()
+}
+
+/// Chooses the keys of the images to announce. Those of services come first, and the owners of the
+/// services take turns.
+fn announced_images(inventory: &Inventory, uses: Vec<ImageUse>) -> BTreeSet<String> {
+    let digests = inventory.images.iter().map(|digest| short_digest(digest));
+    let stored: BTreeSet<String> = digests.chain(inventory.image_names.iter().map(|name| image_key(name))).collect();
+    let used = scheduler::fair::order(uses, |used| used.service.clone());
+    let used = used.filter_map(|used| stored.get(&image_key(&used.image)));
+    let mut seen = BTreeSet::new();
+    used.chain(&stored).filter(|key| seen.insert(*key)).take(IMAGES_MAX).cloned().collect()
+}
+
 /// Copies the host's current images, networks, volumes and addresses into `facts`, the record that
 /// this node publishes about itself. Networks, volumes and addresses that are unknown stay.
-pub(super) fn apply_inventory(facts: &mut NodeFacts, inventory: Inventory) {
-    let digests = inventory.images.iter().map(|digest| short_digest(digest));
-    let names = inventory.image_names.iter().map(|name| image_key(name));
-    facts.images = digests.chain(names).take(IMAGES_MAX).collect();
+pub(super) fn apply_inventory(facts: &mut NodeFacts, inventory: Inventory, uses: Vec<ImageUse>) {
+    facts.images = announced_images(&inventory, uses);
     facts.devices = inventory.devices;
     facts.lacks_user_namespaces = inventory.lacks_user_namespaces;
     if let Some(networks) = inventory.networks {
@@ -161,4 +186,22 @@ pub(super) fn apply_inventory(facts: &mut NodeFacts, inventory: Inventory) {
         .map(|name| (name.clone(), known(&name)))
         .collect();
     facts.volumes = Some(volumes);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_images_of_one_project_push_out_none_of_another_service() {
+        let image = |number: usize| format!("app@sha256:{number:016x}");
+        let last = 2 * IMAGES_MAX;
+        let inventory = Inventory { image_names: (0..=last).map(image).collect(), ..Inventory::default() };
+        let mut uses =
+            Vec::from_iter((0..=last).map(|at| ImageUse { service: format!("a_{at:04}"), image: image(at) }));
+        uses.extend([last, last + 1].map(|at| ImageUse { service: format!("prod_{at}"), image: image(at) }));
+        let announced = announced_images(&inventory, uses);
+        assert_eq!(announced.len(), IMAGES_MAX);
+        assert_eq!([last, last + 1].map(|at| announced.contains(&image_key(&image(at)))), [true, false]);
+    }
 }

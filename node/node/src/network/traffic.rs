@@ -9,7 +9,7 @@ use super::carriers::{Carriers, Own, Ways};
 use super::members::{self, Join, Local, Notice, ReplicatedAt};
 use super::paths::{self, Targets};
 use super::rows::{Rows, Watcher};
-use super::subnet::{apply_inventory, claim, inventory, underlay};
+use super::subnet::{apply_inventory, claim, image_uses, inventory, underlay};
 use super::tunnels;
 pub(crate) use super::wanted::endpoints;
 use super::wanted::{Inputs, Memory, vni};
@@ -702,7 +702,8 @@ fn record_error(context: &Context, error: Option<String>, last: &mut Option<Stri
 /// Also switches to a new container subnet if another node claimed the current one first. Returns
 /// true if the subnet changed.
 async fn refresh(context: &mut Context, inventory: Inventory, underlay: Option<Ipv4Addr>) -> bool {
-    apply_inventory(&mut context.facts, inventory);
+    let uses = image_uses(&context.handle, &inventory).await;
+    apply_inventory(&mut context.facts, inventory, uses);
     measure_disputed(context).await;
     let mut moved = false;
     if let Some(own) = context.facts.overlay {
