@@ -10,7 +10,7 @@ use node::fleet::Fleet;
 use node::operation::Context;
 use p2p::supervisor::Spawner;
 use serve::limiter::Party;
-use serve::unsent::Budget;
+use serve::unsent::{Budget, Reservation};
 use std::sync::{Arc, LazyLock};
 
 /// The most memory for large answers that their clients have not read yet. One of PromQL may have
@@ -20,6 +20,7 @@ const UNSENT_BYTES_MAX: usize = 192 << 20;
 const UNSENT_BYTES_RESERVED: usize = 16 << 20;
 /// An answer up to this size does not count, so that a stalled client blocks no usual request.
 const SMALL_BYTES_MAX: usize = 512 << 10;
+const ASK_FOR_LESS: &str = "ask for less, or try again";
 
 static UNSENT: LazyLock<Budget> =
     LazyLock::new(|| Budget::new(UNSENT_BYTES_MAX, UNSENT_BYTES_RESERVED, SMALL_BYTES_MAX));
@@ -41,7 +42,7 @@ impl Route {
     pub(crate) async fn answer(&self, backend: Backend, call: Call) -> Answer {
         // An operator's backup of the mesh can be larger than the whole budget.
         let is_counted = self.endpoint.is_foreign || !call.principal.rights.is_operator();
-        let party = backend.fleet().charged(node::fleet::party(&call.principal.rights));
+        let party = backend.party(&call);
         let response = (self.handler)(backend, call).await?;
         if is_counted { counted(response, &UNSENT, &party, self.endpoint).await } else { Ok(response) }
     }
@@ -54,13 +55,33 @@ async fn counted(response: hyper::Response<Body>, budget: &Budget, party: &Party
     };
     let reservation = budget.reserve(party, bytes).ok_or_else(|| {
         let is_read = endpoint.method == "GET" || endpoint.permission.is_for_readers();
-        let next = if is_read { "ask for less, or try again" } else { "the request itself has succeeded" };
-        let detail = format!("too many bytes of your answers wait for their clients; {next}");
-        Problem::new(ProblemKind::Unavailable, "busy", detail)
+        exceeded(if is_read { ASK_FOR_LESS } else { "the request itself has succeeded" })
     })?;
     let (parts, body) = response.into_parts();
     let body = axum::body::to_bytes(body, bytes).await.map_err(Problem::failed)?;
     Ok(hyper::Response::from_parts(parts, reservation.attach(body).into()))
+}
+
+fn exceeded(next: &str) -> Problem {
+    let detail = format!("the answer is too large, or too many bytes of your answers wait for their clients; {next}");
+    Problem::new(ProblemKind::Unavailable, "busy", detail)
+}
+
+/// The memory of an answer that is still being written. It counts like that of an unsent one.
+pub(crate) struct AnswerMemory {
+    party: Party,
+    reservation: Reservation,
+}
+
+impl AnswerMemory {
+    pub(crate) fn new(party: Party) -> Self {
+        Self { party, reservation: Reservation::default() }
+    }
+
+    /// Fails if an answer of `bytes` exceeds the party's share.
+    pub(crate) fn reach(&mut self, bytes: usize) -> Result<(), Problem> {
+        UNSENT.grow(&mut self.reservation, &self.party, bytes).then_some(()).ok_or_else(|| exceeded(ASK_FOR_LESS))
+    }
 }
 
 /// The process that carries out operations.
@@ -81,6 +102,11 @@ impl Backend {
             Self::Node(context) => &context.fleet,
             Self::Host { fleet, .. } => fleet,
         }
+    }
+
+    /// Returns the party towards whose shares a call counts.
+    pub(crate) fn party(&self, call: &Call) -> Party {
+        self.fleet().charged(node::fleet::party(&call.principal.rights))
     }
 
     pub(crate) fn tasks(&self) -> &Spawner {

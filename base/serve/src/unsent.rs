@@ -11,7 +11,7 @@ pub struct Budget {
 }
 
 /// A part of a [`Budget`], which returns when it is dropped.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Reservation(Vec<Permit>);
 
 impl Budget {
@@ -23,8 +23,18 @@ impl Budget {
 
     /// Reserves the memory for an answer, unless that would exceed the party's share.
     pub fn reserve(&self, party: &Party, bytes: usize) -> Option<Reservation> {
-        let units = if bytes > self.unit_bytes { bytes.div_ceil(self.unit_bytes) } else { 0 };
-        (0..units).map(|_| self.units.try_acquire(party)).collect::<Option<_>>().map(Reservation)
+        let mut reservation = Reservation::default();
+        self.grow(&mut reservation, party, bytes).then_some(reservation)
+    }
+
+    /// Enlarges the reservation of an answer that has `bytes` by now. Returns false if that would
+    /// exceed the party's share.
+    pub fn grow(&self, Reservation(permits): &mut Reservation, party: &Party, bytes: usize) -> bool {
+        while bytes > permits.len().max(1) * self.unit_bytes {
+            let Some(permit) = self.units.try_acquire(party) else { return false };
+            permits.push(permit);
+        }
+        true
     }
 }
 

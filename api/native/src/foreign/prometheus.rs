@@ -13,7 +13,7 @@ use observe::select::Want;
 use observe::series::{Millis, NAME};
 use parameters::{duration, label_name, limit, now, time};
 use promql::{LabelSet, Range, Value};
-use serde_json::{Map, json};
+use serde_json::json;
 use std::collections::HashMap;
 use std::time::Duration;
 use text::prometheus::{Line, parse};
@@ -44,8 +44,9 @@ async fn evaluate(backend: &Backend, call: &Call, form: &Form, range: Range) -> 
     let range = lookback.map_or(range, |lookback| range.with_lookback(lookback));
     let timeout = duration(form, "timeout")?.map(|timeout| Duration::from_millis(timeout.max(0).unsigned_abs()));
     let limit = limit(form)?;
-    let encode = move |answer| json::answer(answer, range.end(), limit);
-    Ok(respond(200, backend.fleet().query(&call.principal, text, range, timeout, encode).await?))
+    let party = backend.party(call);
+    let encode = move |answer| json::answer(answer, range.end(), limit, party);
+    Ok(respond(200, backend.fleet().query(&call.principal, text, range, timeout, encode).await??))
 }
 
 pub(super) async fn series(backend: Backend, call: Call) -> Answer {
@@ -68,8 +69,9 @@ async fn find(backend: &Backend, call: &Call, form: &Form, want: Want) -> Answer
     let range = (time(form, "start")?.unwrap_or(0), time(form, "end")?.unwrap_or(Millis::MAX));
     let limit = limit(form)?;
     let are_words = want != Want::Series;
-    let encode = move |found, warnings| json::list(found, are_words, warnings, limit);
-    Ok(respond(200, backend.fleet().find_series(&call.principal, selectors, range, want, encode).await?))
+    let party = backend.party(call);
+    let encode = move |found, warnings| json::list(found, are_words, warnings, limit, party);
+    Ok(respond(200, backend.fleet().find_series(&call.principal, selectors, range, want, encode).await??))
 }
 
 /// Describes the stored metrics with the types and help texts that `/metrics` has for them.
@@ -83,15 +85,19 @@ pub(super) async fn metadata(backend: Backend, call: Call) -> Answer {
         Some(_) => backend.fleet().answer(&call.principal, request::NodeMetrics).await?.into_value()?.0,
         None => String::new(),
     };
+    let party = backend.party(&call);
     let encode = move |names: Vec<LabelSet>, _| {
         let names = names.iter().map(LabelSet::name).filter(|name| only.as_ref().is_none_or(|only| only == name));
-        success(&describe(names.take(limit), &page).into())
+        json::object(describe(names.take(limit), &page), party).map(|json| respond(200, json))
     };
     let range = (now() - METADATA_RANGE_MS, Millis::MAX);
-    backend.fleet().find_series(&call.principal, Vec::new(), range, Want::Values(NAME.to_owned()), encode).await
+    backend.fleet().find_series(&call.principal, Vec::new(), range, Want::Values(NAME.to_owned()), encode).await?
 }
 
-fn describe<'a>(names: impl Iterator<Item = &'a str>, page: &str) -> Map<String, serde_json::Value> {
+fn describe<'a>(
+    names: impl Iterator<Item = &'a str>,
+    page: &str,
+) -> impl Iterator<Item = (&'a str, serde_json::Value)> {
     let mut helps = HashMap::new();
     let mut kinds = HashMap::new();
     for line in parse(page).flatten() {
@@ -101,13 +107,13 @@ fn describe<'a>(names: impl Iterator<Item = &'a str>, page: &str) -> Map<String,
             Line::Sample(_) => None,
         };
     }
-    let entry = |name: &str| {
+    let entry = move |name: &'a str| {
         let by_name = ["_total", "_count", "_sum", "_bucket"].iter().any(|end| name.ends_with(end));
         let kind = kinds.get(name).copied().unwrap_or(if by_name { "counter" } else { "unknown" });
         let help = helps.get(name).copied().unwrap_or_default();
-        (name.to_owned(), json!([{"type": kind, "help": help, "unit": ""}]))
+        (name, json!([{"type": kind, "help": help, "unit": ""}]))
     };
-    names.map(entry).collect()
+    names.map(entry)
 }
 
 /// Lists each current series `up` as a target: the nodes, and the programs that they scrape.

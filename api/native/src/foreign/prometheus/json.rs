@@ -1,17 +1,26 @@
 //! Writes the results of queries in Prometheus's JSON. An answer can have millions of numbers, so
-//! it is written directly, without a tree of values.
+//! it is written directly, without a tree of values, and only as far as the caller's share allows.
 
+use crate::backend::AnswerMemory;
+use client::Problem;
 use observe::series::Millis;
 use promql::{Answer, LabelSet, Number, Value};
 use serde::Serialize;
+use serve::limiter::Party;
 use std::io::Write as _;
 
 /// Prometheus's warning if the parameter `limit` has cut a result.
 const TRUNCATED: &str = "results truncated due to limit";
 
 /// Writes the answer to a query. `time` is that of an instant query.
-pub(super) fn answer(Answer { value, mut warnings, infos }: Answer, time: Millis, limit: usize) -> Vec<u8> {
-    let mut out = Writer(br#"{"status":"success","data":{"resultType":"#.to_vec());
+pub(super) fn answer(
+    Answer { value, mut warnings, infos }: Answer,
+    time: Millis,
+    limit: usize,
+    party: Party,
+) -> Result<Vec<u8>, Problem> {
+    let mut out = Writer::new(party);
+    out.raw(r#"{"resultType":"#);
     match value {
         Value::Scalar(value) => {
             out.raw(r#""scalar","result":"#);
@@ -31,7 +40,6 @@ pub(super) fn answer(Answer { value, mut warnings, infos }: Answer, time: Millis
             });
         }
         Value::Matrix(all) => {
-            out.0.reserve(all.iter().take(limit).map(|(_, points)| 32 * points.len()).sum());
             out.raw(r#""matrix","result":"#);
             out.array(cut(&all, limit, &mut warnings), |out, (labels, points)| {
                 let point = |out: &mut Writer, (time, value): &(Millis, f64)| out.point(*time, *value);
@@ -44,11 +52,33 @@ pub(super) fn answer(Answer { value, mut warnings, infos }: Answer, time: Millis
 }
 
 /// Writes a list of series or, if `are_words`, of the names that stand for labels or values.
-pub(super) fn list(found: Vec<LabelSet>, are_words: bool, mut warnings: Vec<String>, limit: usize) -> Vec<u8> {
-    let mut out = Writer(br#"{"status":"success","data":"#.to_vec());
+pub(super) fn list(
+    found: Vec<LabelSet>,
+    are_words: bool,
+    mut warnings: Vec<String>,
+    limit: usize,
+    party: Party,
+) -> Result<Vec<u8>, Problem> {
+    let mut out = Writer::new(party);
     let item = |out: &mut Writer, one: &LabelSet| if are_words { out.value(one.name()) } else { out.value(one) };
     out.array(cut(&found, limit, &mut warnings), item);
     out.finish(&warnings, &[])
+}
+
+/// Writes an object, and holds only one of its `entries` at a time.
+pub(super) fn object<'a>(
+    entries: impl Iterator<Item = (&'a str, serde_json::Value)>,
+    party: Party,
+) -> Result<Vec<u8>, Problem> {
+    let mut out = Writer::new(party);
+    out.raw("{");
+    out.separated(entries, |out, (key, value)| {
+        out.value(key);
+        out.raw(":");
+        out.value(&value);
+    });
+    out.raw("}");
+    out.finish(&[], &[])
 }
 
 fn cut<'a, T>(all: &'a [T], limit: usize, warnings: &mut Vec<String>) -> &'a [T] {
@@ -56,24 +86,43 @@ fn cut<'a, T>(all: &'a [T], limit: usize, warnings: &mut Vec<String>) -> &'a [T]
     &all[..all.len().min(limit)]
 }
 
-struct Writer(Vec<u8>);
+struct Writer {
+    bytes: Vec<u8>,
+    memory: AnswerMemory,
+    /// Once this is set, lists get no further items.
+    refusal: Option<Problem>,
+}
 
 impl Writer {
+    fn new(party: Party) -> Self {
+        Self { bytes: br#"{"status":"success","data":"#.to_vec(), memory: AnswerMemory::new(party), refusal: None }
+    }
+
     fn raw(&mut self, text: &str) {
-        self.0.extend_from_slice(text.as_bytes());
+        self.bytes.extend_from_slice(text.as_bytes());
     }
 
     fn value(&mut self, value: &(impl Serialize + ?Sized)) {
-        serde_json::to_writer(&mut self.0, value).expect("the value serializes to JSON");
+        serde_json::to_writer(&mut self.bytes, value).expect("the value serializes to JSON");
     }
 
     fn array<T>(&mut self, items: &[T], write: impl Fn(&mut Self, &T)) {
-        self.0.push(b'[');
-        for (index, item) in items.iter().enumerate() {
-            self.0.extend((index > 0).then_some(b','));
+        self.bytes.push(b'[');
+        self.separated(items.iter(), write);
+        self.bytes.push(b']');
+    }
+
+    fn separated<T>(&mut self, items: impl Iterator<Item = T>, write: impl Fn(&mut Self, T)) {
+        for (index, item) in items.enumerate() {
+            if let Err(refusal) = self.memory.reach(self.bytes.len()) {
+                self.refusal = Some(refusal);
+            }
+            if self.refusal.is_some() {
+                return;
+            }
+            self.bytes.extend((index > 0).then_some(b','));
             write(self, item);
         }
-        self.0.push(b']');
     }
 
     fn series(&mut self, labels: &LabelSet, key: &str, write: impl FnOnce(&mut Self)) {
@@ -86,32 +135,32 @@ impl Writer {
 
     #[expect(clippy::cast_possible_truncation, reason = "the result is checked by converting it back")]
     fn point(&mut self, time: Millis, value: f64) {
-        self.0.push(b'[');
+        self.bytes.push(b'[');
         self.time(time);
-        self.0.extend_from_slice(b",\"");
+        self.bytes.extend_from_slice(b",\"");
         // In this range the faster printers of serde_json give the text of `Number`.
         let is_plain = (1e-4..1e15).contains(&value.abs()) || value.to_bits() == 0;
         let whole = value as i64;
         match is_plain {
             true if whole as f64 == value => self.value(&whole),
             true => self.value(&value),
-            false => write!(self.0, "{}", Number(value)).expect("a vector takes all bytes"),
+            false => write!(self.bytes, "{}", Number(value)).expect("a vector takes all bytes"),
         }
-        self.0.extend_from_slice(b"\"]");
+        self.bytes.extend_from_slice(b"\"]");
     }
 
     /// Writes seconds, with three decimals unless they are zero.
     fn time(&mut self, time: Millis) {
-        self.0.extend((time < 0).then_some(b'-'));
+        self.bytes.extend((time < 0).then_some(b'-'));
         self.value(&(time.unsigned_abs() / 1000));
         let millis = time.unsigned_abs() % 1000;
         if millis > 0 {
-            self.0.push(b'.');
-            self.0.extend([millis / 100, millis / 10 % 10, millis % 10].map(|digit| b'0' + digit.to_le_bytes()[0]));
+            self.bytes.push(b'.');
+            self.bytes.extend([millis / 100, millis / 10 % 10, millis % 10].map(|digit| b'0' + digit.to_le_bytes()[0]));
         }
     }
 
-    fn finish(mut self, warnings: &[String], infos: &[String]) -> Vec<u8> {
+    fn finish(mut self, warnings: &[String], infos: &[String]) -> Result<Vec<u8>, Problem> {
         for (key, texts) in [(r#","warnings":"#, warnings), (r#","infos":"#, infos)] {
             if !texts.is_empty() {
                 self.raw(key);
@@ -119,7 +168,7 @@ impl Writer {
             }
         }
         self.raw("}");
-        self.0
+        self.refusal.map_or(Ok(self.bytes), Err)
     }
 }
 
@@ -131,9 +180,9 @@ mod tests {
     fn numbers_and_times_are_written_as_prometheus_does() {
         for value in [0.0, -0.0, 2.0, -0.1, 1e-4, 1e-7, 123_456.789, 9.99e14 + 0.5, 1e15, 1e21, f64::NAN, f64::INFINITY]
         {
-            let mut out = Writer(Vec::new());
+            let mut out = Writer { bytes: Vec::new(), ..Writer::new(Party::named("a")) };
             out.point(-1050, value);
-            assert_eq!(String::from_utf8(out.0).unwrap(), format!("[-1.050,\"{}\"]", Number(value)));
+            assert_eq!(String::from_utf8(out.bytes).unwrap(), format!("[-1.050,\"{}\"]", Number(value)));
         }
     }
 
@@ -141,11 +190,26 @@ mod tests {
     fn a_limit_cuts_the_series_with_a_warning() {
         let series = |text| (LabelSet::from_joined(text), vec![(4000, 1.0), (4500, 0.5)]);
         let value = Value::Matrix(vec![series("m\0a\0\"b"), series("n")]);
-        let text = answer(Answer { value, warnings: vec!["n5 did not answer".into()], infos: Vec::new() }, 0, 1);
+        let text = answer(
+            Answer { value, warnings: vec!["n5 did not answer".into()], infos: Vec::new() },
+            0,
+            1,
+            Party::named("a"),
+        )
+        .unwrap();
         let expected = concat!(
             r#"{"status":"success","data":{"resultType":"matrix","result":[{"metric":{"__name__":"m","a":"\"b"},"#,
             r#""values":[[4,"1"],[4.500,"0.5"]]}]},"warnings":["n5 did not answer","results truncated due to limit"]}"#,
         );
         assert_eq!(String::from_utf8(text).unwrap(), expected);
+    }
+
+    #[test]
+    fn writing_ends_at_the_share_of_the_party() {
+        let megabyte = " ".repeat(1 << 20);
+        let mut out = Writer::new(Party::named("project:test"));
+        out.array(&[(); 200], |out, ()| out.raw(&megabyte));
+        assert!(out.bytes.len() < 90 << 20);
+        assert!(out.finish(&[], &[]).is_err());
     }
 }
