@@ -566,6 +566,9 @@ impl Monitor {
         if is_due(self.probe_remains.as_ref().map(|remains| remains.due)) {
             self.end_remains();
         }
+        if is_due(self.oom.as_ref().and_then(Oom::due)) {
+            self.check_oom(false);
+        }
         if is_due(self.sampler.due()) {
             self.sampler.tick(&self.plan, self.child.as_ref().map(|child| child.process.pid));
         }

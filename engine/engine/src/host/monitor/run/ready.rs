@@ -59,7 +59,8 @@ impl Monitor {
     fn next_timer(&self) -> Option<Duration> {
         let names = self.child.as_ref().and(self.names.due);
         let remains = self.probe_remains.as_ref().map(|remains| remains.due);
-        let due = [self.core.poll_timeout(), remains, names, self.ring.due, self.sampler.due(), self.backups.due];
+        let oom = self.oom.as_ref().and_then(super::Oom::due);
+        let due = [self.core.poll_timeout(), remains, names, oom, self.ring.due, self.sampler.due(), self.backups.due];
         due.into_iter().flatten().chain(self.filters.due).min().map(|due| due.saturating_duration_since(Instant::now()))
     }
 }
