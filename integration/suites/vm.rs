@@ -139,5 +139,9 @@ fn services_use_volumes_on_an_nfs_server() {
 
 #[test]
 fn a_project_has_its_parent_cgroup_on_pure_cgroup_v2() {
-    inside(&["--drivers"], &["teams::safeguards::a_node_limits_a_project_or_says_what_it_lacks"], 1);
+    let tests = [
+        "teams::safeguards::a_node_limits_a_project_or_says_what_it_lacks",
+        "teams::safeguards::a_project_pays_for_its_scrapers",
+    ];
+    inside(&["--drivers"], &tests, 2);
 }

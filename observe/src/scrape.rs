@@ -2,6 +2,7 @@
 //!
 //! The monitor of a container with the label `prometheus.io/scrape=true` runs one scraper, as the
 //! process `shoal container scrape ID`. Whatever the program answers can harm only that process.
+//! The scraper of a project's container runs in the project's cgroup.
 
 mod failure;
 mod fetch;
@@ -28,22 +29,36 @@ const FETCH_WITHIN: Duration = Duration::from_secs(10);
 
 impl Host {
     /// Scrapes the container `id` at the interval of the settings. `pause` waits for the given
-    /// time, and returns false to end the loop.
+    /// time, and returns false to end the loop. If `is_restart`, the first sample records the death
+    /// of the previous scraper.
     ///
     /// # Errors
     /// [`EngineError`] if the container is gone or the settings are invalid. A failure of the
     /// program is stored as the series `up` and `scrape_error` instead.
-    pub fn scrape(&self, id: &str, mut pause: impl FnMut(Duration) -> bool) -> Result<(), EngineError> {
+    pub fn scrape(
+        &self,
+        id: &str,
+        is_restart: bool,
+        mut pause: impl FnMut(Duration) -> bool,
+    ) -> Result<(), EngineError> {
         let interval = Duration::from_millis(self.engine().observe_settings()?.interval_ms);
         let id = self.engine().resolve(id)?;
         let mut writer = self.scrape_writer(&id);
         let mut admitted = Admitted::default();
+        let mut death = is_restart.then_some(Failure::Died);
+        let mut is_confined = false;
         loop {
             // The container may have been renamed or connected to a network since the last time.
             let began = Instant::now();
             let container = self.engine().load(&id)?;
             if container.state.status == Status::Running {
-                self.scrape_once(&container, &mut admitted, &mut writer);
+                // A full cgroup must not prevent the record of a death.
+                let obstacle = death.take().or_else(|| {
+                    let failure = if is_confined { None } else { join_project(&container).err() };
+                    is_confined = failure.is_none();
+                    failure
+                });
+                self.scrape_once(&container, obstacle, &mut admitted, &mut writer);
             }
             // A slow or huge page must not keep a processor busy.
             if !pause(interval.saturating_sub(began.elapsed()).max(interval / 2)) {
@@ -65,11 +80,18 @@ impl Host {
         Ok(containers.iter().filter_map(program).collect())
     }
 
-    fn scrape_once(&self, container: &Container, admitted: &mut Admitted, writer: &mut HeadWriter) {
+    /// Stores the program's page, or only the `obstacle` if there is one.
+    fn scrape_once(
+        &self,
+        container: &Container,
+        obstacle: Option<Failure>,
+        admitted: &mut Admitted,
+        writer: &mut HeadWriter,
+    ) {
         let Some(target) = Target::of(&container.record) else { return };
         let began = Instant::now();
         let time = Millis::try_from(kernel::time::now() / 1_000_000).unwrap_or(0);
-        let text = target.and_then(|target| {
+        let text = obstacle.map_or(target, Err).and_then(|target| {
             let addresses = self.addresses(container);
             fetch::follow(&target.path, began + FETCH_WITHIN, || {
                 fetch::connect(container.state.process, &addresses, target.port)
@@ -90,6 +112,15 @@ impl Host {
         let own = attachments.iter().flat_map(|attachment| &attachment.addresses).map(|address| address.addr());
         [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()].into_iter().chain(own).collect()
     }
+}
+
+/// Charges this process to the container's project, if it has one.
+fn join_project(container: &Container) -> Result<(), Failure> {
+    let config = &container.record.config;
+    if container::overlay::owner_id(config).is_none() || config.cgroup_parent.is_empty() {
+        return Ok(());
+    }
+    engine::host::cgroup::parent::join(&config.cgroup_parent).map_err(|error| Failure::Cgroup(error.kind()))
 }
 
 fn identity(container: &Container) -> Labels {

@@ -96,6 +96,55 @@ fn a_worker_applies_the_safeguards_and_limits_of_a_project() {
     eventually("the parent cgroup is removed", PATIENCE, || (!parent.exists()).then_some(()));
 }
 
+/// `suites/vm.rs` runs this test on cgroup v2 too.
+#[test]
+fn a_project_pays_for_its_scrapers() {
+    let host = Host::new("node");
+    fs::write(host.root().join("config.toml"), "version = 1\n[observe]\ninterval = \"1s\"\n").unwrap();
+    let mesh = Mesh::of(vec![(host, &[][..])]);
+    let node = &mesh.nodes[0];
+    shoal(node, "project create test --memory 12m");
+    let labels = "--container-label prometheus.io/scrape=true --container-label prometheus.io/port=80";
+    let container = replica(node, node, "test_web", &format!("--reserve-memory 8m {labels}"));
+    let parent = parent_cgroup(node, &container);
+    let sh = |script: &str| node.shoal(["exec", container.as_str(), "sh", "-c", script]).ok();
+    let await_answer = |query: &str, text: &str| {
+        eventually(query, PATIENCE, || node.shoal(["query", query]).ok().find(text));
+    };
+    sh("mkdir /w; echo small 1 >/w/metrics; httpd -h /w");
+    await_answer("small", "test_web");
+    sh(r#"seq 9000 | sed 's/.*/large{n="&",a="a",b="b",c="c",d="d",e="e"} 1/' >/w/new; mv /w/new /w/metrics"#);
+    await_answer("last_over_time(scrape_error[1m])", "lack of memory");
+    shoal(node, "project update test --memory 128m");
+    await_answer("count(large)", "9000");
+    shoal(node, "service rm test_web");
+    eventually("the parent cgroup is removed", PATIENCE, || (!parent.exists()).then_some(()));
+}
+
+#[test]
+fn only_the_killed_replica_of_a_full_project_is_out_of_memory() {
+    let mesh = Mesh::with(&[&[]]);
+    let node = &mesh.nodes[0];
+    shoal(node, "project create test --memory 32m");
+    let [modest, greedy] = ["test_modest", "test_greedy"].map(|name| replica(node, node, name, "--reserve-memory 8m"));
+    let _ = node.shoal(format!("exec {greedy} dd if=/dev/zero of=/dev/null bs=64M count=1").split(' ')).run();
+    let is_killed = |id: &str| node.shoal(["inspect", "--format", "{{.State.OOMKilled}}", id]).ok().trim() == "true";
+    eventually("the kill is noticed", PATIENCE, || is_killed(&greedy).then_some(()));
+    assert!(!is_killed(&modest));
+}
+
+#[test]
+fn a_node_that_a_shell_starts_has_descriptors_for_all_projects() {
+    let mesh = Mesh::with(&[&[]]);
+    let node = &mesh.nodes[0];
+    node.terminate();
+    let limited = node.host.cmd("prlimit").arg("--nofile=1024:8192").arg(binaries::shoal());
+    let _ = limited.args(["mesh", "up", "--detach"]).ok();
+    let limit =
+        Cmd::new("prlimit").args(["--nofile", "--noheadings", "--output=SOFT"]).arg(format!("--pid={}", node.agent()));
+    assert_eq!(limit.ok().trim(), "8192");
+}
+
 /// Returns the host's id for the container's root.
 fn root_id(node: &Node, container: &str) -> u32 {
     shoal(node, &format!("exec {container} cat /proc/1/uid_map")).split_whitespace().nth(1).unwrap().parse().unwrap()

@@ -292,7 +292,7 @@ fn a_deleted_data_directory_stays_deleted() {
     let store = Store::new();
     let data = store.root.path().join("data");
     fs::remove_dir(&data).unwrap();
-    assert!(Host::open_existing(store.host.engine().roots()).scrape("gone", |_| false).is_err());
+    assert!(Host::open_existing(store.host.engine().roots()).scrape("gone", false, |_| false).is_err());
     assert!(store.host.lock_compaction().unwrap().is_none());
     assert!(store.host.head_writer("test").append(&[]).is_err());
     store.compact(START);

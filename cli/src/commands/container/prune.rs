@@ -31,6 +31,9 @@ pub(crate) struct CleanupArgs {
 pub(crate) struct ScrapeArgs {
     /// Container ID
     container: String,
+    /// Record first that the previous scraper of this container has died
+    #[arg(long)]
+    restarted: bool,
 }
 
 pub(crate) fn run(engine: &Engine, args: &PruneArgs) -> Result<ExitCode, Error> {
@@ -56,7 +59,7 @@ pub(crate) fn scrape(global: &Global, args: &ScrapeArgs) -> Result<(), Error> {
         drop(sender);
     });
     let pause = |time| ended.recv_timeout(time) == Err(RecvTimeoutError::Timeout);
-    host.scrape(&args.container, pause)?;
+    host.scrape(&args.container, args.restarted, pause)?;
     Ok(())
 }
 

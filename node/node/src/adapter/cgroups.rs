@@ -82,7 +82,8 @@ impl ProjectCgroups {
         for cgroup in unused.iter().chain((unused.len() == count).then_some(&self.top)) {
             parent::remove(cgroup);
         }
-        *may_be_unused = false;
+        // A scraper can outlast its container for a moment.
+        *may_be_unused = !unused.is_disjoint(&parent::children(&self.top));
         Ok(())
     }
 }

@@ -7,6 +7,21 @@ use std::fs;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
+/// The child cgroup for the processes of shoal that work for the containers. On cgroup v2, a parent
+/// cannot hold processes itself.
+const HELPERS: &str = "helpers";
+
+/// Moves this process below `cgroup`, whose limits then apply to it. Memory that the process has
+/// already stays with its former cgroup. Skips the hierarchies that lack `cgroup`.
+pub fn join(cgroup: &str) -> std::io::Result<()> {
+    let parents = BTreeSet::from(["memory", "cpu", "pids"].map(|controller| folder(controller, cgroup)));
+    for dir in parents.iter().filter(|parent| parent.is_dir()).map(|parent| parent.join(HELPERS)) {
+        fs::create_dir_all(&dir)?;
+        fs::write(dir.join("cgroup.procs"), std::process::id().to_string())?;
+    }
+    Ok(())
+}
+
 /// Creates the cgroup if it is missing, and sets its limits. One failing limit does not prevent
 /// the other.
 pub fn limit(cgroup: &str, memory_bytes: Option<u64>, processes: u64) -> Result<(), EngineError> {
@@ -77,9 +92,9 @@ fn folders(cgroup: &str) -> Vec<PathBuf> {
     mounts.iter().map(|mount| mount.join(cgroup.trim_start_matches('/'))).collect()
 }
 
-/// Returns the paths of the cgroups directly below `cgroup`.
+/// Returns the paths of the cgroups directly below `cgroup`, without the one of [`join`].
 pub fn children(cgroup: &str) -> BTreeSet<String> {
-    let found = folders(cgroup).into_iter().flat_map(|dir| folders_in(&dir));
+    let found = folders(cgroup).into_iter().flat_map(|dir| folders_in(&dir)).filter(|dir| !dir.ends_with(HELPERS));
     found.filter_map(|dir| Some(format!("{cgroup}/{}", dir.file_name()?.to_str()?))).collect()
 }
 
@@ -87,6 +102,7 @@ pub fn children(cgroup: &str) -> BTreeSet<String> {
 pub fn remove(cgroup: &str) {
     for dir in folders(cgroup) {
         // The kernel refuses while the cgroup is in use.
+        let _ = fs::remove_dir(dir.join(HELPERS));
         let _ = fs::remove_dir(dir);
     }
 }

@@ -52,7 +52,7 @@ impl Sampler {
             self.record(plan, pid, time_ms);
             let is_wanted = plan.labels.get(SCRAPE_LABEL).is_some_and(|value| value == "true");
             if is_wanted && self.scraper.as_ref().is_none_or(Scraper::needs_restart) {
-                self.scraper = Scraper::start(setup, &plan.id);
+                self.scraper = Scraper::start(setup, &plan.id, self.scraper.is_some());
             }
         }
         // The monitor reaps a compaction process like every child.
@@ -111,9 +111,10 @@ struct Scraper {
 }
 
 impl Scraper {
-    fn start(setup: &Setup, id: &str) -> Option<Self> {
-        let mut child = background(setup, &["container", "scrape", id])?.stdin(Stdio::piped()).spawn().ok()?;
-        // The page of the container decides its size, and it is outside the container's cgroup.
+    fn start(setup: &Setup, id: &str, is_restart: bool) -> Option<Self> {
+        let mut command = background(setup, &["container", "scrape", id])?;
+        let mut child = command.args(is_restart.then_some("--restarted")).stdin(Stdio::piped()).spawn().ok()?;
+        // A large page can exhaust the memory. The kernel must then spare the container.
         kernel::memory::kill_first(child.id());
         let Some(handle) = i32::try_from(child.id()).ok().and_then(|pid| kernel::process::pidfd_open(pid).ok()) else {
             child.kill().ok();
