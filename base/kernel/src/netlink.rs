@@ -270,3 +270,21 @@ pub fn tolerate(result: io::Result<()>, codes: &[i32]) -> io::Result<()> {
         other => other,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_transaction_may_exceed_the_usual_buffer() {
+        const NLMSG_NOOP: u16 = 1;
+        let mut socket = Socket::open(Family::Route).unwrap();
+        if setsockopt(&socket.fd, sockopt::SndBufForce, &BUFFER_BYTES).is_err() {
+            return testkit::skip("root");
+        }
+        // The kernel doubles the buffer's size, and only acknowledges this message.
+        let payload = vec![0; 2 * BUFFER_BYTES];
+        let buffer = Buffer::message(NLMSG_NOOP, message::ACK, &payload);
+        assert!(socket.transaction(&buffer, 1).unwrap().is_empty());
+    }
+}

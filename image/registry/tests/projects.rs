@@ -3,6 +3,7 @@
 use access::registry::{Retention, Settings};
 use access::{ProjectRole, Rights};
 use bytes::Bytes;
+use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http::Request;
 use http_body_util::{BodyExt as _, Full};
@@ -79,7 +80,7 @@ struct Fixture {
     folder: tempfile::TempDir,
     store: Store,
     world: Arc<World>,
-    registry: Registry,
+    registry: Arc<Registry>,
 }
 
 impl Fixture {
@@ -98,7 +99,7 @@ impl Fixture {
         let world =
             Arc::new(World { projects: Mutex::new(["test", "prod", "open"].map(project).into()), ..World::default() });
         let registry = Registry::new(storage, None, false).with_accounts(world.clone()).with_cluster(world.clone());
-        Arc::new(Self { folder, store, world, registry: registry.open_without_accounts() })
+        Arc::new(Self { folder, store, world, registry: Arc::new(registry.open_without_accounts()) })
     }
 
     /// Sends `METHOD PATH` with a token, and returns the status and the challenge or else the body.
@@ -191,6 +192,30 @@ async fn a_new_project_reads_no_blob_of_an_earlier_one() {
         outcome = tokio::time::timeout(Duration::from_secs(30), gone) => outcome.unwrap(),
     }
     assert_eq!(fixture.status("test-1", &get("image")).await, 200);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_upload_ends_with_a_project_that_is_created_again_at_once() {
+    let fixture = Fixture::new(None, Settings::default());
+    for project in ["test", "prod"] {
+        assert_eq!(fixture.status(project, &format!("POST /v2/{project}/a/blobs/uploads/")).await, 202);
+    }
+    let uploads = || std::fs::read_dir(fixture.folder.path().join("registry/uploads")).unwrap().count();
+    let mut upkeep = Box::pin(fixture.registry.maintain());
+    // The first poll reads the projects.
+    assert!(upkeep.as_mut().now_or_never().is_none());
+    assert_eq!(uploads(), 2);
+    fixture.world.projects.lock().unwrap()[0].created_ms = 1;
+    let gone = async {
+        while uploads() == 2 {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::select! {
+        () = upkeep => {}
+        outcome = tokio::time::timeout(Duration::from_secs(30), gone) => outcome.unwrap(),
+    }
+    assert_eq!(uploads(), 1, "the other project keeps its upload");
 }
 
 #[tokio::test(flavor = "multi_thread")]

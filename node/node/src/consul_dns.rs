@@ -320,6 +320,7 @@ fn is_private(address: IpAddr) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use scheduler::core::{Config, Event};
 
     #[test]
     fn a_container_sees_its_own_networks_and_outside_addresses() {
@@ -347,6 +348,37 @@ mod tests {
             let query = dns::query(7, name, dns::kind::ANY);
             let reply = server.reply(&query, ([203, 0, 113, 1], 53).into(), true).await.unwrap();
             assert_eq!((reply.len(), &reply[2..4]), (query.len(), &flags[..]));
+        }
+    }
+
+    #[tokio::test]
+    async fn a_starting_node_shows_containers_no_catalog_if_there_are_projects() {
+        let catalog = Catalogs::default();
+        catalog.publish(catalog::Builder::new("n1".to_owned(), 1).catalog(), &[catalog::Topic::All], 0);
+        let folder = tempfile::tempdir().unwrap();
+        let mesh = p2p::Mesh::start(crate::process::tests::options(folder.path()).mesh).await.unwrap();
+        for (port, project, is_shown) in
+            [(Port::Resolvers, None, true), (Port::Hosts, Some("web"), true), (Port::Resolvers, Some("web"), false)]
+        {
+            let mut core = Core::new(Config { me: "n1".into(), seed: 0 }, 0);
+            core.handle(0, Event::Service(Box::new(crate::samples::service_row("a:1", project))));
+            let (inputs, mut received) = tokio::sync::mpsc::channel(1);
+            let handle =
+                Handle { inputs, tasks: Default::default(), version: Default::default(), barrier: Default::default() };
+            tokio::spawn(async move {
+                while let Some(crate::Input::Query(query)) = received.recv().await {
+                    query(&core, 0);
+                }
+            });
+            let server = Server {
+                port,
+                catalog: catalog.clone(),
+                network: Network::detached(),
+                handle,
+                mesh: mesh.clone(),
+                problems: Problems::default(),
+            };
+            assert_eq!(server.catalog_for([10, 0, 0, 1].into()).await.is_some(), is_shown, "{port:?}, {project:?}");
         }
     }
 }

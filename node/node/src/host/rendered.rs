@@ -190,4 +190,19 @@ mod tests {
         rendered.repair(&stored.file).unwrap();
         assert_eq!(rendered.current().unwrap(), (b"new".to_vec(), 5_000));
     }
+
+    #[test]
+    fn a_short_action_is_charged_for_its_parsed_form() {
+        let stored = Stored {
+            v: FORMAT,
+            service: String::new(),
+            project: None,
+            project_id: None,
+            file: FileRef::new(FileKind::Config, "a"),
+            text: "{{.}}".to_owned(),
+            variables: BTreeMap::new(),
+        };
+        // `text::template` keeps two nodes, one command, and the capacity for four operands.
+        assert!(stored.memory_bytes() >= 2 * 104 + 24 + 4 * 48, "{}", stored.memory_bytes());
+    }
 }

@@ -338,6 +338,24 @@ async fn tokens_expire_by_the_system_clock_and_revocation_ends_watches() {
 }
 
 #[tokio::test]
+async fn a_caller_whose_token_is_revoked_waits_for_no_lock() {
+    let bench = Bench::start().await;
+    let acquire = |number: u8, wait_ms| {
+        let id = format!("8f14e45f-ceea-467f-a0e6-{number:012}");
+        let body = client::view::LockClaim { id, holder: "test".to_owned(), ttl_ms: 600_000 };
+        request::LockAcquire { name: "deploy".to_owned(), wait_ms, body }
+    };
+    assert!(bench.call(acquire(1, None)).await.unwrap().acquired);
+    let id = bench.call(api_token(None)).await.unwrap().id;
+    let credential = Some(access::Credential::of(access::Subject::ApiToken { id: id.clone() }));
+    let waiter = Principal { credential, ..operator("ben") };
+    assert!(!bench.context.call(&waiter, acquire(2, None)).await.unwrap().acquired);
+    bench.call(request::ApiTokenRevoke { id }).await.unwrap();
+    let refusal = bench.context.call(&waiter, acquire(2, Some(20_000))).await.unwrap_err();
+    assert!(refusal.detail.contains("ended during the wait"), "{refusal}");
+}
+
+#[tokio::test]
 async fn api_token_cannot_grant_a_higher_role_than_its_node() {
     let bench = Bench::start().await;
     let ask = async |role: &str, id: Option<&str>| {

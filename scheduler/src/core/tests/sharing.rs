@@ -131,6 +131,19 @@ fn a_replica_that_fits_nowhere_blocks_and_preempts_nobody() {
 }
 
 #[test]
+fn replicas_that_wait_for_a_quota_claim_no_capacity() {
+    let mut sim = mesh(&[(8, 8)], 1);
+    // A project may have three times as many instances as its quota.
+    let quota = Quota { replicas: Some(1), ..Quota::default() };
+    sim.broadcast(|_| Event::ProjectQuotas([("shop".to_owned(), quota)].into()));
+    for spec in [sized("shop", 80, 8, 1, 0), sized("bank", 50, 5, 1, 0)] {
+        deploy(&mut sim, 1, spec);
+        sim.run(30_000);
+    }
+    assert_eq!([sim.count("shop"), sim.count("bank")], [3, 5]);
+}
+
+#[test]
 fn the_lowest_replicas_stop_say_for_whom_and_return() {
     for seed in 0..12 {
         let mut sim = mesh(&[(4, 4), (4, 4), (4, 4)], seed);

@@ -223,3 +223,23 @@ fn activity<'a>(core: &Core, row: &ServiceRow, instances: impl Iterator<Item = &
         Some(it) => Activity::Starting((it.phase == Phase::Running).then(|| it.container_name())),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::samples;
+
+    #[test]
+    fn hooks_run_in_no_replica_from_before_the_confinement() {
+        let core = Core::new(scheduler::core::Config { me: "n1".into(), seed: 0 }, 0);
+        for (before, now, runs_hooks) in
+            [(None, None, true), (Some("web"), Some("web"), true), (None, Some("web"), false)]
+        {
+            let old = samples::service_row("a:1", before).spec;
+            let instance = InstanceRow { revision: old.revision(), ..samples::row("i1", "n1", Phase::Running) };
+            let row = ServiceRow { previous: Some(Box::new(old)), ..samples::service_row("a:2", now) };
+            let replica = Replica { activity: activity(&core, &row, std::iter::once(&instance)), ..Replica::default() };
+            assert_eq!(replica.container().is_some(), runs_hooks, "{before:?} to {now:?}");
+        }
+    }
+}
