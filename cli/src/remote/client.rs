@@ -203,6 +203,8 @@ fn refusal(name: &str, url: &str, detail: String) -> Error {
             error.hint("for a service, use `shoal service update` with --network-add or --network-rm")
         }
         "volume" | "network" | "mesh" => error.hint("ask an operator to run it; `shoal whoami` shows your roles"),
+        "ui" => error.hint(format!("for the page of your projects, open {url} in a browser")).hint(LOCAL_HINT),
+        "version" => error.hint("`shoal --version` prints the version of this client"),
         "compose" => error.hint("a project deploys a compose file with `shoal stack deploy`").hint(LOCAL_HINT),
         _ if matches!(name, "events" | "system events") => {
             error.hint("for the events of a project, use `shoal mesh events`").hint(LOCAL_HINT)

@@ -72,6 +72,11 @@ fn shoal_pushes_and_pulls() {
             let refused = shoal(&to, &["pull", &cert]).arg(name).run().expect_failure();
             assert!(refused.stderr.contains("shoal login"), "{}", refused.stderr);
             let (user, password) = USER.split_once(':').expect("user and password");
+            // Without a certificate, the loopback address would mean plain HTTP.
+            let address = registry.address.replace("127.0.0.1", "0.0.0.0");
+            let untrusting = shoal(&to, &["login", "-u", user, "--password-stdin", &address]).env("NO_PROXY", "*");
+            let hint = untrusting.input(password).run().expect_failure().stderr;
+            assert!(hint.contains("CA certificate") && hint.contains("registries.conf"), "{hint}");
             let login = shoal(&to, &["login", &cert, "-u", user, "--password-stdin", &registry.address]);
             let _ = login.clone().input("wrong").run().expect_failure();
             let _ = login.input(password).run().expect_success();

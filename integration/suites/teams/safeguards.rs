@@ -126,11 +126,21 @@ fn only_the_killed_replica_of_a_full_project_is_out_of_memory() {
     let mesh = Mesh::with(&[&[]]);
     let node = &mesh.nodes[0];
     shoal(node, "project create test --memory 32m");
-    let [modest, greedy] = ["test_modest", "test_greedy"].map(|name| replica(node, node, name, "--reserve-memory 8m"));
+    let [modest, greedy] =
+        ["test_modest", "test_greedy"].map(|name| replica(node, node, name, "--reserve-memory 8m --limit-memory 200m"));
     let _ = node.shoal(format!("exec {greedy} dd if=/dev/zero of=/dev/null bs=64M count=1").split(' ')).run();
     let is_killed = |id: &str| node.shoal(["inspect", "--format", "{{.State.OOMKilled}}", id]).ok().trim() == "true";
     eventually("the kill is noticed", PATIENCE, || is_killed(&greedy).then_some(()));
     assert!(!is_killed(&modest));
+    let await_hint = |service: &str, hint: &str| {
+        eventually(hint, PATIENCE, || node.shoal(["service", "explain", service]).run().stdout.find(hint));
+    };
+    await_hint("test_greedy", "shoal project update --memory SIZE test");
+    shoal(node, "project update test --memory 8m");
+    await_hint("test_modest", "have an operator raise the quota");
+    shoal(node, "project update test --memory none");
+    shoal(node, &format!("service create -d --name test_unpushed {CONFINED} localhost:1/test/none"));
+    await_hint("test_unpushed", "shoal push");
 }
 
 #[test]

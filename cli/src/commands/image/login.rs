@@ -48,7 +48,11 @@ pub(crate) fn run(_global: &Global, args: &Args) -> Result<(), Error> {
     let credentials = Credentials::Basic { user: user.clone(), password: password.clone() };
     let identity = Identity { explicit: Some(credentials), ..Identity::default() };
     let settings = Settings { identity, ..args.registry.settings()? };
-    block_on(settings.check_login(&server))??;
+    block_on(settings.check_login(&server))?.map_err(|error| {
+        // The hint for wrong credentials is this very command.
+        let hint = error.hint().filter(|_| !matches!(error, image::remote::Error::Unauthorized { .. }));
+        Error::of(&error).maybe_hint(hint)
+    })?;
     let file = AuthFile::pick_for(&server, args.registry.authfile.as_deref(), environment);
     file.store(&server, &user, &password)?;
     println!("Login Succeeded");

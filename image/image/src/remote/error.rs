@@ -163,14 +163,20 @@ impl Error {
 
     /// Returns advice on how to fix the error, if there is any.
     pub fn hint(&self) -> Option<String> {
+        const INSECURE: &str =
+            "use --tls-verify=false where the command has it, or `insecure = true` in registries.conf";
         match self {
             Self::Unauthorized { registry, .. } => Some(format!("shoal login {registry}")),
             Self::Connect { reason, host } | Self::Broken { reason, host } if is_plain(reason) => {
-                Some(format!("{host} seems to speak plain HTTP: --tls-verify=false allows that"))
+                Some(format!("{host} seems to speak plain HTTP; to allow that, {INSECURE}"))
             }
             Self::Connect { reason, host } if is_about_certificate(reason) => Some(format!(
-                "put the registry's CA certificate in /etc/containers/certs.d/{host}/ca.crt, or use --tls-verify=false; \
+                "put the registry's CA certificate in /etc/containers/certs.d/{host}/ca.crt, or {INSECURE}; \
                  for a name under .mesh, `shoal route cert ca` prints it"
+            )),
+            // The answer to a HEAD request has no body that could give the reason.
+            Self::Status { status: StatusCode::FORBIDDEN, message, host, .. } if message.is_empty() => Some(format!(
+                "check the repository's name and your rights there, or change the user: shoal login {host}"
             )),
             Self::WebPage { .. } => {
                 Some("check the registry's name, and HTTPS_PROXY and NO_PROXY in the environment".to_owned())

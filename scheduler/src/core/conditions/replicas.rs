@@ -187,6 +187,11 @@ impl Diagnosis<'_> {
         let ended = self.core.instances_of(&known.row.id).filter(|row| row.phase.ended() && reason(row) == cause.text);
         let last = ended.max_by_key(|row| row.changed_ms);
         let condition = match last.filter(|row| row.no_image) {
+            Some(_) if known.service.spec.project().is_some() => {
+                about(known, Kind::ImageUnavailable, &cause.to_string()).remedy(
+                    "check the image's name, or: shoal push IMAGE; a private outside registry needs an operator",
+                )
+            }
             Some(_) => about(known, Kind::ImageUnavailable, &cause.to_string())
                 .remedy("check the image's name and the nodes' shoal login, or load it on one node: shoal load"),
             None if last.is_some_and(InstanceRow::has_vanished) => {

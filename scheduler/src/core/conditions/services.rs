@@ -175,13 +175,22 @@ impl Diagnosis<'_> {
         let (row, oom) = kills.filter(|(_, oom)| self.is_recent(oom.last_ms)).max_by_key(|(_, oom)| oom.last_ms)?;
         let quota = known.service.spec.project().and_then(|_| self.core.project_quota(&row.service)?.1.memory_bytes);
         let own = known.service.spec.template.container.resources.limits.memory_bytes;
+        let shared = |quota| format!("all containers of its project share {} there", show_memory(quota));
         let limit = match (own, quota) {
-            (0, Some(quota)) => format!("all containers of its project share {} there", show_memory(quota)),
+            (0, Some(quota)) => shared(quota),
             (0, None) => "it has no limit, so the host is short of memory".to_owned(),
-            (bytes, _) => format!("its limit is {}", show_memory(bytes)),
+            (bytes, None) => format!("its limit is {}", show_memory(bytes)),
+            (bytes, Some(quota)) => format!("its limit is {}, and {}", show_memory(bytes), shared(quota)),
         };
         let cause = format!("{} ran out of memory, and the kernel killed a process; {limit}", self.located(row));
-        let remedy = format!("set the limit: shoal service update --limit-memory SIZE {}", row.service);
+        let of_service = format!("set the limit: shoal service update --limit-memory SIZE {}", row.service);
+        let project = known.service.spec.project().unwrap_or_default();
+        let of_project = format!("have an operator raise the quota: shoal project update --memory SIZE {project}");
+        let remedy = match quota {
+            None => of_service,
+            Some(quota) if (1..quota).contains(&own) => format!("{of_service}; or {of_project}"),
+            Some(_) => format!("use less memory, or {of_project}"),
+        };
         Some(about(known, Kind::OutOfMemory, &cause).remedy(&remedy).since(oom.last_ms))
     }
 

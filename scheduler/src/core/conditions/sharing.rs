@@ -38,7 +38,8 @@ impl Diagnosis<'_> {
             let demands = core.project_demands(project);
             let Some(excess) = excess(quota, &demands) else { continue };
             let cause = format!("project {project} exceeds its quota ({excess}), so it cannot grow");
-            let remedy = format!("scale a service down, or raise the quota: shoal project update … {project}");
+            let remedy =
+                format!("scale a service down, or have an operator raise the quota: shoal project update … {project}");
             let condition =
                 Condition::new(Kind::QuotaExceeded, SubjectType::Stack.named(project), &cause).remedy(&remedy);
             let affects = demands.iter().map(|demand| demand.spec.name.clone()).collect();
