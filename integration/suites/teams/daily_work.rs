@@ -107,6 +107,7 @@ fn a_developer_restores_only_the_backups_of_the_project() {
         service["backups"][0]["copies"][0].as_str().map(str::to_owned)
     });
     assert_eq!(copy, "n1");
+    removed_service(&team);
 }
 
 #[test]
@@ -381,6 +382,8 @@ impl Team {
 
 fn refusals(team: &Team) {
     team.refused("ps", "shoal service ps");
+    team.refused("ui", "in a browser");
+    team.refused("version", "shoal --version");
     team.refused("events", "shoal mesh events");
     team.refused("stats --no-stream", "shoal service stats");
     team.refused("volume prune -f", "you may not run `shoal volume prune`");
@@ -466,6 +469,22 @@ fn archives(team: &Team) {
     team.refused("volume import test_idle", "not confined");
     let templated = flags.replace("test_idle", "{{.Service.Name}}");
     team.refused(&format!("service create --detach --name test_idle {templated} {IMAGE} true"), "is in use");
+}
+
+fn removed_service(team: &Team) {
+    let flags = "--constraint node.hostname==n2 --mount type=volume,source=test_left,target=/a --stop-grace-period 0s";
+    let _ = team.developer(&format!("service create --name test_gone {flags} {IMAGE} sleep 600")).ok();
+    let _ = team.developer("service exec test_gone touch /a/marker").ok();
+    let _ = team.developer("volume backup test_left").ok();
+    let _ = team.developer("service rm test_gone").ok();
+    let containers = team.mesh.nodes[1].shoal(["ps", "-aq", "--filter", "name=test_gone"]);
+    eventually("the replica is gone", PATIENCE, || containers.ok().trim().is_empty().then_some(()));
+    team.refused("volume backup test_left", "shoal volume export");
+    team.refused("volume restore test_left", "n2:test_left has data");
+    assert_eq!(team.developer("volume restore test_left --replace").ok().trim(), "n2:test_left");
+    let warning = team.developer("volume restore n1:test_left").run().stderr;
+    assert!(warning.contains("no replica uses n1:test_left"), "{warning}");
+    team.refused("volume restore test_left --replace", "several nodes");
 }
 
 fn deep_trees(team: &Team) {

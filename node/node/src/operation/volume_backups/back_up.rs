@@ -33,10 +33,8 @@ pub(super) async fn node_with(context: &Context, volume: &str) -> Result<NodeId,
     match homes.first() {
         _ if homes.contains(&me) => Ok(me),
         Some(&home) if homes.len() == 1 => Ok(home.clone()),
-        Some(_) => Err(Problem::conflict(format!(
-            "several nodes have a volume {volume}; name one as NODE:{volume} (`shoal volume ls` lists them)"
-        ))),
-        None if replicas.is_empty() => Ok(me),
+        Some(_) => Err(replicas::ambiguous(volume)),
+        None if replicas.is_empty() => replicas::home_of_unused(context, volume).await,
         None => Err(Problem::conflict(format!(
             "volume {volume} of {} has no running home; see `shoal service explain {}`, or name another copy as \
              NODE:{volume}",
@@ -102,7 +100,8 @@ async fn confine(
     let frozen = crate::spawn_blocking(move || users(&engine, &all)).await.map_err(other)??.running;
     let ids: Vec<String> = running.iter().chain(&frozen).map(|(id, _)| id.clone()).collect();
     member::check_containers(context, member, ids).await?;
-    let unused = "a member backs up only the volumes of replicas, at their homes; `shoal volume ls` shows those";
+    let unused = "a member backs up only the volumes of an existing service, at their homes; save any other with \
+                  `shoal volume export`";
     let replica = replica.ok_or_else(|| other(unused))?;
     Ok(Owner { project_id: replica.project_id.clone(), ..replica.owner() })
 }

@@ -1,10 +1,13 @@
 //! Finds the replicas that a volume belongs to, whether they run or not.
 
 use super::{Context, other};
+use crate::host::traits::Content;
 use backup::{Error, Owner};
+use client::Problem;
 use scheduler::core::Core;
 use scheduler::home;
 use service::{Availability, BackupPolicy, Ms, Node, NodeId, NodeLiveness, Slot, VolumeHome};
+use std::collections::BTreeSet;
 
 /// A replica that has, or once had, a home for a volume.
 #[derive(Debug, Clone)]
@@ -69,6 +72,35 @@ pub(super) async fn with(context: &Context, volume: &str) -> Result<Vec<Replica>
     let volume = volume.to_owned();
     let me = NodeId::new(context.id());
     context.query(move |core, _| find(core, &volume, &me)).await.map_err(other)
+}
+
+/// Returns the living homes of a volume, also if its service was removed. A new service with that
+/// volume runs there again.
+pub(super) async fn homes(context: &Context, volume: &str) -> Result<BTreeSet<NodeId>, Error> {
+    let volume = volume.to_owned();
+    let me = NodeId::new(context.id());
+    let query = move |core: &Core, _| {
+        let all = core.homes().map(|row| held(core, row, &me));
+        all.filter(|held| held.volume == volume).filter_map(|held| held.home).collect()
+    };
+    context.query(query).await.map_err(other)
+}
+
+/// Returns the home of a volume that no service has, or this node if it has none. Fails if the name
+/// could also mean another volume, such as that of a container on this node.
+pub(super) async fn home_of_unused(context: &Context, volume: &str) -> Result<NodeId, Problem> {
+    let me = NodeId::new(context.id());
+    let homes = homes(context, volume).await.map_err(Problem::failed)?;
+    let Some(home) = homes.first().filter(|_| !homes.contains(&me)) else { return Ok(me) };
+    let here = context.volumes.status(&me, volume, &me).await.map_err(Problem::failed)?.content;
+    if homes.len() > 1 || here != Content::Absent { Err(ambiguous(volume)) } else { Ok(home.clone()) }
+}
+
+/// Returns the refusal of a name that stands for the volumes of several nodes.
+pub(super) fn ambiguous(volume: &str) -> Problem {
+    Problem::conflict(format!(
+        "several nodes have a volume {volume}; name one as NODE:{volume} (`shoal volume ls` lists them)"
+    ))
 }
 
 fn find(core: &Core, volume: &str, me: &NodeId) -> Vec<Replica> {

@@ -43,9 +43,9 @@ pub(super) async fn default_node(context: &Context, volume: &str) -> Result<Node
     if replicas.iter().any(|replica| replica.has_lost(volume)) {
         replicas.retain(|replica| replica.has_lost(volume));
     }
-    let Some(replica) = replicas.first() else { return Ok(me) };
+    let Some(replica) = replicas.first() else { return replicas::home_of_unused(context, volume).await };
     if replicas.iter().any(|other| other.home() != replica.home()) {
-        return Err(Problem::conflict(format!("several nodes have a volume {volume}; name one as NODE:{volume}")));
+        return Err(replicas::ambiguous(volume));
     }
     let free = replica.suitable.iter().filter(|node| !taken.contains(node)).min_by_key(|node| **node != me);
     Ok(replica.home().or(free).cloned().unwrap_or(me))
@@ -318,6 +318,7 @@ pub(super) async fn run(context: &Arc<Context>, who: &str, ask: VolumeRestoreAsk
     let Listing { snapshots: listing, silent, .. } =
         snapshots(context, &ask.from, Some(ask.volume.clone()), job).await?;
     let replicas = replicas::with(context, name).await?;
+    let homes = replicas::homes(context, name).await?;
     let mut receivers = receivers(&replicas, name, &me);
     let all: Vec<&SnapshotInfo> = listing.iter().map(|(_, it)| it).collect();
     let (at, warning) = choose(&all, &ask, &receivers, node, context.clock.unix_ms())?;
@@ -360,7 +361,8 @@ pub(super) async fn run(context: &Arc<Context>, who: &str, ask: VolumeRestoreAsk
         }
     }
     settle_owners(context, &steps, job).await?;
-    if receivers.is_empty() && !replicas.is_empty() {
+    let has_other_home = !homes.is_empty() && !homes.contains(&me);
+    if receivers.is_empty() && (!replicas.is_empty() || has_other_home) {
         job.warn(format!(
             "no replica uses {node}:{name}, because its home is running; if that node fails: shoal volume adopt {node}:{name}"
         ));
