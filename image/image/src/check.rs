@@ -56,7 +56,7 @@ impl Store {
                 }
             }
         }
-        let mut seen = HashSet::new();
+        let mut visited = HashSet::new();
         for entry in self.layout().index()?.manifests {
             let name = entry.ref_name().map_or_else(|| entry.digest.to_string(), str::to_owned);
             if let Some(Ok(reference)) = entry.ref_name().map(str::parse::<oci::Reference>)
@@ -64,8 +64,9 @@ impl Store {
             {
                 checked.problems.push(error.to_string());
             }
-            self.check_tree(&entry, &name, &mut seen, &mut checked, true);
+            self.check_tree(&entry, &name, &mut visited, &mut checked, true);
         }
+        let mut seen: HashSet<Digest> = visited.into_iter().map(|(digest, _)| digest).collect();
         // A container keeps its image after the last name is gone.
         match rootfs::uses(self, false) {
             Ok(uses) => seen.extend(uses.into_iter().map(|(_, used)| used.manifest)),
@@ -90,17 +91,19 @@ impl Store {
         &self,
         target: &Descriptor,
         name: &str,
-        seen: &mut HashSet<Digest>,
+        seen: &mut HashSet<(Digest, String)>,
         checked: &mut Checked,
         must_exist: bool,
     ) {
-        if !seen.insert(target.digest) {
+        if !seen.insert((target.digest, target.media_type.clone())) {
             return;
         }
         let declared = Some(target.media_type.as_str()).filter(|text| !text.is_empty());
         let manifest = match self.manifest(&target.digest, declared) {
             Ok(manifest) => manifest,
             Err(StoreError::Missing { .. }) if !must_exist => return,
+            // An index can name any intact blob as the manifest of a platform that nobody pulls.
+            Err(error) if !must_exist && error.is_no_manifest() => return,
             Err(error) => {
                 checked.problems.push(format!("{name}: {error}"));
                 return;

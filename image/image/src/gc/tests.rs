@@ -74,6 +74,7 @@ fn an_index_child_mislabelled_as_a_manifest_is_kept_as_a_blob() {
     drop(store);
     let store = Store::open(dir.path()).unwrap();
     assert_eq!(run(&store, Options::default()).unwrap(), Report::default(), "the mislabelled child must be kept");
+    assert_eq!(store.check().unwrap().problems, [""; 0]);
     store.tag(&"again:1".parse().unwrap(), &index).unwrap();
     let record = store.find("hostile:1").unwrap();
     let archive = crate::archive::save(&store, &[(record, Vec::new())], crate::archive::Format::Oci, Vec::new());
