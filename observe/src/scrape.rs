@@ -9,13 +9,13 @@ mod fetch;
 mod page;
 mod target;
 
-pub(crate) use page::is_reserved;
+pub(crate) use page::may_select;
 pub use target::Program;
 
 use crate::Host;
-use crate::metrics::names::container_labels;
+use crate::metrics::names::{PROJECT_ID, container_labels};
 use crate::series::{Labels, Millis};
-use crate::store::HeadWriter;
+use crate::store::{HeadWriter, StoreError};
 use engine::container::record::Status;
 use engine::{Container, EngineError, Filter};
 use failure::Failure;
@@ -43,7 +43,8 @@ impl Host {
     ) -> Result<(), EngineError> {
         let interval = Duration::from_millis(self.engine().observe_settings()?.interval_ms);
         let id = self.engine().resolve(id)?;
-        let mut writer = self.scrape_writer(&id);
+        let project_id = identity(&self.engine().load(&id)?).remove(PROJECT_ID).unwrap_or_default();
+        let mut writer = self.scrape_writer(&project_id, &id);
         let mut admitted = Admitted::default();
         let mut death = is_restart.then_some(Failure::Died);
         let mut is_confined = false;
@@ -102,7 +103,8 @@ impl Host {
         let scrape = Scrape { labels: &labels, time, duration };
         if let Err(error) = writer.append(&scrape.series(text.as_deref(), admitted, began)) {
             tracing::warn!("{error}");
-            let _ = writer.append(&scrape.series(Err(&Failure::Store), admitted, began));
+            let failure = if matches!(error, StoreError::Backlog { .. }) { Failure::Churn } else { Failure::Store };
+            let _ = writer.append(&scrape.series(Err(&failure), admitted, began));
         }
     }
 

@@ -13,6 +13,7 @@ pub use crate::store::pack::{pack, unpack};
 pub use view::{Origin, is_sampled};
 
 use crate::Host;
+use crate::metrics::names::PROJECT_ID;
 use crate::metrics::track::{Key, Track};
 use crate::metrics::{END_OF_TIME, QueryError, SampleBudget};
 use crate::series::{Millis, NAME};
@@ -186,9 +187,11 @@ impl<'a> Pass<'a> {
     ) -> Result<(HashMap<Key, Gathered>, Vec<String>), QueryError> {
         let Some(Window { since, until }) = self.window(|_| true) else { return Ok(Default::default()) };
         let selectors = || self.members.iter().map(|(_, selection)| &selection.selector);
+        let scraped = || selectors().filter(|selector| crate::scrape::may_select(selector));
         let needs_values = *self.read.want == Want::Samples;
         let wanted = Filter {
-            reads_scraped: !selectors().all(|selector| selector.name().is_some_and(crate::scrape::is_reserved)),
+            reads_scraped: !self.read.origin.summaries && scraped().next().is_some(),
+            project: &|id| scraped().any(|selector| selector.allows(PROJECT_ID, id)),
             reads_summaries: self.read.origin.summaries,
             metric: &|name| {
                 selectors().any(|selector| selector.allows(NAME, name))

@@ -29,12 +29,15 @@ pub(crate) use filter::Filter;
 pub use folder::StoreError;
 pub use head::{HeadWriter, MAX_HEAD_SERIES};
 pub(crate) use scan::Limits;
+pub use scan::SEARCH_ABANDONED;
 
 use crate::Host;
 use crate::metrics::evaluate::Evaluation;
+use crate::metrics::names::PROJECT_ID;
 use crate::metrics::track::{Key, Track, Windows, longest_pause};
 use crate::metrics::{END_OF_TIME, MAX_POINTS, MAX_SERIES, SUMMARY_OF};
 use crate::metrics::{MetricsAnswer, MetricsPart, MetricsQuery, QueryError, Scope};
+use crate::scrape::may_select;
 use crate::selector::Selector;
 use crate::series::{Millis, NAME, Series};
 use engine::container::record::Status;
@@ -82,6 +85,8 @@ impl Host {
         let start = || Evaluation::new(query, scope);
         let wanted = Filter {
             reads_summaries: scope.summaries,
+            reads_scraped: !scope.summaries && may_select(&query.selector),
+            project: &|id| query.selector.allows(PROJECT_ID, id),
             metric: &|name| query.selector.allows(NAME, name),
             series: &|parts| scope.selects(&query.selector, parts),
             ..Filter::ALL
@@ -127,6 +132,8 @@ impl Host {
         let scope = Scope { node: node.map(str::to_owned), clock_offset_ms: 0, summaries: node.is_some() };
         let wanted = Filter {
             reads_summaries: scope.summaries,
+            reads_scraped: !scope.summaries && may_select(selector),
+            project: &|id| selector.allows(PROJECT_ID, id),
             metric: &|name| selector.allows(NAME, name),
             series: &|parts| scope.selects(selector, parts),
             ..Filter::ALL
@@ -176,8 +183,8 @@ impl Host {
     }
 
     /// Returns the writer for the series of the program in the container `id`.
-    pub(crate) fn scrape_writer(&self, id: &str) -> HeadWriter {
-        self.head_writer(&format!("{}{id}", Source::Scraped.prefix()))
+    pub(crate) fn scrape_writer(&self, project_id: &str, id: &str) -> HeadWriter {
+        self.head_writer(&format!("{}{id}", Source::of_program(project_id).prefix()))
     }
 
     /// Returns the first and the last time of each block. They show in which times the host ran.
@@ -291,9 +298,9 @@ impl Host {
             if let Ring::Removed(_, kept) = ring {
                 finished.push(kept.ring_file());
             }
-            if windows.bytes() > RING_BATCH_BYTES { folder.store(Source::Sampled, &mut windows) } else { Ok(()) }
+            if windows.bytes() > RING_BATCH_BYTES { folder.store(&Source::Sampled, &mut windows) } else { Ok(()) }
         })?;
-        folder.store(Source::Sampled, &mut windows)?;
+        folder.store(&Source::Sampled, &mut windows)?;
         if after != before {
             folder.create()?;
             after.save(folder)?;
@@ -319,12 +326,23 @@ impl Host {
         // Regular expressions can take minutes for the labels of one file.
         let metric = |name: &str| started.elapsed() <= limits.time && (wanted.metric)(name);
         let series = |parts: &[&str]| started.elapsed() <= limits.time && (wanted.series)(parts);
-        let wanted = Filter { metric: &metric, series: &series, ..wanted };
+        let project = |id: &str| started.elapsed() <= limits.time && (wanted.project)(id);
+        let wanted = Filter { project: &project, metric: &metric, series: &series, ..wanted };
         let margin = longest_pause(interval.max(SUMMARY_RESOLUTION));
         let range = (since - margin, until + margin);
         for _ in 0..SCAN_ATTEMPTS {
             let recent = Windows::new(Tier::Raw.window());
-            let mut scan = Scan { folder, cache, wanted, range, limits, started, recent, warnings: Vec::new() };
+            let mut scan = Scan {
+                folder,
+                cache,
+                wanted,
+                range,
+                limits,
+                started,
+                recent,
+                searched: BTreeMap::new(),
+                warnings: Vec::new(),
+            };
             let selection = Selection { wanted, range, marks: &Marks::load(folder), interval };
             let unlisted = |error| unreadable(&self.engine().roots().data, &error);
             selection.add_all(self.engine(), &cache.containers, limits.memory, &mut scan.recent).map_err(unlisted)?;

@@ -117,6 +117,10 @@ fn a_project_pays_for_its_scrapers() {
     await_answer("last_over_time(scrape_error[1m])", "lack of memory");
     shoal(node, "project update test --memory 128m");
     await_answer("count(large)", "9000");
+    shoal(node, "system compact");
+    await_answer(r#"count(last_over_time(small{shoal_project_id!=""}[10m])) * 4711"#, "4711");
+    let files = Cmd::new("ls").arg(node.host.root().join("data/observe/metrics")).ok();
+    assert!(files.contains("project.") && !files.contains("scraped-"), "the project has its own files: {files}");
     shoal(node, "service rm test_web");
     eventually("the parent cgroup is removed", PATIENCE, || (!parent.exists()).then_some(()));
 }

@@ -33,6 +33,8 @@ pub(super) enum Failure {
     Labels,
     #[error("failed to store the samples; check that the disk has free space")]
     Store,
+    #[error("the series of the project change too often; export fewer, with steady labels")]
+    Churn,
     #[error("the scraper has died, probably for lack of memory; export fewer series, or raise a project's quota")]
     Died,
     #[error("failed to move the scraper into the project's cgroup: {0}")]

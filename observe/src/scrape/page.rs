@@ -2,6 +2,7 @@
 
 use super::failure::Failure;
 use crate::metrics::names::PROJECT_ID;
+use crate::selector::{Operator, Selector};
 use crate::series::{Labels, Millis, NAME, Series};
 use crate::store::MAX_HEAD_SERIES;
 use std::collections::HashMap;
@@ -26,8 +27,19 @@ const RESERVED_LABELS: [&str; 9] = ["id", "name", "image", "service", "slot", "s
 /// prefix `exported_`, so that it cannot falsify the graphs of containers and nodes.
 const RESERVED_METRICS: [&str; 4] = ["container_", "machine_", "node_", "shoal_"];
 
+/// Returns false if `selector` lists only names that no scrape stores.
+pub(crate) fn may_select(selector: &Selector) -> bool {
+    let is_own =
+        |name: &str| is_reserved(name) && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+    !selector.conditions().any(|condition| match condition {
+        (NAME, Operator::Equal, name) => is_reserved(name),
+        (NAME, Operator::Matches, names) => names.split('|').all(is_own),
+        _ => false,
+    })
+}
+
 /// Returns true if no scrape stores a metric of this name.
-pub(crate) fn is_reserved(metric: &str) -> bool {
+fn is_reserved(metric: &str) -> bool {
     RESERVED_METRICS.iter().any(|start| metric.starts_with(start))
 }
 

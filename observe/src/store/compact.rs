@@ -9,12 +9,15 @@ use super::head;
 use super::merge::Merge;
 use super::plan::{self, Job, Policy, Source, State};
 use crate::series::Millis;
+use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::time::{Duration, SystemTime};
 
 /// The age at which an unfinished file counts as left behind by a killed process.
 const DRAFT_AGE: Duration = Duration::from_secs(600);
+/// The most jobs for one project in one run. Its scrapers could otherwise keep the run from ending.
+const MAX_PROJECT_JOBS: usize = 128;
 
 /// Turns all head files into blocks. One that fails does not hold up the others.
 pub(super) fn seal_heads(folder: &Folder) -> Result<(), StoreError> {
@@ -36,19 +39,21 @@ pub(super) fn delete_excess(folder: &Folder, policy: &Policy, now: Millis) -> Re
     let blocks = folder.blocks().map_err(failed("list", &folder.0))?;
     let mut heads = [0; 2];
     for path in folder.heads().map_err(failed("list", &folder.0))? {
-        heads[Source::of(&path) as usize] += fs::metadata(&path).map_or(0, |metadata| metadata.len());
+        heads[usize::from(Source::of(&path) != Source::Sampled)] +=
+            fs::metadata(&path).map_or(0, |metadata| metadata.len());
     }
     plan::deletions(&blocks, heads, policy, now).into_iter().try_for_each(|block| folder.delete(&block.name))
 }
 
 /// Merges and downsamples blocks until nothing is due.
 pub(super) fn rewrite(folder: &Folder, policy: &Policy, now: Millis) -> Result<(), StoreError> {
+    let mut jobs: BTreeMap<Source, usize> = BTreeMap::new();
     loop {
-        let blocks = folder.blocks().map_err(failed("list", &folder.0))?;
-        match plan::next_job(&blocks, policy, now) {
-            Some(job) => run(folder, &job)?,
-            None => return Ok(()),
-        }
+        let mut blocks = folder.blocks().map_err(failed("list", &folder.0))?;
+        blocks.retain(|block| !block.source.is_project() || jobs.get(&block.source) < Some(&MAX_PROJECT_JOBS));
+        let Some(job) = plan::next_job(&blocks, policy, now) else { return Ok(()) };
+        *jobs.entry(job.source.clone()).or_default() += 1;
+        run(folder, &job)?;
     }
 }
 

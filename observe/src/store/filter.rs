@@ -5,6 +5,8 @@
 pub(crate) struct Filter<'a> {
     /// False if no wanted series comes from a scraped program.
     pub(crate) reads_scraped: bool,
+    /// Tests the id of a project whose programs were scraped. The empty id stands for no project.
+    pub(crate) project: &'a dyn Fn(&str) -> bool,
     /// False if no wanted series is a summary of another node.
     pub(crate) reads_summaries: bool,
     /// Tests the name of a metric.
@@ -17,6 +19,12 @@ pub(crate) struct Filter<'a> {
 
 impl Filter<'_> {
     /// Wants every sample.
-    pub(crate) const ALL: Filter<'static> =
-        Filter { reads_scraped: true, reads_summaries: true, metric: &|_| true, series: &|_| true, needs_values: true };
+    pub(crate) const ALL: Filter<'static> = Filter {
+        reads_scraped: true,
+        project: &|_| true,
+        reads_summaries: true,
+        metric: &|_| true,
+        series: &|_| true,
+        needs_values: true,
+    };
 }

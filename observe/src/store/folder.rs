@@ -24,6 +24,8 @@ pub enum StoreError {
     Io { action: &'static str, path: PathBuf, source: io::Error },
     #[error("failed to store the metrics of {name}: {reason}")]
     Refused { name: String, reason: String },
+    #[error("failed to store the metrics of {name}: its project has too many blocks that await compaction")]
+    Backlog { name: String },
 }
 
 /// Returns a function that adds the failed action and its file to an error.
@@ -87,7 +89,7 @@ impl Folder {
     }
 
     /// Writes raw samples as new blocks, and empties `windows`.
-    pub(super) fn store(&self, source: Source, windows: &mut Windows) -> Result<(), StoreError> {
+    pub(super) fn store(&self, source: &Source, windows: &mut Windows) -> Result<(), StoreError> {
         windows.take().try_for_each(|tracks| self.write(source, Tier::Raw, State::New, tracks.into_iter()))
     }
 
@@ -95,7 +97,7 @@ impl Folder {
     /// the disk when this returns, so the caller may delete the source of the tracks.
     pub(super) fn write(
         &self,
-        source: Source,
+        source: &Source,
         tier: Tier,
         state: State,
         tracks: impl Iterator<Item = Track>,
@@ -110,11 +112,11 @@ impl Folder {
         self.place(source, tier, state, builder)
     }
 
-    fn place(&self, source: Source, tier: Tier, state: State, builder: Builder) -> Result<(), StoreError> {
+    fn place(&self, source: &Source, tier: Tier, state: State, builder: Builder) -> Result<(), StoreError> {
         let Some(range) = builder.range() else { return Ok(()) };
         self.create()?;
         let prefix = format!("{}{}", source.prefix(), Block::prefix(tier, range));
-        let path = self.0.join(file::unique_name(&prefix)).with_extension(state.extension());
+        let path = self.0.join(format!("{}.{}", file::unique_name(&prefix), state.extension()));
         builder.finish().and_then(|bytes| file::replace(&path, &bytes)).map_err(failed("write", &path))
     }
 

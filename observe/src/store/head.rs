@@ -12,7 +12,7 @@ pub(super) use content::Content;
 use super::codec::{self, put_bytes, put_signed, put_size};
 use super::filter::Filter;
 use super::folder::{Folder, HEAD, StoreError, failed};
-use super::plan::{Source, Tier};
+use super::plan::{MAX_PROJECT_BLOCKS, Source, State, Tier};
 use crate::metrics::END_OF_TIME;
 use crate::metrics::track::{Key, Sample, Track, Windows};
 use crate::series::{Millis, Series};
@@ -98,6 +98,7 @@ impl HeadWriter {
             let (labels, weight) =
                 if has_labels { (&[][..], samples_weight) } else { (&labels[..], labels_weight + samples_weight) };
             if records.iter().map(|record| record.weight).sum::<usize>() + weight > MAX_WEIGHT {
+                self.check_backlog(&Source::of(&path))?;
                 seal_locked(&self.folder, &path, &file)?;
                 continue;
             }
@@ -107,6 +108,16 @@ impl HeadWriter {
             return Ok(());
         }
         Err(self.refused("other processes keep replacing the head file".to_owned()))
+    }
+
+    /// Fails if new blocks take half of the blocks that a project may have.
+    fn check_backlog(&self, source: &Source) -> Result<(), StoreError> {
+        let blocks = self.folder.blocks_without_sizes().map_err(failed("list", &self.folder.0))?;
+        let new = blocks.iter().filter(|block| block.source == *source && block.state == State::New);
+        if source.is_project() && new.count() >= MAX_PROJECT_BLOCKS / 2 {
+            return Err(StoreError::Backlog { name: self.name.clone() });
+        }
+        Ok(())
     }
 
     fn path(&self) -> Result<PathBuf, StoreError> {
@@ -142,7 +153,7 @@ fn seal_locked(folder: &Folder, path: &Path, file: &File) -> Result<(), StoreErr
         other => other.map_err(failed("read", path))?,
     }
     content.select(Filter::ALL, (0, END_OF_TIME), &mut windows);
-    folder.store(Source::of(path), &mut windows)?;
+    folder.store(&Source::of(path), &mut windows)?;
     std::fs::remove_file(path).map_err(failed("delete", path))
 }
 

@@ -72,5 +72,5 @@ fn store(folder: &Folder, series: HashMap<Key, Vec<Sample>>, resolution: Millis)
         samples.dedup_by_key(|sample| sample.time);
         windows.add(&key, interval(samples.iter().map(|sample| sample.time)).unwrap_or(resolution), &samples);
     }
-    folder.store(Source::Sampled, &mut windows)
+    folder.store(&Source::Sampled, &mut windows)
 }

@@ -2,7 +2,7 @@
 
 use crate::series::Millis;
 use crate::timeline::Timeline;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::path::Path;
 
 const MINUTE: Millis = 60_000;
@@ -12,6 +12,11 @@ const DAY: Millis = 24 * HOUR;
 const MERGE_EARLY_BLOCKS: usize = 5;
 /// The most blocks that one job reads at a time, which bounds its memory and open files.
 const MAX_JOB_BLOCKS: usize = 32;
+/// The most blocks of one project. Long labels compress so well that the budget does not bound
+/// them, and every query lists them. 10,000 steady series take about a hundred.
+pub(super) const MAX_PROJECT_BLOCKS: usize = 4000;
+/// The longest id of a project that is part of a file's name.
+const MAX_ID_BYTES: usize = 64;
 
 /// The resolution of a block. A sample moves through the tiers as it ages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -40,24 +45,45 @@ impl Tier {
     }
 }
 
-/// The origin of the samples in a block or a head file. No block mixes the two.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+/// The origin of the samples in a block or a head file. No file has two origins.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Source {
     /// Containers, hosts and imported files.
     Sampled,
-    /// The programs of users. They may fill only half of the budget.
+    /// The programs outside projects. All programs together may fill only half of the budget.
     Scraped,
+    /// The programs of the project with this id. Queries for other projects skip its files.
+    Project(String),
 }
 
 impl Source {
+    /// Returns the source of a program. An operator's label can hold any text as `project_id`.
+    pub(super) fn of_program(project_id: &str) -> Self {
+        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+        let is_id = (1..=MAX_ID_BYTES).contains(&project_id.len()) && project_id.bytes().all(is_plain);
+        if is_id { Self::Project(project_id.to_owned()) } else { Self::Scraped }
+    }
+
     /// Returns the start of the names of its files.
-    pub(super) fn prefix(self) -> &'static str {
-        ["", "scraped-"][self as usize]
+    pub(super) fn prefix(&self) -> String {
+        match self {
+            Self::Sampled => String::new(),
+            Self::Scraped => "scraped-".to_owned(),
+            Self::Project(id) => format!("project.{id}."),
+        }
     }
 
     pub(super) fn of(file: &Path) -> Self {
         let name = file.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        if name.starts_with(Self::Scraped.prefix()) { Self::Scraped } else { Self::Sampled }
+        match name.strip_prefix("project.").and_then(|rest| rest.split_once('.')) {
+            Some((id, _)) => Self::Project(id.to_owned()),
+            None if name.starts_with("scraped-") => Self::Scraped,
+            None => Self::Sampled,
+        }
+    }
+
+    pub(super) fn is_project(&self) -> bool {
+        matches!(self, Self::Project(_))
     }
 }
 
@@ -76,7 +102,7 @@ impl State {
     }
 }
 
-/// A block, as described by the name of its file: `[scraped-]TIER-FIRST-LAST-UNIQUE.STATE`.
+/// A block, as described by the name of its file: `[SOURCE]TIER-FIRST-LAST-UNIQUE.STATE`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Block {
     pub(super) name: String,
@@ -100,7 +126,7 @@ impl Block {
         let state =
             [State::New, State::Merged, State::Damaged].into_iter().find(|state| state.extension() == extension)?;
         let source = Source::of(Path::new(name));
-        let mut parts = stem.strip_prefix(source.prefix())?.split('-');
+        let mut parts = stem.strip_prefix(&source.prefix())?.split('-');
         let tier = parts.next().and_then(|name| Tier::ALL.into_iter().find(|tier| tier.name() == name))?;
         let first = parts.next()?.parse().ok()?;
         let last = parts.next()?.parse().ok()?;
@@ -128,13 +154,13 @@ impl Policy {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Job<'a> {
     pub(super) inputs: Vec<&'a Block>,
-    pub(super) source: Source,
+    pub(super) source: &'a Source,
     pub(super) tier: Tier,
     pub(super) state: State,
 }
 
 /// Returns the blocks that are too old or exceed the budget. `heads` has the bytes in the head
-/// files of each [`Source`].
+/// files of [`Source::Sampled`], and in all others.
 ///
 /// The budget takes the oldest blocks first. Blocks from the future count as the oldest, since they
 /// were written before the clock was set back.
@@ -147,16 +173,39 @@ pub(super) fn deletions<'a>(blocks: &'a [Block], heads: [u64; 2], policy: &Polic
     kept.sort_by_key(|block| (block.first <= now.saturating_add(DAY), block.last));
     // Head files shrink when they become blocks, so they must not displace all blocks.
     let [sampled, scraped] = heads.map(|bytes| bytes.min(policy.budget / 4));
-    for (source, limit) in [(Some(Source::Scraped), policy.budget / 2), (None, policy.budget - sampled)] {
-        let counts = |block: &Block| source.is_none_or(|source| block.source == source);
-        let mut total = scraped + kept.iter().filter(|block| counts(block)).map(|block| block.bytes).sum::<u64>();
-        doomed.extend(kept.extract_if(.., |block| {
-            let is_excess = total > limit && counts(block);
-            total -= if is_excess { block.bytes } else { 0 };
-            is_excess
-        }));
-    }
+    let excess = excess_of_programs(&kept, policy.budget / 2 - scraped);
+    doomed.extend(kept.extract_if(.., |block| excess.contains(block.name.as_str())));
+    let mut total = sampled + scraped + kept.iter().map(|block| block.bytes).sum::<u64>();
+    doomed.extend(kept.into_iter().take_while(|block| {
+        let is_excess = total > policy.budget;
+        total -= block.bytes;
+        is_excess
+    }));
     doomed
+}
+
+/// Returns the names of the programs' blocks that exceed `limit` bytes or [`MAX_PROJECT_BLOCKS`].
+/// The largest source loses its oldest block first. `blocks` are sorted, oldest first.
+fn excess_of_programs<'a>(blocks: &[&'a Block], limit: u64) -> HashSet<&'a str> {
+    let mut excess = HashSet::new();
+    let mut sources: BTreeMap<&Source, (u64, VecDeque<&'a Block>)> = BTreeMap::new();
+    for &block in blocks.iter().rev().filter(|block| block.source != Source::Sampled) {
+        let (bytes, own) = sources.entry(&block.source).or_default();
+        if block.source.is_project() && own.len() == MAX_PROJECT_BLOCKS {
+            excess.insert(block.name.as_str());
+        } else {
+            *bytes += block.bytes;
+            own.push_front(block);
+        }
+    }
+    while sources.values().map(|(bytes, _)| bytes).sum::<u64>() > limit
+        && let Some((bytes, own)) = sources.values_mut().max_by_key(|(bytes, _)| *bytes)
+        && let Some(oldest) = own.pop_front()
+    {
+        *bytes -= oldest.bytes;
+        excess.insert(oldest.name.as_str());
+    }
+    excess
 }
 
 /// Returns the next job. Each job lowers the number of new blocks or moves samples to a later tier,
@@ -164,7 +213,7 @@ pub(super) fn deletions<'a>(blocks: &'a [Block], heads: [u64; 2], policy: &Polic
 pub(super) fn next_job<'a>(blocks: &'a [Block], policy: &Policy, now: Millis) -> Option<Job<'a>> {
     let mut windows: BTreeMap<_, Vec<(&Block, Millis)>> = BTreeMap::new();
     for (block, age) in ages(blocks, policy, now).into_iter().filter(|(block, _)| block.state != State::Damaged) {
-        windows.entry((block.source, block.tier, block.first / block.tier.window())).or_default().push((block, age));
+        windows.entry((&block.source, block.tier, block.first / block.tier.window())).or_default().push((block, age));
     }
     windows.iter().find_map(|(&(source, tier, window), members)| {
         let old = members.iter().filter(|(_, age)| *age > policy.retention[tier as usize]);

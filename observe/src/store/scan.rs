@@ -9,16 +9,20 @@ use super::folder::{Folder, SUMMARIES};
 use super::merge::Merge;
 use super::plan::{Block, Source, Tier};
 use crate::metrics::QueryError;
+use crate::metrics::names::PROJECT_ID;
 use crate::metrics::track::{Track, Windows, time_range};
 use crate::series::Millis;
 use kernel::sync::locked;
 use promql::Downsampled;
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+/// The start of the warning of a query that has left out a project's scraped series.
+pub const SEARCH_ABANDONED: &str = "some samples may be missing: a project has too many scraped series to search";
 /// The most warnings about single files in one answer.
 const MAX_WARNINGS: usize = 5;
 
@@ -30,11 +34,15 @@ pub(crate) struct Limits {
     /// The number of samples decoded plus the number of bytes read.
     pub(crate) work: usize,
     pub(crate) time: Duration,
+    /// The time for finding a first wanted series among those of one project's programs. A query
+    /// that is not limited to projects then goes on without them, and warns.
+    pub(crate) search: Duration,
 }
 
 impl Limits {
     /// One metric of 100 containers over 100 days is a tenth of this work.
-    pub(crate) const QUERY: Self = Self { memory: 12 << 20, work: 100_000_000, time: Duration::from_secs(20) };
+    pub(crate) const QUERY: Self =
+        Self { memory: 12 << 20, work: 100_000_000, time: Duration::from_secs(20), search: Duration::from_secs(2) };
 }
 
 /// The reason why a scan ended early.
@@ -62,7 +70,18 @@ pub(super) struct Scan<'a> {
     pub(super) started: Instant,
     /// The wanted samples of rings and head files.
     pub(super) recent: Windows,
+    /// The state of the search in each project's files, by the project's id.
+    pub(super) searched: BTreeMap<String, Search>,
     pub(super) warnings: Vec<String>,
+}
+
+/// The search for wanted series in the files of one project.
+#[derive(Clone, Copy)]
+pub(super) enum Search {
+    /// None was found in this much time.
+    Open(Duration),
+    Found,
+    Abandoned,
 }
 
 /// The times of the first and the last sample.
@@ -92,7 +111,7 @@ impl Scan<'_> {
                 match piece {
                     Piece::Block(block) => {
                         is_downsampled |= block.tier != Tier::Raw;
-                        merge.add_block(self.folder.0.join(block.name), Some(self.cache));
+                        self.add_block(&block, &mut merge);
                     }
                     Piece::Recent(tracks) => merge.add_tracks(tracks),
                 }
@@ -121,7 +140,7 @@ impl Scan<'_> {
 
     /// Fails if the scan has exceeded a limit.
     pub(super) fn check(&self, memory: usize, work: usize) -> Result<(), QueryError> {
-        let Limits { memory: max_memory, work: max_work, time } = self.limits;
+        let Limits { memory: max_memory, work: max_work, time, search: _ } = self.limits;
         let advice = "narrow the selector or shorten the range";
         let (exceeded, advice) = if memory > max_memory {
             (format!("needs more than {} MiB of memory on one node", max_memory >> 20), "narrow the selector")
@@ -138,13 +157,18 @@ impl Scan<'_> {
     fn read_heads(&mut self) -> Result<(), QueryError> {
         for path in self.folder.heads().map_err(|error| unreadable(&self.folder.0, &error))? {
             let is_summaries = path.file_stem().is_some_and(|name| name == SUMMARIES);
-            if !self.reads(Source::of(&path)) || (is_summaries && !self.wanted.reads_summaries) {
+            let source = Source::of(&path);
+            if !self.reads(&source) || (is_summaries && !self.wanted.reads_summaries) {
                 continue;
             }
-            match self.read_head(&path) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => self.warn(&path, &error),
-                _ => {}
-            }
+            self.search(&source, |scan| {
+                let before = scan.recent.bytes();
+                match scan.read_head(&path) {
+                    Err(error) if error.kind() != io::ErrorKind::NotFound => scan.warn(&path, &error),
+                    _ => {}
+                }
+                scan.recent.bytes() > before
+            });
             self.check(self.recent.bytes(), 0)?;
         }
         Ok(())
@@ -169,8 +193,53 @@ impl Scan<'_> {
         updated.map(|()| locked(&self.cache.heads).put(path, stamp, Arc::new(content), memory, self.started))
     }
 
-    fn reads(&self, source: Source) -> bool {
-        source != Source::Scraped || self.wanted.reads_scraped
+    fn add_block(&mut self, block: &Block, merge: &mut Merge<'_>) {
+        let work = merge.work;
+        let sources = merge.sources();
+        let counts = self.search(&block.source, |scan| {
+            merge.add_block(scan.folder.0.join(&block.name), Some(scan.cache));
+            merge.sources() > sources
+        });
+        if !counts {
+            merge.work = work;
+        }
+    }
+
+    /// Reads a file of `source` with `read`, which returns true if it has found a wanted series.
+    /// Returns true if that work counts for the query's limit. A project must not make queries fail
+    /// that select none of its series, so until then only [`Limits::search`] applies to its files.
+    fn search(&mut self, source: &Source, read: impl FnOnce(&mut Self) -> bool) -> bool {
+        let id = match source {
+            Source::Project(id) if (self.wanted.project)("") => id,
+            _ => {
+                read(self);
+                return true;
+            }
+        };
+        let began = Instant::now();
+        let next = match self.searched.get(id).copied().unwrap_or(Search::Open(Duration::ZERO)) {
+            Search::Abandoned => Search::Abandoned,
+            Search::Open(spent) if spent > self.limits.search.min(self.limits.time / 4) => {
+                self.warnings.push(format!(
+                    "{SEARCH_ABANDONED}; include them with the matcher {PROJECT_ID}=\"{id}\", or exclude them with !="
+                ));
+                Search::Abandoned
+            }
+            state => match (read(self), state) {
+                (false, Search::Open(spent)) => Search::Open(spent + began.elapsed()),
+                _ => Search::Found,
+            },
+        };
+        self.searched.insert(id.clone(), next);
+        matches!(next, Search::Found)
+    }
+
+    fn reads(&self, source: &Source) -> bool {
+        match source {
+            Source::Sampled => true,
+            Source::Scraped => self.wanted.reads_scraped,
+            Source::Project(id) => self.wanted.reads_scraped && (self.wanted.project)(id),
+        }
     }
 
     /// Returns the blocks and recent tracks in the range with their times, ordered by their start.
@@ -179,7 +248,7 @@ impl Scan<'_> {
         let mut blocks = self.folder.blocks_without_sizes().map_err(|error| unreadable(&self.folder.0, &error))?;
         blocks.retain(|block| {
             let margin = if block.tier == Tier::Raw { 0 } else { Downsampled::margin(block.tier.resolution()) };
-            block.last >= since - margin && block.first <= until + margin && self.reads(block.source)
+            block.last >= since - margin && block.first <= until + margin && self.reads(&block.source)
         });
         let blocks = blocks.into_iter().map(|block| ((block.first, block.last), Piece::Block(block)));
         let recent = self.recent.take().map(|tracks| (time_range(&tracks), Piece::Recent(tracks)));

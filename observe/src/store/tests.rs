@@ -1,6 +1,6 @@
 //! Tests of the store in a temporary directory.
 
-use super::plan::{Block, State, deletions};
+use super::plan::{Block, MAX_PROJECT_BLOCKS, State, deletions};
 use super::*;
 use crate::metrics::Aggregate;
 use crate::metrics::names::{container_labels, container_metric};
@@ -335,7 +335,7 @@ fn a_busy_container_takes_less_than_a_byte_for_a_sample() {
         || points,
         &mut windows,
     );
-    store.host.store().store(Source::Sampled, &mut windows).unwrap();
+    store.host.store().store(&Source::Sampled, &mut windows).unwrap();
     let per_sample = store.host.store().blocks().unwrap()[0].bytes as f64 / (26.0 * 719.0);
     assert!(per_sample < 0.8, "{per_sample}");
 }
@@ -351,7 +351,7 @@ fn scraped_programs_fill_at_most_half_of_the_budget() {
     let store = Store::new();
     for round in 0..6 {
         store.append(START + round * 10_000, 1);
-        store.host.scrape_writer("c").append(&[series("b", vec![(START + round * 10_000, 1.0)])]).unwrap();
+        store.host.scrape_writer("", "c").append(&[series("b", vec![(START + round * 10_000, 1.0)])]).unwrap();
         store.compact(START + HOUR);
     }
     let merged = store.compact(START + HOUR).into_iter().filter(|block| block.state == State::Merged);
@@ -378,4 +378,50 @@ fn pruning_hides_the_samples_in_rings_and_leaves_the_history_of_tasks() {
     assert_eq!(store.host.samples(&load, 0, until).unwrap().len(), 1);
     assert!(store.host.prune_history().unwrap() > 0);
     assert!(store.samples().is_empty() && store.host.samples(&load, 0, until).unwrap().is_empty() && tasks.exists());
+}
+
+#[test]
+fn a_project_fails_only_the_queries_that_select_its_series() {
+    let store = Store::new();
+    for (project, id) in [("-loud", "a".repeat(9000)), ("-loud", "b".repeat(9000)), ("quiet", "c".to_owned())] {
+        store.host.scrape_writer(project, &id[..1]).append(&[series(&id, vec![(START, 1.0)])]).unwrap();
+    }
+    store.compact(START + HOUR);
+    let read = |wanted, search| {
+        let count = |count: &mut usize, _: &Track, _| {
+            *count += 1;
+            Ok(())
+        };
+        let found =
+            store.host.fold(wanted, (START, START), Limits { work: 5000, search, ..Limits::QUERY }, || 0, count);
+        found.ok().map(|(tracks, warnings)| (tracks, warnings.len()))
+    };
+    let by_label = Filter { series: &|parts| parts.contains(&"c"), ..Filter::ALL };
+    assert_eq!(read(Filter { project: &|id| id == "quiet", ..Filter::ALL }, Duration::ZERO), Some((1, 0)));
+    assert_eq!(read(by_label, Duration::MAX), Some((1, 0)));
+    assert_eq!(read(by_label, Duration::ZERO), Some((1, 1)));
+    assert_eq!(read(Filter { project: &|id| id == "-loud", ..by_label }, Duration::ZERO), None);
+    assert_eq!(read(Filter::ALL, Duration::ZERO), None);
+}
+
+#[test]
+fn the_project_with_the_most_blocks_loses_its_own() {
+    let at = |time, id| Block { source: Source::of_program(id), ..block(Tier::Raw, START + time, START + time) };
+    let mut blocks = vec![at(0, "quiet")];
+    blocks.extend((1..).take(MAX_PROJECT_BLOCKS + 1).map(|time| at(time, "loud")));
+    let deleted = |blocks, budget| deletions(blocks, [0; 2], &Policy::new(100 * DAY, budget), START + HOUR);
+    assert_eq!(deleted(&blocks[..], 1 << 30), [&blocks[1]]);
+    assert_eq!(deleted(&blocks[..4], 40), [&blocks[1], &blocks[2]]);
+}
+
+#[test]
+fn a_project_with_a_backlog_writes_no_further_blocks() {
+    let store = Store::new();
+    let append = |project| store.host.scrape_writer(project, "c").append(&[series(&"a".repeat(6 << 20), Vec::new())]);
+    append("loud").and_then(|()| append("quiet")).unwrap();
+    for number in 0..MAX_PROJECT_BLOCKS / 2 {
+        fs::write(store.host.store().0.join(format!("project.loud.raw-1-1-{number}.new")), "").unwrap();
+    }
+    assert!(matches!(append("loud"), Err(StoreError::Backlog { .. })));
+    append("quiet").unwrap();
 }

@@ -55,6 +55,8 @@ struct Found {
     samples: Vec<Sample>,
     /// The names of the nodes whose data is missing.
     silent: Vec<String>,
+    /// An error if the query has left out a project. The rule still works for all others.
+    completeness: Result<(), Problem>,
     /// Annotations for the alerts whose rule does not set them.
     defaults: Vec<(&'static str, String)>,
 }
@@ -92,12 +94,13 @@ impl Evaluation {
             Kind::Alert(query) => self.query(query, true).await?,
             Kind::Search { query, above, within_ms } => self.search(query, *above, *within_ms).await?,
             Kind::Record(query) => {
-                let samples = self.query(query, false).await?.samples;
+                let Found { samples, completeness, .. } = self.query(query, false).await?;
                 let samples = rule.records(samples, self.group().limit).map_err(Problem::refused)?;
-                return Ok(self.store(rule.id, samples).await?);
+                self.store(rule.id, samples).await?;
+                return completeness;
             }
         };
-        let Found { mut samples, silent, defaults } = found;
+        let Found { mut samples, silent, completeness, defaults } = found;
         let directory = self.context.fleet.identity().directory();
         let mut shares = Ok(());
         if samples.len() > OF_PROJECT_MAX {
@@ -117,7 +120,7 @@ impl Evaluation {
                 alert.annotations.entry((*name).to_owned()).or_insert_with(|| text.clone());
             }
         }
-        self.update(rule, alerts, silent).await.and(shares)
+        self.update(rule, alerts, silent).await.and(shares).and(completeness)
     }
 
     /// Runs a query. `is_for_alerts` keeps a project with too many series from failing it.
@@ -137,7 +140,9 @@ impl Evaluation {
             }
             Value::Matrix(_) | Value::String(_) => return Err(Problem::refused("the query is no instant vector")),
         };
-        Ok(Found { samples, silent: outcome.silent, defaults: Vec::new() })
+        let omission = outcome.answer.warnings.iter().find(|text| text.contains(observe::store::SEARCH_ABANDONED));
+        let completeness = omission.map(Problem::refused).map_or(Ok(()), Err);
+        Ok(Found { samples, silent: outcome.silent, completeness, defaults: Vec::new() })
     }
 
     async fn search(&self, query: &str, above: u64, within_ms: Millis) -> Result<Found, Problem> {
@@ -166,7 +171,7 @@ impl Evaluation {
             (annotation::NEXT, format!("read them: shoal grep --since {within} -- '{quoted}'")),
         ];
         let samples = Vec::from_iter((count > above).then(|| (Labels::new(), count as f64)));
-        Ok(Found { samples, silent, defaults })
+        Ok(Found { samples, silent, completeness: Ok(()), defaults })
     }
 
     /// Expands the templates of a rule, and runs the queries that they ask for.
