@@ -111,8 +111,8 @@ fn a_project_pays_for_its_scrapers() {
     let await_answer = |query: &str, text: &str| {
         eventually(query, PATIENCE, || node.shoal(["query", query]).ok().find(text));
     };
-    sh("mkdir /w; echo small 1 >/w/metrics; httpd -h /w");
-    await_answer("small", "test_web");
+    sh(r#"mkdir /w; echo 'small{job="prod_web",__mesh__="1"} 1' >/w/metrics; httpd -h /w"#);
+    await_answer(r#"small{job="test_web"}"#, "prod_web");
     sh(r#"seq 9000 | sed 's/.*/large{n="&",a="a",b="b",c="c",d="d",e="e"} 1/' >/w/new; mv /w/new /w/metrics"#);
     await_answer("last_over_time(scrape_error[1m])", "lack of memory");
     shoal(node, "project update test --memory 128m");

@@ -1,6 +1,7 @@
 //! Turns a program's page into the series to store, within limits.
 
 use super::failure::Failure;
+use crate::metrics::MESH_WIDE;
 use crate::metrics::names::PROJECT_ID;
 use crate::selector::{Operator, Selector};
 use crate::series::{Labels, Millis, NAME, Series};
@@ -22,7 +23,10 @@ const LABEL_BYTES_MAX: usize = 1024;
 const ALL_LABEL_BYTES_MAX: usize = 6 << 20;
 
 /// The labels that shoal sets. A program's label of such a name gets the prefix `exported_`.
-const RESERVED_LABELS: [&str; 9] = ["id", "name", "image", "service", "slot", "stack", "project", "node", PROJECT_ID];
+const RESERVED_LABELS: [&str; 10] =
+    ["id", "name", "image", "service", "slot", "stack", "project", "node", PROJECT_ID, MESH_WIDE];
+/// These are reserved too in a project, whose series must not match the rules for another service.
+const TARGET_LABELS: [&str; 2] = ["job", "instance"];
 /// The beginnings of the names that shoal stores itself. A program's metric of such a name gets the
 /// prefix `exported_`, so that it cannot falsify the graphs of containers and nodes.
 const RESERVED_METRICS: [&str; 4] = ["container_", "machine_", "node_", "shoal_"];
@@ -112,7 +116,8 @@ impl Scrape<'_> {
         if labels.len() > LABELS_MAX || bytes > LABEL_BYTES_MAX || all_bytes > ALL_LABEL_BYTES_MAX {
             return Err(Failure::Labels);
         }
-        for reserved in RESERVED_LABELS {
+        let of_target = TARGET_LABELS.into_iter().filter(|_| self.labels.contains_key(PROJECT_ID));
+        for reserved in RESERVED_LABELS.into_iter().chain(of_target) {
             let Some(value) = labels.remove(reserved) else { continue };
             let mut free = format!("exported_{reserved}");
             while labels.contains_key(&free) {
