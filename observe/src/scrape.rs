@@ -104,6 +104,9 @@ impl Host {
         if let Err(error) = writer.append(&scrape.series(text.as_deref(), admitted, began)) {
             tracing::warn!("{error}");
             let failure = if matches!(error, StoreError::Backlog { .. }) { Failure::Churn } else { Failure::Store };
+            // The program's own head file may be full.
+            let project_id = labels.get(PROJECT_ID).map_or("", String::as_str);
+            let mut writer = self.scrape_writer(project_id, &format!("{}-failures", container.record.id));
             let _ = writer.append(&scrape.series(Err(&failure), admitted, began));
         }
     }

@@ -112,9 +112,12 @@ impl HeadWriter {
 
     /// Fails if new blocks take half of the blocks that a project may have.
     fn check_backlog(&self, source: &Source) -> Result<(), StoreError> {
+        if !source.is_project() {
+            return Ok(());
+        }
         let blocks = self.folder.blocks_without_sizes().map_err(failed("list", &self.folder.0))?;
         let new = blocks.iter().filter(|block| block.source == *source && block.state == State::New);
-        if source.is_project() && new.count() >= MAX_PROJECT_BLOCKS / 2 {
+        if new.count() >= MAX_PROJECT_BLOCKS / 2 {
             return Err(StoreError::Backlog { name: self.name.clone() });
         }
         Ok(())

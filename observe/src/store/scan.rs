@@ -217,11 +217,14 @@ impl Scan<'_> {
             }
         };
         let began = Instant::now();
+        // Each further project that is too large gets less time, so all together leave enough.
+        let abandoned = self.searched.values().filter(|state| matches!(state, Search::Abandoned));
+        let patience = abandoned.fold(self.limits.search.min(self.limits.time / 4), |time, _| time / 2);
         let next = match self.searched.get(id).copied().unwrap_or(Search::Open(Duration::ZERO)) {
             Search::Abandoned => Search::Abandoned,
-            Search::Open(spent) if spent > self.limits.search.min(self.limits.time / 4) => {
+            Search::Open(spent) if spent > patience => {
                 self.warnings.push(format!(
-                    "{SEARCH_ABANDONED}; include them with the matcher {PROJECT_ID}=\"{id}\", or exclude them with !="
+                    "{SEARCH_ABANDONED}; give each selector {PROJECT_ID}=\"{id}\" to read them, or != to skip them"
                 ));
                 Search::Abandoned
             }

@@ -18,6 +18,7 @@ use client::{Problem, ProblemKind};
 use observe::metrics::{QueryError, SampleBudget};
 use observe::select::{self, Found, Read, Want};
 use observe::series::Millis;
+use observe::store::SEARCH_ABANDONED;
 use promql::{Answer, Error, Input, LabelSet, Limits, Query, Range, Selection};
 use serve::limiter::Permit;
 use std::sync::Arc;
@@ -45,8 +46,8 @@ const REGEXES_MAX: usize = 64;
 pub struct Outcome {
     /// The value. Its warnings begin with those about nodes.
     pub answer: Answer,
-    /// The names of the nodes whose series may be missing, because they gave no answer. These are
-    /// values of the label `node`. A node that no selector can match is not asked or listed.
+    /// The names of the nodes whose series may be missing, because they gave no whole answer. These
+    /// are values of the label `node`. A node that no selector can match is not asked or listed.
     pub silent: Vec<String>,
 }
 
@@ -202,7 +203,10 @@ fn selections(texts: &[(String, Millis, Millis)]) -> Result<Vec<Selection>, Flee
 }
 
 fn evaluate(query: &Query, range: Range, data: Data<'_>) -> Result<Outcome, Problem> {
-    let Data { series, warnings, silent, is_over } = data;
+    let Data { series, warnings, mut silent, is_over } = data;
+    // No alert may end, and no service shrink, because a node has left out a project.
+    let of_nodes = warnings.iter().filter_map(|warning| warning.split_once(": "));
+    silent.extend(of_nodes.filter(|(_, text)| text.starts_with(SEARCH_ABANDONED)).map(|(node, _)| node.to_owned()));
     let mut answer = query.evaluate(&series, range, Limits { samples: VALUES_MAX, is_over }).map_err(problem)?;
     answer.warnings.splice(..0, warnings);
     Ok(Outcome { answer, silent })
@@ -259,5 +263,12 @@ mod tests {
     fn the_selectors_of_a_request_share_a_limit_of_regular_expressions() {
         let texts = vec![(r#"m{a=~"[ab]+c"}"#.to_owned(), 0, 0); REGEXES_MAX + 1];
         assert!(selections(&texts).is_err() && selections(&texts[1..]).is_ok());
+    }
+
+    #[test]
+    fn a_node_that_has_left_out_a_project_counts_as_silent() {
+        let warnings = vec!["n1: a file is damaged".to_owned(), format!("n2: {SEARCH_ABANDONED}")];
+        let data = Data { series: Vec::new(), warnings, silent: Vec::new(), is_over: &|| false };
+        assert_eq!(evaluate(&"1".parse().unwrap(), Range::instant(0), data).unwrap().silent, ["n2"]);
     }
 }

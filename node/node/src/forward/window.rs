@@ -48,6 +48,11 @@ impl Window {
         let deadline = Instant::now() + READ_WITHIN;
         let read = Read { selections: &[selection], want: &Want::Samples, origin, now: now_ms(), deadline };
         let mut found = host.select(read, &mut SampleBudget::new(SAMPLES_MAX))?;
+        if found.warnings.iter().any(|warning| warning.starts_with(observe::store::SEARCH_ABANDONED)) {
+            // A shorter window, or one for each project, loses nothing.
+            let exceeded = "searches too many series of a project".to_owned();
+            return Err(QueryError::Limit { exceeded, advice: "narrow the selector" });
+        }
         let mut all = found.series.pop().unwrap_or_default();
         select::merge(&mut all);
         let mut own = Requests::default();
