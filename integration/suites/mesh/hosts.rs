@@ -89,7 +89,9 @@ fn host_programs_keep_their_ports_and_port_53_can_be_published() {
         second.host.cmd("nft").arg("list map inet shoal-mesh peers").run().stdout.contains("elements").then_some(())
     });
     let folders = format!("ls -d {}/run/networks/*/directory", second.host.root().display());
-    let _ = second.host.cmd("sh").args(["-c", &format!("rm -r $({folders})")]).ok();
+    // The node may write into a folder while `rm` empties it, so each is renamed first.
+    let remove = format!("all=$({folders}); for one in $all; do mv $one $one.old; rm -r $one.old; done");
+    let _ = second.host.cmd("sh").args(["-ec", &remove]).ok();
     eventually("the names are written again", PATIENCE, || {
         second.host.cmd("sh").args(["-c", &format!("{folders}/*.json")]).run().status.success().then_some(())
     });
