@@ -355,6 +355,9 @@ pub fn roots(root: &Path, needs: &mut Needs<'_>) -> Result<BTreeSet<Digest>, Sto
     let mut kept = BTreeSet::new();
     for name in names {
         let repository = root.join("repositories").join(&name);
+        // A manifest can name any number of other digests. A blob that arrives later is young.
+        let blobs = || links(&repository.join("_blobs")).map_err(failed(&repository));
+        let linked: BTreeSet<Digest> = blobs()?.into_iter().map(|(digest, _)| digest).collect();
         let mut named = BTreeSet::new();
         for (digest, path) in links(&repository.join("_manifests")).map_err(failed(&repository))? {
             kept.insert(digest);
@@ -363,9 +366,10 @@ pub fn roots(root: &Path, needs: &mut Needs<'_>) -> Result<BTreeSet<Digest>, Sto
                 |source: StoreError| StoreError::Pushed { repository: name.clone(), digest, source: Box::new(source) };
             // Collect the blobs that this manifest refers to. There are none if the manifest is not
             // in the store, as can happen in the middle of a push.
-            named.extend(needs(&digest, declared.as_deref()).map_err(unknown)?);
+            let children = needs(&digest, declared.as_deref()).map_err(unknown)?;
+            named.extend(children.into_iter().filter(|child| linked.contains(child)));
         }
-        for (digest, path) in links(&repository.join("_blobs")).map_err(failed(&repository))? {
+        for (digest, path) in blobs()? {
             let young = || {
                 let touched = path.metadata().and_then(|metadata| metadata.modified());
                 // If the link's mtime is unreadable or in the future, treat the blob as recently

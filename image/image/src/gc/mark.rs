@@ -32,7 +32,7 @@ pub(super) struct Known {
     pub(super) stored: HashSet<Digest>,
     children: HashMap<(Digest, String), Vec<Descriptor>>,
     diff_ids: HashMap<Digest, Vec<Digest>>,
-    /// The number of references in `children` and `diff_ids`.
+    /// The number of references in `children`, `diff_ids` and `pushed`.
     count: usize,
     /// The digests referenced by each manifest that was pushed to the built-in registry. Full
     /// descriptors are not cached, to save memory.
@@ -145,7 +145,10 @@ impl Known {
             Err(StoreError::Missing { .. }) => return Ok(Vec::new()),
             Err(error) => return Err(error),
         };
-        self.pushed.insert(key, children.clone());
+        // A digest takes a quarter of the memory of a descriptor.
+        if self.admits(children.len().div_ceil(4)) {
+            self.pushed.insert(key, children.clone());
+        }
         Ok(children)
     }
 
