@@ -10,6 +10,8 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 /// Further warnings of a request are dropped. There could be one for each file.
 const WARNINGS_MAX: usize = 20;
+/// The memory of an entry in a map, without its key.
+const ENTRY_BYTES: usize = 96;
 
 pub(crate) struct Job {
     emit: Box<dyn Fn(Event) + Send + Sync>,
@@ -22,6 +24,8 @@ pub(crate) struct Job {
     /// A folder on the disk that has a project's temporary files.
     watched: OnceLock<PathBuf>,
     memory: OnceLock<MemoryShare>,
+    /// The sum of all calls of [`Self::keep_memory`].
+    kept_bytes: AtomicUsize,
 }
 
 impl Job {
@@ -35,6 +39,7 @@ impl Job {
             is_in_hooks: AtomicBool::new(false),
             watched: OnceLock::new(),
             memory: OnceLock::new(),
+            kept_bytes: AtomicUsize::new(0),
         })
     }
 
@@ -68,8 +73,14 @@ impl Job {
         self.memory.get_or_init(|| share);
     }
 
-    /// Fails the request if other work keeps it from holding `bytes` of memory.
+    /// Counts an entry of a map, whose key has `key_bytes`, in all later reservations.
+    pub(crate) fn keep_memory(&self, key_bytes: usize) {
+        self.kept_bytes.fetch_add(ENTRY_BYTES + key_bytes, Relaxed);
+    }
+
+    /// Fails the request if other work keeps it from holding `bytes` beside the kept memory.
     pub(crate) fn reserve_memory(&self, bytes: usize) -> Result<(), Error> {
+        let bytes = bytes + self.kept_bytes.load(Relaxed);
         let reserved = self.memory.get().map_or(Ok(()), |share| share.reserve(bytes));
         reserved.map_err(|error| self.fail(Error::new(ErrorKind::Other, error.to_string())))
     }
@@ -116,5 +127,22 @@ impl Job {
 
     pub(crate) fn is_in_hooks(&self) -> bool {
         self.is_in_hooks.load(Relaxed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn kept_entries_count_in_every_later_reservation() {
+        let folder = tempfile::tempdir().unwrap();
+        let other = MemoryShare::new(folder.path().join("accounts"), "a", 100 << 10);
+        other.add(50 << 10).unwrap();
+        let job = Job::new(drop);
+        job.limit_memory(other.fresh());
+        job.reserve_memory(30 << 10).unwrap();
+        job.keep_memory(30 << 10);
+        assert!(job.reserve_memory(30 << 10).is_err());
     }
 }

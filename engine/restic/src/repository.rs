@@ -193,33 +193,29 @@ pub(crate) fn walk(
 }
 
 /// Like [`walk`], but reserves the job's memory for each directory before it is read, and for the
-/// paths of the nodes that the caller `keeps`.
+/// entries that `visit` has passed to [`Job::keep_memory`].
 pub(crate) fn walk_within(
     job: &Job,
     indexed: &Indexed,
     root: TreeId,
-    keeps: fn(&Node) -> bool,
     mut visit: impl FnMut(&[u8], &Node) -> Result<bool, Error>,
 ) -> Result<(), Error> {
     /// A directory needs this many times the size of its JSON: for the text and the parsed nodes.
     const TREE_FACTOR: usize = 3;
-    /// The size of an entry in the caller's map, without the path.
-    const KEPT_BYTES: usize = 96;
     let bytes_of = |tree: TreeId| {
         let place = indexed.get_index_entry(&tree).map(|entry| entry.location);
         TREE_FACTOR * place.map_or(0, |place| place.uncompressed_length.map_or(place.length, u32::from)) as usize
     };
     // For each depth, the memory of all open directories down to it.
     let mut levels = vec![bytes_of(root)];
-    let mut kept = 0;
     job.reserve_memory(levels[0])?;
     walk(indexed, root, |depth, path, node| {
-        kept += if keeps(node) { KEPT_BYTES + path.len() } else { 0 };
         levels.truncate(depth + 1);
         levels.push(levels[depth] + node.subtree.map_or(0, bytes_of));
-        job.reserve_memory(levels[depth + 1] + kept)?;
+        job.reserve_memory(levels[depth + 1])?;
         visit(path, node)
-    })
+    })?;
+    job.reserve_memory(0)
 }
 
 /// Returns true if the index has all content of a node.

@@ -132,8 +132,10 @@ impl<'a> Source<'a> {
         let mut total = 0u64;
         if let Some(tree) = self.root.subtree {
             // This also reserves the memory for unpacking, which keeps the paths of hard links.
-            let is_linked = |node: &Node| node.meta.links > 1 && !node.is_dir();
-            walk_within(&self.repository.job, &self.indexed, tree, is_linked, |_, node| {
+            walk_within(&self.repository.job, &self.indexed, tree, |path, node| {
+                if node.meta.links > 1 && !node.is_dir() {
+                    self.repository.job.keep_memory(path.len());
+                }
                 total = total.saturating_add(node.meta.size);
                 self.repository.job.check().map(|()| extent.enters(&self.indexed, node))
             })?;

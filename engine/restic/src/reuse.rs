@@ -30,10 +30,11 @@ impl Reusable {
         if !self.roots.insert(root) {
             return Ok(());
         }
-        let keeps_path = |_: &_| false;
-        walk_within(job, indexed, root, keeps_path, |_, node| {
+        walk_within(job, indexed, root, |_, node| {
             for id in node.content.iter().flatten() {
-                self.blobs.insert(our_id(id));
+                if self.blobs.insert(our_id(id)) {
+                    job.keep_memory(size_of::<Id>());
+                }
             }
             Ok(true)
         })

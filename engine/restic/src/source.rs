@@ -6,7 +6,7 @@ use crate::repository::{Indexed, failed, has_content, walk_within};
 use crate::snapshots::{Snapshot, VOLUMES};
 use backup::{Error, ErrorKind};
 use kernel::sync::locked;
-use rustic_core::repofile::{Node, SnapshotFile};
+use rustic_core::repofile::SnapshotFile;
 use rustic_core::{BackupOptions, ReadSource, ReadSourceEntry, RusticResult};
 use snapshot::{Entry, Kind, Stamp};
 use std::collections::HashMap;
@@ -31,8 +31,9 @@ impl Parent {
     /// Fails if a tree is missing, because `rustic_core` would not store that tree again.
     pub(crate) fn load(job: &Job, indexed: &Indexed, snapshot: &Snapshot) -> Result<Self, Error> {
         let mut stamps = HashMap::new();
-        walk_within(job, indexed, snapshot.tree, Node::is_file, |path, node| {
+        walk_within(job, indexed, snapshot.tree, |path, node| {
             if node.is_file() {
+                job.keep_memory(path.len());
                 let stamp = node::stamp(node);
                 let is_settled = stamp.is_settled && has_content(indexed, node);
                 stamps.insert([b"/", path].concat(), Stamp { is_settled, ..stamp });
