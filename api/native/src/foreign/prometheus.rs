@@ -86,9 +86,9 @@ pub(super) async fn metadata(backend: Backend, call: Call) -> Answer {
         None => String::new(),
     };
     let party = backend.party(&call);
-    let encode = move |names: Vec<LabelSet>, _| {
+    let encode = move |names: Vec<LabelSet>, warnings: Vec<String>| {
         let names = names.iter().map(LabelSet::name).filter(|name| only.as_ref().is_none_or(|only| only == name));
-        json::object(describe(names.take(limit), &page), party).map(|json| respond(200, json))
+        json::object(describe(names.take(limit), &page), &warnings, party).map(|json| respond(200, json))
     };
     let range = (now() - METADATA_RANGE_MS, Millis::MAX);
     backend.fleet().find_series(&call.principal, Vec::new(), range, Want::Values(NAME.to_owned()), encode).await?
@@ -119,20 +119,12 @@ fn describe<'a>(
 /// Lists each current series `up` as a target: the nodes, and the programs that they scrape.
 pub(super) async fn targets(backend: Backend, call: Call) -> Answer {
     let is_wanted = Form::of_query(&call)?.get("state") != Some("dropped");
-    let encode = move |answer: promql::Answer| {
-        let all = if let Value::Vector(all) = answer.value { all } else { Vec::new() };
-        let target = |(labels, value): (LabelSet, f64)| {
-            json!({
-                "labels": labels.with(NAME, ""),
-                "discoveredLabels": {},
-                "scrapePool": labels.get("job"),
-                "health": if value == 1.0 { "up" } else { "down" },
-            })
-        };
-        let active: Vec<_> = all.into_iter().filter(|_| is_wanted).map(target).collect();
-        success(&json!({"activeTargets": active, "droppedTargets": []}))
+    let party = backend.party(&call);
+    let encode = move |answer: promql::Answer| match answer.value {
+        Value::Vector(all) if is_wanted => json::targets(&all, &answer.warnings, party),
+        _ => json::targets(&[], &[], party),
     };
-    backend.fleet().query(&call.principal, "up", Range::instant(now()), None, encode).await
+    Ok(respond(200, backend.fleet().query(&call.principal, "up", Range::instant(now()), None, encode).await??))
 }
 
 /// No exemplars are stored.

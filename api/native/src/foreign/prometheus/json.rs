@@ -3,7 +3,7 @@
 
 use crate::backend::AnswerMemory;
 use client::Problem;
-use observe::series::Millis;
+use observe::series::{Millis, NAME};
 use promql::{Answer, LabelSet, Number, Value};
 use serde::Serialize;
 use serve::limiter::Party;
@@ -68,6 +68,7 @@ pub(super) fn list(
 /// Writes an object, and holds only one of its `entries` at a time.
 pub(super) fn object<'a>(
     entries: impl Iterator<Item = (&'a str, serde_json::Value)>,
+    warnings: &[String],
     party: Party,
 ) -> Result<Vec<u8>, Problem> {
     let mut out = Writer::new(party);
@@ -78,7 +79,23 @@ pub(super) fn object<'a>(
         out.value(&value);
     });
     out.raw("}");
-    out.finish(&[], &[])
+    out.finish(warnings, &[])
+}
+
+/// Writes each sample of the metric `up` as an active target.
+pub(super) fn targets(up: &[(LabelSet, f64)], warnings: &[String], party: Party) -> Result<Vec<u8>, Problem> {
+    let mut out = Writer::new(party);
+    out.raw(r#"{"activeTargets":"#);
+    out.array(up, |out, (labels, value)| {
+        out.value(&serde_json::json!({
+            "labels": labels.with(NAME, ""),
+            "discoveredLabels": {},
+            "scrapePool": labels.get("job"),
+            "health": if *value == 1.0 { "up" } else { "down" },
+        }));
+    });
+    out.raw(r#","droppedTargets":[]}"#);
+    out.finish(warnings, &[])
 }
 
 fn cut<'a, T>(all: &'a [T], limit: usize, warnings: &mut Vec<String>) -> &'a [T] {
