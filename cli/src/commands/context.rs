@@ -208,7 +208,7 @@ pub(crate) fn select(_global: &Global, args: &Use) -> Result<(), Error> {
     eprintln!("Current context is now {:?}", args.name);
     let is_set = |name: &&str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
     if let Some(variable) = ["SHOAL_HOST", "SHOAL_CONTEXT", "SHOAL_ROOT"].into_iter().find(is_set) {
-        eprintln!("WARNING: the variable {variable} overrides the current context");
+        eprintln!("WARNING: the variable {variable} overrides the current context; run `unset {variable}`");
     }
     Ok(())
 }

@@ -58,7 +58,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
     if args.document.is_requested() {
         args.document.print(&view)?;
     } else if view.series.is_empty() {
-        eprintln!("shoal: the result is empty; `shoal query 'count by (__name__) ({{node!=\"\"}})'` lists metrics");
+        eprintln!("shoal: the result is empty; `shoal query 'count by (__name__) ({{__name__!=\"\"}})'` lists metrics");
     } else {
         print!("{}", show(&view));
     }
