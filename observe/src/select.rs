@@ -17,7 +17,7 @@ use crate::metrics::names::PROJECT_ID;
 use crate::metrics::track::{Key, Track};
 use crate::metrics::{END_OF_TIME, QueryError, SampleBudget};
 use crate::series::{Millis, NAME};
-use crate::store::{Filter, Limits};
+use crate::store::{Filter, Folded, Limits};
 use gather::{Gathered, Window};
 use promql::{Input, LabelSet, Selection, is_stale};
 use serde::{Deserialize, Serialize};
@@ -53,6 +53,8 @@ pub struct Read<'a> {
     /// The present by this host's clock.
     pub now: Millis,
     pub deadline: Instant,
+    /// A project with more samples is left out, unless the selectors name their projects.
+    pub project_samples: Option<usize>,
 }
 
 /// The answer to a [`Read`].
@@ -61,6 +63,8 @@ pub struct Found {
     /// The series of each selection. They need to pass [`merge`].
     pub series: Vec<Vec<Input>>,
     pub warnings: Vec<String>,
+    /// The ids of the projects that were left out, because they have too many series.
+    pub omitted: BTreeSet<String>,
 }
 
 impl Host {
@@ -69,14 +73,15 @@ impl Host {
     /// # Errors
     /// [`QueryError`] if a limit is exceeded or the store cannot be listed.
     pub fn select(&self, read: Read<'_>, budget: &mut SampleBudget) -> Result<Found, QueryError> {
-        let mut found = Found { series: vec![Vec::new(); read.selections.len()], warnings: Vec::new() };
+        let mut found = Found { series: vec![Vec::new(); read.selections.len()], ..Found::default() };
         let views = view::all(read.origin, self.facts());
         let running = LazyCell::new(|| self.running_containers());
         let has_ended = |id: &str| running.as_ref().is_some_and(|running| !running.contains(id));
         for members in overlapping(read.selections) {
             let pass = Pass::new(read, members, &views);
-            let (gathered, warnings) = pass.gather(self, budget)?;
+            let Folded { state: gathered, warnings, omitted } = pass.gather(self, budget)?;
             found.warnings.extend(warnings);
+            found.omitted.extend(omitted);
             let processors = view::processors(&gathered).unwrap_or_else(|| self.facts().processors);
             for (key, mut series) in gathered {
                 let parts = key.parts();
@@ -84,7 +89,11 @@ impl Host {
                 pass.present(&parts, series.into_input(read.origin.clock_offset_ms), processors, budget, &mut found)?;
             }
         }
-        found.series.iter_mut().for_each(|series| reduce(series, read.want));
+        for series in &mut found.series {
+            // A project that is on only one side of an operator would falsify the result.
+            series.retain(|one| found.omitted.is_empty() || !found.omitted.contains(one.labels.get(PROJECT_ID)));
+            reduce(series, read.want);
+        }
         Ok(found)
     }
 }
@@ -180,18 +189,16 @@ impl<'a> Pass<'a> {
         of_views.chain(own).reduce(Window::union).filter(|_| origin.owns(parts))
     }
 
-    fn gather(
-        &self,
-        host: &Host,
-        budget: &mut SampleBudget,
-    ) -> Result<(HashMap<Key, Gathered>, Vec<String>), QueryError> {
-        let Some(Window { since, until }) = self.window(|_| true) else { return Ok(Default::default()) };
+    fn gather(&self, host: &Host, budget: &mut SampleBudget) -> Result<Folded<HashMap<Key, Gathered>>, QueryError> {
+        let Some(Window { since, until }) = self.window(|_| true) else { return Ok(Folded::default()) };
         let selectors = || self.members.iter().map(|(_, selection)| &selection.selector);
-        let scraped = || selectors().filter(|selector| crate::scrape::may_select(selector));
+        let scraped = Vec::from_iter(selectors().filter(|selector| crate::scrape::may_select(selector)));
         let needs_values = *self.read.want == Want::Samples;
         let wanted = Filter {
-            reads_scraped: !self.read.origin.summaries && scraped().next().is_some(),
-            project: &|id| scraped().any(|selector| selector.allows(PROJECT_ID, id)),
+            programs: &|id| {
+                !self.read.origin.summaries && scraped.iter().any(|selector| selector.allows(PROJECT_ID, id))
+            },
+            project: &|id| !self.read.origin.summaries && selectors().any(|selector| selector.allows(PROJECT_ID, id)),
             reads_summaries: self.read.origin.summaries,
             metric: &|name| {
                 selectors().any(|selector| selector.allows(NAME, name))
@@ -203,10 +210,12 @@ impl<'a> Pass<'a> {
         let interval = host.interval();
         let add = |(all, left): &mut (HashMap<Key, Gathered>, SampleBudget), track: &Track, is_downsampled| {
             if let Some(series) = all.get_mut(&track.key) {
-                return left.take(if needs_values { series.add(track, is_downsampled, interval) } else { 0 });
+                let count = if needs_values { series.add(track, is_downsampled, interval) } else { 0 };
+                return left.take(count).map(|()| count);
             }
             let parts = track.key.parts();
-            let Some(window) = self.window_of(&parts) else { return Ok(()) };
+            let Some(window) = self.window_of(&parts) else { return Ok(0) };
+            let before = left.used();
             let mut series =
                 Gathered::new(window, self.read.origin.summaries || !view::container_id(&parts).is_empty());
             let count = if needs_values { series.add(track, is_downsampled, interval) } else { 0 };
@@ -214,13 +223,16 @@ impl<'a> Pass<'a> {
                 left.take_series(track.key.text().len(), count)?;
                 all.insert(track.key.clone(), series);
             }
-            Ok(())
+            Ok(left.used() - before)
         };
         let time = self.read.deadline.saturating_duration_since(Instant::now());
-        let limits = Limits { memory: SCAN_BYTES_MAX, time, ..Limits::QUERY };
-        let ((all, left), warnings) = host.fold(wanted, (since, until), limits, || (HashMap::new(), *budget), add)?;
+        // Each selection can get a copy of every series.
+        let project_samples = self.read.project_samples.map_or(usize::MAX, |all| all / self.read.selections.len());
+        let limits = Limits { memory: SCAN_BYTES_MAX, time, project_samples, ..Limits::QUERY };
+        let Folded { state: (state, left), warnings, omitted } =
+            host.fold(wanted, (since, until), limits, || (HashMap::new(), *budget), add)?;
         *budget = left;
-        Ok((all, warnings))
+        Ok(Folded { state, warnings, omitted })
     }
 
     /// Adds a stored series, and those that are derived from it, to the selections that match.

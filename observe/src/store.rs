@@ -29,12 +29,11 @@ pub(crate) use filter::Filter;
 pub use folder::StoreError;
 pub use head::{HeadWriter, MAX_HEAD_SERIES};
 pub(crate) use scan::Limits;
-pub use scan::SEARCH_ABANDONED;
 
 use crate::Host;
 use crate::metrics::evaluate::Evaluation;
 use crate::metrics::names::PROJECT_ID;
-use crate::metrics::track::{Key, Track, Windows, longest_pause};
+use crate::metrics::track::{Key, Track, Windows, label_in, longest_pause};
 use crate::metrics::{END_OF_TIME, MAX_POINTS, MAX_SERIES, SUMMARY_OF};
 use crate::metrics::{MetricsAnswer, MetricsPart, MetricsQuery, QueryError, Scope};
 use crate::scrape::may_select;
@@ -46,14 +45,14 @@ use folder::{Folder, failed};
 use plan::{Policy, Source, Tier};
 use rings::{CachedRing, Marks, Ring, Selection};
 use scan::{Scan, Stop, unreadable};
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fs::File;
 use std::io::{self, BufRead};
 use std::time::Instant;
 
 /// The largest distance between the samples of summaries that a query bridges.
 const SUMMARY_RESOLUTION: Millis = 60_000;
-/// The most passes of one query while compaction replaces the blocks that it reads.
+/// The most passes of one query while compaction replaces the blocks of one owner.
 const SCAN_ATTEMPTS: usize = 10;
 /// The most bytes of samples from rings that compaction holds before it writes a block.
 const RING_BATCH_BYTES: usize = 32 << 20;
@@ -62,6 +61,15 @@ const RING_BATCH_BYTES: usize = 32 << 20;
 #[derive(Debug)]
 pub struct CompactionLock {
     _file: File,
+}
+
+/// The result of [`Host::fold`].
+#[derive(Debug, Default)]
+pub(crate) struct Folded<T> {
+    pub(crate) state: T,
+    pub(crate) warnings: Vec<String>,
+    /// The ids of the projects that were left out.
+    pub(crate) omitted: BTreeSet<String>,
 }
 
 impl Host {
@@ -85,14 +93,16 @@ impl Host {
         let start = || Evaluation::new(query, scope);
         let wanted = Filter {
             reads_summaries: scope.summaries,
-            reads_scraped: !scope.summaries && may_select(&query.selector),
-            project: &|id| query.selector.allows(PROJECT_ID, id),
+            programs: &|id| !scope.summaries && may_select(&query.selector) && query.selector.allows(PROJECT_ID, id),
+            project: &|id| !scope.summaries && query.selector.allows(PROJECT_ID, id),
             metric: &|name| query.selector.allows(NAME, name),
             series: &|parts| scope.selects(&query.selector, parts),
             ..Filter::ALL
         };
-        let add = |evaluation: &mut Evaluation<'_>, track: &Track, _| evaluation.add(track);
-        let (evaluation, warnings) = self.fold(wanted, start().range(), Limits::QUERY, start, add)?;
+        let add = |evaluation: &mut Evaluation<'_>, track: &Track, _| evaluation.add(track).map(|()| 0);
+        let Folded { state: evaluation, mut warnings, omitted } =
+            self.fold(wanted, start().range(), Limits::QUERY, start, add)?;
+        warnings.extend(omitted.iter().map(|id| omission_warning(id)));
         Ok(MetricsPart { warnings, ..evaluation.finish()? })
     }
 
@@ -127,19 +137,24 @@ impl Host {
                 let exceeded = format!("returns more than {MAX_SERIES} series or {MAX_POINTS} samples");
                 return Err(QueryError::Limit { exceeded, advice: "narrow the selector or shorten the range" });
             }
-            Ok(())
+            Ok(0)
         };
         let scope = Scope { node: node.map(str::to_owned), clock_offset_ms: 0, summaries: node.is_some() };
         let wanted = Filter {
             reads_summaries: scope.summaries,
-            reads_scraped: !scope.summaries && may_select(selector),
-            project: &|id| selector.allows(PROJECT_ID, id),
+            programs: &|id| !scope.summaries && may_select(selector) && selector.allows(PROJECT_ID, id),
+            project: &|id| !scope.summaries && selector.allows(PROJECT_ID, id),
             metric: &|name| selector.allows(NAME, name),
             series: &|parts| scope.selects(selector, parts),
             ..Filter::ALL
         };
         let range = (since.clamp(0, END_OF_TIME), until.clamp(0, END_OF_TIME));
-        let ((series, _), _) = self.fold(wanted, range, Limits::QUERY, Found::default, add)?;
+        let Folded { state: (series, _), omitted, .. } =
+            self.fold(wanted, range, Limits::QUERY, Found::default, add)?;
+        if !omitted.is_empty() {
+            let exceeded = "searches too many series of a project".to_owned();
+            return Err(QueryError::Limit { exceeded, advice: "narrow the selector" });
+        }
         let labels = |key: Key| key.labels().into_iter().filter(|(name, _)| name != SUMMARY_OF).collect();
         Ok(series.into_iter().map(|(key, samples)| Series { labels: labels(key), samples }).collect())
     }
@@ -308,21 +323,21 @@ impl Host {
         finished.iter().try_for_each(|ring| folder::delete(ring))
     }
 
-    /// Passes the wanted tracks in and around `range` to `add`, each with whether it may be
-    /// downsampled. Returns the state and warnings.
+    /// Passes the wanted tracks in and around `range` to `add`, as [`scan::Visit`] describes.
     pub(crate) fn fold<T>(
         &self,
         wanted: Filter<'_>,
         (since, until): (Millis, Millis),
         limits: Limits,
         start: impl Fn() -> T,
-        add: impl Fn(&mut T, &Track, bool) -> Result<(), QueryError>,
-    ) -> Result<(T, Vec<String>), QueryError> {
+        add: impl Fn(&mut T, &Track, bool) -> Result<usize, QueryError>,
+    ) -> Result<Folded<T>, QueryError> {
         let folder = &self.store();
         let interval = self.interval();
         let started = Instant::now();
         let cache = &self.cache;
         cache.expire(started);
+        let may_omit = !wanted.names_projects();
         // Regular expressions can take minutes for the labels of one file.
         let metric = |name: &str| started.elapsed() <= limits.time && (wanted.metric)(name);
         let series = |parts: &[&str]| started.elapsed() <= limits.time && (wanted.series)(parts);
@@ -330,31 +345,34 @@ impl Host {
         let wanted = Filter { project: &project, metric: &metric, series: &series, ..wanted };
         let margin = longest_pause(interval.max(SUMMARY_RESOLUTION));
         let range = (since - margin, until + margin);
-        for _ in 0..SCAN_ATTEMPTS {
-            let recent = Windows::new(Tier::Raw.window());
-            let mut scan = Scan {
-                folder,
-                cache,
-                wanted,
-                range,
-                limits,
-                started,
-                recent,
-                searched: BTreeMap::new(),
-                warnings: Vec::new(),
-            };
-            let selection = Selection { wanted, range, marks: &Marks::load(folder), interval };
+        let mut omitted = BTreeSet::<String>::new();
+        let mut attempts: BTreeMap<_, usize> = BTreeMap::new();
+        loop {
+            let mut rings = Windows::new(Tier::Raw.window());
+            let is_read = |id: &str| id.is_empty() || (project(id) && !omitted.contains(id));
+            let series = &|parts: &[&str]| series(parts) && is_read(label_in(parts, PROJECT_ID));
+            let selection =
+                Selection { wanted: Filter { series, ..wanted }, range, marks: &Marks::load(folder), interval };
             let unlisted = |error| unreadable(&self.engine().roots().data, &error);
-            selection.add_all(self.engine(), &cache.containers, limits.memory, &mut scan.recent).map_err(unlisted)?;
-            scan.check(scan.recent.bytes(), 0)?;
+            selection.add_all(self.engine(), &cache.containers, limits.memory, &mut rings).map_err(unlisted)?;
+            let warnings = Vec::new();
+            let scan =
+                Scan { folder, cache, wanted, range, limits, started, omitted: may_omit.then_some(&omitted), warnings };
             let mut state = start();
-            match scan.run(&mut |track, is_downsampled| add(&mut state, track, is_downsampled)) {
-                Ok(warnings) => return Ok((state, warnings)),
+            match scan.run(rings, &mut |track, is_downsampled| add(&mut state, track, is_downsampled)) {
+                Ok(warnings) => return Ok(Folded { state, warnings, omitted }),
                 Err(Stop::Failed(error)) => return Err(error),
-                Err(Stop::Replaced) => {}
+                Err(Stop::Exceeded(id)) => omitted.extend([id]),
+                Err(Stop::Replaced(owner)) => {
+                    let count = attempts.entry(owner.clone()).or_default();
+                    *count += 1;
+                    if *count >= SCAN_ATTEMPTS {
+                        let cause = io::Error::other("compaction keeps replacing the blocks; try again");
+                        omitted.insert(owner.filter(|_| may_omit).ok_or_else(|| unreadable(&folder.0, &cause))?);
+                    }
+                }
             }
         }
-        Err(unreadable(&folder.0, &io::Error::other("compaction keeps replacing the blocks; try again")))
     }
 
     /// Returns the ids of the containers that have processes.
@@ -374,6 +392,14 @@ impl Host {
         let settings: Settings = self.engine().observe_settings().unwrap_or_default();
         settings.interval_ms.cast_signed()
     }
+}
+
+/// Returns the warning of a query that has left out the project `id`.
+pub fn omission_warning(id: &str) -> String {
+    format!(
+        "a project is left out, because it has too many series for this query; shorten the range, or give each \
+         selector {PROJECT_ID}!=\"{id}\" to skip it"
+    )
 }
 
 fn refused(error: engine::EngineError) -> StoreError {

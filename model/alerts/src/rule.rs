@@ -15,6 +15,7 @@ use crate::alert::{ALERTNAME, Alert, Fingerprint};
 use lifecycle::{LABEL_BYTES_MAX, label_bytes};
 use promql::series::{Labels, Millis, NAME};
 use promql::{Number, Query};
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use template::Expander;
 
@@ -78,25 +79,22 @@ pub enum ResultError {
     LongLabels,
 }
 
+/// The result of [`Rule::alerts`].
+#[derive(Debug, Default)]
+pub struct Expanded {
+    pub alerts: Vec<(Fingerprint, Alert)>,
+    /// The labels of the first sample that gave no alert, and the reason.
+    pub skipped: Option<(Labels, ResultError)>,
+}
+
 impl Rule {
-    /// Returns the alerts of `samples`, as first seen at `now`. `limit` is that of the group.
-    ///
-    /// # Errors
-    /// [`ResultError`] if there are too many samples, or their labels do not identify alerts.
-    pub fn alerts(
-        &self,
-        samples: &[Sample],
-        limit: usize,
-        now: Millis,
-        queries: &Queries,
-    ) -> Result<Vec<(Fingerprint, Alert)>, ResultError> {
-        check_count(samples.len(), if limit == 0 { ALERTS_MAX } else { limit.min(ALERTS_MAX) })?;
-        if samples.is_empty() {
-            return Ok(Vec::new());
-        }
+    /// Returns the alerts of `samples`, as first seen at `now`. Unlike Prometheus, it skips a
+    /// sample whose labels identify no alert, because any scraped program can export one.
+    pub fn alerts(&self, samples: &[Sample], now: Millis, queries: &Queries) -> Expanded {
         let label_templates = Expander::new(&self.labels, queries);
         let annotation_templates = Expander::new(&self.annotations, queries);
         let mut alerts = BTreeMap::new();
+        let mut skipped = None;
         for sample in samples {
             let mut labels = sample.0.clone();
             labels.remove(NAME);
@@ -104,24 +102,26 @@ impl Rule {
             labels.insert(ALERTNAME.to_owned(), self.name.clone());
             labels.retain(|_, value| !value.is_empty());
             if label_bytes(&labels) > LABEL_BYTES_MAX {
-                return Err(ResultError::LongLabels);
+                skipped.get_or_insert_with(|| (sample.0.clone(), ResultError::LongLabels));
+                continue;
             }
             let annotations = annotation_templates.expand(sample);
             let alert =
                 Alert { labels, annotations, active_ms: now, fired_ms: None, value: Number(sample.1).to_string() };
-            if alerts.insert(alert.fingerprint(), alert).is_some() {
-                return Err(ResultError::Duplicate);
+            if let Entry::Vacant(place) = alerts.entry(alert.fingerprint()) {
+                place.insert(alert);
+            } else {
+                skipped.get_or_insert_with(|| (sample.0.clone(), ResultError::Duplicate));
             }
         }
-        Ok(alerts.into_iter().collect())
+        Expanded { alerts: alerts.into_iter().collect(), skipped }
     }
 
     /// Returns the series that a recording rule stores for `samples`.
     ///
     /// # Errors
-    /// [`ResultError`] if there are more than `limit` samples, or two get equal labels.
-    pub fn records(&self, mut samples: Vec<Sample>, limit: usize) -> Result<Vec<Sample>, ResultError> {
-        check_count(samples.len(), if limit == 0 { usize::MAX } else { limit })?;
+    /// [`ResultError`] if two get equal labels.
+    pub fn records(&self, mut samples: Vec<Sample>) -> Result<Vec<Sample>, ResultError> {
         for (labels, _) in &mut samples {
             labels.extend(self.labels.clone());
             labels.insert(NAME.to_owned(), self.name.clone());
@@ -140,10 +140,6 @@ pub fn alerts_sample(alert: &Alert) -> Sample {
     (labels, 1.0)
 }
 
-fn check_count(count: usize, limit: usize) -> Result<(), ResultError> {
-    if count > limit { Err(ResultError::TooMany { count, limit }) } else { Ok(()) }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -160,21 +156,24 @@ mod tests {
     #[test]
     fn an_alert_has_the_labels_of_its_series_group_and_rule() {
         let rule = rule("{alert: Down, expr: up, labels: {tier: '{{ $labels.node }}', empty: '{{ $labels.x }}'}}");
-        let alerts = rule.alerts(&[sample("n1")], 0, 5, &Queries::default()).unwrap();
+        let alerts = rule.alerts(&[sample("n1")], 5, &Queries::default()).alerts;
         let labels = serde_json::json!(alerts[0].1.labels);
         assert_eq!(labels, serde_json::json!({"alertname": "Down", "node": "n1", "team": "a", "tier": "n1"}));
         assert_eq!(alerts[0].1.value, "0");
     }
 
     #[test]
-    fn limits_and_equal_labels_fail_a_rule() {
+    fn equal_or_long_labels_are_reported_and_spare_the_other_alerts() {
         let samples = [sample("n1"), sample("n2")];
-        let alerts = |text, limit| rule(text).alerts(&samples, limit, 0, &Queries::default()).unwrap_err();
-        assert_eq!(alerts("{alert: A, expr: up}", 1), ResultError::TooMany { count: 2, limit: 1 });
-        assert_eq!(alerts("{alert: A, expr: up, labels: {node: x}}", 0), ResultError::Duplicate);
-        let long = r#"{alert: A, expr: up, labels: {a: '{{ printf "%4096d" 1 }}'}}"#;
-        assert_eq!(alerts(long, 0), ResultError::LongLabels);
-        let records = |text| rule(text).records(samples.to_vec(), 0);
+        let alerts = |text| {
+            let Expanded { alerts, skipped } = rule(text).alerts(&samples, 0, &Queries::default());
+            (alerts.len(), skipped.unwrap().1)
+        };
+        assert_eq!(alerts("{alert: A, expr: up, labels: {node: x}}"), (1, ResultError::Duplicate));
+        let long =
+            r#"{alert: A, expr: up, labels: {a: '{{ if eq $labels.node "n1" }}{{ printf "%4096d" 1 }}{{ end }}'}}"#;
+        assert_eq!(alerts(long), (1, ResultError::LongLabels));
+        let records = |text| rule(text).records(samples.to_vec());
         assert_eq!(records("{record: a, expr: up, labels: {node: ''}}"), Err(ResultError::Duplicate));
         assert_eq!(records("{record: 'a:b', expr: up}").unwrap()[1].0[NAME], "a:b");
     }
@@ -232,7 +231,7 @@ mod tests {
     #[test]
     fn the_built_in_rules_are_valid_and_their_templates_expand() {
         for rule in parse(BUILTIN, &|_| Ok(())).unwrap().iter().flat_map(|group| &group.rules) {
-            let alert = rule.alerts(&[sample("n1")], 0, 0, &Queries::default()).unwrap().remove(0).1;
+            let alert = rule.alerts(&[sample("n1")], 0, &Queries::default()).alerts.remove(0).1;
             assert!(alert.labels.contains_key("severity") && alert.annotations.contains_key("next"), "{alert:?}");
             assert!(alert.annotations.values().all(|text| !text.contains("<error")), "{alert:?}");
         }

@@ -138,6 +138,15 @@ pub fn container_labels(id: &str, name: &str, image: &str, own: &BTreeMap<String
         .collect()
 }
 
+/// The beginnings of the names that shoal stores itself. A program's metric of such a name gets the
+/// prefix `exported_`, so that it cannot falsify the graphs of containers and nodes.
+pub const RESERVED_METRICS: [&str; 4] = ["container_", "machine_", "node_", "shoal_"];
+
+/// Returns true if no scrape stores a metric of this name.
+pub(crate) fn is_reserved(metric: &str) -> bool {
+    RESERVED_METRICS.iter().any(|start| metric.starts_with(start))
+}
+
 /// The longest value of a container's label that is stored. Every series repeats it in memory.
 const MAX_VALUE_BYTES: usize = 512;
 

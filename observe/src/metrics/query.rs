@@ -99,6 +99,11 @@ impl SampleBudget {
         Self { limit, left: limit }
     }
 
+    /// Returns the number of samples that were taken.
+    pub(crate) fn used(self) -> usize {
+        self.limit - self.left
+    }
+
     /// Counts a series, whose labels count by their size.
     pub(crate) fn take_series(&mut self, label_bytes: usize, samples: usize) -> Result<(), QueryError> {
         self.take(samples.saturating_add(label_bytes / 16 + 8))

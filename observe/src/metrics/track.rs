@@ -118,6 +118,11 @@ pub(crate) fn interval(times: impl Iterator<Item = Millis> + Clone) -> Option<Mi
 }
 
 impl Track {
+    /// Returns the bytes that the track takes.
+    pub(crate) fn memory(&self) -> usize {
+        size_of::<Self>() + self.key.0.len() + size_of_val(self.samples.as_slice())
+    }
+
     /// Adds the samples of another track of the same series.
     ///
     /// A sample is dropped if this track already has data for its time. That removes the copies
@@ -214,8 +219,8 @@ impl Windows {
         let length = self.length;
         let runs = samples.chunk_by(|a, b| a.time < b.time && a.time.div_euclid(length) == b.time.div_euclid(length));
         for run in runs.filter(|run| (0..END_OF_TIME).contains(&run[0].time)) {
-            self.bytes += size_of::<Track>() + key.0.len() + size_of_val(run);
             let track = Track { key: key.clone(), resolution, samples: run.to_vec() };
+            self.bytes += track.memory();
             self.tracks.entry(run[0].time / length).or_default().push(track);
         }
     }

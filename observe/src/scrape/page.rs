@@ -2,7 +2,7 @@
 
 use super::failure::Failure;
 use crate::metrics::MESH_WIDE;
-use crate::metrics::names::PROJECT_ID;
+use crate::metrics::names::{PROJECT_ID, is_reserved};
 use crate::selector::{Operator, Selector};
 use crate::series::{Labels, Millis, NAME, Series};
 use crate::store::MAX_HEAD_SERIES;
@@ -27,9 +27,6 @@ const RESERVED_LABELS: [&str; 10] =
     ["id", "name", "image", "service", "slot", "stack", "project", "node", PROJECT_ID, MESH_WIDE];
 /// These are reserved too in a project, whose series must not match the rules for another service.
 const TARGET_LABELS: [&str; 2] = ["job", "instance"];
-/// The beginnings of the names that shoal stores itself. A program's metric of such a name gets the
-/// prefix `exported_`, so that it cannot falsify the graphs of containers and nodes.
-const RESERVED_METRICS: [&str; 4] = ["container_", "machine_", "node_", "shoal_"];
 
 /// Returns false if `selector` lists only names that no scrape stores.
 pub(crate) fn may_select(selector: &Selector) -> bool {
@@ -37,14 +34,11 @@ pub(crate) fn may_select(selector: &Selector) -> bool {
         |name: &str| is_reserved(name) && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
     !selector.conditions().any(|condition| match condition {
         (NAME, Operator::Equal, name) => is_reserved(name),
-        (NAME, Operator::Matches, names) => names.split('|').all(is_own),
+        (NAME, Operator::Matches, names) => {
+            names.split('|').all(|name| is_own(name.strip_suffix(".*").unwrap_or(name)))
+        }
         _ => false,
     })
-}
-
-/// Returns true if no scrape stores a metric of this name.
-fn is_reserved(metric: &str) -> bool {
-    RESERVED_METRICS.iter().any(|start| metric.starts_with(start))
 }
 
 /// The series that count towards the limit: the hash of each, and the start of its last scrape.

@@ -35,7 +35,7 @@ impl Store {
         let since = START - self.origin.clock_offset_ms;
         let selections = &[Selection { selector: selector.parse().unwrap(), since, until: since + minutes * MINUTE }];
         let deadline = Instant::now() + Duration::from_secs(600);
-        let read = Read { selections, want, origin: &self.origin, now: self.now, deadline };
+        let read = Read { selections, want, origin: &self.origin, now: self.now, deadline, project_samples: None };
         let mut series = self.host.select(read, &mut SampleBudget::new(samples))?.series.remove(0);
         merge(&mut series);
         Ok(series)
@@ -180,4 +180,37 @@ fn only_selections_that_overlap_share_a_pass() {
     let selections = [at(100, 200), at(0, 10), at(150, 160), at(190, 300)];
     let numbers = |group: &Vec<(usize, _)>| group.iter().map(|(number, _)| *number).collect::<Vec<_>>();
     assert_eq!(overlapping(&selections).iter().map(numbers).collect::<Vec<_>>(), [vec![1], vec![0, 2, 3]]);
+}
+
+#[test]
+fn a_project_beyond_its_share_of_the_samples_is_left_out_whole() {
+    let store = Store::new();
+    for (id, count) in [("loud", 300), ("quiet", 3)] {
+        store.host.scrape_writer(id, "c").append(&[series(&[(NAME, "m"), (PROJECT_ID, id)], 0..count)]).unwrap();
+    }
+    let read_all = |selector: &str, ranges: &[(Millis, Millis)], share| {
+        let of = |&(since, until): &(Millis, Millis)| Selection { selector: selector.parse().unwrap(), since, until };
+        let selections = &Vec::from_iter(ranges.iter().map(of));
+        let deadline = Instant::now() + Duration::from_secs(600);
+        let read = Read {
+            selections,
+            want: &Want::Samples,
+            origin: &store.origin,
+            now: store.now,
+            deadline,
+            project_samples: Some(share),
+        };
+        let found = store.host.select(read, &mut SampleBudget::new(400)).unwrap();
+        (found.series[0].len(), Vec::from_iter(found.omitted).join(" "))
+    };
+    let day = (START, START + DAY);
+    let read = |selector: &str| read_all(selector, &[day], 100);
+    for place in ["head files", "blocks"] {
+        assert_eq!(read("m"), (1, "loud".to_owned()), "{place}");
+        assert_eq!(read(r#"m{shoal_project_id!=""}"#), (1, "loud".to_owned()), "{place}");
+        assert_eq!(read(r#"m{shoal_project_id=~"loud|quiet"}"#), (2, String::new()), "{place}");
+        store.host.compact_metrics(store.now).unwrap();
+    }
+    assert_eq!(read_all("m", &[day; 5], 350), (1, "loud".to_owned()), "each selector gets a copy");
+    assert_eq!(read_all("m", &[(START, START), (START + 1, START + DAY)], 200), (1, "loud".to_owned()), "two passes");
 }

@@ -39,8 +39,7 @@ pub(super) fn delete_excess(folder: &Folder, policy: &Policy, now: Millis) -> Re
     let blocks = folder.blocks().map_err(failed("list", &folder.0))?;
     let mut heads = [0; 2];
     for path in folder.heads().map_err(failed("list", &folder.0))? {
-        heads[usize::from(Source::of(&path) != Source::Sampled)] +=
-            fs::metadata(&path).map_or(0, |metadata| metadata.len());
+        heads[usize::from(Source::of(&path).is_scraped())] += fs::metadata(&path).map_or(0, |metadata| metadata.len());
     }
     plan::deletions(&blocks, heads, policy, now).into_iter().try_for_each(|block| folder.delete(&block.name))
 }
@@ -50,7 +49,7 @@ pub(super) fn rewrite(folder: &Folder, policy: &Policy, now: Millis) -> Result<(
     let mut jobs: BTreeMap<Source, usize> = BTreeMap::new();
     loop {
         let mut blocks = folder.blocks().map_err(failed("list", &folder.0))?;
-        blocks.retain(|block| !block.source.is_project() || jobs.get(&block.source) < Some(&MAX_PROJECT_JOBS));
+        blocks.retain(|block| block.source.project().is_none() || jobs.get(&block.source) < Some(&MAX_PROJECT_JOBS));
         let Some(job) = plan::next_job(&blocks, policy, now) else { return Ok(()) };
         *jobs.entry(job.source.clone()).or_default() += 1;
         run(folder, &job)?;

@@ -3,10 +3,10 @@
 /// The tests that a series must pass, from the cheapest to the most exact.
 #[derive(Clone, Copy)]
 pub(crate) struct Filter<'a> {
-    /// False if no wanted series comes from a scraped program.
-    pub(crate) reads_scraped: bool,
-    /// Tests the id of a project whose programs were scraped. The empty id stands for no project.
+    /// Tests the id of a project. The empty id stands for no project.
     pub(crate) project: &'a dyn Fn(&str) -> bool,
+    /// Like `project`, for the series whose names a scraped program can choose.
+    pub(crate) programs: &'a dyn Fn(&str) -> bool,
     /// False if no wanted series is a summary of another node.
     pub(crate) reads_summaries: bool,
     /// Tests the name of a metric.
@@ -20,11 +20,16 @@ pub(crate) struct Filter<'a> {
 impl Filter<'_> {
     /// Wants every sample.
     pub(crate) const ALL: Filter<'static> = Filter {
-        reads_scraped: true,
         project: &|_| true,
+        programs: &|_| true,
         reads_summaries: true,
         metric: &|_| true,
         series: &|_| true,
         needs_values: true,
     };
+
+    /// Returns true if the reader names the projects that it wants, as that of a member does.
+    pub(super) fn names_projects(&self) -> bool {
+        !(self.project)("") && !(self.project)("other")
+    }
 }

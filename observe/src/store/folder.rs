@@ -90,7 +90,8 @@ impl Folder {
 
     /// Writes raw samples as new blocks, and empties `windows`.
     pub(super) fn store(&self, source: &Source, windows: &mut Windows) -> Result<(), StoreError> {
-        windows.take().try_for_each(|tracks| self.write(source, Tier::Raw, State::New, tracks.into_iter()))
+        let mut groups = windows.take().flat_map(|tracks| source.split(tracks));
+        groups.try_for_each(|(source, tracks)| self.write(&source, Tier::Raw, State::New, tracks.into_iter()))
     }
 
     /// Writes the tracks of one window, ordered by key, as one block or several. The blocks are on

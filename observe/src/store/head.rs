@@ -112,7 +112,7 @@ impl HeadWriter {
 
     /// Fails if new blocks take half of the blocks that a project may have.
     fn check_backlog(&self, source: &Source) -> Result<(), StoreError> {
-        if !source.is_project() {
+        if source.project().is_none() {
             return Ok(());
         }
         let blocks = self.folder.blocks_without_sizes().map_err(failed("list", &self.folder.0))?;

@@ -44,11 +44,6 @@ impl<'a> Merge<'a> {
         self.advance(Source::Memory(tracks.into_iter()));
     }
 
-    /// Returns the number of sources that have wanted tracks left.
-    pub(super) fn sources(&self) -> usize {
-        self.inputs.len()
-    }
-
     /// Returns the memory that the readers of blocks hold.
     pub(super) fn memory(&self) -> usize {
         let memory = |(track, source): &(Track, Source)| match source {

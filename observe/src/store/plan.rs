@@ -1,5 +1,8 @@
 //! Decides which blocks are merged, downsampled and deleted. It sees only names and sizes.
 
+use crate::metrics::names::{PROJECT_ID, is_reserved};
+use crate::metrics::track::{Track, label_in};
+use crate::metrics::{MESH_WIDE, SUMMARY_OF};
 use crate::series::Millis;
 use crate::timeline::Timeline;
 use std::collections::{BTreeMap, HashSet, VecDeque};
@@ -12,7 +15,7 @@ const DAY: Millis = 24 * HOUR;
 const MERGE_EARLY_BLOCKS: usize = 5;
 /// The most blocks that one job reads at a time, which bounds its memory and open files.
 const MAX_JOB_BLOCKS: usize = 32;
-/// The most blocks of one project. Long labels compress so well that the budget does not bound
+/// The most blocks of a project's source. Long labels compress too well for the budget to bound
 /// them, and every query lists them. 10,000 steady series take about a hundred.
 pub(super) const MAX_PROJECT_BLOCKS: usize = 4000;
 /// The longest id of a project that is part of a file's name.
@@ -45,46 +48,90 @@ impl Tier {
     }
 }
 
-/// The origin of the samples in a block or a head file. No file has two origins.
+/// The origin of the samples in a file. Queries skip the files of other projects.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Source {
-    /// Containers, hosts and imported files.
+    /// Hosts, containers, routes and imported files. Its head files and old blocks also hold the
+    /// series of the next three sources.
     Sampled,
-    /// The programs outside projects. All programs together may fill only half of the budget.
+    /// Like [`Self::Sampled`], for the project with this id.
+    SampledOf(String),
+    /// The summaries of other nodes. They are not split, because a peer could invent projects.
+    Summaries,
+    /// Programs and rules outside projects. With the next source, it may fill half of the budget.
     Scraped,
-    /// The programs of the project with this id. Queries for other projects skip its files.
-    Project(String),
+    /// The programs of the project with this id.
+    ScrapedOf(String),
 }
 
 impl Source {
-    /// Returns the source of a program. An operator's label can hold any text as `project_id`.
     pub(super) fn of_program(project_id: &str) -> Self {
-        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
-        let is_id = (1..=MAX_ID_BYTES).contains(&project_id.len()) && project_id.bytes().all(is_plain);
-        if is_id { Self::Project(project_id.to_owned()) } else { Self::Scraped }
+        match project_id {
+            "" => Self::Scraped,
+            id if is_id(id) => Self::ScrapedOf(id.to_owned()),
+            _ => Self::Sampled,
+        }
+    }
+
+    /// Groups tracks from rings or a head file by the source of their blocks, in the same order.
+    pub(super) fn split(&self, tracks: Vec<Track>) -> BTreeMap<Self, Vec<Track>> {
+        if *self != Self::Sampled {
+            return BTreeMap::from([(self.clone(), tracks)]);
+        }
+        let mut groups: BTreeMap<Self, Vec<Track>> = BTreeMap::new();
+        for track in tracks {
+            let parts = track.key.parts();
+            let source = match label_in(&parts, PROJECT_ID) {
+                _ if !label_in(&parts, SUMMARY_OF).is_empty() => Self::Summaries,
+                id if is_id(id) => Self::SampledOf(id.to_owned()),
+                // A rule can copy the labels of any program.
+                "" if !is_reserved(parts[0]) && !label_in(&parts, MESH_WIDE).is_empty() => Self::Scraped,
+                _ => Self::Sampled,
+            };
+            groups.entry(source).or_default().push(track);
+        }
+        groups
     }
 
     /// Returns the start of the names of its files.
     pub(super) fn prefix(&self) -> String {
         match self {
             Self::Sampled => String::new(),
+            Self::SampledOf(id) => format!("sampled.{id}."),
+            Self::Summaries => "summaries-".to_owned(),
             Self::Scraped => "scraped-".to_owned(),
-            Self::Project(id) => format!("project.{id}."),
+            Self::ScrapedOf(id) => format!("project.{id}."),
         }
     }
 
     pub(super) fn of(file: &Path) -> Self {
         let name = file.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        match name.strip_prefix("project.").and_then(|rest| rest.split_once('.')) {
-            Some((id, _)) => Self::Project(id.to_owned()),
-            None if name.starts_with("scraped-") => Self::Scraped,
-            None => Self::Sampled,
+        match name.split_once('.').and_then(|(kind, rest)| Some((kind, rest.split_once('.')?.0))) {
+            Some(("sampled", id)) => Self::SampledOf(id.to_owned()),
+            Some(("project", id)) => Self::ScrapedOf(id.to_owned()),
+            _ if name.starts_with("summaries-") => Self::Summaries,
+            _ if name.starts_with("scraped-") => Self::Scraped,
+            _ => Self::Sampled,
         }
     }
 
-    pub(super) fn is_project(&self) -> bool {
-        matches!(self, Self::Project(_))
+    /// Returns the id of the project that owns the files.
+    pub(super) fn project(&self) -> Option<&str> {
+        match self {
+            Self::SampledOf(id) | Self::ScrapedOf(id) => Some(id),
+            Self::Sampled | Self::Summaries | Self::Scraped => None,
+        }
     }
+
+    pub(super) fn is_scraped(&self) -> bool {
+        matches!(self, Self::Scraped | Self::ScrapedOf(_))
+    }
+}
+
+/// Returns true if `text` can be a project's id. An operator's label can hold any text.
+fn is_id(text: &str) -> bool {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+    (1..=MAX_ID_BYTES).contains(&text.len()) && text.bytes().all(is_plain)
 }
 
 /// The history of a block, which is the extension of its file.
@@ -162,8 +209,8 @@ pub(super) struct Job<'a> {
 /// Returns the blocks that are too old or exceed the budget. `heads` has the bytes in the head
 /// files of [`Source::Sampled`], and in all others.
 ///
-/// The budget takes the oldest blocks first. Blocks from the future count as the oldest, since they
-/// were written before the clock was set back.
+/// The budget takes the oldest blocks of the largest owner. Blocks from the future count as the
+/// oldest, since they were written before the clock was set back.
 pub(super) fn deletions<'a>(blocks: &'a [Block], heads: [u64; 2], policy: &Policy, now: Millis) -> Vec<&'a Block> {
     let mut doomed = Vec::new();
     let mut kept = Vec::new();
@@ -173,33 +220,33 @@ pub(super) fn deletions<'a>(blocks: &'a [Block], heads: [u64; 2], policy: &Polic
     kept.sort_by_key(|block| (block.first <= now.saturating_add(DAY), block.last));
     // Head files shrink when they become blocks, so they must not displace all blocks.
     let [sampled, scraped] = heads.map(|bytes| bytes.min(policy.budget / 4));
-    let excess = excess_of_programs(&kept, policy.budget / 2 - scraped);
-    doomed.extend(kept.extract_if(.., |block| excess.contains(block.name.as_str())));
-    let mut total = sampled + scraped + kept.iter().map(|block| block.bytes).sum::<u64>();
-    doomed.extend(kept.into_iter().take_while(|block| {
-        let is_excess = total > policy.budget;
-        total -= block.bytes;
-        is_excess
-    }));
+    let of_programs =
+        excess(kept.iter().copied().filter(|block| block.source.is_scraped()), policy.budget / 2 - scraped);
+    doomed.extend(kept.extract_if(.., |block| of_programs.contains(block.name.as_str())));
+    let of_all = excess(kept.iter().copied(), policy.budget - sampled - scraped);
+    doomed.extend(kept.into_iter().filter(|block| of_all.contains(block.name.as_str())));
     doomed
 }
 
-/// Returns the names of the programs' blocks that exceed `limit` bytes or [`MAX_PROJECT_BLOCKS`].
-/// The largest source loses its oldest block first. `blocks` are sorted, oldest first.
-fn excess_of_programs<'a>(blocks: &[&'a Block], limit: u64) -> HashSet<&'a str> {
+/// Returns the names of the blocks that exceed `limit` bytes or [`MAX_PROJECT_BLOCKS`]. The largest
+/// owner loses its oldest block first. `blocks` are sorted, oldest first.
+fn excess<'a>(blocks: impl DoubleEndedIterator<Item = &'a Block>, limit: u64) -> HashSet<&'a str> {
     let mut excess = HashSet::new();
-    let mut sources: BTreeMap<&Source, (u64, VecDeque<&'a Block>)> = BTreeMap::new();
-    for &block in blocks.iter().rev().filter(|block| block.source != Source::Sampled) {
-        let (bytes, own) = sources.entry(&block.source).or_default();
-        if block.source.is_project() && own.len() == MAX_PROJECT_BLOCKS {
+    let mut counts: BTreeMap<&Source, usize> = BTreeMap::new();
+    let mut owners: BTreeMap<Option<&str>, (u64, VecDeque<&'a Block>)> = BTreeMap::new();
+    for block in blocks.rev() {
+        let count = counts.entry(&block.source).or_default();
+        *count += 1;
+        if block.source.project().is_some() && *count > MAX_PROJECT_BLOCKS {
             excess.insert(block.name.as_str());
         } else {
+            let (bytes, own) = owners.entry(block.source.project()).or_default();
             *bytes += block.bytes;
             own.push_front(block);
         }
     }
-    while sources.values().map(|(bytes, _)| bytes).sum::<u64>() > limit
-        && let Some((bytes, own)) = sources.values_mut().max_by_key(|(bytes, _)| *bytes)
+    while owners.values().map(|(bytes, _)| bytes).sum::<u64>() > limit
+        && let Some((bytes, own)) = owners.values_mut().max_by_key(|(bytes, _)| *bytes)
         && let Some(oldest) = own.pop_front()
     {
         *bytes -= oldest.bytes;

@@ -4,6 +4,7 @@ use super::plan::{Block, MAX_PROJECT_BLOCKS, State, deletions};
 use super::*;
 use crate::metrics::Aggregate;
 use crate::metrics::names::{container_labels, container_metric};
+use crate::metrics::track::Sample;
 use crate::series::{Labels, NAME};
 use engine::Roots;
 use engine::observe::{ContainerField, ContainerPoint};
@@ -257,7 +258,7 @@ fn a_scan_stops_at_each_limit() {
         (Limits { work: 500, ..Limits::QUERY }, "more than 500 samples"),
         (Limits { time: Duration::ZERO, ..Limits::QUERY }, "more than 0 seconds"),
     ] {
-        let error = store.host.fold(Filter::ALL, (0, END_OF_TIME), limits, || (), |(), _, _| Ok(())).unwrap_err();
+        let error = store.host.fold(Filter::ALL, (0, END_OF_TIME), limits, || (), |(), _, _| Ok(0)).unwrap_err();
         assert!(error.to_string().contains(expected), "{error}");
     }
 }
@@ -380,28 +381,67 @@ fn pruning_hides_the_samples_in_rings_and_leaves_the_history_of_tasks() {
     assert!(store.samples().is_empty() && store.host.samples(&load, 0, until).unwrap().is_empty() && tasks.exists());
 }
 
+/// Returns a series of `project` with one sample.
+fn series_of(project: &str, id: &str, time: Millis) -> Series {
+    let mut series = series(id, vec![(time, 1.0)]);
+    series.labels.insert(PROJECT_ID.to_owned(), project.to_owned());
+    series
+}
+
 #[test]
-fn a_project_fails_only_the_queries_that_select_its_series() {
-    let store = Store::new();
-    for (project, id) in [("-loud", "a".repeat(9000)), ("-loud", "b".repeat(9000)), ("quiet", "c".to_owned())] {
-        store.host.scrape_writer(project, &id[..1]).append(&[series(&id, vec![(START, 1.0)])]).unwrap();
+fn a_project_fails_only_the_queries_that_name_it() {
+    for is_scraped in [true, false] {
+        let store = Store::new();
+        for (project, id) in [("-loud", "a".repeat(9000)), ("quiet", "b".to_owned()), ("", "c".to_owned())] {
+            let mut writer =
+                if is_scraped { store.host.scrape_writer(project, "c") } else { store.host.head_writer("c") };
+            writer.append(&[series_of(project, &id, START)]).unwrap();
+        }
+        store.compact(START + HOUR);
+        for limits in [Limits { work: 5000, ..Limits::QUERY }, Limits { memory: 5000, ..Limits::QUERY }] {
+            let read = |project: &dyn Fn(&str) -> bool| {
+                let count = |count: &mut usize, _: &Track, _| {
+                    *count += 1;
+                    Ok(0)
+                };
+                let found = store.host.fold(Filter { project, ..Filter::ALL }, (START, START), limits, || 0, count);
+                found.ok().map(|found| (found.state, Vec::from_iter(found.omitted).join(" ")))
+            };
+            assert_eq!(read(&|id| id == "quiet"), Some((2, String::new())));
+            assert_eq!(read(&|_| true), Some((2, "-loud".to_owned())));
+            assert_eq!(read(&|id| id == "-loud"), None);
+        }
     }
-    store.compact(START + HOUR);
-    let read = |wanted, search| {
-        let count = |count: &mut usize, _: &Track, _| {
-            *count += 1;
-            Ok(())
-        };
-        let found =
-            store.host.fold(wanted, (START, START), Limits { work: 5000, search, ..Limits::QUERY }, || 0, count);
-        found.ok().map(|(tracks, warnings)| (tracks, warnings.len()))
-    };
-    let by_label = Filter { series: &|parts| parts.contains(&"c"), ..Filter::ALL };
-    assert_eq!(read(Filter { project: &|id| id == "quiet", ..Filter::ALL }, Duration::ZERO), Some((1, 0)));
-    assert_eq!(read(by_label, Duration::MAX), Some((1, 0)));
-    assert_eq!(read(by_label, Duration::ZERO), Some((1, 1)));
-    assert_eq!(read(Filter { project: &|id| id == "-loud", ..by_label }, Duration::ZERO), None);
-    assert_eq!(read(Filter::ALL, Duration::ZERO), None);
+}
+
+#[test]
+fn a_series_of_a_project_continues_from_a_shared_block() {
+    let store = Store::new();
+    let key = Key::new(&series_of("p", "a", 0).labels);
+    let old = Track { key, resolution: 10_000, samples: vec![Sample::new(START, 1.0)] };
+    store.host.store().write(&Source::Sampled, Tier::Raw, State::New, [old].into_iter()).unwrap();
+    let append = |time| store.host.head_writer("c").append(&[series_of("p", "a", time)]).unwrap();
+    append(START + 2 * HOUR);
+    store.compact(START + 3 * HOUR);
+    // A node fills a gap in its history through a head file.
+    append(START + HOUR);
+    append(START + 4 * HOUR);
+    assert_eq!(store.samples(), [0, 1, 2, 4].map(|hour| (START + hour * HOUR, 1.0)));
+}
+
+#[test]
+fn a_peer_cannot_create_files_for_projects() {
+    let store = Store::new();
+    store.host.append_summaries("n2", 10_000, &["p", "q"].map(|id| series_of(id, "a", START))).unwrap();
+    assert_eq!(Vec::from_iter(store.compact(START + HOUR).into_iter().map(|block| block.source)), [Source::Summaries]);
+    assert_eq!(store.host.samples_of(Some("n2"), &Selector::metric("m"), 0, END_OF_TIME).unwrap().len(), 2);
+}
+
+#[test]
+fn the_containers_of_a_project_do_not_displace_the_history_of_the_host() {
+    let at = |time| Block { source: Source::SampledOf("loud".to_owned()), ..block(Tier::Raw, time, time) };
+    let blocks = [block(Tier::Raw, START, START), at(START + 1), at(START + 2), at(START + 3)];
+    assert_eq!(deletions(&blocks, [0; 2], &Policy::new(100 * DAY, 30), START + HOUR), [&blocks[1]]);
 }
 
 #[test]
@@ -424,4 +464,41 @@ fn a_project_with_a_backlog_writes_no_further_blocks() {
     }
     assert!(matches!(append("loud"), Err(StoreError::Backlog { .. })));
     append("quiet").unwrap();
+}
+
+#[test]
+fn the_rings_of_a_project_count_for_its_share() {
+    let store = Store::new();
+    let mut rings = Windows::new(Tier::Raw.window());
+    rings.add(&Key::new(&series_of("loud", &"a".repeat(9000), 0).labels), 1, &[Sample::new(START, 1.0)]);
+    let scan = Scan {
+        folder: &store.host.store(),
+        cache: &store.host.cache,
+        wanted: Filter::ALL,
+        range: (START, START),
+        limits: Limits { memory: 5000, project_samples: 100, ..Limits::QUERY },
+        started: Instant::now(),
+        omitted: Some(&BTreeSet::new()),
+        warnings: Vec::new(),
+    };
+    assert!(matches!(scan.run(rings, &mut |_, _| Ok(0)), Err(Stop::Exceeded(id)) if id == "loud"));
+}
+
+#[test]
+fn the_results_of_rules_are_not_in_the_blocks_of_the_host() {
+    let store = Store::new();
+    let mut recorded = series("a", vec![(START, 1.0)]);
+    recorded.labels.insert(crate::metrics::MESH_WIDE.to_owned(), "1".to_owned());
+    store.host.rule_writer("rules-a", 1000).append(&[recorded]).unwrap();
+    assert_eq!(store.samples().len(), 1);
+    assert_eq!(store.compact(START + HOUR)[0].source, Source::Scraped);
+    assert_eq!(store.samples().len(), 1);
+}
+
+#[test]
+fn a_series_is_found_by_a_label_that_is_no_id_of_a_project() {
+    let store = Store::new();
+    store.host.scrape_writer("team.a", "c").append(&[series_of("team.a", "a", START)]).unwrap();
+    store.compact(START + HOUR);
+    assert_eq!(store.host.samples(&Selector::metric("m").with(PROJECT_ID, "team.a"), 0, END_OF_TIME).unwrap().len(), 1);
 }

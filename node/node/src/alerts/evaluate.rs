@@ -1,13 +1,15 @@
 //! One evaluation of a group: runs its queries, and stores its alerts and series.
 
 use super::files::File;
-use super::{Context, LINES_MAX, log_lines, rows};
+use super::{Context, LINES_MAX, flood, log_lines, rows};
+use crate::fleet::promql::{Omission, Run};
 use crate::fleet::rules::Evaluated;
+use crate::fleet::scope::Scope;
 use crate::fleet::{self, FleetError, Work, now_ms};
 use access::directory::Directory;
 use alerts::alert::{ALERTNAME, annotation};
 use alerts::rule::lifecycle::{Round, plan};
-use alerts::rule::{self, Group, Kind, Queries, Rule, Sample};
+use alerts::rule::{self, Expanded, Group, Kind, Queries, Rule, Sample};
 use alerts::{Alert, Fingerprint};
 use client::Problem;
 use client::view::RuleEvaluation;
@@ -15,7 +17,7 @@ use observe::logs::Search;
 use observe::metrics::MESH_WIDE;
 use observe::metrics::names::PROJECT_ID;
 use promql::series::{Labels, Millis, NAME, Series};
-use promql::{LabelSet, Query, Range, STALE, Value};
+use promql::{Answer, Input, LabelSet, Query, Range, STALE, Value};
 use scheduler::condition::one_line;
 use scheduler::fair;
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,8 +33,10 @@ const REFRESH_MS: Millis = 300_000;
 const STORED_MAX: usize = 2 * rule::ALERTS_MAX;
 /// The most alerts of a rule about one project, which could otherwise make the rule fail for all.
 const OF_PROJECT_MAX: usize = rule::ALERTS_MAX / 5;
-/// The most series of one query. A head file takes no more at once.
+/// The most series of one query.
 const SERIES_MAX: usize = 10_000;
+/// The number of series that a head file takes at once, even with the longest scraped labels.
+const APPEND_SERIES: usize = 2_000;
 const ERROR_CHARS_MAX: usize = 400;
 /// The time for the templates of one rule, with their queries. The rest of its group waits for it.
 const EXPAND_WITHIN: Duration = Duration::from_secs(30);
@@ -55,8 +59,8 @@ struct Found {
     samples: Vec<Sample>,
     /// The names of the nodes whose data is missing.
     silent: Vec<String>,
-    /// An error if the query has left out a project. The rule still works for all others.
-    completeness: Result<(), Problem>,
+    /// The projects that the query has left out. The rule still works for all others.
+    omitted: Vec<Omission>,
     /// Annotations for the alerts whose rule does not set them.
     defaults: Vec<(&'static str, String)>,
 }
@@ -66,9 +70,14 @@ impl Evaluation {
     pub(super) async fn run(mut self) -> Recorded {
         let file = Arc::clone(&self.file);
         let group = &file.groups()[self.index];
+        let mut unrecorded = Vec::new();
         for rule in &group.rules {
             let began = now_ms();
-            let error = self.evaluate(rule).await.err().map(|problem| one_line(&problem.detail, ERROR_CHARS_MAX));
+            let error = self
+                .evaluate(rule, &mut unrecorded)
+                .await
+                .err()
+                .map(|problem| one_line(&problem.detail, ERROR_CHARS_MAX));
             let evaluation = RuleEvaluation { at_ms: self.time, took_ms: now_ms() - began, error };
             let evaluated = Evaluated { name: format!("{}/{}", file.name, rule.name), evaluation };
             fleet::rules::own(&self.context.fleet).insert(file.rule_key(group, rule), evaluated);
@@ -89,19 +98,24 @@ impl Evaluation {
         self.time - self.group().query_offset_ms
     }
 
-    async fn evaluate(&mut self, rule: &Rule) -> Result<(), Problem> {
+    /// `unrecorded` has the projects that the earlier recording rules of the group have left out.
+    async fn evaluate(&mut self, rule: &Rule, unrecorded: &mut Vec<Omission>) -> Result<(), Problem> {
+        let directory = self.context.fleet.identity().directory();
         let found = match &rule.kind {
-            Kind::Alert(query) => self.query(query, true).await?,
+            Kind::Alert(query) => self.query(query, Some(rule)).await?,
             Kind::Search { query, above, within_ms } => self.search(query, *above, *within_ms).await?,
             Kind::Record(query) => {
-                let Found { samples, completeness, .. } = self.query(query, false).await?;
-                let samples = rule.records(samples, self.group().limit).map_err(Problem::refused)?;
+                let Found { samples, omitted, .. } = self.query(query, Some(rule)).await?;
+                unrecorded.extend_from_slice(&omitted);
+                // The series of such a project have not ended, so they get no mark.
+                if let Some(before) = self.recorded.get_mut(&rule.id).filter(|_| !unrecorded.is_empty()) {
+                    before.retain(|labels| !is_unknown(unrecorded, &labels.to_labels(), rule, &directory));
+                }
                 self.store(rule.id, samples).await?;
-                return completeness;
+                return flood::report(&omitted, &directory);
             }
         };
-        let Found { mut samples, silent, completeness, defaults } = found;
-        let directory = self.context.fleet.identity().directory();
+        let Found { mut samples, silent, omitted, defaults } = found;
         let mut shares = Ok(());
         if samples.len() > OF_PROJECT_MAX {
             let stored = rows::of_rule(&self.context.mesh, &self.file.rule_key(self.group(), rule)).await?;
@@ -114,35 +128,38 @@ impl Evaluation {
             cancel.store(true, Ordering::Relaxed);
             return Err(Problem::refused(format!("its templates take more than {} s", EXPAND_WITHIN.as_secs())));
         };
-        let mut alerts = alerts?;
+        let (Expanded { mut alerts, skipped }, of_templates) = alerts?;
         for (_, alert) in &mut alerts {
             for (name, text) in &defaults {
                 alert.annotations.entry((*name).to_owned()).or_insert_with(|| text.clone());
             }
         }
-        self.update(rule, alerts, silent).await.and(shares).and(completeness)
+        self.update(rule, alerts, silent, &[omitted.as_slice(), unrecorded].concat()).await.and(shares)?;
+        if let Some((labels, error)) = skipped {
+            let of = owner(&labels, &directory).map(|name| format!(" of the project {name}")).unwrap_or_default();
+            return Err(Problem::refused(format!("it leaves out a series{of}, because {error}")));
+        }
+        flood::report(&[omitted, of_templates].concat(), &directory)
     }
 
-    /// Runs a query. `is_for_alerts` keeps a project with too many series from failing it.
-    async fn query(&self, query: &Query, is_for_alerts: bool) -> Result<Found, Problem> {
-        let outcome = self.context.fleet.promql(query, Range::instant(self.query_time())).await?;
-        let samples = match outcome.answer.value {
-            Value::Scalar(value) => vec![(Labels::new(), value)],
-            Value::Vector(mut samples) => {
-                let count = samples.len();
-                if is_for_alerts && count > SERIES_MAX {
-                    super::flood::cut(&mut samples, &self.context.fleet.identity().directory());
-                }
-                if samples.len() > SERIES_MAX {
-                    return Err(Problem::refused(rule::ResultError::TooMany { count, limit: SERIES_MAX }));
-                }
-                samples.iter().map(|(labels, value)| (labels.to_labels(), *value)).collect()
-            }
-            Value::Matrix(_) | Value::String(_) => return Err(Problem::refused("the query is no instant vector")),
+    /// Runs the query of `rule`, or that of a template.
+    async fn query(&self, query: &Query, rule: Option<&Rule>) -> Result<Found, Problem> {
+        let fleet = &self.context.fleet;
+        let limit = self.group().limit;
+        let directory = fleet.identity().directory();
+        let copy = rule.cloned();
+        let choose = move |series: &[Vec<Input>], run: Run<'_>| {
+            let records = copy.as_ref().is_some_and(|rule| matches!(rule.kind, Kind::Record(_)));
+            let may_copy_labels = records && series.iter().flatten().any(|one| !one.labels.get(PROJECT_ID).is_empty());
+            let check = |answer: &Answer| {
+                let samples = samples_of(answer, copy.as_ref(), limit)?;
+                if may_copy_labels { flood::check_unowned(&samples) } else { Ok(()) }
+            };
+            flood::isolate(series, run, check, &directory)
         };
-        let omission = outcome.answer.warnings.iter().find(|text| text.contains(observe::store::SEARCH_ABANDONED));
-        let completeness = omission.map(Problem::refused).map_or(Ok(()), Err);
-        Ok(Found { samples, silent: outcome.silent, completeness, defaults: Vec::new() })
+        let outcome = fleet.promql_with(&Scope::ALL, query, Range::instant(self.query_time()), choose).await?;
+        let samples = samples_of(&outcome.answer, rule, limit)?;
+        Ok(Found { samples, silent: outcome.silent, omitted: outcome.omitted, defaults: Vec::new() })
     }
 
     async fn search(&self, query: &str, above: u64, within_ms: Millis) -> Result<Found, Problem> {
@@ -171,34 +188,37 @@ impl Evaluation {
             (annotation::NEXT, format!("read them: shoal grep --since {within} -- '{quoted}'")),
         ];
         let samples = Vec::from_iter((count > above).then(|| (Labels::new(), count as f64)));
-        Ok(Found { samples, silent, completeness: Ok(()), defaults })
+        Ok(Found { samples, silent, omitted: Vec::new(), defaults })
     }
 
-    /// Expands the templates of a rule, and runs the queries that they ask for.
+    /// Expands the templates of a rule, and runs the queries that they ask for. Also returns the
+    /// projects that these queries have left out.
     async fn expand(
         &self,
         rule: &Rule,
         samples: Vec<Sample>,
         mut queries: Queries,
-    ) -> Result<Vec<(Fingerprint, Alert)>, Problem> {
+    ) -> Result<(Expanded, Vec<Omission>), Problem> {
+        let mut omitted = Vec::new();
         if samples.is_empty() {
-            return Ok(Vec::new());
+            return Ok((Expanded::default(), omitted));
         }
-        let input = Arc::new((rule.clone(), samples, self.group().limit, self.time));
+        let input = Arc::new((rule.clone(), samples, self.time));
         loop {
             let input = Arc::clone(&input);
             let expand = move || {
-                let (rule, samples, limit, time) = &*input;
-                (rule.alerts(samples, *limit, *time, &queries), queries)
+                let (rule, samples, time) = &*input;
+                (rule.alerts(samples, *time, &queries), queries)
             };
             let alerts;
             (alerts, queries) = crate::spawn_blocking(expand).await.map_err(Problem::failed)?;
             let wanted = queries.take_wanted();
             if wanted.is_empty() {
-                return alerts.map_err(Problem::refused);
+                return Ok((alerts, omitted));
             }
             for text in wanted {
-                let found = async { self.query(&text.parse().map_err(Problem::refused)?, false).await }.await;
+                let found = async { self.query(&text.parse().map_err(Problem::refused)?, None).await }.await;
+                omitted.extend(found.iter().flat_map(|found| found.omitted.clone()));
                 queries.answer(text, found.map(|found| found.samples).map_err(|problem| problem.detail));
             }
         }
@@ -210,6 +230,7 @@ impl Evaluation {
         rule: &Rule,
         found: Vec<(Fingerprint, Alert)>,
         silent: Vec<String>,
+        omitted: &[Omission],
     ) -> Result<(), Problem> {
         let Context { mesh, alerts, .. } = &self.context;
         let members = alerts.members();
@@ -229,7 +250,13 @@ impl Evaluation {
             silent: &silent.into_iter().collect(),
             capacity,
         };
-        let plan = plan(&stored, found, round);
+        let directory = self.context.fleet.identity().directory();
+        let present: BTreeSet<Fingerprint> = found.iter().map(|(id, _)| *id).collect();
+        let is_held = |id: &Fingerprint| {
+            stored.get(id).is_some_and(|old| is_unknown(omitted, &old.alert.labels, rule, &directory))
+        };
+        let mut plan = plan(&stored, found, round);
+        plan.changes.retain(|(id, _)| present.contains(id) || !is_held(id));
         rows::write(mesh, &key, &plan.changes).await?;
         for (id, record) in plan.changes {
             stored.remove(&id);
@@ -275,9 +302,27 @@ impl Evaluation {
                 ));
             }
             let mut writer = host.rule_writer(&name, interval);
-            series.chunks(SERIES_MAX).try_for_each(|part| writer.append(part)).map_err(FleetError::failed)
+            series.chunks(APPEND_SERIES).try_for_each(|part| writer.append(part)).map_err(FleetError::failed)
         };
         self.context.fleet.blocking(Work::Write, append).await
+    }
+}
+
+/// Returns the samples of an answer or, for a recording rule, those that it stores. `limit` is that
+/// of the group.
+fn samples_of(answer: &Answer, rule: Option<&Rule>, limit: usize) -> Result<Vec<Sample>, Problem> {
+    let limit = if limit == 0 || rule.is_none() { SERIES_MAX } else { limit.min(SERIES_MAX) };
+    let samples = match &answer.value {
+        Value::Scalar(value) => vec![(Labels::new(), *value)],
+        Value::Vector(samples) if samples.len() > limit => {
+            return Err(Problem::refused(rule::ResultError::TooMany { count: samples.len(), limit }));
+        }
+        Value::Vector(samples) => samples.iter().map(|(labels, value)| (labels.to_labels(), *value)).collect(),
+        Value::Matrix(_) | Value::String(_) => return Err(Problem::refused("the query is no instant vector")),
+    };
+    match rule.filter(|rule| matches!(rule.kind, Kind::Record(_))) {
+        Some(rule) => rule.records(samples).map_err(Problem::refused),
+        None => Ok(samples),
     }
 }
 
@@ -330,6 +375,11 @@ fn owner<'a>(labels: &Labels, directory: &'a Directory) -> Option<&'a str> {
     by_id.map(|(name, _)| name.as_str()).or_else(|| Some(directory.owner(rows::object(labels))?.0))
 }
 
+/// Applies [`flood::hides`] to the labels that a result of `rule` has from its query.
+fn is_unknown(omitted: &[Omission], labels: &Labels, rule: &Rule, directory: &Directory) -> bool {
+    flood::hides(omitted, &(&identity(labels, rule)).into(), directory)
+}
+
 /// Returns the labels that a sample and its alert have in common.
 fn identity(labels: &Labels, rule: &Rule) -> Labels {
     let mut labels = labels.clone();
@@ -352,7 +402,7 @@ mod tests {
         let rule = rule::parse(text, &|_| Ok(())).unwrap().remove(0).rules.remove(0);
         let sample =
             |value: String| (Labels::from([(label.to_owned(), value), (NAME.to_owned(), "up".to_owned())]), 1.0);
-        let alerts = |samples: &[Sample]| rule.alerts(samples, 0, 0, &Queries::default()).unwrap();
+        let alerts = |samples: &[Sample]| rule.alerts(samples, 0, &Queries::default()).alerts;
         let stored = alerts(&Vec::from_iter(stored.iter().map(|value| sample((*value).to_owned()))));
         let mut directory = Directory::default();
         for name in ["shop", "a", "b", "c", "d", "e"] {
@@ -400,5 +450,15 @@ mod tests {
         let labels =
             [(PROJECT_ID, "1"), ("route", "blog-www")].map(|(name, value)| (name.to_owned(), value.to_owned()));
         assert_eq!(owner(&labels.into(), &directory), Some("shop"));
+    }
+
+    #[test]
+    fn the_limit_of_a_group_binds_its_rules_and_not_their_templates() {
+        let text = "groups: [{name: g, rules: [{alert: A, expr: up}]}]";
+        let rule = rule::parse(text, &|_| Ok(())).unwrap().remove(0).rules.remove(0);
+        let value = Value::Vector(vec![(LabelSet::default(), 1.0); 2]);
+        let answer = Answer { value, warnings: Vec::new(), infos: Vec::new() };
+        let fits = |(rule, limit)| samples_of(&answer, rule, limit).is_ok();
+        assert_eq!([(Some(&rule), 1), (Some(&rule), 0), (None, 1)].map(fits), [false, true, true]);
     }
 }

@@ -1,23 +1,99 @@
-//! Shrinks the result of an alert's query that is too large to be turned into alerts.
+//! Keeps a rule working for all others while the series of one project would make it fail.
 
 use super::rows::OBJECT_LABELS;
+use crate::fleet::promql::{Chosen, Omission, Run, TIMEOUT};
 use access::directory::Directory;
-use alerts::rule::ALERTS_MAX;
+use alerts::rule::Sample;
+use client::Problem;
+use observe::metrics::NODE;
 use observe::metrics::names::PROJECT_ID;
-use promql::LabelSet;
-use std::collections::HashMap;
+use promql::{Answer, Input, LabelSet, Value};
+use std::collections::BTreeSet;
 
-/// Drops most samples of each project that has more than a whole rule may. The rest still exceeds
-/// the project's share, so the rule reports it. The same samples stay in every round.
-pub(super) fn cut(samples: &mut Vec<(LabelSet, f64)>, directory: &Directory) {
-    let mut counts: HashMap<String, usize> = HashMap::new();
-    samples.sort_by(|one, other| one.0.cmp(&other.0));
-    samples.retain(|(labels, _)| {
-        let Some(id) = project_id(labels, directory) else { return true };
-        let count = counts.entry(id.to_owned()).or_default();
-        *count += 1;
-        *count <= ALERTS_MAX + 1
+/// The label `job` of a host's own series.
+const HOST_JOB: &str = "node";
+/// The most bytes in the label values of the series that a rule over projects records without one.
+const UNOWNED_BYTES_MAX: usize = 1 << 20;
+
+/// Evaluates a rule's query with `run`. If that fails, or `check` refuses the answer, leaves out
+/// the projects that cause it. Of those that fail only together, the largest is left out.
+pub(super) fn isolate(
+    series: &[Vec<Input>],
+    run: Run<'_>,
+    check: impl Fn(&Answer) -> Result<(), Problem>,
+    directory: &Directory,
+) -> Chosen {
+    let checked = |series: &[Vec<Input>]| run(series).and_then(|answer| check(&answer).map(|()| answer));
+    let failure = match checked(series) {
+        Ok(answer) => return Ok((answer, Vec::new())),
+        Err(failure) => failure,
+    };
+    let owners = Vec::from_iter(series.iter().flatten().map(|one| project_id(&one.labels, directory)));
+    let of = |ids: &[Option<&str>]| {
+        let mut is_wanted = owners.iter().map(|owner| ids.contains(owner));
+        let part = |all: &Vec<Input>| Vec::from_iter(all.iter().filter(|_| is_wanted.next() == Some(true)).cloned());
+        Vec::from_iter(series.iter().map(part))
+    };
+    let mut kept = vec![None];
+    let mut answer = checked(&of(&kept)).map_err(|_| failure)?;
+    let mut projects = Vec::from_iter(BTreeSet::from_iter(owners.iter().copied().filter(Option::is_some)));
+    projects.sort_by_cached_key(|id| {
+        let own = of(&[*id]);
+        let results = match run(&own).map(|answer| answer.value) {
+            Ok(Value::Vector(samples)) => samples.len(),
+            _ => usize::MAX,
+        };
+        (results, own.iter().flatten().count())
     });
+    let mut omitted = Vec::new();
+    let mut groups = vec![projects.as_slice()];
+    while let Some(group) = groups.pop().filter(|group| !group.is_empty()) {
+        let tried = [kept.as_slice(), group].concat();
+        match (checked(&of(&tried)), group) {
+            (Ok(larger), _) => (answer, kept) = (larger, tried),
+            (Err(problem), _) if problem.title == TIMEOUT => return Err(problem),
+            (Err(problem), [Some(id)]) => {
+                omitted.push(Omission { node: None, project_id: (*id).to_owned(), cause: problem.detail });
+            }
+            (Err(_), _) => groups.extend(group.chunks(group.len().div_ceil(2)).rev()),
+        }
+    }
+    Ok((answer, omitted))
+}
+
+/// Fails if a recording rule would store too much outside the files and shares of projects.
+pub(super) fn check_unowned(samples: &[Sample]) -> Result<(), Problem> {
+    let unowned = samples.iter().filter(|(labels, _)| !labels.contains_key(PROJECT_ID));
+    if unowned.flat_map(|(labels, _)| labels.values()).map(String::len).sum::<usize>() <= UNOWNED_BYTES_MAX {
+        return Ok(());
+    }
+    let limit = UNOWNED_BYTES_MAX >> 20;
+    Err(Problem::refused(format!("its results without the label {PROJECT_ID} have more than {limit} MiB of labels")))
+}
+
+/// Returns true if an alert may depend on series that its query has left out. It must then not end.
+pub(super) fn hides(omitted: &[Omission], labels: &LabelSet, directory: &Directory) -> bool {
+    let owner = project_id(labels, directory);
+    // A program can give `route` and `volume` a meaning of its own.
+    let has_subject = labels.get("job") == HOST_JOB || !labels.get("service").is_empty();
+    let is_aggregate = owner.is_none() && !has_subject;
+    let mut of_node = omitted
+        .iter()
+        .filter(|omission| omission.node.as_deref().is_none_or(|node| ["", node].contains(&labels.get(NODE))));
+    of_node.any(|omission| is_aggregate || owner == Some(omission.project_id.as_str()))
+}
+
+/// Returns the error that a rule shows if its queries have left out projects.
+pub(super) fn report(omitted: &[Omission], directory: &Directory) -> Result<(), Problem> {
+    let ids = Vec::from_iter(BTreeSet::from_iter(omitted.iter().map(|omission| omission.project_id.as_str())));
+    let Some(Omission { cause, .. }) = omitted.first() else { return Ok(()) };
+    let project = |id: &&str| directory.projects.iter().find(|(_, project)| project.id == *id);
+    let names = Vec::from_iter(ids.iter().map(|id| project(id).map_or("a removed one", |(name, _)| name.as_str())));
+    Err(Problem::refused(format!(
+        "it leaves out projects ({}), which {PROJECT_ID}!~\"{}\" in each selector would skip: {cause}",
+        names.join(", "),
+        ids.join("|")
+    )))
 }
 
 fn project_id<'a>(labels: &'a LabelSet, directory: &'a Directory) -> Option<&'a str> {
@@ -29,17 +105,51 @@ fn project_id<'a>(labels: &'a LabelSet, directory: &'a Directory) -> Option<&'a 
 mod tests {
     use super::*;
 
+    /// Returns the number of results, of which five are allowed, and the omitted projects.
+    fn isolated(query: &str, counts: &[(&str, usize)]) -> Option<(usize, String)> {
+        let query: promql::Query = query.parse().unwrap();
+        let mut series = Vec::new();
+        for &(id, count) in counts {
+            let labels = |number: usize| LabelSet::from_joined("m").with(PROJECT_ID, id).with("n", &number.to_string());
+            series.extend((0..count).map(|at| Input {
+                labels: labels(at),
+                samples: vec![(0, 1.0)],
+                ..Input::default()
+            }));
+        }
+        let limits = promql::Limits { samples: 10_000, is_over: &|| false };
+        let run =
+            |series: &[Vec<Input>]| query.evaluate(series, promql::Range::instant(0), limits).map_err(Problem::refused);
+        let count = |answer: &Answer| if let Value::Vector(all) = &answer.value { all.len() } else { 0 };
+        let check = |answer: &Answer| if count(answer) > 5 { Err(Problem::refused("too many")) } else { Ok(()) };
+        let (answer, omitted) = isolate(&[series], &run, check, &Directory::default()).ok()?;
+        Some((count(&answer), omitted.into_iter().map(|omission| omission.project_id).collect()))
+    }
+
     #[test]
-    fn only_the_samples_of_a_flooding_project_are_dropped() {
+    fn only_the_projects_that_make_a_rule_fail_are_left_out() {
+        let counts = [("", 1), ("a", 4), ("b", 1), ("c", 2), ("d", 1)];
+        assert_eq!(isolated("sum(m)", &counts), Some((1, String::new())));
+        assert_eq!(isolated("m", &counts), Some((5, "a".to_owned())));
+        assert_eq!(isolated("m / on (shoal_project_id) m", &counts), Some((3, "ca".to_owned())));
+        assert_eq!(isolated("m", &[("", 6), ("a", 1)]), None);
+    }
+
+    #[test]
+    fn an_omitted_project_keeps_only_the_alerts_that_may_depend_on_it() {
         let mut directory = Directory::default();
         directory.projects.entry("shop".to_owned()).or_default().id = "1".to_owned();
-        let owners = [(PROJECT_ID, "1", 600), ("service", "shop_a", 600), (PROJECT_ID, "2", 5), ("service", "a", 600)];
-        let mut samples = Vec::new();
-        for (label, value, count) in owners {
-            let labels = LabelSet::default().with(label, value);
-            samples.extend((0..count).map(|number| (labels.with("n", &number.to_string()), 1.0)));
-        }
-        cut(&mut samples, &directory);
-        assert_eq!(samples.len(), ALERTS_MAX + 1 + 5 + 600);
+        let omitted = [Omission { node: Some("n1".to_owned()), project_id: "1".to_owned(), cause: String::new() }];
+        let stays = |(label, value)| hides(&omitted, &LabelSet::default().with(label, value), &directory);
+        assert_eq!([(PROJECT_ID, "1"), ("service", "shop_a"), (NODE, "n1"), ("route", "/api")].map(stays), [true; 4]);
+        assert_eq!([(PROJECT_ID, "2"), ("service", "web"), (NODE, "n2"), ("job", "node")].map(stays), [false; 4]);
+        assert!(report(&omitted, &directory).unwrap_err().detail.contains("(shop)"));
+    }
+
+    #[test]
+    fn only_recorded_series_without_a_project_are_limited_in_size() {
+        let labels = LabelSet::default().with("path", &"x".repeat(1000));
+        let fits = |id| check_unowned(&vec![(labels.with(PROJECT_ID, id).to_labels(), 1.0); 2000]).is_ok();
+        assert_eq!(["", "1"].map(fits), [false, true]);
     }
 }

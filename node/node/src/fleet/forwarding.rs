@@ -25,6 +25,8 @@ pub(crate) struct Progress {
     pub(crate) sent_until: Option<Millis>,
     /// True once the target has accepted a request.
     pub(crate) has_delivered: bool,
+    /// The reason why a part of the data is far behind the rest.
+    pub(crate) backlog: Option<String>,
     failures: u32,
     failure: Option<Trouble>,
     losses: u64,
@@ -80,7 +82,8 @@ impl Progress {
         let failure = self.failure.as_ref().filter(|_| self.failures >= FAILURES_MIN);
         let loss = self.loss.as_ref().filter(|(at, _)| now - at < LOSS_LASTS_MS);
         let waiting = failure.map(|trouble| format!("data is waiting: {}", trouble.cause));
-        waiting.or_else(|| loss.map(|(_, trouble)| format!("data was dropped: {}", trouble.cause)))
+        let dropped = loss.map(|(_, trouble)| format!("data was dropped: {}", trouble.cause));
+        waiting.or(dropped).or_else(|| self.backlog.as_ref().map(|cause| format!("data is waiting: {cause}")))
     }
 
     fn view(&self, now: Millis) -> ForwardProgress {
@@ -136,6 +139,8 @@ mod tests {
         progress.lose(trouble(), 0);
         assert_eq!(progress.problem(1).unwrap(), "data was dropped: the target answers 400");
         assert_eq!(progress.problem(LOSS_LASTS_MS), None);
+        progress.backlog = Some("a project is sent last".to_owned());
+        assert!(progress.problem(1).unwrap().contains("dropped") && progress.problem(LOSS_LASTS_MS).is_some());
         assert_eq!(progress.view(0).last_drop.unwrap(), "the target answers 400: private");
     }
 }

@@ -15,10 +15,9 @@ pub(crate) use peers::Select;
 use super::scope::Scope;
 use super::{ErrorKind, Fleet, FleetError, Work, now_ms};
 use client::{Problem, ProblemKind};
-use observe::metrics::{QueryError, SampleBudget};
+use observe::metrics::SampleBudget;
 use observe::select::{self, Found, Read, Want};
 use observe::series::Millis;
-use observe::store::SEARCH_ABANDONED;
 use promql::{Answer, Error, Input, LabelSet, Limits, Query, Range, Selection};
 use serve::limiter::Permit;
 use std::sync::Arc;
@@ -49,7 +48,22 @@ pub struct Outcome {
     /// The names of the nodes whose series may be missing, because they gave no whole answer. These
     /// are values of the label `node`. A node that no selector can match is not asked or listed.
     pub silent: Vec<String>,
+    pub omitted: Vec<Omission>,
 }
+
+/// A project whose series are left out, because they would make the query fail for all.
+#[derive(Debug, Clone)]
+pub struct Omission {
+    /// The value of the label `node`, or `None` for all nodes.
+    pub node: Option<String>,
+    pub project_id: String,
+    pub cause: String,
+}
+
+/// Evaluates a query over the given series of each of its selections.
+pub(crate) type Run<'a> = &'a dyn Fn(&[Vec<Input>]) -> Result<Answer, Problem>;
+/// An answer, and the projects that were left out to get it.
+pub(crate) type Chosen = Result<(Answer, Vec<Omission>), Problem>;
 
 /// The series to read, and the caller's place in the queues.
 #[derive(Debug)]
@@ -57,7 +71,7 @@ struct Job {
     selections: Vec<Selection>,
     want: Want,
     is_for_rule: bool,
-    timeout: Duration,
+    deadline: Instant,
 }
 
 /// The merged series of all nodes.
@@ -66,22 +80,29 @@ struct Data<'a> {
     series: Vec<Vec<Input>>,
     warnings: Vec<String>,
     silent: Vec<String>,
+    omitted: Vec<Omission>,
     /// Returns true once the time is up or the caller has left.
     is_over: &'a dyn Fn() -> bool,
 }
 
 impl Fleet {
-    /// Evaluates a query of the node itself, such as a rule. It never waits for clients' queries.
-    pub async fn promql(&self, query: &Query, range: Range) -> Result<Outcome, Problem> {
-        self.promql_within(&Scope::ALL, query, range).await
+    /// Evaluates a query of the node itself over the series in `scope`. It never waits for clients.
+    pub(crate) async fn promql(&self, scope: &Scope, query: &Query, range: Range) -> Result<Outcome, Problem> {
+        self.promql_with(scope, query, range, with_all).await
     }
 
-    /// Like [`Self::promql`], over the series in `scope`.
-    pub(crate) async fn promql_within(&self, scope: &Scope, query: &Query, range: Range) -> Result<Outcome, Problem> {
+    /// Like [`Self::promql`], but `choose` runs the evaluation, and may leave out projects.
+    pub(crate) async fn promql_with(
+        &self,
+        scope: &Scope,
+        query: &Query,
+        range: Range,
+        choose: impl FnOnce(&[Vec<Input>], Run<'_>) -> Chosen + Send + 'static,
+    ) -> Result<Outcome, Problem> {
         let selections = scope.selections(query.selections(range))?;
-        let job = Job { selections, want: Want::Samples, is_for_rule: true, timeout: RULE_WITHIN };
+        let job = Job { selections, want: Want::Samples, is_for_rule: true, deadline: Instant::now() + RULE_WITHIN };
         let query = query.clone();
-        self.for_party(scope.party.clone()).with_series(job, move |data| evaluate(&query, range, data)).await
+        self.for_party(scope.party.clone()).with_series(job, move |data| evaluate(&query, range, data, choose)).await
     }
 
     /// Evaluates a client's query. `encode` runs on the query's thread, because an answer may have
@@ -95,12 +116,12 @@ impl Fleet {
         encode: impl FnOnce(Answer) -> T + Send + 'static,
     ) -> Result<T, Problem> {
         let timeout = timeout.unwrap_or(CLIENT_WITHIN).min(CLIENT_WITHIN);
-        let (query, timeout, _permit) =
+        let (query, deadline, _permit) =
             self.admit(scope, timeout, move || text.parse::<Query>().map_err(problem)).await?;
         let selections = scope.selections(query.selections(range))?;
-        let job = Job { selections, want: Want::Samples, is_for_rule: false, timeout };
+        let job = Job { selections, want: Want::Samples, is_for_rule: false, deadline };
         self.for_party(scope.party.clone())
-            .with_series(job, move |data| Ok(encode(evaluate(&query, range, data)?.answer)))
+            .with_series(job, move |data| Ok(encode(evaluate(&query, range, data, with_all)?.answer)))
             .await
     }
 
@@ -119,62 +140,70 @@ impl Fleet {
             Ok(encode(labels, data.warnings))
         };
         let parse = move || selections(&selectors).map_err(Problem::bad_request);
-        let (selections, timeout, _permit) = self.admit(scope, CLIENT_WITHIN, parse).await?;
+        let (selections, deadline, _permit) = self.admit(scope, CLIENT_WITHIN, parse).await?;
         let selections = scope.selections(selections)?;
         self.for_party(scope.party.clone())
-            .with_series(Job { selections, want, is_for_rule: false, timeout }, finish)
+            .with_series(Job { selections, want, is_for_rule: false, deadline }, finish)
             .await
     }
 
     /// Waits for a client's turn, and then runs `parse` on another thread. Regular expressions take
-    /// time and megabytes, so a waiting request holds only its text. Also returns the time left.
+    /// time and megabytes, so a waiting request holds only its text. Also returns the deadline.
     async fn admit<T: Send + 'static>(
         &self,
         scope: &Scope,
         timeout: Duration,
         parse: impl FnOnce() -> Result<T, Problem> + Send + 'static,
-    ) -> Result<(T, Duration, Permit), Problem> {
-        let started = Instant::now();
+    ) -> Result<(T, Instant, Permit), Problem> {
+        let deadline = Instant::now() + timeout;
         let permit = tokio::time::timeout(timeout, self.0.queries.acquire(&scope.party)).await;
         let permit = permit.map_err(|_| problem(Error::Timeout))?;
         // The thread holds the permit, because it goes on if the client disconnects.
         let (parsed, permit) = crate::spawn_blocking(move || (parse(), permit)).await.map_err(Problem::failed)?;
-        Ok((parsed?, timeout.saturating_sub(started.elapsed()), permit))
+        Ok((parsed?, deadline, permit))
     }
 
     /// Calls `finish` with the series of all nodes. This host's are read last, so that a query
     /// holds few samples while it waits.
+    ///
+    /// If they are too many for a rule or a list, it tries again without the largest projects. A
+    /// client's query for values fails instead, because its author can narrow it.
     async fn with_series<T: Send + 'static>(
         &self,
         job: Job,
-        finish: impl FnOnce(Data<'_>) -> Result<T, Problem> + Send + 'static,
+        mut finish: impl FnOnce(Data<'_>) -> Result<T, Problem> + Send + 'static,
     ) -> Result<T, Problem> {
         if job.selections.len() > peers::SELECTIONS_MAX {
             return Err(Problem::bad_request(format!("the query has more than {} selectors", peers::SELECTIONS_MAX)));
         }
-        let deadline = Instant::now() + job.timeout;
+        let deadline = job.deadline;
         let class = if job.is_for_rule { Work::Rules } else { Work::Queries };
-        let host = self.0.host.clone();
+        let may_retry = job.is_for_rule || job.want != Want::Samples;
+        let job = Arc::new(job);
         let caller = Arc::new(());
-        let waiting = Arc::downgrade(&caller);
         let run = async {
-            let mut fetched = peers::fetch(self, &job).await.map_err(of_fleet)?;
-            let work = move || {
-                let mut budget = SampleBudget::new(SAMPLES_MAX);
-                let mut series = vec![Vec::new(); job.selections.len()];
-                if let Some((host, origin)) = host.zip(fetched.own.take()) {
-                    let read =
-                        Read { selections: &job.selections, want: &job.want, origin: &origin, now: now_ms(), deadline };
-                    let Found { series: own, warnings } = host.select(read, &mut budget).map_err(of_store)?;
-                    fetched.warnings.extend(warnings.iter().map(|warning| format!("{}: {warning}", origin.name)));
-                    series = own;
+            let mut is_retry = false;
+            loop {
+                let fetched = peers::fetch(self, &job, is_retry).await;
+                let job = Arc::clone(&job);
+                let host = self.0.host.clone();
+                let waiting = Arc::downgrade(&caller);
+                let work = move || {
+                    let is_over = &|| waiting.strong_count() == 0 || Instant::now() >= deadline;
+                    match fetched.and_then(|fetched| load(host.as_deref(), &job, fetched, is_over)) {
+                        Ok(data) => Ok(finish(data)),
+                        Err(error) => Err((error, finish)),
+                    }
+                };
+                match self.compute(class, work).await.map_err(of_fleet)? {
+                    Ok(result) => return result,
+                    Err((error, unused)) if error.kind == ErrorKind::Invalid && may_retry && !is_retry => {
+                        finish = unused
+                    }
+                    Err((error, _)) => return Err(of_fleet(error)),
                 }
-                fetched.unpack(&job, &mut budget, &mut series).map_err(of_store)?;
-                series.iter_mut().for_each(select::merge);
-                let is_over = &|| waiting.strong_count() == 0 || Instant::now() >= deadline;
-                finish(Data { series, warnings: fetched.warnings, silent: fetched.silent, is_over })
-            };
-            self.compute(class, work).await.map_err(of_fleet)?
+                is_retry = true;
+            }
         };
         let result = tokio::time::timeout_at(deadline.into(), run).await;
         drop(caller);
@@ -183,6 +212,29 @@ impl Fleet {
             _ => Err(problem(Error::Timeout)),
         }
     }
+}
+
+/// Reads the series of this host, and merges them with those of the other nodes.
+fn load<'a>(
+    host: Option<&observe::Host>,
+    job: &Job,
+    mut fetched: peers::Fetched,
+    is_over: &'a dyn Fn() -> bool,
+) -> Result<Data<'a>, FleetError> {
+    let Job { ref selections, ref want, deadline, .. } = *job;
+    let mut budget = SampleBudget::new(SAMPLES_MAX);
+    let mut series = vec![Vec::new(); selections.len()];
+    if let Some((host, origin)) = host.zip(fetched.own.take()) {
+        let project_samples = fetched.project_samples;
+        let read = Read { selections, want, origin: &origin, now: now_ms(), deadline, project_samples };
+        let Found { series: own, warnings, omitted } = host.select(read, &mut budget)?;
+        fetched.warnings.extend(warnings.iter().map(|warning| format!("{}: {warning}", origin.name)));
+        fetched.omit(&origin.name, omitted);
+        series = own;
+    }
+    fetched.unpack(job, &mut budget, &mut series)?;
+    series.iter_mut().for_each(select::merge);
+    Ok(Data { series, warnings: fetched.warnings, silent: fetched.silent, omitted: fetched.omitted, is_over })
 }
 
 /// Parses selectors, each with its first and its last time.
@@ -202,14 +254,22 @@ fn selections(texts: &[(String, Millis, Millis)]) -> Result<Vec<Selection>, Flee
     Ok(all)
 }
 
-fn evaluate(query: &Query, range: Range, data: Data<'_>) -> Result<Outcome, Problem> {
-    let Data { series, warnings, mut silent, is_over } = data;
-    // No alert may end, and no service shrink, because a node has left out a project.
-    let of_nodes = warnings.iter().filter_map(|warning| warning.split_once(": "));
-    silent.extend(of_nodes.filter(|(_, text)| text.starts_with(SEARCH_ABANDONED)).map(|(node, _)| node.to_owned()));
-    let mut answer = query.evaluate(&series, range, Limits { samples: VALUES_MAX, is_over }).map_err(problem)?;
+fn with_all(series: &[Vec<Input>], run: Run<'_>) -> Chosen {
+    Ok((run(series)?, Vec::new()))
+}
+
+fn evaluate(
+    query: &Query,
+    range: Range,
+    data: Data<'_>,
+    choose: impl FnOnce(&[Vec<Input>], Run<'_>) -> Chosen,
+) -> Result<Outcome, Problem> {
+    let Data { series, warnings, silent, mut omitted, is_over } = data;
+    let limits = Limits { samples: VALUES_MAX, is_over };
+    let (mut answer, more) = choose(&series, &|series| query.evaluate(series, range, limits).map_err(problem))?;
+    omitted.extend(more);
     answer.warnings.splice(..0, warnings);
-    Ok(Outcome { answer, silent })
+    Ok(Outcome { answer, silent, omitted })
 }
 
 /// Converts an error to the problem that has Prometheus's status for it.
@@ -219,10 +279,6 @@ pub fn problem(error: Error) -> Problem {
         Error::Execution { .. } | Error::TooManySamples { .. } => Problem::refused(error),
         Error::Timeout => Problem::new(ProblemKind::Unavailable, TIMEOUT, error),
     }
-}
-
-fn of_store(error: QueryError) -> Problem {
-    of_fleet(error.into())
 }
 
 fn of_fleet(error: FleetError) -> Problem {
@@ -244,7 +300,7 @@ mod tests {
         let _taken = Vec::from_iter(std::iter::from_fn(|| threads.try_acquire(&fleet.1)));
         let query: Query = "1+1".parse().unwrap();
         let range = Range::instant(0);
-        assert_eq!(fleet.promql(&query, range).await.unwrap().answer.value, promql::Value::Scalar(2.0));
+        assert_eq!(fleet.promql(&Scope::ALL, &query, range).await.unwrap().answer.value, promql::Value::Scalar(2.0));
         let late =
             fleet.promql_for_client(&Scope::ALL, "1+1".into(), range, Some(Duration::from_millis(1)), drop).await;
         assert_eq!(late.unwrap_err().title, TIMEOUT);
@@ -263,12 +319,5 @@ mod tests {
     fn the_selectors_of_a_request_share_a_limit_of_regular_expressions() {
         let texts = vec![(r#"m{a=~"[ab]+c"}"#.to_owned(), 0, 0); REGEXES_MAX + 1];
         assert!(selections(&texts).is_err() && selections(&texts[1..]).is_ok());
-    }
-
-    #[test]
-    fn a_node_that_has_left_out_a_project_counts_as_silent() {
-        let warnings = vec!["n1: a file is damaged".to_owned(), format!("n2: {SEARCH_ABANDONED}")];
-        let data = Data { series: Vec::new(), warnings, silent: Vec::new(), is_over: &|| false };
-        assert_eq!(evaluate(&"1".parse().unwrap(), Range::instant(0), data).unwrap().silent, ["n2"]);
     }
 }

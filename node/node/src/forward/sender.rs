@@ -1,4 +1,7 @@
 //! Sends this node's samples or log lines to one target, and keeps the cursor.
+//!
+//! A project with many series gets a position of its own, which moves in the pauses of the
+//! others. It joins them again when it has caught up.
 
 use super::target::{Target, Wanted};
 use super::window::Window;
@@ -11,16 +14,19 @@ use kernel::file::{self, Unsynced};
 use observe::Host;
 use observe::logs::{self, Search};
 use observe::metrics::QueryError;
+use observe::metrics::names::{PROJECT_ID, RESERVED_METRICS};
 use observe::select::Origin;
-use observe::selector::Selector;
-use observe::series::Millis;
+use observe::selector::{Operator, Selector};
+use observe::series::{Millis, NAME};
 use promql::Selection;
 use serde::{Deserialize, Serialize};
+use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use tokio::time::Instant;
 
 const VERSION: u32 = 1;
 /// A sample is in the store at most this long and one interval after its time. A scrape may take
@@ -36,17 +42,98 @@ const RETRY_MAX: Duration = Duration::from_secs(30);
 const REQUEST_WITHIN: Duration = Duration::from_secs(30);
 /// A cursor that moves over lines that are not sent is saved this often.
 const SAVE_EVERY_MS: Millis = 60_000;
+/// The time that separate projects get for each [`WINDOW_MS_MAX`] of a backlog.
+const CATCH_UP_WITHIN: Duration = Duration::from_secs(30);
+/// The id under which the programs and rules outside projects count as one more project. A rule can
+/// copy the labels of any program.
+const OUTSIDE: &str = "";
+/// A project that is this far behind the others is reported.
+const BEHIND_MS: Millis = 60_000;
 
 /// The content of a cursor's file.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct Cursor {
     v: u32,
+    /// The position of everything except `projects`.
+    #[serde(flatten)]
+    shared: Position,
+    /// The ids and positions of the projects that are sent apart. They take turns from the front.
+    #[serde(default)]
+    projects: VecDeque<(String, Position)>,
+    logs: Option<logs::Cursor>,
+}
+
+/// The progress with some series.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+struct Position {
     /// The target has all data up to this time.
     sent_until: Millis,
     /// The end of the samples that are being sent. After a restart, exactly these are sent again:
     /// Prometheus refuses a whole request if it has seen some of its samples.
     sending_until: Option<Millis>,
-    logs: Option<logs::Cursor>,
+    /// The length of the next window, if a longer one was too large.
+    #[serde(skip)]
+    window_ms: Option<Millis>,
+}
+
+/// The position that the next window moves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Turn {
+    Shared,
+    /// The first of [`Cursor::projects`].
+    Project,
+}
+
+impl Cursor {
+    fn at(sent_until: Millis) -> Self {
+        Self {
+            v: VERSION,
+            shared: Position { sent_until, ..Position::default() },
+            projects: VecDeque::new(),
+            logs: None,
+        }
+    }
+
+    fn position(&mut self, turn: Turn) -> &mut Position {
+        match turn {
+            Turn::Shared => &mut self.shared,
+            Turn::Project => &mut self.projects[0].1,
+        }
+    }
+
+    /// Limits `selector` to the series of `turn`. No series matches two of the results.
+    fn selectors(&self, turn: Turn, selector: &Selector) -> Result<Vec<Selector>, FleetError> {
+        let ids = Vec::from_iter(self.projects.iter().map(|(id, _)| id.as_str()));
+        let of = |id| selector.clone().with(PROJECT_ID, id);
+        let of_others = || selector.clone().and(PROJECT_ID, Operator::NotMatches, &ids.join("|"));
+        let reserved = RESERVED_METRICS.map(|start| format!("{start}.*")).join("|");
+        let all = match turn {
+            Turn::Project if ids[0] == OUTSIDE => vec![of(OUTSIDE).and(NAME, Operator::NotMatches, &reserved)],
+            Turn::Project => vec![Ok(of(ids[0]))],
+            Turn::Shared if ids.is_empty() => vec![Ok(selector.clone())],
+            Turn::Shared if ids.contains(&OUTSIDE) => {
+                vec![of_others(), of(OUTSIDE).and(NAME, Operator::Matches, &reserved)]
+            }
+            Turn::Shared => vec![of_others()],
+        };
+        all.into_iter().collect::<Result<_, _>>().map_err(FleetError::failed)
+    }
+
+    /// Gives each project a position of its own. Returns false if all had one already.
+    fn separate(&mut self, ids: impl IntoIterator<Item = String>) -> bool {
+        let before = self.projects.len();
+        for id in ids {
+            if self.projects.iter().all(|(known, _)| *known != id) {
+                self.projects.push_back((id, Position { sent_until: self.shared.sent_until, ..Position::default() }));
+            }
+        }
+        self.projects.len() > before
+    }
+
+    /// Returns the time up to which the target has the data of all projects.
+    fn earliest(&self) -> Millis {
+        self.projects.iter().map(|(_, own)| own.sent_until).fold(self.shared.sent_until, Millis::min)
+    }
 }
 
 /// The meaning of an answer's status.
@@ -99,18 +186,17 @@ async fn attempt(
         Ok((target.wanted().map_err(FleetError::failed)?, target.tenant, bytes))
     };
     let (wanted, tenant, bytes) = fleet.blocking(Work::Forward, prepare).await?;
-    let start = |sent_until| Cursor { v: VERSION, sent_until, sending_until: None, logs: None };
     let cursor = match bytes.map(|bytes| serde_json::from_slice::<Cursor>(&bytes)) {
-        None => start(Millis::try_from(record.updated_ms).unwrap_or(Millis::MAX)),
+        None => Cursor::at(Millis::try_from(record.updated_ms).unwrap_or(Millis::MAX)),
         Some(Ok(cursor)) if cursor.v == VERSION => cursor,
         Some(_) => {
             let trouble = Trouble::new("the cursor is unreadable", path.display());
             process.forwarded.update(name, |progress| progress.lose(trouble, now_ms()));
-            start(now_ms())
+            Cursor::at(now_ms())
         }
     };
     let mut sender = Sender { fleet, process, name, server: &server, client, tenant, path, cursor };
-    sender.cursor.sent_until = sender.cursor.sent_until.clamp(0, now_ms());
+    sender.cursor.shared.sent_until = sender.cursor.shared.sent_until.clamp(0, now_ms());
     sender.save().await?;
     let Node { id, name, .. } = fleet.me().await?;
     match wanted {
@@ -123,57 +209,97 @@ impl Sender<'_> {
     async fn samples(&mut self, origin: Origin, selector: Selector) -> Result<Infallible, FleetError> {
         let settings = self.fleet.blocking(Work::Read, |host| Ok(host.engine().observe_settings()?)).await?;
         let interval = settings.interval_ms.cast_signed();
-        let mut length = WINDOW_MS_MAX;
+        let pause = Duration::from_millis(settings.interval_ms).clamp(PAUSE, RETRY_MAX);
         loop {
-            // A cursor in the future is left from before the clock was set back.
-            let after = self.cursor.sent_until.min(now_ms());
-            self.cursor.sent_until = after;
             let settled = now_ms() - SETTLE_MS - interval;
-            let resumed = self.cursor.sending_until.take().filter(|until| *until <= settled);
-            let until = resumed.unwrap_or_else(|| settled.min(after + length));
-            if until > after {
-                let sends_copies =
-                    self.process.handle.query(|core, _| recorder::sends_copies(core)).await == Some(true);
-                // The mark of a series' end is derived from the sample one interval before it.
-                let since = after - 2 * interval;
-                let is_shortest = until - after <= interval;
-                let selector = selector.clone();
-                let origin = origin.clone();
-                let directory = self.fleet.identity().directory();
-                let read = move |host: &Host| {
-                    let read = |selector| {
-                        Window::read(host, &origin, Selection { selector, since, until }, after, sends_copies)
-                    };
-                    Ok(match read(selector.clone()) {
-                        Err(QueryError::Limit { .. }) if is_shortest => {
-                            let projects = directory.projects.iter().map(|(name, own)| (name.clone(), own.id.clone()));
-                            Window::read_in_parts(&selector, &Vec::from_iter(projects), read)
-                        }
-                        window => window,
-                    })
-                };
-                match self.fleet.blocking(Work::Forward, read).await? {
-                    Err(QueryError::Limit { .. }) if !is_shortest => length = interval.max((until - after) / 2),
-                    window => self.send(window?, until).await?,
-                }
+            let start = self.cursor.shared.sent_until;
+            self.advance(Turn::Shared, &origin, &selector, interval, settled).await?;
+            let end = self.cursor.shared.sent_until;
+            let is_current = end >= settled;
+            // After an outage the projects must keep up, because Prometheus refuses old samples.
+            if !is_current && end / WINDOW_MS_MAX == start / WINDOW_MS_MAX {
+                continue;
             }
-            if self.cursor.sent_until >= settled {
-                length = WINDOW_MS_MAX;
-                tokio::time::sleep(Duration::from_millis(settings.interval_ms).clamp(PAUSE, RETRY_MAX)).await;
+            let due = Instant::now() + if is_current { pause } else { CATCH_UP_WITHIN };
+            while !self.cursor.projects.is_empty() && Instant::now() < due {
+                self.advance(Turn::Project, &origin, &selector, interval, end).await?;
+                let behind = self.cursor.projects.pop_front().filter(|(_, own)| own.sent_until < end);
+                self.cursor.projects.extend(behind);
+            }
+            if is_current {
+                self.cursor.shared.window_ms = None;
+                tokio::time::sleep_until(due).await;
             }
         }
     }
 
-    async fn send(&mut self, Window { own, shared, warning }: Window, until: Millis) -> Result<(), FleetError> {
+    /// Sends the next window of `turn` before `end`, or prepares for a smaller one.
+    async fn advance(
+        &mut self,
+        turn: Turn,
+        origin: &Origin,
+        selector: &Selector,
+        interval: Millis,
+        end: Millis,
+    ) -> Result<(), FleetError> {
+        let position = self.cursor.position(turn);
+        // A position in the future is left from before the clock was set back.
+        let after = position.sent_until.min(now_ms());
+        position.sent_until = after;
+        let resumed = position.sending_until.take().filter(|until| *until <= end);
+        let until = resumed.unwrap_or_else(|| end.min(after + position.window_ms.unwrap_or(WINDOW_MS_MAX)));
+        if until <= after {
+            return Ok(());
+        }
+        let sends_copies = self.process.handle.query(|core, _| recorder::sends_copies(core)).await == Some(true);
+        // The mark of a series' end is derived from the sample one interval before it.
+        let since = after - 2 * interval;
+        let selectors = self.cursor.selectors(turn, selector)?.into_iter();
+        let selections = Vec::from_iter(selectors.map(|selector| Selection { selector, since, until }));
+        let origin = origin.clone();
+        let read = move |host: &Host| Ok(Window::read(host, &origin, &selections, after, sends_copies));
+        match self.fleet.blocking(Work::Forward, read).await? {
+            Err(QueryError::Limit { .. }) => self.shrink(turn, until - after, interval, end),
+            window => self.send(turn, window?, until).await?,
+        }
+        Ok(())
+    }
+
+    /// Makes the next window smaller than one of `length` that was too large, or else skips it.
+    fn shrink(&mut self, turn: Turn, length: Millis, interval: Millis, end: Millis) {
+        if turn == Turn::Shared && self.cursor.separate([OUTSIDE.to_owned()]) {
+            return;
+        }
+        let directory = self.fleet.identity().directory();
+        let projects = directory.projects.values().map(|project| project.id.clone());
+        if length > interval {
+            self.cursor.position(turn).window_ms = Some(interval.max(length / 2));
+        } else if turn == Turn::Shared && self.cursor.separate(projects) {
+            self.cursor.shared.window_ms = None;
+        } else {
+            // Finding each interval of a project that is too large would take longer than it lasts.
+            let (cause, skipped) = match turn {
+                Turn::Shared => ("the host has too many series; --filter can skip some".to_owned(), length),
+                Turn::Project => (self.describe(&self.cursor.projects[0].0, "has too many series"), WINDOW_MS_MAX),
+            };
+            self.report(|progress| progress.lose(Trouble::new(&cause, ""), now_ms()));
+            let position = self.cursor.position(turn);
+            position.sent_until = end.min(position.sent_until + skipped);
+        }
+    }
+
+    async fn send(&mut self, turn: Turn, window: Window, until: Millis) -> Result<(), FleetError> {
+        let Window { own, shared, warning, omitted } = window;
+        self.cursor.separate(omitted);
         if let Some(warning) = warning {
             self.report(|progress| progress.lose(Trouble::new("some samples could not be read", warning), now_ms()));
         }
         if own.is_empty() && shared.is_empty() {
-            self.cursor.sent_until = until;
+            self.cursor.position(turn).sent_until = until;
             self.advanced();
             return Ok(());
         }
-        self.cursor.sending_until = Some(until);
+        self.cursor.position(turn).sending_until = Some(until);
         self.save().await?;
         for body in own {
             self.deliver(remote_write::HEADERS, body, None).await;
@@ -181,11 +307,23 @@ impl Sender<'_> {
         for body in shared {
             self.deliver(remote_write::HEADERS, body, Some(400)).await;
         }
-        self.cursor.sending_until = None;
-        self.cursor.sent_until = until;
+        let position = self.cursor.position(turn);
+        position.sending_until = None;
+        position.sent_until = until;
         self.save().await?;
         self.advanced();
         Ok(())
+    }
+
+    /// Returns a message about the `trouble` of the project `id`, with the way to leave it out.
+    fn describe(&self, id: &str, trouble: &str) -> String {
+        if id == OUTSIDE {
+            return format!("a rule or a program outside projects {trouble}; --filter can skip its metrics");
+        }
+        let directory = self.fleet.identity().directory();
+        let project = directory.projects.iter().find(|(_, project)| project.id == id);
+        let project = project.map_or_else(|| "a removed project".to_owned(), |(name, _)| format!("the project {name}"));
+        format!("{project} {trouble}; --filter '{{__name__!=\"\",{PROJECT_ID}!=\"{id}\"}}' skips it")
     }
 
     async fn lines(&mut self, node: String, search: Search) -> Result<Infallible, FleetError> {
@@ -212,7 +350,7 @@ impl Sender<'_> {
                 self.report(|progress| progress.lose(Trouble::new("some lines could not be read", warning), began));
             }
             self.cursor.logs = next;
-            self.cursor.sent_until = if has_more { self.cursor.sent_until } else { began };
+            self.cursor.shared.sent_until = if has_more { self.cursor.shared.sent_until } else { began };
             if is_due {
                 self.save().await?;
                 saved_at = began;
@@ -251,7 +389,7 @@ impl Sender<'_> {
     }
 
     async fn save(&self) -> Result<(), FleetError> {
-        self.report(|progress| progress.sent_until = Some(self.cursor.sent_until));
+        self.report(|progress| progress.sent_until = Some(self.cursor.earliest()));
         let path = self.path.clone();
         let bytes = serde_json::to_vec(&self.cursor).expect("the value serializes to JSON");
         let write = move |_: &Host| {
@@ -264,8 +402,13 @@ impl Sender<'_> {
 
     /// Reports a round that has ended.
     fn advanced(&self) {
+        let Cursor { shared, projects, .. } = &self.cursor;
+        let behind = projects.iter().filter(|(_, own)| own.sent_until < shared.sent_until - BEHIND_MS);
+        let last = behind.min_by_key(|(_, own)| own.sent_until);
+        let backlog = last.map(|(id, _)| self.describe(id, "has many series, and is sent last"));
         self.report(|progress| {
-            progress.sent_until = Some(self.cursor.sent_until);
+            progress.sent_until = Some(self.cursor.earliest());
+            progress.backlog = backlog;
             progress.recover();
         });
     }
@@ -309,5 +452,19 @@ mod tests {
         assert_eq!([204, 400, 413].map(verdict), [Verdict::Accepted, Verdict::Refused, Verdict::Refused]);
         assert!([307, 401, 403, 404, 429, 500, 503].into_iter().all(|status| verdict(status) == Verdict::Retry));
         assert_eq!([1, 2, 5, 6, u32::MAX].map(|failures| pause_after(failures).as_secs()), [1, 2, 16, 30, 30]);
+    }
+
+    #[test]
+    fn a_separate_project_keeps_its_position_across_a_restart() {
+        let mut cursor: Cursor = serde_json::from_str(r#"{"v":1,"sent_until":5,"sending_until":9}"#).unwrap();
+        assert!(cursor.separate(["a".to_owned()]));
+        cursor.shared.sent_until = 9;
+        assert!(!cursor.separate(["a".to_owned()]));
+        let cursor: Cursor = serde_json::from_value(serde_json::json!(cursor)).unwrap();
+        assert_eq!(cursor.earliest(), 5);
+        let selects = |turn| {
+            ["", "a", "b"].map(|id| cursor.selectors(turn, &Selector::default()).unwrap()[0].allows(PROJECT_ID, id))
+        };
+        assert_eq!([Turn::Shared, Turn::Project].map(selects), [[true, false, true], [false, true, false]]);
     }
 }

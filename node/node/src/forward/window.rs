@@ -3,17 +3,18 @@
 use super::remote_write::Requests;
 use crate::fleet::now_ms;
 use observe::Host;
-use observe::metrics::names::PROJECT_ID;
 use observe::metrics::{NODE, QueryError, SampleBudget};
 use observe::select::{self, Origin, Read, Want};
-use observe::selector::{Operator, Selector};
 use observe::series::{Millis, Series};
 use promql::{Input, LabelSet, Selection};
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 /// Maximum number of samples in a window. They take 32 MB until they are encoded. One round of a
 /// host with 2,000 containers fits.
 const SAMPLES_MAX: usize = 2_000_000;
+/// A project with more samples in a window is sent apart from the others.
+const PROJECT_SAMPLES_MAX: usize = SAMPLES_MAX / 8;
 /// Maximum time for reading a window.
 const READ_WITHIN: Duration = Duration::from_secs(20);
 
@@ -24,6 +25,8 @@ pub(super) struct Window {
     pub(super) shared: Vec<Vec<u8>>,
     /// The reason why samples are missing.
     pub(super) warning: Option<String>,
+    /// The ids of the projects that are too large to be part of it.
+    pub(super) omitted: BTreeSet<String>,
 }
 
 /// The nodes that store a series.
@@ -37,23 +40,26 @@ enum Writers {
 }
 
 impl Window {
-    /// Reads the samples of `selection` that are later than `after`.
+    /// Reads the samples of `selections` that are later than `after`.
     pub(super) fn read(
         host: &Host,
         origin: &Origin,
-        selection: Selection,
+        selections: &[Selection],
         after: Millis,
         sends_copies: bool,
     ) -> Result<Self, QueryError> {
         let deadline = Instant::now() + READ_WITHIN;
-        let read = Read { selections: &[selection], want: &Want::Samples, origin, now: now_ms(), deadline };
+        let read = Read {
+            selections,
+            want: &Want::Samples,
+            origin,
+            now: now_ms(),
+            deadline,
+            project_samples: Some(PROJECT_SAMPLES_MAX),
+        };
         let mut found = host.select(read, &mut SampleBudget::new(SAMPLES_MAX))?;
-        if found.warnings.iter().any(|warning| warning.starts_with(observe::store::SEARCH_ABANDONED)) {
-            // A shorter window, or one for each project, loses nothing.
-            let exceeded = "searches too many series of a project".to_owned();
-            return Err(QueryError::Limit { exceeded, advice: "narrow the selector" });
-        }
-        let mut all = found.series.pop().unwrap_or_default();
+        let warning = found.warnings.pop();
+        let mut all = Vec::from_iter(found.series.into_iter().flatten());
         select::merge(&mut all);
         let mut own = Requests::default();
         let mut shared = Requests::default();
@@ -66,50 +72,7 @@ impl Window {
             samples.retain(|(time, _)| *time > after);
             requests.add(Series { labels: labels.to_labels(), samples });
         }
-        Ok(Self { own: own.finish(), shared: shared.finish(), warning: found.warnings.pop() })
-    }
-
-    /// Reads in parts a window that is too large and cannot be shorter. It leaves out each project
-    /// that exceeds a limit alone. `projects` has their names and ids.
-    pub(super) fn read_in_parts(
-        selector: &Selector,
-        projects: &[(String, String)],
-        read: impl Fn(Selector) -> Result<Self, QueryError>,
-    ) -> Result<Self, QueryError> {
-        let mut window = read(selector.clone().with(PROJECT_ID, ""))?;
-        let mut add = |part: Option<Selector>| match part.map(&read) {
-            None | Some(Err(QueryError::Limit { .. })) => Ok(false),
-            Some(Err(error)) => Err(error),
-            Some(Ok(Self { own, shared, warning })) => {
-                window.own.extend(own);
-                window.shared.extend(shared);
-                window.warning = window.warning.take().or(warning);
-                Ok(true)
-            }
-        };
-        let ids = |group: &[(String, String)]| Vec::from_iter(group.iter().map(|(_, id)| id.as_str())).join("|");
-        let mut lost = Vec::new();
-        if !add(selector.clone().and(PROJECT_ID, Operator::NotMatches, &format!("|{}", ids(projects))).ok())? {
-            lost.push("those that were removed");
-        }
-        // Each read passes over all recent samples, so halve the group instead of trying each one.
-        let mut groups = vec![projects];
-        while let Some(group) = groups.pop() {
-            let part = match group {
-                [] => continue,
-                [(_, id)] => Some(selector.clone().with(PROJECT_ID, id)),
-                _ => selector.clone().and(PROJECT_ID, Operator::Matches, &ids(group)).ok(),
-            };
-            match (add(part)?, group) {
-                (true, _) => {}
-                (false, [(name, _)]) => lost.push(name.as_str()),
-                (false, _) => groups.extend(group.chunks(group.len().div_ceil(2))),
-            }
-        }
-        if !lost.is_empty() {
-            window.warning = Some(format!("these projects have too many series: {}", lost.join(", ")));
-        }
-        Ok(window)
+        Ok(Self { own: own.finish(), shared: shared.finish(), warning, omitted: found.omitted })
     }
 }
 
@@ -139,22 +102,5 @@ mod tests {
         ] {
             assert_eq!(writers(&LabelSet::from_joined(&labels.replace(' ', "\0")), "n1"), expected);
         }
-    }
-
-    #[test]
-    fn a_project_with_too_many_series_loses_only_its_own() {
-        let projects = ["a", "b", "c", "d", "e"].map(|name| (format!("team-{name}"), name.to_owned()));
-        let stored = [("", 6), ("a", 6), ("b", 11), ("c", 6), ("d", 1), ("e", 1), ("removed", 6)];
-        let read = |selector: Selector| {
-            let found = stored.iter().filter(|(id, _)| selector.allows(PROJECT_ID, id));
-            if found.clone().map(|(_, size)| size).sum::<usize>() > 10 {
-                return Err(QueryError::Limit { exceeded: String::new(), advice: "" });
-            }
-            Ok(Window { own: found.map(|(id, _)| id.as_bytes().to_vec()).collect(), shared: Vec::new(), warning: None })
-        };
-        let mut window = Window::read_in_parts(&Selector::default(), &projects, read).unwrap();
-        window.own.sort();
-        assert_eq!(window.own, ["", "a", "c", "d", "e", "removed"].map(str::as_bytes));
-        assert_eq!(window.warning.unwrap(), "these projects have too many series: team-b");
     }
 }

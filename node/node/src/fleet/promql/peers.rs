@@ -1,16 +1,18 @@
 //! Fetches series from the other nodes, and the summaries of those that are silent.
 
-use super::{Job, SAMPLES_MAX};
+use super::{Job, Omission, SAMPLES_MAX};
 use crate::fleet::metrics::{KEEPERS_QUERIED, SILENT_MAX};
-use crate::fleet::{Caller, ErrorKind, Fleet, FleetError, Node, Request, Work, now_ms};
+use crate::fleet::{Caller, ErrorKind, Fleet, FleetError, Node, Request, Work, now_ms, plain};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use observe::metrics::{NODE, QueryError, SampleBudget};
 use observe::select::{self, Found, Origin, Read, Want};
 use observe::series::Millis;
+use observe::store::omission_warning;
 use p2p::membership::Role;
 use promql::{Input, Selection};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 /// Maximum number of selectors in one request. A node compiles their regular expressions.
@@ -19,6 +21,12 @@ pub(super) const SELECTIONS_MAX: usize = 100;
 const WORK_WITHIN: Duration = Duration::from_secs(15);
 /// A query that ends this close to the present shows a silent node as `up` with the value 0.
 const PRESENT_MS: Millis = 60_000;
+/// The samples of one project on all nodes, in the second attempt of a query that was too large.
+const PROJECT_SAMPLES_MAX: usize = SAMPLES_MAX / 4;
+/// A smaller mesh counts as this many nodes, so that a share's labels fit well into one answer.
+const SHARES_MIN: usize = 4;
+/// Maximum number of projects that a peer can report as left out.
+const OMITTED_MAX: usize = 1000;
 
 /// Asks for the series that some selectors match.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -33,16 +41,21 @@ pub(crate) struct Select {
     /// True if a rule waits for the answer, which then does not queue behind those for clients.
     is_for_rule: bool,
     within_ms: u64,
+    /// See [`Read::project_samples`].
+    project_samples: Option<usize>,
 }
 
 /// One node's answer to [`Select`].
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Part {
     /// The result of [`select::pack`] in Base64.
     packed: String,
     /// The number of series and samples, by which the most complete summary is chosen.
     size: usize,
     warnings: Vec<String>,
+    /// See [`Found::omitted`].
+    #[serde(default)]
+    omitted: BTreeSet<String>,
 }
 
 impl Request for Select {
@@ -58,18 +71,18 @@ impl Request for Select {
             return Err(FleetError::invalid(format!("the query has more than {SELECTIONS_MAX} selectors")));
         }
         let deadline = Instant::now() + self.deadline();
-        let Self { selections, want, node: (name, id), summaries, is_for_rule, within_ms: _ } = self;
+        let Self { selections, want, node: (name, id), summaries, is_for_rule, within_ms: _, project_samples } = self;
         let origin = Origin { name, id, clock_offset_ms: caller.offset_ms, summaries };
         let work = move |host: &observe::Host| {
             let selections = &super::selections(&selections)?;
-            let read = Read { selections, want: &want, origin: &origin, now: now_ms(), deadline };
+            let read = Read { selections, want: &want, origin: &origin, now: now_ms(), deadline, project_samples };
             // One slow node must not fail the whole query.
-            let Found { mut series, warnings } = host
+            let Found { mut series, warnings, omitted } = host
                 .select(read, &mut SampleBudget::new(SAMPLES_MAX))
                 .map_err(|error| if Instant::now() >= deadline { FleetError::failed(error) } else { error.into() })?;
             series.iter_mut().for_each(select::merge);
             let size = series.iter().flatten().map(|series| 1 + series.samples.len()).sum();
-            Ok(Part { packed: STANDARD.encode(select::pack(&series)?), size, warnings })
+            Ok(Part { packed: STANDARD.encode(select::pack(&series)?), size, warnings, omitted })
         };
         fleet.blocking(if is_for_rule { Work::Rules } else { Work::Queries }, work).await
     }
@@ -86,6 +99,9 @@ pub(super) struct Fetched {
     pub(super) warnings: Vec<String>,
     /// The names of all nodes whose series are missing.
     pub(super) silent: Vec<String>,
+    pub(super) omitted: Vec<Omission>,
+    /// The limit that each node has got. See [`Read::project_samples`].
+    pub(super) project_samples: Option<usize>,
 }
 
 /// The node whose series a part may hold.
@@ -96,8 +112,9 @@ struct Source {
     is_trusted: bool,
 }
 
-/// Asks the other nodes that can have series for `job`.
-pub(super) async fn fetch(fleet: &Fleet, job: &Job) -> Result<Fetched, FleetError> {
+/// Asks the other nodes that can have series for `job`. With `limits_projects`, they leave out the
+/// projects that have more than their share of the samples.
+pub(super) async fn fetch(fleet: &Fleet, job: &Job, limits_projects: bool) -> Result<Fetched, FleetError> {
     let mut fetched = Fetched::default();
     if job.selections.is_empty() {
         return Ok(fetched);
@@ -107,6 +124,9 @@ pub(super) async fn fetch(fleet: &Fleet, job: &Job) -> Result<Fetched, FleetErro
     let is_needed = |node: &&Node| job.selections.iter().any(|selection| can_match(selection, &origin(node).name));
     let (peers, own): (Vec<&Node>, Vec<&Node>) = nodes.iter().filter(is_needed).partition(|node| node.peer.is_some());
     fetched.own = own.first().map(|node| origin(node));
+    let project_samples = limits_projects.then(|| PROJECT_SAMPLES_MAX / (peers.len() + own.len()).max(SHARES_MIN));
+    fetched.project_samples = project_samples;
+    let timeout = job.deadline.saturating_duration_since(Instant::now());
     if peers.is_empty() {
         return Ok(fetched);
     }
@@ -117,7 +137,8 @@ pub(super) async fn fetch(fleet: &Fleet, job: &Job) -> Result<Fetched, FleetErro
         summaries,
         is_for_rule: job.is_for_rule,
         // The rest of the time is for summaries and for the evaluation.
-        within_ms: u64::try_from(job.timeout.as_millis() / 2).unwrap_or(u64::MAX),
+        within_ms: u64::try_from(timeout.as_millis() / 2).unwrap_or(u64::MAX),
+        project_samples,
     };
     let all = fleet.ask_each(peers.into_iter().map(|node| (node.clone(), request(node, false))).collect()).await?;
     let is_over_limit = |(node, error): &&(Node, FleetError)| error.kind == ErrorKind::Invalid && is_member(node);
@@ -141,6 +162,7 @@ pub(super) async fn fetch(fleet: &Fleet, job: &Job) -> Result<Fetched, FleetErro
     }
     for (node, mut part) in all.answers {
         fetched.warnings.extend(node.warnings(std::mem::take(&mut part.warnings)));
+        fetched.omit(&origin(&node).name, std::mem::take(&mut part.omitted));
         fetched.parts.push((Source { name: origin(&node).name, is_trusted: is_member(&node) }, part));
     }
     Ok(fetched)
@@ -171,6 +193,15 @@ async fn summary<'a>(
 }
 
 impl Fetched {
+    /// Notes the ids of the projects that `node` has left out.
+    pub(super) fn omit(&mut self, node: &str, ids: BTreeSet<String>) {
+        let ids = Vec::from_iter(ids.into_iter().take(OMITTED_MAX).map(|id| plain(&id)));
+        self.warnings.extend(ids.iter().map(|id| format!("{node}: {}", omission_warning(id))));
+        let omission =
+            |project_id| Omission { node: Some(node.to_owned()), project_id, cause: "too many series".to_owned() };
+        self.omitted.extend(ids.into_iter().map(omission));
+    }
+
     /// Adds the fetched series to those of each selection.
     pub(super) fn unpack(
         &mut self,
@@ -245,10 +276,10 @@ mod tests {
         let sent = ["node_load1\0node\0n2", "node_load1\0node\0n3", "rule:sum", "rule:sum", "unasked\0node\0n2"];
         let sent = sent.map(|text| Input { labels: LabelSet::from_joined(text), ..Input::default() }).to_vec();
         let selections = vec![selection(r#"{__name__=~"node_.*|rule:.*"}"#)];
-        let job = Job { selections, want: Want::Samples, is_for_rule: false, timeout: Duration::ZERO };
+        let job = Job { selections, want: Want::Samples, is_for_rule: false, deadline: Instant::now() };
         let unpack = |is_trusted, samples| {
             let packed = STANDARD.encode(select::pack(std::slice::from_ref(&sent)).unwrap());
-            let part = (Source { name: "n2".into(), is_trusted }, Part { packed, size: 0, warnings: Vec::new() });
+            let part = (Source { name: "n2".into(), is_trusted }, Part { packed, ..Part::default() });
             let mut fetched = Fetched { parts: vec![part], ..Fetched::default() };
             let mut all = [Vec::new()];
             fetched.unpack(&job, &mut SampleBudget::new(samples), &mut all).ok()?;

@@ -97,14 +97,17 @@ async fn evaluate(context: &Context, service: &str, text: String) -> Result<Quer
         Scope::of(&rights, ids).map_err(|_| "the id of its project is unknown; deploy the service again".to_owned())?;
     let query = crate::spawn_blocking(move || text.parse::<Query>()).await.map_err(|error| error.to_string())?;
     let query = query.map_err(|error| error.to_string())?;
-    let outcome = context.fleet.promql_within(&scope, &query, Range::instant(now_ms())).await;
+    let outcome = context.fleet.promql(&scope, &query, Range::instant(now_ms())).await;
     let outcome = outcome.map_err(|problem| problem.detail)?;
     let values = match outcome.answer.value {
         Value::Scalar(value) => Ok(vec![value]),
         Value::Vector(series) => Ok(series.into_iter().map(|(_, value)| value).collect()),
         Value::Matrix(_) | Value::String(_) => Err("its result is not a number".to_owned()),
     };
-    Ok(QueryResult { values, silent: outcome.silent })
+    // No service may shrink because a node has left out a project.
+    let silent =
+        outcome.silent.into_iter().chain(outcome.omitted.into_iter().filter_map(|omission| omission.node)).collect();
+    Ok(QueryResult { values, silent })
 }
 
 async fn in_time<T>(node: &NodeId, answer: impl Future<Output = Option<T>>) -> Option<(NodeId, T)> {
