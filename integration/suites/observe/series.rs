@@ -142,3 +142,32 @@ fn errors_and_replicas_are_stored_once_and_forwarded_after_an_outage() {
     let _ = shoal(first, "service rm shop").ok();
     await_value(&own_api(first), "absent(shoal_service_replicas_wanted)", "1");
 }
+
+#[test]
+fn a_large_project_is_forwarded_apart_from_the_others() {
+    let mesh = Mesh::of(vec![(host(), &[])]);
+    let node = &mesh.nodes[0];
+    let scratch = Scratch::new("receiver");
+    let prometheus = mesh.client.cmd(monitoring("prometheus")).arg("--storage.tsdb.path").arg(scratch.join("data"));
+    let _prometheus =
+        Server::start(&prometheus.args(["--config.file=/dev/null", "--web.enable-remote-write-receiver"]));
+    let _ = shoal(node, &format!("forward add store http://{}:9090/api/v1/write", mesh.client_address)).ok();
+    // The cursor must not pass the samples before they are stored.
+    let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() + 1;
+    let _ = shoal(node, "mesh down").ok();
+    let padding = "x".repeat(60_000);
+    let mut file = std::fs::File::create(scratch.join("samples")).unwrap();
+    for (project, count) in [("small", 1), ("large", 80), ("too-large", 540), ("", 540)] {
+        for number in 0..count {
+            writeln!(file, r#"m{{shoal_project_id="{project}",n="{number}",padding="{padding}"}} 1 {now}"#).unwrap();
+        }
+    }
+    let _ = shoal(node, "system import-metrics").arg(scratch.join("samples")).ok();
+    node.up(None);
+    let remote = mesh.client.cmd("curl").arg("http://127.0.0.1:9090/api/v1/query");
+    await_value(&remote, "count(count_over_time(m[1h]))", "81");
+    await_value(&remote, &format!("count(timestamp(node_load1) > {now})"), "1");
+    eventually("the drop is a condition", PATIENCE, || {
+        shoal(node, "mesh doctor").run().stdout.find("has too many series")
+    });
+}

@@ -117,12 +117,40 @@ fn a_project_pays_for_its_scrapers() {
     await_answer("last_over_time(scrape_error[1m])", "lack of memory");
     shoal(node, "project update test --memory 128m");
     await_answer("count(large)", "9000");
+    let files = Cmd::new("ls").arg(node.host.root().join("data/observe/metrics")).ok();
+    assert!(
+        files.contains("project.") && !files.contains(&format!("scraped-{container}")),
+        "the project has its own files: {files}"
+    );
     shoal(node, "system compact");
     await_answer(r#"count(last_over_time(small{shoal_project_id!=""}[10m])) * 4711"#, "4711");
-    let files = Cmd::new("ls").arg(node.host.root().join("data/observe/metrics")).ok();
-    assert!(files.contains("project.") && !files.contains("scraped-"), "the project has its own files: {files}");
     shoal(node, "service rm test_web");
     eventually("the parent cgroup is removed", PATIENCE, || (!parent.exists()).then_some(()));
+}
+
+#[test]
+fn a_rule_goes_on_without_a_project_that_has_too_many_series() {
+    let mesh = Mesh::with(&[&[], &[]]);
+    let node = &mesh.nodes[0];
+    let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
+    let line = |labels: &str| format!("m{{{labels}}} 1 {now}\n");
+    let padding = "x".repeat(60_000);
+    let loud = |number| line(&format!(r#"shoal_project_id="loud",n="{number}",padding="{padding}""#));
+    let query = "count by (shoal_project_id) (last_over_time(m[1h]))";
+    // Only the labels of both nodes together exceed the memory of a query.
+    for (member, count) in mesh.nodes.iter().zip([1200, 200]) {
+        let file = member.host.root().join("samples");
+        fs::write(&file, (0..count).map(loud).collect::<String>() + &line(r#"shoal_project_id="quiet""#)).unwrap();
+        let _ = member.shoal(["system", "import-metrics"]).arg(file).ok();
+    }
+    let refusal = node.shoal(["query", query]).run().stderr;
+    assert!(refusal.contains("would load more than"), "{refusal}");
+    let _ = node.shoal(["alert", "rules", "add", "Any", "--interval", "5s", "--expr", query]).ok();
+    eventually("the other project's alert fires", PATIENCE, || shoal(node, "alert ls").find("quiet"));
+    eventually("the rule reports the project", PATIENCE, || {
+        let listed = node.shoal(["alert", "rules", "ls"]).run();
+        (listed.stdout + &listed.stderr).find(r#"shoal_project_id!~"loud""#)
+    });
 }
 
 #[test]
