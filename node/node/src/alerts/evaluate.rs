@@ -1,7 +1,8 @@
 //! One evaluation of a group: runs its queries, and stores its alerts and series.
 
 use super::files::File;
-use super::{Context, LINES_MAX, flood, log_lines, rows};
+use super::flood::{self, SERIES_MAX};
+use super::{Context, LINES_MAX, log_lines, rows};
 use crate::fleet::promql::{Omission, Run};
 use crate::fleet::rules::Evaluated;
 use crate::fleet::scope::Scope;
@@ -33,8 +34,6 @@ const REFRESH_MS: Millis = 300_000;
 const STORED_MAX: usize = 2 * rule::ALERTS_MAX;
 /// The most alerts of a rule about one project, which could otherwise make the rule fail for all.
 const OF_PROJECT_MAX: usize = rule::ALERTS_MAX / 5;
-/// The most series of one query.
-const SERIES_MAX: usize = 10_000;
 /// The number of series that a head file takes at once, even with the longest scraped labels.
 const APPEND_SERIES: usize = 2_000;
 const ERROR_CHARS_MAX: usize = 400;

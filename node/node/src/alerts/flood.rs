@@ -12,6 +12,8 @@ use std::collections::BTreeSet;
 
 /// The label `job` of a host's own series.
 const HOST_JOB: &str = "node";
+/// The most series of one query.
+pub(super) const SERIES_MAX: usize = 10_000;
 /// The most bytes in the label values of the series that a rule over projects records without one.
 const UNOWNED_BYTES_MAX: usize = 1 << 20;
 
@@ -40,7 +42,7 @@ pub(super) fn isolate(
     projects.sort_by_cached_key(|id| {
         let own = of(&[*id]);
         let results = match run(&own).map(|answer| answer.value) {
-            Ok(Value::Vector(samples)) => samples.len(),
+            Ok(Value::Vector(samples)) => size(&samples),
             _ => usize::MAX,
         };
         (results, own.iter().flatten().count())
@@ -59,6 +61,13 @@ pub(super) fn isolate(
         }
     }
     Ok((answer, omitted))
+}
+
+/// Returns the size of results in series. Long labels count as their share of their own limit.
+fn size(samples: &[(LabelSet, f64)]) -> usize {
+    let unowned = samples.iter().filter(|(labels, _)| labels.get(PROJECT_ID).is_empty());
+    let bytes: usize = unowned.flat_map(|(labels, _)| labels.iter()).map(|(_, value)| value.len()).sum();
+    samples.len().max(bytes / (UNOWNED_BYTES_MAX / SERIES_MAX))
 }
 
 /// Fails if a recording rule would store too much outside the files and shares of projects.
@@ -151,5 +160,6 @@ mod tests {
         let labels = LabelSet::default().with("path", &"x".repeat(1000));
         let fits = |id| check_unowned(&vec![(labels.with(PROJECT_ID, id).to_labels(), 1.0); 2000]).is_ok();
         assert_eq!(["", "1"].map(fits), [false, true]);
+        assert!(size(&vec![(labels, 1.0); 1000]) > size(&vec![(LabelSet::default(), 1.0); 2000]));
     }
 }
