@@ -305,9 +305,12 @@ impl<'a> Transfer<'a> {
     }
 
     /// Copies only the artifacts that refer to an image.
-    pub(crate) async fn artifacts(&mut self, from: &Place) -> Result<(), CopyError> {
+    pub(crate) async fn artifacts(&mut self, from: &Place, tag: &str) -> Result<(), CopyError> {
         let source = self.source(from).await?;
-        let (top, _) = source.top(self.options, self.options.all).await?;
+        let (mut top, _) = source.top(self.options, self.options.all).await?;
+        if let (Some(side), Some(_)) = (self.from, subject_tag(tag)) {
+            top = self.without_stale(side, tag, top).await?;
+        }
         self.follow(&source, &gather(&source, top).await?).await
     }
 
@@ -315,7 +318,20 @@ impl<'a> Transfer<'a> {
     pub(crate) async fn image(&mut self, from: &Place, to: &Place, tag: Option<&str>) -> Result<Digest, CopyError> {
         let relation = tag.filter(|tag| subject_tag(tag).is_some());
         let source = self.source(from).await?;
-        let (top, is_chosen) = source.top(self.options, self.options.all || relation.is_some()).await?;
+        let (mut top, is_chosen) = source.top(self.options, self.options.all || relation.is_some()).await?;
+        if let (Some(tag), Some(from)) = (relation, self.from) {
+            let original = *top.digest();
+            top = self.without_stale(from, tag, top).await?;
+            // The two sides of a shortened list never agree, but a mirror must not write each time.
+            if *top.digest() != original
+                && let Some(digest) = self.settled(tag, &top).await?
+            {
+                if self.options.referrers {
+                    self.follow(&source, &gather(&source, top).await?).await?;
+                }
+                return Ok(digest);
+            }
+        }
         to.takes(top.digest())?;
         if !self.options.all && relation.is_none() && !is_chosen {
             self.check_platform(&source, &top).await?;
@@ -331,8 +347,10 @@ impl<'a> Transfer<'a> {
             self.follow(&source, &manifests).await?;
         }
         let mut top = manifests.swap_remove(0);
-        if let (Some(tag), Some(to)) = (relation, self.to) {
-            top = related::merge(tag, top, to.manifest(tag).await?)?;
+        if let (Some(tag), Some(to)) = (relation, self.to)
+            && let Some(old) = to.manifest(tag).await?
+        {
+            top = related::merge(tag, top, Some(self.without_stale(to, tag, old).await?))?;
         }
         if let (Some(tag), Some(to), Some(expected), None) = (tag, self.to, self.replaces, relation)
             && to.digest(tag).await? != expected

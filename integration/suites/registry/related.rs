@@ -82,6 +82,38 @@ fn signatures_and_referrers_are_followed_and_merged_on_every_path() {
 }
 
 #[test]
+fn a_referrer_that_was_collected_as_garbage_is_skipped() {
+    let scratch = Scratch::new("stale");
+    let registry = Served::theirs(&scratch);
+    let (archive, digest) = noise(scratch.path(), 1, 100);
+    let tag = digest.replace(':', "-");
+    let sign = |name: &str| {
+        upload(&registry, &archive, &format!("{name}:v1"));
+        attach(&registry, name, &tag);
+    };
+    sign("stale");
+    let collect = Cmd::new("docker-registry").args(["garbage-collect", "--delete-untagged"]);
+    collect.arg(scratch.join("docker-registry.yml")).ok();
+    let mirror = |flag: &str, from: &str, to: &str| {
+        let command = shoal(&scratch.join("root"), &["image", "mirror", flag]);
+        command.args([registry.name(from), registry.name(to)]).run().expect_success().stderr
+    };
+    for (flag, to) in [("--all", "all"), ("--include=*", "tags")] {
+        let warnings = mirror(flag, "stale", to);
+        assert!(warnings.contains("skipping the referrer"), "{warnings}");
+        assert_eq!(registry.digest(&format!("{to}:v1")), digest);
+    }
+    let files = Cmd::new("find").arg(scratch.join("docker-registry")).args(["-type", "f", "-printf", "%p %T@\n"]);
+    let written = files.ok();
+    mirror("--include=*", "stale", "tags");
+    assert_eq!(files.ok(), written, "a second run writes nothing");
+    sign("fresh");
+    mirror("--all", "fresh", "stale");
+    let list = curl(&registry, "stale", &tag).ok();
+    assert!(list.contains("fresh") && !list.contains("stale"), "{list}");
+}
+
+#[test]
 fn a_dry_run_creates_no_destination() {
     let scratch = Scratch::new("dryrun");
     let _ = noise(scratch.path(), 1, 100);

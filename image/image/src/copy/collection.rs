@@ -132,6 +132,12 @@ impl Collection {
         Ok(all)
     }
 
+    /// Removes the referrers whose manifests a registry lacks, and returns their digests.
+    pub(super) async fn remove_stale(&self, referrers: &mut Vec<Descriptor>) -> Result<Vec<Digest>, CopyError> {
+        let Self::Registry(reference, repository) = self else { return Ok(Vec::new()) };
+        repository.remove_stale(referrers).await.map_err(failed("look up a referrer in", reference))
+    }
+
     /// Returns the location of the image tagged `tag` in this repository, OCI layout or directory.
     pub(crate) fn place(&self, tag: &str) -> Result<Place, CopyError> {
         match self {

@@ -6,6 +6,7 @@
 
 use super::source::{Source, place_error};
 use super::{Collection, CopyError, MANIFESTS_MAX, Place, Transfer, gather, too_many};
+use crate::progress::Event;
 use crate::remote::client::{as_referrer, fallback_tag};
 use oci::manifest::{ImageIndex, Manifest, media};
 use oci::{Descriptor, Digest};
@@ -31,13 +32,16 @@ impl Transfer<'_> {
         let batch = self.batch;
         let _turn = batch.subjects.lock(top.digest()).await;
         let mut seen: HashSet<Digest> = todo.iter().copied().collect();
+        let mut listed = HashSet::new();
         while let Some(subject) = todo.pop() {
             let mut referrers = from.referrers(&subject).await?;
-            referrers.retain(|referrer| media::is_document(&referrer.media_type));
-            todo.extend(referrers.iter().map(|referrer| referrer.digest).filter(|digest| seen.insert(*digest)));
-            if seen.len() > MANIFESTS_MAX {
+            // A manifest has one subject. Stale entries count too, because each costs a request.
+            referrers.retain(|referrer| media::is_document(&referrer.media_type) && listed.insert(referrer.digest));
+            if manifests.len() + listed.len() > MANIFESTS_MAX {
                 return Err(too_many(source, "too many manifests refer to it"));
             }
+            self.skip_stale(from, &mut referrers).await?;
+            todo.extend(referrers.iter().map(|referrer| referrer.digest).filter(|digest| seen.insert(*digest)));
             if !referrers.is_empty() {
                 self.copy_referrers(source, &subject, referrers).await?;
             }
@@ -54,6 +58,41 @@ impl Transfer<'_> {
         Ok(())
     }
 
+    /// Returns the manifest of `tag` on one side. A list of referrers loses its stale entries.
+    pub(super) async fn without_stale(
+        &self,
+        side: &Collection,
+        tag: &str,
+        list: Manifest,
+    ) -> Result<Manifest, CopyError> {
+        let Some(mut index) = list.index().cloned() else { return Ok(list) };
+        let count = index.manifests.len();
+        if count > MANIFESTS_MAX {
+            return Err(place_error(tag, "it lists too many manifests"));
+        }
+        self.skip_stale(side, &mut index.manifests).await?;
+        if index.manifests.len() == count { Ok(list) } else { document(tag, &index, list.media_type()) }
+    }
+
+    /// Returns the digest of the destination's `tag`, if merging `list` would not change it.
+    pub(super) async fn settled(&self, tag: &str, list: &Manifest) -> Result<Option<Digest>, CopyError> {
+        let Some(to) = self.to else { return Ok(None) };
+        let Some(old) = to.manifest(tag).await? else { return Ok(None) };
+        let digest = *old.digest();
+        let old = self.without_stale(to, tag, old).await?;
+        Ok((*old.digest() == digest && missing(list, &old).is_empty()).then_some(digest))
+    }
+
+    async fn skip_stale(&self, side: &Collection, referrers: &mut Vec<Descriptor>) -> Result<(), CopyError> {
+        if let Some((first, others)) = side.remove_stale(referrers).await?.split_first() {
+            let more = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
+            let text = format!("skipping the referrer {first}{more}, which {} lists but no longer has", side.name());
+            tracing::warn!("{text}");
+            self.progress.event(Event::Message(&format!("WARNING: {text}")));
+        }
+        Ok(())
+    }
+
     async fn copy_referrers(
         &mut self,
         source: &Source,
@@ -62,7 +101,11 @@ impl Transfer<'_> {
     ) -> Result<(), CopyError> {
         let to = self.to.ok_or_else(|| unsupported(source))?;
         let tag = fallback_tag(subject);
-        let mut known: HashSet<Digest> = to.referrers(subject).await?.iter().map(|known| known.digest).collect();
+        let mut listed = to.referrers(subject).await?;
+        let mut wanted: HashSet<Digest> = referrers.iter().map(|referrer| referrer.digest).collect();
+        listed.retain(|known| wanted.remove(&known.digest));
+        to.remove_stale(&mut listed).await?;
+        let mut known: HashSet<Digest> = listed.iter().map(|known| known.digest).collect();
         referrers.retain(|referrer| known.insert(referrer.digest));
         if referrers.is_empty() {
             return Ok(());

@@ -221,7 +221,7 @@ impl Pair<'_> {
         let sides = [(Side::Destination, true), (Side::Source, options.rules.two_way)];
         for (side, _) in sides.into_iter().filter(|(_, is_written)| *is_written && options.copy.referrers) {
             let mut transfer = self.transfer(side);
-            transfer.artifacts(&self.towards(side).0.collection.place(tag)?).await?;
+            transfer.artifacts(&self.towards(side).0.collection.place(tag)?, tag).await?;
             locked(&self.followed).extend(transfer.followed);
             if transfer.copied.manifests > 0 {
                 outcome = Outcome::Copied(side, digest, transfer.copied);

@@ -424,6 +424,34 @@ impl Repository {
             return Ok(());
         }
         all.push(referrer);
+        let Err(error) = self.push_fallback_list(subject, all.clone()).await else { return Ok(()) };
+        // A registry refuses a list with a stale entry.
+        if error.is_outage() || self.remove_stale(&mut all).await?.is_empty() {
+            return Err(error);
+        }
+        self.push_fallback_list(subject, all).await
+    }
+
+    /// Removes the referrers whose manifests the registry lacks, and returns their digests. Garbage
+    /// collection can delete a referrer and leave its entry under the [`fallback_tag`].
+    pub(crate) async fn remove_stale(&self, referrers: &mut Vec<Descriptor>) -> Result<Vec<Digest>> {
+        let mut stale = Vec::new();
+        for referrer in std::mem::take(referrers) {
+            if media::is_document(&referrer.media_type)
+                && let Err(error) = self.resolve(&referrer.digest.to_string()).await
+            {
+                if !error.is_not_found() {
+                    return Err(error);
+                }
+                stale.push(referrer.digest);
+            } else {
+                referrers.push(referrer);
+            }
+        }
+        Ok(stale)
+    }
+
+    async fn push_fallback_list(&self, subject: &Digest, all: Vec<Descriptor>) -> Result<()> {
         let index = oci::manifest::ImageIndex::new(all);
         let raw = serde_json::to_vec(&index).expect("an index always serializes");
         let manifest = Manifest::parse(raw, Some(media::OCI_INDEX)).map_err(|error| Error::Url {
