@@ -39,7 +39,7 @@ pub enum Codec {
 /// The compression that a user asks for.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Choice {
-    /// The format. `None` means gzip, and that only images made on this host are changed.
+    /// The format. `None` means gzip, and that only uncompressed layers are changed.
     pub codec: Option<Codec>,
     /// The level, limited to the highest that the format has. `None` means a fast level.
     pub level: Option<u8>,
@@ -174,9 +174,9 @@ fn convert(store: &Store, blob: &Descriptor, codec: Codec, level: Option<u8>) ->
 
 /// Stores a variant of the manifest or index `target` with compressed layers, and returns it.
 ///
-/// Without a codec in `choice`, only an image with a layer that was built or committed here is
-/// changed, so that other images keep their digests; its uncompressed layers get gzip. With a
-/// codec, all uncompressed layers and all layers made here get that format.
+/// Without a codec in `choice`, uncompressed layers get gzip, and an image without such layers
+/// keeps its digest. With a codec, all uncompressed layers and all layers made here get that
+/// format.
 pub fn image(store: &Store, target: &Descriptor, choice: Choice) -> Result<Descriptor, StoreError> {
     let document = store.manifest(&target.digest, Some(&target.media_type))?;
     match (document.image(), document.index()) {
@@ -206,8 +206,7 @@ fn with_content(store: &Store, old: &Descriptor, content: &[u8]) -> Result<Descr
 
 fn with_layers(store: &Store, old: &ImageManifest, choice: Choice) -> Result<ImageManifest, StoreError> {
     let mut new = old.clone();
-    let is_built = |layer: &Descriptor| is_plain(layer) && matches!(store.seal_record(&layer.digest), Ok(Some(_)));
-    if !old.is_image() || (choice.codec.is_none() && !old.layers.iter().any(is_built)) {
+    if !old.is_image() || (choice.codec.is_none() && !old.layers.iter().any(is_plain)) {
         return Ok(new);
     }
     let is_docker = old.media_type.as_deref() == Some(media::DOCKER_MANIFEST);

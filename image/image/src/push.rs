@@ -75,7 +75,7 @@ pub struct Pushed {
 /// Pushes the stored image `target` to `reference`.
 ///
 /// If `target` is a multi-platform index but only one platform was pulled, that platform's image is
-/// pushed in place of the index. An image that was built or committed here is compressed with gzip.
+/// pushed in place of the index. Uncompressed layers are compressed with gzip.
 pub async fn push(
     store: &Store,
     target: &Descriptor,

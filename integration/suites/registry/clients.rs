@@ -47,6 +47,27 @@ fn skopeo_pushes_and_pulls() {
 }
 
 #[test]
+fn imported_and_loaded_images_are_pushed_compressed() {
+    let scratch = Scratch::new("compressed");
+    let registry = Served::theirs(&scratch);
+    let run = |root: &str, args: &[&str]| shoal(&scratch.join(root), args).folder(scratch.path()).ok();
+    let skopeo = Cmd::new(binaries::tool("skopeo", "skopeo")).folder(scratch.path());
+    Cmd::new("sh").args(["-c", "seq 9999 > file && tar -cf files.tar file"]).folder(scratch.path()).ok();
+    let push = |root: &str| {
+        let name = format!("docker://{}", registry.name(root));
+        run(root, &["push", "app:1", &name]);
+        let manifest = skopeo.clone().args(["inspect", "--raw", "--tls-verify=false", &name]).ok();
+        assert!(manifest.contains("gzip"), "{root}: {manifest}");
+        let archive = format!("docker-archive:{root}.tar:app:1");
+        skopeo.clone().args(["copy", "--src-tls-verify=false", &name, &archive]).ok();
+    };
+    run("imported", &["import", "files.tar", "app:1"]);
+    push("imported");
+    run("loaded", &["load", "-i", "imported.tar"]);
+    push("loaded");
+}
+
+#[test]
 fn shoal_pushes_and_pulls() {
     with_every_registry("team/ours", |registry, scratch, name| {
         let (archive, digest) = busybox(scratch.path());

@@ -24,7 +24,7 @@ pub(crate) struct Args {
     /// Write the image's digest to this file
     #[arg(long, value_name = "FILE")]
     digestfile: Option<std::path::PathBuf>,
-    /// Compress layers with gzip, zstd or none [default: gzip for images built or committed here]
+    /// Compress layers with gzip, zstd or none [default: gzip for uncompressed layers]
     #[arg(long, value_name = "FORMAT")]
     compression: Option<Codec>,
     #[command(flatten)]

@@ -296,7 +296,7 @@ fn a_compressed_copy_is_kept_for_the_next_push_and_can_be_collected() {
     assert_eq!(converted(Some(Codec::Zstd), true).media_type, media::OCI_LAYER_ZSTD);
     assert_eq!(converted(Some(Codec::None), true), sealed.blob);
     let foreign = crate::store::testing::image(&build, b"loaded");
-    assert_eq!(compress::image(&build, &foreign, Choice::default()).unwrap(), foreign);
+    assert_eq!(compress::image(&build, &foreign, Codec::None.into()).unwrap(), foreign);
     drop(build);
     collect(&store);
     assert!(store.has(&gzip.digest).unwrap());
