@@ -151,6 +151,7 @@ impl Site {
         anna("cosign generate-key-pair").ok();
         let (archive, _) = busybox(&self.host.root().join("anna"));
         self.shoal("load -i").arg(archive).ok();
+        refused(&self.shoal("push -q box:1 @/test/api:used"), "none are stored");
         self.shoal(&format!("push -q --creds anna:{PASSWORD} box:1 @/test/api:used")).ok();
         for tag in ["old", "v1", "new"] {
             anna(&format!("crane mutate @/test/api:used -l tag={tag} -t @/test/api:{tag}")).ok();

@@ -172,7 +172,7 @@ impl Error {
             }
             Self::Connect { reason, host } if is_about_certificate(reason) => Some(format!(
                 "put the registry's CA certificate in /etc/containers/certs.d/{host}/ca.crt, or {INSECURE}; \
-                 for a name under .mesh, `shoal route cert ca` prints it"
+                 for a name under .mesh or .localhost, `shoal route cert ca` prints it"
             )),
             // The answer to a HEAD request has no body that could give the reason.
             Self::Status { status: StatusCode::FORBIDDEN, message, host, .. } if message.is_empty() => Some(format!(

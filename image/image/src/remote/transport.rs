@@ -364,7 +364,10 @@ impl Transport {
             let header = self.grant(endpoint, &base, key, &challenges, known).await?;
             response = self.follow(way, url, request, &headers, Some(header)).await?;
             if denied(&response) && same_origin(&base, response.url()) {
-                return Err(self.unauthorized(endpoint, "the registry did not accept the credentials"));
+                let is_anonymous = self.credentials(endpoint)? == Credentials::Anonymous;
+                let reason =
+                    if is_anonymous { token::NO_CREDENTIALS } else { "the registry did not accept the credentials" };
+                return Err(self.unauthorized(endpoint, reason));
             }
         }
         if ours && denied(&response) && matches!(request.method, Method::GET | Method::HEAD) {

@@ -27,6 +27,9 @@ const TOKENS_MAX: usize = 1024;
 /// registry may redirect to a second registry that demands its own token.
 const REDIRECT_CHALLENGES_MAX: usize = 3;
 
+/// The reason for the refusal of a client that has not logged in.
+pub(super) const NO_CREDENTIALS: &str = "it needs credentials and none are stored";
+
 /// Key of the token cache: an endpoint's base URL and the scopes.
 pub(super) type TokenKey = (String, Vec<String>);
 
@@ -78,7 +81,7 @@ impl Transport {
         }
         let reason = match (challenges.is_empty(), credentials == Credentials::Anonymous) {
             (true, _) => "it requires authentication but sent no WWW-Authenticate challenge",
-            (false, true) => "it needs credentials and none are stored",
+            (false, true) => NO_CREDENTIALS,
             (false, false) => "it offers no supported authentication method",
         };
         Err(self.unauthorized(endpoint, reason))
@@ -152,7 +155,7 @@ impl Transport {
         header
     }
 
-    fn credentials(&self, endpoint: &Endpoint) -> Result<Credentials> {
+    pub(super) fn credentials(&self, endpoint: &Endpoint) -> Result<Credentials> {
         match &self.identity.explicit {
             // Credentials from the command line are meant for the registry itself, so never send
             // them to a mirror.
