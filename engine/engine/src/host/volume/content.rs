@@ -12,7 +12,7 @@ use crate::volume::{Error, MOVED, MOVED_AT, RETIRED, Step, Volume, check_name, i
 use image::layer::diff;
 use image::layer::extract::Filter;
 use kernel::file::absent;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
@@ -366,14 +366,35 @@ impl Volumes {
             return Usage::default();
         }
         let mut count = 0;
+        let mut space = UsedSpace::default();
         usage.whole = kernel::file::walk(&self.path(volume), |found| {
             let changed = found.mtime().saturating_mul(1_000_000_000).saturating_add(found.mtime_nsec());
             usage.changed = usage.changed.max(Nanos::try_from(changed).unwrap_or(0));
-            usage.bytes += if found.is_dir() { 0 } else { found.blocks() * 512 };
+            space.add(found);
             count += 1;
             count <= ENTRIES_MAX && Instant::now() <= deadline
         });
-        usage
+        Usage { bytes: space.bytes, ..usage }
+    }
+}
+
+/// The disk space of files, in which a file with several hard links counts once.
+#[derive(Default)]
+pub(super) struct UsedSpace {
+    pub(super) bytes: u64,
+    /// The devices and inodes of up to [`ENTRIES_MAX`] such files.
+    linked: HashSet<(u64, u64)>,
+}
+
+impl UsedSpace {
+    pub(super) fn add(&mut self, file: &fs::Metadata) {
+        let inode = (file.dev(), file.ino());
+        if file.is_dir() || self.linked.contains(&inode) {
+            return;
+        }
+        let is_noted = file.nlink() > 1 && self.linked.len() < ENTRIES_MAX && self.linked.insert(inode);
+        // Each link of a further file counts for its fraction.
+        self.bytes += file.blocks() * 512 / if is_noted { 1 } else { file.nlink().max(1) };
     }
 }
 

@@ -3,6 +3,7 @@
 //! erases it.
 
 use super::Volumes;
+use super::content::UsedSpace;
 use crate::volume::local::{stays, type_of};
 use crate::volume::options::{self, Source};
 use crate::volume::{Error, Step, Volume};
@@ -91,22 +92,22 @@ impl Volumes {
     /// # Errors
     /// When there is no such volume.
     pub fn measure(&self, name: &str) -> Result<(u64, Option<String>), Error> {
-        let mut bytes = 0;
+        let mut space = UsedSpace::default();
         let mut changed = None;
-        walk(&self.path(&self.find(name)?), 0, &mut bytes, &mut changed);
-        Ok((bytes, changed.map(rfc3339)))
+        walk(&self.path(&self.find(name)?), 0, &mut space, &mut changed);
+        Ok((space.bytes, changed.map(rfc3339)))
     }
 }
 
-fn walk(folder: &Path, depth: usize, bytes: &mut u64, changed: &mut Option<Nanos>) {
+fn walk(folder: &Path, depth: usize, space: &mut UsedSpace, changed: &mut Option<Nanos>) {
     let Ok(entries) = fs::read_dir(folder) else { return };
     for (entry, found) in entries.flatten().filter_map(|entry| entry.metadata().ok().map(|found| (entry, found))) {
         let seconds = u64::try_from(found.mtime()).unwrap_or(0);
         *changed = (*changed).max(Some(seconds.saturating_mul(1_000_000_000)));
         if found.is_dir() && depth < DEPTH_MAX {
-            walk(&entry.path(), depth + 1, bytes, changed);
+            walk(&entry.path(), depth + 1, space, changed);
         } else {
-            *bytes += found.blocks() * 512;
+            space.add(&found);
         }
     }
 }
@@ -149,6 +150,10 @@ mod tests {
         assert!(!volumes.is_local("shared").expect("readable"));
         let (bytes, changed) = volumes.measure("data").expect("readable");
         assert!(bytes >= 8_192 && changed.is_some_and(|at| at.starts_with("20")), "{bytes}");
+        fs::hard_link(volumes.path(&data).join("a"), volumes.path(&data).join("b")).expect("linkable");
+        assert_eq!(volumes.measure("data").expect("readable").0, bytes);
+        let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
+        assert_eq!(volumes.usage(&data, deadline).bytes, bytes);
         fs::remove_dir_all(root).expect("removable");
     }
 }
