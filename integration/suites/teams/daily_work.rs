@@ -510,6 +510,7 @@ fn copies(team: &Team) {
     assert_eq!(team.developer("service exec test_db stat -c %u /renamed /data/copied").ok().trim(), "0\n1234");
     let _ = team.developer("cp").arg(&file).arg("test_db:/etc/hosts").ok();
     assert_eq!(team.developer("service exec test_db cat /etc/hosts").ok().trim(), "later");
+    team.refused(&format!("cp {} test_db:/missing/", file.display()), "/missing/: no such directory");
     team.refused("cp prod_db:/data -", FOREIGN);
 }
 

@@ -38,13 +38,13 @@ impl StagedCopy {
         let found = find(source, follow)?;
         let own = name_in_archive(source);
         let as_directory = to.as_os_str().as_bytes().ends_with(b"/") || name_in_archive(to) == ".";
-        let name =
-            match place(found.is(SFlag::S_IFDIR), own == ".", existing, as_directory).map_err(io::Error::other)? {
-                // An entry for the directory itself would change the owner and the mode of `to`.
-                Place::Content => return diff::write(&found.path, diff::Form::Whole, out)?.flush(),
-                Place::Into => own,
-                Place::As => to.file_name().ok_or(Errno::ENOENT)?,
-            };
+        let refuse = |reason: &str| io::Error::other(format!("cannot write to {}: {reason}", to.display()));
+        let name = match place(found.is(SFlag::S_IFDIR), own == ".", existing, as_directory).map_err(refuse)? {
+            // An entry for the directory itself would change the owner and the mode of `to`.
+            Place::Content => return diff::write(&found.path, diff::Form::Whole, out)?.flush(),
+            Place::Into => own,
+            Place::As => to.file_name().ok_or(Errno::ENOENT)?,
+        };
         diff::write_entry(&found.parent, &found.name, name.as_bytes(), 0, out)?.flush()
     }
 
