@@ -266,7 +266,7 @@ fn tree(container: &Container, facts: &HostFacts, options: Options, steps: &mut 
     if let Some(name) = spec.domainname.as_ref().filter(|name| !name.is_empty()) {
         steps.push(Step::Domainname(name.clone()));
     }
-    for (key, value) in &linux.sysctl {
+    for (key, value) in &linux.sysctl.0 {
         sysctl::check(key, namespaces)?;
         steps.push(Step::Sysctl { key: key.clone(), value: value.clone() });
     }

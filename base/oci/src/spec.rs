@@ -15,6 +15,7 @@ mod repeated;
 mod resources;
 mod seccomp;
 mod state;
+mod sysctls;
 
 use std::collections::BTreeMap;
 
@@ -31,6 +32,7 @@ pub use resources::{
 };
 pub use seccomp::{LinuxSeccomp, LinuxSeccompArg, LinuxSyscall};
 pub use state::{ContainerProcessState, State, Status};
+pub use sysctls::Sysctls;
 
 use document::document;
 

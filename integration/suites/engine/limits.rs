@@ -60,6 +60,18 @@ fn a_fork_bomb_ends_at_its_limit() {
 }
 
 #[test]
+fn sysctls_that_depend_on_each_other_all_take_effect() {
+    let place = Place::new("sysctls");
+    let forwarding = "--sysctl net.ipv4.ip_forward=1 --sysctl net.ipv4.conf.lo.forwarding=0";
+    for (extra, first) in [("", 1000), ("--sysctl net.ipv4.ip_unprivileged_port_start=40000", 50000)] {
+        let flags = format!("{forwarding} --sysctl 'net.ipv4.ip_local_port_range={first} 65000' {extra}");
+        let seen =
+            place.sh(flags.trim(), "cd /proc/sys/net/ipv4; cat ip_forward conf/lo/forwarding ip_local_port_range");
+        assert_eq!(seen, format!("1\n0\n{first}\t65000"));
+    }
+}
+
+#[test]
 fn ulimits_sysctls_shared_memory_and_score() {
     let place = Place::new("ulimit");
     assert_eq!(place.sh("--ulimit nofile=123:456", "ulimit -n; ulimit -Hn"), "123\n456");

@@ -7,7 +7,7 @@ pub mod seccomp;
 use crate::{ContainerConfig, Limits, ParseError, Ulimit};
 use oci::spec::{
     Linux, LinuxCapabilities, LinuxCpu, LinuxDevice, LinuxDeviceCgroup, LinuxIdMapping, LinuxNamespace, LinuxResources,
-    LinuxSeccomp, Mount, OCI_VERSION, PosixRlimit, Process, Root, Spec, User,
+    LinuxSeccomp, Mount, OCI_VERSION, PosixRlimit, Process, Root, Spec, Sysctls, User,
 };
 use std::collections::BTreeMap;
 
@@ -360,7 +360,7 @@ fn sysctl(
     requested: &BTreeMap<String, String>,
     privileged: bool,
     resolved: &Resolved,
-) -> Result<BTreeMap<String, String>, ConversionError> {
+) -> Result<Sysctls, ConversionError> {
     let mut all = BTreeMap::new();
     if !privileged && resolved.network == Namespace::Private || matches!(resolved.network, Namespace::Path(_)) {
         // Like docker, allow binding low ports and pinging without a capability.
@@ -385,7 +385,23 @@ fn sysctl(
         }
         all.insert(name.clone(), value.clone());
     }
-    Ok(all)
+    let mut all = Vec::from_iter(all);
+    all.sort_by_key(|(name, value)| sysctl_rank(name, value));
+    Ok(Sysctls(all))
+}
+
+/// Orders sysctls so that each takes effect. Docker's API and compose files give them no order.
+fn sysctl_rank(name: &str, value: &str) -> u8 {
+    match name {
+        // This port, at first 1024, must never lie above the start of `ip_local_port_range`.
+        "net.ipv4.ip_unprivileged_port_start" if value.trim().parse::<u16>().is_ok_and(|port| port > 1024) => 4,
+        "net.ipv4.ip_unprivileged_port_start" => 0,
+        // A general setting overwrites the more specific ones.
+        "net.ipv4.ip_forward" | "net.ipv4.conf.all.forwarding" => 0,
+        _ if name.contains(".conf.all.") => 1,
+        _ if name.contains(".default.") => 2,
+        _ => 3,
+    }
 }
 
 /// Returns the cgroup's CPU settings. `--cpus` is converted to a quota per 100 ms period.

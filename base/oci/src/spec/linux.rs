@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use super::document::document;
 use super::resources::LinuxResources;
 use super::seccomp::LinuxSeccomp;
+use super::sysctls::Sysctls;
 
 document! {
     /// The Linux-specific settings of a container: namespaces, resource limits, devices and
@@ -17,7 +18,7 @@ document! {
         /// Offsets of the time namespace, by clock (`monotonic`, `boottime`).
         pub time_offsets: BTreeMap<String, LinuxTimeOffset>,
         /// Kernel parameters of the container's namespaces.
-        pub sysctl: BTreeMap<String, String>,
+        pub sysctl: Sysctls,
         /// Limits of the cgroup.
         pub resources: Option<LinuxResources>,
         /// Path of the container's cgroup.

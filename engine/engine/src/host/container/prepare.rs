@@ -177,7 +177,7 @@ impl Engine {
             // default ones when it created the network namespace. Remove them from the runtime
             // spec, unless the user gave them with `--sysctl`.
             let given = |name: &String| config.sysctls.contains_key(name);
-            linux.sysctl.retain(|name, _| given(name) || !network::host::netns::DEFAULTS.contains(&name.as_str()));
+            linux.sysctl.0.retain(|(name, _)| given(name) || !network::host::netns::DEFAULTS.contains(&name.as_str()));
         }
         if own_users && ids_known("gid_map") == 1 {
             // The group `tty`, which owns the terminals in `/dev/pts`, does not exist.

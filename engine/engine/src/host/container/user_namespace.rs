@@ -98,14 +98,14 @@ impl Engine {
             return Ok(());
         }
         let is_network = |name: &str| name.starts_with("net.") && !name.contains('/');
-        for (name, value) in linux.sysctl.iter().filter(|(name, _)| is_network(name)) {
+        for (name, value) in linux.sysctl.0.iter().filter(|(name, _)| is_network(name)) {
             let holds_ids = name == "net.ipv4.ping_group_range";
             let value = if holds_ids { host_ids(value, self.first_id(container)) } else { value.clone() };
             in_namespace(netns, || fs::write(format!("/proc/sys/{}", name.replace('.', "/")), value))
                 .flatten()
                 .map_err(EngineError::io(format!("set the sysctl {name}")))?;
         }
-        linux.sysctl.retain(|name, _| !is_network(name));
+        linux.sysctl.0.retain(|(name, _)| !is_network(name));
 
         let Some(sys) = spec.mounts.iter_mut().find(|own| own.kind.as_deref() == Some("sysfs")) else { return Ok(()) };
         // The runtime refuses this for sysfs, but not for a bind mount.
