@@ -266,6 +266,11 @@ fn tree(container: &Container, facts: &HostFacts, options: Options, steps: &mut 
     if let Some(name) = spec.domainname.as_ref().filter(|name| !name.is_empty()) {
         steps.push(Step::Domainname(name.clone()));
     }
+    // A sysctl may name a network device, which the parent moves before it reports the cgroup.
+    if !linux.net_devices.is_empty() && !in_cgroup {
+        in_cgroup = true;
+        steps.push(Step::Cgroup { namespace: cgroup_namespace });
+    }
     for (key, value) in &linux.sysctl.0 {
         sysctl::check(key, namespaces)?;
         steps.push(Step::Sysctl { key: key.clone(), value: value.clone() });

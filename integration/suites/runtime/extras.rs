@@ -15,6 +15,7 @@ cases! { "extras":
     label_for_a_missing_security_module_is_a_clear_error ["runc": "1.1 prints the raw kernel error", "crun": "1.8 prints the raw kernel error"],
     checkpoint_and_restore_work_or_report_the_criu_error ["runc": "uses different messages", "crun": "1.8 needs the CRIU library, which is missing"],
     landlock_confines_a_container_and_its_execs ["runc": "does not support Landlock", "crun": "does not support Landlock"],
+    network_devices_get_numbers_and_sysctls ["runc": "1.1 predates netDevices", "crun": "1.8 predates netDevices"],
     a_network_device_keeps_its_addresses_and_is_up ["runc": "1.1 predates netDevices", "crun": "1.8 predates netDevices"],
 }
 
@@ -109,6 +110,19 @@ fn a_network_device_keeps_its_addresses_and_is_up(subject: &Subject) {
     drop(guard);
     assert!(seen.contains("10.231.7.9/24") && seen.contains("fd31:7::9/64"), "{seen}");
     assert!(seen.contains(",UP"), "{seen}");
+}
+
+fn network_devices_get_numbers_and_sysctls(subject: &Subject) {
+    let name = format!("st{}", std::process::id());
+    let peer = format!("{name}p");
+    let _ = integration::Cmd::new("ip").args(["link", "add", &name, "type", "veth", "peer", "name", &peer]).ok();
+    let _guard = Link(name.clone());
+    let mut bundle = Bundle::new(&["cat", "/proc/sys/net/ipv4/conf/net1/arp_ignore"]);
+    // A cgroup mount would make init wait for the devices in any case.
+    bundle.config["mounts"].as_array_mut().expect("a list").retain(|mount| mount["type"] != "cgroup");
+    bundle.config["linux"]["netDevices"] = json!({name: {"name": "net%d"}, peer: {"name": "net0"}});
+    bundle.config["linux"]["sysctl"] = json!({"net.ipv4.conf.net1.arp_ignore": "2"});
+    assert_eq!(subject.run(&bundle).expect_success().stdout, "2\n");
 }
 
 /// A network link that is deleted on drop if it is still on the host.

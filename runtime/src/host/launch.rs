@@ -335,7 +335,10 @@ fn build(
     };
     let enter = |record: &mut Record| -> Result<Vec<String>> {
         let devices = container.spec.linux.as_ref().map(|linux| &linux.net_devices);
-        for (name, device) in devices.into_iter().flatten() {
+        let mut devices: Vec<_> = devices.into_iter().flatten().collect();
+        // A template must not take the fixed name of another device.
+        devices.sort_by_key(|(_, device)| device.name.as_ref().is_some_and(|name| name.contains("%d")));
+        for (name, device) in devices {
             let inside = device.name.as_deref().filter(|name| !name.is_empty()).unwrap_or(name);
             let target = net_device::target(&plan.namespaces, procfs, spawned.pid)?;
             net_device::move_to(name, inside, &target, procfs)?;

@@ -36,14 +36,24 @@ pub fn move_to(name: &str, inside: &str, target: &OwnedFd, procfs: &Procfs) -> R
     let mut here = Socket::open(Family::Route).during(operation)?;
     let index = index_of(&mut here, name).during(|| format!("find the network interface {name}"))?;
     let addresses = addresses(&mut here, index).during(|| format!("read the addresses of {name}"))?;
-    link::move_to(&mut here, index, target.as_fd(), inside).during(operation)?;
     let mut there = open_in(procfs, target)?;
+    let inside = &numbered(&mut there, inside).during(operation)?;
+    link::move_to(&mut here, index, target.as_fd(), inside).during(operation)?;
     let index = index_of(&mut there, inside).during(|| format!("find {inside} in the container"))?;
     for address in &addresses {
         let request = address.request(index);
         there.acknowledged(&request).during(|| format!("restore the addresses of {inside}"))?;
     }
     link::up(&mut there, index).during(|| format!("bring {inside} up"))
+}
+
+/// Replaces `%d` in `name` with the lowest number that gives an unused name. The kernel could do
+/// that too, but would not report its choice.
+fn numbered(socket: &mut Socket, name: &str) -> std::io::Result<String> {
+    let Some((head, tail)) = name.split_once("%d") else { return Ok(name.to_owned()) };
+    let links = link::list(socket)?;
+    let mut names = (0..=links.len()).map(|number| format!("{head}{number}{tail}"));
+    Ok(names.find(|name| links.iter().all(|link| link.name != *name)).ok_or(Errno::ENFILE)?)
 }
 
 /// Opens the container's network namespace. If the container joins an existing namespace, opens the
