@@ -224,12 +224,20 @@ fn tree(container: &Container, facts: &HostFacts, options: Options, steps: &mut 
     let cgroup_namespace = namespaces.creates(namespaces::Kind::Cgroup);
     let mut in_cgroup = false;
     let mut readonly_dev = None;
+    let mut guarded: Vec<String> = Vec::new();
     for (index, mount) in spec.mounts.iter().enumerate() {
         let mut mount = mounts::compile(index, mount, container)?;
         if facts.rootless && matches!(mount.source, mounts::Source::Cgroup { namespace: false, .. }) {
             // Mount the cgroup file system read-only. Without a cgroup namespace, a rootless
             // container could otherwise write to the user's cgroups on the host (CVE-2023-25809).
             mount.attr.set |= libc::MOUNT_ATTR_RDONLY;
+            guarded.push(clean(&mount.destination));
+        }
+        if matches!(mount.source, mounts::Source::Existing { .. }) {
+            mount.check_remount(&guarded)?;
+            if clean(&mount.destination) == "/dev" {
+                readonly_dev = None;
+            }
         }
         if clean(&mount.destination) == "/dev" && !mount.is_bind() && mount.attr.set & libc::MOUNT_ATTR_RDONLY != 0 {
             // Keep /dev writable until the device nodes, symlinks and console exist.

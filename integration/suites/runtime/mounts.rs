@@ -15,6 +15,7 @@ cases! { "mounts":
     a_recursive_read_only_bind_covers_submounts ["runc": "1.1 predates rro"],
     a_read_only_root_cannot_be_written,
     tmpfs_options_are_kept,
+    remount_changes_an_earlier_mount,
     tmpcopyup_keeps_existing_files ["crun": "1.8 uses a different syntax for tmpcopyup"],
     masked_paths_are_empty,
     readonly_paths_cannot_be_written,
@@ -125,6 +126,16 @@ fn tmpcopyup_keeps_existing_files(subject: &Subject) {
     std::fs::write(bundle.rootfs().join("filled/deep/file"), "kept").expect("writable");
     bundle.mount(json!({"destination": "/filled", "type": "tmpfs", "source": "tmpfs", "options": ["tmpcopyup"]}));
     assert_eq!(subject.run(&bundle).expect_success().stdout, "kept");
+}
+
+fn remount_changes_an_earlier_mount(subject: &Subject) {
+    let mut bundle = Bundle::new(&["sh", "-c", "touch /outer/inner/file && grep ' /outer ' /proc/mounts"]);
+    for (path, options) in [("/outer", "size=1m"), ("/outer/inner", "rw"), ("/outer", "remount,ro,size=2m")] {
+        let options: Vec<&str> = options.split(',').collect();
+        bundle.mount(json!({"destination": path, "type": "tmpfs", "source": "tmpfs", "options": options}));
+    }
+    let seen = subject.run(&bundle).expect_success().stdout;
+    assert!(seen.lines().count() == 1 && seen.contains(" ro,") && seen.contains("size=2048k"), "{seen}");
 }
 
 fn masked_paths_are_empty(subject: &Subject) {

@@ -21,7 +21,7 @@ use crate::container::Container;
 use crate::error::{During, Error, Result};
 use crate::host::handshake::{self, FromChild};
 use crate::namespaces::Kind;
-use crate::plan::mounts::{self as plan, Mount};
+use crate::plan::mounts::{self as plan, Mount, Source};
 
 /// Adds the mounts in `wanted` to the container, in order.
 pub fn add(root: &Root, id: &ContainerId, wanted: &[Wanted]) -> Result<()> {
@@ -31,6 +31,10 @@ pub fn add(root: &Root, id: &ContainerId, wanted: &[Wanted]) -> Result<()> {
     if let Some(odd) = compiled.iter().find(|mount| mount.is_cgroup() || mount.idmap.is_some()) {
         let reason = "cgroup and id-mapped mounts can only be added when the container is created";
         return Err(Error::refusal(format!("mounts[{}]", odd.index), reason));
+    }
+    if let Some(odd) = compiled.iter().find(|mount| matches!(mount.source, Source::Existing { .. })) {
+        let reason = "remount works only when the container is created: remove the mount and add it again";
+        return Err(Error::refusal(format!("mounts[{}].options", odd.index), reason));
     }
     if let Some(odd) = compiled.iter().find(|mount| text::path::clean(&mount.destination) == "/") {
         let reason = "is the root itself, which can only be mounted over when the container is created";

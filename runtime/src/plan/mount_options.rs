@@ -93,6 +93,8 @@ pub enum OptionEffect {
     Filesystem,
     /// Fill a new tmpfs with the contents of the directory it covers.
     CopyUp,
+    /// Change an existing mount.
+    Remount,
     /// Create an id-mapped mount.
     IdMap {
         /// Include submounts.
@@ -148,7 +150,7 @@ const ATIME_RESETS: [(&str, u64, u64); 4] = [
 ];
 
 /// The known options that are not mount attributes.
-const WORDS: [(&str, OptionEffect); 27] = [
+const WORDS: [(&str, OptionEffect); 28] = [
     ("defaults", OptionEffect::Nothing),
     ("bind", OptionEffect::Bind { recursive: false }),
     ("rbind", OptionEffect::Bind { recursive: true }),
@@ -173,6 +175,7 @@ const WORDS: [(&str, OptionEffect); 27] = [
     ("noiversion", OptionEffect::Obsolete),
     ("acl", OptionEffect::Obsolete),
     ("noacl", OptionEffect::Obsolete),
+    ("remount", OptionEffect::Remount),
     ("tmpcopyup", OptionEffect::CopyUp),
     ("idmap", OptionEffect::IdMap { recursive: false }),
     ("ridmap", OptionEffect::IdMap { recursive: true }),
@@ -196,6 +199,8 @@ pub struct Options {
     pub filesystem: Vec<(String, Option<String>)>,
     /// Fill the tmpfs with the contents of the directory it covers.
     pub copy_up: bool,
+    /// Change the existing mount at the destination.
+    pub remount: bool,
     /// `Some(false)` for `idmap`, `Some(true)` for the recursive `ridmap`, and `None` if neither
     /// option is given.
     pub idmap: Option<bool>,
@@ -266,6 +271,7 @@ impl Options {
             }
             OptionEffect::Filesystem => self.filesystem.push((word.to_owned(), None)),
             OptionEffect::CopyUp => self.copy_up = true,
+            OptionEffect::Remount => self.remount = true,
             OptionEffect::IdMap { recursive } => self.idmap = Some(recursive),
         }
     }

@@ -33,6 +33,11 @@ pub enum Source {
         /// Include submounts.
         recursive: bool,
     },
+    /// The existing mount at the destination, which the option `remount` changes.
+    Existing {
+        /// New options of its file system.
+        options: Vec<(String, Option<String>)>,
+    },
     /// The container's cgroup hierarchies, detected at mount time.
     Cgroup {
         /// True if the container has its own cgroup namespace.
@@ -116,11 +121,25 @@ impl Mount {
         Err(Error::refusal(format!("mounts[{}].destination", self.index), reason))
     }
 
+    /// Refuses a remount that could make one of the `guarded` cgroup mounts writable.
+    pub(super) fn check_remount(&self, guarded: &[String]) -> Result<()> {
+        let own = clean(&self.destination);
+        let lifts_below = self.recursive_attr.clear & libc::MOUNT_ATTR_RDONLY != 0;
+        let reaches =
+            |path: &String| Path::new(&own).starts_with(path) || lifts_below && Path::new(path).starts_with(&own);
+        if guarded.iter().any(reaches) {
+            let reason = "a rootless container cannot remount the host's cgroups: give it a cgroup namespace";
+            return Err(Error::refusal(format!("mounts[{}].options", self.index), reason));
+        }
+        Ok(())
+    }
+
     /// Returns a description such as `mount proc on /proc`.
     pub fn describe(&self) -> String {
         match &self.source {
             Source::Filesystem { kind, .. } => format!("mount {kind} on {}", self.destination),
             Source::Bind { path, .. } => format!("bind mount {path} on {}", self.destination),
+            Source::Existing { .. } => format!("remount {}", self.destination),
             Source::Cgroup { .. } => format!("mount cgroup on {}", self.destination),
         }
     }
@@ -165,6 +184,7 @@ pub fn compile(index: usize, mount: &spec::Mount, container: &Container) -> Resu
     let bind = options.bind.or_else(|| (kind == "bind").then_some(false));
     let idmap = idmap(&field, mount, options.idmap)?;
     let source = match (bind, kind.as_str()) {
+        _ if options.remount => Source::Existing { options: options.filesystem.clone() },
         (Some(recursive), _) => {
             if source.is_empty() {
                 return Err(Error::refusal(format!("{field}.source"), "a bind mount needs a source"));

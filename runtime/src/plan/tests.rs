@@ -281,6 +281,22 @@ fn a_rootless_container_without_a_cgroup_namespace_cannot_write_to_the_callers_c
 }
 
 #[test]
+fn a_remount_makes_dev_writable_but_not_the_callers_cgroup() {
+    let remount = |path: &str, option: &str| {
+        let mut config = config();
+        config["mounts"] = json!([
+            {"destination": "/dev", "type": "tmpfs", "options": ["ro"]},
+            {"destination": "/sys/fs/cgroup", "type": "cgroup"},
+            {"destination": path, "options": ["remount", option]}
+        ]);
+        let facts = HostFacts { rootless: true, ..HostFacts::default() };
+        plan(&accept(&config).expect("a container"), &facts, Options::default())
+    };
+    assert!(remount("/sys/fs/cgroup/pids", "nosuid").is_err() && remount("/sys", "rrw").is_err());
+    assert!(!remount("/dev", "rw").expect("a plan").steps.contains(&Step::ReadonlyMount("/dev".to_owned())));
+}
+
+#[test]
 fn a_host_namespace_joined_by_path_cannot_be_modified() {
     use crate::namespaces::Kind;
     let field_of = |kind: &str, change: fn(&mut Value)| {

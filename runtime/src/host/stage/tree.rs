@@ -45,6 +45,8 @@ pub struct Tree {
     /// The container's procfs and sysfs mounts, kept open so that paths inside them can be masked
     /// safely.
     views: Views,
+    /// The roots of the tmpfs and procfs instances that were created for the container.
+    private_roots: Vec<mount::FileId>,
     /// True if mounts made in the container's rootfs would still propagate to the host.
     shared: bool,
     /// Cached information about the host's cgroup mounts.
@@ -150,6 +152,7 @@ impl Tree {
             null: None,
             empty: None,
             views: Views::default(),
+            private_roots: Vec::new(),
             shared: false,
             label: None,
             rootfs: PathBuf::new(),
@@ -197,11 +200,15 @@ impl Tree {
                 Some(prepared) => prepared,
                 None => self.source(path, *recursive).during(operation)?,
             },
+            Source::Existing { options } => return self.remount(wanted, options),
             Source::Cgroup { namespace, unified } => {
                 return cgroup_mount::mount(self, wanted, *namespace, *unified);
             }
         };
         self.place(wanted, &detached)?;
+        if matches!(&wanted.source, Source::Filesystem { kind, .. } if kind == "tmpfs" || kind == "proc") {
+            self.private_roots.extend(mount::file_id(detached.as_fd(), "").ok());
+        }
         match &wanted.source {
             Source::Filesystem { kind, .. } if is_kernel_view(kind) => self.views.add(&wanted.destination, detached),
             Source::Bind { .. } if clean(&wanted.destination) == "/proc" => {
@@ -210,6 +217,31 @@ impl Tree {
             _ => {}
         }
         Ok(())
+    }
+
+    /// Changes an existing mount, but never a file system that the host may use too.
+    fn remount(&self, wanted: &Mount, options: &[(String, Option<String>)]) -> Result<()> {
+        let operation = || wanted.describe();
+        let refuse = |reason: &str| Err(Error::refusal(format!("mounts[{}]", wanted.index), reason));
+        // A link in the image could lead to another mount, which would lose its restrictions.
+        let target = match self.root_dir.open_plain(&wanted.destination, libc::O_PATH) {
+            Err(Errno::ELOOP) => return refuse("remount follows no symbolic link: name the mount point itself"),
+            found => found.during(operation)?,
+        };
+        if self.keeps_flags && wanted.recursive_attr.clear != 0 {
+            return refuse("remount cannot clear flags recursively in a user namespace: name each mount");
+        }
+        if !options.is_empty() {
+            if !self.private_roots.contains(&mount::file_id(target.as_fd(), "").during(operation)?) {
+                return refuse("remount changes file system options only of the container's own tmpfs or procfs");
+            }
+            mount::reconfigure(target.as_fd(), options).during(operation)?;
+        }
+        self.set_attributes(&target, wanted)?;
+        if !wanted.recursive_attr.is_empty() {
+            mount::setattr(target.as_fd(), wanted.recursive_attr, true).during(operation)?;
+        }
+        set_propagation(&target, wanted)
     }
 
     /// Opens the source of an id-mapped mount, unless the parent has prepared it. The caller must

@@ -70,6 +70,17 @@ pub fn fsmount(context: BorrowedFd<'_>, attr: u64) -> nix::Result<OwnedFd> {
     owned(check(unsafe { libc::syscall(libc::SYS_fsmount, context.as_raw_fd(), libc::FSMOUNT_CLOEXEC, attr) })?)
 }
 
+/// Changes options of the file system whose mount has the root `mount`. See fspick(2).
+pub fn reconfigure(mount: BorrowedFd<'_>, options: &[(String, Option<String>)]) -> nix::Result<()> {
+    let flags = libc::FSPICK_CLOEXEC | libc::FSPICK_EMPTY_PATH;
+    // SAFETY: `mount` is open, and the path is a static C string.
+    let context = owned(check(unsafe { libc::syscall(libc::SYS_fspick, mount.as_raw_fd(), c"".as_ptr(), flags) })?)?;
+    for (key, value) in options {
+        fsconfig_set(context.as_fd(), key, value.as_deref())?;
+    }
+    fsconfig(context.as_fd(), libc::FSCONFIG_CMD_RECONFIGURE, None, None)
+}
+
 /// Sets the SELinux label of an open file by writing its `security.selinux` xattr.
 pub fn set_label(file: BorrowedFd<'_>, label: &str) -> nix::Result<()> {
     let label = CString::new(label).map_err(|_| Errno::EINVAL)?;
