@@ -10,6 +10,7 @@ pub type OnStart<'a> = &'a dyn Fn(&Container, &[String]);
 
 /// Starts the `containers` whose restart policy asks for it, and finishes interrupted cleanups.
 /// The list begins with the newest container. Continues after errors, and returns them.
+/// A background process tries each failed start again.
 pub fn resume(engine: &Engine, containers: &[Container], on_start: OnStart<'_>) -> Vec<EngineError> {
     let mut errors = Vec::new();
     let mut pending = Vec::new();
@@ -21,7 +22,10 @@ pub fn resume(engine: &Engine, containers: &[Container], on_start: OnStart<'_>) 
             match engine.cleanup(container.id()).and_then(|()| Ok(engine.load(container.id())?.monitored)) {
                 Ok(true) => on_start(container, &[]),
                 Ok(false) | Err(EngineError::NoSuchContainer { .. }) => {}
-                Err(error) => errors.push(error),
+                Err(error) => {
+                    errors.push(error);
+                    errors.extend(engine.spawn_retries(container.id()).err());
+                }
             }
             continue;
         }
@@ -42,28 +46,45 @@ pub fn resume(engine: &Engine, containers: &[Container], on_start: OnStart<'_>) 
             pending.push(container);
         }
     }
-    errors.extend(start_all(engine, pending, on_start));
+    for (container, error) in start_all(engine, pending, on_start) {
+        errors.push(error);
+        errors.extend(engine.restart_later(container.id()).err());
+    }
     errors
 }
 
-/// Starts containers in order, and returns the errors.
+/// Returns true if an error or a reboot keeps a container down that should always run.
+pub fn is_down(container: &Container) -> bool {
+    let state = &container.state;
+    matches!(container.record.config.restart_policy, RestartPolicy::Always | RestartPolicy::UnlessStopped)
+        && matches!(state.status, Status::Exited | Status::Restarting)
+        && !state.stopped_by_hand
+        && !state.error.is_empty()
+        && container.record.lease().is_none()
+}
+
+/// Starts containers in order, and returns those that have failed.
 ///
 /// A container that links to a newer one, or joins its namespaces, fails until that one runs. Such
 /// containers are tried again as long as others succeed.
-fn start_all(engine: &Engine, mut pending: Vec<&Container>, on_start: OnStart<'_>) -> Vec<EngineError> {
+fn start_all<'a>(
+    engine: &Engine,
+    mut pending: Vec<&'a Container>,
+    on_start: OnStart<'_>,
+) -> Vec<(&'a Container, EngineError)> {
     let mut errors = Vec::new();
     loop {
         let count = pending.len();
         let mut blocked = Vec::new();
         for container in pending {
-            match engine.start(container.id()) {
+            match engine.start_at_boot(container.id()) {
                 Ok(warnings) => on_start(container, &warnings),
                 Err(error @ EngineError::State { .. }) => blocked.push((container, error)),
-                Err(error) => errors.push(error),
+                Err(error) => errors.push((container, error)),
             }
         }
         if blocked.len() == count {
-            errors.extend(blocked.into_iter().map(|(_, error)| error));
+            errors.extend(blocked);
             return errors;
         }
         pending = blocked.into_iter().map(|(container, _)| container).collect();

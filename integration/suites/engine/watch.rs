@@ -82,6 +82,27 @@ fn boot_recovers_a_container_whose_monitor_died_unnoticed() {
 }
 
 #[test]
+fn a_failed_start_at_boot_is_reported_and_repeated() {
+    let place = Place::new("late-address");
+    let address = |verb: &str| place.host.cmd("ip").args(["addr", verb, "192.0.2.7/32", "dev", "lo"]).ok();
+    address("add");
+    for (name, port) in [("late", 8080), ("stopped", 8081)] {
+        let _ = place.ok(&format!("run -d --name {name} --restart always -p 192.0.2.7:{port}:80 BB sleep 1000"));
+    }
+    let _ = place.ok("stop -t 0 late stopped");
+    address("del");
+    place.refused("boot", 1, "192.0.2.7");
+    let _ = place.ok("stop stopped");
+    let is_reported = |name: &str| place.run("system doctor").stdout.contains(&format!("container {name} is down"));
+    assert!(is_reported("late") && !is_reported("stopped"));
+    integration::deadline::unchanged("the report", std::time::Duration::from_secs(1), || is_reported("late"));
+    address("add");
+    place.await_state("late", "Status", "running");
+    assert!(!is_reported("late"));
+    assert_eq!(place.state("stopped", "Status"), "exited");
+}
+
+#[test]
 fn client_reports_a_killed_monitor_and_cleans_up() {
     let place = Place::new("watch-client");
     let line = place.cmd("run --rm --name box --stop-signal KILL BB sh -c 'echo up; exec sleep 1000'");

@@ -22,6 +22,9 @@ pub(crate) struct PruneArgs {
 /// Release the resources of an exited container
 #[derive(Debug, clap::Args)]
 pub(crate) struct CleanupArgs {
+    /// Repeat a failed restart until it succeeds or the container is stopped
+    #[arg(long)]
+    retry: bool,
     /// Container ID
     container: String,
 }
@@ -46,7 +49,12 @@ pub(crate) fn run(engine: &Engine, args: &PruneArgs) -> Result<ExitCode, Error> 
 }
 
 pub(crate) fn cleanup(engine: &Engine, args: &CleanupArgs) -> Result<(), Error> {
-    engine.cleanup(&args.container)?;
+    if args.retry {
+        engine.retry_restart(&args.container)?;
+    } else if let Err(error) = engine.cleanup(&args.container) {
+        engine.spawn_retries(&args.container)?;
+        return Err(error.into());
+    }
     Ok(())
 }
 

@@ -7,7 +7,8 @@ use client::doctor::Check;
 use engine::Engine;
 use std::process::ExitCode;
 
-/// Check this host's programs, disk, packet filters and backups; exits with 1 if a check fails
+/// Check this host's programs, disk, packet filters, containers and backups; exits with 1 if a
+/// check fails
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {}
 
@@ -16,6 +17,7 @@ pub(crate) fn run(engine: &Engine, _args: &Args) -> Result<ExitCode, Error> {
     all.push(filters(engine));
     all.extend(checks(engine));
     all.extend(crate::output::conditions::routing_block(engine));
+    all.extend(down_containers(engine));
     print_checks(&all);
     let bad = all.iter().filter(|check| !check.ok).count();
     eprintln!("{} checks, {bad} bad", all.len());
@@ -31,4 +33,22 @@ fn filters(engine: &Engine) -> Check {
         Ok(missing) => bad(format!("packet filters are missing: {}", missing.join(", "))),
         Err(error) => bad(format!("packet filters may be missing: {error}")),
     }
+}
+
+fn down_containers(engine: &Engine) -> Vec<Check> {
+    let containers = match engine.all() {
+        Ok((containers, _)) => containers,
+        Err(error) => return vec![Check { ok: false, what: format!("containers may be down: {error}"), hint: None }],
+    };
+    let check = |container: &engine::Container| {
+        let name = container.name();
+        let hint = if container.abandoned || container.monitored {
+            format!("remove the cause, and shoal tries again; or end the attempts: shoal stop {name}")
+        } else {
+            format!("start it: shoal start {name}")
+        };
+        let what = format!("container {name} is down despite its restart policy: {}", container.state.error);
+        Check { ok: false, what, hint: Some(hint) }
+    };
+    containers.iter().filter(|container| engine::boot::is_down(container)).map(check).collect()
 }

@@ -28,6 +28,11 @@ impl Backoff {
         self.pause_ms
     }
 
+    /// Drops the delay of the pending restart, but keeps the number of failures.
+    pub(crate) fn clear_pause(&mut self) {
+        self.pause_ms = 0;
+    }
+
     /// Records an exit. Returns the restart delay in milliseconds, or `None` if the container stays
     /// stopped.
     pub fn after_exit(

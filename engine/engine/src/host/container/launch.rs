@@ -2,6 +2,7 @@
 
 use super::early_attach::WaitingClients;
 use super::prepare::Prepared;
+use super::takeover::LOST_CODE;
 use super::{Container, Engine, Locked};
 use crate::container::record::{State, Status};
 use crate::container::stop::stop_signal;
@@ -70,6 +71,15 @@ impl Engine {
         self.launch(locked, None).map(|launch| Some(launch.warnings))
     }
 
+    /// Like [`Self::start`], but forgets an earlier `stop` even if the start fails.
+    pub(crate) fn start_at_boot(&self, id: &str) -> Result<Vec<String>, EngineError> {
+        let Some(mut locked) = self.lock_monitored(id)?.filter(|locked| !locked.is_active()) else {
+            return Ok(Vec::new());
+        };
+        locked.container.state.stopped_by_hand = false;
+        self.launch(locked, None).map(|launch| launch.warnings)
+    }
+
     /// Locks a container so that the caller can start it.
     ///
     /// If the container is still running although its monitor process has died, it is first stopped
@@ -135,8 +145,17 @@ impl Engine {
                 // Record the failed start. A container that has never run keeps the status
                 // `created`. Any other gets `exited`, so that its restart policy still applies at
                 // the next boot.
-                let former = if former.started == 0 { State::created() } else { former };
-                let status = if former.started == 0 { Status::Created } else { Status::Exited };
+                let mut former = if former.started == 0 { State::created() } else { former };
+                let mut status = if former.started == 0 { Status::Created } else { Status::Exited };
+                // A failed restart stays pending while the restart policy allows another attempt.
+                let policy = locked.container.record.config.restart_policy;
+                if former.status == Status::Restarting
+                    && former.backoff.after_exit(policy, LOST_CODE, 0, false).is_some()
+                {
+                    status = Status::Restarting;
+                    // The process that retries waits, so the next monitor must not wait again.
+                    former.backoff.clear_pause();
+                }
                 let exit_code = match &error {
                     EngineError::Start { code, .. } => i32::from(*code),
                     _ => 128,

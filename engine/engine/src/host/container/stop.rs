@@ -58,7 +58,7 @@ impl Engine {
             Err(EngineError::NoSuchContainer { .. }) => return Ok(()),
             other => other?,
         };
-        if locked.container.abandoned && !locked.is_active() {
+        if (locked.container.abandoned || crate::boot::is_down(&locked.container)) && !locked.is_active() {
             // The container has already exited and its monitor is dead. Still record that the user
             // stopped it, so that the `unless-stopped` policy does not start it at the next boot.
             locked.container.state.stopped_by_hand = true;

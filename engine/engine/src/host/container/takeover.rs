@@ -3,11 +3,26 @@
 //! The container is stopped, and its restart policy decides whether it starts again under a new
 //! monitor. Its exit code and any output since the monitor died are lost, so the run counts as
 //! failed.
+//!
+//! A restart can fail before there is a monitor, for example while a mount's source is missing. The
+//! saved status then stays `Restarting`, and `container cleanup --retry` repeats the attempt.
 
 use super::{Engine, Locked};
 use crate::container::record::{State, Status};
+use crate::container::restart::Backoff;
 use crate::error::EngineError;
+use container::RestartPolicy;
+use kernel::process::ProcessId;
 use kernel::time::now;
+use std::fs::File;
+use std::os::unix::process::CommandExt;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+/// A file in a container's data directory. The process that repeats a failed restart locks it.
+const RETRY_LOCK: &str = "retry.lock";
+/// The interval at which that process checks whether the restart is still pending.
+const RETRY_POLL: Duration = Duration::from_millis(500);
 
 /// The exit code recorded for a container whose real exit code was lost because its monitor process
 /// was killed. It is non-zero, so that the `on-failure` policy restarts the container.
@@ -50,36 +65,73 @@ impl Engine {
             locked.container = self.load(locked.container.id())?;
             return Ok(Some(locked));
         }
-        let id = locked.container.id().to_owned();
-        locked.container.state = state.clone();
+        locked.container.state = state;
         // The restart policy wants the container restarted. Launch its new monitor process right
         // away; the monitor itself waits out the restart delay.
-        match self.launch(locked, None) {
-            Ok(_) => Ok(None),
-            Err(error) => {
-                self.try_again(&id, state)?;
-                Err(error)
-            }
-        }
+        self.launch(locked, None).map(|_| None)
     }
 
-    /// After a failed restart, sets the status back to `Restarting` if the restart policy allows
-    /// another attempt. A later `container cleanup` then tries again.
-    ///
-    /// A retry can succeed because some failures are temporary. For example, the container named in
-    /// `--network container:NAME` may not be running again yet.
-    fn try_again(&self, id: &str, mut state: State) -> Result<(), EngineError> {
+    /// Marks a container whose start at boot has failed as waiting for a restart, and starts the
+    /// retries.
+    pub(crate) fn restart_later(&self, id: &str) -> Result<(), EngineError> {
         let mut locked = self.lock(id)?;
-        let container = &locked.container;
-        if container.monitored || container.state.status != Status::Exited {
+        if !locked.is_active()
+            && locked.container.state.status == Status::Exited
+            && !locked.container.state.stopped_by_hand
+        {
+            let state = &mut locked.container.state;
+            state.status = Status::Restarting;
+            state.backoff = Backoff::default();
+            state.process = ProcessId::default();
+            state.monitor = ProcessId::default();
+            self.boot_id.clone_into(&mut state.boot_id);
+            locked.save_state()?;
+        }
+        drop(locked);
+        self.spawn_retries(id)
+    }
+
+    /// Runs [`Self::retry_restart`] in a background process, if the container waits for a restart
+    /// without a monitor.
+    pub fn spawn_retries(&self, id: &str) -> Result<(), EngineError> {
+        if !self.find(id).is_ok_and(|container| container.abandoned) {
             return Ok(());
         }
-        if state.backoff.after_exit(container.record.config.restart_policy, LOST_CODE, 0, false).is_none() {
+        let words = self.own_command()?;
+        let mut command = Command::new(&words[0]);
+        command.args(&words[1..]).args(["container", "cleanup", "--retry", id]).current_dir("/").process_group(0);
+        let spawned = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+        spawned.map(drop).map_err(EngineError::io("start the process that retries the start"))
+    }
+
+    /// Repeats a failed restart with the delays of the restart policy, until the container has a
+    /// monitor, is stopped or is removed. Returns at once if another process does that.
+    pub fn retry_restart(&self, id: &str) -> Result<(), EngineError> {
+        let path = self.find(id)?.data.join(RETRY_LOCK);
+        let lock = File::create(&path).map_err(EngineError::io(format!("create {}", path.display())))?;
+        if lock.try_lock().is_err() {
             return Ok(());
         }
-        state.status = Status::Restarting;
-        state.error.clone_from(&container.state.error);
-        locked.container.state = state;
-        locked.save_state()
+        let mut last = Instant::now();
+        let mut backoff = Backoff::default();
+        loop {
+            std::thread::sleep(RETRY_POLL);
+            // The lock waits for the outcome of another command's attempt.
+            let is_pending = match self.lock(id) {
+                Ok(locked) => locked.container.abandoned,
+                Err(_) => path.exists(),
+            };
+            if !is_pending {
+                return Ok(());
+            }
+            if last.elapsed() >= Duration::from_millis(backoff.pause_ms()) {
+                // The container's state keeps the error.
+                if self.cleanup(id).is_ok() {
+                    return Ok(());
+                }
+                backoff.after_exit(RestartPolicy::Always, LOST_CODE, 0, false);
+                last = Instant::now();
+            }
+        }
     }
 }
