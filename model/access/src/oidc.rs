@@ -266,6 +266,11 @@ impl Claims {
         self.get("nbf").is_none_or(|start| start.as_f64().is_some_and(|start| Some(start) <= now))
     }
 
+    /// Returns true unless the claim `exp` is later than `now_s`, in seconds since 1970.
+    pub fn has_ended(&self, now_s: u64) -> bool {
+        self.get("exp").and_then(Value::as_f64).is_none_or(|end| Some(end) <= Value::from(now_s).as_f64())
+    }
+
     /// Adds the claims of `other` that are missing here.
     pub fn complete(&mut self, other: Self) {
         for (name, value) in other.0 {

@@ -4,6 +4,7 @@ mod error;
 mod flow;
 mod issuer;
 pub mod settings;
+mod token;
 
 pub use error::OidcError;
 pub(crate) use error::printable;

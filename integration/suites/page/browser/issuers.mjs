@@ -12,6 +12,9 @@ export const PROVIDER = "http://localhost:9400";
 export const CLIENT_SECRET = "a secret with + and %";
 const LOGIN_FORM = `<!doctype html><link rel="icon" href="data:,"><form method="post"><input name="login" aria-label="Account"></form>`;
 
+/** Standard claims with other types than the standard gives them, as some providers send them. */
+export const UNUSUAL = { updated_at: "2026-01-01T00:00:00.000Z", email_verified: "true", address: "Main Street 1" };
+
 const rsaKey = () => generateKeyPairSync("rsa", { modulusLength: 2048 });
 const listen = async (port, handler) => {
   const server = createServer(handler).listen(port, "127.0.0.1").unref();
@@ -26,12 +29,16 @@ export function startProvider(accounts, origins) {
       { client_id: "shoal", client_secret: CLIENT_SECRET, redirect_uris: origins.map((origin) => `${origin}/login/oidc`) },
     ],
     jwks: { keys: [rsaKey().privateKey.export({ format: "jwk" })] },
-    claims: { openid: ["sub"], profile: ["preferred_username"], groups: ["groups"] },
+    claims: { openid: ["sub", ...Object.keys(UNUSUAL)], profile: ["preferred_username"], groups: ["groups"] },
     pkce: { required: () => true },
     // Its own forms load fonts from the internet.
     features: { devInteractions: { enabled: false } },
-    findAccount: (_, sub) => ({ accountId: sub, claims: () => ({ sub, ...accounts[sub] }) }),
+    findAccount: (_, sub) => ({ accountId: sub, claims: () => ({ sub, ...UNUSUAL, ...accounts[sub] }) }),
     ttl: Object.fromEntries(["AccessToken", "Grant", "IdToken", "Interaction", "Session"].map((kind) => [kind, 600])),
+  });
+  provider.use(async (context, next) => {
+    await next();
+    if (context.body?.id_token) Object.assign(context.body, { expires_in: "600", scope: ["openid"] });
   });
   const serve = provider.callback();
   return listen(9400, async (request, response) => {

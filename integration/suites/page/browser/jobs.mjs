@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { createHmac } from "node:crypto";
-import { JobIssuer } from "./issuers.mjs";
+import { JobIssuer, UNUSUAL } from "./issuers.mjs";
 import { env, eventually, shell } from "./rig.mjs";
 
 export const API = "https://127.0.0.1:4443";
@@ -50,6 +50,10 @@ export async function runJobs() {
     unsigned: issuer.token({}, { alg: "none" }, () => Buffer.alloc(0)),
     symmetric: issuer.token({}, { alg: "HS256" }, (text) => createHmac("sha256", publicKey).update(text).digest()),
     expired: issuer.token({ exp: now - 1 }),
+    endless: issuer.token({ exp: undefined }),
+    nameless: issuer.token({ sub: undefined }),
+    access: issuer.token({}, { typ: "at+jwt" }),
+    extended: issuer.token({}, { crit: ["other"] }),
     early: issuer.token({ nbf: now + 3600 }),
     audience: issuer.token({ aud: "vault" }),
     issuer: issuer.token({ iss: "http://127.0.0.1:9402" }),
@@ -63,7 +67,7 @@ export async function runJobs() {
     assert.deepEqual([status, json.detail], [401, foreign.json.detail], name);
   }
 
-  const token = await inJob('echo "$1" | shoal oidc exchange test', issuer.token());
+  const token = await inJob('echo "$1" | shoal oidc exchange test', issuer.token({ ...UNUSUAL, amr: "pwd" }));
   const { json: session } = await call("GET", "/v1/session", { token });
   assert.deepEqual([session.user, session.rights], ["job test/deploy (job-1)", { mesh: null, projects: { test: "developer" } }]);
   assert.ok(session.expires_ms <= Date.now() + 600_000);

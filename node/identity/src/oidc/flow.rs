@@ -8,12 +8,9 @@ use super::error::OidcError;
 use super::issuer::{Discovery, Issuers};
 use access::directory::Refusal;
 use access::oidc::{CALLBACK_PATH, Claims, Provider, is_protected};
-use futures::FutureExt as _;
-use openidconnect::core::{CoreAuthenticationFlow, CoreClient, CoreErrorResponseType, CoreJsonWebKeySet};
-use openidconnect::{
-    AuthType, AuthUrl, AuthorizationCode, ClientId, ClientSecret, CsrfToken, Nonce, OAuth2TokenResponse as _,
-    PkceCodeChallenge, PkceCodeVerifier, RedirectUrl, RequestTokenError, Scope, TokenUrl,
-};
+use openidconnect::core::{CoreAuthenticationFlow, CoreClient, CoreJsonWebKeySet};
+use openidconnect::{AuthUrl, ClientId, CsrfToken, Nonce, PkceCodeChallenge, PkceCodeVerifier, RedirectUrl, Scope};
+use serde_json::Value;
 
 /// The least length of a client's secret.
 const SECRET_BYTES_MIN: usize = 32;
@@ -109,31 +106,41 @@ impl Flow {
         client_secret: Option<&str>,
         code: &str,
     ) -> Result<(String, String), OidcError> {
-        let endpoint = discovery.endpoints.token.clone().ok_or_else(|| lacks_endpoints(provider))?;
-        let mut client = self.client(provider, discovery).set_token_uri(TokenUrl::from_url(endpoint));
-        if let Some(secret) = client_secret {
-            client = client.set_client_secret(ClientSecret::new(secret.to_owned()));
+        let endpoint = discovery.endpoints.token.as_ref().ok_or_else(|| lacks_endpoints(provider))?;
+        let methods = discovery.endpoints.client_authentication.as_deref().unwrap_or_default();
+        let offers = |method: &str| methods.iter().any(|known| known == method);
+        let uses_header = offers("client_secret_basic") || !offers("client_secret_post");
+        let client = client_secret.filter(|_| uses_header).map(|secret| (provider.client_id.as_str(), secret));
+        let verifier = self.verifier();
+        let mut form = vec![
+            ("grant_type", "authorization_code"),
+            ("code", code),
+            ("code_verifier", verifier.secret().as_str()),
+            ("redirect_uri", self.redirect.as_str()),
+        ];
+        if client.is_none() {
+            form.push(("client_id", provider.client_id.as_str()));
+            form.extend(client_secret.map(|secret| ("client_secret", secret)));
         }
-        let offers = |method: &str| discovery.endpoints.client_authentication.iter().any(|known| known == method);
-        if offers("client_secret_post") && !offers("client_secret_basic") {
-            client = client.set_auth_type(AuthType::RequestBody);
-        }
-        let request = client.exchange_code(AuthorizationCode::new(code.to_owned())).set_pkce_verifier(self.verifier());
         let failed = |cause: &dyn std::fmt::Display| {
             OidcError::unavailable(&provider.issuer, &format_args!("failed to redeem a code: {cause}"))
         };
-        // Without the box, the compiler cannot prove that the callers' futures are `Send`.
-        let response = request.request_async(&discovery.http).boxed().await.map_err(|error| match error {
-            RequestTokenError::ServerResponse(answer) => match answer.error() {
-                CoreErrorResponseType::InvalidClient | CoreErrorResponseType::UnauthorizedClient => failed(&answer),
-                // Anybody can send a wrong code, so this is no fault of the provider.
-                _ => OidcError::Refused(answer.to_string()),
-            },
-            RequestTokenError::Request(error) => failed(&error),
-            error @ (RequestTokenError::Parse(..) | RequestTokenError::Other(_)) => failed(&error),
-        })?;
-        let id_token = response.extra_fields().id_token().ok_or_else(|| failed(&"the answer has no ID token"))?;
-        Ok((id_token.to_string(), response.access_token().secret().clone()))
+        let response = discovery.http.post(endpoint, &form, client).await.map_err(|error| failed(&error))?;
+        let status = response.status();
+        // Providers disagree about the types of the other fields, so those stay unread.
+        let answer: Value = serde_json::from_slice(response.body()).unwrap_or_default();
+        match ["id_token", "access_token", "error", "error_description"].map(|name| answer[name].as_str()) {
+            [Some(id), Some(access), ..] if status.is_success() => Ok((id.to_owned(), access.to_owned())),
+            [_, _, Some(error), description] => {
+                let cause = description.map_or_else(|| error.to_owned(), |text| format!("{error}: {text}"));
+                match error {
+                    "invalid_client" | "unauthorized_client" => Err(failed(&cause)),
+                    // Anybody can send a wrong code, so this is no fault of the provider.
+                    _ => Err(OidcError::Refused(cause)),
+                }
+            }
+            _ => Err(failed(&format!("the answer with status {status} lacks the ID token or the access token"))),
+        }
     }
 }
 

@@ -1,19 +1,18 @@
 //! Fetches and caches the endpoints and keys of issuers, and verifies the tokens that they signed.
 
 use super::error::OidcError;
+use super::token::IdToken;
 use access::oidc::{Claims, Issuer, is_loopback, is_protected};
-use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use kernel::sync::locked;
-use openidconnect::core::{CoreIdToken, CoreIdTokenVerifier, CoreJsonWebKeySet};
-use openidconnect::{ClaimsVerificationError, ClientId, HttpRequest, HttpResponse, IssuerUrl, Nonce};
+use openidconnect::core::CoreJsonWebKeySet;
+use openidconnect::{HttpResponse, IssuerUrl, Nonce};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serve::limiter::{Limiter, Party, Permit};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
-use url::Url;
+use url::{Url, form_urlencoded};
 
 /// Time for one request to an issuer, including its answer.
 const REQUEST_WITHIN: Duration = Duration::from_secs(10);
@@ -31,8 +30,6 @@ const CACHED_MAX: usize = 2 * access::oidc::ISSUERS_MAX;
 const LOGINS_MAX: usize = 16;
 /// Time for which a code waits for its turn.
 const TURN_WITHIN: Duration = Duration::from_secs(10);
-/// Time by which the clock of an issuer may be ahead, in seconds.
-const CLOCK_SKEW_S: u64 = 60;
 
 /// The part of a discovery document that shoal uses. The library's type requires an authorization
 /// endpoint, which the issuers of CI systems do not have.
@@ -47,8 +44,8 @@ pub(crate) struct Endpoints {
     pub(crate) token: Option<Url>,
     #[serde(rename = "userinfo_endpoint")]
     pub(crate) userinfo: Option<Url>,
-    #[serde(default, rename = "token_endpoint_auth_methods_supported")]
-    pub(crate) client_authentication: Vec<String>,
+    #[serde(rename = "token_endpoint_auth_methods_supported")]
+    pub(crate) client_authentication: Option<Vec<String>>,
 }
 
 /// Everything that was fetched from an issuer at one time.
@@ -113,11 +110,28 @@ impl Http {
         serde_json::from_slice(response.body()).map_err(|error| failed(&error))
     }
 
+    /// Posts a form, with the id and the secret of `client` as basic authentication.
+    pub(crate) async fn post(
+        &self,
+        url: &Url,
+        form: &[(&str, &str)],
+        client: Option<(&str, &str)>,
+    ) -> Result<HttpResponse, FetchError> {
+        let body = form_urlencoded::Serializer::new(String::new()).extend_pairs(form).finish();
+        let request = self.0.post(url.clone()).header(http::header::ACCEPT, "application/json");
+        let mut request = request.header(http::header::CONTENT_TYPE, "application/x-www-form-urlencoded").body(body);
+        if let Some((id, secret)) = client {
+            // RFC 6749, section 2.3.1, requires this encoding.
+            let encoded = |text: &str| form_urlencoded::byte_serialize(text.as_bytes()).collect::<String>();
+            request = request.basic_auth(encoded(id), Some(encoded(secret)));
+        }
+        self.read(request.build()?).await
+    }
+
     async fn read(&self, request: reqwest::Request) -> Result<HttpResponse, FetchError> {
         let mut answer = self.0.execute(request).await?;
         let mut response = HttpResponse::new(Vec::new());
         *response.status_mut() = answer.status();
-        *response.headers_mut() = answer.headers().clone();
         while let Some(chunk) = answer.chunk().await? {
             if response.body().len() + chunk.len() > ANSWER_BYTES_MAX {
                 return Err(FetchError(format!("the answer is larger than {ANSWER_BYTES_MAX} bytes")));
@@ -125,15 +139,6 @@ impl Http {
             response.body_mut().extend_from_slice(&chunk);
         }
         Ok(response)
-    }
-}
-
-impl<'c> openidconnect::AsyncHttpClient<'c> for Http {
-    type Error = FetchError;
-    type Future = futures::future::BoxFuture<'c, Result<HttpResponse, FetchError>>;
-
-    fn call(&'c self, request: HttpRequest) -> Self::Future {
-        Box::pin(async move { self.read(request.try_into()?).await })
     }
 }
 
@@ -155,19 +160,6 @@ impl Discovery {
         }
         let keys = http.get(&endpoints.keys, None).await?;
         Ok(Self { url, endpoints, http, keys, fetched: Instant::now() })
-    }
-
-    /// Checks the signature, issuer, audience and expiry, and the nonce if one is expected.
-    fn check(&self, token: &CoreIdToken, audience: &str, nonce: Option<&Nonce>) -> Result<(), ClaimsVerificationError> {
-        // A verifier without a client secret refuses `none` and all symmetric algorithms.
-        let verifier =
-            CoreIdTokenVerifier::new_public_client(ClientId::new(audience.into()), self.url.clone(), self.keys.clone())
-                .allow_any_alg()
-                .set_other_audience_verifier_fn(|_| true);
-        match nonce {
-            Some(nonce) => token.claims(&verifier, nonce).map(drop),
-            None => token.claims(&verifier, |_: Option<&Nonce>| Ok(())).map(drop),
-        }
     }
 }
 
@@ -262,27 +254,20 @@ impl Issuers {
         audience: &str,
         nonce: Option<&Nonce>,
     ) -> Result<Claims, OidcError> {
-        let malformed = || OidcError::Refused("the token is not an ID token".to_owned());
-        let claims = unverified_claims(token).ok_or_else(malformed)?;
-        let parsed: CoreIdToken = token.parse().map_err(|_| malformed())?;
-        let mut checked = self.get(issuer).await?.check(&parsed, audience, nonce);
-        if matches!(checked, Err(ClaimsVerificationError::SignatureVerification(_))) {
-            // The issuer may have a new key.
-            checked = self.refresh(issuer).await?.check(&parsed, audience, nonce);
-        }
-        checked.map_err(|error| OidcError::Refused(error.to_string()))?;
+        let refused = |reason: &str| OidcError::Refused(reason.to_owned());
+        let token = IdToken::parse(token).ok_or_else(|| refused("the token is not an ID token"))?;
+        let discovery = self.get(issuer).await?;
         let now_s = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-        if !claims.has_begun(now_s + CLOCK_SKEW_S) {
-            return Err(OidcError::Refused("the token is not valid yet".to_owned()));
+        token.check_claims(&issuer.url, audience, nonce, now_s).map_err(refused)?;
+        // The issuer may have a new key.
+        if !token.is_signed_by(&discovery.keys) && !token.is_signed_by(&self.refresh(issuer).await?.keys) {
+            return Err(refused("no key of the issuer has signed the token with RSA, ES256, ES384 or Ed25519"));
         }
-        Ok(claims)
+        Ok(token.claims)
     }
 }
 
-/// Decodes the claims of a JSON web token without any check.
+/// Decodes the claims of an ID token without any check.
 pub(crate) fn unverified_claims(token: &str) -> Option<Claims> {
-    let parts: Vec<&str> = token.splitn(4, '.').collect();
-    let [_, payload, _] = parts[..] else { return None };
-    let payload = Some(payload).filter(|_| token.len() <= access::oidc::TOKEN_BYTES_MAX)?;
-    serde_json::from_slice(&URL_SAFE_NO_PAD.decode(payload).ok()?).ok()
+    IdToken::parse(token).map(|token| token.claims)
 }
