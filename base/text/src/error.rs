@@ -1,19 +1,21 @@
 //! Prints an error together with its causes.
 
+use crate::tls::explain;
 use std::error::Error;
 
 /// Joins the messages of an error and its [`causes`] with colons.
 pub fn chain(error: &dyn Error) -> String {
-    let outermost = Some(error.to_string()).filter(|message| !message.is_empty());
+    let outermost = Some(explain(&error.to_string())).filter(|message| !message.is_empty());
     outermost.into_iter().chain(causes(error)).collect::<Vec<_>>().join(": ")
 }
 
 /// Returns the messages of an error's causes, outermost first. Skips a message that is empty or
 /// that the outer messages already include.
 pub fn causes(error: &dyn Error) -> Vec<String> {
-    let mut outer = error.to_string();
+    let mut outer = explain(&error.to_string());
     let mut causes = Vec::new();
-    for cause in std::iter::successors(error.source(), |&cause| cause.source()).map(ToString::to_string) {
+    for cause in std::iter::successors(error.source(), |&cause| cause.source()) {
+        let cause = explain(&cause.to_string());
         if !outer.contains(&cause) {
             outer = format!("{outer}: {cause}");
             causes.push(cause);

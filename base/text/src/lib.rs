@@ -9,6 +9,7 @@ pub mod quantity;
 pub mod regex;
 pub mod template;
 pub mod time;
+pub mod tls;
 pub mod wildcard;
 pub mod words;
 

@@ -180,7 +180,10 @@ pub async fn connect_tls(host: &str, port: u16, trust: &Trust) -> Result<TlsStre
     let connector = TlsConnector::from(Arc::new(config(trust)?));
     let stream = TcpStream::connect((host, port)).await?;
     stream.set_nodelay(true)?;
-    Ok(connector.connect(ServerName::try_from(host.to_owned())?, stream).await?)
+    Ok(connector
+        .connect(ServerName::try_from(host.to_owned())?, stream)
+        .await
+        .map_err(|error| text::error::chain(&error))?)
 }
 
 fn config(trust: &Trust) -> Result<ClientConfig, Cause> {

@@ -212,7 +212,7 @@ impl Error {
             innermost = source;
         }
         let host = host(url);
-        let reason = innermost.to_string();
+        let reason = text::error::chain(innermost);
         match (connect, timeout) {
             (true, true) => Self::Connect { host, reason: "no answer within the time limit".to_owned() },
             (true, false) => Self::Connect { host, reason },
@@ -251,12 +251,12 @@ impl Error {
 
 /// Returns `true` if a TLS error suggests that the server speaks plain HTTP.
 fn is_plain(reason: &str) -> bool {
-    ["InvalidContentType", "corrupt message", "wrong version number"].iter().any(|sign| reason.contains(sign))
+    ["corrupt message", "wrong version number"].iter().any(|sign| reason.contains(sign))
 }
 
 /// Returns `true` if a TLS error says that a certificate was not accepted.
 fn is_about_certificate(reason: &str) -> bool {
-    reason.contains("certificate") || reason.contains("UnknownIssuer")
+    reason.contains("certificate") && !reason.contains("fatal alert")
 }
 
 /// Formats the host and port of a URL for messages.

@@ -73,7 +73,7 @@ impl From<reqwest::Error> for FetchError {
         while let Some(source) = cause.source() {
             cause = source;
         }
-        Self(cause.to_string())
+        Self(text::error::chain(cause))
     }
 }
 

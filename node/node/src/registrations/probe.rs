@@ -147,7 +147,8 @@ async fn open(url: &Url, tls: Option<(bool, &str)>, netns: Option<&Path>) -> Res
     let verifier = if skips_verify { serve::tls::any_certificate() } else { system_roots().await? };
     let mut config = serve::tls::client_config(verifier)?;
     config.alpn_protocols = vec![protocol.into()];
-    Ok(Box::new(TlsConnector::from(Arc::new(config)).connect(host.try_into()?, stream).await?))
+    let connected = TlsConnector::from(Arc::new(config)).connect(host.try_into()?, stream).await;
+    Ok(Box::new(connected.map_err(|error| text::error::chain(&error))?))
 }
 
 async fn system_roots() -> Result<Arc<dyn ServerCertVerifier>, Cause> {
