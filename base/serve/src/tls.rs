@@ -1,18 +1,51 @@
 //! TLS settings with ring's cryptography, and the ways to verify a server.
 
-use rustls::client::WebPkiServerVerifier;
+pub mod pem;
+mod trust;
+
+pub use trust::{authorities, system_and};
+
+use pem::PemError;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{self, WebPkiSupportedAlgorithms, ring::default_provider};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
-use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, ServerConfig, SignatureScheme};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, Error, InconsistentKeys, ServerConfig, SignatureScheme,
+};
 use std::fmt;
 use std::sync::Arc;
 
 /// Returns the settings of a server that has one certificate and asks clients for none.
 pub fn server_config(chain: Vec<CertificateDer<'static>>, key: PrivateKeyDer<'static>) -> Result<ServerConfig, Error> {
     let builder = ServerConfig::builder_with_provider(default_provider().into());
-    builder.with_safe_default_protocol_versions()?.with_no_client_auth().with_single_cert(chain, key)
+    let resolver = Arc::new(SingleCertAndKey::from(certified_key(&chain, key)?));
+    Ok(builder.with_safe_default_protocol_versions()?.with_no_client_auth().with_cert_resolver(resolver))
+}
+
+/// Pairs a key with its chain, which may be in any order. The result has the key's certificate
+/// first, then its issuers, then all others. Unlike rustls, this accepts every critical extension.
+pub fn certified_key(chain: &[CertificateDer<'static>], key: PrivateKeyDer<'static>) -> Result<CertifiedKey, Error> {
+    let key = default_provider().key_provider.load_private_key(key)?;
+    let public = key.public_key().map(|public| public.to_vec()).unwrap_or_default();
+    let mut rest = Vec::new();
+    for (index, der) in chain.iter().enumerate() {
+        let (_, parsed) = x509_parser::parse_x509_certificate(der).map_err(|_| CertificateError::BadEncoding)?;
+        if !chain[..index].contains(der) {
+            rest.push((der.clone(), parsed));
+        }
+    }
+    let leaf = rest.iter().position(|(_, parsed)| parsed.public_key().raw == public.as_slice());
+    let mut next = Some(leaf.ok_or(Error::InconsistentKeys(InconsistentKeys::KeyMismatch))?);
+    let mut sorted = Vec::new();
+    while let Some(index) = next {
+        let (der, issued) = rest.remove(index);
+        sorted.push(der);
+        next = rest.iter().position(|(_, parsed)| parsed.subject().as_raw() == issued.issuer().as_raw());
+    }
+    sorted.extend(rest.into_iter().map(|(der, _)| der));
+    Ok(CertifiedKey::new(sorted, key))
 }
 
 /// Returns the settings of a client that has no certificate.
@@ -22,10 +55,9 @@ pub fn client_config(verifier: Arc<dyn ServerCertVerifier>) -> Result<ClientConf
     Ok(builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth())
 }
 
-/// Accepts a valid certificate for the server's name that one of `roots` has issued.
-pub fn authorities(roots: RootCertStore) -> Result<Arc<dyn ServerCertVerifier>, Error> {
-    let builder = WebPkiServerVerifier::builder_with_provider(roots.into(), default_provider().into());
-    Ok(builder.build().map_err(|error| Error::General(error.to_string()))?)
+/// Returns the settings of a client that trusts only the [`authorities`] in a file in PEM.
+pub fn trusting(file: &[u8]) -> Result<ClientConfig, PemError> {
+    authorities(pem::certificates(file)?).and_then(client_config).map_err(|_| PemError::Certificate)
 }
 
 /// Accepts a server that holds a key for whose `SubjectPublicKeyInfo` `is_pinned` returns true.

@@ -51,15 +51,12 @@ const GRACE: Duration = Duration::from_secs(5);
 
 /// Reads a certificate chain and its key (PEM) for [`serve`].
 pub fn tls(certificate: &Path, key: &Path) -> io::Result<TlsAcceptor> {
-    use rustls::pki_types::pem::PemObject as _;
-    use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-    let bad = |path: &Path, error: &dyn std::fmt::Display| {
-        io::Error::new(io::ErrorKind::InvalidData, format!("{}: {error}", path.display()))
+    let bad = |path: &Path, error: &dyn std::error::Error| {
+        io::Error::new(io::ErrorKind::InvalidData, format!("{}: {}", path.display(), text::error::chain(error)))
     };
-    let chain: Vec<_> = CertificateDer::pem_file_iter(certificate)
-        .and_then(Iterator::collect)
-        .map_err(|error| bad(certificate, &error))?;
-    let private = PrivateKeyDer::from_pem_file(key).map_err(|error| bad(key, &error))?;
+    let read = |path: &Path| std::fs::read(path).map_err(|error| bad(path, &error));
+    let chain = serve::tls::pem::certificates(&read(certificate)?).map_err(|error| bad(certificate, &error))?;
+    let private = serve::tls::pem::private_key(&read(key)?).map_err(|error| bad(key, &error))?;
     let mut config = serve::tls::server_config(chain, private).map_err(|error| bad(certificate, &error))?;
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(TlsAcceptor::from(Arc::new(config)))

@@ -323,6 +323,47 @@ fn own_and_internal_certificates_are_served_by_every_node_and_their_keys_stay_hi
     assert_eq!(listed(first, "own.test").unwrap()["state"], "unavailable");
 }
 
+#[test]
+fn chains_that_openssl_verifies_are_served() {
+    // The arguments are the authority's curve, options for the server's certificate, and the files.
+    let script = r#"new() { openssl req -x509 -config /dev/null -nodes -newkey ec -keyout $1.key -out $1 -subj /CN=$2 \
+            -pkeyopt ec_paramgen_curve:$3 -addext subjectKeyIdentifier=hash $4; }
+        for name in root namesake; do new $name root $1 "-addext basicConstraints=critical,CA:true"; done
+        new plain plain $1 "-addext basicConstraints=CA:false"
+        new leaf leaf P-256 "-CA root -CAkey root.key -addext subjectAltName=DNS:$0 $2"
+        printf '\357\273\277' > mark; cat $3 > chain; cat $4 > key"#;
+    let policies = "-addext 2.5.29.32=critical,DER:3006300406022a03";
+    let mesh = Mesh::with(&[&[]]);
+    let node = &mesh.nodes[0];
+    let add = |name: &str, words: [&str; 4]| {
+        let _ = mesh.client.cmd("sh").args(["-ec", script, name]).args(words).folder(&file(&mesh, "")).ok();
+        node.shoal(["route", "cert", "add"]).arg(file(&mesh, "chain")).arg(file(&mesh, "key"))
+    };
+    for (name, words) in [
+        ("curve.test", ["P-521", "", "leaf root", "leaf.key"]),
+        ("hash.test", ["P-384", "-sha512", "leaf root", "leaf.key"]),
+        ("policies.test", ["P-256", policies, "leaf root", "leaf.key"]),
+        ("order.test", ["P-256", "", "root leaf leaf", "leaf.key"]),
+        ("mark.test", ["P-256", "", "mark leaf mark root", "mark leaf.key"]),
+    ] {
+        assert_eq!(add(name, words).ok().trim(), name);
+        add_route(node, name);
+        serves(&mesh, node, name, &file(&mesh, "root"));
+    }
+    for (cause, words) in [
+        ("does not match the key", ["P-256", "", "leaf namesake", "leaf.key"]),
+        ("does not match the key", ["P-521", "", "leaf namesake", "leaf.key"]),
+        ("not marked as an authority", ["P-521", "-CA plain -CAkey plain.key", "leaf plain", "leaf.key"]),
+        ("not meant for a server", ["P-256", "-addext extendedKeyUsage=clientAuth", "leaf", "leaf.key"]),
+        ("SHA-1", ["P-256", "-sha1", "leaf root", "leaf.key"]),
+        ("extension 1.2.3", ["P-256", "-addext 1.2.3=critical,DER:0500", "leaf", "leaf.key"]),
+        ("use RSA", ["P-521", "", "root", "root.key"]),
+    ] {
+        let error = add("bad.test", words).run().expect_failure().stderr;
+        assert!(error.contains(cause), "{cause}: {error}");
+    }
+}
+
 /// Returns a request for `/v1/PATH` of the node's API.
 fn api(node: &Node, path: &str) -> Cmd {
     let curl = node

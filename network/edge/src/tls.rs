@@ -95,8 +95,13 @@ impl Authority {
 /// Returns the usable authorities in `pem`.
 pub(crate) fn roots(pem: &str) -> RootCertStore {
     let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(CertificateDer::pem_slice_iter(pem.as_bytes()).flatten());
+    roots.add_parsable_certificates(certificates(pem));
     roots
+}
+
+/// Returns the readable certificates in `pem`.
+pub(crate) fn certificates(pem: &str) -> Vec<CertificateDer<'static>> {
+    CertificateDer::pem_slice_iter(&serve::tls::pem::without_marks(pem.as_bytes())).flatten().collect()
 }
 
 /// Returns the wildcard name that covers `name`: `*.example.com` for `shop.example.com`.
@@ -276,11 +281,8 @@ pub(crate) fn server_name(hello: &ClientHello<'_>) -> String {
 /// Parses a certificate and its key. The node has checked that they belong together. rustls could
 /// not check it for an ACME challenge, whose certificate has an unknown critical extension.
 fn parse(certificate: &Certificate) -> Result<Arc<CertifiedKey>, Box<dyn std::error::Error>> {
-    let chain = CertificateDer::pem_slice_iter(certificate.chain.as_bytes()).collect::<Result<Vec<_>, _>>()?;
-    if chain.is_empty() {
-        return Err("the chain is empty".into());
-    }
-    let key = PROVIDER.key_provider.load_private_key(PrivateKeyDer::from_pem_slice(certificate.key.as_bytes())?)?;
+    let chain = serve::tls::pem::certificates(certificate.chain.as_bytes())?;
+    let key = PROVIDER.key_provider.load_private_key(serve::tls::pem::private_key(certificate.key.as_bytes())?)?;
     Ok(Arc::new(CertifiedKey::new(chain, key)))
 }
 

@@ -17,9 +17,8 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-use tokio_rustls::rustls::pki_types::pem::PemObject as _;
-use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
-use tokio_rustls::rustls::{ClientConfig, RootCertStore};
+use tokio_rustls::rustls::ClientConfig;
+use tokio_rustls::rustls::pki_types::ServerName;
 
 /// The name and version of the remote command protocol, as sent in the `Upgrade` header.
 pub const UPGRADE: &str = Command::ENDPOINT.protocol.expect("the endpoint upgrades");
@@ -190,12 +189,8 @@ fn config(trust: &Trust) -> Result<ClientConfig, Cause> {
     let verifier = match trust.clone() {
         Trust::Pin(expected) => serve::tls::pinned_key(move |key| pin(key) == expected),
         Trust::Ca(text) => {
-            let mut roots = RootCertStore::empty();
-            roots.add_parsable_certificates(CertificateDer::pem_slice_iter(text.as_bytes()).flatten());
-            if roots.is_empty() {
-                return Err("the CA file contains no certificate".into());
-            }
-            serve::tls::authorities(roots)?
+            let given = serve::tls::pem::certificates(text.as_bytes());
+            serve::tls::authorities(given.map_err(|error| format!("failed to read the CA file: {error}"))?)?
         }
     };
     Ok(serve::tls::client_config(verifier)?)

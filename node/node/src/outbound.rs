@@ -6,8 +6,9 @@
 use alerts::notify::Target;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use reqwest::{Certificate, StatusCode, Url};
+use reqwest::{StatusCode, Url};
 use std::time::Duration;
+use tokio_rustls::rustls::ClientConfig;
 
 pub(crate) const CONNECT_WITHIN: Duration = Duration::from_secs(5);
 /// The part of a response that is read, and the longest wait for each piece of it.
@@ -51,7 +52,7 @@ impl<'a> Client<'a> {
         let builder = reqwest::Client::builder().redirect(reqwest::redirect::Policy::none());
         let builder = builder.connect_timeout(CONNECT_WITHIN).user_agent(concat!("shoal/", env!("CARGO_PKG_VERSION")));
         let builder = match &target.ca {
-            Some(pem) => builder.tls_certs_only(roots(pem)?),
+            Some(pem) => builder.tls_backend_preconfigured(trusting(pem)?),
             None if target.url.scheme() == "http" => builder.tls_certs_only([]),
             None => builder,
         };
@@ -84,9 +85,9 @@ impl<'a> Client<'a> {
     }
 }
 
-/// Parses certificate authorities.
-pub(crate) fn roots(pem: &str) -> Result<Vec<Certificate>, HttpError> {
-    Certificate::from_pem_bundle(pem.as_bytes()).ok().filter(|roots| !roots.is_empty()).ok_or(HttpError::Authority)
+/// Returns TLS settings that trust only the certificates in `pem`.
+pub(crate) fn trusting(pem: &str) -> Result<ClientConfig, HttpError> {
+    serve::tls::trusting(pem.as_bytes()).map_err(|_| HttpError::Authority)
 }
 
 /// Makes one short line of an answer or an error, without the credentials of `target` in any of the

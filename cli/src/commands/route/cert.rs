@@ -18,7 +18,7 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 /// Add your own certificate, or replace one that you added under the same name
 #[derive(Debug, Args)]
 pub(crate) struct Add {
-    /// PEM file with the server's certificate, followed by its issuers
+    /// PEM file with the server's certificate and its issuers, in any order
     #[arg(value_name = "CHAIN")]
     chain_file: PathBuf,
     /// PEM file with the private key, without a passphrase [default: CHAIN]

@@ -3,13 +3,10 @@
 //! The clients leave redirects to the caller. They never decompress bodies, because digests cover
 //! the bytes as transferred.
 
-mod trust;
-
 use super::config::Tls;
 use super::error::{Error, Result};
 use super::limits::Limits;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use serve::tls::pem::{certificates, private_key, without_marks};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -56,7 +53,8 @@ pub(crate) fn client(tls: &Tls, limits: Limits, sends: bool) -> Result<reqwest::
             let mut pem = read(certificate)?;
             pem.push(b'\n');
             pem.extend(read(key)?);
-            builder = builder.identity(reqwest::Identity::from_pem(&pem).map_err(|error| bad(certificate, &error))?);
+            builder = builder
+                .identity(reqwest::Identity::from_pem(&without_marks(&pem)).map_err(|error| bad(certificate, &error))?);
         }
     }
     builder.build().map_err(|error| {
@@ -69,30 +67,24 @@ pub(crate) fn client(tls: &Tls, limits: Limits, sends: bool) -> Result<reqwest::
 fn with_authorities(tls: &Tls) -> Result<rustls::ClientConfig> {
     let mut trusted = Vec::new();
     for path in &tls.authorities {
-        let found: std::result::Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read(path)?).collect();
-        match found {
-            Ok(found) if found.is_empty() => return Err(bad(path, &"it holds no certificate")),
-            Ok(found) => trusted.extend(found),
-            Err(error) => return Err(bad(path, &error)),
-        }
+        trusted.extend(certificates(&read(path)?).map_err(|error| bad(path, &error))?);
     }
     let first = &tls.authorities[0];
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let verifier = trust::Verifier::new(trusted, Arc::clone(&provider)).map_err(|error| bad(first, &error))?;
+    let verifier = serve::tls::system_and(trusted).map_err(|error| bad(first, &error))?;
     let config = rustls::ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(|error| bad(first, &error))?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(verifier));
+        .with_custom_certificate_verifier(verifier);
     let Some((certificate, key)) = &tls.client else { return Ok(config.with_no_client_auth()) };
-    let chain: std::result::Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read(certificate)?).collect();
-    let chain = chain.map_err(|error| bad(certificate, &error))?;
-    let secret = PrivateKeyDer::from_pem_slice(&read(key)?).map_err(|error| bad(key, &error))?;
+    let chain = certificates(&read(certificate)?).map_err(|error| bad(certificate, &error))?;
+    let secret = private_key(&read(key)?).map_err(|error| bad(key, &error))?;
     config.with_client_auth_cert(chain, secret).map_err(|error| bad(certificate, &error))
 }
 
 fn bad(path: &Path, reason: &dyn std::fmt::Display) -> Error {
-    Error::Certificate { path: path.to_owned(), reason: reason.to_string() }
+    Error::Certificate { path: path.to_owned(), reason: text::tls::explain(&reason.to_string()) }
 }
 
 fn read(path: &Path) -> Result<Vec<u8>> {

@@ -55,7 +55,7 @@ impl Peer {
         let mut config = serve::tls::client_config(match &self.trust {
             // Any key will do, but the backend must prove that it holds it.
             Trust::Any => serve::tls::pinned_key(|_| true),
-            Trust::Authorities(pem) => serve::tls::authorities(crate::tls::roots(pem))?,
+            Trust::Authorities(pem) => serve::tls::authorities(crate::tls::certificates(pem))?,
             Trust::System => Arc::new(rustls_platform_verifier::Verifier::new(default_provider().into())?),
         })?;
         config.alpn_protocols = self.offers_http2.then(|| b"h2".to_vec()).into_iter().collect();

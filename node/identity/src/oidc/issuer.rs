@@ -89,7 +89,11 @@ impl Http {
             builder = builder.no_proxy();
         }
         match &issuer.ca {
-            Some(pem) => builder = builder.tls_certs_only(reqwest::Certificate::from_pem_bundle(pem.as_bytes())?),
+            Some(pem) => {
+                let config = serve::tls::trusting(pem.as_bytes());
+                let config = config.map_err(|error| FetchError(format!("failed to read the CA file: {error}")))?;
+                builder = builder.tls_backend_preconfigured(config);
+            }
             None if issuer.url.starts_with("http:") => builder = builder.tls_certs_only([]),
             None => {}
         }

@@ -44,7 +44,7 @@ impl Target {
         }
         let access = Access { url, password, ca, allow_plaintext };
         let server = access.target().map_err(|error| error.to_string())?;
-        server.ca.as_deref().map(outbound::roots).transpose().map_err(|error| error.to_string())?;
+        server.ca.as_deref().map(outbound::trusting).transpose().map_err(|error| error.to_string())?;
         if server.password.as_ref().is_some_and(|password| password.contains(char::is_control)) {
             return Err("the password must be one line of text".to_owned());
         }

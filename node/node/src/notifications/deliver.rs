@@ -77,7 +77,7 @@ impl Outcome {
 /// Checks the addresses and the certificates of a new receiver.
 pub(crate) fn check(target: &Target) -> Result<(), SendError> {
     target.mail.as_ref().map(envelope).transpose()?;
-    target.ca.as_deref().map(outbound::roots).transpose()?;
+    target.ca.as_deref().map(outbound::trusting).transpose()?;
     Ok(())
 }
 

@@ -21,7 +21,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio_rustls::rustls::RootCertStore;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
@@ -117,9 +116,7 @@ async fn connect_to_port(
 ) -> Result<Box<dyn Stream>, Cause> {
     let certificate = CertificateDer::from(hex::decode(&transfer_port.certificate)?);
     let key = hex::decode(&transfer_port.key)?;
-    let mut roots = RootCertStore::empty();
-    roots.add(certificate)?;
-    let config = tls::client_config(tls::authorities(roots)?)?;
+    let config = tls::client_config(tls::authorities(vec![certificate])?)?;
     let connector = TlsConnector::from(Arc::new(config));
     let mut why = "the peer advertises no address".to_owned();
     for address in addresses {

@@ -13,10 +13,10 @@ pub(crate) enum CertificateError {
     TooLarge { limit: usize },
     #[error("found no private key; expected PEM (PKCS #8, PKCS #1 or SEC 1) without a passphrase")]
     NoKey,
-    #[error("the private key does not belong to the first certificate of the chain")]
+    #[error("the private key does not belong to any certificate of the chain")]
     KeyMismatch,
-    #[error("failed to use the certificate and its key: {0}")]
-    Unusable(tokio_rustls::rustls::Error),
+    #[error("the private key is damaged or unsupported; use RSA with 2,048 to 4,096 bits, P-256, P-384 or Ed25519")]
+    UnsupportedKey,
     #[error("the certificate has no DNS name in its subject alternative names, so clients would refuse it")]
     NoNames,
     #[error("the certificate has expired")]
@@ -24,11 +24,11 @@ pub(crate) enum CertificateError {
     #[error("the certificate is not valid yet")]
     NotYetValid,
     #[error(
-        "certificate {position} of the chain did not issue the one before it; put each issuer after the certificate that it signed"
+        "the certificate of {subject:?} is not among the issuers of the server's; remove it, or add the missing issuer"
     )]
-    Order { position: usize },
-    #[error("failed to verify the chain: {0}")]
-    Chain(tokio_rustls::rustls::Error),
+    Unrelated { subject: String },
+    #[error("clients would refuse the chain: {0}; ask its authority for the current certificates")]
+    Chain(String),
     #[error("{0:?} is not a valid name for a certificate; use a DNS name or a word in lower case")]
     Name(String),
     #[error("no certificate {0}; `shoal route cert ls` lists them")]

@@ -39,8 +39,8 @@ pub(super) fn client(ca_file: Option<&Path>, retry_after: RetryAfter) -> Result<
     if let Some(path) = ca_file {
         let failed = |cause: String| CertificateError::File { path: path.to_owned(), cause };
         let pem = std::fs::read(path).map_err(|error| failed(error.to_string()))?;
-        let roots = reqwest::Certificate::from_pem_bundle(&pem).ok().filter(|roots| !roots.is_empty());
-        builder = builder.tls_certs_only(roots.ok_or_else(|| failed("expected certificates in PEM".to_owned()))?);
+        let config = serve::tls::trusting(&pem).map_err(|error| failed(error.to_string()))?;
+        builder = builder.tls_backend_preconfigured(config);
     }
     let client = builder.build().map_err(|error| instant_acme::Error::Other(error.into()))?;
     Ok(Account::builder_with_http(Box::new(Transport { client, retry_after })))

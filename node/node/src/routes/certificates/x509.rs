@@ -8,14 +8,15 @@ use rcgen::{
     ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose, NameConstraints,
 };
 use routes::snapshot::Certificate;
+use serve::tls::pem;
 use service::Ms;
 use sha2::{Digest as _, Sha256};
 use std::time::Duration;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
-use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
-use tokio_rustls::rustls::{self, RootCertStore, server::ParsedCertificate, sign::CertifiedKey};
+use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
+use tokio_rustls::rustls::{self, RootCertStore, server::ParsedCertificate};
 use x509_parser::certificate::X509Certificate;
-use x509_parser::extensions::GeneralName;
+use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::time::ASN1Time;
 
 pub(super) const HOUR_MS: Ms = 3_600_000;
@@ -29,6 +30,14 @@ const ROOT_MS: Ms = 3_650 * DAY_MS;
 const PEM_BYTES_MAX: usize = 64 << 10;
 /// Length of a line of PEM (RFC 7468, section 2).
 const PEM_LINE: usize = 64;
+/// The extensions below 2.5.29 that may be critical: usages, names, constraints, revocation lists
+/// and policies (RFC 5280, section 4.2.1).
+const KNOWN_EXTENSIONS: [u8; 10] = [15, 17, 19, 30, 31, 32, 33, 36, 37, 54];
+/// RSA with MD5, RSA with SHA-1, and ECDSA with SHA-1.
+const WEAK_SIGNATURES: [&str; 3] = ["1.2.840.113549.1.1.4", "1.2.840.113549.1.1.5", "1.2.840.10045.4.1"];
+/// Parts of the errors with which webpki refuses chains that other clients accept. rustls has no
+/// variants for some of them.
+const LIMITS_OF_WEBPKI: [&str; 3] = ["UnsupportedSignatureAlgorithm", "CriticalExtension", "CaUsedAsEndEntity"];
 
 /// The public facts of a certificate.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -52,7 +61,6 @@ impl Info {
             GeneralName::DNSName(name) => Some(name.to_ascii_lowercase()).filter(|name| names::is_dns_name(name)),
             _ => None,
         });
-        let ms = |time: ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0).saturating_mul(1_000);
         Ok(Self {
             names: names.collect(),
             issuer: certificate.issuer().to_string().replace(char::is_control, " "),
@@ -72,25 +80,25 @@ impl Info {
     }
 }
 
-/// Checks that a server can use `chain` with `key`. Returns the chain without any other part of its
-/// file, such as a private key, because chains are stored unencrypted.
+/// Checks that a server can use `chain` with `key`. Returns the sorted chain without any other part
+/// of its file, such as a private key, because chains are stored unencrypted.
 pub(super) fn check(chain: &str, key: &str, now: Ms) -> Result<(String, Info), CertificateError> {
     if chain.len().max(key.len()) > PEM_BYTES_MAX {
         return Err(CertificateError::TooLarge { limit: PEM_BYTES_MAX });
     }
-    let info = Info::parse(chain)?;
-    let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(chain.as_bytes()).collect();
-    let certificates = certificates.map_err(|_| CertificateError::NoCertificate)?;
-    let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|_| CertificateError::NoKey)?;
+    let certificates = pem::certificates(chain.as_bytes()).map_err(|_| CertificateError::NoCertificate)?;
+    let key = pem::private_key(key.as_bytes()).map_err(|_| CertificateError::NoKey)?;
+    let certificates = match serve::tls::certified_key(&certificates, key) {
+        Ok(certified) => certified.cert,
+        Err(rustls::Error::InconsistentKeys(_)) => return Err(CertificateError::KeyMismatch),
+        Err(rustls::Error::InvalidCertificate(_)) => return Err(CertificateError::NoCertificate),
+        Err(_) => return Err(CertificateError::UnsupportedKey),
+    };
+    let chain: String = certificates.iter().map(|der| to_pem(der)).collect();
+    let info = Info::parse(&chain)?;
     if info.names.is_empty() {
         return Err(CertificateError::NoNames);
     }
-    CertifiedKey::from_der(certificates.clone(), key, &rustls::crypto::ring::default_provider()).map_err(|error| {
-        match error {
-            rustls::Error::InconsistentKeys(_) => CertificateError::KeyMismatch,
-            other => CertificateError::Unusable(other),
-        }
-    })?;
     if info.not_after_ms <= now {
         return Err(CertificateError::Expired);
     }
@@ -98,17 +106,19 @@ pub(super) fn check(chain: &str, key: &str, now: Ms) -> Result<(String, Info), C
     if info.not_before_ms > now + HOUR_MS {
         return Err(CertificateError::NotYetValid);
     }
+    check_extensions(&parse(&certificates[0])?)?;
     check_issuers(&certificates, now.max(info.not_before_ms))?;
-    Ok((certificates.iter().map(|der| to_pem(der)).collect(), info))
+    Ok((chain, info))
 }
 
 /// Checks that each certificate of a chain was signed by the next. Only clients can tell whether
 /// the last one is trusted.
 fn check_issuers(chain: &[CertificateDer<'_>], now: Ms) -> Result<(), CertificateError> {
     let [leaf, intermediates @ .., last] = chain else { return Ok(()) };
-    for (position, pair) in (2..).zip(chain.windows(2)) {
-        if parse(&pair[0])?.issuer().as_raw() != parse(&pair[1])?.subject().as_raw() {
-            return Err(CertificateError::Order { position });
+    for pair in chain.windows(2) {
+        let issuer = parse(&pair[1])?;
+        if parse(&pair[0])?.issuer().as_raw() != issuer.subject().as_raw() {
+            return Err(CertificateError::Unrelated { subject: issuer.subject().to_string() });
         }
     }
     let verify = || {
@@ -119,7 +129,54 @@ fn check_issuers(chain: &[CertificateDer<'_>], now: Ms) -> Result<(), Certificat
         let leaf = ParsedCertificate::try_from(leaf)?;
         rustls::client::verify_server_cert_signed_by_trust_anchor(&leaf, &roots, intermediates, now, algorithms)
     };
-    verify().map_err(CertificateError::Chain)
+    let Err(refusal) = verify().map_err(|error| error.to_string()) else { return Ok(()) };
+    if LIMITS_OF_WEBPKI.iter().any(|limit| refusal.contains(*limit)) {
+        return chain.windows(2).try_for_each(|pair| check_link(&parse(&pair[0])?, &parse(&pair[1])?, now));
+    }
+    Err(CertificateError::Chain(text::tls::explain(&refusal).replace("invalid peer certificate: ", "")))
+}
+
+/// Finds the usual mistakes in a link of a chain whose signatures webpki cannot verify.
+fn check_link(issued: &X509Certificate<'_>, issuer: &X509Certificate<'_>, now: Ms) -> Result<(), CertificateError> {
+    let wanted = issued.extensions().iter().find_map(|extension| match extension.parsed_extension() {
+        ParsedExtension::AuthorityKeyIdentifier(authority) => authority.key_identifier.as_ref().map(|id| id.0),
+        _ => None,
+    });
+    let found = issuer.extensions().iter().find_map(|extension| match extension.parsed_extension() {
+        ParsedExtension::SubjectKeyIdentifier(id) => Some(id.0),
+        _ => None,
+    });
+    let fault = if wanted.zip(found).is_some_and(|(wanted, found)| wanted != found) {
+        "a signature does not match the key of its issuer"
+    } else if WEAK_SIGNATURES.contains(&issued.signature_algorithm.algorithm.to_id_string().as_str()) {
+        "a signature uses SHA-1 or MD5"
+    } else if !issuer.is_ca() && issuer.version() == x509_parser::x509::X509Version::V3 {
+        "an issuer is not marked as an authority"
+    } else if ms(issued.validity().not_after) <= now {
+        "an issuer has expired"
+    } else {
+        return check_extensions(issued);
+    };
+    Err(CertificateError::Chain(fault.to_owned()))
+}
+
+fn check_extensions(certificate: &X509Certificate<'_>) -> Result<(), CertificateError> {
+    if let Ok(Some(usage)) = certificate.extended_key_usage()
+        && !(usage.value.server_auth || usage.value.any)
+    {
+        return Err(CertificateError::Chain("it is not meant for a server".to_owned()));
+    }
+    for extension in certificate.extensions().iter().filter(|extension| extension.critical) {
+        let id = extension.oid.to_id_string();
+        if !KNOWN_EXTENSIONS.iter().any(|known| id == format!("2.5.29.{known}")) {
+            return Err(CertificateError::Chain(format!("it has the unknown critical extension {id}")));
+        }
+    }
+    Ok(())
+}
+
+fn ms(time: ASN1Time) -> Ms {
+    u64::try_from(time.timestamp()).unwrap_or(0).saturating_mul(1_000)
 }
 
 fn parse(der: &[u8]) -> Result<X509Certificate<'_>, CertificateError> {
@@ -244,7 +301,7 @@ mod tests {
         let (namesake, other) = issue("shop.mesh");
         let with = |issuer: &str| check(&format!("{}{issuer}", leaf.chain), &leaf.key, NOW);
         assert!(matches!(with(&namesake.chain), Err(E::Chain(_))));
-        assert!(matches!(with(&new_root("b", NOW).unwrap().chain), Err(E::Order { position: 2 })));
+        assert!(matches!(with(&new_root("b", NOW).unwrap().chain), Err(E::Unrelated { .. })));
         assert!(matches!(check(&leaf.chain, &other.key, NOW), Err(E::KeyMismatch)));
         assert!(matches!(check(&leaf.chain, &leaf.chain, NOW), Err(E::NoKey)));
         assert!(matches!(check(&leaf.key, &leaf.key, NOW), Err(E::NoCertificate)));

@@ -1,37 +1,52 @@
-//! Verifies server certificates against the system's CAs and user-supplied `ca.crt` files.
+//! Verifies server certificates against the system's CAs and user-supplied certificates.
 //!
 //! Certificate chains are validated by webpki. However, webpki rejects server certificates that
 //! have the CA flag set, and `openssl req -x509` sets that flag on self-signed certificates. Like
 //! docker, curl and podman, this verifier accepts such a certificate if the user supplied exactly
 //! that certificate. Its host name, validity period and key usage are still checked.
 
+use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::CryptoProvider;
+use rustls::crypto::{self, ring::default_provider};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
-use rustls::{CertificateError, DigitallySignedStruct, Error, SignatureScheme};
+use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 use std::sync::Arc;
+
+/// Accepts a valid certificate for the server's name that is in `given`, or issued by one of them.
+pub fn authorities(given: Vec<CertificateDer<'static>>) -> Result<Arc<dyn ServerCertVerifier>, Error> {
+    let mut roots = RootCertStore::empty();
+    // One server's certificate must not sign for another server in `given`. A single one may sign
+    // its successor, as when a node gets a further name.
+    roots.add_parsable_certificates(given.iter().filter(|one| given.len() == 1 || is_authority(one)).cloned());
+    if roots.is_empty() && !given.iter().all(is_authority) {
+        return Ok(Arc::new(Verifier { chains: None, given }));
+    }
+    let builder = WebPkiServerVerifier::builder_with_provider(roots.into(), default_provider().into());
+    let chains: Arc<dyn ServerCertVerifier> = builder.build().map_err(|error| Error::General(error.to_string()))?;
+    Ok(Arc::new(Verifier { chains: Some(chains), given }))
+}
+
+/// Trusts `given` in addition to the system's CAs.
+pub fn system_and(given: Vec<CertificateDer<'static>>) -> Result<Arc<dyn ServerCertVerifier>, Error> {
+    // Of the user-supplied certificates, use only those marked as a CA as trust anchors. webpki
+    // does not check the CA flag of an anchor. A self-signed server certificate used as an
+    // anchor could therefore sign certificates for any host.
+    let anchors: Vec<_> = given.iter().filter(|one| is_authority(one)).cloned().collect();
+    let judge = rustls_platform_verifier::Verifier::new_with_extra_roots;
+    let provider = Arc::new(default_provider());
+    // The verifier cannot be built without at least one root certificate. If neither the system
+    // nor the user provides a CA, use all user-supplied certificates as roots.
+    let chains = judge(anchors, Arc::clone(&provider)).or_else(|_| judge(given.clone(), provider))?;
+    Ok(Arc::new(Verifier { chains: Some(Arc::new(chains)), given }))
+}
 
 /// Accepts a server certificate that chains to a trusted CA or was itself supplied by the user.
 #[derive(Debug)]
-pub(super) struct Verifier {
-    chains: rustls_platform_verifier::Verifier,
+struct Verifier {
+    /// Absent if no authority is trusted.
+    chains: Option<Arc<dyn ServerCertVerifier>>,
     given: Vec<CertificateDer<'static>>,
-}
-
-impl Verifier {
-    /// Creates a verifier that trusts `given` in addition to the system's CAs.
-    pub(super) fn new(given: Vec<CertificateDer<'static>>, provider: Arc<CryptoProvider>) -> Result<Self, Error> {
-        // Of the user-supplied certificates, use only those marked as a CA as trust anchors. webpki
-        // does not check the CA flag of an anchor. A self-signed server certificate used as an
-        // anchor could therefore sign certificates for any host.
-        let authorities: Vec<_> = given.iter().filter(|one| is_authority(one)).cloned().collect();
-        let judge = rustls_platform_verifier::Verifier::new_with_extra_roots;
-        // The verifier cannot be built without at least one root certificate. If neither the system
-        // nor the user provides a CA, use all user-supplied certificates as roots.
-        let chains = judge(authorities, Arc::clone(&provider)).or_else(|_| judge(given.clone(), provider))?;
-        Ok(Self { chains, given })
-    }
 }
 
 /// Returns `true` if the certificate may sign others. Versions before X.509 v3 have no CA flag and
@@ -50,7 +65,10 @@ impl ServerCertVerifier for Verifier {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let judged = self.chains.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now);
+        let judged = match &self.chains {
+            Some(chains) => chains.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now),
+            None => Err(CertificateError::UnknownIssuer.into()),
+        };
         let Err(refused) = judged else { return judged };
         if !self.given.iter().any(|given| given.as_ref() == end_entity.as_ref()) {
             return Err(refused);
@@ -66,7 +84,12 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.chains.verify_tls12_signature(message, certificate, signed)
+        crypto::verify_tls12_signature(
+            message,
+            certificate,
+            signed,
+            &default_provider().signature_verification_algorithms,
+        )
     }
 
     fn verify_tls13_signature(
@@ -75,11 +98,16 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.chains.verify_tls13_signature(message, certificate, signed)
+        crypto::verify_tls13_signature(
+            message,
+            certificate,
+            signed,
+            &default_provider().signature_verification_algorithms,
+        )
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.chains.supported_verify_schemes()
+        default_provider().signature_verification_algorithms.supported_schemes()
     }
 }
 
@@ -125,8 +153,7 @@ mod tests {
     const AFTER: u64 = 2_051_222_400;
 
     fn judge(given: &CertificateDer<'static>, shown: &CertificateDer<'static>, name: &str, at: u64) -> bool {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let verifier = Verifier::new(vec![given.clone()], provider).unwrap();
+        let verifier = system_and(vec![given.clone()]).unwrap();
         let name = ServerName::try_from(name.to_owned()).unwrap();
         let now = UnixTime::since_unix_epoch(Duration::from_secs(at));
         verifier.verify_server_cert(shown, &[], &name, &[], now).is_ok()
@@ -163,6 +190,12 @@ mod tests {
         let child = CertificateParams::new(vec!["victim.test".to_owned()]).unwrap();
         let child = child.signed_by(&KeyPair::generate().unwrap(), &rcgen::Issuer::new(params, &key)).unwrap();
         assert!(!judge(own.der(), child.der(), "victim.test", WITHIN));
+        let shared = authorities(vec![own.der().clone(), make(|_| ())]).unwrap();
+        let accepts = |shown: &CertificateDer<'_>, name: &str| {
+            let now = UnixTime::since_unix_epoch(Duration::from_secs(WITHIN));
+            shared.verify_server_cert(shown, &[], &ServerName::try_from(name).unwrap(), &[], now).is_ok()
+        };
+        assert!(accepts(own.der(), NAME) && !accepts(child.der(), "victim.test"));
         // Repeat the test with the CA flag set on the trusted certificate. A certificate signed by
         // it must now be accepted.
         let mut params = CertificateParams::new(Vec::new()).unwrap();
