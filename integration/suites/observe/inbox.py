@@ -5,10 +5,11 @@ import http.server
 import json
 import ssl
 import sys
+import threading
 import time
 
 from aiosmtpd.controller import Controller
-from aiosmtpd.smtp import AuthResult
+from aiosmtpd.smtp import SMTP, AuthResult
 
 folder = sys.argv[1]
 
@@ -19,9 +20,16 @@ def record(to, **fields):
 
 
 class Mail:
+    async def handle_RCPT(self, server, session, envelope, address, options):
+        if address.startswith("gone@"):
+            return "550 no such user"
+        envelope.rcpt_tos.append(address)
+        return "250 OK"
+
     async def handle_DATA(self, server, session, envelope):
         message = email.message_from_bytes(envelope.content, policy=email.policy.default)
-        record(envelope.rcpt_tos[0], subject=message["subject"], body=message.get_content())
+        fields = {"subject": message["subject"], "body": message.get_content()}
+        record(envelope.rcpt_tos[0], hello=session.host_name, **fields)
         return "250 queued"
 
 
@@ -45,13 +53,17 @@ def log_in(server, session, envelope, mechanism, data):
 
 
 tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-tls.load_cert_chain(f"{folder}/server.pem")
+tls.load_cert_chain(f"{folder}/ca.pem", f"{folder}/server.key")
 common = {"hostname": "0.0.0.0", "server_hostname": "mail", "ready_timeout": 30}
 Controller(Mail(), port=25, **common).start()
 Controller(Mail(), port=465, ssl_context=tls, **common).start()
-Controller(
-    Mail(), port=587, tls_context=tls, authenticator=log_in, auth_required=True, **common
-).start()
+common.update(tls_context=tls, authenticator=log_in, auth_required=True)
+Controller(Mail(), port=587, **common).start()
+SMTP.AuthLoginUsernameChallenge = "Login:"
+Controller(Mail(), port=588, auth_exclude_mechanism=["PLAIN"], **common).start()
+secure = http.server.HTTPServer(("0.0.0.0", 8443), Hook)
+secure.socket = tls.wrap_socket(secure.socket, server_side=True)
+threading.Thread(target=secure.serve_forever).start()
 hook = http.server.HTTPServer(("0.0.0.0", 80), Hook)
 record("ready")
 hook.serve_forever()

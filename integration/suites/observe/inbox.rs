@@ -16,9 +16,9 @@ pub(crate) struct Inbox {
 impl Inbox {
     pub(crate) fn start(mesh: &Mesh) -> Self {
         let folder = mesh.client.root().to_owned();
-        let made = rcgen::generate_simple_self_signed([mesh.client_address.to_string()]).expect("the address is valid");
-        fs::write(folder.join("ca.pem"), made.cert.pem()).expect("writable");
-        fs::write(folder.join("server.pem"), made.cert.pem() + &made.signing_key.serialize_pem()).expect("writable");
+        let script = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout server.key \
+                      -out ca.pem -subj /CN=inbox -addext subjectAltName=IP:$0";
+        let _ = mesh.client.cmd("sh").args(["-c", script]).arg(mesh.client_address.to_string()).folder(&folder).ok();
         let python = mesh.client.cmd("python3").env("PYTHONPATH", mail_path());
         let inbox =
             Self { _server: Server::start(&python.args(["-c", include_str!("inbox.py")]).arg(&folder)), folder };

@@ -153,6 +153,46 @@ fn other_clients(mesh: &Mesh, inbox: &Inbox) {
 }
 
 #[test]
+fn a_refused_recipient_is_reported_and_the_others_get_the_mail() {
+    let mesh = Mesh::with(&[&[]]);
+    let node = &mesh.nodes[0];
+    let inbox = Inbox::start(&mesh);
+    let url = format!("smtp://{}?to=gone@a.example", mesh.client_address);
+    let _ = alert(node, &format!("receiver add ops {url},ops@a.example --match Watchdog --group-wait 0s")).ok();
+    let error = alert(node, "test ops").run().expect_failure().stderr;
+    assert!(error.contains("recipient 1 of 2") && error.contains("no such user"), "{error}");
+    assert_ne!(inbox.wait("ops@a.example", "Watchdog")["hello"], "[127.0.0.1]");
+    let is_reported = || node.shoal(["mesh", "doctor"]).run().stdout.contains("recipient 1 of 2").then_some(());
+    eventually("the refusal is a condition", PATIENCE, is_reported);
+    assert!(alert(node, "history").ok().contains("sent to some"));
+}
+
+#[test]
+fn a_receiver_may_have_a_self_signed_certificate_and_any_login_prompt() {
+    let mesh = Mesh::with(&[&[]]);
+    let node = &mesh.nodes[0];
+    let inbox = Inbox::start(&mesh);
+    let server = mesh.client_address;
+    let other = rcgen::generate_simple_self_signed([server.to_string()]).expect("the address is valid");
+    fs::write(inbox.folder.join("other.pem"), other.cert.pem()).expect("writable");
+    for url in [
+        format!("https://{server}:8443/hook"),
+        format!("smtps://{server}?to=tls@a.example"),
+        format!("smtp://ann:hunter2@{server}:588?to=ops@a.example&hello=n.a.example"),
+    ] {
+        let test = |file: &str| {
+            let add = alert(node, &format!("receiver add ops {url} --match Absent --ca-file"));
+            let _ = add.arg(inbox.folder.join(file)).ok();
+            alert(node, "test ops")
+        };
+        let _ = test("ca.pem").ok();
+        let error = test("other.pem").run().expect_failure().stderr;
+        assert!(error.contains("among the trusted certificates"), "{url}: {error}");
+    }
+    assert_eq!(inbox.find("ops@a.example", "n.a.example").len(), 1);
+}
+
+#[test]
 fn a_single_node_mails_that_its_disk_is_full() {
     let mesh = Mesh::of(vec![(Host::new("node").with_disk(96), &[])]);
     let node = &mesh.nodes[0];

@@ -4,6 +4,7 @@
 //! next node continues where it stopped.
 
 mod deliver;
+mod smtp;
 mod store;
 mod task;
 

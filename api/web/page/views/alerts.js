@@ -135,8 +135,8 @@ function Receivers() {
           ],
           [
             "Answer",
-            ({ delivered, attempts, answer }) =>
-              html`${badge(delivered ? ["good", "delivered"] : ["bad", attempts > 1 ? `failed ${attempts} times` : "failed"])}
+            ({ delivered, partial, attempts, answer }) =>
+              html`${badge(partial ? ["warn", "sent to some"] : delivered ? ["good", "delivered"] : ["bad", attempts > 1 ? `failed ${attempts} times` : "failed"])}
                 <small>${answer}</small>`,
             "long",
           ],
@@ -149,6 +149,7 @@ function Receivers() {
 /** @param {Api.ReceiverView} view @returns {import("../parts/status.js").Status} */
 function receiverStatus({ failing, last }) {
   if (failing) return ["bad", "failing"];
+  if (last?.partial) return ["warn", "sent to some"];
   return !last ? ["idle", "unused"] : last.delivered ? ["good", "working"] : ["warn", "last message failed"];
 }
 
@@ -159,7 +160,8 @@ const test = (name) =>
     command: () => shoal("alert", "test", name),
     async run() {
       /** @type {Api.AlertDelivery} */
-      const { delivered, answer } = await request("POST", `/v1/alert-receivers/${encodeURIComponent(name)}/test`);
+      const { delivered, partial, answer } = await request("POST", `/v1/alert-receivers/${encodeURIComponent(name)}/test`);
+      if (partial) throw new Error(`The message did not reach everybody: ${answer}`);
       if (!delivered) throw new Error(`The message was not delivered: ${answer}`);
     },
   });

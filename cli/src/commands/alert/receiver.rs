@@ -132,6 +132,7 @@ pub(crate) fn ls(client: &Client, Ls { output }: &Ls) -> Result<(), Error> {
         let ReceiverView { receiver, failing, last } = view;
         let state = match last {
             _ if *failing => "failing",
+            Some(last) if last.partial => "sent to some",
             Some(last) if last.delivered => "ok",
             Some(_) => "failed",
             None => "unused",
@@ -160,7 +161,7 @@ pub(crate) fn test(client: &Client, Test { mut names }: Test) -> Result<(), Erro
         return Err(Error::new("the mesh has no receiver of alerts").hint("shoal alert receiver add --help"));
     }
     each(&names, |name| match client.call(&request::ReceiverTest { name: name.to_owned() })? {
-        Delivery { delivered: true, answer, .. } => Ok(format!("{name}: {answer}")),
+        Delivery { delivered: true, partial: false, answer, .. } => Ok(format!("{name}: {answer}")),
         Delivery { node, answer, .. } => Err(Error::new(format!("failed to notify {name} from {node}: {answer}"))),
     })
 }
@@ -168,8 +169,9 @@ pub(crate) fn test(client: &Client, Test { mut names }: Test) -> Result<(), Erro
 pub(crate) fn history(client: &Client, History { output }: &History) -> Result<(), Error> {
     let deliveries = client.call(&request::NotificationList)?;
     output.print(&["TIME", "RECEIVER", "NODE", "RESULT", "MESSAGE", "ANSWER"], &deliveries, |delivery| {
-        let Delivery { receiver, at_ms, node, title, delivered, answer, attempts, test: _ } = delivery.clone();
+        let Delivery { receiver, at_ms, node, title, delivered, partial, answer, attempts, test: _ } = delivery.clone();
         let result = match (delivered, attempts) {
+            (true, _) if partial => "sent to some".to_owned(),
             (true, _) => "sent".to_owned(),
             (false, 1) => "failed".to_owned(),
             (false, _) => format!("failed {attempts} times"),

@@ -22,6 +22,9 @@ pub struct Delivery {
     pub title: String,
     /// True if the receiver took the message.
     pub delivered: bool,
+    /// True if a mail server took the message only for some of its recipients.
+    #[serde(default)]
+    pub partial: bool,
     /// The start of the receiver's answer, or the error. Credentials are removed.
     pub answer: String,
     pub attempts: u32,
@@ -48,8 +51,8 @@ impl History {
 
     /// Returns the last error if the receiver is failing. A failed test alone does not count.
     pub fn failure(&self) -> Option<&Delivery> {
-        let mut failures = self.deliveries.iter().take_while(|delivery| !delivery.delivered);
-        failures.find(|delivery| !delivery.test && delivery.attempts >= FAILING_AFTER)
+        let mut failures = self.deliveries.iter().take_while(|delivery| !delivery.delivered || delivery.partial);
+        failures.find(|delivery| !delivery.test && (delivery.partial || delivery.attempts >= FAILING_AFTER))
     }
 }
 
@@ -62,7 +65,17 @@ mod tests {
         let mut history = History::default();
         let mut attempt = |delivered, test| {
             let [receiver, node, title, answer] = [const { String::new() }; 4];
-            history.record(Delivery { receiver, at_ms: 0, node, title, delivered, answer, attempts: 1, test });
+            history.record(Delivery {
+                receiver,
+                at_ms: 0,
+                node,
+                title,
+                delivered,
+                partial: false,
+                answer,
+                attempts: 1,
+                test,
+            });
             (history.failure().is_some(), history.deliveries.len())
         };
         assert_eq!([(); 3].map(|()| attempt(false, true)), [(false, 1); 3]);

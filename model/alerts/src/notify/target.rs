@@ -51,6 +51,8 @@ pub struct Mail {
     pub encryption: Encryption,
     pub from: String,
     pub to: Vec<String>,
+    /// The name with which a node greets the server, instead of its own.
+    pub hello: Option<String>,
 }
 
 /// The use of TLS on the connection to a mail server.
@@ -175,14 +177,24 @@ fn mail(url: &Url, user: &str, has_password: bool) -> Result<Mail, TargetError> 
     };
     let mut from = user.contains('@').then(|| user.to_owned());
     let mut to = Vec::new();
+    let mut hello = None;
     // Unlike in a form, a plus sign stands for itself, as in `ops+alerts@example.org`.
     for pair in url.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
         match pair.split_once('=') {
             Some(("to", list)) => to.extend(decoded(list).split(',').map(str::to_owned)),
             Some(("from", address)) => from = Some(decoded(address)),
+            Some(("hello", name)) => {
+                let is_name = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-".contains(&byte));
+                require(is_name && !name.is_empty(), "hello must be a host name")?;
+                hello = Some(name.to_owned());
+            }
             Some(("tls", "required")) if !is_implicit => encryption = Encryption::Required,
             Some(("tls", "off")) if !is_implicit => encryption = Encryption::Off,
-            _ => return Err(TargetError::Part("the parameters are to, from, and for smtp tls=required or tls=off")),
+            _ => {
+                return Err(TargetError::Part(
+                    "the parameters are to, from, hello, and for smtp tls=required or tls=off",
+                ));
+            }
         }
     }
     require(matches!(url.path(), "" | "/"), "a mail server has no path; write a slash in a password as %2F")?;
@@ -193,7 +205,7 @@ fn mail(url: &Url, user: &str, has_password: bool) -> Result<Mail, TargetError> 
         host => host.to_string(),
     };
     let from = from.unwrap_or_else(|| to[0].clone());
-    Ok(Mail { host, port: url.port().unwrap_or(port), encryption, from, to })
+    Ok(Mail { host, port: url.port().unwrap_or(port), encryption, from, to, hello })
 }
 
 fn decoded(text: &str) -> String {
@@ -252,6 +264,7 @@ pub(super) mod tests {
             "smtp://u:hunter2/@mail?to=a@b",
             "smtp://hunter2@mail?to=a@b",
             "smtp://mail?to=a@b&hunter2=1",
+            "smtp://mail?to=a@b&hello=hunter2%0A",
             "https://api.telegram.org/bothunter2/sendMessage",
         ] {
             assert!(!target(url).err().expect(url).to_string().contains("hunter2"), "{url}");

@@ -1,19 +1,14 @@
 //! Sends one notification by mail or HTTP, from this node or through another member.
 
+use super::smtp::{self, MailError};
 use super::store::Store;
 use crate::calls;
-use crate::outbound::{self, CONNECT_WITHIN, HttpError};
-use alerts::notify::{Delivery, Encryption, Mail, Notification, Request, Target};
-use lettre::message::header::ContentType;
-use lettre::message::{Mailbox, Message, MessageBuilder};
-use lettre::transport::smtp::authentication::{Credentials, DEFAULT_MECHANISMS};
-use lettre::transport::smtp::client::{AsyncSmtpConnection, Certificate, CertificateStore, TlsParameters};
-use lettre::transport::smtp::extension::ClientId;
+use crate::outbound::{self, HttpError};
+use alerts::notify::{Delivery, Notification, Request, Target};
 use p2p::mesh;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
-use text::error::chain;
 
 /// The protocol with which the notifier asks another member to send a [`Notification`].
 const PROTOCOL: &str = "/shoal/notify/1";
@@ -21,16 +16,16 @@ const PROTOCOL: &str = "/shoal/notify/1";
 const SEND_WITHIN: Duration = Duration::from_secs(20);
 /// Maximum time for an attempt on behalf of another node, whose call ends after ten seconds.
 const HELP_WITHIN: Duration = Duration::from_secs(9);
-const QUIT_WITHIN: Duration = Duration::from_millis(500);
 /// The longest answer that is stored. It also bounds the answers that other nodes report.
 const ANSWER_CHARS_MAX: usize = 400;
-/// The longest text of a mail. About forty alerts with their log lines fit.
-const MAIL_BYTES_MAX: usize = 64 * 1024;
 
 /// The result of one attempt.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Outcome {
     delivered: bool,
+    /// True if a mail server has refused some of the recipients.
+    #[serde(default)]
+    partial: bool,
     /// The answer of the receiver or the error, without credentials.
     answer: String,
 }
@@ -40,23 +35,17 @@ pub(crate) struct Outcome {
 pub(crate) enum SendError {
     #[error(transparent)]
     Http(#[from] HttpError),
-    #[error("{}", chain(.0))]
-    Smtp(#[from] lettre::transport::smtp::Error),
-    #[error("failed to compose the mail: {0}")]
-    Compose(#[from] lettre::error::Error),
-    #[error("invalid URL: `to` and `from` must be mail addresses: {0}")]
-    Address(#[from] lettre::address::AddressError),
+    #[error(transparent)]
+    Mail(#[from] MailError),
     #[error("{0}")]
     Status(String),
     #[error("no answer within {} s", .0.as_secs())]
     Late(Duration),
-    #[error("the node is shutting down")]
-    Ending(#[from] tokio::task::JoinError),
 }
 
 impl Outcome {
     fn failed(answer: &impl ToString) -> Self {
-        Self { delivered: false, answer: answer.to_string() }
+        Self { delivered: false, partial: false, answer: answer.to_string() }
     }
 
     /// Describes the attempt that `node` has made to send `notification`.
@@ -67,6 +56,7 @@ impl Outcome {
             node,
             title: notification.title(),
             delivered: self.delivered,
+            partial: self.partial,
             answer: scheduler::condition::one_line(&self.answer, ANSWER_CHARS_MAX),
             attempts: 1,
             test: false,
@@ -76,7 +66,7 @@ impl Outcome {
 
 /// Checks the addresses and the certificates of a new receiver.
 pub(crate) fn check(target: &Target) -> Result<(), SendError> {
-    target.mail.as_ref().map(envelope).transpose()?;
+    target.mail.as_ref().map(smtp::envelope).transpose()?;
     target.ca.as_deref().map(outbound::trusting).transpose()?;
     Ok(())
 }
@@ -121,57 +111,27 @@ async fn attempt(target: &Target, notification: &Notification, now: u64, limit: 
     let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
     let sending = async {
         match &target.mail {
-            Some(mail) => send_mail(target, mail, notification).await,
+            Some(mail) => {
+                let smtp::Sent { partial, answer } = smtp::send(target, mail, notification).await?;
+                Ok(Outcome { delivered: true, partial, answer })
+            }
             None => post(target, Request::new(target, notification, now)).await,
         }
     };
     let result = tokio::time::timeout(limit, sending).await.unwrap_or(Err(SendError::Late(limit)));
-    let delivered = result.is_ok();
-    Outcome { delivered, answer: outbound::scrub(target, &result.unwrap_or_else(|error| error.to_string())) }
+    let outcome = result.unwrap_or_else(|error| Outcome::failed(&error));
+    Outcome { answer: outbound::scrub(target, &outcome.answer), ..outcome }
 }
 
-async fn post(target: &Target, Request { url, content_type, body }: Request) -> Result<String, SendError> {
+async fn post(target: &Target, Request { url, content_type, body }: Request) -> Result<Outcome, SendError> {
     let client = outbound::Client::new(target).await?;
     let (status, text) = client.post(url, &[("content-type", content_type)], body.into()).await?;
     let answer = format!("{status} {text}");
-    if status.is_success() { Ok(answer) } else { Err(SendError::Status(answer)) }
-}
-
-async fn send_mail(target: &Target, mail: &Mail, notification: &Notification) -> Result<String, SendError> {
-    let message = envelope(mail)?.subject(notification.title()).header(ContentType::TEXT_PLAIN);
-    let message = message.body(notification.body(MAIL_BYTES_MAX))?;
-    let hello = ClientId::default();
-    let implicit = if mail.encryption == Encryption::Implicit { Some(tls(target, mail).await?) } else { None };
-    let server = (mail.host.as_str(), mail.port);
-    let mut connection =
-        AsyncSmtpConnection::connect_tokio1(server, Some(CONNECT_WITHIN), &hello, implicit, None).await?;
-    if mail.encryption == Encryption::Required
-        || (mail.encryption == Encryption::IfOffered && connection.can_starttls())
-    {
-        connection.starttls(tls(target, mail).await?, &hello).await?;
+    if status.is_success() {
+        Ok(Outcome { delivered: true, partial: false, answer })
+    } else {
+        Err(SendError::Status(answer))
     }
-    if let Some(password) = &target.password {
-        connection.auth(DEFAULT_MECHANISMS, &Credentials::new(target.user.clone(), password.clone())).await?;
-    }
-    let response = connection.send(message.envelope(), &message.formatted()).await?;
-    drop(tokio::time::timeout(QUIT_WITHIN, connection.quit()).await);
-    Ok(format!("{} {}", response.code(), response.message().collect::<Vec<_>>().join(" ")))
-}
-
-fn envelope(mail: &Mail) -> Result<MessageBuilder, SendError> {
-    let from: Mailbox = mail.from.parse()?;
-    let id = format!("<{:032x}@{}>", rand::random::<u128>(), from.email.domain());
-    let builder = Message::builder().from(from).message_id(Some(id));
-    mail.to.iter().try_fold(builder, |builder, address| Ok(builder.to(address.parse()?)))
-}
-
-async fn tls(target: &Target, mail: &Mail) -> Result<TlsParameters, SendError> {
-    let mut builder = TlsParameters::builder(mail.host.clone());
-    if let Some(pem) = &target.ca {
-        let roots = Certificate::from_pem(pem.as_bytes())?;
-        builder = builder.certificate_store(CertificateStore::None).add_root_certificate(roots);
-    }
-    Ok(crate::spawn_blocking(move || builder.build()).await??)
 }
 
 #[cfg(test)]

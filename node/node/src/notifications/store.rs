@@ -140,7 +140,9 @@ impl Store {
 pub(crate) async fn failures(mesh: &Mesh) -> Option<Vec<Symptom>> {
     let histories = read::<History>(mesh, Table::NOTIFICATION, HISTORIES).await.ok()?;
     let symptom = |(name, history): (String, History)| {
-        Some(Symptom::Receiver { name, error: format!("it takes no messages: {}", history.failure()?.answer) })
+        let Delivery { partial, answer, .. } = history.failure()?;
+        let error = if *partial { answer.clone() } else { format!("it takes no messages: {answer}") };
+        Some(Symptom::Receiver { name, error })
     };
     Some(histories.into_iter().filter_map(symptom).collect())
 }
