@@ -24,6 +24,7 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 ///   smtp://[USER@]HOST[:PORT]?to=ADDRESS[,ADDRESS][&from=ADDRESS]   mail; also smtps://
 ///   https://HOST/PATH                          a webhook in Alertmanager's format
 ///   https://hooks.slack.com/services/...       Slack; on other hosts slack+https://...
+///   https://discord.com/api/webhooks/...       Discord
 ///   https://ntfy.sh/TOPIC                      ntfy; on other hosts ntfy+https://...
 ///   gotify+https://HOST/message                Gotify
 ///   https://api.telegram.org/botTOKEN/sendMessage?chat_id=ID        Telegram

@@ -26,6 +26,7 @@ pub enum Kind {
     /// Version 4 of Alertmanager's webhook format.
     Webhook,
     Slack,
+    Discord,
     Ntfy,
     Gotify,
     Telegram,
@@ -75,8 +76,16 @@ pub struct Receiver {
 }
 
 impl Kind {
-    pub(super) const ALL: [Self; 7] =
-        [Self::Mail, Self::Webhook, Self::Slack, Self::Ntfy, Self::Gotify, Self::Telegram, Self::Alertmanager];
+    pub(super) const ALL: [Self; 8] = [
+        Self::Mail,
+        Self::Webhook,
+        Self::Slack,
+        Self::Discord,
+        Self::Ntfy,
+        Self::Gotify,
+        Self::Telegram,
+        Self::Alertmanager,
+    ];
 
     /// Returns the name that the API uses.
     pub fn as_str(self) -> &'static str {
@@ -84,6 +93,7 @@ impl Kind {
             Self::Mail => "mail",
             Self::Webhook => "webhook",
             Self::Slack => "slack",
+            Self::Discord => "discord",
             Self::Ntfy => "ntfy",
             Self::Gotify => "gotify",
             Self::Telegram => "telegram",

@@ -13,6 +13,10 @@ use url::Url;
 
 /// The longest text of a chat message. ntfy and Telegram take 4,096 bytes, with the title.
 const CHAT_BYTES_MAX: usize = 3_400;
+/// Discord takes 2,000 characters, with the title.
+const DISCORD_BYTES_MAX: usize = 1_600;
+/// The flag of a message in Discord that turns off the previews of links.
+const SUPPRESS_EMBEDS: u32 = 4;
 /// The number of repeats that an Alertmanager may miss before it resolves an alert, as with
 /// Prometheus.
 const REPEATS_VALID: Ms = 4;
@@ -33,7 +37,7 @@ impl Request {
     pub fn new(target: &Target, notification: &Notification, now: Ms) -> Self {
         let mut url = target.url.clone();
         let title = notification.title();
-        let text = notification.body(CHAT_BYTES_MAX);
+        let text = notification.body(if target.kind == Kind::Discord { DISCORD_BYTES_MAX } else { CHAT_BYTES_MAX });
         let is_critical =
             notification.firing().any(|alert| alert.labels.get(SEVERITY).is_some_and(|it| it == "critical"));
         let document = match target.kind {
@@ -51,6 +55,18 @@ impl Request {
             Kind::Slack => {
                 let text = without_markup(&format!("{title}\n\n{text}"));
                 json!({"text": text, "mrkdwn": false, "parse": "none", "unfurl_links": false, "unfurl_media": false})
+            }
+            Kind::Discord => {
+                // That suffix would select Slack's format.
+                url.set_path(target.url.path().trim_end_matches("/slack"));
+                if target.parameter("wait").is_none() {
+                    // Otherwise Discord reports success before it has stored the message.
+                    url.query_pairs_mut().append_pair("wait", "true");
+                }
+                // A code block disarms links and other markup.
+                let text = format!("{title}\n\n{text}").replace('`', "'");
+                let content = format!("```\n{text}\n```");
+                json!({"content": content, "allowed_mentions": {"parse": []}, "flags": SUPPRESS_EMBEDS})
             }
             Kind::Gotify => json!({"title": title, "message": text, "priority": if is_critical { 8 } else { 5 }}),
             Kind::Telegram => json!({
@@ -170,6 +186,16 @@ mod tests {
         let text = body["text"].as_str().unwrap();
         assert!(!text.contains(['<', '>']) && !text.contains("@here") && text.contains("&amp;lt;"), "{text}");
         assert_eq!(body["mrkdwn"], false);
+    }
+
+    #[test]
+    fn discord_gets_a_short_text_without_markup() {
+        let hostile = "``` @everyone [click](https://a.example) ".repeat(20) + "\n";
+        let (url, body) = request("https://discord.com/api/webhooks/1/T", &crash(&hostile, &hostile.repeat(20)));
+        assert_eq!(url, "https://discord.com/api/webhooks/1/T?wait=true");
+        let text = body["content"].as_str().unwrap();
+        assert!(text.encode_utf16().count() <= 2_000 && text.matches('`').count() == 6, "{text}");
+        assert_eq!(body["allowed_mentions"], json!({"parse": []}));
     }
 
     #[test]

@@ -76,7 +76,7 @@ pub enum TargetError {
     Address,
     #[error(
         "invalid URL: the scheme must be smtp, smtps, http or https; before http or https, one of webhook+, slack+, \
-         ntfy+, gotify+, telegram+ and alertmanager+ may stand"
+         discord+, ntfy+, gotify+, telegram+ and alertmanager+ may stand"
     )]
     Scheme,
     #[error("invalid URL: {0}")]
@@ -157,6 +157,7 @@ fn kind_of(named: Option<Kind>, url: &Url) -> Result<Kind, TargetError> {
         ("smtp" | "smtps", None) => Kind::Mail,
         ("http" | "https", None) => match url.host_str() {
             Some("hooks.slack.com") => Kind::Slack,
+            Some("discord.com" | "ptb.discord.com" | "canary.discord.com" | "discordapp.com") => Kind::Discord,
             Some("ntfy.sh") => Kind::Ntfy,
             Some("api.telegram.org") => Kind::Telegram,
             _ => Kind::Webhook,
