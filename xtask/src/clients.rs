@@ -28,6 +28,7 @@ const SEAWEEDFS: &str = "seaweedfs=4.18";
 const CRANE: &str = "crane=0.21.6";
 const ORAS: &str = "oras=1.2.3";
 const COSIGN: &str = "cosign=3.0.4";
+const OPENTOFU: &str = "opentofu=1.11.5";
 const NODE: &str = "nodejs=22.22.3";
 
 /// Packages of Debian forky. Debian 12 has only Prometheus 2. The last one holds the test data of
@@ -102,7 +103,7 @@ pub(crate) fn install() -> Result<()> {
     link("traefik", &program("traefik", TRAEFIK)?)?;
     program("prometheus", PROMETHEUS_WITH_CONSUL)?;
     link("weed", &program("weed", SEAWEEDFS)?)?;
-    for (name, package) in [("crane", CRANE), ("oras", ORAS), ("cosign", COSIGN)] {
+    for (name, package) in [("crane", CRANE), ("oras", ORAS), ("cosign", COSIGN), ("tofu", OPENTOFU)] {
         link(name, &program(name, package)?)?;
     }
     page_packages()?;

@@ -123,11 +123,17 @@ impl Server {
             let mut http = builder.serve_connection(TokioIo::new(stream), service);
             // hyper's own upgrades need status 101, but docker also hands over the connection after
             // status 200. The connection is therefore taken apart before hyper writes any response.
-            let handler = tokio::select! {
-                _ = &mut http => None,
-                handler = hijack_requests.recv() => handler,
+            let (handler, is_answered) = tokio::select! {
+                outcome = &mut http => (None, outcome.is_ok()),
+                handler = hijack_requests.recv() => (handler, false),
             };
-            let Some(handler) = handler else { return drop(socket.shutdown(Shutdown::Both)) };
+            let Some(handler) = handler else {
+                if is_answered {
+                    let stream: Box<dyn serve::Stream> = Box::new(http.into_parts().io.into_inner());
+                    serve::linger(stream).await;
+                }
+                return drop(socket.shutdown(Shutdown::Both));
+            };
             let http1::Parts { io, read_buf, .. } = http.into_parts();
             let (reader, writer) = io.into_inner().into_inner();
             let (_, reader) = reader.into_inner();

@@ -8,4 +8,4 @@ pub mod tls;
 pub mod unsent;
 
 pub use hyper::{Request, Response};
-pub use server::{Connection, Limits, Listener, Slot, Stream, WhenFull, accept, handshake, http1};
+pub use server::{Connection, Limits, Listener, Slot, Stream, WhenFull, accept, handshake, http1, linger, lingering};

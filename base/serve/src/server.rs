@@ -5,6 +5,7 @@
 
 use crate::limiter::{Limiter, Party, Permit};
 use hyper::body::{Body, Incoming};
+use hyper::header::{CONNECTION, HeaderValue};
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use std::collections::HashMap;
@@ -15,9 +16,9 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 
@@ -25,6 +26,10 @@ use tokio_rustls::TlsAcceptor;
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 /// Maximum time for which a new connection waits until the displaced one has closed.
 const DISPLACE_WITHIN: Duration = Duration::from_secs(1);
+/// Maximum time for which [`linger`] discards input.
+const LINGER: Duration = Duration::from_secs(5);
+/// hyper can skip an unread body of this size with one read, and keep the connection.
+const SKIPPED_BYTES_MAX: u64 = 4096;
 
 /// A stream that carries bytes in both directions.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -292,12 +297,28 @@ where
     let connection = move |stream: L::Stream, peer: L::Peer, slot: Slot| {
         let connection = slot.connection();
         let handler = handler.clone();
+        // The peer can hold a permit, which must also cover the time of lingering.
+        let kept = peer.clone();
         let handler: Handler<B> = Box::new(move |mut request| {
             request.extensions_mut().insert(Arc::clone(&connection));
+            let is_large = request.body().size_hint().upper().is_none_or(|bytes| bytes > SKIPPED_BYTES_MAX);
             let response = handler(request, peer.clone());
-            Box::pin(async move { Ok(response.await) })
+            Box::pin(async move {
+                let mut response = response.await;
+                // hyper closes after an unread body without saying so, and would lose the request
+                // that the client sends next.
+                if is_large && response.status().as_u16() >= 400 {
+                    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+                }
+                Ok(response)
+            })
         });
-        http1_connection(Box::new(Counted { stream, _slot: slot }), tls.clone(), limits, handler)
+        let counted = on_drop(Box::new(stream), Box::new(move |stream| drop((stream, slot))));
+        let served = http1_connection(counted, tls.clone(), limits, handler);
+        async move {
+            served.await;
+            drop(kept);
+        }
     };
     accept(listener, limits, std::future::pending(), connection).await;
 }
@@ -322,26 +343,67 @@ where
     }
     Box::pin(async move {
         let Some(stream) = handshake(stream, tls, limits).await else { return };
+        let (stream, close) = lingering(stream);
         let service = hyper::service::service_fn(handler);
         let connection: BoxFuture<_> =
             Box::pin(builder.serve_connection(TokioIo::new(stream), service).with_upgrades());
-        connection.await.ok();
+        let outcome = connection.await;
+        // hyper itself answers a request that it cannot parse.
+        if outcome.err().is_none_or(|error| error.is_parse()) {
+            close.await;
+        }
     })
 }
 
-/// A stream that holds its slot.
-struct Counted<S> {
-    stream: S,
-    _slot: Slot,
+/// Returns a stream for a server that does not give it back, and a future to await after the last
+/// response. That future calls [`linger`], unless an upgrade still uses the stream.
+pub fn lingering(stream: Box<dyn Stream>) -> (Box<dyn Stream>, impl Future<Output = ()> + Send) {
+    let (sender, mut returned) = oneshot::channel::<Box<dyn Stream>>();
+    let close: BoxFuture<()> = Box::pin(async move {
+        if let Ok(stream) = returned.try_recv() {
+            linger(stream).await;
+        }
+    });
+    (on_drop(stream, Box::new(move |stream| drop(sender.send(stream)))), close)
 }
 
-impl<S: Stream> AsyncRead for Counted<S> {
+/// Ends the output, and discards input until the client closes too. Closing with unread input
+/// resets the connection, so a client that still sends would lose the response (RFC 9112, 9.6).
+pub async fn linger(mut stream: Box<dyn Stream>) {
+    let discard: BoxFuture<()> = Box::pin(async move {
+        stream.shutdown().await.ok();
+        tokio::io::copy(&mut stream, &mut tokio::io::sink()).await.ok();
+    });
+    tokio::time::timeout(LINGER, discard).await.ok();
+}
+
+type Release = Box<dyn FnOnce(Box<dyn Stream>) + Send>;
+
+fn on_drop(stream: Box<dyn Stream>, release: Release) -> Box<dyn Stream> {
+    Box::new(Guarded { stream, release: Some(release) })
+}
+
+/// A stream that is passed to a function when it is dropped.
+struct Guarded {
+    stream: Box<dyn Stream>,
+    release: Option<Release>,
+}
+
+impl Drop for Guarded {
+    fn drop(&mut self) {
+        if let Some(release) = self.release.take() {
+            release(std::mem::replace(&mut self.stream, Box::new(tokio::io::empty())));
+        }
+    }
+}
+
+impl AsyncRead for Guarded {
     fn poll_read(mut self: Pin<&mut Self>, task: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_read(task, buffer)
     }
 }
 
-impl<S: Stream> AsyncWrite for Counted<S> {
+impl AsyncWrite for Guarded {
     fn poll_write(mut self: Pin<&mut Self>, task: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(task, bytes)
     }
@@ -435,7 +497,6 @@ mod tests {
     }
 
     async fn check_displacement(limits: Limits) {
-        use tokio::io::AsyncWriteExt as _;
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let limiter = Limiter::new(4, 0);
@@ -460,6 +521,20 @@ mod tests {
         answers(&mut known, "true").await;
         answers(&mut idle, "false").await;
         assert!(oldest.read_u8().await.is_err());
+    }
+
+    #[tokio::test]
+    async fn a_client_that_is_still_sending_gets_the_refusal() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        tokio::spawn(http1(listener, None, Limits::new(1), |_, _| async {
+            Response::builder().status(413).body(String::new()).unwrap()
+        }));
+        client.write_all(b"PUT / HTTP/1.1\r\nContent-Length: 16000000\r\n\r\n").await.unwrap();
+        client.write_all(&vec![0; 16_000_000]).await.unwrap();
+        let mut reply = String::new();
+        client.read_to_string(&mut reply).await.unwrap();
+        assert!(reply.starts_with("HTTP/1.1 413") && reply.contains("connection: close"), "{reply}");
     }
 
     #[tokio::test]

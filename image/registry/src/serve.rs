@@ -123,6 +123,7 @@ fn connection(
     timeouts: Timeouts,
 ) -> impl Future<Output = ()> + Send {
     let activity = Arc::new(Activity::new());
+    let (stream, close) = serve::lingering(stream);
     let stream = Watched::new(stream, Arc::clone(&activity), registry.stats());
     let seen = Arc::clone(&activity);
     let service = hyper::service::service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
@@ -149,12 +150,14 @@ fn connection(
         .keep_alive_interval(PING_EVERY)
         .keep_alive_timeout(PING_EVERY);
     let connection = builder.serve_connection(TokioIo::new(stream), service).into_owned();
-    let connection = repolled(watcher.watch(connection).map(drop).boxed());
+    let connection = repolled(watcher.watch(connection).map(|outcome| outcome.is_ok()).boxed());
     async move {
-        tokio::select! {
-            // Ignore the connection's errors, such as the client disconnecting.
-            () = connection => {}
-            () = activity.over(timeouts) => {}
+        let is_answered = tokio::select! {
+            is_answered = connection => is_answered,
+            () = activity.over(timeouts) => false,
+        };
+        if is_answered {
+            close.await;
         }
     }
 }

@@ -78,3 +78,27 @@ fn consul_kv_and_consul_lock_work_across_nodes() {
     eventually("the dead node's session ends", PATIENCE * 2, || (renew(&remote) == 404).then_some(()));
     assert_eq!(renew(&unchecked), 200);
 }
+
+/// OpenTofu splits a state only after it has read the refusal of the whole.
+#[test]
+fn opentofu_saves_states_that_exceed_the_limit_of_a_value() {
+    if !integration::binaries::has_client("tofu") {
+        return integration::skip("tofu");
+    }
+    let mesh = rig::mesh(1);
+    let api = Api::of(&mesh, &mesh.nodes[0]);
+    assert_eq!(api.put("/v1/kv/large", &"x".repeat(16 << 20)).status, 413);
+
+    let scratch = Scratch::new("tofu");
+    let config = json!({"terraform": {"backend": {"consul": {"address": api.address.to_string(), "path": "state"}}}});
+    std::fs::write(scratch.join("main.tf.json"), config.to_string()).unwrap();
+    let tofu = |words: &str| {
+        mesh.client.cmd(rig::program("bin/tofu")).args(words.split(' ')).folder(scratch.path()).deadline(PATIENCE)
+    };
+    tofu("init").ok();
+    let value = "x".repeat(1_200_000);
+    let outputs = json!({"large": {"type": "string", "value": value}});
+    let state = json!({"version": 4, "serial": 1, "lineage": "test", "outputs": outputs});
+    tofu("state push -force -").input(state.to_string()).ok();
+    assert!(tofu("state pull").ok().contains(&value));
+}

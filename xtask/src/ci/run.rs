@@ -143,7 +143,7 @@ impl Selection {
         // Few hosts still have both cgroup versions, and no trusted registry has lazydocker.
         let mut expected = vec!["hybrid-cgroups", "lazydocker"];
         if shell::find("micromamba").is_none() {
-            expected.extend(["docker-compose", "node", "traefik", "weed", "cosign"]);
+            expected.extend(["docker-compose", "node", "traefik", "weed", "cosign", "tofu"]);
         }
         expected
     }
