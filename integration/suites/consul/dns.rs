@@ -2,7 +2,8 @@
 
 use super::rig::{self, Api};
 use crate::mesh::rig::{IMAGE, PATIENCE, SERVE};
-use integration::{Cmd, Host, eventually};
+use crate::observe::programs::Server;
+use integration::{Cmd, Host, Scratch, binaries, eventually};
 use std::collections::BTreeSet;
 
 const SERVICES: [&str; 5] = [
@@ -85,6 +86,7 @@ fn hosts_get_the_answers_of_consul_and_containers_see_their_own_networks() {
     };
     assert!(ask("pg.service.consul").contains("NXDOMAIN"));
     assert!(ask("many.service.consul").contains("ANSWER: 100,"));
+    assert!(ask("many.service.consul SRV +bufsize=16384 +ignore").contains("ANSWER: 100,"));
     shoal("mesh down");
     assert!(ask("web.service.consul").contains("SERVFAIL"));
     shoal("mesh up --detach --consul-dns 192.0.2.77:8600");
@@ -98,4 +100,43 @@ fn hosts_get_the_answers_of_consul_and_containers_see_their_own_networks() {
     assert!(port.exists());
     shoal("mesh up --detach --consul none");
     assert!(!port.exists());
+}
+
+const HAPROXY: &str = "
+resolvers names
+    nameserver only SERVER
+    accepted_payload_size 8192
+listen web
+    mode http
+    bind 127.0.0.1:8080
+    http-request return status 200 content-type text/plain lf-string %[nbsrv(web)]
+    server-template web 50 _web._tcp.service.consul resolvers names init-addr none
+";
+
+#[test]
+fn haproxy_uses_all_of_forty_instances_on_a_host_and_in_a_container() {
+    let mesh = rig::mesh(1);
+    let node = &mesh.nodes[0];
+    let api = Api::of(&mesh, node);
+    for number in 1..=40 {
+        let body = format!(r#"{{"ID": "w{number}", "Name": "web", "Address": "10.2.0.{number}", "Port": 80}}"#);
+        assert_eq!(api.put("/v1/agent/service/register", &body).status, 200);
+    }
+    node.shoal("network create -d overlay --attachable back".split(' ')).ok();
+    let id = node.shoal(["run", "-d", "--network", "back", IMAGE, "sleep", "999"]).ok();
+    let container = node.host.root().join("run/containers").join(id.trim()).join("netns");
+    let scratch = Scratch::new("haproxy");
+    let config = scratch.join("haproxy.cfg");
+    for (netns, server) in
+        [(mesh.client.netns_path(), format!("{}:8600", node.address)), (container, "127.0.0.11:53".to_owned())]
+    {
+        std::fs::write(&config, HAPROXY.replace("SERVER", &server)).unwrap();
+        let enter = || Cmd::new("nsenter").arg(format!("--net={}", netns.display()));
+        let haproxy = enter().arg(binaries::tool("haproxy", "haproxy")).args(["-n", "100", "-f"]).arg(&config);
+        let _haproxy = Server::start(&haproxy);
+        let count = enter().args(["curl", "--silent", "--noproxy", "*", "http://127.0.0.1:8080/"]);
+        eventually(&format!("HAProxy has 40 servers from {server}"), PATIENCE, || {
+            (count.run().stdout == "40").then_some(())
+        });
+    }
 }

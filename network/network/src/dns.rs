@@ -13,8 +13,11 @@ const HEADER_BYTES: usize = 12;
 const NAME_BYTES_MAX: usize = 255;
 /// Maximum UDP message size for clients without EDNS.
 pub const PLAIN_BYTES: usize = 512;
-/// Maximum UDP message size that this resolver sends and advertises, chosen to avoid fragmentation.
+/// Maximum UDP message size that this resolver advertises, chosen to avoid fragmentation.
 pub const EDNS_BYTES: usize = 1232;
+/// Maximum size of an answer over UDP. It is large because HAProxy never asks again over TCP, and
+/// bounded because the source of a query can be forged.
+const ANSWER_BYTES_MAX: usize = 16 << 10;
 /// TTL of answers. It is short because containers change often.
 pub const TTL_SECONDS: u32 = 5;
 
@@ -146,7 +149,7 @@ fn edns(message: &[u8], at: usize) -> Option<usize> {
 impl Query {
     /// Returns the maximum size of a UDP reply to this query.
     pub fn udp_bytes(&self) -> usize {
-        self.edns.map_or(PLAIN_BYTES, |bytes| bytes.min(EDNS_BYTES))
+        self.edns.map_or(PLAIN_BYTES, |bytes| bytes.min(ANSWER_BYTES_MAX))
     }
 
     /// Returns the address that a PTR question asks about.
@@ -364,7 +367,8 @@ mod tests {
         message[11] = 1;
         message.extend_from_slice(&[0, 0, 41, 16, 0, 0, 0, 0, 0, 0, 0]);
         let query = parse(&message).expect("a query");
-        assert_eq!((query.edns, query.udp_bytes()), (Some(4096), 1232));
+        assert_eq!((query.edns, query.udp_bytes()), (Some(4096), 4096));
+        assert_eq!(Query { edns: Some(65_535), ..parse(&message).expect("a query") }.udp_bytes(), 16_384);
         let out = reply(&message, &query, &Answer::Addresses(vec![]), query.udp_bytes());
         assert_eq!((out[11], out[out.len() - 9]), (1, 41));
     }

@@ -49,6 +49,8 @@ use watch::Watch;
 /// Maximum number of queries or connections from one socket per poll, so that a busy socket cannot
 /// starve the others.
 const BATCH: usize = 64;
+/// The longest query over UDP, which bounds the memory of pending queries.
+const QUERY_BYTES_MAX: usize = 4096;
 /// The resolver resumes serving if a container joins the network while it is shutting down. This
 /// constant limits how many times that can happen.
 const RESTARTS_MAX: usize = 16;
@@ -452,13 +454,14 @@ impl Server {
 
     /// Serves queries until the resolver is no longer needed.
     fn serve(&mut self) -> Result<(), Error> {
-        let mut buffer = vec![0u8; 4096];
+        // A relayed reply can have any size.
+        let mut buffer = vec![0u8; usize::from(u16::MAX)];
         loop {
             for source in self.wait()? {
                 match source {
                     Source::Names if self.update()? => {}
                     Source::Names => return Ok(()),
-                    Source::Udp(at) => self.answer(at, &mut buffer),
+                    Source::Udp(at) => self.answer(at, &mut buffer[..QUERY_BYTES_MAX]),
                     Source::Tcp(at) => {
                         for (stream, client) in (0..BATCH).map_while(|_| self.tcp[at].accept().ok()) {
                             tcp::spawn(stream, client, &self.shared);
