@@ -325,13 +325,9 @@ fn resolver_ignores_queries_from_other_networks() {
     }
 }
 
-#[test]
-fn dns_is_forwarded_to_a_server_on_the_hosts_loopback() {
-    let host = host("loopback");
-    let conf = host.root().join("resolv.conf");
-    std::fs::write(&conf, "nameserver 127.0.0.1\n").expect("the test has permission");
-    // Start a DNS server on the host's loopback that answers every query with 192.0.2.77.
-    let socket = at(&host.netns_path(), || UdpSocket::bind("127.0.0.1:53")).expect("the name or port is unused");
+/// Starts a DNS server that answers every query with 192.0.2.77.
+fn serve_dns(host: &Host, address: Ipv4Addr) {
+    let socket = at(&host.netns_path(), move || UdpSocket::bind((address, 53))).expect("the name or port is unused");
     let _ = std::thread::spawn(move || {
         let mut bytes = [0; 512];
         while let Ok((length, client)) = socket.recv_from(&mut bytes) {
@@ -343,6 +339,32 @@ fn dns_is_forwarded_to_a_server_on_the_hosts_loopback() {
             let _ = socket.send_to(&reply, client);
         }
     });
+}
+
+#[test]
+fn dns_is_forwarded_after_the_hosts_address_has_changed() {
+    let lan = Lan::new(168, 77);
+    let host = host("renumbered");
+    let server = Host::new("dns");
+    let before = lan.plug(&host);
+    let upstream = lan.plug(&server);
+    serve_dns(&server, upstream);
+    host.shoal(["network", "create", "web"]).ok();
+    let _client = run(&host, &["--network", "web", "--name", "client", "--dns", &upstream.to_string()]);
+    let lookup = host.shoal(["exec", "client", "nslookup", "-type=a", "somewhere.example."]);
+    assert!(lookup.ok().contains("192.0.2.77"));
+    let after = Ipv4Addr::from_bits(before.to_bits() + 100);
+    let change = format!("addr del {before}/24 dev eth0\naddr add {after}/24 dev eth0\n");
+    host.cmd("ip").args(["-batch", "-"]).input(change).ok();
+    assert!(lookup.ok().contains("192.0.2.77"));
+}
+
+#[test]
+fn dns_is_forwarded_to_a_server_on_the_hosts_loopback() {
+    let host = host("loopback");
+    let conf = host.root().join("resolv.conf");
+    std::fs::write(&conf, "nameserver 127.0.0.1\n").expect("the test has permission");
+    serve_dns(&host, Ipv4Addr::LOCALHOST);
     let script = "mount --bind \"$0\" /etc/resolv.conf && exec \"$@\"";
     let line = host.cmd("unshare").args(["--mount", "--propagation", "slave", "--", "sh", "-c", script]).arg(&conf);
     let shoal = host.shoal(["run", "--rm", "localhost/net:1", "nslookup", "-type=a", "somewhere.example."]);
