@@ -172,7 +172,18 @@ impl Container {
 
     /// Waits until a test server answers at each address of `name`, and returns the addresses.
     fn reach(&self, name: &str) -> BTreeSet<IpAddr> {
-        let addresses = self.await_name(name);
+        self.await_answers(name, self.await_name(name))
+    }
+
+    /// Like [`Self::reach`], on a network whose names must have no IPv6 addresses.
+    fn reach_ipv4(&self, name: &str) -> BTreeSet<IpAddr> {
+        let known = || Some(self.resolve(name)).filter(|all| !all.is_empty());
+        let addresses = eventually(&format!("{name} is known"), PATIENCE, known);
+        assert!(addresses.iter().all(IpAddr::is_ipv4), "{name} is {addresses:?}");
+        self.await_answers(name, addresses)
+    }
+
+    fn await_answers(&self, name: &str, addresses: BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
         for address in &addresses {
             eventually(&format!("{name} answers at {address}"), PATIENCE, || ask(&self.netns, *address, PORT));
         }

@@ -84,6 +84,12 @@ pub(crate) struct Node {
 }
 
 impl Node {
+    /// Returns the virtual addresses of a service, also those that its name does not resolve to.
+    pub(crate) fn virtual_addresses(&self, service: &str) -> Vec<std::net::IpAddr> {
+        let listed = self.json(&["service", "inspect", service])[0]["virtual_addresses"].clone();
+        serde_json::from_value(listed).expect("a list of addresses")
+    }
+
     /// Prepares node number `plug` on a host whose switch serves the LAN of `on_lan`.
     fn new(host: Host, address: Ipv4Addr, plug: u32, flags: &[&str], on_lan: Ipv4Addr) -> Self {
         let [a, b, c, _] = on_lan.octets();

@@ -156,10 +156,10 @@ networks: {{front: {{}}, back: {{driver: overlay}}}}
                     let output = lookup(node, container, name, gateway.trim());
                     let four = addresses_in(&output, false);
                     let six = addresses_in(&output, true);
-                    let all = four.len() == count && six.len() == count;
-                    all.then(|| four.into_iter().chain(six).collect::<Vec<_>>())
+                    let all = four.len() == count && six.is_empty();
+                    all.then_some(four)
                 });
-                let ours = |address: &String| address.starts_with("10.") || address.starts_with("fd");
+                let ours = |address: &String| address.starts_with("10.");
                 assert!(found.iter().all(ours), "{found:?}");
             }
         }

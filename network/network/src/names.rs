@@ -267,13 +267,12 @@ impl Names {
     fn in_project(&self, home: &str, client: IpAddr, name: &str) -> Option<Vec<IpAddr>> {
         self.in_projects(home, client).find_map(|(zone, own, project)| {
             let is_sibling = |other: &Entry| other.project.as_ref().is_some_and(|other| other.name == project.name);
-            if zone.directory.is_none() {
-                return zone.find(name, is_sibling);
-            }
+            let Some(directory) = &zone.directory else { return zone.find(name, is_sibling) };
             own.overlays.iter().find_map(|network| {
                 let siblings = zone.entries.values().filter(|other| is_sibling(other));
-                let found: Vec<IpAddr> =
+                let mut found: Vec<IpAddr> =
                     siblings.filter_map(|other| other.on_overlay(network, name)).flatten().collect();
+                found.retain(|address| address.is_ipv4() || directory.has_ipv6(network));
                 (!found.is_empty()).then_some(found)
             })
         })
@@ -404,7 +403,9 @@ impl Zone {
         })?;
         let mut entries = holders.iter().filter_map(|id| self.entries.get(id)).filter(|entry| counts(entry)).peekable();
         entries.peek()?;
-        Some(entries.flat_map(|entry| entry.addresses.clone()).collect())
+        // The names on the network `mesh` have no IPv6 addresses.
+        let is_listed = |address: &IpAddr| address.is_ipv4() || self.directory.is_none();
+        Some(entries.flat_map(|entry| entry.addresses.clone()).filter(is_listed).collect())
     }
 }
 

@@ -116,9 +116,9 @@ impl Builder {
         }
     }
 
-    fn finish(self) -> Zone {
+    fn finish(self, has_ipv6: bool) -> Zone {
         let unique = self.names.into_iter().filter(|(_, (kind, name))| *kind != Kind::Inner || name.targets.len() == 1);
-        Zone { targets: self.targets, names: unique.map(|(text, (_, name))| (text, name)).collect() }
+        Zone { targets: self.targets, names: unique.map(|(text, (_, name))| (text, name)).collect(), has_ipv6 }
     }
 }
 
@@ -201,9 +201,14 @@ pub fn directory(topology: &Topology<'_>, table: &RouteTable, endpoints: &BTreeM
         networks: own.networks.keys().cloned().collect(),
         is_internal: topology.is_internal(&own.networks),
     };
+    let finish = |(network, zone): (String, Builder)| {
+        let overlay = topology.sources.overlay(&network);
+        let has_ipv6 = overlay.is_some_and(|own| own.ipv6 || own.subnets.iter().any(|net| net.gateway.is_ipv6()));
+        (network, zone.finish(has_ipv6))
+    };
     Directory {
         hosts: BTreeSet::new(),
-        zones: zones.into_iter().map(|(network, zone)| (network, zone.finish())).collect(),
+        zones: zones.into_iter().map(finish).collect(),
         clients: topology.separated().map(|own| (own.id.to_owned(), client(own))).collect(),
         stackless: specs()
             .filter(|spec| home(spec).is_none())

@@ -60,7 +60,7 @@ fn bad_subnets_and_the_removal_of_a_used_network_change_nothing() {
 fn a_local_network_leaves_an_overlay_alone_and_a_host_that_leaves_sends_nothing_in_plain() {
     let mesh = Mesh::with(&[&[], &[]]);
     let [first, second] = &mesh.nodes[..] else { panic!("two nodes") };
-    create_network(&mesh.nodes, "closed", "--attachable --internal");
+    create_network(&mesh.nodes, "closed", "--attachable --internal --ipv6");
     let far = Container::run(first, "--name far --network closed --network mesh");
     let tool = Container::run(second, "--name tool --network closed");
     shoal(second, "network create local").ok();
@@ -72,7 +72,7 @@ fn a_local_network_leaves_an_overlay_alone_and_a_host_that_leaves_sends_nothing_
     refused(first, "network create -d overlay local", "already exists on the host n2");
 
     let stays = Container::run(second, "--network mesh");
-    let address = *stays.reach("far").first().expect("far has an IPv4 address");
+    let address = *stays.reach_ipv4("far").first().expect("far has an IPv4 address");
     shoal(second, "mesh leave --yes").ok();
     ip(&second.host, &format!("route replace default via {}", first.address));
     let rule = format!(
@@ -93,7 +93,7 @@ mod shared {
         let _cleanup = mesh.cleanup(&["service rm each fixed"]);
         let [first, second] = &mesh.nodes[..] else { panic!("two nodes") };
         create_network(&mesh.nodes, "numbered", SUBNETS);
-        create_network(&mesh.nodes, "plain", "--attachable");
+        create_network(&mesh.nodes, "plain", "--attachable --ipv6");
         serve(first, "each", "--global --network name=numbered,alias=www --network name=plain,alias=site");
         serve(first, "fixed", "--constraint node.name==n2 --network name=numbered,ip=10.60.0.50,ip6=fd60::50");
         let tool = Container::run(first, "--name tool --network numbered --ip 10.60.0.60 --ip6 fd60::60");
@@ -132,7 +132,7 @@ mod shared {
     fn a_container_joins_and_leaves_an_attachable_network_and_is_found_from_another_node() {
         let mesh = Mesh::shared();
         let [first, second] = &mesh.nodes[..] else { panic!("two nodes") };
-        create_network(&mesh.nodes, "open", "--attachable");
+        create_network(&mesh.nodes, "open", "--attachable --ipv6");
         create_network(&mesh.nodes, "joined", "--attachable --ipv6 --subnet 10.61.0.0/24 --subnet fd61::/64");
         create_network(&mesh.nodes, "closed", "");
         let tool = Container::run(first, "--name visitor --hostname bench --network open --network-alias helper");

@@ -100,7 +100,7 @@ fn a_project_reaches_only_the_internet_the_routes_and_its_allowed_ranges() {
     host.await_open(&control, &of_host);
     let replicas = [member, worker].map(|node| Container::replica(node, "test_web"));
     for replica in &replicas {
-        replica.reach("test_web");
+        replica.reach_ipv4("test_web");
         outside.await_open(replica, &internet);
         assert!(outside.is_closed(replica, &private));
     }

@@ -19,7 +19,7 @@ fn await_server(client: &Container, name: &str, server: &str) {
 fn replicas_have_names_before_they_are_ready_and_the_own_site_comes_first() {
     let mesh = Mesh::with(&[&["--site", "east"], &["--site", "west"]]);
     let first = &mesh.nodes[0];
-    create_network(&mesh.nodes, "back", "--attachable");
+    create_network(&mesh.nodes, "back", "--attachable --ipv6");
     let common = "--network back --replicas 2 --replicas-max-per-node 1";
     let health =
         "--health-cmd /tmp/true --health-interval 200ms --health-start-period 1h --health-start-interval 200ms";
@@ -72,7 +72,7 @@ const ETCD: &str = "exec etcd --name m$SLOT --data-dir /tmp/data \
 fn three_etcd_members_form_a_cluster_from_one_service() {
     let mesh = Mesh::new();
     let first = &mesh.nodes[0];
-    create_network(&mesh.nodes, "quorum", "");
+    create_network(&mesh.nodes, "quorum", "--ipv6");
     let program = binaries::tool("etcd", "etcd-server").display().to_string();
     let linked = Cmd::new("ldd").arg(&program).run().stdout;
     let libraries = linked.split_whitespace().filter(|word| word.starts_with('/')).map(|path| (path, path));

@@ -34,7 +34,7 @@ fn a_chain_of_three_sites_answers_every_request_and_returns_to_a_direct_path() {
     let members = shoal(office, "mesh members").ok();
     assert!(members.contains("encrypted via n1"), "{members}");
 
-    let addresses = Vec::from_iter(client.reach("web"));
+    let addresses = Vec::from_iter(&client.reach_ipv4("web") | &client.await_answers("web", replica.addresses()));
     let answers = addresses.iter().cycle().take(REQUESTS).map_while(|address| ask(&client.netns, *address, PORT));
     assert_eq!(answers.count(), REQUESTS, "requests that succeeded before the first failure");
     assert!(mesh.answers(office, 8080).ends_with(&mesh.client_address.to_string()));
@@ -123,7 +123,7 @@ fn a_joining_node_adopts_the_range_and_an_overlapping_route_is_reported() {
     let [first, second] = &mesh.nodes[..] else { panic!("two nodes") };
     serve(first, "web", "--constraint node.name==n1");
     let client = Container::run(second, "--network mesh");
-    let addresses = [client.addresses(), client.reach("web"), client.reach("tasks.web")];
+    let addresses = [client.addresses(), client.reach_ipv4("web"), client.reach_ipv4("tasks.web")];
     for address in addresses.iter().flatten() {
         let IpAddr::V4(address) = address else { continue };
         assert!(matches!(address.octets(), [172, 16..32, ..]), "{addresses:?}");

@@ -25,6 +25,12 @@ impl Replica<'_> {
     fn may_reach(&self, other: &Self) -> bool {
         !self.networks.is_disjoint(other.networks)
     }
+
+    /// Connects to a name of a service on `networks`. The names on `mesh` come first.
+    fn reach(&self, name: &str, networks: &BTreeSet<&str>) -> BTreeSet<IpAddr> {
+        let is_on_mesh = self.networks.contains("mesh") && networks.contains("mesh");
+        if is_on_mesh { self.container.reach_ipv4(name) } else { self.container.reach(name) }
+    }
 }
 
 /// Returns the networks of each service.
@@ -42,7 +48,9 @@ fn exactly_the_pairs_of_a_generated_matrix_that_share_a_network_connect() {
     println!("SHOAL_NETWORK_SEED={seed} repeats the matrix {services:?}");
     let mesh = Mesh::with(&[&[], &[]]);
     let first = &mesh.nodes[0];
-    for (name, flags) in [("red", ""), ("blue", ""), ("green", "--ipv6 --subnet 10.60.0.0/24 --subnet fd60::/64")] {
+    for (name, flags) in
+        [("red", "--ipv6"), ("blue", "--ipv6"), ("green", "--ipv6 --subnet 10.60.0.0/24 --subnet fd60::/64")]
+    {
         create_network(&mesh.nodes, name, flags);
     }
     for (name, networks) in &services {
@@ -66,14 +74,18 @@ fn exactly_the_pairs_of_a_generated_matrix_that_share_a_network_connect() {
         addresses.entry(sender.service).or_default().extend(sender.container.addresses());
         for receiver in replicas.iter().filter(|receiver| sender.may_reach(receiver)) {
             println!("{} connects to {}", sender.name, receiver.name);
-            let own = sender.container.reach(&receiver.name);
+            let own = sender.reach(&receiver.name, receiver.networks);
             assert!(own.is_subset(&receiver.container.addresses()), "{} is {own:?}", receiver.name);
             receiver.inbox.await_open(&sender.container, &own);
         }
-        for (service, _) in services.iter().filter(|(_, networks)| !networks.is_disjoint(sender.networks)) {
+        for (service, networks) in services.iter().filter(|(_, networks)| !networks.is_disjoint(sender.networks)) {
             println!("{} connects to {service}", sender.name);
-            addresses.entry(service).or_default().extend(sender.container.reach(service));
+            addresses.entry(service).or_default().extend(sender.reach(service, networks));
         }
+    }
+
+    for (service, all) in &mut addresses {
+        all.extend(first.virtual_addresses(service));
     }
 
     let mut forbidden = Vec::new();
@@ -188,10 +200,10 @@ fn stacks_meet_only_on_an_external_network_and_remove_their_own() {
     let [redis, login] = ["prod_redis", "prod_login"].map(|name| Container::replica(first, name));
     let [worker, web] = ["test_worker", "test_web"].map(|name| Container::replica(second, name));
     for name in ["worker", "login", "tasks.login", "auth", "prod_login", "login.prod.mesh"] {
-        web.reach(name);
+        web.reach_ipv4(name);
     }
     let of_redis = ["redis", "tasks.redis", "queue", "cache", "prod_redis", "redis.prod.mesh"];
-    let addresses = of_redis.iter().flat_map(|name| login.reach(name)).collect();
+    let addresses = of_redis.iter().flat_map(|name| login.reach_ipv4(name)).chain(redis.addresses()).collect();
     let inbox = Inbox::open(&redis.netns);
     for outsider in [&web, &worker] {
         of_redis.iter().for_each(|name| assert_eq!(outsider.resolve(name), BTreeSet::new(), "{name}"));
@@ -232,8 +244,8 @@ mod shared {
             shoal(first, &format!("stack deploy --wait -c - {stack}")).input(file.clone()).ok();
         }
         let app = Container::replica(first, "twin1_app");
-        app.reach("db");
-        app.reach("db.twin2.mesh");
+        app.reach_ipv4("db");
+        app.reach_ipv4("db.twin2.mesh");
         shoal(first, "service rm twin1_db").ok();
         app.await_no_name("db.twin1.mesh");
         for name in ["db", "tasks.db", "db.twins"] {
@@ -295,7 +307,7 @@ mod shared {
         let client = BTreeSet::from([mesh.client_address.into()]);
         let enclosed = Container::run(first, "--network inner");
         assert!(outside.is_closed(&enclosed, &client), "a container that has just started");
-        enclosed.reach("inner");
+        enclosed.reach_ipv4("inner");
         assert!(outside.is_closed(&Container::replica(&mesh.nodes[1], "inner"), &client));
         outside.await_open(&Container::run(first, "--network inner --network outer"), &client);
     }
@@ -323,7 +335,7 @@ mod shared {
         await_check(first, "absent callee", 1, "is called absent");
 
         shoal(first, "service update --wait --network-add front callee").ok();
-        let mut addresses = web.reach("callee");
+        let mut addresses = web.reach_ipv4("callee");
         for node in &mesh.nodes {
             await_check(node, "caller callee:8000", 0, "accepts connections");
         }

@@ -36,6 +36,9 @@ pub struct Client {
 pub struct Zone {
     pub targets: Vec<Target>,
     pub names: BTreeMap<String, Name>,
+    /// True if the names resolve to the IPv6 addresses of their targets too.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_ipv6: bool,
 }
 
 /// The meaning of a name.

@@ -29,7 +29,7 @@ pub struct Overlay {
     pub attachable: bool,
     /// True if the network gives its containers no way to the outside.
     pub internal: bool,
-    /// True if Docker's API lists the IPv6 addresses of services and tasks on this network.
+    /// True if DNS and Docker's API list the IPv6 addresses of services and tasks on this network.
     pub ipv6: bool,
     /// At most one subnet of each family. Without any, containers use their addresses in the
     /// mesh's range.

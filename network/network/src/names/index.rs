@@ -12,6 +12,7 @@ enum Key<'a> {
     Client(&'a str),
     Stackless(&'a str),
     Declared(&'a str),
+    Ipv6(&'a str),
     Hosts,
 }
 
@@ -68,6 +69,12 @@ impl Index {
         self.candidates(&Key::Declared(name)).any(|part| part.declared.contains(name))
     }
 
+    /// Returns true if the names on `network` have IPv6 addresses. Most servers listen only on
+    /// IPv4, and a client such as nginx takes each address for a server of its own.
+    pub(super) fn has_ipv6(&self, network: &str) -> bool {
+        self.candidates(&Key::Ipv6(network)).filter_map(|part| part.zones.get(network)).any(|zone| zone.has_ipv6)
+    }
+
     /// Returns true if `address` is a public one of a host, or of a host's subnet.
     pub(super) fn is_near_hosts(&self, address: IpAddr) -> bool {
         self.candidates(&Key::Hosts).flat_map(|part| &part.hosts).any(|range| range.contains(&address))
@@ -87,7 +94,13 @@ fn keys(part: &Directory) -> impl Iterator<Item = Key<'_>> {
     let clients = part.clients.keys().map(|container| Key::Client(container));
     let declared = part.declared.iter().map(|name| Key::Declared(name));
     let hosts = (!part.hosts.is_empty()).then_some(Key::Hosts);
-    names.chain(hosts).chain(clients).chain(declared).chain(part.stackless.iter().map(|domain| Key::Stackless(domain)))
+    let ipv6 = part.zones.iter().filter(|(_, zone)| zone.has_ipv6).map(|(network, _)| Key::Ipv6(network));
+    names
+        .chain(ipv6)
+        .chain(hosts)
+        .chain(clients)
+        .chain(declared)
+        .chain(part.stackless.iter().map(|domain| Key::Stackless(domain)))
 }
 
 fn hash(value: &impl Hash) -> u64 {

@@ -9,7 +9,7 @@
 use super::index::Index;
 use crate::dns::Server;
 use container::overlay::NETWORK;
-use container::overlay::directory::{Name, Replica, Target};
+use container::overlay::directory::{Name, Replica, Target, Zone};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
@@ -81,8 +81,8 @@ impl<'a> View<'a> {
         self.networks.map_or_else(|| self.directory.networks().collect(), |own| own.iter().collect())
     }
 
-    /// Returns the services or containers that are called `name`.
-    fn targets(&self, name: &str, reach: Reach) -> Option<Vec<&'a Target>> {
+    /// Returns the services or containers that are called `name`, and their zone.
+    fn targets(&self, name: &str, reach: Reach) -> Option<(Vec<&'a Target>, &'a Zone)> {
         self.networks().into_iter().find_map(|network| {
             let find = |name: &str| self.directory.name(network, name);
             let get = |name: &str, stack: Option<&str>| find(name).filter(|(own, _)| own.stack.as_deref() == stack);
@@ -104,31 +104,38 @@ impl<'a> View<'a> {
             }?;
             let all = found.targets.iter().filter_map(|index| zone.targets.get(*index));
             let targets: Vec<&Target> = all.filter(|target| self.may_answer(target, name)).collect();
-            (!targets.is_empty()).then_some(targets)
+            (!targets.is_empty()).then_some((targets, zone))
         })
     }
 
     /// Returns the addresses of a name in any of its forms. A known name may have none.
     pub(super) fn addresses(&self, name: &str, reach: Reach) -> Option<Vec<IpAddr>> {
+        let (mut addresses, zone) = self.of_both_families(name, reach)?;
+        addresses.retain(|address| address.is_ipv4() || zone.has_ipv6);
+        Some(addresses)
+    }
+
+    fn of_both_families(&self, name: &str, reach: Reach) -> Option<(Vec<IpAddr>, &'a Zone)> {
         let ready = |target: &'a Target| target.replicas.iter().filter(|replica| replica.is_ready);
         let of = |replicas: Vec<&Replica>| replicas.into_iter().flat_map(|replica| replica.addresses.clone()).collect();
-        if let Some(targets) = self.targets(name, reach) {
+        if let Some((targets, zone)) = self.targets(name, reach) {
             // Only containers can connect to a virtual address.
             let own = |target: &'a Target| match self.networks.is_none() && !target.replicas.is_empty() {
                 true => of(ready(target).collect()),
                 false => target.addresses.clone(),
             };
-            return Some(targets.into_iter().flat_map(own).collect());
+            return Some((targets.into_iter().flat_map(own).collect(), zone));
         }
-        if let Some(targets) = name.strip_prefix("tasks.").and_then(|service| self.targets(service, reach)) {
-            return Some(of(targets.into_iter().flat_map(ready).collect()));
+        if let Some((targets, zone)) = name.strip_prefix("tasks.").and_then(|service| self.targets(service, reach)) {
+            return Some((of(targets.into_iter().flat_map(ready).collect()), zone));
         }
         let is_number = |label: &str| label.parse::<u32>().is_ok();
         let last = name.rsplit_once('.').filter(|(_, label)| is_number(label)).map(|(service, label)| (label, service));
         name.split_once('.').into_iter().chain(last).find_map(|(label, service)| {
-            let replicas = self.targets(service, reach)?.into_iter().flat_map(|target| &target.replicas);
-            Some(of(ready_or_all(replicas.filter(|replica| replica.label == label).collect())))
-                .filter(|all: &Vec<_>| !all.is_empty())
+            let (targets, zone) = self.targets(service, reach)?;
+            let replicas = targets.into_iter().flat_map(|target| &target.replicas);
+            let all: Vec<IpAddr> = of(ready_or_all(replicas.filter(|replica| replica.label == label).collect()));
+            (!all.is_empty()).then_some((all, zone))
         })
     }
 
@@ -140,7 +147,7 @@ impl<'a> View<'a> {
         });
         let (wanted, service) = parts.unwrap_or((None, name));
         let service = service.strip_prefix("tasks.").unwrap_or(service);
-        let targets = [Reach::Stack, Reach::Networks, Reach::OtherStacks]
+        let (targets, _) = [Reach::Stack, Reach::Networks, Reach::OtherStacks]
             .into_iter()
             .find_map(|reach| self.targets(service, reach))?;
         let mut servers = Vec::new();
@@ -198,7 +205,7 @@ fn ready_or_all(mut replicas: Vec<&Replica>) -> Vec<&Replica> {
 mod tests {
     use super::*;
     use container::Protocol;
-    use container::overlay::directory::{Directory, NamedPort, Zone};
+    use container::overlay::directory::{Directory, NamedPort};
 
     fn address(last: u8) -> IpAddr {
         [10, 0, 0, last].into()
@@ -223,7 +230,7 @@ mod tests {
             let name = |(name, stack): &(&str, Option<&str>)| {
                 ((*name).to_owned(), Name { targets: vec![0], stack: stack.map(str::to_owned) })
             };
-            Zone { targets: vec![target.clone()], names: names.iter().map(name).collect() }
+            Zone { targets: vec![target.clone()], names: names.iter().map(name).collect(), has_ipv6: false }
         };
         let back = zone(&[("db", None), ("db.shop.mesh", None)]);
         let mesh = zone(&[("shop_db", Some("shop.mesh")), ("db.shop.mesh", None)]);
@@ -312,6 +319,7 @@ mod tests {
         let zone = Zone {
             targets: vec![Target { project: Some("shop".to_owned()), ..Target::default() }],
             names: names.map(|name| (name.to_owned(), Name { targets: vec![0], stack: None })).into(),
+            has_ipv6: false,
         };
         let mut index = Index::default();
         index.set("db", Some(Directory { zones: [("back".to_owned(), zone)].into(), ..Directory::default() }));

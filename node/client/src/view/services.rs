@@ -75,7 +75,7 @@ pub struct ServiceView {
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub effects: Vec<Effect>,
     /// Virtual addresses that the service's name resolves to; empty if the name resolves to the
-    /// instances' own addresses.
+    /// instances' own addresses. The name has the IPv6 ones only on networks with IPv6.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub virtual_addresses: Vec<IpAddr>,
     /// One message for each published port that this service cannot use, because an older service
