@@ -59,9 +59,16 @@ fn address_tags(address: &str) -> &'static [&'static str] {
     }
 }
 
-fn tagged_sockets(instance: &Instance) -> BTreeMap<&'static str, Socket<'_>> {
+fn tagged_sockets(instance: &Instance) -> BTreeMap<&str, Socket<'_>> {
     let socket = Socket { address: &instance.address, port: instance.port };
-    address_tags(&instance.address).iter().map(|tag| (*tag, socket)).collect()
+    let mut sockets = BTreeMap::new();
+    for (tag, given) in &instance.tagged_addresses {
+        sockets.insert(tag.as_str(), Socket { address: &given.address, port: given.port });
+    }
+    for tag in address_tags(&instance.address) {
+        sockets.entry(*tag).or_insert(socket);
+    }
+    sockets
 }
 
 /// The fields of a node that two documents share.
@@ -73,13 +80,17 @@ struct Identity<'a> {
     node: &'a str,
     address: &'a str,
     datacenter: &'a str,
-    tagged_addresses: BTreeMap<&'static str, &'a str>,
+    tagged_addresses: BTreeMap<&'a str, &'a str>,
 }
 
 impl<'a> From<&'a Node> for Identity<'a> {
     fn from(node: &'a Node) -> Self {
         let address = node.address.as_str();
-        let tagged_addresses = ["lan", "wan"].iter().chain(address_tags(address)).map(|tag| (*tag, address)).collect();
+        let tagged_addresses = if node.tagged_addresses.is_empty() {
+            ["lan", "wan"].iter().chain(address_tags(address)).map(|tag| (*tag, address)).collect()
+        } else {
+            node.tagged_addresses.iter().map(|(tag, address)| (tag.as_str(), address.as_str())).collect()
+        };
         Self { id: node.uuid(), node: &node.name, address, datacenter: &node.datacenter, tagged_addresses }
     }
 }
@@ -110,7 +121,7 @@ pub(crate) struct ServiceDocument<'a> {
     tags: &'a [String],
     address: &'a str,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    tagged_addresses: BTreeMap<&'static str, Socket<'a>>,
+    tagged_addresses: BTreeMap<&'a str, Socket<'a>>,
     meta: Option<&'a Texts>,
     port: u16,
     weights: WeightsDocument,
@@ -152,7 +163,7 @@ pub(crate) struct AgentDocument<'a> {
     port: u16,
     address: &'a str,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    tagged_addresses: BTreeMap<&'static str, Socket<'a>>,
+    tagged_addresses: BTreeMap<&'a str, Socket<'a>>,
     weights: WeightsDocument,
     enable_tag_override: bool,
 }
@@ -180,7 +191,7 @@ pub(crate) struct CatalogDocument<'a> {
     service_tags: &'a [String],
     service_address: &'a str,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    service_tagged_addresses: BTreeMap<&'static str, Socket<'a>>,
+    service_tagged_addresses: BTreeMap<&'a str, Socket<'a>>,
     service_weights: WeightsDocument,
     service_meta: &'a Texts,
     service_port: u16,
@@ -228,7 +239,7 @@ pub(crate) struct CheckDocument<'a> {
     service_name: &'a str,
     service_tags: &'a [String],
     r#type: &'a str,
-    definition: Empty,
+    definition: &'a BTreeMap<String, serde_json::Value>,
     #[serde(flatten)]
     indexes: Indexes,
 }
@@ -247,7 +258,7 @@ impl<'a> CheckDocument<'a> {
             service_name: instance.map_or("", |instance| &instance.name),
             service_tags: instance.map_or(&[], |instance| &instance.tags),
             r#type: &check.kind,
-            definition: Empty {},
+            definition: &check.definition,
             indexes: INDEXES,
         }
     }

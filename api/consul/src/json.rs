@@ -38,7 +38,8 @@ impl IntoDeserializer<'_, Error> for Lenient {
     }
 }
 
-fn is_same_name(left: &str, right: &str) -> bool {
+/// Returns true if Consul takes both texts for the name of one field.
+pub(crate) fn is_same_name(left: &str, right: &str) -> bool {
     fn letters(name: &str) -> impl Iterator<Item = u8> {
         name.bytes().filter(|byte| *byte != b'_').map(|byte| byte.to_ascii_lowercase())
     }

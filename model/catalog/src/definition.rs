@@ -69,7 +69,7 @@ pub(crate) fn check_meta(field: &str, meta: &BTreeMap<String, String>) -> Result
 impl Service {
     /// `is_derived` is true for a service that a node has described itself.
     pub(crate) fn validate(&self, is_derived: bool) -> Result<(), Invalid> {
-        let Self { id, name, tags, address, port: _, meta, weights, enable_tag_override: _ } = self;
+        let Self { id, name, tags, address, port: _, tagged_addresses, meta, weights, enable_tag_override: _ } = self;
         check_name("service name", name)?;
         check_name("service ID", id)?;
         require(tags.len() <= TAGS_MAX, "tag", format_args!("a service has at most {TAGS_MAX}"))?;
@@ -77,6 +77,14 @@ impl Service {
         require(!tags.iter().any(|tag| tag.contains(char::is_control)), "tag", "it contains a control character")?;
         if !address.is_empty() {
             check_address("service address", address)?;
+        }
+        let is_few = tagged_addresses.len() <= META_PAIRS_MAX;
+        require(is_few, "tagged address", format_args!("a service has at most {META_PAIRS_MAX}"))?;
+        for (tag, tagged) in tagged_addresses {
+            check_name("tag of an address", tag)?;
+            if !tagged.address.is_empty() {
+                check_address("tagged address", &tagged.address)?;
+            }
         }
         check_meta("service metadata", meta)?;
         let is_allowed = is_derived || !meta.keys().any(|key| key.starts_with(RESERVED_META));

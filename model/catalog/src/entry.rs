@@ -47,6 +47,9 @@ pub struct Check {
     pub status: Status,
     pub notes: String,
     pub output: String,
+    /// The settings with which another program runs an external node's check, by Consul's names.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub definition: BTreeMap<String, serde_json::Value>,
 }
 
 impl Check {
@@ -63,6 +66,7 @@ impl Check {
             status,
             notes: String::new(),
             output: output.to_owned(),
+            definition: BTreeMap::new(),
         }
     }
 }
@@ -116,6 +120,14 @@ impl Default for Weights {
     }
 }
 
+/// A further address of an instance. The fields have Consul's names.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct TaggedAddress {
+    pub address: String,
+    pub port: u16,
+}
+
 /// One instance of a service.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "CatalogInstance")]
@@ -130,6 +142,9 @@ pub struct Instance {
     pub address: String,
     /// 0 if the instance has no port.
     pub port: u16,
+    /// Further addresses, by tags such as `wan`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub tagged_addresses: BTreeMap<String, TaggedAddress>,
     pub tags: Vec<String>,
     pub meta: BTreeMap<String, String>,
     pub weights: Weights,

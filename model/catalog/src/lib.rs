@@ -14,6 +14,6 @@ mod snapshot;
 mod tests;
 
 pub use builder::Builder;
-pub use entry::{Check, Entry, Instance, NODE_CHECK, Node, Status, Weights};
+pub use entry::{Check, Entry, Instance, NODE_CHECK, Node, Status, TaggedAddress, Weights};
 pub use index::{Index, Topic, toggle_site};
 pub use snapshot::{Catalog, Filter, Listing};

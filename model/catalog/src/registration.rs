@@ -1,9 +1,9 @@
 //! The rows that list services which shoal does not schedule, with the state of their checks.
 //!
-//! A row holds no URL and no header of a check, because those may contain credentials. They stay on
-//! the disk of the node that runs the check; see [`crate::definition`].
+//! A row holds no URL and no header of a check that a node runs, because those may contain
+//! credentials. They stay on the disk of that node; see [`crate::definition`].
 
-use crate::{Check, Instance, Weights};
+use crate::{Check, Instance, TaggedAddress, Weights};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -33,6 +33,9 @@ pub struct Service {
     /// An IP address or a host name. If it is empty, the address of the node applies.
     pub address: String,
     pub port: u16,
+    /// Further addresses, by tags such as `wan`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub tagged_addresses: BTreeMap<String, TaggedAddress>,
     pub meta: BTreeMap<String, String>,
     pub weights: Weights,
     pub enable_tag_override: bool,
@@ -41,8 +44,20 @@ pub struct Service {
 impl Service {
     /// Returns the catalog's entry for this service on the node `node`.
     pub fn instance(&self, node: &str, checks: Vec<Check>) -> Instance {
-        let Self { id, name, tags, address, port, meta, weights, enable_tag_override } = self.clone();
-        Instance { node: node.to_owned(), id, name, address, port, tags, meta, weights, enable_tag_override, checks }
+        let Self { id, name, tags, address, port, tagged_addresses, meta, weights, enable_tag_override } = self.clone();
+        Instance {
+            node: node.to_owned(),
+            id,
+            name,
+            address,
+            port,
+            tagged_addresses,
+            tags,
+            meta,
+            weights,
+            enable_tag_override,
+            checks,
+        }
     }
 }
 

@@ -81,6 +81,11 @@ impl Catalog {
         if !part.nodes.values().all(stays) {
             Arc::make_mut(&mut part.nodes).retain(|_, node| stays(node));
         }
+        // The check of a whole node belongs to no project, and its headers may hold credentials.
+        if part.nodes.values().flat_map(|node| &node.checks).any(|check| !check.definition.is_empty()) {
+            let checks = Arc::make_mut(&mut part.nodes).values_mut().flat_map(|node| &mut node.checks);
+            checks.for_each(|check| check.definition.clear());
+        }
         part
     }
 

@@ -139,3 +139,11 @@ proptest! {
         prop_assert!(!index.matches(0));
     }
 }
+
+#[test]
+fn a_project_sees_no_definition_of_a_check_of_a_node() {
+    let check = Check { definition: [("HTTP".to_owned(), "http://a/".into())].into(), ..Check::liveness(true) };
+    let nodes = vec![Node { name: "far".to_owned(), checks: vec![check], ..Node::default() }];
+    let catalog = Catalog::from(Listing { nodes, ..Listing::default() });
+    assert_eq!(catalog.only(|_| true).node("far").unwrap().checks, [Check::liveness(true)]);
+}

@@ -177,7 +177,8 @@ fn service(entry: Entry<'_>) -> Value {
     json!({
         "Node": node.name, "NodeID": node.uuid(), "NodeAddress": node.address,
         "NodeTaggedAddresses": node.tagged_addresses, "NodeMeta": node.meta, "ServiceMeta": instance.meta,
-        "Address": entry.address(), "ServiceTaggedAddresses": {}, "ID": instance.id, "Name": instance.name,
+        "Address": entry.address(), "ServiceTaggedAddresses": instance.tagged_addresses,
+        "ID": instance.id, "Name": instance.name,
         "Tags": tags(instance), "Checks": checks, "Status": status(&entry), "Port": instance.port,
         "Weights": {"Passing": instance.weights.passing, "Warning": instance.weights.warning},
     })

@@ -1,11 +1,11 @@
 //! The bodies of registrations, and their translation into definitions.
 
-use crate::json::GoDuration;
+use crate::json::{GoDuration, is_same_name};
 use crate::reply::Error;
 use catalog::definition::{CheckDefinition, Definition, Probe, TIMEOUT_MS};
 use catalog::external::{Addition, Edit};
 use catalog::registration::Service;
-use catalog::{Check, Status, Weights};
+use catalog::{Check, Status, TaggedAddress, Weights};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
@@ -29,7 +29,7 @@ pub(super) struct ServiceBody {
     enable_tag_override: bool,
     check: Option<CheckBody>,
     checks: Vec<CheckBody>,
-    tagged_addresses: BTreeMap<String, SocketBody>,
+    tagged_addresses: BTreeMap<String, TaggedAddress>,
     kind: Value,
     proxy: Value,
     connect: Value,
@@ -49,13 +49,6 @@ pub(super) struct ServiceBody {
 struct WeightsBody {
     passing: u16,
     warning: u16,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct SocketBody {
-    address: String,
-    port: u16,
 }
 
 /// A check for the node to run.
@@ -139,28 +132,38 @@ impl ServiceBody {
         if self.name.is_empty() {
             return Err(Error::bad_request("Missing service name"));
         }
-        // Consul derives these tags from the address, and so do our answers.
-        let is_derived = |(tag, socket): (&String, &SocketBody)| {
-            (tag.starts_with("lan_ipv") || tag.starts_with("wan_ipv"))
-                && (&socket.address, socket.port) == (&self.address, self.port)
-        };
-        let tagged = Value::Bool(!self.tagged_addresses.iter().all(is_derived));
+        // An empty object asks for a sidecar with the default settings.
+        let mut connect = self.connect.as_object().into_iter().flatten();
+        let sidecar = Value::Bool(connect.any(|(key, value)| is_same_name(key, "SidecarService") && !value.is_null()));
         let lacking = [
             ("Kind", &self.kind),
             ("Proxy", &self.proxy),
+            ("Connect.SidecarService", &sidecar),
             ("Connect", &self.connect),
             ("SocketPath", &self.socket_path),
-            ("TaggedAddresses", &tagged),
             ("Namespace", &self.namespace),
             ("Partition", &self.partition),
             ("Locality", &self.locality),
         ];
         refuse("service", &lacking)?;
-        let Self { id, name, tags, address, port, meta, weights, enable_tag_override, check, checks, .. } = self;
+        let Self {
+            id,
+            name,
+            tags,
+            address,
+            port,
+            tagged_addresses,
+            meta,
+            weights,
+            enable_tag_override,
+            check,
+            checks,
+            ..
+        } = self;
         let weights = weights.map(|WeightsBody { passing, warning }| Weights { passing, warning }).unwrap_or_default();
         let checks = check.filter(|check| *check != CheckBody::default()).into_iter().chain(checks);
         let checks = checks.map(CheckBody::definition).collect::<Result<_, _>>()?;
-        let service = Service { id, name, tags, address, port, meta, weights, enable_tag_override };
+        let service = Service { id, name, tags, address, port, tagged_addresses, meta, weights, enable_tag_override };
         Ok(Definition { service, checks })
     }
 }
@@ -262,6 +265,37 @@ struct ExternalCheck {
     notes: String,
     output: String,
     service_id: String,
+    #[serde(rename = "type")]
+    kind: String,
+    definition: BTreeMap<String, Value>,
+}
+
+/// Returns the fields that are set in the `Definition` of an external check, as Consul shows them.
+/// A value of a wrong type would keep clients from decoding every answer that has the check.
+fn external_definition(fields: BTreeMap<String, Value>) -> Result<BTreeMap<String, Value>, Error> {
+    const NAMES: &str = "HTTP Method Header Body TCP UDP GRPC H2PING OSService TLSServerName TLSSkipVerify TCPUseTLS \
+        GRPCUseTLS H2PingUseTLS DisableRedirects Interval Timeout DeregisterCriticalServiceAfter TTL";
+    let mut definition = BTreeMap::new();
+    for (key, value) in fields.into_iter().filter(|(_, value)| !is_empty(value)) {
+        let Some(name) = NAMES.split(' ').find(|name| is_same_name(name, &key)) else {
+            return Err(Error::unsupported(format_args!("the field {key} of a check's Definition")));
+        };
+        let parsed = match name {
+            "Interval" | "Timeout" | "DeregisterCriticalServiceAfter" | "TTL" => GoDuration::deserialize(&value)
+                .map(|GoDuration(time)| Value::from((!time.is_zero()).then(|| text::quantity::show_duration(time)))),
+            "TLSSkipVerify" | "TCPUseTLS" | "GRPCUseTLS" | "H2PingUseTLS" | "DisableRedirects" => {
+                bool::deserialize(&value).map(Value::Bool)
+            }
+            "Header" => BTreeMap::<String, Vec<String>>::deserialize(&value).map(Value::from_iter),
+            _ => String::deserialize(&value).map(Value::String),
+        };
+        let parsed =
+            parsed.map_err(|error| Error::bad_request(format!("Invalid check: Definition.{name}: {error}")))?;
+        if !parsed.is_null() {
+            definition.insert(name.to_owned(), parsed);
+        }
+    }
+    Ok(definition)
 }
 
 impl ExternalBody {
@@ -276,9 +310,10 @@ impl ExternalBody {
         if definition.as_ref().is_some_and(|definition| !definition.checks.is_empty()) {
             return Err(Error::bad_request("no node runs the checks of an external node; put its status into Checks"));
         }
-        let state = |ExternalCheck { check_id, name, status, notes, output, service_id }| {
+        let state = |ExternalCheck { check_id, name, status, notes, output, service_id, kind, definition }| {
+            let definition = external_definition(definition)?;
             let id = given(check_id).unwrap_or_else(|| name.clone());
-            Ok((given(service_id), Check { id, name, kind: String::new(), status: initial(&status)?, notes, output }))
+            Ok((given(service_id), Check { id, name, kind, status: initial(&status)?, notes, output, definition }))
         };
         Ok(Edit::Register(Box::new(Addition {
             id,
@@ -328,6 +363,7 @@ mod tests {
         for (fields, start) in [
             (r#""chek": {}"#, "unknown field `chek`"),
             (r#""connect": {"native": true}"#, "shoal does not implement the field Connect"),
+            (r#""connect": {"sidecar_service": {}}"#, "shoal does not implement the field Connect.SidecarService"),
             (r#""check": {"args": ["true"], "interval": "1s"}"#, "Invalid check: shoal runs no script"),
             (r#""check": {"alias_service": "web"}"#, "shoal does not implement the field AliasService"),
             (r#""check": {"tcp": "a:1", "ttl": "1s"}"#, "Invalid check: it needs exactly one"),

@@ -61,6 +61,7 @@ impl Tracked {
             status: self.status,
             notes: check.notes.clone(),
             output: self.output.clone(),
+            definition: Default::default(),
         }
     }
 

@@ -180,6 +180,7 @@ fn readiness(row: &InstanceRow, has_traffic: bool) -> Check {
         status: if obstacle.is_some() { Status::Critical } else { Status::Passing },
         notes: String::new(),
         output: obstacle.unwrap_or("The replica is ready").to_owned(),
+        definition: Default::default(),
     }
 }
 

@@ -184,6 +184,7 @@ fn defined(node: &str, Definition { service, checks }: Definition) -> Instance {
         status: check.initial,
         notes: check.notes,
         output: NOT_RUN.to_owned(),
+        definition: Default::default(),
     };
     service.instance(node, checks.into_iter().map(pending).collect())
 }
