@@ -6,7 +6,7 @@
 use crate::OUTPUT_BYTES_MAX;
 use crate::functions::{self, Arguments, Effort, Scratch};
 use crate::read::{Place, Read, key_path};
-use crate::snapshot::{Snapshot, struct_fields};
+use crate::snapshot::{NOT_TEXT, Snapshot, struct_fields};
 use serde_json::{Map, Value, json};
 use service::{OnChange, Rendering};
 use std::cell::RefCell;
@@ -173,6 +173,10 @@ fn no_files() -> TemplateError {
     TemplateError("the template of a service cannot read files of the host".to_owned())
 }
 
+fn not_text(path: &str) -> TemplateError {
+    TemplateError(format!("the value of key {path:?} is not UTF-8 text; store it in an encoding such as base64"))
+}
+
 /// A struct has no further fields. A map gives the zero value of its entries, as in Go.
 fn missing_field(map: &Map<String, Value>) -> Option<Value> {
     let zero = || if map.values().all(Value::is_string) { "".into() } else { Value::Null };
@@ -311,7 +315,10 @@ impl<'a> Pass<'a> {
         let answer = if path.is_empty() { None } else { self.answer(read, name, query)? };
         let value = answer.and_then(Value::as_str);
         if name == "keyExists" {
-            return Ok(value.is_some().into());
+            return Ok(answer.is_some_and(|answer| !answer.is_null()).into());
+        }
+        if answer == Some(&NOT_TEXT) {
+            return Err(not_text(path));
         }
         if !has_default && answer.is_some_and(Value::is_null) {
             self.notes.missing.0.insert(format!("{} {path}", if is_of_table { "mesh key" } else { "key" }));
@@ -340,6 +347,9 @@ impl<'a> Pass<'a> {
         let is_listed = |key: &str| !key.is_empty() && !key.ends_with('/') && (is_deep || !key.contains('/'));
         let pairs = answer.as_array().into_iter().flatten();
         let pairs: Vec<Value> = pairs.filter(|pair| pair["Key"].as_str().is_some_and(is_listed)).cloned().collect();
+        if let Some(pair) = pairs.iter().find(|pair| pair["Value"] == NOT_TEXT) {
+            return Err(not_text(pair["Path"].as_str().unwrap_or_default()));
+        }
         if pairs.is_empty() && arguments.name.starts_with("safe") {
             self.notes.missing.0.insert(format!("a key below {prefix}"));
         }

@@ -12,6 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 const BYTES_MAX: usize = 16 << 20;
 /// The least size of a listed key as JSON, besides its path and its value.
 const PAIR_BYTES: usize = 100;
+/// Stands for a value that is not UTF-8, so that only the templates that read it fail.
+pub(crate) const NOT_TEXT: Value = Value::Bool(false);
 
 /// The fields of each struct of consul-template, in the order in which `toJSON` prints them.
 const STRUCTS: [&str; 8] = [
@@ -76,7 +78,7 @@ impl Snapshot {
     pub fn add_keys(&mut self, reads: &BTreeSet<Read>, state: &locks::State) -> Result<(), TooLarge> {
         for read in reads {
             let value = match read {
-                Read::Key { path } => state.get(path).map(|entry| String::from_utf8_lossy(&entry.value)).into(),
+                Read::Key { path } => state.get(path).map(|entry| text_of(&entry.value)).into(),
                 Read::Keys { prefix } => {
                     let sizes = state.list(prefix).map(|(path, entry)| PAIR_BYTES + path.len() + entry.value.len());
                     if self.bytes + sizes.sum::<usize>() > BYTES_MAX {
@@ -93,7 +95,7 @@ impl Snapshot {
 
     /// Answers the query for a key of the replicated table.
     pub fn add_mesh_key(&mut self, path: &str, value: Option<&[u8]>) -> Result<(), TooLarge> {
-        self.add(Read::MeshKey { path: path.to_owned() }, value.map(String::from_utf8_lossy).into())
+        self.add(Read::MeshKey { path: path.to_owned() }, value.map(text_of).into())
     }
 
     pub(crate) fn get(&self, read: &Read) -> Option<&Value> {
@@ -206,10 +208,14 @@ fn local_service(instance: &Instance) -> Value {
     })
 }
 
+fn text_of(bytes: &[u8]) -> Value {
+    std::str::from_utf8(bytes).map_or(NOT_TEXT, Value::from)
+}
+
 fn pair(prefix: &str, path: &str, entry: &locks::Entry) -> Value {
     json!({
         "Path": path, "Key": path.strip_prefix(prefix).unwrap_or(path).trim_start_matches('/'),
-        "Value": String::from_utf8_lossy(&entry.value), "CreateIndex": entry.create_index,
+        "Value": text_of(&entry.value), "CreateIndex": entry.create_index,
         "ModifyIndex": entry.modify_index, "LockIndex": entry.lock_index, "Flags": entry.flags,
         "Session": entry.session.map(|id| id.to_string()).unwrap_or_default(),
     })

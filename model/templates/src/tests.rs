@@ -44,7 +44,10 @@ fn snapshot(reads: &BTreeSet<Read>) -> Snapshot {
             Command::Key(KeyOperation { key, verb: Verb::Set(Content { value: value.into(), flags: 0 }) }),
         );
     }
+    let verb = Verb::Set(Content { value: vec![0xff], flags: 0 });
+    state.apply(1_000, Command::Key(KeyOperation { key: "raw/deep/bytes".to_owned(), verb }));
     let mut snapshot = Snapshot::default();
+    snapshot.add_mesh_key("raw/deep/bytes", Some(b"\xff")).unwrap();
     snapshot.add_catalog(reads, &catalog()).unwrap();
     snapshot.add_keys(reads, &state).unwrap();
     snapshot.add_mesh_key("colour", Some(b"red")).unwrap();
@@ -93,6 +96,15 @@ fn the_output_equals_that_of_consul_template() {
         }
     }
     assert!(differences.is_empty(), "{}", differences.join("\n"));
+}
+
+#[test]
+fn a_value_that_is_not_text_fails_the_templates_that_read_it() {
+    for call in [r#"key "raw/deep/bytes""#, r#"meshKeyOrDefault "raw/deep/bytes" "d""#, r#"tree "raw""#] {
+        let output = render(&format!("{{{{{call}}}}}"));
+        assert!(output.contains(r#"key "raw/deep/bytes" is not UTF-8"#), "{output}");
+    }
+    assert_eq!(render(r#"{{keyExists "raw/deep/bytes"}} {{len (ls "raw")}}"#), "true 0");
 }
 
 #[test]
