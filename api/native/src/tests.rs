@@ -52,7 +52,7 @@ impl Bench {
             range: None,
             is_lan_trusted: false,
             gelf: None,
-            serves_consul: false,
+            consul_url: None,
             consul_dns: None,
         };
         let listen = crate::ApiListen {

@@ -69,6 +69,7 @@ fn hosts_get_the_answers_of_consul_and_containers_see_their_own_networks() {
     assert_eq!(count(&mesh.client, &api, ""), 100, "a truncated answer is fetched again over TCP");
 
     let shoal = |line: &str| node.shoal(line.split(' ')).ok();
+    assert!(shoal("mesh status").contains("consul      http://0.0.0.0:8500"));
     shoal("network create -d overlay --attachable --internal back");
     shoal(&format!(
         "service create --wait --update-monitor 100ms --name pg --network back {IMAGE} {}",

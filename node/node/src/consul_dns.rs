@@ -91,7 +91,7 @@ pub(crate) fn start(node: &mut Startup, network: &Network) -> Problems {
     if let Some(address) = node.options.consul_dns {
         node.defer("Consul's DNS port", server(Port::Hosts).run(move || bind(address)));
     }
-    if node.options.serves_consul {
+    if node.options.consul_url.is_some() {
         node.defer("Consul's names", server(Port::Resolvers).run(move || bind_for_resolvers(Arc::clone(&engine))));
     } else if let Err(error) = delegate(&*engine, None) {
         locked(&problems.0).insert(Port::Resolvers, text::error::chain(&error));

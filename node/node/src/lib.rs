@@ -91,8 +91,8 @@ pub struct Options {
     pub acme: Option<routes::certificates::Acme>,
     /// The address on which the node accepts GELF messages, over UDP and TCP.
     pub gelf: Option<std::net::SocketAddr>,
-    /// True with `--consul`. The node then registers its containers as Registrator would.
-    pub serves_consul: bool,
+    /// The URL of `--consul`. With one, the node registers its containers as Registrator would.
+    pub consul_url: Option<String>,
     /// The address on which the node answers the queries of hosts for `*.consul`.
     pub consul_dns: Option<std::net::SocketAddr>,
 }

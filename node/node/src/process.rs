@@ -136,10 +136,11 @@ impl Process {
             clock,
             socket: node.options.socket,
             tls_endpoint,
+            consul_url: node.options.consul_url,
             shutdown,
             state: Default::default(),
         });
-        crate::catalog_tasks::start(&context, &mut node.tasks, node.options.serves_consul);
+        crate::catalog_tasks::start(&context, &mut node.tasks, context.consul_url.is_some());
         crate::operation::controllers::start(&context, &mut node.tasks);
         Ok(Self { context, writer, folder: node.options.mesh.dir, tasks: node.tasks, ended })
     }
@@ -323,7 +324,7 @@ pub(crate) mod tests {
             range: None,
             is_lan_trusted: false,
             gelf: None,
-            serves_consul: false,
+            consul_url: None,
             consul_dns: None,
         }
     }

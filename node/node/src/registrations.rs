@@ -65,7 +65,7 @@ struct Shared {
 pub(crate) async fn start(node: &mut Startup) -> Result<Registrations, p2p::mesh::Error> {
     let store = store::Store::new(node.mesh.clone(), &node.options.mesh.dir);
     let (mut registry, unreadable) = store.load(node.clock.now()).await?;
-    if !node.options.serves_consul {
+    if node.options.consul_url.is_none() {
         registry.set_derived(Vec::new(), node.clock.now());
     }
     let registrations = Registrations::new(registry, node.clock, unreadable);

@@ -48,6 +48,11 @@ impl ConsulFlags {
         Ok(flags)
     }
 
+    /// Returns the URL of the API.
+    pub(super) fn url(&self) -> Result<Option<String>, Error> {
+        Ok(self.address()?.map(|(address, is_secure)| format!("http{}://{address}", if is_secure { "s" } else { "" })))
+    }
+
     /// Returns the address, and whether it has TLS.
     fn address(&self) -> Result<Option<(SocketAddr, bool)>, Error> {
         let Some(text) = &self.consul else { return Ok(None) };

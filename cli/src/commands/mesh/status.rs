@@ -73,7 +73,7 @@ pub(crate) fn status(client: &Client, status: &Status) -> Result<(), Error> {
 
 fn write_status(
     mut out: impl Write,
-    StatusView { status, brake_since_ms, api, departing: _ }: &StatusView,
+    StatusView { status, brake_since_ms, api, consul, departing: _ }: &StatusView,
 ) -> std::io::Result<()> {
     writeln!(out, "node        {} ({}), site {}, start {}", status.name, status.id, status.site, status.epoch)?;
     writeln!(out, "cluster     {}", status.cluster)?;
@@ -98,6 +98,9 @@ fn write_status(
     }
     if let Some(api) = api {
         writeln!(out, "api         {}, its key {}", api.url, api.pin)?;
+    }
+    if let Some(url) = consul {
+        writeln!(out, "consul      {url}")?;
     }
     Ok(())
 }

@@ -317,7 +317,7 @@ fn options(global: &Global, Up { settings, join, range, .. }: &Up) -> Result<nod
         is_lan_trusted: settings.encryption == Some(Encryption::CrossSite),
         acme: settings.acme.settings()?,
         gelf: settings.gelf.as_deref().map(gelf).transpose()?,
-        serves_consul: settings.consul.is_on(),
+        consul_url: settings.consul.url()?,
         consul_dns: settings.consul.dns_address()?,
     })
 }

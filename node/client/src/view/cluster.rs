@@ -123,6 +123,9 @@ pub struct StatusView {
     /// The API's TLS endpoint, if enabled.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub api: Option<ApiEndpoint>,
+    /// The URL on which the node serves Consul's API, if enabled.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub consul: Option<String>,
     /// The members that commands on this node are stopping or removing right now.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub departing: Vec<DepartingNode>,

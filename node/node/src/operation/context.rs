@@ -209,6 +209,8 @@ pub struct Context {
     pub(crate) socket: PathBuf,
     /// The API's TLS listener, if there is one.
     pub(crate) tls_endpoint: Option<ApiEndpoint>,
+    /// The URL of `--consul`.
+    pub(crate) consul_url: Option<String>,
     /// Asks the process to shut down.
     pub(crate) shutdown: mpsc::Sender<End>,
     pub(crate) state: State,

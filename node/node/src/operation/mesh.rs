@@ -38,7 +38,8 @@ impl Operation for request::Status {
         }
         let brake_since_ms = failure.map(|failure| failure.since_ms);
         let departing = disruption::simultaneous::published(context);
-        let status = StatusView { status, brake_since_ms, api: context.tls_endpoint.clone(), departing };
+        let consul = context.consul_url.clone();
+        let status = StatusView { status, brake_since_ms, api: context.tls_endpoint.clone(), consul, departing };
         Ok(status)
     }
 }

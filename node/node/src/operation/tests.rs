@@ -114,6 +114,7 @@ impl Bench {
             clock,
             socket: options.socket,
             tls_endpoint: None,
+            consul_url: None,
             shutdown: mpsc::channel(1).0,
             state: Default::default(),
         });
