@@ -794,8 +794,14 @@ fn the_host_end_of_a_veth_pair_takes_no_ip_packets() {
         let container = run(&host, &["--network", network]);
         let links: serde_json::Value = serde_json::from_str(&ip("-j link show type veth")).expect("JSON");
         let port = links[0]["ifname"].as_str().expect("a name");
-        // Without the bridge, ordinary packets arrive on the host's end itself.
-        ip(&format!("link set {port} nomaster"));
+        // Without the bridge, ordinary packets arrive on the host's end itself. Under a new name,
+        // the link is not repaired.
+        let _ = host
+            .cmd("ip")
+            .args(["-batch", "-"])
+            .input(format!("link set {port} down\nlink set {port} name loose nomaster\nlink set loose up\n"))
+            .ok();
+        let port = "loose";
         ip(&format!("address add 192.0.2.1/24 dev {port}"));
         let client = at(&container.netns, || {
             let _ = Cmd::new("ip").args(["address", "add", "192.0.2.2/24", "dev", "eth0"]).ok();
@@ -808,6 +814,7 @@ fn the_host_end_of_a_veth_pair_takes_no_ip_packets() {
         server.recv(&mut received).expect("the firewall lets other groups pass");
         assert_eq!(&received, b"2", "{network}");
         assert_eq!(host.cmd("cat").arg(format!("/proc/sys/net/ipv6/conf/{port}/disable_ipv6")).ok().trim(), "1");
+        ip("link del loose");
         let _ = host.shoal(["rm", "-f", &container.id]).ok();
     }
 }

@@ -126,6 +126,7 @@ pub enum Kind {
     LocksStoreFull,
     NodeUnknown,
     NetworkFailing,
+    HostNetworkConflict,
     ConntrackFull,
     KernelLimitReached,
     ConnectionLimitsFailing,

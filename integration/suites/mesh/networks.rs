@@ -5,6 +5,7 @@ mod filters;
 mod floating;
 mod kernel;
 mod names;
+mod neighbours;
 mod relays;
 mod separation;
 mod tunnels;

@@ -77,3 +77,19 @@ fn a_transaction_may_exceed_the_usual_buffer_of_its_socket() {
     };
     std::thread::spawn(commit).join().unwrap();
 }
+
+#[test]
+fn monitors_repair_a_bridge_and_keep_its_ports_isolated() {
+    let (_lan, host, client, address, _) = with_client("links", 32);
+    let create =
+        "network create -o com.docker.network.bridge.name=own -o com.docker.network.bridge.enable_icc=false own";
+    let _ = host.shoal(create.split(' ')).ok();
+    run(&host, &["--network", "own", "-p", "8080:80"]).serve_tcp(80, "web");
+    for change in ["link set own down", "address flush own", "route flush dev own", "link del own"] {
+        let _ = host.cmd("ip").args(change.split(' ')).ok();
+        eventually(&format!("the port answers after `{change}`"), PATIENCE, || {
+            ask(&client.netns_path(), address, 8080)
+        });
+    }
+    assert!(host.cmd("bridge").args(["-d", "link"]).ok().contains("isolated on"));
+}

@@ -24,6 +24,7 @@ mod services;
 mod sources;
 mod uplink;
 pub mod usernet;
+mod watch;
 
 pub use addresses::{foreign_routes, host_addresses};
 pub use attach::{Reservation, loopback, reserve, reserve_except, settle};
@@ -31,9 +32,9 @@ pub use firewall::container_ports;
 pub use overlay::{Census, Overlay, TableHealth, end_connections, forwarded_ports};
 pub use overlays::Reply;
 pub use proxy::ProxyPorts;
-pub use repair::FilterWatch;
 pub use resolver::main as resolver_main;
 pub use resolver::redirect::is_resolver;
+pub use watch::{HostWatch, PendingCheck};
 
 use crate::{DIRECTORY_FOLDER, DIRECTORY_VERSION, DirectoryFile, Error, Member, Network, Step, plan};
 use container::overlay::directory::Directory;

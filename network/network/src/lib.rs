@@ -129,6 +129,14 @@ impl<T> Step<T> for io::Result<T> {
     }
 }
 
+/// A finding about the host's network that needs the administrator.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Advice {
+    pub cause: String,
+    /// The next step, which ends in a command if there is one.
+    pub remedy: String,
+}
+
 /// The network mode selected with `--network`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]

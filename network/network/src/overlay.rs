@@ -26,7 +26,7 @@ pub(crate) const MARK_MASK: u32 = 0xff00_0fff;
 /// Base id of the routing tables that send replies back through the peer node that forwarded a
 /// connection. A peer's table id is this value plus the index of the peer's subnet.
 pub(crate) const TABLE_BASE: u32 = 0x5a00_0000;
-/// Priority of shoal's routing rules, ahead of `main` (32766).
+/// Priority of shoal's routing rules, unless another program has a rule at or ahead of it.
 pub(crate) const RULE_PRIORITY: u32 = 5270;
 
 /// The overlay network settings of the local node.

@@ -80,6 +80,8 @@ pub enum Symptom {
     UserNamespace { reason: String },
     /// Forwarding, the packet filter or the resolver could not be set up.
     Network { error: String },
+    /// Another program has changed the host's network, and the repair fails or recurs.
+    HostNetwork { cause: String, remedy: String },
     /// The conntrack table, which holds `size` entries, is nearly full.
     ConntrackFull { size: u32 },
     /// The host is running out of `resource`, which the sysctl `setting` limits.

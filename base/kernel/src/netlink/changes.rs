@@ -40,6 +40,17 @@ impl ForeignChanges {
         Ok(Self(Socket::with_buffers(fd)))
     }
 
+    /// Subscribes to the changes of links, addresses, routes, routing rules and IPv4 sysctls. Most
+    /// of these notifications name no sender, so they include shoal's own changes.
+    pub fn of_routing() -> io::Result<Self> {
+        // `RTNLGRP_LINK`; `_IFADDR`, `_ROUTE` and `_RULE` of both families; `RTNLGRP_IPV4_NETCONF`.
+        let groups = [1, 5, 7, 8, 9, 11, 19, 24].into_iter().map(|group: u32| 1_u32 << (group - 1)).sum();
+        let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
+        let fd = socket(AddressFamily::Netlink, SockType::Raw, flags, SockProtocol::NetlinkRoute)?;
+        bind(fd.as_raw_fd(), &NetlinkAddr::new(0, groups))?;
+        Ok(Self(Socket::with_buffers(fd)))
+    }
+
     /// Reads the waiting notifications without blocking. Returns true if one of them `matters`, or
     /// if the kernel has dropped some.
     pub fn take(&mut self, matters: impl Fn(&Message) -> bool) -> bool {

@@ -210,6 +210,13 @@ pub fn set_mac(socket: &mut Socket, index: u32, mac: Mac) -> io::Result<()> {
     socket.acknowledged(&b)
 }
 
+/// Makes a link a port of the bridge with the index `bridge`.
+pub fn set_master(socket: &mut Socket, index: u32, bridge: u32) -> io::Result<()> {
+    let mut b = Buffer::message(RTM_NEWLINK, ACK, &info(index, 0, 0));
+    b.u32(IFLA_MASTER, bridge);
+    socket.acknowledged(&b)
+}
+
 /// Finds a link by name.
 pub fn find(socket: &mut Socket, name: &str) -> io::Result<Option<Link>> {
     let mut b = Buffer::message(RTM_GETLINK, 0, &info(0, 0, 0));
@@ -238,7 +245,8 @@ pub fn list(socket: &mut Socket) -> io::Result<Vec<Link>> {
     Ok(answers.iter().filter_map(|answer| parse(&answer.payload)).collect())
 }
 
-fn parse(payload: &[u8]) -> Option<Link> {
+/// Parses the payload of a message `RTM_NEWLINK` or `RTM_DELLINK`.
+pub fn parse(payload: &[u8]) -> Option<Link> {
     let attributes = payload.get(16..)?;
     Some(Link {
         index: ne32(payload, 4),

@@ -39,7 +39,10 @@ const FRA_PRIORITY: u16 = 6;
 const FRA_FWMARK: u16 = 10;
 const FRA_FWMASK: u16 = 16;
 const FRA_TABLE: u16 = 15;
+const FRA_PROTOCOL: u16 = 21;
 const FR_ACT_TO_TBL: u8 = 1;
+/// The protocol of rules, and of routes without a link. systemd-networkd deletes all others.
+const UNMANAGED: u8 = libc::RTPROT_KERNEL;
 
 /// The index of `lo` in every network namespace (the kernel's `LOOPBACK_IFINDEX`).
 pub const LOOPBACK_INDEX: u32 = 1;
@@ -221,30 +224,26 @@ pub fn refuse(socket: &mut Socket, destination: IpNet) -> io::Result<()> {
     socket.acknowledged(&refusal(RTM_NEWROUTE, ACK | CREATE | REPLACE, destination))
 }
 
+/// Lists the destinations of the routes added by [`refuse`].
+pub fn refused(socket: &mut Socket) -> io::Result<Vec<IpNet>> {
+    let parse = |payload: &[u8]| {
+        let attributes = payload.get(12..).filter(|_| payload[7] == RTN_UNREACHABLE)?;
+        Attributes::find(attributes, RTA_PRIORITY).filter(|metric| ne32(metric, 0) == LAST_METRIC)?;
+        network(payload[0], payload[1], Attributes::find(attributes, RTA_DST)?)
+    };
+    Ok(dump_both(socket, RTM_GETROUTE)?.iter().filter_map(|answer| parse(&answer.payload)).collect())
+}
+
 /// Removes all routes added by [`refuse`].
 pub fn refuse_no_more(socket: &mut Socket) -> io::Result<()> {
-    for family in [AF_INET, AF_INET6] {
-        // Treat a failure to list the routes as an empty list, because the kernel may have been
-        // built without IPv6.
-        let answers = socket.dump(RTM_GETROUTE, &[family, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]).unwrap_or_default();
-        for answer in answers {
-            let Some(attributes) = answer.payload.get(12..) else { continue };
-            let metric = Attributes::find(attributes, RTA_PRIORITY).map(|value| ne32(value, 0));
-            let destination = Attributes::find(attributes, RTA_DST);
-            let ours = answer.payload[7] == RTN_UNREACHABLE && metric == Some(LAST_METRIC);
-            let destination = destination.and_then(|value| network(family, answer.payload[1], value));
-            if let Some(destination) = destination.filter(|_| ours) {
-                socket.acknowledged(&refusal(RTM_DELROUTE, ACK, destination))?;
-            }
-        }
-    }
-    Ok(())
+    refused(socket)?.into_iter().try_for_each(|network| socket.acknowledged(&refusal(RTM_DELROUTE, ACK, network)))
 }
 
 fn refusal(kind: u16, flags: u16, destination: IpNet) -> Buffer {
     let family = family(destination.addr());
     let bits = destination.prefix_len();
-    let header = [family, bits, 0, 0, RT_TABLE_MAIN, RTPROT_STATIC, RT_SCOPE_UNIVERSE, RTN_UNREACHABLE, 0, 0, 0, 0];
+    let protocol = if kind == RTM_NEWROUTE { UNMANAGED } else { libc::RTPROT_UNSPEC };
+    let header = [family, bits, 0, 0, RT_TABLE_MAIN, protocol, RT_SCOPE_UNIVERSE, RTN_UNREACHABLE, 0, 0, 0, 0];
     let mut b = Buffer::message(kind, flags, &header);
     raw(&mut b, RTA_DST, destination.network());
     b.u32(RTA_PRIORITY, LAST_METRIC);
@@ -475,6 +474,9 @@ impl Rule<'_> {
         b.u32(FRA_FWMARK, self.mark);
         b.u32(FRA_FWMASK, self.mask);
         b.u32(FRA_TABLE, self.table);
+        if kind == RTM_NEWRULE {
+            b.u8(FRA_PROTOCOL, UNMANAGED);
+        }
         b
     }
 }
@@ -484,21 +486,28 @@ pub fn rule_add(socket: &mut Socket, rule: &Rule<'_>) -> io::Result<()> {
     tolerate(socket.acknowledged(&rule.encode(RTM_NEWRULE, ACK | CREATE | EXCL)), &[libc::EEXIST])
 }
 
-/// Removes a rule, if it exists.
+/// Removes the oldest such rule, if there is one.
 pub fn rule_remove(socket: &mut Socket, rule: &Rule<'_>) -> io::Result<()> {
     tolerate(socket.acknowledged(&rule.encode(RTM_DELRULE, ACK)), &[libc::ENOENT])
 }
 
-/// Lists the rules with the given priority, as (is IPv6, mark, table).
-pub fn rules_at(socket: &mut Socket, priority: u32) -> io::Result<Vec<(bool, u32, u32)>> {
-    let mut found = Vec::new();
-    for answer in dump_both(socket, RTM_GETRULE)? {
-        let Some(attributes) = answer.payload.get(12..) else { continue };
-        let number = |kind| Attributes::find(attributes, kind).map(|value| ne32(value, 0));
-        if number(FRA_PRIORITY) == Some(priority) {
-            let ipv6 = answer.payload[0] == AF_INET6;
-            found.push((ipv6, number(FRA_FWMARK).unwrap_or_default(), number(FRA_TABLE).unwrap_or_default()));
-        }
-    }
-    Ok(found)
+/// A routing rule that the kernel has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ListedRule {
+    pub ipv6: bool,
+    pub priority: u32,
+    /// The packet mark, or 0 if the rule compares none.
+    pub mark: u32,
+    pub table: u32,
+}
+
+/// Lists the rules that select a routing table.
+pub fn rules(socket: &mut Socket) -> io::Result<Vec<ListedRule>> {
+    let parse = |payload: &[u8]| {
+        let attributes = payload.get(12..).filter(|_| payload[7] == FR_ACT_TO_TBL)?;
+        let [priority, mark, table] = [FRA_PRIORITY, FRA_FWMARK, FRA_TABLE]
+            .map(|kind| Attributes::find(attributes, kind).map_or(0, |value| ne32(value, 0)));
+        Some(ListedRule { ipv6: payload[0] == AF_INET6, priority, mark, table })
+    };
+    Ok(dump_both(socket, RTM_GETRULE)?.iter().filter_map(|answer| parse(&answer.payload)).collect())
 }

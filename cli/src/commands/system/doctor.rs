@@ -15,6 +15,7 @@ pub(crate) struct Args {}
 pub(crate) fn run(engine: &Engine, _args: &Args) -> Result<ExitCode, Error> {
     let mut all = client::doctor::one_host(engine.roots());
     all.push(filters(engine));
+    all.extend(links(engine));
     all.extend(checks(engine));
     all.extend(crate::output::conditions::routing_block(engine));
     all.extend(down_containers(engine));
@@ -22,6 +23,14 @@ pub(crate) fn run(engine: &Engine, _args: &Args) -> Result<ExitCode, Error> {
     let bad = all.iter().filter(|check| !check.ok).count();
     eprintln!("{} checks, {bad} bad", all.len());
     Ok(ExitCode::from(u8::from(bad > 0)))
+}
+
+fn links(engine: &Engine) -> Vec<Check> {
+    let networks = engine.networks();
+    let broken = networks.broken_links().unwrap_or_else(|error| vec![error.to_string()]);
+    let broken = broken.into_iter().map(|what| (what, "repair it: shoal network reload".to_owned()));
+    let recurring = networks.recurring_repairs().map(|advice| (advice.cause, advice.remedy));
+    broken.chain(recurring).map(|(what, hint)| Check { ok: false, what, hint: Some(hint) }).collect()
 }
 
 fn filters(engine: &Engine) -> Check {

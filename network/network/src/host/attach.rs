@@ -20,7 +20,7 @@ use crate::host::Networks;
 use crate::{
     ATTACHMENT_VERSION, Attach, Attachment, Driver, Error, Member, Network, PublishedPort, Step, Subnet, plan,
 };
-use bridge::{build, frames_are_filtered};
+use bridge::{build, port_mode};
 use container::MacAddress;
 use container::overlay::{NETWORK, range_of};
 use ipnet::IpNet;
@@ -252,7 +252,7 @@ impl Networks {
             format!("create the veth pair {} - {} on bridge {}", out.host_interface, out.interface, bridge.name)
         })?;
         interface::seal(host, &out.host_interface).step(|| format!("turn off IP on {}", out.host_interface))?;
-        let mode = PortMode { hairpin: frames_are_filtered(), isolated: !network.talks() };
+        let mode = port_mode(network);
         if mode != PortMode::default() {
             let port = &out.host_interface;
             link::port_mode(host, port, mode).step(|| format!("set the mode of bridge port {port}"))?;
@@ -281,7 +281,7 @@ impl Networks {
         // The container's member file is written under a temporary name and then renamed. Remove
         // the temporary file too, in case that write was interrupted.
         let _ = fs::remove_file(members.join(format!(".{}", attachment.container)));
-        let paused = if attachment.ports.is_empty() { None } else { self.pause_port_repairs() };
+        let paused = self.pause_port_repairs();
         let unlinked = self.undo(|| {
             let unpublished = self.unpublish(attachment, &attachment.ports);
             let unlinked = self.unlink(attachment, cut);
@@ -423,7 +423,11 @@ impl Networks {
             let _paused = self.pause_port_repairs();
             warnings = self.make(|| self.reload_here(attachments))?;
         }
+        if !self.repair_links()? {
+            warnings.push("a container was starting or stopping, so some links were left; try again".to_owned());
+        }
         self.repair_filters(false)?;
+        self.forget_repairs();
         Ok(warnings)
     }
 

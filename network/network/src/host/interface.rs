@@ -14,14 +14,14 @@ pub(super) fn seal(host: &mut Socket, port: &str) -> io::Result<()> {
     disable_router_advertisements(port, false)
 }
 
-/// Disables router advertisements on an interface, or all of IPv6 if `ipv6` is false.
+/// Gives an interface IPv6 without router advertisements, or no IPv6 if `ipv6` is false.
 ///
 /// Otherwise any container on the link could make itself the default router of the host and the
 /// other containers.
 pub(super) fn disable_router_advertisements(interface: &str, ipv6: bool) -> io::Result<()> {
     let folder = Path::new("/proc/sys/net/ipv6/conf").join(interface);
     let values: &[(&str, &str)] =
-        if ipv6 { &[("accept_ra", "0"), ("autoconf", "0")] } else { &[("disable_ipv6", "1")] };
+        if ipv6 { &[("accept_ra", "0"), ("autoconf", "0"), ("disable_ipv6", "0")] } else { &[("disable_ipv6", "1")] };
     match values.iter().try_for_each(|(name, value)| set(&folder.join(name).to_string_lossy(), value)) {
         // The kernel has no IPv6 support, so there is nothing to disable.
         Err(_) if !folder.exists() => Ok(()),

@@ -73,6 +73,9 @@ impl Overlay {
         self.opened.retain(|port, since| !wanted.published.contains(port) && since.elapsed() < OPENED_MAX);
         let mut wanted = wanted.clone();
         wanted.published.extend(self.opened.keys());
+        if self.applied.is_none() {
+            super::interface::set("/proc/sys/net/ipv4/ip_forward", "1").step(|| "enable IP forwarding".to_owned())?;
+        }
         self.make(&wanted)
     }
 
@@ -223,6 +226,23 @@ impl Overlay {
         // next call of this function tries again to recreate the nftables table.
         self.applied.get_or_insert(wanted);
         done
+    }
+
+    /// Restores the devices, routes and routing rules if another program has changed them. Returns
+    /// the fault that it has repaired.
+    pub fn repair_routes(&mut self) -> Result<Option<String>, Error> {
+        let Some(wanted) = &self.applied else { return Ok(None) };
+        let mut socket = Socket::open(Family::Route).step(|| "open a netlink socket".to_owned())?;
+        let fault = self.routes.fault(&mut socket, wanted).step(|| "read the host's routes".to_owned())?;
+        if fault.is_none() {
+            return Ok(None);
+        }
+        self.routes = Routes::default();
+        let refused = self.routes.add(&mut socket, wanted)?;
+        services::close_routes(&mut socket, &wanted.services)?;
+        self.routes.allow_loopback()?;
+        self.routes.remove_obsolete(&mut socket, &wanted.local)?;
+        refused.map_or(Ok(fault), Err)
     }
 
     /// Removes the overlay's device, routes and table when the node leaves the mesh.

@@ -3,19 +3,20 @@
 //! The table `inet shoal` is compared with the networks and their members. The node process writes
 //! the tables `shoal-mesh` anew, and saves that transaction for the time in which it does not run.
 
+mod history;
+mod links;
+
 use super::attach::{bridge, ports};
 use super::firewall::{self, Firewall};
 use super::resolver::redirect;
-use super::{Networks, Overlay, overlay};
+use super::{HostWatch, Networks, Overlay, overlay};
 use crate::{Driver, Error, Network, Step};
 use kernel::file::{self, Unsynced, absent};
-use kernel::netlink::changes::ForeignChanges;
-use kernel::netlink::message::{Attributes, Buffer, Message, split, text};
+use kernel::netlink::message::{Buffer, split};
 use kernel::netlink::{Family, Socket, link};
 use nix::fcntl::{Flock, FlockArg};
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd};
 
 /// The file in the run directory that holds the transaction for the tables `shoal-mesh`.
 const SAVED: &str = "mesh-filters";
@@ -26,35 +27,6 @@ const NODE_LOCK: &str = "#mesh-filters";
 const MONITOR_LOCK: &str = "#filters";
 /// A repair holds this lock alone, so that it touches no port of a container that joins or leaves.
 const PORTS_LOCK: &str = "#ports";
-
-/// A watch on shoal's tables. Its descriptor is readable when [`Self::saw_damage`] has work.
-#[derive(Debug)]
-pub struct FilterWatch {
-    changes: ForeignChanges,
-    _lock: Flock<File>,
-}
-
-impl FilterWatch {
-    /// Returns true if another program may have damaged the tables since the last call.
-    pub fn saw_damage(&mut self) -> bool {
-        self.changes.take(is_damage)
-    }
-}
-
-impl AsFd for FilterWatch {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.changes.as_fd()
-    }
-}
-
-pub(super) fn is_damage(message: &Message) -> bool {
-    let table = message.payload.get(4..).and_then(|bytes| Attributes::find(bytes, 1)).map(text);
-    // `NFT_MSG_DEL*` and `NFT_MSG_DESTROY*` for tables, chains, rules, sets and elements. A saved
-    // ruleset that is loaded without a flush deletes nothing, so `NFT_MSG_NEWRULE` counts too.
-    // `NFT_MSG_NEWTABLE` reports the flag `dormant`.
-    matches!(message.kind & 0xff, 0 | 2 | 5 | 6 | 8 | 11 | 14 | 26..=30)
-        && table.is_some_and(|name| name == firewall::table::TABLE || name == crate::overlay::TABLE)
-}
 
 fn saved_header() -> String {
     format!("{SAVED_VERSION} {}\n", kernel::boot::id().unwrap_or_default())
@@ -78,26 +50,25 @@ impl Networks {
         }
     }
 
-    /// Keeps repairs away from the published ports while they differ from the member's file. A
-    /// failure must not stop a container's start or cleanup.
+    /// Keeps repairs away from a container's link and published ports while they differ from its
+    /// file. A failure must not stop a container's start or cleanup.
     pub fn pause_port_repairs(&self) -> Option<Flock<File>> {
         self.lock_filters(PORTS_LOCK, FlockArg::LockShared).ok().flatten()
     }
 
     /// Starts the watch of a monitor. Returns `None` if another monitor has it.
-    pub fn watch_as_monitor(&self) -> Result<Option<FilterWatch>, Error> {
+    pub fn watch_as_monitor(&self) -> Result<Option<HostWatch>, Error> {
         self.watch_filters(MONITOR_LOCK, FlockArg::LockExclusiveNonblock)
     }
 
     /// Starts the watch of the node process, which from now on restores the mesh's tables itself.
-    pub fn watch_as_node(&self) -> Result<Option<FilterWatch>, Error> {
+    pub fn watch_as_node(&self) -> Result<Option<HostWatch>, Error> {
         self.watch_filters(NODE_LOCK, FlockArg::LockShared)
     }
 
-    fn watch_filters(&self, name: &str, how: FlockArg) -> Result<Option<FilterWatch>, Error> {
+    fn watch_filters(&self, name: &str, how: FlockArg) -> Result<Option<HostWatch>, Error> {
         let Some(lock) = self.lock_filters(name, how)? else { return Ok(None) };
-        let changes = ForeignChanges::of_nftables().step(|| "watch the packet filters".to_owned())?;
-        Ok(Some(FilterWatch { changes, _lock: lock }))
+        HostWatch::new(lock).map(Some).step(|| "watch the host's network".to_owned())
     }
 
     /// Saves the transaction that writes the mesh's tables, if they have changed.

@@ -5,9 +5,9 @@ use crate::error::HostError;
 use crate::host::traits;
 use container::overlay::{self, NETWORK};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
-use network::host::{FilterWatch, Networks, Overlay};
+use network::host::{HostWatch, Networks, Overlay};
 use network::overlay::{Backend, Carrier, Local, Peer, Services, Wanted, bridge_network};
-use network::{Member, Network, Overlays, ServicePorts};
+use network::{Advice, Member, Network, Overlays, ServicePorts};
 use scheduler::discovery::parts::Parts;
 use scheduler::discovery::traffic::{Frame, PeerRoute, Traffic};
 use service::ServiceSpec;
@@ -38,11 +38,13 @@ pub(super) struct NetworkState {
     named_at: Option<SystemTime>,
     /// The parts whose ports standalone containers may not publish, and the ports that are exempt.
     reserved: Option<(Parts, BTreeSet<container::HostPort>)>,
-    watch: Option<FilterWatch>,
+    watch: Option<HostWatch>,
     /// True if the mesh's tables must be written anew.
     is_damaged: bool,
     /// True if the table `inet shoal` was complete after the last deletion by another program.
     is_host_table_checked: bool,
+    /// The reason why the last repair of links and routes failed.
+    link_error: Option<String>,
 }
 
 /// Returns true if IPv6 is enabled on this host.
@@ -128,6 +130,7 @@ impl NetworkState {
     fn keep_filters(&mut self, networks: &Networks) -> Result<(), network::Error> {
         let Some(watch) = &mut self.watch else { return Ok(()) };
         if watch.saw_damage() {
+            networks.record_repair("the packet filters have changed");
             self.is_damaged = true;
             self.is_host_table_checked = false;
         }
@@ -137,6 +140,24 @@ impl NetworkState {
             self.is_host_table_checked = networks.repair_filters(false)?;
         }
         restored
+    }
+
+    fn keep_links(&mut self, networks: &Networks) {
+        // A new device needs the tables that guard it.
+        let Some(watch) = self.watch.as_mut().filter(|_| !self.is_damaged) else { return };
+        if !watch.links.take() {
+            return;
+        }
+        let links = networks.repair_links();
+        let routes = self.overlay.repair_routes();
+        if let Ok(Some(fault)) = &routes {
+            networks.record_repair(fault);
+        }
+        let repaired = routes.and(links);
+        if !matches!(repaired, Ok(true)) {
+            watch.links.request();
+        }
+        self.link_error = repaired.err().map(|error| error.to_string());
     }
 
     /// Tells the engine which ports standalone containers may not publish.
@@ -331,6 +352,15 @@ impl traits::Network for Host {
 
     fn keep_filters(&self) -> Result<(), HostError> {
         self.network_state().keep_filters(&self.engine.networks()).map_err(HostError::of)
+    }
+
+    fn keep_network(&self) -> Vec<Advice> {
+        let networks = self.engine.networks();
+        let mut state = self.network_state();
+        state.keep_links(&networks);
+        let remedy = "the node keeps trying; check the host: shoal system doctor";
+        let failed = state.link_error.clone().map(|cause| Advice { cause, remedy: remedy.to_owned() });
+        failed.into_iter().chain(networks.recurring_repairs()).collect()
     }
 
     fn filter_changes(&self) -> Option<OwnedFd> {

@@ -325,6 +325,9 @@ impl Network for Idle {
     fn keep_filters(&self) -> Result<(), HostError> {
         Ok(())
     }
+    fn keep_network(&self) -> Vec<crate::host::traits::Advice> {
+        Vec::new()
+    }
     fn filter_changes(&self) -> Option<std::os::fd::OwnedFd> {
         None
     }

@@ -13,8 +13,8 @@ pub use engine::container::lease::Term;
 pub use engine::volume::identity::{Content, DataLoss, Integrity};
 use futures::future::BoxFuture;
 use ipnet::{Ipv4Net, Ipv6Net};
-pub use network::Member;
 pub use network::host::{Census, TableHealth};
+pub use network::{Advice, Member};
 use oci::Digest;
 use routes::upstream::Endpoint;
 use scheduler::core::volume_standby::Superseded;
@@ -406,6 +406,9 @@ pub trait Network: Send + Sync + 'static {
     fn tend(&self) -> Result<(), HostError>;
     /// Restores the packet filters that another program has deleted. Cheap if there are none.
     fn keep_filters(&self) -> Result<(), HostError>;
+    /// Repairs the other parts of the host's network, if [`Self::keep_filters`] has seen a change.
+    /// Returns the repairs that fail or recur.
+    fn keep_network(&self) -> Vec<Advice>;
     /// Returns a descriptor that is readable when [`Self::keep_filters`] may have work.
     fn filter_changes(&self) -> Option<OwnedFd>;
     /// Allows the network's DNS resolver to exit once the last container has stopped. Called when

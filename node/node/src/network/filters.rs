@@ -29,3 +29,15 @@ pub(super) async fn keep_for(engine: &Arc<dyn Engine>, span: Duration) -> Option
         sleep(PAUSE).await;
     }
 }
+
+/// Repairs the rest of the host's network. That can take long, so the filters are kept meanwhile.
+pub(super) async fn keep_network(engine: &Arc<dyn Engine>) -> Vec<network::Advice> {
+    let host = Arc::clone(engine);
+    let mut repair = crate::spawn_blocking(move || host.keep_network());
+    loop {
+        tokio::select! {
+            conflicts = &mut repair => return conflicts.unwrap_or_default(),
+            _ = keep_for(engine, PAUSE) => {}
+        }
+    }
+}

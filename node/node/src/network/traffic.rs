@@ -27,6 +27,7 @@ use container::overlay::{DEFAULT_RANGE, Overlay, overlap};
 use floating::Fitness;
 use futures::FutureExt as _;
 use ipnet::{IpNet, Ipv4Net};
+use network::Advice;
 use network::host::Reply;
 use p2p::Mesh;
 use p2p::mesh::STALL_AFTER;
@@ -156,7 +157,8 @@ pub(super) async fn follow(
             Some(done) = refreshes.recv() => waiting.push(done),
             host_state = &mut poll_host => {
                 data_path.is_due = true;
-                let HostState { unanswered, inventory, underlay, is_forwarding_off } = host_state;
+                let HostState { unanswered, inventory, underlay, is_forwarding_off, conflicts } = host_state;
+                data_path.conflicts = conflicts;
                 data_path.is_forwarding_off = is_forwarding_off;
                 record_error(&context, unanswered, &mut data_path.resolver_error);
                 let unlisted = Some(inventory.errors.join("; ")).filter(|text| !text.is_empty());
@@ -212,6 +214,8 @@ struct DataPath {
     withdrawn: Option<Instant>,
     joins: Vec<Join>,
     host_routes: Vec<(IpNet, String)>,
+    /// The repairs of the host's network that fail or recur.
+    conflicts: Vec<Advice>,
     is_forwarding_off: bool,
     /// True if the next update should review the path to each peer. Set periodically.
     is_due: bool,
@@ -267,6 +271,8 @@ impl DataPath {
                 .collect(),
         });
         let errors = errors.map(|error| Symptom::Network { error: brief(error) });
+        let conflict = |own: &Advice| Symptom::HostNetwork { cause: brief(&own.cause), remedy: brief(&own.remedy) };
+        let errors = errors.chain(self.conflicts.iter().map(conflict));
         let unlisted = self.inventory_error.iter().map(|error| Symptom::Inventory { error: brief(error) });
         errors.chain(unlisted).chain(ports).chain(self.overlaps(context)).chain(self.findings.iter().cloned()).collect()
     }
@@ -665,6 +671,7 @@ struct HostState {
     unanswered: Option<String>,
     inventory: Inventory,
     underlay: Option<Ipv4Addr>,
+    conflicts: Vec<Advice>,
     is_forwarding_off: bool,
 }
 
@@ -673,9 +680,11 @@ struct HostState {
 /// updates instead of delaying them.
 async fn poll_host(engine: Arc<dyn Engine>, mesh: Mesh, options: Arc<Options>, range: Ipv4Net) -> HostState {
     let unfiltered = super::filters::keep_for(&engine, POLL_EVERY).await;
+    let conflicts = super::filters::keep_network(&engine).await;
     let unanswered = tend(&engine).await.or(unfiltered);
     HostState {
         unanswered,
+        conflicts,
         inventory: inventory(&engine).await,
         underlay: underlay(&mesh, &options, range).await,
         is_forwarding_off: std::fs::read("/proc/sys/net/ipv4/ip_forward").is_ok_and(|value| value.starts_with(b"0")),

@@ -151,6 +151,9 @@ impl Diagnosis<'_> {
                     .remedy(&format!("check the host: shoal mesh doctor on {name}"))
                     .caused_by(fault)
             }
+            Symptom::HostNetwork { cause, remedy } => {
+                about(node, Kind::HostNetworkConflict, cause).remedy(&format!("on {name}: {remedy}")).caused_by(fault)
+            }
             Symptom::ConntrackFull { size } => {
                 let cause = format!("{name} uses over 90 % of its {size} conntrack entries; a full table drops new connections");
                 about(node, Kind::ConntrackFull, &cause)

@@ -1,10 +1,10 @@
-//! Restores the host's packet filters when another program deletes them.
+//! Restores the host's packet filters and bridges when another program changes them.
 //!
 //! One monitor holds a lock and watches for all. Each monitor tries to take that lock when its
 //! place in the [ring](super::ring) changes, so the holder's neighbour takes over when it exits.
 
 use crate::monitor::Plan;
-use network::host::{FilterWatch, Networks};
+use network::host::{HostWatch, Networks};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -19,9 +19,9 @@ const AGAIN: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 pub(super) struct Filters {
-    watch: Option<FilterWatch>,
-    /// The time of the next [`Self::tick`].
-    pub(super) due: Option<Instant>,
+    watch: Option<HostWatch>,
+    /// The time of the next repair of the packet filters.
+    due: Option<Instant>,
     not_before: Option<Instant>,
     saw_damage: bool,
     must_check_again: bool,
@@ -40,30 +40,50 @@ impl Filters {
     }
 
     pub(super) fn notified(&mut self) {
-        if self.watch.as_mut().is_some_and(FilterWatch::saw_damage) {
+        if self.watch.as_mut().is_some_and(HostWatch::saw_damage) {
             self.saw_damage = true;
             self.must_check_again = true;
             self.due = self.not_before;
         }
     }
 
+    /// Returns the time of the next [`Self::tick`].
+    pub(super) fn due(&self) -> Option<Instant> {
+        self.due.into_iter().chain(self.watch.as_ref().and_then(HostWatch::due)).min()
+    }
+
     pub(super) fn tick(&mut self, plan: &Plan) {
+        // The plan has `DATA/containers/ID` and `RUN/networks`.
+        let Some((data, run)) = plan.data.ancestors().nth(2).zip(plan.networks.parent()) else {
+            self.due = None;
+            return;
+        };
+        let networks = Networks::new(data, run, Path::exists);
+        if let Some(watch) = &mut self.watch
+            && watch.links.take()
+            && !networks.repair_links().unwrap_or(false)
+        {
+            watch.links.request();
+        }
+        if self.due.is_none_or(|due| due > Instant::now()) {
+            return;
+        }
         // `system doctor` reports the filters that stay missing after a failure.
-        let delay = self.repair(plan).unwrap_or(Some(AGAIN));
+        let delay = self.repair(&networks).unwrap_or(Some(AGAIN));
         self.due = delay.map(|delay| Instant::now() + delay);
         self.not_before = Some(Instant::now() + PAUSE);
     }
 
     /// Returns the delay of the next check, if one is needed.
-    fn repair(&mut self, plan: &Plan) -> Result<Option<Duration>, network::Error> {
-        // The plan has `DATA/containers/ID` and `RUN/networks`.
-        let Some((data, run)) = plan.data.ancestors().nth(2).zip(plan.networks.parent()) else { return Ok(None) };
-        let networks = Networks::new(data, run, Path::exists);
+    fn repair(&mut self, networks: &Networks) -> Result<Option<Duration>, network::Error> {
         if self.watch.is_none() {
             self.watch = networks.watch_as_monitor()?;
         }
         if self.watch.is_none() {
             return Ok(None);
+        }
+        if self.saw_damage {
+            networks.record_repair("the packet filters have changed");
         }
         // A retry for a port must not write the mesh's tables anew.
         if !networks.repair_filters(std::mem::take(&mut self.saw_damage))? {

@@ -560,7 +560,7 @@ impl Monitor {
             self.ring.refresh(&self.plan);
             self.filters.ring_changed(&self.plan);
         }
-        if is_due(self.filters.due) {
+        if is_due(self.filters.due()) {
             self.filters.tick(&self.plan);
         }
         if is_due(self.probe_remains.as_ref().map(|remains| remains.due)) {

@@ -26,6 +26,19 @@ pub(super) fn build(
     host: &mut Socket,
     warnings: &mut Vec<String>,
 ) -> Result<link::Link, Error> {
+    let bridge = set_up(network, host)?;
+    let mut firewall = add_filters(network, run)?;
+    let name = &network.bridge;
+    forwarding(network, run, host, &mut firewall).step(|| format!("enable forwarding for bridge {name}"))?;
+    let serves_dns = network.has_names() || super::super::resolver::host_dns_is_loopback();
+    if let Ok(drops) = firewall.foreign_drops(plan::BRIDGE_PREFIX, serves_dns) {
+        warnings.extend(drops.iter().map(warning));
+    }
+    Ok(bridge)
+}
+
+/// Makes a network's bridge exist and work, with its addresses.
+pub(crate) fn set_up(network: &Network, host: &mut Socket) -> Result<link::Link, Error> {
     let name = &network.bridge;
     let (mut bridge, mtu) = match link::find(host, name).step(|| format!("look up bridge {name}"))? {
         Some(bridge) => (ours(network, bridge)?, network.mtu),
@@ -37,6 +50,10 @@ pub(super) fn build(
     }
     if !name.starts_with(plan::BRIDGE_PREFIX) {
         link::set_group(host, name, link::BRIDGE_GROUP).step(|| format!("set the group of bridge {name}"))?;
+    }
+    disable_router_advertisements(name, network.ipv6).step(|| format!("set the IPv6 options of bridge {name}"))?;
+    if !bridge.up {
+        link::up(host, bridge.index).step(|| format!("set bridge {name} up"))?;
     }
     // Assign the gateway addresses even if the bridge already existed. Another process may have
     // just created it and not assigned them yet.
@@ -50,15 +67,20 @@ pub(super) fn build(
         route::address_add(host, bridge.index, LINK_LOCAL.into())
             .step(|| format!("give bridge {name} the address {LINK_LOCAL}"))?;
     }
+    Ok(bridge)
+}
+
+/// Adds the entries of a network whose bridge exists to the table `inet shoal`.
+pub(crate) fn add_filters(network: &Network, run: &Path) -> Result<Firewall, Error> {
     let mut firewall = Firewall::open().step(|| "open nf_tables".to_owned())?;
     keep_apart_again(run, &mut firewall).step(|| "block forwarding between host interfaces".to_owned())?;
     firewall.network_add(&rules(network)).step(|| format!("add network {} to table inet shoal", network.name))?;
-    forwarding(network, run, host, &mut firewall).step(|| format!("enable forwarding for bridge {name}"))?;
-    let serves_dns = network.has_names() || super::super::resolver::host_dns_is_loopback();
-    if let Ok(drops) = firewall.foreign_drops(plan::BRIDGE_PREFIX, serves_dns) {
-        warnings.extend(drops.iter().map(warning));
-    }
-    Ok(bridge)
+    // Enable `route_localnet` so that ports published on 127.0.0.1 work. Such packets still have a
+    // loopback source address when they are routed to the bridge, and the kernel would otherwise
+    // drop them.
+    let path = format!("/proc/sys/net/ipv4/conf/{}/route_localnet", network.bridge);
+    set(&path, "1").step(|| format!("write {path}"))?;
+    Ok(firewall)
 }
 
 /// Creates a network's bridge if it is missing.
@@ -161,7 +183,6 @@ pub(crate) fn rules(network: &Network) -> NetworkRules {
 /// interfaces. To prevent that, this function first adds firewall entries that block forwarding
 /// between the host's own interfaces.
 fn forwarding(network: &Network, run: &Path, host: &mut Socket, firewall: &mut Firewall) -> io::Result<()> {
-    let bridge = &network.bridge;
     let families = [(false, FORWARD4), (true, FORWARD6)];
     for (ipv6, switch) in families.into_iter().filter(|(ipv6, switch)| (!ipv6 || network.ipv6) && !is(switch, "1")) {
         fs::create_dir_all(run)?;
@@ -178,11 +199,7 @@ fn forwarding(network: &Network, run: &Path, host: &mut Socket, firewall: &mut F
             set(switch, "1")?;
         }
     }
-    // Enable `route_localnet` so that ports published on 127.0.0.1 work. Such packets still have a
-    // loopback source address when they are routed to the bridge, and the kernel would otherwise
-    // drop them.
-    set(&format!("/proc/sys/net/ipv4/conf/{bridge}/route_localnet"), "1")?;
-    disable_router_advertisements(bridge, network.ipv6)
+    Ok(())
 }
 
 const FORWARD4: &str = "/proc/sys/net/ipv4/ip_forward";
@@ -268,8 +285,7 @@ fn keep_router_advertisements() -> io::Result<()> {
     Ok(())
 }
 
-/// Returns true if br_netfilter passes the frames of all bridges in this namespace to the packet
-/// filter.
-pub(super) fn frames_are_filtered() -> bool {
-    is("/proc/sys/net/bridge/bridge-nf-call-iptables", "1")
+/// Returns the mode of the ports on a network's bridge.
+pub(crate) fn port_mode(network: &Network) -> link::PortMode {
+    link::PortMode { hairpin: is("/proc/sys/net/bridge/bridge-nf-call-iptables", "1"), isolated: !network.talks() }
 }

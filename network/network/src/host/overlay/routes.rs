@@ -1,5 +1,6 @@
 //! The overlay's devices, and the routes, neighbour entries and routing rules that lead to peers.
 
+use crate::host::interface::{is, set};
 use crate::overlay::{
     Carrier, DEVICE, Local, MARK, MARK_MASK, Peer, RULE_PRIORITY, TABLE_BASE, Wanted, device_address, device_address6,
     mark,
@@ -7,7 +8,7 @@ use crate::overlay::{
 use crate::{Error, Step};
 use container::overlay::{MTU, PORT, TAP_DEVICE, TUNNEL_RANGE, TunnelAddress, mac, slot};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
-use kernel::netlink::route::{self, Route, Via};
+use kernel::netlink::route::{self, ListedRule, Route, Via};
 use kernel::netlink::{Socket, link};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -15,6 +16,9 @@ use std::{fs, io};
 
 /// IPv6 needs links that carry this many bytes (RFC 8200, section 5).
 const MTU6_MIN: u32 = 1280;
+
+/// Rules below this priority stay ahead of shoal's. The kernel needs free numbers for new rules.
+const PRIORITY_MIN: u32 = 10;
 
 /// Routes by their table and destination.
 type Table = BTreeMap<(Option<u32>, IpNet), Route>;
@@ -27,6 +31,8 @@ pub(super) struct Routes {
     tap: Option<u32>,
     peers: BTreeSet<Peer>,
     routes: Table,
+    /// The priority of the routing rules.
+    priority: u32,
     /// False if the kernel may have routes or rules that are not in `peers` and `routes`.
     is_clean: bool,
     /// The devices that still lack `route_localnet`.
@@ -40,7 +46,7 @@ impl Routes {
         let vxlan = self.devices(socket, wanted)?;
         let mut refused = None;
         for peer in wanted.peers.difference(&self.peers) {
-            let added = add_peer(socket, &wanted.local, vxlan, peer);
+            let added = add_peer(socket, &wanted.local, vxlan, peer, self.priority);
             refused = refused.or_else(|| added.step(|| format!("add the route to {}", peer.subnet)).err());
         }
         let routes = all(socket, wanted, vxlan).step(|| format!("look up bridge {}", wanted.local.bridge))?;
@@ -56,10 +62,7 @@ impl Routes {
     /// Sets up the devices that are new to this process. Returns the index of the VXLAN device.
     fn devices(&mut self, socket: &mut Socket, wanted: &Wanted) -> Result<u32, Error> {
         let local = &wanted.local;
-        let tap = wanted.peers.iter().find_map(|peer| match peer.carrier {
-            Carrier::Process(index) => Some(index),
-            Carrier::Plain { .. } | Carrier::Kernel => None,
-        });
+        let tap = tap_of(wanted);
         if let Some(index) = tap.filter(|_| tap != self.tap) {
             set_up_tap(socket, local, index).step(|| format!("set up {TAP_DEVICE}"))?;
             self.tap = tap;
@@ -68,6 +71,7 @@ impl Routes {
         if let Some(index) = self.vxlan {
             return Ok(index);
         }
+        self.priority = priority(&route::rules(socket).step(|| "list the routing rules".to_owned())?);
         // Without a WireGuard device, frames for encrypted peers must not take the default route.
         route::refuse(socket, TUNNEL_RANGE.into()).step(|| format!("refuse packets to {TUNNEL_RANGE}"))?;
         let step = || format!("create device {DEVICE} on UDP port {PORT} (is another vxlan on that port?)");
@@ -75,6 +79,46 @@ impl Routes {
         configure(socket, local, DEVICE, index).step(|| format!("set up {DEVICE}"))?;
         self.new_devices.push(DEVICE);
         Ok(*self.vxlan.insert(index))
+    }
+
+    /// Describes the first difference between the kernel and the last [`Self::add`].
+    pub(super) fn fault(&self, socket: &mut Socket, wanted: &Wanted) -> io::Result<Option<String>> {
+        let mut devices = vec![(DEVICE, self.vxlan)];
+        if let Some(index) = tap_of(wanted) {
+            // The tunnel's process has ended. Its successor brings a new device and new routes.
+            if link::by_index(socket, index)?.is_none() {
+                return Ok(None);
+            }
+            devices.push((TAP_DEVICE, self.tap));
+        }
+        for (name, index) in devices {
+            let Some(found) = link::find(socket, name)?.filter(|found| found.up && Some(found.index) == index) else {
+                return Ok(Some(format!("{name} is down or missing")));
+            };
+            if !route::addresses(socket, found.index)?.contains(&own_address(&wanted.local)) {
+                return Ok(Some(format!("{name} lacks its address")));
+            }
+            let has_mode = |mode| is(&rp_filter(name), mode) || is(&rp_filter("all"), mode);
+            if has_mode("1") && !has_mode("2") {
+                return Ok(Some("the sysctl rp_filter has changed".to_owned()));
+            }
+        }
+        let rules = route::rules(socket)?;
+        if priority(&rules) < self.priority || !self.rules().is_subset(&BTreeSet::from_iter(rules)) {
+            return Ok(Some("the routing rules have changed".to_owned()));
+        }
+        let listed: BTreeSet<_> = route::list(socket)?.iter().map(|own| (own.table, own.destination)).collect();
+        let main = u32::from(libc::RT_TABLE_MAIN);
+        let lost = self.routes.keys().filter(|(table, to)| !listed.contains(&(table.unwrap_or(main), *to)));
+        let refused = route::refused(socket)?;
+        let unused = wanted.services.subnets.iter().copied().chain([IpNet::V4(TUNNEL_RANGE)]);
+        let mut missing = lost.map(|(_, to)| *to).chain(unused.filter(|to| !refused.contains(to)));
+        Ok(missing.next().map(|to| format!("the route to {to} is missing")))
+    }
+
+    fn rules(&self) -> BTreeSet<ListedRule> {
+        let all = self.peers.iter().flat_map(|peer| gateways(peer).map(move |at| (at.is_ipv6(), mark(peer.subnet))));
+        all.map(|(ipv6, mark)| ListedRule { ipv6, priority: self.priority, mark, table: table_of(mark) }).collect()
     }
 
     /// Enables `route_localnet`, so that host programs reach a remote container through a port on
@@ -113,10 +157,9 @@ impl Routes {
                 route::route_remove(socket, &Route { table, ..Route::new(destination, Via::Link, link.index) })?;
             }
         }
-        for (ipv6, found, _) in route::rules_at(socket, RULE_PRIORITY)? {
-            if self.peers.iter().all(|peer| mark(peer.subnet) != found) {
-                route::rule_remove(socket, &back_rule(local, found, ipv6))?;
-            }
+        let mut wanted = self.rules();
+        for rule in route::rules(socket)?.iter().filter(|rule| is_ours(rule) && !wanted.remove(*rule)) {
+            route::rule_remove(socket, &back_rule(local, rule.mark, rule.ipv6, rule.priority))?;
         }
         Ok(())
     }
@@ -147,20 +190,42 @@ fn set_up_tap(socket: &mut Socket, local: &Local, index: u32) -> io::Result<()> 
         link::set_mac(socket, index, mac(local.subnet))?;
     }
     link::mtu(socket, index, MTU)?;
-    configure(socket, local, TAP_DEVICE, index)?;
-    link::up(socket, index)
+    configure(socket, local, TAP_DEVICE, index)
+}
+
+fn tap_of(wanted: &Wanted) -> Option<u32> {
+    wanted.peers.iter().find_map(|peer| match peer.carrier {
+        Carrier::Process(index) => Some(index),
+        Carrier::Plain { .. } | Carrier::Kernel => None,
+    })
+}
+
+fn own_address(local: &Local) -> IpNet {
+    IpAddr::V4(device_address(local.subnet)).into()
+}
+
+fn rp_filter(device: &str) -> String {
+    format!("/proc/sys/net/ipv4/conf/{device}/rp_filter")
+}
+
+/// Strict reverse path filtering would drop the packets that other nodes forward from their
+/// clients. The kernel uses the higher of a device's value and that of `all`; 2 is the loose mode.
+fn wanted_rp_filter() -> &'static str {
+    if is(&rp_filter("all"), "0") { "0" } else { "2" }
 }
 
 fn configure(socket: &mut Socket, local: &Local, name: &str, index: u32) -> io::Result<()> {
-    route::address_add(socket, index, IpAddr::V4(device_address(local.subnet)).into())?;
-    // Strict reverse path filtering would drop the packets that other nodes forward from their
-    // clients. The kernel uses the higher of this value and that of `all`, and 2 is the loose mode.
-    let all = fs::read_to_string("/proc/sys/net/ipv4/conf/all/rp_filter").unwrap_or_default();
-    fs::write(format!("/proc/sys/net/ipv4/conf/{name}/rp_filter"), if all.trim() == "0" { "0" } else { "2" })?;
-    fs::write("/proc/sys/net/ipv4/ip_forward", "1")?;
+    let own = own_address(local);
+    route::address_add(socket, index, own)?;
+    // The TAP device outlives a change of the node's subnet.
+    for former in route::addresses(socket, index)?.into_iter().filter(|at| *at != own && at.prefix_len() == 32) {
+        route::address_remove(socket, index, former)?;
+    }
+    set(&rp_filter(name), wanted_rp_filter())?;
     // The overlay has no routers to discover, and the nodes' subnets keep addresses unique.
     let ipv6 = ["accept_ra", "autoconf", "accept_dad", "disable_ipv6"].iter().filter(|_| local.subnet6.is_some());
-    ipv6.into_iter().try_for_each(|key| fs::write(format!("/proc/sys/net/ipv6/conf/{name}/{key}"), "0"))
+    ipv6.into_iter().try_for_each(|key| fs::write(format!("/proc/sys/net/ipv6/conf/{name}/{key}"), "0"))?;
+    link::up(socket, index)
 }
 
 /// Returns the addresses of a peer's overlay device, one for each address family in use.
@@ -215,29 +280,33 @@ fn next_hop(wanted: &Wanted, address: IpAddr) -> Option<IpAddr> {
     container.addresses.iter().copied().find(|own| subnet.contains(own))
 }
 
+fn is_ours(rule: &ListedRule) -> bool {
+    rule.mark & 0xff00_0000 == MARK && rule.table == table_of(rule.mark)
+}
+
+/// Returns a priority ahead of the rules of other programs. A VPN's rules would take the replies
+/// that must return through a peer, while shoal's rules match nothing else.
+fn priority(rules: &[ListedRule]) -> u32 {
+    let others = rules.iter().filter(|rule| !is_ours(rule) && rule.priority >= PRIORITY_MIN);
+    others.map(|rule| rule.priority - 1).fold(RULE_PRIORITY, u32::min)
+}
+
 fn table_of(mark: u32) -> u32 {
     TABLE_BASE + (mark & !MARK)
 }
 
 /// Returns the rule that sends the replies of local containers back through the peer that forwarded
 /// their connection, which has `mark`.
-fn back_rule(local: &Local, mark: u32, ipv6: bool) -> route::Rule<'_> {
-    route::Rule {
-        ipv6,
-        interface: &local.bridge,
-        mark,
-        mask: MARK_MASK,
-        table: table_of(mark),
-        priority: RULE_PRIORITY,
-    }
+fn back_rule(local: &Local, mark: u32, ipv6: bool, priority: u32) -> route::Rule<'_> {
+    route::Rule { ipv6, interface: &local.bridge, mark, mask: MARK_MASK, table: table_of(mark), priority }
 }
 
 /// Adds a peer's neighbour entries and routing rules. The entries depend only on the peer's subnet,
 /// so they never become wrong and are not removed.
-fn add_peer(socket: &mut Socket, local: &Local, vxlan: u32, peer: &Peer) -> io::Result<()> {
+fn add_peer(socket: &mut Socket, local: &Local, vxlan: u32, peer: &Peer, priority: u32) -> io::Result<()> {
     let device = if let Carrier::Process(tap) = peer.carrier { tap } else { vxlan };
     gateways(peer).try_for_each(|gateway| {
         route::neighbour_add(socket, device, gateway, mac(peer.subnet))?;
-        route::rule_add(socket, &back_rule(local, mark(peer.subnet), gateway.is_ipv6()))
+        route::rule_add(socket, &back_rule(local, mark(peer.subnet), gateway.is_ipv6(), priority))
     })
 }

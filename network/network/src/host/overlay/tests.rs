@@ -124,7 +124,7 @@ fn patch_and_compare() {
     commit(transaction(None, &state(&services), false).0, "write the tables").unwrap();
     let whole = listed();
     flush();
-    assert!(changes.take(crate::host::repair::is_damage));
+    assert!(changes.take(crate::host::watch::is_damage));
     overlay.unzoned = true;
     overlay.save(crate::host::repair::replay).unwrap();
     assert_eq!(listed(), whole, "the saved transaction restores the tables");

@@ -61,7 +61,11 @@ impl Monitor {
         let remains = self.probe_remains.as_ref().map(|remains| remains.due);
         let oom = self.oom.as_ref().and_then(super::Oom::due);
         let due = [self.core.poll_timeout(), remains, names, oom, self.ring.due, self.sampler.due(), self.backups.due];
-        due.into_iter().flatten().chain(self.filters.due).min().map(|due| due.saturating_duration_since(Instant::now()))
+        due.into_iter()
+            .flatten()
+            .chain(self.filters.due())
+            .min()
+            .map(|due| due.saturating_duration_since(Instant::now()))
     }
 }
 

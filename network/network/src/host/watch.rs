@@ -1,0 +1,112 @@
+//! Tells the node process and one monitor when another program has changed the host's network.
+
+use super::firewall::table::TABLE;
+use super::interface::PORT_GROUP;
+use crate::plan::BRIDGE_PREFIX;
+use kernel::netlink::changes::ForeignChanges;
+use kernel::netlink::link;
+use kernel::netlink::message::{Attributes, Message, text};
+use nix::fcntl::Flock;
+use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags};
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::time::{Duration, Instant};
+
+/// The delay of a check, in which the other program can finish a change of several steps.
+const SETTLE: Duration = Duration::from_secs(1);
+
+/// A comparison of the kernel's state with the wanted one, which may be due.
+#[derive(Debug, Default)]
+pub struct PendingCheck(Option<Instant>);
+
+impl PendingCheck {
+    /// Makes the check due in a second at the latest.
+    pub fn request(&mut self) {
+        self.request_in(SETTLE);
+    }
+
+    fn request_in(&mut self, delay: Duration) {
+        self.0 = self.0.into_iter().chain([Instant::now() + delay]).min();
+    }
+
+    /// Returns true, once, if the check is due.
+    pub fn take(&mut self) -> bool {
+        self.0.take_if(|due| *due <= Instant::now()).is_some()
+    }
+}
+
+/// A watch on the host's network. Its descriptor is readable when [`Self::saw_damage`] has work.
+#[derive(Debug)]
+pub struct HostWatch {
+    /// The check of links, addresses, routes, routing rules and sysctls.
+    pub links: PendingCheck,
+    filters: ForeignChanges,
+    routing: ForeignChanges,
+    both: Epoll,
+    _lock: Flock<File>,
+}
+
+impl HostWatch {
+    pub(super) fn new(lock: Flock<File>) -> io::Result<Self> {
+        let filters = ForeignChanges::of_nftables()?;
+        let routing = ForeignChanges::of_routing()?;
+        let both = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
+        for changes in [&filters, &routing] {
+            both.add(changes, EpollEvent::new(EpollFlags::EPOLLIN, 0))?;
+        }
+        // Nobody may have watched until now.
+        let soon = || PendingCheck(Some(Instant::now() + SETTLE));
+        Ok(Self { links: soon(), filters, routing, both, _lock: lock })
+    }
+
+    /// Reads the notifications, and requests the checks that they call for. Returns true if another
+    /// program may have damaged shoal's tables, which must be restored without delay.
+    pub fn saw_damage(&mut self) -> bool {
+        if self.routing.take(may_cut_traffic) {
+            self.links.request();
+        }
+        self.filters.take(is_damage)
+    }
+
+    /// Returns the time at which the next check is due.
+    pub fn due(&self) -> Option<Instant> {
+        self.links.0
+    }
+}
+
+impl AsFd for HostWatch {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.both.0.as_fd()
+    }
+}
+
+fn table_of(message: &Message) -> String {
+    message.payload.get(4..).and_then(|bytes| Attributes::find(bytes, 1)).map(text).unwrap_or_default()
+}
+
+pub(super) fn is_damage(message: &Message) -> bool {
+    // `NFT_MSG_DEL*` and `NFT_MSG_DESTROY*` for tables, chains, rules, sets and elements. A saved
+    // ruleset that is loaded without a flush deletes nothing, so `NFT_MSG_NEWRULE` counts too.
+    // `NFT_MSG_NEWTABLE` reports the flag `dormant`.
+    matches!(message.kind & 0xff, 0 | 2 | 5 | 6 | 8 | 11 | 14 | 26..=30)
+        && [TABLE, crate::overlay::TABLE].contains(&table_of(message).as_str())
+}
+
+fn may_cut_traffic(message: &Message) -> bool {
+    const NETCONFA_FORWARDING: u16 = 2;
+    const NETCONFA_RP_FILTER: u16 = 3;
+    let has = |kind| Attributes::find(message.payload.get(4..).unwrap_or_default(), kind).is_some();
+    match message.kind {
+        libc::RTM_NEWLINK | libc::RTM_DELLINK => link::parse(&message.payload).is_some_and(|link| match link.group {
+            PORT_GROUP => !link.up || link.master == 0,
+            group => !link.up && (group == link::BRIDGE_GROUP || link.name.starts_with(BRIDGE_PREFIX)),
+        }),
+        // A routing daemon deletes its own routes all the time.
+        libc::RTM_DELROUTE => matches!(message.payload.get(5), Some(&(libc::RTPROT_KERNEL | libc::RTPROT_STATIC))),
+        libc::RTM_DELADDR | libc::RTM_NEWRULE | libc::RTM_DELRULE => true,
+        // A new link reports all its settings, and a change only one.
+        libc::RTM_NEWNETCONF => has(NETCONFA_RP_FILTER) && !has(NETCONFA_FORWARDING),
+        _ => false,
+    }
+}
