@@ -565,20 +565,20 @@ fn container_dns_works_when_host_port_53_is_in_use() {
 #[test]
 fn foreign_drop_policy_is_reported_with_the_rule_to_add() {
     let host = host("foreign");
-    let _ = host.cmd("nft").args(["add", "table", "ip", "filter"]).ok();
+    let _ = host.cmd("nft").args(["add", "table", "inet", "filter"]).ok();
     let chain = "{ type filter hook forward priority 0 ; policy drop ; }";
-    let _ = host.cmd("nft").args(["add", "chain", "ip", "filter", "FORWARD", chain]).ok();
+    let _ = host.cmd("nft").args(["add", "chain", "inet", "filter", "FORWARD", chain]).ok();
     let report = host.shoal(["run", "--rm", "localhost/net:1", "true"]).run().expect_success();
-    assert!(report.stderr.contains("iptables -I FORWARD"), "{}", report.stderr);
+    assert!(report.stderr.contains("nft insert rule inet filter FORWARD"), "{}", report.stderr);
     assert!(!report.stderr.contains("dport 53"), "unexpected DNS hint: {}", report.stderr);
-    let rules = host.cmd("nft").args(["list", "table", "ip", "filter"]).ok();
+    let rules = host.cmd("nft").args(["list", "table", "inet", "filter"]).ok();
     assert!(!rules.contains("accept"), "foreign rules were modified: {rules}");
     let chain = "{ type filter hook input priority 0 ; policy drop ; }";
-    let _ = host.cmd("nft").args(["add", "chain", "ip", "filter", "INPUT", chain]).ok();
+    let _ = host.cmd("nft").args(["add", "chain", "inet", "filter", "INPUT", chain]).ok();
     let _ = host.shoal(["network", "create", "names"]).ok();
     let report = || host.shoal(["run", "--rm", "--network", "names", "localhost/net:1", "true"]).run().expect_success();
-    assert!(report().stderr.contains("iptables -I INPUT -i 'sh-+' -p udp --dport 53"), "{}", report().stderr);
-    let rule = ["add", "rule", "ip", "filter", "INPUT", "iifname", "sh-*", "udp", "dport", "53", "accept"];
+    assert!(report().stderr.contains("INPUT iifname 'sh-*' udp dport 53"), "{}", report().stderr);
+    let rule = ["add", "rule", "inet", "filter", "INPUT", "iifname", "sh-*", "udp", "dport", "53", "accept"];
     let _ = host.cmd("nft").args(rule).ok();
     assert!(!report().stderr.contains("dport 53"), "{}", report().stderr);
 }

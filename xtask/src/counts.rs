@@ -195,6 +195,13 @@ pub(crate) const COUNTS: &[Count] = &[
         variable: None,
     },
     Count {
+        name: "neighbours",
+        round: "runs of a mesh beside each firewall, started before and after shoal",
+        ci: 0,
+        soak: 1,
+        variable: None,
+    },
+    Count {
         name: "wireguard",
         round: "runs of the kernel's WireGuard against shoal-tunnel, in a virtual machine",
         ci: 0,

@@ -55,6 +55,7 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         "consul" => case("consul::answers::", "SHOAL_RECORD_CONSUL", number),
         "dockerfile" => dockerfile(number),
         "api" => api(number),
+        "neighbours" => (0..number).try_for_each(|_| neighbours()),
         "wireguard" => wireguard(number),
         "slow" => (0..number.max(1)).try_for_each(|_| crate::ci::slow()),
         "sim" => sim::run(number, args),
@@ -233,6 +234,12 @@ fn api(runs: u32) -> Result<()> {
         shell::status(command)?;
     }
     Ok(())
+}
+
+fn neighbours() -> Result<()> {
+    let mut command = Command::new(suite::binary("suites")?);
+    command.args(["networks::neighbours::", "--include-ignored", "--nocapture"]).env("SHOAL_BIN_DIR", shell::bin_dir());
+    shell::status(command)
 }
 
 /// Runs three nodes in a virtual machine whose kernel has WireGuard. Under emulation, that needs

@@ -32,7 +32,11 @@ pub(crate) struct Rm {
 
 /// Restore the bridges, firewall rules and published ports of running containers
 #[derive(Debug, Args)]
-pub(crate) struct Reload {}
+pub(crate) struct Reload {
+    /// Only update the exceptions for containers in ufw, firewalld or iptables
+    #[arg(long)]
+    host_firewall: bool,
+}
 
 pub(crate) fn rm(global: &Global, rm: &Rm) -> Result<(), Error> {
     let remove_overlay = |client: &Client, name: &str, given: &str| match client
@@ -67,9 +71,16 @@ fn overlay_error(verb: &str, name: &str, error: ClientError) -> Error {
     }
 }
 
-pub(crate) fn reload(engine: &Engine, _args: &Reload) -> Result<(), Error> {
-    warn(&engine.network_reload()?);
-    Ok(())
+pub(crate) fn reload(engine: &Engine, args: &Reload) -> Result<(), Error> {
+    if !args.host_firewall {
+        warn(&engine.network_reload()?);
+    }
+    // A firewall that is just reloading refuses changes.
+    let again = |_| {
+        std::thread::sleep(std::time::Duration::from_secs(2));
+        engine.networks().keep_exceptions()
+    };
+    Ok(engine.networks().keep_exceptions().or_else(again).or_else(again).map_err(engine::EngineError::from)?)
 }
 
 fn warn(warnings: &[String]) {

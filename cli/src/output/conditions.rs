@@ -2,6 +2,7 @@
 
 use super::now_ms;
 use client::doctor::Check;
+use network::host::{HostFirewall, container_ports, forwarded_ports};
 use scheduler::condition::{Condition, Severity};
 use std::time::Duration;
 use text::quantity::show_duration;
@@ -52,4 +53,22 @@ pub(crate) fn print_checks(checks: &[Check]) {
 /// Reports that the host does not route. That is the default, so the check passes.
 pub(crate) fn routing_block(engine: &engine::Engine) -> Option<Check> {
     engine.networks().routing_block().map(|what| Check { ok: true, what, hint: None })
+}
+
+/// Checks the exceptions in the host's firewall, and says how it treats the published ports.
+pub(crate) fn host_firewall() -> Vec<Check> {
+    let Some(firewall) = HostFirewall::find() else { return Vec::new() };
+    let good = |what: String| Check { ok: true, what, hint: None };
+    let bad = |what: String| Check {
+        ok: false,
+        what,
+        hint: Some("update them: shoal network reload --host-firewall".to_owned()),
+    };
+    let exceptions = match firewall.has_exceptions() {
+        Ok(true) => good("the host's firewall lacks no exception for containers".to_owned()),
+        Ok(false) => bad("the exceptions for containers in the host's firewall are out of date".to_owned()),
+        Err(error) => bad(format!("the exceptions for containers may be missing: {error}")),
+    };
+    let advice = firewall.advice([container_ports(), forwarded_ports()].concat());
+    [exceptions].into_iter().chain(advice.iter().map(ToString::to_string).map(good)).collect()
 }

@@ -93,3 +93,49 @@ fn monitors_repair_a_bridge_and_keep_its_ports_isolated() {
     }
     assert!(host.cmd("bridge").args(["-d", "link"]).ok().contains("isolated on"));
 }
+
+#[test]
+fn a_published_port_obeys_the_rules_of_ufw() {
+    let _ = integration::binaries::tool("ufw", "ufw");
+    let (_lan, host, client, address, other) = with_client("ufw", 33);
+    let files = integration::Host::new("ufw").with_private_files(&[]);
+    let netns = std::fs::File::open(host.netns_path()).expect("the host exists");
+    let enter = format!("--net=/proc/{}/fd/{}", std::process::id(), std::os::fd::AsRawFd::as_raw_fd(&netns));
+    let ufw = |line: &str| files.cmd("nsenter").args([&enter, "ufw"]).args(line.split(' ')).ok();
+    let _ = host.shoal(["network", "create", "-o", "com.docker.network.bridge.name=own", "own"]).ok();
+    run(&host, &["--network", "own", "-p", "8080:80"]).serve_tcp(80, "web");
+    let is_open = || ask(&client.netns_path(), address, 8080).is_some();
+    // Port 80 is the container's, which opens nothing.
+    for line in ["limit 22/tcp", "allow log 80", "allow WWW", "--force enable"] {
+        ufw(line);
+    }
+    let warning = host.shoal(["run", "--rm", "-p", "9000-9001:80-81", "localhost/net:1", "true"]).run().stderr;
+    assert!(warning.contains("run: ufw allow 9000:9001/tcp") && warning.lines().count() == 1, "{warning}");
+    assert!(!is_open());
+    ufw(&format!("allow proto tcp from {other} to {address} port 443,8000:8090"));
+    eventually("the port opens", PATIENCE, || is_open().then_some(()));
+    ufw(&format!("insert 1 reject from {other}"));
+    eventually("the port closes", PATIENCE, || (!is_open()).then_some(()));
+    ufw("disable");
+    eventually("the exceptions are gone", PATIENCE, || {
+        (!host.cmd("iptables-save").ok().contains("SHOAL")).then_some(())
+    });
+}
+
+#[test]
+fn the_printed_rules_restrict_a_port_in_both_address_families() {
+    let (_lan, host, client, address, _) = with_client("restrict", 34);
+    let sh = |host: &integration::Host, script: &str| host.cmd("sh").args(["-ec", script]).ok();
+    sh(&host, "ip addr add fd34::1/64 dev eth0 nodad; iptables -A INPUT -i eth0 -j DROP");
+    sh(&client, "ip addr add fd34::2/64 dev eth0 nodad");
+    run(&host, &["-p", "8080:80"]).serve_tcp(80, "web");
+    let addresses: [std::net::IpAddr; 2] = [address.into(), "fd34::1".parse().expect("an address")];
+    let open = || addresses.map(|address| ask(&client.netns_path(), address, 8080).is_some());
+    eventually("the port is open", PATIENCE, || (open() == [true; 2]).then_some(()));
+    let doctor = host.shoal(["system", "doctor"]);
+    for (_, rule) in doctor.run().stdout.lines().filter_map(|line| line.split_once("run and save: ")) {
+        sh(&host, &rule.replace("NETWORK", if rule.starts_with("ip6") { "fd35::/64" } else { "192.0.2.0/24" }));
+    }
+    assert_eq!(open(), [false; 2]);
+    assert!(!doctor.run().stdout.contains("8080/tcp"));
+}

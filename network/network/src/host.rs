@@ -8,6 +8,7 @@
 mod addresses;
 pub(crate) mod attach;
 mod backends;
+mod exceptions;
 mod firewall;
 mod interface;
 mod ipam;
@@ -28,6 +29,7 @@ mod watch;
 
 pub use addresses::{foreign_routes, host_addresses};
 pub use attach::{Reservation, loopback, reserve, reserve_except, settle};
+pub use exceptions::HostFirewall;
 pub use firewall::container_ports;
 pub use overlay::{Census, Overlay, TableHealth, end_connections, forwarded_ports};
 pub use overlays::Reply;

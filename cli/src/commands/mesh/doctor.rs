@@ -32,6 +32,7 @@ pub(crate) fn run(global: &Global, doctor: &Doctor) -> Result<ExitCode, Error> {
     let roots = roots(global)?;
     let mut diagnosis = diagnose(&doctor.at.client(global)?, &roots)?;
     diagnosis.checks.extend(conditions::routing_block(&Engine::open_existing(&roots)));
+    diagnosis.checks.extend(conditions::host_firewall());
     diagnosis.checks.extend(backups(&roots));
     let failed = diagnosis.checks.iter().filter(|check| !check.ok).map(|check| check.what.clone());
     let problems = diagnosis.conditions.iter().filter(|condition| condition.is_problem()).map(conditions::line);

@@ -16,6 +16,7 @@ pub(crate) fn run(engine: &Engine, _args: &Args) -> Result<ExitCode, Error> {
     let mut all = client::doctor::one_host(engine.roots());
     all.push(filters(engine));
     all.extend(links(engine));
+    all.extend(crate::output::conditions::host_firewall());
     all.extend(checks(engine));
     all.extend(crate::output::conditions::routing_block(engine));
     all.extend(down_containers(engine));

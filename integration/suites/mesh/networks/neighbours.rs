@@ -145,3 +145,108 @@ fn networkd_leaves_the_rules_and_routes_of_a_stopped_node() {
     });
     site.passes("networkd has configured a link", REPAIRED_WITHIN);
 }
+
+/// A program that filters the host's packets.
+struct Neighbour {
+    /// Starts it, with the ports of the README open.
+    start: fn(&Host),
+    reload: &'static str,
+    /// The beginning of shoal's advice on the published port.
+    advice: &'static str,
+}
+
+const UFW: Neighbour = Neighbour {
+    start: |host| sh(host, "ufw allow 4700/tcp; ufw allow 4790/udp; ufw --force enable"),
+    reload: "ufw reload",
+    advice: "ufw has no rule for port 8080/tcp",
+};
+
+const DOCKER: Neighbour = Neighbour {
+    start: |host| {
+        // dockerd sets the policy of FORWARD only if it enables forwarding itself.
+        let dockerd = "ip link | grep -q ' sh-' || sysctl -w net.ipv4.ip_forward=0
+            exec dockerd --storage-driver vfs --exec-opt native.cgroupdriver=cgroupfs";
+        start(host, dockerd, "docker -H unix:///run/docker.sock info");
+    },
+    reload: "docker -H unix:///run/docker.sock network create more",
+    advice: "port 8080/tcp is open to everybody",
+};
+
+const IPTABLES: Neighbour = Neighbour {
+    start: |host| {
+        let script =
+            "for rule in '-i lo' '-m conntrack --ctstate ESTABLISHED' '-p tcp --dport 4700' '-p udp --dport 4790'
+            do iptables -A INPUT $rule -j ACCEPT; done
+            iptables -A INPUT -j REJECT; iptables -A FORWARD -j REJECT";
+        sh(host, script);
+    },
+    reload: "iptables-save | grep -v SHOAL | iptables-restore",
+    advice: "iptables has no rule that opens port 8080/tcp",
+};
+
+const LEGACY_UFW: Neighbour = Neighbour {
+    start: |host| {
+        sh(host, "for name in iptables ip6tables; do update-alternatives --set $name /usr/sbin/$name-legacy; done");
+        (UFW.start)(host);
+    },
+    ..UFW
+};
+
+const FIREWALLD: Neighbour = Neighbour {
+    start: |host| {
+        let firewalld = "firewall-offline-cmd --add-port=4700/tcp --add-port=4790/udp
+            mkdir -p /run/dbus; dbus-daemon --system; exec firewalld --nofork --nopid";
+        start(host, firewalld, "firewall-cmd --state");
+    },
+    reload: "firewall-cmd --reload",
+    advice: "port 8080/tcp is open to everybody",
+};
+
+/// Runs the probes beside a neighbour, after obeying shoal's advice, and again after its reload.
+fn beside(neighbour: &Neighbour, is_first: bool) {
+    let (site, mut printed) = Site::new(if is_first { neighbour.start } else { |_: &Host| {} });
+    let doctor = shoal(&site.mesh.nodes[0], "mesh doctor");
+    if !is_first {
+        site.on_each(neighbour.start);
+        printed = doctor.run().stdout;
+    }
+    let advice = printed.lines().find(|line| line.contains("port 8080/tcp"));
+    // A dockerd that starts later blocks nothing, so there is nothing to say.
+    assert!(printed.contains(neighbour.advice) || !is_first && neighbour.reload == DOCKER.reload, "{printed}");
+    if let Some((_, command)) =
+        advice.filter(|line| line.contains("to open it")).and_then(|line| line.rsplit_once(": "))
+    {
+        assert_eq!(site.mesh.ask(&site.mesh.nodes[1], PUBLISHED), None);
+        site.on_each(|host| sh(host, command));
+    }
+    site.passes("the start", PATIENCE);
+    site.on_each(|host| sh(host, neighbour.reload));
+    site.passes("the reload", REPAIRED_WITHIN);
+    eventually("doctor is content", PATIENCE, || doctor.run().stdout.contains("lacks no exception").then_some(()));
+}
+
+#[test]
+fn traffic_passes_ufw() {
+    let _ = binaries::tool("ufw", "ufw");
+    beside(&UFW, true);
+}
+
+#[test]
+fn traffic_passes_a_dockerd_that_started_first() {
+    let _ = binaries::tool("dockerd", "docker.io");
+    beside(&DOCKER, true);
+}
+
+#[test]
+#[ignore = "takes minutes, and needs firewalld: run cargo xtask soak neighbours"]
+fn traffic_passes_each_firewall_in_either_order() {
+    let _ = binaries::tool("firewalld", "firewalld");
+    for (name, neighbour) in [("firewalld", FIREWALLD), ("iptables", IPTABLES), ("ufw", UFW), ("dockerd", DOCKER)] {
+        for is_first in [true, false] {
+            println!("{name} starts {} shoal", if is_first { "before" } else { "after" });
+            beside(&neighbour, is_first);
+        }
+    }
+    println!("ufw on the legacy backend starts before shoal");
+    beside(&LEGACY_UFW, true);
+}

@@ -4,6 +4,7 @@
 //! never modifies other tables and runs no external program.
 
 pub(crate) mod conntrack;
+pub(crate) mod foreign;
 pub(crate) mod table;
 
 use container::{HostPort, Protocol};
@@ -46,29 +47,11 @@ impl ForeignDrop {
     /// Returns the firewall commands that the user can run to let container traffic through this
     /// chain. `prefix` is the name prefix of shoal's bridges.
     pub(crate) fn remedy(&self, prefix: &str) -> Vec<String> {
-        if self.input {
-            let questions = |protocol: &str| match (self.chain.as_str(), self.table.as_str()) {
-                ("INPUT", "filter") => {
-                    let program = if self.family == "ip6" { "ip6tables" } else { "iptables" };
-                    format!("{program} -I INPUT -i '{prefix}+' -p {protocol} --dport 53 -j ACCEPT")
-                }
-                (chain, table) => {
-                    format!(
-                        "nft insert rule {} {table} {chain} iifname '{prefix}*' {protocol} dport 53 accept",
-                        self.family
-                    )
-                }
-            };
-            return ["udp", "tcp"].map(questions).to_vec();
-        }
-        if self.chain == "FORWARD" && self.table == "filter" {
-            let program = if self.family == "ip6" { "ip6tables" } else { "iptables" };
-            return vec![
-                format!("{program} -I FORWARD -i '{prefix}+' -j ACCEPT"),
-                format!("{program} -I FORWARD -o '{prefix}+' -j ACCEPT"),
-            ];
-        }
         let chain = format!("{} {} {}", self.family, self.table, self.chain);
+        if self.input {
+            let allow = |protocol| format!("nft insert rule {chain} iifname '{prefix}*' {protocol} dport 53 accept");
+            return ["udp", "tcp"].map(allow).to_vec();
+        }
         vec![
             format!("nft insert rule {chain} iifname '{prefix}*' accept"),
             format!("nft insert rule {chain} oifname '{prefix}*' accept"),
@@ -380,12 +363,7 @@ impl Firewall {
         const FORWARD: u32 = 2;
         let mut found = Vec::new();
         for answer in self.socket.dump(GETCHAIN, &[0, 0, 0, 0])? {
-            let family = match answer.payload.first() {
-                Some(1) => "inet",
-                Some(2) => "ip",
-                Some(10) => "ip6",
-                _ => continue,
-            };
+            let Some(family) = family_of(&answer) else { continue };
             let Some(attributes) = answer.payload.get(4..) else { continue };
             let value = |kind| Attributes::find(attributes, kind);
             let Some(hook) = value(4).and_then(|hook| Attributes::find(hook, 1)) else { continue };
@@ -408,6 +386,7 @@ impl Firewall {
                 let attributes = rule.payload.get(4..).unwrap_or_default();
                 let within = Attributes::find(attributes, 2).map(text).unwrap_or_default();
                 Attributes::find(attributes, 1).map(text).as_deref() == Some(&chain.table)
+                    && family_of(rule) == Some(chain.family)
                     // A blocking input chain counts as fixed only by a rule in an input chain. A
                     // rule in a forward chain would not let DNS queries reach the host.
                     && (!chain.input || within.to_ascii_lowercase().contains("input"))
@@ -416,6 +395,15 @@ impl Firewall {
             })
         });
         Ok(found)
+    }
+}
+
+fn family_of(message: &Message) -> Option<&'static str> {
+    match message.payload.first()? {
+        1 => Some("inet"),
+        2 => Some("ip"),
+        10 => Some("ip6"),
+        _ => None,
     }
 }
 

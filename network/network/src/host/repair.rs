@@ -68,7 +68,7 @@ impl Networks {
 
     fn watch_filters(&self, name: &str, how: FlockArg) -> Result<Option<HostWatch>, Error> {
         let Some(lock) = self.lock_filters(name, how)? else { return Ok(None) };
-        HostWatch::new(lock).map(Some).step(|| "watch the host's network".to_owned())
+        HostWatch::new(self.clone(), lock).map(Some).step(|| "watch the host's network".to_owned())
     }
 
     /// Saves the transaction that writes the mesh's tables, if they have changed.

@@ -2,12 +2,14 @@
 
 use super::firewall::table::TABLE;
 use super::interface::PORT_GROUP;
+use super::{Networks, exceptions};
 use crate::plan::BRIDGE_PREFIX;
 use kernel::netlink::changes::ForeignChanges;
 use kernel::netlink::link;
 use kernel::netlink::message::{Attributes, Message, text};
 use nix::fcntl::Flock;
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags};
+use std::cell::Cell;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -15,6 +17,8 @@ use std::time::{Duration, Instant};
 
 /// The delay of a check, in which the other program can finish a change of several steps.
 const SETTLE: Duration = Duration::from_secs(1);
+/// The interval of the checks of iptables' legacy backend, which sends no notifications.
+const LEGACY_EVERY: Duration = Duration::from_secs(5);
 
 /// A comparison of the kernel's state with the wanted one, which may be due.
 #[derive(Debug, Default)]
@@ -41,14 +45,17 @@ impl PendingCheck {
 pub struct HostWatch {
     /// The check of links, addresses, routes, routing rules and sysctls.
     pub links: PendingCheck,
+    /// The check of the exceptions in the host's firewall.
+    pub exceptions: PendingCheck,
     filters: ForeignChanges,
     routing: ForeignChanges,
     both: Epoll,
+    networks: Networks,
     _lock: Flock<File>,
 }
 
 impl HostWatch {
-    pub(super) fn new(lock: Flock<File>) -> io::Result<Self> {
+    pub(super) fn new(networks: Networks, lock: Flock<File>) -> io::Result<Self> {
         let filters = ForeignChanges::of_nftables()?;
         let routing = ForeignChanges::of_routing()?;
         let both = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
@@ -57,7 +64,7 @@ impl HostWatch {
         }
         // Nobody may have watched until now.
         let soon = || PendingCheck(Some(Instant::now() + SETTLE));
-        Ok(Self { links: soon(), filters, routing, both, _lock: lock })
+        Ok(Self { links: soon(), exceptions: soon(), filters, routing, both, networks, _lock: lock })
     }
 
     /// Reads the notifications, and requests the checks that they call for. Returns true if another
@@ -66,12 +73,35 @@ impl HostWatch {
         if self.routing.take(may_cut_traffic) {
             self.links.request();
         }
-        self.filters.take(is_damage)
+        let has_firewall_changed = Cell::new(false);
+        // Lost notifications count as damage too, but are no reason to blame anybody.
+        let is_certain = Cell::new(false);
+        let saw_damage = self.filters.take(|message| {
+            has_firewall_changed.update(|seen| seen || exceptions::TABLES.contains(&table_of(message).as_str()));
+            is_certain.update(|seen| seen || is_damage(message));
+            is_certain.get()
+        });
+        if is_certain.get() {
+            self.networks.record_repair("the packet filters have changed");
+        }
+        if saw_damage || has_firewall_changed.get() {
+            self.exceptions.request();
+        }
+        saw_damage
+    }
+
+    /// Returns true, once, if the exceptions in the host's firewall must be checked now.
+    pub fn take_exceptions(&mut self) -> bool {
+        let is_due = self.exceptions.take();
+        if is_due && ["ip", "ip6"].into_iter().any(exceptions::has_legacy_table) {
+            self.exceptions.request_in(LEGACY_EVERY);
+        }
+        is_due
     }
 
     /// Returns the time at which the next check is due.
     pub fn due(&self) -> Option<Instant> {
-        self.links.0
+        self.links.0.into_iter().chain(self.exceptions.0).min()
     }
 }
 

@@ -130,7 +130,6 @@ impl NetworkState {
     fn keep_filters(&mut self, networks: &Networks) -> Result<(), network::Error> {
         let Some(watch) = &mut self.watch else { return Ok(()) };
         if watch.saw_damage() {
-            networks.record_repair("the packet filters have changed");
             self.is_damaged = true;
             self.is_host_table_checked = false;
         }
@@ -358,9 +357,17 @@ impl traits::Network for Host {
         let networks = self.engine.networks();
         let mut state = self.network_state();
         state.keep_links(&networks);
+        let link_error = state.link_error.clone();
+        let is_due = state.watch.as_mut().is_some_and(HostWatch::take_exceptions);
+        // A firewall's program can take seconds, in which routes must follow the mesh.
+        drop(state);
+        let firewall_error = if is_due { networks.keep_exceptions().err() } else { None };
+        if let Some(watch) = self.network_state().watch.as_mut().filter(|_| firewall_error.is_some()) {
+            watch.exceptions.request();
+        }
         let remedy = "the node keeps trying; check the host: shoal system doctor";
-        let failed = state.link_error.clone().map(|cause| Advice { cause, remedy: remedy.to_owned() });
-        failed.into_iter().chain(networks.recurring_repairs()).collect()
+        let errors = link_error.into_iter().chain(firewall_error.map(|error| error.to_string()));
+        errors.map(|cause| Advice { cause, remedy: remedy.to_owned() }).chain(networks.recurring_repairs()).collect()
     }
 
     fn filter_changes(&self) -> Option<OwnedFd> {

@@ -61,6 +61,8 @@ pub enum Ask {
     },
     /// Report which of these ports are in use by host processes.
     Held { ports: Vec<HostPort> },
+    /// Report which of these ports the host's firewall blocks, or cannot protect.
+    Firewall { ports: Vec<HostPort> },
 }
 
 /// Registers the handler for scheduler requests from other nodes.
@@ -91,6 +93,10 @@ pub(crate) async fn serve(
                     Ask::Held { mut ports } => {
                         ports.truncate(LIST_MAX);
                         serde_json::to_vec(&held_here(&worker, ports).await)
+                    }
+                    Ask::Firewall { mut ports } => {
+                        ports.truncate(LIST_MAX);
+                        serde_json::to_vec(&advice_here(ports).await)
                     }
                     Ask::Logs { id, tail, since, times, after } => {
                         serde_json::to_vec(&worker.logs(&id, LogQuery { tail, since, times, after }).await?)
@@ -189,7 +195,27 @@ pub(crate) async fn ask_held(
     if *to == NodeId::new(mesh.id()) {
         return Ok(Some(held_here(worker, ports.to_vec()).await));
     }
-    let ask = Ask::Held { ports: ports.to_vec() };
+    ask_about_ports(mesh, to, Ask::Held { ports: ports.to_vec() }).await
+}
+
+/// Asks a node how its host's firewall treats `ports`. Returns `None` if it does not answer.
+pub(crate) async fn ask_firewall(mesh: &Mesh, to: &NodeId, ports: Vec<HostPort>) -> Option<Vec<network::Advice>> {
+    if *to == NodeId::new(mesh.id()) {
+        return Some(advice_here(ports).await);
+    }
+    ask_about_ports(mesh, to, Ask::Firewall { ports }).await.ok().flatten()
+}
+
+async fn advice_here(ports: Vec<HostPort>) -> Vec<network::Advice> {
+    let find = move || network::host::HostFirewall::find().map(|firewall| Vec::from_iter(firewall.advice(ports)));
+    crate::spawn_blocking(find).await.ok().flatten().unwrap_or_default()
+}
+
+async fn ask_about_ports<T: serde::de::DeserializeOwned>(
+    mesh: &Mesh,
+    to: &NodeId,
+    ask: Ask,
+) -> Result<Option<T>, CallError> {
     let peer = to.parse::<p2p::NodeId>()?;
     let slot = tokio::time::timeout(HELD_SLOT_WITHIN, CallSlot::take(format!("{peer}{PROTOCOL}"))).await;
     let slot = slot.ok().flatten().ok_or(CallError::Busy)?;

@@ -4,9 +4,11 @@
 //! place in the [ring](super::ring) changes, so the holder's neighbour takes over when it exits.
 
 use crate::monitor::Plan;
-use network::host::{HostWatch, Networks};
+use kernel::process::ProcessId;
+use network::host::{HostFirewall, HostWatch, Networks};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 /// Delay of a monitor's first attempt, which keeps this work out of a container's start.
@@ -25,6 +27,8 @@ pub(super) struct Filters {
     not_before: Option<Instant>,
     saw_damage: bool,
     must_check_again: bool,
+    /// The last process that has updated the host's firewall.
+    updater: Option<ProcessId>,
 }
 
 impl Filters {
@@ -65,6 +69,7 @@ impl Filters {
         {
             watch.links.request();
         }
+        self.keep_exceptions(plan);
         if self.due.is_none_or(|due| due > Instant::now()) {
             return;
         }
@@ -74,6 +79,22 @@ impl Filters {
         self.not_before = Some(Instant::now() + PAUSE);
     }
 
+    /// Leaves the work to another process, because a firewall's program can take seconds.
+    fn keep_exceptions(&mut self, plan: &Plan) {
+        // The last three words are `container cleanup ID`.
+        let (Some(watch), [shoal, flags @ .., _, _, _]) = (&mut self.watch, &plan.cleanup[..]) else { return };
+        if !watch.take_exceptions() || HostFirewall::find().is_none() {
+            return;
+        }
+        if self.updater.is_some_and(ProcessId::alive) {
+            return watch.exceptions.request();
+        }
+        let mut command = Command::new(shoal);
+        command.args(flags).args(["network", "reload", "--host-firewall"]).current_dir("/").stdin(Stdio::null());
+        // The monitor's main loop reaps the child, and `system doctor` reports its failure.
+        self.updater = command.spawn().ok().and_then(|child| ProcessId::of(child.id().cast_signed()));
+    }
+
     /// Returns the delay of the next check, if one is needed.
     fn repair(&mut self, networks: &Networks) -> Result<Option<Duration>, network::Error> {
         if self.watch.is_none() {
@@ -81,9 +102,6 @@ impl Filters {
         }
         if self.watch.is_none() {
             return Ok(None);
-        }
-        if self.saw_damage {
-            networks.record_repair("the packet filters have changed");
         }
         // A retry for a port must not write the mesh's tables anew.
         if !networks.repair_filters(std::mem::take(&mut self.saw_damage))? {

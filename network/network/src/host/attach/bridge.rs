@@ -1,5 +1,6 @@
 //! Creates and removes a network's bridge, with its addresses, firewall elements and sysctls.
 
+use super::super::exceptions::{self, HostFirewall};
 use super::super::firewall::table::{ForeignInterfaces, NetworkRules};
 use super::super::firewall::{Firewall, ForeignDrop};
 use super::super::interface::{disable_router_advertisements, is, set};
@@ -30,6 +31,9 @@ pub(super) fn build(
     let mut firewall = add_filters(network, run)?;
     let name = &network.bridge;
     forwarding(network, run, host, &mut firewall).step(|| format!("enable forwarding for bridge {name}"))?;
+    if let Some(Err(error)) = HostFirewall::find().map(|found| found.keep(run)) {
+        warnings.push(format!("{error}; containers may have no connectivity"));
+    }
     let serves_dns = network.has_names() || super::super::resolver::host_dns_is_loopback();
     if let Ok(drops) = firewall.foreign_drops(plan::BRIDGE_PREFIX, serves_dns) {
         warnings.extend(drops.iter().map(warning));
@@ -104,7 +108,7 @@ fn warning(drop: &ForeignDrop) -> String {
         );
     }
     format!(
-        "chain {} of table {} {} drops forwarded packets, so containers may have no connectivity; to let them through, run: {commands}",
+        "chain {} of table {} {} drops forwarded packets, so containers may have no connectivity; to let them through, which opens their published ports to everybody, run: {commands}",
         drop.chain, drop.family, drop.table
     )
 }
@@ -157,6 +161,7 @@ pub(crate) fn dismantle(network: &Network) -> Result<(), Error> {
     let found = link::find(&mut host, &network.bridge).step(|| format!("look up bridge {}", network.bridge))?;
     if found.is_some_and(|link| is_ours(network, &link)) {
         link::remove(&mut host, &network.bridge).step(|| format!("remove bridge {}", network.bridge))?;
+        exceptions::forget_bridge(&network.bridge);
     }
     // Remove the network's nftables entries even if the bridge is already gone. Otherwise they
     // would apply to a future bridge with the same name.

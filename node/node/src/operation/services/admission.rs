@@ -157,7 +157,7 @@ fn settled_ports(
 
 /// Returns a warning for each newly published port that a program on some node already listens on.
 /// That program keeps the port, so the service cannot be reached through it on that node.
-/// Fails if a standalone container publishes such a port.
+/// Fails if a standalone container publishes such a port. Also warns about the hosts' firewalls.
 pub(super) async fn held_ports(
     context: &Context,
     call: &Call,
@@ -166,7 +166,9 @@ pub(super) async fn held_ports(
 ) -> Result<Vec<String>, Problem> {
     let new = spec.ports.iter().filter(|port| port.mode == PortMode::Ingress && !before.contains(port));
     let ports: Vec<HostPort> = new.map(Port::on_host).collect();
-    if ports.is_empty() {
+    let of_any_mode = spec.ports.iter().filter(|port| !before.contains(port)).map(Port::on_host);
+    let of_any_mode: Vec<HostPort> = of_any_mode.filter(|port| port.port != 0).collect();
+    if ports.is_empty() && of_any_mode.is_empty() {
         return Ok(Vec::new());
     }
     let query = |core: &Core, _| -> Vec<(NodeId, String)> {
@@ -183,7 +185,8 @@ pub(super) async fn held_ports(
     });
     let answers = futures::future::join_all(pending).await;
     let mut warnings = Vec::new();
-    for ((_, name), all) in nodes.iter().zip(answers) {
+    let mut answering = Vec::new();
+    for ((id, name), all) in nodes.iter().zip(answers) {
         let all = all.map_err(|error| {
             let detail = format!("failed to check the ports on {name}: {error}");
             Problem::new(client::ProblemKind::Unavailable, "busy", detail)
@@ -194,6 +197,7 @@ pub(super) async fn held_ports(
             ));
             continue;
         };
+        answering.push((id.clone(), name.clone()));
         for held in all {
             let taken = Message::about_host(held.to_string(), &format!("port {} is taken", held.port));
             if held.is_published {
@@ -204,7 +208,30 @@ pub(super) async fn held_ports(
             warnings.push(warning.render(&call.rights));
         }
     }
+    for text in firewall_warnings(context, &answering, &of_any_mode).await {
+        let otherwise =
+            "the hosts' firewalls may block a published port, or leave it open to everybody; ask an operator";
+        warnings.push(Message::about_host(text, otherwise).render(&call.rights));
+    }
+    warnings.dedup();
     Ok(warnings)
+}
+
+/// Names the ports that the firewalls of `nodes` block or cannot protect, each with its nodes.
+async fn firewall_warnings(context: &Context, nodes: &[(NodeId, String)], ports: &[HostPort]) -> Vec<String> {
+    let mut pending = Vec::new();
+    for (id, _) in nodes {
+        pending.push(requests::ask_firewall(&context.mesh, id, ports.to_vec()));
+    }
+    let answers = futures::future::join_all(pending).await;
+    let mut names = std::collections::BTreeMap::<String, Vec<&str>>::new();
+    for ((_, name), answer) in nodes.iter().zip(answers) {
+        let unknown = answer.is_none().then(|| "the firewall was not checked; run shoal mesh doctor there".to_owned());
+        for text in answer.iter().flatten().map(ToString::to_string).chain(unknown) {
+            names.entry(crate::error::brief(&text)).or_default().push(name);
+        }
+    }
+    names.iter().map(|(text, names)| format!("on {}: {text}", names.join(", "))).collect()
 }
 
 /// Fills in the current version where a reference has none, and checks that the other versions

@@ -1,0 +1,221 @@
+//! Keeps the exceptions for containers in the host's own firewall.
+//!
+//! A packet must pass every table, so shoal's tables cannot undo another one's drop. This module
+//! writes the exceptions with the firewall's own program, so that this program can still list and
+//! save its rules. It changes no configuration file. See `docs/reference/host-network.md`.
+
+mod iptables;
+
+use super::firewall::table::TABLE;
+use super::firewall::{foreign, host_ports};
+use crate::plan::BRIDGE_PREFIX;
+use crate::{Advice, Error, Step};
+use container::HostPort;
+use iptables::Listing;
+use kernel::file;
+use kernel::netlink::{Family, Socket, link, route};
+use kernel::nftables::{INET, IPV4, IPV6};
+use nix::fcntl::FlockArg;
+use std::collections::BTreeSet;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+/// The names of the tables of iptables and of firewalld.
+pub(super) const TABLES: [&str; 2] = ["filter", FIREWALLD];
+const FIREWALLD: &str = "firewalld";
+/// A zone of its own would need a reload, which discards the administrator's runtime settings.
+const ZONE: &str = "--zone=trusted";
+/// Bounds the wait for the lock of iptables' legacy backend, in seconds.
+const WAIT: &str = "--wait=10";
+/// A program that hangs must not keep containers from starting.
+const RUN_SECONDS_MAX: &str = "30";
+
+/// The firewalls of other programs in the caller's network namespace.
+#[derive(Debug)]
+pub struct HostFirewall {
+    /// The variants of iptables that have a table `filter`, each with true for IPv6.
+    iptables: Vec<(PathBuf, bool)>,
+    has_firewalld: bool,
+}
+
+/// A call of a firewall's program.
+struct Change {
+    program: PathBuf,
+    args: Vec<String>,
+    input: String,
+}
+
+fn reading() -> String {
+    "read the host's firewall".to_owned()
+}
+
+impl HostFirewall {
+    /// Finds the firewalls without running a program. Returns `None` if there is none.
+    pub fn find() -> Option<Self> {
+        let tables = foreign::tables().ok()?;
+        let has = |family, name: &str| tables.contains(&(family, name.to_owned()));
+        let mut iptables = Vec::new();
+        for (family, ip) in [(IPV4, "ip"), (IPV6, "ip6")] {
+            let variant = |suffix| installed(&format!("{ip}tables{suffix}")).map(|path| (path, family == IPV6));
+            if has(family, "filter") {
+                iptables.extend(variant("-nft").or_else(|| variant("")));
+            }
+            if has_legacy_table(ip) {
+                iptables.extend(variant("-legacy"));
+            }
+        }
+        let has_firewalld = has(INET, FIREWALLD);
+        (has_firewalld || !iptables.is_empty()).then_some(Self { iptables, has_firewalld })
+    }
+
+    /// Returns the calls that bring the exceptions up to date, or for a firewall the error.
+    fn changes(&self) -> Vec<Result<Change, Error>> {
+        let links = match Socket::open(Family::Route).and_then(|mut host| link::list(&mut host)).step(reading) {
+            Ok(links) => links,
+            Err(error) => return vec![Err(error)],
+        };
+        let named = Vec::from_iter(links.iter().filter(|own| own.group == link::BRIDGE_GROUP).map(|own| &*own.name));
+        let mut changes = Vec::new();
+        if !links.iter().any(is_own) {
+            return changes;
+        }
+        for (program, ipv6) in &self.iptables {
+            let script = list(program).map(|text| Listing::new(&text, *ipv6).script(!named.is_empty()));
+            let program = PathBuf::from(format!("{}-restore", program.display()));
+            let args = vec!["--noflush".to_owned(), WAIT.to_owned()];
+            changes.extend(script.map(|script| script.map(|input| Change { program, args, input })).transpose());
+        }
+        if self.has_firewalld {
+            changes.extend(bind_to_zone(&named).transpose());
+        }
+        changes
+    }
+
+    /// Returns true if the exceptions are up to date. Changes nothing.
+    pub fn has_exceptions(&self) -> Result<bool, Error> {
+        self.changes().into_iter().collect::<Result<Vec<_>, _>>().map(|changes| changes.is_empty())
+    }
+
+    /// Brings the exceptions up to date. A failure in one firewall does not stop the others.
+    pub(super) fn keep(&self, folder: &Path) -> Result<(), Error> {
+        if self.changes().is_empty() {
+            return Ok(());
+        }
+        // Without the lock, two processes can both add a jump, which the next check corrects.
+        let opened = file::open_lock(&folder.with_file_name("#exceptions"));
+        let _lock = opened.and_then(|opened| file::flock(opened, FlockArg::LockExclusive));
+        let apply = |Change { program, args, input }| {
+            run(&program, &args, &input).map(drop).step(|| "let containers through the host's firewall".to_owned())
+        };
+        let results: Vec<_> = self.changes().into_iter().map(|change| change.and_then(apply)).collect();
+        results.into_iter().collect()
+    }
+
+    /// Names the published `ports` that the firewall blocks by default, or cannot protect.
+    pub fn advice(&self, ports: impl IntoIterator<Item = HostPort>) -> BTreeSet<Advice> {
+        let ports: Vec<_> = ports.into_iter().filter(|port| !port.address.is_some_and(|at| at.is_loopback())).collect();
+        let mut all = BTreeSet::new();
+        // The check of the exceptions reports a failure.
+        let mut texts =
+            Vec::from_iter(self.iptables.iter().map(|(path, ipv6)| (list(path).unwrap_or_default(), *ipv6)));
+        if texts.iter().all(|(_, ipv6)| !ipv6) {
+            texts.push((String::new(), true));
+        }
+        let listings = Vec::from_iter(texts.iter().map(|(text, ipv6)| Listing::new(text, *ipv6)));
+        // A host that restricts only IPv4 must hear that the port is open over IPv6.
+        let filters = |ipv6| listings.iter().any(|own| own.ipv6 == ipv6 && own.restricts());
+        let has_ufw = listings.iter().any(|own| own.ufw().is_some());
+        for own in listings.iter().filter(|own| own.ufw().is_some() == has_ufw) {
+            if !own.ipv6 && own.restricts() {
+                all.extend(own.advice(&ports, "FORWARD"));
+            } else if own.ipv6 && (own.restricts() || filters(false) && !filters(true)) && has_global_ipv6() {
+                // A monitor relays IPv6 clients to a container that has only IPv4.
+                let [four, six] = ["port4", "port6"].map(|map| host_ports(TABLE, &[map]));
+                let (relayed, forwarded): (Vec<HostPort>, Vec<HostPort>) =
+                    ports.iter().copied().partition(|port| four.contains(port) && !six.contains(port));
+                all.extend(own.advice(&relayed, "INPUT"));
+                all.extend(own.advice(&forwarded, "FORWARD"));
+            }
+        }
+        let open = iptables::ranges(ports.iter().filter(|_| self.has_firewalld));
+        all.extend(open.iter().map(|(range, protocol)| Advice {
+            cause: format!("port {range}/{protocol} is open to everybody who reaches its address, because firewalld admits forwarded ports"),
+            remedy: "to restrict it, publish it on loopback, as in -p 127.0.0.1:8080:80".to_owned(),
+        }));
+        all
+    }
+}
+
+impl super::Networks {
+    /// Adds, updates or removes the exceptions for containers in the host's firewall.
+    pub fn keep_exceptions(&self) -> Result<(), Error> {
+        HostFirewall::find().map_or(Ok(()), |firewall| firewall.keep(&self.run))
+    }
+}
+
+fn is_own(link: &link::Link) -> bool {
+    link.group == link::BRIDGE_GROUP || link.name.starts_with(BRIDGE_PREFIX)
+}
+
+/// Returns true unless only shoal's links have IPv6 addresses of global scope.
+fn has_global_ipv6() -> bool {
+    let Ok(mut host) = Socket::open(Family::Route) else { return true };
+    let Ok(addresses) = route::host_addresses(&mut host) else { return true };
+    let mut six = addresses.iter().filter(|own| own.address.is_ipv6());
+    six.any(|own| !link::by_index(&mut host, own.interface).ok().flatten().as_ref().is_some_and(is_own))
+}
+
+/// Returns the call that binds shoal's links to a zone, except those that are in any zone already.
+fn bind_to_zone(named: &[&str]) -> Result<Option<Change>, Error> {
+    let known = foreign::compared_values(FIREWALLD).step(reading)?;
+    let missing = named.iter().chain([&BRIDGE_PREFIX]).filter(|name| !known.contains(name.as_bytes()));
+    let flag = |name: &&str| format!("--add-interface={name}{}", if *name == BRIDGE_PREFIX { "+" } else { "" });
+    let args: Vec<String> = [ZONE.to_owned()].into_iter().chain(missing.map(flag)).collect();
+    let program = installed("firewall-cmd").filter(|_| args.len() > 1);
+    Ok(program.map(|program| Change { program, args, input: String::new() }))
+}
+
+/// Takes a removed bridge out of firewalld's zone, which would trust a later link of its name.
+pub(super) fn forget_bridge(name: &str) {
+    let is_bound = || foreign::compared_values(FIREWALLD).is_ok_and(|known| known.contains(name.as_bytes()));
+    if !name.starts_with(BRIDGE_PREFIX)
+        && is_bound()
+        && let Some(program) = installed("firewall-cmd")
+    {
+        // This fails if the administrator has chosen another zone, and that choice stays.
+        let _ = run(&program, &[ZONE.to_owned(), format!("--remove-interface={name}")], "");
+    }
+}
+
+/// Returns true if iptables' legacy backend filters the family `ip` or `ip6`.
+pub(super) fn has_legacy_table(ip: &str) -> bool {
+    std::fs::read_to_string(format!("/proc/thread-self/net/{ip}_tables_names")).is_ok_and(|all| all.contains("filter"))
+}
+
+fn installed(program: &str) -> Option<PathBuf> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let folders = ["/usr/sbin", "/sbin", "/usr/bin"].map(PathBuf::from).into_iter().chain(std::env::split_paths(&path));
+    folders.map(|folder| folder.join(program)).find(|path| path.is_absolute() && path.exists())
+}
+
+fn list(program: &Path) -> Result<String, Error> {
+    match run(program, &[WAIT.to_owned(), "-S".to_owned()], "") {
+        // The table was written with `nft`, so it is no table of iptables.
+        Err(error) if error.to_string().contains("incompatible") => Ok(String::new()),
+        listed => listed.step(reading),
+    }
+}
+
+fn run(program: &Path, args: &[String], input: &str) -> io::Result<String> {
+    let mut command = Command::new(installed("timeout").ok_or_else(|| io::Error::other("timeout is not installed"))?);
+    command.arg(RUN_SECONDS_MAX).arg(program);
+    let mut child = command.args(args).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    let written = child.stdin.take().map_or(Ok(()), |mut stdin| stdin.write_all(input.as_bytes()));
+    let output = child.wait_with_output()?;
+    if !output.status.success() {
+        let error = String::from_utf8_lossy(&output.stderr);
+        return Err(io::Error::other(format!("{} ended with {}: {}", program.display(), output.status, error.trim())));
+    }
+    written.map(|()| String::from_utf8_lossy(&output.stdout).into_owned())
+}
