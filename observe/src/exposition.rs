@@ -8,6 +8,7 @@ mod daemon;
 mod disks;
 mod facts;
 mod files;
+mod hardware;
 mod network;
 mod report;
 mod system;
@@ -16,7 +17,7 @@ pub(crate) use facts::Facts;
 pub use report::Report;
 
 use crate::Host;
-use engine::EngineError;
+use engine::{EngineError, Roots};
 use files::Files;
 use kernel::sync::locked;
 use std::time::Instant;
@@ -29,23 +30,29 @@ type Collector = fn(&Files, &mut Exposition) -> Option<()>;
 /// The groups, with the names that node_exporter gives them.
 const COLLECTORS: &[(&str, Collector)] = &[
     ("arp", network::arp),
+    ("bonding", hardware::bonds),
     ("conntrack", network::conntrack),
     ("cpu", system::cpu),
     ("diskstats", disks::diskstats),
+    ("edac", hardware::memory_errors),
     ("entropy", system::entropy),
     ("filefd", system::file_descriptors),
+    ("hwmon", hardware::temperatures),
     ("loadavg", system::load),
+    ("mdadm", hardware::raid),
     ("meminfo", system::memory),
     ("netclass", network::devices),
     ("netdev", network::traffic),
     ("netstat", network::protocols),
     ("os", system::os),
+    ("powersupplyclass", hardware::power),
     ("pressure", system::pressure),
     ("processes", system::processes),
     ("schedstat", system::scheduler),
     ("sockstat", network::sockets),
     ("softnet", network::softnet),
     ("stat", system::kernel_counters),
+    ("thermal_zone", hardware::cooling),
     ("time", system::time),
     ("timex", system::clock_discipline),
     ("uname", system::uname),
@@ -59,17 +66,7 @@ impl Host {
     /// [`EngineError`] if the containers cannot be listed.
     pub fn exposition(&self) -> Result<Exposition, EngineError> {
         let files = Files::below("/");
-        let mut page = Exposition::default();
-        for (name, collect) in COLLECTORS {
-            run_collector(name, &mut page, |page| collect(&files, page));
-        }
-        system::own_process(&files, &mut page);
-        let mut mounts = Vec::new();
-        run_collector("filesystem", &mut page, |page| {
-            mounts = disks::mounts(&files, self.engine().roots())?;
-            disks::filesystems(&mounts, page);
-            Some(())
-        });
+        let (mut page, mounts) = of_host(&files, self.engine().roots());
         let (containers, _damaged) = self.engine().all()?;
         cadvisor::machine(&files, &mounts, &mut page);
         cadvisor::containers(self.engine(), &files, &containers, &mut page);
@@ -80,9 +77,30 @@ impl Host {
         Ok(page)
     }
 
+    /// Returns the part of [`Self::exposition`] that describes the host itself.
+    pub(crate) fn exposition_of_details(&self) -> Exposition {
+        of_host(&Files::below("/").without_guests(), self.engine().roots()).0
+    }
+
     pub(crate) fn facts(&self) -> &Facts {
         self.facts.get_or_init(|| Facts::read(self.engine().roots()))
     }
+}
+
+/// Returns node_exporter's metrics, and the file systems among them.
+fn of_host(files: &Files, roots: &Roots) -> (Exposition, Vec<disks::Mount>) {
+    let mut page = Exposition::default();
+    for (name, collect) in COLLECTORS {
+        run_collector(name, &mut page, |page| collect(files, page));
+    }
+    system::own_process(files, &mut page);
+    let mut mounts = Vec::new();
+    run_collector("filesystem", &mut page, |page| {
+        mounts = disks::mounts(files, roots)?;
+        disks::filesystems(&mounts, page);
+        Some(())
+    });
+    (page, mounts)
 }
 
 fn run_collector(name: &str, page: &mut Exposition, collect: impl FnOnce(&mut Exposition) -> Option<()>) {

@@ -5,6 +5,7 @@
 //! needs no process of its own: commands, `shoal ui` and the node all open a [`Host`].
 
 mod actions;
+mod details;
 pub mod exposition;
 mod host;
 pub mod logs;

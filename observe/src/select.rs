@@ -4,17 +4,22 @@
 //! evaluator takes them: with the labels of their node, with a mark where they end, and with the
 //! parts that were downsampled. [`merge`] joins the series of several nodes.
 
+mod catalog;
 mod gather;
+mod sums;
 #[cfg(test)]
 mod tests;
 mod view;
 
+pub use crate::metrics::names::is_sampled;
 pub use crate::store::pack::{pack, unpack};
-pub use view::{Origin, is_sampled};
+pub use catalog::{can_exist, dead_selectors};
+pub use view::Origin;
+pub(crate) use view::is_derived;
 
 use crate::Host;
-use crate::metrics::names::PROJECT_ID;
-use crate::metrics::track::{Key, Track};
+use crate::metrics::names::{PROJECT_ID, is_detail};
+use crate::metrics::track::{Key, MAX_INTERVAL, Track, longest_pause};
 use crate::metrics::{END_OF_TIME, QueryError, SampleBudget};
 use crate::series::{Millis, NAME};
 use crate::store::{Filter, Folded, Limits};
@@ -83,10 +88,21 @@ impl Host {
             found.warnings.extend(warnings);
             found.omitted.extend(omitted);
             let processors = view::processors(&gathered).unwrap_or_else(|| self.facts().processors);
+            let reference = gathered.get(&Key::from_parts(&sums::REFERENCE)).cloned().map(|mut series| {
+                series.finish(read.now, || false);
+                series.into_input(read.origin.clock_offset_ms).samples
+            });
             for (key, mut series) in gathered {
                 let parts = key.parts();
-                series.finish(read.now, || has_ended(view::container_id(&parts)));
-                pass.present(&parts, series.into_input(read.origin.clock_offset_ms), processors, budget, &mut found)?;
+                series.finish(read.now, || !is_detail(&parts) && has_ended(view::container_id(&parts)));
+                let mut stored = series.into_input(read.origin.clock_offset_ms);
+                if let Some(reference) = reference.as_ref().filter(|_| sums::is_sum(&parts)) {
+                    sums::interrupt(&mut stored.samples, reference);
+                    if stored.samples.is_empty() {
+                        continue;
+                    }
+                }
+                pass.present(&parts, stored, processors, budget, &mut found)?;
             }
         }
         for series in &mut found.series {
@@ -162,13 +178,17 @@ struct Pass<'a> {
     members: Vec<(usize, &'a Selection)>,
     /// The views whose names a selection allows, with the times of these selections.
     views: Vec<(&'a View<'a>, Window)>,
+    /// The times at which [`sums::REFERENCE`] is needed.
+    reference: Option<Window>,
 }
 
 impl<'a> Pass<'a> {
     fn new(read: Read<'a>, members: Vec<(usize, &'a Selection)>, views: &'a [View<'a>]) -> Self {
-        let mut pass = Self { read, members, views: Vec::new() };
+        let mut pass = Self { read, members, views: Vec::new(), reference: None };
         let wanted = |view: &'a View<'a>| Some((view, pass.window(|one| one.selector.allows(NAME, view.name))?));
         pass.views = views.iter().filter_map(wanted).collect();
+        let of_sums = pass.window(|one| sums::names().any(|name| read.origin.matches(&one.selector, &[name])));
+        pass.reference = of_sums.map(|window| Window { since: window.since - longest_pause(MAX_INTERVAL), ..window });
         pass
     }
 
@@ -186,7 +206,8 @@ impl<'a> Pass<'a> {
         let origin = self.read.origin;
         let own = self.window(|selection| origin.matches(&selection.selector, parts));
         let of_views = self.views.iter().filter(|(view, _)| view.reads(parts[0])).map(|(_, window)| *window);
-        of_views.chain(own).reduce(Window::union).filter(|_| origin.owns(parts))
+        let of_sums = self.reference.filter(|_| parts == sums::REFERENCE);
+        of_views.chain(own).chain(of_sums).reduce(Window::union).filter(|_| origin.owns(parts))
     }
 
     fn gather(&self, host: &Host, budget: &mut SampleBudget) -> Result<Folded<HashMap<Key, Gathered>>, QueryError> {
@@ -203,6 +224,7 @@ impl<'a> Pass<'a> {
             metric: &|name| {
                 selectors().any(|selector| selector.allows(NAME, name))
                     || self.views.iter().any(|(view, _)| view.reads(name))
+                    || (self.reference.is_some() && name == sums::REFERENCE[0])
             },
             series: &|parts| self.window_of(parts).is_some(),
             needs_values,
@@ -216,8 +238,8 @@ impl<'a> Pass<'a> {
             let parts = track.key.parts();
             let Some(window) = self.window_of(&parts) else { return Ok(0) };
             let before = left.used();
-            let mut series =
-                Gathered::new(window, self.read.origin.summaries || !view::container_id(&parts).is_empty());
+            let has_ends = self.read.origin.summaries || !view::container_id(&parts).is_empty() || is_detail(&parts);
+            let mut series = Gathered::new(window, has_ends);
             let count = if needs_values { series.add(track, is_downsampled, interval) } else { 0 };
             if count > 0 || window.overlaps(track) {
                 left.take_series(track.key.text().len(), count)?;

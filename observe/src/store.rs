@@ -202,6 +202,15 @@ impl Host {
         self.head_writer(&format!("{}{id}", Source::of_program(project_id).prefix()))
     }
 
+    /// Returns the writer for the details of the host. Alerts about a full disk need them.
+    pub(crate) fn details_writer(&self, interval: Millis) -> HeadWriter {
+        HeadWriter::new(self.store(), "this host", interval).volatile(self.details_file())
+    }
+
+    fn details_file(&self) -> std::path::PathBuf {
+        self.engine().roots().run.join("details.head")
+    }
+
     /// Returns the first and the last time of each block. They show in which times the host ran.
     pub(crate) fn recorded_spans(&self) -> impl Iterator<Item = (Millis, Millis)> + use<> {
         self.store().blocks().unwrap_or_default().into_iter().map(|block| (block.first, block.last))
@@ -261,6 +270,7 @@ impl Host {
             compact::delete_excess(&folder, &policy, now),
             self.store_rings(&folder),
             compact::seal_heads(&folder),
+            head::seal(&folder, &self.details_file()),
             compact::rewrite(&folder, &policy, now),
             compact::delete_excess(&folder, &policy, now),
         ];
@@ -284,6 +294,7 @@ impl Host {
         let kept = engine.prune_kept().map_err(io::Error::other).map_err(failed("prune", &engine.observe_folder()))?;
         let logs = Folder(crate::logs::archive_folder(engine)).clear(|_| false)?;
         let metrics = folder.clear(|name| name == rings::MARKS)?;
+        folder::delete(&self.details_file())?;
         let none = Marks::new();
         let mut marks = Marks::new();
         let selection = Selection { wanted: Filter::ALL, range: (0, 0), marks: &none, interval: self.interval() };
@@ -333,6 +344,7 @@ impl Host {
         add: impl Fn(&mut T, &Track, bool) -> Result<usize, QueryError>,
     ) -> Result<Folded<T>, QueryError> {
         let folder = &self.store();
+        let details = &self.details_file();
         let interval = self.interval();
         let started = Instant::now();
         let cache = &self.cache;
@@ -356,8 +368,17 @@ impl Host {
             let unlisted = |error| unreadable(&self.engine().roots().data, &error);
             selection.add_all(self.engine(), &cache.containers, limits.memory, &mut rings).map_err(unlisted)?;
             let warnings = Vec::new();
-            let scan =
-                Scan { folder, cache, wanted, range, limits, started, omitted: may_omit.then_some(&omitted), warnings };
+            let scan = Scan {
+                folder,
+                details,
+                cache,
+                wanted,
+                range,
+                limits,
+                started,
+                omitted: may_omit.then_some(&omitted),
+                warnings,
+            };
             let mut state = start();
             match scan.run(rings, &mut |track, is_downsampled| add(&mut state, track, is_downsampled)) {
                 Ok(warnings) => return Ok(Folded { state, warnings, omitted }),

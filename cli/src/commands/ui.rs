@@ -57,7 +57,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
     listener.set_nonblocking(true)?;
     let address = listener.local_addr()?;
     let host = observe::Host::open(&roots)?;
-    let _sampling = host.engine().sample_host()?;
+    let _sampling = host.sample()?;
     let role = if args.read_only { Role::Reader } else { Role::Operator };
     let membership = roots.data.join("mesh").join(MEMBERSHIP);
     let options = Options { socket: roots.run.join("node.sock"), membership, role, host };

@@ -114,6 +114,43 @@ fn a_host_without_a_node_exports_the_metrics_of_node_exporter_and_cadvisor() {
     assert!(agree.is_some(), "{differences:#?}");
 }
 
+#[test]
+fn the_store_has_the_series_of_public_host_rules_and_dashboards_even_on_a_full_disk() {
+    const UI: &str = "127.0.0.1:4780/prometheus";
+    let host = Host::new("details").with_disk(16);
+    std::fs::write(host.root().join("config.toml"), "version = 1\n[observe]\ninterval = '1s'\n").unwrap();
+    let _ = host.cmd("ip").args("link add ve0123456789ab type veth peer name uplink".split(' ')).ok();
+    let _ui = Server::start(&host.shoal(["ui", "--port", "4780"]));
+    let exporter = host.cmd(binaries::tool("prometheus-node-exporter", "prometheus-node-exporter"));
+    let _exporter = Server::start(&exporter.args(["--web.listen-address=127.0.0.1:9100"]));
+    let ask = |query: &str| dashboards::ask(&host, UI, &[query]).remove(0);
+    let values = |query: &str, label: &str| -> BTreeSet<String> {
+        ask(query).iter().map(|series| series["metric"][label].as_str().unwrap_or_default().to_owned()).collect()
+    };
+    eventually("the ring and the details have samples", PATIENCE, || ask("node_load1 and node_forks_total").pop());
+
+    let stored = values(r#"{job="node"}"#, "__name__");
+    let theirs = samples(&eventually("node_exporter answers", PATIENCE, || get(&host, "127.0.0.1:9100/metrics")));
+    let wanted = &dashboards::names_of_1860() & &theirs.into_keys().map(|(name, _)| name).collect::<BTreeSet<_>>();
+    let missing = &wanted - &stored;
+    assert!(missing.len() * 20 < wanted.len(), "these of {} names are missing: {missing:?}", wanted.len());
+    let devices = values("node_network_receive_bytes_total", "device");
+    assert_eq!(["uplink", "ve0123456789ab", ""].map(|name| devices.contains(name)), [true, false, false]);
+
+    let others = ["node_systemd_units", "node_load1{job='x'}", "node_md_disks", "node_own", "visits"];
+    let alerts = stored.iter().map(String::as_str).chain(others).map(|expr| json!({"alert": "A", "expr": expr}));
+    let rules = Vec::from_iter(alerts.chain([json!({"record": "node_own", "expr": "up"})]));
+    let file = json!({"groups": [{"name": "g", "rules": rules}]}).to_string();
+    let warnings = host.shoal(["alert", "rules", "check", "-"]).input(file).run().expect_success().stderr;
+    assert!(warnings.contains("never stores node_systemd_units") && warnings.contains(r#"job="node""#), "{warnings}");
+    assert_eq!(warnings.lines().count(), 2, "{warnings}");
+
+    let _ = host.cmd("cp").arg("/dev/zero").arg(host.root().join("data/filler")).run();
+    let full = "max_over_time(node_filesystem_avail_bytes[4s]) < 1e6 and shoal_data_filesystem_info \
+                and last_over_time(node_filesystem_readonly[2s]) == 0";
+    eventually("a rule finds the full disk", PATIENCE, || ask(full).pop());
+}
+
 type Samples = BTreeMap<(String, BTreeSet<String>), f64>;
 
 /// Returns the series of node_exporter that shoal lacks, or whose value is not between the values

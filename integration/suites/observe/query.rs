@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 const UI: &str = "http://127.0.0.1:4780/prometheus";
 const TLS: &str = "https://127.0.0.1:4702/prometheus";
 /// The number of the public dashboards' queries that need a series which is not stored.
-const EMPTY_QUERIES_MAX: usize = 66;
+const EMPTY_QUERIES_MAX: usize = 18;
 
 fn host(name: &str) -> Host {
     let host = Host::new(name);

@@ -195,6 +195,7 @@ mod tests {
             ("machine_cpu_cores", host, 4.0, 0.0),
             ("node_filesystem_avail_bytes", disk, 1_000.0, -1.0),
             ("node_filesystem_size_bytes", disk, 2_000.0, 0.0),
+            ("shoal_data_filesystem_info", disk, 1.0, 0.0),
             ("shoal_route_requests_total", good.as_str(), 0.0, 9.0),
             ("shoal_route_requests_total", bad.as_str(), 0.0, 1.0),
             ("container_oom_events_total", container, 0.0, 1.0),

@@ -173,3 +173,15 @@ fn labels<'a>(metric: &'a str, pairs: impl IntoIterator<Item = (&'a str, &'a str
     let pairs = pairs.into_iter().chain([(NAME, metric)]).filter(|(_, value)| !value.is_empty());
     pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_check_of_rules_knows_every_recorded_metric() {
+        let sources = concat!(include_str!("recorder/mesh.rs"), include_str!("recorder/requests.rs"));
+        let is_name = |text: &&str| text.starts_with("shoal_") && text.chars().all(|c| c.is_alphabetic() || c == '_');
+        for name in sources.split('"').filter(is_name) {
+            assert!(observe::select::can_exist(name), "{name}");
+        }
+    }
+}

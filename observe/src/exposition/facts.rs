@@ -7,7 +7,7 @@ use crate::series::Labels;
 use engine::Roots;
 use text::prometheus::{Exposition, Line, parse};
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Facts {
     /// The labels of `node_uname_info`.
     pub(crate) uname: Labels,

@@ -1,5 +1,6 @@
 //! Reads the kernel's text files in `/proc` and `/sys`.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 /// The version that shoal gives in place of the programs whose metrics it exports.
@@ -12,11 +13,29 @@ pub(super) const TICKS_PER_SECOND: f64 = 100.0;
 #[derive(Debug)]
 pub(super) struct Files {
     root: PathBuf,
+    shows_guests: bool,
 }
 
 impl Files {
     pub(super) fn below(root: impl Into<PathBuf>) -> Self {
-        Self { root: root.into() }
+        Self { root: root.into(), shows_guests: true }
+    }
+
+    /// Hides the interfaces of containers, their networks and virtual machines. They come and go,
+    /// and a project could fill the host's part of the store with them.
+    pub(super) fn without_guests(self) -> Self {
+        Self { shows_guests: false, ..self }
+    }
+
+    pub(super) fn shows_interface(&self, name: &str) -> bool {
+        let is_guest = ["sh-", "veth", "br-", "tap", "vnet"].iter().any(|start| name.starts_with(start))
+            || name.strip_prefix("ve").is_some_and(|id| id.len() == 12);
+        self.shows_guests || !is_guest
+    }
+
+    /// Returns the sorted names in a directory.
+    pub(super) fn names(&self, path: &str) -> Option<BTreeSet<String>> {
+        Some(self.path(path).read_dir().ok()?.filter_map(|entry| entry.ok()?.file_name().into_string().ok()).collect())
     }
 
     pub(super) fn path(&self, path: &str) -> PathBuf {

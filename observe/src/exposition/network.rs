@@ -36,7 +36,8 @@ fn read(files: &Files, name: &str) -> Option<String> {
 /// Returns the name of each interface and its 16 columns in `/proc/net/dev`.
 pub(super) fn interfaces(files: &Files) -> Option<Vec<(String, Vec<f64>)>> {
     let text = read(files, "dev")?;
-    let lines = text.lines().filter_map(|line| line.rsplit_once(':'));
+    let lines =
+        text.lines().filter_map(|line| line.rsplit_once(':')).filter(|(name, _)| files.shows_interface(name.trim()));
     Some(lines.map(|(name, rest)| (name.trim().to_owned(), numbers(rest).collect())).collect())
 }
 
@@ -137,7 +138,7 @@ pub(super) fn arp(files: &Files, page: &mut Exposition) -> Option<()> {
     for device in text.lines().skip(1).filter_map(|line| line.split_whitespace().last()) {
         *counts.entry(device).or_insert(0.0) += 1.0;
     }
-    for (device, count) in counts {
+    for (device, count) in counts.into_iter().filter(|(device, _)| files.shows_interface(device)) {
         page.add("node_arp_entries", "Entries of the ARP table.", &[("device", device)], count);
     }
     Some(())

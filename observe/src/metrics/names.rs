@@ -1,10 +1,12 @@
 //! The names and labels of the series that are stored for containers and for the host.
 //!
-//! The names are those of cAdvisor and node_exporter. Unlike theirs, the series are sums over all
-//! processors, disks and interfaces, so they have no label `cpu`, `device` or `interface`.
+//! The names are those of cAdvisor and node_exporter. Unlike theirs, the series of rings are sums
+//! over all processors, disks and interfaces, so they have no label `cpu`, `device` or `interface`.
 
+use super::MESH_WIDE;
+use super::track::label_in;
 use crate::series::Labels;
-use engine::observe::{ContainerField, HostField};
+use engine::observe::{ContainerField, Field, HostField};
 use std::collections::BTreeMap;
 
 /// The series in which a field of a ring is stored.
@@ -109,6 +111,12 @@ pub fn host_metric(field: HostField) -> Metric {
     }
 }
 
+/// Returns true for the metrics of rings. Such a series always has its own node's label.
+pub fn is_sampled(name: &str) -> bool {
+    let of_containers = ContainerField::ALL.iter().map(|&field| container_metric(field));
+    of_containers.chain(HostField::ALL.iter().map(|&field| host_metric(field))).any(|metric| metric.name == name)
+}
+
 /// The label of a series with the id of the mesh's project whose members may read it.
 pub const PROJECT_ID: &str = "shoal_project_id";
 
@@ -145,6 +153,26 @@ pub const RESERVED_METRICS: [&str; 4] = ["container_", "machine_", "node_", "sho
 /// Returns true if no scrape stores a metric of this name.
 pub(crate) fn is_reserved(metric: &str) -> bool {
     RESERVED_METRICS.iter().any(|start| metric.starts_with(start))
+}
+
+/// Returns the label `job` that queries give a metric with a reserved name, or the empty text.
+pub(crate) fn job_of(metric: &str) -> &'static str {
+    match metric.split_once('_') {
+        Some(("container", _)) => "cadvisor",
+        Some(("node" | "machine", _)) => "node",
+        Some(("shoal", _)) => "shoal",
+        _ => "",
+    }
+}
+
+/// The label with which the details of the host are stored. The series of its ring have no job.
+pub(crate) const DETAIL_LABEL: (&str, &str) = ("job", "node");
+
+/// Returns true for the parts of the key of a detail. A program's series has an id, and an imported
+/// one has an instance.
+pub(crate) fn is_detail(parts: &[&str]) -> bool {
+    label_in(parts, DETAIL_LABEL.0) == DETAIL_LABEL.1
+        && ["id", "instance", MESH_WIDE].iter().all(|label| label_in(parts, label).is_empty())
 }
 
 /// The longest value of a container's label that is stored. Every series repeats it in memory.

@@ -168,7 +168,9 @@ impl Scope {
             Some(_) if label == EXPORTED_NODE && !label_in(parts, NODE).is_empty() => label_in(parts, NODE),
             _ => label_in(parts, label),
         });
-        matches && Some(label_in(parts, SUMMARY_OF)) == if self.summaries { node } else { Some("") }
+        // Graphs show the ring's sums and its one file system, which summaries have too.
+        let is_in_ring = || super::names::is_detail(parts) && super::names::is_sampled(parts[0]);
+        matches && !is_in_ring() && Some(label_in(parts, SUMMARY_OF)) == if self.summaries { node } else { Some("") }
     }
 }
 

@@ -66,7 +66,10 @@ impl Key {
 
     pub(crate) fn is_counter(&self) -> bool {
         let name = self.0.split('\0').next().unwrap_or_default();
-        COUNTER_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
+        // node_exporter keeps the kernel's names for these counters.
+        let is_of_kernel = name.starts_with("node_vmstat_") || name.starts_with("node_netstat_");
+        (is_of_kernel && !name.ends_with("_CurrEstab") && !name.contains("_nr_"))
+            || COUNTER_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
     }
 }
 

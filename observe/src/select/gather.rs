@@ -29,7 +29,7 @@ impl Window {
 }
 
 /// The samples of one series so far.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Gathered {
     window: Window,
     /// True if a gap ends the series. Otherwise its last value holds for PromQL's lookback.

@@ -128,6 +128,19 @@ fn the_time_of_a_host_is_divided_among_its_processors() {
 }
 
 #[test]
+fn the_sum_of_all_disks_stands_in_only_while_no_details_are_recorded() {
+    let store = Store::new();
+    let name = "node_disk_read_bytes_total";
+    store.append(&[(NAME, name)], (0..=5).map(|at| at * 10));
+    store.append(&[(NAME, name), ("device", "a"), ("job", "node")], [15, 25]);
+    store.append(&[(NAME, sums::REFERENCE[0]), ("collector", "netdev"), ("job", "node")], [15, 25]);
+    let [sum] = store.read(r#"node_disk_read_bytes_total{device!="a"}"#).try_into().unwrap();
+    assert_eq!(Vec::from_iter(sum.samples.iter().map(|(time, _)| (time - START) / 1000)), [0, 10, 15, 40, 50]);
+    assert_eq!((ends(&sum), ends(&store.read(r#"{device="a"}"#)[0])), (vec![15], vec![35]));
+    assert_eq!(store.host.samples(&name.parse().unwrap(), 0, store.now).unwrap().len(), 1, "graphs get the sum");
+}
+
+#[test]
 fn summaries_are_read_apart_and_by_the_clock_of_the_asking_node() {
     let mut store = Store::new();
     store.append(&[(NAME, "node_load1")], [5]);

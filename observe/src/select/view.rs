@@ -3,16 +3,16 @@
 
 use super::gather::Gathered;
 use crate::exposition::Facts;
-use crate::metrics::names::{container_metric, host_metric};
+use crate::metrics::names::job_of;
 use crate::metrics::track::{Key, label_in};
 use crate::metrics::{EXPORTED_NODE, MESH_WIDE, NODE, SUMMARY_OF};
 use crate::selector::Selector;
 use crate::series::{Labels, Millis, NAME};
-use engine::observe::{ContainerField, Field, HostField};
 use promql::{Input, LabelSet, is_stale};
 use std::borrow::Cow;
 use std::cell::LazyCell;
 use std::collections::HashMap;
+use std::sync::LazyLock;
 
 const INSTANCE: &str = "instance";
 const JOB: &str = "job";
@@ -83,12 +83,7 @@ impl Origin {
             NODE | EXPORTED_NODE | INSTANCE | JOB if stored(MESH_WIDE).is_empty() => {}
             _ => return stored(label),
         }
-        let job = match parts[0].split_once('_') {
-            Some(("container", _)) => "cadvisor",
-            Some(("node" | "machine", _)) => "node",
-            Some(("shoal", _)) => "shoal",
-            _ => "",
-        };
+        let job = job_of(parts[0]);
         let is_program = job.is_empty() && !container_id(parts).is_empty();
         let first = |values: [&'a str; 3]| values.into_iter().find(|value| !value.is_empty()).unwrap_or_default();
         match label {
@@ -123,10 +118,13 @@ impl Origin {
     }
 }
 
-/// Returns true for the metrics of rings. Such a series always has its own node's label.
-pub fn is_sampled(name: &str) -> bool {
-    let of_containers = ContainerField::ALL.iter().map(|&field| container_metric(field));
-    of_containers.chain(HostField::ALL.iter().map(|&field| host_metric(field))).any(|metric| metric.name == name)
+/// Returns true for a metric that queries compute from another one.
+pub(crate) fn is_derived(name: &str) -> bool {
+    static NAMES: LazyLock<Vec<&str>> = LazyLock::new(|| {
+        let name = |view: View<'_>| (view.name != view.from).then_some(view.name);
+        all(&Origin::default(), &Facts::default()).into_iter().filter_map(name).collect()
+    });
+    NAMES.contains(&name)
 }
 
 /// Returns the id of the container that a stored series describes, or the empty text. The result
@@ -195,6 +193,7 @@ pub(super) fn all<'a>(origin: &'a Origin, facts: &'a Facts) -> Vec<View<'a>> {
         views.push(view("node_uname_info", CORES, pairs(&facts.uname), Value::One));
         views.push(view("node_exporter_build_info", CORES, pairs(&facts.build), Value::One));
         views.push(view("node_boot_time_seconds", CORES, Vec::new(), Value::Since(facts.boot_seconds)));
+        views.push(view("shoal_data_filesystem_info", CORES, pairs(&facts.filesystem), Value::One));
         for name in ["node_filesystem_size_bytes", "node_filesystem_free_bytes", "node_filesystem_avail_bytes"] {
             views.push(view(name, name, pairs(&facts.filesystem), Value::Stored));
         }

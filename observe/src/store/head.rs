@@ -42,6 +42,8 @@ const HEADER_BYTES: u64 = 12;
 pub struct HeadWriter {
     folder: Folder,
     name: String,
+    /// The path of the file if it is in the run directory.
+    volatile: Option<PathBuf>,
     resolution: Millis,
     hasher: RandomState,
     written: Option<Written>,
@@ -66,7 +68,13 @@ struct Record {
 
 impl HeadWriter {
     pub(super) fn new(folder: Folder, name: &str, resolution: Millis) -> Self {
-        Self { folder, name: name.to_owned(), resolution, hasher: RandomState::new(), written: None }
+        Self { folder, name: name.to_owned(), volatile: None, resolution, hasher: RandomState::new(), written: None }
+    }
+
+    /// Puts the file at `path` in the run directory. Like a ring, it then takes new samples while
+    /// the disk is full, and loses the old ones.
+    pub(super) fn volatile(self, path: PathBuf) -> Self {
+        Self { volatile: Some(path), ..self }
     }
 
     /// Stores the samples of `series`: usually one each, all with the time of the scrape.
@@ -74,7 +82,7 @@ impl HeadWriter {
     /// # Errors
     /// [`StoreError`] if a limit is exceeded or the disk is full. Later calls may succeed.
     pub fn append(&mut self, series: &[Series]) -> Result<(), StoreError> {
-        let path = self.path()?;
+        let path = self.volatile.clone().map_or_else(|| self.path(), Ok)?;
         if series.len() > MAX_HEAD_SERIES {
             return Err(self.refused(format!("{} series exceed the limit of {MAX_HEAD_SERIES}", series.len())));
         }
@@ -86,7 +94,9 @@ impl HeadWriter {
             return Err(self.refused(format!("the labels and samples take more than {} MiB", MAX_WEIGHT >> 20)));
         }
 
-        self.folder.create()?;
+        if self.volatile.is_none() {
+            self.folder.create()?;
+        }
         let hash = self.hasher.hash_one(&labels);
         for _ in 0..LOCK_ATTEMPTS {
             let Some(file) = lock(&path).map_err(failed("lock", &path))? else { continue };
@@ -99,7 +109,10 @@ impl HeadWriter {
                 if has_labels { (&[][..], samples_weight) } else { (&labels[..], labels_weight + samples_weight) };
             if records.iter().map(|record| record.weight).sum::<usize>() + weight > MAX_WEIGHT {
                 self.check_backlog(&Source::of(&path))?;
-                seal_locked(&self.folder, &path, &file)?;
+                match seal_locked(&self.folder, &path, &file) {
+                    Err(_) if self.volatile.is_some() => super::folder::delete(&path)?,
+                    sealed => sealed?,
+                }
                 continue;
             }
             let length = write_record(&file, end, labels, &samples, weight).map_err(failed("write", &path))?;

@@ -68,6 +68,8 @@ impl From<QueryError> for Stop {
 /// One pass over the store.
 pub(super) struct Scan<'a> {
     pub(super) folder: &'a Folder,
+    /// The head file of the host's details, which is outside `folder`.
+    pub(super) details: &'a Path,
     pub(super) cache: &'a Cache,
     pub(super) wanted: Filter<'a>,
     /// The range of the query, widened so that it includes the neighbouring raw samples.
@@ -203,7 +205,8 @@ impl Scan<'_> {
         }
         self.check(memory, 0)?;
         let mut recent = BTreeMap::new();
-        for path in self.folder.heads().map_err(|error| unreadable(&self.folder.0, &error))? {
+        let heads = self.folder.heads().map_err(|error| unreadable(&self.folder.0, &error))?;
+        for path in heads.into_iter().chain([self.details.to_owned()]) {
             let is_summaries = path.file_stem().is_some_and(|name| name == SUMMARIES);
             let source = if is_summaries { Source::Summaries } else { Source::of(&path) };
             if !self.reads(&source) {

@@ -473,6 +473,7 @@ fn the_rings_of_a_project_count_for_its_share() {
     rings.add(&Key::new(&series_of("loud", &"a".repeat(9000), 0).labels), 1, &[Sample::new(START, 1.0)]);
     let scan = Scan {
         folder: &store.host.store(),
+        details: &store.host.details_file(),
         cache: &store.host.cache,
         wanted: Filter::ALL,
         range: (START, START),

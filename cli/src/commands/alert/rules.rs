@@ -7,10 +7,11 @@ use crate::output::each;
 use crate::output::listing::{Entry, Output};
 use crate::remote::caller;
 use alerts::State;
-use alerts::rule::FILE_BYTES_MAX;
+use alerts::rule::{FILE_BYTES_MAX, Kind};
 use clap::Args;
 use client::view::{NewRule, RuleFileText, RuleKind, RuleView};
 use client::{Client, request};
+use observe::select::dead_selectors;
 use scheduler::condition::one_line;
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -127,6 +128,9 @@ pub(crate) fn check(_: &Global, check: &Check) -> Result<(), Error> {
 
 pub(crate) fn add(client: &Client, add: Add) -> Result<(), Error> {
     let Add { name, search, above, within, expr, pending, interval, label, annotation } = add;
+    if let Some(query) = expr.as_ref().and_then(|expr| expr.parse().ok()) {
+        warn_about(&name, &dead_selectors(&query, &[]));
+    }
     let labels = label.into_iter().collect();
     let annotations = annotation.into_iter().collect();
     let body = NewRule { name, expr, search, above, within, r#for: pending, interval, labels, annotations };
@@ -177,7 +181,8 @@ pub(crate) fn rm(client: &Client, rm: &Rm) -> Result<(), Error> {
     each(&rm.names, |name| Ok(client.call(&request::RuleFileRemove { name: name.to_owned() })?.subject))
 }
 
-/// Reads and checks a rule file. Returns its text and its number of rules.
+/// Reads and checks a rule file. Returns its text and its number of rules, and warns of the
+/// selectors that can never match.
 fn read(path: &Path) -> Result<(String, usize), Error> {
     let mut text = String::new();
     let limit = FILE_BYTES_MAX as u64 + 1;
@@ -186,7 +191,19 @@ fn read(path: &Path) -> Result<(String, usize), Error> {
         .map_err(Error::io("read", path))?;
     let groups = node::parse_rules(&text)
         .map_err(|error| Error::new(error.reason).at(path, error.place.line, error.place.column))?;
-    Ok((text, groups.iter().map(|group| group.rules.len()).sum()))
+    let rules = Vec::from_iter(groups.iter().flat_map(|group| &group.rules));
+    let records = rules.iter().filter(|rule| matches!(rule.kind, Kind::Record(_)));
+    let recorded = Vec::from_iter(records.map(|rule| rule.name.as_str()));
+    for rule in &rules {
+        if let Kind::Alert(query) | Kind::Record(query) = &rule.kind {
+            warn_about(&format!("{}: {}", path.display(), rule.name), &dead_selectors(query, &recorded));
+        }
+    }
+    Ok((text, rules.len()))
+}
+
+fn warn_about(rule: &str, faults: &[String]) {
+    crate::output::warn(&Vec::from_iter(faults.iter().map(|fault| one_line(&format!("{rule}: {fault}"), usize::MAX))));
 }
 
 fn counted(rules: usize) -> String {

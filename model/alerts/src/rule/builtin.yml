@@ -103,6 +103,7 @@ groups:
         expr: >-
           node_filesystem_avail_bytes < 0.4 * node_filesystem_size_bytes
           and predict_linear(node_filesystem_avail_bytes[1h], 4 * 3600) < 0
+          and shoal_data_filesystem_info
         for: 20m
         keep_firing_for: 10m
         annotations:

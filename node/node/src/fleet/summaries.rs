@@ -18,7 +18,7 @@ use tracing::{debug, warn};
 
 /// Number of peers that keep the summaries of a node.
 const KEEPERS: usize = 2;
-/// The sampled series of a summary: all of the host, and four of each container of a service.
+/// The sampled series of a summary: the host's ring, and four of each container of a service.
 static SELECTORS: LazyLock<[Selector; 2]> = LazyLock::new(|| {
     let figures = "cpu_usage_seconds_total|memory_working_set_bytes|network_(receive|transmit)_bytes_total";
     let services = format!(r#"{{__name__=~"container_({figures})",service!=""}}"#);
@@ -45,7 +45,7 @@ const AHEAD_MAX_MS: Millis = 10_000;
 
 /// Takes part in sampling the host and sends summaries, for as long as the node runs.
 pub(crate) async fn sample(fleet: Fleet) {
-    let start = |host: &Host| Ok((host.engine().observe_settings()?, host.engine().sample_host()?));
+    let start = |host: &Host| Ok((host.engine().observe_settings()?, host.sample()?));
     match fleet.blocking(Work::Read, start).await {
         Ok((settings, _sampling)) if settings.enabled => {
             let interval = Millis::try_from(settings.interval_ms).unwrap_or(Millis::MAX).max(1);
