@@ -706,3 +706,14 @@ fn junk_connections_and_a_stalled_peer_do_not_block_the_mesh() {
         let _ = stream.read(&mut [0; 16]);
     }
 }
+
+#[test]
+fn only_tables_mark_the_own_node_and_site() {
+    let node = Node { host: Host::new("mark"), name: "n1".into(), address: "127.0.0.1:4700".into(), plug: 0 };
+    let _ = node.up_with(&[]).ok();
+    for list in [["mesh", "sites"], ["mesh", "members"], ["node", "ls"]] {
+        eventually("the table has the mark", PATIENCE, || node.shoal(list).ok().find(" *"));
+        let fields = node.shoal(list).args(["--format", "{{json .}}"]).ok();
+        assert!(!fields.contains('*'), "{fields}");
+    }
+}

@@ -261,7 +261,7 @@ pub(crate) fn ls(client: &Client, ls: &Ls) -> Result<(), Error> {
             id: view.id.to_string(),
             name: view.name.clone(),
             cells: vec![
-                format!("{}{}", view.id, if view.is_self { " *" } else { "" }),
+                format!("{}{}", view.id, ls.output.mark(view.is_self)),
                 view.name.clone(),
                 absent(status(view.liveness), view.absence),
                 view.availability.word().to_owned(),

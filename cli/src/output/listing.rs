@@ -75,6 +75,11 @@ impl Output {
         lines.iter().for_each(|line| eprintln!("WARNING: {line}"));
     }
 
+    /// Returns the mark of the caller's own node or site. The fields of a template have none.
+    pub(crate) fn mark(&self, is_own: bool) -> &'static str {
+        if is_own && self.format.is_none() { " *" } else { "" }
+    }
+
     /// Returns the text that [`Self::print`] prints.
     pub(crate) fn text<T: Serialize>(
         &self,

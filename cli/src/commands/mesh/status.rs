@@ -160,7 +160,7 @@ pub(crate) fn sites(client: &Client, output: &Output) -> Result<(), Error> {
         let free = |of: fn(&Summary) -> String| site.summary.as_ref().map_or_else(|| "-".to_owned(), of);
         let cpus = site.reserved.map_or_else(|| "-".to_owned(), |sum| show_cpus(sum.cpu_nanos));
         let memory = site.reserved.map_or_else(|| "-".to_owned(), |sum| show_memory(sum.memory_bytes));
-        let mark = if site.is_own { " *" } else { "" };
+        let mark = output.mark(site.is_own);
         Entry {
             id: site.name.clone(),
             name: site.name.clone(),
@@ -186,7 +186,7 @@ fn print_members(output: &Output, members: &[MemberView]) -> Result<(), Error> {
         |MemberView { member, absence, means, path, tunnel }| {
             let id = member.id.to_string();
             let free = |of: fn(&HostCapacity) -> String| means.as_ref().map_or_else(|| "-".to_owned(), of);
-            let mark = if member.is_self { " *" } else { "" };
+            let mark = output.mark(member.is_self);
             Entry {
                 name: member.name.clone(),
                 cells: vec![
