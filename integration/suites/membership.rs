@@ -717,3 +717,12 @@ fn only_tables_mark_the_own_node_and_site() {
         assert!(!fields.contains('*'), "{fields}");
     }
 }
+
+#[test]
+fn a_detached_node_holds_no_pipe_of_its_caller() {
+    let node = Node { host: Host::new("pipe"), name: "n1".into(), address: "127.0.0.1:4700".into(), plug: 0 };
+    let script = r#""$0" mesh up --detach --listen 127.0.0.1:4700 7>&1 | timeout 30 cat"#;
+    let shell = node.host.cmd("sh").args(["-c", script]).arg(integration::binaries::shoal());
+    let _ = shell.env("SHOAL_ROOT", node.host.root()).deadline(PATIENCE).ok();
+    assert!(node.agent().is_some());
+}

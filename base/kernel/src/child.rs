@@ -43,6 +43,17 @@ pub fn end_with_thread(command: &mut Command) {
     unsafe { command.pre_exec(work) };
 }
 
+/// Makes the child's program inherit only stdin, stdout and stderr.
+pub fn inherit_only_streams(command: &mut Command) {
+    let work = || {
+        // SAFETY: the call takes only integers, and closes nothing before `exec`.
+        unsafe { libc::syscall(libc::SYS_close_range, 3, libc::c_uint::MAX, libc::CLOSE_RANGE_CLOEXEC) };
+        Ok(())
+    };
+    // SAFETY: `work` makes one async-signal-safe system call.
+    unsafe { command.pre_exec(work) };
+}
+
 /// Makes the child ignore the setuid and setgid bits of its program, which would undo
 /// [`end_with_thread`].
 pub fn no_new_privileges(command: &mut Command) {

@@ -347,7 +347,9 @@ fn detach(global: &Global, options: &node::Options) -> Result<(), Error> {
     };
     let stays = token.is_some() && is_member(folder);
     let creates = token.is_none() && !is_member(folder);
-    let mut child = std::process::Command::new("/proc/self/exe")
+    let mut command = std::process::Command::new("/proc/self/exe");
+    kernel::child::inherit_only_streams(&mut command);
+    let mut child = command
         .args(detached(std::env::args_os().skip(1), token))
         .stdin(if token.is_some() { Stdio::piped() } else { Stdio::null() })
         .stdout(Stdio::null())
