@@ -410,7 +410,12 @@ fn conflicting_writes_in_a_partition_are_listed_and_resolvable() {
     let shown = second.shoal(["mesh", "conflicts", "show", &id, "-o", "json"]).ok();
     assert!(shown.contains("red") && shown.contains("blue"), "both sides: {shown}");
     eventually("the doctor names the conflict", PATIENCE, || {
-        second.shoal(["mesh", "doctor"]).run().stdout.contains("BAD  mesh: 1 write conflicts").then_some(())
+        second
+            .shoal(["mesh", "doctor"])
+            .run()
+            .stdout
+            .contains("BAD  mesh: 1 write conflicts are unresolved, besides")
+            .then_some(())
     });
     // Resolve the conflict using only a prefix of its ID, because `mesh conflicts ls` shows
     // shortened IDs.

@@ -208,7 +208,8 @@ impl Diagnosis<'_> {
             Symptom::RowsUnreadable => about(node, Kind::RowsUnreadable, "some rows come from a newer version")
                 .remedy(&format!("upgrade {name}; shoal mesh status there names the rows")),
             Symptom::Conflicts { count } => {
-                Condition::new(Kind::WriteConflict, mesh, &format!("{count} write conflicts are unresolved"))
+                let cause = format!("{count} write conflicts are unresolved, besides any that are listed for services");
+                Condition::new(Kind::WriteConflict, mesh, &cause)
                     .remedy("review them: shoal mesh conflicts ls; then, for each: shoal mesh conflicts resolve ID")
             }
             Symptom::RouteInvalid { route, fault, services } => self
