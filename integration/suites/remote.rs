@@ -124,7 +124,7 @@ fn https_needs_the_right_key_and_an_operator_token_and_is_audited() {
     assert_eq!(rig.read("out"), "hidden hidden 1");
     refused(rig.shoal("ps").env("SHOAL_TOKEN", rig.token("reader")), "needs an operator");
     refused(rig.shoal("ps").env("SHOAL_TOKEN", "wrong"), "not known");
-    refused(rig.shoal("ps").env("SHOAL_TLS_PIN", "sha256//AAAA"), "does not match the pin");
+    refused(rig.shoal("ps").env("SHOAL_TLS_PIN", "sha256//AAAA"), "does not match the pin; if the host was replaced");
     let with_ca = |file| rig.shoal("ps").env("SHOAL_TLS_PIN", "").env("SHOAL_TLS_CA", file);
     let _ = with_ca(rig.server.root().join("data/api/certificate.pem")).ok();
     refused(with_ca("/etc/ssl/certs/ca-certificates.crt".into()), "certificate");

@@ -17,13 +17,16 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
+use tokio_rustls::rustls::{ClientConfig, Error as TlsError};
 
 /// The name and version of the remote command protocol, as sent in the `Upgrade` header.
 pub const UPGRADE: &str = Command::ENDPOINT.protocol.expect("the endpoint upgrades");
 /// The prefix of a public key pin.
 pub const PIN_PREFIX: &str = "sha256//";
+/// The advice for a wrong pin. It omits the key that was offered, which may be an attacker's.
+const NEW_PIN: &str = "if the host was replaced, read its key with `shoal mesh status` there, and set it with \
+                       `shoal context update NAME --tls-pin PIN` or SHOAL_TLS_PIN";
 /// Time allowed for connecting, the TLS handshake and the node's answer.
 const CONNECT_WITHIN: Duration = Duration::from_secs(30);
 /// Maximum size of an error response that is read.
@@ -179,10 +182,11 @@ pub async fn connect_tls(host: &str, port: u16, trust: &Trust) -> Result<TlsStre
     let connector = TlsConnector::from(Arc::new(config(trust)?));
     let stream = TcpStream::connect((host, port)).await?;
     stream.set_nodelay(true)?;
-    Ok(connector
-        .connect(ServerName::try_from(host.to_owned())?, stream)
-        .await
-        .map_err(|error| text::error::chain(&error))?)
+    let connected = connector.connect(ServerName::try_from(host.to_owned())?, stream).await;
+    connected.map_err(|error| match (trust, error.get_ref().and_then(|cause| cause.downcast_ref::<TlsError>())) {
+        (Trust::Pin(_), Some(TlsError::General(reason))) => Cause::from(format!("{reason}; {NEW_PIN}")),
+        _ => Cause::from(text::error::chain(&error)),
+    })
 }
 
 fn config(trust: &Trust) -> Result<ClientConfig, Cause> {
