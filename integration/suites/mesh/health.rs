@@ -79,6 +79,9 @@ fn crashes_memory_kills_and_failing_routes_are_named_on_another_node() {
         assert_eq!(ask(&mesh.client.netns_path(), first.address, 80), None);
         output(second, "service ls").contains("route-errors").then_some(())
     });
+    let query = "source:access status:>=500";
+    doctor_names(second, &format!("shoal grep '{query}'"));
+    eventually("the hint finds them", PATIENCE, || second.shoal(["grep", query]).run().status.success().then_some(()));
 }
 
 #[test]

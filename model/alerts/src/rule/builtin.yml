@@ -50,7 +50,7 @@ groups:
           summary: >-
             {{ $value | humanizePercentage }} of the answers of route {{ $labels.route }} have a
             status of 500 or more
-          next: "find the failing requests: shoal route logs"
+          next: "find the failing requests: shoal grep 'source:access status:>=500'"
 
   - name: containers
     interval: 2m

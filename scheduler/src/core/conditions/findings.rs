@@ -342,7 +342,7 @@ impl Diagnosis<'_> {
     fn route_errors(&self, route: &str, services: &BTreeSet<String>) -> Condition {
         let cause = "at least a quarter of the recent answers had a status of 500 or more";
         let condition = Condition::new(Kind::RouteErrors, SubjectType::Route.named(route), cause)
-            .remedy("find the failing requests: shoal route logs");
+            .remedy("find the failing requests: shoal grep 'source:access status:>=500'");
         self.explained(self.failing(condition, services))
     }
 
