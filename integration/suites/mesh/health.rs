@@ -96,6 +96,9 @@ fn a_replica_that_takes_no_connections_replaces_none_and_is_named() {
     assert!(update.contains("it listens on none of its ports"), "{update}");
     assert!(mesh.ask(node, 8080).is_some());
     let _ = node.shoal(["service", "rollback", "-d", "web"]).ok();
+    eventually("the running instance is listed above the newer one that has ended", PATIENCE, || {
+        output(node, "service ps web --format {{.DesiredState}}").starts_with("Running\nShutdown").then_some(())
+    });
 
     let _ = node.shoal(["pause", &container]).ok();
     doctor_names(node, "web.1 on n1 is paused");

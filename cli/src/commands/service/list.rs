@@ -209,7 +209,7 @@ pub(crate) fn ps_of(client: &Client, services: &[String], filter: &[String], out
 }
 
 /// Prints instances in the format of `docker service ps`, and then the `pending` replicas. Each
-/// replica's newest instance comes first, followed by its older instances prefixed with `\_`.
+/// replica's current instance comes first, followed by its other instances prefixed with `\_`.
 pub(crate) fn print_instances(output: &Output, views: &[InstanceView], pending: Vec<Entry>) -> Result<(), Error> {
     let mut last = String::new();
     let entries: Vec<Entry> = views

@@ -38,7 +38,12 @@ impl Operation for request::Instances {
                 .map(|row| instance_view(core, row, now))
                 .collect();
             views.sort_by_cached_key(|view| {
-                (view.instance.service.clone(), view.instance.slot.clone(), std::cmp::Reverse(view.instance.id.clone()))
+                (
+                    view.instance.service.clone(),
+                    view.instance.slot.clone(),
+                    !view.desired,
+                    std::cmp::Reverse(view.instance.id.clone()),
+                )
             });
             views
         };
