@@ -20,9 +20,14 @@ def record(to, **fields):
 
 
 class Mail:
+    deferred = set()
+
     async def handle_RCPT(self, server, session, envelope, address, options):
         if address.startswith("gone@"):
             return "550 no such user"
+        if address.startswith("grey@") and address not in self.deferred:
+            self.deferred.add(address)
+            return "450 come back later"
         envelope.rcpt_tos.append(address)
         return "250 OK"
 

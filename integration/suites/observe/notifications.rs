@@ -157,12 +157,13 @@ fn a_refused_recipient_is_reported_and_the_others_get_the_mail() {
     let mesh = Mesh::with(&[&[]]);
     let node = &mesh.nodes[0];
     let inbox = Inbox::start(&mesh);
-    let url = format!("smtp://{}?to=gone@a.example", mesh.client_address);
-    let _ = alert(node, &format!("receiver add ops {url},ops@a.example --match Watchdog --group-wait 0s")).ok();
-    let error = alert(node, "test ops").run().expect_failure().stderr;
-    assert!(error.contains("recipient 1 of 2") && error.contains("no such user"), "{error}");
+    let url = format!("smtp://{}?to=gone@a.example,ops@a.example,grey@a.example", mesh.client_address);
+    let _ = alert(node, &format!("receiver add ops {url} --match Watchdog --group-wait 0s")).ok();
     assert_ne!(inbox.wait("ops@a.example", "Watchdog")["hello"], "[127.0.0.1]");
-    let is_reported = || node.shoal(["mesh", "doctor"]).run().stdout.contains("recipient 1 of 2").then_some(());
+    inbox.wait("grey@a.example", "Watchdog");
+    let error = alert(node, "test ops").run().expect_failure().stderr;
+    assert!(error.contains("recipient 1 of 3") && error.contains("no such user"), "{error}");
+    let is_reported = || node.shoal(["mesh", "doctor"]).run().stdout.contains("recipient 1 of 3").then_some(());
     eventually("the refusal is a condition", PATIENCE, is_reported);
     assert!(alert(node, "history").ok().contains("sent to some"));
 }

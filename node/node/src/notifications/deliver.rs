@@ -1,6 +1,6 @@
 //! Sends one notification by mail or HTTP, from this node or through another member.
 
-use super::smtp::{self, MailError};
+use super::smtp::{self, MailError, Missed};
 use super::store::Store;
 use crate::calls;
 use crate::outbound::{self, HttpError};
@@ -19,13 +19,22 @@ const HELP_WITHIN: Duration = Duration::from_secs(9);
 /// The longest answer that is stored. It also bounds the answers that other nodes report.
 const ANSWER_CHARS_MAX: usize = 400;
 
+/// A notification with its recipients.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Addressed {
+    #[serde(flatten)]
+    pub(super) notification: Notification,
+    /// The mail addresses that still lack it. Empty for a first attempt, which goes to all.
+    #[serde(default)]
+    pub(super) only: Vec<String>,
+}
+
 /// The result of one attempt.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Outcome {
     delivered: bool,
-    /// True if a mail server has refused some of the recipients.
     #[serde(default)]
-    partial: bool,
+    pub(super) missed: Missed,
     /// The answer of the receiver or the error, without credentials.
     answer: String,
 }
@@ -45,7 +54,7 @@ pub(crate) enum SendError {
 
 impl Outcome {
     fn failed(answer: &impl ToString) -> Self {
-        Self { delivered: false, partial: false, answer: answer.to_string() }
+        Self { delivered: false, missed: Missed::default(), answer: answer.to_string() }
     }
 
     /// Describes the attempt that `node` has made to send `notification`.
@@ -56,7 +65,7 @@ impl Outcome {
             node,
             title: notification.title(),
             delivered: self.delivered,
-            partial: self.partial,
+            partial: self.missed.has_refused || !self.missed.deferred.is_empty(),
             answer: scheduler::condition::one_line(&self.answer, ANSWER_CHARS_MAX),
             attempts: 1,
             test: false,
@@ -74,12 +83,15 @@ pub(crate) fn check(target: &Target) -> Result<(), SendError> {
 impl Store {
     /// Makes one attempt from this node.
     pub(crate) async fn send(&self, notification: &Notification) -> Outcome {
-        self.send_within(notification, SEND_WITHIN).await
+        self.send_within(notification, &[], SEND_WITHIN).await
     }
 
-    /// Asks another member to make one attempt.
-    pub(super) async fn send_through(&self, peer: p2p::NodeId, notification: &Notification) -> Outcome {
-        let answer = calls::call(&self.mesh, peer, PROTOCOL, notification).await;
+    /// Makes one attempt from the member `sender`, which may be this node.
+    pub(super) async fn send_through(&self, sender: &service::NodeId, message: &Addressed) -> Outcome {
+        let Some(peer) = sender.as_str().parse::<p2p::NodeId>().ok().filter(|peer| *peer != self.mesh.id()) else {
+            return self.send_within(&message.notification, &message.only, SEND_WITHIN).await;
+        };
+        let answer = calls::call(&self.mesh, peer, PROTOCOL, message).await;
         answer.unwrap_or_else(|error| Outcome::failed(&format!("failed to ask another node to send it: {error}")))
     }
 
@@ -89,16 +101,16 @@ impl Store {
         let handler: mesh::Handler = Arc::new(move |_, bytes| {
             let store = store.clone();
             Box::pin(async move {
-                let notification: Notification = calls::read(&bytes)?;
-                Ok(serde_json::to_vec(&store.send_within(&notification, HELP_WITHIN).await)?)
+                let Addressed { notification, only } = calls::read(&bytes)?;
+                Ok(serde_json::to_vec(&store.send_within(&notification, &only, HELP_WITHIN).await)?)
             })
         });
         self.mesh.serve(PROTOCOL, handler).await
     }
 
-    async fn send_within(&self, notification: &Notification, limit: Duration) -> Outcome {
+    async fn send_within(&self, notification: &Notification, only: &[String], limit: Duration) -> Outcome {
         match self.access(&notification.receiver).await.map(|access| access.map(|access| access.target())) {
-            Ok(Some(Ok(target))) => attempt(&target, notification, self.clock.unix_ms(), limit).await,
+            Ok(Some(Ok(target))) => attempt(&target, notification, only, self.clock.unix_ms(), limit).await,
             Ok(Some(Err(error))) => Outcome::failed(&error),
             Ok(None) => Outcome::failed(&"the receiver was removed, or a newer release has written it"),
             Err(error) => Outcome::failed(&error),
@@ -106,14 +118,14 @@ impl Store {
     }
 }
 
-async fn attempt(target: &Target, notification: &Notification, now: u64, limit: Duration) -> Outcome {
+async fn attempt(target: &Target, notification: &Notification, only: &[String], now: u64, limit: Duration) -> Outcome {
     // An error only means that the provider is already installed.
     let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
     let sending = async {
         match &target.mail {
             Some(mail) => {
-                let smtp::Sent { partial, answer } = smtp::send(target, mail, notification).await?;
-                Ok(Outcome { delivered: true, partial, answer })
+                let smtp::Sent { missed, answer } = smtp::send(target, mail, notification, only).await?;
+                Ok(Outcome { delivered: true, missed, answer })
             }
             None => post(target, Request::new(target, notification, now)).await,
         }
@@ -128,7 +140,7 @@ async fn post(target: &Target, Request { url, content_type, body }: Request) -> 
     let (status, text) = client.post(url, &[("content-type", content_type)], body.into()).await?;
     let answer = format!("{status} {text}");
     if status.is_success() {
-        Ok(Outcome { delivered: true, partial: false, answer })
+        Ok(Outcome { delivered: true, missed: Missed::default(), answer })
     } else {
         Err(SendError::Status(answer))
     }
@@ -157,7 +169,7 @@ mod tests {
             String::from_utf8_lossy(&got).into_owned()
         };
         let notification = Notification::test("ops", "n1", 1);
-        tokio::join!(attempt(&target, &notification, 1, SEND_WITHIN), serve)
+        tokio::join!(attempt(&target, &notification, &[], 1, SEND_WITHIN), serve)
     }
 
     #[tokio::test]

@@ -11,6 +11,7 @@ use lettre::transport::smtp::client::{AsyncSmtpConnection, CertificateStore, Tls
 use lettre::transport::smtp::commands;
 use lettre::transport::smtp::extension::{ClientId, Extension, MailBodyParameter, MailParameter};
 use lettre::transport::smtp::response::Response;
+use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 use text::error::chain;
@@ -22,9 +23,17 @@ const MAIL_BYTES_MAX: usize = 64 * 1024;
 
 /// A mail that the server has taken for at least one recipient.
 pub(super) struct Sent {
-    /// True if the server has refused other recipients.
-    pub(super) partial: bool,
+    pub(super) missed: Missed,
     pub(super) answer: String,
+}
+
+/// The recipients that a server has left out of a mail.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct Missed {
+    /// True if it has refused any permanently.
+    pub(super) has_refused: bool,
+    /// The addresses for which it asks for a later attempt.
+    pub(super) deferred: Vec<String>,
 }
 
 /// The reason why no recipient gets a mail.
@@ -50,14 +59,20 @@ pub(crate) enum MailError {
     Ending(#[from] tokio::task::JoinError),
 }
 
-pub(super) async fn send(target: &Target, mail: &Mail, notification: &Notification) -> Result<Sent, MailError> {
+/// Sends to the recipients in `only`, or to all if it is empty.
+pub(super) async fn send(
+    target: &Target,
+    mail: &Mail,
+    notification: &Notification,
+    only: &[String],
+) -> Result<Sent, MailError> {
     let message = envelope(mail)?.subject(notification.title()).header(ContentType::TEXT_PLAIN);
     let message = message.body(notification.body(MAIL_BYTES_MAX))?;
     let mut connection = connect(target, mail).await?;
     if let Some(password) = &target.password {
         log_in(&mut connection, &target.user, password).await?;
     }
-    let sent = transfer(&mut connection, &message).await;
+    let sent = transfer(&mut connection, &message, only).await;
     drop(tokio::time::timeout(QUIT_WITHIN, connection.quit()).await);
     sent
 }
@@ -146,7 +161,7 @@ async fn log_in(connection: &mut AsyncSmtpConnection, user: &str, password: &str
 
 /// Sends `message` to the recipients that the server accepts. lettre would either stop at the first
 /// refusal, or not report it.
-async fn transfer(connection: &mut AsyncSmtpConnection, message: &Message) -> Result<Sent, MailError> {
+async fn transfer(connection: &mut AsyncSmtpConnection, message: &Message, only: &[String]) -> Result<Sent, MailError> {
     let envelope = message.envelope();
     let bytes = message.formatted();
     let mut options = Vec::new();
@@ -159,29 +174,34 @@ async fn transfer(connection: &mut AsyncSmtpConnection, message: &Message) -> Re
     }
     connection.command(commands::Mail::new(envelope.from().cloned(), options)).await?;
     let count = envelope.to().len();
+    let mut is_accepted = false;
+    let mut missed = Missed::default();
     let mut refusals = Vec::new();
     for (index, address) in envelope.to().iter().enumerate() {
+        if !only.is_empty() && !only.contains(&address.to_string()) {
+            continue;
+        }
         match connection.command(commands::Rcpt::new(address.clone(), Vec::new())).await {
-            Ok(_) => {}
+            Ok(_) => is_accepted = true,
             // The address is a part of the secret URL, and readers see the answer.
             Err(error) if error.status().is_some() => {
-                refusals.push(format!("recipient {} of {count}: {error}", index + 1))
+                refusals.push(format!("recipient {} of {count}: {error}", index + 1));
+                missed.has_refused |= error.is_permanent();
+                missed.deferred.extend(error.is_transient().then(|| address.to_string()));
             }
             Err(error) => return Err(error.into()),
         }
     }
     let refused = MailError::Refused(refusals.join("; "));
-    if refusals.len() == count {
+    if !is_accepted {
         return Err(refused);
     }
     require(&connection.command(commands::Data).await?, 354)?;
     let response = connection.message(&bytes).await?;
     require(&response, 250)?;
-    let partial = !refusals.is_empty();
-    Ok(Sent {
-        partial,
-        answer: if partial { format!("{refused}; it took the mail for the others") } else { show(&response) },
-    })
+    let answer =
+        if refusals.is_empty() { show(&response) } else { format!("{refused}; it took the mail for the others") };
+    Ok(Sent { missed, answer })
 }
 
 fn require(response: &Response, code: u16) -> Result<(), MailError> {

@@ -1,5 +1,7 @@
 //! The task that runs the dispatcher while this node is the first in the order of notifiers.
 
+use super::deliver::Addressed;
+use super::smtp::Missed;
 use super::store::{self, Store};
 use crate::Handle;
 use crate::alerts::Alerts;
@@ -22,6 +24,10 @@ const LOOK_EVERY: Duration = Duration::from_secs(5);
 /// The time in which a starting node fetches the rows that it has missed. From its old rows, it
 /// would repeat alerts that were resolved long ago.
 const CATCH_UP: Duration = Duration::from_secs(5);
+/// The pauses in seconds before the attempts for deferred recipients. Greylisting takes minutes.
+const REPEAT_PAUSES_S: [u64; 8] = [2, 15, 60, 120, 180, 600, 900, 1_800];
+/// The most mails that are kept in memory for deferred recipients.
+const REPEATS_MAX: usize = 64;
 
 /// The nodes that can send a message, each with its name. This node comes first.
 type Senders = Vec<(NodeId, String)>;
@@ -35,7 +41,17 @@ struct Notifier {
     posted: BTreeMap<String, Notice>,
     stale: BTreeSet<Part>,
     /// At most one for each receiver.
-    deliveries: JoinSet<Delivery>,
+    deliveries: JoinSet<Attempt>,
+    /// The mails for deferred recipients. They do not hold up the next messages to the others.
+    repeats: JoinSet<Option<Delivery>>,
+}
+
+/// A finished attempt, with everything that is needed to repeat it.
+struct Attempt {
+    sender: NodeId,
+    notification: Notification,
+    delivery: Delivery,
+    missed: Missed,
 }
 
 /// A part of the state that must be read again.
@@ -96,6 +112,7 @@ impl Notifier {
             posted: BTreeMap::new(),
             stale: BTreeSet::from([Part::Receivers, Part::Muting, Part::Posted]),
             deliveries: JoinSet::new(),
+            repeats: JoinSet::new(),
         }
     }
 
@@ -120,8 +137,17 @@ impl Notifier {
                 Some(change) = rows.recv() => self.note(change).await?,
                 Ok(()) = alerts.changed() => self.stale.extend([Part::Firing]),
                 Ok(()) = versions.changed() => {}
-                Some(delivery) = self.deliveries.join_next() => {
-                    let delivery = delivery.map_err(|_| Error::Stopped)?;
+                Some(repeated) = self.repeats.join_next() => {
+                    if let Some(delivery) = repeated.map_err(|_| Error::Stopped)? {
+                        self.record(delivery).await?;
+                    }
+                }
+                Some(attempt) = self.deliveries.join_next() => {
+                    let attempt = attempt.map_err(|_| Error::Stopped)?;
+                    let delivery = attempt.delivery.clone();
+                    if !attempt.missed.deferred.is_empty() && self.repeats.len() < REPEATS_MAX {
+                        self.repeats.spawn(repeat(self.store.clone(), attempt));
+                    }
                     self.dispatcher.finished(self.store.clock.unix_ms(), &delivery.receiver, delivery.delivered);
                     // The log is written at once, which keeps the window for a duplicate small.
                     self.step(self.store.clock.unix_ms(), &senders).await?;
@@ -225,7 +251,11 @@ impl Notifier {
                 }
                 Action::Send { notification, detours } => {
                     let sender = senders[detours % senders.len()].clone();
-                    self.deliveries.spawn(deliver(self.store.clone(), sender, notification));
+                    self.deliveries.spawn(deliver(
+                        self.store.clone(),
+                        sender,
+                        Addressed { notification, only: Vec::new() },
+                    ));
                 }
             }
         }
@@ -242,10 +272,28 @@ impl Notifier {
     }
 }
 
-async fn deliver(store: Store, (id, name): (NodeId, String), notification: Notification) -> Delivery {
-    let outcome = match id.as_str().parse::<p2p::NodeId>().ok().filter(|peer| *peer != store.mesh.id()) {
-        Some(peer) => store.send_through(peer, &notification).await,
-        None => store.send(&notification).await,
-    };
-    outcome.of(&notification, name, store.clock.unix_ms())
+async fn deliver(store: Store, (sender, name): (NodeId, String), message: Addressed) -> Attempt {
+    let outcome = store.send_through(&sender, &message).await;
+    let missed = outcome.missed.clone();
+    let delivery = outcome.of(&message.notification, name, store.clock.unix_ms());
+    Attempt { sender, notification: message.notification, delivery, missed }
+}
+
+/// Sends a mail to its deferred recipients, from the node that the server has already seen. Returns
+/// the last delivery if every recipient now has the mail.
+async fn repeat(store: Store, mut attempt: Attempt) -> Option<Delivery> {
+    let mut missed = attempt.missed;
+    for pause in REPEAT_PAUSES_S {
+        tokio::time::sleep(Duration::from_secs(pause)).await;
+        let message = Addressed { notification: attempt.notification, only: missed.deferred.clone() };
+        attempt = deliver(store.clone(), (attempt.sender, attempt.delivery.node), message).await;
+        if attempt.delivery.delivered {
+            missed.has_refused |= attempt.missed.has_refused;
+            missed.deferred = attempt.missed.deferred;
+        }
+        if missed.deferred.is_empty() {
+            return (!missed.has_refused).then_some(attempt.delivery);
+        }
+    }
+    None
 }
