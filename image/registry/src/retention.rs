@@ -82,16 +82,15 @@ impl<'a> Facts<'a> {
         let (signatures, mut images): (Vec<&Tag>, Vec<&Tag>) =
             self.contents.tags.iter().partition(|tag| tag.subject().is_some());
         images.sort_by_key(|tag| std::cmp::Reverse((tag.pushed, &tag.name)));
-        let selected =
-            images.iter().enumerate().filter(|(newer, tag)| rules.keeps(&tag.name, *newer, self.age_ms(tag.pushed)));
+        let ages = Vec::from_iter(images.into_iter().map(|tag| (tag.name.as_str(), self.age_ms(tag.pushed))));
         let is_foreign = |tag: &&Tag| tag.subject().is_some_and(|image| !self.contents.manifests.contains_key(&image));
         let is_protected = |tag: &&Tag| {
             self.settings.is_immutable(&tag.name)
                 || self.in_use.digests.contains(&tag.digest)
                 || self.in_use.tags.contains(&(self.repository.to_owned(), tag.name.clone()))
         };
-        let all = selected.map(|(_, tag)| *tag).chain(signatures.into_iter().filter(is_foreign));
-        all.chain(self.contents.tags.iter().filter(is_protected)).map(|tag| tag.name.as_str()).collect()
+        let others = signatures.into_iter().filter(is_foreign).chain(self.contents.tags.iter().filter(is_protected));
+        others.map(|tag| tag.name.as_str()).chain(rules.kept(&ages)).collect()
     }
 
     /// Returns the manifests that have no tag, belong to no other manifest, and are not too old.
@@ -181,6 +180,7 @@ mod tests {
             serde_json::json!({"keep_last": 2}),
             serde_json::json!({"keep_within_ms": 9 * DAY / 1_000_000}),
             serde_json::json!({"keep_last": 1, "keep_tags": ["*2"]}),
+            serde_json::json!({"keep_last_of": {"t[12]": 1, "t[13]": 1}}),
         ] {
             assert_eq!(deleted(serde_json::json!({"retention": rules}), &[]), first, "{rules}");
         }

@@ -174,7 +174,7 @@ impl Site {
         let anna = |line: &str| self.client("anna", line);
         self.shoal(&format!("pull -q --creds anna:{PASSWORD} @/test/api:used")).ok();
         self.shoal("create --network none @/test/api:used").ok();
-        has(&self.shoal("project retention test --keep-last 1").ok(), "the last 1");
+        has(&self.shoal("project retention test --keep-last [no]*=1").ok(), "the last 1 of [no]*");
         let tags = || anna("crane ls --omit-digest-tags @/test/api").ok().replace('\n', " ");
         let planned = self.shoal("registry retention --dry-run test").ok();
         assert!(planned.contains("old") && !planned.contains("used"), "{planned}");

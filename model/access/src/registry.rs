@@ -40,6 +40,9 @@ pub struct Settings {
 pub struct Retention {
     /// Keep this many of the tags that were pushed last.
     pub keep_last: Option<u32>,
+    /// For each pattern, keep this many of the matching tags that were pushed last.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub keep_last_of: BTreeMap<String, u32>,
     /// Keep the tags that were pushed within this time.
     pub keep_within_ms: Option<u64>,
     /// Keep the tags that match one of these patterns.
@@ -142,23 +145,37 @@ impl Settings {
 impl Retention {
     /// Returns true if the rules select among the tags. Otherwise every tag stays.
     pub fn selects_tags(&self) -> bool {
-        self.keep_last.is_some() || self.keep_within_ms.is_some() || !self.keep_tags.is_empty()
+        self.keep_last.is_some()
+            || !self.keep_last_of.is_empty()
+            || self.keep_within_ms.is_some()
+            || !self.keep_tags.is_empty()
     }
 
-    /// Returns true if a rule keeps `tag`, after which `newer` other tags were pushed.
-    pub fn keeps(&self, tag: &str, newer: usize, age_ms: u64) -> bool {
-        !self.selects_tags()
-            || self.keep_last.is_some_and(|count| newer < count as usize)
-            || self.keep_within_ms.is_some_and(|within| age_ms < within)
-            || matches_any(&self.keep_tags, tag)
+    /// Returns the tags that a rule keeps. `tags` has each name with its age in ms, newest first.
+    pub fn kept<'a>(&self, tags: &[(&'a str, u64)]) -> BTreeSet<&'a str> {
+        let names = || tags.iter().map(|(name, _)| *name);
+        let mut kept: BTreeSet<&str> = names().take(self.keep_last.unwrap_or(0) as usize).collect();
+        for (pattern, count) in &self.keep_last_of {
+            kept.extend(names().filter(|name| matches_any(std::slice::from_ref(pattern), name)).take(*count as usize));
+        }
+        for (name, age_ms) in tags {
+            let is_young = self.keep_within_ms.is_some_and(|within| *age_ms < within);
+            if !self.selects_tags() || is_young || matches_any(&self.keep_tags, name) {
+                kept.insert(*name);
+            }
+        }
+        kept
     }
 
     fn validate(&self) -> Result<(), SettingsError> {
         validate_patterns(&self.keep_tags)?;
+        validate_patterns(&Vec::from_iter(self.keep_last_of.keys().cloned()))?;
         if !self.selects_tags() && self.untagged_after_ms.is_none() {
             return Err(SettingsError::NoRule);
         }
-        if self.keep_last == Some(0) || self.keep_within_ms == Some(0) {
+        if self.keep_last.iter().chain(self.keep_last_of.values()).any(|count| *count == 0)
+            || self.keep_within_ms == Some(0)
+        {
             return Err(SettingsError::KeepsNothing);
         }
         if self.every_ms.is_some_and(|every| every < EVERY_MS_MIN) {
@@ -278,6 +295,8 @@ mod tests {
             json!({"immutable_tags": ["api:v*"]}),
             json!({"retention": {}}),
             json!({"retention": {"keep_last": 0}}),
+            json!({"retention": {"keep_last_of": {"v*": 0}}}),
+            json!({"retention": {"keep_last_of": {"v[": 1}}}),
             json!({"retention": {"keep_last": 1, "every_ms": 0}}),
             json!({"webhooks": {"ci": {"url": "file:///etc/passwd", "secret": "s"}}}),
             json!({"webhooks": {"ci": {"url": "http://ci", "secret": ""}}}),

@@ -8,6 +8,7 @@ use access::registry::{EventKind, Retention, Settings, Webhook};
 use clap::Args;
 use client::request;
 use client::view::ProjectSettings;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use text::quantity::{parse_duration_ms, show_duration};
 
@@ -33,9 +34,9 @@ pub(crate) struct Immutable {
 /// Example: shoal project retention shop --keep-last 10 --keep-tags 'v*' --untagged 7d --every 1d
 #[derive(Debug, Args)]
 pub(crate) struct RetentionRules {
-    /// Keep the N tags of each repository that were pushed last
-    #[arg(long, value_name = "N")]
-    keep_last: Option<u32>,
+    /// Keep the last N tags of each repository, or the last N that match PATTERN (repeatable)
+    #[arg(long, value_name = "[PATTERN=]N", value_delimiter = ',', value_parser = counted_pattern)]
+    keep_last: Vec<(String, u32)>,
     /// Keep the tags that were pushed within this time
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
     keep_within: Option<u64>,
@@ -89,6 +90,11 @@ pub(crate) struct RmWebhook {
     name: String,
 }
 
+fn counted_pattern(text: &str) -> Result<(String, u32), &'static str> {
+    let (pattern, count) = text.split_once('=').unwrap_or(("*", text));
+    Ok((pattern.to_owned(), count.parse().map_err(|_| "expected a number, or a pattern with one, such as 'v*=5'")?))
+}
+
 fn event_kind(text: &str) -> Result<EventKind, &'static str> {
     EventKind::ALL.into_iter().find(|kind| kind.name() == text).ok_or("expected push, delete or quota")
 }
@@ -119,8 +125,21 @@ pub(crate) fn immutable(accounts: &Accounts, Immutable { clear, project, pattern
 
 pub(crate) fn retention(accounts: &Accounts, args: RetentionRules) -> Result<(), Error> {
     let RetentionRules { keep_last, keep_within, keep_tags, untagged, every, clear, project } = args;
-    let rules =
-        Retention { keep_last, keep_within_ms: keep_within, keep_tags, untagged_after_ms: untagged, every_ms: every };
+    let mut keep_last_of = BTreeMap::new();
+    for (pattern, count) in keep_last {
+        if keep_last_of.insert(pattern.clone(), count).is_some() {
+            return Err(Error::new(format!("--keep-last has two numbers for the tags {pattern}: give only one")));
+        }
+    }
+    let keep_last = keep_last_of.remove("*");
+    let rules = Retention {
+        keep_last,
+        keep_last_of,
+        keep_within_ms: keep_within,
+        keep_tags,
+        untagged_after_ms: untagged,
+        every_ms: every,
+    };
     if clear || rules != Retention::default() {
         save(accounts, &project, Settings { retention: (!clear).then_some(rules), ..whole(accounts, &project)? })?;
     }
@@ -133,7 +152,8 @@ pub(crate) fn retention(accounts: &Accounts, args: RetentionRules) -> Result<(),
         rules.keep_last.map(|count| format!("the last {count}")),
         rules.keep_within_ms.map(|ms| format!("those younger than {}", time(ms))),
     ];
-    let kept = list(kept.into_iter().flatten().chain(rules.keep_tags.iter().cloned()));
+    let counted = rules.keep_last_of.iter().map(|(pattern, count)| format!("the last {count} of {pattern}"));
+    let kept = list(kept.into_iter().flatten().chain(counted).chain(rules.keep_tags.iter().cloned()));
     println!("Kept tags:       {}", if rules.selects_tags() { kept.as_str() } else { "all" });
     println!(
         "Untagged images: {}",
