@@ -46,11 +46,17 @@ pub fn end_with_thread(command: &mut Command) {
 /// Makes the child's program inherit only stdin, stdout and stderr.
 pub fn inherit_only_streams(command: &mut Command) {
     let work = || {
-        // SAFETY: the call takes only integers, and closes nothing before `exec`.
-        unsafe { libc::syscall(libc::SYS_close_range, 3, libc::c_uint::MAX, libc::CLOSE_RANGE_CLOEXEC) };
+        // SAFETY: the calls take only integers, and close nothing before `exec`.
+        unsafe {
+            if libc::syscall(libc::SYS_close_range, 3, libc::c_uint::MAX, libc::CLOSE_RANGE_CLOEXEC) < 0 {
+                for descriptor in crate::descriptor::above_streams() {
+                    libc::fcntl(descriptor, libc::F_SETFD, libc::FD_CLOEXEC);
+                }
+            }
+        }
         Ok(())
     };
-    // SAFETY: `work` makes one async-signal-safe system call.
+    // SAFETY: `work` makes only system calls and allocates nothing.
     unsafe { command.pre_exec(work) };
 }
 
@@ -137,7 +143,7 @@ fn enter(settings: &Chroot) -> io::Result<()> {
 /// Waits for `program` or for SIGTERM, kills all descendants and exits.
 fn supervise(program: i32, blocked: &libc::sigset_t) -> ! {
     // The parent waits until the pipe that reports a failed `exec` is closed in all processes.
-    close_from(3);
+    crate::descriptor::close_inherited();
     let mut code = None;
     while code.is_none() {
         // SAFETY: the signal set outlives the call, and the information pointer may be null.
@@ -154,20 +160,6 @@ fn supervise(program: i32, blocked: &libc::sigset_t) -> ! {
     while kill_children() && crate::process::wait_child(-1, 0).is_ok() {}
     // SAFETY: `_exit` has no preconditions.
     unsafe { libc::_exit(code.unwrap_or(128 + libc::SIGKILL)) }
-}
-
-fn close_from(first: i32) {
-    // SAFETY: this process never returns to code that owns the descriptors, and `limit` outlives
-    // the call that writes it.
-    unsafe {
-        if libc::syscall(libc::SYS_close_range, first, libc::c_uint::MAX, 0) < 0 {
-            let mut limit = libc::rlimit { rlim_cur: 1024, rlim_max: 1024 };
-            libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit);
-            for descriptor in first..i32::try_from(limit.rlim_cur.min(1 << 20)).unwrap_or(first) {
-                libc::close(descriptor);
-            }
-        }
-    }
 }
 
 /// Sends SIGKILL to the first children of this process. Returns false if it reached none.
@@ -188,4 +180,33 @@ fn kill_children() -> bool {
 
 fn check(answer: i32) -> io::Result<()> {
     if answer < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Makes `close_range` fail in the calling thread, as it does on an old kernel.
+    fn deny_close_range(number: u32) -> io::Result<()> {
+        let step = |code, jf, k| libc::sock_filter { code, jt: 0, jf, k };
+        let denial = libc::SECCOMP_RET_ERRNO | libc::ENOSYS.cast_unsigned();
+        // Load the call's number, compare it, and return one of two verdicts.
+        let mut steps =
+            [step(0x20, 0, 0), step(0x15, 1, number), step(6, 0, denial), step(6, 0, libc::SECCOMP_RET_ALLOW)];
+        let program = libc::sock_fprog { len: 4, filter: steps.as_mut_ptr() };
+        // SAFETY: the program and its steps outlive the call.
+        check(unsafe { libc::prctl(libc::PR_SET_SECCOMP, libc::SECCOMP_MODE_FILTER, &raw const program) })
+    }
+
+    #[test]
+    fn only_streams_are_inherited_without_close_range() {
+        let number = u32::try_from(libc::SYS_close_range).unwrap();
+        let mut command = Command::new("sh");
+        command.args(["-c", "test -e /proc/self/fd/2 && test ! -e /proc/self/fd/700"]);
+        no_new_privileges(&mut command);
+        // SAFETY: the closure makes only system calls.
+        unsafe { command.pre_exec(move || check(libc::dup2(2, 700)).and_then(|()| deny_close_range(number))) };
+        inherit_only_streams(&mut command);
+        assert!(command.status().unwrap().success());
+    }
 }

@@ -6,11 +6,25 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 
 /// Closes all inherited descriptors except stdin, stdout and stderr, using `close_range(2)`. Must
-/// be called before the process opens anything.
+/// be called before the process opens anything, or in a forked child that never returns.
 pub fn close_inherited() {
-    // SAFETY: the process has not opened anything yet, so no Rust value owns these descriptors. On
-    // kernels without `close_range` they stay open.
-    unsafe { libc::syscall(libc::SYS_close_range, 3, libc::c_uint::MAX, 0) };
+    // SAFETY: no Rust value that the process still uses owns these descriptors.
+    unsafe {
+        if libc::syscall(libc::SYS_close_range, 3, libc::c_uint::MAX, 0) < 0 {
+            for descriptor in above_streams() {
+                libc::close(descriptor);
+            }
+        }
+    }
+}
+
+/// Returns the numbers of the possible descriptors after stderr, for hosts on which an old kernel
+/// or a seccomp filter refuses `close_range`. Allocates nothing.
+pub(crate) fn above_streams() -> std::ops::Range<RawFd> {
+    /// The default of `fs.nr_open`. A higher limit would make a loop over all numbers take minutes.
+    const DESCRIPTORS_MAX: RawFd = 1 << 20;
+    let soft = getrlimit(Resource::RLIMIT_NOFILE).ok().and_then(|(soft, _)| RawFd::try_from(soft).ok());
+    3..soft.unwrap_or(DESCRIPTORS_MAX).min(DESCRIPTORS_MAX)
 }
 
 /// Raises this process's limit on open files towards `wanted`, as far as its hard limit allows.
