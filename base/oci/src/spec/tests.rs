@@ -94,3 +94,10 @@ fn names_of_fields_may_be_written_in_any_case() {
     assert_eq!((spec.oci_version.as_str(), limits[0].page_size.as_str()), ("1.0.2", "2MB"));
     assert_eq!((linux.masked_paths.len(), spec.annotations["Key"].as_str()), (1, "kept"));
 }
+
+#[test]
+fn sysctls_keep_their_order_if_a_field_is_repeated() {
+    let text = br#"{"linux": {"sysctl": {"c": "1", "d": "2", "b": "3"}}, "linux": {"sysctl": {"a": "4", "c": "5"}}}"#;
+    let sysctls = Spec::parse(text).expect("a document").linux.expect("there").sysctl;
+    assert_eq!(serde_json::to_string(&sysctls).expect("JSON"), r#"{"d":"2","b":"3","a":"4","c":"5"}"#);
+}
