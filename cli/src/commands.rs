@@ -391,7 +391,7 @@ const IMAGE: &[Command] = &[
 ];
 
 const MIRROR: &[Command] = &[
-    command!("add", image::mirror::continuous::add(image::mirror::continuous::Add)),
+    command!("create", image::mirror::continuous::add(image::mirror::continuous::Add)).formerly(&["add"]),
     command!("ls" | "list", image::mirror::continuous::ls(&Output)).about("List continuous mirrors"),
     command!("status", image::mirror::continuous::status(&image::mirror::continuous::Status)),
     command!("rm" | "remove", image::mirror::continuous::rm(&image::mirror::continuous::Rm)),
@@ -424,7 +424,7 @@ const VOLUME: &[Command] = &[
     command!("export", volume::mesh::export(&volume::Export)),
     command!("import", volume::mesh::import(&volume::Import)),
     command!("copy", volume::mesh::copy(&volume::Copy)),
-    command!("promote", volume::promote::run(&volume::promote::Promote)),
+    command!("failover", volume::promote::run(&volume::promote::Promote)).formerly(&["promote"]),
     command!("adopt", volume::mesh::adopt(&volume::Adopt)),
 ];
 
@@ -449,17 +449,19 @@ const MIGRATE: &[Command] = &[
 
 const MESH: &[Command] = &[
     command!("up", mesh::up::run(mesh::up::Up)).with_log_of_its_own(),
-    command!("join", mesh::up::join(mesh::up::Join)).with_log_of_its_own(),
+    command!("join", mesh::up::join(mesh::up::Join)).with_log_of_its_own().superseded(),
     command!("leave", mesh::leave(&mesh::Leave)),
     command!("down", mesh::down(&mesh::Down)),
     command!("status", mesh::status::status(&mesh::status::Status)),
-    command!("members", mesh::status::members(&Output)).about("List mesh members and their status"),
-    command!("rtt", mesh::status::rtt(&Output)).about("Show round-trip times to mesh members, nearest first"),
+    command!("members", mesh::status::members(&Output)).about("List mesh members and their status").superseded(),
+    command!("rtt", mesh::status::rtt(&Output))
+        .about("Show round-trip times to mesh members, nearest first")
+        .superseded(),
     command!("sites", mesh::status::sites(&Output))
         .about("List sites with their latency and reserved/total resources, and the measured usage of this site (*)"),
     Command::group("token", "Manage tokens for joining the mesh", TOKEN),
     command!("rebalance", mesh::rebalance::run(&mesh::rebalance::Rebalance)),
-    command!("evict", mesh::evict(&mesh::Evict)),
+    command!("evict", mesh::evict(&mesh::Evict)).superseded(),
     command!("rotate-keys", mesh::recovery::rotate_keys(&mesh::Confirm)).about(
         "Replace tunnel keys, the internal authority, ACME accounts and certificates; list the secrets to change",
     ),
@@ -476,12 +478,12 @@ const MESH: &[Command] = &[
 const TOKEN: &[Command] = &[
     command!("create", mesh::token::create(&mesh::token::Create)),
     command!("ls" | "list", mesh::token::ls(&mesh::token::Ls)),
-    command!("revoke", mesh::token::revoke(&mesh::token::Revoke)),
+    command!("rm" | "remove", mesh::token::revoke(&mesh::token::Revoke)).formerly(&["revoke"]),
 ];
 
 const CONFLICTS: &[Command] = &[
     command!("ls" | "list", mesh::status::conflicts(&Output)).about("List conflicts between concurrent writes"),
-    command!("show", mesh::status::conflict(&mesh::status::OneConflict)),
+    command!("inspect", mesh::status::conflict(&mesh::status::OneConflict)).formerly(&["show"]),
     command!("resolve", mesh::status::resolve(&mesh::status::Resolve)),
 ];
 
@@ -518,7 +520,7 @@ const PROJECT: &[Command] = &[
 ];
 
 const WEBHOOK: &[Command] = &[
-    command!("add", accounts::repositories::add_webhook(accounts::repositories::AddWebhook)),
+    command!("create", accounts::repositories::add_webhook(accounts::repositories::AddWebhook)).formerly(&["add"]),
     command!("ls" | "list", accounts::repositories::ls_webhooks(&accounts::repositories::LsWebhooks)),
     command!("rm" | "remove", accounts::repositories::rm_webhook(accounts::repositories::RmWebhook)),
 ];
@@ -540,12 +542,12 @@ const OIDC: &[Command] = &[
 ];
 
 const ISSUER: &[Command] = &[
-    command!("add", accounts::oidc::add_issuer(&accounts::oidc::AddIssuer)),
+    command!("create", accounts::oidc::add_issuer(&accounts::oidc::AddIssuer)).formerly(&["add"]),
     command!("rm" | "remove", accounts::oidc::rm_issuers(&accounts::oidc::RmIssuer)),
 ];
 
 const TRUST: &[Command] = &[
-    command!("add", accounts::oidc::add_rule(accounts::oidc::AddRule)),
+    command!("create", accounts::oidc::add_rule(accounts::oidc::AddRule)).formerly(&["add"]),
     command!("ls" | "list", accounts::oidc::ls_rules(&Output)).about("List trust rules"),
     command!("rm" | "remove", accounts::oidc::rm_rules(&accounts::oidc::RmRule)),
 ];
@@ -619,13 +621,14 @@ const STACK: &[Command] = &[
 
 const QUOTA: &[Command] = &[
     command!("set", stack::quota::set(stack::quota::Set)),
-    command!("show" | "ls", stack::quota::show(&stack::quota::Show)),
+    command!("ls" | "list", stack::quota::show(&stack::quota::Show)).formerly(&["show"]),
     command!("rm" | "remove", stack::quota::rm(&stack::quota::Rm)),
 ];
 
 const ROUTE: &[Command] = &[
-    command!("add", route::change::add(route::change::Add))
-        .about("Add a route that leads requests to a service, or replace one"),
+    command!("create", route::change::add(route::change::Add))
+        .formerly(&["add"])
+        .about("Create a route that leads requests to a service, or replace one"),
     command!("ls" | "list", route::list::ls(&Output))
         .about("List routes, including those from compose files and Traefik's labels"),
     command!("inspect", route::list::inspect(&route::list::Inspect))
@@ -642,7 +645,7 @@ const ROUTE: &[Command] = &[
 ];
 
 const ADDRESS: &[Command] = &[
-    command!("add", address::add(address::Add)),
+    command!("create", address::add(address::Add)).formerly(&["add"]),
     command!("ls" | "list", address::ls(&Output)).about("List floating addresses and the nodes that hold them"),
     command!("rm" | "remove", address::rm(&address::Rm)),
 ];
@@ -659,27 +662,27 @@ const ALERT: &[Command] = &[
 
 const ALERT_RULES: &[Command] = &[
     command!("load", alert::rules::load(&alert::rules::Load)),
-    command!("add", alert::rules::add(alert::rules::Add)),
+    command!("create", alert::rules::add(alert::rules::Add)).formerly(&["add"]),
     command!("ls" | "list", alert::rules::ls(&Output)).about("List the rules with their evaluators and states"),
-    command!("show", alert::rules::show(&alert::rules::Show)),
+    command!("inspect", alert::rules::show(&alert::rules::Show)).formerly(&["show"]),
     command!("rm" | "remove", alert::rules::rm(&alert::rules::Rm)),
     command!("check", alert::rules::check(&alert::rules::Check)),
 ];
 
 const ALERT_RECEIVER: &[Command] = &[
-    command!("add", alert::receiver::add(alert::receiver::Add)),
+    command!("create", alert::receiver::add(alert::receiver::Add)).formerly(&["add"]),
     command!("ls" | "list", alert::receiver::ls(&alert::receiver::Ls)),
     command!("rm" | "remove", alert::receiver::rm(&alert::receiver::Rm)),
 ];
 
 const ALERT_SILENCE: &[Command] = &[
-    command!("add", alert::silence::add(alert::silence::Add)),
+    command!("create", alert::silence::add(alert::silence::Add)).formerly(&["add"]),
     command!("ls" | "list", alert::silence::ls(&alert::silence::Ls)),
-    command!("rm" | "expire", alert::silence::rm(&alert::silence::Rm)),
+    command!("rm" | "remove", alert::silence::rm(&alert::silence::Rm)).formerly(&["expire"]),
 ];
 
 const ALERT_INHIBIT: &[Command] = &[
-    command!("add", alert::silence::inhibit(alert::silence::Inhibit)),
+    command!("create", alert::silence::inhibit(alert::silence::Inhibit)).formerly(&["add"]),
     command!("ls" | "list", alert::silence::inhibit_ls(&alert::silence::InhibitLs)),
     command!("rm" | "remove", alert::silence::inhibit_rm(&alert::silence::InhibitRm)),
 ];
@@ -695,7 +698,7 @@ const SECRET: &[Command] = &[
 ];
 
 const CERTIFICATE: &[Command] = &[
-    command!("add", route::cert::add(&route::cert::Add)),
+    command!("create", route::cert::add(&route::cert::Add)).formerly(&["add"]),
     command!("ls" | "list", route::cert::ls(&Output)).about("List certificates, and the names that still lack one"),
     command!("rm" | "remove", route::cert::rm(&route::cert::Rm)),
     command!("retry", route::cert::retry(&route::cert::Retry)),
@@ -724,7 +727,7 @@ const REGISTRY: &[Command] = &[
 ];
 
 const FORWARD: &[Command] = &[
-    command!("add", forward::add(forward::Add)),
+    command!("create", forward::add(forward::Add)).formerly(&["add"]),
     command!("ls" | "list", forward::ls(&forward::Ls)),
     command!("rm" | "remove", forward::rm(&forward::Rm)),
 ];
@@ -806,4 +809,34 @@ pub(crate) fn run(
         container::enter_rootless(&global)?;
     }
     command.run(&global, matches)
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn former_spellings_work_but_appear_in_no_help() {
+        let definition = crate::definition();
+        for (group, former, current) in [
+            ("route", "add", "create"),
+            ("volume", "promote", "failover"),
+            ("mesh", "evict", "evict"),
+            ("mesh", "members", "members"),
+        ] {
+            let mut parent = definition.find_subcommand(group).expect(group).clone();
+            assert_eq!(parent.find_subcommand(former).map(clap::Command::get_name), Some(current));
+            assert!(!parent.render_help().to_string().contains(&format!("\n  {former} ")), "{group} {former}");
+            assert!(!super::is_hidden([group, current].into_iter()), "{group} {former} must obey contexts");
+        }
+    }
+
+    #[test]
+    fn each_action_has_one_verb() {
+        fn paths(command: &super::Command) -> Vec<String> {
+            let below = command.commands.iter().flat_map(paths).map(|path| format!("{} {path}", command.name));
+            below.chain([command.name.to_owned()]).collect()
+        }
+        let mut rare: Vec<String> = super::all().flat_map(paths).collect();
+        rare.retain(|path| [" add", " show", " revoke", " promote"].iter().any(|verb| path.ends_with(verb)));
+        assert_eq!(rare, ["service promote", "project member add", "context show"]);
+    }
 }

@@ -67,9 +67,9 @@ const UNSUPPORTED_FLAGS: [(&str, &str); 19] = [
 
 /// Words that mark a command or flag as destructive. These are never suggested for a typo, because
 /// a user might follow the hint without thinking.
-const DESTRUCTIVE: [&str; 17] = [
-    "clean", "clear", "delete", "down", "drain", "evict", "force", "kill", "leave", "prune", "purge", "remove",
-    "reset", "restore", "revoke", "rm", "rmi",
+const DESTRUCTIVE: [&str; 19] = [
+    "clean", "clear", "delete", "down", "drain", "evict", "expire", "failover", "force", "kill", "leave", "prune",
+    "purge", "remove", "reset", "restore", "revoke", "rm", "rmi",
 ];
 
 /// Returns `true` if a command or flag is destructive, such as `rm`, `--env-rm` or

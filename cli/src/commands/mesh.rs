@@ -88,16 +88,8 @@ pub(crate) fn acknowledge(client: &Client, args: &Acknowledge) -> Result<(), Err
 pub(crate) struct Evict {
     /// Node name, ID or ID prefix
     node: String,
-    /// Treat the node as stolen: also revoke all tokens, replace the keys of the mesh and list the
-    /// secrets to change
-    #[arg(long)]
-    compromised: bool,
-    /// Keep these nodes, although the compromised node could have admitted them
-    #[arg(long, value_name = "NODE", value_delimiter = ',', requires = "compromised")]
-    keep: Vec<String>,
-    /// Evict all nodes that the compromised node could have admitted, except those in --keep
-    #[arg(long, requires = "compromised")]
-    evict_others: bool,
+    #[command(flatten)]
+    theft: recovery::Theft,
     /// Print what would be handed over, stop or be lost, and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -256,8 +248,8 @@ fn end(
 
 pub(super) fn evict(global: &Global, evict: &Evict) -> Result<(), Error> {
     let client = evict.confirm.at.client(global)?;
-    if evict.compromised {
-        return recovery::evict(&client, evict);
+    if evict.theft.compromised {
+        return recovery::evict(&client, &evict.node, &evict.theft, evict.dry_run, evict.confirm.yes);
     }
     let plan = client.call(&request::Evict { node: evict.node.clone(), dry_run: true, confirm: false })?;
     if evict.dry_run {
@@ -266,7 +258,6 @@ pub(super) fn evict(global: &Global, evict: &Evict) -> Result<(), Error> {
     }
     remove(&client, &plan, &evict.node, evict.confirm.yes, true)?;
     println!("{}", plan.subject);
-    eprintln!("If the host was stolen or broken into, also run: shoal mesh evict --compromised {}", plan.subject);
     Ok(())
 }
 
@@ -281,7 +272,9 @@ pub(super) fn remove(
     let question = format!("{name} will be evicted permanently and tokens it issued will stop working. Continue?");
     plan::follow(plan, Consent { question: &question, always_asks, yes }, |confirm| {
         Ok(client.call_with_handover(&request::Evict { node: plan.subject.clone(), dry_run: false, confirm })?)
-    })
+    })?;
+    eprintln!("If the host was stolen or broken into, also run: shoal node rm --compromised {}", plan.subject);
+    Ok(())
 }
 
 /// Returns the process that listens on the node's socket.

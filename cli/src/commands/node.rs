@@ -20,6 +20,9 @@ pub(crate) struct Ls {
     /// Filter nodes (keys: name, id, node.label=KEY[=VALUE], role=manager|worker)
     #[arg(short, long, value_name = "KEY=VALUE")]
     filter: Vec<String>,
+    /// Show each node's role, load, address, round-trip time and tunnel instead of its reservations
+    #[arg(long, conflicts_with = "filter")]
+    connections: bool,
     #[command(flatten)]
     output: Output,
 }
@@ -58,7 +61,7 @@ pub(crate) struct Names {
     dry_run: bool,
 }
 
-/// Permanently remove nodes that are down from the mesh
+/// Permanently remove nodes that are down or stolen from the mesh
 #[derive(Debug, Args)]
 pub(crate) struct Rm {
     /// Node names or IDs
@@ -67,6 +70,8 @@ pub(crate) struct Rm {
     /// Also remove nodes that are still alive
     #[arg(short, long)]
     force: bool,
+    #[command(flatten)]
+    theft: mesh::recovery::Theft,
     /// Do not prompt for confirmation, even if services stop or data is lost
     #[arg(short, long)]
     yes: bool,
@@ -178,6 +183,12 @@ fn change(client: &Client, nodes: &[String], patch: &NodePatch, dry_run: bool) -
 
 /// Evicts nodes, continuing with the rest if one fails. Live nodes require `--force`.
 pub(crate) fn rm(client: &Client, rm: &Rm) -> Result<(), Error> {
+    if rm.theft.compromised {
+        let [node] = rm.nodes.as_slice() else {
+            return Err(Error::new("--compromised takes one node").hint("run the command for each node").code(2));
+        };
+        return mesh::recovery::evict(client, node, &rm.theft, rm.dry_run, rm.yes);
+    }
     each(&rm.nodes, |node| {
         let view = client.call(&request::NodeGet { node: node.to_owned() })?;
         if matches!(view.liveness, NodeLiveness::Alive | NodeLiveness::Suspect) && !rm.force {
@@ -231,6 +242,9 @@ fn disk(means: &HostCapacity) -> String {
 }
 
 pub(crate) fn ls(client: &Client, ls: &Ls) -> Result<(), Error> {
+    if ls.connections {
+        return mesh::status::members(client, &ls.output);
+    }
     let filters = Filters::new(&ls.filter, &["name", "id", "label", "node.label", "role"])?;
     let mut nodes = client.call(&request::NodeList)?;
     nodes.retain(|view| {

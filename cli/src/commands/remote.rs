@@ -64,7 +64,7 @@ const API_ONLY: [&str; 13] = [
     "mesh events",
     "mesh token ls",
     "mesh conflicts ls",
-    "volume promote",
+    "volume failover",
 ];
 /// Commands that act on the node's host for an operator, and call the API for other accounts.
 const API_FOR_MEMBERS: [&str; 17] = [

@@ -44,7 +44,11 @@ pub(crate) struct Command {
     /// argument struct. Commands that share one argument struct set this to get distinct
     /// descriptions.
     about: Option<&'static str>,
+    /// Earlier names, which still work but appear in no help.
+    former_names: &'static [&'static str],
     pub(crate) hidden: bool,
+    /// `true` if another command has taken over. Unlike a hidden command, this one obeys contexts.
+    superseded: bool,
     /// The exit code to return when shoal itself, rather than the container, fails. `None` selects
     /// the default.
     pub(super) exit_code: Option<u8>,
@@ -81,7 +85,9 @@ impl Command {
             name,
             aliases: &[],
             about: Some(about),
+            former_names: &[],
             hidden: false,
+            superseded: false,
             exit_code: None,
             own_log: false,
             compose_flags: false,
@@ -98,6 +104,14 @@ impl Command {
 
     pub(super) const fn about(self, about: &'static str) -> Self {
         Self { about: Some(about), ..self }
+    }
+
+    pub(super) const fn formerly(self, former_names: &'static [&'static str]) -> Self {
+        Self { former_names, ..self }
+    }
+
+    pub(super) const fn superseded(self) -> Self {
+        Self { superseded: true, ..self }
     }
 
     pub(super) const fn hidden(self) -> Self {
@@ -133,7 +147,8 @@ impl Command {
             None if self.compose_flags => with_commands(compose::Flags::augment_args(command), self.commands.iter()),
             None => with_commands(command, self.commands.iter()),
         };
-        let command = command.visible_aliases(self.aliases.iter().copied()).hide(self.hidden);
+        let command = command.visible_aliases(self.aliases.iter().copied()).aliases(self.former_names.iter().copied());
+        let command = command.hide(self.hidden || self.superseded);
         match self.about {
             Some(about) => command.about(about).long_about(None),
             None => command,

@@ -81,7 +81,7 @@ impl Allowance {
         })
     }
 
-    /// Checks a route of `shoal route add`.
+    /// Checks a route of `shoal route create`.
     pub fn check_route(&self, route: &Route) -> Verdict {
         self.check_reach(route)?;
         self.check_cost(route.cost(), |name, source| name == route.name && *source == Source::Command)

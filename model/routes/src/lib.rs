@@ -1,6 +1,6 @@
 //! HTTP routes as data. This crate does no I/O.
 //!
-//! `shoal route add`, `x-mesh.routes` and Traefik's labels all parse into a [`Route`]. The node
+//! `shoal route create`, `x-mesh.routes` and Traefik's labels all parse into a [`Route`]. The node
 //! combines the routes with their backends and certificates in a [`Snapshot`], and the proxy
 //! `shoal-edge` serves that snapshot.
 

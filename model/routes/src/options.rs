@@ -1,4 +1,4 @@
-//! A route as people write it: the flags of `shoal route add` and the keys of `x-mesh.routes`.
+//! A route as people write it: the flags of `shoal route create` and the keys of `x-mesh.routes`.
 //!
 //! Both fill [`RouteOptions`], whose values are texts such as `10s`, `5m` or `api:80=9`.
 

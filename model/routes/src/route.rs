@@ -134,7 +134,7 @@ impl Route {
 #[serde(rename_all = "snake_case")]
 #[schemars(extend("x-public" = true))]
 pub enum Source {
-    /// `shoal route add`.
+    /// `shoal route create`.
     #[default]
     Command,
     /// `x-mesh.routes` of the named service or container.

@@ -1,6 +1,6 @@
 //! `shoal mesh evict --compromised` and `shoal mesh rotate-keys`.
 
-use super::{Confirm, Evict};
+use super::Confirm;
 use crate::commands::Global;
 use crate::error::Error;
 use crate::output::plan::announce;
@@ -8,26 +8,40 @@ use crate::output::prompt::confirmed;
 use client::view::{CertifiedNode, KeyRotation, Recovery, RecoveryRequest};
 use client::{Client, request};
 
-pub(super) fn evict(client: &Client, args: &Evict) -> Result<(), Error> {
+/// The flags for the removal of a stolen node.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Theft {
+    /// Treat the node as stolen: also revoke all tokens, replace the keys of the mesh and list the
+    /// secrets to change
+    #[arg(long)]
+    pub(crate) compromised: bool,
+    /// Keep these nodes, although the compromised node could have admitted them
+    #[arg(long, value_name = "NODE", value_delimiter = ',', requires = "compromised")]
+    keep: Vec<String>,
+    /// Evict all nodes that the compromised node could have admitted, except those in --keep
+    #[arg(long, requires = "compromised")]
+    evict_others: bool,
+}
+
+pub(crate) fn evict(client: &Client, node: &str, args: &Theft, dry_run: bool, yes: bool) -> Result<(), Error> {
     let body = RecoveryRequest { keep: args.keep.clone(), evict_others: args.evict_others };
-    let plan =
-        client.call(&request::EvictCompromised { node: args.node.clone(), dry_run: true, body: body.clone() })?;
+    let plan = client.call(&request::EvictCompromised { node: node.to_owned(), dry_run: true, body: body.clone() })?;
     if !plan.suspects.is_empty() && !args.evict_others {
         eprint!(
             "{}",
             list("These nodes joined through it, or with a token that it knew", plan.suspects.iter().map(describe))
         );
-        let error = Error::new(format!("nothing was changed: the thief of {} may control other nodes", args.node));
+        let error = Error::new(format!("nothing was changed: the thief of {node} may control other nodes"));
         return Err(
             error.hint("name the nodes that are yours with --keep NODE,NODE, and evict the rest with --evict-others")
         );
     }
     eprint!("{}", list("To be evicted permanently", evicted(&plan).map(describe)));
     announce(&plan.effects);
-    if args.dry_run {
+    if dry_run {
         return Ok(());
     }
-    confirmed("All tokens and passwords will be revoked, and the keys replaced. Continue?", args.confirm.yes)?;
+    confirmed("All tokens and passwords will be revoked, and the keys replaced. Continue?", yes)?;
     let done = client.call(&request::EvictCompromised { node: plan.node.id.to_string(), dry_run: false, body })?;
     print!("{}", list("Evicted", evicted(&done).map(describe)));
     println!("Revoked join tokens: {}. Revoked API tokens: {}.", done.join_tokens, done.api_tokens);

@@ -1,6 +1,6 @@
 # The built-in rules of shoal. They cover what the health conditions do not.
 #
-# To change them:    shoal alert rules show builtin > builtin.yml, edit that file,
+# To change them:    shoal alert rules inspect builtin > builtin.yml, edit that file,
 #                    shoal alert rules load builtin.yml
 # To disable them:   shoal alert rules load --name builtin /dev/null
 # To restore them:   shoal alert rules rm builtin

@@ -25,7 +25,7 @@ pub(super) fn convert(labels: &Field<'_>, ports: &[Port<'_>], service: &mut Valu
             Some((index, _)) => label.omit(format!("not carried over: the app has no port with the index {index}")),
             None if setting == "GROUP" => has_group = group(&label),
             None if setting.starts_with("DEPLOYMENT_") => label.omit("use a blue-green rollout: x-mesh.rollout"),
-            None => label.omit("not carried over; see the options of `shoal route add`"),
+            None => label.omit("not carried over; see the options of `shoal route create`"),
         }
     }
     for (port, mut labels) in ports.iter().zip(by_port) {
@@ -80,8 +80,8 @@ fn expose(port: &Port<'_>, labels: &mut Labels<'_>, service: &mut Value) {
     }
     for (name, label) in labels {
         label.omit(match *name {
-            "SSL_CERT" => "shoal obtains certificates itself; for your own, use `shoal route cert add`",
-            _ => "not carried over; see the options of `shoal route add`",
+            "SSL_CERT" => "shoal obtains certificates itself; for your own, use `shoal route cert create`",
+            _ => "not carried over; see the options of `shoal route create`",
         });
     }
 }
