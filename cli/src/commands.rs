@@ -132,7 +132,7 @@ macro_rules! containers {
     };
 }
 
-/// All top-level commands, in the order in which `shoal --help` lists them.
+/// All top-level commands, in the order in which `shoal help` lists them.
 pub(crate) const GROUPS: &[Group] = &[
     Group {
         title: "Containers",
@@ -141,13 +141,11 @@ pub(crate) const GROUPS: &[Group] = &[
             EXEC,
             command!("attach", container::attach::run(&container::attach::Args)),
             command!("logs", container::logs::run(&container::logs::Args)),
-            command!("grep", grep::run(&grep::Args)),
             PS,
             command!("inspect", container::inspect::run(&container::inspect::Args))
                 .about("Show details of containers, images, networks and volumes"),
             command!("top", container::top::run(&container::top::Args)),
             command!("stats", container::stats::run(&container::stats::Args)),
-            command!("query", query::run(&query::Args)),
             command!("port", container::top::port(&container::top::PortArgs)),
             command!("diff", container::copy::diff(&container::copy::DiffArgs)),
             command!("cp", service::copy::run(&container::copy::CpArgs)),
@@ -184,14 +182,22 @@ pub(crate) const GROUPS: &[Group] = &[
         ],
     },
     Group {
-        title: "This host",
+        title: "This host and the mesh",
         scope: Scope::Host,
         commands: &[
             Command::group("network", "Manage the networks of this host and the overlay networks of the mesh", NETWORK),
-            Command::group("volume", "Manage the volumes of this host", VOLUME),
+            Command::group("volume", "Manage volumes, their backups and their standby copies", VOLUME),
+            command!("grep", grep::run(&grep::Args)),
+            command!("query", query::run(&query::Args)),
+            command!("ui", ui::run(&ui::Args)).with_log_of_its_own(),
+        ],
+    },
+    Group {
+        title: "This host",
+        scope: Scope::Host,
+        commands: &[
             Command::group("system", "Show system information and disk usage, or remove unused data", SYSTEM),
             Command::group("migrate", "Take over workloads from Docker, Marathon or Chronos", MIGRATE),
-            command!("ui", ui::run(&ui::Args)).with_log_of_its_own(),
             command!("info", system::info::info(&system::info::Args)),
             command!("version", system::info::version(&system::info::Args)).about("Show version information"),
         ],
@@ -200,12 +206,16 @@ pub(crate) const GROUPS: &[Group] = &[
         title: "Many hosts",
         scope: Scope::Mesh,
         commands: &[
-            Command::group("mesh", "Manage the mesh, a peer-to-peer cluster of hosts", MESH),
+            Command::group("mesh", "Manage the mesh, a peer-to-peer cluster of hosts, and back it up as a whole", MESH),
             Command::group("node", "Manage the nodes of the mesh", NODE),
             Command::group("service", "Manage services that run on the mesh", SERVICE),
             Command::group("job", "Manage jobs that run on a schedule or after other jobs", JOB),
             Command::group("stack", "Manage stacks of services defined in compose files", STACK),
-            Command::group("route", "Manage the routes that lead HTTP requests to services", ROUTE),
+            Command::group(
+                "route",
+                "Manage the routes that lead HTTP requests to services, and their certificates",
+                ROUTE,
+            ),
             Command::group("registry", "Serve a registry on the mesh, and manage its repositories", REGISTRY),
             Command::group("address", "Manage floating IP addresses, which move to a healthy node", ADDRESS),
             Command::group("alert", "Manage alerts, the rules that make them and the receivers that get them", ALERT),

@@ -53,6 +53,39 @@ const WIDTH: usize = 80;
 /// Line width of the help texts in the Markdown reference.
 const REFERENCE_WIDTH: usize = 110;
 
+/// The commands of daily work, by heading, each with a description that fits on its line.
+const DAILY: [(&str, &[(&str, &str)]); 3] = [
+    (
+        "Containers on this host",
+        &[
+            ("run", "Run a command in a new container"),
+            ("ps", "List containers"),
+            ("logs", "Show the logs of a container"),
+            ("build", "Build an image from a Dockerfile"),
+            ("compose up", "Run the services of a compose file"),
+        ],
+    ),
+    (
+        "Services on many hosts",
+        &[
+            ("mesh up", "Create or join a mesh of hosts"),
+            ("stack deploy", "Deploy a compose file to the mesh"),
+            ("service", "List, scale, update and roll back services"),
+            ("node", "List, drain and remove the hosts of the mesh"),
+            ("route", "Lead HTTP requests to services, and manage certificates"),
+            ("mesh doctor", "Show what is broken, and which data is unprotected"),
+        ],
+    ),
+    (
+        "This host and the mesh",
+        &[
+            ("volume", "Manage volumes and their backups"),
+            ("grep", "Search the logs of all containers"),
+            ("ui", "Open the web page"),
+        ],
+    ),
+];
+
 pub(crate) fn completion(_global: &Global, args: &CompletionArgs) -> Result<(), Error> {
     // Generate into a buffer, because clap_complete panics when it writes to a closed pipe.
     let mut script = Vec::new();
@@ -82,7 +115,12 @@ pub(crate) fn man(_global: &Global, args: &ManArgs) -> Result<(), Error> {
 }
 
 /// Runs `help COMMAND` as `COMMAND --help`, so both print the same text and the same errors.
+/// Without a command, lists all of them.
 pub(crate) fn help(_global: &Global, args: &HelpArgs) -> Result<ExitCode, Error> {
+    if args.words.is_empty() {
+        print!("{}", index());
+        return Ok(ExitCode::SUCCESS);
+    }
     let words: Vec<OsString> = args.words.iter().map(OsString::from).chain(["--help".into()]).collect();
     let line = std::iter::once(OsString::from("shoal")).chain(words.iter().cloned());
     let Err(error) = definition().try_get_matches_from(line) else { return Ok(ExitCode::SUCCESS) };
@@ -91,32 +129,48 @@ pub(crate) fn help(_global: &Global, args: &HelpArgs) -> Result<ExitCode, Error>
     Ok(code)
 }
 
-/// Returns the top-level help text.
+/// Returns the text of `shoal --help`, which has the commands of daily work.
 pub(crate) fn overview() -> String {
-    let mut out = format!("{ABOUT}\n\nUsage: shoal [OPTIONS] COMMAND …\n");
-    for group in GROUPS {
-        let mut line = format!("\n{:12}", group.title);
-        for name in group.commands.iter().filter(|command| !command.hidden).map(|command| command.name) {
-            if line.trim_start_matches('\n').chars().count() + name.len() + 1 > WIDTH {
-                out.push_str(&line);
-                line = format!("\n{:12}", "");
-            }
-            line.push(' ');
-            line.push_str(name);
-        }
-        out.push_str(&line);
-        out.push('\n');
+    let mut list = String::new();
+    for (title, commands) in DAILY {
+        let _ = writeln!(list, "\n{title}");
+        list.extend(commands.iter().map(|(name, about)| described(name, about)));
     }
+    screen(&(list + "\n`shoal help` lists all commands.\n"))
+}
+
+/// Returns the text of `shoal help`, which has all top-level commands.
+fn index() -> String {
+    let mut list = String::new();
+    for group in GROUPS {
+        let _ = writeln!(list, "\n{}", group.title);
+        for command in group.commands.iter().filter(|command| !command.hidden) {
+            let about = command.definition().get_about().map(ToString::to_string).unwrap_or_default();
+            list.push_str(&described(command.name, &about));
+        }
+    }
+    screen(&list)
+}
+
+/// Formats a command with its description, which wraps at [`WIDTH`].
+fn described(name: &str, about: &str) -> String {
+    let mut out = String::new();
+    let mut line = format!("  {name:16}");
+    for word in about.split_whitespace() {
+        if line.len() + word.len() >= WIDTH {
+            let _ = writeln!(out, "{line}");
+            line = format!("  {:16}", "");
+        }
+        let _ = write!(line, " {word}");
+    }
+    format!("{out}{line}\n")
+}
+
+/// Puts the usage line before a list of commands, and the global options after it.
+fn screen(list: &str) -> String {
+    let mut out = format!("{ABOUT}\n\nUsage: shoal [OPTIONS] COMMAND …\n{list}");
     out.push_str(
         "
-First steps
-  shoal run -it --rm IMAGE sh            open a shell in a new container
-  shoal run -d --name web -p 8080:80 IMAGE
-  shoal logs -f web                      follow a container's logs
-  shoal mesh up --detach                 start a mesh node on this host
-  shoal stack deploy -c compose.yaml     deploy services to the mesh
-  shoal image mirror SRC DST             keep two repositories in sync
-
 Options
   --root DIR       store all state in this directory [env: SHOAL_ROOT]
   -H, --host URL   run on ssh://[USER@]HOST or https://NODE [env: SHOAL_HOST]
@@ -134,8 +188,7 @@ Options
 fn reference(command: clap::Command) -> String {
     let mut command = command.term_width(REFERENCE_WIDTH);
     command.build();
-    let overview = overview();
-    let mut out = format!("## Every command\n\n```text\n{}\n```\n", overview.trim_end());
+    let mut out = format!("## Every command\n\n```text\n{}\n```\n", index().trim_end());
     for group in GROUPS {
         let _ = write!(out, "\n## {}\n", group.title);
         for name in group.commands.iter().filter(|command| !command.hidden).map(|command| command.name) {
@@ -166,6 +219,21 @@ mod tests {
         let screen = overview();
         assert!(screen.lines().count() <= 40, "{screen}");
         assert!(screen.lines().all(|line| line.chars().count() <= WIDTH), "{screen}");
+    }
+
+    #[test]
+    fn both_help_screens_describe_existing_commands() {
+        for screen in [overview(), index()] {
+            assert!(
+                ["List containers", "backups", "certificates"].iter().all(|text| screen.contains(text)),
+                "{screen}"
+            );
+            assert!(screen.lines().all(|line| line.chars().count() <= WIDTH), "{screen}");
+        }
+        let top = definition();
+        for (name, _) in DAILY.into_iter().flat_map(|(_, commands)| commands) {
+            assert!(name.split(' ').try_fold(&top, |parent, word| parent.find_subcommand(word)).is_some(), "{name}");
+        }
     }
 
     /// Returns the ids that the rules of an argument name. clap shows them only through `Debug`.
