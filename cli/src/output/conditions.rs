@@ -43,7 +43,12 @@ pub(crate) fn cell(conditions: &[Condition]) -> String {
 /// Prints the checks of a `doctor` command.
 pub(crate) fn print_checks(checks: &[Check]) {
     for check in checks {
-        println!("{} {}", if check.hint.is_none() { "ok  " } else { "BAD " }, check.what);
+        let mark = match (check.ok, &check.hint) {
+            (true, None) => "ok  ",
+            (true, Some(_)) => "note",
+            (false, _) => "BAD ",
+        };
+        println!("{mark} {}", check.what);
         if let Some(hint) = &check.hint {
             println!("     hint: {hint}");
         }

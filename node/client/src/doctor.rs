@@ -4,6 +4,8 @@
 //! and port 4700. The only changes to the host are a temporary file and temporary cgroups, which
 //! are removed immediately.
 
+mod protection;
+
 use crate::local::{Client, ClientError};
 use crate::request;
 use crate::view::{MemberView, ServiceView};
@@ -34,7 +36,7 @@ const OPEN_FILES_MIN: u64 = 4_096;
 /// Minimum MTU: the 1280 bytes that IPv6 requires plus 50 bytes of VXLAN overhead.
 const MTU_MIN: u32 = 1_280 + 50;
 
-/// The result of one check, with a hint if it failed.
+/// The result of one check, with a hint if it failed. A passed check with a hint names a risk.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub struct Check {
     pub ok: bool,
@@ -73,7 +75,10 @@ pub fn diagnose(client: &Client, roots: &Roots) -> Result<Diagnosis, ClientError
         }
     };
     let mut conditions = client.call(&request::Conditions)?;
-    checks.extend(passed(&members, &client.call(&request::ServiceList)?));
+    let services = client.call(&request::ServiceList)?;
+    checks.extend(passed(&members, &services));
+    let specs: Vec<_> = services.iter().map(|view| &view.service.spec).collect();
+    checks.extend(protection::missing(&specs, !client.call(&request::ReceiverList)?.is_empty()));
     dial_silent(&members, &mut conditions);
     Ok(Diagnosis { checks, conditions })
 }

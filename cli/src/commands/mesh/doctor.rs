@@ -17,7 +17,7 @@ const DISK_PATIENCE: Duration = Duration::from_secs(3);
 /// Check this host and show the health conditions of the whole mesh
 ///
 /// Exits with 1 if a check fails, if a service is not served as specified, or if the state of a
-/// node is unknown.
+/// node is unknown. Missing backups, standbys and receivers of alerts are only noted.
 #[derive(Debug, Args)]
 pub(crate) struct Doctor {
     /// Output format
