@@ -492,9 +492,9 @@ const TOKEN: &[Command] = &[
 ];
 
 const CONFLICTS: &[Command] = &[
-    command!("ls" | "list", mesh::status::conflicts(&Output)).about("List conflicts between concurrent writes"),
-    command!("inspect", mesh::status::conflict(&mesh::status::OneConflict)).formerly(&["show"]),
-    command!("resolve", mesh::status::resolve(&mesh::status::Resolve)),
+    command!("ls" | "list", mesh::conflicts::ls(&Output)).about("List conflicts between concurrent writes"),
+    command!("inspect", mesh::conflicts::inspect(&mesh::conflicts::Inspect)).formerly(&["show"]),
+    command!("resolve", mesh::conflicts::resolve(&mesh::conflicts::Resolve)),
 ];
 
 const USER: &[Command] = &[

@@ -409,6 +409,9 @@ fn conflicting_writes_in_a_partition_are_listed_and_resolvable() {
     let id = conflicts[0]["id"].as_str().expect("an id").to_owned();
     let shown = second.shoal(["mesh", "conflicts", "show", &id, "-o", "json"]).ok();
     assert!(shown.contains("red") && shown.contains("blue"), "both sides: {shown}");
+    let compared = second.shoal(["mesh", "conflicts", "inspect", &id]).ok();
+    assert!(compared.contains(&format!("- value: \"{stands}\"")) && compared.contains("written on n"), "{compared}");
+    assert!(second.shoal(["mesh", "conflicts", "ls", "--format", "{{.Loser}}"]).ok().starts_with('n'));
     eventually("the doctor names the conflict", PATIENCE, || {
         second
             .shoal(["mesh", "doctor"])
@@ -420,6 +423,7 @@ fn conflicting_writes_in_a_partition_are_listed_and_resolvable() {
     // Resolve the conflict using only a prefix of its ID, because `mesh conflicts ls` shows
     // shortened IDs.
     let _ = second.shoal(["mesh", "conflicts", "resolve", "--take-lost", &id[..20]]).ok();
+    assert!(!second.shoal(["mesh", "doctor"]).run().stdout.contains("write conflicts"));
     let other = if stands == "red" { "blue" } else { "red" };
     for node in &mesh.nodes {
         eventually("the losing value is restored", PATIENCE, || {

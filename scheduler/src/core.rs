@@ -133,6 +133,8 @@ pub enum Event {
     ServiceUnclear(String),
     /// Two nodes edited a service concurrently. The payload is the version that lost the conflict.
     Conflict(Box<LostVersion>),
+    /// The conflict with this id is about a row that is no service.
+    OtherConflict(String),
     /// The edit conflict with this id was removed from the conflict table, for example because an
     /// operator acknowledged it.
     ConflictGone(String),
@@ -543,6 +545,7 @@ impl Core {
             }
             Event::ServiceGone(name) => self.service_gone(&name),
             Event::Conflict(version) => self.conflict_seen(*version),
+            Event::OtherConflict(id) => self.conflicts.others.extend([id]),
             Event::ConflictGone(id) => self.conflict_gone(&id),
             Event::Instance(row) => self.instance_claimed(*row),
             Event::InstanceGone { node, id } => self.instance_deleted(&node, &id),

@@ -3,6 +3,7 @@
 mod acme_flags;
 pub(super) mod audit;
 pub(super) mod backup;
+pub(super) mod conflicts;
 mod consul_flags;
 pub(super) mod doctor;
 pub(super) mod rebalance;

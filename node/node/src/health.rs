@@ -197,20 +197,14 @@ impl Context {
         self.publish(&Report::new(status.epoch, published)).await
     }
 
-    /// Returns the symptoms in the rows that the scheduler does not read: mirrors and conflicts.
+    /// Returns the symptoms of mirrors, whose rows the scheduler does not read.
     async fn shared_rows(&self, members: &[Member]) -> Option<Vec<Symptom>> {
         let policies = mirror::policies(&self.mesh).await?;
         let states = mirror::read_states(&self.mesh).await?;
-        let conflicts = self.mesh.conflicts().await.ok()?;
-        let count = move |core: &Core, _| {
-            let is_of_service = |key: &Key| key.table == Table::SERVICE && core.service(&key.id).is_some();
-            conflicts.iter().filter(|conflict| !is_of_service(&conflict.key)).count()
-        };
-        let count = self.handle.query(count).await?;
         let sites = members.iter().filter(|member| member.liveness == Liveness::Alive);
         let sites = sites.map(|member| member.site.as_str()).collect();
         let mirrors = policies.iter().filter_map(|policy| failing_mirror(policy, &states, &sites));
-        Some(mirrors.chain((count > 0).then_some(Symptom::Conflicts { count })).collect())
+        Some(mirrors.collect())
     }
 
     /// Writes the report if it differs from the stored one. The next round repeats a failed write.

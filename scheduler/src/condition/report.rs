@@ -114,8 +114,6 @@ pub enum Symptom {
     LocksStoreFull { text: String },
     /// This node cannot parse some rows.
     RowsUnreadable,
-    /// Conflicting writes to rows other than services are unresolved.
-    Conflicts { count: usize },
     /// A route cannot be served as it is written.
     RouteInvalid { route: String, fault: String, services: BTreeSet<String> },
     /// A target of a route has no ready backend.
@@ -184,7 +182,6 @@ impl Symptom {
         !matches!(
             self,
             Self::Expelled { .. }
-                | Self::Conflicts { .. }
                 | Self::Mirror { .. }
                 | Self::Robots { .. }
                 | Self::Backup { .. }

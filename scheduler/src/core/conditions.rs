@@ -200,6 +200,7 @@ impl<'a> Diagnosis<'a> {
         }
         diagnosis.examine_findings();
         diagnosis.examine_losses();
+        diagnosis.found.extend(core.other_conflicts());
         diagnosis.finish()
     }
 

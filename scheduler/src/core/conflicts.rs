@@ -5,10 +5,11 @@
 //! they do so, so that normally only one of them writes.
 
 use super::{Action, Core, Known};
+use crate::condition::{Condition, Kind, SubjectType};
 use crate::conflict::{LostVersion, settle, settled};
 use crate::steward::PATIENCE_MS;
 use service::{Ms, Node, NodeLiveness, ServiceRow};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of discarded service versions that the scheduler keeps in memory. The limit does
 /// not affect the replicated conflict table.
@@ -21,6 +22,8 @@ const SETTLE_AGAIN_MS: Ms = 2_000;
 #[derive(Debug, Default)]
 pub(super) struct Conflicts {
     lost: BTreeMap<String, LostVersion>,
+    /// The ids of the table's conflicts about other rows than services.
+    pub(super) others: BTreeSet<String>,
     /// Services with an unresolved edit conflict, each with the time at which this node will write
     /// the winning version.
     pub(super) open: BTreeMap<String, Ms>,
@@ -51,6 +54,7 @@ impl Core {
     }
 
     pub(super) fn conflict_gone(&mut self, id: &str) {
+        self.conflicts.others.remove(id);
         if let Some(version) = self.conflicts.lost.remove(id) {
             self.touch(&version.service);
         }
@@ -62,6 +66,17 @@ impl Core {
         let stands = self.services.get(name).map(|known| &known.row);
         let of_it = self.conflicts.lost.values().filter(move |version| version.service == name);
         of_it.filter(move |version| stands.is_none_or(|row| version.counts(row)))
+    }
+
+    /// Returns the condition for all conflicts that no existing service shows.
+    pub(super) fn other_conflicts(&self) -> Option<Condition> {
+        let of_removed = self.lost_versions().filter(|version| !self.services.contains_key(&version.service));
+        let count = self.conflicts.others.len() + of_removed.count();
+        (count > 0).then(|| {
+            let cause = format!("{count} write conflicts are unresolved, besides any that are listed for services");
+            Condition::new(Kind::WriteConflict, SubjectType::Mesh.named("mesh"), &cause)
+                .remedy("review them: shoal mesh conflicts ls; then, for each: shoal mesh conflicts resolve ID")
+        })
     }
 
     /// Returns true while the winner of a conflict between edits of a service is not written.

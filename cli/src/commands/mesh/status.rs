@@ -1,8 +1,8 @@
-//! Commands that show the mesh's status, members, latencies, conflicts and events.
+//! Commands that show the mesh's status, members, latencies and events.
 
 use crate::commands::connection;
 use crate::error::Error;
-use crate::output::listing::{Entry, Form, Output, absent, print_document, short};
+use crate::output::listing::{Entry, Form, Output, absent, print_document};
 use crate::output::template::Template;
 use clap::Args;
 use client::view::{HostCapacity, MemberView, StatusView, Summary};
@@ -25,25 +25,6 @@ pub(crate) struct Status {
     /// Output format
     #[arg(short, long, value_enum, default_value_t = Form::Table)]
     output: Form,
-}
-
-/// Show the winning and the losing version of a write conflict
-#[derive(Debug, Args)]
-pub(crate) struct OneConflict {
-    /// Conflict ID or ID prefix
-    id: String,
-    #[command(flatten)]
-    output: Output,
-}
-
-/// Resolve a write conflict, by default keeping the current value
-#[derive(Debug, Args)]
-pub(crate) struct Resolve {
-    /// Conflict ID
-    id: String,
-    /// Replace the current value with the version that lost the conflict
-    #[arg(long)]
-    take_lost: bool,
 }
 
 /// Prints the status of this node and its view of the mesh.
@@ -213,43 +194,6 @@ fn print_members(output: &Output, members: &[MemberView]) -> Result<(), Error> {
             }
         }
     }
-    Ok(())
-}
-
-/// Lists the unresolved write conflicts in the replicated table.
-pub(crate) fn conflicts(client: &Client, output: &Output) -> Result<(), Error> {
-    let all: Vec<serde_json::Value> = client.call_as(&request::ConflictList)?;
-    let text = |value: &serde_json::Value| value.as_str().unwrap_or("-").to_owned();
-    output.print(&["ID", "ROW", "LOSER"], &all, |conflict| {
-        let id = text(&conflict["id"]);
-        let lost = text(&conflict["lost"]["writer"]);
-        // The ids of the conflicts about one row begin alike.
-        let is_shared = all.iter().filter(|other| other["key"] == conflict["key"]).count() > 1;
-        Entry {
-            name: id.clone(),
-            cells: vec![short(&id, output.no_trunc || is_shared), text(&conflict["key"]), lost],
-            id,
-        }
-    })
-}
-
-/// Prints the winning and the losing version of a write conflict.
-pub(crate) fn conflict(client: &Client, one: &OneConflict) -> Result<(), Error> {
-    let all: Vec<serde_json::Value> = client.call_as(&request::ConflictList)?;
-    let fits = |conflict: &&serde_json::Value| conflict["id"].as_str().is_some_and(|id| id.starts_with(&one.id));
-    let problem = match Vec::from_iter(all.iter().filter(fits))[..] {
-        [found] => return print_document(one.output.output, found),
-        [] => format!("no conflict {}", one.id),
-        _ => format!("several conflicts begin with {}", one.id),
-    };
-    Err(Error::new(problem).hint("shoal mesh conflicts ls"))
-}
-
-/// Resolves a write conflict.
-pub(crate) fn resolve(client: &Client, resolve: &Resolve) -> Result<(), Error> {
-    let take = if resolve.take_lost { p2p::mesh::Resolve::TakeLost } else { p2p::mesh::Resolve::KeepCurrent };
-    let done = client.call(&request::ConflictResolve { id: resolve.id.clone(), take: Some(take) })?;
-    println!("{}", done.subject);
     Ok(())
 }
 

@@ -438,7 +438,7 @@ pub fn event(table: Table, row: &Row) -> Result<Option<Event>, EventError> {
         Table::LOSS => Event::Loss(row.key.id.clone(), Some(row.body.parse()?)),
         Table::CONFLICT => match lost_version(row)? {
             Some(version) => Event::Conflict(Box::new(version)),
-            None => return Ok(None),
+            None => Event::OtherConflict(row.key.id.clone()),
         },
         Table::ASSIGNMENT => Event::WorkerRow(row.key.id.clone(), Some(row.body.parse()?)),
         Table::SCALE => Event::Scale(row.key.id.clone(), Some(row.body.parse()?)),

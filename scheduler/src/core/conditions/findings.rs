@@ -207,11 +207,6 @@ impl Diagnosis<'_> {
                 .remedy("delete what is not needed; shoal kv ls --consistent lists the keys"),
             Symptom::RowsUnreadable => about(node, Kind::RowsUnreadable, "some rows come from a newer version")
                 .remedy(&format!("upgrade {name}; shoal mesh status there names the rows")),
-            Symptom::Conflicts { count } => {
-                let cause = format!("{count} write conflicts are unresolved, besides any that are listed for services");
-                Condition::new(Kind::WriteConflict, mesh, &cause)
-                    .remedy("review them: shoal mesh conflicts ls; then, for each: shoal mesh conflicts resolve ID")
-            }
             Symptom::RouteInvalid { route, fault, services } => self
                 .failing(Condition::new(Kind::RouteInvalid, SubjectType::Route.named(route), fault), services)
                 .remedy("correct the route; shoal route ls shows where it is defined"),

@@ -66,6 +66,7 @@ impl Operation for ConflictResolve {
             Some(conflict) => Box::pin(take_lost(context, call, &self.id, conflict)).await?,
             None => context.mesh.resolve_conflict(&self.id, how, call.actor.clone()).await?,
         }
+        context.handle.barrier.pass().await;
         Ok(Done { subject: self.id, durability: None, count: None })
     }
 }
