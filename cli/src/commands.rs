@@ -481,8 +481,7 @@ const MESH: &[Command] = &[
     command!("backup", mesh::backup::backup(&mesh::backup::Backup)),
     command!("restore", mesh::backup::restore(&mesh::backup::Restore)),
     command!("doctor", mesh::doctor::run(&mesh::doctor::Doctor)),
-    command!("events", mesh::status::events(&mesh::status::Events))
-        .about("Stream events of this node: placements, updates, members, volumes"),
+    command!("events", mesh::events::run(&mesh::events::Events)),
 ];
 
 const TOKEN: &[Command] = &[

@@ -194,7 +194,7 @@ fn creating_scaling_and_removing_a_service_are_events() {
     let rig = Rig::https();
     let output = std::fs::File::create(rig.file("events")).expect("writable");
     let mut events =
-        rig.server.shoal(["mesh", "events", "--past"]).command().stdout(output).spawn().expect("it starts");
+        rig.server.shoal(["mesh", "events", "--follow"]).command().stdout(output).spawn().expect("it starts");
     let create = format!("service create -d --name web --replicas 0 {IMAGE} true");
     for (line, event) in
         [(create.as_str(), "was created"), ("service scale -d web=1", "from 0 to 1"), ("service rm web", "was removed")]
@@ -202,5 +202,6 @@ fn creating_scaling_and_removing_a_service_are_events() {
         let _ = rig.shoal(line).ok();
         eventually(event, PATIENCE, || rig.read("events").contains(event).then_some(()));
     }
+    assert_eq!(rig.read("events").matches("was created").count(), 1);
     events.kill().and_then(|()| events.wait()).expect("the process is ours");
 }

@@ -96,12 +96,13 @@ pub(crate) fn follow(
             }
         }
         last_id = events.last_id;
-        eprintln!("the node closed the connection; reconnecting");
         wait_until_back(client)?;
     }
 }
 
-fn wait_until_back(client: &Client) -> Result<(), Error> {
+/// Reports a lost connection, and waits until the node accepts a new one.
+pub(crate) fn wait_until_back(client: &Client) -> Result<(), Error> {
+    eprintln!("the node closed the connection; reconnecting");
     let deadline = Instant::now() + BACK_WITHIN;
     while client.connect().is_err() {
         if Instant::now() > deadline {

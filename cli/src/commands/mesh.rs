@@ -6,6 +6,7 @@ pub(super) mod backup;
 pub(super) mod conflicts;
 mod consul_flags;
 pub(super) mod doctor;
+pub(super) mod events;
 pub(super) mod rebalance;
 pub(super) mod recovery;
 mod repository;

@@ -72,5 +72,7 @@ fn clashes_with_another_project_do_not_name_it() {
     let removal = developer.send("DELETE", "/v1/volumes/n1/test_data", "");
     assert!(removal.status < 300, "{}", removal.body);
     let events = developer.get("/v1/events?past=1").expect(200).read_to("removed from n1");
-    assert!(events.contains("preempted by") && !events.contains(MARKER), "{events}");
+    for events in [events, developer.get("/v1/observe/events").expect(200).body] {
+        assert!(events.contains("preempted by") && !events.contains(MARKER), "{events}");
+    }
 }

@@ -65,7 +65,8 @@ crate::visible! {
     view::ProjectSettings,
     view::IssuedToken,
     view::AuditEntry,
-    // The node limits these three queries before it evaluates them.
+    // The node limits these four queries before it evaluates them.
+    view::EventsView,
     view::MetricsView,
     view::LogsView,
     view::QueryView,

@@ -8,6 +8,7 @@
 pub(crate) mod backfill;
 pub(crate) mod containers;
 mod error;
+pub(crate) mod events;
 pub(crate) mod exposition;
 pub(crate) mod forwarding;
 pub(crate) mod history;
@@ -28,6 +29,7 @@ pub(crate) use error::{ErrorKind, FleetError};
 
 use crate::Handle;
 use crate::cluster::naming::is_called;
+use crate::journal::Journal;
 use crate::routes::edge::Edge;
 use crate::startup::Startup;
 use futures::StreamExt;
@@ -153,6 +155,7 @@ pub(crate) struct NodeProcess {
     pub(crate) mesh: Mesh,
     pub(crate) handle: Handle,
     pub(crate) edge: Edge,
+    journal: Arc<Journal>,
     /// The address of the API's TLS listener, if there is one.
     api: Option<SocketAddr>,
     /// The last address that each member gave for its API, by node id.
@@ -168,12 +171,13 @@ pub(crate) struct NodeProcess {
 }
 
 impl NodeProcess {
-    pub(crate) fn new(mesh: Mesh, handle: Handle, edge: Edge, api: Option<SocketAddr>) -> Self {
+    pub(crate) fn new(mesh: Mesh, handle: Handle, edge: Edge, journal: Arc<Journal>, api: Option<SocketAddr>) -> Self {
         let (known_apis, api_requests, api_failures, requests, forwarded, consul_errors, registry) = Default::default();
         Self {
             mesh,
             handle,
             edge,
+            journal,
             api,
             known_apis,
             api_requests,
@@ -497,8 +501,9 @@ pub(crate) async fn start(
     edge: Edge,
     api: Option<SocketAddr>,
     identity: Identity,
+    journal: Arc<Journal>,
 ) -> Result<Fleet, p2p::mesh::Error> {
-    let process = NodeProcess::new(node.mesh.clone(), node.handle.clone(), edge, api);
+    let process = NodeProcess::new(node.mesh.clone(), node.handle.clone(), edge, journal, api);
     let fleet = Fleet::new(host, Some(process), identity);
     requests::serve(&fleet, &node.mesh, &mut node.tasks).await?;
     let spawner = node.tasks.spawner();

@@ -31,7 +31,7 @@ const ENTRIES_MAX: usize = 4_096;
 const FILE_BYTES_MAX: u64 = 2 << 20;
 /// Maximum length of a journal message. Longer messages are truncated, because engine errors can
 /// include arbitrarily long program output.
-const MESSAGE_BYTES_MAX: usize = 4 << 10;
+pub(crate) const MESSAGE_BYTES_MAX: usize = 4 << 10;
 /// Name of the journal file in the node's data directory.
 const FILE: &str = "journal.jsonl";
 /// Format version of a line in the file.
@@ -110,6 +110,13 @@ pub struct Entry {
     pub data: String,
     /// The id of the project that owned the event's service or volumes at that time.
     pub project_id: Option<String>,
+}
+
+impl Entry {
+    /// Returns true if the entry is of one of the projects with these ids. `None` admits any entry.
+    pub(crate) fn is_visible_in(&self, projects: Option<&[String]>) -> bool {
+        projects.is_none_or(|own| self.project_id.as_ref().is_some_and(|id| own.contains(id)))
+    }
 }
 
 /// The recent events of this node.
@@ -269,6 +276,12 @@ impl Journal {
         self.state.lock().expect("the lock is not poisoned").next
     }
 
+    /// Returns the available entries from `serial` onwards.
+    pub(crate) fn stored(&self, serial: u64) -> Vec<Entry> {
+        let state = self.state.lock().expect("the lock is not poisoned");
+        state.entries.iter().filter(|entry| entry.serial >= serial).cloned().collect()
+    }
+
     /// Returns the entries from `serial` onwards, waiting until there is at least one. Entries that
     /// have been discarded are skipped. This method is cancel safe.
     pub async fn read(&self, serial: u64) -> Vec<Entry> {
@@ -278,10 +291,7 @@ impl Journal {
             // Register for the notification before looking for new entries, so that an entry added
             // in between still wakes us.
             changed.as_mut().enable();
-            let found: Vec<Entry> = {
-                let state = self.state.lock().expect("the lock is not poisoned");
-                state.entries.iter().filter(|entry| entry.serial >= serial).cloned().collect()
-            };
+            let found = self.stored(serial);
             if !found.is_empty() {
                 return found;
             }

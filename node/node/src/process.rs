@@ -86,7 +86,8 @@ impl Process {
         let volumes = volumes::start(&mut node, worker.fetches()).await?;
         let backups = crate::backups::start(&mut node, secrets.clone()).await?;
         let (address, tls_endpoint) = tls.unzip();
-        let fleet = fleet::start(&mut node, observed, routes.edge.clone(), address, identity).await?;
+        let fleet =
+            fleet::start(&mut node, observed, routes.edge.clone(), address, identity, Arc::clone(&journal)).await?;
         crate::recorder::start(&mut node, &fleet, &routes);
         crate::forward::start(&mut node, &fleet, secrets);
         let (network, symptoms) = network::start(&mut node, facts.clone(), key, routes.edge.clone());

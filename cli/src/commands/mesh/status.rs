@@ -1,6 +1,5 @@
-//! Commands that show the mesh's status, members, latencies and events.
+//! Commands that show the mesh's status, members and latencies.
 
-use crate::commands::connection;
 use crate::error::Error;
 use crate::output::listing::{Entry, Form, Output, absent, print_document};
 use crate::output::template::Template;
@@ -195,27 +194,6 @@ fn print_members(output: &Output, members: &[MemberView]) -> Result<(), Error> {
         }
     }
     Ok(())
-}
-
-/// Arguments of `shoal mesh events`.
-#[derive(Debug, Args)]
-pub(crate) struct Events {
-    /// Print the node's stored past events before streaming new ones
-    #[arg(long)]
-    past: bool,
-}
-
-/// Prints events until interrupted.
-pub(crate) fn events(client: &Client, events: &Events) -> Result<(), Error> {
-    // To get past events for `--past`, ask the node to resume after event ID 0. No event has that
-    // ID, and when the node gets an unknown ID, it replays all stored events.
-    let since = if events.past { "0" } else { "" };
-    connection::follow(client, &request::Events::default(), since, |kind, data| {
-        if kind != "reset" {
-            println!("{data}");
-        }
-        Ok(())
-    })
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 use crate::endpoint::endpoints;
 use crate::payload::Text;
 use crate::view::{
-    ContainerChange, ContainerDetails, ContainersView, ImageRemoval, ImagesView, MetricsView, TasksView,
+    ContainerChange, ContainerDetails, ContainersView, EventsView, ImageRemoval, ImagesView, MetricsView, TasksView,
 };
 
 endpoints! {
@@ -56,6 +56,16 @@ endpoints! {
         /// The time: a duration before now (`15m`), seconds since 1970, or RFC 3339
         at: Option<String>,
     };
+
+    /// List the latest stored events of all nodes
+    EventList: Viewer[?] GET "/v1/observe/events" => EventsView, {
+        /// Restrict to this node: name, id or id prefix
+        node: Option<String>,
+        /// The earliest time, in ms since 1970
+        since_ms: Option<u64>,
+        /// The latest time, in ms since 1970
+        until_ms: Option<u64>,
+    } where needs_member: false;
 
     /// List the containers of all nodes
     ContainerList: Viewer[?] GET "/v1/containers" => ContainersView, {

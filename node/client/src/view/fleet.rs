@@ -9,6 +9,37 @@ use serde::{Deserialize, Serialize};
 use service::{Availability, NodeLiveness, Phase};
 use std::collections::BTreeMap;
 
+/// The stored events of all nodes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
+pub struct EventsView {
+    /// Oldest first.
+    pub events: Vec<EventView>,
+    /// The time at which the request arrived.
+    pub now_ms: u64,
+    /// A message for each reason why events may be missing.
+    pub warnings: Vec<String>,
+}
+
+/// An entry of a node's journal.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
+pub struct EventView {
+    /// Unique among the events of one node.
+    #[serde(default)]
+    pub id: String,
+    /// The name of the node that has recorded the event.
+    #[serde(default)]
+    pub node: String,
+    pub time_ms: u64,
+    pub kind: String,
+    /// The type of the subject, such as `service`.
+    #[serde(default, rename = "type")]
+    pub of_type: String,
+    pub subject: String,
+    pub message: String,
+}
+
 /// The series of a graph.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[schemars(extend("x-public" = true))]

@@ -26,6 +26,7 @@ async fn answer(fleet: &Fleet, caller: Caller, kind: &str, body: &[u8]) -> Resul
         images::Remove::KIND => run::<images::Remove>(fleet, caller, body).await,
         super::networks::List::KIND => run::<super::networks::List>(fleet, caller, body).await,
         super::forwarding::Report::KIND => run::<super::forwarding::Report>(fleet, caller, body).await,
+        super::events::List::KIND => run::<super::events::List>(fleet, caller, body).await,
         history::MapAt::KIND => run::<history::MapAt>(fleet, caller, body).await,
         metrics::Evaluate::KIND => run::<metrics::Evaluate>(fleet, caller, body).await,
         super::promql::Select::KIND => run::<super::promql::Select>(fleet, caller, body).await,

@@ -5,12 +5,14 @@
 
 pub(super) use super::answer::Event;
 use super::answer::{AnswerStream, Events};
-use super::context::{Call, Context, Principal};
+use super::context::{Call, Context, FleetOperation, Principal};
 use super::feed::Feed;
 use super::tokens;
 use crate::cluster::tables::KnownKeys;
+use crate::fleet::{Fleet, events};
 use crate::journal::Journal;
 use access::Rights;
+use client::view::EventsView;
 use client::visible::sees_row;
 use client::{Problem, Request as _, request};
 use futures::StreamExt as _;
@@ -52,16 +54,30 @@ impl Context {
             None => (journal.next(), None),
         };
         let first = std::iter::once(Event::Listening(journal.id(next - 1))).chain(reset);
-        let rights = request::Events::ENDPOINT.permission.filter(&call.rights);
-        let directory = self.fleet.identity().directory();
-        let own: Option<Vec<String>> = rights.map(|rights| {
-            let visible = directory.projects.iter().filter(|(name, _)| rights.sees(name));
-            visible.map(|(_, project)| project.id.clone()).collect()
-        });
+        let own = own_projects(&self.fleet, &call);
         let batches = stream::unfold(next, move |next| read_journal(Arc::clone(&journal), next, own.clone()));
         let events = stream::iter(first).chain(batches.flat_map(stream::iter)).boxed();
         Ok(principal.stream::<request::Events>(tokens::while_valid(call.ended(self), events)))
     }
+}
+
+impl FleetOperation for request::EventList {
+    async fn run(self, fleet: &Fleet, call: &Call) -> Result<EventsView, Problem> {
+        let query = events::List {
+            since_ms: self.since_ms.unwrap_or(0),
+            until_ms: self.until_ms.unwrap_or(u64::MAX),
+            projects: own_projects(fleet, call),
+        };
+        Ok(events::list(fleet, self.node.as_deref(), &query).await?)
+    }
+}
+
+/// Returns the ids of a member's projects, or `None` if the caller may see all events.
+fn own_projects(fleet: &Fleet, call: &Call) -> Option<Vec<String>> {
+    let rights = request::Events::ENDPOINT.permission.filter(&call.rights)?;
+    let directory = fleet.identity().directory();
+    let visible = directory.projects.iter().filter(|(name, _)| rights.sees(name));
+    Some(visible.map(|(_, project)| project.id.clone()).collect())
 }
 
 /// Waits for the entries from the number `next` on. Returns their events and the following number.
@@ -73,7 +89,7 @@ async fn read_journal(journal: Arc<Journal>, mut next: u64, own: Option<Vec<Stri
     let mut events = Vec::from_iter(entries.first().is_some_and(|entry| entry.serial > next).then(Event::reset));
     for entry in &entries {
         let id = Some(journal.id(entry.serial));
-        if own.as_ref().is_none_or(|own| entry.project_id.as_ref().is_some_and(|id| own.contains(id))) {
+        if entry.is_visible_in(own.as_deref()) {
             events.push(Event::Data { id, kind: entry.kind.to_string(), json: entry.data.clone() });
         }
         next = entry.serial + 1;

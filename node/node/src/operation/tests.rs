@@ -69,7 +69,10 @@ impl Bench {
         let worker = crate::instances::start(&mut node, facts.clone(), secrets, templates, &pushes, registry.clone());
         let worker = worker.await.unwrap();
         let volumes = crate::volumes::start(&mut node, worker.fetches()).await.unwrap();
-        let fleet = crate::fleet::start(&mut node, None, routes.edge.clone(), None, identity).await.unwrap();
+        let journal = Arc::new(Journal::new(clock));
+        let fleet = crate::fleet::start(&mut node, None, routes.edge.clone(), None, identity, Arc::clone(&journal))
+            .await
+            .unwrap();
         let writer = crate::cluster::start(&mut node);
         crate::services::start(
             &mut node,
@@ -103,7 +106,7 @@ impl Bench {
             handle: Handle { inputs: outer, tasks: tasks.spawner(), version, barrier },
             worker,
             certificates: routes.certificates,
-            journal: Arc::new(Journal::new(clock)),
+            journal,
             pushes,
             registry,
             volumes,
