@@ -97,7 +97,15 @@ enum Flow {
 
 /// A sequence of commands in which each result becomes the last argument of the next command.
 #[derive(Debug, Clone)]
-struct Pipeline(Vec<Vec<Operand>>);
+struct Pipeline(Vec<Vec<Operand>>, Option<Binding>);
+
+/// The variable that gets the result of a pipeline inside an action, as in `if ($x := .A)`.
+#[derive(Debug, Clone)]
+struct Binding {
+    name: String,
+    /// True for `:=`, and false for `=`.
+    is_new: bool,
+}
 
 #[derive(Debug, Clone)]
 enum Operand {

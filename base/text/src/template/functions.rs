@@ -4,9 +4,10 @@ use super::{OUTPUT_BYTES_MAX, TemplateError, error, float, undefined};
 use serde_json::Value;
 
 /// The keywords and functions of Go's templates.
-pub(super) const BUILT_IN: [&str; 27] = [
+pub(super) const BUILT_IN: [&str; 29] = [
     "if", "else", "with", "range", "end", "len", "printf", "print", "println", "index", "slice", "eq", "ne", "lt",
-    "le", "gt", "ge", "and", "or", "not", "html", "urlquery", "break", "continue", "define", "template", "block",
+    "le", "gt", "ge", "and", "or", "not", "html", "urlquery", "break", "continue", "define", "template", "block", "js",
+    "call",
 ];
 /// The functions that docker adds for `--format`.
 pub(super) const FORMAT_FUNCTIONS: [&str; 9] =
@@ -99,6 +100,8 @@ pub fn call(name: &str, arguments: Vec<Value>) -> Result<Value, TemplateError> {
             .replace('"', "&#34;")
             .replace('\'', "&#39;")
             .into(),
+        "js" => print(&arguments).chars().map(js_escaped).collect::<String>().into(),
+        "call" => return error("call: its first argument is not a function"),
         "urlquery" => print(&arguments).bytes().map(query_escaped).collect::<String>().into(),
         "print" => print(&arguments).into(),
         "println" => format!("{}\n", arguments.iter().map(shown).collect::<Vec<_>>().join(" ")).into(),
@@ -166,6 +169,15 @@ pub(super) fn index(subject: &Value, keys: &[Value]) -> Result<Value, TemplateEr
         };
     }
     Ok(here.clone())
+}
+
+fn js_escaped(letter: char) -> String {
+    let is_invisible = (letter.is_control() || letter.is_whitespace()) && !matches!(letter, ' ' | '\x7f');
+    match letter {
+        '\\' | '\'' | '"' => format!("\\{letter}"),
+        _ if is_invisible || "<>&=".contains(letter) => format!("\\u{:04X}", u32::from(letter)),
+        _ => letter.to_string(),
+    }
 }
 
 fn query_escaped(byte: u8) -> String {

@@ -2,7 +2,7 @@
 
 use super::functions::BUILT_IN;
 use super::tokens::{self, Part, Token};
-use super::{Block, Check, Flow, Node, Operand, Pipeline, Template, TemplateError, error};
+use super::{Binding, Block, Check, Flow, Node, Operand, Pipeline, Template, TemplateError, error};
 use serde_json::Value;
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -40,14 +40,11 @@ fn check_nodes<'a>(nodes: &'a [Node], declared: &mut Vec<&'a str>, line: &Cell<u
             Node::Print(pipeline) | Node::Set(_, pipeline) | Node::Call(_, pipeline) => check_uses(pipeline, declared)?,
             Node::Declare(name, pipeline) => {
                 check_uses(pipeline, declared)?;
-                declared.push(name);
-                if declared.len() > VARIABLES_MAX {
-                    return error(format!("more than {VARIABLES_MAX} variables are declared"));
-                }
+                declare(name, declared)?;
             }
             Node::If(block) | Node::With(block) | Node::Range(block) => {
-                check_uses(&block.subject, declared)?;
                 let before = declared.len();
+                check_uses(&block.subject, declared)?;
                 declared.extend(block.names.iter().map(String::as_str));
                 check_nodes(&block.body, declared, line)?;
                 check_nodes(&block.otherwise, declared, line)?;
@@ -59,14 +56,23 @@ fn check_nodes<'a>(nodes: &'a [Node], declared: &mut Vec<&'a str>, line: &Cell<u
     Ok(())
 }
 
-fn check_uses(pipeline: &Pipeline, declared: &[&str]) -> Result<(), TemplateError> {
+fn declare<'a>(name: &'a str, declared: &mut Vec<&'a str>) -> Result<(), TemplateError> {
+    declared.push(name);
+    if declared.len() > VARIABLES_MAX {
+        return error(format!("more than {VARIABLES_MAX} variables are declared"));
+    }
+    Ok(())
+}
+
+fn check_uses<'a>(pipeline: &'a Pipeline, declared: &mut Vec<&'a str>) -> Result<(), TemplateError> {
     pipeline.0.iter().flatten().try_for_each(|operand| match operand {
         Operand::Variable(name, _) if !name.is_empty() && !declared.contains(&name.as_str()) => {
             error(format!("undefined variable \"${name}\""))
         }
         Operand::Nested(inner, _) => check_uses(inner, declared),
         _ => Ok(()),
-    })
+    })?;
+    pipeline.1.as_ref().map_or(Ok(()), |binding| declare(&binding.name, declared))
 }
 
 struct Parser<'a> {
@@ -166,7 +172,8 @@ impl Parser<'_> {
     /// Parses an `if`, `with` or `range` block. `tokens` follow the keyword.
     fn opened(&mut self, keyword: &str, mut tokens: &[Token], depth: usize) -> Result<Node, TemplateError> {
         let mut names = Vec::new();
-        if let Some(at) = tokens.iter().position(|token| matches!(token, Token::Declare | Token::Assign)) {
+        let mut outer = tokens.iter().take_while(|token| **token != Token::Open);
+        if let Some(at) = outer.position(|token| matches!(token, Token::Declare | Token::Assign)) {
             for token in &tokens[..at] {
                 match token {
                     Token::Variable(name, fields) if fields.is_empty() => names.push(name.clone()),
@@ -236,6 +243,13 @@ fn pipeline_at(tokens: &[Token], at: &mut usize, depth: usize) -> Result<Pipelin
     if depth > DEPTH_MAX {
         return error("parentheses nest too deep");
     }
+    let binding = match &tokens[*at..] {
+        [Token::Variable(name, fields), sign @ (Token::Declare | Token::Assign), ..] if fields.is_empty() => {
+            *at += 2;
+            Some(Binding { name: name.clone(), is_new: *sign == Token::Declare })
+        }
+        _ => None,
+    };
     let mut commands = vec![Vec::new()];
     while let Some(token) = tokens.get(*at) {
         let command = commands.last_mut().expect("there is always a last command");
@@ -256,8 +270,10 @@ fn pipeline_at(tokens: &[Token], at: &mut usize, depth: usize) -> Result<Pipelin
         }
         *at += 1;
     }
-    if commands.iter().any(Vec::is_empty) {
+    // Go allows a `|` at the end.
+    commands.pop_if(|last| last.is_empty());
+    if commands.is_empty() || commands.iter().any(Vec::is_empty) {
         return error("missing value for command");
     }
-    Ok(Pipeline(commands))
+    Ok(Pipeline(commands, binding))
 }

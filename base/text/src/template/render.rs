@@ -1,10 +1,12 @@
 //! Evaluates the nodes of a template.
 
 use super::functions::{index, length, shown, truth};
-use super::{Block, Flow, Functions, Node, OUTPUT_BYTES_MAX, Operand, Pipeline, Template, TemplateError, error};
+use super::{
+    Binding, Block, Flow, Functions, Node, OUTPUT_BYTES_MAX, Operand, Pipeline, Template, TemplateError, error,
+};
 use serde_json::Value;
 use std::borrow::Cow;
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
 /// Maximum work for a template that a node renders, counted in bytes of intermediate values.
@@ -25,6 +27,8 @@ const TEXT_BYTES: usize = 16;
 const CALL_DEPTH_MAX: usize = 64;
 /// The number of blocks that `executeTemplate` counts for, because parentheses use the stack too.
 const EXECUTE_DEPTH: usize = 4;
+/// Maximum number of open blocks and variables from parentheses. A look-up searches them all.
+const BINDINGS_MAX: usize = 128;
 /// Maximum nesting depth of a computed value. Copying and printing one are recursive.
 const VALUE_DEPTH_MAX: usize = 128;
 
@@ -46,7 +50,8 @@ pub(super) fn run(
     work: Option<&Work>,
     line: &Cell<usize>,
 ) -> Result<String, TemplateError> {
-    let mut scope = Scope { template, root, variables: Vec::new(), depth: 0, functions, work, line };
+    let mut scope =
+        Scope { template, root, variables: Vec::new(), bound: RefCell::default(), depth: 0, functions, work, line };
     let mut out = String::new();
     scope.run(&template.nodes, root, &mut out).map(|_| out)
 }
@@ -56,6 +61,8 @@ struct Scope<'a> {
     root: &'a Value,
     /// The variables of each open block, outermost first.
     variables: Vec<BTreeMap<String, Value>>,
+    /// The variables that the current action has set so far.
+    bound: RefCell<Vec<(Binding, Value)>>,
     /// The number of open blocks in the templates that have called this one.
     depth: usize,
     functions: Functions<'a>,
@@ -67,6 +74,7 @@ struct Scope<'a> {
 impl Scope<'_> {
     fn run(&mut self, nodes: &[Node], dot: &Value, out: &mut String) -> Result<Flow, TemplateError> {
         self.count(STEP_WORK)?;
+        let outer = self.variables.len();
         self.variables.push(BTreeMap::new());
         let mut flow = Flow::Done;
         let before_block = self.held();
@@ -75,7 +83,11 @@ impl Scope<'_> {
                 return error("the output is too long");
             }
             let before_step = self.held();
+            let open = self.variables.len();
             flow = self.step(node, dot, out)?;
+            if matches!(node, Node::If(_) | Node::With(_) | Node::Range(_)) {
+                self.variables.truncate(open);
+            }
             if !matches!(node, Node::Declare(..)) {
                 self.release(before_step);
             }
@@ -83,7 +95,7 @@ impl Scope<'_> {
                 break;
             }
         }
-        self.variables.pop();
+        self.variables.truncate(outer);
         self.release(before_block);
         Ok(flow)
     }
@@ -92,35 +104,36 @@ impl Scope<'_> {
         match node {
             Node::Text(text) => self.count(text.len()).map(|()| out.push_str(text))?,
             Node::Line(number) => self.count(1).map(|()| self.line.set(*number))?,
-            Node::Print(pipeline) => out.push_str(&shown(&self.value(pipeline, dot)?)),
+            Node::Print(pipeline) => out.push_str(&shown(&self.action(pipeline, dot)?)),
             Node::Declare(name, pipeline) => {
-                let value = self.value(pipeline, dot)?;
+                let value = self.action(pipeline, dot)?;
                 self.variables.last_mut().expect("a block is open").insert(name.clone(), value);
             }
             Node::Set(name, pipeline) => {
-                let value = self.value(pipeline, dot)?;
+                let value = self.action(pipeline, dot)?;
                 let owner = self.variables.iter().rposition(|block| block.contains_key(name)).unwrap_or(0);
                 self.store(memory(&value).saturating_sub(self.variables[owner].get(name).map_or(0, memory)));
                 self.variables[owner].insert(name.clone(), value);
             }
             Node::If(block) | Node::With(block) => {
-                let value = self.value(&block.subject, dot)?;
+                let value = self.action(&block.subject, dot)?;
                 let chosen = if truth(&value) { &block.body } else { &block.otherwise };
                 let dot = if truth(&value) && matches!(node, Node::With(_)) { &value } else { dot };
                 self.variables.push(block.names.iter().take(1).map(|name| (name.clone(), value.clone())).collect());
-                let flow = self.run(chosen, dot, out);
-                self.variables.pop();
-                return flow;
+                return self.run(chosen, dot, out);
             }
             Node::Range(block) => return self.range(block, dot, out),
-            Node::Call(name, pipeline) => self.call(name, &self.value(pipeline, dot)?, 0, out)?,
+            Node::Call(name, pipeline) => {
+                let value = self.action(pipeline, dot)?;
+                self.call(name, &value, 0, out)?;
+            }
             Node::Leave(flow) => return Ok(*flow),
         }
         Ok(Flow::Done)
     }
 
     fn range(&mut self, block: &Block, dot: &Value, out: &mut String) -> Result<Flow, TemplateError> {
-        let items: Box<dyn Iterator<Item = (Value, Value)>> = match self.value(&block.subject, dot)? {
+        let items: Box<dyn Iterator<Item = (Value, Value)>> = match self.action(&block.subject, dot)? {
             Value::Array(items) => Box::new(items.into_iter().enumerate().map(|(at, item)| (at.into(), item))),
             Value::Object(map) => Box::new(map.into_iter().map(|(key, item)| (key.into(), item))),
             Value::Number(count) if count.is_i64() => {
@@ -156,7 +169,21 @@ impl Scope<'_> {
             return error(format!("template {name:?} not defined"));
         };
         let line = self.line.get();
-        Scope { root: dot, variables: Vec::new(), depth, ..*self }.run(body, dot, out).map(|_| self.line.set(line))
+        Scope { root: dot, variables: Vec::new(), bound: RefCell::default(), depth, ..*self }
+            .run(body, dot, out)
+            .map(|_| self.line.set(line))
+    }
+
+    /// Evaluates the pipeline of an action, and keeps the variables that it has set.
+    fn action(&mut self, pipeline: &Pipeline, dot: &Value) -> Result<Value, TemplateError> {
+        let result = self.value(pipeline, dot)?;
+        for (Binding { name, is_new }, value) in self.bound.take() {
+            match self.variables.iter_mut().rev().find_map(|block| block.get_mut(&name)) {
+                Some(old) if !is_new => *old = value,
+                _ => self.variables.push(BTreeMap::from([(name, value)])),
+            }
+        }
+        Ok(result)
     }
 
     fn value(&self, pipeline: &Pipeline, dot: &Value) -> Result<Value, TemplateError> {
@@ -170,7 +197,15 @@ impl Scope<'_> {
             };
             last = Some(self.counted(value)?);
         }
-        Ok(last.expect("pipelines are not empty"))
+        let result = last.expect("pipelines are not empty");
+        if let Some(binding) = &pipeline.1 {
+            if self.variables.len() + self.bound.borrow().len() >= BINDINGS_MAX {
+                return error("too many variables are set in parentheses");
+            }
+            self.store(memory(&result));
+            self.bound.borrow_mut().push((binding.clone(), self.counted(result.clone())?));
+        }
+        Ok(result)
     }
 
     /// Calls a function. `piped` is the result of the previous command.
@@ -260,6 +295,11 @@ impl Scope<'_> {
         dot: &'v Value,
     ) -> Result<Cow<'v, Value>, TemplateError> {
         self.count(path.len())?;
+        if let Operand::Variable(name, _) = operand
+            && let Some((_, value)) = self.bound.borrow().iter().rfind(|(binding, _)| binding.name == *name)
+        {
+            return self.counted(self.walk(value, path)?.into_owned()).map(Cow::Owned);
+        }
         let start = match operand {
             Operand::Fields(_) => dot,
             Operand::Variable(name, _) if name.is_empty() => self.root,

@@ -75,9 +75,9 @@ fn closing(text: &str) -> Option<usize> {
     let mut quote = None;
     while at < bytes.len() {
         match (quote, bytes[at]) {
-            (Some(b'"'), b'\\') => at += 1,
+            (Some(b'"' | b'\''), b'\\') => at += 1,
             (Some(open), byte) if byte == open => quote = None,
-            (None, byte @ (b'"' | b'`')) => quote = Some(byte),
+            (None, byte @ (b'"' | b'\'' | b'`')) => quote = Some(byte),
             (None, b'}') if bytes.get(at + 1) == Some(&b'}') => return Some(at),
             _ => {}
         }
@@ -147,8 +147,16 @@ fn tokens(text: &str) -> Result<Vec<Token>, TemplateError> {
                 tokens.push(Token::Variable(name, fields(&mut at)));
             }
             '"' => {
-                let (text, next) = quoted(&letters, at + 1)?;
+                let (text, next) = quoted(&letters, at + 1, letter)?;
                 tokens.push(Token::Literal(text.into()));
+                at = next;
+            }
+            '\'' => {
+                let (text, next) = quoted(&letters, at + 1, letter)?;
+                let Ok(character) = text.parse::<char>() else {
+                    return error("single quotes hold one character; put a text in double quotes");
+                };
+                tokens.push(Token::Literal(u32::from(character).into()));
                 at = next;
             }
             '`' => {
@@ -161,11 +169,9 @@ fn tokens(text: &str) -> Result<Vec<Token>, TemplateError> {
             _ if matches!(letter, '0'..='9' | '-' | '+' | '.') => {
                 let start = at;
                 at += 1;
-                let continues = |at: usize, letter: &char| {
-                    matches!(letter, '0'..='9' | '.' | '_' | 'e' | 'E')
-                        || (matches!(letter, '+' | '-') && matches!(letters[at - 1], 'e' | 'E'))
-                };
-                while letters.get(at).is_some_and(|letter| continues(at, letter)) {
+                let continues =
+                    |letter: &char| letter.is_ascii_alphanumeric() || matches!(letter, '.' | '_' | '+' | '-');
+                while letters.get(at).is_some_and(continues) {
                     at += 1;
                 }
                 let text: String = letters[start..at].iter().collect();
@@ -197,25 +203,58 @@ fn tokens(text: &str) -> Result<Vec<Token>, TemplateError> {
     Ok(tokens)
 }
 
-/// Parses a decimal number. Go also allows `+1`, `1_000`, `.5` and `1.`, which JSON does not.
+/// Parses a number in any of Go's notations, such as `+1_000`, `.5`, `0x1F` and `017`.
 fn number(text: &str) -> Option<Value> {
-    let text = text.strip_prefix('+').unwrap_or(text).replace('_', "");
-    let float = || text.parse().ok().filter(|number: &f64| number.is_finite() && text.contains('.'));
-    serde_json::from_str(&text).ok().or_else(|| float().map(Value::from))
+    let text = text.strip_prefix('+').unwrap_or(text).replace('_', "").to_ascii_lowercase();
+    if let Some(parts) = text.strip_suffix('i') {
+        return complex(parts);
+    }
+    let (sign, digits) = text.split_at(usize::from(text.starts_with('-')));
+    let (radix, digits) = match digits.as_bytes() {
+        [b'0', b'x', ..] => (16, &digits[2..]),
+        [b'0', b'o', ..] => (8, &digits[2..]),
+        [b'0', b'b', ..] => (2, &digits[2..]),
+        _ if digits.contains(['.', 'e']) => return finite(text.parse().ok()?),
+        [b'0', ..] => (8, digits),
+        _ => return serde_json::from_str(&text).ok(),
+    };
+    let integer = |digits: &str| i128::from_str_radix(&format!("{sign}{digits}"), radix).ok();
+    let Some((mantissa, exponent)) = digits.split_once('p').filter(|_| radix == 16) else {
+        return serde_json::from_str(&integer(digits)?.to_string()).ok();
+    };
+    let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+    let exponent = f64::from(exponent.parse::<i32>().ok()?) - 4.0 * fraction.len() as f64;
+    finite(integer(&[whole, fraction].concat())? as f64 * exponent.exp2())
 }
 
-fn quoted(letters: &[char], mut at: usize) -> Result<(String, usize), TemplateError> {
+fn finite(number: f64) -> Option<Value> {
+    number.is_finite().then(|| number.into())
+}
+
+/// Returns the printed form of a number such as `1+2i`. No function computes with one.
+fn complex(parts: &str) -> Option<Value> {
+    let mut signs = parts.rmatch_indices(['+', '-']).map(|(at, _)| at);
+    let (real, imaginary) = parts.split_at(signs.find(|at| !parts[..*at].ends_with('e')).unwrap_or(0));
+    let real: f64 = if real.is_empty() { 0.0 } else { real.parse().ok()? };
+    Some(format!("({real}{:+}i)", imaginary.parse::<f64>().ok()?).into())
+}
+
+fn quoted(letters: &[char], mut at: usize, quote: char) -> Result<(String, usize), TemplateError> {
     let mut text = String::new();
     loop {
         match letters.get(at) {
             None => return error("unterminated string"),
-            Some('"') => return Ok((text, at + 1)),
+            Some(letter) if *letter == quote => return Ok((text, at + 1)),
             Some('\\') => {
                 at += 1;
                 text.push(match letters.get(at) {
                     Some('n') => '\n',
                     Some('t') => '\t',
                     Some('r') => '\r',
+                    Some('a') => '\x07',
+                    Some('b') => '\x08',
+                    Some('v') => '\x0b',
+                    Some('f') => '\x0c',
                     Some('x') => escaped(letters, &mut at, 2, 16)?,
                     Some('u') => escaped(letters, &mut at, 4, 16)?,
                     Some('U') => escaped(letters, &mut at, 8, 16)?,

@@ -88,14 +88,15 @@ fn group(node: &Node, check_search: CheckSearch<'_>) -> Result<Group, Error> {
         name,
         interval_ms,
         query_offset_ms: time(node, "query_offset")?.unwrap_or(0),
-        limit: usize::try_from(count(node, "limit")?).unwrap_or(usize::MAX),
+        limit: limit(node)?,
         rules,
     })
 }
 
 fn rule(node: &Node, group: &Node, check_search: CheckSearch<'_>) -> Result<Rule, Error> {
-    const OF_ALERTS: [&str; 5] = ["alert", "for", "keep_firing_for", "labels", "annotations"];
-    let (name, kind) = match (field(node, "alert"), field(node, "record"), field(node, "search")) {
+    const OF_ALERTS: [&str; 6] = ["alert", "record", "for", "keep_firing_for", "labels", "annotations"];
+    let named = |key: &str| field(node, key).filter(|name| name.text() != Some(""));
+    let (name, kind) = match (named("alert"), named("record"), field(node, "search")) {
         (Some(alert), None, None) => {
             check_fields(node, &[&OF_ALERTS[..], &["expr"]].concat())?;
             (name(alert)?, Kind::Alert(expression(node)?))
@@ -112,7 +113,7 @@ fn rule(node: &Node, group: &Node, check_search: CheckSearch<'_>) -> Result<Rule
         }
         (None, Some(record), _) => {
             // Generators write an alert's fields into every rule. Prometheus accepts empty ones.
-            let mut known = vec!["record", "expr", "labels"];
+            let mut known = vec!["record", "alert", "expr", "labels"];
             for key in ["for", "keep_firing_for"] {
                 known.extend((time(node, key)?.unwrap_or(0) == 0).then_some(key));
             }
@@ -159,7 +160,7 @@ fn entries(parent: &Node, key: &str, has_templates: bool) -> Result<Labels, Erro
     }
     let entry = |(label, value): &(Node, Node)| {
         let name = name(label)?;
-        if name == NAME {
+        if name == NAME && key == "labels" {
             return Err(fault(label, "a rule cannot set `__name__`"));
         }
         let text = scalar(value)?;
@@ -190,10 +191,12 @@ fn field<'a>(parent: &'a Node, key: &str) -> Option<&'a Node> {
     parent.get(key).filter(|node| node.value != Value::Null)
 }
 
-fn list<'a>(parent: &'a Node, key: &str) -> Result<&'a [Node], Error> {
+fn list<'a>(parent: &'a Node, key: &str) -> Result<Vec<&'a Node>, Error> {
     match field(parent, key) {
-        None => Ok(&[]),
-        Some(Node { value: Value::List(items), .. }) => Ok(items),
+        None => Ok(Vec::new()),
+        Some(Node { value: Value::List(items), .. }) => {
+            Ok(items.iter().filter(|item| item.value != Value::Null).collect())
+        }
         Some(node) => Err(fault(node, format!("`{key}` must be a list"))),
     }
 }
@@ -209,6 +212,13 @@ fn time(parent: &Node, key: &str) -> Result<Option<Millis>, Error> {
         duration(&scalar(node)?).ok_or_else(|| fault(node, format!("`{key}` must be a duration such as 30s or 1h30m")))
     };
     field(parent, key).map(parse).transpose()
+}
+
+/// Reads the `limit` of a group. As in Prometheus, a negative one means none.
+#[expect(clippy::cast_possible_truncation, reason = "Prometheus drops the fraction too")]
+fn limit(group: &Node) -> Result<usize, Error> {
+    let Some(node) = field(group, "limit") else { return Ok(0) };
+    scalar(node)?.parse::<f64>().map(|limit| limit as usize).map_err(|_| fault(node, "`limit` must be a number"))
 }
 
 fn count(parent: &Node, key: &str) -> Result<u64, Error> {
@@ -292,5 +302,12 @@ mod tests {
     fn durations_are_those_of_prometheus() {
         assert_eq!(["0", "1m30s", "2w", "1s5ms"].map(duration), [0, 90_000, 1_209_600_000, 1_005].map(Some));
         assert_eq!(["", "5", "s", "1.5h", "1s1m", "-1s", "999y"].map(duration), [None; 7]);
+    }
+
+    #[test]
+    fn the_empty_values_of_generated_files_are_accepted() {
+        let rules = "~, {alert: A, record: '', expr: up, annotations: {__name__: a}}, {alert: '', record: a, expr: up}";
+        let groups = parse(&format!("groups: [~, {{name: g, limit: -1, rules: [{rules}]}}]"), &|_| Ok(())).unwrap();
+        assert_eq!((groups[0].limit, groups[0].rules.len()), (0, 2));
     }
 }
