@@ -237,4 +237,21 @@ mod tests {
             assert!(alert.annotations.values().all(|text| !text.contains("<error")), "{alert:?}");
         }
     }
+
+    #[test]
+    fn the_rule_for_routes_omits_the_errors_that_the_condition_reports() {
+        let groups = parse(BUILTIN, &|_| Ok(())).unwrap();
+        let Kind::Alert(query) = &groups[1].rules[0].kind else { panic!("RouteErrorRate has moved") };
+        let range = promql::Range::instant(3_600_000);
+        // Every answer fails: six a minute, or too few for the condition.
+        for (factor, alerts) in [(1.0, 0), (0.5, 1)] {
+            let mut errors = bad_hour();
+            errors.retain(|series| series.labels.get("code") == "5xx");
+            errors[0].samples.iter_mut().for_each(|(_, value)| *value *= factor);
+            let data = vec![errors; query.selections(range).len()];
+            let limits = promql::Limits { samples: 100_000, is_over: &|| false };
+            let value = query.evaluate(&data, range, limits).unwrap().value;
+            assert!(matches!(&value, promql::Value::Vector(found) if found.len() == alerts), "{value:?}");
+        }
+    }
 }

@@ -38,12 +38,16 @@ groups:
     interval: 1m
     labels: {severity: warning}
     rules:
-      # The condition route-errors reports a quarter of the answers at once.
+      # The condition route-errors reports a quarter of the answers at once, if a node has five
+      # errors a minute. The part after `unless` omits those routes.
       - alert: RouteErrorRate
         expr: >-
           sum by (route) (rate(shoal_route_requests_total{code="5xx"}[5m]))
           / sum by (route) (rate(shoal_route_requests_total[5m])) > 0.05
           and sum by (route) (increase(shoal_route_requests_total{code="5xx"}[5m])) >= 5
+          unless on (route) (
+          sum by (route, node) (increase(shoal_route_requests_total{code="5xx"}[5m])) >= 25
+          >= sum by (route, node) (increase(shoal_route_requests_total[5m])) / 4)
         for: 10m
         keep_firing_for: 5m
         annotations:
