@@ -147,6 +147,7 @@ struct Shared {
     followers: Limiter,
     quota: std::sync::Mutex<summaries::Quota>,
     evaluations: Mutex<rules::Evaluations>,
+    started: std::time::Instant,
 }
 
 /// The parts of a running node that requests use.
@@ -255,6 +256,7 @@ impl Fleet {
             followers: limiter(FOLLOWERS_MAX),
             quota: std::sync::Mutex::default(),
             evaluations: Mutex::default(),
+            started: std::time::Instant::now(),
         };
         Self(Arc::new(shared), Party::Operators)
     }

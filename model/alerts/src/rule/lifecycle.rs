@@ -19,8 +19,8 @@ const VALUE_BYTES_MAX: usize = 64;
 /// from a recording rule whose next evaluator has not stored them yet.
 const HANDOVER_MS: Millis = 15_000;
 /// The data of a silent node still reaches a rule for a while, through its summaries and through
-/// recorded series. This time covers a range of five minutes and PromQL's lookback.
-const LINGER_MS: Millis = 600_000;
+/// recorded series. It does so for [`Round::reach_ms`] and this time, PromQL's lookback.
+const LINGER_MS: Millis = 300_000;
 /// The most that the clock of the previous evaluator may have been ahead.
 const SKEW_MS_MAX: Millis = 60_000;
 
@@ -53,6 +53,8 @@ pub struct Round<'a> {
     pub keep_firing_for_ms: Millis,
     /// The least time between two writes that change only the annotations or the value.
     pub refresh_ms: Millis,
+    /// The age of the oldest samples on which the result can depend.
+    pub reach_ms: Millis,
     /// The names of all members.
     pub members: &'a BTreeSet<String>,
     /// The names of the members whose data the evaluation lacked.
@@ -125,7 +127,7 @@ impl Round<'_> {
     fn independence(&self, old: Option<&Record>) -> (BTreeSet<String>, Option<Millis>) {
         if let Some(old) = old.filter(|old| !self.silent.is_subset(&old.silent)) {
             let since = old.lingering_ms.map_or(self.now, |since| since.min(self.now));
-            if self.now.saturating_sub(since) < LINGER_MS {
+            if self.now.saturating_sub(since) < self.reach_ms.max(LINGER_MS).saturating_add(LINGER_MS) {
                 return (&old.silent & self.silent, Some(since));
             }
         }

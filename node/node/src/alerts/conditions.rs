@@ -91,6 +91,7 @@ async fn round(context: &Context, onsets: &mut Onsets, is_due: bool) -> Option<(
         for_ms: 0,
         keep_firing_for_ms: KEEP_MS,
         refresh_ms: REFRESH_MS,
+        reach_ms: 0,
         members: &members.names,
         silent: &silent,
         capacity: rows::ALERTS_MAX.saturating_sub(stored.len()),

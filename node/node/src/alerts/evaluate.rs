@@ -1,6 +1,6 @@
 //! One evaluation of a group: runs its queries, and stores its alerts and series.
 
-use super::files::File;
+use super::files::{self, File};
 use super::flood::{self, SERIES_MAX};
 use super::{Context, LINES_MAX, log_lines, rows};
 use crate::fleet::promql::{Omission, Run};
@@ -8,7 +8,7 @@ use crate::fleet::rules::Evaluated;
 use crate::fleet::scope::Scope;
 use crate::fleet::{self, FleetError, Work, now_ms};
 use access::directory::Directory;
-use alerts::alert::{ALERTNAME, annotation};
+use alerts::alert::{ALERTNAME, NODE, annotation};
 use alerts::rule::lifecycle::{Round, plan};
 use alerts::rule::{self, Expanded, Group, Kind, Queries, Rule, Sample};
 use alerts::{Alert, Fingerprint};
@@ -58,10 +58,19 @@ struct Found {
     samples: Vec<Sample>,
     /// The names of the nodes whose data is missing.
     silent: Vec<String>,
+    /// See [`fleet::promql::Outcome::starting`].
+    starting: Vec<(String, Millis)>,
     /// The projects that the query has left out. The rule still works for all others.
     omitted: Vec<Omission>,
     /// Annotations for the alerts whose rule does not set them.
     defaults: Vec<(&'static str, String)>,
+}
+
+/// The data that the earlier recording rules of a group have lacked.
+#[derive(Default)]
+struct Unrecorded {
+    omitted: Vec<Omission>,
+    starting: Vec<(String, Millis)>,
 }
 
 impl Evaluation {
@@ -69,7 +78,7 @@ impl Evaluation {
     pub(super) async fn run(mut self) -> Recorded {
         let file = Arc::clone(&self.file);
         let group = &file.groups()[self.index];
-        let mut unrecorded = Vec::new();
+        let mut unrecorded = Unrecorded::default();
         for rule in &group.rules {
             let began = now_ms();
             let error = self
@@ -97,24 +106,25 @@ impl Evaluation {
         self.time - self.group().query_offset_ms
     }
 
-    /// `unrecorded` has the projects that the earlier recording rules of the group have left out.
-    async fn evaluate(&mut self, rule: &Rule, unrecorded: &mut Vec<Omission>) -> Result<(), Problem> {
+    async fn evaluate(&mut self, rule: &Rule, unrecorded: &mut Unrecorded) -> Result<(), Problem> {
         let directory = self.context.fleet.identity().directory();
         let found = match &rule.kind {
             Kind::Alert(query) => self.query(query, Some(rule)).await?,
             Kind::Search { query, above, within_ms } => self.search(query, *above, *within_ms).await?,
             Kind::Record(query) => {
-                let Found { samples, omitted, .. } = self.query(query, Some(rule)).await?;
-                unrecorded.extend_from_slice(&omitted);
+                let Found { samples, omitted, starting, .. } = self.query(query, Some(rule)).await?;
+                unrecorded.omitted.extend_from_slice(&omitted);
+                unrecorded.starting.extend(starting);
                 // The series of such a project have not ended, so they get no mark.
-                if let Some(before) = self.recorded.get_mut(&rule.id).filter(|_| !unrecorded.is_empty()) {
-                    before.retain(|labels| !is_unknown(unrecorded, &labels.to_labels(), rule, &directory));
+                if let Some(before) = self.recorded.get_mut(&rule.id).filter(|_| !unrecorded.omitted.is_empty()) {
+                    before.retain(|labels| !is_unknown(&unrecorded.omitted, &labels.to_labels(), rule, &directory));
                 }
                 self.store(rule.id, samples).await?;
                 return flood::report(&omitted, &directory);
             }
         };
-        let Found { mut samples, silent, omitted, defaults } = found;
+        let Found { mut samples, silent, mut starting, omitted, defaults } = found;
+        starting.extend_from_slice(&unrecorded.starting);
         let mut shares = Ok(());
         if samples.len() > OF_PROJECT_MAX {
             let stored = rows::of_rule(&self.context.mesh, &self.file.rule_key(self.group(), rule)).await?;
@@ -133,7 +143,9 @@ impl Evaluation {
                 alert.annotations.entry((*name).to_owned()).or_insert_with(|| text.clone());
             }
         }
-        self.update(rule, alerts, silent, &[omitted.as_slice(), unrecorded].concat()).await.and(shares)?;
+        self.update(rule, alerts, silent, &starting, &[omitted.as_slice(), &unrecorded.omitted].concat())
+            .await
+            .and(shares)?;
         if let Some((labels, error)) = skipped {
             let of = owner(&labels, &directory).map(|name| format!(" of the project {name}")).unwrap_or_default();
             return Err(Problem::refused(format!("it leaves out a series{of}, because {error}")));
@@ -158,7 +170,13 @@ impl Evaluation {
         };
         let outcome = fleet.promql_with(&Scope::ALL, query, Range::instant(self.query_time()), choose).await?;
         let samples = samples_of(&outcome.answer, rule, limit)?;
-        Ok(Found { samples, silent: outcome.silent, omitted: outcome.omitted, defaults: Vec::new() })
+        Ok(Found {
+            samples,
+            silent: outcome.silent,
+            starting: outcome.starting,
+            omitted: outcome.omitted,
+            defaults: Vec::new(),
+        })
     }
 
     async fn search(&self, query: &str, above: u64, within_ms: Millis) -> Result<Found, Problem> {
@@ -187,7 +205,7 @@ impl Evaluation {
             (annotation::NEXT, format!("read them: shoal grep --since {within} -- '{quoted}'")),
         ];
         let samples = Vec::from_iter((count > above).then(|| (Labels::new(), count as f64)));
-        Ok(Found { samples, silent, omitted: Vec::new(), defaults })
+        Ok(Found { samples, silent, starting: Vec::new(), omitted: Vec::new(), defaults })
     }
 
     /// Expands the templates of a rule, and runs the queries that they ask for. Also returns the
@@ -229,6 +247,7 @@ impl Evaluation {
         rule: &Rule,
         found: Vec<(Fingerprint, Alert)>,
         silent: Vec<String>,
+        starting: &[(String, Millis)],
         omitted: &[Omission],
     ) -> Result<(), Problem> {
         let Context { mesh, alerts, .. } = &self.context;
@@ -240,11 +259,14 @@ impl Evaluation {
         let mut stored = rows::of_rule(mesh, &key).await?;
         let capacity =
             STORED_MAX.saturating_sub(stored.len()).min(rows::ALERTS_MAX.saturating_sub(alerts.current().len()));
+        let reach_ms =
+            if silent.is_empty() || stored.is_empty() { 0 } else { files::reach(&alerts.files(), rule, self.time) };
         let round = Round {
             now: self.time,
             for_ms: rule.for_ms,
             keep_firing_for_ms: rule.keep_firing_for_ms,
             refresh_ms: REFRESH_MS,
+            reach_ms: reach_ms.saturating_add(self.group().query_offset_ms),
             members: &members.names,
             silent: &silent.into_iter().collect(),
             capacity,
@@ -252,7 +274,10 @@ impl Evaluation {
         let directory = self.context.fleet.identity().directory();
         let present: BTreeSet<Fingerprint> = found.iter().map(|(id, _)| *id).collect();
         let is_held = |id: &Fingerprint| {
-            stored.get(id).is_some_and(|old| is_unknown(omitted, &old.alert.labels, rule, &directory))
+            stored.get(id).is_some_and(|old| {
+                is_unknown(omitted, &old.alert.labels, rule, &directory)
+                    || awaits_samples(&old.alert, starting, &members.names)
+            })
         };
         let mut plan = plan(&stored, found, round);
         plan.changes.retain(|(id, _)| present.contains(id) || !is_held(id));
@@ -305,6 +330,12 @@ impl Evaluation {
         };
         self.context.fleet.blocking(Work::Write, append).await
     }
+}
+
+/// Returns true if `alert` is older than the start of a node in `starting`, and may depend on it.
+fn awaits_samples(alert: &Alert, starting: &[(String, Millis)], members: &BTreeSet<String>) -> bool {
+    let about = [NODE, "instance"].into_iter().map(|label| alert.label(label)).find(|name| members.contains(*name));
+    starting.iter().any(|(node, started)| alert.active_ms < *started && about.is_none_or(|name| name == node))
 }
 
 /// Returns the samples of an answer or, for a recording rule, those that it stores. `limit` is that
@@ -459,5 +490,14 @@ mod tests {
         let answer = Answer { value, warnings: Vec::new(), infos: Vec::new() };
         let fits = |(rule, limit)| samples_of(&answer, rule, limit).is_ok();
         assert_eq!([(Some(&rule), 1), (Some(&rule), 0), (None, 1)].map(fits), [false, true, true]);
+    }
+
+    #[test]
+    fn a_starting_node_holds_only_older_alerts_that_may_depend_on_it() {
+        let is_held = |(node, active_ms): (&str, Millis)| {
+            let alert = Alert { labels: [(NODE.to_owned(), node.to_owned())].into(), active_ms, ..Alert::default() };
+            awaits_samples(&alert, &[("n1".to_owned(), 5)], &["n1", "n2"].map(str::to_owned).into())
+        };
+        assert_eq!([("n1", 0), ("", 0), ("n2", 0), ("n1", 9)].map(is_held), [true, true, false, false]);
     }
 }

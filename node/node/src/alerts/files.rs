@@ -1,16 +1,20 @@
 //! The rows of the table `alert-rules`. Each holds the text of one rule file.
 
-use alerts::rule::{self, BUILTIN, BUILTIN_NAME, Group, Rule};
+use alerts::rule::{self, BUILTIN, BUILTIN_NAME, Group, Kind, Rule};
 use observe::logs::{Case, Query};
 use p2p::table::{Body, Key, Row, Table};
+use promql::Range;
+use promql::series::Millis;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use text::hash::fnv64;
 
 const VERSION: u32 = 1;
 /// The most rule files. `alert rules add` makes one for each rule.
 pub(crate) const FILES_MAX: usize = 256;
+/// The longest chain of rules that [`reach`] follows. A rule may read its own series.
+const CHAIN_MAX: usize = 5;
 
 /// The rule files by name, with the built-in one.
 pub(crate) type Files = BTreeMap<String, Arc<File>>;
@@ -90,6 +94,43 @@ pub(super) fn read(rows: Vec<Row>, known: &Files) -> Files {
     bodies.into_iter().map(file).collect()
 }
 
+/// Returns all rules, each with its group.
+pub(super) fn rules(files: &Files) -> impl Iterator<Item = (&Group, &Rule)> {
+    let groups = files.values().flat_map(|file| file.groups());
+    groups.flat_map(|group| group.rules.iter().map(move |rule| (group, rule)))
+}
+
+/// Returns the age of the oldest samples on which `rule` can depend, also through recording rules.
+pub(super) fn reach(files: &Files, rule: &Rule, now: Millis) -> Millis {
+    let Kind::Alert(query) = &rule.kind else { return 0 };
+    let mut selections = query.selections(Range::instant(now));
+    let mut reach: Millis = 0;
+    for _ in 0..CHAIN_MAX {
+        let Some(since) = selections.iter().map(|selection| selection.since).min() else { break };
+        reach = reach.saturating_add(now.saturating_sub(since));
+        let names: BTreeSet<String> =
+            selections.drain(..).filter_map(|one| one.selector.name().map(str::to_owned)).collect();
+        for (group, source) in rules(files).filter(|(_, source)| names.contains(&source.name)) {
+            if let Kind::Record(query) = &source.kind {
+                selections.extend(query.selections(Range::instant(now - group.query_offset_ms)));
+            }
+        }
+    }
+    reach
+}
+
 fn hash(body: &Body) -> u64 {
     fnv64(body.0.iter().copied())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rule_reaches_back_through_the_rules_that_it_reads() {
+        let text = "groups: [{name: g, rules: [{alert: A, expr: a > 1}, {record: a, expr: 'sum(rate(m[1h]))'}]}]";
+        let files = Files::from([("f".to_owned(), Arc::new(File::read("f", &body(text))))]);
+        assert!(reach(&files, &files["f"].groups()[0].rules[0], 0) > 3_600_000);
+    }
 }

@@ -15,7 +15,7 @@ pub(crate) use peers::Select;
 use super::scope::Scope;
 use super::{ErrorKind, Fleet, FleetError, Work, now_ms};
 use client::{Problem, ProblemKind};
-use observe::metrics::SampleBudget;
+use observe::metrics::{NODE, SampleBudget};
 use observe::select::{self, Found, Read, Want};
 use observe::series::Millis;
 use promql::{Answer, Error, Input, LabelSet, Limits, Query, Range, Selection};
@@ -39,6 +39,8 @@ const CLIENT_WITHIN: Duration = Duration::from_secs(30);
 const RULE_WITHIN: Duration = Duration::from_secs(10);
 /// Maximum number of regular expressions in the selectors of one request, as in one query.
 const REGEXES_MAX: usize = 64;
+/// The time after its start in which a node brings its containers back and samples them.
+const WARM_UP: Duration = Duration::from_secs(300);
 
 /// The result of a query over the mesh.
 #[derive(Debug, Clone)]
@@ -48,6 +50,8 @@ pub struct Outcome {
     /// The names of the nodes whose series may be missing, because they gave no whole answer. These
     /// are values of the label `node`. A node that no selector can match is not asked or listed.
     pub silent: Vec<String>,
+    /// The nodes that have just started and may lack the needed samples, each with its start time.
+    pub starting: Vec<(String, Millis)>,
     pub omitted: Vec<Omission>,
 }
 
@@ -80,6 +84,7 @@ struct Data<'a> {
     series: Vec<Vec<Input>>,
     warnings: Vec<String>,
     silent: Vec<String>,
+    uptimes: Vec<(String, Duration)>,
     omitted: Vec<Omission>,
     /// Returns true once the time is up or the caller has left.
     is_over: &'a dyn Fn() -> bool,
@@ -234,7 +239,14 @@ fn load<'a>(
     }
     fetched.unpack(job, &mut budget, &mut series)?;
     series.iter_mut().for_each(select::merge);
-    Ok(Data { series, warnings: fetched.warnings, silent: fetched.silent, omitted: fetched.omitted, is_over })
+    Ok(Data {
+        series,
+        warnings: fetched.warnings,
+        silent: fetched.silent,
+        uptimes: fetched.uptimes,
+        omitted: fetched.omitted,
+        is_over,
+    })
 }
 
 /// Parses selectors, each with its first and its last time.
@@ -264,12 +276,34 @@ fn evaluate(
     data: Data<'_>,
     choose: impl FnOnce(&[Vec<Input>], Run<'_>) -> Chosen,
 ) -> Result<Outcome, Problem> {
-    let Data { series, warnings, silent, mut omitted, is_over } = data;
+    let Data { series, warnings, silent, uptimes, mut omitted, is_over } = data;
     let limits = Limits { samples: VALUES_MAX, is_over };
     let (mut answer, more) = choose(&series, &|series| query.evaluate(series, range, limits).map_err(problem))?;
     omitted.extend(more);
     answer.warnings.splice(..0, warnings);
-    Ok(Outcome { answer, silent, omitted })
+    let starting = uptimes.into_iter().filter(|(node, uptime)| lacks_samples(query, range, &series, node, *uptime));
+    let starting = starting.map(|(node, uptime)| (node, now_ms() - millis(uptime))).collect();
+    Ok(Outcome { answer, silent, starting, omitted })
+}
+
+/// Returns true if `node` has just started, and either a range of the query reaches back beyond
+/// that start, or a selector finds no current sample of it.
+fn lacks_samples(query: &Query, range: Range, series: &[Vec<Input>], node: &str, uptime: Duration) -> bool {
+    if uptime >= WARM_UP {
+        return false;
+    }
+    let spans_start = |selection: &Selection| selection.until.saturating_sub(selection.since) > millis(uptime);
+    let is_current = |one: &Input| {
+        [node, ""].contains(&one.labels.get(NODE))
+            && one.samples.last().is_some_and(|(_, value)| !promql::is_stale(*value))
+    };
+    // A bracket in the value of a label only delays the end of an alert.
+    (query.text().contains('[') && query.selections(range).iter().any(spans_start))
+        || series.iter().any(|selected| !selected.iter().any(is_current))
+}
+
+fn millis(duration: Duration) -> Millis {
+    Millis::try_from(duration.as_millis()).unwrap_or(Millis::MAX)
 }
 
 /// Converts an error to the problem that has Prometheus's status for it.
@@ -319,5 +353,16 @@ mod tests {
     fn the_selectors_of_a_request_share_a_limit_of_regular_expressions() {
         let texts = vec![(r#"m{a=~"[ab]+c"}"#.to_owned(), 0, 0); REGEXES_MAX + 1];
         assert!(selections(&texts).is_err() && selections(&texts[1..]).is_ok());
+    }
+
+    #[test]
+    fn a_node_that_has_just_started_lacks_samples_until_it_has_filled_the_range() {
+        let labels = LabelSet::from_joined("m\0node\0n1");
+        let series = [vec![Input { labels, samples: vec![(0, 1.0)], ..Input::default() }]];
+        let lacks = |query: &str, node: &str, seconds| {
+            lacks_samples(&query.parse().unwrap(), Range::instant(0), &series, node, Duration::from_secs(seconds))
+        };
+        assert!(lacks("rate(m[1m])", "n1", 10) && !lacks("rate(m[1m])", "n1", 70));
+        assert!(lacks("m", "n2", 10) && !lacks("m", "n2", 300) && !lacks("m", "n1", 10));
     }
 }

@@ -23,6 +23,7 @@ fn evaluate(stored: &Records, found: &[Option<usize>], silent: &[usize], now: Mi
         for_ms: FOR_MS,
         keep_firing_for_ms: keep_ms,
         refresh_ms: 300 * SECOND,
+        reach_ms: 0,
         members: &names(0..5),
         silent: &names(silent.iter().copied()),
         capacity: 8,
@@ -84,6 +85,26 @@ fn an_aggregate_stays_when_the_last_data_of_a_silent_node_runs_out() {
         step(&mut stored, &[], &[1], second);
     }
     assert_eq!(stored.len(), 1);
+}
+
+#[test]
+fn an_aggregate_over_an_hour_depends_on_a_silent_node_for_an_hour() {
+    let mut stored = Records::new();
+    step(&mut stored, &[None], &[], 0);
+    step(&mut stored, &[None], &[1], 10);
+    let hour = 3_600 * SECOND;
+    let round = Round {
+        now: hour,
+        for_ms: 0,
+        keep_firing_for_ms: 0,
+        refresh_ms: 0,
+        reach_ms: hour,
+        members: &names(0..2),
+        silent: &names([1]),
+        capacity: 1,
+    };
+    let record = round.found(stored.values().next(), alert(None, hour).1);
+    assert!(round.missed(&record).is_some());
 }
 
 #[test]

@@ -27,6 +27,7 @@ impl Mesh {
             for_ms: 0,
             keep_firing_for_ms: 0,
             refresh_ms: 0,
+            reach_ms: 0,
             members: &members.names,
             silent: &silent,
             capacity: 9,

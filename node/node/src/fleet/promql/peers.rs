@@ -56,6 +56,8 @@ pub(crate) struct Part {
     /// See [`Found::omitted`].
     #[serde(default)]
     omitted: BTreeSet<String>,
+    /// The time for which the node process has run.
+    uptime: Option<Duration>,
 }
 
 impl Request for Select {
@@ -73,6 +75,7 @@ impl Request for Select {
         let deadline = Instant::now() + self.deadline();
         let Self { selections, want, node: (name, id), summaries, is_for_rule, within_ms: _, project_samples } = self;
         let origin = Origin { name, id, clock_offset_ms: caller.offset_ms, summaries };
+        let uptime = Some(fleet.0.started.elapsed());
         let work = move |host: &observe::Host| {
             let selections = &super::selections(&selections)?;
             let read = Read { selections, want: &want, origin: &origin, now: now_ms(), deadline, project_samples };
@@ -82,7 +85,7 @@ impl Request for Select {
                 .map_err(|error| if Instant::now() >= deadline { FleetError::failed(error) } else { error.into() })?;
             series.iter_mut().for_each(select::merge);
             let size = series.iter().flatten().map(|series| 1 + series.samples.len()).sum();
-            Ok(Part { packed: STANDARD.encode(select::pack(&series)?), size, warnings, omitted })
+            Ok(Part { packed: STANDARD.encode(select::pack(&series)?), size, warnings, omitted, uptime })
         };
         fleet.blocking(if is_for_rule { Work::Rules } else { Work::Queries }, work).await
     }
@@ -100,6 +103,8 @@ pub(super) struct Fetched {
     /// The names of all nodes whose series are missing.
     pub(super) silent: Vec<String>,
     pub(super) omitted: Vec<Omission>,
+    /// The name and the uptime of each node that has answered.
+    pub(super) uptimes: Vec<(String, Duration)>,
     /// The limit that each node has got. See [`Read::project_samples`].
     pub(super) project_samples: Option<usize>,
 }
@@ -124,6 +129,7 @@ pub(super) async fn fetch(fleet: &Fleet, job: &Job, limits_projects: bool) -> Re
     let is_needed = |node: &&Node| job.selections.iter().any(|selection| can_match(selection, &origin(node).name));
     let (peers, own): (Vec<&Node>, Vec<&Node>) = nodes.iter().filter(is_needed).partition(|node| node.peer.is_some());
     fetched.own = own.first().map(|node| origin(node));
+    fetched.uptimes.extend(own.first().map(|node| (origin(node).name, fleet.0.started.elapsed())));
     let project_samples = limits_projects.then(|| PROJECT_SAMPLES_MAX / (peers.len() + own.len()).max(SHARES_MIN));
     fetched.project_samples = project_samples;
     let timeout = job.deadline.saturating_duration_since(Instant::now());
@@ -162,6 +168,7 @@ pub(super) async fn fetch(fleet: &Fleet, job: &Job, limits_projects: bool) -> Re
     }
     for (node, mut part) in all.answers {
         fetched.warnings.extend(node.warnings(std::mem::take(&mut part.warnings)));
+        fetched.uptimes.extend(part.uptime.map(|uptime| (origin(&node).name, uptime)));
         fetched.omit(&origin(&node).name, std::mem::take(&mut part.omitted));
         fetched.parts.push((Source { name: origin(&node).name, is_trusted: is_member(&node) }, part));
     }
