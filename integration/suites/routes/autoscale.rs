@@ -146,6 +146,8 @@ fn an_idle_service_sleeps_and_a_request_wakes_it() {
         await_two_backends(first, 1);
         let _ = shoal(first, &format!("service update -d {flags} web")).expect_success();
         unchanged("the replicas with open requests", Duration::from_secs(4), || replicas(&mesh));
+        let _ = shoal(first, "route settings --workers 3").expect_success();
+        unchanged("the replicas with requests of a replaced proxy", Duration::from_secs(4), || replicas(&mesh));
         stopped.iter().for_each(|pid| kill(*pid, Signal::SIGCONT).unwrap());
         requests.map(|request| request.join().unwrap())
     });

@@ -15,6 +15,8 @@ const VERSION: &str = "1";
 pub struct Demand {
     /// The id of the process. The counts of two processes cannot be compared.
     pub pid: u32,
+    /// True if the node has just started, and may not have heard from a replaced process yet.
+    pub is_provisional: bool,
     /// Omits the services to which no route leads.
     pub services: BTreeMap<String, ServiceDemand>,
 }
@@ -40,20 +42,29 @@ pub struct Signal {
     pub service: String,
     /// The number of new requests that no [`Demand`] includes.
     pub requests: u64,
+    /// Up to [`Self::ADDRESSES_MAX`] of the [`ServiceDemand::addresses`] of a replaced process.
+    pub addresses: Vec<IpAddr>,
 }
 
 impl Signal {
+    /// The most addresses that fit into a line. Further signals carry the others.
+    pub const ADDRESSES_MAX: usize = 8;
+
     /// Returns the line, with its end.
     #[must_use]
     pub fn to_line(&self) -> String {
-        format!("{VERSION} {} {}\n", self.requests, self.service)
+        let mut words = vec![VERSION.to_owned(), self.requests.to_string(), self.service.clone()];
+        words.extend(self.addresses.iter().map(IpAddr::to_string));
+        words.join(" ") + "\n"
     }
 
     /// Returns `None` if the line is malformed, incomplete or of another version.
     #[must_use]
     pub fn from_line(line: &str) -> Option<Self> {
-        let (requests, service) = line.strip_suffix('\n')?.strip_prefix(VERSION)?.strip_prefix(' ')?.split_once(' ')?;
-        Some(Self { service: service.to_owned(), requests: requests.parse().ok()? })
+        let mut words = line.strip_suffix('\n')?.strip_prefix(VERSION)?.strip_prefix(' ')?.split(' ');
+        let requests = words.next()?.parse().ok()?;
+        let service = words.next()?.to_owned();
+        Some(Self { service, requests, addresses: words.map(|word| word.parse().ok()).collect::<Option<_>>()? })
     }
 }
 
@@ -63,7 +74,7 @@ mod tests {
 
     #[test]
     fn only_a_whole_line_of_this_version_is_a_signal() {
-        let signal = Signal { service: "shop_web".to_owned(), requests: 3 };
+        let signal = Signal { service: "shop_web".to_owned(), requests: 3, addresses: vec![[10, 0, 0, 1].into()] };
         assert_eq!(Signal::from_line(&signal.to_line()), Some(signal));
         assert!(["1 3 shop_w", "2 3 web\n", "1 x web\n", "\n"].iter().all(|line| Signal::from_line(line).is_none()));
     }

@@ -20,7 +20,7 @@ pub(crate) fn read(config: &Config, is_wanted: impl Fn(&str) -> bool) -> Demand 
 /// Asks the node to wake `services`.
 pub(crate) fn wake(services: Vec<String>) {
     for service in services {
-        send(&Signal { service, requests: 0 });
+        send(&Signal { service, requests: 0, addresses: Vec::new() });
     }
 }
 
@@ -29,9 +29,13 @@ pub(crate) fn report_changes(config: &Config, before: &mut Option<Demand>) {
     let now = read(config, |_| true);
     for (service, demand) in &now.services {
         let earlier = before.as_ref().and_then(|before| before.services.get(service)).unwrap_or(demand);
-        let requests = demand.requests.saturating_sub(earlier.requests);
+        let mut requests = demand.requests.saturating_sub(earlier.requests);
         if requests > 0 || demand.open > 0 {
-            send(&Signal { service: service.clone(), requests });
+            let mut rest = demand.addresses.iter().copied();
+            for _ in 0..rest.len().div_ceil(Signal::ADDRESSES_MAX).max(1) {
+                let addresses = rest.by_ref().take(Signal::ADDRESSES_MAX).collect();
+                send(&Signal { service: service.clone(), requests: std::mem::take(&mut requests), addresses });
+            }
         }
     }
     *before = Some(now);

@@ -263,6 +263,8 @@ impl Process {
                 return control::write(&mut stream, &control::line_of(&Ok(self.status()))).await;
             }
             Request::TakeOver => {
+                // The successor answers the node before this process notices that it is replaced.
+                demand::report_changes(&config, &mut None);
                 let (addresses, sockets) = self.listeners.sockets();
                 match control::send_sockets(&stream, &addresses, &sockets) {
                     Ok(()) => return,

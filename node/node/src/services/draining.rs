@@ -60,7 +60,7 @@ async fn is_used(mesh: &Mesh, edge: &Edge, node: &NodeId, row: &InstanceRow) -> 
     let ask = peers::Ask::Demand([row.service.clone()].into());
     let Ok(demand) = peers::ask::<Demand>(mesh, edge, node, ask).await else { return edge.folder().is_some() };
     let has_address = |own: &routes::demand::ServiceDemand| row.addresses.iter().any(|ip| own.addresses.contains(ip));
-    demand.services.get(&row.service).is_some_and(has_address)
+    demand.is_provisional || demand.services.get(&row.service).is_some_and(has_address)
 }
 
 #[cfg(test)]

@@ -14,8 +14,8 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::net::unix::pipe::Receiver;
 
-/// The longest line. It holds a number and the name of a service.
-const LINE_BYTES_MAX: u64 = 512;
+/// The longest line. It holds a number, the name of a service and some addresses.
+const LINE_BYTES_MAX: u64 = 1_024;
 /// The node pauses after this many lines, so that the proxy cannot keep the scheduler busy.
 const BATCH_LINES: usize = 32;
 const BATCH_PAUSE: Duration = Duration::from_millis(10);
@@ -37,6 +37,7 @@ pub(super) async fn listen(context: Arc<Context>) {
 
 async fn read(context: &Context, folder: &Path) -> io::Result<()> {
     let mut pipe = BufReader::new(open(folder)?);
+    context.edge.set_listening();
     let mut line = Vec::new();
     let mut count = 0;
     while (&mut pipe).take(LINE_BYTES_MAX).read_until(b'\n', &mut line).await? > 0 {

@@ -19,6 +19,8 @@ const REFRESH_WITHIN: Duration = Duration::from_secs(15);
 const SIGNAL_LASTS: Duration = Duration::from_secs(3);
 /// Maximum number of services whose signals are remembered. Removed services are among them.
 const SIGNALLED_MAX: usize = 10_000;
+/// Maximum number of signalled addresses of one service.
+const ADDRESSES_MAX: usize = 4_096;
 
 /// A handle to the task of HTTP routes.
 #[derive(Debug, Clone)]
@@ -35,8 +37,18 @@ struct Shared {
     state: watch::Sender<Option<Arc<State>>>,
     registry_port: std::sync::OnceLock<u16>,
     lan_workers: Mutex<BTreeMap<NodeId, IpAddr>>,
-    /// The sum of the requests in each service's signals, and the time of the last one.
-    signals: Mutex<BTreeMap<String, (u64, Instant)>>,
+    signals: Mutex<BTreeMap<String, Signals>>,
+    /// The time since which this node process reads signals.
+    listening: std::sync::OnceLock<Instant>,
+}
+
+/// The signals about one service.
+#[derive(Debug)]
+struct Signals {
+    requests: u64,
+    latest: Instant,
+    /// The time of the last signal with each address.
+    addresses: BTreeMap<IpAddr, Instant>,
 }
 
 /// The result of one round of the task.
@@ -114,22 +126,39 @@ impl Edge {
         tokio::time::timeout(REFRESH_WITHIN, fresh).await.ok()?.ok()?.clone()
     }
 
+    /// Records that this node process has begun to read signals.
+    pub(crate) fn set_listening(&self) {
+        self.0.listening.get_or_init(Instant::now);
+    }
+
     /// Records a signal of a proxy process, so that the next [`Demand`] includes it.
     pub(crate) fn signalled(&self, signal: &Signal) {
         let mut signals = locked(&self.0.signals);
-        let sum = signals.remove(&signal.service).map_or(0, |(sum, _)| sum);
+        let latest = Instant::now();
+        let (sum, mut addresses) =
+            signals.remove(&signal.service).map(|old| (old.requests, old.addresses)).unwrap_or_default();
+        addresses.retain(|_, at| latest.duration_since(*at) < SIGNAL_LASTS);
+        if addresses.len() < ADDRESSES_MAX {
+            addresses.extend(signal.addresses.iter().map(|address| (*address, latest)));
+        }
         if signals.len() >= SIGNALLED_MAX {
             signals.clear();
         }
-        signals.insert(signal.service.clone(), (sum.saturating_add(signal.requests), Instant::now()));
+        signals.insert(
+            signal.service.clone(),
+            Signals { requests: sum.saturating_add(signal.requests), latest, addresses },
+        );
     }
 
     /// Adds the signals about `services` to the answer of the current proxy process.
     pub(super) fn add_signals(&self, services: &BTreeSet<String>, demand: &mut Demand) {
-        for (service, (sum, at)) in locked(&self.0.signals).iter().filter(|(name, _)| services.contains(*name)) {
+        let is_recent = |at: &Instant| at.elapsed() < SIGNAL_LASTS;
+        demand.is_provisional = self.0.listening.get().is_some_and(is_recent);
+        for (service, signals) in locked(&self.0.signals).iter().filter(|(name, _)| services.contains(*name)) {
             let own = demand.services.entry(service.clone()).or_default();
-            own.requests = own.requests.saturating_add(*sum);
-            own.open = own.open.saturating_add((at.elapsed() < SIGNAL_LASTS).into());
+            own.requests = own.requests.saturating_add(signals.requests);
+            own.open = own.open.saturating_add(is_recent(&signals.latest).into());
+            own.addresses.extend(signals.addresses.iter().filter(|(_, at)| is_recent(at)).map(|(address, _)| *address));
         }
     }
 
@@ -154,5 +183,21 @@ impl Edge {
 
     pub(super) fn publish(&self, state: State) {
         self.0.state.send_replace(Some(Arc::new(state)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_demand_includes_the_backends_of_replaced_proxies() {
+        let edge = Edge::new(None);
+        for line in ["1 0 web 10.0.0.1\n", "1 0 web 10.0.0.2\n", "1 0 web\n"] {
+            edge.signalled(&Signal::from_line(line).unwrap());
+        }
+        let mut demand = Demand::default();
+        edge.add_signals(&["web".to_owned()].into(), &mut demand);
+        assert_eq!(demand.services["web"].addresses.len(), 2);
     }
 }
