@@ -2,7 +2,7 @@
 
 import { forgetSession, logIn, request, state, update, useUpdates, watchSession } from "./lib/api.js";
 import { duration } from "./lib/format.js";
-import { html, render, useEffect, useLayoutEffect, useState } from "./lib/html.js";
+import { html, render, useEffect, useLayoutEffect, useState, withCode } from "./lib/html.js";
 import { decoded, go, useRouter } from "./lib/router.js";
 import { Brand, Empty, Heading, Icon, Notice, View } from "./parts/basics.js";
 
@@ -170,7 +170,7 @@ function Connection() {
       state.session?.via === "fallback" &&
       html`<${Notice} tone="bad">This host's node does not answer, so the page shows only this host. ${advice}<//>`
     }
-    ${warnings.size > 0 && html`<${Notice} tone="warn">${[...warnings].sort().map((text) => html`<p>${text}</p>`)}<//>`}
+    ${warnings.size > 0 && html`<${Notice} tone="warn">${[...warnings].sort().map((text) => html`<p>${withCode(text)}</p>`)}<//>`}
   </div>`;
 }
 

@@ -1,7 +1,7 @@
 // Small components that most views use.
 
 import { clock } from "../lib/format.js";
-import { html, useLayoutEffect, useRef, useState } from "../lib/html.js";
+import { html, useLayoutEffect, useRef, useState, withCode } from "../lib/html.js";
 import { changed, param } from "../lib/router.js";
 
 /** @typedef {"good" | "warn" | "bad" | "idle"} Tone */
@@ -31,7 +31,7 @@ export const Time = ({ ms }) => html`<time title=${new Date(ms).toString()}>${cl
  * @param {{error?: Error}} props
  */
 export const Pending = ({ error }) =>
-  error ? html`<div class="notice bad" role="alert">${error.message}</div>` : html`<p class="empty">Loading…</p>`;
+  error ? html`<div class="notice bad" role="alert">${withCode(error.message)}</div>` : html`<p class="empty">Loading…</p>`;
 
 /**
  * The title of a view, with its actions. It takes the focus, so that a screen reader announces it.

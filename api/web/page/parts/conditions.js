@@ -1,26 +1,43 @@
 // Health conditions, as the node computes them for every status command.
 
 import { ago } from "../lib/format.js";
-import { html } from "../lib/html.js";
+import { html, useState, withCode } from "../lib/html.js";
 import { serviceUrl } from "../lib/router.js";
-import { Notice } from "./basics.js";
 import { badge, conditionStatus } from "./status.js";
 
-/** Number of conditions that a view shows. The most severe come first. */
-const SHOWN_MAX = 10;
+/** Number of problems that a view shows at first, so that they leave most of the screen free. */
+const SHOWN_AT_FIRST = 3;
+
+/** @typedef {import("./status.js").Status} Status */
+/** @typedef {{key: string, status: Status, title: unknown, body: unknown}} Problem */
 
 /** @param {{conditions: Api.Condition[]}} props */
-export const Conditions = ({ conditions }) =>
-  html`${conditions.slice(0, SHOWN_MAX).map(notice)}
-  ${conditions.length > SHOWN_MAX && html`<p><code>shoal mesh doctor</code> lists more.</p>`}`;
+export const Conditions = ({ conditions }) => html`<${Problems} problems=${conditions.map(conditionProblem)} />`;
 
-/** @param {Api.Condition} condition */
-function notice(condition) {
-  const { subject, cause, remedy, since_ms, affects = [] } = condition;
-  const status = conditionStatus(condition);
-  return html`<${Notice} tone=${status[0]}>
-    <p>${badge(status)} <b>${subject.name}</b>: ${cause}</p>
-    <p>Next step: ${remedy}</p>
-    <p><span aria-live="off">Began ${ago(since_ms)}</span>${affects.map((name, index) => html`${index ? ", " : ". Affects "}<a href=${serviceUrl(name)}>${name}</a>`)}</p>
-  <//>`;
+/** Shows one problem whole, and several as a line each. @param {{problems: Problem[]}} props */
+export function Problems({ problems }) {
+  const [all, setAll] = useState(false);
+  if (!problems.length) return null;
+  const more = problems.length - SHOWN_AT_FIRST;
+  return html`<div class="problems">
+    ${problems.slice(0, all ? Infinity : SHOWN_AT_FIRST).map(
+      ({ key, status, title, body }) => html`<details key=${key} class="notice ${status[0]}" open=${problems.length === 1}>
+        <summary>${badge(status)} ${title}</summary>
+        ${body}
+      </details>`,
+    )}
+    ${more > 0 && html`<p><button class="small" onClick=${() => setAll(!all)}>Show ${all ? "fewer" : `${more} more`}</button></p>`}
+  </div>`;
+}
+
+/** @param {Api.Condition} condition @returns {Problem} */
+export function conditionProblem(condition) {
+  const { kind, subject, cause, remedy, since_ms, affects = [] } = condition;
+  return {
+    key: `${kind} ${subject.type} ${subject.name}`,
+    status: conditionStatus(condition),
+    title: html`<b>${subject.name}</b>: ${withCode(cause)}`,
+    body: html`<p>Next step: ${withCode(remedy)}</p>
+      <p><span aria-live="off">Began ${ago(since_ms)}</span>${affects.map((name, index) => html`${index ? ", " : ". Affects "}<a href=${serviceUrl(name)}>${name}</a>`)}</p>`,
+  };
 }

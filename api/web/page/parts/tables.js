@@ -1,7 +1,7 @@
 // The tables of services and containers, which the overview shares with their own views.
 
 import { ago, shortIds, shortImage } from "../lib/format.js";
-import { html } from "../lib/html.js";
+import { html, withCode } from "../lib/html.js";
 import { containerUrl, serviceUrl } from "../lib/router.js";
 import { table } from "./basics.js";
 import { badge, containerStatus, replicas, serviceStatus } from "./status.js";
@@ -17,6 +17,10 @@ export const ports = (spec) =>
 /** @param {Api.ServiceView} view */
 export const stackOf = (view) => view.service.spec.labels?.["com.docker.stack.namespace"] ?? "";
 
+/** Marks an image that only runs on trial. @param {Api.ServiceView} view */
+const serviceImage = ({ service: { spec, history } }) =>
+  html`${shortImage(spec.template.image)} ${history?.trial?.stage === "open" && badge(["warn", spec.rollout?.strategy ?? "canary"])}`;
+
 /**
  * @param {Api.ServiceView[]} views
  * @param {boolean} full Adds the less important columns.
@@ -31,10 +35,10 @@ export const serviceTable = (views, full, group) =>
       ["Name", ({ service: { spec } }) => html`<a href=${serviceUrl(spec.name)}>${spec.name}</a>`],
       [
         "State",
-        (view) => html`${badge(serviceStatus(view))}${full && html`<small>${view.conditions?.[0]?.cause}</small>`}`,
+        (view) => html`${badge(serviceStatus(view))}${full && html`<small>${withCode(view.conditions?.[0]?.cause)}</small>`}`,
       ],
       ["Replicas", replicas, "number"],
-      ["Image", (view) => shortImage(view.service.spec.template.image), "long optional muted"],
+      ["Image", serviceImage, "image long optional muted"],
       full && ["Ports", (view) => ports(view.service.spec), "optional"],
       full && ["Changed", (view) => ago(view.service.updated_ms), "number optional"],
     ],
@@ -57,6 +61,6 @@ export const containerTable = (containers, mesh, usage = []) =>
       ({ service, instance }) => (service && instance ? html`<a href=${serviceUrl(service)}>${service}</a>` : service),
       "optional",
     ],
-    ["Image", (container) => shortImage(container.image), "long optional muted"],
+    ["Image", (container) => shortImage(container.image), "image long optional muted"],
     ["Created", (container) => ago(container.created_ms), "number optional"],
   ]);

@@ -1,7 +1,7 @@
-// Alerts with their cause, log lines and next step. The overview loads this module once one fires.
+// Alerts with their cause, log lines and next step.
 
 import { ago } from "../lib/format.js";
-import { html } from "../lib/html.js";
+import { html, withCode } from "../lib/html.js";
 import { serviceUrl, url } from "../lib/router.js";
 import { tags } from "../parts/fields.js";
 import { silence } from "../parts/silence.js";
@@ -21,22 +21,45 @@ export default function Firing({ alerts, limit, more }) {
     ${alerts.length > limit && html`<p><a href=${more}>Show ${alerts.length - limit} more</a></p>`}`;
 }
 
+/** @param {Api.AlertView} alert */
+function toneOf(alert) {
+  const { severity } = alert.labels;
+  const calm = isMuted(alert) || alert.state === "pending" || severity === "info";
+  return calm ? "idle" : severity === "critical" ? "bad" : "warn";
+}
+
+/** @param {Api.AlertView} alert @returns {import("../parts/conditions.js").Problem} */
+export const alertProblem = (alert) => ({
+  key: alert.fingerprint,
+  status: [toneOf(alert), "alert"],
+  title: html`<b>${alert.labels.alertname}</b> ${withCode(alert.annotations.summary)}`,
+  body: html`<div class="alert">${details(alert)}</div>`,
+});
+
 /** @param {{alert: Api.AlertView}} props */
 function Alert({ alert }) {
-  const { alertname, severity, ...labels } = alert.labels;
-  const { summary, description, logs, next, affects, ...others } = alert.annotations;
-  const calm = isMuted(alert) || alert.state === "pending" || severity === "info";
-  const tone = calm ? "idle" : severity === "critical" ? "bad" : "warn";
+  const { alertname, severity } = alert.labels;
+  const { summary } = alert.annotations;
+  const tone = toneOf(alert);
   const muted = alert.silenced_by.length ? "silenced" : alert.inhibited_by.length ? "follows from another alert" : "";
-  const services = [
-    ...new Set([labels.project ? "" : labels.service, ...(affects?.split(",") ?? [])].map((name) => name?.trim())),
-  ].filter(Boolean);
   return html`<article class="notice alert ${tone}">
     <div class="row">
       <h2>${alertname}</h2>
       ${badge([tone, [alert.state, severity].filter(Boolean).join(", ")])}${muted && badge(["idle", muted])}
     </div>
-    ${[summary, description].map((text) => text && html`<p>${withCode(text)}</p>`)}
+    ${summary && html`<p>${withCode(summary)}</p>`}
+    ${details(alert)}
+  </article>`;
+}
+
+/** Shows everything but the name, the severity and the summary. @param {Api.AlertView} alert */
+function details(alert) {
+  const { alertname, severity, ...labels } = alert.labels;
+  const { summary, description, logs, next, affects, ...others } = alert.annotations;
+  const services = [
+    ...new Set([labels.project ? "" : labels.service, ...(affects?.split(",") ?? [])].map((name) => name?.trim())),
+  ].filter(Boolean);
+  return html`${description && html`<p>${withCode(description)}</p>`}
     ${logs && html`<pre role="group" aria-label="Log lines of ${alertname}" tabindex="0">${logs}</pre>`}
     ${next && html`<p>Next step: ${withCode(next)}</p>`}
     <div class="row spread">
@@ -47,9 +70,5 @@ function Alert({ alert }) {
         <small aria-live="off">Began ${ago(alert.active_ms)}</small>
       </p>
       ${!alert.silenced_by.length && silence(alert.labels, "small")}
-    </div>
-  </article>`;
+    </div>`;
 }
-
-/** Shows the parts between backticks as code. @param {string} text */
-const withCode = (text) => text.split("`").map((part, index) => (index % 2 ? html`<code>${part}</code>` : part));

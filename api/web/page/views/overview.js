@@ -5,13 +5,11 @@ import { byName, bytes, plural } from "../lib/format.js";
 import { html, useState } from "../lib/html.js";
 import { url } from "../lib/router.js";
 import { Card, Empty, Heading, Meter, Notice, Pending, table, Time, View } from "../parts/basics.js";
-import { Conditions } from "../parts/conditions.js";
 import { HostGraphs } from "../parts/graphs.js";
 import { currentRange, RangePicker } from "../parts/range.js";
 import { badge, isProblem, nodeStatus, serviceStatus, useFailing } from "../parts/status.js";
 import { containerTable, FIRST_CONTAINER, FIRST_SERVICE, serviceTable } from "../parts/tables.js";
 
-const ALERTS_SHOWN = 5;
 const EVENTS_SHOWN = 20;
 const ROWS_SHOWN = 10;
 /** Rows with problems come first. */
@@ -34,12 +32,12 @@ export default function Overview({ mesh }) {
   const containers = data?.containers.filter(({ instance, status }) => !instance || status !== "exited");
   /** @type {{data?: Api.Condition[], error?: Error}} */
   const conditions = useQuery(mesh && "/v1/conditions");
-  const alerts = news(useQuery(mesh && "/v1/alerts").data, conditions.data);
+  const problems = conditions.data?.filter(isProblem) ?? [];
+  const alerts = firing(useQuery(mesh && "/v1/alerts").data);
   return html`<${Heading} title="Overview" />
     ${conditions.error && html`<${Notice} tone="warn">The health of the mesh is unknown: ${conditions.error.message}<//>`}
     <div class="notices stack" aria-live="polite" aria-relevant="additions">
-      <${Conditions} conditions=${conditions.data?.filter(isProblem) ?? []} />
-      ${alerts.length > 0 && html`<${View} view="firing" alerts=${alerts} limit=${ALERTS_SHOWN} more="/alerts" />`}
+      ${problems.length + alerts.length > 0 && html`<${View} view="problems" conditions=${problems} alerts=${alerts} />`}
     </div>
     <div class="tiles">
       ${mesh && tile("Nodes alive", "/nodes", nodes, (node) => node.liveness === "alive")}
@@ -64,17 +62,11 @@ export default function Overview({ mesh }) {
     }`;
 }
 
-/**
- * Returns the firing alerts that are not muted. The alert of a health condition is left out too,
- * and is recognized by its next step.
- * @param {Api.AlertView[]} alerts
- * @param {Api.Condition[]} conditions
- */
-const news = (alerts = [], conditions = []) =>
+/** Returns the firing alerts that are not muted. @param {Api.AlertView[]} alerts */
+const firing = (alerts = []) =>
   alerts
     .filter(({ state, labels }) => state === "firing" && labels.severity !== "none")
-    .filter(({ silenced_by, inhibited_by }) => !silenced_by.length && !inhibited_by.length)
-    .filter(({ annotations }) => !conditions.some(({ remedy }) => remedy === annotations.next));
+    .filter(({ silenced_by, inhibited_by }) => !silenced_by.length && !inhibited_by.length);
 
 /**
  * Shows how many of `items` are fine.
@@ -139,7 +131,7 @@ function Events({ nodes = [] }) {
       return [...added.reverse(), ...kept].slice(0, EVENTS_SHOWN);
     }),
   );
-  return html`<${Card} title="Latest events" tools=${html`<code class="muted">shoal mesh events</code>`}>
+  return html`<${Card} title="Latest events" tools=${html`<code class="muted">shoal mesh events --node self</code>`}>
     ${
       events.length
         ? html`<ol class="events" aria-label="Events, newest first" tabindex="0">

@@ -2,7 +2,7 @@
 
 import { useQuery } from "../lib/api.js";
 import { ago, byName, matches } from "../lib/format.js";
-import { html } from "../lib/html.js";
+import { html, withCode } from "../lib/html.js";
 import { may } from "../lib/rights.js";
 import { param } from "../lib/router.js";
 import { Heading, table } from "../parts/basics.js";
@@ -39,7 +39,7 @@ function stackTable(stacks) {
   const latest = (cell) => (/** @type {Stack} */ stack) => stack.history?.releases.slice(-1).map(cell) ?? "–";
   return table("Stacks", stacks, (stack) => stack.name, [
     ["Name", ({ name }) => html`<a href=${stackUrl(name)}>${name}</a>`],
-    ["State", (stack) => html`${badge(stackStatus(stack))}<small>${stack.conditions.find(isProblem)?.cause}</small>`],
+    ["State", (stack) => html`${badge(stackStatus(stack))}<small>${withCode(stack.conditions.find(isProblem)?.cause)}</small>`],
     ["Services", (stack) => stack.services.length, "number"],
     ["Release", latest((release) => html`${release.number} ${releaseBadge(release)}`), "number optional"],
     ["Changes", latest(releaseChanges), "long optional muted"],

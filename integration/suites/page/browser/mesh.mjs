@@ -2,8 +2,9 @@
 
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
+import { showOutage } from "./outage.mjs";
 import { RESOURCE_VIEWS, useResources } from "./resources.mjs";
-import { env, MARKUP, shell, Tab, withBrowser } from "./rig.mjs";
+import { env, eventually, MARKUP, shell, Tab, withBrowser } from "./rig.mjs";
 import { checkTypes } from "./types.mjs";
 
 /** The most that the first view may load, compressed. */
@@ -14,6 +15,8 @@ const get = async (path) =>
 const spec = async (name) => (await get(`/v1/services/${name}`)).service.spec;
 
 await checkTypes(await get("/v1/openapi.json"));
+// A problem would add its modules to the first view.
+await eventually("the mesh is healthy", async () => (await get("/v1/conditions")).every(({ severity }) => severity === "info"));
 
 await withBrowser(async (browser) => {
   const tab = await Tab.open(browser);
@@ -191,7 +194,7 @@ await withBrowser(async (browser) => {
     const command = await tab.act("Save as alert", { Name: "Marked", "Fires after": "", Message: MARKUP });
     await shell(`${command} --help`);
     await tab.visit("/", "Overview");
-    await tab.sees(`note=${MARKUP}`, "[aria-live] .alert");
+    await tab.sees(`note=${MARKUP}`, "[aria-live] .problems");
     await tab.visit("/alerts?q=Marked", "Alerts");
     await tab.sees(MARKUP, ".alert > p:first-of-type");
     await tab.audit();
@@ -214,6 +217,8 @@ await withBrowser(async (browser) => {
     await tab.audit();
     await accepted(await tab.act("Remove"), "shoal alert rules rm Marked");
   });
+
+  await tab.step("an outage", async () => showOutage(tab, await get("/v1/services")));
 
   await tab.step("images and mirrors", async () => {
     await tab.visit("/images", "Images");
