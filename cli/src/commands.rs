@@ -576,7 +576,7 @@ const NODE: &[Command] = &[
     command!("drain", node::drain::run(&node::drain::Drain)),
     command!("activate", node::activate(&node::Names)).about("Resume scheduling on paused or drained nodes"),
     command!("pause", node::pause(&node::Names))
-        .about("Stop scheduling new instances on nodes, but keep existing ones running"),
+        .about("Stop scheduling new replicas on nodes, but keep existing ones running"),
     command!("rm" | "remove", node::rm(&node::Rm)),
 ];
 

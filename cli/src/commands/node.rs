@@ -82,11 +82,11 @@ pub(crate) struct Rm {
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum AvailabilityName {
-    /// Allow new instances on the node
+    /// Allow new replicas on the node
     Active,
-    /// Keep existing instances, but schedule no new ones
+    /// Keep existing replicas, but schedule no new ones
     Pause,
-    /// Move existing instances to other nodes
+    /// Move existing replicas to other nodes
     Drain,
 }
 
@@ -255,19 +255,8 @@ pub(crate) fn ls(client: &Client, ls: &Ls) -> Result<(), Error> {
             _ => engine::filter::has_label(&view.labels, value),
         })
     });
-    let headings = [
-        "ID",
-        "HOSTNAME",
-        "STATUS",
-        "AVAILABILITY",
-        "SITE",
-        "INSTANCES",
-        "CPUS",
-        "MEMORY",
-        "DISK",
-        "VERSION",
-        "HEALTH",
-    ];
+    let headings =
+        ["ID", "HOSTNAME", "STATUS", "AVAILABILITY", "SITE", "REPLICAS", "CPUS", "MEMORY", "DISK", "VERSION", "HEALTH"];
     ls.output.print(&headings, &nodes, |view| {
         let cpus = format!("{}/{}", show_cpus(view.reserved.cpu_nanos), show_cpus(view.capacity.cpu_nanos));
         let memory = format!("{}/{}", show_memory(view.reserved.memory_bytes), show_memory(view.capacity.memory_bytes));

@@ -30,7 +30,7 @@ use std::process::ExitCode;
 /// Policy for resolving image tags to digests, with the same values as in docker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum ResolveImage {
-    /// Resolve on every deploy; instances are replaced if the digest has changed
+    /// Resolve on every deploy; replicas are replaced if the digest has changed
     Always,
     /// Resolve only if the image name or tag in the file has changed
     Changed,

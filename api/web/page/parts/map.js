@@ -64,7 +64,7 @@ function Node({ node, tasks, live, color }) {
   return html`<section class="card ${node.liveness === "down" ? "lost" : ""}">
     <div class="row">
       <h3>${node.name}</h3>${badge(status)}
-      <small class="fill">${plural(tasks.length, node.liveness === "down" ? "lost task" : "task")}</small>
+      <small class="fill">${plural(tasks.length, node.liveness === "down" ? "lost replica" : "replica")}</small>
         ${live && availabilityAction(live)}
     </div>
     <ul class="tasks padded">

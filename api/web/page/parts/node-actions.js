@@ -22,7 +22,7 @@ export function availabilityAction(node) {
   if (node.availability !== "active") {
     const plan = {
       title: `Activate ${name}`,
-      explanation: "The node accepts new tasks again.",
+      explanation: "The node accepts new replicas again.",
       command: () => shoal("node", "activate", name),
       run: () => patch(node, { availability: "active" }),
     };
@@ -37,7 +37,7 @@ export function availabilityAction(node) {
     "Drain",
     {
       title: `Drain ${name}`,
-      explanation: "The node's tasks move to other nodes, and it gets no new ones.",
+      explanation: "The node's replicas move to other nodes, and it gets no new ones.",
       preview: ({ volumes }) =>
         html`<${Effects} path=${url(`/v1/nodes/${encodeURIComponent(node.id)}/drain-plan`, { volumes })} />`,
       fields: volumes.length

@@ -8,8 +8,8 @@ export default function Keys({ menu, onClose }) {
   const keys = [
     ["/", "Search everything"],
     ["?", "Show this list"],
-    ["j", "Next row, task or log line"],
-    ["k", "Previous row, task or log line"],
+    ["j", "Next row, replica or log line"],
+    ["k", "Previous row, replica or log line"],
     ["Enter", "Open it"],
     ["Esc", "Close a dialog"],
     ...menu.map(({ name, key }) => [`g ${key}`, `Go to ${name}`]),

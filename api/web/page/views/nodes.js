@@ -21,7 +21,7 @@ export default function Nodes() {
   const { data, error } = useQuery("/v1/nodes");
   const map = param("view") === "map";
   return html`<${Heading} title="Nodes">
-      <${Filter} label=${map ? "Filter tasks" : "Filter nodes"} />
+      <${Filter} label=${map ? "Filter replicas" : "Filter nodes"} />
       <${Choice} label="View" name="view" options=${[
         ["", "Table"],
         ["map", "Map"],
@@ -84,7 +84,7 @@ function NodeTable({ nodes }) {
             ${site} · ${version}</small>`,
       ],
       ["State", (node) => html`${badge(nodeStatus(node))}
-        <small>${node.liveness === "alive" && plural(node.instances, "task")}</small>`],
+        <small>${node.liveness === "alive" && plural(node.instances, "replica")}</small>`],
       ["Load", (node) => latest(node, "node_load1")?.toFixed(2) ?? "–", "number"],
       ["Memory", (node) => usage(node, "node_memory_MemTotal_bytes", "node_memory_MemAvailable_bytes")],
       [

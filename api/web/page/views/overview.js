@@ -105,11 +105,11 @@ const Services = ({ data, error }) =>
 
 /** @param {{nodes?: Api.NodeView[]}} props */
 const Nodes = ({ nodes = [] }) =>
-  html`<${Card} title="Nodes" tools=${html`<a href="/nodes?view=map">Map of tasks</a>`}>
+  html`<${Card} title="Nodes" tools=${html`<a href="/nodes?view=map">Map of replicas</a>`}>
     ${table("Nodes", mostUrgent([...nodes].sort(byName), nodeStatus), (node) => node.id, [
       ["Name", ({ name }) => html`<a href=${url("/containers", { node: name })}>${name}</a>`],
       ["State", (node) => badge(nodeStatus(node))],
-      ["Runs", (node) => (node.liveness === "alive" ? plural(node.instances, "task") : "unknown"), "number"],
+      ["Runs", (node) => (node.liveness === "alive" ? plural(node.instances, "replica") : "unknown"), "number"],
       ["Memory reserved", reservedMemory, "optional"],
     ])}
   <//>`;

@@ -42,7 +42,7 @@ function Details({ view }) {
   const stack = stackOf(view);
   const changes = describe(deployments);
   const marks = [
-    ...changes.map(({ at_ms, generation, text }) => ({ at: at_ms, text: `Version ${generation}: ${text}` })),
+    ...changes.map(({ at_ms, generation, text }) => ({ at: at_ms, text: `Revision ${generation}: ${text}` })),
     ...useOomMarks(name, range),
   ];
   return html`<${Conditions} conditions=${view.conditions ?? []} />
@@ -109,7 +109,7 @@ function Deployments({ name, changes }) {
     .sort((a, b) => b.at_ms - a.at_ms);
   return html`<${Card} title="Deployments">
     ${table("Deployments", rows, (row) => `${row.generation} ${row.at_ms}`, [
-      ["Version", (row) => html`${row.generation}<small><${Time} ms=${row.at_ms} /></small>`],
+      ["Revision", (row) => html`${row.generation}<small><${Time} ms=${row.at_ms} /></small>`],
       ["Change", ({ text, revision }) => html`${text}<small>${revision?.outcome}</small>`, "long"],
       [
         "",
@@ -138,7 +138,7 @@ function Replicas({ name }) {
       !!shown?.length &&
       table("Replicas", shown, (view) => view.instance.id, [
         [
-          "Task",
+          "Replica",
           ({ name, instance: { container, node } }) =>
             container ? html`<a href=${containerUrl(container, node)}>${name}</a>` : name,
         ],
@@ -149,7 +149,7 @@ function Replicas({ name }) {
               ${instance.oom && html`<small>${plural(instance.oom.count, "kill")} for lack of memory</small>`}`,
         ],
         ["Node", (view) => view.node_name],
-        ["Version", (view) => view.instance.generation, "optional"],
+        ["Revision", (view) => view.instance.generation, "optional"],
         ["For", (view) => duration(view.age_ms), "number optional"],
       ])
     }

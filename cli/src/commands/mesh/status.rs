@@ -74,7 +74,7 @@ fn write_status(
         writeln!(out, "alarm       {}, {}: {}{advice}", alarm.kind, ago.to_lowercase(), alarm.text)?;
     }
     if brake_since_ms.is_some() {
-        writeln!(out, "brake       on: many nodes went down together, slots are re-placed slowly")?;
+        writeln!(out, "brake       on: many nodes went down together, replicas are replaced slowly")?;
     }
     if let Some(api) = api {
         writeln!(out, "api         {}, its key {}", api.url, api.pin)?;

@@ -25,12 +25,12 @@ const PRINT_EVERY: Duration = Duration::from_secs(2);
 /// Time limit for asking the drained node for its progress. It may be down.
 const PROGRESS_WITHIN: Duration = Duration::from_secs(2);
 
-/// Move all service instances off nodes and stop scheduling new ones there
+/// Move all replicas off nodes and stop scheduling new ones there
 #[derive(Debug, Args)]
 pub(crate) struct Drain {
     #[command(flatten)]
     names: Names,
-    /// Wait until no service instances are running on the nodes
+    /// Wait until no replicas are running on the nodes
     #[arg(long, conflicts_with = "dry_run")]
     wait: bool,
     /// Maximum time for the whole drain, including moves of volumes [default: 10m, extended while

@@ -39,7 +39,7 @@ pub(crate) struct Update {
     /// Maximum number of tasks of a replicated job that run at a time (0 for all)
     #[arg(long, value_name = "N")]
     max_concurrent: Option<u32>,
-    /// Replace all instances even if nothing has changed, or run a job again
+    /// Replace all replicas even if nothing has changed, or run a job again
     #[arg(long)]
     force: bool,
     /// Abandon the volumes that are missing or on a node that is down, and start their replicas
@@ -134,7 +134,7 @@ pub(crate) struct Scale {
     dry_run: bool,
 }
 
-/// Restart services by replacing all instances in a rolling update
+/// Restart services by replacing all replicas in a rolling update
 #[derive(Debug, Args)]
 pub(crate) struct Restart {
     /// Service names or IDs

@@ -44,7 +44,7 @@ pub(crate) struct ContainerFlags {
     /// vendor.com/class=name
     #[arg(long, visible_alias = "device-add", value_name = "SPEC", value_parser = reason_only(DeviceOption::from_str))]
     device: Vec<DeviceOption>,
-    /// Give each instance GPUs: a number reserves that many, while `all` or '"device=0,1"' uses
+    /// Give each replica GPUs: a number reserves that many, while `all` or '"device=0,1"' uses
     /// GPUs without reserving them. Replaces the service's earlier GPU request; 0 removes it
     #[arg(long, value_name = "REQUEST", value_parser = reason_only(DeviceRequest::from_str))]
     gpus: Vec<DeviceRequest>,
@@ -78,10 +78,10 @@ pub(crate) struct ContainerFlags {
     /// Adjust the OOM killer's preference for the containers, from -1000 to 1000
     #[arg(long, value_name = "N", allow_hyphen_values = true)]
     oom_score_adj: Option<i32>,
-    /// Limit on memory plus swap per instance (-1 for unlimited swap)
+    /// Limit on memory plus swap per replica (-1 for unlimited swap)
     #[arg(long, value_name = "BYTES", allow_hyphen_values = true, value_parser = parse_limit)]
     memory_swap: Option<i64>,
-    /// Soft memory limit per instance
+    /// Soft memory limit per replica
     #[arg(long, value_name = "BYTES", value_parser = size)]
     memory_reservation: Option<i64>,
     /// Memory swappiness of the containers, from 0 to 100 (-1 for the node's value)

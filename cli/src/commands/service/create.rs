@@ -23,17 +23,17 @@ pub(crate) struct Create {
     /// Name of the service [default: derived from the image name]
     #[arg(long)]
     name: Option<String>,
-    /// Run a fixed number of instances (replicated) or one on every node (global). The instances
+    /// Run a fixed number of replicas (replicated) or one on every node (global). The replicas
     /// of a job run until they succeed, and are not started again
     #[arg(long, value_enum, default_value_t = ModeName::Replicated)]
     mode: ModeName,
-    /// Number of instances to run, or of tasks that a replicated job must complete [default: 1]
+    /// Number of replicas to run, or of tasks that a replicated job must complete [default: 1]
     #[arg(long, value_name = "N", conflicts_with = "global")]
     replicas: Option<u32>,
     /// Maximum number of tasks of a replicated job that run at a time [default: all]
     #[arg(long, value_name = "N")]
     max_concurrent: Option<u32>,
-    /// Run one instance on every node (short for --mode global)
+    /// Run one replica on every node (short for --mode global)
     #[arg(long)]
     global: bool,
     /// Set an environment variable

@@ -1,4 +1,4 @@
-//! `shoal service exec`: runs a command in a service instance on any node.
+//! `shoal service exec`: runs a command in a replica of a service on any node.
 
 use crate::error::Error;
 use crate::remote::caller;

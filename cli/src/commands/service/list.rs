@@ -298,7 +298,9 @@ fn pretty(view: &ServiceView) {
     println!("Name:         {}", spec.name);
     println!("Mode:         {}", mode(view));
     println!("Replicas:     {}/{}", view.running, view.wanted);
-    println!("Generation:   {} (template {})", view.service.generation, short(&view.revision, false));
+    let revisions = view.service.revisions(service::history::RevisionOutcome::Unknown);
+    let number = revisions.last().map_or(view.service.generation, |current| current.number);
+    println!("Revision:     {number} (template {})", short(&view.revision, false));
     println!("Image:        {}", spec.template.container.image);
     if !spec.template.container.args.is_empty() {
         println!("Args:         {}", spec.template.container.args.join(" "));

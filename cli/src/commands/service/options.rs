@@ -34,34 +34,34 @@ pub(crate) struct Shared {
     /// Override the image's entrypoint
     #[arg(long, value_name = "COMMAND")]
     pub(crate) entrypoint: Option<String>,
-    /// Number of CPUs to reserve for each instance
+    /// Number of CPUs to reserve for each replica
     #[arg(long, value_name = "N", value_parser = parse_cpus)]
     pub(crate) reserve_cpu: Option<u64>,
-    /// Amount of memory to reserve for each instance
+    /// Amount of memory to reserve for each replica
     #[arg(long, value_name = "SIZE", value_parser = parse_bytes)]
     pub(crate) reserve_memory: Option<u64>,
-    /// Reserve generic resources of a node for each instance
+    /// Reserve generic resources of a node for each replica
     #[arg(long, visible_alias = "generic-resource-add", value_name = "KIND=COUNT", value_parser = generic_resource)]
     generic_resource: Vec<(String, u64)>,
-    /// Maximum number of CPUs per instance
+    /// Maximum number of CPUs per replica
     #[arg(long, value_name = "N", value_parser = parse_cpus)]
     pub(crate) limit_cpu: Option<u64>,
-    /// Maximum memory per instance
+    /// Maximum memory per replica
     #[arg(long, value_name = "SIZE", value_parser = parse_bytes)]
     pub(crate) limit_memory: Option<u64>,
-    /// Maximum number of processes per instance
+    /// Maximum number of processes per replica
     #[arg(long, value_name = "N")]
     pub(crate) limit_pids: Option<u32>,
-    /// When to restart an instance that has exited
+    /// When to restart a replica that has exited
     #[arg(long, value_enum)]
     pub(crate) restart_condition: Option<Condition>,
-    /// Delay before restarting an instance; doubles with each consecutive failure
+    /// Delay before restarting a replica; doubles with each consecutive failure
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
     pub(crate) restart_delay: Option<u64>,
     /// Consecutive failures after which a replica is no longer restarted (0 for unlimited)
     #[arg(long, value_name = "N")]
     pub(crate) restart_max_attempts: Option<u32>,
-    /// Time an instance must run before its failure count is reset
+    /// Time a replica must run before its failure count is reset
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
     pub(crate) restart_window: Option<u64>,
     /// Time to wait for a container to stop before killing it
@@ -76,7 +76,7 @@ pub(crate) struct Shared {
     /// DNS resolution mode for the service name
     #[arg(long, value_enum, value_name = "MODE")]
     pub(crate) endpoint_mode: Option<Endpoint>,
-    /// Maximum number of instances per node (0 for unlimited)
+    /// Maximum number of replicas per node (0 for unlimited)
     #[arg(long, value_name = "N")]
     pub(crate) replicas_max_per_node: Option<u32>,
     /// Priority from 0 to 100; a replica that fits nowhere stops replicas of a lower priority
@@ -96,7 +96,7 @@ pub(crate) struct Shared {
     /// `mesh rebalance`) [default: 1]
     #[arg(long, value_name = "N")]
     rebalance_max_moves_per_min: Option<u32>,
-    /// Shell command that checks an instance's health
+    /// Shell command that checks a replica's health
     #[arg(long, value_name = "COMMAND", conflicts_with = "no_healthcheck")]
     pub(crate) health_cmd: Option<String>,
     #[command(flatten)]
@@ -110,11 +110,11 @@ pub(crate) struct Shared {
     /// Delay between batches of a rolling update
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
     pub(crate) update_delay: Option<u64>,
-    /// Order of stopping old and starting new instances in an update. Services that write to a
+    /// Order of stopping old and starting new replicas in an update. Services that write to a
     /// named volume always use stop-first [default: stop-first]
     #[arg(long, value_enum)]
     pub(crate) update_order: Option<Order>,
-    /// Time to monitor each new instance for failure during an update
+    /// Time to monitor each new replica for failure during an update
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
     pub(crate) update_monitor: Option<u64>,
     /// Time within which each new replica must be ready, or the update or rollback fails (0s for no
@@ -133,10 +133,10 @@ pub(crate) struct Shared {
     /// Delay between batches of a rollback
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
     pub(crate) rollback_delay: Option<u64>,
-    /// Order of stopping old and starting new instances in a rollback
+    /// Order of stopping old and starting new replicas in a rollback
     #[arg(long, value_enum)]
     pub(crate) rollback_order: Option<Order>,
-    /// Time to monitor each new instance for failure during a rollback
+    /// Time to monitor each new replica for failure during a rollback
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
     pub(crate) rollback_monitor: Option<u64>,
     /// Action to take when a rollback fails
@@ -163,27 +163,27 @@ pub(crate) enum Condition {
 /// Docker's endpoint modes.
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(crate) enum Endpoint {
-    /// Resolve to one virtual IP that forwards each connection to a random instance
+    /// Resolve to one virtual IP that forwards each connection to a random replica
     Vip,
-    /// Resolve to the addresses of all instances, in random order
+    /// Resolve to the addresses of all replicas, in random order
     Dnsrr,
 }
 
 /// Values of `--update-order` and `--rollback-order`.
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(crate) enum Order {
-    /// Stop the old instance, then start the new one
+    /// Stop the old replica, then start the new one
     StopFirst,
-    /// Start the new instance, and stop the old one once the new one is healthy
+    /// Start the new replica, and stop the old one once the new one is healthy
     StartFirst,
 }
 
 /// Docker's failure actions.
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(crate) enum Failure {
-    /// Stop replacing instances
+    /// Stop replacing replicas
     Pause,
-    /// Keep replacing instances despite the failures
+    /// Keep replacing replicas despite the failures
     Continue,
     /// Roll back to the previous configuration
     Rollback,

@@ -96,7 +96,7 @@ await withBrowser(async (browser) => {
   await tab.step("service", async () => {
     await accepted(await tab.act("Scale", { Replicas: "0" }), "shoal service scale shop=0");
     await tab.sees("0 / 0 replicas");
-    await tab.sees("Version 2:", ".log");
+    await tab.sees("Revision 2:", ".log");
     await accepted(
       await tab.act("Update", { Environment: "A=b c" }),
       "shoal service update --env-rm NOTE --env-add 'A=b c' shop",
@@ -107,7 +107,7 @@ await withBrowser(async (browser) => {
     await tab.audit();
     await accepted(await tab.act("Roll back"), "shoal service rollback --to 1 shop");
     assert.deepEqual((await spec("shop")).template.env, [`NOTE=${MARKUP}`]);
-    await tab.sees("Version 4:", ".log");
+    await tab.sees("Revision 4:", ".log");
     await tab.graph("Replicas");
     await accepted(await tab.act("Restore"), "shoal service rollback --to 3 shop");
     await tab.visit("/services/twin", "twin");
@@ -247,7 +247,7 @@ await withBrowser(async (browser) => {
     await tab.audit();
     const before = new Date().toISOString();
     await accepted(await tab.act("Drain", {}, third), "shoal node drain n3");
-    await third.getByText("0 tasks", { exact: true }).waitFor();
+    await third.getByText("0 replicas", { exact: true }).waitFor();
     await tab.sees("drained", ".map");
     await page.getByRole("slider").press("Home");
     await page.waitForURL(/at=/);
