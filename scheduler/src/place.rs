@@ -14,6 +14,7 @@ use filter::{NoFit, Obstacle};
 use service::random::mix;
 use service::{Availability, InstanceRow, Ms, Node, NodeId, NodeLiveness, Port, PortMode, Service, image_key};
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 /// Maximum number of equally suitable nodes that are all compared. Of more, a service compares only
@@ -399,6 +400,20 @@ pub fn lacks_network<'a>(networks: &'a [NetworkRef], node: &Node) -> Option<&'a 
     networks.iter().filter_map(NetworkRef::name).find(|name| !BUILT_IN_NETWORKS.contains(name) && !has.contains(*name))
 }
 
+/// Returns the first address of a port in host mode that `node` is known not to have.
+fn lacks_address(ports: &[Port], node: &Node) -> Option<IpAddr> {
+    let has = node.facts.bindable_addresses.as_ref()?;
+    let is_global = |address: &IpAddr| {
+        let is_of_link = match address {
+            IpAddr::V4(address) => address.is_link_local() || address.is_broadcast(),
+            IpAddr::V6(address) => address.is_unicast_link_local(),
+        };
+        !(is_of_link || address.is_loopback() || address.is_unspecified() || address.is_multicast())
+    };
+    let mut named = ports.iter().filter(|port| port.mode == PortMode::Host).filter_map(|port| port.host_ip);
+    named.find(|address| is_global(address) && !has.contains(address))
+}
+
 /// Checks that a node is alive and active, has the service's networks and meets its constraints.
 pub fn eligible(service: &Service, node: &Node) -> Result<(), Obstacle> {
     match node.liveness {
@@ -419,6 +434,9 @@ pub fn eligible(service: &Service, node: &Node) -> Result<(), Obstacle> {
     }
     if let Some(network) = lacks_network(&service.spec.template.container.networks, node) {
         return Err(Obstacle::Network(network.to_owned()));
+    }
+    if let Some(address) = lacks_address(&service.spec.ports, node) {
+        return Err(Obstacle::HostAddress(address));
     }
     if let Some(constraint) = service.constraints.iter().find(|constraint| constraint.is_too_costly()) {
         return Err(Obstacle::Constraint(format!("{constraint} (too large to evaluate)")));
@@ -666,5 +684,21 @@ mod tests {
             nodes[lacking].facts.lacks_user_namespaces = true;
             assert_eq!(place_all(spec.clone(), &nodes, 2).0[1], nodes[lacking].id);
         }
+    }
+
+    #[test]
+    fn a_host_port_needs_a_node_with_its_address() {
+        let mut nodes = nodes(3);
+        for (last, node) in (0u8..).zip(&mut nodes) {
+            node.facts.bindable_addresses = Some([IpAddr::from([192, 0, 2, last])].into());
+        }
+        let place = |address: &str| {
+            let mut spec = ServiceSpec::new("web", "a");
+            spec.ports = vec![Port { mode: PortMode::Host, host_ip: address.parse().ok(), ..Port::new(80, 80) }];
+            place_all(spec, &nodes, 3)
+        };
+        assert_eq!(place("192.0.2.1").0, [nodes[1].id.clone()]);
+        assert_eq!(place("127.0.0.1").0.len(), 3);
+        assert!(place("192.0.2.9").1.unwrap().to_string().contains("3 lack the address 192.0.2.9"));
     }
 }

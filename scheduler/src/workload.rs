@@ -118,6 +118,8 @@ pub struct Inventory {
     pub volumes: Option<Vec<String>>,
     /// Addresses of the host's interfaces, without link-local ones and those of container bridges.
     pub addresses: Option<BTreeSet<IpNet>>,
+    /// See [`service::NodeFacts::bindable_addresses`].
+    pub bindable_addresses: Option<BTreeSet<IpAddr>>,
     /// The destinations of the host's routes outside the mesh, each with its interface.
     pub routes: Vec<(IpNet, String)>,
     /// A message for each part that could not be listed.

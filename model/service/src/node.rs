@@ -172,6 +172,10 @@ pub struct NodeFacts {
     /// very long list is truncated.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub host_addresses: BTreeSet<std::net::IpAddr>,
+    /// All global addresses on which the host can publish a port. Absent if they are unknown or too
+    /// many, or if the host can bind addresses that it does not have.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bindable_addresses: Option<BTreeSet<std::net::IpAddr>>,
     /// The subnets of the host's interfaces. A very long list is truncated.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     #[schemars(with = "BTreeSet<String>")]

@@ -113,6 +113,7 @@ impl Enrolment {
             capacity: claimed.capacity,
             version: claimed.version,
             addresses: claimed.addresses,
+            bindable_addresses: claimed.bindable_addresses,
             images: claimed.images,
             networks: claimed.networks,
             devices: claimed.devices,

@@ -24,7 +24,7 @@ use crate::host::traits::{self, Containers, ContainersChanged, FileContent, List
 use ::engine::host::lease::Leases;
 use ::engine::log::{Entry, Query, Stream};
 use ::engine::{Container, Engine, EngineError, Roots};
-use ::network::host::{foreign_routes, host_addresses};
+use ::network::host::{bindable_addresses, foreign_routes, host_addresses};
 use access::directory::policy::{ContainerPolicy, Policies, USER_NAMESPACE};
 use cgroups::ProjectCgroups;
 use cleanups::Cleanups;
@@ -222,6 +222,7 @@ impl traits::Engine for Host {
             devices: engine::host::cdi::registry().catalog(),
             lacks_user_namespaces: self.user_namespaces.are_lacking(&self.engine),
             addresses: listed("addresses", host_addresses(), &mut errors),
+            bindable_addresses: bindable_addresses().ok().flatten(),
             errors,
         }
     }

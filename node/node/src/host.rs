@@ -44,6 +44,7 @@ pub fn facts(options: &Options) -> NodeFacts {
         disk_fault: None,
         table_repair: None,
         host_addresses: BTreeSet::new(),
+        bindable_addresses: None,
         lans: BTreeSet::new(),
         tunnel: None,
         floating: BTreeSet::new(),

@@ -36,6 +36,8 @@ pub enum Obstacle {
     AddressReserve(u32),
     /// A required host port is in use on the node.
     HostPort,
+    /// The node lacks this address, which a port in host mode names.
+    HostAddress(std::net::IpAddr),
     /// The node has no network with this name.
     Network(String),
     /// The node cannot write to its disk.
@@ -84,6 +86,7 @@ impl fmt::Display for Obstacle {
             Self::Addresses(limit) => write!(f, "have no free address (a node's subnet holds {limit} replicas)"),
             Self::AddressReserve(count) => write!(f, "keep their last {count} addresses for other projects"),
             Self::HostPort => f.write_str("have the host port taken"),
+            Self::HostAddress(address) => write!(f, "lack the address {address} of a host port"),
             Self::Network(name) => write!(f, "have no network {name}"),
             Self::Disk(kind) => write!(f, "have a {kind} disk"),
             Self::Paused => f.write_str("paused"),

@@ -20,6 +20,18 @@ pub fn host_addresses() -> io::Result<BTreeSet<IpNet>> {
     Ok(outward(&links, &addresses).filter_map(|(_, found)| IpNet::new(found.address, found.prefix_len).ok()).collect())
 }
 
+/// Returns the global addresses of all interfaces, or `None` if the host can bind others too.
+pub fn bindable_addresses() -> io::Result<Option<BTreeSet<std::net::IpAddr>>> {
+    let binds_any = |family: &str| {
+        std::fs::read(format!("/proc/sys/net/{family}/ip_nonlocal_bind")).is_ok_and(|value| value.starts_with(b"1"))
+    };
+    if binds_any("ipv4") || binds_any("ipv6") {
+        return Ok(None);
+    }
+    let addresses = route::host_addresses(&mut Socket::open(Family::Route)?)?;
+    Ok(Some(addresses.iter().map(|found| found.address).collect()))
+}
+
 /// Returns the destinations of this host's routes with their interfaces, except those of the mesh,
 /// whose bridge is `bridge`. Routes wider than a /8 stand for a default route and are left out.
 pub fn foreign_routes(bridge: &str) -> io::Result<Vec<(IpNet, String)>> {

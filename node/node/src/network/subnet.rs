@@ -126,6 +126,8 @@ const VOLUME_BYTES_MAX: usize = 64 * VOLUMES_MAX;
 /// Maximum number of host IP addresses that a node announces to its peers. A host normally exceeds
 /// it only if it has many container bridges.
 pub(super) const ADDRESSES_MAX: usize = 64;
+/// Maximum number of announced addresses for host ports. They include those of container bridges.
+const BINDABLE_MAX: usize = 256;
 
 /// Returns the engine's list of images, networks, volumes and addresses of this host.
 pub(super) async fn inventory(engine: &Arc<dyn Engine>) -> Inventory {
@@ -166,6 +168,7 @@ fn announced_images(inventory: &Inventory, uses: Vec<ImageUse>) -> BTreeSet<Stri
 /// this node publishes about itself. Networks, volumes and addresses that are unknown stay.
 pub(super) fn apply_inventory(facts: &mut NodeFacts, inventory: Inventory, uses: Vec<ImageUse>) {
     facts.images = announced_images(&inventory, uses);
+    facts.bindable_addresses = inventory.bindable_addresses.filter(|all| all.len() <= BINDABLE_MAX);
     facts.devices = inventory.devices;
     facts.lacks_user_namespaces = inventory.lacks_user_namespaces;
     if let Some(networks) = inventory.networks {
