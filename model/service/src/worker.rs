@@ -2,6 +2,7 @@
 
 use crate::instance::{InstanceRow, Slot};
 use crate::node::{NodeFacts, OverlayFacts, ProxyFacts, TunnelFacts};
+use crate::rebalance::Handover;
 use crate::spec::{FileRef, ServiceSpec};
 use crate::subnets::subnet6;
 use crate::time::Ms;
@@ -58,6 +59,11 @@ pub struct Assignment {
     /// The volumes whose home the worker may become.
     pub volumes: BTreeSet<String>,
     pub created_ms: Ms,
+    /// See [`InstanceRow::rebalancing`]. A member directs the moves of a worker's instances.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub rebalancing: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub handover: Option<Box<Handover>>,
 }
 
 impl ServiceSpec {
@@ -153,8 +159,8 @@ impl Assignment {
             addresses: claimed.addresses.iter().copied().filter(is_own).collect(),
             // These would let the worker direct placement, or outrank other instances.
             awaits: Vec::new(),
-            rebalancing: false,
-            handover: None,
+            rebalancing: self.rebalancing,
+            handover: self.handover.clone(),
             lease: None,
             extra: BTreeMap::new(),
             ..claimed.clone()

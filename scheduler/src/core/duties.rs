@@ -161,7 +161,7 @@ impl Core {
             message: String::new(),
             no_image: false,
             rebalancing: false,
-            handover: self.handover_of_new(&known, &reserve.slot, &reserve.id),
+            handover: self.handover_of_new(&known, &reserve.slot, &reserve.id, &me),
             lease: (service.spec.partition.lease())
                 .map(|time_ms| Box::new(service::InstanceLease { time_ms, token: None, waits_for: None })),
             failure: None,
@@ -586,7 +586,7 @@ impl Core {
             return Some("its update was abandoned".to_owned());
         }
         let replaced = self.is_replaced(&known, &others) && !self.is_switching(&known);
-        if row.rebalancing && replaced {
+        if replaced && self.assignment_of(row).map_or(row.rebalancing, |own| own.rebalancing) {
             return Some(super::rebalance::MOVED.to_owned());
         }
         if row.revision != known.service.revision && replaced {

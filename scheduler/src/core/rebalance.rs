@@ -3,7 +3,7 @@
 //! Every node that takes part computes the next move from the rows. The node that runs the chosen
 //! instance marks it as `rebalancing` and names the target. The steward starts a replacement there,
 //! and the marked instance stops once the replacement works. No move begins while another one is
-//! under way.
+//! under way. A worker could send its replica to any node, so a member marks its assignment.
 //!
 //! An instance records the nodes that were out when it was placed. Without a request it moves only
 //! to one of those, so a node that merely joins gets nothing.
@@ -56,7 +56,7 @@ pub(super) struct Rebalance {
     next_poll: Ms,
     /// The time before which this node begins no move.
     not_before: Ms,
-    /// The local instance that is moving, and the time at which this node first saw that.
+    /// The directed instance that is moving, and the time at which this node first saw that.
     moving: Option<(String, Ms)>,
     /// The time since which the running request has had no move left.
     idle_since: Option<Ms>,
@@ -77,8 +77,8 @@ impl Core {
         self.rebalance.idle_since = None;
     }
 
-    /// Returns the `handover` of the new local instance `id`, if an outage has affected its place.
-    pub(super) fn handover_of_new(&self, known: &Known, slot: &Slot, id: &str) -> Option<Box<Handover>> {
+    /// Returns the `handover` of a new instance on `host`, if an outage has affected its place.
+    pub(super) fn handover_of_new(&self, known: &Known, slot: &Slot, id: &str, host: &NodeId) -> Option<Box<Handover>> {
         if !known.service.spec.rebalance.auto || layout::pinned(&known.service.spec).is_some() {
             return None;
         }
@@ -90,7 +90,7 @@ impl Core {
         // A replica that moves to the first node that is back may still move on to the next one.
         let former = self.instances_of(&known.row.id).filter(|row| row.rebalancing && row.slot == *slot);
         let inherited = former.filter(|row| row.works()).flat_map(|row| self.awaited(row));
-        let mut nodes: Vec<&NodeId> = out.chain(inherited).filter(|node| **node != self.me).collect();
+        let mut nodes: Vec<&NodeId> = out.chain(inherited).filter(|node| *node != host).collect();
         nodes.sort_by_cached_key(|node| mix(id, node));
         nodes.dedup();
         let absent: BTreeSet<NodeId> = nodes.into_iter().take(ABSENT_MAX).cloned().collect();
@@ -117,6 +117,11 @@ impl Core {
         self.own.keys().filter_map(|id| self.instance(id)).filter(|row| !row.phase.ended())
     }
 
+    /// Returns the instances whose moves this node watches.
+    fn directed(&self) -> impl Iterator<Item = &InstanceRow> {
+        self.active_local_instances().chain(self.directed_on_workers())
+    }
+
     /// Takes this node's next step, if one is due.
     pub(super) fn rebalance(&mut self) {
         let is_due = self.rebalance.has_changed || self.rebalance.wake.is_some_and(|at| at <= self.now);
@@ -124,7 +129,7 @@ impl Core {
             return;
         }
         self.rebalance.has_changed = false;
-        let moving = self.active_local_instances().find(|row| row.rebalancing && row.phase == Phase::Running);
+        let moving = self.directed().find(|row| row.rebalancing && row.phase == Phase::Running);
         match moving.cloned() {
             Some(row) => self.watch_move(row),
             None => {
@@ -135,7 +140,7 @@ impl Core {
         self.rebalance.wake = self.own_wake.take();
     }
 
-    /// Gives up the move of a local instance if it is no longer wanted or cannot succeed.
+    /// Gives up the move of an instance if it is no longer wanted or cannot succeed.
     fn watch_move(&mut self, mut row: InstanceRow) {
         let now = self.now;
         self.rebalance.moving.take_if(|(id, _)| *id != row.id);
@@ -155,7 +160,7 @@ impl Core {
         self.rebalance.not_before = now + if waits_for_target { QUIET_MS } else { RETRY_MS };
         row.rebalancing = false;
         row.handover.get_or_insert_default().failure = failure;
-        self.put_if_changed(row);
+        self.put_move(row);
     }
 
     fn move_failure(&self, known: &Known, row: &InstanceRow, began: Ms) -> Option<String> {
@@ -182,10 +187,10 @@ impl Core {
         is_wanted && fits && row.revision == known.service.revision && layout::pinned(&known.service.spec).is_none()
     }
 
-    /// Begins the mesh's next move if its instance is local, and cleans up after the last one.
+    /// Begins the mesh's next move if this node directs it, and cleans up after the last one.
     fn look_for_move(&mut self) {
         let now = self.now;
-        let returns: Vec<Ms> = self.active_local_instances().flat_map(|row| self.ends_of_waits(row)).collect();
+        let returns: Vec<Ms> = self.directed().flat_map(|row| self.ends_of_waits(row)).collect();
         returns.iter().filter(|at| **at > now).for_each(|at| self.wake_own(*at));
         if !self.is_requested() && returns.iter().all(|at| *at > now) {
             return;
@@ -208,7 +213,8 @@ impl Core {
             self.forget_returned_nodes(&unsettled);
             return self.complete_request();
         };
-        let own = (row.node == self.me && self.may_begin(row)).then(|| (row.clone(), to.clone()));
+        let is_directed = row.node == self.me || (self.assignment_of(row).is_some() && self.reviews_workers());
+        let own = (is_directed && self.may_begin(row)).then(|| (row.clone(), to.clone()));
         self.rebalance.idle_since = None;
         self.wake_own(now + POLL_MS);
         if let Some((row, to)) = own {
@@ -241,20 +247,19 @@ impl Core {
         let absent = self.awaited(&row).cloned().collect();
         row.handover = Some(Box::new(Handover { absent, to: Some(to), request_ms: self.request_ms(), failure: None }));
         row.rebalancing = true;
-        self.put_if_changed(row);
+        self.put_move(row);
     }
 
-    /// Ends the local instances' waits for nodes that are back, so that no later change of the load
+    /// Ends the instances' waits for nodes that are back, so that no later change of the load
     /// moves them. The instances of `unsettled` services wait on until those are healthy.
     fn forget_returned_nodes(&mut self, unsettled: &BTreeSet<String>) {
-        let waiting =
-            self.active_local_instances().filter(|row| row.handover.is_some() && !unsettled.contains(&row.service));
+        let waiting = self.directed().filter(|row| row.handover.is_some() && !unsettled.contains(&row.service));
         for mut row in waiting.cloned().collect::<Vec<_>>() {
             let is_open = |node: &&NodeId| self.end_of_wait(&row, node).is_none_or(|at| at > self.now);
             let absent = self.awaited(&row).filter(is_open).cloned().collect();
             row.handover.get_or_insert_default().absent = absent;
             row.handover.take_if(|handover| **handover == Handover::default());
-            self.put_if_changed(row);
+            self.put_move(row);
         }
     }
 

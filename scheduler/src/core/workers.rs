@@ -119,6 +119,9 @@ impl Core {
             (None, Some(WorkerRow::Enrolment(enrolment))) => worker.enrolment = Some(enrolment),
             (None, _) => worker.enrolment = None,
             (Some(id), Some(WorkerRow::Assignment(assignment))) => {
+                if node == self.me && assignment.rebalancing {
+                    self.own_dirty.insert(assignment.service.clone());
+                }
                 worker.assignments.insert(id.to_owned(), assignment);
             }
             (Some(id), _) => {
@@ -219,11 +222,36 @@ impl Core {
             files: spec.template.files.clone(),
             volumes: home::kept(spec, &known.row.id, &reserve.slot).into_iter().map(|kept| kept.volume).collect(),
             created_ms: self.now,
+            rebalancing: false,
+            handover: self.handover_of_new(known, &reserve.slot, &reserve.id, node),
         };
         let earlier = self.workers.by_id[node].assignments.values().filter(|own| own.service_id == known.row.id);
         let given: BTreeSet<&str> = earlier.chain([&assignment]).map(|own| own.revision.as_str()).collect();
         reserve.service.withhold(|revision| given.contains(revision));
         self.put_worker_row(format!("{node}/{}", reserve.id), Some(WorkerRow::Assignment(assignment)));
+    }
+
+    /// Returns the instances of workers that move or may move by themselves, if this node directs
+    /// their moves.
+    pub(super) fn directed_on_workers(&self) -> impl Iterator<Item = &InstanceRow> {
+        let is_reviewer = self.reviews_workers();
+        let assignments = self.workers.by_id.values().filter(move |_| is_reviewer).flat_map(|it| &it.assignments);
+        let rows = assignments.filter(|(_, own)| own.handover.is_some()).filter_map(|(id, _)| self.instance(id));
+        rows.filter(|row| !row.phase.ended())
+    }
+
+    /// Returns the assignment of an instance on a worker.
+    pub(super) fn assignment_of(&self, row: &InstanceRow) -> Option<&Assignment> {
+        self.workers.by_id.get(&row.node)?.assignments.get(&row.id)
+    }
+
+    /// Stores the state of an instance's move: in its assignment, or else in its own row.
+    pub(super) fn put_move(&mut self, row: InstanceRow) {
+        let Some(before) = self.assignment_of(&row) else { return self.put_if_changed(row) };
+        let next = Assignment { rebalancing: row.rebalancing, handover: row.handover, ..before.clone() };
+        if next != *before {
+            self.put_worker_row(format!("{}/{}", row.node, row.id), Some(WorkerRow::Assignment(next)));
+        }
     }
 
     fn put_worker_row(&mut self, key: String, row: Option<WorkerRow>) {

@@ -168,10 +168,7 @@ impl<'a> Layout<'a> {
     ) -> Result<(usize, &'a Node), Reason> {
         let known = replicas.known;
         let loads = self.loads(replicas);
-        let may_give = |load: &&Load<'_>| {
-            // A worker could send its replica to any node, so it begins no moves.
-            load.replicas > 0 && !load.node.is_worker && load.node.policy.availability == Availability::Active
-        };
+        let may_give = |load: &&Load<'_>| load.replicas > 0 && load.node.policy.availability == Availability::Active;
         let mut sources: Vec<&Load<'a>> = loads.iter().filter(may_give).collect();
         sources.sort_by_cached_key(|load| Reverse(load.without(load).collect::<Vec<_>>()));
         let counts = match goal {

@@ -187,3 +187,25 @@ fn a_member_that_is_behind_hands_nothing_to_a_worker_with_a_newer_replica() {
         assert_eq!(core.handout(&id(WORKER)).is_some(), is_handed);
     }
 }
+
+#[test]
+fn a_member_moves_a_replica_away_from_a_worker_that_cannot_begin_a_move_itself() {
+    let mut sim = mesh();
+    sim.put_service_as("api-id", spec("api", "node.labels.edge==1"), 1, None);
+    wait(&mut sim, 70);
+    let idle = id(1 - index(&running(&sim, "db-id")[0].node));
+    let policy = member(&sim).nodes[&id(WORKER)].policy.clone();
+    sim.broadcast(|_| Event::Policy(idle.clone(), Some(policy.clone())));
+    let handover = Some(Box::new(service::Handover { to: Some(idle.clone()), ..Default::default() }));
+    let lie = InstanceRow { rebalancing: true, handover, ..running(&sim, "web-id").remove(0) };
+    sim.act(WORKER, Action::PutInstance(Box::new(lie)));
+    wait(&mut sim, 10);
+    assert_eq!(sim.on_node(WORKER), 2);
+
+    let state = service::RebalanceState::Running;
+    let request = service::RebalanceRow { v: 1, state, started_ms: sim.now, changed_ms: sim.now };
+    sim.broadcast(|_| Event::Rebalance(Some(request)));
+    wait(&mut sim, 30);
+    assert_eq!([0, 1, WORKER].map(|n| sim.on_node(n)), [1, 1, 1]);
+    assert_eq!(member(&sim).rebalance_request().unwrap().state, service::RebalanceState::Completed);
+}

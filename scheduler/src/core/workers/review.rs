@@ -22,6 +22,11 @@ const NAME_CHARS_MAX: usize = 64;
 const KEY_CHARS: usize = 64;
 
 impl Core {
+    /// Returns true if this node is the member that acts for the workers.
+    pub(in crate::core) fn reviews_workers(&self) -> bool {
+        !self.workers.by_id.is_empty() && self.rank_for(SUBJECT) == Some(0)
+    }
+
     pub(in crate::core) fn review_workers(&mut self) {
         let is_due = self.workers.has_news || self.now >= self.workers.review_at;
         if self.workers.by_id.is_empty() || !is_due || self.repair.is_pending || self.retired {
@@ -29,7 +34,9 @@ impl Core {
         }
         self.workers.has_news = false;
         self.workers.review_at = self.now + REVIEW_MS;
-        let is_reviewer = self.rank_for(SUBJECT) == Some(0);
+        let is_reviewer = self.reviews_workers();
+        let has_moves = self.directed_on_workers().next().is_some();
+        self.rebalance.has_changed |= has_moves;
         for node in Vec::from_iter(self.workers.by_id.keys().cloned()) {
             if is_reviewer {
                 self.review_enrolment(&node);
@@ -136,7 +143,9 @@ impl Core {
             return !self.unreadable.contains(&assignment.service);
         };
         let Some(row) = self.instance(id) else { return host.liveness == NodeLiveness::Alive };
-        let must_leave = host.policy.availability == Availability::Drain || allowed(&known.service, host).is_err();
+        let must_leave = assignment.rebalancing
+            || host.policy.availability == Availability::Drain
+            || allowed(&known.service, host).is_err();
         // A drained worker keeps the rows of ended instances, which lead to their logs.
         if host.facts.v == 0 || !must_leave || row.phase.ended() {
             return false;
