@@ -320,13 +320,14 @@ impl ContainerConfig {
             pid,
             ipc,
             userns,
+            // Services support only the aliases.
+            endpoints,
             // Services cannot set the following fields, because the cluster chooses their values.
             name,
             detach,
             remove,
             restart_policy,
             timeout,
-            endpoints,
             network_aliases,
             publish,
             publish_all,
@@ -343,13 +344,17 @@ impl ContainerConfig {
             secrets,
             cgroup_parent,
         } = self;
+        let has_only_aliases = |(name, own): (&String, &Endpoint)| {
+            let is_joined = self.networks.iter().any(|network| network.name() == Some(name.as_str()));
+            is_joined && *own == Endpoint { aliases: own.aliases.clone(), ..Endpoint::default() }
+        };
         let fields = [
             ("name", !name.is_empty()),
             ("detach", *detach),
             ("remove", *remove),
             ("restart_policy", *restart_policy != RestartPolicy::No),
             ("timeout", *timeout != 0),
-            ("endpoints", !endpoints.is_empty()),
+            ("endpoints", !endpoints.iter().all(has_only_aliases)),
             ("network_aliases", !network_aliases.is_empty()),
             ("publish", !publish.is_empty()),
             ("publish_all", *publish_all),

@@ -32,7 +32,8 @@ impl Catalog {
     /// spec has aliases only on networks.
     pub(super) fn named_overlays(spec: &ServiceSpec) -> Memberships {
         let mut named = spec.template.overlays.clone();
-        if named.is_empty() && !spec.aliases.is_empty() {
+        let is_exclusive = spec.template.container.networks.iter().any(NetworkRef::is_exclusive);
+        if named.is_empty() && !spec.aliases.is_empty() && !is_exclusive {
             named.insert(NETWORK.to_owned(), Membership::default());
         }
         named

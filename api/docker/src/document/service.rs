@@ -173,8 +173,16 @@ fn networks(spec: &ServiceSpec, catalog: &Catalog) -> Vec<Value> {
         let further = own.aliases.iter().filter(|alias| !spec.aliases.contains(alias));
         json!({"Target": catalog.network_id(&name), "Aliases": Vec::from_iter(spec.aliases.iter().chain(further))})
     });
-    let local = spec.template.container.networks.iter().map(ToString::to_string);
-    overlays.chain(local.map(|name| json!({"Target": catalog.network_id(&name)}))).collect()
+    let local = spec.template.container.networks.iter().map(|network| {
+        let name = network.to_string();
+        let own = spec.template.container.endpoints.get(&name).map(|own| &own.aliases);
+        let aliases = if network.is_exclusive() { Some(&spec.aliases) } else { own };
+        match aliases.filter(|aliases| !aliases.is_empty()) {
+            Some(aliases) => json!({"Target": catalog.network_id(&name), "Aliases": aliases}),
+            None => json!({"Target": catalog.network_id(&name)}),
+        }
+    });
+    overlays.chain(local).collect()
 }
 
 /// Returns the `ContainerSpec`. Options that docker's services lack have the names that docker

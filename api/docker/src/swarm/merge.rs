@@ -18,9 +18,10 @@ use crate::document::service;
 use crate::error::ApiError;
 use crate::json;
 use ::service::{GIVEN_PORTS, Port, PortMode, ServiceSpec};
-use container::NetworkRef;
 use container::overlay::{Memberships, NETWORK};
+use container::{Endpoint, NetworkRef};
 use serde_json::{Map, Value};
+use std::collections::BTreeMap;
 use std::mem::take;
 
 /// The lists whose order means nothing. Docker's client sorts some of them in every update.
@@ -51,6 +52,7 @@ pub(super) fn updated(
 struct Networks {
     overlays: Memberships,
     local: Vec<NetworkRef>,
+    endpoints: BTreeMap<String, Endpoint>,
     aliases: Vec<String>,
 }
 
@@ -59,13 +61,15 @@ impl Networks {
         Self {
             overlays: take(&mut spec.template.overlays),
             local: take(&mut spec.template.container.networks),
+            endpoints: take(&mut spec.template.container.endpoints),
             aliases: take(&mut spec.aliases),
         }
     }
 
     /// Replaces the networks of `spec`, but keeps its fixed addresses, which docker's spec lacks.
     fn replace(self, spec: &mut ServiceSpec) {
-        let Self { mut overlays, local, aliases } = self;
+        let Self { mut overlays, local, endpoints, aliases } = self;
+        spec.template.container.endpoints = endpoints;
         for (name, own) in &mut overlays {
             spec.template.overlays.get(name).into_iter().flat_map(|old| old.addresses()).for_each(|ip| own.set(ip));
         }

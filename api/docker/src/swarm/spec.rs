@@ -236,7 +236,7 @@ impl<'a> Translator<'a> {
         self.attach(if networks.is_empty() { old_networks } else { networks }, spec)
     }
 
-    /// Sets the networks of `spec`. Aliases on local networks apply on all its overlay networks.
+    /// Sets the networks of `spec`.
     fn attach(&mut self, attachments: Vec<Attachment>, spec: &mut ServiceSpec) -> Result<(), ApiError> {
         let mut overlays = Memberships::new();
         for Attachment { target, aliases, driver_opts } in attachments {
@@ -254,12 +254,13 @@ impl<'a> Translator<'a> {
                 Some(overlay) => overlays.entry(overlay.name.clone()).or_default().aliases.extend(aliases),
                 None => {
                     let local = self.catalog.local_networks.iter().find(|(_, id)| **id == target);
-                    spec.template.container.networks.push(local.map_or(&target, |(name, _)| name).into());
-                    spec.aliases.extend(aliases);
+                    let network = container::NetworkRef::from(local.map_or(&target, |(name, _)| name));
+                    spec.add_local_aliases(&network, aliases);
+                    spec.template.container.networks.push(network);
                 }
             }
         }
-        for aliases in overlays.values_mut().map(|own| &mut own.aliases).chain([&mut spec.aliases]) {
+        for aliases in overlays.values_mut().map(|own| &mut own.aliases) {
             aliases.sort();
             aliases.dedup();
         }

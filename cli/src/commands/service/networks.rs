@@ -38,8 +38,8 @@ pub(super) fn join(spec: &mut ServiceSpec, text: &str, catalog: &Catalog) -> Res
         return Err(bad(&format!("a fixed address needs an overlay network, and {name} is none"))
             .hint(format!("shoal network create -d overlay --subnet CIDR {name}")));
     } else {
+        spec.add_local_aliases(&NetworkRef::from(&name), aliases);
         add(&mut spec.template.container.networks, &[name]);
-        add(&mut spec.aliases, &aliases);
     }
     Ok(())
 }
@@ -57,6 +57,7 @@ pub(super) fn change(spec: &mut ServiceSpec, new: &[String], gone: &[String], ca
             return Err(Error::new(text).hint(format!("its networks: {}", names.join(", "))));
         };
         spec.template.overlays.remove(name);
+        spec.template.container.endpoints.remove(name);
         spec.template.container.networks.retain(|network| *network != name.into());
     }
     new.iter().try_for_each(|text| join(spec, text, catalog))?;
@@ -82,7 +83,13 @@ pub(super) fn describe(spec: &ServiceSpec) -> impl Iterator<Item = String> {
         let settings: String = aliases.chain(addresses).collect();
         if settings.is_empty() { name } else { format!("name={name}{settings}") }
     });
-    overlays.chain(spec.template.container.networks.iter().map(ToString::to_string))
+    let container = &spec.template.container;
+    overlays.chain(container.networks.iter().map(ToString::to_string).map(move |name| {
+        match container.endpoints.get(&name) {
+            Some(own) => format!("name={name},alias={}", own.aliases.join(",alias=")),
+            None => name,
+        }
+    }))
 }
 
 #[cfg(test)]

@@ -26,9 +26,25 @@ impl ServiceSpec {
         self.template.overlays.values().flat_map(Membership::addresses)
     }
 
+    /// Adds aliases on a network of single hosts. A mode such as `host` has no names of its own, so
+    /// its aliases become those of the service.
+    pub fn add_local_aliases(&mut self, network: &NetworkRef, aliases: Vec<String>) {
+        if aliases.is_empty() {
+            return;
+        }
+        let own = match network.name() {
+            Some(name) => &mut self.template.container.endpoints.entry(name.to_owned()).or_default().aliases,
+            None => &mut self.aliases,
+        };
+        own.extend(aliases);
+        own.sort();
+        own.dedup();
+    }
+
     pub(super) fn check_networks(&self) -> Result<(), String> {
         let overlays = &self.template.overlays;
-        let aliases = || overlays.values().flat_map(|own| &own.aliases);
+        let local = || self.template.container.endpoints.values().flat_map(|own| &own.aliases);
+        let aliases = || overlays.values().flat_map(|own| &own.aliases).chain(local());
         if overlays.len() > NETWORKS_MAX || aliases().count().max(self.virtual_addresses.len()) > LIST_MAX {
             return Err(format!("a service can have {NETWORKS_MAX} networks and {LIST_MAX} aliases"));
         }

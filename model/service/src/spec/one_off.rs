@@ -40,6 +40,7 @@ impl ServiceSpec {
         task.template.restart = RestartPolicy { condition: RestartCondition::None, ..RestartPolicy::default() };
         task.template.overlays.values_mut().for_each(|own| *own = Membership::default());
         let container = &mut task.template.container;
+        container.endpoints.clear();
         container.labels.retain(|key, _| !key.starts_with("traefik.") && !key.starts_with("prometheus.io/"));
         container.healthcheck = Some(HealthCheck { test: vec!["NONE".to_owned()], ..HealthCheck::default() });
         task
