@@ -92,12 +92,22 @@ impl InstanceConfig {
         labels.insert(LABEL_INSTANCE.to_owned(), instance.id.clone());
         labels.insert(LABEL_SERVICE.to_owned(), instance.service.clone());
         labels.insert(LABEL_NODE.to_owned(), instance.node.to_string());
+        let name = instance.container_name();
+        let of_swarm = [
+            ("node.id", instance.node.to_string()),
+            ("service.id", instance.service_id.clone()),
+            ("service.name", instance.service.clone()),
+            ("task", String::new()),
+            ("task.id", instance.id.clone()),
+            ("task.name", name.clone()),
+        ];
+        labels.extend(of_swarm.map(|(key, value)| (format!("com.docker.swarm.{key}"), value)));
         let ports: Vec<String> =
             service.spec.ports.iter().map(|port| format!("{}/{}", port.target, port.protocol.name())).collect();
         if !ports.is_empty() {
             labels.insert(LABEL_LISTEN.to_owned(), ports.join(","));
         }
-        Self { name: instance.container_name(), labels, instance, service, node }
+        Self { name, labels, instance, service, node }
     }
 }
 

@@ -25,6 +25,7 @@ fn readers_list_services_but_get_no_passwords() {
     let flags = "-e KEY=hunter2 --container-label traefik.http.middlewares.a.basicauth.users=ann:hunter2";
     let create = shoal(member, &format!("service create --name db --wait {flags} --health-interval 1s"));
     let _ = create.args(["--health-cmd", "true hunter2", IMAGE, "sh", "-c", "sleep 1000; : hunter2"]).ok();
+    assert_eq!(shoal(member, "ps -q --filter label=com.docker.swarm.service.name=db").ok().lines().count(), 1);
     let container = format!("/v1/containers/{}", shoal(member, "ps -q").ok().trim());
     for path in ["/v1/services", "/v1/services/db", "/v1/rows/service", &container, "/metrics/cluster"] {
         let answer = get_as_reader(member, path);

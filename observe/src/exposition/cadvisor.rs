@@ -17,13 +17,6 @@ const LABEL_BYTES_MAX: usize = 2048;
 /// Maximum number of network interfaces of one container. A container can create any number.
 const INTERFACES_MAX: usize = 16;
 
-/// The labels of a service's container, and the labels that Swarm has in their place.
-const SWARM_LABELS: [(&str, &str); 3] = [
-    ("shoal.service", "com.docker.swarm.service.name"),
-    ("shoal.node", "com.docker.swarm.node.id"),
-    ("shoal.instance", "com.docker.swarm.task.id"),
-];
-
 /// The help text of each metric, without the prefix `container_`.
 const HELP: &[(&str, &str)] = &[
     ("cpu_cfs_periods_total", "Scheduling periods under a CPU limit."),
@@ -160,8 +153,6 @@ fn is_external(interface: &str) -> bool {
 /// Returns the labels of all series of a container.
 fn labels(record: &Record) -> BTreeMap<String, String> {
     let own = &record.config.labels;
-    let swarm = SWARM_LABELS.into_iter().filter_map(|(key, alias)| Some((alias, own.get(key)?)));
-    let task = own.contains_key("shoal.instance").then_some(("com.docker.swarm.task.name", &record.name));
     // Dashboards select by the labels of docker, so those come first, and an image cannot set them.
     let is_reserved = |key: &str| ["com_docker_", "shoal_"].iter().any(|start| label_name(key).starts_with(start));
     let (reserved, others): (Vec<_>, Vec<_>) = own.iter().partition(|(key, _)| is_reserved(key));
@@ -173,7 +164,7 @@ fn labels(record: &Record) -> BTreeMap<String, String> {
     );
     let mut bytes_left = LABEL_BYTES_MAX;
     // The labels of HTTP routes can hold password hashes, and this page needs no token on loopback.
-    for (key, value) in swarm.chain(task).chain(given).filter(|(key, _)| !key.to_lowercase().starts_with("traefik.")) {
+    for (key, value) in given.filter(|(key, _)| !key.to_lowercase().starts_with("traefik.")) {
         let name = format!("container_label_{}", label_name(key));
         if let Some(rest) = bytes_left.checked_sub(name.len() + value.len()) {
             bytes_left = rest;
@@ -320,7 +311,7 @@ mod tests {
         assert_eq!(labels(&record), map(&[names, identity].concat()));
 
         record.config.labels = (0..10_000).map(|number| (format!("a{number}"), "1".to_owned())).collect();
-        record.config.labels.insert("shoal.service".into(), "web".into());
+        record.config.labels.insert("com.docker.swarm.service.name".into(), "web".into());
         let labels = labels(&record);
         assert!(labels.len() < LABEL_BYTES_MAX / "container_label_".len());
         assert_eq!(labels["container_label_com_docker_swarm_service_name"], "web");
