@@ -66,7 +66,10 @@ impl Sources {
         let before = std::mem::replace(&mut self.away, away);
         let keys =
             self.registrations.keys().filter(|key| before.contains(owner(key)) != self.away.contains(owner(key)));
-        Vec::from_iter(keys.cloned()).iter().for_each(|key| self.list_registration(key));
+        for key in Vec::from_iter(keys.cloned()) {
+            self.stale_services.extend(replica_of(&self.registrations[&key]).map(|(service, _)| service.clone()));
+            self.list_registration(&key);
+        }
     }
 
     /// Replaces the replicas of one service.
@@ -77,6 +80,9 @@ impl Sources {
             let keys = self.of_replicas.range((id.clone(), String::new())..).take_while(|(own, _)| *own == id);
             let rows = keys.filter(|(_, key)| node == owner(key)).filter_map(|(_, key)| self.registrations.get(key));
             let mut own: Vec<Instance> = rows.filter_map(|row| registered(name, row)).collect();
+            if self.away.contains(&node) {
+                own.iter_mut().for_each(fail_checks);
+            }
             if own.is_empty() {
                 own = definitions.into_iter().map(|definition| defined(name, definition)).collect();
             }
@@ -138,10 +144,7 @@ impl Sources {
         let row = self.registrations.get(key).filter(|row| replica_of(row).is_none());
         let mut instance = row.zip(self.members.get(owner(key))).and_then(|(row, node)| registered(&node.name, row));
         if let Some(instance) = instance.as_mut().filter(|_| self.away.contains(owner(key))) {
-            for check in &mut instance.checks {
-                check.status = Status::Critical;
-                STOPPED.clone_into(&mut check.output);
-            }
+            fail_checks(instance);
         }
         self.builder.set_source(&format!("registered/{key}"), instance.into_iter().collect());
     }
@@ -152,6 +155,14 @@ impl Sources {
         let node = self.external.get(key).filter(|_| !is_taken);
         let instances = node.iter().flat_map(|node| node.registrations.iter().map(|row| registered(&node.name, row)));
         self.builder.set_source(&format!("external/{key}"), instances.flatten().collect());
+    }
+}
+
+/// Marks the checks of an instance whose node is stopped.
+fn fail_checks(instance: &mut Instance) {
+    for check in &mut instance.checks {
+        check.status = Status::Critical;
+        STOPPED.clone_into(&mut check.output);
     }
 }
 
@@ -255,6 +266,12 @@ mod tests {
         assert_eq!(run(&mut sources), [""; 0]);
         sources.set_registration("1/service/x", Some(row("own", &marks[..2])));
         assert_eq!(run(&mut sources), ["own a warning"]);
+        let checks = vec![Check { status: Status::Passing, ..Check::default() }];
+        sources.set_registration("1/service/x", Some(Registration { checks, ..row("own", &marks[..2]) }));
+        sources.stale_services.clear();
+        sources.set_away([NodeId::new("1")].into());
+        assert!(sources.stale_services.contains("web"));
+        assert_eq!(run(&mut sources), ["own a critical"]);
         sources.set_replicas("web", Vec::new());
         assert_eq!(listed(&mut sources), [""; 0]);
     }
