@@ -246,7 +246,10 @@ fn commands_check_the_volume_of_a_running_replica_first() {
     expect_text(&shoal(node, "service restart --wait-timeout 60s db").run().expect_code(1).stderr, "missing");
     assert_eq!(container(node), running);
     let _ = shoal(node, "volume adopt n1:typo").run().expect_failure();
-    expect_text(&shoal(node, "mesh leave --yes").run().expect_success().stderr, "data has its only data on n1");
+    let _ = shoal(node, "volume create spare").ok();
+    let warnings = shoal(node, "mesh leave --yes").run().expect_success().stderr;
+    expect_text(&warnings, "data has its only data on n1");
+    expect_text(&warnings, "no service uses leave the mesh with n1: spare;");
 }
 
 #[test]

@@ -13,7 +13,7 @@ use super::drain::Targets;
 use super::losses;
 use crate::journal::{self, Subject};
 use crate::worker_calls::{self, Ask};
-use client::view::DepartingNode;
+use client::view::{DepartingNode, VolumeView};
 use client::{Problem, ProblemKind, request};
 use features::Vote;
 use p2p::membership::{Liveness, Member, Role};
@@ -30,6 +30,8 @@ const COMMAND_WAITS: Duration = Duration::from_secs(1_800);
 /// Maximum time that a host's shutdown waits for volumes to move. Passing the vote on takes up to
 /// 15 s more, and systemd kills the node after 90 s.
 const SHUTDOWN_WAITS: Duration = Duration::from_secs(50);
+/// Maximum number of unused volumes that a warning names. A host can have thousands.
+const NAMED_MAX: usize = 10;
 
 /// The reason for which a plan is made.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -209,19 +211,33 @@ pub(super) async fn effects(
     context.query(query).await
 }
 
-/// Returns the volumes of services that a running node lists. Those of global services have no
-/// record.
-async fn needed_volumes(case: &Case<'_>, call: &Call) -> Result<BTreeSet<String>, String> {
+/// Returns the volumes that a running node lists. Those of global services have no record.
+async fn listed_volumes(case: &Case<'_>, call: &Call) -> Result<Vec<VolumeView>, String> {
     if !case.can_hand_over {
-        return Ok(BTreeSet::new());
+        return Ok(Vec::new());
     }
     let request = request::VolumeList { node: Some(case.node.to_string()) };
     let view = request.run(case.context, call).await.map_err(|problem| problem.detail)?;
     if let Some(cause) = view.silent.into_values().next() {
         return Err(cause);
     }
-    let needed = view.volumes.into_iter().filter(|it| !it.volume.service.is_empty() && it.unneeded.is_none());
-    Ok(needed.map(|it| it.volume.name).collect())
+    Ok(view.volumes)
+}
+
+/// Warns about `volumes`, except for those in `losses` and for the copies that moves have left.
+fn unused_volumes(case: &Case<'_>, volumes: &[VolumeView], losses: &[Effect]) -> Option<Effect> {
+    let names = volumes.iter().filter(|it| it.volume.moved_to.is_none()).map(|it| it.volume.name.as_str());
+    let mut names: Vec<&str> = names.filter(|name| losses.iter().all(|loss| loss.subject.name != *name)).collect();
+    let count = names.len();
+    names.truncate(NAMED_MAX);
+    let more = if count > NAMED_MAX { format!(" and {} more", count - NAMED_MAX) } else { String::new() };
+    let text = format!(
+        "volumes that no service uses leave the mesh with {}: {}{more}; its host keeps the files, so to save them, \
+         run there: shoal volume export -o FILE VOLUME",
+        case.name,
+        crate::error::brief(&names.join(", "))
+    );
+    (count > 0).then(|| case.effect(EffectKind::Warning, &text))
 }
 
 /// Fails with the texts of `harms`, if there are any. `advice` says how to confirm them.
@@ -241,8 +257,8 @@ impl Plan {
         let is_trusted = compromised.is_empty();
         // A compromised node could delay its own eviction by answering slowly.
         let (listed, blobs, backups) = match is_trusted {
-            true => futures::join!(needed_volumes(case, call), features::blobs(case), features::backups(case)),
-            false => (Ok(BTreeSet::new()), None, None),
+            true => futures::join!(listed_volumes(case, call), features::blobs(case), features::backups(case)),
+            false => (Ok(Vec::new()), None, None),
         };
         if !is_trusted && !case.is_worker {
             self.effects.push(features::unlisted_data(case).await);
@@ -253,12 +269,16 @@ impl Plan {
         let listed = listed.unwrap_or_else(|cause| {
             let text = format!("{} may have further volumes; failed to list them: {cause}", case.name);
             self.effects.push(case.effect(EffectKind::Warning, &text));
-            BTreeSet::new()
+            Vec::new()
         });
+        let (needed, others): (Vec<VolumeView>, Vec<VolumeView>) =
+            listed.into_iter().partition(|it| !it.volume.service.is_empty() && it.unneeded.is_none());
+        let listed: BTreeSet<String> = needed.into_iter().map(|it| it.volume.name).collect();
         let node = NodeId::new(case.node);
         let targets = self.volumes.clone();
         let losses =
             case.context.query(move |core, _| core.volume_losses(&node, listed, &targets, &compromised)).await?;
+        self.effects.extend(unused_volumes(case, &others, &losses));
         self.effects.extend(losses.into_iter().chain(blobs).chain(backups));
         self.effects.extend(features::last_member(case).await?);
         self.effects.extend(features::state(case).await?);
