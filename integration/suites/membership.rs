@@ -379,9 +379,10 @@ fn cloned_node_key_is_detected_and_reported() {
         let doctor = node.shoal(["mesh", "doctor"]).run().stdout;
         doctor.lines().any(|line| line.starts_with("BAD") && tells(line)).then_some(())
     });
-    // The nodes whose private key was not cloned must still replicate writes.
+    eventually("the clone withdraws", PATIENCE, || clone.status()["expelled"].is_string().then_some(()));
     let _ = mesh.nodes[0].put("after", "clone");
-    eventually("the healthy nodes agree", PATIENCE, || mesh.nodes[1].get("after"));
+    eventually("the original still gets writes", PATIENCE, || mesh.nodes[2].get("after"));
+    assert!(mesh.nodes[2].status()["expelled"].is_null());
 }
 
 #[test]

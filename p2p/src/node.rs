@@ -448,6 +448,7 @@ impl Node {
             }
             Input::Message(peer, message) => self.message(now, peer, message),
             Input::Bad(peer, reason) => self.bad(now, peer, &reason),
+            Input::KeyInUse(peer) => self.key_in_use(now, peer),
             Input::Durable(batch) => self.durable = self.durable.max(batch),
             Input::Writable(is_writable) => self.is_writable = is_writable,
             Input::Addresses(addresses) => {

@@ -62,6 +62,7 @@ const BOOTSTRAP_MAX: usize = 64;
 #[derive(Debug)]
 pub(crate) enum Event {
     Bad(NodeId, String),
+    KeyInUse(NodeId),
     LaneClosed(NodeId, crate::wire::Lane, u64),
     StoreOpened(Result<(Store, Found), String>),
     Offer(admit::Ask, oneshot::Sender<Result<admit::Offer, String>>),
@@ -316,10 +317,15 @@ impl Task {
         self.answer_flushes();
         let linked: BTreeMap<NodeId, Role> = self.node.linked().map(|node| (node, self.node.role(node))).collect();
         let certified = self.node.replica().rows().sum(Class::of(Table::CERTIFICATE, false));
-        let is_current = self.admitted.read().expect("the lock is not poisoned").linked == linked;
+        let clones: BTreeMap<NodeId, u64> = self.node.clones().collect();
+        let is_current = {
+            let standing = self.admitted.read().expect("the lock is not poisoned");
+            standing.linked == linked && standing.clones == clones
+        };
         if !is_current || certified != self.certified {
             let mut standing = self.admitted.write().expect("the lock is not poisoned");
             standing.linked = linked;
+            standing.clones = clones;
             standing.certified = self.node.certified().collect();
             self.certified = certified;
         }
@@ -449,6 +455,7 @@ impl Task {
         let now = self.clock.now();
         match event {
             Event::Bad(peer, reason) => self.node.handle(now, Input::Bad(peer, reason)),
+            Event::KeyInUse(peer) => self.node.handle(now, Input::KeyInUse(peer)),
             Event::LaneClosed(peer, lane, number) => self.lanes.closed(peer, lane, number),
             Event::StoreOpened(opened) => self.store_opened(opened),
             Event::Offer(ask, answer) => {
@@ -489,7 +496,8 @@ impl Task {
         let now = self.clock.now();
         match event {
             SwarmEvent::ConnectionEstablished { peer_id, connection_id, endpoint, .. } => {
-                let Some((node, _)) = node_of(&peer_id) else {
+                // A connection of an expelled clone would get calls that are for the original.
+                let Some((node, _)) = node_of(&peer_id).filter(|_| self.expelled.is_none()) else {
                     let _ = self.swarm.disconnect_peer_id(peer_id);
                     return;
                 };
@@ -505,7 +513,7 @@ impl Task {
                 self.circuits.connected(node, &endpoint);
                 let connections = self.connections.entry(node).or_default();
                 connections.insert(connection_id, address::socket(endpoint.get_remote_address()).map(|end| end.ip()));
-                if connections.len() == 1 && self.expelled.is_none() {
+                if connections.len() == 1 {
                     debug!(peer = %node, "connected");
                     self.peers.insert(node, peer_id);
                     self.node.handle(now, Input::Connected(node));

@@ -37,7 +37,7 @@ use tokio::time::MissedTickBehavior;
 const ROUND_EVERY: Duration = Duration::from_secs(2);
 /// With a larger difference between clocks, log lines and concurrent edits may be ordered wrongly.
 const CLOCK_SKEW_MS_MAX: u64 = 1_000;
-/// The mesh repeats the alarm about a cloned key every minute while the clone runs.
+/// A clone withdraws within seconds, and each of its starts raises the alarm again.
 const CLONE_ALARM_MS: Ms = 180_000;
 /// An outdated table is replaced within seconds. Its condition lasts until an alert has been sent.
 const OUTDATED_ALARM_MS: Ms = 3_600_000;

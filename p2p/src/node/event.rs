@@ -75,6 +75,8 @@ pub enum Input {
     Message(NodeId, Message),
     /// A peer sent data that could not be decoded. The string is the error.
     Bad(NodeId, String),
+    /// A peer has refused this process, because another one with the same key is connected to it.
+    KeyInUse(NodeId),
     /// All [`Output::Store`] batches up to and including this number are on disk.
     Durable(u64),
     /// The disk has stopped (`false`) or resumed (`true`) taking writes.

@@ -31,6 +31,8 @@ const LINK_BROKEN_MS: u64 = 1_000;
 /// A new connection is closed if the peer does not send its `Hello` handshake message within this
 /// time.
 pub const HELLO_MS: u64 = 3_000;
+/// A process with a link of this age keeps its key when a clone appears.
+const ESTABLISHED_MS: u64 = 10_000;
 /// Number of malformed messages after which a peer is disconnected.
 pub const BAD_MAX: u32 = 8;
 /// Messages per second above which a peer is disconnected. A thousand nodes writing at full rate
@@ -89,6 +91,8 @@ pub struct Link {
     /// If the first process still sends heartbeats after that time, the peer has not restarted: its
     /// key is in use on two machines.
     pub(super) former: Option<(u64, u64)>,
+    /// The random id of the second process, once the first has proved to be running.
+    refused: Option<u64>,
     pub(super) their_ms: Option<(u64, u64)>,
     pub(super) rtt_ms: Option<u64>,
     pub(super) offset_ms: Option<i64>,
@@ -235,7 +239,7 @@ impl Node {
     }
 
     pub(super) fn hello(&mut self, now: Now, peer: NodeId, hello: Hello) {
-        if !self.links.contains_key(&peer) {
+        if self.links.get(&peer).is_none_or(|link| link.refused == Some(hello.instance)) {
             return;
         }
         let refuse = |reason: String| Output::Hangup(peer, reason);
@@ -354,9 +358,10 @@ impl Node {
         if elsewhere {
             self.bumps.push_back(now.ms);
         }
-        if self.bumps.len() >= CLONE_BUMPS {
-            let why = "this node's key is in use on another machine at the same time; switch the copy off, then restart the node on the original (`shoal mesh down`, `shoal mesh up`)";
-            self.expel(now, "cloned-key", why.to_owned());
+        // Both processes count alike, so the new one gives up first.
+        let limit = if self.is_established(now) { 2 * CLONE_BUMPS } else { CLONE_BUMPS };
+        if self.bumps.len() >= limit {
+            self.yield_key(now);
             return;
         }
         let epoch = seen + 1;
@@ -367,6 +372,28 @@ impl Node {
         self.refute = true;
     }
 
+    /// Returns the peers whose key is in use twice, each with the random id of the later process.
+    pub(crate) fn clones(&self) -> impl Iterator<Item = (NodeId, u64)> {
+        self.links.iter().filter_map(|(peer, link)| Some((*peer, link.refused?)))
+    }
+
+    /// Withdraws a new process that a member has refused. In a large mesh, a clone can be the first
+    /// to reach some peers, so an established process stays.
+    pub(super) fn key_in_use(&mut self, now: Now, peer: NodeId) {
+        if self.role(peer).is_trusted() && !self.replica.is_evicted(peer) && !self.is_established(now) {
+            self.yield_key(now);
+        }
+    }
+
+    fn is_established(&self, now: Now) -> bool {
+        self.links.values().any(|link| link.admitted && now.ms >= link.since_ms + ESTABLISHED_MS)
+    }
+
+    fn yield_key(&mut self, now: Now) {
+        let why = "this node's key is in use on another machine at the same time; switch the copy off, and if this is the original, restart its node (`shoal mesh down`, `shoal mesh up`)";
+        self.expel(now, "cloned-key", why.to_owned());
+    }
+
     pub(super) fn beat_arrived(&mut self, now: Now, peer: NodeId, beat: Beat) {
         let Some(link) = self.links.get_mut(&peer) else { return };
         // Detect a key that is in use on two machines. `link.former` is set if a second process has
@@ -375,12 +402,13 @@ impl Node {
         // first process still runs only if it echoes a timestamp that we sent after the second
         // process connected.
         let lives = |(former, since): (u64, u64)| beat.instance == short(former) && beat.echo_ms >= since;
-        if beat.echo_ms > 0 && link.former.is_some_and(lives) {
+        if let Some((first, _)) = link.former.take_if(|former| beat.echo_ms > 0 && lives(*former)) {
+            link.refused = Some(std::mem::replace(&mut link.instance, first));
+            link.epoch = beat.epoch.min(codec::EPOCH_MAX);
             let why = format!(
-                "the key of node {peer} is in use on two machines at once; refused on both; switch the copy off, and the original is accepted again within a minute; evict the node only if its key was stolen"
+                "the key of node {peer} is in use on two machines at once; the one that connected later is refused; switch the copy off; evict the node only if its key was stolen"
             );
-            self.alarm(now, "cloned-key", why.clone());
-            self.bar(now, peer, "its key is in use on two machines");
+            self.alarm(now, "cloned-key", why);
             return;
         }
         if beat.sent_ms > 0 {

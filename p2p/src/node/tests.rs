@@ -450,7 +450,7 @@ fn malformed_rows_raise_alarms_and_do_not_stop_replication() {
 }
 
 #[test]
-fn a_key_in_use_twice_is_refused_on_both_and_a_restart_is_not_mistaken_for_it() {
+fn a_key_in_use_twice_is_refused_on_the_later_machine_and_a_restart_is_not_mistaken_for_it() {
     let mut lab = Lab::new(&[1, 2, 3]);
     // Simulate a restart of node 3: a new process sends a handshake, and the old process no longer
     // replies.
@@ -468,10 +468,14 @@ fn a_key_in_use_twice_is_refused_on_both_and_a_restart_is_not_mistaken_for_it() 
     lab.pass(100, |_, _, _| true);
     lab.pass(100, |_, _, _| true);
     assert!(lab.of(1).alarms().any(|alarm| alarm.kind == "cloned-key"));
-    assert!(!lab.of(1).is_linked(id(3)));
-    let now = lab.now;
-    lab.of(1).handle(now, Input::Connected(id(3)));
-    assert!(!lab.of(1).links.contains_key(&id(3)), "neither of them gets in for a while");
+    assert!(lab.of(1).is_linked(id(3)));
+    assert_eq!(Vec::from_iter(lab.of(1).clones()), [(id(3), 9)]);
+    // Only a member's refusal counts, and only for a new process.
+    for (peer, age_ms, is_expelled) in [(7, 0, false), (1, 60_000, false), (1, 0, true)] {
+        let now = Now { ms: lab.now.ms + age_ms, ..lab.now };
+        lab.of(3).key_in_use(now, id(peer));
+        assert_eq!(lab.of(3).expelled, is_expelled);
+    }
 }
 
 #[test]

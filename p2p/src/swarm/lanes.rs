@@ -47,6 +47,16 @@ const TAKEN_AGAIN: Duration = Duration::from_millis(50);
 const TAKEN_TRIES: usize = 20;
 /// Time allowed for sending queued frames after a peer is disconnected.
 const LINGER: Duration = Duration::from_secs(2);
+/// The only byte that the reader of a stream ever writes. It answers the `Hello` of a clone, which
+/// a message cannot do: that would go to any one of the connections with this key.
+const KEY_IN_USE: [u8; 1] = [1];
+
+/// The reason why no further stream is opened for a queue.
+#[derive(Debug, PartialEq, Eq)]
+enum End {
+    Closed,
+    KeyInUse,
+}
 
 #[derive(Debug)]
 struct Outlet {
@@ -97,9 +107,12 @@ impl Lanes {
             let work = write(control.clone(), peer, lane, (frames, waiting));
             let events = events.clone();
             tokio::spawn(async move {
-                tokio::select! {
-                    () = work => {}
-                    () = linger(gone) => {}
+                let end = tokio::select! {
+                    end = work => end,
+                    () = linger(gone) => End::Closed,
+                };
+                if end == End::KeyInUse {
+                    let _ = events.send(Event::KeyInUse(to)).await;
                 }
                 let _ = events.send(Event::LaneClosed(to, lane, number)).await;
             });
@@ -144,17 +157,18 @@ async fn write(
     peer: PeerId,
     lane: Lane,
     (mut frames, waiting): (mpsc::Receiver<Vec<u8>>, Arc<AtomicUsize>),
-) {
+) -> End {
     // Keep a copy of the first data written. A busy peer may close a new stream without reading it,
     // and the data must then be resent on another stream.
     let mut first: Option<Vec<u8>> = None;
     for _ in 0..TAKEN_TRIES {
-        let Some(stream) = open(&mut control, peer, lane, &frames).await else { return };
-        if feed(stream, &mut frames, &waiting, &mut first).await.is_break() {
-            return;
+        let Some(stream) = open(&mut control, peer, lane, &frames).await else { return End::Closed };
+        if let ControlFlow::Break(end) = feed(stream, &mut frames, &waiting, &mut first).await {
+            return end;
         }
         tokio::time::sleep(TAKEN_AGAIN).await;
     }
+    End::Closed
 }
 
 /// Writes `first` and then the queued frames to one stream, until the stream or the queue closes.
@@ -164,7 +178,7 @@ async fn feed(
     frames: &mut mpsc::Receiver<Vec<u8>>,
     waiting: &AtomicUsize,
     first: &mut Option<Vec<u8>>,
-) -> ControlFlow<()> {
+) -> ControlFlow<End> {
     let opened = tokio::time::Instant::now();
     let (mut reader, mut writer) = stream.split();
     if let Some(first) = first.as_deref()
@@ -172,16 +186,15 @@ async fn feed(
     {
         return ControlFlow::Continue(());
     }
-    let mut nothing = [0];
+    let mut answer = [0];
     loop {
         let mut frame = tokio::select! {
             frame = frames.recv() => match frame {
                 Some(frame) => frame,
-                None => return ControlFlow::Break(()),
+                None => return ControlFlow::Break(End::Closed),
             },
-            // The peer never writes to this stream. The read is only there to detect that the
-            // peer has closed the stream.
-            _ = reader.read(&mut nothing) => break,
+            // The peer has closed the stream, or refuses this process.
+            _ = reader.read(&mut answer) => break,
         };
         // Coalesce queued frames to save Noise records and TCP segments.
         while frame.len() < wire::BATCH_MAX {
@@ -199,8 +212,11 @@ async fn feed(
             break;
         }
     }
+    if answer == KEY_IN_USE {
+        return ControlFlow::Break(End::KeyInUse);
+    }
     // The close can arrive before the first write. `first` is then empty, but the queue is not.
-    if opened.elapsed() <= TAKEN_WITHIN { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    if opened.elapsed() <= TAKEN_WITHIN { ControlFlow::Continue(()) } else { ControlFlow::Break(End::Closed) }
 }
 
 /// Opens a stream to `peer` for the traffic class `lane`, with retries. Returns `None` if all
@@ -236,16 +252,17 @@ pub(crate) fn listen(
     let mut streams = control
         .accept(StreamProtocol::new(lane.protocol()))
         .map_err(|_| format!("protocol {} is served already", lane.protocol()))?;
-    let limiter = StreamLimiter::new(admitted, INBOUND_MAX);
+    let limiter = StreamLimiter::new(Arc::clone(&admitted), INBOUND_MAX);
     let acceptor_limiter = Arc::clone(&limiter);
     acceptors.spawn(lane.protocol(), async move {
         while let Some((peer, stream)) = streams.next().await {
             let Some((node, _)) = node_of(&peer) else { continue };
             let Some(permit) = acceptor_limiter.acquire_replacing_oldest(node) else { continue };
             let messages = messages.clone();
+            let admitted = Arc::clone(&admitted);
             let events = events.clone();
             tokio::spawn(async move {
-                if let Err(reason) = read(stream, node, lane, permit, &messages).await {
+                if let Err(reason) = read(stream, node, lane, permit, &admitted, &messages).await {
                     let _ = events.send(Event::Bad(node, reason)).await;
                 }
             });
@@ -259,6 +276,7 @@ async fn read(
     node: NodeId,
     lane: Lane,
     mut permit: Permit,
+    admitted: &Admitted,
     messages: &mpsc::Sender<(NodeId, Message)>,
 ) -> Result<(), String> {
     let revoked = permit.revoked();
@@ -274,10 +292,22 @@ async fn read(
         if message.lane() != lane && !matches!(message, Message::Unknown(_)) {
             return Err(format!("a message that does not belong on {}", lane.protocol()));
         }
+        if matches!(&message, Message::Hello(hello) if is_clone(admitted, node, hello.instance)) {
+            let refuse = async {
+                stream.write_all(&KEY_IN_USE).await?;
+                stream.close().await
+            };
+            let _ = tokio::time::timeout(LINGER, refuse).await;
+            return Ok(());
+        }
         if messages.send((node, message)).await.is_err() {
             return Ok(());
         }
     }
+}
+
+fn is_clone(admitted: &Admitted, node: NodeId, instance: u64) -> bool {
+    admitted.read().expect("the lock is not poisoned").clones.get(&node) == Some(&instance)
 }
 
 /// Reads one frame of at most `limit` bytes. Returns `None` if the stream closes, even mid-frame.

@@ -27,6 +27,8 @@ pub(crate) struct AdmittedPeers {
     /// Peers that are connected and authenticated, with their roles. Requests from other peers are
     /// not served.
     pub(crate) linked: BTreeMap<NodeId, Role>,
+    /// The random ids of the processes that use the key of a linked peer besides that peer.
+    pub(crate) clones: BTreeMap<NodeId, u64>,
 }
 
 /// The list of known cluster members, shared between the mesh task and the tasks that handle

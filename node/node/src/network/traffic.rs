@@ -472,7 +472,11 @@ impl DataPath {
         let may_be_plain =
             context.options.is_lan_trusted && !self.rows.overlays.iter().any(Overlay::demands_encryption);
         let query = move |core: &Core, _| core.settled().then(|| tunnels::seen(core, &me, own, may_be_plain));
-        let Some(seen) = context.handle.query(query).await? else { return Some(false) };
+        let Some(mut seen) = context.handle.query(query).await? else { return Some(false) };
+        // A clone has the tunnel key of its original, so its packets would divert the answers.
+        if context.mesh.is_expelled().await.unwrap_or(false) {
+            seen.clear();
+        }
         let vni = vni(&context.mesh.cluster().to_string());
         let has_changed = std::mem::replace(&mut carriers.seen, seen) != carriers.seen;
         let has_rotated = carriers.rotate(&self.rows.rotation, context.clock.unix_ms());
