@@ -2,7 +2,7 @@
 
 use super::nodes::{add_route, api, await_response, get};
 use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE, SERVE};
-use integration::{Outcome, eventually, pace, unchanged};
+use integration::{Host, Outcome, eventually, pace, unchanged};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
@@ -153,4 +153,30 @@ fn an_idle_service_sleeps_and_a_request_wakes_it() {
     });
     assert!(responses.iter().all(|response| response.contains(" 200 ")), "{responses:?}");
     await_replicas(&mesh, 0);
+}
+
+#[test]
+fn a_surplus_replica_on_a_worker_waits_for_its_open_requests() {
+    let mut mesh = Mesh::with(&[&[]]);
+    let host = Host::new("worker");
+    let address = mesh.lan.plug(&host);
+    mesh.join_as("worker", host, address, &[]);
+    let first = &mesh.nodes[0];
+    add_route(first, "web");
+    let _ = create(first, "--constraint node.name==n2 --autoscale-min 2 --autoscale-max 2 --autoscale-rps 99")
+        .expect_success();
+    await_two_backends(first, 0);
+    await_response(&mesh, first, " one ");
+    let stopped = await_replicas(&mesh, 2);
+    stopped.iter().copied().for_each(freeze);
+    let responses = std::thread::scope(|scope| {
+        let requests = [(); 2].map(|()| scope.spawn(|| get(&mesh, first)));
+        await_two_backends(first, 1);
+        let _ = shoal(first, "service update -d --autoscale-min 1 --autoscale-max 1 web").expect_success();
+        unchanged("the replicas with open requests", Duration::from_secs(4), || replicas(&mesh));
+        stopped.iter().for_each(|pid| kill(*pid, Signal::SIGCONT).unwrap());
+        requests.map(|request| request.join().unwrap())
+    });
+    assert!(responses.iter().all(|response| response.contains(" 200 ")), "{responses:?}");
+    await_replicas(&mesh, 1);
 }

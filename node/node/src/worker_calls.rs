@@ -24,6 +24,8 @@ pub(crate) enum Ask {
     File(FileRef),
     /// Record the worker as the home of a volume of an assigned instance.
     Home { volume: String, slot: u32 },
+    /// Return whether the member's proxy still sends requests to an instance of the worker.
+    Used { instance: String },
     /// Record the loss of the worker's volumes, because it is about to leave.
     Leave,
 }

@@ -1,9 +1,9 @@
 //! Delays the stop of a replica that autoscaling removes, until no proxy has a request open at it.
 
-use crate::Handle;
 use crate::routes::edge::{Edge, peers};
+use crate::worker_calls::{self, Ask};
+use crate::{Handle, calls};
 use p2p::Mesh;
-use routes::demand::Demand;
 use scheduler::core::{Core, SCALED_DOWN};
 use service::{InstanceRow, NodeId, NodeLiveness};
 use std::collections::BTreeSet;
@@ -18,12 +18,11 @@ const EXCLUSIVE_WITHIN: Duration = Duration::from_secs(10);
 /// The pause between two rounds of questions.
 const ASK_EVERY: Duration = Duration::from_millis(500);
 
-/// Returns the longest wait for an instance, or `None` if it may stop now. Proxies do not answer
-/// a worker.
+/// Returns the longest wait for an instance, or `None` if it may stop now.
 pub(super) fn limit(core: &Core, row: &InstanceRow) -> Option<Duration> {
     let (_, service) = core.service(&row.service).filter(|(known, _)| known.id == row.service_id)?;
     let is_surplus = row.message == SCALED_DOWN && !row.phase.ended() && row.revision == service.revision;
-    service.spec.autoscale.as_ref().filter(|_| is_surplus && !core.is_worker(&row.node))?;
+    service.spec.autoscale.as_ref().filter(|_| is_surplus)?;
     Some(if service.spec.excludes_overlap() || core.is_capacity_wanted(row) { EXCLUSIVE_WITHIN } else { WITHIN })
 }
 
@@ -36,11 +35,12 @@ pub(super) async fn wait(mesh: &Mesh, edge: &Edge, handle: &Handle, id: &str) ->
         let id = id.to_owned();
         let query = move |core: &Core, _| {
             let row = core.instance(&id)?;
-            Some((limit(core, row)?, row.clone(), proxy_nodes(core)))
+            Some((limit(core, row)?, row.clone(), proxy_nodes(core), core.is_worker(&row.node)))
         };
-        let (limit, row, mut nodes) = handle.query(query).await??;
+        let (limit, row, mut nodes, is_worker) = handle.query(query).await??;
         nodes.retain(|node| !finished.contains(node));
-        let answers = futures::future::join_all(nodes.iter().map(|node| is_used(mesh, edge, node, &row))).await;
+        let answers =
+            futures::future::join_all(nodes.iter().map(|node| is_used(mesh, edge, node, &row, is_worker))).await;
         if began.elapsed() >= limit || !answers.contains(&true) {
             return Some(());
         }
@@ -55,12 +55,15 @@ fn proxy_nodes(core: &Core) -> Vec<NodeId> {
     up.map(|node| node.id.clone()).collect()
 }
 
-/// Returns true if the proxy of `node` sends requests to the instance, or does not say so.
-async fn is_used(mesh: &Mesh, edge: &Edge, node: &NodeId, row: &InstanceRow) -> bool {
-    let ask = peers::Ask::Demand([row.service.clone()].into());
-    let Ok(demand) = peers::ask::<Demand>(mesh, edge, node, ask).await else { return edge.folder().is_some() };
-    let has_address = |own: &routes::demand::ServiceDemand| row.addresses.iter().any(|ip| own.addresses.contains(ip));
-    demand.is_provisional || demand.services.get(&row.service).is_some_and(has_address)
+/// Like [`peers::is_used`]. A worker may ask only about its own instance.
+async fn is_used(mesh: &Mesh, edge: &Edge, node: &NodeId, row: &InstanceRow, is_worker: bool) -> bool {
+    if !is_worker {
+        return peers::is_used(mesh, edge, node, row).await;
+    }
+    let Ok(member) = node.parse::<p2p::NodeId>() else { return false };
+    let ask = Ask::Used { instance: row.id.clone() };
+    let call = calls::call::<bool>(mesh, member, worker_calls::PROTOCOL, &ask);
+    !matches!(tokio::time::timeout(peers::ANSWER_WITHIN, call).await, Ok(Ok(false)))
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Answers the requests of workers. Root on a worker can send any request.
 
 use super::copies::{Changes, RowCopy, fingerprint_of};
-use crate::routes::edge::{Edge, rows};
+use crate::routes::edge::{Edge, peers, rows};
 use crate::secrets::Secrets;
 use crate::worker_calls::{Ask, PROTOCOL};
 use crate::{Handle, calls};
@@ -65,6 +65,7 @@ impl Server {
             Ask::Rows { held, waits } => Ok(serde_json::to_vec(&self.rows(peer, held, waits).await?)?),
             Ask::File(file) => self.file(peer, file).await,
             Ask::Home { volume, slot } => self.home(peer, volume, slot).await.map(|()| Vec::new()),
+            Ask::Used { instance } => Ok(serde_json::to_vec(&self.is_used(peer, instance).await)?),
             Ask::Leave => self.record_losses(NodeId::new(peer)).await.map(|()| Vec::new()),
         }
     }
@@ -78,6 +79,13 @@ impl Server {
         let is_needed = move |core: &Core, _| core.open_assignments(&NodeId::new(peer)).any(needs);
         let refusal = || Refusal::new(format!("no instance that node {peer} was given needs it"));
         self.handle.query(is_needed).await.filter(|is_needed| *is_needed).map(drop).ok_or_else(refusal)
+    }
+
+    /// Returns false for the instances of other nodes.
+    async fn is_used(&self, peer: p2p::NodeId, instance: String) -> bool {
+        let own = move |core: &Core, _| core.instance(&instance).filter(|row| row.node == NodeId::new(peer)).cloned();
+        let Some(row) = self.handle.query(own).await.flatten() else { return false };
+        peers::is_used(&self.mesh, &self.edge, &self.mesh.id().to_string(), &row).await
     }
 
     async fn file(&self, peer: p2p::NodeId, file: FileRef) -> Result<Vec<u8>, Refusal> {

@@ -9,6 +9,7 @@ use p2p::mesh::{Error, Refusal};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use service::InstanceRow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ pub(crate) use access_log::Part;
 /// A request is an [`Ask`] as JSON, and the response is JSON too. Every member may ask.
 const PROTOCOL: &str = "/shoal/proxy/1";
 /// The longest wait for one node, so that a dead node does not hold up the answers of the others.
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+pub(crate) const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
 /// A question about a node's proxy.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -54,6 +55,16 @@ pub(crate) async fn ask<T: DeserializeOwned>(mesh: &Mesh, edge: &Edge, node: &st
     }
     let answer = tokio::time::timeout(ANSWER_WITHIN, calls::call(mesh, peer, PROTOCOL, &ask)).await;
     answer.unwrap_or(Err(calls::CallError::Late)).map_err(|error| error.to_string())
+}
+
+/// Returns true if the proxy of `node` sends requests to the instance, or does not say so.
+pub(crate) async fn is_used(mesh: &Mesh, edge: &Edge, node: &str, row: &InstanceRow) -> bool {
+    let question = Ask::Demand([row.service.clone()].into());
+    let Ok(demand) = ask::<routes::demand::Demand>(mesh, edge, node, question).await else {
+        return edge.folder().is_some();
+    };
+    let has_address = |own: &routes::demand::ServiceDemand| row.addresses.iter().any(|ip| own.addresses.contains(ip));
+    demand.is_provisional || demand.services.get(&row.service).is_some_and(has_address)
 }
 
 /// Removes the ports from `held` that the proxy of `node` gives up once a service publishes them.
