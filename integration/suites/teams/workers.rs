@@ -1,6 +1,6 @@
 //! A worker runs its replicas, learns nothing about other services, and commands nobody.
 
-use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE, ask};
+use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE, ask, at};
 use integration::{Cmd, Host, eventually};
 
 const OWN_SECRET: &str = "own-secret-4711";
@@ -31,6 +31,7 @@ fn a_worker_runs_its_service_and_has_no_power() {
     mesh.join_as("worker", host, address, &["--label", "vault=1"]);
     let [member, worker] = &mesh.nodes[..] else { panic!("two nodes") };
     assert!(shoal(member, "mesh token create --role worker").run().stderr.contains("node.role==manager"));
+    let _ = shoal(worker, "network create local").ok();
     let _ = shoal(member, "secret create own -").input(OWN_SECRET).ok();
     let _ = shoal(member, "secret create other -").input(format!("{FOREIGN}-secret")).ok();
     let _ = shoal(member, &format!("kv put key {FOREIGN}-value")).ok();
@@ -98,6 +99,13 @@ fn a_worker_runs_its_service_and_has_no_power() {
     assert!(!worker.host.root().join("data/mesh/secret-keys.json").exists());
     assert!(mesh.answers(member, 8080).contains(OWN_VARIABLE));
     assert_eq!(shoal(worker, "ps -q").ok(), before, "the restarts have not replaced the replica");
+
+    let warning = shoal(member, "network create -d overlay local").run().expect_success().stderr;
+    assert!(warning.contains("the worker n2 has a network local"), "{warning}");
+    let _listener = at(&worker.host.netns_path(), || std::net::TcpListener::bind("0.0.0.0:8099").unwrap());
+    let create = format!("service create -d --name late --replicas 0 -p 8099:80 {IMAGE}");
+    let warning = shoal(member, &create).run().expect_success().stderr;
+    assert!(warning.contains("is held by") && warning.contains("on n2"), "{warning}");
 }
 
 #[test]

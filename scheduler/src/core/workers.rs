@@ -58,6 +58,12 @@ impl Core {
         facts.into_iter().flat_map(|facts| facts.host_addresses.iter().copied())
     }
 
+    /// Returns the subnets that a worker lists for its host. They may only cause a warning.
+    #[must_use]
+    pub fn claimed_lans(&self, node: &NodeId) -> Option<&BTreeSet<ipnet::IpNet>> {
+        Some(&self.workers.by_id.get(node)?.claimed_facts.as_ref()?.lans)
+    }
+
     /// Returns the nodes that may decide, vote and keep data for the mesh.
     pub fn trusted(&self) -> impl Iterator<Item = &Node> {
         self.nodes().filter(|node| !node.is_worker)

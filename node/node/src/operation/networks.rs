@@ -157,7 +157,33 @@ pub(super) async fn check_new(
     let unchecked = (inventory.networks.is_none() && !inventory.errors.is_empty()).then(|| {
         format!("network {name} may clash with a network or route of this host, which {}", inventory.errors.join("; "))
     });
-    Ok(network.warnings().chain(unchecked).collect())
+    let new = network.clone();
+    let of_workers = context.query(move |core, _| clashes_on_workers(core, &new)).await?;
+    Ok(network.warnings().chain(unchecked).chain(of_workers).collect())
+}
+
+/// Warns of the workers that use the name or a subnet of `network`. A refusal would let a worker
+/// block every network.
+fn clashes_on_workers(core: &Core, network: &Overlay) -> Vec<String> {
+    let name = &network.name;
+    let mut warnings = Vec::new();
+    for node in core.nodes().filter(|node| node.is_worker && node.liveness != NodeLiveness::Left) {
+        let worker = node.name();
+        if node.facts.networks.iter().any(|own| own.contains(name)) {
+            warnings.push(format!(
+                "the worker {worker} has a network {name} of its own, which clashes with the new one; remove it \
+                 there with `shoal network rm {name}`"
+            ));
+        }
+        let is_used =
+            |subnet: &IpNet| core.claimed_lans(&node.id).into_iter().flatten().any(|lan| overlap(lan, subnet));
+        if let Some(subnet) = network.subnets.iter().map(|own| own.subnet).find(is_used) {
+            warnings.push(format!(
+                "subnet {subnet} overlaps one that the worker {worker} uses; create network {name} with another subnet"
+            ));
+        }
+    }
+    warnings
 }
 
 /// Returns the subnets that a new network must not overlap, each with its owner.

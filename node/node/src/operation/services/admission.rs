@@ -1,5 +1,6 @@
 //! Checks a service spec against the mesh, and fills in its id, digest, ports and versions.
 
+use crate::host::listening::Held;
 use crate::host::traits::{Content, Images};
 use crate::images::pin::pin as pin_image;
 use crate::instances::requests;
@@ -157,7 +158,7 @@ fn settled_ports(
 
 /// Returns a warning for each newly published port that a program on some node already listens on.
 /// That program keeps the port, so the service cannot be reached through it on that node.
-/// Fails if a standalone container publishes such a port. Also warns about the hosts' firewalls.
+/// Fails if a standalone container of a member publishes such a port. Also warns about firewalls.
 pub(super) async fn held_ports(
     context: &Context,
     call: &Call,
@@ -171,14 +172,16 @@ pub(super) async fn held_ports(
     if ports.is_empty() && of_any_mode.is_empty() {
         return Ok(Vec::new());
     }
-    let query = |core: &Core, _| -> Vec<(NodeId, String)> {
-        // A worker could claim every port, and so block every service.
-        let alive = core.trusted().filter(|node| node.liveness == NodeLiveness::Alive);
-        alive.map(|node| (node.id.clone(), node.name().to_owned())).collect()
+    let query = |core: &Core, _| -> Vec<(NodeId, String, bool)> {
+        let alive = core.nodes().filter(|node| node.liveness == NodeLiveness::Alive);
+        alive.map(|node| (node.id.clone(), node.name().to_owned(), node.is_worker)).collect()
     };
     let nodes = context.query(query).await?;
     let ports = &ports;
-    let pending = nodes.iter().map(|(id, _)| async move {
+    let pending = nodes.iter().map(|(id, _, is_worker)| async move {
+        if *is_worker {
+            return Ok(held_on_worker(context, id, ports).await);
+        }
         let Some(held) = requests::ask_held(&context.mesh, &context.worker, id, ports).await? else { return Ok(None) };
         let held = crate::routes::edge::peers::without_released(&context.mesh, &context.edge, id, held).await;
         Ok::<_, crate::calls::CallError>(Some(held))
@@ -186,7 +189,7 @@ pub(super) async fn held_ports(
     let answers = futures::future::join_all(pending).await;
     let mut warnings = Vec::new();
     let mut answering = Vec::new();
-    for ((id, name), all) in nodes.iter().zip(answers) {
+    for ((id, name, is_worker), all) in nodes.iter().zip(answers) {
         let all = all.map_err(|error| {
             let detail = format!("failed to check the ports on {name}: {error}");
             Problem::new(client::ProblemKind::Unavailable, "busy", detail)
@@ -197,7 +200,7 @@ pub(super) async fn held_ports(
             ));
             continue;
         };
-        answering.push((id.clone(), name.clone()));
+        answering.extend((!is_worker).then(|| (id.clone(), name.clone())));
         for held in all {
             let taken = Message::about_host(held.to_string(), &format!("port {} is taken", held.port));
             if held.is_published {
@@ -215,6 +218,18 @@ pub(super) async fn held_ports(
     }
     warnings.dedup();
     Ok(warnings)
+}
+
+/// Asks a worker for its used ports. It could claim all of them to block every service, so its
+/// answer leads only to warnings, at most one for each port.
+async fn held_on_worker(context: &Context, node: &NodeId, ports: &[HostPort]) -> Option<Vec<Held>> {
+    let claimed = requests::ask_held(&context.mesh, &context.worker, node, ports).await.ok()??;
+    let found = ports.iter().filter_map(|port| claimed.iter().find(|held| held.port == *port));
+    Some(
+        found
+            .map(|held| Held { port: held.port, program: crate::error::brief(&held.program), is_published: false })
+            .collect(),
+    )
 }
 
 /// Names the ports that the firewalls of `nodes` block or cannot protect, each with its nodes.
