@@ -50,7 +50,7 @@ impl Pace {
     }
 }
 
-/// Lets the replicas of a service restart one after another, without any agreement between nodes.
+/// Decides when a replica asks for the lock that lets it restart.
 ///
 /// Each replica waits until all replicas have worked for a while, and longer the more replicas are
 /// older. The first restart ends that calm for all others, and makes its replica the youngest.
@@ -61,7 +61,7 @@ pub struct Turn {
 }
 
 impl Turn {
-    /// Returns true if the instance `me` may restart now. `working` has the sorted ids of the
+    /// Returns true if the instance `me` may ask now. `working` has the sorted ids of the
     /// service's instances if none is missing and all work.
     pub fn has_come(&mut self, me: &str, working: Option<Vec<String>>, now_ms: u64) -> bool {
         let since = self.calm.take().filter(|(before, _)| Some(before) == working.as_ref()).map(|(_, since)| since);

@@ -79,7 +79,7 @@ impl Process {
         let registry = crate::registry::start(&mut node).await?;
         let pushes = images::start(&mut node, secrets.clone(), Arc::clone(&registry.loopback)).await?;
         let locks = crate::locks::start(&mut node).await?;
-        let templates = crate::templates::Templates::start(&node, locks.clone()).await;
+        let templates = crate::templates::Templates::start(&node, locks.clone()).await?;
         let worker =
             instances::start(&mut node, facts.clone(), secrets.clone(), templates.clone(), &pushes, registry.clone())
                 .await?;

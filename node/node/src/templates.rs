@@ -6,6 +6,7 @@ mod check;
 mod follower;
 mod renderer;
 mod sources;
+mod turns;
 
 use crate::Handle;
 use crate::host::file_memory::{Charge, ShareUsed};
@@ -24,6 +25,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use templates::Outcome;
+use turns::Turns;
 
 /// The longest wait for new data before the time that a first rendering may take is checked.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
@@ -37,13 +39,15 @@ pub(crate) struct Templates {
     engine: Arc<dyn Engine>,
     handle: Handle,
     reports: Reports,
+    turns: Turns,
     /// The instance and the config's name of each running task.
     followed: Arc<Mutex<BTreeSet<(String, String)>>>,
 }
 
 impl Templates {
     /// Goes on with the configs of the replicas that an earlier node process has started.
-    pub(crate) async fn start(node: &Startup, locks: Locks) -> Self {
+    pub(crate) async fn start(node: &Startup, locks: Locks) -> Result<Self, p2p::mesh::Error> {
+        let turns = Turns::start(node.mesh.clone(), node.handle.clone()).await?;
         let sources = || Sources::new(node.catalog.clone(), locks.clone(), node.mesh.clone(), node.handle.clone());
         let templates = Self {
             sources: sources(),
@@ -51,10 +55,11 @@ impl Templates {
             engine: Arc::clone(&node.engine),
             handle: node.handle.clone(),
             reports: Reports::default(),
+            turns,
             followed: Arc::default(),
         };
         templates.resume().await;
-        templates
+        Ok(templates)
     }
 
     /// Renders the templates among the files of a starting instance. Waits for missing keys and for
@@ -114,8 +119,15 @@ impl Templates {
             let charge = Charge::admitted(stored.project.as_deref(), stored.memory_bytes());
             let Ok(renderer) = Renderer::new(self.sources.clone(), stored, Some(file.clone())) else { continue };
             if locked(&self.followed).insert(key.clone()) {
-                let follower =
-                    Follower::new(key.0.clone(), file, renderer, report, Arc::clone(&self.engine), self.handle.clone());
+                let follower = Follower::new(
+                    key.0.clone(),
+                    file,
+                    renderer,
+                    report,
+                    Arc::clone(&self.engine),
+                    self.handle.clone(),
+                    self.turns.clone(),
+                );
                 let followed = Arc::clone(&self.followed);
                 self.handle.tasks.spawn("template", async move {
                     follower.run().await;

@@ -878,7 +878,7 @@ mod tests {
         let mut node = crate::process::tests::bare_node(folder.path()).await;
         let secrets = crate::secrets::start(&mut node).await.unwrap();
         let locks = crate::locks::start(&mut node).await.unwrap();
-        let templates = Templates::start(&node, locks).await;
+        let templates = Templates::start(&node, locks).await.unwrap();
         let registry = crate::registry::start(&mut node).await.unwrap();
         let facts = NodeFacts::default();
         let worker = Worker::new(node.me, facts, node.engine, node.handle, node.mesh, secrets, templates, registry);

@@ -63,7 +63,7 @@ impl Bench {
         let routes = crate::routes::start(&mut node, secrets.clone(), identity.clone()).await.unwrap();
         let pushes = crate::images::start(&mut node, secrets.clone(), Arc::default()).await.unwrap();
         let locks = crate::locks::start(&mut node).await.unwrap();
-        let templates = crate::templates::Templates::start(&node, locks.clone()).await;
+        let templates = crate::templates::Templates::start(&node, locks.clone()).await.unwrap();
         let backups = crate::backups::start(&mut node, secrets.clone()).await.unwrap();
         let registry = crate::registry::start(&mut node).await.unwrap();
         let worker = crate::instances::start(&mut node, facts.clone(), secrets, templates, &pushes, registry.clone());

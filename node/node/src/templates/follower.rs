@@ -2,13 +2,13 @@
 
 use super::check::{self, CheckError};
 use super::renderer::{Renderer, Report};
+use super::turns::{Turns, working_replicas};
 use crate::error::HostError;
 use crate::host::rendered::{self, RenderedFile};
 use crate::host::traits::Engine;
 use crate::{Clock, Handle, Input};
 use scheduler::core::Core;
-use scheduler::reconcile::{NodeEffect, wanted_count};
-use service::{InstanceRow, Ms, OnChange, Phase, Release};
+use service::{Ms, OnChange, Phase, Release};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -72,6 +72,7 @@ pub(super) struct Follower {
     /// True if the file has changed, and the container has not got its signal.
     is_pending: bool,
     turn: Turn,
+    turns: Turns,
     /// The time since which other replicas keep this one from restarting.
     blocked_since: Option<Ms>,
 }
@@ -84,6 +85,7 @@ impl Follower {
         report: Report,
         engine: Arc<dyn Engine>,
         handle: Handle,
+        turns: Turns,
     ) -> Self {
         Self {
             is_pending: file.is_pending(),
@@ -97,6 +99,7 @@ impl Follower {
             pace: Pace::new(QUIET_MS, QUIET_MAX_MS),
             wanted: None,
             turn: Turn::default(),
+            turns,
             blocked_since: None,
         }
     }
@@ -230,14 +233,17 @@ impl Follower {
         let id = self.instance.clone();
         let working = self.handle.query(move |core, _| working_replicas(core, &id)).await.flatten();
         let now = self.clock.now();
-        self.blocked_since = working.is_none().then(|| self.blocked_since.unwrap_or(now));
+        let is_incomplete = working.is_none();
+        let is_due = self.turn.has_come(&self.instance, working, now);
+        let may_stop = !works || (is_due && self.turns.take(self.instance.clone()).await);
+        self.blocked_since = (is_incomplete || (is_due && !may_stop)).then(|| self.blocked_since.unwrap_or(now));
         match self.blocked_since {
             Some(since) if now > since + BLOCKED_MS => {
-                self.report.set("the restart waits until all replicas are ready")
+                self.report.set("the restart waits until all replicas are ready and the service's steward agrees")
             }
             _ => self.report.clear(),
         }
-        if self.turn.has_come(&self.instance, working, now) || !works {
+        if may_stop {
             let message = format!("its config {} has changed", self.renderer.subject.stored.file.source);
             let (answer, answered) = oneshot::channel();
             let release = Release { id: self.instance.clone(), message, generation: 0 };
@@ -245,16 +251,6 @@ impl Follower {
             let _ = answered.await;
         }
     }
-}
-
-/// Returns the sorted ids of an instance and its siblings, if none is missing and all work.
-fn working_replicas(core: &Core, instance: &str) -> Option<Vec<String>> {
-    let (row, service) = core.service(&core.instance(instance)?.service)?;
-    let counts = |other: &&InstanceRow| !other.phase.ended() && core.standing_of(service, other) != NodeEffect::Lost;
-    let working = core.instances_of(&row.id).filter(counts).map(|other| other.works().then(|| other.id.clone()));
-    let mut ids: Vec<String> = working.collect::<Option<_>>()?;
-    ids.sort();
-    (service.spec.mode.is_job() || ids.len() >= wanted_count(service, core.nodes())).then_some(ids)
 }
 
 async fn on_thread<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
