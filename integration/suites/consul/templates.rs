@@ -29,7 +29,10 @@ configs:
 services:
   signalled:
     image: IMAGE
-    command: [sh, -c, 'trap "cat /etc/greeting >>/tmp/seen" HUP; while :; do sleep 1000 & wait; done']
+    command:
+      - sh
+      - -c
+      - mkfifo /tmp/go; read _ </tmp/go; trap "cat /etc/greeting >>/tmp/seen" HUP; while :; do sleep 1000 & wait; done
     environment: {WHO: "slot{{.Task.Slot}};"}
     read_only: true
     tmpfs: /tmp
@@ -160,6 +163,9 @@ fn the_configs_of_services_follow_their_keys() {
     holds("/etc/greeting", "good morning slot1;");
     let _ = shoal(first, "kv put colour red").ok();
     put(first, "app/greeting", "hi");
+    holds("/etc/greeting", "hi slot1;");
+    // The program installs its handler only now.
+    inside(second, "signalled", "dd if=/dev/null of=/tmp/go");
     holds("/tmp/seen", "hi slot1;");
     put(first, "app/greeting", "bad");
     reported("the check failed with exit code 1");

@@ -14,6 +14,7 @@ mod listing;
 mod network;
 mod proxy;
 mod registrator;
+mod signals;
 mod standby;
 mod tracker;
 mod user_namespaces;
@@ -306,8 +307,12 @@ impl Containers for Host {
         }
     }
 
-    fn signal(&self, container: &str, signal: i32) -> Result<(), HostError> {
-        self.engine.kill(container, &signal.to_string()).map_err(HostError::of)
+    fn signal(&self, container: &str, signal: i32) -> Result<bool, HostError> {
+        let found = self.engine.find(container).map_err(HostError::of)?;
+        if !signals::is_expected(&found, &self.engine.processes(&found), signal) {
+            return Ok(false);
+        }
+        self.engine.kill(container, &signal.to_string()).map(|()| true).map_err(HostError::of)
     }
 
     fn remove(&self, container: &str) -> Result<(), HostError> {

@@ -171,7 +171,7 @@ impl Containers for Idle {
     fn leases(&self) -> Result<Vec<String>, HostError> {
         Ok(Vec::new())
     }
-    fn signal(&self, _: &str, _: i32) -> Result<(), HostError> {
+    fn signal(&self, _: &str, _: i32) -> Result<bool, HostError> {
         cannot()
     }
 

@@ -156,8 +156,9 @@ pub trait Containers: Send + Sync + 'static {
     /// Sends the container its stop signal, then SIGKILL after `grace_ms`. Also succeeds if the
     /// container is not running.
     fn stop(&self, container: &str, grace_ms: u64) -> Result<(), HostError>;
-    /// Sends a signal to the first process of a running container.
-    fn signal(&self, container: &str, signal: i32) -> Result<(), HostError>;
+    /// Sends a signal to the first process of a running container. Returns false and sends nothing
+    /// if a starting program has no handler for it yet.
+    fn signal(&self, container: &str, signal: i32) -> Result<bool, HostError>;
     /// Removes a stopped container and its log. Also succeeds if the container does not exist.
     fn remove(&self, container: &str) -> Result<(), HostError>;
     /// Reads the containers with these `ids`, or else all. The replicas among them are those whose

@@ -24,8 +24,8 @@ const POLL_MS: Ms = 500;
 /// serves for one more second, and its users should know by then.
 const QUIET_MS: Ms = 100;
 const QUIET_MAX_MS: Ms = 500;
-/// A program needs time to install its signal handlers. It gets the first time once it is ready,
-/// and the second if it does not get ready.
+/// A runtime such as Go's has handlers before its program wants a signal. The program gets the
+/// first time once it is ready, and the second if it does not get ready.
 const READY_AGE_MS: Ms = 1_000;
 const UNREADY_AGE_MS: Ms = 10_000;
 /// A restart that other replicas have blocked for this long is reported.
@@ -216,7 +216,9 @@ impl Follower {
             }
             OnChange::Signal(signal) => {
                 let engine = Arc::clone(&self.engine);
-                crate::blocking(move || engine.signal(&container, signal)).await?;
+                if !crate::blocking(move || engine.signal(&container, signal)).await? {
+                    return Ok(());
+                }
             }
             OnChange::None => {}
         }
