@@ -159,16 +159,19 @@ fn the_configs_of_services_follow_their_keys() {
         let read = || inside(second, "signalled", &format!("cat {path}"));
         eventually(&format!("{path} holds {text}"), PATIENCE, || (read() == [text]).then_some(()));
     };
-    put(first, "app/greeting", "good morning");
-    holds("/etc/greeting", "good morning slot1;");
+    put(first, "app/greeting", "bad morning");
+    holds("/etc/greeting", "bad morning slot1;");
+    reported("so the new replica is not ready");
+    let _ = shoal(first, "service wait --wait-timeout 1s app_signalled").run().expect_failure();
     let _ = shoal(first, "kv put colour red").ok();
     put(first, "app/greeting", "hi");
     holds("/etc/greeting", "hi slot1;");
     // The program installs its handler only now.
     inside(second, "signalled", "dd if=/dev/null of=/tmp/go");
     holds("/tmp/seen", "hi slot1;");
+    let _ = shoal(first, "service wait app_signalled").ok();
     put(first, "app/greeting", "bad");
-    reported("the check failed with exit code 1");
+    reported("exit code 1 (the node's log has its output), so the old file stays");
     holds("/etc/greeting", "hi slot1;");
     put(first, "app/greeting", "hi");
 

@@ -96,6 +96,11 @@ impl Files {
         }
     }
 
+    /// Returns true if a rendered config of an instance has yet to pass its first check.
+    pub(super) fn has_unchecked(&self, instance: &str) -> bool {
+        is_valid(instance) && rendered::has_unchecked(&self.folder.join(instance))
+    }
+
     /// Returns the ids of the instances that have files.
     pub(super) fn instances(&self) -> BTreeSet<String> {
         let entries = fs::read_dir(&self.folder).into_iter().flatten().flatten();

@@ -98,7 +98,9 @@ impl Host {
             Status::Running | Status::Paused => {
                 let ports = Ports::read(container);
                 listing.again.extend(ports.as_ref().and_then(Ports::pause).map(|pause| (id.clone(), pause)));
-                self.running_state(container, ports)
+                let is_unchecked = self.files.has_unchecked(instance);
+                listing.again.extend(is_unchecked.then(|| (id.clone(), PAUSE_MAX)));
+                self.running_state(container, ports, is_unchecked)
             }
             Status::Exited if state.error == State::HOST_RESTARTED => {
                 Observed::Ended { code: None, message: state.error.clone() }
@@ -119,7 +121,7 @@ impl Host {
         listing.replicas.push((instance.clone(), id, observed));
     }
 
-    fn running_state(&self, container: &Container, ports: Option<Ports>) -> Observed {
+    fn running_state(&self, container: &Container, ports: Option<Ports>, is_unchecked: bool) -> Observed {
         let state = &container.state;
         let has_exited = !state.process.alive();
         Observed::Running {
@@ -127,6 +129,7 @@ impl Host {
             health: match state.health.as_ref().map(|health| health.status) {
                 // On a stalled disk, the monitor cannot record the exit. Keep traffic away.
                 _ if has_exited => HealthStatus::Starting,
+                status if is_unchecked && status != Some(HealthStatus::Unhealthy) => HealthStatus::Starting,
                 None if ports.as_ref().is_some_and(Ports::is_starting) => HealthStatus::Starting,
                 None => HealthStatus::None,
                 Some(status) => status,

@@ -5,6 +5,7 @@
 //! | `N` | The config at position N, which is bind-mounted at its target. |
 //! | `N.json` | Its [`Stored`] template. |
 //! | `N.pending` | Exists from before a change until the container has got its signal. |
+//! | `N.unchecked` | Exists until the check has accepted a content. The replica is not ready. |
 //! | `project` | The name of the project that is charged for the files, if there is one. |
 //! | `rendered/NAME` | A copy in a folder that is mounted, so that a rename can replace it. |
 //!
@@ -65,6 +66,12 @@ pub(crate) fn copies(instance_folder: &Path) -> PathBuf {
     instance_folder.join(super::file_memory::COPIES_FOLDER)
 }
 
+/// Returns true if a config of an instance has yet to pass its first check.
+pub(crate) fn has_unchecked(instance_folder: &Path) -> bool {
+    let mut entries = fs::read_dir(instance_folder).into_iter().flatten().flatten();
+    entries.any(|entry| entry.path().extension().is_some_and(|ending| ending == "unchecked"))
+}
+
 /// Returns the path at which the container sees a draft.
 pub(crate) fn path_in_container(draft: &Draft) -> String {
     format!("{RENDERED_FOLDER}/{}", draft.path().file_name().unwrap_or_default().to_string_lossy())
@@ -77,6 +84,9 @@ impl RenderedFile {
         fs::create_dir_all(this.copies())?;
         fs::set_permissions(this.copies(), Permissions::from_mode(0o755))?;
         this.place(this.draft(&stored.file, bytes)?, bytes, rendered_ms)?;
+        if stored.file.rendering.as_ref().is_some_and(|rendering| !rendering.check.is_empty()) {
+            File::create(path.with_extension("unchecked"))?;
+        }
         kernel::file::replace_private_unsynced(
             &path.with_extension("json"),
             &serde_json::to_vec(stored)?,
@@ -149,6 +159,15 @@ impl RenderedFile {
     pub(crate) fn set_pending(&self, is_pending: bool) -> io::Result<()> {
         let marker = self.path.with_extension("pending");
         if is_pending { File::create(marker).map(drop) } else { kernel::file::remove(&marker) }
+    }
+
+    /// Returns true if the config has a check that has accepted no content yet.
+    pub(crate) fn is_unchecked(&self) -> bool {
+        self.path.with_extension("unchecked").exists()
+    }
+
+    pub(crate) fn set_checked(&self) -> io::Result<()> {
+        kernel::file::remove(&self.path.with_extension("unchecked"))
     }
 
     fn copies(&self) -> PathBuf {

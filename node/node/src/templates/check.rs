@@ -27,9 +27,9 @@ static RUNNING: LazyLock<Limiter> = LazyLock::new(|| Limiter::new(RUNNING_MAX, R
 pub(super) enum CheckError {
     #[error("failed to start the check: {0}")]
     Start(#[from] HostError),
-    #[error("the check failed with exit code {0}, so the old file stays; the node's log has its output")]
+    #[error("the check failed with exit code {0} (the node's log has its output)")]
     Exit(i32),
-    #[error("the check took more than {} s, so the old file stays", CHECK_WITHIN.as_secs())]
+    #[error("the check took more than {} s", CHECK_WITHIN.as_secs())]
     Timeout,
 }
 

@@ -33,8 +33,10 @@ const BLOCKED_MS: Ms = 60_000;
 
 #[derive(Debug, thiserror::Error)]
 enum ApplyError {
-    #[error(transparent)]
+    #[error("{0}, so the old file stays")]
     Check(#[from] CheckError),
+    #[error("{0}, so the new replica is not ready")]
+    FirstCheck(CheckError),
     #[error("failed to write the file: {0}")]
     Write(#[from] io::Error),
     #[error("failed to signal the container: {0}")]
@@ -48,6 +50,12 @@ struct Wanted {
     is_checked: bool,
 }
 
+/// The check of the content with which the container has started.
+struct FirstCheck {
+    pace: Pace,
+    report: Report,
+}
+
 /// The state of the task's replica.
 enum Replica {
     Ended,
@@ -56,6 +64,7 @@ enum Replica {
     Running {
         container: String,
         works: bool,
+        is_old_enough: bool,
     },
 }
 
@@ -69,6 +78,8 @@ pub(super) struct Follower {
     clock: Clock,
     pace: Pace,
     wanted: Option<Wanted>,
+    /// Present until the check has accepted a content.
+    first: Option<FirstCheck>,
     /// True if the file has changed, and the container has not got its signal.
     is_pending: bool,
     turn: Turn,
@@ -89,6 +100,7 @@ impl Follower {
     ) -> Self {
         Self {
             is_pending: file.is_pending(),
+            first: file.is_unchecked().then(|| FirstCheck { pace: Pace::new(0, 0), report: report.sibling() }),
             instance,
             file,
             renderer,
@@ -111,9 +123,13 @@ impl Follower {
         }
         while self.file.exists() {
             let is_due = self.pace.due_ms().is_some_and(|due| due <= self.clock.now());
-            match self.replica().await {
+            let replica = self.replica().await;
+            if let Replica::Running { container, .. } = &replica {
+                self.check_first(container).await;
+            }
+            match replica {
                 Replica::Ended => return,
-                Replica::Running { container, works } if is_due => {
+                Replica::Running { container, works, is_old_enough: true } if is_due => {
                     if let Err(error) = self.apply(container, works).await {
                         self.report.set(error);
                         self.pace.failed(self.clock.now());
@@ -126,10 +142,34 @@ impl Follower {
                 .pace
                 .due_ms()
                 .map_or(IDLE_MS, |due| if due > now || !is_due { due.saturating_sub(now) } else { POLL_MS });
+            let limit = if self.first.is_some() { POLL_MS } else { IDLE_MS };
             if let Some((outcome, rendered_ms)) =
-                self.renderer.next(Duration::from_millis(wait.min(IDLE_MS)), &self.report).await
+                self.renderer.next(Duration::from_millis(wait.min(limit)), &self.report).await
             {
                 self.take(outcome, rendered_ms);
+            }
+        }
+    }
+
+    /// Checks the first content if that is due. A check needs the container, so it cannot precede
+    /// the start. A later content counts only once the container has got its signal.
+    async fn check_first(&mut self, container: &str) {
+        let Some(first) = &mut self.first else { return };
+        let now = self.clock.now();
+        if self.is_pending || first.pace.due_ms().is_some_and(|due| due > now) {
+            return;
+        }
+        let subject = Arc::clone(&self.renderer.subject);
+        let path = format!("{}/{}", service::RENDERED_FOLDER, subject.stored.file.source);
+        let command = subject.rendering.check.clone();
+        let project = subject.stored.project.clone();
+        let checked = check::run(Arc::clone(&self.engine), container.to_owned(), command, &path, project).await;
+        match checked.map_err(ApplyError::FirstCheck).and_then(|()| self.file.set_checked().map_err(ApplyError::Write))
+        {
+            Ok(()) => self.first = None,
+            Err(error) => {
+                first.report.set(error);
+                first.pace.failed(self.clock.now());
             }
         }
     }
@@ -169,8 +209,8 @@ impl Follower {
             let is_old_enough = now.abs_diff(row.changed_ms) >= if row.works() { READY_AGE_MS } else { UNREADY_AGE_MS };
             match row.container.clone() {
                 _ if row.phase == Phase::Stopping || row.phase.ended() => Replica::Ended,
-                Some(container) if row.phase == Phase::Running && is_old_enough && !row.paused => {
-                    Replica::Running { container, works: row.works() }
+                Some(container) if row.phase == Phase::Running && !row.paused => {
+                    Replica::Running { container, works: row.works(), is_old_enough }
                 }
                 _ => Replica::Busy,
             }
@@ -222,6 +262,8 @@ impl Follower {
             }
             OnChange::None => {}
         }
+        self.file.set_checked()?;
+        self.first = None;
         self.file.set_pending(false)?;
         self.is_pending = false;
         self.report.clear();

@@ -51,6 +51,16 @@ impl Reports {
 }
 
 impl Report {
+    /// Returns another entry for the same template.
+    pub(super) fn sibling(&self) -> Self {
+        Self {
+            reports: self.reports.clone(),
+            id: rand::random(),
+            service: self.service.clone(),
+            config: self.config.clone(),
+        }
+    }
+
     /// Sets the problem. `separator` stands between the config's name and the cause.
     fn write(&self, separator: &str, cause: impl std::fmt::Display) {
         let entry =

@@ -397,10 +397,15 @@ fn tasks(known: &Known, slots: &BTreeSet<Slot>) -> String {
 /// Describes why an instance on a live node gets no traffic.
 fn waits_for(known: &Known, row: &InstanceRow) -> String {
     let has_check = known.service.spec.template.container.healthcheck.is_some();
+    let mut templates = known.service.spec.template.files.iter().filter_map(|file| file.rendering.as_ref());
+    let checks_config = templates.any(|rendering| !rendering.check.is_empty());
     let text = match (row.phase, &row.unready, row.health) {
         (Phase::Stopping, ..) => return format!("is stopping: {}", row.message),
         (Phase::Running, ..) if row.paused => "is paused; `shoal unpause` there resumes it",
         (Phase::Running, Some(cause), _) => return format!("has not passed its readiness check: {cause}"),
+        (Phase::Running, None, HealthStatus::Starting) if checks_config => {
+            "is still starting, or its config has not passed its check"
+        }
         (Phase::Running, None, HealthStatus::Starting)
             if has_check && !row.refuses_connections(&known.service.spec) =>
         {
