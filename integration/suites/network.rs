@@ -546,20 +546,18 @@ fn container_dns_works_when_host_port_53_is_in_use() {
     };
     known("one", &one);
     let _ = host.shoal(["rm", "-f", "one"]).ok();
-    // Next, let a container publish port 53. In the first iteration, shoal's DNS resolver still
-    // uses the fallback port that it chose while port 53 was taken. In the second iteration, the
-    // resolver has restarted and listens on port 53 itself. DNS must work in both.
+    // The resolver starts again while the port is free, and must leave it free.
     drop(server);
-    for name in ["three", "four"] {
-        let dns = run(&host, &["--network", "web", "--name", name, "-p", "53:53/udp", "-p", "53:53"]);
-        dns.serve_udp(53, "dns");
-        eventually(name, PATIENCE, || {
-            ask_udp(&client.netns_path(), address, 53).filter(|output| output.starts_with("dns "))
-        });
-        known(name, &dns);
-        let _ = host.shoal(["rm", "-f", name, "two"]).ok();
-        let _ = run(&host, &["--network", "web", "--name", "two"]);
-    }
+    let _ = host.shoal(["rm", "-f", "two"]).ok();
+    let _ = run(&host, &["--network", "web", "--name", "two"]);
+    let bind = || UdpSocket::bind("0.0.0.0:53").and_then(|_| TcpListener::bind("0.0.0.0:53")).map(drop);
+    at(&host.netns_path(), bind).expect("a name server can start after shoal");
+    let dns = run(&host, &["--network", "web", "--name", "three", "-p", "53:53/udp", "-p", "53:53"]);
+    dns.serve_udp(53, "dns");
+    eventually("the container answers", PATIENCE, || {
+        ask_udp(&client.netns_path(), address, 53).filter(|output| output.starts_with("dns "))
+    });
+    known("three", &dns);
 }
 
 #[test]
@@ -570,17 +568,31 @@ fn foreign_drop_policy_is_reported_with_the_rule_to_add() {
     let _ = host.cmd("nft").args(["add", "chain", "inet", "filter", "FORWARD", chain]).ok();
     let report = host.shoal(["run", "--rm", "localhost/net:1", "true"]).run().expect_success();
     assert!(report.stderr.contains("nft insert rule inet filter FORWARD"), "{}", report.stderr);
-    assert!(!report.stderr.contains("dport 53"), "unexpected DNS hint: {}", report.stderr);
+    assert!(!report.stderr.contains("proto-dst 53"), "unexpected DNS hint: {}", report.stderr);
     let rules = host.cmd("nft").args(["list", "table", "inet", "filter"]).ok();
     assert!(!rules.contains("accept"), "foreign rules were modified: {rules}");
     let chain = "{ type filter hook input priority 0 ; policy drop ; }";
     let _ = host.cmd("nft").args(["add", "chain", "inet", "filter", "INPUT", chain]).ok();
     let _ = host.shoal(["network", "create", "names"]).ok();
     let report = || host.shoal(["run", "--rm", "--network", "names", "localhost/net:1", "true"]).run().expect_success();
-    assert!(report().stderr.contains("INPUT iifname 'sh-*' udp dport 53"), "{}", report().stderr);
-    let rule = ["add", "rule", "inet", "filter", "INPUT", "iifname", "sh-*", "udp", "dport", "53", "accept"];
+    assert!(
+        report().stderr.contains("INPUT iifname 'sh-*' meta l4proto udp ct original proto-dst 53"),
+        "{}",
+        report().stderr
+    );
+    let rule = [
+        "add",
+        "rule",
+        "inet",
+        "filter",
+        "INPUT",
+        "iifname",
+        "sh-*",
+        "meta l4proto udp ct original proto-dst 53",
+        "accept",
+    ];
     let _ = host.cmd("nft").args(rule).ok();
-    assert!(!report().stderr.contains("dport 53"), "{}", report().stderr);
+    assert!(!report().stderr.contains("proto-dst 53"), "{}", report().stderr);
 }
 
 #[test]

@@ -7,8 +7,6 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 
 /// The state of a listening socket in a [`TableEntry`].
 pub const TCP_LISTEN: u8 = 10;
-/// The state of a closed connection whose address is still reserved.
-pub const TCP_TIME_WAIT: u8 = 6;
 /// The state of a bound, unconnected UDP socket, for which the kernel reuses `TCP_CLOSE`.
 pub const UDP_BOUND: u8 = 7;
 

@@ -61,7 +61,7 @@ fn host_programs_keep_their_ports_and_port_53_can_be_published() {
     assert!(mesh.answers(second, 8087).contains(" service "));
     assert!(mesh.answers(first, 8087).contains(" own "));
 
-    // Publish a service on port 53. shoal's own DNS resolvers already listen on port 53, on each
+    // Publish a service on port 53. shoal's own DNS resolvers already answer on port 53, on each
     // network's gateway address. shoal must not report them as a port conflict, and they must keep
     // working.
     let output = create("dns", &["-p", "53:8000/udp", "-p", "53:8000"]);

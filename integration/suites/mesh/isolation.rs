@@ -173,8 +173,9 @@ fn scan_and_forge(encryption: &str) {
     // Scan every address of every host from inside containers, and check that no unexpected port
     // accepts connections.
     let everywhere = [&inside, &far, &plain, &local, &second.host.netns_path()];
-    let candidates: BTreeSet<u16> = everywhere.into_iter().flat_map(|netns| listening(netns)).chain([8080]).collect();
-    assert!(candidates.is_superset(&[53, 4700, HIDDEN, TARGET].into()), "{candidates:?}");
+    let candidates: BTreeSet<u16> =
+        everywhere.into_iter().flat_map(|netns| listening(netns)).chain([53, 8080]).collect();
+    assert!(candidates.is_superset(&[478, 4700, HIDDEN, TARGET].into()), "{candidates:?}");
     for asker in [&plain, &inside] {
         for node in &mesh.nodes {
             let found = scan(asker, node.address, &candidates);
@@ -191,7 +192,12 @@ fn scan_and_forge(encryption: &str) {
         (&client, gateway(here), false),
         (&client, gateway(there), false),
     ] {
-        assert_eq!(scan(asker, address, &[53].into()).len(), usize::from(open), "{} at {address}", asker.display());
+        assert_eq!(
+            scan(asker, address, &[53, 478].into()).len(),
+            2 * usize::from(open),
+            "{} at {address}",
+            asker.display()
+        );
         assert_eq!(answers_datagrams(asker, address), open.then_some(53), "{address}");
     }
 

@@ -35,12 +35,12 @@ pub use overlay::{Census, Overlay, TableHealth, end_connections, forwarded_ports
 pub use overlays::Reply;
 pub use proxy::ProxyPorts;
 pub use resolver::main as resolver_main;
-pub use resolver::redirect::is_resolver;
 pub use watch::{HostWatch, PendingCheck};
 
 use crate::{DIRECTORY_FOLDER, DIRECTORY_VERSION, DirectoryFile, Error, Member, Network, Step, plan};
 use container::overlay::directory::Directory;
 use kernel::file::absent;
+use resolver::redirect::is_resolver;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;

@@ -49,7 +49,11 @@ impl ForeignDrop {
     pub(crate) fn remedy(&self, prefix: &str) -> Vec<String> {
         let chain = format!("{} {} {}", self.family, self.table, self.chain);
         if self.input {
-            let allow = |protocol| format!("nft insert rule {chain} iifname '{prefix}*' {protocol} dport 53 accept");
+            let allow = |protocol| {
+                format!(
+                    "nft insert rule {chain} iifname '{prefix}*' meta l4proto {protocol} ct original proto-dst 53 accept"
+                )
+            };
             return ["udp", "tcp"].map(allow).to_vec();
         }
         vec![

@@ -12,7 +12,7 @@ pub mod delegation;
 pub mod embedded;
 mod fairness;
 mod forward;
-pub mod redirect;
+pub(crate) mod redirect;
 mod tcp;
 mod watch;
 

@@ -9,7 +9,7 @@ use container::{HostPort, Protocol};
 use kernel::netlink::message::{Buffer, DUMP};
 use kernel::netlink::{self, Family};
 use kernel::socket::{TCP_LISTEN, UDP_BOUND, parse_table};
-use network::host::{container_ports, forwarded_ports, is_resolver};
+use network::host::{container_ports, forwarded_ports};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read as _;
@@ -65,8 +65,8 @@ impl fmt::Display for Held {
     }
 }
 
-/// Returns the `ports` on which host processes listen, ignoring shoal's own DNS resolvers. A
-/// process that listens on a loopback address holds only a port that names that address.
+/// Returns the `ports` on which host processes listen. A process that listens on a loopback
+/// address holds only a port that names that address.
 ///
 /// `known` is the result of a previous call. Its process names are reused, because finding the
 /// owner of a socket requires scanning all processes.
@@ -84,8 +84,7 @@ fn holders(ports: &[HostPort]) -> BTreeMap<HostPort, u64> {
         }
         for socket in sockets(None, protocol).unwrap_or_default() {
             let wanted = ports.iter().filter(|port| socket.holds(protocol, port));
-            let of_program = wanted.filter(|_| !is_resolver(socket.address, socket.port));
-            found.extend(of_program.map(|port| (*port, socket.inode)));
+            found.extend(wanted.map(|port| (*port, socket.inode)));
         }
     }
     found

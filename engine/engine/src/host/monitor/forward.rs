@@ -6,7 +6,6 @@
 
 use container::Protocol;
 use network::host::reserve;
-use network::host::resolver::redirect::only_resolvers_have;
 use network::publish::Forward;
 use network::{Error, Step};
 use nix::poll::PollFlags;
@@ -73,9 +72,6 @@ impl Listeners {
                 // traffic.
                 Err(_) if forward.beside => continue,
                 Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
-                    if only_resolvers_have(forward.listen.ip(), forward.listen.port(), forward.protocol) {
-                        continue;
-                    }
                     return Err(Error::PortBusy { port: format!("{}/{}", forward.listen, forward.protocol) });
                 }
                 Err(source) => return Err(Error::Io { step: step(), source }),

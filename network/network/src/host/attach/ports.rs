@@ -4,7 +4,6 @@
 use super::super::firewall::table::PortElement;
 use super::super::firewall::{Firewall, PublishFailure};
 use crate::host::Networks;
-use crate::host::resolver::redirect::only_resolvers_have;
 use crate::{Attachment, Error, Member, Network, PortMapping, PublishedPort, Step, plan, services};
 use container::HostPort;
 use kernel::trace::timed;
@@ -371,10 +370,6 @@ pub fn reserve_except(
             match super::super::reserve::bind(address, port.host_port, port.protocol) {
                 Ok(Some(socket)) => sockets.push(socket),
                 Ok(None) => {}
-                Err(error)
-                    if error.kind() == io::ErrorKind::AddrInUse
-                        && address.is_unspecified()
-                        && only_resolvers_have(address, port.host_port, port.protocol) => {}
                 Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
                     return Err(Error::PortBusy { port: port_text(port) });
                 }

@@ -77,6 +77,13 @@ pub(crate) fn forget_udp(ports: &[u16]) -> io::Result<usize> {
     forget(|attributes| Attributes::find(attributes, CTA_TUPLE_ORIG).is_some_and(|tuple| matches(tuple, ports)))
 }
 
+/// Deletes the conntrack entries of the UDP flows that were sent to `port` of one of `addresses`.
+pub(crate) fn forget_udp_to(addresses: &[IpAddr], port: u16) -> io::Result<usize> {
+    let is_wanted =
+        |tuple: &[u8]| matches(tuple, &[port]) && address(tuple, DESTINATION).is_some_and(|to| addresses.contains(&to));
+    forget(|attributes| Attributes::find(attributes, CTA_TUPLE_ORIG).is_some_and(is_wanted))
+}
+
 /// Deletes stale conntrack entries of UDP flows to published ports. `ports` maps each port to the
 /// addresses of the containers that now serve it. A flow is stale if it goes to any other address.
 ///

@@ -16,11 +16,13 @@ use std::time::Duration;
 
 /// The table's name; the family is inet.
 pub(crate) const TABLE: &str = "shoal";
+/// The port of the resolvers' sockets. Only root can bind it, and flows survive their restart.
+pub(crate) const RESOLVER_PORT: u16 = 478;
 /// Timeout of an SNAT address in the nftables maps. The kernel removes the entry unless it is
 /// renewed within this time.
 pub(crate) const LEASE: Duration = Duration::from_secs(60);
 /// Name of an empty chain that marks the version of the rules. A table without it gets new rules.
-pub(crate) const GENERATION: &str = "generation-9";
+pub(crate) const GENERATION: &str = "generation-10";
 
 /// A published port, as an entry in an nftables DNAT map. The host address and the container
 /// address must be of the same IP family.
@@ -171,10 +173,14 @@ fn rules(batch: &mut Batch<'_>) {
     // Only a network's own containers and the host may query its resolver, on port 53 of the
     // gateway.
     for (header, nets, family) in [(DESTINATION4, "nets4", IPV4), (DESTINATION6, "nets6", IPV6)] {
-        let question = Rule::new().transport_header(2, 2, R1).equals(R1, &53_u16.to_be_bytes());
-        let from_outside = question.meta(meta::IIFNAME, R1).differs(R1, &ifname("lo"));
-        let to_gateway = from_outside.family(family).header_in(header, nets).destined_here();
-        batch.rule("raw", &to_gateway.destined_beside_its_interface().verdict(Verdict::Drop));
+        let to_gateway = |port: u16| {
+            let question = Rule::new().transport_header(2, 2, R1).equals(R1, &port.to_be_bytes());
+            let from_outside = question.meta(meta::IIFNAME, R1).differs(R1, &ifname("lo"));
+            from_outside.family(family).header_in(header, nets).destined_here()
+        };
+        for port in [53, RESOLVER_PORT] {
+            batch.rule("raw", &to_gateway(port).destined_beside_its_interface().verdict(Verdict::Drop));
+        }
     }
 
     // Skip DNAT for incoming packets addressed to 127.0.0.0/8, so that only the host can reach
