@@ -264,6 +264,18 @@ fn a_later_ack_does_not_confirm_a_dropped_push() {
 }
 
 #[test]
+fn a_write_waits_for_the_only_reachable_member() {
+    let mut lab = Lab::new(&[1, 2, 3]);
+    let now = lab.now;
+    lab.of(1).handle(now, Input::Disconnected(id(3)));
+    let write = lab.put(1, "a", vec![1]);
+    lab.pass(0, |_, _, _| true);
+    assert_eq!(lab.acked(1), [], "the row has not been sent yet");
+    lab.pass(BATCH_MS, |_, _, _| true);
+    assert_eq!(lab.acked(1), [(write, Durability::Local)]);
+}
+
+#[test]
 fn a_write_waits_for_the_local_disk_without_busy_looping() {
     let mut lab = Lab::new(&[1, 2, 3]);
     lab.disks = false;

@@ -166,7 +166,7 @@ impl Node {
                 }
             } else if pending.confirmed >= need {
                 done.push((*write, Some(Durability::Replicated)));
-            } else if reachable < need || now.ms >= pending.until_ms {
+            } else if (reachable < need && pending.awaited.is_empty()) || now.ms >= pending.until_ms {
                 done.push((*write, Some(Durability::Local)));
             }
         }
