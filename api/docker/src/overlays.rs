@@ -45,17 +45,22 @@ pub(crate) fn check_attachable(engine: &Engine, wanted: &str) -> Result<(), ApiE
 }
 
 /// Removes the unused overlay networks that match `filter`, and adds their names to `removed`.
-pub fn prune(engine: &Engine, filter: &PruneFilter, removed: &mut Vec<String>) -> Result<(), ClientError> {
+/// Returns the warnings.
+pub fn prune(engine: &Engine, filter: &PruneFilter, removed: &mut Vec<String>) -> Result<Vec<String>, ClientError> {
+    let mut warnings = Vec::new();
     let client = Client::local(engine.roots());
     for Overlay { name, labels, created_ms, .. } in unused_overlays(engine)? {
         if filter.fits(&labels, created_ms.saturating_mul(MS)) {
             match client.call(&NetworkRemove { name }) {
-                Ok(done) => removed.push(done.subject),
+                Ok(network) => {
+                    removed.push(network.done.subject);
+                    warnings.extend(network.warnings);
+                }
                 // The network has got a user or was removed since it was listed.
                 Err(ClientError::Refused { status: 404 | 409, .. }) => {}
                 Err(error) => return Err(error),
             }
         }
     }
-    Ok(())
+    Ok(warnings)
 }

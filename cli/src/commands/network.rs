@@ -42,7 +42,10 @@ pub(crate) fn rm(global: &Global, rm: &Rm) -> Result<(), Error> {
     let remove_overlay = |client: &Client, name: &str, given: &str| match client
         .call(&request::NetworkRemove { name: name.to_owned() })
     {
-        Ok(_) => Ok(Some(given.to_owned())),
+        Ok(removed) => {
+            warn(&removed.warnings);
+            Ok(Some(given.to_owned()))
+        }
         Err(error) if rm.force && error.status() == Some(404) => Ok(None),
         Err(error) => Err(overlay_error("remove", given, error)),
     };

@@ -116,7 +116,8 @@ fn replicas_and_an_update_leave_a_disk_that_hangs_just_before_they_are_placed() 
 
     let created = hung.shoal(["network", "create", "-d", "overlay", "new"]).deadline(2 * PATIENCE).run();
     assert!(created.status.success() && created.stderr.contains("cannot use it yet"), "{}", created.stderr);
-    let _ = run(hung, "network rm old");
+    let removed = hung.shoal(["network", "rm", "old"]).deadline(2 * PATIENCE).run().expect_success();
+    assert!(removed.stderr.contains("may still have it"), "{}", removed.stderr);
     let first_secret = hung.shoal(["secret", "create", "new", "-"]).input("value").run().expect_failure();
     assert!(first_secret.stderr.contains("the disk hangs"), "{}", first_secret.stderr);
     drop(thaw);

@@ -76,6 +76,7 @@ crate::visible! {
     view::RetentionEntry: repository,
     view::TagView,
     view::AdoptedVolume,
+    view::RemovedNetwork,
     view::ConsistentKeyView: key,
     view::CopyState: volume,
     view::Deployment,

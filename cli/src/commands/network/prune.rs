@@ -28,7 +28,8 @@ pub(crate) fn run(engine: &Engine, args: &Prune) -> Result<(), Error> {
     let mut removed = engine.prune_networks(&filters)?;
     let overlays = docker::overlays::prune(engine, &filters, &mut removed);
     print(&removed);
-    Ok(overlays?)
+    super::warn(&overlays?);
+    Ok(())
 }
 
 /// Prints the names of the removed networks in docker's format.

@@ -1,7 +1,7 @@
 //! The endpoints for overlay networks and floating addresses.
 
 use crate::endpoint::endpoints;
-use crate::view::{AddressView, Done, NetworkView, PathCheck};
+use crate::view::{AddressView, Done, NetworkView, PathCheck, RemovedNetwork};
 use container::overlay::Overlay;
 use service::FloatingAddress;
 
@@ -17,7 +17,7 @@ endpoints! {
         example: r#"{"attachable": true, "name": "backend"}"#;
 
     /// Remove an overlay network that nothing uses
-    NetworkRemove(name): Developer[name] DELETE "/v1/networks/{name}" => Done;
+    NetworkRemove(name): Developer[name] DELETE "/v1/networks/{name}" => RemovedNetwork;
 
     /// Try the path from one service or container to another
     NetworkCheck: Viewer[from] GET "/v1/network-check" => PathCheck, {

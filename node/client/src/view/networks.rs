@@ -19,6 +19,17 @@ pub struct NetworkView {
     pub warnings: Vec<String>,
 }
 
+/// The result of removing an overlay network.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
+pub struct RemovedNetwork {
+    #[serde(flatten)]
+    pub done: super::Done,
+    /// One line if this node's host may still have the network.
+    #[serde(default)]
+    pub warnings: Vec<String>,
+}
+
 /// The networks that exist on one host only.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(extend("x-public" = true))]

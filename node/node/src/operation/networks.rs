@@ -3,7 +3,7 @@
 use super::context::{Call, Context, Operation, durability_name};
 use crate::network::rows::{self, ID_CHARS};
 use access::Message;
-use client::view::{Done, NetworkView};
+use client::view::{Done, NetworkView, RemovedNetwork};
 use client::{Problem, request};
 use container::overlay::{NETWORK, Overlay, overlap};
 use ipnet::IpNet;
@@ -210,7 +210,7 @@ async fn used_subnets(
 }
 
 impl Operation for request::NetworkRemove {
-    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<RemovedNetwork, Problem> {
         let admission = context.state.admission.enter(&call.rights).await;
         let views = list(context).await?;
         let overlays: Vec<Overlay> = views.iter().map(|view| view.network.clone()).collect();
@@ -232,8 +232,13 @@ impl Operation for request::NetworkRemove {
         let durability =
             Some(durability_name(context.delete(call, Key::global(Table::NETWORK, name)).await?.durability));
         drop(admission);
-        context.network.refresh().await;
-        Ok(Done { subject: name.clone(), durability, count: None })
+        let warning = context.network.refresh().await.map(|reason| {
+            format!("network {name} is removed, but this host may still have it: {reason}; see `shoal mesh doctor`")
+        });
+        Ok(RemovedNetwork {
+            done: Done { subject: name.clone(), durability, count: None },
+            warnings: Vec::from_iter(warning),
+        })
     }
 }
 

@@ -185,10 +185,9 @@ pub(super) async fn remove(
             record(call, change, None, vec![format!("network {name} is kept, because {user} uses it")]).await?;
             continue;
         }
-        if !dry_run {
-            NetworkRemove { name: name.clone() }.run(context, call).await?;
-        }
-        record(call, change, Some(step(StackAction::Remove, name)), Vec::new()).await?;
+        let removal = NetworkRemove { name: name.clone() };
+        let warnings = if dry_run { Vec::new() } else { removal.run(context, call).await?.warnings };
+        record(call, change, Some(step(StackAction::Remove, name)), warnings).await?;
     }
     Ok(())
 }
