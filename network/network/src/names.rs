@@ -268,7 +268,9 @@ impl Names {
         self.in_projects(home, client).find_map(|(zone, own, project)| {
             let is_sibling = |other: &Entry| other.project.as_ref().is_some_and(|other| other.name == project.name);
             let Some(directory) = &zone.directory else { return zone.find(name, is_sibling) };
-            own.overlays.iter().find_map(|network| {
+            let mut networks = Vec::from_iter(&own.overlays);
+            networks.sort_by_key(|network| !directory.has_ipv6(network));
+            networks.into_iter().find_map(|network| {
                 let siblings = zone.entries.values().filter(|other| is_sibling(other));
                 let mut found: Vec<IpAddr> =
                     siblings.filter_map(|other| other.on_overlay(network, name)).flatten().collect();

@@ -73,6 +73,8 @@ fn a_local_network_leaves_an_overlay_alone_and_a_host_that_leaves_sends_nothing_
 
     let stays = Container::run(second, "--network mesh");
     let address = *stays.reach_ipv4("far").first().expect("far has an IPv4 address");
+    shoal(second, "network connect mesh tool").ok();
+    tool.reach("far");
     shoal(second, "mesh leave --yes").ok();
     ip(&second.host, &format!("route replace default via {}", first.address));
     let rule = format!(

@@ -26,10 +26,10 @@ impl Replica<'_> {
         !self.networks.is_disjoint(other.networks)
     }
 
-    /// Connects to a name of a service on `networks`. The names on `mesh` come first.
+    /// Connects to a name of a service on `networks`. Only `mesh` has no IPv6.
     fn reach(&self, name: &str, networks: &BTreeSet<&str>) -> BTreeSet<IpAddr> {
-        let is_on_mesh = self.networks.contains("mesh") && networks.contains("mesh");
-        if is_on_mesh { self.container.reach_ipv4(name) } else { self.container.reach(name) }
+        let is_only_mesh = self.networks.iter().all(|own| *own == "mesh" || !networks.contains(own));
+        if is_only_mesh { self.container.reach_ipv4(name) } else { self.container.reach(name) }
     }
 }
 

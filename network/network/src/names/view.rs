@@ -7,6 +7,7 @@
 //! - `_80._tcp.web` and `_http._tcp.web`: SRV records.
 
 use super::index::Index;
+use super::without_network;
 use crate::dns::Server;
 use container::overlay::NETWORK;
 use container::overlay::directory::{Name, Replica, Target, Zone};
@@ -81,31 +82,49 @@ impl<'a> View<'a> {
         self.networks.map_or_else(|| self.directory.networks().collect(), |own| own.iter().collect())
     }
 
-    /// Returns the services or containers that are called `name`, and their zone.
+    /// Returns the services or containers that are called `name`, and their zone. If the client
+    /// shares several networks with them, one with IPv6 answers.
     fn targets(&self, name: &str, reach: Reach) -> Option<(Vec<&'a Target>, &'a Zone)> {
-        self.networks().into_iter().find_map(|network| {
-            let find = |name: &str| self.directory.name(network, name);
-            let get = |name: &str, stack: Option<&str>| find(name).filter(|(own, _)| own.stack.as_deref() == stack);
-            // The host belongs to no stack, so short names would be ambiguous for it.
-            let is_full = || name.ends_with(MESH) || find(&format!("{name}{MESH}")).is_some();
-            let (found, zone) = match reach {
-                Reach::Stack => {
-                    get(&format!("{name}.{}", self.domain), None).or_else(|| get(name, Some(self.stack(self.domain))))
-                }
-                Reach::Networks | Reach::OtherStacks if self.declares(name) => None,
-                Reach::Networks if self.networks.is_none() && network != NETWORK && !is_full() => None,
-                Reach::Networks => {
-                    let (short, last) = name.rsplit_once('.').unwrap_or_default();
-                    let short =
-                        if self.declares(short) { format!("{short}.{}", self.domain) } else { short.to_owned() };
-                    get(name, None).or_else(|| get(&short, None).filter(|_| last.eq_ignore_ascii_case(network)))
-                }
-                Reach::OtherStacks => find(name).filter(|(own, _)| spells_out_stack(name, own)),
-            }?;
-            let all = found.targets.iter().filter_map(|index| zone.targets.get(*index));
-            let targets: Vec<&Target> = all.filter(|target| self.may_answer(target, name)).collect();
-            (!targets.is_empty()).then_some((targets, zone))
-        })
+        let (home, (first, zone)) =
+            self.networks().into_iter().find_map(|network| Some((network, self.targets_on(network, name, reach)?)))?;
+        for network in self.networks.into_iter().flatten().filter(|own| !zone.has_ipv6 && self.directory.has_ipv6(own))
+        {
+            // The full name of a container outside services ends in its network.
+            let is_same = |(one, other): (&&Target, &&Target)| {
+                (one.name == other.name || without_network(&one.name, home) == without_network(&other.name, network))
+                    && one.project == other.project
+                    && one.replicas.len() == other.replicas.len()
+            };
+            let found =
+                self.targets_on(network, name, reach).or_else(|| self.targets_on(network, name, Reach::Networks));
+            if found.as_ref().is_some_and(|(all, _)| all.len() == first.len() && first.iter().zip(all).all(is_same)) {
+                return found;
+            }
+        }
+        Some((first, zone))
+    }
+
+    fn targets_on(&self, network: &str, name: &str, reach: Reach) -> Option<(Vec<&'a Target>, &'a Zone)> {
+        let find = |name: &str| self.directory.name(network, name);
+        let get = |name: &str, stack: Option<&str>| find(name).filter(|(own, _)| own.stack.as_deref() == stack);
+        // The host belongs to no stack, so short names would be ambiguous for it.
+        let is_full = || name.ends_with(MESH) || find(&format!("{name}{MESH}")).is_some();
+        let (found, zone) = match reach {
+            Reach::Stack => {
+                get(&format!("{name}.{}", self.domain), None).or_else(|| get(name, Some(self.stack(self.domain))))
+            }
+            Reach::Networks | Reach::OtherStacks if self.declares(name) => None,
+            Reach::Networks if self.networks.is_none() && network != NETWORK && !is_full() => None,
+            Reach::Networks => {
+                let (short, last) = name.rsplit_once('.').unwrap_or_default();
+                let short = if self.declares(short) { format!("{short}.{}", self.domain) } else { short.to_owned() };
+                get(name, None).or_else(|| get(&short, None).filter(|_| last.eq_ignore_ascii_case(network)))
+            }
+            Reach::OtherStacks => find(name).filter(|(own, _)| spells_out_stack(name, own)),
+        }?;
+        let all = found.targets.iter().filter_map(|index| zone.targets.get(*index));
+        let targets: Vec<&Target> = all.filter(|target| self.may_answer(target, name)).collect();
+        (!targets.is_empty()).then_some((targets, zone))
     }
 
     /// Returns the addresses of a name in any of its forms. A known name may have none.
@@ -290,6 +309,29 @@ mod tests {
         assert_eq!(test.servers("_sql._tcp.db"), None);
         assert!(test.addresses("db.shop.mesh", Reach::Networks).is_some());
         assert!(View::of_container(&directory, &networks, "blog.mesh").addresses("db", Reach::Networks).is_some());
+    }
+
+    #[test]
+    fn a_shared_network_with_ipv6_answers_for_the_same_container_only() {
+        let six: IpAddr = "fd00::1".parse().unwrap();
+        let zone = |network: &str, container: &str| {
+            let target = Target {
+                name: format!("{container}.{network}"),
+                addresses: vec![address(1), six],
+                ..Target::default()
+            };
+            let names = [("db".to_owned(), Name { targets: vec![0], stack: (network == NETWORK).then(String::new) })];
+            (network.to_owned(), Zone { targets: vec![target], names: names.into(), has_ipv6: network != NETWORK })
+        };
+        let networks = [NETWORK, "six"].map(str::to_owned).into();
+        for (container, count) in [("db", 2), ("other", 1)] {
+            let mut index = Index::default();
+            index.set(
+                "db",
+                Some(Directory { zones: [zone(NETWORK, "db"), zone("six", container)].into(), ..Directory::default() }),
+            );
+            assert_eq!(View::of_container(&index, &networks, "").addresses("db", Reach::Stack).unwrap().len(), count);
+        }
     }
 
     #[test]
