@@ -60,6 +60,9 @@ fn host_programs_keep_their_ports_and_port_53_can_be_published() {
     );
     assert!(mesh.answers(second, 8087).contains(" service "));
     assert!(mesh.answers(first, 8087).contains(" own "));
+    let is_free = |ip: IpAddr| at(&second.host.netns_path(), move || TcpListener::bind((ip, 8087)).is_ok());
+    eventually("the port is reserved", PATIENCE, || (!is_free(second.address.into())).then_some(()));
+    assert!(!is_free(IpAddr::from([0, 0, 0, 0])) && is_free(IpAddr::from([127, 0, 0, 53])));
 
     // Publish a service on port 53. shoal's own DNS resolvers already answer on port 53, on each
     // network's gateway address. shoal must not report them as a port conflict, and they must keep
@@ -169,13 +172,14 @@ fn a_service_keeps_its_port_from_a_later_host_program_when_the_node_restarts() {
     let node = &mesh.nodes[0];
     mesh.serve("web", 8080, 1);
     mesh.answers(node, 8080);
-    let _program = at(&node.host.netns_path(), || TcpListener::bind("0.0.0.0:8080").expect("no socket has the port"));
     eventually("the node has saved the service's map", PATIENCE, || {
         let saved = std::fs::read(node.host.root().join("run/mesh-filters")).ok()?;
         String::from_utf8_lossy(&saved).contains("balance-port4-of-1").then_some(())
     });
     let _ = Cmd::new("kill").args(["-KILL", &node.agent().to_string()]).ok();
     eventually("the node has ended", PATIENCE, || (!node.shoal(["node", "ls"]).run().status.success()).then_some(()));
+    let bind = || at(&node.host.netns_path(), || TcpListener::bind("0.0.0.0:8080").ok());
+    let _program = eventually("the node's reservation has ended", PATIENCE, bind);
     let _ = node.host.cmd("nft").arg("flush ruleset").ok();
     eventually("the replica's monitor restores the mesh's table", PATIENCE, || {
         node.host.cmd("nft").arg("list map inet shoal-mesh balance-port4-of-1").run().status.success().then_some(())

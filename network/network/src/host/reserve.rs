@@ -1,14 +1,75 @@
 //! Reserves a host port by binding a socket without listening on it.
 
-use container::Protocol;
+use container::{HostPort, Protocol};
 use nix::errno::Errno;
 use nix::sys::socket::sockopt::{Ipv6V6Only, ReuseAddr};
 use nix::sys::socket::{
-    AddressFamily, SockFlag, SockProtocol, SockType, SockaddrStorage, bind as bind_fd, setsockopt, socket,
+    AddressFamily, SockFlag, SockProtocol, SockType, SockaddrStorage, bind as bind_fd, connect, setsockopt, socket,
 };
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::{AsRawFd, OwnedFd};
+
+/// A loopback address that no program uses. A socket on it keeps others off the wildcard address.
+const SPARE: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 255, 255, 254));
+/// The most sockets for the ports of services. It is an eighth of a node's limit on open files.
+const SOCKETS_MAX: usize = 8_192;
+
+/// The sockets that keep other programs from binding the published ports of services.
+///
+/// Each has one address, because a program may listen on loopback beside a service's port.
+#[derive(Debug, Default)]
+pub struct ServiceSockets {
+    ports: Vec<HostPort>,
+    addresses: Vec<IpAddr>,
+    sockets: BTreeMap<HostPort, OwnedFd>,
+}
+
+impl ServiceSockets {
+    /// Reserves `ports`, and releases all others.
+    pub fn set_ports(&mut self, ports: Vec<HostPort>) {
+        self.ports = ports;
+        self.follow_addresses();
+        self.update();
+    }
+
+    /// Moves the sockets if the host's addresses have changed.
+    pub fn follow_addresses(&mut self) {
+        if !self.ports.is_empty()
+            && let Ok(found) = super::host_addresses()
+        {
+            let addresses: Vec<IpAddr> = [SPARE].into_iter().chain(found.iter().map(ipnet::IpNet::addr)).collect();
+            if std::mem::replace(&mut self.addresses, addresses) != self.addresses {
+                self.update();
+            }
+        }
+    }
+
+    fn update(&mut self) {
+        let (on_one, on_all): (Vec<HostPort>, Vec<HostPort>) =
+            self.ports.iter().partition(|port| port.address.is_some_and(|address| !address.is_unspecified()));
+        let spread = self
+            .addresses
+            .iter()
+            .flat_map(|address| on_all.iter().map(move |port| HostPort { address: Some(*address), ..*port }));
+        let wanted: BTreeSet<HostPort> = on_one.into_iter().chain(spread).take(SOCKETS_MAX).collect();
+        self.sockets.retain(|port, _| wanted.contains(port));
+        // The firewall forwards a port even if it cannot be bound.
+        let missing = wanted.into_iter().filter(|port| !self.sockets.contains_key(port));
+        let bound: Vec<_> = missing.filter_map(|port| Some((port, hold(port)?))).collect();
+        self.sockets.extend(bound);
+    }
+}
+
+/// Binds a socket that neither receives packets nor counts as a listener.
+fn hold(HostPort { port, protocol, address }: HostPort) -> Option<OwnedFd> {
+    let socket = bind(address?, port, protocol).ok()??;
+    if protocol == Protocol::Udp {
+        connect(socket.as_raw_fd(), &SockaddrStorage::from(SocketAddr::new(address?, port))).ok()?;
+    }
+    Some(socket)
+}
 
 /// Binds a port on one address. Returns `None` if the address family or protocol is unsupported.
 pub fn bind(address: IpAddr, port: u16, protocol: Protocol) -> io::Result<Option<OwnedFd>> {
@@ -63,7 +124,7 @@ fn bind_as(address: IpAddr, port: u16, protocol: Protocol, beside: bool) -> io::
 mod tests {
     use super::*;
     use std::io::Read;
-    use std::net::{Ipv4Addr, TcpListener, TcpStream};
+    use std::net::{TcpListener, TcpStream};
 
     #[test]
     fn port_can_be_reserved_only_after_its_server_exits() {

@@ -5,6 +5,7 @@ use crate::error::HostError;
 use crate::host::traits;
 use container::overlay::{self, NETWORK};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use network::host::reserve::ServiceSockets;
 use network::host::{HostWatch, Networks, Overlay};
 use network::overlay::{Backend, Carrier, Local, Peer, Services, Wanted, bridge_network};
 use network::{Advice, Member, Network, Overlays, ServicePorts};
@@ -38,6 +39,7 @@ pub(super) struct NetworkState {
     named_at: Option<SystemTime>,
     /// The parts whose ports standalone containers may not publish, and the ports that are exempt.
     reserved: Option<(Parts, BTreeSet<container::HostPort>)>,
+    sockets: ServiceSockets,
     watch: Option<HostWatch>,
     /// True if the mesh's tables must be written anew.
     is_damaged: bool,
@@ -159,14 +161,16 @@ impl NetworkState {
         self.link_error = repaired.err().map(|error| error.to_string());
     }
 
-    /// Tells the engine which ports standalone containers may not publish.
+    /// Keeps standalone containers and the host's programs off the ports of services.
     fn reserve(&mut self, networks: &Networks, Traffic { frame, parts }: &Traffic) -> Result<(), network::Error> {
         let is_current = self.reserved.take().is_some_and(|(before, held)| {
             let changed = |one: &Parts, other| service_ports(&one.without(other), &held);
             held == frame.held && changed(&before, parts) == changed(parts, &before)
         });
         if !is_current {
-            networks.set_service_ports(&service_ports(parts, &frame.held))?;
+            let ports = service_ports(parts, &frame.held);
+            self.sockets.set_ports(ports.keys().copied().collect());
+            networks.set_service_ports(&ports)?;
         }
         self.reserved = Some((parts.clone(), frame.held.clone()));
         Ok(())
@@ -344,6 +348,7 @@ impl traits::Network for Host {
         let kept = network.map_or(Ok(()), |network| self.keep_resolver(&network).map_err(HostError::of));
         let mut state = self.network_state();
         state.overlay.maintain();
+        state.sockets.follow_addresses();
         // On a full disk, the former copy stays until a later call succeeds.
         let _ = self.engine.networks().save_mesh_filters(&mut state.overlay);
         kept
@@ -394,6 +399,7 @@ impl traits::Network for Host {
         network_state.applied = None;
         network_state.named = None;
         network_state.reserved = None;
+        network_state.sockets = ServiceSockets::default();
         // Clear the list of host ports that standalone containers may not publish. Ignore errors,
         // because the list is disregarded once this process exits.
         let _ = self.engine.networks().set_service_ports(&ServicePorts::new());
