@@ -1,7 +1,8 @@
 //! Tests the repair of packet filters on a host without a node.
 
-use crate::network::{PATIENCE, ask, run, with_client};
+use crate::network::{PATIENCE, ask, at, run, with_client};
 use integration::eventually;
+use std::net::{Shutdown, TcpListener, TcpStream};
 
 #[test]
 fn monitors_restore_deleted_filters_and_doctor_reports_missing_ones() {
@@ -57,6 +58,18 @@ fn monitors_restore_deleted_filters_and_doctor_reports_missing_ones() {
     let _ = host.shoal(["network", "reload"]).ok();
     let report = host.shoal(["system", "doctor"]).run().stdout;
     assert!(report.contains("no packet filter is missing"), "{report}");
+}
+
+#[test]
+fn a_half_closed_connection_keeps_its_translation_for_an_hour() {
+    let (_lan, host, client, address, _) = with_client("half", 41);
+    let _server = at(&run(&host, &["-p", "8080:80"]).netns, || TcpListener::bind("0.0.0.0:80").unwrap());
+    let stream = at(&client.netns_path(), move || TcpStream::connect((address, 8080)).unwrap());
+    stream.shutdown(Shutdown::Write).unwrap();
+    let seconds: u32 = eventually("the connection is half closed", PATIENCE, || {
+        host.cmd("cat").arg("/proc/net/nf_conntrack").ok().split_once(" CLOSE_WAIT")?.0.rsplit(' ').next()?.parse().ok()
+    });
+    assert!(seconds > 3_000, "{seconds}");
 }
 
 #[test]

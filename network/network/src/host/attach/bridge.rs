@@ -18,6 +18,8 @@ use std::path::{Path, PathBuf};
 const LINK_LOCAL: Ipv6Net = Ipv6Net::new_assert(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1), 64);
 /// Fallback MTU if the host has no default route.
 const MTU: u32 = 1500;
+/// The seconds for which the kernel keeps the NAT entry of a silent, half-closed connection.
+const HALF_CLOSED: &str = "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close_wait";
 
 /// Creates a network's bridge and its entries in the nftables sets if they are missing, and returns
 /// the bridge.
@@ -84,6 +86,11 @@ pub(crate) fn add_filters(network: &Network, run: &Path) -> Result<Firewall, Err
     // drop them.
     let path = format!("/proc/sys/net/ipv4/conf/{}/route_localnet", network.bridge);
     set(&path, "1").step(|| format!("write {path}"))?;
+    // Any other value than the kernel's default is the administrator's choice.
+    if is(HALF_CLOSED, "60") {
+        // Older kernels refuse this in rootless mode, which must not keep containers from starting.
+        let _ = set(HALF_CLOSED, "3600");
+    }
     Ok(firewall)
 }
 
