@@ -2,6 +2,7 @@
 
 use crate::network::{PATIENCE, ask, at, run, with_client};
 use integration::eventually;
+use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 
 #[test]
@@ -11,7 +12,7 @@ fn monitors_restore_deleted_filters_and_doctor_reports_missing_ones() {
     let web = run(&host, &["-p", "8080:80"]);
     web.serve_tcp(80, "web");
     let listed = || {
-        let text = host.cmd("nft").arg("list table inet shoal").run().stdout;
+        let text = host.cmd("nft").args(["--stateless", "list table inet shoal"]).run().stdout;
         // The order of a set's elements depends on its history.
         let mut words: Vec<String> = text.replace(',', " ").split_whitespace().map(str::to_owned).collect();
         words.sort();
@@ -70,6 +71,23 @@ fn a_half_closed_connection_keeps_its_translation_for_an_hour() {
         host.cmd("cat").arg("/proc/net/nf_conntrack").ok().split_once(" CLOSE_WAIT")?.0.rsplit(' ').next()?.parse().ok()
     });
     assert!(seconds > 3_000, "{seconds}");
+}
+
+#[test]
+fn outgoing_connections_survive_a_loss_of_the_uplink_and_follow_a_new_address() {
+    let (_lan, host, client, _, other) = with_client("uplink", 42);
+    let server = at(&client.netns_path(), || TcpListener::bind("0.0.0.0:7000").unwrap());
+    let mut inside = at(&run(&host, &[]).netns, move || TcpStream::connect((other, 7000)).unwrap());
+    let (mut outside, _) = server.accept().unwrap();
+    let ip = |lines: &str| host.cmd("ip").args(["-batch", "-"]).input(lines).ok();
+    let sources = || host.cmd("nft").arg("list map inet shoal sources4").ok();
+    ip("link set eth0 down");
+    ip("link set eth0 up");
+    outside.write_all(b"late").unwrap();
+    inside.set_read_timeout(Some(PATIENCE)).unwrap();
+    inside.read_exact(&mut [0; 4]).expect("the server's data arrives");
+    ip("address flush eth0\naddress add 192.0.2.9/24 dev eth0");
+    eventually("the new address is used", PATIENCE / 3, || sources().contains("192.0.2.9").then_some(()));
 }
 
 #[test]

@@ -368,7 +368,7 @@ impl Bench {
         let before = switches();
         let period = Duration::from_secs(10);
         // An idle monitor wakes up only to sample its container, every ten seconds. One more
-        // wake-up may fall on the edge of the period.
+        // wake-up may fall on the edge of the period, or renew the host's source addresses.
         std::thread::sleep(period);
         figures.bound("monitor-wakeups", "/s", (switches() - before) / period.as_secs_f64(), 0.2);
         self.remove_all(&self.ours)

@@ -196,7 +196,7 @@ impl Place {
         for line in found(&["/sys/fs/cgroup", "-type", "d", "-path", &format!("*{hash}*")])?.lines() {
             all.insert(format!("cgroup {line}"));
         }
-        for (at, line) in shell::output("nft", &["list", "ruleset"])?.lines().enumerate() {
+        for (at, line) in shell::output("nft", &["--stateless", "list", "ruleset"])?.lines().enumerate() {
             all.insert(format!("nft {at:04} {line}"));
         }
         for place in ["data", "run"] {

@@ -205,7 +205,7 @@ impl Overlay {
         if self.applied.is_some() {
             // Ignore a failure to refresh the SNAT addresses. Their map entries then expire, and
             // outgoing traffic falls back to `masquerade` until a later refresh succeeds.
-            let _ = self.sources.maintain();
+            let _ = self.sources.maintain(true);
         }
     }
 

@@ -3,7 +3,7 @@
 //!
 //! Plain `masquerade` drops all connections as soon as their interface goes down, even briefly.
 //! SNAT to a fixed address avoids that, but would keep using the address after the host has lost
-//! it. The map entries therefore have a timeout, and this process keeps renewing them. If they
+//! it. The map entries therefore have a timeout, and the node and one monitor renew them. If they
 //! expire, the rules fall back to `masquerade`.
 
 use super::addresses::outward;
@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 /// Interval at which the SNAT addresses are rewritten to reset their timeout. It is a third of
 /// `LEASE`, so one missed renewal does not make them expire.
-const RENEW_EVERY: Duration = Duration::from_secs(20);
+pub(super) const RENEW_EVERY: Duration = Duration::from_secs(20);
 
 /// The SNAT address for outgoing container traffic on each host interface. The key is the interface
 /// name and the address family (true for IPv4).
@@ -36,7 +36,7 @@ pub(crate) struct Sources {
 impl Sources {
     /// Writes the SNAT addresses to nftables if they have changed or are due for renewal. Also
     /// deletes the conntrack entries of connections that use an address the host no longer has.
-    pub(crate) fn maintain(&mut self) -> Result<(), Error> {
+    pub(crate) fn maintain(&mut self, has_mesh: bool) -> Result<(), Error> {
         let mut socket = Socket::open(Family::Route).step(|| "open a netlink socket".to_owned())?;
         let addresses = route::host_addresses(&mut socket).step(|| "list addresses".to_owned())?;
         let mut indexes: Vec<u32> = addresses.iter().map(|found| found.interface).collect();
@@ -49,7 +49,7 @@ impl Sources {
         if is_fresh && fixed == self.fixed {
             return Ok(());
         }
-        for name in [crate::overlay::TABLE, table::TABLE] {
+        for name in has_mesh.then_some(crate::overlay::TABLE).into_iter().chain([table::TABLE]) {
             write(name, &fixed).step(|| format!("write source addresses to table inet {name}"))?;
         }
         let lost = lost(&self.fixed, &fixed, &addresses);
@@ -65,6 +65,18 @@ impl Sources {
     pub(crate) fn rewrite(&mut self) {
         self.written = None;
     }
+}
+
+/// Fills the empty maps of the table `shoal`, because a container connects before a monitor has
+/// begun to maintain them.
+pub(crate) fn seed(host: &mut Socket, firewall: &mut Firewall) -> std::io::Result<()> {
+    if !firewall.keys("sources4")?.is_empty() || !firewall.keys("sources6")?.is_empty() {
+        return Ok(());
+    }
+    let addresses = route::host_addresses(host)?;
+    let links = super::addresses::links(host, addresses.iter().map(|found| found.interface))?;
+    let fixed = fixed(&Fixed::new(), &links, &addresses);
+    if fixed.is_empty() { Ok(()) } else { firewall.commit(replacement(table::TABLE, &fixed)) }
 }
 
 /// Chooses the SNAT address for each interface and IP family. An interface gets one only if it has
@@ -99,6 +111,10 @@ fn lost(before: &Fixed, now: &Fixed, addresses: &[HostAddress]) -> BTreeSet<IpAd
 /// table does not exist.
 fn write(name: &str, fixed: &Fixed) -> std::io::Result<()> {
     let Some(mut firewall) = Firewall::present()? else { return Ok(()) };
+    tolerate(firewall.commit(replacement(name, fixed)), &[libc::ENOENT])
+}
+
+fn replacement<'a>(name: &'a str, fixed: &Fixed) -> Batch<'a> {
     let mut batch = Batch::new(name);
     for (set, ipv4) in [("sources4", true), ("sources6", false)] {
         let elements = fixed.iter().filter(|((_, of_ipv4), _)| *of_ipv4 == ipv4);
@@ -109,7 +125,7 @@ fn write(name: &str, fixed: &Fixed) -> std::io::Result<()> {
             batch.add(set, &elements, false);
         }
     }
-    tolerate(firewall.commit(batch), &[libc::ENOENT])
+    batch
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use super::firewall::table::TABLE;
 use super::interface::PORT_GROUP;
+use super::sources::{RENEW_EVERY, Sources};
 use super::{Networks, exceptions};
 use crate::plan::BRIDGE_PREFIX;
 use kernel::netlink::changes::ForeignChanges;
@@ -47,6 +48,8 @@ pub struct HostWatch {
     pub links: PendingCheck,
     /// The check of the exceptions in the host's firewall.
     pub exceptions: PendingCheck,
+    sources: Sources,
+    renewal: PendingCheck,
     filters: ForeignChanges,
     routing: ForeignChanges,
     both: Epoll,
@@ -64,13 +67,28 @@ impl HostWatch {
         }
         // Nobody may have watched until now.
         let soon = || PendingCheck(Some(Instant::now() + SETTLE));
-        Ok(Self { links: soon(), exceptions: soon(), filters, routing, both, networks, _lock: lock })
+        Ok(Self {
+            links: soon(),
+            exceptions: soon(),
+            sources: Sources::default(),
+            renewal: soon(),
+            filters,
+            routing,
+            both,
+            networks,
+            _lock: lock,
+        })
     }
 
     /// Reads the notifications, and requests the checks that they call for. Returns true if another
     /// program may have damaged shoal's tables, which must be restored without delay.
     pub fn saw_damage(&mut self) -> bool {
-        if self.routing.take(may_cut_traffic) {
+        let has_new_address = Cell::new(false);
+        let may_be_cut = self.routing.take(|message| {
+            has_new_address.update(|seen| seen || message.kind == libc::RTM_NEWADDR);
+            may_cut_traffic(message)
+        });
+        if may_be_cut {
             self.links.request();
         }
         let has_firewall_changed = Cell::new(false);
@@ -87,7 +105,22 @@ impl HostWatch {
         if saw_damage || has_firewall_changed.get() {
             self.exceptions.request();
         }
+        if saw_damage {
+            self.sources.rewrite();
+        }
+        if saw_damage || may_be_cut || has_new_address.get() {
+            self.renewal.request();
+        }
         saw_damage
+    }
+
+    /// Renews the source addresses of outgoing connections, if that is due.
+    pub fn keep_sources(&mut self) {
+        if self.renewal.take() {
+            // After a failure, the entries expire, and the rules fall back to `masquerade`.
+            let _ = self.sources.maintain(super::overlay::is_present().unwrap_or(false));
+            self.renewal.request_in(RENEW_EVERY);
+        }
     }
 
     /// Returns true, once, if the exceptions in the host's firewall must be checked now.
@@ -101,7 +134,7 @@ impl HostWatch {
 
     /// Returns the time at which the next check is due.
     pub fn due(&self) -> Option<Instant> {
-        self.links.0.into_iter().chain(self.exceptions.0).min()
+        self.links.0.into_iter().chain(self.exceptions.0).chain(self.renewal.0).min()
     }
 }
 

@@ -69,6 +69,7 @@ impl Filters {
         {
             watch.links.request();
         }
+        self.watch.iter_mut().for_each(HostWatch::keep_sources);
         self.keep_exceptions(plan);
         if self.due.is_none_or(|due| due > Instant::now()) {
             return;

@@ -31,6 +31,8 @@ pub(super) fn build(
 ) -> Result<link::Link, Error> {
     let bridge = set_up(network, host)?;
     let mut firewall = add_filters(network, run)?;
+    // After a failure, the rules fall back to `masquerade`.
+    let _ = super::super::sources::seed(host, &mut firewall);
     let name = &network.bridge;
     forwarding(network, run, host, &mut firewall).step(|| format!("enable forwarding for bridge {name}"))?;
     if let Some(Err(error)) = HostFirewall::find().map(|found| found.keep(run)) {

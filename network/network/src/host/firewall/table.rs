@@ -253,7 +253,7 @@ fn rules(batch: &mut Batch<'_>) {
         .rule("postrouting", &to_bridge().loopback4(SOURCE4).masquerade());
     // Rewrite the source address of traffic that leaves the host. If the map `sources4` or
     // `sources6` has an address for the outgoing interface, SNAT to that address. Otherwise fall
-    // back to `masquerade`. The cluster node process maintains these maps.
+    // back to `masquerade`. The node and one monitor maintain these maps.
     let leaves = |rule: Rule| rule.meta(meta::OIFNAME, R1).not_in_set("bridges", R1);
     let out4 = || leaves(v4().header_in(SOURCE4, "masq4"));
     let out6 = || leaves(v6().header_in(SOURCE6, "masq6"));
