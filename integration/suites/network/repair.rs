@@ -59,6 +59,13 @@ fn monitors_restore_deleted_filters_and_doctor_reports_missing_ones() {
     let _ = host.shoal(["network", "reload"]).ok();
     let report = host.shoal(["system", "doctor"]).run().stdout;
     assert!(report.contains("no packet filter is missing"), "{report}");
+
+    let _ = host.shoal(["network", "prune", "-f"]).ok();
+    let left =
+        host.cmd("sh").args(["-ec", "ip link; nft list set inet shoal bridges; nft list set inet shoal nets4"]).ok();
+    assert!(!left.contains("sh-") && !left.contains("elements"), "{left}");
+    run(&host, &["-p", "8080:80"]).serve_tcp(80, "web");
+    assert!(ask(&client.netns_path(), address, 8080).is_some());
 }
 
 #[test]

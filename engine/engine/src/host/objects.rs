@@ -52,6 +52,10 @@ impl Engine {
                 Err(error) => return Err(error.into()),
             }
         }
+        // `host-gateway` is the bridge's address, also for containers that are not on the bridge.
+        if self.all_or_fail()?.is_empty() {
+            self.networks().dismantle_default()?;
+        }
         Ok(removed)
     }
 

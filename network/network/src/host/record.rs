@@ -158,6 +158,20 @@ impl Networks {
         Ok(networks)
     }
 
+    /// Removes the bridge and the firewall entries of the default network, if it is unused and the
+    /// only network. The next container creates them again.
+    pub fn dismantle_default(&self) -> Result<(), Error> {
+        let networks = self.list()?;
+        if let [network] = &networks[..]
+            && network.name == DEFAULT
+            && let Some(_alone) = self.hold_alone(network)?
+            && self.members(network)?.is_empty()
+        {
+            self.undo(|| crate::host::attach::dismantle(network))?;
+        }
+        Ok(())
+    }
+
     /// Removes a network, including its stored configuration, bridge and firewall entries. Fails if
     /// a running container is attached.
     pub fn remove(&self, name: &str) -> Result<Network, Error> {
