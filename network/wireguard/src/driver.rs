@@ -2,6 +2,7 @@
 //! `include/uapi/linux/wireguard.h`.
 
 use crate::config::{Config, Endpoints, KEEPALIVE_SECONDS, Peer};
+use crate::key::SecretKey;
 use container::overlay::{Channel, Slot, TUNNEL_RANGE, TunnelAddress, WIREGUARD_DEVICE, WIREGUARD_MTU, slot};
 use ipnet::IpNet;
 use kernel::netlink::message::{ACK, Attributes, Buffer, DUMP, ne16};
@@ -9,6 +10,7 @@ use kernel::netlink::route::{self, Route, Via};
 use kernel::netlink::{Family, Socket, link};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
+use std::time::Duration;
 
 /// The generic netlink headers of the two commands: the command and the protocol version.
 const GET_DEVICE: [u8; 4] = [0, 1, 0, 0];
@@ -31,6 +33,8 @@ const ALLOWED_PREFIX: u16 = 3;
 const AF_INET: u16 = 2;
 /// The prefix length of all tunnel addresses that lead through one peer.
 const PEER_PREFIX: u8 = 20;
+/// The time in which the kernel decrypts the packets that it has already received.
+const DECRYPTED_WITHIN: Duration = Duration::from_millis(20);
 
 /// A peer as the kernel has it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -100,16 +104,32 @@ pub(crate) fn configure(config: &Config) -> io::Result<Endpoints> {
     for gone in present.iter().filter(|old| wanted.iter().all(|new| new.key != old.key)) {
         change(&gone.key, &|b| b.u32(PEER_FLAGS, FLAG_REMOVE))?;
     }
+    // The kernel follows a peer to the source of each packet, so those that still come through the
+    // relay would undo a return to the direct path. It drops them while their source belongs to
+    // another peer. Nobody has that peer's key, and the next call removes it.
+    let abandoned: Vec<Ipv4Addr> = wanted.iter().filter_map(|new| abandoned_relay(new, &present)).collect();
+    for source in &abandoned {
+        change(&SecretKey::generate().public().0, &|b| b.nest(PEER_ALLOWED, |b| allow(b, *source, 32)))?;
+    }
+    if !abandoned.is_empty() {
+        std::thread::sleep(DECRYPTED_WITHIN);
+    }
     for new in wanted.iter().filter(|new| !present.contains(new)) {
         change(&new.key, &|b| encode(b, new))?;
     }
     Ok(wanted.iter().filter_map(|entry| entry.slot.zip(entry.endpoint)).collect())
 }
 
+/// Returns the source of a peer's relayed packets, if `new` returns it to a direct path.
+fn abandoned_relay(new: &Entry, present: &[Entry]) -> Option<Ipv4Addr> {
+    let old = *present.iter().find(|old| old.key == new.key)?.endpoint?.ip();
+    (TUNNEL_RANGE.contains(&old) && !TUNNEL_RANGE.contains(new.endpoint?.ip())).then_some(old)
+}
+
 /// Returns the entry for a peer. A peer with a new key keeps the endpoint of its subnet.
 fn entry(peer: &Peer, present: &[Entry]) -> Entry {
     let slot = Some(slot(peer.subnet));
-    let known = present.iter().find(|entry| entry.slot == slot).and_then(|entry| entry.endpoint);
+    let known = present.iter().filter(|entry| entry.slot == slot).find_map(|entry| entry.endpoint);
     let keepalive = if peer.needs_keepalive { KEEPALIVE_SECONDS } else { 0 };
     Entry { key: peer.key.0, slot, endpoint: peer.endpoint(known), keepalive }
 }
@@ -123,11 +143,15 @@ fn encode(b: &mut Buffer, entry: &Entry) {
     b.raw(PEER_KEEPALIVE, &entry.keepalive.to_ne_bytes());
     b.nest(PEER_ALLOWED, |b| {
         let Some(via) = entry.slot else { return };
-        b.nest(0, |b| {
-            b.raw(ALLOWED_FAMILY, &AF_INET.to_ne_bytes());
-            b.raw(ALLOWED_ADDRESS, &TunnelAddress { via, node: 0 }.ip().octets());
-            b.u8(ALLOWED_PREFIX, PEER_PREFIX);
-        });
+        allow(b, TunnelAddress { via, node: 0 }.ip(), PEER_PREFIX);
+    });
+}
+
+fn allow(b: &mut Buffer, address: Ipv4Addr, prefix: u8) {
+    b.nest(0, |b| {
+        b.raw(ALLOWED_FAMILY, &AF_INET.to_ne_bytes());
+        b.raw(ALLOWED_ADDRESS, &address.octets());
+        b.u8(ALLOWED_PREFIX, prefix);
     });
 }
 
@@ -161,4 +185,18 @@ fn family(socket: &mut Socket) -> io::Result<u16> {
     let answers = socket.query(&b)?;
     let id = answers.iter().find_map(|answer| Attributes::find(answer.payload.get(4..)?, ID));
     Ok(ne16(id.ok_or(io::ErrorKind::NotFound)?, 0))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_return_to_the_direct_path_shuts_out_relayed_packets() {
+        let at = |ip| Entry { key: [1; 32], slot: Some(9), endpoint: Some(SocketAddrV4::new(ip, 1)), keepalive: 0 };
+        let [one, two] = [1, 2].map(|via| TunnelAddress { via, node: 9 }.ip());
+        let direct = Ipv4Addr::new(192, 0, 2, 1);
+        let changes = [(one, direct), (one, two), (direct, one), (direct, direct)];
+        assert_eq!(changes.map(|(old, new)| abandoned_relay(&at(new), &[at(old)])), [Some(one), None, None, None]);
+    }
 }
