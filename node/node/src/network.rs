@@ -24,7 +24,7 @@ use client::view::TunnelView;
 use key::Key;
 use scheduler::condition::report::Symptom;
 use scheduler::discovery::traffic::Traffic;
-use service::{NodeFacts, NodeId};
+use service::{Node, NodeFacts, NodeId, NodeLiveness};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -178,6 +178,11 @@ pub(crate) fn start(
     };
     node.defer("traffic", traffic::follow(context, carriers::Carriers::new(key, probes), joins, refreshes));
     (Network { stale_rows, refreshes: refreshes_tx, state, keeper }, symptoms)
+}
+
+/// Returns true if the tunnel of `node` runs without its node process, and so learns no new key.
+pub(crate) fn is_unattended(node: &Node) -> bool {
+    !matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Left) && node.facts.tunnel.is_some() && node.answers()
 }
 
 /// Removes the tunnel, its key and the mesh's network from a host that has left.

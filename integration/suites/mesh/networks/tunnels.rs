@@ -81,6 +81,10 @@ fn the_tunnel_process_outlives_its_node_and_is_replaced_and_an_evicted_node_is_o
     let survivor = second.process("shoal-tunnel").expect("the tunnel runs");
     shoal(second, "mesh down").ok();
     await_transfers(ends.each_ref(), 1, |_| true);
+    eventually("n2 counts as stopped", PATIENCE, || {
+        shoal(first, "mesh doctor").run().stdout.contains("node-stopped").then_some(())
+    });
+    super::refused(first, "mesh rotate-keys --yes", "until the node on n2 runs again");
     let [inside, evicted] = &ends;
     let inbox = Inbox::open(&inside.netns);
     inbox.await_open(evicted, &inside.addresses());

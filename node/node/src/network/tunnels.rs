@@ -109,7 +109,7 @@ fn holders<'a>(
             addresses: addresses.take(ADDRESSES_MAX).collect(),
             is_alive: node.liveness == NodeLiveness::Alive,
             path: node.path,
-            is_unattended: node.liveness != NodeLiveness::Alive && node.answers(),
+            is_unattended: super::is_unattended(node),
             key: PublicKey::parse(&tunnel.key).filter(|key| keys.insert(key.0))?,
             is_plain: tunnel.is_lan_trusted && is_trusted(node),
             is_worker: node.is_worker,

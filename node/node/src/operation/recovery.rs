@@ -179,6 +179,7 @@ async fn rotate(context: &Context, failures: Vec<String>, actor: &Actor) -> Resu
     crate::network::rows::request_rotation(&context.mesh).await?;
     let mut rotation = context.certificates.rotate(actor).await?;
     rotation.failures.splice(..0, failures);
+    rotation.failures.extend(unattended(context).await?);
     for (kind, names) in [(FileKind::Secret, &mut rotation.secrets), (FileKind::Config, &mut rotation.configs)] {
         names.extend(secrets.list(kind).await?.into_iter().map(|record| record.name));
     }
@@ -190,6 +191,24 @@ async fn rotate(context: &Context, failures: Vec<String>, actor: &Actor) -> Resu
     let accounts = directory.rows().keys().filter(|key| !key.starts_with("ended/"));
     rotation.definitions.extend(accounts.map(|key| format!("{} {key}", Table::ACCOUNT)));
     Ok(rotation)
+}
+
+/// Returns a message for each node for which the others keep the keys of their tunnels.
+async fn unattended(context: &Context) -> Result<Vec<String>, Problem> {
+    // The scheduler may not know of an eviction yet.
+    let revoked = context.mesh.rows(Table::REVOKED).await?;
+    let describe = |node: &service::Node| {
+        format!(
+            "the tunnels keep their keys until the node on {0} runs again, because its containers would be cut off; \
+             start it, or run: shoal mesh evict {0}",
+            node.name()
+        )
+    };
+    let query = move |core: &scheduler::core::Core, _| {
+        let nodes = core.nodes().filter(|node| revoked.iter().all(|row| row.key.id != node.id.as_str()));
+        nodes.filter(|node| crate::network::is_unattended(node)).map(describe).collect()
+    };
+    context.query(query).await
 }
 
 /// All nodes that were ever admitted. It includes nodes that have a certificate and have never
