@@ -127,6 +127,10 @@ impl Network {
 /// Claims this node's subnet, loads its key, and records both in `facts`.
 pub(crate) async fn prepare(node: &Startup, facts: &mut NodeFacts) -> Key {
     subnet::claim(&node.mesh, &node.options, &node.engine, &node.me, facts).await;
+    // Peers refuse the key of this host's former node, which may have left while it was stopped.
+    if let Some(Err(error)) = node.engine.roots().filter(|_| node.mesh.joined()).as_ref().map(Key::forget) {
+        tracing::warn!("failed to delete the former key of the tunnel: {error}");
+    }
     let key = Key::load(node.engine.roots().filter(|_| facts.overlay.is_some()), node.clock.unix_ms());
     if facts.overlay.is_some() {
         facts.tunnel = Some(key.facts(node.options.is_lan_trusted));

@@ -86,6 +86,19 @@ fn a_local_network_leaves_an_overlay_alone_and_a_host_that_leaves_sends_nothing_
     shoal(second, "network create closed").ok();
 }
 
+#[test]
+fn a_host_that_left_without_its_node_joins_again_with_another_subnet() {
+    let mesh = Mesh::with(&[&[], &[]]);
+    let [first, second] = &mesh.nodes[..] else { panic!("two nodes") };
+    serve(first, "web", "--global");
+    let old = Container::replica(second, "web");
+    second.terminate();
+    shoal(second, "mesh leave --yes").ok();
+    shoal(second, &format!("mesh up --detach --name again --join {}", first.token("worker"))).ok();
+    assert!(!shoal(second, "ps -aq --no-trunc").ok().contains(&old.id));
+    super::await_transfers([first, second].map(|node| Container::replica(node, "web")).each_ref(), 1, |_| true);
+}
+
 mod shared {
     use super::*;
 

@@ -10,7 +10,7 @@ use ipnet::{IpNet, Ipv4Net};
 use p2p::Mesh;
 use p2p::membership::Role;
 use p2p::table::Table;
-use scheduler::workload::Inventory;
+use scheduler::workload::{Inventory, LABEL_NODE};
 use service::subnets::{candidates, check_range, range, subnet6};
 use service::{NodeFacts, NodeId, OverlayFacts, ServiceSpec, WorkerRow, image_key, short_digest};
 use std::collections::BTreeSet;
@@ -96,14 +96,28 @@ pub(super) async fn claim(
     others.retain(|claim| check_range(range(claim.subnet)).is_ok());
     let of_mesh = others.iter().min_by_key(|claim| claim.since_ms).map(|claim| range(claim.subnet));
     let of_workers = subnets_of_workers(mesh, me).await;
-    let taken = others.iter().map(|claim| claim.subnet).chain(of_workers).collect();
+    let taken: BTreeSet<Ipv4Net> = others.iter().map(|claim| claim.subnet).chain(of_workers).collect();
     let cluster = mesh.cluster().to_string();
     let candidates = candidates(of_mesh.or(options.range).unwrap_or(DEFAULT_RANGE), me, &taken);
     let candidates: Vec<_> = candidates.into_iter().map(|subnet| (subnet, subnet6(&cluster, subnet))).collect();
     // The periodic refresh tries again, and reports a failure.
     apply_inventory(facts, inventory(engine).await, Vec::new());
     let engine = Arc::clone(engine);
-    match blocking(move || engine.claim(&candidates)).await {
+    let newcomer = mesh.joined().then(|| me.clone());
+    let claim = move || -> Result<_, HostError> {
+        let claimed = engine.claim(&candidates)?;
+        if let Some(me) = newcomer.filter(|_| claimed.is_some_and(|(subnet, _)| taken.contains(&subnet))) {
+            match finish_leave(&*engine, &me) {
+                Ok(()) => return engine.claim(&candidates),
+                Err(error) => {
+                    let text = format!("failed to give up the subnet of this host's former node: {error}");
+                    journal::fault("traffic", Subject::Node(&me), &text);
+                }
+            }
+        }
+        Ok(claimed)
+    };
+    match blocking(claim).await {
         Ok(Some((subnet, since_ms))) => {
             // If this host's external address cannot be determined yet, use loopback. The periodic
             // refresh replaces it once a peer has joined.
@@ -113,6 +127,21 @@ pub(super) async fn claim(
         Ok(None) => facts.overlay = None,
         Err(error) => journal::fault("traffic", Subject::Node(me), &format!("no network between containers: {error}")),
     }
+}
+
+/// Removes the replicas and the network that remain if a host leaves while its node is stopped.
+fn finish_leave(engine: &dyn Engine, me: &NodeId) -> Result<(), HostError> {
+    let Some(roots) = engine.roots() else { return Ok(()) };
+    let (containers, _) = ::engine::Engine::open_existing(&roots).all().map_err(HostError::of)?;
+    for container in containers {
+        if container.record.config.labels.get(LABEL_NODE).is_some_and(|node| node.as_str() != me.as_str()) {
+            let text = format!("removing {}, a replica of this host's former node", container.name());
+            journal::note("traffic", Subject::Node(me), &text);
+            engine.stop(container.id(), 0)?;
+            engine.remove(container.id())?;
+        }
+    }
+    engine.unroute()
 }
 
 /// Maximum number of local images that a node announces to its peers. The limit keeps the

@@ -26,7 +26,7 @@ impl Diagnosis<'_> {
                 self.found.push(behind(self.core, node));
             }
             self.found.extend(table_repair(node));
-            self.found.extend(self.core.refused_claim(node).map(|claim| refused_claim(node, &claim)));
+            self.found.extend(self.core.refused_claim(node).map(|claim| refused_claim(self.core, node, &claim)));
         }
         self.found.extend(shared_names(&members));
         self.found.extend(versions(&members));
@@ -117,10 +117,18 @@ fn table_repair(node: &Node) -> Option<Condition> {
     })
 }
 
-fn refused_claim(node: &Node, claim: &str) -> Condition {
+fn refused_claim(core: &Core, node: &Node, claim: &str) -> Condition {
+    let remedy = match core.silent_holder(node) {
+        Some(holder) => format!(
+            "{} has that subnet; if it is the former node of the same host: shoal mesh evict {}",
+            holder.name(),
+            holder.id
+        ),
+        None => format!("let it leave and join again; if you did not change it: shoal mesh evict {}", node.id),
+    };
     let name = node.name();
     about(node, Kind::WorkerRefused, &format!("the worker {name} claims {claim}, which the members do not accept"))
-        .remedy(&format!("let it leave and join again; if you did not change it: shoal mesh evict {}", node.id))
+        .remedy(&remedy)
 }
 
 fn unreported(node: &Node) -> Condition {
