@@ -599,6 +599,8 @@ fn an_ipv6_only_mesh_works() {
     let _ = mesh.nodes[0].put("v", "6");
     eventually("the key is at the third node", PATIENCE, || mesh.nodes[2].get("v"));
     assert!(mesh.nodes[1].json(&["mesh", "members"]).to_string().contains("/ip6/fd79::"));
+    let doctor = mesh.nodes[0].shoal(["mesh", "doctor"]);
+    eventually("the lack of IPv4 is a condition", PATIENCE, || doctor.run().stdout.contains("only IPv6").then_some(()));
 }
 
 #[test]

@@ -27,7 +27,7 @@ mod uplink;
 pub mod usernet;
 mod watch;
 
-pub use addresses::{bindable_addresses, foreign_routes, host_addresses};
+pub use addresses::{bindable_addresses, foreign_routes, host_addresses, lack_of_ipv4};
 pub use attach::{Reservation, loopback, reserve, reserve_except, settle};
 pub use exceptions::HostFirewall;
 pub use firewall::container_ports;

@@ -14,7 +14,7 @@ use container::overlay::{NETWORK, overlap, range_of};
 use engine::host::process::{NODE_OOM_SCORE, NODE_OPEN_FILES, protect_from_oom};
 use ipnet::{IpNet, Ipv4Net};
 use native::ApiListen;
-use network::host::{Networks, foreign_routes};
+use network::host::{Networks, foreign_routes, host_addresses, lack_of_ipv4};
 use node::Clock;
 use node::journal::Journal;
 use node::journal::spool::BoundedFile;
@@ -94,6 +94,11 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<(), Error> {
     let up = Up { settings: resumed(global, up.settings)?, ..up };
     up.range.map(|range| check_range(global, range, up.join.is_some())).transpose()?;
     let options = options(global, &up)?;
+    if !up.detached
+        && let Some(warning) = lack_of_ipv4(host_addresses().unwrap_or_default().iter().map(IpNet::addr))
+    {
+        eprintln!("shoal: warning: {warning}");
+    }
     if up.detach && !up.detached {
         global.log.begin()?;
         return detach(global, &options);

@@ -32,6 +32,14 @@ pub fn bindable_addresses() -> io::Result<Option<BTreeSet<std::net::IpAddr>>> {
     Ok(Some(addresses.iter().map(|found| found.address).collect()))
 }
 
+/// Returns a warning if a host with these addresses has only IPv6, which the tunnels cannot use.
+pub fn lack_of_ipv4(addresses: impl Iterator<Item = std::net::IpAddr>) -> Option<&'static str> {
+    let mut addresses = addresses.peekable();
+    (addresses.peek().is_some() && addresses.all(|address| address.is_ipv6())).then_some(
+        "the host has only IPv6, so its containers reach none on other hosts; give it an IPv4 address that they reach",
+    )
+}
+
 /// Returns the destinations of this host's routes with their interfaces, except those of the mesh,
 /// whose bridge is `bridge`. Routes wider than a /8 stand for a default route and are left out.
 pub fn foreign_routes(bridge: &str) -> io::Result<Vec<(IpNet, String)>> {

@@ -10,6 +10,7 @@ use ipnet::{IpNet, Ipv4Net};
 use p2p::Mesh;
 use p2p::membership::Role;
 use p2p::table::Table;
+use scheduler::condition::report::Symptom;
 use scheduler::workload::{Inventory, LABEL_NODE};
 use service::subnets::{candidates, check_range, range, subnet6};
 use service::{NodeFacts, NodeId, OverlayFacts, ServiceSpec, WorkerRow, image_key, short_digest};
@@ -45,8 +46,20 @@ pub(super) async fn underlay(mesh: &Mesh, options: &Options, range: Ipv4Net) -> 
     if let Some(address) = of_peers.filter(|peer| !is_local(*peer)).find_map(|peer| good(toward(peer)?)) {
         return Some(address);
     }
-    let of_ours = members.iter().filter(|member| member.is_self).flat_map(|member| &member.addresses);
-    of_ours.filter_map(|text| good(dotted(text)?)).next()
+    let mut of_ours = members.iter().filter(|member| member.is_self).flat_map(|member| &member.addresses);
+    if let Some(address) = of_ours.clone().find_map(|text| good(dotted(text)?)) {
+        return Some(address);
+    }
+    // The tunnels need IPv4 even if the node processes talk over IPv6.
+    of_ours.find(|text| text.starts_with("/ip6/") && !text.starts_with("/ip6/::1/"))?;
+    let addresses = network::host::host_addresses().ok()?;
+    addresses.iter().find_map(|own| good(super::tunnels::dotted(&own.addr())?))
+}
+
+/// Returns a symptom if this host has peers, but no address for the tunnels to them.
+pub(super) async fn lack_of_ipv4(mesh: &Mesh, facts: &NodeFacts) -> Option<Symptom> {
+    let error = network::host::lack_of_ipv4(facts.host_addresses.iter().copied())?.to_owned();
+    (mesh.members().await.ok()?.len() > 1).then_some(Symptom::Network { error })
 }
 
 /// Extracts the IPv4 address from a multiaddr such as `/ip4/10.0.0.1/tcp/4700`.

@@ -398,6 +398,7 @@ impl DataPath {
         let review = move |core: &Core, inputs: &Inputs, _: &mut Memory| review_mesh(core, inputs, own, now);
         let (addresses, findings) = self.query(context, carriers, review).await?;
         self.findings = findings;
+        self.findings.extend(super::subnet::lack_of_ipv4(&context.mesh, &context.facts).await);
         if self.routed_on.as_ref() != Some(&basis) {
             let is_done = self.route(context, carriers, own, &basis, &published, before).await?;
             self.routed_on = is_done.then_some(basis);
