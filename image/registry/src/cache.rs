@@ -238,13 +238,16 @@ impl Cached<'_> {
         Ok(String::from_utf8_lossy(&lines).lines().map(str::to_owned).collect())
     }
 
-    /// Returns the index of the manifests that refer to `subject`, as JSON.
-    pub async fn referrers(&self, subject: &Digest) -> Result<Vec<u8>, CacheError> {
+    /// Returns the manifests that refer to `subject`, ordered by digest.
+    pub async fn referrers(&self, subject: &Digest) -> Result<Vec<Descriptor>, CacheError> {
         let fetch = async {
             let index = ImageIndex::new(self.remote.referrers(subject).await?);
             Ok(serde_json::to_vec(&index).expect("an index always serializes"))
         };
-        self.current(&self.key("referrers", &subject.to_string()), fetch).await
+        let text = self.current(&self.key("referrers", &subject.to_string()), fetch).await?;
+        let mut found = serde_json::from_slice::<ImageIndex>(&text).map_err(io::Error::other)?.manifests;
+        found.sort_by_cached_key(|own| own.digest.to_string());
+        Ok(found)
     }
 
     /// Returns the size of a blob. The origin has then confirmed that this audience may read it.

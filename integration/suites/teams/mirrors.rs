@@ -255,6 +255,13 @@ fn the_cache_keeps_names_and_secrets_and_serves_while_the_origin_is_away() {
     let skopeo = Cmd::new(binaries::tool("skopeo", "skopeo")).args(["copy", "-q", "--src-tls-verify=false"]);
     skopeo.arg(format!("docker://{cache}/library/base:1")).arg(format!("dir:{}", scratch.join("copy").display())).ok();
 
+    push(client(), &next.0, &format!("{behind}/library/base:2"));
+    let listed = |path: &str| curl(&cache, &format!("library/base/{path}&ns=docker.io")).arg("-i").ok();
+    let page = listed("tags/list?n=1");
+    assert!(page.contains(r#"["1"]"#) && page.contains("tags/list?n=1&last=1&ns=docker.io>"), "{page}");
+    assert!(listed("tags/list?n=1&last=1").contains(r#"["2"]"#));
+    assert!(listed(&format!("referrers/{}?artifactType=a", large.1)).contains("oci-filters-applied"));
+
     let blob = layer(curl(&cache, "wrong/manifests/1"));
     let path = scratch.join("hub/data/images/blobs").join(blob.replace(':', "/"));
     std::fs::write(&path, vec![0; std::fs::read(&path).expect("it was pushed").len()]).expect("writable");

@@ -4,7 +4,8 @@
 //! of local repositories never reach the cache, so no origin can replace their images.
 
 use super::auth::Visitor;
-use super::reply::{Answer, Reply, document, json, set, status, text, value};
+use super::listing::{referrers_answer, tags_answer};
+use super::reply::{Answer, Reply, json, set, status, text, value};
 use super::{DIGEST, Registry};
 use crate::cache::{Cache, CacheError, Cached};
 use crate::error::{Code, Refusal};
@@ -17,7 +18,6 @@ use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::Frame;
 use kernel::sync::locked;
 use oci::Digest;
-use oci::manifest::media;
 use std::sync::Arc;
 use tracing::{info, warn};
 
@@ -49,8 +49,8 @@ impl Registry {
             return None;
         }
         let repository = cache.repository(ns, name, visitor.user.is_some())?;
-        let error = match answer(&repository, route, parts).await.transpose()? {
-            Ok(answer) => return Some(Ok(answer)),
+        let error = match answer(&repository, route, parts, query).await.transpose()? {
+            Ok(reply) => return Some(reply),
             Err(error) => error,
         };
         // After a mirror's failure, dockerd shows only the origin's error.
@@ -71,7 +71,12 @@ impl Registry {
     }
 }
 
-async fn answer(repository: &Cached<'_>, route: &Route, parts: &Parts) -> Result<Option<Answer>, CacheError> {
+async fn answer(
+    repository: &Cached<'_>,
+    route: &Route,
+    parts: &Parts,
+    query: &[(String, String)],
+) -> Result<Option<Reply>, CacheError> {
     Ok(Some(match route {
         Route::Manifest { name, .. } => {
             let digest = match name {
@@ -82,16 +87,13 @@ async fn answer(repository: &Cached<'_>, route: &Route, parts: &Parts) -> Result
             let mut answer = json(StatusCode::OK, manifest.raw().to_vec());
             set(answer.headers_mut(), CONTENT_TYPE, manifest.media_type());
             set(answer.headers_mut(), DIGEST, &digest.to_string());
-            answer
+            Ok(answer)
         }
-        Route::Blob { digest, .. } => blob(repository, digest, parts).await?,
-        Route::Tags { repository: name } => {
-            json(StatusCode::OK, document(&serde_json::json!({"name": name, "tags": repository.tags().await?})))
-        }
-        Route::Referrers { digest, .. } => {
-            let mut answer = json(StatusCode::OK, repository.referrers(digest).await?);
-            set(answer.headers_mut(), CONTENT_TYPE, media::OCI_INDEX);
-            answer
+        Route::Blob { digest, .. } => Ok(blob(repository, digest, parts).await?),
+        Route::Tags { repository: name } => tags_answer(name, repository.tags().await?, query),
+        Route::Referrers { repository: name, digest } => {
+            let found = repository.referrers(digest).await?;
+            referrers_answer(name, digest, found.into_iter().map(Ok), query)
         }
         _ => return Ok(None),
     }))

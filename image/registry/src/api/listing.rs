@@ -48,36 +48,48 @@ impl Registry {
         if self.storage.is_empty(repository) {
             return Err(Refusal::new(Code::NameUnknown, "no such repository"));
         }
-        let (page, next) = page(self.storage.tags(repository)?, query, &format!("/v2/{repository}/tags/list"))?;
-        let list = TagListBuilder::default().name(repository).tags(page).build().expect("every field is set");
-        Ok(with_link(json(StatusCode::OK, document(&list)), next))
+        tags_answer(repository, self.storage.tags(repository)?, query)
     }
 
     pub(super) fn referrers(&self, repository: &str, subject: &Digest, query: &[(String, String)]) -> Reply {
-        let wanted = value(query, "artifactType");
-        let last = value(query, "last");
-        let is_wanted = |own: &oci::Descriptor| {
-            wanted.is_none_or(|wanted| own.artifact_type.as_deref() == Some(wanted))
-                && last.is_none_or(|last| own.digest.to_string().as_str() > last)
-        };
-        let found = self.storage.referrers(repository, subject)?;
-        let (all, has_more) = page_of_referrers(found.filter(|own| own.as_ref().map_or(true, is_wanted)))?;
-        let next = all.last().filter(|_| has_more).map(|last| {
-            let mut next = url::form_urlencoded::Serializer::new(String::new());
-            next.append_pair("last", &last.digest.to_string());
-            if let Some(wanted) = wanted {
-                next.append_pair("artifactType", wanted);
-            }
-            format!("/v2/{repository}/referrers/{subject}?{}", next.finish())
-        });
-        let index = serde_json::json!({"schemaVersion": 2, "mediaType": media::OCI_INDEX, "manifests": all});
-        let mut answer = with_link(json(StatusCode::OK, document(&index)), next);
-        set(answer.headers_mut(), CONTENT_TYPE, media::OCI_INDEX);
-        if wanted.is_some() {
-            set(answer.headers_mut(), FILTERS, "artifactType");
-        }
-        Ok(answer)
+        referrers_answer(repository, subject, self.storage.referrers(repository, subject)?, query)
     }
+}
+
+/// Answers with the page of `tags` that `query` selects.
+pub(super) fn tags_answer(repository: &str, tags: Vec<String>, query: &[(String, String)]) -> Reply {
+    let (page, next) = page(tags, query, &format!("/v2/{repository}/tags/list"))?;
+    let list = TagListBuilder::default().name(repository).tags(page).build().expect("every field is set");
+    Ok(with_link(json(StatusCode::OK, document(&list)), next))
+}
+
+/// Answers with the referrers that `query` selects. `found` is ordered by digest.
+pub(super) fn referrers_answer(
+    repository: &str,
+    subject: &Digest,
+    found: impl Iterator<Item = std::io::Result<oci::Descriptor>>,
+    query: &[(String, String)],
+) -> Reply {
+    let wanted = value(query, "artifactType");
+    let last = value(query, "last");
+    let is_wanted = |own: &oci::Descriptor| {
+        wanted.is_none_or(|wanted| own.artifact_type.as_deref() == Some(wanted))
+            && last.is_none_or(|last| own.digest.to_string().as_str() > last)
+    };
+    let (all, has_more) = page_of_referrers(found.filter(|own| own.as_ref().map_or(true, is_wanted)))?;
+    let next = all.last().filter(|_| has_more).map(|last| {
+        let mut next = url::form_urlencoded::Serializer::new(String::new());
+        next.append_pair("last", &last.digest.to_string());
+        next.extend_pairs(query.iter().filter(|(name, _)| name == "artifactType" || name == "ns"));
+        format!("/v2/{repository}/referrers/{subject}?{}", next.finish())
+    });
+    let index = serde_json::json!({"schemaVersion": 2, "mediaType": media::OCI_INDEX, "manifests": all});
+    let mut answer = with_link(json(StatusCode::OK, document(&index)), next);
+    set(answer.headers_mut(), CONTENT_TYPE, media::OCI_INDEX);
+    if wanted.is_some() {
+        set(answer.headers_mut(), FILTERS, "artifactType");
+    }
+    Ok(answer)
 }
 
 /// Reads referrers until a page is full, and returns true if more follow. The distribution spec
@@ -130,6 +142,7 @@ fn page(
     let next = (count > 0 && count < all.len()).then(|| {
         let mut next = url::form_urlencoded::Serializer::new(String::new());
         next.append_pair("n", &count.to_string()).append_pair("last", &all[count - 1]);
+        next.extend_pairs(query.iter().filter(|(name, _)| name == "ns"));
         format!("{path}?{}", next.finish())
     });
     all.truncate(count);
