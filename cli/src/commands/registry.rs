@@ -32,6 +32,9 @@ pub(crate) struct Enable {
     /// Size of each member's cache [default: 20G]
     #[arg(long, value_name = "BYTES", value_parser = text::quantity::parse_bytes, requires = "cache")]
     cache_size: Option<u64>,
+    /// Stop taking images with an earlier host name from this registry
+    #[arg(long)]
+    forget_former_hosts: bool,
 }
 
 /// Remove the registry's route; its images stay, and services can still use them
@@ -97,9 +100,9 @@ pub(crate) struct Retention {
 pub(crate) struct Gc {}
 
 pub(crate) fn enable(client: &Client, enable: Enable) -> Result<(), Error> {
-    let Enable { name: host, plain_http, cache, cache_size: cache_bytes } = enable;
+    let Enable { name: host, plain_http, cache, cache_size: cache_bytes, forget_former_hosts } = enable;
     let cache = (!cache.is_empty()).then(|| cache.join(","));
-    let view = client.call(&request::RegistryEnable { host, plain_http, cache, cache_bytes })?;
+    let view = client.call(&request::RegistryEnable { host, plain_http, cache, cache_bytes, forget_former_hosts })?;
     println!("{}", printable(&view.host.unwrap_or_default()));
     Ok(())
 }
@@ -119,12 +122,15 @@ pub(crate) fn status(target: &Accounts, status: &Status) -> Result<(), Error> {
 }
 
 fn describe(view: &RegistryView) -> String {
-    let RegistryView { host, is_enabled, projects, nodes, under_replicated, unavailable } = view;
+    let RegistryView { host, former_hosts, is_enabled, projects, nodes, under_replicated, unavailable } = view;
     let mut text = match host.as_deref().map(printable) {
         Some(host) if *is_enabled => format!("Registry: {host}\n"),
         Some(host) => format!("Registry: {host} (disabled)\n"),
         None => "Registry: only on this host, through `shoal image serve`\n".to_owned(),
     };
+    if !former_hosts.is_empty() {
+        text += &format!("Formerly: {} (only for services)\n", printable(&former_hosts.join(", ")));
+    }
     if !nodes.is_empty() {
         text += &format!("Blobs:    {under_replicated} with one copy too few, {unavailable} unavailable\n");
     }

@@ -240,7 +240,10 @@ fn pushes_survive_a_lost_member_and_retention_spares_what_services_need() {
     assert_eq!(shoal(first, "registry ls -q").ok().trim(), "test/api");
     push_without_tls(&client);
 
-    let _ = shoal(first, &format!("registry enable {HOST}")).ok();
+    // No node has this image yet.
+    let _ = shoal(first, &format!("service update --image {HOST}/test/api:latest test_web")).ok();
+    let _ = shoal(first, &format!("registry enable --forget-former-hosts {HOST}")).ok();
+    assert_eq!(status(first)["former_hosts"], json!([]));
     let _ = shoal(first, "robot rm test/ci").ok();
     (0..3).for_each(|node| answers(node, 401));
     let _ = shoal(first, "registry disable").ok();

@@ -78,6 +78,8 @@ endpoints! {
         cache: Option<String>,
         /// The size of each member's cache in bytes; 20 GiB if absent
         cache_bytes: Option<u64>,
+        /// Stop taking images with an earlier host name from this registry
+        forget_former_hosts: bool,
     } where needs_member: true;
 
     /// List the images that services run or can roll back to

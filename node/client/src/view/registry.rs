@@ -10,6 +10,9 @@ use serde::{Deserialize, Serialize};
 pub struct RegistryView {
     /// The host name of the mesh's registry. Without one, the repositories are those of this host.
     pub host: Option<String>,
+    /// The earlier host names, under which services still find their images.
+    #[serde(default)]
+    pub former_hosts: Vec<String>,
     /// True if the members answer requests for `host`.
     pub is_enabled: bool,
     pub projects: Vec<RegistryUsage>,
@@ -105,7 +108,7 @@ pub struct RegistryGarbage {
 
 impl Visible for RegistryView {
     fn restrict(&mut self, rights: &Rights) -> bool {
-        let Self { host: _, is_enabled: _, projects, nodes, under_replicated, unavailable } = self;
+        let Self { host: _, former_hosts: _, is_enabled: _, projects, nodes, under_replicated, unavailable } = self;
         nodes.clear();
         (*under_replicated, *unavailable) = (0, 0);
         projects.restrict(rights)

@@ -8,6 +8,7 @@ use p2p::Mesh;
 use p2p::mesh::Error;
 use p2p::table::{Key, Table};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use text::time::Nanos;
 
 /// The version of all rows of the table.
@@ -18,6 +19,9 @@ pub(crate) const VERSION: u32 = 1;
 pub(crate) struct Settings {
     pub(crate) v: u32,
     pub(crate) host: String,
+    /// The earlier host names, which services may still have in the names of their images.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) former_hosts: BTreeSet<String>,
     pub(crate) is_enabled: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) cache: Option<CacheSettings>,
@@ -41,16 +45,20 @@ impl Settings {
         Ok(row.and_then(|row| row.body.parse::<Self>().ok()).filter(|settings| settings.v == VERSION))
     }
 
-    /// Returns the repository of an image that has the registry's host name.
+    /// Returns the repository of an image that has a present or former host name of the registry.
     pub(crate) fn repository_of(&self, image: &Reference) -> Option<String> {
-        self.is_host(image.registry()).then(|| image.repository().to_owned())
+        let mut hosts = self.former_hosts.iter().chain([&self.host]);
+        hosts.any(|host| names_host(image.registry(), host)).then(|| image.repository().to_owned())
     }
 
     /// Returns true if `registry`, as `HOST[:PORT]`, is this one.
     pub(crate) fn is_host(&self, registry: &str) -> bool {
-        let registry = registry.to_ascii_lowercase();
-        registry.strip_prefix(&self.host).is_some_and(|port| matches!(port, "" | ":80" | ":443"))
+        names_host(registry, &self.host)
     }
+}
+
+fn names_host(registry: &str, host: &str) -> bool {
+    registry.to_ascii_lowercase().strip_prefix(host).is_some_and(|port| matches!(port, "" | ":80" | ":443"))
 }
 
 /// A manifest of a repository. The row of a tag lists its manifest too, so that a tag survives a
@@ -114,9 +122,10 @@ mod tests {
 
     #[test]
     fn only_the_host_name_with_a_port_of_the_route_means_the_registry() {
-        let settings = Settings { v: VERSION, host: "r.test".to_owned(), is_enabled: true, cache: None };
+        let former_hosts = ["old.test".to_owned()].into();
+        let settings = Settings { v: VERSION, host: "r.test".to_owned(), former_hosts, is_enabled: true, cache: None };
         let repository = |image: &str| settings.repository_of(&image.parse().unwrap());
-        for image in ["r.test/a/b", "r.test:443/a/b:1", "r.test:80/a/b"] {
+        for image in ["r.test/a/b", "r.test:443/a/b:1", "r.test:80/a/b", "old.test/a/b"] {
             assert_eq!(repository(image).as_deref(), Some("a/b"), "{image}");
         }
         for image in ["a/b", "r.test:5000/a/b", "r.test.example/a/b", "other.test/r.test/a"] {

@@ -24,10 +24,13 @@ use repositories::Repositories;
 use routes::Route;
 use routes::route::TlsMode;
 use routes::upstream::{Endpoint, Target};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// The name of the registry's route.
 const ROUTE: &str = "shoal-registry";
+/// Maximum number of former host names. The name of each image is compared with all of them.
+const FORMER_HOSTS_MAX: usize = 32;
 
 /// Implements both kinds of operation by a method of [`Repositories`].
 macro_rules! on_repositories {
@@ -69,8 +72,11 @@ impl Operation for request::RegistryStatus {
         let repositories = Repositories::of_node(context).await?;
         let projects = ::registry::on_behalf_of(&call.rights, repositories.usage(call)).await?;
         let mut view = RegistryView { projects, ..RegistryView::default() };
-        let Some(Settings { host, is_enabled, .. }) = Settings::read(&context.mesh).await? else { return Ok(view) };
+        let Some(Settings { host, former_hosts, is_enabled, .. }) = Settings::read(&context.mesh).await? else {
+            return Ok(view);
+        };
         view.host = Some(host);
+        view.former_hosts = Vec::from_iter(former_hosts);
         view.is_enabled = is_enabled;
         if call.rights.mesh.is_some() {
             add_holders(context, &mut view).await.map_err(|error| failed("count the registry's blobs", error))?;
@@ -141,7 +147,17 @@ impl Operation for request::RegistryEnable {
         }
         let bytes = self.cache_bytes.unwrap_or(::registry::cache::BYTES_DEFAULT);
         let cache = (!origins.is_empty()).then_some(hosted::CacheSettings { origins, bytes });
-        let settings = Settings { v: hosted::VERSION, host, is_enabled: true, cache };
+        let before = Settings::read(&context.mesh).await?.filter(|_| !self.forget_former_hosts);
+        let mut former_hosts =
+            BTreeSet::from_iter(before.into_iter().flat_map(|old| old.former_hosts.into_iter().chain([old.host])));
+        former_hosts.remove(&host);
+        if former_hosts.len() > FORMER_HOSTS_MAX {
+            return Err(Problem::refused(format!(
+                "the registry already has {FORMER_HOSTS_MAX} former host names; update the services that use them, \
+                 and enable it under its present name with --forget-former-hosts"
+            )));
+        }
+        let settings = Settings { v: hosted::VERSION, host, former_hosts, is_enabled: true, cache };
         // A route that an operator has refined, for example with middlewares, stays as it is.
         let stored = rows::read(&context.mesh).await?.routes.into_iter().find(|own| own.name == ROUTE);
         let route = match stored {
