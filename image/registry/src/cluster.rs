@@ -7,7 +7,11 @@ use serde::Serialize;
 use std::collections::HashSet;
 use std::fmt::Debug;
 use std::io;
+use std::time::Duration;
 use text::time::Nanos;
+
+/// The time for which a lock outlasts an interrupted commit, whose rows may still be on their way.
+const SETTLED_AFTER: Duration = Duration::from_secs(2);
 
 /// The surroundings of a registry. The defaults suit a registry that has all its content itself.
 pub trait Cluster: Debug + Send + Sync {
@@ -22,6 +26,11 @@ pub trait Cluster: Debug + Send + Sync {
     /// it changes a manifest or tag, and before it answers that one is missing.
     fn refresh<'a>(&'a self, _repository: &'a str) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async { Ok(()) })
+    }
+
+    /// Keeps the other nodes from changing the manifests and tags of a project.
+    fn lock_project<'a>(&'a self, _project: &'a str) -> BoxFuture<'a, io::Result<ProjectLock>> {
+        Box::pin(async { Ok(ProjectLock::default()) })
     }
 
     /// Returns the size of a blob that this host lacks, but only if it was pushed or mounted to
@@ -56,6 +65,49 @@ pub trait Cluster: Debug + Send + Sync {
     /// Returns true if this host runs the scheduled retention of `project`.
     fn runs_retention(&self, _project: &str) -> bool {
         true
+    }
+}
+
+/// The result of [`Cluster::lock_project`]. Dropping it releases the lock.
+#[derive(Default)]
+pub struct ProjectLock {
+    guard: Option<Box<dyn Send>>,
+    is_committing: bool,
+}
+
+impl ProjectLock {
+    /// Wraps the value that holds the lock.
+    pub fn new(guard: impl Send + 'static) -> Self {
+        Self { guard: Some(Box::new(guard)), is_committing: false }
+    }
+
+    /// Releases the lock once the other nodes can see the effect of `commit`.
+    pub(crate) async fn release_after<T>(mut self, commit: impl Future<Output = T>) -> T {
+        self.is_committing = true;
+        let outcome = commit.await;
+        self.is_committing = false;
+        drop(self);
+        outcome
+    }
+}
+
+impl Drop for ProjectLock {
+    fn drop(&mut self) {
+        if self.is_committing
+            && let Some(guard) = self.guard.take()
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            runtime.spawn(async move {
+                tokio::time::sleep(SETTLED_AFTER).await;
+                drop(guard);
+            });
+        }
+    }
+}
+
+impl Debug for ProjectLock {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("ProjectLock")
     }
 }
 

@@ -22,7 +22,7 @@ mod webhooks;
 
 pub use accounts::{Account, Accounts, Credentials, Project};
 pub use api::{Deletion, Expired, Failure, Push, Registry, RepositoryInfo, TagInfo};
-pub use cluster::{Change, Cluster, Event, InUse};
+pub use cluster::{Change, Cluster, Event, InUse, ProjectLock};
 pub use party::on_behalf_of;
 
 #[cfg(test)]

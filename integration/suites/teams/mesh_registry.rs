@@ -50,7 +50,7 @@ struct Client<'a> {
 
 impl Client<'_> {
     fn send(&self, node: usize, method: &str, path: &str, body: &[u8]) -> Answer {
-        let file = self.mesh.client.root().join("answer");
+        let file = self.mesh.client.root().join(format!("answer-{node}"));
         std::fs::write(&file, "").unwrap();
         let route = format!("::{}:", self.mesh.nodes[node].address);
         let curl = self.mesh.client.cmd("curl").args(["-sSk", "--noproxy", "*", "--connect-to", &route, "-X", method]);
@@ -163,6 +163,33 @@ fn check_retention(client: &Client<'_>, images: &[String]) {
     assert!(refused.stderr.contains("roll back"), "{refused:?}");
 }
 
+/// Of three pushes at three members at once, only one gets an immutable tag or the rest of a quota.
+fn check_simultaneous_pushes(client: &Client<'_>) {
+    let nodes = &client.mesh.nodes;
+    let race = |tags: [&str; 3], bytes: usize| {
+        let push = |node: usize| {
+            let kind = "application/vnd.oci.empty.v1+json";
+            let config = json!({"mediaType": kind, "digest": digest(b"{}"), "size": 2});
+            let notes = json!({"note": node.to_string().repeat(bytes)});
+            let image = json!({"schemaVersion": 2, "config": config, "layers": [], "annotations": notes});
+            client.send(node, "PUT", &format!("/v2/test/api/manifests/{}", tags[node]), image.to_string().as_bytes())
+        };
+        let mut statuses = std::thread::scope(|scope| {
+            [0, 1, 2].map(|node| scope.spawn(move || push(node))).map(|thread| thread.join().unwrap().status)
+        });
+        statuses.sort_unstable();
+        statuses
+    };
+    client.upload(0, b"{}");
+    let quota = status(&nodes[0])["projects"][0]["bytes"].as_u64().unwrap() + 50_000;
+    let _ = shoal(&nodes[0], "project immutable test v*").ok();
+    let _ = shoal(&nodes[0], &format!("project update test --storage {quota}")).ok();
+    for node in nodes {
+        eventually("the member knows the quota", PATIENCE, || status(node)["projects"][0]["quota_bytes"].as_u64());
+    }
+    assert_eq!([race(["v1"; 3], 1), race(["a", "b", "c"], 30_000)], [[201, 409, 409], [201, 403, 403]]);
+}
+
 /// Logs in and pushes with shoal, whose first attempt gets 404 from the proxy's port 443.
 fn push_without_tls(client: &Client<'_>) {
     let host = &client.mesh.client;
@@ -265,6 +292,7 @@ fn a_member_that_leaves_hands_its_blobs_over() {
     await_links(&mesh.nodes);
     let (base, blobs) = test_image();
     client.push_images(&base, &blobs);
+    check_simultaneous_pushes(&client);
     let before = copies(&status(first));
     let leaving = if before[1] > before[2] { 1 } else { 2 };
     let output = shoal(&mesh.nodes[leaving], "mesh leave --yes").run().expect_success().stderr;

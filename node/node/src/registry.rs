@@ -9,6 +9,7 @@ pub(crate) mod cache;
 pub(crate) mod commit;
 pub(crate) mod content;
 pub(crate) mod copies;
+mod exclusion;
 mod handle;
 pub(crate) mod peers;
 mod protocol;
@@ -30,6 +31,13 @@ pub(crate) async fn start(node: &mut Startup) -> Result<MeshRegistry, p2p::mesh:
     let settings = hosted::Settings::read(&node.mesh).await?;
     let registry = MeshRegistry::new(node.mesh.clone(), node.handle.clone(), folder, settings);
     peers::serve(&registry).await?;
+    let mut streams = node.mesh.accept(exclusion::LOCKS).await?;
+    let own = registry.clone();
+    node.defer("registry locks", async move {
+        while let Some((peer, stream)) = streams.recv().await {
+            own.handle.tasks.spawn("registry lock", own.clone().serve_lock(peer, crate::streams::Peer(stream)));
+        }
+    });
     node.defer("registry settings", replica::follow_settings(registry.clone()));
     node.defer("registry rows", replica::follow(registry.clone()));
     node.defer("registry copies", copies::repair(registry.clone()));

@@ -3,7 +3,7 @@
 
 use super::Registry;
 use crate::accounts::Project;
-use crate::cluster::{Change, Event};
+use crate::cluster::{Change, Event, ProjectLock};
 use crate::contents::Contents;
 use crate::error::{Code, Refusal};
 use access::registry::EventKind;
@@ -31,6 +31,22 @@ impl Registry {
     pub(super) async fn refresh(&self, repository: &str) -> Result<(), Refusal> {
         let Some(cluster) = &self.cluster else { return Ok(()) };
         cluster.refresh(repository).await.map_err(unavailable("read the repository from the mesh"))
+    }
+
+    /// Refreshes a repository for a change of its manifests or tags. If a rule of its project
+    /// depends on the other images, no other node changes those while the result exists.
+    pub(super) async fn begin_change(&self, repository: &str) -> Result<ProjectLock, Refusal> {
+        let project = self.project_of(repository).filter(|own| {
+            own.quota_bytes.is_some() || own.settings.retention.is_some() || !own.settings.immutable_tags.is_empty()
+        });
+        let mut lock = ProjectLock::default();
+        if let Some(cluster) = &self.cluster
+            && let Some(project) = &project
+        {
+            lock = cluster.lock_project(&project.name).await.map_err(unavailable("lock the project"))?;
+        }
+        self.refresh(repository).await?;
+        Ok(lock)
     }
 
     pub(super) async fn commit(&self, change: &Change) -> Result<(), Refusal> {

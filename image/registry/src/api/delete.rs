@@ -60,7 +60,7 @@ impl Registry {
     /// Without `force`, an image that is in use stays. An immutable one always does.
     pub async fn delete(&self, user: &str, repository: &str, deletion: &Deletion, force: bool) -> Result<(), Refusal> {
         route::name(repository)?;
-        self.refresh(repository).await?;
+        let lock = self.begin_change(repository).await?;
         let project = self.project_of(repository);
         let settings = project.as_ref().map(|project| &project.settings).filter(|own| !own.immutable_tags.is_empty());
         let in_use = if force { None } else { Some(self.in_use().await?) };
@@ -99,7 +99,7 @@ impl Registry {
         if let Deletion::Blob(digest) = deletion {
             self.emit(EventKind::Delete, origin, Vec::new(), Some(*digest));
         }
-        self.commit_deletions(origin, &changes).await
+        lock.release_after(self.commit_deletions(origin, &changes)).await
     }
 
     /// Removes the blobs that were pushed before `end` to the repositories of the project `name`,

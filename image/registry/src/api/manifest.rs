@@ -152,7 +152,7 @@ impl Registry {
             check_size(manifest)?;
         }
         self.check_reserve(target, 0)?;
-        self.refresh(repository).await?;
+        let lock = self.begin_change(repository).await?;
         self.check_children(target, manifest).await?;
         if let Some(quota) = Quota::of(target) {
             // This fetches the manifests that other nodes have added to the project.
@@ -166,7 +166,7 @@ impl Registry {
             tags: tags.to_vec(),
             pushed: kernel::time::now(),
         };
-        self.commit(&change).await?;
+        lock.release_after(self.commit(&change)).await?;
         let origin = Origin { user: &target.visitor.name(), repository, project: target.project.as_ref() };
         self.emit(EventKind::Push, origin, tags.to_vec(), Some(descriptor.digest));
         Ok(descriptor)

@@ -43,6 +43,9 @@ pub(crate) struct Shared {
     pub(super) settings: watch::Sender<Option<Settings>>,
     /// Held while a repository's rows are written or copied to its files.
     pub(super) turns: KeyedLocks<String>,
+    /// The mesh-wide locks that this node's tasks hold or wait for, and those that it has granted.
+    pub(super) lock_queues: KeyedLocks<String>,
+    pub(super) grants: KeyedLocks<String>,
     /// The hash and the number of the rows that each repository's files reflect.
     pub(super) applied: Mutex<HashMap<String, (Option<blake3::Hash>, usize)>>,
     /// The recent counts of deleted rows by project, each with its time.
@@ -86,6 +89,8 @@ impl MeshRegistry {
             loopback: Arc::default(),
             settings: watch::Sender::new(settings),
             turns: KeyedLocks::default(),
+            lock_queues: KeyedLocks::default(),
+            grants: KeyedLocks::default(),
             applied: Mutex::default(),
             deleted: tokio::sync::Mutex::default(),
             outdated: Mutex::default(),

@@ -3,13 +3,14 @@
 use super::in_use;
 use crate::operation::context::{Call, Context, Operation as _};
 use crate::registry::{MeshRegistry, server};
-use ::registry::{Accounts as _, Change, Cluster, Event, InUse, Registry};
+use ::registry::{Accounts as _, Change, Cluster, Event, InUse, ProjectLock, Registry};
 use access::registry::EventKind;
 use client::{Problem, request};
 use futures::future::BoxFuture;
 use oci::Digest;
 use p2p::mesh::Actor;
 use p2p::supervisor::Supervisor;
+use serve::limiter::Party;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -68,6 +69,10 @@ impl Cluster for MeshCluster {
 
     fn refresh<'a>(&'a self, repository: &'a str) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(self.registry.refresh(repository))
+    }
+
+    fn lock_project<'a>(&'a self, project: &'a str) -> BoxFuture<'a, io::Result<ProjectLock>> {
+        Box::pin(async move { self.registry.exclude(&Party::Project(project.to_owned())).await.map(ProjectLock::new) })
     }
 
     fn find_blob<'a>(&'a self, repository: &'a str, digest: Digest) -> BoxFuture<'a, io::Result<Option<u64>>> {
