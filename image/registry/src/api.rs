@@ -408,7 +408,12 @@ impl Registry {
             (Route::Manifest { name, .. }, &Method::DELETE) => {
                 delete(Deletion::Image(name.clone())).await.and_then(|()| accepted())
             }
-            (Route::Manifest { name, .. }, _) => self.manifest(repository, name, headers).await,
+            (Route::Manifest { name, .. }, _) => {
+                if matches!(name, route::Name::Tag(_)) {
+                    self.await_retention(target).await;
+                }
+                self.manifest(repository, name, headers).await
+            }
             (Route::Uploads { .. }, _) => self.start_upload(target, headers, query, body).await,
             (Route::Upload { id, .. }, _) => self.continue_upload(target, id, parts, query, body).await,
             (Route::Base | Route::Catalog | Route::Token | Route::Ping | Route::Search, _) => {

@@ -26,6 +26,8 @@ struct World {
     projects: Mutex<Vec<Project>>,
     in_use: Mutex<Option<InUse>>,
     events: Mutex<Vec<String>>,
+    /// If it is set, the list of the images in use waits here twice.
+    pause: std::sync::OnceLock<tokio::sync::Barrier>,
 }
 
 impl Accounts for World {
@@ -68,7 +70,13 @@ impl Accounts for World {
 
 impl Cluster for World {
     fn in_use(&self) -> BoxFuture<'_, io::Result<InUse>> {
-        Box::pin(async { self.in_use.lock().unwrap().clone().ok_or_else(|| io::Error::other("a node is away")) })
+        Box::pin(async {
+            if let Some(pause) = self.pause.get() {
+                pause.wait().await;
+                pause.wait().await;
+            }
+            self.in_use.lock().unwrap().clone().ok_or_else(|| io::Error::other("a node is away"))
+        })
     }
 
     fn audit(&self, event: &Event) {
@@ -447,4 +455,21 @@ async fn a_member_creates_a_limited_number_of_repositories() {
     fixture.registry.sweep();
     assert_eq!(["test-1", "test-2", "test-4"].map(|name| root.join(name).exists()), [true, false, true]);
     assert_eq!(fixture.status("test-1", &mount).await, 201);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_tag_is_not_resolved_while_retention_decides_to_delete_it() {
+    let retention = Some(Retention { keep_tags: vec!["2".into()], ..Retention::default() });
+    let fixture = Fixture::new(None, Settings { retention, ..Settings::default() });
+    *fixture.world.in_use.lock().unwrap() = Some(InUse::default());
+    fixture.push("test-1", "test/a:1", &["{}"]).await.unwrap();
+    let pause = fixture.world.pause.get_or_init(|| tokio::sync::Barrier::new(2));
+    let [one, other] = [(); 2].map(|()| Arc::clone(&fixture));
+    tokio::spawn(async move { one.registry.retain("root", "test", false).await.unwrap() });
+    pause.wait().await;
+    let mut status = tokio::spawn(async move { other.status("test-1", "HEAD /v2/test/a/manifests/1").await });
+    let early = tokio::time::timeout(Duration::from_millis(100), &mut status).await;
+    pause.wait().await;
+    assert!(early.is_err());
+    assert_eq!(status.await.unwrap(), 404);
 }

@@ -1,7 +1,7 @@
 //! The registry that a mesh serves: any member answers, two hold each blob, and services pull from
 //! it without a password.
 
-use crate::mesh::rig::{Mesh, Node, PATIENCE, archive};
+use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE, archive};
 use integration::{Cmd, Host, eventually};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
@@ -145,6 +145,13 @@ fn await_links(members: &[Node]) {
 fn check_retention(client: &Client<'_>, images: &[String]) {
     let member = &client.mesh.nodes[0];
     let _ = shoal(member, "project retention test --keep-last 1").ok();
+    let other = &client.mesh.nodes[1];
+    let _ = shoal(other, "load -q -i").arg(archive()).ok();
+    let _ = shoal(other, &format!("tag {IMAGE} {HOST}/test/api:3")).ok();
+    let _ = shoal(other, &format!("create --name alone --network none {HOST}/test/api:3 probe")).ok();
+    let planned = shoal(member, "registry retention test --dry-run -q").ok();
+    assert_eq!(planned.trim(), "test/api:4", "a container of another node keeps its image");
+    let _ = shoal(other, "rm alone").ok();
     let planned = shoal(member, "registry retention test --dry-run -q").ok();
     let tags: Vec<&str> = planned.lines().filter_map(|line| line.strip_prefix("test/api:")).collect();
     assert_eq!(tags, ["3".to_owned(), "4".to_owned(), format!("{}.sig", images[2].replace(':', "-"))]);

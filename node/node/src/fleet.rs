@@ -18,6 +18,7 @@ pub(crate) mod logs;
 pub(crate) mod metrics;
 pub(crate) mod networks;
 pub mod promql;
+pub(crate) mod registry;
 pub(crate) mod requests;
 pub(crate) mod rules;
 pub(crate) mod scope;
@@ -168,7 +169,8 @@ pub(crate) struct NodeProcess {
     /// The error of each listener of Consul's API that has failed.
     pub(crate) consul_errors: Mutex<BTreeMap<String, String>>,
     /// The request handler of the mesh's registry, once the mesh has one.
-    pub(crate) registry: tokio::sync::OnceCell<Arc<registry::Registry>>,
+    pub(crate) registry: tokio::sync::OnceCell<Arc<::registry::Registry>>,
+    pub(crate) claims: registry::Claims,
 }
 
 impl NodeProcess {
@@ -187,6 +189,7 @@ impl NodeProcess {
             forwarded,
             consul_errors,
             registry,
+            claims: registry::Claims::default(),
         }
     }
 }

@@ -3,6 +3,7 @@
 //! Their callers check the rights. They need a multi-threaded runtime.
 
 use super::Registry;
+use super::auth::Target;
 use super::changes::Origin;
 use crate::accounts::Project;
 use crate::cluster::{Change, InUse};
@@ -131,14 +132,23 @@ impl Registry {
         for repository in self.off(|| self.repositories_of(project)).await? {
             self.refresh(&repository).await?;
             self.contents(&repository).await?;
-            // Ask for each repository, so that the answer is fresh when the deletions begin.
-            let in_use = self.in_use().await?;
+            // Most repositories need neither the locks nor a question to every node.
+            let candidates = self.off(|| self.expire(&repository, &found, rules, &InUse::default(), None)).await;
+            if candidates.is_ok_and(|candidates| candidates.is_empty()) {
+                continue;
+            }
+            let lock = self.begin_change(&repository).await?;
             let origin = Origin { user, repository: &repository, project: Some(&found) };
             let mut changes = Vec::new();
-            let planned = self
-                .off(|| self.expire(&repository, &found, rules, &in_use, (!is_dry_run).then_some(&mut changes)))
-                .await;
-            self.commit_deletions(origin, &changes).await?;
+            let expire = || {
+                let _turn = self.storage.lock_repository(&repository, is_dry_run)?;
+                // A deployment claims its image, and then waits for these locks to resolve the tag.
+                // An `await` would let other work of this task block on the lock of the repository.
+                let in_use = tokio::runtime::Handle::current().block_on(self.in_use())?;
+                self.expire(&repository, &found, rules, &in_use, (!is_dry_run).then_some(&mut changes))
+            };
+            let planned = self.off(expire).await;
+            lock.release_after(self.commit_deletions(origin, &changes)).await?;
             expired.extend(planned?);
         }
         if !is_dry_run {
@@ -147,7 +157,16 @@ impl Registry {
         Ok(expired)
     }
 
+    /// Waits until retention has made the deletions that it is deciding on.
+    pub(super) async fn await_retention(&self, target: &Target<'_>) {
+        if target.project.as_ref().is_some_and(|project| project.settings.retention.is_some()) {
+            // Pulls must work on a disk that takes no lock file.
+            let _ = self.off(|| Ok(self.storage.lock_repository(target.repository, true)?)).await;
+        }
+    }
+
     /// Plans the deletions in one repository. With `changes`, it makes them and notes them there.
+    /// The caller then holds the lock of the repository.
     fn expire(
         &self,
         repository: &str,
@@ -156,7 +175,6 @@ impl Registry {
         in_use: &InUse,
         changes: Option<&mut Vec<Change>>,
     ) -> Result<Vec<Expired>, Refusal> {
-        let _turn = self.storage.lock_repository(repository, changes.is_none())?;
         let contents = self.whole_contents(repository)?;
         let now = kernel::time::now();
         let facts = Facts { repository, contents: &contents, settings: &project.settings, in_use, now };

@@ -10,6 +10,7 @@ use crate::routes::certificates::Certificates;
 use crate::routes::edge::Edge;
 use crate::volumes::Volumes;
 use crate::{Clock, End, Handle};
+use ::registry::Accounts as _;
 use access::{Caller, Credential, ProjectRole, Rights};
 use client::endpoint::Endpoint;
 use client::permission::{self, Permission};
@@ -35,6 +36,8 @@ use tokio::sync::mpsc;
 /// Replication to peers has a separate, much shorter timeout. If only replication times out, the
 /// write succeeds and reports its durability as `local`.
 const WRITE_WAIT_MS: u64 = 10_000;
+/// Maximum time that a deployment waits for the registry. Retention waits 15 s for a slow node.
+const RETENTION_WITHIN: Duration = Duration::from_secs(20);
 /// Maximum time that an operation waits for the effect of its write, once the scheduler has the
 /// write. The effect never appears if another write has replaced it.
 const VISIBLE_WITHIN: Duration = Duration::from_secs(1);
@@ -353,6 +356,18 @@ impl Context {
     pub(super) async fn require_level(&self, needed: service::Level, subject: &str) -> Result<(), Problem> {
         let checked = p2p::membership::check_level(&self.mesh.members().await?, needed.0);
         checked.map_err(|error| Problem::refused(format!("{subject}: {error}")))
+    }
+
+    /// Protects an image from retention while `project` deploys it. Call it before the tag is
+    /// resolved: it waits for a retention that has missed the claim.
+    pub(super) async fn claim_image(&self, project: Option<&str>, image: &str) {
+        let Ok(image) = image.parse::<oci::Reference>() else { return };
+        let owner = self.registry.repository_of(&image).and_then(|name| self.fleet.identity().project_of(&name));
+        self.process().claims.add(project, image);
+        if let Some(owner) = owner.filter(|owner| owner.settings.retention.is_some()) {
+            let party = serve::limiter::Party::Project(owner.name);
+            let _ = tokio::time::timeout(RETENTION_WITHIN, Box::pin(self.registry.exclude(&party))).await;
+        }
     }
 
     /// Records an action that writes no row in the audit log.

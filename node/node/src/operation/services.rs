@@ -129,6 +129,7 @@ impl Operation for request::ImagePin {
             return Err(Problem::bad_request("missing query parameter `image`"));
         }
         let image = &self.image;
+        context.claim_image(None, image).await;
         Ok(pin_image(&context.mesh, &(context.worker.engine() as Arc<dyn Images>), image, &[], None).await)
     }
 }
@@ -500,6 +501,7 @@ async fn write(
     let key = Key::global(Table::SERVICE, &row.spec.name);
     let check = is_unchanged(&row.spec.name, before);
     let written = context.put_if(call, key, body, check).await?;
+    context.process().claims.settle(&row.spec.template.container.image);
     // The response is built from the scheduler's state, which lags behind the replicated table.
     // Wait until the scheduler has seen this version of the service or a newer one.
     let name = row.spec.name.clone();

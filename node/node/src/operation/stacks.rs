@@ -200,6 +200,7 @@ async fn pin_images(
             Image::Use(image) => image,
             Image::Resolve { fallback } => {
                 if !pins.contains_key(tag) {
+                    context.claim_image(spec.project(), tag).await;
                     pins.insert(tag.clone(), pin::resolve(&context.mesh, &images, tag, deployed, spec.project()).await);
                 }
                 match &pins[tag] {

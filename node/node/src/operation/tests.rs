@@ -532,3 +532,16 @@ async fn an_answer_about_a_node() {
     let node = nodes::find(&bench.context, "n1").await;
     insta::assert_snapshot!(document(200, node));
 }
+
+#[tokio::test]
+async fn an_image_is_in_use_from_its_resolution_until_its_service_is_gone() {
+    let bench = Bench::start().await;
+    let image = "localhost/a:1";
+    let lists = async |wanted: &[&str]| bench.call(request::RegistryInUse).await.is_ok_and(|all| all == wanted);
+    bench.call(request::ImagePin { image: image.to_owned() }).await.unwrap();
+    bench.eventually(async || lists(&[image]).await).await;
+    bench.call(create(spec(image, 0))).await.unwrap();
+    assert!(lists(&[image]).await);
+    bench.context.mesh.delete(Key::global(Table::SERVICE, "web"), None).await.unwrap();
+    assert!(lists(&[]).await);
+}

@@ -2,6 +2,7 @@
 
 use super::cluster::describe;
 use crate::fleet::Fleet;
+use crate::fleet::registry::container_images;
 use ::registry::{Cluster, Event, InUse};
 use client::{Client, Problem, request};
 use engine::{Engine, Roots};
@@ -39,48 +40,25 @@ pub(super) async fn open(
     Ok((storage, Arc::new(HostCluster { roots: host.engine().roots().clone(), mesh })))
 }
 
-/// Adds the images of this host's containers, by their names and by the digests that they have now.
-fn add_containers(roots: &Roots, in_use: &mut InUse) -> io::Result<()> {
-    let engine = Engine::open_existing(roots);
-    let containers = engine.all_or_fail().map_err(io::Error::other)?;
-    let store = engine.images().map_err(io::Error::other)?;
-    in_use.digests.extend(image::rootfs::used_manifests(&store).map_err(io::Error::other)?);
-    for container in containers {
-        in_use.add(&container.record.image);
-        match store.find(&container.record.image_id) {
-            Err(error @ image::StoreError::Io { .. }) => return Err(io::Error::other(error)),
-            found => in_use.digests.extend(found.ok().map(|image| image.target.digest)),
-        }
-    }
-    Ok(())
-}
-
-/// Asks this host's node for the images of the services, if the host is in a mesh.
-fn add_services(roots: &Roots, in_use: &mut InUse) -> io::Result<()> {
-    if roots.data.join("mesh/cluster.json").try_exists()? {
-        let images = Client::local(roots).call(&request::RegistryInUse).map_err(io::Error::other)?;
-        images.iter().for_each(|image| in_use.add(image));
-    }
-    Ok(())
+/// Returns the images of this host's containers, and those that its mesh uses.
+fn used_images(roots: &Roots) -> io::Result<InUse> {
+    let images = match roots.data.join("mesh/cluster.json").try_exists()? {
+        true => Client::local(roots).call(&request::RegistryInUse).map_err(io::Error::other)?,
+        false => Vec::new(),
+    };
+    let mut in_use = InUse::default();
+    images.iter().chain(&container_images(&Engine::open_existing(roots))?).for_each(|image| in_use.add(image));
+    Ok(in_use)
 }
 
 impl Cluster for HostCluster {
     fn in_use(&self) -> BoxFuture<'_, io::Result<InUse>> {
         Box::pin(async {
-            let known = match &self.mesh {
-                Some(mesh) => Some(mesh.in_use().await?),
-                None => None,
-            };
+            if let Some(mesh) = &self.mesh {
+                return mesh.in_use().await;
+            }
             let roots = self.roots.clone();
-            let complete = move || {
-                let has_services = known.is_some();
-                let mut in_use = known.unwrap_or_default();
-                if !has_services {
-                    add_services(&roots, &mut in_use)?;
-                }
-                add_containers(&roots, &mut in_use).map(|()| in_use)
-            };
-            crate::spawn_blocking(complete).await?
+            crate::spawn_blocking(move || used_images(&roots)).await?
         })
     }
 

@@ -1,12 +1,12 @@
-//! Lists the images that the mesh's services and jobs run, or can roll back to.
+//! Lists the images that the mesh's services, jobs and containers run, or can roll back to.
 
+use crate::fleet::FleetError;
+use crate::fleet::registry::UsedImages;
 use crate::operation::context::Context;
 use crate::operation::stacks;
 use ::registry::InUse;
 use p2p::membership::Liveness;
-use p2p::table::Table;
 use scheduler::core::Core;
-use service::ServiceRow;
 use std::io;
 
 /// Fails unless this node can know all of them.
@@ -21,15 +21,28 @@ pub(super) async fn images(context: &Context) -> io::Result<InUse> {
     };
     let images = context.handle.query(running).await.flatten();
     let mut images = images.ok_or_else(|| io::Error::other("this node is still catching up; try again"))?;
-    for row in context.mesh.rows_with(Table::SERVICE, "", true).await.map_err(io::Error::other)? {
-        let unreadable = |_| io::Error::other("the row of a service is unreadable; upgrade shoal on this node");
-        let service = row.body.parse::<ServiceRow>().map_err(unreadable)?;
-        images.extend(service.specs().map(|spec| spec.template.container.image.clone()));
-    }
+    images.extend(Box::pin(ask_nodes(context)).await?);
     let released = stacks::released_images(context).await;
     // The cause would name a stack, which may belong to another project than the caller's.
     images.extend(released.ok_or_else(|| io::Error::other("a release of a stack is unreadable here; try again"))?);
     let mut in_use = InUse::default();
     images.iter().for_each(|image| in_use.add(image));
     Ok(in_use)
+}
+
+async fn ask_nodes(context: &Context) -> io::Result<Vec<String>> {
+    let failed = |error: FleetError| io::Error::other(error.message);
+    let fleet = context.fleet.for_party(crate::request_slots::current_party());
+    let nodes = fleet.nodes(None).await.map_err(failed)?;
+    let all = fleet.ask_all(nodes, &UsedImages {}).await.map_err(failed)?;
+    for (node, error) in &all.failures {
+        // The cause may name a container of another project than the caller's.
+        tracing::warn!("failed to list the images in use on {}: {}", node.name, error.message);
+        // A worker is not trusted, and so must not be able to stop retention.
+        if node.peer.as_ref().is_none_or(|member| member.role.is_trusted()) {
+            let name = &node.name;
+            return Err(io::Error::other(format!("{name} did not list its own; try again, or see this node's log")));
+        }
+    }
+    Ok(all.answers.into_iter().flat_map(|(_, images)| images).collect())
 }

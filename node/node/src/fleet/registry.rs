@@ -1,0 +1,102 @@
+//! The questions of a registry to each node.
+
+use super::{Caller, Fleet, FleetError, Request, Work};
+use engine::Engine;
+use kernel::sync::locked;
+use observe::Host;
+use p2p::table::Table;
+use serde::{Deserialize, Serialize};
+use service::ServiceRow;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+/// The time within which a deployment writes its service or its release.
+const CLAIMED_FOR: Duration = Duration::from_secs(120);
+/// Maximum number of the claims of one project. A further one replaces the oldest.
+const CLAIMS_MAX: usize = 1_024;
+
+/// The images of the deployments at this node that have no row yet, by project.
+#[derive(Debug, Default)]
+pub(crate) struct Claims(Mutex<BTreeMap<String, VecDeque<Claim>>>);
+
+#[derive(Debug)]
+struct Claim {
+    image: oci::Reference,
+    made: Instant,
+}
+
+impl Claims {
+    pub(crate) fn add(&self, project: Option<&str>, image: oci::Reference) {
+        self.retain(|claim| claim.made.elapsed() < CLAIMED_FOR);
+        let mut claims = locked(&self.0);
+        let own = claims.entry(project.unwrap_or_default().to_owned()).or_default();
+        own.push_front(Claim { image, made: Instant::now() });
+        own.truncate(CLAIMS_MAX);
+    }
+
+    /// Ends the claims on an image that the row of a service now protects.
+    pub(crate) fn settle(&self, image: &str) {
+        let Ok(image) = image.parse::<oci::Reference>() else { return };
+        let tag = image.tag().map(|_| image.without_digest());
+        self.retain(|claim| claim.image != image && Some(&claim.image) != tag.as_ref());
+    }
+
+    fn images(&self) -> BTreeSet<String> {
+        self.retain(|claim| claim.made.elapsed() < CLAIMED_FOR);
+        locked(&self.0).values().flatten().map(|claim| claim.image.familiar()).collect()
+    }
+
+    fn retain(&self, keeps: impl Fn(&Claim) -> bool) {
+        locked(&self.0).retain(|_, own| {
+            own.retain(&keeps);
+            !own.is_empty()
+        });
+    }
+}
+
+/// Asks for the images of a node's deployments, of the services that it knows, and of its
+/// containers. Its newest rows may not have reached the caller yet.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct UsedImages {}
+
+impl Request for UsedImages {
+    const KIND: &'static str = "used-images";
+    const IS_ESSENTIAL: bool = true;
+    type Answer = BTreeSet<String>;
+
+    async fn answer(self, fleet: &Fleet, _: Caller) -> Result<BTreeSet<String>, FleetError> {
+        let mut images = BTreeSet::new();
+        if let Some(process) = fleet.process() {
+            // The claims come first, because each ends after its row is written.
+            images = process.claims.images();
+            for row in process.mesh.rows_with(Table::SERVICE, "", true).await? {
+                let unreadable = |_| FleetError::failed("the row of a service is unreadable; upgrade shoal");
+                let service = row.body.parse::<ServiceRow>().map_err(unreadable)?;
+                images.extend(service.specs().map(|spec| spec.template.container.image.clone()));
+            }
+        }
+        if fleet.host().is_ok() {
+            let read = |host: &Host| container_images(host.engine()).map_err(FleetError::failed);
+            images.extend(fleet.blocking(Work::Read, read).await?);
+        }
+        Ok(images)
+    }
+}
+
+/// Returns the images of a host's containers, by their names and by the digests that they have now.
+pub(crate) fn container_images(engine: &Engine) -> io::Result<BTreeSet<String>> {
+    let containers = engine.all_or_fail().map_err(io::Error::other)?;
+    let store = engine.images().map_err(io::Error::other)?;
+    let manifests = image::rootfs::used_manifests(&store).map_err(io::Error::other)?;
+    let mut images: BTreeSet<String> = manifests.iter().map(ToString::to_string).collect();
+    for container in containers {
+        images.insert(container.record.image.clone());
+        match store.find(&container.record.image_id) {
+            Err(error @ image::StoreError::Io { .. }) => return Err(io::Error::other(error)),
+            found => images.extend(found.ok().map(|image| image.target.digest.to_string())),
+        }
+    }
+    Ok(images)
+}
