@@ -12,6 +12,7 @@ pub(crate) mod copies;
 mod exclusion;
 mod handle;
 pub(crate) mod peers;
+mod placement;
 mod protocol;
 pub(crate) mod pull;
 pub(crate) mod replica;

@@ -1,19 +1,22 @@
 //! Keeps each blob on two members: it counts the copies, adds missing ones, and drops the surplus.
 //!
-//! A hash of the digest and the node's id ranks the members for each blob. A member drops its copy
-//! only if two better-ranked ones have just confirmed theirs, so the best two holders never do.
+//! A member drops its copy only if two better holders have just confirmed theirs. Free space
+//! changes that order, so the members also take turns at it.
 
 use super::content::{self, unheld};
 use super::handle::MeshRegistry;
-use super::protocol::{BATCH_MAX, ORDERS, Order};
+use super::placement::{Candidate, Placement};
+use super::protocol::{BATCH_MAX, ORDERS, Order, READS, Read, WORK_WITHIN};
 use futures::StreamExt as _;
 use futures::future::join_all;
 use image::repositories::Storage;
 use oci::Digest;
 use oci::manifest::{Manifest, media};
 use p2p::NodeId;
+use p2p::membership::{Liveness, Member};
 use scheduler::condition::report::Symptom;
 use scheduler::core::Core;
+use serve::limiter::Party;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::{Duration, Instant};
@@ -28,6 +31,8 @@ const TICK: Duration = Duration::from_secs(2);
 const RECOUNT_AFTER: Duration = Duration::from_secs(10);
 /// The interval of counts without a cause. They notice files that were lost.
 const COUNT_EVERY: Duration = Duration::from_secs(600);
+/// The time between two counts for which blobs are copied to a second site.
+const SPREAD_FOR: Duration = Duration::from_secs(60);
 /// The interval at which each member collects its garbage.
 const COLLECT_EVERY: Duration = Duration::from_secs(3_600);
 
@@ -66,15 +71,6 @@ pub(super) fn needs(storage: &Storage, repository: &str) -> io::Result<Census> {
         }
     }
     Ok(census)
-}
-
-fn rank(digest: &Digest, member: NodeId) -> [u8; 32] {
-    *blake3::hash(format!("{digest}{member}").as_bytes()).as_bytes()
-}
-
-fn is_surplus(digest: &Digest, holders: &[NodeId], member: NodeId) -> bool {
-    let better = holders.iter().filter(|other| rank(digest, **other) < rank(digest, member));
-    holders.contains(&member) && better.count() >= COPIES
 }
 
 /// Fails unless a departing member's `answer` shows that it has none of the blobs without a holder.
@@ -173,20 +169,43 @@ impl MeshRegistry {
             return Err(unheld(&digest));
         }
         let wanted = self.copies().await?;
-        let mut candidates = self.live_members().await?;
-        candidates.retain(|member| !held.holders.contains(member));
-        candidates.sort_by_cached_key(|member| std::cmp::Reverse(rank(&digest, *member)));
+        let members = self.candidates().await?;
+        let placement = Placement { members: &members, digest, size: held.size };
+        let mut failed = Vec::new();
         let mut cause = io::Error::other("no other member is alive; start or evict those that are down");
         while held.holders.len() < wanted {
-            let Some(member) = candidates.pop() else {
+            let Some(member) = placement.next(&held.holders, |id| !failed.contains(&id)) else {
                 return Err(io::Error::other(format!("failed to store {digest} on a second member: {cause}")));
             };
-            match self.copy_to(member, repository, digest, &held).await {
-                Ok(()) => held.holders.push(member),
-                Err(error) => cause = error,
+            match self.copy_to(member.id, repository, digest, &held).await {
+                Ok(()) => held.holders.push(member.id),
+                Err(error) => {
+                    failed.push(member.id);
+                    cause = error;
+                }
             }
         }
         Ok(())
+    }
+
+    /// Returns the free bytes above twice the reserve of the disk.
+    pub(super) async fn spare_bytes(&self) -> io::Result<u64> {
+        let disk = self.on_disk(|storage| Ok(rustix::fs::statvfs(storage.uploads())?)).await?;
+        Ok(disk.f_bavail.saturating_mul(disk.f_frsize).saturating_sub(2 * image::store::reserve::of(&disk)[0]))
+    }
+
+    /// Returns the live members. A silent one counts as having no space.
+    async fn candidates(&self) -> io::Result<Vec<Candidate>> {
+        let mut members = self.members().await?;
+        members.retain(|member| member.liveness != Liveness::Down);
+        let describe = |member: Member| async move {
+            let spare = match member.is_self {
+                true => Ok(self.spare_bytes().await),
+                false => tokio::time::timeout(WORK_WITHIN, self.ask::<u64>(member.id, READS, &Read::Space)).await,
+            };
+            Candidate { id: member.id, site: member.site, spare_bytes: spare.ok().and_then(Result::ok).unwrap_or(0) }
+        };
+        Ok(join_all(members.into_iter().map(describe)).await)
     }
 
     /// Adds the missing copies of blobs. Returns the errors.
@@ -203,9 +222,9 @@ impl MeshRegistry {
     /// Copies the blobs of `member` until enough of the other members hold them. Fails if one of
     /// them stays on that member alone.
     pub(crate) async fn hand_over(&self, member: NodeId) -> io::Result<()> {
-        let mut others = self.live_members().await?;
-        others.retain(|other| *other != member);
         for repository in self.repositories().await? {
+            let mut others = self.candidates().await?;
+            others.retain(|other| other.id != member);
             let mut census = self.survey(&repository).await?;
             let missing: Vec<Digest> =
                 census.iter().filter(|(_, held)| held.holders.is_empty()).map(|(digest, _)| *digest).collect();
@@ -214,14 +233,16 @@ impl MeshRegistry {
             }
             census.retain(|_, held| held.holders.contains(&member));
             for (digest, mut held) in census {
-                others.sort_by_cached_key(|other| rank(&digest, *other));
+                // The site of the departing member does not count, because `others` lacks it.
+                let placement = Placement { members: &others, digest, size: held.size };
+                let mut tried = Vec::new();
                 let mut cause = io::Error::other("no other member is alive");
-                for other in &others {
-                    if held.holders.len() <= COPIES && !held.holders.contains(other) {
-                        match self.copy_to(*other, Some(repository.as_str()), digest, &held).await {
-                            Ok(()) => held.holders.push(*other),
-                            Err(error) => cause = error,
-                        }
+                while held.holders.len() <= COPIES {
+                    let Some(other) = placement.next(&held.holders, |id| !tried.contains(&id)) else { break };
+                    tried.push(other.id);
+                    match self.copy_to(other.id, Some(repository.as_str()), digest, &held).await {
+                        Ok(()) => held.holders.push(other.id),
+                        Err(error) => cause = error,
                     }
                 }
                 if held.holders.len() == 1 {
@@ -238,8 +259,11 @@ impl MeshRegistry {
         let _turn = self.collecting.try_lock().map_err(|_| io::Error::other("a collection is running already"))?;
         for repository in self.repositories().await? {
             self.refresh(&repository).await?;
-            let mut surplus = self.survey(&repository).await?;
-            surplus.retain(|digest, held| is_surplus(digest, &held.holders, self.mesh.id()));
+            if self.surplus(&repository).await?.is_empty() {
+                continue;
+            }
+            let _lock = self.exclude(&Party::Operators).await?;
+            let surplus = self.surplus(&repository).await?;
             let unlist = move |storage: &Storage| {
                 surplus.keys().try_for_each(|digest| storage.delete_blob(&repository, digest).map(drop))
             };
@@ -249,9 +273,47 @@ impl MeshRegistry {
         Ok((report.blobs.len(), report.bytes))
     }
 
+    /// Returns the blobs of a repository that this node need not hold.
+    async fn surplus(&self, repository: &str) -> io::Result<Census> {
+        let members = self.candidates().await?;
+        let mut census = self.survey(repository).await?;
+        census.retain(|digest, held| {
+            Placement { members: &members, digest: *digest, size: held.size }.is_surplus(&held.holders, self.mesh.id())
+        });
+        Ok(census)
+    }
+
+    /// Copies blobs that are at one site only to a second one. Returns false if more may be left,
+    /// because it must not delay the next count.
+    async fn spread_over_sites(&self, census: &Census) -> io::Result<bool> {
+        let mut members = self.candidates().await?;
+        let target = |members: &[Candidate], digest: Digest, held: &Held| {
+            Placement { members, digest, size: held.size }.second_site(&held.holders)
+        };
+        if census.iter().all(|(digest, held)| target(&members, *digest, held).is_none()) {
+            return Ok(true);
+        }
+        let began = Instant::now();
+        for repository in self.repositories().await? {
+            for (digest, held) in self.survey(&repository).await? {
+                let Some(member) = target(&members, digest, &held) else { continue };
+                match self.copy_to(member, Some(repository.as_str()), digest, &held).await {
+                    Ok(()) if began.elapsed() >= SPREAD_FOR => return Ok(false),
+                    Ok(()) => members = self.candidates().await?,
+                    Err(error) => {
+                        tracing::warn!(%member, "failed to copy a blob of the registry to a second site: {error}");
+                        members.retain(|other| other.id != member);
+                    }
+                }
+            }
+        }
+        Ok(true)
+    }
+
     /// Counts all copies, reports a shortage and repairs it. Returns true if there was none.
     async fn restore_copies(&self) -> io::Result<bool> {
-        let (single, lost) = shortage(&self.survey_all().await?, self.copies().await?);
+        let census = self.survey_all().await?;
+        let (single, lost) = shortage(&census, self.copies().await?);
         let is_complete = single + lost == 0;
         self.report("copies", (!is_complete).then_some(Symptom::RegistryCopies { is_unavailable: lost > 0 }));
         for repository in if single > 0 { self.repositories().await? } else { BTreeSet::new() } {
@@ -259,7 +321,7 @@ impl MeshRegistry {
                 tracing::debug!(repository, "failed to restore a copy: {error}");
             }
         }
-        Ok(is_complete)
+        Ok(single == 0 && self.spread_over_sites(&census).await? && is_complete)
     }
 }
 
@@ -302,15 +364,5 @@ mod tests {
         assert!(check_lacks(Ok(vec![None, None])).is_ok());
         assert!(check_lacks(Ok(vec![None, Some(1)])).is_err());
         assert!(check_lacks(Err(io::ErrorKind::TimedOut.into())).is_err());
-    }
-
-    #[test]
-    fn two_holders_keep_their_copies_even_if_all_drop_at_once() {
-        for (content, count) in (0..50_u8).zip((1..6).cycle()) {
-            let digest = Digest::sha256(&[content]);
-            let holders: Vec<NodeId> = (0..count).map(NodeId).collect();
-            let kept = holders.iter().filter(|member| !is_surplus(&digest, &holders, **member)).count();
-            assert_eq!(kept, holders.len().min(COPIES));
-        }
     }
 }

@@ -85,6 +85,7 @@ impl MeshRegistry {
             Read::Sizes { repository, digests, renews } => {
                 serde_json::to_vec(&self.sizes(me, &repository, &digests, renews).await?)?
             }
+            Read::Space => serde_json::to_vec(&self.spare_bytes().await?)?,
             Read::Part { digest, offset, bytes } => self.part(digest, offset, bytes).await?,
         })
     }
@@ -125,6 +126,7 @@ impl MeshRegistry {
                 return Ok(image.parse::<oci::Reference>().is_ok_and(|name| name.digest().is_some()));
             }
             Read::Sizes { repository, digests, .. } => (Some(repository), digests.as_slice()),
+            Read::Space => return Ok(false),
             Read::Part { digest, .. } => (None, std::slice::from_ref(digest)),
         };
         let mut roots = Vec::new();

@@ -33,6 +33,8 @@ pub(super) enum Read {
     /// Asks for the size of each digest, if the member has its content and lists it in the
     /// repository. `renews` protects those blobs from garbage collection, as a push does.
     Sizes { repository: String, digests: Vec<Digest>, renews: bool },
+    /// Asks for the result of [`MeshRegistry::spare_bytes`].
+    Space,
     /// Asks for bytes, in the form of [`crate::images::blobs::Want::Part`].
     Part { digest: Digest, offset: u64, bytes: u64 },
 }
