@@ -359,7 +359,7 @@ impl Registry {
         }
         let reply = self.act(&route, &target, parts, &query, body).await;
         if reply.as_ref().is_err_and(|refusal| refusal.is_over_quota) {
-            self.refuse_push(&target);
+            self.refuse_push(&target).await;
         }
         reply
     }
@@ -409,8 +409,9 @@ impl Registry {
                 delete(Deletion::Image(name.clone())).await.and_then(|()| accepted())
             }
             (Route::Manifest { name, .. }, _) => {
-                if matches!(name, route::Name::Tag(_)) {
-                    self.await_retention(target).await;
+                match name {
+                    route::Name::Tag(_) => self.await_retention(target).await,
+                    route::Name::Digest(digest) => self.share_platform(target, *digest),
                 }
                 self.manifest(repository, name, headers).await
             }

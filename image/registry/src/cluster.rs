@@ -1,5 +1,6 @@
 //! The trait through which the registry reaches the host or mesh around it.
 
+use crate::ledger::Pusher;
 use access::registry::EventKind;
 use futures::future::BoxFuture;
 use oci::{Descriptor, Digest, Reference};
@@ -60,6 +61,11 @@ pub trait Cluster: Debug + Send + Sync {
             }
             outcome
         })
+    }
+
+    /// Has the other nodes take back their parts of a refused push to `project`.
+    fn announce_refusal<'a>(&'a self, _project: &'a str, _pusher: &'a Pusher) -> BoxFuture<'a, ()> {
+        Box::pin(async {})
     }
 
     /// Returns true if this host runs the scheduled retention of `project`.

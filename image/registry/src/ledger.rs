@@ -1,11 +1,12 @@
 //! Tracks the unfinished pushes to projects that have a quota.
 //!
 //! The protocol has no notion of a push: a client sends blobs, and then a manifest. All requests of
-//! one user from one address to one repository therefore count as one push.
+//! one user with one token from one address to one repository therefore count as one push.
 
 use crate::error::{Code, Refusal};
 use kernel::sync::locked;
 use oci::Digest;
+use serde::{Deserialize, Serialize};
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 use std::sync::Mutex;
@@ -23,17 +24,26 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(600);
 const REFUSED_AFTER: Duration = Duration::from_secs(10);
 
 /// The identity of a push.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct Pusher {
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Pusher {
     pub(crate) project: String,
     pub(crate) repository: String,
     pub(crate) user: String,
     pub(crate) address: IpAddr,
+    pub(crate) token: Option<Digest>,
+}
+
+impl Pusher {
+    /// Returns true if only the token may differ, as it does for a client that has renewed its own.
+    fn resembles(&self, other: &Self) -> bool {
+        self.repository == other.repository && self.user == other.user && self.address == other.address
+    }
 }
 
 #[derive(Debug)]
 struct Push {
-    /// The sizes of the blobs that no manifest has claimed yet.
+    /// The sizes of the blobs that no manifest has claimed yet. A platform that waits for its
+    /// index counts as an image, so it and its blobs have the size 0 here.
     blobs: HashMap<Digest, u64>,
     /// The blobs from before a refusal. They count for nothing, and wait to be taken back.
     refused_blobs: HashSet<Digest>,
@@ -83,6 +93,8 @@ impl Ledger {
 
     /// Notes the length of an upload. Returns the bytes of all unfinished pushes to the project.
     pub(crate) fn receive(&self, pusher: &Pusher, upload: &str, length: u64) -> Result<u64, Refusal> {
+        // The upload may have begun with another token.
+        self.end_upload(upload);
         self.update(pusher, |push| {
             push.uploads.insert(upload.to_owned(), length);
         })?;
@@ -100,9 +112,47 @@ impl Ledger {
 
     /// Adds a blob to a push.
     pub(crate) fn reserve(&self, pusher: &Pusher, digest: Digest, size: u64) -> Result<(), Refusal> {
+        // A repeated attempt has a new token, and its blobs must count once.
+        self.discount(pusher, &[digest]);
         self.update(pusher, |push| {
             push.blobs.insert(digest, size);
         })
+    }
+
+    /// Stops counting blobs for the pushes that resemble `pusher`.
+    fn discount(&self, pusher: &Pusher, blobs: &[Digest]) {
+        for (_, push) in locked(&self.0).iter_mut().filter(|(other, _)| other.resembles(pusher)) {
+            for digest in blobs {
+                push.blobs.entry(*digest).and_modify(|size| *size = 0);
+            }
+        }
+    }
+
+    /// Keeps a manifest and its `parts` in a push until an index claims them. Returns false if the
+    /// push cannot be told from others, or if the ledger needs its space for blobs.
+    pub(crate) fn add_platform(&self, pusher: &Pusher, manifest: Digest, parts: &[Digest]) -> bool {
+        let fits = {
+            let pushes = locked(&self.0);
+            pushes.get(pusher).is_none_or(|push| push.parts() < PARTS_MAX / 2)
+                && pushes.keys().filter(|other| other.project == pusher.project).count() < PUSHES_MAX / 2
+        };
+        self.discount(pusher, parts);
+        fits && pusher.token.is_some() && self.reserve(pusher, manifest, 0).is_ok()
+    }
+
+    /// Notes that a client has found a manifest, and may rely on it. It takes over the platform of
+    /// a refused push. That of any other push stays for good.
+    pub(crate) fn share_platform(&self, pusher: &Pusher, manifest: Digest) {
+        let mut was_refused = false;
+        for (other, push) in locked(&self.0).iter_mut() {
+            if other != pusher && other.repository == pusher.repository {
+                push.blobs.remove(&manifest);
+                was_refused |= push.refused_blobs.remove(&manifest);
+            }
+        }
+        if was_refused {
+            self.add_platform(pusher, manifest, &[]);
+        }
     }
 
     /// Removes a blob that could not be stored.
@@ -150,6 +200,10 @@ impl Ledger {
             is_first = !std::mem::replace(&mut push.is_refused, true);
             push.give_up_blobs();
         });
+        // These may belong to the refused push. If not, the check of their manifest counts them.
+        for (_, push) in locked(&self.0).iter_mut().filter(|(other, _)| other.resembles(pusher)) {
+            push.blobs.values_mut().for_each(|size| *size = 0);
+        }
         is_first
     }
 
@@ -197,8 +251,13 @@ mod tests {
     fn only_refused_and_abandoned_pushes_are_taken_back() {
         let ledger = Ledger::default();
         let address = IpAddr::from([10, 0, 0, 1]);
-        let [refused, slow] =
-            ["a", "b"].map(|user| Pusher { project: "p".into(), repository: "p/r".into(), user: user.into(), address });
+        let [refused, slow] = ["a", "b"].map(|user| Pusher {
+            project: "p".into(),
+            repository: "p/r".into(),
+            user: user.into(),
+            address,
+            token: None,
+        });
         assert!(ledger.refuse(&refused) && !ledger.refuse(&refused));
         ledger.reserve(&refused, Digest::sha256(b"late"), 4).unwrap();
         ledger.reserve(&slow, Digest::sha256(b"slow"), 4).unwrap();
@@ -217,7 +276,7 @@ mod tests {
     fn a_good_push_after_a_refusal_keeps_only_its_own_blobs() {
         let ledger = Ledger::default();
         let address = IpAddr::from([10, 0, 0, 1]);
-        let pusher = Pusher { project: "p".into(), repository: "p/r".into(), user: "a".into(), address };
+        let pusher = Pusher { project: "p".into(), repository: "p/r".into(), user: "a".into(), address, token: None };
         let [used, early, late, next] = ["used", "early", "late", "next"].map(|text| Digest::sha256(text.as_bytes()));
         ledger.reserve(&pusher, used, 1).unwrap();
         ledger.reserve(&pusher, early, 1).unwrap();

@@ -21,6 +21,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// The accounts and the host. The token `PROJECT-ANY` belongs to a developer of `PROJECT`.
+/// A suffix after a dot makes another token of the same user.
 #[derive(Debug, Default)]
 struct World {
     projects: Mutex<Vec<Project>>,
@@ -42,7 +43,7 @@ impl Accounts for World {
     fn authenticate<'a>(&'a self, credentials: Credentials<'a>, _: IpAddr) -> BoxFuture<'a, Result<Account, Refusal>> {
         let (Credentials::Bearer(name) | Credentials::Basic { password: name, .. }) = credentials;
         let account = self.project_of(name).map(|project| Account {
-            name: name.to_owned(),
+            name: name.split('.').next().unwrap().to_owned(),
             rights: Rights { mesh: None, projects: [(project.name, ProjectRole::Developer)].into() },
         });
         let operator = Account { name: name.to_owned(), rights: Rights::of(access::Role::Operator) };
@@ -472,4 +473,27 @@ async fn a_tag_is_not_resolved_while_retention_decides_to_delete_it() {
     pause.wait().await;
     assert!(early.is_err());
     assert_eq!(status.await.unwrap(), 404);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_refused_push_loses_its_platforms_and_spares_the_other_pushes_of_its_user() {
+    let fixture = Fixture::new(Some(10_000), Settings::default());
+    *fixture.world.in_use.lock().unwrap() = Some(InUse::default());
+    let platform = |layer: &str| digest(&manifest(&["{}", layer]).to_string());
+    let pushes = [("good", "other", 200), ("bad", "listed", 200), ("bad", "found", 200), ("bad", "lost", 404)];
+    for (run, layer, _) in pushes {
+        fixture.push(&format!("test-1.{run}"), &format!("test/a:{}", platform(layer)), &["{}", layer]).await.unwrap();
+    }
+    fixture.put("test-1.bad", "test/a", "1", index(&["{}", "listed"])).await.unwrap();
+    let upload = format!("POST /v2/test/a/blobs/uploads/?digest={}", digest("slow"));
+    assert_eq!(fixture.ask("test-1.good", &upload, "slow").await.0, 201);
+    assert_eq!(fixture.push("test-1.bad", "test/a:2", &["{}", &"x".repeat(10_000)]).await, Err(403));
+    assert_eq!(fixture.status("test-2", &format!("HEAD /v2/test/a/manifests/{}", platform("found"))).await, 200);
+    fixture.registry.take_back_idle_pushes(Instant::now() + Duration::from_secs(10)).await;
+    fixture.put("test-1.good", "test/a", "3", manifest(&["{}", "slow"])).await.unwrap();
+    for (_, layer, status) in pushes {
+        for path in [format!("manifests/{}", platform(layer)), format!("blobs/{}", digest(layer))] {
+            assert_eq!(fixture.status("test-3", &format!("GET /v2/test/a/{path}")).await, status, "{layer} {path}");
+        }
+    }
 }

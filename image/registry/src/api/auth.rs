@@ -35,6 +35,8 @@ pub(crate) struct Visitor {
     pub(crate) user: Option<String>,
     pub(crate) rights: Rights,
     pub(crate) address: IpAddr,
+    /// A hash of the bearer token. Each run of a client fetches its own.
+    pub(crate) token: Option<oci::Digest>,
 }
 
 impl Visitor {
@@ -75,7 +77,9 @@ impl Registry {
         let peer = parts.extensions.get::<Client>().map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), |client| client.0);
         let header = parts.headers.get_all(FORWARDED_FOR).iter().next_back().filter(|_| (self.proxies.0)(peer));
         let forwarded = header.and_then(|value| value.to_str().ok()?.rsplit(',').next()?.trim().parse().ok());
-        Visitor { user: None, rights: Rights::default(), address: forwarded.unwrap_or(peer) }
+        let token =
+            text(&parts.headers, &AUTHORIZATION).and_then(bearer).map(|own| oci::Digest::sha256(own.as_bytes()));
+        Visitor { user: None, token, rights: Rights::default(), address: forwarded.unwrap_or(peer) }
     }
 
     /// Gives `visitor` the name and the rights of the request's credentials.

@@ -205,9 +205,25 @@ impl Registry {
             }
         }
         let subject = manifest.subject().map(|subject| &subject.digest);
+        let is_platform = tags.is_empty()
+            && subject.is_none()
+            && manifest.image().is_some()
+            && matches!(self.storage.manifest(repository, &descriptor.digest), Ok(None));
         self.storage.put_tagged(repository, &descriptor, manifest.raw(), subject, tags, true)?;
         if let Some(quota) = quota {
-            self.ledger.finish(&quota.pusher, &parts.iter().map(|(digest, _)| *digest).collect::<Vec<_>>());
+            let mut claimed: Vec<Digest> = parts.iter().map(|(digest, _)| *digest).collect();
+            let is_awaited =
+                |child: &&Descriptor| manifest.index().is_some() && self.ledger.is_reserved(repository, &child.digest);
+            for platform in manifest.children().filter(is_awaited) {
+                if let Ok(Some(listed)) = self.storage.manifest(repository, &platform.digest)
+                    && let Ok(Some(references)) = self.reader.references(&self.storage, &listed)
+                {
+                    claimed.extend(references.children.iter().map(|(digest, _)| *digest));
+                }
+            }
+            if !(is_platform && self.ledger.add_platform(&quota.pusher, descriptor.digest, &claimed)) {
+                self.ledger.finish(&quota.pusher, &claimed);
+            }
         }
         Ok(descriptor)
     }

@@ -13,6 +13,7 @@ use crate::error::{Code, Refusal};
 use crate::ledger::Pusher;
 use access::registry::EventKind;
 use oci::Digest;
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::time::Instant;
 use text::quantity::show_memory;
@@ -44,6 +45,7 @@ impl Quota {
             repository: target.repository.to_owned(),
             user: target.visitor.name(),
             address: target.visitor.address,
+            token: target.visitor.token,
         };
         Some(Self { pusher, limit })
     }
@@ -148,12 +150,30 @@ impl Registry {
         }
     }
 
+    /// Notes that a client has asked for a manifest, which it then need not push.
+    pub(super) fn share_platform(&self, target: &Target<'_>, digest: Digest) {
+        let may_push = target.visitor.rights.allows(access::ProjectRole::Developer, target.repository);
+        if let Some(quota) = Quota::of(target).filter(|_| may_push)
+            && matches!(self.storage.manifest(target.repository, &digest), Ok(Some(_)))
+        {
+            self.ledger.share_platform(&quota.pusher, digest);
+        }
+    }
+
+    /// Has this node's part of a push taken back, because another node has refused it.
+    pub fn note_refusal(&self, pusher: &Pusher) {
+        self.ledger.refuse(pusher);
+    }
+
     /// Reports a push that has exceeded its quota, and frees the space that it has reserved.
-    pub(super) fn refuse_push(&self, target: &Target<'_>) {
+    pub(super) async fn refuse_push(&self, target: &Target<'_>) {
         let Some(Quota { pusher, .. }) = Quota::of(target) else { return };
         if self.ledger.refuse(&pusher) {
             let origin = Origin { user: &pusher.user, repository: target.repository, project: target.project.as_ref() };
             self.emit(EventKind::Quota, origin, Vec::new(), None);
+            if let Some(cluster) = &self.cluster {
+                cluster.announce_refusal(&pusher.project, &pusher).await;
+            }
         }
     }
 
@@ -165,10 +185,46 @@ impl Registry {
         }
     }
 
+    /// Removes the manifests among a push's `parts` that nothing else names or uses.
+    async fn take_back_platforms(&self, pusher: &Pusher, parts: &[Digest]) -> Result<(), Refusal> {
+        let repository = pusher.repository.as_str();
+        let is_platform = |digest: &Digest| {
+            matches!(self.storage.manifest(repository, digest), Ok(Some(_)))
+                && !self.storage.lists_blob(repository, digest)
+        };
+        let platforms: BTreeSet<Digest> = self.off(|| Ok(parts.iter().copied().filter(is_platform).collect())).await?;
+        if platforms.is_empty() {
+            return Ok(());
+        }
+        let in_use = self.in_use().await?;
+        let lock = self.begin_change(repository).await?;
+        let mut changes = Vec::new();
+        let remove = || -> Result<(), Refusal> {
+            let _turn = self.storage.lock_repository(repository, false)?;
+            let contents = self.whole_contents(repository)?;
+            let attached = contents.attachments();
+            let others = contents.manifests.keys().filter(|digest| !platforms.contains(*digest));
+            let tagged = contents.tags.iter().map(|tag| &tag.digest);
+            let kept = contents
+                .closure(others.chain(tagged).chain(attached.keys()).chain(&in_use.digests).copied(), &attached);
+            for digest in contents.manifests.keys().filter(|digest| !kept.contains(*digest)) {
+                changes.push(self.remove_manifest(repository, &contents, *digest)?);
+            }
+            Ok(())
+        };
+        let removed = self.off(remove).await;
+        let project = self.project_of(repository);
+        let origin = Origin { user: &pusher.user, repository, project: project.as_ref() };
+        lock.release_after(self.commit_deletions(origin, &changes)).await.and(removed)
+    }
+
     /// Removes a push's uploads, and those of its blobs that no manifest and no other push needs.
     async fn take_back(&self, pusher: &Pusher) {
         let repository = pusher.repository.as_str();
         let (blobs, uploads) = self.ledger.take(pusher);
+        if let Err(refusal) = self.take_back_platforms(pusher, &blobs).await {
+            tracing::warn!(repository, "failed to take back the platforms of a refused push: {refusal}");
+        }
         let remove = || {
             uploads.iter().for_each(|id| self.uploads.remove(&self.storage, id));
             let _turn = self.storage.lock_repository(repository, false)?;

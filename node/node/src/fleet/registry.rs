@@ -85,6 +85,22 @@ impl Request for UsedImages {
     }
 }
 
+/// Tells a member that another one has refused a push because of its quota.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct RefusedPush(pub(crate) ::registry::Pusher);
+
+impl Request for RefusedPush {
+    const KIND: &'static str = "refused-push";
+    type Answer = ();
+
+    async fn answer(self, fleet: &Fleet, _: Caller) -> Result<(), FleetError> {
+        if let Some(served) = fleet.process().and_then(|process| process.registry.get()) {
+            served.note_refusal(&self.0);
+        }
+        Ok(())
+    }
+}
+
 /// Returns the images of a host's containers, by their names and by the digests that they have now.
 pub(crate) fn container_images(engine: &Engine) -> io::Result<BTreeSet<String>> {
     let containers = engine.all_or_fail().map_err(io::Error::other)?;

@@ -25,6 +25,7 @@ async fn answer(fleet: &Fleet, caller: Caller, kind: &str, body: &[u8]) -> Resul
         images::List::KIND => run::<images::List>(fleet, caller, body).await,
         images::Remove::KIND => run::<images::Remove>(fleet, caller, body).await,
         super::registry::UsedImages::KIND => run::<super::registry::UsedImages>(fleet, caller, body).await,
+        super::registry::RefusedPush::KIND => run::<super::registry::RefusedPush>(fleet, caller, body).await,
         super::networks::List::KIND => run::<super::networks::List>(fleet, caller, body).await,
         super::forwarding::Report::KIND => run::<super::forwarding::Report>(fleet, caller, body).await,
         super::events::List::KIND => run::<super::events::List>(fleet, caller, body).await,

@@ -1,9 +1,10 @@
 //! Connects the registry's request handler to the mesh, and runs its tasks.
 
 use super::in_use;
+use crate::fleet::registry::RefusedPush;
 use crate::operation::context::{Call, Context, Operation as _};
 use crate::registry::{MeshRegistry, server};
-use ::registry::{Accounts as _, Change, Cluster, Event, InUse, ProjectLock, Registry};
+use ::registry::{Accounts as _, Change, Cluster, Event, InUse, ProjectLock, Pusher, Registry};
 use access::registry::EventKind;
 use client::{Problem, request};
 use futures::future::BoxFuture;
@@ -93,6 +94,17 @@ impl Cluster for MeshCluster {
             let project = changes.first().and_then(|change| identity.project_of(change.repository()));
             let is_immutable = |tag: &str| project.as_ref().is_some_and(|own| own.settings.is_immutable(tag));
             self.registry.commit(changes, project.as_ref().map(|own| own.name.as_str()), &is_immutable).await
+        })
+    }
+
+    fn announce_refusal<'a>(&'a self, project: &'a str, pusher: &'a Pusher) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let Ok(context) = self.context() else { return };
+            let fleet = context.fleet.for_party(Party::Project(project.to_owned()));
+            let mut others = fleet.nodes(None).await.unwrap_or_default();
+            others.retain(|node| node.peer.as_ref().is_some_and(|member| member.role.is_trusted()));
+            // A member that misses this takes the push for an abandoned one.
+            let _ = fleet.ask_all(others, &RefusedPush(pusher.clone())).await;
         })
     }
 
