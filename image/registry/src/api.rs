@@ -147,6 +147,7 @@ impl Registry {
     pub fn new(storage: Storage, users: Option<Users>, read_only: bool) -> Self {
         let uploads = Uploads::default();
         uploads.sweep_abandoned(&storage);
+        let webhooks = Webhooks::new(storage.uploads().with_file_name("webhooks"));
         Self {
             storage,
             uploads,
@@ -157,7 +158,7 @@ impl Registry {
             proxies: Proxies(Box::new(|_| false)),
             reader: Reader::default(),
             ledger: Ledger::default(),
-            webhooks: Webhooks::default(),
+            webhooks,
             upkeep: Mutex::default(),
             has_garbage: Notify::new(),
             read_only,

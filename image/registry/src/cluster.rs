@@ -4,7 +4,7 @@ use crate::ledger::Pusher;
 use access::registry::EventKind;
 use futures::future::BoxFuture;
 use oci::{Descriptor, Digest, Reference};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use std::collections::HashSet;
 use std::fmt::Debug;
 use std::io;
@@ -152,7 +152,7 @@ impl Change {
 }
 
 /// Something that a client or retention has done. Its JSON is the body of a webhook's request.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
     /// The version of this format, 1.
     pub version: u32,

@@ -1,17 +1,22 @@
 //! Delivers events to the webhooks of projects.
 //!
-//! Each webhook has a queue in memory and receives its events in order. A task exists only while a
+//! Each webhook has a queue of its own and receives its events in order. A task exists only while a
 //! queue has events. The administrator of a project chooses the URL, so the addresses through which
 //! a host trusts its own processes are refused, and so are the containers that only a host reaches.
 
+mod spool;
+
+use crate::accounts::Project;
 use crate::cluster::Event;
 use access::registry::Webhook;
 use kernel::netlink::{Family, Socket, link, route};
 use kernel::sync::locked;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
+use spool::{Record, Spool};
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use url::{Host, Url};
@@ -54,7 +59,7 @@ type Key = (String, String);
 #[derive(Debug)]
 struct Queue {
     webhook: Webhook,
-    events: VecDeque<Arc<Event>>,
+    events: VecDeque<Waiting>,
     status: WebhookStatus,
     task: Option<tokio::task::AbortHandle>,
 }
@@ -65,38 +70,88 @@ impl Drop for Queue {
     }
 }
 
-#[derive(Debug, Clone, Default)]
+/// An event in a queue, with its file unless the disk has refused that.
+#[derive(Debug)]
+struct Waiting {
+    event: Arc<Event>,
+    file: Option<PathBuf>,
+}
+
+impl Waiting {
+    fn discard(self) {
+        if let Some(file) = self.file {
+            // A file that stays only repeats its event after the next start.
+            let _ = std::fs::remove_file(file);
+        }
+    }
+}
+
+#[derive(Debug, Clone)]
 pub(crate) struct Webhooks {
+    /// It is locked before the queues.
+    spool: Arc<Mutex<Spool>>,
     queues: Arc<Mutex<BTreeMap<Key, Queue>>>,
     pub(crate) guard: Guard,
 }
 
 impl Webhooks {
-    pub(crate) fn send(&self, project: &str, webhooks: &BTreeMap<String, Webhook>, event: &Arc<Event>) {
-        let mut queues = locked(&self.queues);
-        for (name, webhook) in webhooks {
-            if !webhook.events.is_empty() && !webhook.events.contains(&event.kind) {
-                continue;
-            }
-            let key = (project.to_owned(), name.clone());
-            let queue = queues.entry(key.clone()).or_insert_with(|| {
-                let status = WebhookStatus { project: key.0.clone(), name: name.clone(), ..WebhookStatus::default() };
-                Queue { webhook: webhook.clone(), events: VecDeque::new(), status, task: None }
-            });
-            queue.webhook.clone_from(webhook);
-            if queue.events.len() >= QUEUED_MAX {
-                queue.status.dropped += 1;
-                continue;
-            }
-            queue.events.push_back(Arc::clone(event));
-            queue.task.get_or_insert_with(|| tokio::spawn(self.clone().drain(key)).abort_handle());
+    /// Keeps the waiting events below `folder`.
+    pub(crate) fn new(folder: PathBuf) -> Self {
+        Self { spool: Arc::new(Mutex::new(Spool::new(folder))), queues: Arc::default(), guard: Guard::default() }
+    }
+
+    pub(crate) fn send(&self, project: &Project, event: &Arc<Event>) {
+        for name in project.settings.webhooks.keys() {
+            self.enqueue(&mut locked(&self.spool), project, name, event);
         }
+    }
+
+    /// Takes over the events that ended processes have left.
+    pub(crate) fn resume(&self, project_of: impl Fn(&str) -> Option<Project>) -> io::Result<()> {
+        locked(&self.spool).adopt(|spool, Record { created_ms, webhook, event }| {
+            let project = event.project.as_deref().and_then(&project_of);
+            if let Some(project) = project.filter(|own| own.created_ms == created_ms) {
+                self.enqueue(spool, &project, &webhook, &Arc::new(event));
+            }
+        })
+    }
+
+    fn enqueue(&self, spool: &mut Spool, project: &Project, name: &str, event: &Arc<Event>) {
+        let wants = |webhook: &&Webhook| webhook.events.is_empty() || webhook.events.contains(&event.kind);
+        let Some(webhook) = project.settings.webhooks.get(name).filter(wants) else { return };
+        let key = (project.name.clone(), name.to_owned());
+        let mut queues = locked(&self.queues);
+        let queue = queues.entry(key.clone()).or_insert_with(|| {
+            let status = WebhookStatus { project: key.0.clone(), name: key.1.clone(), ..WebhookStatus::default() };
+            Queue { webhook: webhook.clone(), events: VecDeque::new(), status, task: None }
+        });
+        queue.webhook.clone_from(webhook);
+        if queue.events.len() >= QUEUED_MAX {
+            queue.status.dropped += 1;
+            return;
+        }
+        // A stalled disk must not block the readers of the status.
+        drop(queues);
+        let record = Record { created_ms: project.created_ms, webhook: name.to_owned(), event: Event::clone(event) };
+        let file = spool.add(&record).inspect_err(|error| tracing::warn!("failed to store a webhook's event: {error}"));
+        let waiting = Waiting { event: Arc::clone(event), file: file.ok() };
+        let mut queues = locked(&self.queues);
+        let Some(queue) = queues.get_mut(&key) else { return waiting.discard() };
+        queue.events.push_back(waiting);
+        queue.task.get_or_insert_with(|| tokio::spawn(self.clone().drain(key)).abort_handle());
     }
 
     /// Follows the settings: `current` returns a project's webhook, or `None` if it was removed.
     pub(crate) fn update(&self, current: impl Fn(&str, &str) -> Option<Webhook>) {
-        locked(&self.queues)
-            .retain(|(project, name), queue| current(project, name).map(|webhook| queue.webhook = webhook).is_some());
+        let mut unwanted = VecDeque::new();
+        locked(&self.queues).retain(|(project, name), queue| {
+            let exists = current(project, name).map(|webhook| queue.webhook = webhook).is_some();
+            if !exists {
+                unwanted.append(&mut queue.events);
+            }
+            exists
+        });
+        unwanted.into_iter().for_each(Waiting::discard);
     }
 
     pub(crate) fn status(&self) -> Vec<WebhookStatus> {
@@ -123,7 +178,7 @@ impl Webhooks {
         if queue.events.is_empty() {
             queue.task = None;
         }
-        Some((queue.webhook.clone(), Arc::clone(queue.events.front()?)))
+        Some((queue.webhook.clone(), Arc::clone(&queue.events.front()?.event)))
     }
 
     fn note(&self, key: &Key, failure: Option<DeliveryError>, is_last: bool) {
@@ -133,11 +188,14 @@ impl Webhooks {
         if let Some(cause) = failure.as_ref().filter(|_| is_last || status.failure.is_none()) {
             tracing::warn!(project = key.0, webhook = key.1, "failed to deliver an event to a webhook: {cause}");
         }
+        let mut done = None;
         if is_last {
-            events.pop_front();
+            done = events.pop_front();
             *if failure.is_some() { &mut status.dropped } else { &mut status.delivered } += 1;
         }
         status.failure = failure;
+        drop(queues);
+        done.into_iter().for_each(Waiting::discard);
     }
 }
 
@@ -269,11 +327,17 @@ mod tests {
             kind: EventKind::Push,
             time: String::new(),
             user: "me".into(),
-            project: None,
+            project: Some("a".into()),
             repository: "a".into(),
             tags: Vec::new(),
             digest: None,
         })
+    }
+
+    fn project(created_ms: u64) -> Project {
+        let mut project = Project { name: "a".into(), created_ms, ..Project::default() };
+        project.settings.webhooks.insert("ci".to_owned(), webhook("127.0.0.1"));
+        project
     }
 
     fn webhook(host: &str) -> Webhook {
@@ -304,10 +368,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_queue_is_bounded_and_ends_with_its_webhook() {
-        let webhooks = Webhooks::default();
-        let settings = BTreeMap::from([("ci".to_owned(), webhook("127.0.0.1"))]);
+        let folder = tempfile::tempdir().unwrap();
+        let webhooks = Webhooks::new(folder.path().to_owned());
         for _ in 0..QUEUED_MAX + 3 {
-            webhooks.send("a", &settings, &event());
+            webhooks.send(&project(1), &event());
         }
         while webhooks.status()[0].failure.is_none() {
             tokio::task::yield_now().await;
@@ -328,5 +392,21 @@ mod tests {
     fn a_bridge_with_its_own_name_leads_to_containers() {
         assert!(leads_to_containers("br-shop", link::BRIDGE_GROUP) && leads_to_containers("sh-vxlan", 0));
         assert!(!leads_to_containers("br0", 0));
+    }
+
+    #[test]
+    fn waiting_events_outlast_their_process_but_not_their_project() {
+        let folder = tempfile::tempdir().unwrap();
+        let run = |created_ms: u64| {
+            let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+            let _context = runtime.enter();
+            let [own, other] = [(); 2].map(|()| Webhooks::new(folder.path().to_owned()));
+            own.resume(|_| Some(project(created_ms))).unwrap();
+            own.send(&project(created_ms), &event());
+            other.resume(|_| Some(project(created_ms))).unwrap();
+            assert_eq!(other.status(), [], "a running process keeps its events");
+            own.status()[0].queued
+        };
+        assert_eq!([1, 1, 1, 2].map(run), [1, 2, 3, 1]);
     }
 }

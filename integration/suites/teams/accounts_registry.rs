@@ -217,7 +217,10 @@ fn real_clients_use_accounts_quotas_immutable_tags_retention_and_webhooks() {
     has(&events, r#""user":"user anna","project":"test","repository":"test/api","tags":["used"]"#);
     let failing = format!(r#"shoal_registry_webhook_failing{{listen="{AT}",project="test",webhook="inner"}} 1"#);
     eventually("the webhook to the host itself is reported", SOON, || site.metrics().contains(&failing).then_some(()));
-    let audit = site.shoal("events --filter type=audit --since 1h --until 0s").ok();
+    let entries = || site.shoal("events --filter type=audit --since 1h --until 0s").ok();
+    let audit = entries();
+    std::fs::remove_file(site.host.root().join("run/events.jsonl")).unwrap();
+    assert_eq!(entries().lines().count(), audit.lines().count(), "a reboot keeps the audit entries");
     for entry in ["push image test/api:new@sha256:", "delete image test/api:old", "exceed the quota", "who=retention"] {
         has(&audit, entry);
     }

@@ -6,6 +6,7 @@ use crate::output::template::Template;
 use engine::Engine;
 use engine::event::{Event, Filter};
 use engine::host::events;
+use std::collections::HashSet;
 use std::time::Duration;
 
 /// Stream events of containers, images, networks and volumes
@@ -79,8 +80,13 @@ pub(crate) fn stream(
     let history = since.is_some() || until.is_some_and(|until| until < now);
     let mut follower = events::Follower::new(&file, history)?;
     let from = since.unwrap_or(0);
+    // The copy of an audit entry is written last and read first, so none appears twice.
+    let mut copies =
+        if history { events::Follower::new(&events::audit_file(engine.roots()), true)?.news()? } else { Vec::new() };
     loop {
-        for event in follower.news()? {
+        let news = follower.news()?;
+        let times: HashSet<u64> = news.iter().map(|event| event.time).collect();
+        for event in copies.drain(..).filter(|event| !times.contains(&event.time)).chain(news) {
             let in_time = event.time >= from && until.is_none_or(|until| event.time <= until);
             if in_time {
                 handle(&event)?;

@@ -327,6 +327,11 @@ impl Engine {
         if append().is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
             fs::create_dir_all(&self.roots.run).and_then(|()| append()).ok();
         }
+        if event.kind == "audit"
+            && let Err(error) = events::append(&events::audit_file(&self.roots), &event)
+        {
+            tracing::warn!("failed to keep an audit entry on the disk: {error}");
+        }
     }
 
     /// Waits until commands can see the change that a recent event reports. The events `die` and

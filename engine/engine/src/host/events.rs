@@ -25,6 +25,11 @@ pub fn file(run: &Path) -> PathBuf {
     run.join(FILE_NAME)
 }
 
+/// Returns the path of the copy of the audit entries, which outlasts a reboot.
+pub fn audit_file(roots: &Roots) -> PathBuf {
+    roots.data.join("audit.jsonl")
+}
+
 /// Records an image event: `pull`, `push`, `tag`, `untag`, `delete`, `load`, `save` or `import`. As
 /// in docker, `id` is the image name for `pull` and `push`, and the image id otherwise.
 pub fn image(roots: &Roots, action: &str, id: &str, name: &str) {

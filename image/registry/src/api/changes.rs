@@ -143,7 +143,7 @@ impl Registry {
             cluster.audit(&event);
         }
         if let Some(project) = origin.project {
-            self.webhooks.send(&project.name, &project.settings.webhooks, &event);
+            self.webhooks.send(project, &event);
         }
     }
 }

@@ -53,7 +53,16 @@ impl Registry {
     }
 
     async fn follow_pushes(&self) {
+        let mut has_failed = false;
         loop {
+            // Accounts that cannot be read have no projects, and must not cost the events.
+            if !self.read_only && self.accounts.as_ref().is_some_and(|accounts| !accounts.projects().is_empty()) {
+                let resumed = tokio::task::block_in_place(|| self.webhooks.resume(|name| self.project_of(name)));
+                if let Some(error) = resumed.as_ref().err().filter(|_| !has_failed) {
+                    tracing::warn!("failed to read the events that wait for webhooks: {error}");
+                }
+                has_failed = resumed.is_err();
+            }
             tokio::time::sleep(TICK).await;
             self.take_back_idle_pushes(Instant::now()).await;
             self.webhooks.update(|project, name| self.project_of(project)?.settings.webhooks.remove(name));
@@ -146,8 +155,8 @@ impl Registry {
         Upkeep { quota_bytes: project.quota_bytes, ..upkeep }
     }
 
-    /// Waits until no webhook that works has a waiting event, but at most for `timeout`. The queues
-    /// are in memory, so call it before the process ends.
+    /// Waits until no webhook that works has a waiting event, but at most for `timeout`. Call it
+    /// before the process ends, because the other events wait until a server runs.
     pub async fn flush(&self, timeout: Duration) {
         let began = Instant::now();
         let is_busy = |status: &WebhookStatus| status.queued > 0 && status.failure.is_none();
