@@ -7,6 +7,7 @@ mod counts;
 pub(crate) mod disk;
 mod nfs;
 mod routes;
+mod served;
 
 use crate::alerts::Alerts;
 use crate::error::brief;
@@ -181,6 +182,10 @@ impl Context {
         symptoms.extend(self.fleet.process().and_then(consul_api));
         let served = self.fleet.process().and_then(|process| process.registry.get());
         symptoms.extend(self.registry.symptoms(served.map(|served| &**served)));
+        if let Ok(roots) = self.fleet.host().map(|host| host.engine().roots().clone()) {
+            let read = move || served::symptoms(&observe::exposition::Report::read_all(&roots));
+            symptoms.extend(crate::spawn_blocking(read).await.ok()?);
+        }
         symptoms.extend(self.alerts.symptoms(&self.fleet));
         symptoms.extend(membership(&status, &members, self.clock.unix_ms()));
         symptoms.extend(self.handle.query(move |core, _| paths(core, &me)).await?);

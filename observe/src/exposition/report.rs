@@ -30,6 +30,13 @@ impl Report {
         Self { path: folder(roots).join(format!("{pid}-{start}.prom")), written: String::new() }
     }
 
+    /// Returns the reports of all living processes, in Prometheus's text format.
+    pub fn read_all(roots: &Roots) -> String {
+        let mut page = Exposition::default();
+        add_all(roots, &mut page);
+        page.to_string()
+    }
+
     /// Replaces the report, unless it is unchanged.
     ///
     /// # Errors
