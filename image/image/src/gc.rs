@@ -189,20 +189,26 @@ impl Store {
 
     /// Returns the disk usage of all images as `du` counts it, and the part of it that the images
     /// `used` and the built-in registry do not need. Both include blobs, unpacked layers and
-    /// compressed copies.
-    pub fn images_usage(&self, used: &[&ImageRecord]) -> Result<(u64, u64), StoreError> {
+    /// compressed copies. The third value is the further content that only that registry has.
+    pub fn images_usage(&self, used: &[&ImageRecord]) -> Result<(u64, u64, u64), StoreError> {
         let mut known = Known::default();
         let mut needed = parts(self, &mut known, used)?;
-        add_pushed(self, &mut known, &mut needed)?;
+        let mut pushed = HashSet::new();
+        add_pushed(self, &mut known, &mut pushed)?;
+        needed.extend(&pushed);
+        if !pushed.is_empty() {
+            pushed = &pushed - &parts(self, &mut known, &Vec::from_iter(&self.images()?))?;
+        }
         add_derived(self, Options::default(), &mut needed)?;
         let mut paths = content_paths(self)?;
         let mut links = usage::Links::new();
         let mut measure = |digests: HashSet<Digest>| {
             usage::after(digests.iter().filter_map(|digest| paths.remove(digest)).flatten(), &mut links).total
         };
+        let pushed = measure(pushed);
         let used = measure(needed);
         let idle = measure(self.reachable()?);
-        Ok((used + idle, idle))
+        Ok((used + idle, idle, pushed))
     }
 
     /// Returns the bytes and inodes of the blobs and unpacked layers of the images `targets`.

@@ -318,7 +318,7 @@ fn df_does_not_count_the_content_of_the_registry_as_reclaimable() {
     let _ = project.shoal("push 127.0.0.1:5000/base").ok();
     let _ = project.shoal("image prune -af").ok();
     let table = project.shoal("system df --format {{.Type}}={{.Reclaimable}}").ok();
-    assert!(table.starts_with("Images=0B (0%)"), "{table}");
+    assert!(table.starts_with("Images=0B\n") && table.contains("Registry=0B (0%)"), "{table}");
 }
 
 #[test]

@@ -156,13 +156,23 @@ impl Drop for Watched {
 #[test]
 fn system_df_reports_and_prune_reclaims_space() {
     let place = Place::new("system");
+    let data = place.host.root().join("data");
+    std::fs::write(data.join("service-images"), place.ok("images -q")).unwrap();
+    for store in ["registry", "backup-store"] {
+        std::fs::create_dir(data.join(store)).unwrap();
+        std::fs::write(data.join(store).join("file"), "content").unwrap();
+    }
+    let kept = place.ok("system df --format {{.Type}}={{.Reclaimable}}");
+    assert!(["Images", "Registry", "Backups"].iter().all(|row| kept.contains(&format!("{row}=0B"))), "{kept}");
+    std::fs::remove_file(data.join("service-images")).unwrap();
     let _ = place.ok("run --name aa -v /anon BB sh -c 'head -c 100000 /dev/zero > /file'");
     let _ = place.ok("network create unused");
     let df = place.ok("system df");
     for row in ["Images", "Containers", "Local Volumes"] {
         assert!(df.contains(row), "{df}");
     }
-    assert!(place.ok("system df -v").contains("aa"));
+    let verbose = place.ok("system df -v");
+    assert!(verbose.contains("aa") && verbose.contains(&place.ok("images --format {{.Size}} BB")), "{verbose}");
     assert_eq!(place.ok("system df --format '{{.Type}} {{.TotalCount}}'").lines().nth(1), Some("Containers 1"));
     assert_eq!(place.ok("system info -f '{{.Containers}}'"), "1");
     assert!(place.ok("system events --since 1h --until 0s").contains("create"));

@@ -1,11 +1,12 @@
-//! `system df`: used and reclaimable disk space of images, containers, volumes, the build cache and
-//! history.
+//! `system df`: used and reclaimable disk space of images, containers, volumes, the build cache,
+//! history, the registry and backups.
 
 use crate::commands::build::cache;
 use crate::commands::container::ps;
 use crate::error::Error;
 use crate::output::{Column, Format};
 use engine::{Container, Engine};
+use image::store::bytes_below;
 use serde_json::{Value, json};
 use text::quantity::{show_size, show_total};
 
@@ -50,7 +51,7 @@ pub(crate) fn run(engine: &Engine, args: &Args) -> Result<(), Error> {
     let users = |id: &str| containers.iter().filter(|container| container.record.image_id == id).count();
     if args.verbose {
         let rows: Vec<Value> =
-            images.iter().flat_map(|image| image_rows(image, users(&image.id.to_string()))).collect();
+            images.iter().flat_map(|image| image_rows(&store, image, users(&image.id.to_string()))).collect();
         print!("Images space usage:\n\n{}", Format::Table.render(&rows, &IMAGES, &[])?);
         let now = kernel::time::now();
         let rows: Vec<Value> =
@@ -63,7 +64,10 @@ pub(crate) fn run(engine: &Engine, args: &Args) -> Result<(), Error> {
         print!("\nBuild cache usage: {total}\n\n{}", cache::table(&cached, false)?);
         return Ok(());
     }
-    let used: Vec<_> = images.iter().filter(|image| users(&image.id.to_string()) > 0).collect();
+    let protected = engine::host::images::Images::open(engine.roots())?.protected()?;
+    let used: Vec<_> =
+        images.iter().filter(|image| protected.contains(&image.id) || users(&image.id.to_string()) > 0).collect();
+    let (image_bytes, idle_bytes, pushed_bytes) = store.images_usage(&used)?;
     let size = |container: &Container| engine.written_bytes(container);
     let containers: Vec<Item> = containers
         .iter()
@@ -71,16 +75,29 @@ pub(crate) fn run(engine: &Engine, args: &Args) -> Result<(), Error> {
         .collect();
     let history = kernel::file::folder_bytes(&engine.observe_folder());
     let tasks = kernel::file::folder_bytes(&observe::Host::open_existing(engine.roots()).task_history_folder());
-    let rows = [
-        row("Images", (images.len(), used.len()), store.images_usage(&used)?),
+    let mut rows = vec![
+        row("Images", (images.len(), used.len()), (image_bytes, idle_bytes)),
         sum("Containers", &containers),
         sum("Local Volumes", &volumes(engine)?),
         build_cache(engine)?,
         // The count is that of removed containers whose metrics or logs are kept.
         row("Metrics and Logs", (engine.removed().len(), 0), (history, history.saturating_sub(tasks))),
     ];
+    let data = &engine.roots().data;
+    let folders = [data.join("registry"), data.join("registry-cache"), store.path().join("cache")];
+    let served = pushed_bytes + bytes_below(&store.path().join("registry"));
+    rows.extend(stores("Registry", folders.iter().map(|folder| bytes_below(folder)).chain([served])));
+    let entries = std::fs::read_dir(data).into_iter().flatten().flatten();
+    let backups = entries.filter(|entry| entry.file_name().as_encoded_bytes().starts_with(b"backup-store"));
+    rows.extend(stores("Backups", backups.map(|entry| bytes_below(&entry.path()))));
     print!("{}", Format::parse(args.format.as_deref())?.render(&rows, &COLUMNS, &[])?);
     Ok(())
+}
+
+/// Returns the row of stores that no `prune` touches, if this host has one of them.
+fn stores(kind: &str, sizes: impl Iterator<Item = u64>) -> Option<Value> {
+    let sizes: Vec<u64> = sizes.filter(|bytes| *bytes > 0).collect();
+    (!sizes.is_empty()).then(|| row(kind, (sizes.len(), sizes.len()), (sizes.iter().sum(), 0)))
 }
 
 fn build_cache(engine: &engine::Engine) -> Result<Value, Error> {
@@ -102,10 +119,11 @@ fn volumes(engine: &engine::Engine) -> Result<Vec<Item>, Error> {
     volumes.list()?.into_iter().filter(|volume| !builder::host::cache::is_mount(volume)).map(item).collect()
 }
 
-fn image_rows(image: &image::ImageRecord, containers: usize) -> Vec<Value> {
+fn image_rows(store: &image::Store, image: &image::ImageRecord, containers: usize) -> Vec<Value> {
+    let size = engine::host::images::size(store, image);
     let row = |repository: String, tag: &str| {
         json!({
-            "Repository": repository, "Tag": tag, "ID": image.id.short(), "Size": show_size(image.packed_size()),
+            "Repository": repository, "Tag": tag, "ID": image.id.short(), "Size": show_size(size),
             "Containers": containers,
         })
     };

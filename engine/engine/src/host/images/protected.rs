@@ -19,7 +19,7 @@ pub fn protect(roots: &Roots, names: &BTreeSet<String>) -> std::io::Result<()> {
 
 impl Images {
     /// Returns the ids of the listed images that are in the store.
-    pub(super) fn protected(&self) -> Result<BTreeSet<Digest>, StoreError> {
+    pub fn protected(&self) -> Result<BTreeSet<Digest>, StoreError> {
         let path = self.roots.data.join(FILE);
         let text =
             absent(std::fs::read_to_string(&path)).map_err(|source| StoreError::Io { step: "read", path, source })?;
