@@ -20,7 +20,7 @@ pub use capture::{Captured, Content, Freezer, Method, Moment, NoWriters, capture
 pub use entry::{Entry, Kind, Stamp, Time};
 pub use error::Error;
 pub use staging::{has_reflinks, sweep};
-pub use tree::{ENTRIES_MAX, Opened, Tree, next_data};
+pub use tree::{ENTRIES_MAX, Opened, Tree, next_data, track_writes};
 
 #[cfg(test)]
 mod tests;

@@ -225,9 +225,15 @@ fn xattrs(path: &[u8], buffer: &mut [u8]) -> rustix::io::Result<Vec<(Vec<u8>, Ve
 fn settle(file: &File) -> io::Result<Stamp> {
     let now = kernel::time::now();
     let stamp = stamp(file)?;
+    Ok(Stamp { is_settled: track_writes(file)? && stamp.is_old_at(now), ..stamp })
+}
+
+/// Makes each further write to `file` update its change time, also through a memory map that is
+/// open already. Returns false if the file system does not promise that. May rewind the file.
+pub fn track_writes(file: &File) -> io::Result<bool> {
     let filesystem = filesystem(file)?;
     if UNTRACKED.contains(&filesystem) {
-        return Ok(stamp);
+        return Ok(false);
     }
     // A long `write` sets the change time first. It holds the inode's lock, for which this seek
     // waits on ext4 and btrfs. On XFS, every read waits for it.
@@ -245,7 +251,7 @@ fn settle(file: &File) -> io::Result<Stamp> {
             return Err(errno.into());
         }
     }
-    Ok(Stamp { is_settled: stamp.is_old_at(now), ..stamp })
+    Ok(true)
 }
 
 pub(crate) fn stamp(file: &File) -> io::Result<Stamp> {

@@ -195,6 +195,28 @@ fn the_next_build_continues_after_a_kill_and_removes_the_remains() {
 }
 
 #[test]
+fn a_write_through_an_open_memory_map_is_seen() {
+    let mut project = Project::new("cache-mmap", "");
+    // On a shared disk, the `syncfs` of another test would hide the fault.
+    project.context = project.host.root().join("own");
+    crate::registry::place::disk(&project.context, 16);
+    project.write("Dockerfile", "FROM base\nCOPY mapped /\n");
+    project.write("mapped", "0");
+    // The builder keeps the hash only of a file that is some seconds old.
+    let script = "import mmap, os, subprocess, sys, time
+page = mmap.mmap(os.open('mapped', os.O_RDWR), 1)
+page[:] = b'1'
+while time.time() < int(os.stat('mapped').st_ctime) + 3: time.sleep(0.05)
+subprocess.run(sys.argv[1:], check=True)
+page[:] = b'2'";
+    let writer = project.host.cmd("python3").args(["-c", script]).folder(&project.context);
+    let writer = writer.arg(integration::binaries::shoal()).arg("--root").arg(project.host.root());
+    let _ = writer.args(["build", "."]).ok();
+    let _ = project.build("").expect_success();
+    assert_eq!(project.sh("cat /mapped").trim(), "2");
+}
+
+#[test]
 fn a_full_disk_fails_the_step_and_keeps_the_steps_before_it() {
     let project = Project::new("cache-full", "FROM base AS s\nRUN touch /first\nCOPY big /\nRUN cp /big /copy\n");
     let data = project.host.root().join("data");

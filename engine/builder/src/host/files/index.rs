@@ -128,10 +128,11 @@ fn read(view: &View, entry: &mut Entry, time: i64, cancel: &Cancel) -> io::Resul
     let file = view.open_file(entry)?;
     entry.metadata.xattrs = view::xattrs(&file)?;
     if entry.content.is_none() {
-        let hash = content::hash(&file, entry.stamp.size, cancel)?;
         let is_old = entry.stamp.ctime.0 < time - SETTLE_SECONDS;
+        let is_tracked = is_old && snapshot::track_writes(&file).unwrap_or(false);
+        let hash = content::hash(&file, entry.stamp.size, cancel)?;
         entry.content =
-            Some(Content { hash, is_settled: is_old && Stamp::of(&rustix::fs::fstat(&file)?) == entry.stamp });
+            Some(Content { hash, is_settled: is_tracked && Stamp::of(&rustix::fs::fstat(&file)?) == entry.stamp });
     }
     Ok(())
 }

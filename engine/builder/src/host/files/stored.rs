@@ -13,7 +13,7 @@ use std::path::Path;
 use std::time::Duration;
 
 /// The version of the hash index and of the manifest.
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
 /// The most files in the folder. Those that were written longest ago are removed first.
 const FILES_MAX: usize = 256;
 /// The most bytes in the folder: the indexes of about three million files.

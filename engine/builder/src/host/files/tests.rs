@@ -20,7 +20,8 @@ struct Rig(tempfile::TempDir);
 
 impl Rig {
     fn new(files: &[(&str, &str)]) -> Self {
-        let rig = Self(tempfile::tempdir().unwrap());
+        // No hash is kept on tmpfs, which many hosts mount on /tmp.
+        let rig = Self(tempfile::tempdir_in("/var/tmp").unwrap());
         files.iter().for_each(|(path, text)| rig.write(path, text));
         rig
     }
