@@ -211,9 +211,10 @@ async fn pull_with(
     mode: Mode<'_>,
     progress: &dyn Progress,
 ) -> Result<ImageRecord, PullError> {
+    let platform = options.platform.clone().unwrap_or_else(Platform::host);
     // Use a store handle with its own lease, which stops garbage collection from deleting the
     // pulled blobs before the image is tagged.
-    let store = &store.leased();
+    let store = &store.leased_for(reference, &platform);
     let began = std::time::Instant::now();
     info!(image = %reference, "pulling");
     let remote = |source| PullError::Remote { reference: reference.to_string(), source };
@@ -226,7 +227,6 @@ async fn pull_with(
             .await
             .map_err(|source| PullError::Policy { reference: reference.to_string(), source })?;
     }
-    let platform = options.platform.clone().unwrap_or_else(Platform::host);
     let wanted = if options.all_platforms { None } else { Some(&platform) };
     let manifests = collect(&repository, top, reference, wanted).await?;
     let mut layers = Layers::default();

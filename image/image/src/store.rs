@@ -69,7 +69,7 @@ pub struct Store {
     /// The repository given to [`Store::downloading_apart`], or empty.
     apart: Arc<str>,
     lease: Arc<Mutex<Option<Lease>>>,
-    /// Digests that need no lease, because a record in `uses/` protects them.
+    /// Digests that need no lease, because the index or a record in `uses/` protects them.
     used: Arc<[Digest]>,
     /// See [`Store::keeping_reserve`].
     keeps_reserve: bool,
@@ -148,7 +148,7 @@ impl Store {
     }
 
     /// Returns a clone that does not add `used` to the lease. The caller must have protected these
-    /// digests with a record in `uses/`.
+    /// digests with a name or a record in `uses/`.
     fn using(&self, used: &[Digest]) -> Self {
         Self { used: used.into(), ..self.clone() }
     }

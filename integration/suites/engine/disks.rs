@@ -77,6 +77,7 @@ fn cleanup_commands_work_on_a_full_disk() {
         let _ = place.ok(line);
     }
     for line in [
+        "tag BB other",
         "rmi other",
         "rmi first built",
         "image gc",

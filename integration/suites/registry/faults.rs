@@ -197,6 +197,12 @@ fn pull_reports_a_full_disk_and_succeeds_once_space_is_freed() {
     }
     assert_eq!(pulled(&pull(&root, &name).run().expect_success()), digest);
     is_clean(&root);
+    let filler = root.join("filler");
+    let fill = "for size in 16M 1M 64K 4K 1K; do while fallocate -o $(stat -c %s $0) -l $size $0; do :; done; done";
+    std::fs::write(&filler, "").expect("the disk has space");
+    let _ = Cmd::new("sh").args(["-c", &format!("sync -f $0; {fill}")]).arg(&filler).ok();
+    assert_eq!(pulled(&pull(&root, &name).run().expect_success()), digest, "an unchanged image needs no space");
+    std::fs::remove_file(filler).expect("the path exists");
     // Check that an unpack that runs out of disk space leaves no partial bundle behind.
     let full = ballast(&root, 20);
     let bundle = root.join("bundle");

@@ -175,9 +175,10 @@ impl Layout {
 
     fn write_index(&self, index: &ImageIndex) -> Result<(), StoreError> {
         let raw = serde_json::to_vec(index).expect("an index has only string keys");
-        let shrinks = || self.path.join("index.json").metadata().is_ok_and(|old| old.len() > raw.len() as u64);
+        let old = || self.path.join("index.json").metadata();
+        let fits = || old().is_ok_and(|old| old.len() + spare::SLACK_BYTES >= raw.len() as u64);
         match self.replace("index.json", &raw) {
-            Err(full @ StoreError::NoSpace { .. }) if self.has_spare && shrinks() => {
+            Err(full @ StoreError::NoSpace { .. }) if self.has_spare && fits() => {
                 spare::write_index(&self.path, &raw).map_err(|_| full)?;
             }
             written => written?,

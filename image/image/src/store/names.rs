@@ -190,10 +190,28 @@ impl Store {
         Ok(lookup(&self.layout().index()?, name).map(|entry| (entry.digest, time(entry).unwrap_or(0))))
     }
 
+    /// Like [`Store::leased`], for a pull of `name`. If the disk is too full for a lease, the name
+    /// protects the image that has it. Should the name go meanwhile, [`Store::tag`] fails.
+    pub(crate) fn leased_for(&self, name: &Reference, platform: &Platform) -> Self {
+        let store = self.leased();
+        let Ok(Some(image)) = store.image_for(name, platform) else { return store };
+        let parts = image.layers.iter().chain([&image.target, &image.manifest, &image.config]);
+        let digests: Vec<Digest> =
+            parts.map(|part| part.digest).chain(store.diff_ids(&image).unwrap_or_default()).collect();
+        match digests.iter().try_for_each(|digest| store.hold(digest)) {
+            Err(StoreError::NoSpace { .. }) => store.using(&digests),
+            _ => store,
+        }
+    }
+
     fn tag_at(&self, name: &Reference, target: &Descriptor, now_ms: Option<u64>) -> Result<(), StoreError> {
         let time = now_ms.map(|ms| (ANNOTATION_TAGGED.to_owned(), ms.to_string()));
         pinned(name, &target.digest)?;
-        self.require(target, 0, &mut HashSet::new())?;
+        // A full disk takes no lease, but an image that has the name already needs none.
+        let held = match self.using(&[]).require(target, 0, &mut HashSet::new()) {
+            Err(error) if !matches!(error, StoreError::NoSpace { .. }) => return Err(error),
+            held => held,
+        };
         let text = name.to_string();
         self.layout().update_index(|index| {
             let old = index.manifests.iter().position(|entry| entry.ref_name() == Some(text.as_str()));
@@ -209,6 +227,7 @@ impl Store {
                     forget(index, old);
                 }
             }
+            held?;
             // The image is getting a name, so remove any unnamed `index.json` entry that only
             // served to keep it in the store.
             index.manifests.retain(|entry| entry.digest != target.digest || entry.ref_name().is_some());

@@ -9,6 +9,8 @@ use std::io::{self, Write};
 use std::path::Path;
 
 const SPARE: &str = "index.spare";
+/// The growth of the index that the spare takes: the time of a tag, but no further entry.
+pub(super) const SLACK_BYTES: u64 = 64;
 
 /// Allocates space for an index of `bytes`, if the disk has it.
 pub(super) fn reserve(store: &Path, bytes: u64) {
@@ -16,7 +18,7 @@ pub(super) fn reserve(store: &Path, bytes: u64) {
     // The collector's lock file needs an inode.
     let _ = create("gc.turn");
     if let Ok(spare) = create(SPARE) {
-        let _ = rustix::fs::fallocate(spare, rustix::fs::FallocateFlags::empty(), 0, bytes);
+        let _ = rustix::fs::fallocate(spare, rustix::fs::FallocateFlags::empty(), 0, bytes + SLACK_BYTES);
     }
 }
 
