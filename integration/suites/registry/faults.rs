@@ -180,9 +180,9 @@ fn pull_reports_a_full_disk_and_succeeds_once_space_is_freed() {
     let root = scratch.join("disk");
     disk(&root, 300);
     let name = registry.name("noise:1");
-    // Run out of disk space at three stages of the pull: during the first layer (12 MiB free),
-    // during the second layer (36 MiB), and while unpacking (80 MiB).
-    for left in [12, 36, 80] {
+    // Run out of disk space at three stages of the pull: at once (12 MiB free), during the download
+    // (80 MiB, of which 64 stay free), and while unpacking (104 MiB).
+    for left in [12, 80, 104] {
         let ballast = ballast(&root, left);
         let refused = pull(&root, &name).run().expect_failure();
         assert!(
@@ -190,6 +190,9 @@ fn pull_reports_a_full_disk_and_succeeds_once_space_is_freed() {
             "{left}: {}",
             refused.stderr
         );
+        let space = nix::sys::statvfs::statvfs(&root).expect("it is mounted");
+        let free = (space.blocks_available() * space.fragment_size()) >> 20;
+        assert!(free + 8 >= left.min(64), "{free} of {left} MiB are left");
         assert!(shoal(&root, &["images", "-q"]).ok().is_empty(), "no image may be tagged");
         is_clean(&root);
         assert!(unfinished(&root).is_empty(), "{:?}", unfinished(&root));

@@ -77,6 +77,7 @@ impl Write for Ingest {
             ));
         }
         self.store.check_reserve(bytes.len() as u64).map_err(io::Error::other)?;
+        self.store.check_free(self.size.unwrap_or(total), bytes.len() as u64)?;
         self.file.write_all(bytes)?;
         if total / WRITEBACK_BYTES > self.written / WRITEBACK_BYTES {
             kernel::descriptor::start_writeback(self.file.as_fd());

@@ -41,8 +41,6 @@ pub(crate) const PLAIN_BYTES_MAX: u64 = 1 << 40;
 const RATIO_FREE_BYTES: u64 = 1 << 30;
 /// Maximum compression ratio. Real layers reach 2 to 20, a gzip bomb about 1000.
 const RATIO_MAX: u64 = 200;
-/// Disk space that unpacking must leave free.
-const DISK_RESERVE_BYTES: u64 = 64 * 1024 * 1024;
 /// The bytes of a layer after which the free space is read again, because others write too.
 const RECHECK_BYTES: u64 = 1 << 20;
 
@@ -476,7 +474,7 @@ impl Store {
             return Err(StoreError::io("read the layer", &path)(refusal));
         }
         let free = sys::free_bytes(self.path()).map_err(StoreError::io("ask for the free space of", self.path()))?;
-        let available = free.saturating_sub(DISK_RESERVE_BYTES);
+        let available = free.saturating_sub(reserve::FREE_BYTES_MIN);
         let ratio = RATIO_FREE_BYTES.max(blob.size.saturating_mul(RATIO_MAX));
         let max = PLAIN_BYTES_MAX.min(available).min(ratio);
         let is_verified = compression == Compression::None && blob.digest == *diff_id;
@@ -584,7 +582,7 @@ impl Read for Plain<'_> {
         self.store.check_wanted()?;
         let read = self.stream.read(buffer)?;
         if (self.read + read as u64) / RECHECK_BYTES > self.read / RECHECK_BYTES {
-            let available = sys::free_bytes(self.store.path())?.saturating_sub(DISK_RESERVE_BYTES);
+            let available = sys::free_bytes(self.store.path())?.saturating_sub(reserve::FREE_BYTES_MIN);
             self.max = self.max.min(self.read.saturating_add(available));
         }
         self.read += read as u64;

@@ -213,6 +213,7 @@ impl Partial {
             return Err(StoreError::Size { name, expected: self.size, actual: end, at_least: true });
         }
         self.store.check_reserve(bytes.len() as u64)?;
+        self.store.check_free(self.size, bytes.len() as u64).map_err(StoreError::io("write", &self.path))?;
         let mut state = self.lock();
         for gap in gaps(&state.ranges, &(offset..end)) {
             let from = usize::try_from(gap.start - offset).expect("a gap lies within the bytes given");

@@ -15,6 +15,10 @@ use std::sync::{Arc, OnceLock};
 const BYTES_MAX: u64 = 8 << 30;
 /// The inodes that ext4 has for [`BYTES_MAX`].
 const INODES_MAX: u64 = 1 << 19;
+/// The space that layers leave free, also those of operators.
+pub(super) const FREE_BYTES_MIN: u64 = 64 << 20;
+/// Blobs up to this size may use [`FREE_BYTES_MIN`], so that manifests and configs still arrive.
+const SMALL_BYTES_MAX: u64 = 1 << 20;
 
 static REFUSALS: AtomicU64 = AtomicU64::new(0);
 
@@ -122,6 +126,15 @@ impl Store {
             Some(unwanted) if unwanted.load(Ordering::Relaxed) => Err(io::Error::other("no replica needs it any more")),
             _ => Ok(()),
         }
+    }
+
+    /// Fails if `length` more bytes of a blob of `size` would leave less than [`FREE_BYTES_MIN`].
+    pub(super) fn check_free(&self, size: u64, length: u64) -> io::Result<()> {
+        if size <= SMALL_BYTES_MAX || fits(&rustix::fs::statvfs(self.path())?, [FREE_BYTES_MIN, 0], length) {
+            return Ok(());
+        }
+        count_refusal();
+        Err(rustix::io::Errno::NOSPC.into())
     }
 
     /// Fails if this handle may not write `length` more bytes.
