@@ -88,13 +88,17 @@ fn shoal(scratch: &Scratch, args: &[&str]) -> Cmd {
 }
 
 fn load(scratch: &Scratch, layers: &[Vec<u8>]) {
+    let _ = try_load(scratch, layers).expect_success();
+}
+
+fn try_load(scratch: &Scratch, layers: &[Vec<u8>]) -> integration::Outcome {
     let mut builder = Builder::new("docker.io/library/layers:1");
     for layer in layers {
         builder.layer(layer);
     }
     let archive = scratch.join("image.tar");
     builder.write(&archive);
-    shoal(scratch, &["load", "-i", &archive.display().to_string()]).ok();
+    shoal(scratch, &["load", "-i", &archive.display().to_string()]).run()
 }
 
 fn every_form_equals_gnu_tar(format: &str) {

@@ -5,6 +5,7 @@
 //! preserved.
 
 mod import;
+mod links;
 mod load;
 mod save;
 

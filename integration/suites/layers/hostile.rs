@@ -3,7 +3,7 @@
 //! Layers are unpacked and mounted in every supported form, and a canary file outside the rootfs
 //! must stay unchanged. A rejected layer must produce an error message and leave nothing behind.
 
-use super::{archive, listing, load, sh, shoal};
+use super::{archive, listing, load, sh, shoal, try_load};
 use integration::image::Builder;
 use integration::{Cmd, Outcome, Scratch, binaries};
 use serde_json::json;
@@ -158,6 +158,14 @@ fn hostile_layers_reach_nothing_outside_in_any_form() {
             ],
         ),
         (
+            "a hard link to a file that a directory hides",
+            vec![
+                vec![("f", FILE, "", b"old", 0o644)],
+                vec![("f", FOLDER, "", b"", 0o755)],
+                vec![("h", HARD, "f", b"", 0o644)],
+            ],
+        ),
+        (
             "a directory that becomes a link under its own entries",
             vec![
                 vec![("x", FOLDER, "", b"", 0o755), ("x/canary", FILE, "", b"mine", 0o644)],
@@ -174,7 +182,11 @@ fn hostile_layers_reach_nothing_outside_in_any_form() {
         // store, which must stay unchanged.
         let scratch = Scratch::new("hostilecase");
         let before = snapshot(&out);
-        load(&scratch, &layers.iter().map(|entries| raw(entries)).collect::<Vec<_>>());
+        let loaded = try_load(&scratch, &layers.iter().map(|entries| raw(entries)).collect::<Vec<_>>());
+        // `load` itself unpacks an image with a hard link between its layers.
+        let is_linked = layers.iter().skip(1).flatten().any(|entry| entry.1 == HARD);
+        assert_eq!(loaded.status.success(), !is_linked, "{what}: {loaded:?}");
+        assert_eq!(shoal(&scratch, &["images", "-q"]).ok().is_empty(), is_linked, "{what}");
         for (form, outcome) in in_every_form(&scratch) {
             assert!(!outcome.stderr.contains("panicked"), "{what}, {form}: {}", outcome.stderr);
             assert!(outcome.status.code().is_some_and(|code| code < 100), "{what}, {form}: {outcome:?}");

@@ -340,13 +340,17 @@ fn finish(store: &Store, target: Descriptor, names: Vec<Reference>) -> Result<Lo
     for name in &names {
         crate::store::names::pinned(name, &target.digest)?;
     }
+    let record = store.record(&target, &oci::Platform::host()).ok();
+    if let Some(record) = &record {
+        super::links::check(store, record)?;
+    }
     if names.is_empty() {
         store.keep(&target)?;
     }
     for name in &names {
         store.tag(name, &target)?;
     }
-    let id = store.record(&target, &oci::Platform::host()).ok().map(|record| record.id);
+    let id = record.map(|record| record.id);
     Ok(Loaded { target, id, names, labels: BTreeSet::new() })
 }
 
