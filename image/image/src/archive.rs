@@ -9,6 +9,7 @@ mod links;
 mod load;
 mod save;
 
+pub(crate) use import::plain_digest;
 pub use import::{ImportOptions, import};
 pub use load::{Loaded, load, load_layout, load_unlisted, load_with_policy};
 pub use save::{Format, save, save_labelled, save_layout};

@@ -1,8 +1,8 @@
 //! Integrity check of a store.
 //!
 //! Verifies that blobs and layers match their digests, and that no tagged image or registry
-//! manifest refers to a missing blob. Besides temporary files, the only write is the mark on a
-//! built layer that has changed.
+//! manifest refers to a missing blob. Besides temporary files, it writes only the mark on a
+//! built layer that has changed, and the seal of a layer that has no blob.
 
 mod layer;
 
@@ -25,10 +25,8 @@ pub struct Checked {
     pub layers: usize,
     /// A one-line description of each problem found.
     pub problems: Vec<String>,
-    /// A line for each layer that could not be verified, for example because the disk is full.
-    pub skipped: Vec<String>,
-    /// Number of layers that were not checked, because no image says what they should hold.
-    pub unused: usize,
+    /// Number of layers that had neither a blob nor a checksum. Later checks compare them.
+    pub sealed: usize,
 }
 
 impl Store {
@@ -73,7 +71,9 @@ impl Store {
             Err(error) => checked.problems.push(error.to_string()),
         }
         let hashed = self.check_built(&mut checked)?;
-        self.check_layers(&layer::sources(self, &seen), &hashed, &mut checked)?;
+        let mut sources = layer::sources(self, &seen);
+        layer::add_pinned(self, &mut sources)?;
+        self.check_layers(&sources, &hashed, &mut checked)?;
         let registry = self.path().join("registry");
         let read = |digest: &Digest| match self.read_blob(digest, oci::manifest::MANIFEST_BYTES_MAX) {
             Err(StoreError::Missing { .. }) => Ok(None),
@@ -169,6 +169,10 @@ impl Store {
                 checked.problems.push(format!("layer {name} has no readable meta.json"));
                 continue;
             };
+            // No image has this layer, and its mark already keeps builds from using it.
+            if form == Form::Tree && layer.is_changed() {
+                continue;
+            }
             // The files of a layer that depends on lower layers exist only in a merged directory.
             // A layer that has files is verified, whatever its metadata claims.
             let has_files =
@@ -184,8 +188,8 @@ impl Store {
                         .problems
                         .push(format!("layer {name} is damaged: {reason}; remove its directory to have it rebuilt"));
                 }
-                Verdict::Unknown(reason) => checked.skipped.push(format!("layer {name} was not verified: {reason}")),
-                Verdict::Unused => checked.unused += 1,
+                Verdict::Unknown(reason) => checked.problems.push(format!("layer {name} was not verified: {reason}")),
+                Verdict::Sealed => checked.sealed += 1,
             }
         }
         Ok(())

@@ -90,3 +90,27 @@ fn damage_to_a_built_layer_is_found() {
     let damages: Vec<_> = DAMAGES.iter().map(|(damage, _)| (*damage, "were changed")).collect();
     expect_reports(&scratch, "t", &damages);
 }
+
+#[test]
+fn damage_to_the_build_cache_is_found() {
+    let scratch = Scratch::new("verify-cache");
+    base(&scratch);
+    let dockerfile = r"printf 'FROM scratch AS a\nCOPY d /d\nFROM scratch\nCOPY --from=a /d /e\n' > Dockerfile";
+    sh(&scratch.join("base"), dockerfile);
+    shoal(&scratch, &["build", "-t", "layers:1"]).arg(scratch.join("base")).ok();
+    shoal(&scratch, &["image", "verify"]).ok();
+    sh(scratch.path(), "chmod 777 root/data/images/layers/*.t/fs/d");
+    let found = shoal(&scratch, &["image", "verify"]).run().expect_failure();
+    assert!(found.stdout.contains("were changed"), "{found:?}");
+}
+
+#[test]
+fn a_layer_that_cannot_be_compared_is_a_problem() {
+    let scratch = Scratch::new("verify-unknown");
+    load(&scratch, &[base(&scratch)]);
+    make_layers(&scratch, "directory");
+    sh(scratch.path(), "mount -t tmpfs -o ro none root/data/images/tmp");
+    let found = shoal(&scratch, &["image", "verify"]).run();
+    sh(scratch.path(), "umount root/data/images/tmp");
+    assert!(!found.status.success() && found.stdout.contains("was not verified"), "{found:?}");
+}

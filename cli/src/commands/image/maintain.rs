@@ -100,11 +100,8 @@ pub(crate) struct VerifyArgs {}
 pub(crate) fn verify(global: &Global, _args: &VerifyArgs) -> Result<ExitCode, Error> {
     let store = super::open_store(global)?;
     let checked = store.check()?;
-    for skipped in &checked.skipped {
-        eprintln!("WARNING: {skipped}");
-    }
-    if checked.unused > 0 {
-        eprintln!("Skipped {} layers that belong to no image, such as those of the build cache.", checked.unused);
+    if checked.sealed > 0 {
+        eprintln!("{} layers of no image had no checksum yet. Later runs compare them with today's.", checked.sealed);
     }
     for problem in &checked.problems {
         println!("{problem}");

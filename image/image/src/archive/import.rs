@@ -66,7 +66,7 @@ pub(super) fn store_layer(store: &Store, stream: impl Read + Send) -> Result<(Di
 }
 
 /// Returns a blob's uncompressed digest and its compression format. Fails if it is not a tar.
-pub(super) fn plain_digest(store: &Store, digest: &Digest) -> Result<(Digest, Compression), StoreError> {
+pub(crate) fn plain_digest(store: &Store, digest: &Digest) -> Result<(Digest, Compression), StoreError> {
     let path = store.layout().blob_path(digest);
     let file = store.open_blob(digest)?;
     let (stream, compression) = compression::plain(file).map_err(StoreError::io("read", &path))?;

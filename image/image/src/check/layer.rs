@@ -10,9 +10,10 @@ use crate::store::built::Layer;
 use crate::store::erofs::{self, tree::Tree};
 use crate::store::layers::{Form, LayerOnDisk};
 use crate::store::{Store, StoreError, stack};
-use oci::Digest;
 use oci::config::{CONFIG_BYTES_MAX, ImageConfig, chain_ids};
 use oci::digest::{Algorithm, Hasher};
+use oci::manifest::media;
+use oci::{Descriptor, Digest};
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -32,8 +33,8 @@ pub(super) enum Verdict {
     Damaged(String),
     /// The layer could not be made again.
     Unknown(String),
-    /// No image has the layer.
-    Unused,
+    /// Neither a blob nor a seal said what the layer should hold. It has a seal now.
+    Sealed,
 }
 
 /// Returns the sources of all directories that the images with these manifests may have.
@@ -51,6 +52,20 @@ pub(super) fn sources(store: &Store, manifests: &HashSet<Digest>) -> Sources {
     sources
 }
 
+/// Adds the blobs that only a pin keeps, such as those of the build cache.
+pub(super) fn add_pinned(store: &Store, sources: &mut Sources) -> Result<(), StoreError> {
+    let known: HashSet<Digest> = sources.values().flatten().flat_map(Layer::digests).collect();
+    for digest in store.pinned(true)?.difference(&known) {
+        if let Ok(Some((_, size))) = store.layout().find_blob(digest)
+            && let Ok((diff_id, _)) = crate::archive::plain_digest(store, digest)
+        {
+            let blob = Descriptor::new(media::OCI_LAYER, *digest, size);
+            sources.insert((diff_id, Form::Directory), vec![Layer::blob(blob, diff_id)]);
+        }
+    }
+    Ok(())
+}
+
 /// Returns the layers of an image, or `None` for any other manifest.
 fn layers_of(store: &Store, manifest: &Digest) -> Option<Vec<Layer>> {
     let manifest = store.manifest(manifest, None).ok()?;
@@ -59,13 +74,20 @@ fn layers_of(store: &Store, manifest: &Digest) -> Option<Vec<Layer>> {
     Some(image.layers.iter().zip(config.rootfs.diff_ids).map(|(blob, id)| Layer::blob(blob.clone(), id)).collect())
 }
 
-/// Compares an index with its tar, or a directory with its sources.
+/// Compares an index with its tar, or a directory with its sources or else with its seal.
 pub(super) fn verify(store: &Store, layer: &LayerOnDisk, sources: &Sources) -> Verdict {
     if layer.meta.form == Form::Index {
         return verify_index(layer).unwrap_or_else(|error| Verdict::Damaged(error.to_string()));
     }
-    let Some(sources) = sources.get(&(layer.diff_id, layer.meta.form)) else { return Verdict::Unused };
-    verify_directory(store, layer, sources).unwrap_or_else(|error| Verdict::Unknown(text::error::chain(&error)))
+    let verdict = match sources.get(&(layer.diff_id, layer.meta.form)) {
+        Some(sources) => verify_directory(store, layer, sources),
+        None => store.compare_or_seal(layer).map(|is_equal| match is_equal {
+            Some(true) => Verdict::Intact,
+            Some(false) => Verdict::Damaged("its files were changed".into()),
+            None => Verdict::Sealed,
+        }),
+    };
+    verdict.unwrap_or_else(|error| Verdict::Unknown(text::error::chain(&error)))
 }
 
 fn verify_index(layer: &LayerOnDisk) -> io::Result<Verdict> {

@@ -76,6 +76,11 @@ impl LayerOnDisk {
     }
 }
 
+fn own_seal(tree: &LayerOnDisk) -> Option<Seal> {
+    let mut records = names(&tree.path).ok()?.into_iter().filter(|(_, name)| name.starts_with(SEAL_PREFIX));
+    records.find_map(|(path, _)| Seal::read(&path).ok()?)
+}
+
 fn seal_path(tree: &LayerOnDisk, epoch: Option<i64>) -> PathBuf {
     tree.path.join(epoch.map_or_else(|| SEAL_PREFIX.to_owned(), |epoch| format!("{SEAL_PREFIX}@{epoch}")))
 }
@@ -137,6 +142,14 @@ impl Store {
         Ok(Sealed { blob: Descriptor::new(media::OCI_LAYER, seal.digest, seal.size), diff_id: seal.digest })
     }
 
+    /// Compares a directory with the seal in it. If it has none, writes one and returns `None`.
+    pub(crate) fn compare_or_seal(&self, tree: &LayerOnDisk) -> Result<Option<bool>, StoreError> {
+        match own_seal(tree) {
+            Some(seal) => seal.matches(tree).map(Some),
+            None => self.write_record(&seal_path(tree, None), &Seal::compute(tree, None)?).map(|()| None),
+        }
+    }
+
     /// Holds and returns a frozen draft. Fails if it is gone.
     pub(crate) fn existing_tree(&self, id: &Digest) -> Result<LayerOnDisk, StoreError> {
         self.hold(id)?;
@@ -178,8 +191,7 @@ impl Store {
         if tree.meta.boot.is_none() {
             return Some(tree);
         }
-        let mut records = names(&tree.path).ok()?.into_iter().filter(|(_, name)| name.starts_with(SEAL_PREFIX));
-        let seal = records.find_map(|(path, _)| Seal::read(&path).ok()?)?;
+        let seal = own_seal(&tree)?;
         // The page cache did not survive the reboot, so files that match are on the disk.
         seal.matches(&tree).ok()?.then(|| mark_synced(tree))
     }
