@@ -8,7 +8,7 @@ use crate::compress::{self, Choice};
 use crate::fetch;
 use crate::progress::{Event, Progress};
 use crate::remote;
-use crate::remote::client::{Repository, Uploaded, Watch, as_referrer};
+use crate::remote::client::{Repository, TagWrite, Uploaded, Watch, as_referrer};
 use crate::store::sending::Sending;
 use crate::store::{Store, StoreError};
 use futures::StreamExt as _;
@@ -141,16 +141,23 @@ async fn send(
     // Push the manifests that an index lists before the index itself, because a registry rejects an
     // index with missing children. The top-level manifest is pushed last, under the tag.
     for manifest in manifests.iter().skip(1).rev() {
-        send_manifest(&repository, &manifest.digest().to_string(), manifest).await.map_err(remote)?;
+        send_manifest(&repository, &manifest.digest().to_string(), manifest, TagWrite::default())
+            .await
+            .map_err(remote)?;
     }
     let top = &manifests[0];
     let name = reference.tag().map_or_else(|| top.digest().to_string(), str::to_owned);
-    send_manifest(&repository, &name, top).await.map_err(remote)?;
+    send_manifest(&repository, &name, top, TagWrite::default()).await.map_err(remote)?;
     Ok(Pushed { digest: *top.digest(), size: top.raw().len() as u64 })
 }
 
-pub(crate) async fn send_manifest(repository: &Repository, name: &str, manifest: &Manifest) -> remote::Result<()> {
-    let keeps_referrers = repository.push_manifest(name, manifest).await?;
+pub(crate) async fn send_manifest(
+    repository: &Repository,
+    name: &str,
+    manifest: &Manifest,
+    write: TagWrite,
+) -> remote::Result<()> {
+    let keeps_referrers = repository.push_manifest(name, manifest, write).await?;
     if let (Some(subject), false) = (manifest.subject(), keeps_referrers) {
         repository.add_fallback_referrer(&subject.digest, as_referrer(manifest)).await?;
     }

@@ -13,12 +13,14 @@
 //! repositories/NAME/_blobs/ALG/HEX     empty
 //! repositories/NAME/_referrers/ALG/HEX/ALG-HEX   descriptor of a referrer of ALG/HEX
 //! uploads/ID/{repository,data}         an unfinished upload
+//! deleted/FIRST/XX                     the last deleted tags
 //! locks/KIND                           empty; a byte is locked while its object changes
 //! ```
 //!
 //! No component of a repository name starts with `_`, so these directories never collide with
 //! nested repositories.
 
+mod deletions;
 mod inventory;
 pub(crate) mod leftovers;
 
@@ -55,6 +57,7 @@ const HALF_WRITTEN_AFTER: Duration = Duration::from_secs(3600);
 #[derive(Debug, Clone, Copy)]
 enum Kind {
     Blob,
+    Deletions,
     Manifest,
     Project,
     Repository,
@@ -65,6 +68,7 @@ impl Kind {
     fn text(self) -> &'static str {
         match self {
             Self::Blob => "blob",
+            Self::Deletions => "deletions",
             Self::Manifest => "manifest",
             Self::Project => "project",
             Self::Repository => "repository",
@@ -286,7 +290,7 @@ impl Storage {
                 // may have moved it to another manifest since the first check.
                 let _tag = self.locked(Kind::Tag, name, [tag.as_str().into()])?;
                 if names_it(&tag)? {
-                    remove(&repository.join("_tags").join(&tag))?;
+                    self.unlink_tag(name, &tag)?;
                 }
             }
         }
@@ -310,7 +314,7 @@ impl Storage {
     /// Removes a tag; `false` when it was not there.
     pub fn delete_tag(&self, name: &str, tag: &str) -> io::Result<bool> {
         let _tag = self.locked(Kind::Tag, name, [tag.into()])?;
-        remove(&self.repository(name).join("_tags").join(tag))
+        self.unlink_tag(name, tag)
     }
 
     /// Returns the repository's tags in ASCII order.

@@ -9,6 +9,7 @@ mod blob;
 mod body;
 mod cached;
 mod changes;
+mod conditions;
 mod delete;
 mod listing;
 mod manage;
@@ -396,8 +397,10 @@ impl Registry {
     {
         let repository = target.repository;
         let headers = &parts.headers;
-        let delete =
-            |deletion: Deletion| async move { self.delete(&target.visitor.name(), repository, &deletion, true).await };
+        let delete = |deletion: Deletion| async move {
+            let write = conditions::tag_write(headers)?;
+            self.delete_if(&target.visitor.name(), repository, &deletion, true, write).await
+        };
         match (route, &parts.method) {
             (Route::Tags { .. }, _) => self.off(|| self.tag_list(repository, query)).await,
             (Route::Referrers { digest, .. }, _) => self.off(|| self.referrers(repository, digest, query)).await,
@@ -414,7 +417,7 @@ impl Registry {
                     route::Name::Tag(_) => self.await_retention(target).await,
                     route::Name::Digest(digest) => self.share_platform(target, *digest),
                 }
-                self.manifest(repository, name, headers).await
+                self.dated(repository, name, self.manifest(repository, name, headers).await)
             }
             (Route::Uploads { .. }, _) => self.start_upload(target, headers, query, body).await,
             (Route::Upload { id, .. }, _) => self.continue_upload(target, id, parts, query, body).await,

@@ -844,3 +844,25 @@ async fn an_index_renews_the_protection_of_its_blobs() {
     fixture.put("a", "v1", media::OCI_INDEX, index.to_string().as_bytes()).await.is(201);
     assert!(link.metadata().unwrap().modified().unwrap() > std::time::UNIX_EPOCH);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_conditional_write_does_not_replace_another_push() {
+    let fixture = Fixture::new();
+    let (raw, old) = fixture.image("a", "1", "old").await;
+    let (_, new) = fixture.image("a", "1", "new").await;
+    let [old, new] = [old, new].map(|digest| format!("\"{digest}\""));
+    for (method, condition, status) in [
+        (Method::PUT, ("if-none-match", "*"), 412),
+        (Method::PUT, ("if-match", old.as_str()), 412),
+        (Method::DELETE, ("if-match", old.as_str()), 412),
+        (Method::PUT, ("if-match", new.as_str()), 201),
+        (Method::PUT, ("if-match", new.as_str()), 201),
+        (Method::DELETE, ("if-match", old.as_str()), 202),
+    ] {
+        let headers = [("content-type", media::OCI_MANIFEST), ("shoal-pushed", "7000000000"), condition];
+        fixture.ask(method, "/v2/a/manifests/1", &headers, raw.clone()).await.is(status);
+    }
+    let deleted = fixture.get("/v2/a/manifests/1").await.is(404);
+    assert!(deleted.header("shoal-pushed") == "7000000000" && deleted.header("shoal-deleted").len() > 10);
+    assert_eq!(fixture.get("/v2/a/manifests/2").await.header("shoal-deleted"), "0");
+}

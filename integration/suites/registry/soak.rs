@@ -429,6 +429,8 @@ fn leaked(root: &Path) -> Vec<String> {
         // Do not count the registry's lock files as leaks: they are empty, and their number is
         // bounded.
         .filter(|path| !path.starts_with("registry/locks/"))
+        // Mirrors need the records of deleted tags, which are bounded too.
+        .filter(|path| !path.starts_with("registry/deleted/"))
         .collect();
     for folder in ["tmp", "leases", "partial", "sending", "layers", "registry/uploads"] {
         let entries = std::fs::read_dir(store.join(folder)).into_iter().flatten().flatten();

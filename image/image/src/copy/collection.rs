@@ -96,7 +96,7 @@ impl Collection {
         let Self::Registry(reference, repository) = self else {
             return Err(place_error(tag, "tags are deleted only in registries"));
         };
-        repository.delete_tag(tag).await.map_err(failed("delete a tag in", reference))
+        repository.delete_tag(tag, Default::default()).await.map_err(failed("delete a tag in", reference))
     }
 
     /// Returns the manifest of `tag`, or `None` if there is no such tag.

@@ -5,7 +5,7 @@ use super::source::{Staging, place_error};
 use super::{CopyError, CopyOptions, Place};
 use crate::archive::Format;
 use crate::progress::{Event, Progress};
-use crate::remote::client::Repository;
+use crate::remote::client::{Repository, TagWrite};
 use crate::store::{Layout, Store, StoreError};
 use kernel::file::Draft;
 use oci::descriptor::{ANNOTATION_REF_NAME, Descriptor};
@@ -30,6 +30,8 @@ pub(super) struct Sink {
     /// registry can then link its existing blobs into the destination repository (a
     /// cross-repository mount), so they need no upload.
     mount_from: Option<String>,
+    /// The condition and the time with which a registry gets the tag.
+    pub(super) write: TagWrite,
 }
 
 enum Kind {
@@ -97,7 +99,7 @@ impl Sink {
                 (Kind::Dir(path.clone()), text)
             }
         };
-        Ok(Self { kind, place: text, mount_from: None })
+        Ok(Self { kind, place: text, mount_from: None, write: TagWrite::default() })
     }
 
     /// Records the copy's source `from` if it is another repository in the destination registry.
@@ -212,7 +214,9 @@ impl Sink {
         match &self.kind {
             Kind::Registry { repository, .. } => {
                 let name = name.map_or_else(|| digest.to_string(), str::to_owned);
-                crate::push::send_manifest(repository, &name, manifest).await.map_err(|source| self.remote(source))
+                crate::push::send_manifest(repository, &name, manifest, self.write)
+                    .await
+                    .map_err(|source| self.remote(source))
             }
             Kind::Store { store, .. } | Kind::Archive { staging: Staging { store, .. }, .. } => {
                 let put = store.put_as(manifest.media_type(), manifest.raw(), digest.algorithm());

@@ -2,8 +2,10 @@
 //!
 //! Reads try the configured mirrors in order. Writes always go to the registry itself.
 
+mod tag;
 mod upload;
 
+pub use tag::{DELETED, PUSHED, TagWrite};
 use upload::Pieces;
 pub use upload::{Uploaded, Watch};
 
@@ -344,10 +346,10 @@ impl Repository {
     }
 
     /// Deletes a tag, but not its manifest. Succeeds if the tag does not exist.
-    pub async fn delete_tag(&self, tag: &str) -> Result<()> {
+    pub async fn delete_tag(&self, tag: &str, write: TagWrite) -> Result<()> {
         let name = &self.target.repository;
         let scopes = vec![format!("repository:{name}:pull,push,delete")];
-        let request = Request::new(Method::DELETE, format!("/{name}/manifests/{tag}"), scopes);
+        let request = write.add_to(Request::new(Method::DELETE, format!("/{name}/manifests/{tag}"), scopes));
         let response = self.transport.send(&self.target, &request).await?;
         match response.status() {
             status if status.is_success() || status == StatusCode::NOT_FOUND => Ok(()),
@@ -403,11 +405,12 @@ impl Repository {
 
     /// Uploads a manifest under a tag or digest. Returns `true` if the response has `OCI-Subject`,
     /// which means that the registry supports the referrers API.
-    pub async fn push_manifest(&self, name: &str, manifest: &Manifest) -> Result<bool> {
+    pub async fn push_manifest(&self, name: &str, manifest: &Manifest, write: TagWrite) -> Result<bool> {
         let request = self
             .request(&self.target, Method::PUT, &format!("/manifests/{name}"))
             .header(CONTENT_TYPE, manifest.media_type())
             .body(Body::Bytes(Bytes::copy_from_slice(manifest.raw())));
+        let request = write.add_to(request);
         let response = self.transport.send(&self.target, &request).await?;
         if response.status() == StatusCode::PAYLOAD_TOO_LARGE {
             let host = super::error::host(response.url());
@@ -458,7 +461,7 @@ impl Repository {
             url: format!("{}/{}:{}", self.registry, self.name, fallback_tag(subject)),
             reason: error.to_string(),
         })?;
-        self.push_manifest(&fallback_tag(subject), &manifest).await.map(drop)
+        self.push_manifest(&fallback_tag(subject), &manifest, TagWrite::default()).await.map(drop)
     }
 
     /// Checks the credentials with a request to `/v2/`, as `login` does.

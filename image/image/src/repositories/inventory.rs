@@ -71,6 +71,20 @@ impl Storage {
         Ok(tags)
     }
 
+    /// Sets the time of the last push for those of `tags` that still point to `digest`.
+    pub fn date_tags(&self, name: &str, digest: &Digest, tags: &[String], pushed: SystemTime) -> io::Result<()> {
+        let _tags = self.locked(Kind::Tag, name, tags.iter().map(|tag| tag.as_str().into()))?;
+        for tag in tags {
+            if self.tag(name, tag)?.is_some_and(|own| own.digest == *digest) {
+                File::options()
+                    .write(true)
+                    .open(self.repository(name).join("_tags").join(tag))?
+                    .set_modified(pushed)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Lists a blob in the repository, whether or not this host has its content.
     pub fn record_blob(&self, name: &str, digest: &Digest) -> io::Result<()> {
         let _turn = self.locked(Kind::Blob, name, [digest.to_string().into()])?;

@@ -35,7 +35,10 @@ async fn a_web_page_is_never_taken_for_a_registry() {
         is_named(&repository.tags().await.unwrap_err().to_string(), "/v2/a/tags/list ");
         is_named(&repository.ping().await.unwrap_err().to_string(), "/v2/ ");
         let image = Manifest::parse(Image::new(10).manifest, Some(media::OCI_MANIFEST)).unwrap();
-        is_named(&repository.push_manifest("1", &image).await.unwrap_err().to_string(), "/v2/a/manifests/1 ");
+        is_named(
+            &repository.push_manifest("1", &image, Default::default()).await.unwrap_err().to_string(),
+            "/v2/a/manifests/1 ",
+        );
     }
 }
 

@@ -9,6 +9,7 @@ use crate::error::{Code, Refusal};
 use crate::route::{self, Name};
 use access::registry::EventKind;
 use http::StatusCode;
+use image::remote::client::TagWrite;
 use oci::Digest;
 use std::collections::HashSet;
 use std::io;
@@ -59,6 +60,18 @@ impl Registry {
     /// Deletes from a repository in the name of `user`, whose rights the caller has checked.
     /// Without `force`, an image that is in use stays. An immutable one always does.
     pub async fn delete(&self, user: &str, repository: &str, deletion: &Deletion, force: bool) -> Result<(), Refusal> {
+        self.delete_if(user, repository, deletion, force, TagWrite::default()).await
+    }
+
+    /// Like [`Self::delete`], but a tag must meet the condition of `write`.
+    pub(super) async fn delete_if(
+        &self,
+        user: &str,
+        repository: &str,
+        deletion: &Deletion,
+        force: bool,
+        write: TagWrite,
+    ) -> Result<(), Refusal> {
         route::name(repository)?;
         let lock = self.begin_change(repository).await?;
         let project = self.project_of(repository);
@@ -91,6 +104,9 @@ impl Registry {
                     let cause = "a service or container uses the image, or can roll back to it";
                     return Err(conflict(format!("failed to delete from {repository}: {cause}; --force deletes it")));
                 }
+            }
+            if let Deletion::Image(Name::Tag(tag)) = deletion {
+                self.check_condition(repository, tag, write, None)?;
             }
             self.remove(repository, deletion)
         };

@@ -2,6 +2,7 @@
 
 use super::auth::Target;
 use super::changes::Origin;
+use super::conditions::tag_write;
 use super::delete::conflict;
 use super::quota::Quota;
 use super::reply::{Reply, created, full, set, status, text, value};
@@ -15,9 +16,11 @@ use http::header::{CONTENT_LENGTH, CONTENT_TYPE, ETAG, IF_NONE_MATCH};
 use http::request::Parts;
 use http::{HeaderMap, StatusCode};
 use hyper::body::Body;
+use image::remote::client::TagWrite;
 use oci::descriptor::Descriptor;
 use oci::digest::{Algorithm, Digest};
 use oci::manifest::{MANIFEST_BYTES_MAX, Manifest, media};
+use std::time::{Duration, UNIX_EPOCH};
 
 /// Maximum number of `?tag=` parameters in one manifest push.
 const TAGS_A_PUSH_MAX: usize = 10;
@@ -124,7 +127,8 @@ impl Registry {
             return Err(Refusal::new(Code::DigestInvalid, message));
         }
         let subject = manifest.subject().map(|subject| subject.digest);
-        let descriptor = self.accept_manifest(target, &manifest, &tags).await?;
+        let write = if tags.is_empty() { TagWrite::default() } else { tag_write(headers)? };
+        let descriptor = self.accept_manifest(target, &manifest, &tags, write).await?;
         let mut answer = created(&format!("/v2/{repository}/manifests/{}", descriptor.digest), &descriptor.digest);
         if let Some(subject) = subject {
             set(answer.headers_mut(), SUBJECT, &subject.to_string());
@@ -146,6 +150,7 @@ impl Registry {
         target: &Target<'_>,
         manifest: &Manifest,
         tags: &[String],
+        write: TagWrite,
     ) -> Result<Descriptor, Refusal> {
         let repository = target.repository;
         if !target.visitor.rights.is_operator() {
@@ -158,13 +163,13 @@ impl Registry {
             // This fetches the manifests that other nodes have added to the project.
             self.usage(&quota.pusher.project).await?;
         }
-        let descriptor = self.off(|| self.store_manifest(target, manifest, tags)).await?;
+        let descriptor = self.off(|| self.store_manifest(target, manifest, tags, write)).await?;
         let change = Change::Manifest {
             repository: repository.to_owned(),
             descriptor: Box::new(descriptor.clone()),
             subject: manifest.subject().map(|subject| subject.digest),
             tags: tags.to_vec(),
-            pushed: kernel::time::now(),
+            pushed: write.pushed.unwrap_or_else(kernel::time::now),
         };
         lock.release_after(self.commit(&change)).await?;
         let origin = Origin { user: &target.visitor.name(), repository, project: target.project.as_ref() };
@@ -173,7 +178,13 @@ impl Registry {
     }
 
     /// Stores a manifest and its tags, if it fits into the quota and moves no immutable tag.
-    fn store_manifest(&self, target: &Target<'_>, manifest: &Manifest, tags: &[String]) -> Result<Descriptor, Refusal> {
+    fn store_manifest(
+        &self,
+        target: &Target<'_>,
+        manifest: &Manifest,
+        tags: &[String],
+        write: TagWrite,
+    ) -> Result<Descriptor, Refusal> {
         let repository = target.repository;
         self.admit_repository(target)?;
         let mut descriptor = manifest.descriptor();
@@ -190,7 +201,8 @@ impl Registry {
             self.fixed_tags || target.project.as_ref().is_some_and(|own| own.settings.is_immutable(tag))
         };
         let immutable: Vec<&String> = tags.iter().filter(is_immutable).collect();
-        let _turn = self.storage.lock_repository(repository, immutable.is_empty())?;
+        let _turn = self.storage.lock_repository(repository, immutable.is_empty() && write.replaces.is_none())?;
+        tags.iter().try_for_each(|tag| self.check_condition(repository, tag, write, Some(descriptor.digest)))?;
         for tag in immutable {
             if self.storage.tag(repository, tag)?.is_some_and(|old| old.digest != descriptor.digest) {
                 return Err(conflict(format!("tag {tag} points to another manifest, and is immutable")));
@@ -210,6 +222,9 @@ impl Registry {
             && manifest.image().is_some()
             && matches!(self.storage.manifest(repository, &descriptor.digest), Ok(None));
         self.storage.put_tagged(repository, &descriptor, manifest.raw(), subject, tags, true)?;
+        if let Some(pushed) = write.pushed {
+            self.storage.date_tags(repository, &descriptor.digest, tags, UNIX_EPOCH + Duration::from_nanos(pushed))?;
+        }
         if let Some(quota) = quota {
             let mut claimed: Vec<Digest> = parts.iter().map(|(digest, _)| *digest).collect();
             let is_awaited =
