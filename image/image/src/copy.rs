@@ -11,13 +11,14 @@ mod source;
 
 pub(crate) use batch::Batch;
 pub(crate) use collection::Collection;
-pub(crate) use related::subject_tag;
+pub(crate) use related::{History, subject_tag};
 
 use crate::fetch;
 use crate::progress::{Event, Progress, Silent};
 use crate::pull::{PullError, PullOptions};
 use crate::push::{PushError, PushOptions};
 use crate::remote;
+use crate::remote::client::TagWrite;
 use crate::store::{Store, StoreError};
 use futures::StreamExt as _;
 use oci::Descriptor;
@@ -31,6 +32,7 @@ use source::Source;
 use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::path::PathBuf;
 use std::str::FromStr;
+use text::time::Nanos;
 
 /// Maximum nesting depth of indexes.
 const DEPTH_MAX: usize = 4;
@@ -39,6 +41,8 @@ const MANIFESTS_MAX: usize = 10_000;
 /// Maximum total size of the manifests in one copy operation. The limit bounds memory use, because
 /// all manifests are kept in memory until the copy finishes.
 const MANIFESTS_BYTES_MAX: usize = 256 << 20;
+/// The start of 2013. Reproducible builds claim earlier times, such as 1970, which are not true.
+const BUILT_MIN: Nanos = 1_356_998_400_000_000_000;
 
 /// The source or destination of a copy, in skopeo's `TRANSPORT:DETAILS` syntax.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -257,6 +261,15 @@ pub async fn copy(
     Ok((digest, transfer.copied))
 }
 
+/// The time at which a copied tag counts as pushed.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Pushed {
+    Now,
+    At(Nanos),
+    /// The time in the image's config, or now if it has no credible one.
+    AtBuild,
+}
+
 /// The copy of one image, and of the artifacts that refer to it.
 pub(crate) struct Transfer<'a> {
     store: Store,
@@ -270,6 +283,14 @@ pub(crate) struct Transfer<'a> {
     pub(crate) tags: Option<&'a BTreeSet<String>>,
     /// If set, the tag is written only while the destination still has this digest under it.
     pub(crate) replaces: Option<Option<Digest>>,
+    /// The destination checks the condition of a write itself.
+    pub(crate) is_conditional: bool,
+    /// A list of signatures that the source's list has succeeded. It is replaced, not merged.
+    pub(crate) outdated: Option<Digest>,
+    pub(crate) pushed: Pushed,
+    pub(crate) history: Option<&'a dyn History>,
+    /// The destination lacks the image, so it gets all artifacts, whatever their `history`.
+    pub(crate) is_new: bool,
     /// Only count the missing blobs, and write nothing.
     pub(crate) dry_run: bool,
     pub(crate) copied: Copied,
@@ -294,6 +315,11 @@ impl<'a> Transfer<'a> {
             progress,
             tags: None,
             replaces: None,
+            is_conditional: false,
+            outdated: None,
+            pushed: Pushed::Now,
+            history: None,
+            is_new: false,
             dry_run: false,
             copied: Copied::default(),
             followed: Vec::new(),
@@ -341,24 +367,46 @@ impl<'a> Transfer<'a> {
             sink.mounts_from(from);
         }
         let mut manifests = gather(&source, top).await?;
+        let pushed = match self.pushed {
+            Pushed::At(time) => Some(time),
+            Pushed::AtBuild if !self.dry_run => self.built(&source, &manifests).await?,
+            Pushed::AtBuild | Pushed::Now => None,
+        };
         // Some registries accept a referrer only after its subject.
         self.content(&source, sink.as_mut(), &manifests, usize::from(!self.options.referrers)).await?;
         if self.options.referrers {
             self.follow(&source, &manifests).await?;
         }
         let mut top = manifests.swap_remove(0);
-        if let (Some(tag), Some(to)) = (relation, self.to)
-            && let Some(old) = to.manifest(tag).await?
-        {
-            top = related::merge(tag, top, Some(self.without_stale(to, tag, old).await?))?;
+        let mut replaces = self.replaces;
+        if let (Some(tag), Some(to)) = (relation, self.to) {
+            let old = to.manifest(tag).await?;
+            replaces = Some(old.as_ref().map(|old| *old.digest()));
+            if let Some(old) = old.filter(|old| Some(*old.digest()) != self.outdated) {
+                top = related::merge(tag, top, Some(self.without_stale(to, tag, old).await?))?;
+            }
         }
         if let (Some(tag), Some(to), Some(expected), None) = (tag, self.to, self.replaces, relation)
+            && !self.is_conditional
             && to.digest(tag).await? != expected
         {
             return Err(source::place_error(tag, "it was pushed during the copy: the next run decides anew"));
         }
-        self.finish(sink, &top).await?;
+        self.finish(sink, &top, TagWrite { replaces, pushed }).await?;
         Ok(*top.digest())
+    }
+
+    /// Returns the time at which the first image among `manifests` was built.
+    async fn built(&self, source: &Source, manifests: &[Manifest]) -> Result<Option<Nanos>, CopyError> {
+        let mut images = manifests.iter().filter_map(Manifest::image);
+        let Some(image) = images.find(|image| image.is_image() && image.config.size <= CONFIG_BYTES_MAX) else {
+            return Ok(None);
+        };
+        let _turn = self.batch.blobs.lock(&image.config.digest).await;
+        let Some(file) = source.blob(&image.config, &Silent).await? else { return Ok(None) };
+        let config = serde_json::from_reader::<_, ImageConfig>(std::io::BufReader::new(file)).ok();
+        let built = config.and_then(|config| text::time::parse(&config.created?, 0));
+        Ok(built.filter(|time| (BUILT_MIN..kernel::time::now()).contains(time)))
     }
 
     /// Fails if a platform was requested and the image's config names another one.
@@ -414,9 +462,12 @@ impl<'a> Transfer<'a> {
     }
 
     /// Writes `top` under the name of the destination.
-    async fn finish(&self, sink: Option<Sink>, top: &Manifest) -> Result<(), CopyError> {
+    async fn finish(&self, sink: Option<Sink>, top: &Manifest, write: TagWrite) -> Result<(), CopyError> {
         match sink {
-            Some(mut sink) if !self.dry_run => sink.finish(top).await,
+            Some(mut sink) if !self.dry_run => {
+                sink.write = TagWrite { replaces: write.replaces.filter(|_| self.is_conditional), ..write };
+                sink.finish(top).await
+            }
             _ => Ok(()),
         }
     }

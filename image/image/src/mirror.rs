@@ -5,6 +5,7 @@
 //! image and can be resumed. All repositories share connections, tokens and the bandwidth limit.
 
 mod ledger;
+mod order;
 mod repository;
 
 pub use ledger::{Ledger, LedgerFiles, Rules, Side};
@@ -16,12 +17,11 @@ use crate::remote::client::Repository;
 use crate::remote::transport::Transport;
 use crate::store::Store;
 use futures::StreamExt as _;
-use kernel::sync::locked;
 use ledger::Entries;
 use oci::Scope;
 use repository::{Listed, Pair, Run, TAGS_IN_FLIGHT_MAX};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use text::error::chain;
 use tokio::sync::Semaphore;
 
@@ -63,9 +63,7 @@ pub async fn mirror(
     let tags = Some(source.tags().await?.into_iter().collect());
     let source = Listed { collection: source, tags, is_intact: false };
     let run = &Run::new(store, options, progress);
-    let entries = Mutex::default();
-    let pair = Pair { run, label: String::new(), source, destination, entries, followed: Mutex::default() };
-    matched(pair.mirror().await, place)
+    matched(Pair::new(run, String::new(), source, destination, Entries::new(), None).mirror().await?, place)
 }
 
 /// Fails if there is no outcome, which does not prove that both sides are equal.
@@ -210,13 +208,7 @@ impl Sides<'_> {
                 reason: "no such repository".to_owned(),
             });
         }
-        let own = Mutex::new(entries.clone());
-        let pair = Pair { run: self.run, label, source, destination, entries: own, followed: Mutex::default() };
-        let outcomes = pair.mirror().await;
-        let after = std::mem::take(&mut *locked(&pair.entries));
-        if let Some(ledger) = self.ledger.filter(|_| after != entries && !self.run.options.dry_run) {
-            ledger::save(ledger, name, after).await.map_err(|source| CopyError::Ledger { step: "write", source })?;
-        }
-        Ok(outcomes)
+        let ledger = self.ledger.map(|ledger| (ledger, name));
+        Pair::new(self.run, label, source, destination, entries, ledger).mirror().await
     }
 }

@@ -114,6 +114,36 @@ fn a_referrer_that_was_collected_as_garbage_is_skipped() {
 }
 
 #[test]
+fn a_two_way_mirror_does_not_bring_a_deleted_signature_back() {
+    let scratch = Scratch::new("revoked");
+    let registry = Served::ours(&scratch, &scratch.join("server"), false);
+    let (archive, digest) = noise(scratch.path(), 1, 100);
+    let tag = digest.replace(':', "-");
+    for name in ["a", "b"] {
+        upload(&registry, &archive, &format!("{name}:v1"));
+        attach(&registry, name, &tag);
+    }
+    let attestation = format!("{tag}.att");
+    let own = curl(&registry, "a", &attestation).ok();
+    let mirror = shoal(&scratch.join("root"), &["image", "mirror", "--all", "--two-way", "--include=v*"]);
+    let mirror = mirror.args([registry.name("a"), registry.name("b")]);
+    mirror.ok();
+    let list: Value = serde_json::from_str(&curl(&registry, "a", &tag).ok()).expect("JSON");
+    let names = [format!("{tag}.sig"), list["manifests"][0]["digest"].as_str().expect("text").to_owned()];
+    for name in &names {
+        curl(&registry, "a", name).arg("-XDELETE").ok();
+    }
+    let kind = format!("Content-Type: {MANIFEST}");
+    curl(&registry, "a", &attestation).args(["-XPUT", "-H", &kind, "--data-binary", &own]).ok();
+    mirror.ok();
+    mirror.ok();
+    for name in &names {
+        assert_eq!(["a", "b"].map(|side| curl(&registry, side, name).run().status.success()), [false, true], "{name}");
+    }
+    assert_eq!(curl(&registry, "b", &attestation).ok(), own, "one entry of a list was removed");
+}
+
+#[test]
 fn a_dry_run_creates_no_destination() {
     let scratch = Scratch::new("dryrun");
     let _ = noise(scratch.path(), 1, 100);

@@ -100,12 +100,48 @@ fn two_sites_mirror_each_other_without_undoing_changes() {
     first = Process(empty.command().stdout(Stdio::null()).spawn().expect("shoal starts"));
     eventually("the registry is back", PATIENCE, || (status(curl(&a, "")) == "200").then_some(()));
     put(&a, "shop/web:new", &z);
+    put(&a, "shop/db/main:1", &x);
     let refused = mirror(&["--delete"]).run().expect_failure();
     assert!(refused.stdout.contains("not deleted"), "{refused:?}");
     assert_eq!([both("web:moved"), both("web:new")], [[None, Some(y.1.clone())], agreed(&z)]);
     drop(first);
     let nested = client().args(["image", "mirror", &format!("{b}/*"), &sides[1]]).run().expect_code(2);
     assert!(nested.stderr.contains("overlap"), "{nested:?}");
+}
+
+#[test]
+fn a_killed_mirror_still_owns_its_copies() {
+    let scratch = Scratch::new("killed");
+    let client = || shoal(&scratch.join("client"), &[]);
+    let (_registry, host) = serve(shoal(&scratch.join("server"), &["image", "serve"]));
+    let link = Proxy::new(&host, None);
+    for (tag, bytes) in [("small", 100), ("large", 2 << 20)] {
+        push(client(), &image(&scratch, tag, bytes).0, &format!("{host}/from:{tag}"));
+    }
+    let sides = [format!("{host}/from"), format!("{}/to", link.address)];
+    let mirror = || client().args(["image", "mirror", "-q", "--delete"]).args(&sides);
+    let mut running = Process(mirror().args(["--bandwidth", "256K"]).command().spawn().expect("shoal starts"));
+    eventually("the small image is copied", PATIENCE, || digest(curl(&host, "to/manifests/small")));
+    running.0.kill().expect("it runs");
+    drop(running);
+    curl(&host, "from/manifests/small").arg("-fXDELETE").ok();
+    mirror().ok();
+    assert_eq!(digest(curl(&host, "to/manifests/small")), None);
+}
+
+#[test]
+fn copies_keep_the_age_of_their_tags() {
+    let scratch = Scratch::new("ages");
+    let client = |line: &str| shoal(&scratch.join("client"), &[]).args(line.split(' ')).folder(scratch.path());
+    let (_registry, host) = serve(shoal(&scratch.join("server"), &["image", "serve"]));
+    std::fs::create_dir(scratch.join("context")).expect("writable");
+    std::fs::write(scratch.join("context/Dockerfile"), "FROM scratch\nCOPY Dockerfile /\n").expect("writable");
+    client("build -t old --build-arg SOURCE_DATE_EPOCH=1500000000 context").ok();
+    client("image copy old oci:layout:1").ok();
+    client(&format!("image mirror oci:layout {host}/a")).ok();
+    client(&format!("image mirror {host}/a {host}/b")).ok();
+    let tag = std::fs::metadata(scratch.join("server/data/images/registry/repositories/b/_tags/1"));
+    assert_eq!(std::os::unix::fs::MetadataExt::mtime(&tag.expect("it was copied")), 1_500_000_000);
 }
 
 #[test]
@@ -208,6 +244,15 @@ fn mirrors_use_the_registry_of_the_mesh_without_a_login_and_report_a_pattern_wit
     add("out", format!("{}/acme/*", node.address), format!("{outside}/new/*"));
     let copy = || node.host.cmd("curl").args(["-s", &format!("http://{outside}/v2/new/app/manifests/1")]);
     assert_eq!(eventually("the image has passed the private project", 2 * PATIENCE, || digest(copy())), pushed.1);
+    // `mirror add` does not see this ring, because the registry has another name in it.
+    let alias = outside.replace("127.0.0.1", "localhost");
+    let original = || node.host.cmd("curl").args(["-s", &format!("http://{outside}/v2/old/app/manifests/1")]);
+    original().arg("-fXDELETE").ok();
+    add("back", format!("{alias}/new/*"), format!("{alias}/old/*"));
+    eventually("the deletion is not undone", PATIENCE, || {
+        assert_eq!(digest(original()), None);
+        node.json(&["image", "mirror", "status", "back"]).to_string().contains("opposite mirrors").then_some(())
+    });
     let url = format!("http://{}/v2/acme/app/tags/list", node.address);
     let stranger = || node.host.cmd("curl").args(["-s", "--noproxy", "*", "-H", "authorization: Bearer guess", &url]);
     eventually("other clients still need a login", PATIENCE, || (status(stranger()) == "401").then_some(()));

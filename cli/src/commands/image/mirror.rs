@@ -86,6 +86,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
         include: include.clone(),
         exclude: exclude.clone(),
         dry_run: args.dry_run,
+        is_continuous: false,
         rules: Rules { two_way: *two_way, delete: *delete },
     };
     let reporter = Reporter::new(args.progress.progress, args.progress.quiet, "Copied");

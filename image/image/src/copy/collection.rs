@@ -2,7 +2,7 @@
 
 use super::source::{place_error, read_small, unreadable};
 use super::{CopyError, CopyOptions, Place};
-use crate::remote::client::{Repository, fallback_tag};
+use crate::remote::client::{Repository, TagState, TagWrite, fallback_tag};
 use crate::store::{Layout, Store};
 use oci::manifest::{Manifest, media};
 use oci::{Descriptor, Digest, Reference};
@@ -83,6 +83,24 @@ impl Collection {
         }
     }
 
+    /// Returns the digest of `tag`, with its times if a registry reports them.
+    pub(crate) async fn state(&self, tag: &str) -> Result<TagState, CopyError> {
+        let Self::Registry(reference, repository) = self else {
+            return Ok(TagState { digest: self.digest(tag).await?, pushed: None, deleted: None });
+        };
+        Ok(found(repository.tag_state(tag).await, reference)?.unwrap_or_default())
+    }
+
+    /// Returns true if a registry still has the config of `image`, or the first of its platforms.
+    pub(crate) async fn has_remains(&self, image: &Manifest) -> Result<bool, CopyError> {
+        let Self::Registry(reference, repository) = self else { return Ok(false) };
+        if let Some(image) = image.image() {
+            return Ok(found(repository.blob_size(&image.config.digest).await, reference)?.flatten().is_some());
+        }
+        let Some(first) = image.children().next().map(|child| child.digest.to_string()) else { return Ok(false) };
+        Ok(self.digest(&first).await?.is_some())
+    }
+
     /// Returns the client, if this is a registry's repository.
     pub(super) fn repository(&self) -> Option<&Repository> {
         match self {
@@ -92,15 +110,15 @@ impl Collection {
     }
 
     /// Deletes a tag in a registry.
-    pub(crate) async fn delete(&self, tag: &str) -> Result<(), CopyError> {
+    pub(crate) async fn delete(&self, tag: &str, write: TagWrite) -> Result<(), CopyError> {
         let Self::Registry(reference, repository) = self else {
             return Err(place_error(tag, "tags are deleted only in registries"));
         };
-        repository.delete_tag(tag, Default::default()).await.map_err(failed("delete a tag in", reference))
+        repository.delete_tag(tag, write).await.map_err(failed("delete a tag in", reference))
     }
 
     /// Returns the manifest of `tag`, or `None` if there is no such tag.
-    pub(super) async fn manifest(&self, tag: &str) -> Result<Option<Manifest>, CopyError> {
+    pub(crate) async fn manifest(&self, tag: &str) -> Result<Option<Manifest>, CopyError> {
         match self {
             Self::Registry(reference, repository) => found(repository.manifest(tag).await, reference),
             Self::Layout(path) => Ok(manifests(path, |entry| entry.ref_name() == Some(tag))?.pop()),

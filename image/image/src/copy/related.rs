@@ -7,7 +7,7 @@
 use super::source::{Source, place_error};
 use super::{Collection, CopyError, MANIFESTS_MAX, Place, Transfer, gather, too_many};
 use crate::progress::Event;
-use crate::remote::client::{as_referrer, fallback_tag};
+use crate::remote::client::{TagWrite, as_referrer, fallback_tag};
 use oci::manifest::{ImageIndex, Manifest, media};
 use oci::{Descriptor, Digest};
 use std::collections::HashSet;
@@ -20,6 +20,18 @@ pub(crate) fn subject_tag(tag: &str) -> Option<&str> {
     let stem = COSIGN_SUFFIXES.into_iter().find_map(|suffix| tag.strip_suffix(suffix)).unwrap_or(tag);
     let hex = stem.strip_prefix("sha256-").or_else(|| stem.strip_prefix("sha512-"))?;
     (hex.len() == 64 && hex.bytes().all(|byte| byte.is_ascii_hexdigit())).then_some(stem)
+}
+
+/// The artifacts that both sides of a mirror have had. A side that lacks one has deleted it.
+pub(crate) trait History: Sync {
+    /// Returns true if the mirror decides about this tag of cosign by itself.
+    fn has_tag(&self, tag: &str) -> bool;
+
+    /// Notes that a side lists `referrer`, and returns true if both sides have had it.
+    fn recall(&self, referrer: &Digest) -> bool;
+
+    /// Notes that both sides have `referrer`.
+    fn remember(&self, referrer: &Digest);
 }
 
 impl Transfer<'_> {
@@ -48,6 +60,7 @@ impl Transfer<'_> {
             for suffix in COSIGN_SUFFIXES {
                 let tag = fallback_tag(&subject) + suffix;
                 if self.tags.is_none_or(|tags| tags.contains(&tag))
+                    && (self.is_new || !self.history.is_some_and(|history| history.has_tag(&tag)))
                     && let Some(manifest) = from.manifest(&tag).await?
                 {
                     self.copy_cosign_tag(source, &tag, manifest).await?;
@@ -106,6 +119,10 @@ impl Transfer<'_> {
         listed.retain(|known| wanted.remove(&known.digest));
         to.remove_stale(&mut listed).await?;
         let mut known: HashSet<Digest> = listed.iter().map(|known| known.digest).collect();
+        if let Some(history) = self.history {
+            known.iter().for_each(|digest| history.remember(digest));
+            referrers.retain(|referrer| !history.recall(&referrer.digest) || self.is_new);
+        }
         referrers.retain(|referrer| known.insert(referrer.digest));
         if referrers.is_empty() {
             return Ok(());
@@ -118,11 +135,14 @@ impl Transfer<'_> {
             *referrer = as_referrer(&manifest);
             let manifests = gather(source, manifest).await?;
             self.content(source, sink.as_mut(), &manifests, 0).await?;
+            if let Some(history) = self.history {
+                history.remember(&referrer.digest);
+            }
         }
         // A registry has listed each referrer on its arrival.
         if !matches!(to, Collection::Registry(..)) {
             let index = document(&tag, &ImageIndex::new(referrers), media::OCI_INDEX)?;
-            self.finish(sink, &merge(&tag, index, to.manifest(&tag).await?)?).await?;
+            self.finish(sink, &merge(&tag, index, to.manifest(&tag).await?)?, TagWrite::default()).await?;
         }
         Ok(())
     }
@@ -139,7 +159,7 @@ impl Transfer<'_> {
         let source = own.as_ref().unwrap_or(source);
         let mut sink = self.sink(&to.place(tag)?).await?;
         self.content(source, sink.as_mut(), &gather(source, manifest).await?, 1).await?;
-        self.finish(sink, &merged).await
+        self.finish(sink, &merged, TagWrite { replaces: Some(before), pushed: None }).await
     }
 
     /// Opens the source of `tag` if it does not share its blobs with the other tags.

@@ -13,8 +13,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 
-/// The format version of a [`Record`].
-const VERSION: u32 = 1;
+/// The format version of a [`Record`]. Version 1 has only the entries of tags.
+const VERSION: u32 = 2;
 /// Number of hex digits that an entry keeps of a digest. They are only compared with the other
 /// digests of the same tag, and a record must fit into a row of the mesh's table.
 const DIGITS: usize = 16;
@@ -72,7 +72,7 @@ fn key(name: &str) -> String {
 
 /// The shortened digest on which both sides of a tag last agreed, and whether the mirror has ever
 /// copied the tag.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Entry(String, pub(super) bool);
 
 impl Entry {
@@ -80,13 +80,36 @@ impl Entry {
         Self(digest.hex().chars().take(DIGITS).collect(), is_copied)
     }
 
-    fn is(&self, digest: &Digest) -> bool {
+    /// Returns true if this is the entry of `digest`.
+    pub(super) fn is(&self, digest: &Digest) -> bool {
         digest.hex().get(..DIGITS) == Some(&self.0)
     }
 }
 
-/// The entries of one repository, by tag.
+/// The entries of one repository, by tag, [`intent_key`] or [`referrer_key`].
 pub(super) type Entries = BTreeMap<String, Entry>;
+
+/// Returns the key of an entry that counts only once the side `to` has its digest. It is saved
+/// before a copy, because the mirror may be killed right after it.
+pub(super) fn intent_key(to: Side, tag: &str) -> String {
+    format!("{}{tag}", if to == Side::Source { '<' } else { '>' })
+}
+
+/// Returns the key of a referrer that both sides have had.
+pub(super) fn referrer_key(referrer: &Digest) -> String {
+    format!("@{}", Entry::new(referrer, false).0)
+}
+
+/// Returns true if an entry has the image that a tag such as `sha256-HEX.sig` names.
+pub(super) fn has_subject(entries: &Entries, tag: &str) -> bool {
+    let digits = tag.split_once('-').and_then(|(_, hex)| hex.get(..DIGITS));
+    entries.values().any(|entry| Some(entry.0.as_str()) == digits)
+}
+
+/// Returns the tag that a key is about, or `None` for a referrer.
+pub(super) fn tag_in(key: &str) -> Option<&str> {
+    (!key.starts_with('@')).then(|| key.trim_start_matches(['<', '>']))
+}
 
 /// The stored form of a repository's entries.
 #[derive(Serialize, Deserialize)]
@@ -100,7 +123,7 @@ struct Record {
 /// Reads the entries of all repositories.
 pub(super) async fn load(ledger: &dyn Ledger) -> io::Result<BTreeMap<String, Entries>> {
     let parse = |bytes: Vec<u8>| match serde_json::from_slice::<Record>(&bytes)? {
-        Record { v: VERSION, repository, tags } => Ok((repository, tags)),
+        Record { v: 1..=VERSION, repository, tags } => Ok((repository, tags)),
         Record { v, .. } => Err(io::Error::other(format!("it has version {v}, which needs a newer shoal"))),
     };
     ledger.load().await?.into_iter().map(parse).collect()

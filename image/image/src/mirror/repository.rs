@@ -1,14 +1,16 @@
 //! Mirrors the tags of one repository.
 
-use super::ledger::{Entries, Entry, Rules, Side, Step, decide};
-use crate::copy::{Batch, Collection, Copied, CopyError, CopyOptions, Transfer, subject_tag};
+use super::ledger::{self, Entries, Entry, Ledger, Rules, Side, Step, decide, intent_key, referrer_key, tag_in};
+use super::order;
+use crate::copy::{Batch, Collection, Copied, CopyError, CopyOptions, History, Pushed, Transfer, subject_tag};
 use crate::progress::{Event, Progress};
+use crate::remote::client::{TagState, TagWrite};
 use crate::store::Store;
 use futures::StreamExt as _;
 use kernel::sync::locked;
 use oci::Digest;
 use oci::reference::is_tag;
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fmt;
 use std::sync::Mutex;
 use text::error::chain;
@@ -28,6 +30,8 @@ pub struct MirrorOptions {
     pub exclude: Vec<String>,
     /// Report the transfers without performing them.
     pub dry_run: bool,
+    /// The run repeats unattended, so it must not undo a later change at the destination.
+    pub is_continuous: bool,
     /// Deletions and the way back, which work only between registries.
     pub rules: Rules,
 }
@@ -78,44 +82,174 @@ pub(super) struct Listed {
     pub(super) is_intact: bool,
 }
 
-/// The mirroring of one repository.
-pub(super) struct Pair<'a> {
-    pub(super) run: &'a Run<'a>,
-    /// The text before a tag in the outcomes: nothing, or the repository and a colon.
-    pub(super) label: String,
-    pub(super) source: Listed,
-    pub(super) destination: Listed,
-    pub(super) entries: Mutex<Entries>,
-    /// The [`subject_tag`] of each manifest whose artifacts were copied.
-    pub(super) followed: Mutex<HashSet<String>>,
+/// The state of a tag at the source and at the destination.
+#[derive(Clone, Copy)]
+struct States(TagState, TagState);
+
+impl States {
+    /// Returns the state on the other side, and then that on the side `to`.
+    fn towards(&self, to: Side) -> (&TagState, &TagState) {
+        if to == Side::Source { (&self.1, &self.0) } else { (&self.0, &self.1) }
+    }
 }
 
-impl Pair<'_> {
-    /// Mirrors the selected tags and updates `entries`.
-    pub(super) async fn mirror(&self) -> Vec<(String, Outcome)> {
+/// The mirroring of one repository.
+pub(super) struct Pair<'a> {
+    run: &'a Run<'a>,
+    /// The text before a tag in the outcomes: nothing, or the repository and a colon.
+    label: String,
+    source: Listed,
+    destination: Listed,
+    /// The ledger, and the repository's name in it.
+    ledger: Option<(&'a dyn Ledger, &'a str)>,
+    /// The entries at the start of the run.
+    known: Entries,
+    entries: Mutex<Entries>,
+    /// The keys of the referrers that a side has listed in this run.
+    referrers: Mutex<HashSet<String>>,
+    /// The [`subject_tag`] of each manifest whose artifacts were copied.
+    followed: Mutex<HashSet<String>>,
+}
+
+impl History for Pair<'_> {
+    fn has_tag(&self, tag: &str) -> bool {
+        self.known.contains_key(tag)
+    }
+
+    fn recall(&self, referrer: &Digest) -> bool {
+        let key = referrer_key(referrer);
+        let is_known = self.known.contains_key(&key);
+        locked(&self.referrers).insert(key);
+        is_known
+    }
+
+    fn remember(&self, referrer: &Digest) {
+        let key = referrer_key(referrer);
+        self.set(&key, Some(Entry::default()));
+        locked(&self.referrers).insert(key);
+    }
+}
+
+impl<'a> Pair<'a> {
+    pub(super) fn new(
+        run: &'a Run<'a>,
+        label: String,
+        source: Listed,
+        destination: Listed,
+        known: Entries,
+        ledger: Option<(&'a dyn Ledger, &'a str)>,
+    ) -> Self {
+        let entries = Mutex::new(known.clone());
+        Self {
+            run,
+            label,
+            source,
+            destination,
+            ledger,
+            known,
+            entries,
+            referrers: Mutex::default(),
+            followed: Mutex::default(),
+        }
+    }
+
+    /// Mirrors the selected tags and updates the ledger.
+    pub(super) async fn mirror(&self) -> Result<Vec<(String, Outcome)>, CopyError> {
         let options = self.run.options;
-        let mut tags: BTreeSet<String> = locked(&self.entries).keys().cloned().collect();
+        let mut tags: BTreeSet<String> = self.known.keys().filter_map(|key| tag_in(key)).map(str::to_owned).collect();
         tags.extend(self.source.tags.iter().flatten().cloned());
         tags.extend(self.destination.tags.iter().flatten().filter(|_| options.rules.two_way).cloned());
-        tags.retain(|tag| wanted(tag, &options.include, &options.exclude));
+        let is_wanted = |tag: &str| wanted(tag, &options.include, &options.exclude);
         // Images come first, because they may bring the tags of their signatures along.
-        let (images, mut related): (Vec<_>, Vec<_>) = tags.into_iter().partition(|tag| subject_tag(tag).is_none());
-        let mut outcomes = self.all(images).await;
+        let (mut images, mut related): (Vec<_>, Vec<_>) = tags.into_iter().partition(|tag| subject_tag(tag).is_none());
+        images.retain(|tag| is_wanted(tag));
         // The ledger must also know cosign's tags, or a deleted one would come back.
-        let needs_entry = |tag: &str| (options.rules.delete || options.rules.two_way) && tag.contains('.');
-        related.retain(|tag| needs_entry(tag) || !self.is_followed(tag));
-        outcomes.extend(self.all(related).await);
-        outcomes
+        let comes_along = |tag: &str| self.ledger.is_some() && options.copy.referrers && tag.contains('.');
+        let agreed = self.plan(images.clone()).await;
+        let is_new = |tag: &str| is_wanted(tag) && !self.has_tag(tag) && (comes_along(tag) || !options.copy.referrers);
+        let is_signed =
+            |tag: &str| comes_along(tag) && !self.has_tag(tag) && ledger::has_subject(&locked(&self.entries), tag);
+        self.plan(related.iter().filter(|tag| is_new(tag) || is_signed(tag)).cloned().collect()).await;
+        let saved = self.save(&self.known).await?;
+        let mut outcomes = self.all(images, &agreed).await;
+        let recorded: HashSet<&str> = self.known.keys().filter_map(|key| tag_in(key)).collect();
+        related.retain(|tag| match comes_along(tag) {
+            true => is_wanted(tag) || self.is_followed(tag) || recorded.contains(tag.as_str()),
+            false => is_wanted(tag) && !self.is_followed(tag),
+        });
+        outcomes.extend(self.all(related, &HashMap::new()).await);
+        if options.copy.referrers && !outcomes.iter().any(|(_, outcome)| matches!(outcome, Outcome::Failed(_))) {
+            let listed = locked(&self.referrers);
+            locked(&self.entries).retain(|key, _| tag_in(key).is_some() || listed.contains(key));
+        }
+        self.save(&saved).await?;
+        Ok(outcomes)
+    }
+
+    /// Writes the entries unless they equal `saved`, and returns them.
+    async fn save(&self, saved: &Entries) -> Result<Entries, CopyError> {
+        let entries = locked(&self.entries).clone();
+        if let Some((records, name)) = self.ledger.filter(|_| entries != *saved && !self.run.options.dry_run) {
+            let written = ledger::save(records, name, entries.clone()).await;
+            written.map_err(|source| CopyError::Ledger { step: "write", source })?;
+        }
+        Ok(entries)
+    }
+
+    /// Notes the intended copies for the ledger, and returns the tags on which both sides agree.
+    /// The others are read again at their turn, which also reports their errors.
+    async fn plan(&self, tags: Vec<String>) -> HashMap<String, States> {
+        if self.ledger.is_none() {
+            return HashMap::new();
+        }
+        let one = |tag: String| async move {
+            let _permit = self.run.tags.acquire().await;
+            let states = self.states(&tag).await.ok()?;
+            let is_agreed = matches!(self.step(&tag, &states).0, Step::Agree(_));
+            is_agreed.then_some((tag, states))
+        };
+        let agreed: Vec<_> = futures::stream::iter(tags).map(one).buffer_unordered(TAGS_IN_FLIGHT_MAX).collect().await;
+        agreed.into_iter().flatten().collect()
+    }
+
+    /// Reads a tag on both sides. A listing may be incomplete, so only these answers count.
+    async fn states(&self, tag: &str) -> Result<States, CopyError> {
+        let (source, destination) =
+            futures::try_join!(self.source.collection.state(tag), self.destination.collection.state(tag))?;
+        Ok(States(source, destination))
+    }
+
+    /// Settles the earlier intent for a tag, and notes the next. Returns the step and the entry.
+    fn step(&self, tag: &str, states: &States) -> (Step, Option<Entry>) {
+        let mut entries = locked(&self.entries);
+        for side in [Side::Source, Side::Destination] {
+            let has_arrived = |intent: &Entry| states.towards(side).1.digest.is_some_and(|digest| intent.is(&digest));
+            if let Some(intent) = entries.remove(&intent_key(side, tag)).filter(has_arrived) {
+                entries.insert(tag.to_owned(), intent);
+            }
+        }
+        let entry = entries.get(tag).cloned();
+        let step = decide(self.run.options.rules, states.0.digest, states.1.digest, entry.as_ref());
+        let to = match step {
+            Step::CopyTo(side) => side,
+            Step::Overrule(_) => Side::Destination,
+            Step::Agree(_) | Step::DeleteAt(..) | Step::Leave | Step::Forget => return (step, entry),
+        };
+        entries.extend(states.towards(to).0.digest.map(|digest| (intent_key(to, tag), Entry::new(&digest, true))));
+        (step, entry)
     }
 
     fn is_followed(&self, tag: &str) -> bool {
         subject_tag(tag).is_some_and(|subject| locked(&self.followed).contains(subject))
     }
 
-    async fn all(&self, tags: Vec<String>) -> Vec<(String, Outcome)> {
+    async fn all(&self, tags: Vec<String>, agreed: &HashMap<String, States>) -> Vec<(String, Outcome)> {
         let one = |tag: String| async move {
             let _permit = self.run.tags.acquire().await;
-            let outcome = self.tag(&tag).await.unwrap_or_else(|error| Some(Outcome::Failed(chain(&error))))?;
+            let outcome = self
+                .tag(&tag, agreed.get(&tag).copied())
+                .await
+                .unwrap_or_else(|error| Some(Outcome::Failed(chain(&error))))?;
             let name = format!("{}{tag}", self.label);
             self.run.progress.event(Event::Message(&format!("{name}: {outcome}")));
             Some((name, outcome))
@@ -141,38 +275,43 @@ impl Pair<'_> {
     }
 
     /// Mirrors one tag. Returns `None` if the tag is none of the mirror's business.
-    async fn tag(&self, tag: &str) -> Result<Option<Outcome>, CopyError> {
+    async fn tag(&self, tag: &str, agreed: Option<States>) -> Result<Option<Outcome>, CopyError> {
         if !is_tag(tag) {
             // An OCI layout allows any name, and one such as `../x` could escape from the
             // destination directory.
             let reason = "its name is not a valid tag: use `shoal image copy` for this image";
             return Ok(Some(Outcome::Failed(reason.to_owned())));
         }
-        // A listing may be incomplete, so only the answer about the tag itself counts.
-        let (source, destination) =
-            futures::try_join!(self.source.collection.digest(tag), self.destination.collection.digest(tag))?;
-        let entry = locked(&self.entries).get(tag).cloned();
-        let rules = self.run.options.rules;
-        Ok(Some(match decide(rules, source, destination, entry.as_ref()) {
+        let states = &match agreed {
+            Some(states) => states,
+            None => self.states(tag).await?,
+        };
+        let (step, entry) = self.step(tag, states);
+        Ok(Some(match step {
             Step::Agree(digest) => {
                 let is_new = |side: &Listed| !side.tags.as_ref().is_some_and(|tags| tags.contains(tag));
                 let came_along = self.is_followed(tag) && (is_new(&self.source) || is_new(&self.destination));
                 self.set(tag, Some(Entry::new(&digest, came_along || entry.is_some_and(|entry| entry.1))));
-                self.artifacts(tag, digest).await?
+                self.artifacts(tag, digest, states).await?
             }
             Step::CopyTo(side) => {
-                let (new, old) = if side == Side::Source { (destination, source) } else { (source, destination) };
-                match self.copy(tag, side, new, old).await? {
+                let (from, to) = states.towards(side);
+                if let Some(reason) = self.objection(tag, from, to) {
+                    return Ok(Some(Outcome::Failed(reason.to_owned())));
+                }
+                let old = to.digest;
+                let outdated = old.filter(|_| self.run.options.rules.two_way && !order::undoes_push(from, to));
+                match self.copy(tag, side, states, outdated).await? {
                     (digest, copied) if old == Some(digest) && copied.bytes == 0 => Outcome::Equal(digest),
                     (digest, copied) => Outcome::Copied(side, digest, copied),
                 }
             }
-            Step::Overrule(replaced) => match self.copy(tag, Side::Destination, source, destination).await? {
+            Step::Overrule(replaced) => match self.copy(tag, Side::Destination, states, None).await? {
                 // The lists of signatures are merged, so nothing is lost.
                 (digest, copied) if subject_tag(tag).is_some() => Outcome::Copied(Side::Destination, digest, copied),
                 (digest, copied) => Outcome::Conflict { digest, replaced, copied },
             },
-            Step::DeleteAt(side, digest) => self.delete(tag, side, digest).await?,
+            Step::DeleteAt(side, digest) => self.delete(tag, side, digest, states).await?,
             Step::Leave => return Ok(None),
             Step::Forget => {
                 self.set(tag, None);
@@ -183,44 +322,83 @@ impl Pair<'_> {
         }))
     }
 
-    fn transfer(&self, to: Side) -> Transfer<'_> {
+    /// Returns the reason not to copy a tag, if a member is behind or mirrors form a ring.
+    fn objection(&self, tag: &str, from: &TagState, to: &TagState) -> Option<&'static str> {
+        let options = self.run.options;
+        if options.is_continuous && order::undoes_deletion(from, to) {
+            return Some(
+                "not copied, because it is a copy of the tag that the other side has deleted: \
+                 delete it or push it again, and replace opposite mirrors with one that has --two-way",
+            );
+        }
+        // Lists of signatures are merged, which undoes no push.
+        let keeps_pushes = (options.is_continuous || options.rules.two_way) && subject_tag(tag).is_none();
+        (keeps_pushes && order::undoes_push(from, to)).then_some(
+            "not copied, because the other side has a later push: \
+             push the right image again, and replace opposite mirrors with one that has --two-way",
+        )
+    }
+
+    fn transfer(&self, to: Side, states: &States) -> Transfer<'_> {
+        let is_conditional = states.towards(to).1.pushed.is_some();
         let Run { store, options, progress, batch, .. } = self.run;
         let (from, to) = self.towards(to);
         let sides = (Some(&from.collection), Some(&to.collection));
         let mut transfer = Transfer::new(store, sides, &options.copy, batch, *progress);
         transfer.dry_run = options.dry_run;
         transfer.tags = from.tags.as_ref();
+        transfer.is_conditional = is_conditional;
+        if options.rules.two_way {
+            transfer.history = Some(self);
+        }
         transfer
     }
 
-    /// Copies the image `new` to the side `to`, where the tag has the digest `old`.
+    /// Copies a tag to `side`. See [`Transfer::outdated`].
     async fn copy(
         &self,
         tag: &str,
-        to: Side,
-        new: Option<Digest>,
-        old: Option<Digest>,
+        side: Side,
+        states: &States,
+        outdated: Option<Digest>,
     ) -> Result<(Digest, Copied), CopyError> {
-        let mut transfer = self.transfer(to);
-        transfer.replaces = self.run.options.rules.two_way.then_some(old);
-        let (from, to) = self.towards(to);
+        let options = self.run.options;
+        let (new, old) = states.towards(side);
+        let mut transfer = self.transfer(side, states);
+        let is_guarded = options.rules.two_way || (options.is_continuous && transfer.is_conditional);
+        transfer.replaces = is_guarded.then_some(old.digest);
+        transfer.outdated = outdated;
+        // A tag that has appeared since the last run is new, even if its image is old. Retention
+        // could otherwise delete it, and the way back its original.
+        let is_recent = old.digest.is_some() || (options.rules.two_way && self.known.keys().any(|key| is_tag(key)));
+        transfer.pushed = match order::time_of_copy(new, old) {
+            _ if old.pushed.is_none() => Pushed::Now,
+            Some(time) => Pushed::At(time),
+            None if is_recent => Pushed::Now,
+            None => Pushed::AtBuild,
+        };
+        let (from, to) = self.towards(side);
+        if let Some(image) = new.digest.filter(|_| options.rules.two_way && options.copy.referrers) {
+            transfer.is_new = to.collection.digest(&image.to_string()).await?.is_none();
+        }
         let done = transfer.image(&from.collection.place(tag)?, &to.collection.place(tag)?, Some(tag)).await;
         locked(&self.followed).extend(transfer.followed);
         let digest = done?;
         // A merged list of signatures counts as a change of the side that has it.
-        let agreed = new.filter(|_| subject_tag(tag).is_some()).unwrap_or(digest);
+        let agreed = new.digest.filter(|_| subject_tag(tag).is_some()).unwrap_or(digest);
         self.set(tag, Some(Entry::new(&agreed, true)));
+        self.set(&intent_key(side, tag), None);
         Ok((digest, transfer.copied))
     }
 
     /// Copies the new artifacts of an image that both sides have. It writes nothing otherwise,
     /// because each write would wake the mirrors that read this side.
-    async fn artifacts(&self, tag: &str, digest: Digest) -> Result<Outcome, CopyError> {
+    async fn artifacts(&self, tag: &str, digest: Digest, states: &States) -> Result<Outcome, CopyError> {
         let options = self.run.options;
         let mut outcome = Outcome::Equal(digest);
         let sides = [(Side::Destination, true), (Side::Source, options.rules.two_way)];
         for (side, _) in sides.into_iter().filter(|(_, is_written)| *is_written && options.copy.referrers) {
-            let mut transfer = self.transfer(side);
+            let mut transfer = self.transfer(side, states);
             transfer.artifacts(&self.towards(side).0.collection.place(tag)?, tag).await?;
             locked(&self.followed).extend(transfer.followed);
             if transfer.copied.manifests > 0 {
@@ -230,21 +408,39 @@ impl Pair<'_> {
         Ok(outcome)
     }
 
-    async fn delete(&self, tag: &str, side: Side, digest: Digest) -> Result<Outcome, CopyError> {
+    async fn delete(&self, tag: &str, side: Side, digest: Digest, states: &States) -> Result<Outcome, CopyError> {
         let (other, own) = self.towards(side);
-        if !other.is_intact {
-            let reason = "not deleted, because the other registry lacks more than half of the repositories: \
-                          restore them, or delete the copies yourself";
+        let (missing, kept) = states.towards(side);
+        let is_deleted = match order::is_deleted(missing, kept) {
+            Some(is_deleted) => is_deleted,
+            None => self.seems_deleted(tag, other, own).await?,
+        };
+        if !is_deleted {
+            let reason = "not deleted, because the other registry may be behind or have lost the tag: \
+                          if this lasts, push it there again, or delete the copy yourself";
             return Ok(Outcome::Failed(reason.to_owned()));
         }
         if other.tags.as_ref().is_some_and(|tags| tags.contains(tag)) {
             return Ok(Outcome::Failed("not deleted, because the other registry still lists it".to_owned()));
         }
         if !self.run.options.dry_run {
-            own.collection.delete(tag).await?;
+            own.collection.delete(tag, TagWrite { replaces: kept.pushed.map(|_| kept.digest), pushed: None }).await?;
             self.set(tag, None);
         }
         Ok(Outcome::Deleted(side, digest))
+    }
+
+    /// Returns true if `other`, which reports no deletions, shows no sign of having lost `tag`.
+    async fn seems_deleted(&self, tag: &str, other: &Listed, own: &Listed) -> Result<bool, CopyError> {
+        if !other.is_intact {
+            return Ok(false);
+        }
+        let left = other.tags.iter().flatten().filter(|tag| self.has_tag(tag)).count();
+        if 2 * left > self.known.keys().filter(|key| is_tag(key)).count() {
+            return Ok(true);
+        }
+        let Some(image) = own.collection.manifest(tag).await? else { return Ok(true) };
+        other.collection.has_remains(&image).await
     }
 }
 

@@ -5,6 +5,7 @@
 mod tag;
 mod upload;
 
+pub(crate) use tag::TagState;
 pub use tag::{DELETED, PUSHED, TagWrite};
 use upload::Pieces;
 pub use upload::{Uploaded, Watch};
@@ -200,10 +201,33 @@ impl Repository {
         self.try_endpoints(true, |endpoint| self.resolve_at(endpoint, tag).boxed()).await
     }
 
+    /// Like [`Self::resolve`], with the times of the tag.
+    pub(crate) async fn tag_state(&self, tag: &str) -> Result<TagState> {
+        self.try_endpoints(true, |endpoint| self.tag_state_at(endpoint, tag).boxed()).await
+    }
+
+    async fn tag_state_at(&self, endpoint: &Endpoint, tag: &str) -> Result<TagState> {
+        let response = self.head(endpoint, tag).await?;
+        let [pushed, deleted] = [PUSHED, DELETED].map(|name| header(&response, &name)?.parse::<u64>().ok());
+        let digest = match self.digest_in(response, endpoint, tag).await {
+            Err(error) if error.is_not_found() && !endpoint.mirror => None,
+            digest => Some(digest?),
+        };
+        Ok(TagState { digest, pushed, deleted })
+    }
+
     async fn resolve_at(&self, endpoint: &Endpoint, tag: &str) -> Result<Digest> {
+        let response = self.head(endpoint, tag).await?;
+        self.digest_in(response, endpoint, tag).await
+    }
+
+    async fn head(&self, endpoint: &Endpoint, tag: &str) -> Result<Response> {
         let request =
             self.request(endpoint, Method::HEAD, &format!("/manifests/{tag}")).header(ACCEPT, MANIFEST_ACCEPT);
-        let response = self.transport.send(endpoint, &request).await?;
+        self.transport.send(endpoint, &request).await
+    }
+
+    async fn digest_in(&self, response: Response, endpoint: &Endpoint, tag: &str) -> Result<Digest> {
         let declared = header(&response, &HeaderName::from_static("docker-content-digest"));
         match (response.status(), declared.and_then(|text| text.parse().ok())) {
             (StatusCode::OK, Some(digest)) => Ok(digest),

@@ -312,6 +312,7 @@ impl Images for Host {
             include: policy.include.clone(),
             exclude: policy.exclude.clone(),
             dry_run: false,
+            is_continuous: true,
             rules: Rules { two_way: policy.two_way, delete: policy.delete },
         };
         let store = self.engine.images().map_err(HostError::of)?;

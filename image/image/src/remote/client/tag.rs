@@ -10,6 +10,16 @@ pub const PUSHED: HeaderName = HeaderName::from_static("shoal-pushed");
 /// The header with the time at which a missing tag was deleted, or 0 if no deletion is known.
 pub const DELETED: HeaderName = HeaderName::from_static("shoal-deleted");
 
+/// A registry's answer about a tag. Other products than shoal report no times.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct TagState {
+    pub(crate) digest: Option<Digest>,
+    /// See [`PUSHED`]. A deleted tag has it too.
+    pub(crate) pushed: Option<Nanos>,
+    /// See [`DELETED`].
+    pub(crate) deleted: Option<Nanos>,
+}
+
 /// The condition and the time of a write to a tag.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct TagWrite {
