@@ -92,6 +92,12 @@ fn a_referrer_that_was_collected_as_garbage_is_skipped() {
         attach(&registry, name, &tag);
     };
     sign("stale");
+    let all = |flag: &str, from: &str, to: &str| {
+        shoal(&scratch.join("root"), &["image", "mirror", "--all", flag, from, to]).folder(scratch.path()).ok()
+    };
+    let twin = registry.name("twin");
+    shoal(&scratch.join("root"), &["image", "mirror", &registry.name("stale"), &twin]).ok();
+    all("--include=v*", &twin, "oci:saved");
     let collect = Cmd::new("docker-registry").args(["garbage-collect", "--delete-untagged"]);
     collect.arg(scratch.join("docker-registry.yml")).ok();
     let mirror = |flag: &str, from: &str, to: &str| {
@@ -107,6 +113,13 @@ fn a_referrer_that_was_collected_as_garbage_is_skipped() {
     let written = files.ok();
     mirror("--include=*", "stale", "tags");
     assert_eq!(files.ok(), written, "a second run writes nothing");
+    // Both sides have one stale list. Then a source that still has the referrer restores it.
+    all(&format!("--include={tag}"), &registry.name("stale"), &twin);
+    let listed: Value = serde_json::from_str(&curl(&registry, "twin", &tag).ok()).expect("JSON");
+    let referrer = curl(&registry, "twin", listed["manifests"][0]["digest"].as_str().expect("text"));
+    assert!(!referrer.run().status.success());
+    all("--include=v*", "oci:saved", &twin);
+    referrer.ok();
     sign("fresh");
     mirror("--all", "fresh", "stale");
     let list = curl(&registry, "stale", &tag).ok();
