@@ -100,6 +100,15 @@ fn a_failed_start_at_boot_is_reported_and_repeated() {
     place.await_state("late", "Status", "running");
     assert!(!is_reported("late"));
     assert_eq!(place.state("stopped", "Status"), "exited");
+    // A mount point that is not empty makes the clean-up before the start fail.
+    let run = place.host.root().join("run/containers").join(place.ok("inspect -f '{{.Id}}' stopped"));
+    let obstacle = run.join("pins/0/obstacle");
+    fs::create_dir_all(&obstacle).expect("the test has permission");
+    place.refused("boot", 1, "not empty");
+    let error = place.state("stopped", "Error");
+    fs::remove_dir(obstacle).expect("it was created");
+    assert!(error.contains("not empty"), "{error}");
+    place.await_state("stopped", "Status", "running");
 }
 
 #[test]

@@ -122,14 +122,13 @@ impl Engine {
         // Release any mounts and network addresses that the previous run left behind, for example
         // after a killed monitor process, a reboot or a failed start.
         let Container { state, data, run, .. } = &locked.container;
-        if state.status != Status::Created || run.exists() || data.join("network.json").exists() {
-            self.release_resources(&locked.container)?;
-        }
+        let has_run = state.status != Status::Created || run.exists() || data.join("network.json").exists();
+        let released = if has_run { self.release_resources(&locked.container) } else { Ok(()) };
         let former = locked.container.state.clone();
         let mut warnings = Vec::new();
         let waiting = self.waiting_clients(&locked.container);
-        let started = self
-            .prepare(&locked.container, streams, &mut warnings)
+        let started = released
+            .and_then(|()| self.prepare(&locked.container, streams, &mut warnings))
             .and_then(|spec| self.spawn_monitor(&locked.container, &spec, streams, waiting));
         match started {
             Ok(client) => {
