@@ -16,6 +16,9 @@ pub fn resume(engine: &Engine, containers: &[Container], on_start: OnStart<'_>) 
     let mut pending = Vec::new();
     for container in containers.iter().rev() {
         let state = &container.state;
+        if engine.remove_leftover(container) {
+            continue;
+        }
         if container.abandoned {
             // The container's supervising `shoal-monitor` process was killed, so run the cleanup
             // that it missed. Cleanup may restart the container.

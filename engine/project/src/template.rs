@@ -154,7 +154,7 @@ impl<'a> Template<'a> {
         if is_draft {
             first.name = plan::draft_name(&config.name, u32::from_be_bytes(kernel::random::bytes()));
         }
-        let created = self.session.limited(|| engine.create(&first))?;
+        let created = self.session.limited(|| engine.create_owned(&first))?;
         created.warnings.iter().for_each(|text| self.session.frontend.warn(&format!("{}: {text}", config.name)));
         if is_draft {
             let prepared = self.copy_files(&created.id).and_then(|()| remove_old.map_or(Ok(()), |remove| remove()));

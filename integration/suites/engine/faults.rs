@@ -437,3 +437,22 @@ fn image_store_on_overlayfs_falls_back_to_unpacked_layers() {
         .run();
     assert_eq!((outcome.stdout.trim(), outcome.stderr.as_str()), ("ran", ""));
 }
+
+#[test]
+fn a_killed_run_or_a_reboot_leaves_no_container_with_rm() {
+    let place = Place::new("leftover");
+    let killer = place.script("killer.sh", "exec >&-; kill -9 $PPID\n");
+    // The second command needs the name that the first one has left.
+    for _ in 0..2 {
+        let killed = place.cmd("run --rm --name box --network none BB true").env("SHOAL_MONITOR", &killer).run();
+        assert!(!killed.status.success() && killed.stderr.is_empty(), "{}", killed.stderr);
+    }
+    let id = place.ok("create --rm BB true");
+    eventually("only the created container stays", PATIENCE, || (place.ok("ps -aq --no-trunc") == id).then_some(()));
+    let record = place.host.root().join("data/containers").join(id).join("record.json");
+    let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").expect("/proc is mounted");
+    let earlier = fs::read_to_string(&record).expect("it exists").replace(boot_id.trim(), "earlier");
+    fs::write(&record, earlier).expect("the test has permission");
+    let _ = place.ok("boot");
+    assert!(!record.exists());
+}

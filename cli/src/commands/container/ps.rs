@@ -69,7 +69,8 @@ pub(crate) fn run(engine: &Engine, args: &Args) -> Result<(), Error> {
         _ => None,
     };
     let filter = Filter::parse(&args.filter)?;
-    let Listed { containers, damaged } = engine.list(args.all, last, &filter)?;
+    let Listed { mut containers, damaged } = engine.list(args.all, last, &filter)?;
+    containers.retain(|container| !engine.remove_leftover(container));
     for reason in damaged {
         eprintln!("WARNING: container {reason}");
     }

@@ -43,6 +43,9 @@ pub struct Record {
     pub config: ContainerConfig,
     /// A copy of the image's defaults, taken when the container was created.
     pub defaults: ImageDefaults,
+    /// The origin of a container with `--rm`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub creation: Option<Creation>,
     /// Unknown fields from newer versions, preserved on rewrite.
     #[serde(flatten)]
     pub other: BTreeMap<String, serde_json::Value>,
@@ -65,6 +68,14 @@ impl Record {
         }
         own
     }
+}
+
+/// The facts that show whether a container with `--rm` can still be started or removed by its user.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Creation {
+    pub boot_id: String,
+    /// The process that has created the container in order to start it, such as `run`.
+    pub starter: Option<ProcessId>,
 }
 
 /// Container defaults taken from the image (image-spec config.md, "config").

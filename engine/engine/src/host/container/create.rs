@@ -5,11 +5,12 @@ use super::images::{FoundImage, StoredImage};
 use super::names::Claim;
 use crate::container::check::{self, Processors};
 use crate::container::name;
-use crate::container::record::{RECORD_VERSION, Record, State};
+use crate::container::record::{Creation, RECORD_VERSION, Record, State};
 use crate::error::EngineError;
 use container::{ContainerConfig, MountKind, NamespaceMode};
 use image::store::label::Contexts;
 use kernel::file::{self, Unsynced};
+use kernel::process::ProcessId;
 use kernel::random;
 use kernel::time::now;
 use network::Mode;
@@ -52,7 +53,16 @@ impl Engine {
 
     /// Creates a container. Its image must already be in the local store.
     pub fn create(&self, config: &ContainerConfig) -> Result<Created, EngineError> {
-        let created = self.create_to_start(config)?;
+        self.populated(self.create_for(config, None)?)
+    }
+
+    /// Like [`Self::create`]. A container with `--rm` is removed if this process ends before it has
+    /// started the container.
+    pub fn create_owned(&self, config: &ContainerConfig) -> Result<Created, EngineError> {
+        self.populated(self.create_to_start(config)?)
+    }
+
+    fn populated(&self, created: Created) -> Result<Created, EngineError> {
         if let Err(error) = self.populate(&created.id) {
             self.remove(&created.id, true, true).ok();
             return Err(error);
@@ -63,6 +73,10 @@ impl Engine {
     /// Like [`Self::create`], for a caller that starts the container at once. The start then fills
     /// the volumes and creates the working directory, which saves one mount of the image.
     pub fn create_to_start(&self, config: &ContainerConfig) -> Result<Created, EngineError> {
+        self.create_for(config, config.remove.then(ProcessId::own))
+    }
+
+    fn create_for(&self, config: &ContainerConfig, starter: Option<ProcessId>) -> Result<Created, EngineError> {
         let mut warnings = check(config)?;
         warnings.extend(self.project_volume_warnings(config));
         let mut config = self.with_networks_named(config)?;
@@ -83,7 +97,7 @@ impl Engine {
             .mode(0o700)
             .create(&data)
             .map_err(EngineError::io(format!("create {}", data.display())))?;
-        let name = self.create_in(&data, &id, config, image)?;
+        let name = self.create_in(&data, &id, config, image, starter)?;
         Ok(Created { id, name, warnings })
     }
 
@@ -116,6 +130,7 @@ impl Engine {
         id: &str,
         config: &ContainerConfig,
         image: (FoundImage, Option<StoredImage>),
+        starter: Option<ProcessId>,
     ) -> Result<String, EngineError> {
         let swept =
             || EngineError::Invalid("the new container was removed by a concurrent cleanup: try again".to_owned());
@@ -127,7 +142,7 @@ impl Engine {
         if lock.metadata().map_or(0, |meta| meta.nlink()) == 0 {
             return Err(swept());
         }
-        let made = self.record_in(data, id, config, image);
+        let made = self.record_in(data, id, config, image, starter);
         if made.is_err() {
             // Remove the half-created container's directory. No other command can be using it,
             // because we hold its lock.
@@ -152,6 +167,7 @@ impl Engine {
         id: &str,
         config: &ContainerConfig,
         (image, stored): (FoundImage, Option<StoredImage>),
+        starter: Option<ProcessId>,
     ) -> Result<Record, EngineError> {
         let mut record = Record {
             version: RECORD_VERSION,
@@ -161,6 +177,7 @@ impl Engine {
             image_id: image.id,
             config: config.clone(),
             defaults: image.defaults,
+            creation: config.remove.then(|| Creation { boot_id: self.boot_id.clone(), starter }),
             ..Record::default()
         };
         // Fail if neither the image nor the user specifies a command. Check this before claiming
@@ -196,6 +213,9 @@ impl Engine {
             name::check(wanted)?;
             return match self.names().claim(wanted, id)? {
                 Claim::Ours => Ok(wanted.to_owned()),
+                Claim::Taken(holder) if self.load(&holder).is_ok_and(|other| self.remove_leftover(&other)) => {
+                    self.claim_name(wanted, id)
+                }
                 Claim::Taken(holder) => Err(EngineError::NameTaken { name: wanted.to_owned(), holder }),
             };
         }

@@ -96,6 +96,7 @@ impl Engine {
             }
         }
         drop(entries);
+        rows.retain(|row| !self.remove_leftover(&row.container));
         rows.sort_by_cached_key(|row| std::cmp::Reverse(row.container.record.created));
         let is_wanted = self.selector(all, filter)?;
         let wanted =

@@ -141,6 +141,23 @@ impl Engine {
         self.release_resources(&locked.container)
     }
 
+    /// Removes a container with `--rm` that a reboot or a killed `run` has left, and returns true
+    /// if it has. After a failure the container stays listed, and `rm` reports the cause.
+    pub fn remove_leftover(&self, container: &Container) -> bool {
+        let remove = |locked: Locked| self.is_leftover(&locked.container) && self.remove_locked(locked, true).is_ok();
+        self.is_leftover(container) && self.lock(container.id()).is_ok_and(remove)
+    }
+
+    fn is_leftover(&self, container: &Container) -> bool {
+        let Container { record, state, monitored, .. } = container;
+        let Some(creation) = &record.creation else { return false };
+        // A monitor removes a container that has started since the boot.
+        if *monitored || state.boot_id == self.boot_id || self.boot_id.is_empty() {
+            return false;
+        }
+        creation.boot_id != self.boot_id || creation.starter.is_some_and(|starter| !starter.alive())
+    }
+
     /// Removes a container. `force` kills it if it is running; `volumes` also removes its anonymous
     /// volumes.
     pub fn remove(&self, name: &str, force: bool, volumes: bool) -> Result<(), EngineError> {
