@@ -19,6 +19,9 @@ pub const PAYLOAD_BYTES_MAX: usize = 64 * 1024;
 /// The file name of the socket.
 pub const SOCKET: &str = "sock";
 
+/// The message of the [`Reply::Refused`] that marks a gap in a client's output.
+pub const SKIPPED: &str = "output was skipped because this client stopped reading: see `shoal logs`";
+
 /// The type of a frame's payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {

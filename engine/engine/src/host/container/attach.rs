@@ -8,7 +8,7 @@ use crate::container::detach::Keys;
 use crate::error::EngineError;
 use crate::host::monitor::client::{Client, Received};
 use crate::host::terminal::{self, Raw};
-use crate::monitor::protocol::{Kind, Reply, Request};
+use crate::monitor::protocol::{Kind, Reply, Request, SKIPPED};
 use kernel::file;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal};
@@ -152,6 +152,7 @@ fn carry(
 ) -> io::Result<AttachEnd> {
     let stdin = io::stdin();
     let mut endings = 0;
+    let mut has_gap = false;
     let mut reading = options.stdin;
     // Detach keys apply only with a terminal. In a file or pipe, those bytes are ordinary data.
     let mut keys = Keys::new(if options.tty { &options.detach_keys } else { &[] });
@@ -172,6 +173,8 @@ fn carry(
                         return Err(error);
                     }
                 }
+                Received::Reply(Reply::Refused { message }) => has_gap |= message == SKIPPED,
+                Received::Reply(Reply::Exited { code: 0, .. }) if has_gap => return Err(io::Error::other(SKIPPED)),
                 Received::Reply(Reply::Exited { code, last }) => return Ok(AttachEnd::Exited { code, last }),
                 Received::Reply(_) => {}
             }

@@ -13,7 +13,7 @@ mod ready;
 mod streams;
 
 use super::child::{self, Child, StartError};
-use super::connection::{Connection, Incoming};
+use super::connection::{Connection, Delivery, Incoming};
 use super::filters::Filters;
 use super::forward::{self, FORWARDS_MAX, ProxyThread};
 use super::guard::Guard;
@@ -245,6 +245,7 @@ impl Monitor {
     /// Writes queued output to the clients, and drops those that have disconnected.
     fn flush_clients(&mut self) {
         let gone = self.connections.iter_mut().filter_map(|client| (!client.flush()).then_some(client.id)).collect();
+        self.connections.iter_mut().for_each(|client| client.check_stall(Instant::now()));
         self.disconnect(gone);
     }
 
@@ -306,7 +307,11 @@ impl Monitor {
     }
 
     fn connect(&mut self, stream: UnixStream) -> io::Result<()> {
-        self.connections.push(Connection::new(ClientId(self.next_client), stream)?);
+        let mut connection = Connection::new(ClientId(self.next_client), stream)?;
+        if self.core.state().started > 0 {
+            connection.delivery = Delivery::Observing { due: None };
+        }
+        self.connections.push(connection);
         self.next_client += 1;
         Ok(())
     }
@@ -375,7 +380,12 @@ impl Monitor {
             // Nothing to do here. `Hello` is handled in `Connection::fill`. `Cleaned` matters only
             // during monitor shutdown, where `deliver` handles it.
             Request::Hello { .. } | Request::Cleaned => return,
-            Request::Start => Event::Launch,
+            Request::Start => {
+                // The clients that have waited for this start get all output.
+                self.accept();
+                self.connections.iter_mut().for_each(|client| client.delivery = Delivery::Complete);
+                Event::Launch
+            }
             Request::Signal { signal } => Event::Signal { client, signal },
             Request::Stop { signal, timeout_ms } => {
                 Event::Stop { client, signal, grace: timeout_ms.map(Duration::from_millis) }

@@ -64,6 +64,7 @@ impl Monitor {
         due.into_iter()
             .flatten()
             .chain(self.filters.due())
+            .chain(self.connections.iter().filter_map(Connection::due))
             .min()
             .map(|due| due.saturating_duration_since(Instant::now()))
     }
