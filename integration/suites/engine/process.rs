@@ -328,3 +328,13 @@ fn a_failed_mount_with_mapped_ids_leaves_the_files_of_a_container_alone() {
     let _ = start.run().expect_failure();
     assert_eq!(place.ok("start -a box"), "run\nrun");
 }
+
+#[test]
+fn runc_runs_a_container_with_userns_auto() {
+    let place = Place::new("userns-runc");
+    let runc = integration::binaries::tool("runc", "runc");
+    let id = place
+        .ok("create --rm --name box --network none --userns auto -v data:/data BB stat -c %u /bin /data /etc/hosts");
+    assert_eq!(place.cmd("start -a box").env("SHOAL_RUNTIME", runc).ok(), "0\n0\n0\n");
+    assert!(!std::path::Path::new(&format!("/run/shoal-rootfs-{id}")).exists());
+}

@@ -229,6 +229,7 @@ impl Engine {
         }
         self.apply_network_settings(container, &prepared, &mut spec)?;
         self.apply_namespace_owner(container, &mut spec)?;
+        self.mount_for_other_runtime(container, &mut spec)?;
         if let (Some(process), Some(size)) = (spec.process.as_mut(), self.initial_size(container, streams)) {
             // Set the terminal size up front so that the program sees it from the start.
             process.console_size = process.terminal.then(|| console_size(size));

@@ -326,6 +326,19 @@ pub(super) fn new_pin(run: &Path) -> io::Result<PathBuf> {
     Ok(place)
 }
 
+/// Like [`new_pin`], but outside the private run directory. Only root and `group` can reach it.
+pub(super) fn new_outside_pin(container: &Container, group: u32) -> io::Result<PathBuf> {
+    let folder = PathBuf::from(format!("/run/shoal-rootfs-{}", container.id()));
+    let place = folder.join("rootfs");
+    let link = new_pin(&container.run)?;
+    fs::remove_dir(&link)?;
+    std::os::unix::fs::symlink(&place, &link)?;
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(&place)?;
+    std::os::unix::fs::chown(&folder, None, Some(group))?;
+    fs::set_permissions(&folder, std::os::unix::fs::PermissionsExt::from_mode(0o710))?;
+    Ok(place)
+}
+
 /// Unmounts everything mounted by [`pin`]. Removes only the mount points, so volume data is never
 /// deleted.
 pub(super) fn unpin(run: &Path) -> io::Result<()> {
@@ -336,11 +349,16 @@ pub(super) fn unpin(run: &Path) -> io::Result<()> {
         loop {
             match umount2(&place, MntFlags::MNT_DETACH) {
                 Ok(()) => {}
-                Err(Errno::EINVAL) => break,
+                Err(Errno::EINVAL | Errno::ENOENT) => break,
                 Err(errno) => return Err(errno.into()),
             }
         }
-        if place.is_file() {
+        if let Ok(outside) = fs::read_link(&place) {
+            for folder in outside.ancestors().take(2) {
+                absent(fs::remove_dir(folder))?;
+            }
+            fs::remove_file(&place)?;
+        } else if place.is_file() {
             fs::remove_file(&place)?;
         } else {
             fs::remove_dir(&place)?;

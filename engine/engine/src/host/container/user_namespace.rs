@@ -1,6 +1,6 @@
 //! Checks that a host supports `--userns auto`, and sets up the network side of such a container.
 
-use super::mounts::new_pin;
+use super::mounts::{new_outside_pin, new_pin};
 use super::prepare::{IDS, IDS_FIRST, Prepared, is_in_user_namespace};
 use super::{Container, Engine, security};
 use crate::container::mounts::entry;
@@ -10,7 +10,7 @@ use container::ContainerConfig;
 use kernel::netlink::in_namespace;
 use nix::mount::{MsFlags, mount};
 use oci::spec::{LinuxIdMapping, Spec, User};
-use rustix::mount::{OpenTreeFlags, open_tree};
+use rustix::mount::{MountPropagationFlags, MoveMountFlags, OpenTreeFlags, mount_change, move_mount, open_tree};
 use std::os::fd::{AsFd, AsRawFd};
 use std::path::Path;
 use std::{fs, io};
@@ -82,6 +82,30 @@ impl Engine {
         Ok(())
     }
 
+    /// Makes the mounts of `--userns auto` that another runtime cannot make. runc looks up the root
+    /// file system as the container's root, who cannot enter the run directory. Before version 1.2,
+    /// it also ignores the id mappings of mounts.
+    pub(super) fn mount_for_other_runtime(&self, container: &Container, spec: &mut Spec) -> Result<(), EngineError> {
+        let Some(first) = spec.linux.as_ref().and_then(|linux| linux.gid_mappings.first()) else { return Ok(()) };
+        if kernel::user::rootless().is_some() || self.runtime()?.ends_with("shoal-runtime") {
+            return Ok(());
+        }
+        let step = |path: &str| EngineError::io(format!("mount {path} for the user namespace of {}", container.name()));
+        if let Some(root) = spec.root.as_mut() {
+            let place = new_outside_pin(container, first.host_id);
+            root.path = place.and_then(|place| bind(&root.path, &place, None)).map_err(step("/"))?;
+        }
+        let userns = self.user_namespace(container)?;
+        for mapped in spec.mounts.iter_mut().filter(|own| !own.uid_mappings.is_empty()) {
+            let source = mapped.source.take().unwrap_or_default();
+            let bound = new_pin(&container.run).and_then(|place| bind(&source, &place, Some(&userns)));
+            mapped.source = Some(bound.map_err(step(&mapped.destination))?);
+            mapped.uid_mappings.clear();
+            mapped.gid_mappings.clear();
+        }
+        Ok(())
+    }
+
     /// Sets the network sysctls of a container with `--userns auto`, and mounts its `/sys`. Its
     /// user namespace does not own the network namespace, so the runtime would fail at the sysctls,
     /// and would show the host's `/sys` with the host's interfaces.
@@ -121,6 +145,23 @@ impl Engine {
             entry("/sys", "bind", &place.to_string_lossy(), &["bind", "rprivate", "ro", "nosuid", "nodev", "noexec"]);
         Ok(())
     }
+}
+
+/// Mounts `source` on the new pin `place`, with the ids of `userns`, and returns the pin's path.
+fn bind(source: &str, place: &Path, userns: Option<&fs::File>) -> io::Result<String> {
+    if !Path::new(source).is_dir() {
+        fs::remove_dir(place)?;
+        fs::write(place, "")?;
+    }
+    let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_RECURSIVE;
+    let tree = open_tree(rustix::fs::CWD, source, flags)?;
+    if let Some(userns) = userns {
+        kernel::mount::set_idmap(tree.as_fd(), userns.as_fd(), false)?;
+    }
+    move_mount(&tree, "", rustix::fs::CWD, place, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
+    // Otherwise unmounting the pin would also unmount the file systems below the source.
+    mount_change(place, MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
+    Ok(place.to_string_lossy().into_owned())
 }
 
 /// Returns a mount point that hides a part of procfs, as lxcfs does, unless another mount shows all
