@@ -391,6 +391,31 @@ fn keep_id_preserves_the_users_ids() {
         ]),
         "0"
     );
+    let change = format!("echo >>/etc/passwd; rm /bin/ls; touch /mine; chown {uid}:77 /mine");
+    let _ = place.ok(&[
+        "run",
+        "--name",
+        "box",
+        "--userns",
+        "keep-id",
+        "--network",
+        "none",
+        "-u",
+        "0",
+        IMAGE,
+        "sh",
+        "-c",
+        &change,
+    ]);
+    assert_eq!(place.ok(&["diff", "box"]), "C /bin\nD /bin/ls\nC /etc\nC /etc/passwd\nA /mine");
+    let _ = place.ok(&["commit", "box", "saved"]);
+    let _ = place.ok(&["export", "-o", "box.tar", "box"]);
+    let _ = place.ok(&["import", "box.tar", "exported"]);
+    for image in ["saved", "exported"] {
+        let script = "test ! -e /bin/ls && stat -c %u:%g /bin/busybox /etc/passwd /mine";
+        let owners = place.ok(&["run", "--rm", "--network", "none", image, "sh", "-c", script]);
+        assert_eq!(owners, format!("0:0\n0:0\n{uid}:77"), "{image}");
+    }
 }
 
 #[test]

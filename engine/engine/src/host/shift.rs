@@ -3,30 +3,90 @@
 //!
 //! Setuid bits and file capabilities, which chown clears, are restored. Symlinks are never
 //! followed. Do not run this twice on one tree: source and target id ranges may overlap.
+//!
+//! On an overlay, the chown copies every file into the writable layer. A list of their change times
+//! separates those copies from the container's later changes.
 
+use image::layer::diff::View;
 use nix::fcntl::{AtFlags, OFlag, openat};
 use nix::sys::stat::{Mode, SFlag, fstat};
 use nix::unistd::{Gid, Uid, fchownat};
-use oci::spec::LinuxIdMapping;
-use std::io;
+use std::collections::HashSet;
+use std::ffi::OsStr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::time::Duration;
+use std::{fs, io};
 
 /// Maximum directory depth of the recursive chown. It is limited because the walk keeps file
 /// descriptors open for each level.
 const DEPTH_MAX: usize = 200;
+/// The longest wait for a new change time. Some file systems store only whole seconds.
+const TICK_MS_MAX: u32 = 2_000;
 /// The extended attribute for file capabilities, which chown clears.
 const CAPABILITY: &std::ffi::CStr = c"security.capability";
 
 /// Chowns `root` and everything under it to the mapped ids. Unmapped ids are unchanged.
-pub(crate) fn owners(root: BorrowedFd<'_>, uids: &[LinuxIdMapping], gids: &[LinuxIdMapping]) -> io::Result<()> {
-    let maps = Maps { uids, gids };
-    maps.node(root, c".", DEPTH_MAX)
+pub(crate) fn owners(root: BorrowedFd<'_>, view: &View) -> io::Result<()> {
+    Maps(view).node(root, c".", DEPTH_MAX)
 }
 
-struct Maps<'a> {
-    uids: &'a [LinuxIdMapping],
-    gids: &'a [LinuxIdMapping],
+/// Writes the change times of everything under `upper` to `file`, which is on the same file system.
+pub(crate) fn save_times(upper: &Path, file: &Path) -> io::Result<()> {
+    let mut times = Vec::new();
+    // A directory follows its contents, so a list that ends early, for example at a path that is
+    // too long, only makes more files count as changed.
+    list_times(upper, Path::new(""), &mut times).ok();
+    fs::write(file, times)?;
+    // Wait for the file system's next tick, so that every later change gets another time.
+    let written = change_time(file)?;
+    for _ in 0..TICK_MS_MAX {
+        fs::set_permissions(file, fs::metadata(file)?.permissions())?;
+        if change_time(file)? != written {
+            return Ok(());
+        }
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    fs::write(file, "")
 }
+
+/// Returns the paths in a list of [`save_times`] at and below which nothing has changed.
+pub(crate) fn unchanged(upper: &Path, times: &[u8]) -> HashSet<Vec<u8>> {
+    let mut paths = HashSet::new();
+    let mut changed_parents: HashSet<&Path> = HashSet::new();
+    let mut fields = times.split(|byte| *byte == 0);
+    while let (Some(name), Some(time)) = (fields.next(), fields.next()) {
+        let path = Path::new(OsStr::from_bytes(name));
+        if !changed_parents.contains(path) && change_time(&upper.join(path)).is_ok_and(|now| now.as_bytes() == time) {
+            paths.insert(name.to_vec());
+        } else if let Some(parent) = path.parent() {
+            changed_parents.insert(parent);
+        }
+    }
+    paths
+}
+
+fn list_times(upper: &Path, folder: &Path, times: &mut Vec<u8>) -> io::Result<()> {
+    for entry in fs::read_dir(upper.join(folder))? {
+        let entry = entry?;
+        let path = folder.join(entry.file_name());
+        if entry.file_type()?.is_dir() {
+            list_times(upper, &path, times)?;
+        }
+        let time = change_time(&entry.path())?;
+        times.extend_from_slice(path.as_os_str().as_bytes());
+        times.extend_from_slice(format!("\0{time}\0").as_bytes());
+    }
+    Ok(())
+}
+
+fn change_time(path: &Path) -> io::Result<String> {
+    fs::symlink_metadata(path).map(|found| format!("{}.{:09}", found.ctime(), found.ctime_nsec()))
+}
+
+struct Maps<'a>(&'a View);
 
 impl Maps<'_> {
     fn node(&self, parent: BorrowedFd<'_>, name: &std::ffi::CStr, depth: usize) -> io::Result<()> {
@@ -41,8 +101,7 @@ impl Maps<'_> {
                 openat(parent, name, OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC, Mode::empty())?;
             self.entries(folder, depth - 1)?;
         }
-        let user = mapped(self.uids, stat.st_uid);
-        let group = mapped(self.gids, stat.st_gid);
+        let (user, group) = self.0.outside(stat.st_uid, stat.st_gid);
         if (user, group) == (stat.st_uid, stat.st_gid) {
             return Ok(());
         }
@@ -56,7 +115,7 @@ impl Maps<'_> {
         if kind == SFlag::S_IFREG && stat.st_mode & 0o6000 != 0 {
             let path = format!("/proc/self/fd/{}", handle.as_raw_fd());
             let mode = std::os::unix::fs::PermissionsExt::from_mode(stat.st_mode & 0o7777);
-            std::fs::set_permissions(path, mode)?;
+            fs::set_permissions(path, mode)?;
         }
         if let (Some(file), Some(capability)) = (&file, capability) {
             rustix::fs::fsetxattr(file, CAPABILITY, &capability, rustix::fs::XattrFlags::empty())?;
@@ -75,21 +134,16 @@ impl Maps<'_> {
     }
 }
 
-fn mapped(map: &[LinuxIdMapping], id: u32) -> u32 {
-    let range = map.iter().find(|one| id.checked_sub(one.container_id).is_some_and(|offset| offset < one.size));
-    range.map_or(id, |one| one.host_id + (id - one.container_id))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn mapped_ids_are_translated_and_others_unchanged() {
-        let one = |container_id, host_id, size| LinuxIdMapping { container_id, host_id, size };
-        let keep = [one(0, 1, 1000), one(1000, 0, 1), one(1001, 1001, 64_000)];
+        let one = |container_id, host_id, size| oci::spec::LinuxIdMapping { container_id, host_id, size };
+        let keep = View { uids: vec![one(0, 1, 1000), one(1000, 0, 1), one(1001, 1001, 64_000)], ..View::default() };
         for (id, wanted) in [(0, 1), (999, 1000), (1000, 0), (1001, 1001), (70_000, 70_000)] {
-            assert_eq!(mapped(&keep, id), wanted, "{id}");
+            assert_eq!((keep.outside(id, 0), keep.inside(wanted, 0)), ((wanted, 0), (id, 0)));
         }
     }
 }

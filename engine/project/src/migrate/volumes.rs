@@ -219,7 +219,7 @@ fn labels(volume: &Volume) -> Pairs {
 /// Writes the directory `folder` and its content as a tar archive.
 fn pack(folder: &Path, out: impl Write) -> io::Result<()> {
     let folder = OwnedFd::from(File::open(folder)?);
-    image::layer::diff::write_entry(&folder, ".".as_ref(), b"", 0, BufWriter::new(out))?.flush()
+    image::layer::diff::write_entry(&folder, ".".as_ref(), b"", &Default::default(), BufWriter::new(out))?.flush()
 }
 
 /// An empty reader that calls a function when it is first read, and fails if the function fails.

@@ -132,7 +132,7 @@ struct Checksums(BTreeMap<Vec<u8>, Digest>);
 impl Checksums {
     fn of(tree: &Path) -> io::Result<Self> {
         let mut checksums = Self(BTreeMap::new());
-        diff::visit_changes(tree, &mut checksums)?;
+        diff::visit_changes(tree, &diff::View::default(), &mut checksums)?;
         Ok(checksums)
     }
 

@@ -14,8 +14,9 @@ use super::tar::{Entry, Kind};
 use super::write::Writer;
 use crate::sys;
 use kernel::memory::MemoryShare;
+use oci::spec::LinuxIdMapping;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, Stat};
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::{self, Write};
@@ -41,22 +42,55 @@ pub enum Form {
     Whole,
 }
 
-/// Writes the contents of `root` to `out` as a tar and returns `out`.
-pub fn write<W: Write>(root: &Path, form: Form, out: W) -> io::Result<W> {
-    write_from(root, form, 0, out)
+/// The differences between a directory on the disk and its container's view. The default has none.
+#[derive(Debug, Clone, Default)]
+pub struct View {
+    pub uids: Vec<LinuxIdMapping>,
+    pub gids: Vec<LinuxIdMapping>,
+    /// The paths, without a leading slash, that are left out with all their contents.
+    pub unchanged: HashSet<Vec<u8>>,
 }
 
-/// Like [`write()`], but converts file owners from host ids to container ids by subtracting
-/// `first`, the host uid and gid that the container's root user is mapped to.
-pub fn write_from<W: Write>(root: &Path, form: Form, first: u32, out: W) -> io::Result<W> {
+impl View {
+    /// Converts an owner on the disk to the container's ids. Ids without a mapping stay.
+    #[must_use]
+    pub fn inside(&self, user: u32, group: u32) -> (u32, u32) {
+        self.convert(user, group, |range| (range.host_id, range.container_id))
+    }
+
+    /// Reverses [`Self::inside`].
+    #[must_use]
+    pub fn outside(&self, user: u32, group: u32) -> (u32, u32) {
+        self.convert(user, group, |range| (range.container_id, range.host_id))
+    }
+
+    fn convert(&self, user: u32, group: u32, starts: fn(&LinuxIdMapping) -> (u32, u32)) -> (u32, u32) {
+        let through = |map: &[LinuxIdMapping], id: u32| {
+            let within = |range: &LinuxIdMapping| {
+                let (from, to) = starts(range);
+                Some(to.saturating_add(id.checked_sub(from).filter(|offset| *offset < range.size)?))
+            };
+            map.iter().find_map(within).unwrap_or(id)
+        };
+        (through(&self.uids, user), through(&self.gids, group))
+    }
+}
+
+/// Writes the contents of `root` to `out` as a tar and returns `out`.
+pub fn write<W: Write>(root: &Path, form: Form, out: W) -> io::Result<W> {
+    write_from(root, form, &View::default(), out)
+}
+
+/// Like [`write()`], but as a container sees the directory.
+pub fn write_from<W: Write>(root: &Path, form: Form, view: &View, out: W) -> io::Result<W> {
     let mut writer = Writer::new(out);
-    Walk::new(&mut writer, form, first).directory(&sys::open_dir(root)?, &mut Vec::new(), 0)?;
+    Walk::new(&mut writer, form, view).directory(&sys::open_dir(root)?, &mut Vec::new(), 0)?;
     writer.finish()
 }
 
 /// Passes the entries of the overlayfs upper directory `root` to `sink`, in the order of its tar.
-pub(crate) fn visit_changes(root: &Path, sink: &mut dyn Sink) -> io::Result<()> {
-    Walk::new(sink, Form::Changes, 0).directory(&sys::open_dir(root)?, &mut Vec::new(), 0)
+pub(crate) fn visit_changes(root: &Path, view: &View, sink: &mut dyn Sink) -> io::Result<()> {
+    Walk::new(sink, Form::Changes, view).directory(&sys::open_dir(root)?, &mut Vec::new(), 0)
 }
 
 /// A receiver of tar entries.
@@ -75,18 +109,17 @@ impl<W: Write> Sink for Writer<W> {
 }
 
 /// Writes the file or directory `name` inside `folder` to a tar, recursively. `path` is its name in
-/// the tar. `first` is the host id that the container's root is mapped to, and is subtracted from
-/// every uid and gid.
-pub fn write_entry<W: Write>(folder: &OwnedFd, name: &OsStr, path: &[u8], first: u32, out: W) -> io::Result<W> {
+/// the tar.
+pub fn write_entry<W: Write>(folder: &OwnedFd, name: &OsStr, path: &[u8], view: &View, out: W) -> io::Result<W> {
     let mut writer = Writer::new(out);
-    Walk::new(&mut writer, Form::Whole, first).entry(folder, name, &mut path.to_vec(), 0)?;
+    Walk::new(&mut writer, Form::Whole, view).entry(folder, name, &mut path.to_vec(), 0)?;
     writer.finish()
 }
 
 /// Like [`write_entry`] for the top of a tar. The names that it has to remember count for `memory`.
 pub fn write_within<W: Write>(folder: &OwnedFd, name: &OsStr, memory: MemoryShare, out: W) -> io::Result<W> {
     let mut writer = Writer::new(out);
-    Walk { memory, ..Walk::new(&mut writer, Form::Whole, 0) }.entry(folder, name, &mut Vec::new(), 0)?;
+    Walk { memory, ..Walk::new(&mut writer, Form::Whole, &View::default()) }.entry(folder, name, &mut Vec::new(), 0)?;
     writer.finish()
 }
 
@@ -95,8 +128,7 @@ struct Walk<'a> {
     /// Space for the xattr names of one file.
     names: Vec<u8>,
     form: Form,
-    /// The host id that the container's root is mapped to. It is subtracted from every uid and gid.
-    first: u32,
+    view: &'a View,
     /// The first archived path of each hard-linked file, keyed by device and inode.
     links: HashMap<(u64, u64), Vec<u8>>,
     memory: MemoryShare,
@@ -108,12 +140,12 @@ struct Walk<'a> {
 type Attributes = Vec<(Vec<u8>, Vec<u8>)>;
 
 impl<'a> Walk<'a> {
-    fn new(sink: &'a mut dyn Sink, form: Form, first: u32) -> Self {
+    fn new(sink: &'a mut dyn Sink, form: Form, view: &'a View) -> Self {
         Self {
             sink,
             names: vec![0; XATTR_BYTES_MAX],
             form,
-            first,
+            view,
             links: HashMap::new(),
             memory: MemoryShare::default(),
             listed_bytes: 0,
@@ -156,6 +188,9 @@ impl<'a> Walk<'a> {
     }
 
     fn entry(&mut self, folder: &OwnedFd, name: &OsStr, path: &mut Vec<u8>, depth: usize) -> io::Result<()> {
+        if self.view.unchanged.contains(path.as_slice()) {
+            return Ok(());
+        }
         let stat = match rustix::fs::statat(folder, name, AtFlags::SYMLINK_NOFOLLOW) {
             Ok(stat) => stat,
             // Skip a file that was removed after its directory was listed.
@@ -171,7 +206,7 @@ impl<'a> Walk<'a> {
             return self.sink.take(plain(hidden), None);
         }
         let mut entry = described(path, &stat);
-        (entry.uid, entry.gid) = (entry.uid.saturating_sub(self.first), entry.gid.saturating_sub(self.first));
+        (entry.uid, entry.gid) = self.view.inside(entry.uid, entry.gid);
         let open = |flags: OFlags| {
             rustix::fs::openat(folder, name, flags | OFlags::NOFOLLOW, Mode::empty()).map_err(io::Error::from)
         };

@@ -39,7 +39,7 @@ impl Engine {
         let step = || EngineError::io(format!("export container {}", container.name()));
         let root = self.rootfs(container)?;
         // Export file owners as seen inside the container, not their mapped host ids.
-        let first = self.first_id(container);
+        let view = self.owners_view(container);
         // Keep a descriptor of the rootfs directory, so that it stays readable even if another
         // command unmounts it. This lets us release the container's lock before writing the
         // archive, so a slow export does not block other commands.
@@ -49,7 +49,7 @@ impl Engine {
         let active = locked.is_active();
         drop(locked);
         let root = format!("/proc/self/fd/{}/.", std::os::fd::AsRawFd::as_raw_fd(&held));
-        let written = diff::write_from(std::path::Path::new(&root), Form::Whole, first, out)
+        let written = diff::write_from(std::path::Path::new(&root), Form::Whole, &view, out)
             .map(|_| ())
             .map_err(EngineError::io(format!("export container {name}")));
         drop(held);
@@ -96,19 +96,13 @@ impl Engine {
                 "a container on --rootfs has no image to build on; use export".to_owned(),
             ));
         };
-        if self.is_shifted(container) {
-            return Err(EngineError::Invalid(
-                "the files of this container were chowned to the ids of its user namespace: its changes cannot be separated from \
-                 its image; use export"
-                    .to_owned(),
-            ));
-        }
+        let view = self.changes_view(container)?;
         let store = self.images()?.leased();
         let base = super::images::image_of_record(&store, &container.record).map_err(failed)?;
         let mut config = store.config(&base).map_err(failed)?;
         let draft = store.draft().map_err(failed)?;
         let has_changes = upper.try_exists().map_err(EngineError::io(format!("read {}", upper.display())))?;
-        let copied = has_changes.then(|| draft.copy_changes(&upper)).transpose();
+        let copied = has_changes.then(|| draft.copy_changes(&upper, &view)).transpose();
         // A removal, as after the exit of a `--rm` container, may have deleted a part of the files.
         drop(self.lock(container.id())?);
         copied.map_err(failed)?;

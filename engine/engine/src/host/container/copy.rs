@@ -196,10 +196,10 @@ impl Engine {
                 to.display()
             )));
         }
-        self.in_root(name, false, |root, first| {
+        self.in_root(name, false, |root, ids| {
             let host = Rootfs::open(Path::new("/"))?;
             // Map host ids back to the ids seen inside the container.
-            let inside = move |user: u32, group: u32| (within(user, first), within(group, first));
+            let inside = move |user: u32, group: u32| ids.inside(user, group);
             let owners: Owners<'_> = if options.archive { &inside } else { &own };
             let merge = Merge { owners, attributes: options.archive, unpacked: None };
             copy(&End { root, path }, &End { root: &host, path: &to }, options.follow, merge)
@@ -211,10 +211,10 @@ impl Engine {
     pub fn copy_in(&self, name: &str, from: &Path, path: &Path, options: CopyOptions) -> Result<u64, EngineError> {
         let step = || EngineError::io(format!("copy to container {name}"));
         let from = absolute(from).map_err(EngineError::io("find the working directory"))?;
-        self.in_root(name, true, |root, first| {
+        self.in_root(name, true, |root, ids| {
             let host = Rootfs::open(Path::new("/"))?;
-            let archive = move |user: u32, group: u32| (first.saturating_add(user), first.saturating_add(group));
-            let own = move |_: u32, _: u32| (first, first);
+            let archive = move |user: u32, group: u32| ids.outside(user, group);
+            let own = move |_: u32, _: u32| ids.outside(0, 0);
             let owners: Owners<'_> = if options.archive { &archive } else { &own };
             let merge = Merge { owners, attributes: options.archive, unpacked: None };
             copy(&End { root: &host, path: &from }, &End { root, path }, options.follow, merge)
@@ -254,7 +254,7 @@ impl Engine {
         out: impl Write + Send,
     ) -> Result<(), EngineError> {
         let step = || EngineError::io(format!("copy from container {name}"));
-        self.in_root(name, false, |root, first| {
+        self.in_root(name, false, |root, ids| {
             let from = End { root, path };
             let of = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
             let spot = from.spot(options.follow).map_err(of)?;
@@ -267,7 +267,7 @@ impl Engine {
                 Some(name) if !from.is_content() => name,
                 _ => OsStr::new("."),
             };
-            diff::write_entry(&spot.parent, &spot.name, label.as_bytes(), first, out).map(|_| ())
+            diff::write_entry(&spot.parent, &spot.name, label.as_bytes(), ids, out).map(|_| ())
         })?
         .map_err(step())
     }
@@ -292,7 +292,7 @@ impl Engine {
         let held = File::open(&draft).and_then(|folder| folder.lock().map(|()| folder));
         let _held = held.map_err(EngineError::io(format!("lock {}", draft.display())))?;
         let copied = unpack(&draft, input).and_then(|(folder, implied)| {
-            self.in_root(container.id(), true, |root, first| {
+            self.in_root(container.id(), true, |root, ids| {
                 let to = End { root, path };
                 let of = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
                 let spot = to.spot(true).map_err(of)?;
@@ -302,7 +302,7 @@ impl Engine {
                 let owner = if options.as_user { user_of(&container, root)? } else { None };
                 let owners = move |user: u32, group: u32| {
                     let (user, group) = owner.unwrap_or((user, group));
-                    (first.saturating_add(user), first.saturating_add(group))
+                    ids.outside(user, group)
                 };
                 let open = |below: &Path| root.file(&spot.path.join(below), OFlag::O_DIRECTORY);
                 let unpacked = Unpacked {
@@ -322,8 +322,7 @@ impl Engine {
         copied
     }
 
-    /// Calls `work` with the container's root directory (volumes included) and the host uid of the
-    /// container's root user.
+    /// Calls `work` with the container's root directory (volumes included) and its id mappings.
     ///
     /// Set `writes` if `work` creates files. On an id-mapped rootfs, the files are then created as
     /// the container's root user, because the kernel refuses to create files for a uid that the
@@ -332,14 +331,14 @@ impl Engine {
         &self,
         name: &str,
         writes: bool,
-        work: impl FnOnce(&Rootfs, u32) -> T + Send,
+        work: impl FnOnce(&Rootfs, &diff::View) -> T + Send,
     ) -> Result<T, EngineError> {
         let container = self.find(name)?;
         let step = || EngineError::io(format!("create files as the owner of container {name}"));
         // A stopped container may get its range of ids only when its root is mounted.
         let work = |root: &Rootfs| {
-            let first = self.first_id(&container);
-            as_owner(if writes { self.mapped_from(&container) } else { 0 }, || work(root, first))
+            let ids = self.owners_view(&container);
+            as_owner(if writes { self.mapped_from(&container) } else { 0 }, || work(root, &ids))
         };
         if container.state.status.is_active() && container.state.process.alive() {
             let process = PathBuf::from(format!("/proc/{}", container.state.process.pid));
@@ -445,12 +444,6 @@ fn user_of(container: &Container, root: &Rootfs) -> io::Result<Option<(u32, u32)
     }
     let account = crate::container::account::resolve(user, &[], &root.text("/etc/passwd")?, &root.text("/etc/group")?);
     account.map(|account| Some((account.user.uid, account.user.gid))).map_err(io::Error::other)
-}
-
-/// Converts a host uid or gid to the id seen inside the container. `first` is the host id of the
-/// container's root user. Ids below `first` are returned unchanged.
-fn within(id: u32, first: u32) -> u32 {
-    id.checked_sub(first).unwrap_or(id)
 }
 
 /// A bind mount placed on a stopped container's root during a copy.

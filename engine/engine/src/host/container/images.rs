@@ -7,7 +7,8 @@ use crate::error::EngineError;
 use crate::host::images::Images;
 use crate::host::shift;
 use crate::host::userns::Holder;
-use container::ContainerConfig;
+use container::{ContainerConfig, UserNamespace};
+use image::layer::diff::View;
 use image::progress::Silent;
 use image::store::rootfs::{self, RootfsRequest};
 use image::{ImageRecord, Store, StoreError};
@@ -176,7 +177,8 @@ impl Engine {
         let made = plain()?;
         fs::write(&begun, "").map_err(io)?;
         let root = fs::File::open(&made.path).map_err(io)?;
-        shift::owners(root.as_fd(), &uids, &gids).map_err(io)?;
+        shift::owners(root.as_fd(), &View { uids, gids, ..View::default() }).map_err(io)?;
+        shift::save_times(&made.upper, &begun).map_err(io)?;
         fs::rename(&begun, &done).map_err(io)?;
         Ok(made)
     }
@@ -193,6 +195,28 @@ impl Engine {
     /// case overlayfs has copied every file of the image into the writable layer.
     pub(super) fn is_shifted(&self, container: &Container) -> bool {
         container.data.join("rootfs").join(SHIFTED).exists()
+    }
+
+    /// Returns the mappings between the owners in the mounted rootfs and the container's ids.
+    pub(super) fn owners_view(&self, container: &Container) -> View {
+        let (uids, gids) = if matches!(container.record.config.userns.value(), Some(UserNamespace::KeepId { .. })) {
+            // This fails only for root, who can neither start nor mount such a container.
+            self.id_mappings(container).unwrap_or_default()
+        } else {
+            let all = vec![LinuxIdMapping { container_id: 0, host_id: self.first_id(container), size: u32::MAX }];
+            (all.clone(), all)
+        };
+        View { uids, gids, ..View::default() }
+    }
+
+    /// Returns the view of the writable layer that undoes a recursive chown, if there was one.
+    pub(super) fn changes_view(&self, container: &Container) -> Result<View, EngineError> {
+        let Some(upper) = self.upper(container) else { return Ok(View::default()) };
+        let path = upper.with_file_name(SHIFTED);
+        let times =
+            kernel::file::absent(fs::read(&path)).map_err(EngineError::io(format!("read {}", path.display())))?;
+        let Some(times) = times else { return Ok(View::default()) };
+        Ok(View { unchanged: shift::unchanged(&upper, &times), ..self.owners_view(container) })
     }
 
     /// Marks a new container's image as in use until the container is removed.

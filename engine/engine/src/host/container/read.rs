@@ -12,6 +12,7 @@ use crate::host::monitor::client::Client;
 use crate::log::{Entry, Follow, Part, Position, Query};
 use crate::monitor::protocol::{Reply, Request};
 use container::Limits;
+use image::layer::diff::View;
 use kernel::file::absent;
 use std::io;
 
@@ -176,8 +177,9 @@ impl Engine {
             return Err(EngineError::Invalid("a container on --rootfs has no image to compare with".to_owned()));
         };
         let lower = self.mounted(container)?.lower;
+        let view = self.changes_view(container)?;
         let mut changes = Vec::new();
-        let walked = walk_upper(&upper, &lower, std::path::Path::new("/"), &mut changes);
+        let walked = walk_upper(&upper, &lower, &view, std::path::Path::new("/"), &mut changes);
         if !locked.is_active() {
             self.rootfs_release(container)?;
         }
@@ -214,6 +216,7 @@ impl Engine {
 fn walk_upper(
     upper: &std::path::Path,
     lower: &[std::path::PathBuf],
+    view: &View,
     inside: &std::path::Path,
     out: &mut Vec<Change>,
 ) -> io::Result<bool> {
@@ -227,6 +230,9 @@ fn walk_upper(
         // The running container may just have deleted the file.
         let Some(meta) = absent(std::fs::symlink_metadata(&path))? else { continue };
         let relative = inside.strip_prefix("/").unwrap_or(&inside);
+        if view.unchanged.contains(relative.as_os_str().as_encoded_bytes()) {
+            continue;
+        }
         let known = lower.iter().find_map(|layer| std::fs::symlink_metadata(layer.join(relative)).ok());
         let kind = match &known {
             _ if meta.file_type().is_char_device() && meta.rdev() == 0 => 'D',
@@ -239,11 +245,11 @@ fn walk_upper(
         }
         let place = out.len();
         out.push(Change { path: inside.to_string_lossy().into_owned(), kind });
-        if meta.is_dir() && walk_upper(&path, lower, &inside, out)? && out.len() == place + 1 {
+        if meta.is_dir() && walk_upper(&path, lower, view, &inside, out)? && out.len() == place + 1 {
             // The only changes in this directory are mount points that `diff` hides, such as
             // `/etc/hosts`. Hide the directory too, unless its own mode or owner changed.
             let same = |known: std::fs::Metadata| {
-                (known.mode(), known.uid(), known.gid()) == (meta.mode(), meta.uid(), meta.gid())
+                known.mode() == meta.mode() && (known.uid(), known.gid()) == view.inside(meta.uid(), meta.gid())
             };
             if known.is_none_or(same) {
                 out.pop();
@@ -303,7 +309,8 @@ mod tests {
         }
         let changes = || {
             let mut out = Vec::new();
-            walk_upper(&upper, std::slice::from_ref(&lower), std::path::Path::new("/"), &mut out).unwrap();
+            walk_upper(&upper, std::slice::from_ref(&lower), &View::default(), std::path::Path::new("/"), &mut out)
+                .unwrap();
             out.sort();
             out.iter().map(|change| format!("{} {}", change.kind, change.path)).collect::<Vec<_>>()
         };

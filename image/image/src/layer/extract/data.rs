@@ -71,8 +71,8 @@ impl Sink for Extractor {
 
 impl Extractor {
     /// Copies the overlayfs upper directory `upper`. The result equals its unpacked tar.
-    pub fn copy_changes(mut self, upper: &Path) -> io::Result<()> {
-        diff::visit_changes(upper, &mut self)?;
+    pub fn copy_changes(mut self, upper: &Path, view: &diff::View) -> io::Result<()> {
+        diff::visit_changes(upper, view, &mut self)?;
         self.finish_directories().map_err(into_io)
     }
 }

@@ -1,7 +1,7 @@
 //! Drafts: writable directories that become layers by being renamed.
 
 use super::Layer;
-use crate::layer::diff::DEPTH_MAX;
+use crate::layer::diff::{DEPTH_MAX, View};
 use crate::layer::extract::{Extractor, Options, Whiteouts, open_directory};
 use crate::layer::whiteout::{self, Name};
 use crate::store::layers::{Below, Form, LayerMeta};
@@ -53,9 +53,10 @@ impl Draft {
     }
 
     /// Fills the draft with a copy of a container's overlayfs upper directory.
-    pub fn copy_changes(&self, upper: &Path) -> Result<(), StoreError> {
+    pub fn copy_changes(&self, upper: &Path, view: &View) -> Result<(), StoreError> {
         let options = Options { whiteouts: Whiteouts::overlay(), owners: sys::keeps_owners() };
-        let copied = sys::open_dir(&self.tree()).and_then(|root| Extractor::new(root, options).copy_changes(upper));
+        let copied =
+            sys::open_dir(&self.tree()).and_then(|root| Extractor::new(root, options).copy_changes(upper, view));
         copied.map_err(StoreError::io("copy the changes in", upper))
     }
 

@@ -92,7 +92,7 @@ impl Read for Generated {
 fn write(root: &Path, epoch: Option<i64>, pipe: Pipe<'_>) -> io::Result<bool> {
     let writer = Writer::new(BufWriter::with_capacity(CHUNK_BYTES, pipe));
     let mut clamp = Clamp { writer, epoch, has_clamped: false, bytes: 0 };
-    diff::visit_changes(root, &mut clamp)?;
+    diff::visit_changes(root, &diff::View::default(), &mut clamp)?;
     clamp.writer.finish()?;
     Ok(clamp.has_clamped)
 }

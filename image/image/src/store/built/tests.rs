@@ -106,7 +106,7 @@ fn the_tar_of_a_directory_never_changes() {
         fs::set_permissions(path, fs::Permissions::from_mode(0o750)).unwrap();
     }
     let mut sink = AsRoot(crate::layer::write::Writer::new(Vec::new()));
-    diff::visit_changes(dir.path(), &mut sink).unwrap();
+    diff::visit_changes(dir.path(), &diff::View::default(), &mut sink).unwrap();
     assert_eq!(Digest::sha256(&sink.0.finish().unwrap()).short(), "67e6a3cb3ac3");
 }
 
@@ -238,7 +238,7 @@ fn a_copy_keeps_holes_and_links() {
     file.set_len(3 << 20).unwrap();
     fs::hard_link(upper.join("d/sparse"), upper.join("link")).unwrap();
     let draft = store.draft().unwrap();
-    draft.copy_changes(&upper).unwrap();
+    draft.copy_changes(&upper, &Default::default()).unwrap();
     let layer = draft.freeze().unwrap();
     let sealed = store.seal(&layer, None).unwrap();
     let expected = crate::layer::diff::write(&upper, crate::layer::diff::Form::Changes, Vec::new()).unwrap();

@@ -68,7 +68,7 @@ fn ctime(found: &fs::Metadata) -> (i64, i64) {
 
 /// Copies the layer `from` into the directory `to`.
 pub(super) fn copy(from: &Path, to: &Path, whiteouts: Whiteouts) -> io::Result<()> {
-    Extractor::new(File::open(to)?.into(), Options { whiteouts, owners: true }).copy_changes(from)
+    Extractor::new(File::open(to)?.into(), Options { whiteouts, owners: true }).copy_changes(from, &Default::default())
 }
 
 /// Writes the difference between two scans of `root` to the empty directory `upper`.

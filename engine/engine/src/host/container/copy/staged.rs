@@ -29,7 +29,8 @@ impl StagedCopy {
     /// [`crate::Engine::copy_out_tar`]. With `follow`, a final symlink is followed.
     pub fn pack(source: &Path, follow: bool, out: impl Write) -> io::Result<()> {
         let found = find(source, follow)?;
-        diff::write_entry(&found.parent, &found.name, name_in_archive(source).as_bytes(), 0, out)?.flush()
+        diff::write_entry(&found.parent, &found.name, name_in_archive(source).as_bytes(), &diff::View::default(), out)?
+            .flush()
     }
 
     /// Writes an archive that copies `source` to `to` by the rules of `cp`. It must be unpacked in
@@ -45,7 +46,7 @@ impl StagedCopy {
             Place::Into => own,
             Place::As => to.file_name().ok_or(Errno::ENOENT)?,
         };
-        diff::write_entry(&found.parent, &found.name, name.as_bytes(), 0, out)?.flush()
+        diff::write_entry(&found.parent, &found.name, name.as_bytes(), &diff::View::default(), out)?.flush()
     }
 
     /// Creates the directory `folder` and unpacks the archive of `source` into it. No entry can
