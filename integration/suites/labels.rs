@@ -241,6 +241,11 @@ mod selinux {
             place.run(&line).stdout
         };
         assert_eq!(read(""), "");
+        assert_eq!(place.ok("run --rm --network none --secret ~/site/below/page BB cat /run/secrets/page"), "page");
+        assert!(label(&folder.join("below/page")).contains("host_file_t"), "a secret keeps its label");
+        integration::bundle::fill_rootfs(&place.host.root().join("tree"));
+        assert!(place.run("create --rootfs ~/tree true").stderr.contains("tree:z"));
+        let _ = place.ok("run --rm --network none --rootfs ~/tree:z true");
         assert_eq!(read(":ro,z"), "page");
         assert_eq!(label(&folder.join("below/page")), "system_u:object_r:container_file_t:s0");
         assert_eq!(read(""), "page");

@@ -119,7 +119,7 @@ pub(crate) struct Flags {
     /// Kill the container after it has run for this many seconds
     #[arg(long, value_name = "SECONDS")]
     timeout: Option<u64>,
-    /// Treat IMAGE as a host directory that contains the root file system
+    /// Treat IMAGE as a host directory with the root file system. DIR:z relabels it for SELinux
     #[arg(long)]
     rootfs: bool,
     /// Image to create the container from

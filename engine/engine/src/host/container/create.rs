@@ -241,6 +241,7 @@ fn check(config: &ContainerConfig) -> Result<Vec<String>, EngineError> {
         super::mounts::has_source(mount)?;
     }
     crate::host::cdi::check(&config.device_requests)?;
+    warnings.extend(super::labels::root_warning(config));
     warnings.extend(reservation_warning(config.resources.limits.memory_reservation));
     Ok(warnings)
 }

@@ -1,5 +1,6 @@
 //! The engine's use of the image store: looking up images and mounting container root file systems.
 
+use super::labels::root_mount;
 use super::{Container, Engine, mount_points};
 use crate::container::image::{check_confined_lists, check_lists, defaults, has_processor, likeness};
 use crate::container::record::{ImageDefaults, Record};
@@ -71,7 +72,8 @@ impl Engine {
         config: &ContainerConfig,
     ) -> Result<(FoundImage, Option<StoredImage>), EngineError> {
         if config.rootfs {
-            let path = Path::new(&config.image);
+            let root = root_mount(&config.image);
+            let path = Path::new(&root.source);
             if !path.is_absolute() || !path.is_dir() {
                 return Err(EngineError::Invalid(format!(
                     "--rootfs: {} is not an absolute path to a directory",
@@ -111,7 +113,7 @@ impl Engine {
     pub(super) fn rootfs(&self, container: &Container) -> Result<PathBuf, EngineError> {
         let record = &container.record;
         if record.config.rootfs {
-            return Ok(PathBuf::from(&record.image));
+            return Ok(PathBuf::from(root_mount(&record.image).source));
         }
         Ok(self.mounted(container)?.path)
     }

@@ -10,6 +10,7 @@ use container::{ContainerConfig, Mount, MountKind, NamespaceMode, SecurityOption
 use image::store::label::{self, Contexts};
 use oci::spec::{Mount as SpecMount, Spec};
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 /// Name of the subdirectory of the run directory that records which AppArmor and SELinux setup
@@ -79,6 +80,24 @@ impl Engine {
         give(&source.canonicalize().map_err(failed(source))?, &wanted)
     }
 
+    /// Replaces the source of a secret's mount with a copy in the run directory that only this
+    /// container may read. The user's file keeps its label, on which the host's programs may rely.
+    pub(super) fn label_secret(&self, labels: &Labels, secret: &mut SpecMount, copy: &Path) -> Result<(), EngineError> {
+        let (Some(_), Some(label), Some(source)) = (&labels.process, &labels.files, &mut secret.source) else {
+            return Ok(());
+        };
+        let original = Path::new(source.as_str());
+        let copied = fs::copy(original, copy).and_then(|_| fs::metadata(original));
+        let found = copied.map_err(EngineError::io(format!("copy the secret {source}")))?;
+        match std::os::unix::fs::chown(copy, Some(found.uid()), Some(found.gid())) {
+            // The owner has no id in the user namespace of rootless mode.
+            Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {}
+            owned => owned.map_err(EngineError::io(format!("copy the owner of the secret {source}")))?,
+        }
+        *source = copy.to_string_lossy().into_owned();
+        give(copy, label)
+    }
+
     /// Warns once per boot if AppArmor or SELinux is enabled but not set up for containers.
     pub(super) fn hint_at_confinement(&self, config: &ContainerConfig, warnings: &mut Vec<String>) {
         if config.privileged || kernel::user::rootless().is_some() {
@@ -101,6 +120,28 @@ impl Engine {
             }
         }
     }
+}
+
+/// Parses `DIR[:z|:Z]`, the image of a container with `--rootfs`.
+pub(super) fn root_mount(image: &str) -> Mount {
+    let labelled = image.rsplit_once(':').filter(|(_, option)| matches!(*option, "z" | "Z"));
+    Mount {
+        kind: MountKind::Bind,
+        source: labelled.map_or(image, |(path, _)| path).to_owned(),
+        target: "--rootfs".to_owned(),
+        options: labelled.iter().map(|(_, option)| (*option).to_owned()).collect(),
+        ..Mount::default()
+    }
+}
+
+/// Returns a warning if the directory of `--rootfs` has no SELinux label for containers.
+pub(super) fn root_warning(config: &ContainerConfig) -> Option<String> {
+    let contexts = Contexts::host().filter(|_| config.rootfs && !config.privileged && options(config).is_empty())?;
+    let root = root_mount(&config.image);
+    let found = label::of(&fs::canonicalize(&root.source).ok()?)?;
+    let is_usable = [&contexts.file, &contexts.read_only].iter().any(|label| selinux::same_type(&found, label));
+    (!is_usable && root.options.is_empty())
+        .then(|| format!("SELinux may deny access to {0}: relabel it with --rootfs {0}:z", root.source))
 }
 
 /// Rejects the SELinux relabelling options `z` and `Z` if the mount's source is a system or home

@@ -196,6 +196,9 @@ impl Engine {
         self.hint_at_confinement(&container.record.config, warnings);
         let labels = self.labels(container)?;
         let rootfs = self.rootfs(container)?;
+        if container.record.config.rootfs {
+            self.label_mount(&labels, &super::labels::root_mount(&container.record.image), &rootfs)?;
+        }
         let mode = Mode::parse(&container.record.config.networks)?;
         let netns = trace::timed("network", || self.connect(container, &mode, warnings))?;
         let attachments = self.attachments(container);
@@ -206,8 +209,10 @@ impl Engine {
         let mut mounts = self.generated_files(container, &mode, &attachments, &links)?;
         self.label_own(&labels, &mounts)?;
         mounts.extend(self.mounts(container, &rootfs, &labels)?);
-        for secret in &container.record.config.secrets {
-            mounts.push(secret_mount(secret)?);
+        for (at, text) in container.record.config.secrets.iter().enumerate() {
+            let mut secret = secret_mount(text)?;
+            self.label_secret(&labels, &mut secret, &run.join(format!("secret-{at}")))?;
+            mounts.push(secret);
         }
         if self.mapped_from(container) > 0 {
             // The container has its own user namespace, in which files owned by the host's root
