@@ -93,6 +93,7 @@ fn check_tarball(out: &Path, root: &Path) {
         "share/bash-completion/completions/shoal",
         "share/zsh/site-functions/_shoal",
         "share/fish/vendor_completions.d/shoal.fish",
+        "share/shoal/apparmor/shoal",
         "share/doc/shoal/README.md",
         "share/doc/shoal/docs/tutorials/first-container.md",
     ] {

@@ -70,6 +70,7 @@ fn collect(folder: &Path) -> Result<()> {
     for unit in ["shoal-boot.service", "shoal-node.service", "shoal-docker-api.service", "shoal-docker-api.socket"] {
         copy(&top.join("xtask/dist").join(unit), &folder.join("systemd").join(unit))?;
     }
+    copy(&top.join("engine/engine/apparmor/shoal"), &folder.join("share/shoal/apparmor/shoal"))?;
     copy(&top.join("engine/engine/apparmor/shoal-default"), &folder.join("share/shoal/apparmor/shoal-default"))?;
     copy(&top.join("xtask/dist/node.env"), &folder.join("etc/node.env"))?;
     copy(&top.join("xtask/dist/install.sh"), &folder.join("install.sh"))

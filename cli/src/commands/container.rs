@@ -42,7 +42,13 @@ pub(crate) fn enter_rootless(global: &Global) -> Result<(), Error> {
     let roots = Roots::from_option(global.root.as_deref())?;
     let monitor = Engine::open(&roots).and_then(|engine| engine.monitor())?;
     let warnings = engine::host::rootless::enter(&roots, &monitor).map_err(|error| {
-        Error::from(error).hint("unprivileged user namespaces may be disabled: see kernel.unprivileged_userns_clone")
+        let restriction = std::fs::read_to_string("/proc/sys/kernel/apparmor_restrict_unprivileged_userns");
+        Error::from(error).hint(if restriction.is_ok_and(|value| value.trim() == "1") {
+            "AppArmor restricts user namespaces: as root, copy share/shoal/apparmor/shoal from /usr or /usr/local \
+             to /etc/apparmor.d, and run `apparmor_parser -r /etc/apparmor.d/shoal`"
+        } else {
+            "unprivileged user namespaces may be disabled: see kernel.unprivileged_userns_clone"
+        })
     })?;
     warn(&warnings);
     Ok(())
