@@ -7,6 +7,7 @@ use crate::engine::case::{IMAGE, PATIENCE, archive};
 use integration::host::Lan;
 use integration::user::User;
 use integration::{Cmd, Host, Outcome, binaries, eventually};
+use kernel::process::ProcessId;
 use std::io::Write;
 use std::net::{TcpListener, UdpSocket};
 use std::os::unix::fs::MetadataExt;
@@ -68,6 +69,18 @@ impl Place {
         line.arg(self.host.root()).args(words).arg(&self.shoal).args(args).folder(self.host.root())
     }
 
+    /// Returns the process that a file in the run directory names, if it is running.
+    fn process(&self, file: &str) -> Option<ProcessId> {
+        let mut record: serde_json::Value = kernel::file::load(&self.host.root().join("run").join(file)).ok()?;
+        serde_json::from_value::<ProcessId>(record["process"].take()).ok().filter(|process| process.alive())
+    }
+
+    fn kill(&self, file: &str) {
+        if let Some(process) = self.process(file) {
+            process.end(PATIENCE);
+        }
+    }
+
     fn run(&self, args: &[&str]) -> Outcome {
         self.cmd(args).run()
     }
@@ -84,11 +97,7 @@ impl Drop for Place {
             let _ = self.run(&["rm", "-f", "-v", id]);
         }
         // Kill the process that holds the user's namespaces. Its PID is in `rootless.json`.
-        let text = std::fs::read_to_string(self.host.root().join("run/rootless.json")).unwrap_or_default();
-        let record: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
-        if let Some(pid) = record["process"]["pid"].as_i64().and_then(|pid| i32::try_from(pid).ok()) {
-            let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGKILL);
-        }
+        self.kill("rootless.json");
     }
 }
 
@@ -275,7 +284,7 @@ fn pasta_and_slirp4netns_publish_ports_and_reach_other_hosts() {
         let ports =
             ["-p", "127.0.0.1:18080:80", "-p", "[::1]:18080:80", "-p", "18090-18091:80-81", "-p", "18053:80/udp"];
         let run = ["run", "-d", "--name", "web", "--network", program].into_iter().chain(ports);
-        let _ = place.ok(&run.chain([IMAGE, "probe", "serve", "80"]).collect::<Vec<_>>());
+        let id = place.ok(&run.chain([IMAGE, "probe", "serve", "80"]).collect::<Vec<_>>());
         let get = |host: &Host, url: &str| {
             let output = host.cmd("curl").args(["-s", "-m", "2", url]).run().stdout;
             (!output.is_empty()).then_some(output)
@@ -301,6 +310,10 @@ fn pasta_and_slirp4netns_publish_ports_and_reach_other_hosts() {
         assert!(taken.stderr.contains("18080"), "{}", taken.stderr);
         let _ = place.ok(&["restart", "-t", "0", "web"]);
         let _ = answers(&place.host, "http://127.0.0.1:18080/");
+        let record = format!("containers/{id}/{}.json", program.trim_end_matches("4netns"));
+        place.kill(&record);
+        eventually("the monitor starts it again", PATIENCE, || place.process(&record));
+        let _ = answers(&client, &format!("http://{own}:18090/"));
         let _ = place.ok(&["rm", "-f", "web"]);
         assert_eq!(get(&place.host, "http://127.0.0.1:18080/"), None);
         // The first iteration (pasta) ran on a host without a default route. Add one now, so that
@@ -326,6 +339,8 @@ fn rootless_containers_resolve_each_other_on_user_defined_networks() {
     for name in ["db", "store", "10.91.7.77"] {
         eventually(name, PATIENCE, || fetch("web", name).status.success().then_some(()));
     }
+    place.kill("uplink/pasta.json");
+    eventually("a monitor starts pasta again", PATIENCE, || place.process("uplink/pasta.json"));
     // dockerd 28.5.2 answers at this address, and adds this file.
     let script = "test -e /.dockerenv && nslookup -type=a db. 127.0.0.11";
     assert!(place.ok(&["exec", "db", "sh", "-c", script]).contains("10.91.7.77"));

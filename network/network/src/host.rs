@@ -64,6 +64,12 @@ pub struct Networks {
     uplink: Option<Uplink>,
 }
 
+/// Restarts the process that connects the rootless networks under the run directory `run` to the
+/// outside, if it has died. Returns its pidfd, or `None` if the caller should try again.
+pub fn revive_uplink(run: &Path) -> Result<Option<std::os::fd::OwnedFd>, Error> {
+    Uplink::below(run).revive()
+}
+
 impl Networks {
     /// Returns a handle to the networks under an engine's data and run directories, without reading
     /// or creating any. `container_exists` receives a container's data directory.

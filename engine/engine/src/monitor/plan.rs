@@ -79,6 +79,8 @@ pub struct Plan {
     /// The path of the network namespace that contains the bridge interfaces. Empty if they are in
     /// the same namespace as the monitor.
     pub bridges: PathBuf,
+    /// The values of `--network`, which have the options for a restart of pasta or slirp4netns.
+    pub network_flags: Vec<container::NetworkRef>,
     /// The namespaces of other containers that this one joins.
     pub joins: Vec<Join>,
     /// True if this monitor replaces a killed one. It then loads the saved state and starts the

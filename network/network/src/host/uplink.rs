@@ -15,6 +15,7 @@ use kernel::netlink::in_namespace;
 use nix::fcntl::{Flock, FlockArg};
 use std::fs::{self, File};
 use std::net::IpAddr;
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -68,6 +69,18 @@ impl Uplink {
         Err(Error::Invalid {
             reason: "the rootless network namespace was repeatedly removed during setup: try again".to_owned(),
         })
+    }
+
+    /// Starts pasta or slirp4netns again if the namespace has lost it, and returns its pidfd.
+    /// Returns `None` if the namespace is gone, or if another process is working on it.
+    pub(crate) fn revive(&self) -> Result<Option<OwnedFd>, Error> {
+        if !usernet::runs(&self.folder)
+            && let Ok(_alone) = self.lock(FlockArg::LockExclusiveNonblock)
+            && self.is_present()
+        {
+            self.make()?;
+        }
+        Ok(usernet::handle(&self.folder))
     }
 
     fn is_ready(&self) -> bool {

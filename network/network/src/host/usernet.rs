@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use std::fs;
 use std::io;
 use std::net::IpAddr;
+use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -114,8 +115,13 @@ pub(crate) fn nameserver(folder: &Path) -> Option<IpAddr> {
 }
 
 /// Returns true if the pasta or slirp4netns process recorded in `folder` is running.
-pub(crate) fn runs(folder: &Path) -> bool {
+pub fn runs(folder: &Path) -> bool {
     Program::ALL.into_iter().any(|program| recorded(program, folder).is_some_and(|record| record.process.alive()))
+}
+
+/// Returns a pidfd of the running pasta or slirp4netns process that is recorded in `folder`.
+pub fn handle(folder: &Path) -> Option<OwnedFd> {
+    Program::ALL.into_iter().find_map(|program| recorded(program, folder)?.process.open())
 }
 
 /// Kills the pasta or slirp4netns process recorded in `folder`, if any, and removes its files.

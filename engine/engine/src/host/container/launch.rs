@@ -475,6 +475,7 @@ impl Engine {
             is_rootless: kernel::user::rootless().is_some(),
             networks: self.roots.run.join("networks"),
             bridges: self.networks().rootless_netns().unwrap_or_default(),
+            network_flags: config.networks.clone(),
             joins: self.joins(config)?,
             takes_over: container.state.status == Status::Restarting,
             cleanup: command("cleanup"),

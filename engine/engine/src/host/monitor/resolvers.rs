@@ -2,13 +2,14 @@
 //!
 //! Each container has a monitor process, and all monitors on a network notice the exit of its
 //! resolver at the same time. Each waits for a different delay, so that only the first one has to
-//! restart the resolver.
+//! restart the resolver. In rootless mode, pasta and slirp4netns are supervised with the resolvers.
 
 use crate::monitor::Plan;
 use kernel::file;
 use kernel::netlink::in_namespace;
 use network::host::resolver;
 use network::{Attachment, usernet};
+use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -52,28 +53,60 @@ impl Resolvers {
     pub(super) fn refresh(&mut self, plan: &Plan) {
         self.alive.clear();
         self.due = None;
-        for folder in folders(plan) {
-            let revived = if plan.bridges.as_os_str().is_empty() {
+        let attachments: Vec<Attachment> = file::load(&plan.data.join("network.json")).unwrap_or_default();
+        if let Some(own) = attachments.iter().find(|one| usernet::is_usernet(one)) {
+            self.watch(revive_usernet(plan, own));
+        }
+        if plan.is_rootless
+            && !attachments.iter().all(usernet::is_usernet)
+            && let Some(run) = plan.networks.parent()
+        {
+            self.watch(network::host::revive_uplink(run).map_err(io::Error::other));
+        }
+        for folder in folders(plan, &attachments) {
+            self.watch(if plan.bridges.as_os_str().is_empty() {
                 resolver::revive(&folder)
             } else {
                 in_namespace(&plan.bridges, || resolver::revive(&folder)).and_then(|revived| revived)
-            };
-            match revived {
-                Ok(Some(handle)) => self.alive.push(handle),
-                // The DNS resolver is still starting, so check again soon.
-                Ok(None) => self.due = Some(Instant::now() + SOON),
-                Err(_) => self.due = Some(self.due.unwrap_or_else(|| Instant::now() + AGAIN)),
-            }
+            });
         }
+    }
+
+    fn watch(&mut self, revived: io::Result<Option<OwnedFd>>) {
+        match revived {
+            Ok(Some(handle)) => self.alive.push(handle),
+            // The process is still starting, so check again soon.
+            Ok(None) => self.due = Some(Instant::now() + SOON),
+            Err(_) => self.retry_later(),
+        }
+    }
+
+    /// Schedules another check after a failure, unless one is already due.
+    pub(super) fn retry_later(&mut self) {
+        self.due = Some(self.due.unwrap_or_else(|| Instant::now() + AGAIN));
     }
 }
 
+/// Restarts the container's own pasta or slirp4netns if it has died, and returns its pidfd.
+fn revive_usernet(plan: &Plan, attachment: &Attachment) -> io::Result<Option<OwnedFd>> {
+    use network::host::usernet::{handle, runs, start, stop, wanted};
+    let run = std::env::current_dir()?;
+    if !runs(&run) {
+        let options = wanted(&plan.network_flags).map_err(io::Error::other)?.unwrap_or_default();
+        stop(&run);
+        // A process that has failed to publish a port must not count as running.
+        start(&options, &run, &run.join("netns"), &attachment.ports)
+            .inspect_err(|_| stop(&run))
+            .map_err(io::Error::other)?;
+    }
+    Ok(handle(&run))
+}
+
 /// Returns the run directories of the container's networks that have a resolver.
-fn folders(plan: &Plan) -> Vec<PathBuf> {
+fn folders(plan: &Plan, attachments: &[Attachment]) -> Vec<PathBuf> {
     if plan.networks.as_os_str().is_empty() {
         return Vec::new();
     }
-    let attachments: Vec<Attachment> = file::load(&plan.data.join("network.json")).unwrap_or_default();
     let named = attachments.iter().filter(|one| !one.nameservers.is_empty() && !usernet::is_usernet(one));
     named.map(|attachment| plan.networks.join(&attachment.network_id)).collect()
 }

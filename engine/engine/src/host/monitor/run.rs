@@ -441,7 +441,7 @@ impl Monitor {
                 let process = child.process;
                 self.child = Some(child);
                 self.oom = Oom::watch(&self.plan.cgroup);
-                self.names.refresh(&self.plan);
+                self.refresh_helpers();
                 self.sampler.started(&self.plan, self.core.state().earlier_oom_kills);
                 self.backups.started(&self.plan);
                 self.feed();
@@ -498,6 +498,21 @@ impl Monitor {
             led.iter().any(|forward| forward.listen == listen && forward.protocol == port.protocol)
         })?;
         Ok((held, carrying))
+    }
+
+    /// Restarts the container's resolvers and its pasta or slirp4netns, if they have died.
+    fn refresh_helpers(&mut self) {
+        // slirp4netns can share a UDP port with a proxy only if it binds the port first.
+        let must_yield = self.plan.is_rootless
+            && self.plan.forwards.iter().any(|forward| forward.beside)
+            && !network::host::usernet::runs(Path::new("."));
+        if must_yield {
+            self.ports = None;
+        }
+        self.names.refresh(&self.plan);
+        if self.ports.is_none() {
+            self.ports = self.hold_ports().inspect_err(|_| self.names.retry_later()).ok();
+        }
     }
 
     /// Updates port reservations and proxies after a network change. Leaves out the ports that a
@@ -564,7 +579,7 @@ impl Monitor {
         let at = Instant::now();
         let is_due = |due: Option<Instant>| due.is_some_and(|due| due <= at);
         if self.child.is_some() && is_due(self.names.due) {
-            self.names.refresh(&self.plan);
+            self.refresh_helpers();
         }
         if is_due(self.ring.due) {
             self.ring.refresh(&self.plan);
