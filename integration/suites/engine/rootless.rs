@@ -59,13 +59,19 @@ impl Place {
     }
 
     fn cmd(&self, args: &[&str]) -> Cmd {
+        self.cmd_after("true", args)
+    }
+
+    /// Returns a command that first runs the script `setup` in its private mount namespace.
+    fn cmd_after(&self, setup: &str, args: &[&str]) -> Cmd {
         let env: Vec<&str> = self.env.iter().map(String::as_str).collect();
         let words = self.user.words(&env);
         // `/dev/net/tun` is root-only on some test machines, so mount a world-writable copy over
         // it. The files in the folder `etc` replace those of the machine.
         let mounts = "mount --bind \"$0/tun\" /dev/net/tun || exit; for file in $(ls \"$0/etc\" 2> /dev/null); \
                       do mount --bind \"$0/etc/$file\" /etc/$file || exit; done; exec \"$@\"";
-        let line = self.host.cmd("unshare").args(["--mount", "--propagation", "slave", "--", "sh", "-c", mounts]);
+        let line = self.host.cmd("unshare").args(["--mount", "--propagation", "slave", "--", "sh", "-c"]);
+        let line = line.arg(format!("{setup} || exit; {mounts}"));
         line.arg(self.host.root()).args(words).arg(&self.shoal).args(args).folder(self.host.root())
     }
 
@@ -124,7 +130,9 @@ fn a_backup_keeps_the_files_of_subordinate_users() {
 #[test]
 fn container_root_maps_to_the_invoking_user() {
     let place = Place::new("rl-run");
-    assert_eq!(place.ok(&["run", "--rm", IMAGE, "id", "-u"]), "0");
+    let programs = place.shoal.parent().expect("the path is absolute").display();
+    let own_mount = format!("mount --bind {programs} {programs}");
+    assert_eq!(place.cmd_after(&own_mount, &["run", "--rm", IMAGE, "id", "-u"]).ok(), "0\n");
     let map = place.ok(&["run", "--rm", IMAGE, "cat", "/proc/self/uid_map"]);
     let (first, count) = place.user.subordinate("/etc/subuid");
     let numbers: Vec<u32> = map.split_whitespace().map(|word| word.parse().expect("a number")).collect();

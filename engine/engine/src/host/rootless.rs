@@ -77,6 +77,9 @@ pub fn enter(roots: &Roots, monitor: &Path) -> Result<Vec<String>, EngineError> 
     let open = |kind: &str| fs::File::open(format!("/proc/{}/ns/{kind}", process.pid));
     let user = open("user");
     let mounts = open("mnt");
+    // If this process were the last user of its mount namespace, the kernel would detach the mounts
+    // there, and `/proc/self/exe` would lose the path to the other programs.
+    std::mem::forget(fs::File::open("/proc/self/ns/mnt").map_err(step("open the mount namespace"))?);
     let cwd = std::env::current_dir().map_err(step("find the working directory"))?;
     let entered = user.and_then(|user| Ok((user, mounts?))).and_then(|(user, mounts)| {
         setns(user, CloneFlags::CLONE_NEWUSER)?;
