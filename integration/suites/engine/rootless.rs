@@ -247,6 +247,7 @@ fn rootless_container_supports_logs_exec_stop_and_rm() {
     let _ = place.ok(&["cp", "box:/data/file", &place.host.root().join("out").to_string_lossy()]);
     assert_eq!(std::fs::read_to_string(place.host.root().join("out")).expect("copied"), "kept\n");
     let _ = place.ok(&["stop", "-t", "0", "box"]);
+    eventually("the unused namespaces end", PATIENCE, || place.process("rootless.json").is_none().then_some(()));
     let _ = place.ok(&["start", "box"]);
     assert_eq!(place.ok(&["exec", "box", "cat", "/data/file"]), "kept");
     let _ = place.ok(&["rm", "-f", "box"]);

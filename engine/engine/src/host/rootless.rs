@@ -21,6 +21,8 @@ use std::process::Command;
 
 const RECORD: &str = "rootless.json";
 const LOCK: &str = "rootless.lock";
+/// Each command holds a shared lock on this file, which keeps the idle process from exiting.
+const USERS: &str = "rootless-users.lock";
 const RECORD_VERSION: u32 = 1;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -51,21 +53,24 @@ pub fn enter(roots: &Roots, monitor: &Path) -> Result<Vec<String>, EngineError> 
     let mut folders = fs::DirBuilder::new();
     folders.recursive(true).mode(0o700);
     folders.create(&roots.run).map_err(EngineError::io(format!("create {}", roots.run.display())))?;
+    let users = roots.run.join(USERS);
+    let used = file::open_lock(&users).and_then(|open| open.lock_shared().map(|()| open));
+    std::mem::forget(used.map_err(step("lock the user's namespaces"))?);
     let lock = kernel::file::open_lock(&roots.run.join(LOCK));
     let lock = lock.and_then(|file| kernel::file::flock(file, FlockArg::LockExclusive));
     let lock = lock.map_err(step("lock the user's namespaces"))?;
     let path = roots.run.join(RECORD);
     let boot_id = kernel::boot::id().unwrap_or_default().to_owned();
-    let known: Option<Record> = file::load(&path).ok();
+    let known =
+        file::load::<Record>(&path).ok().filter(|record| record.version == RECORD_VERSION && record.boot_id == boot_id);
     let mut warnings = Vec::new();
-    let process = match known {
-        Some(record) if record.version == RECORD_VERSION && record.boot_id == boot_id && record.process.alive() => {
-            record.process
-        }
+    let process = match &known {
+        Some(record) if !record.process.is_ending() => record.process,
         _ => {
-            let holder = Holder::start(monitor, true).map_err(step("create a user namespace"))?;
+            let holder = Holder::start_with_mounts(monitor, &users).map_err(step("create a user namespace"))?;
             if let Err(why) = map_subordinate(holder.pid(), uid) {
-                warnings.push(format!("{why}: only one user id is available in containers"));
+                // One warning for each boot is enough.
+                warnings.extend(known.is_none().then(|| format!("{why}: only one user id is available in containers")));
                 holder.map_self().map_err(step("map this user to root of a user namespace"))?;
             }
             let process = holder.stay().map_err(step("keep the user namespace"))?;

@@ -188,7 +188,7 @@ impl Engine {
     /// Creates a user namespace with the container's id mappings, for id-mapped mounts.
     pub(super) fn user_namespace(&self, container: &Container) -> Result<fs::File, EngineError> {
         let (uids, gids) = self.id_mappings(container)?;
-        Holder::start(&self.monitor()?, false)
+        Holder::start(&self.monitor()?)
             .and_then(|holder| holder.map(&uids, &gids).and_then(|()| holder.user_namespace()))
             .map_err(EngineError::io(format!("create a user namespace for {}", container.name())))
     }
