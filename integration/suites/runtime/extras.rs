@@ -137,7 +137,10 @@ impl Drop for Link {
 fn checkpoint_and_restore_work_or_report_the_criu_error(subject: &Subject) {
     let works = integration::Cmd::new(integration::binaries::tool("criu", "criu")).arg("check").run().status.success();
     let images = Scratch::new("images");
-    let bundle = Bundle::new(&["sh", "-c", "while :; do sleep 1; done"]);
+    let mut bundle = Bundle::new(&["sh", "-c", "exec <&- >&- 2>&-; while :; do sleep 1; done"]);
+    // CRIU needs optional parts of the kernel for a network namespace. The systemd suite has one.
+    bundle.config["linux"]["namespaces"].as_array_mut().expect("a list").retain(|one| one["type"] != "network");
+    bundle.mount(serde_json::json!({"destination": "/sys/fs/cgroup", "type": "cgroup", "source": "cgroup"}));
     let container = subject.start(&bundle);
     let dump = |more: &[&str]| {
         let dump = container.subject_cmd(["checkpoint", "--image-path"]).arg(images.path()).args(more);
@@ -147,7 +150,9 @@ fn checkpoint_and_restore_work_or_report_the_criu_error(subject: &Subject) {
         let _ = dump(&["--leave-running"]).expect_success();
         assert_eq!(container.status(), "running");
         let _ = dump(&[]).expect_success();
-        let restore = container.subject_cmd(["restore", "--detach", "--image-path"]).arg(images.path());
+        let restore = container.subject_cmd(["restore", "--detach", "--lazy-pages", "--image-path"]).arg(images.path());
+        let pages = integration::Cmd::new("criu").args(["lazy-pages", "--daemon", "--log-file", "lazy.log", "-D"]);
+        let _ = pages.arg(images.path()).ok();
         let _ = restore.arg("--bundle").arg(bundle.path()).arg(&container.id).ok();
         assert_eq!(container.status(), "running");
         return;

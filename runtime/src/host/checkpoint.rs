@@ -8,11 +8,12 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use nix::fcntl::OFlag;
+use nix::fcntl::{FcntlArg, FdFlag, OFlag, fcntl};
 use nix::sys::stat::Mode;
 use oci::ContainerId;
 use oci::spec::{Spec, Status};
 
+use super::cgroup::Cgroup;
 use super::criu::{self, Kind, Message};
 use super::launch::{self, Prepared, Request};
 use super::stage::parent::Spawned;
@@ -132,9 +133,6 @@ impl Options {
         if self.empty_network {
             options.number(38, Namespace::Network.flag().cast_signed());
         }
-        if let Some(fd) = self.status_fd {
-            options.number(49, fd.into());
-        }
         if let Some((address, port)) = &self.page_server {
             let mut server = Message::default();
             server.text(1, address).number(2, i64::from(*port));
@@ -192,6 +190,11 @@ pub fn checkpoint(root: &Root, id: &ContainerId, options: &Options) -> Result<Ve
         let destination = clean(&mount.destination);
         external_mount(&mut message, &destination, &destination);
     }
+    if let Some(cgroup) = &record.cgroup {
+        for (inside, _) in cgroup_binds(&spec, &Cgroup::open(cgroup)?) {
+            external_mount(&mut message, &inside, &inside);
+        }
+    }
     let linux = crate::namespaces::linux_of(&spec);
     for path in &linux.masked_paths {
         let seen = std::fs::metadata(format!("/proc/{}/root{path}", record.pid));
@@ -209,12 +212,46 @@ pub fn checkpoint(root: &Root, id: &ContainerId, options: &Options) -> Result<Ve
         descriptors::save(images.as_fd(), &streams)?;
     }
     let kind = if options.pre_dump { Kind::PreDump } else { Kind::Dump };
-    let inherit: Vec<RawFd> = [images.as_raw_fd(), work.as_raw_fd()].into_iter().chain(options.status_fd).collect();
-    criu::ask(kind, &message, &inherit, &options.work_path().join(DUMP_LOG), options.watched(), |_, _| Ok(()))?;
+    let inherit = [images.as_raw_fd(), work.as_raw_fd()];
+    let mut status = options.status_fd.map(status_descriptor).transpose()?;
+    criu::ask(kind, &message, &inherit, &options.work_path().join(DUMP_LOG), options.watched(), |answer, _| {
+        // The caller waits for a zero byte or for the end of the pipe before it fetches pages.
+        match status.take_if(|_| answer.notification == "status-ready") {
+            Some(fd) => nix::unistd::write(fd, &[0]).map(drop).during(|| "write to --status-fd"),
+            None => Ok(()),
+        }
+    })?;
     if options.leave_running || options.pre_dump {
         return Ok(Vec::new());
     }
     delete::destroy(lock, &record)
+}
+
+/// Takes the descriptor of `--status-fd`, and keeps CRIU from inheriting it.
+fn status_descriptor(number: RawFd) -> Result<OwnedFd> {
+    if !super::sys::process::is_inherited(number) {
+        return Err(Error::state(format!("--status-fd {number} is not open: pass the write end of a pipe")));
+    }
+    let fd = super::sys::open::adopt(number).during(|| "take --status-fd")?;
+    fcntl(&fd, FcntlArg::F_SETFD(FdFlag::FD_CLOEXEC)).during(|| "take --status-fd")?;
+    Ok(fd)
+}
+
+/// Returns the destinations and sources of the bind mounts that make up a `cgroup` mount. In a
+/// cgroup namespace there are none, because CRIU mounts the hierarchies itself.
+fn cgroup_binds(spec: &Spec, cgroup: &Cgroup) -> Vec<(String, String)> {
+    let mut binds = Vec::new();
+    if crate::namespaces::linux_of(spec).namespaces.iter().any(|namespace| namespace.kind == "cgroup") {
+        return binds;
+    }
+    for mount in spec.mounts.iter().filter(|mount| mount.kind.as_deref() == Some("cgroup")) {
+        for location in cgroup.locations() {
+            let name = location.mount.file_name().filter(|_| !cgroup.is_pure_v2()).unwrap_or_default();
+            let inside = clean(&format!("{}/{}", mount.destination, name.display()));
+            binds.push((inside, location.dir.display().to_string()));
+        }
+    }
+    binds
 }
 
 fn is_bind(mount: &oci::spec::Mount) -> bool {
@@ -314,7 +351,10 @@ fn rebuild(
         place.text(2, &format!("/{}", inside.display()));
         message.message(25, &place);
     }
-    let mut inherit: Vec<RawFd> = [images.as_raw_fd(), work.as_raw_fd()].into_iter().chain(options.status_fd).collect();
+    let mut inherit = vec![images.as_raw_fd(), work.as_raw_fd()];
+    for (inside, dir) in cgroup_binds(spec, &cgroup) {
+        external_mount(&mut message, &inside, &dir);
+    }
     external_sources(prepared, spec, &mut message);
     let mut kept = Vec::new();
     for (_, name, path) in external_namespaces(&prepared.container.namespaces) {
