@@ -561,38 +561,44 @@ fn container_dns_works_when_host_port_53_is_in_use() {
 }
 
 #[test]
-fn foreign_drop_policy_is_reported_with_the_rule_to_add() {
+fn a_closed_nftables_table_is_reported_with_the_rules_to_add() {
     let host = host("foreign");
-    let _ = host.cmd("nft").args(["add", "table", "inet", "filter"]).ok();
-    let chain = "{ type filter hook forward priority 0 ; policy drop ; }";
-    let _ = host.cmd("nft").args(["add", "chain", "inet", "filter", "FORWARD", chain]).ok();
-    let report = host.shoal(["run", "--rm", "localhost/net:1", "true"]).run().expect_success();
-    assert!(report.stderr.contains("nft insert rule inet filter FORWARD"), "{}", report.stderr);
-    assert!(!report.stderr.contains("proto-dst 53"), "unexpected DNS hint: {}", report.stderr);
-    let rules = host.cmd("nft").args(["list", "table", "inet", "filter"]).ok();
-    assert!(!rules.contains("accept"), "foreign rules were modified: {rules}");
-    let chain = "{ type filter hook input priority 0 ; policy drop ; }";
-    let _ = host.cmd("nft").args(["add", "chain", "inet", "filter", "INPUT", chain]).ok();
+    let table = "table inet filter { chain pass { type filter hook forward priority 0; counter reject; }; \
+                 chain input { type filter hook input priority 0; policy drop; }; }";
+    let _ = host.cmd("nft").args([table]).ok();
+    let warnings = |network: &str| {
+        host.shoal(["run", "--rm", "--network", network, "localhost/net:1", "true"]).run().expect_success().stderr
+    };
     let _ = host.shoal(["network", "create", "names"]).ok();
-    let report = || host.shoal(["run", "--rm", "--network", "names", "localhost/net:1", "true"]).run().expect_success();
-    assert!(
-        report().stderr.contains("INPUT iifname 'sh-*' meta l4proto udp ct original proto-dst 53"),
-        "{}",
-        report().stderr
-    );
-    let rule = [
-        "add",
-        "rule",
-        "inet",
-        "filter",
-        "INPUT",
-        "iifname",
-        "sh-*",
-        "meta l4proto udp ct original proto-dst 53",
-        "accept",
-    ];
-    let _ = host.cmd("nft").args(rule).ok();
-    assert!(!report().stderr.contains("proto-dst 53"), "{}", report().stderr);
+    assert!(!warnings("bridge").contains("DNS"));
+    let printed = warnings("names");
+    let rules = host.cmd("nft").args(["list", "table", "inet", "filter"]).ok();
+    assert!(!rules.contains("accept\n"), "foreign rules were modified: {rules}");
+
+    let _ = run(&host, &["--network", "names", "--name", "one"]);
+    // Runs the hint that the doctor gives for `cause`, and returns that command.
+    let obey = |cause: &str| {
+        let report = host.shoal(["system", "doctor"]).run().stdout;
+        let hint = report.lines().skip_while(|line| !line.contains(cause)).nth(1);
+        let command = hint.and_then(|hint| hint.rsplit_once(": ")).expect(&report).1.to_owned();
+        let _ = match command.strip_prefix("shoal ") {
+            Some(own) => host.shoal(own.split(' ').chain(["-t", "0"])).ok(),
+            None => host.cmd("sh").args(["-ec", &command]).ok(),
+        };
+        command
+    };
+    for chain in ["chain input of table inet filter", "chain pass of table inet filter"] {
+        assert!(printed.contains(&obey(chain)), "{printed}");
+    }
+    assert_eq!(warnings("names"), "");
+    for (change, cause) in [
+        ("echo 0 | tee /proc/sys/net/ipv4/conf/sh-*/forwarding", "forwarding is 0"),
+        ("ip link del group 0x73687665", "container one has lost its link"),
+    ] {
+        let _ = host.cmd("sh").args(["-ec", change]).ok();
+        obey(cause);
+    }
+    assert!(host.shoal(["system", "doctor"]).ok().contains("no probe from the containers' side is lost"));
 }
 
 #[test]

@@ -328,6 +328,12 @@ impl Rule {
         self.load(&value.to_ne_bytes(), R1).meta_set(key, R1)
     }
 
+    /// Starts or ends the tracing of the packet through all chains.
+    pub fn trace(self, is_on: bool) -> Self {
+        const NFT_META_NFTRACE: u32 = 12;
+        self.load(&[is_on.into()], R1).meta_set(NFT_META_NFTRACE, R1)
+    }
+
     /// Writes packet metadata from a register.
     pub fn meta_set(self, key: u32, register: u32) -> Self {
         self.push("meta", |b| {
@@ -745,6 +751,15 @@ impl<'a> Batch<'a> {
         self.begin(NEWTABLE, if exclusive { CREATE | EXCL } else { CREATE });
         self.buffer.text(1, self.table);
         self.buffer.be32(2, 0);
+        self
+    }
+
+    /// Creates a table that the kernel removes when the sending socket closes. Needs Linux 5.12.
+    pub fn table_of_socket(&mut self) -> &mut Self {
+        const NFT_TABLE_F_OWNER: u32 = 2;
+        self.begin(NEWTABLE, CREATE | EXCL);
+        self.buffer.text(1, self.table);
+        self.buffer.be32(2, NFT_TABLE_F_OWNER);
         self
     }
 

@@ -29,6 +29,17 @@ pub(crate) const TABLE_BASE: u32 = 0x5a00_0000;
 /// Priority of shoal's routing rules, unless another program has a rule at or ahead of it.
 pub(crate) const RULE_PRIORITY: u32 = 5270;
 
+/// The TCP ports of the namespace from which a node probes: one for peers, and the published one.
+pub(crate) const PROBE_PORTS: [u16; 2] = [4790, 4791];
+
+/// Returns the address in a node's subnet from which it probes. No container gets it.
+pub(crate) fn probe_address(subnet: IpNet) -> IpAddr {
+    match subnet.network() {
+        IpAddr::V4(first) => Ipv4Addr::from_bits(first.to_bits() | 254).into(),
+        IpAddr::V6(first) => Ipv6Addr::from_bits(first.to_bits() | 254).into(),
+    }
+}
+
 /// The overlay network settings of the local node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Local {

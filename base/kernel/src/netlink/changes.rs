@@ -40,6 +40,15 @@ impl ForeignChanges {
         Ok(Self(Socket::with_buffers(fd)))
     }
 
+    /// Subscribes to the verdicts of nf_tables on the packets that a rule has marked for tracing.
+    pub fn of_traces() -> io::Result<Self> {
+        const NFNLGRP_NFTRACE: u32 = 9;
+        let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
+        let fd = socket(AddressFamily::Netlink, SockType::Raw, flags, SockProtocol::NetlinkNetFilter)?;
+        bind(fd.as_raw_fd(), &NetlinkAddr::new(0, 1 << (NFNLGRP_NFTRACE - 1)))?;
+        Ok(Self(Socket::with_buffers(fd)))
+    }
+
     /// Subscribes to the changes of links, addresses, routes, routing rules and IPv4 sysctls. Most
     /// of these notifications name no sender, so they include shoal's own changes.
     pub fn of_routing() -> io::Result<Self> {

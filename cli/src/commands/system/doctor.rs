@@ -16,6 +16,7 @@ pub(crate) fn run(engine: &Engine, _args: &Args) -> Result<ExitCode, Error> {
     let mut all = client::doctor::one_host(engine.roots());
     all.push(filters(engine));
     all.extend(links(engine));
+    all.extend(probes(engine));
     all.extend(crate::output::conditions::host_firewall());
     all.extend(checks(engine));
     all.extend(crate::output::conditions::routing_block(engine));
@@ -32,6 +33,14 @@ fn links(engine: &Engine) -> Vec<Check> {
     let broken = broken.into_iter().map(|what| (what, "repair it: shoal network reload".to_owned()));
     let recurring = networks.recurring_repairs().map(|advice| (advice.cause, advice.remedy));
     broken.chain(recurring).map(|(what, hint)| Check { ok: false, what, hint: Some(hint) }).collect()
+}
+
+fn probes(engine: &Engine) -> Vec<Check> {
+    let Some(failures) = engine.networks().probe() else { return Vec::new() };
+    if failures.is_empty() {
+        return vec![Check { ok: true, what: "no probe from the containers' side is lost".to_owned(), hint: None }];
+    }
+    failures.into_iter().map(|advice| Check { ok: false, what: advice.cause, hint: Some(advice.remedy) }).collect()
 }
 
 fn filters(engine: &Engine) -> Check {

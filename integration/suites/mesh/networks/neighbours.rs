@@ -1,5 +1,7 @@
 //! Tests a mesh beside the programs and settings of an ordinary server.
 
+mod probes;
+
 use super::{Container, PORT, create_network, ip, service, shoal};
 use crate::mesh::rig::{Mesh, Node, PATIENCE, ask, at};
 use integration::{Host, binaries, eventually, soon};

@@ -208,6 +208,7 @@ impl Networks {
                 continue;
             };
             let mut reserved: Vec<IpAddr> = subnet.reserved.values().copied().chain([subnet.gateway]).collect();
+            reserved.extend(network.is_of_mesh().then(|| crate::overlay::probe_address(subnet.subnet)));
             if let Some(address) = wanted
                 && reserved.contains(&address)
             {

@@ -31,38 +31,6 @@ pub(crate) struct Firewall {
     socket: Socket,
 }
 
-/// A third-party base chain whose `drop` policy affects container traffic.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct ForeignDrop {
-    /// True if the chain is on the input hook, where it drops DNS queries from containers to the
-    /// host. False if it is on the forward hook, where it drops routed container traffic.
-    pub(crate) input: bool,
-    /// `ip`, `ip6` or `inet`.
-    pub(crate) family: &'static str,
-    pub(crate) table: String,
-    pub(crate) chain: String,
-}
-
-impl ForeignDrop {
-    /// Returns the firewall commands that the user can run to let container traffic through this
-    /// chain. `prefix` is the name prefix of shoal's bridges.
-    pub(crate) fn remedy(&self, prefix: &str) -> Vec<String> {
-        let chain = format!("{} {} {}", self.family, self.table, self.chain);
-        if self.input {
-            let allow = |protocol| {
-                format!(
-                    "nft insert rule {chain} iifname '{prefix}*' meta l4proto {protocol} ct original proto-dst 53 accept"
-                )
-            };
-            return ["udp", "tcp"].map(allow).to_vec();
-        }
-        vec![
-            format!("nft insert rule {chain} iifname '{prefix}*' accept"),
-            format!("nft insert rule {chain} oifname '{prefix}*' accept"),
-        ]
-    }
-}
-
 impl Firewall {
     /// Opens nf_tables in the current network namespace and creates the table if it is missing.
     pub(crate) fn open() -> io::Result<Self> {
@@ -357,57 +325,6 @@ impl Firewall {
         let mut b = Buffer::message(GETSETELEM, 0, &[INET, 0, 0, 0]);
         encode_elements(&mut b, TABLE, set, keys, false);
         absent(self.socket.query(&b))
-    }
-
-    /// Finds chains of other software that would drop container traffic. These are forward chains
-    /// with a `drop` policy and no exception for shoal's bridges. If `input` is true, input chains
-    /// are checked too.
-    pub(crate) fn foreign_drops(&mut self, prefix: &str, input: bool) -> io::Result<Vec<ForeignDrop>> {
-        const INPUT: u32 = 1;
-        const FORWARD: u32 = 2;
-        let mut found = Vec::new();
-        for answer in self.socket.dump(GETCHAIN, &[0, 0, 0, 0])? {
-            let Some(family) = family_of(&answer) else { continue };
-            let Some(attributes) = answer.payload.get(4..) else { continue };
-            let value = |kind| Attributes::find(attributes, kind);
-            let Some(hook) = value(4).and_then(|hook| Attributes::find(hook, 1)) else { continue };
-            let drops = value(5).is_some_and(|policy| be32(policy, 0) == 0);
-            let name = value(1).map(text).unwrap_or_default();
-            let hook = be32(hook, 0);
-            if (hook == FORWARD || input && hook == INPUT) && drops && !name.starts_with(TABLE) {
-                let chain = value(3).map(text).unwrap_or_default();
-                found.push(ForeignDrop { input: hook == INPUT, family, table: name, chain });
-            }
-        }
-        if found.is_empty() {
-            return Ok(found);
-        }
-        // Do not report a chain if its table has a rule that mentions the name prefix of shoal's
-        // bridges. Such a rule means that the user has already allowed container traffic.
-        let rules = self.socket.dump(GETRULE, &[0, 0, 0, 0])?;
-        found.retain(|chain| {
-            !rules.iter().any(|rule| {
-                let attributes = rule.payload.get(4..).unwrap_or_default();
-                let within = Attributes::find(attributes, 2).map(text).unwrap_or_default();
-                Attributes::find(attributes, 1).map(text).as_deref() == Some(&chain.table)
-                    && family_of(rule) == Some(chain.family)
-                    // A blocking input chain counts as fixed only by a rule in an input chain. A
-                    // rule in a forward chain would not let DNS queries reach the host.
-                    && (!chain.input || within.to_ascii_lowercase().contains("input"))
-                    && Attributes::find(attributes, 4)
-                        .is_some_and(|body| body.windows(prefix.len()).any(|window| window == prefix.as_bytes()))
-            })
-        });
-        Ok(found)
-    }
-}
-
-fn family_of(message: &Message) -> Option<&'static str> {
-    match message.payload.first()? {
-        1 => Some("inet"),
-        2 => Some("ip"),
-        10 => Some("ip6"),
-        _ => None,
     }
 }
 

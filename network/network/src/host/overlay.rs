@@ -8,12 +8,14 @@ mod census;
 mod guard;
 mod isolation;
 mod ports;
+mod probes;
 mod routes;
 mod services;
 mod tunnel;
 
 pub use census::{Census, TableHealth};
 pub use ports::forwarded_ports;
+pub(super) use probes::publish_endpoint;
 
 use super::firewall::table::LEASE;
 use super::firewall::{GETRULE, conntrack};
@@ -289,9 +291,10 @@ fn transaction(before: Option<&Wanted>, wanted: &Wanted, zones: bool) -> (Batch<
         None => {
             frame(&mut batch, &wanted.local, zones);
             services::frame(&mut batch, &wanted.local);
-            guard::frame(&mut batch, &wanted.local);
+            guard::frame(&mut batch, &wanted.local, wanted.local.subnets().flat_map(probes::to_endpoint));
             guard::fill(&mut batch, None, wanted);
             tunnel::frame(&mut batch);
+            probes::frame(&mut batch, &wanted.local);
             peers(&mut batch, &wanted.peers);
             homes(&mut batch, wanted);
         }

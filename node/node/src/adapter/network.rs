@@ -6,7 +6,7 @@ use crate::host::traits;
 use container::overlay::{self, NETWORK};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use network::host::reserve::ServiceSockets;
-use network::host::{HostWatch, Networks, Overlay};
+use network::host::{HostWatch, Networks, Overlay, Prober};
 use network::overlay::{Backend, Carrier, Local, Peer, Services, Wanted, bridge_network};
 use network::{Advice, Member, Network, Overlays, ServicePorts};
 use scheduler::discovery::parts::Parts;
@@ -47,6 +47,7 @@ pub(super) struct NetworkState {
     is_host_table_checked: bool,
     /// The reason why the last repair of links and routes failed.
     link_error: Option<String>,
+    prober: Option<Prober>,
 }
 
 /// Returns true if IPv6 is enabled on this host.
@@ -159,6 +160,17 @@ impl NetworkState {
             watch.links.request();
         }
         self.link_error = repaired.err().map(|error| error.to_string());
+    }
+
+    /// Returns the lasting failures of the probes, and starts them once the network is set up.
+    fn probe(&mut self, networks: &Networks) -> Result<Vec<Advice>, network::Error> {
+        let (Some(network), Some(Traffic { frame, .. })) = (&self.network, &self.applied) else {
+            return Ok(Vec::new());
+        };
+        let prober = self.prober.take().map_or_else(|| Prober::start(networks.clone(), network.clone()), Ok)?;
+        // A worker could report failures that do not exist.
+        let members = frame.peers.iter().map(|(subnet, way)| vec![IpNet::V4(*subnet), IpNet::V6(way.subnet6)]);
+        Ok(self.prober.insert(prober).update(members.filter(|own| frame.isolation.trusted.contains(&own[0])).collect()))
     }
 
     /// Keeps standalone containers and the host's programs off the ports of services.
@@ -362,7 +374,8 @@ impl traits::Network for Host {
         let networks = self.engine.networks();
         let mut state = self.network_state();
         state.keep_links(&networks);
-        let link_error = state.link_error.clone();
+        let probed = state.probe(&networks);
+        let link_error = state.link_error.clone().or_else(|| probed.as_ref().err().map(ToString::to_string));
         let is_due = state.watch.as_mut().is_some_and(HostWatch::take_exceptions);
         // A firewall's program can take seconds, in which routes must follow the mesh.
         drop(state);
@@ -372,7 +385,8 @@ impl traits::Network for Host {
         }
         let remedy = "the node keeps trying; check the host: shoal system doctor";
         let errors = link_error.into_iter().chain(firewall_error.map(|error| error.to_string()));
-        errors.map(|cause| Advice { cause, remedy: remedy.to_owned() }).chain(networks.recurring_repairs()).collect()
+        let errors = errors.map(|cause| Advice { cause, remedy: remedy.to_owned() });
+        errors.chain(networks.recurring_repairs()).chain(probed.unwrap_or_default()).collect()
     }
 
     fn filter_changes(&self) -> Option<OwnedFd> {
@@ -397,6 +411,7 @@ impl traits::Network for Host {
         self.engine.networks().remove(NETWORK).map_err(HostError::of)?;
         network_state.network = None;
         network_state.applied = None;
+        network_state.prober = None;
         network_state.named = None;
         network_state.reserved = None;
         network_state.sockets = ServiceSockets::default();

@@ -408,7 +408,7 @@ pub trait Network: Send + Sync + 'static {
     /// Restores the packet filters that another program has deleted. Cheap if there are none.
     fn keep_filters(&self) -> Result<(), HostError>;
     /// Repairs the other parts of the host's network, if [`Self::keep_filters`] has seen a change.
-    /// Returns the repairs that fail or recur.
+    /// Returns the repairs that fail or recur, and the probes of the network that fail.
     fn keep_network(&self) -> Vec<Advice>;
     /// Returns a descriptor that is readable when [`Self::keep_filters`] may have work.
     fn filter_changes(&self) -> Option<OwnedFd>;

@@ -1,8 +1,9 @@
 //! Creates and removes a network's bridge, with its addresses, firewall elements and sysctls.
 
 use super::super::exceptions::{self, HostFirewall};
+use super::super::firewall::Firewall;
+use super::super::firewall::foreign::{self, Direction};
 use super::super::firewall::table::{ForeignInterfaces, NetworkRules};
-use super::super::firewall::{Firewall, ForeignDrop};
 use super::super::interface::{disable_router_advertisements, is, set};
 use crate::{Driver, Error, Network, Step, plan};
 use ipnet::{IpNet, Ipv6Net};
@@ -39,8 +40,12 @@ pub(super) fn build(
         warnings.push(format!("{error}; containers may have no connectivity"));
     }
     let serves_dns = network.has_names() || super::super::resolver::host_dns_is_loopback();
-    if let Ok(drops) = firewall.foreign_drops(plan::BRIDGE_PREFIX, serves_dns) {
-        warnings.extend(drops.iter().map(warning));
+    for chain in foreign::closed_chains().unwrap_or_default() {
+        if chain.direction != Direction::Input {
+            warnings.push(chain.advice("containers may have no connectivity").to_string());
+        } else if serves_dns {
+            warnings.push(chain.advice("DNS queries from containers may fail").to_string());
+        }
     }
     Ok(bridge)
 }
@@ -106,20 +111,6 @@ pub(crate) fn make_present(network: &Network, run: &Path) -> Result<(), Error> {
         return Ok(());
     }
     build(network, run, &mut host, &mut Vec::new()).map(drop)
-}
-
-fn warning(drop: &ForeignDrop) -> String {
-    let commands = drop.remedy(plan::BRIDGE_PREFIX).join("; ");
-    if drop.input {
-        return format!(
-            "chain {} of table {} {} drops incoming packets, so DNS queries from containers may fail; to allow them, run: {commands}",
-            drop.chain, drop.family, drop.table
-        );
-    }
-    format!(
-        "chain {} of table {} {} drops forwarded packets, so containers may have no connectivity; to let them through, which opens their published ports to everybody, run: {commands}",
-        drop.chain, drop.family, drop.table
-    )
 }
 
 /// Creates the network's bridge. Returns the bridge and the MTU that the caller should set on it.

@@ -136,8 +136,9 @@ fn origin(rule: Rule, version: &Version, subnet: IpNet) -> Rule {
 }
 
 /// Creates the nftables sets and chains that filter overlay traffic. The sets start empty, so all
-/// incoming VXLAN packets are dropped until `fill` adds the cluster members.
-pub(super) fn frame(batch: &mut Batch<'_>, local: &Local) {
+/// incoming VXLAN packets are dropped until `fill` adds the cluster members. `probes` match the
+/// packets to the node's probing namespace, which may have any source.
+pub(super) fn frame(batch: &mut Batch<'_>, local: &Local, probes: impl Iterator<Item = Rule>) {
     let hook = |number, priority| Some(Hook { kind: "filter", number, priority });
     let port = |address| Type::concat(&[address, Type::PROTOCOL, Type::PORT]);
     batch
@@ -169,7 +170,7 @@ pub(super) fn frame(batch: &mut Batch<'_>, local: &Local) {
     }
     wrapped(batch, local);
     outgoing(batch);
-    unwrapped(batch, local);
+    unwrapped(batch, local, probes);
     between(batch, local);
 }
 
@@ -282,7 +283,7 @@ fn wrapped(batch: &mut Batch<'_>, local: &Local) {
         );
 }
 
-fn unwrapped(batch: &mut Batch<'_>, local: &Local) {
+fn unwrapped(batch: &mut Batch<'_>, local: &Local, probes: impl Iterator<Item = Rule>) {
     let known = || Rule::new().ct_any(ct::STATE, ct::ESTABLISHED_RELATED);
     let versions = || local.subnets().map(|subnet| (Version::of(subnet.addr()), subnet));
 
@@ -335,6 +336,9 @@ fn unwrapped(batch: &mut Batch<'_>, local: &Local) {
             .rule("container", &version.of_owner().verdict(Verdict::Accept))
             .rule("container", &of_proxy.verdict(Verdict::Accept))
             .rule("container", &version.to_published().verdict(Verdict::Accept));
+    }
+    for probe in probes {
+        batch.rule("container", &probe.verdict(Verdict::Accept));
     }
     // Allow the pings with which nodes check connectivity. A node pings a peer's overlay device,
     // and pings one of the peer's containers if the device does not reply.

@@ -189,7 +189,12 @@ impl Family<'_> {
         }
         let mesh = BTreeSet::from([NETWORK.to_owned()]);
         let departure = [self.source().map(&self.name("from"), R1, 0)];
-        rules.chain(&self.name("departure"), None, departure.into_iter().chain(self.leaving(&mesh, false)));
+        let probes = super::probes::to_endpoint(self.subnet).map(|rule| {
+            let to = rule.network_header(self.version.destination, self.version.length, R1);
+            accept(to.not_in_set(&self.name("known"), R1))
+        });
+        let departure = departure.into_iter().chain(probes.clone());
+        rules.chain(&self.name("departure"), None, departure.chain(self.leaving(&mesh, false)));
         self.add_unknown(rules);
         let arrival = [
             self.source().not_in_set(&self.name("known"), R1).verdict(Verdict::Jump(&self.name("unknown"))),
@@ -198,7 +203,7 @@ impl Family<'_> {
             accept(self.to(Subnet::new(self.subnet).gateway.into())),
             self.destination().map(&self.name("to"), R1, 0),
         ];
-        rules.chain(&self.name("arrival"), None, arrival.into_iter().chain(self.arriving(&mesh)));
+        rules.chain(&self.name("arrival"), None, arrival.into_iter().chain(probes).chain(self.arriving(&mesh)));
     }
 
     /// Adds the chain for arriving packets whose source is on no network. A packet that returns

@@ -1,0 +1,55 @@
+//! Tests that a node's probes name the cause of lost packets, and that the cure works.
+
+use super::{FIREWALLD, Site, UFW, sh, shoal};
+use crate::mesh::rig::{Node, PATIENCE};
+use integration::{Host, binaries, eventually};
+
+fn doctor(site: &Site) -> String {
+    shoal(&site.mesh.nodes[0], "mesh doctor").run().stdout
+}
+
+/// Makes one change on each node, waits until the doctor names its cause, and runs the hint.
+fn cure(site: &Site, faults: [(&str, &str); 2]) {
+    let each = || site.mesh.nodes.iter().zip(faults);
+    each().for_each(|(node, (change, _))| sh(&node.host, change));
+    let command = |node: &Node, cause: &str| {
+        let report = doctor(site);
+        let mut pairs = report.lines().zip(report.lines().skip(1));
+        let (_, hint) =
+            pairs.find(|(line, hint)| line.contains(cause) && hint.contains(&format!("on {}:", node.name)))?;
+        Some(hint.rsplit_once(": ")?.1.replace("systemctl restart firewalld", "firewall-cmd --reload"))
+    };
+    for (node, (_, cause)) in each() {
+        sh(&node.host, &eventually(cause, 2 * PATIENCE, || command(node, cause)));
+    }
+    eventually("the conditions end", PATIENCE, || (!doctor(site).contains("host-network-conflict")).then_some(()));
+    site.passes("the cure", PATIENCE);
+}
+
+#[test]
+fn a_routing_rule_and_a_reverse_path_filter_are_named() {
+    let (site, _) = Site::new(|_| {});
+    let filter =
+        "nft 'table ip own { chain early { type filter hook prerouting priority 0; fib saddr . iif oif 0 drop; }; }'";
+    cure(&site, [("ip rule add pref 5 table main", "routing rule 5"), (filter, "chain early of table ip own")]);
+}
+
+#[test]
+#[ignore = "takes minutes, and needs firewalld: run cargo xtask soak neighbours"]
+fn the_rules_of_each_firewall_are_named() {
+    let _ = binaries::tool("firewalld", "firewalld");
+    let (site, _) = Site::new(|host: &Host| {
+        (UFW.start)(host);
+        sh(host, "ufw allow 8080/tcp");
+    });
+    let forward = ("iptables -I FORWARD -i sh-+ -o sh-vxlan+ -j DROP", "chain FORWARD of iptables");
+    cure(&site, [("ufw route deny from 10.208.0.0/12 to 10.208.0.0/12", "a rule of ufw"), forward]);
+    drop(site);
+
+    let (site, _) = Site::new(FIREWALLD.start);
+    site.passes("the start", PATIENCE);
+    let zone = ("firewall-cmd --zone=block --change-interface=sh-+", "firewalld's chain");
+    let filter = "sed -i 's/^IPv6_rpfilter=.*/IPv6_rpfilter=yes/' /etc/firewalld/firewalld.conf; firewall-cmd --reload
+        ip -6 route replace default dev eth0";
+    cure(&site, [zone, (filter, "IPv6_rpfilter")]);
+}
