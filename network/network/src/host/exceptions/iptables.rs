@@ -12,7 +12,7 @@ use kernel::netlink::link::BRIDGE_GROUP;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The version of the rules. Those of a later build stay, because monitors outlive upgrades.
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
 const BUILT_IN: [&str; 3] = ["INPUT", "FORWARD", "OUTPUT"];
 const OWN: &str = "SHOAL-";
 const ESTABLISHED: &str = "-m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT";
@@ -53,6 +53,22 @@ fn unconditional(rule: &str) -> Option<&str> {
     rest.strip_prefix("-j ")?.split(' ').next()
 }
 
+/// Returns true if a rule logs or refuses new connections, and selects them at most by their
+/// protocol and by a link of the host on which they arrive.
+fn is_general(rule: &str) -> bool {
+    const OPTIONS: [&str; 9] =
+        ["-p", "-i", "-m", "--state", "--ctstate", "--tcp-flags", "--comment", "--limit", "--limit-burst"];
+    let logged = || rule.split_once("-j LOG").map(|(matches, _)| matches);
+    let state = value(rule, "--ctstate").or_else(|| value(rule, "--state"));
+    refusal(rule).or_else(logged).is_some_and(|matches| {
+        matches.split(' ').all(|word| !word.starts_with('-') || OPTIONS.contains(&word))
+            && !matches.replace("! -i lo ", "").contains('!')
+            && (value(rule, "--tcp-flags").is_none() || rule.contains("FIN,SYN,RST,ACK SYN "))
+            && state.is_none_or(|state| state.contains("NEW"))
+            && !value(rule, "-i").is_some_and(|link| link.starts_with(BRIDGE_PREFIX))
+    })
+}
+
 impl<'a> Listing<'a> {
     pub(super) fn new(text: &'a str, ipv6: bool) -> Self {
         let mut listing = Self { ipv6, dropping: Vec::new(), chains: BTreeMap::new() };
@@ -84,11 +100,27 @@ impl<'a> Listing<'a> {
         self.dropping.contains(&chain) || self.rules(chain).iter().any(|rule| self.is_final(rule))
     }
 
-    /// Returns the number of the other programs' rules that come before shoal's jump.
-    fn position(&self, chain: &str) -> usize {
-        let others = self.rules(chain).iter().filter(|rule| !is_own_jump(rule));
+    /// Returns the number of the other programs' rules that come before shoal's jump, and the
+    /// refusals after it that amount to the chain's default, such as `-p tcp -j REJECT`.
+    fn split(&self, chain: &str) -> (usize, Vec<&'a str>) {
+        let others = self.rules(chain).iter().copied().filter(|rule| !is_own_jump(rule));
         // ufw logs every packet that gets this far as blocked.
-        others.take_while(|rule| !self.is_final(rule) && !rule.contains("-after-logging-")).count()
+        let rules = Vec::from_iter(others.take_while(|rule| !self.is_final(rule) && !rule.contains("-after-logging-")));
+        let explicit = rules.iter().rposition(|rule| !is_general(rule)).map_or(0, |last| last + 1);
+        let defaults = Vec::from_iter(rules[explicit..].iter().copied().filter_map(refusal));
+        // A ban of UDP or ICMP alone is an explicit choice.
+        let is_default = defaults.iter().any(|rule| has_protocol(rule, Protocol::Tcp));
+        if is_default { (explicit, defaults) } else { (rules.len(), Vec::new()) }
+    }
+
+    fn needs_exceptions(&self, chain: &str) -> bool {
+        self.blocks(chain) || !self.split(chain).1.is_empty()
+    }
+
+    /// Returns true if `chain` refuses `protocol` by default, on whichever link it arrives.
+    fn closes(&self, chain: &str, protocol: Protocol) -> bool {
+        let on_all = |rule: &str| value(rule, "-i").is_none() || rule.contains("! -i lo ");
+        self.blocks(chain) || self.split(chain).1.iter().any(|rule| on_all(rule) && has_protocol(rule, protocol))
     }
 
     /// If `chain` ends in another chain, shoal's jump precedes all of that. Returns the rules that
@@ -111,7 +143,8 @@ impl<'a> Listing<'a> {
     /// Returns true if nothing but dockerd's policy blocks packets, so the host has no firewall.
     fn is_only_docker(&self) -> bool {
         self.chains.contains_key("DOCKER")
-            && !self.blocks("INPUT")
+            && !self.needs_exceptions("INPUT")
+            && self.split("FORWARD").1.is_empty()
             && !self.rules("FORWARD").iter().any(|rule| self.is_final(rule))
     }
 
@@ -124,7 +157,7 @@ impl<'a> Listing<'a> {
         let from = |rest: &str| links("-i", "src", rest);
         let to = |rest: &str| links("-o", "dst", rest);
         let mut chains: BTreeMap<&'static str, Vec<String>> = BTreeMap::new();
-        if self.blocks("INPUT") {
+        if self.needs_exceptions("INPUT") {
             let mut rules = from(ESTABLISHED);
             for protocol in ["udp", "tcp"] {
                 rules.extend(from(&format!("-p {protocol} -m conntrack --ctorigdstport 53 -j ACCEPT")));
@@ -137,11 +170,11 @@ impl<'a> Listing<'a> {
             }
             chains.insert("INPUT", rules);
         }
-        if self.blocks("OUTPUT") {
+        if self.needs_exceptions("OUTPUT") {
             chains.insert("OUTPUT", to("-j ACCEPT"));
         }
         let ufw = self.ufw();
-        if self.blocks("FORWARD") || ufw.is_some() {
+        if self.needs_exceptions("FORWARD") || ufw.is_some() {
             // Before version 28, only the policy protects the unpublished ports of dockerd.
             let bridges = self.rules("FORWARD").iter().filter_map(|rule| rule.strip_suffix(" -j DOCKER"));
             let spared: Vec<String> = bridges.map(|bridge| format!("{bridge} -j RETURN")).collect();
@@ -181,7 +214,7 @@ impl<'a> Listing<'a> {
                 found.push((at, marked));
                 lines.push(format!("-D {chain} {rule}"));
             }
-            let position = wanted.contains_key(chain).then(|| self.position(chain));
+            let position = wanted.contains_key(chain).then(|| self.split(chain).0);
             is_current &= found == Vec::from_iter(position.map(|at| (at, comment.as_str())));
             let jump = |at: usize| format!("-I {chain} {} -m comment --comment {comment} -j {OWN}{chain}", at + 1);
             lines.extend(position.map(jump));
@@ -198,14 +231,14 @@ impl<'a> Listing<'a> {
     /// Returns true if the administrator can expect this table to protect a new port.
     pub(super) fn restricts(&self) -> bool {
         let mut refusals = self.rules("INPUT").iter().copied().filter_map(refusal);
-        let filters = self.blocks("FORWARD") || refusals.any(|matches| !has_option(matches, &["-s", "--match-set"]));
+        let filters =
+            self.needs_exceptions("FORWARD") || refusals.any(|matches| !has_option(matches, &["-s", "--match-set"]));
         self.blocks("INPUT") || filters && self.ufw().is_none()
     }
 
     /// Advises on those published `ports` that no rule names. Their packets pass `chain`.
     pub(super) fn advice(&self, ports: &[HostPort], chain: &str) -> Vec<Advice> {
         let ufw = self.ufw();
-        let is_closed = self.blocks(chain) && !self.is_only_docker();
         let is_relayed = chain == "INPUT";
         let unused = if is_relayed { "FORWARD" } else { "INPUT" };
         let chains = self.chains.iter().filter(|(name, _)| !name.starts_with(OWN) && **name != unused);
@@ -225,7 +258,7 @@ impl<'a> Listing<'a> {
                     format!("ufw has no rule for port {port}, so only its rules for all ports admit clients"),
                     format!("to open it to everybody, run: ufw allow {port}"),
                 ]
-            } else if is_closed {
+            } else if self.closes(chain, protocol) && !self.is_only_docker() {
                 [
                     format!("{program} has no rule that opens port {port}"),
                     format!("to open it, run and save: {rule} -j ACCEPT"),
@@ -242,10 +275,14 @@ impl<'a> Listing<'a> {
     }
 }
 
+fn has_protocol(rule: &str, protocol: Protocol) -> bool {
+    value(rule, "-p").is_none_or(|own| own == protocol.to_string())
+}
+
 fn names_port(rule: &str, port: &HostPort) -> bool {
     let Some(range) = value(rule, "--ctorigdstport") else { return false };
     let (first, last) = range.split_once(':').unwrap_or((range, range));
-    value(rule, "-p").is_none_or(|protocol| protocol == port.protocol.to_string())
+    has_protocol(rule, port.protocol)
         && first.parse().is_ok_and(|first: u16| first <= port.port)
         && last.parse().is_ok_and(|last: u16| port.port <= last)
 }
@@ -308,7 +345,7 @@ mod tests {
 
     #[test]
     fn an_open_table_and_the_rules_of_a_later_build_stay_unchanged() {
-        for text in ["-A INPUT -s 10.0.0.1/32 -j DROP", "-A INPUT -m comment --comment shoal-2-0 -j SHOAL-INPUT"] {
+        for text in ["-A INPUT -s 10.0.0.1/32 -j DROP", "-A INPUT -m comment --comment shoal-3-0 -j SHOAL-INPUT"] {
             assert_eq!(Listing::new(text, false).script(false), None);
         }
     }
@@ -328,5 +365,22 @@ mod tests {
     fn a_ban_of_one_address_is_no_firewall() {
         assert!(Listing::new("-A INPUT -i eth0 -j DROP", false).restricts());
         assert!(!Listing::new("-A INPUT -s 10.0.0.1/32 -j DROP", false).restricts());
+    }
+
+    #[test]
+    fn final_rules_by_protocol_link_or_state_count_as_the_default() {
+        let script = |rules: &[&str]| {
+            let text = rules
+                .iter()
+                .fold("-A FORWARD -s 10.0.0.1/32 -j DROP".to_owned(), |all, own| all + "\n-A FORWARD " + own);
+            Listing::new(&text, false).script(false)
+        };
+        let by_protocol = ["-m limit --limit 5/min -j LOG", "-p udp -j REJECT", "-p tcp -j REJECT", "-j REJECT"];
+        for rules in [&by_protocol[..], &["-i eth0 -j DROP"], &["-m conntrack --ctstate INVALID,NEW -j DROP"]] {
+            assert!(script(rules).is_some_and(|script| script.contains("-I FORWARD 2 ")), "{rules:?}");
+        }
+        for explicit in ["-p udp -j DROP", "-o eth1 -j DROP", "-i sh-+ -j DROP", "-m state --state INVALID -j DROP"] {
+            assert_eq!(script(&[explicit]), None, "{explicit}");
+        }
     }
 }
