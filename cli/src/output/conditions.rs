@@ -2,7 +2,8 @@
 
 use super::now_ms;
 use client::doctor::Check;
-use network::host::{HostFirewall, container_ports, forwarded_ports};
+use container::{HostPort, Protocol};
+use network::host::{Delivery, HostFirewall, ProxyPorts};
 use scheduler::condition::{Condition, Severity};
 use std::time::Duration;
 use text::quantity::show_duration;
@@ -60,8 +61,8 @@ pub(crate) fn routing_block(engine: &engine::Engine) -> Option<Check> {
     engine.networks().routing_block().map(|what| Check { ok: true, what, hint: None })
 }
 
-/// Checks the exceptions in the host's firewall, and says how it treats the published ports.
-pub(crate) fn host_firewall() -> Vec<Check> {
+/// Checks the exceptions in the host's firewall, and says how it treats published and proxied ports.
+pub(crate) fn host_firewall(engine: &engine::Engine) -> Vec<Check> {
     let Some(firewall) = HostFirewall::find() else { return Vec::new() };
     let good = |what: String| Check { ok: true, what, hint: None };
     let bad = |what: String| Check {
@@ -74,6 +75,13 @@ pub(crate) fn host_firewall() -> Vec<Check> {
         Ok(false) => bad("the exceptions for containers in the host's firewall are out of date".to_owned()),
         Err(error) => bad(format!("the exceptions for containers may be missing: {error}")),
     };
-    let advice = firewall.advice([container_ports(), forwarded_ports()].concat());
+    let mut ports = match engine.networks().published_ports() {
+        Ok(ports) => ports,
+        Err(error) => return vec![exceptions, good(format!("the published ports were not checked: {error}"))],
+    };
+    let of_proxy = ProxyPorts::read(&engine.roots().run).all.into_iter().map(|port| HostPort::any(port, Protocol::Tcp));
+    let of_proxy = Vec::from_iter(of_proxy.filter(|port| !ports.iter().any(|(own, _)| own.overlaps(port))));
+    ports.extend(node::host::listening::held(&of_proxy, &[]).iter().map(|own| (own.port, Delivery::Local)));
+    let advice = firewall.advice(ports);
     [exceptions].into_iter().chain(advice.iter().map(ToString::to_string).map(good)).collect()
 }

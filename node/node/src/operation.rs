@@ -25,6 +25,7 @@ pub(crate) mod disruption;
 mod drain;
 mod errors;
 mod feed;
+mod firewalls;
 mod fleet;
 mod forwarding;
 mod homes;

@@ -1,5 +1,6 @@
 //! `shoal mesh doctor`: checks this host, and prints the health conditions of the whole mesh.
 
+use super::saved_settings::SavedSettings;
 use crate::commands::Global;
 use crate::commands::connection::{HostFlag, roots};
 use crate::error::Error;
@@ -32,8 +33,8 @@ pub(crate) fn run(global: &Global, doctor: &Doctor) -> Result<ExitCode, Error> {
     let roots = roots(global)?;
     let mut diagnosis = diagnose(&doctor.at.client(global)?, &roots)?;
     diagnosis.checks.extend(conditions::routing_block(&Engine::open_existing(&roots)));
-    diagnosis.checks.extend(conditions::host_firewall());
-    diagnosis.checks.extend(backups(&roots));
+    diagnosis.checks.extend(conditions::host_firewall(&Engine::open_existing(&roots)));
+    diagnosis.checks.extend(from_disk(&roots));
     let failed = diagnosis.checks.iter().filter(|check| !check.ok).map(|check| check.what.clone());
     let problems = diagnosis.conditions.iter().filter(|condition| condition.is_problem()).map(conditions::line);
     let found: Vec<String> = failed.chain(problems).collect();
@@ -49,10 +50,16 @@ pub(crate) fn run(global: &Global, doctor: &Doctor) -> Result<ExitCode, Error> {
     Ok(if found.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(1) })
 }
 
-/// Checks the backups of containers that belong to no service, unless the data disk stalls.
-fn backups(roots: &Roots) -> Vec<Check> {
+/// Checks the node's own ports, and the backups of containers that belong to no service, unless the
+/// data disk stalls.
+fn from_disk(roots: &Roots) -> Vec<Check> {
     let (done, checks) = std::sync::mpsc::sync_channel(1);
     let engine = Engine::open_existing(roots);
-    std::thread::spawn(move || done.send(crate::commands::volume::backup::host::checks(&engine)));
-    checks.recv_timeout(DISK_PATIENCE).unwrap_or_default()
+    std::thread::spawn(move || {
+        let settings = SavedSettings::load(&engine.roots().data.join("mesh")).ok();
+        let _ = done.send((settings, crate::commands::volume::backup::host::checks(&engine)));
+    });
+    let (settings, backups) = checks.recv_timeout(DISK_PATIENCE).unwrap_or_default();
+    let closed = settings.iter().flat_map(SavedSettings::closed_ports);
+    closed.map(|what| Check { ok: true, what, hint: None }).chain(backups).collect()
 }

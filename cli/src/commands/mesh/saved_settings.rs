@@ -6,8 +6,11 @@ use super::acme_flags::AcmeFlags;
 use super::consul_flags::ConsulFlags;
 use crate::commands::connection::MEMBERSHIP;
 use crate::error::Error;
+use container::{HostPort, Protocol};
+use network::host::{Delivery, HostFirewall};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use text::quantity::parse_duration_ms;
 
@@ -103,6 +106,21 @@ pub(super) enum Encryption {
 }
 
 impl SavedSettings {
+    /// Names the node's ports that the host's firewall blocks, each with the command that opens it.
+    pub(super) fn closed_ports(&self) -> Vec<String> {
+        let Some(firewall) = HostFirewall::find() else { return Vec::new() };
+        let default = self.listen.is_empty().then(|| "0.0.0.0:4700".to_owned());
+        let given =
+            self.listen.iter().chain(&default).chain(&self.api).filter_map(|text| p2p::address::parse(text).ok());
+        let tcp =
+            given.filter_map(|own| p2p::address::shown(&own).parse::<SocketAddr>().ok()).map(|at| (at, Protocol::Tcp));
+        let tunnels = (SocketAddr::from((Ipv4Addr::UNSPECIFIED, container::overlay::PORT)), Protocol::Udp);
+        let fixed = tcp.chain([tunnels]).filter(|(at, _)| at.port() != 0);
+        let ports = fixed
+            .map(|(at, protocol)| (HostPort { port: at.port(), protocol, address: Some(at.ip()) }, Delivery::Local));
+        firewall.advice(ports).iter().map(|own| format!("other hosts may not reach this node: {own}")).collect()
+    }
+
     /// Loads the saved settings. Returns the defaults if there are none or this host is not a mesh
     /// member.
     pub(super) fn load(folder: &Path) -> Result<Self, Error> {

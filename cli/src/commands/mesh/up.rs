@@ -94,10 +94,12 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<(), Error> {
     let up = Up { settings: resumed(global, up.settings)?, ..up };
     up.range.map(|range| check_range(global, range, up.join.is_some())).transpose()?;
     let options = options(global, &up)?;
-    if !up.detached
-        && let Some(warning) = lack_of_ipv4(host_addresses().unwrap_or_default().iter().map(IpNet::addr))
-    {
-        eprintln!("shoal: warning: {warning}");
+    if !up.detached {
+        crate::output::warn(&up.settings.closed_ports());
+        let addresses = host_addresses().unwrap_or_default();
+        if let Some(warning) = lack_of_ipv4(addresses.iter().map(IpNet::addr)) {
+            eprintln!("shoal: warning: {warning}");
+        }
     }
     if up.detach && !up.detached {
         global.log.begin()?;

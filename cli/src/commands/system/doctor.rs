@@ -17,7 +17,7 @@ pub(crate) fn run(engine: &Engine, _args: &Args) -> Result<ExitCode, Error> {
     all.push(filters(engine));
     all.extend(links(engine));
     all.extend(probes(engine));
-    all.extend(crate::output::conditions::host_firewall());
+    all.extend(crate::output::conditions::host_firewall(engine));
     all.extend(checks(engine));
     all.extend(crate::output::conditions::routing_block(engine));
     all.extend(down_containers(engine));

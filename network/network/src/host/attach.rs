@@ -16,13 +16,13 @@ use super::firewall::Firewall;
 use super::interface::{self, disable_router_advertisements};
 use super::ipam::Refusal;
 use super::{neighbours, resolver};
-use crate::host::{HostFirewall, Networks};
+use crate::host::{Delivery, HostFirewall, Networks};
 use crate::{
     ATTACHMENT_VERSION, Attach, Attachment, Driver, Error, Member, Network, PublishedPort, Step, Subnet, plan,
 };
 use bridge::{build, port_mode};
+use container::MacAddress;
 use container::overlay::{NETWORK, range_of};
-use container::{HostPort, MacAddress};
 use ipnet::IpNet;
 use kernel::file::absent;
 use kernel::netlink::link::{self, PortMode, VethEnd};
@@ -167,9 +167,8 @@ impl Networks {
         if !out.ports.is_empty()
             && let Some(firewall) = HostFirewall::find()
         {
-            let on_host =
-                |own: &PublishedPort| HostPort { port: own.host_port, protocol: own.protocol, address: own.host_ip };
-            out.warnings.extend(firewall.advice(out.ports.iter().map(on_host)).iter().map(ToString::to_string));
+            let advice = firewall.advice(Delivery::of(out));
+            out.warnings.extend(advice.iter().map(ToString::to_string));
         }
         if !network.has_names() && !stands_in {
             return Ok(());

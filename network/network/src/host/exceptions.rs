@@ -6,10 +6,9 @@
 
 mod iptables;
 
-use super::firewall::table::TABLE;
-use super::firewall::{foreign, host_ports};
+use super::firewall::foreign;
 use crate::plan::BRIDGE_PREFIX;
-use crate::{Advice, Error, Step};
+use crate::{Advice, Attachment, Error, Step};
 use container::HostPort;
 use iptables::Listing;
 use kernel::file;
@@ -112,9 +111,10 @@ impl HostFirewall {
         results.into_iter().collect()
     }
 
-    /// Names the published `ports` that the firewall blocks by default, or cannot protect.
-    pub fn advice(&self, ports: impl IntoIterator<Item = HostPort>) -> BTreeSet<Advice> {
-        let ports: Vec<_> = ports.into_iter().filter(|port| !port.address.is_some_and(|at| at.is_loopback())).collect();
+    /// Names the `ports` that the firewall blocks by default, or cannot protect.
+    pub fn advice(&self, ports: impl IntoIterator<Item = (HostPort, Delivery)>) -> BTreeSet<Advice> {
+        let ports =
+            Vec::from_iter(ports.into_iter().filter(|(port, _)| !port.address.is_some_and(|at| at.is_loopback())));
         let mut all = BTreeSet::new();
         // The check of the exceptions reports a failure.
         let mut texts =
@@ -126,28 +126,91 @@ impl HostFirewall {
         // A host that restricts only IPv4 must hear that the port is open over IPv6.
         let filters = |ipv6| listings.iter().any(|own| own.ipv6 == ipv6 && own.restricts());
         let has_ufw = listings.iter().any(|own| own.ufw().is_some());
-        for own in listings.iter().filter(|own| own.ufw().is_some() == has_ufw) {
-            if !own.ipv6 && own.restricts() {
-                all.extend(own.advice(&ports, "FORWARD"));
-            } else if own.ipv6 && (own.restricts() || filters(false) && !filters(true)) && has_global_ipv6() {
-                // A monitor relays IPv6 clients to a container that has only IPv4.
-                let [four, six] = ["port4", "port6"].map(|map| host_ports(TABLE, &[map]));
-                let (relayed, forwarded): (Vec<HostPort>, Vec<HostPort>) =
-                    ports.iter().copied().partition(|port| four.contains(port) && !six.contains(port));
-                all.extend(own.advice(&relayed, "INPUT"));
-                all.extend(own.advice(&forwarded, "FORWARD"));
+        let has_ipv6 = has_global_ipv6();
+        for own in listings.iter().filter(|own| own.ufw().is_some() == has_ufw && (!own.ipv6 || has_ipv6)) {
+            if own.restricts() || own.ipv6 && filters(false) && !filters(true) {
+                all.extend(iptables_advice(own, &ports));
             }
         }
-        let open = iptables::ranges(ports.iter().filter(|_| self.has_firewalld));
-        all.extend(open.iter().map(|(range, protocol)| Advice {
-            cause: format!("port {range}/{protocol} is open to everybody who reaches its address, because firewalld admits forwarded ports"),
-            remedy: "to restrict it, publish it on loopback, as in -p 127.0.0.1:8080:80".to_owned(),
-        }));
+        if self.has_firewalld {
+            all.extend(firewalld_advice(&ports, has_ipv6));
+        }
         all
     }
 }
 
+/// The way from a port of the host to its server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Delivery {
+    /// The kernel forwards all clients to a container.
+    Forwarded,
+    /// The container has only IPv4, so its monitor relays the clients that use IPv6.
+    Relayed,
+    /// The node or the proxy listens on the port.
+    Local,
+}
+
+impl Delivery {
+    /// Returns the published ports of a container.
+    pub(super) fn of(attachment: &Attachment) -> impl Iterator<Item = (HostPort, Self)> {
+        let delivery = if attachment.ipv6().is_some() { Self::Forwarded } else { Self::Relayed };
+        let all = attachment.ports.iter();
+        all.map(move |own| (HostPort { port: own.host_port, protocol: own.protocol, address: own.host_ip }, delivery))
+    }
+}
+
+/// Returns the `ports` whose clients of one family pass the hook `input`, or else `forward`.
+fn passing(ports: &[(HostPort, Delivery)], ipv6: bool, is_input: bool) -> Vec<HostPort> {
+    let own = ports.iter().filter(|(port, delivery)| {
+        port.address.is_none_or(|address| address.is_ipv6() == ipv6)
+            && is_input == (*delivery == Delivery::Local || *delivery == Delivery::Relayed && ipv6)
+    });
+    own.map(|(port, _)| *port).collect()
+}
+
+fn iptables_advice(listing: &Listing<'_>, ports: &[(HostPort, Delivery)]) -> Vec<Advice> {
+    // An open listener bypasses no rule, so it is no news.
+    let mut ports = ports.to_vec();
+    ports.retain(|(port, delivery)| *delivery != Delivery::Local || listing.closes("INPUT", port.protocol));
+    ["INPUT", "FORWARD"].map(|chain| listing.advice(&passing(&ports, listing.ipv6, chain == "INPUT"), chain)).concat()
+}
+
+fn firewalld_advice(ports: &[(HostPort, Delivery)], has_ipv6: bool) -> Vec<Advice> {
+    let of_both = |is_input| [passing(ports, false, is_input), passing(ports, has_ipv6, is_input)].concat();
+    let known = foreign::compared_values(FIREWALLD).unwrap_or_default();
+    let mut closed = of_both(true);
+    closed.retain(|own| {
+        let bytes = own.port.to_be_bytes();
+        !known.contains(bytes.strip_suffix(&[0]).unwrap_or(&bytes))
+    });
+    let mut all = Vec::from_iter(iptables::ranges(closed.iter()).iter().map(|(range, protocol)| {
+        let port = format!("{}/{protocol}", range.replace(':', "-"));
+        Advice {
+            cause: format!("firewalld has no rule for the host's own port {port}, so only wider rules admit clients"),
+            remedy: format!(
+                "to open it, run: firewall-cmd --add-port={port}; firewall-cmd --permanent --add-port={port}"
+            ),
+        }
+    }));
+    let open = iptables::ranges(of_both(false).iter());
+    all.extend(open.iter().map(|(range, protocol)| Advice {
+            cause: format!("port {range}/{protocol} is open to everybody who reaches its address, because firewalld admits forwarded ports"),
+            remedy: "to restrict it, publish it on loopback, as in -p 127.0.0.1:8080:80".to_owned(),
+        }));
+    all
+}
+
 impl super::Networks {
+    /// Returns the published ports of this host's containers and of services.
+    pub fn published_ports(&self) -> Result<Vec<(HostPort, Delivery)>, Error> {
+        let mut ports = Vec::from_iter(super::forwarded_ports().into_iter().map(|port| (port, Delivery::Forwarded)));
+        // The networks' records lie on the data disk, which may hang.
+        for entry in std::fs::read_dir(&self.run).into_iter().flatten().flatten().filter(|own| own.path().is_dir()) {
+            ports.extend(super::record::members(&entry.path())?.iter().flat_map(|own| Delivery::of(&own.attachment)));
+        }
+        Ok(ports)
+    }
+
     /// Adds, updates or removes the exceptions for containers in the host's firewall.
     pub fn keep_exceptions(&self) -> Result<(), Error> {
         HostFirewall::find().map_or(Ok(()), |firewall| firewall.keep(&self.run))
@@ -218,4 +281,24 @@ fn run(program: &Path, args: &[String], input: &str) -> io::Result<String> {
         return Err(io::Error::other(format!("{} ended with {}: {}", program.display(), output.status, error.trim())));
     }
     written.map(|()| String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn advice_for_ip6tables_names_the_chain_that_clients_pass() {
+        let listing = Listing::new("-P INPUT DROP\n-P FORWARD DROP", true);
+        let remedies = |address: &str, delivery| {
+            let port = HostPort { address: address.parse().ok(), ..HostPort::any(80, container::Protocol::Tcp) };
+            String::from_iter(iptables_advice(&listing, &[(port, delivery)]).into_iter().map(|own| own.remedy))
+        };
+        for address in ["", "::", "2001:db8::1"] {
+            assert!(remedies(address, Delivery::Relayed).contains("-I INPUT"));
+            assert!(remedies(address, Delivery::Local).contains("-I INPUT"));
+            assert!(remedies(address, Delivery::Forwarded).contains("-I FORWARD"));
+        }
+        assert_eq!(remedies("0.0.0.0", Delivery::Relayed), "");
+    }
 }

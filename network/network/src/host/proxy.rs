@@ -49,6 +49,12 @@ impl ProxyPorts {
         save(&run.join(FILE), self)
     }
 
+    /// Returns the ports that a running node has recorded.
+    #[must_use]
+    pub fn read(run: &Path) -> Self {
+        load(&run.join(FILE)).unwrap_or_default()
+    }
+
     /// Returns true if a starting container has asked for `port`.
     #[must_use]
     pub fn is_requested(run: &Path, port: u16) -> bool {
@@ -59,7 +65,7 @@ impl ProxyPorts {
 
     /// Asks the proxy to give up those of the `wanted` ports that it can spare, and waits for that.
     pub fn request(run: &Path, wanted: &[PortMapping]) {
-        let read = || load::<Self>(&run.join(FILE)).unwrap_or_default();
+        let read = || Self::read(run);
         if wanted.is_empty() {
             return;
         }

@@ -62,7 +62,12 @@ pub enum Ask {
     /// Report which of these ports are in use by host processes.
     Held { ports: Vec<HostPort> },
     /// Report which of these ports the host's firewall blocks, or cannot protect.
-    Firewall { ports: Vec<HostPort> },
+    Firewall {
+        ports: Vec<HostPort>,
+        /// True if the proxy listens on the ports, and false if they are published.
+        #[serde(default)]
+        is_proxy: bool,
+    },
 }
 
 /// Registers the handler for scheduler requests from other nodes.
@@ -94,9 +99,9 @@ pub(crate) async fn serve(
                         ports.truncate(LIST_MAX);
                         serde_json::to_vec(&held_here(&worker, ports).await)
                     }
-                    Ask::Firewall { mut ports } => {
+                    Ask::Firewall { mut ports, is_proxy } => {
                         ports.truncate(LIST_MAX);
-                        serde_json::to_vec(&advice_here(ports).await)
+                        serde_json::to_vec(&advice_here(ports, is_proxy).await)
                     }
                     Ask::Logs { id, tail, since, times, after } => {
                         serde_json::to_vec(&worker.logs(&id, LogQuery { tail, since, times, after }).await?)
@@ -199,14 +204,21 @@ pub(crate) async fn ask_held(
 }
 
 /// Asks a node how its host's firewall treats `ports`. Returns `None` if it does not answer.
-pub(crate) async fn ask_firewall(mesh: &Mesh, to: &NodeId, ports: Vec<HostPort>) -> Option<Vec<network::Advice>> {
+pub(crate) async fn ask_firewall(
+    mesh: &Mesh,
+    to: &NodeId,
+    ports: Vec<HostPort>,
+    is_proxy: bool,
+) -> Option<Vec<network::Advice>> {
     if *to == NodeId::new(mesh.id()) {
-        return Some(advice_here(ports).await);
+        return Some(advice_here(ports, is_proxy).await);
     }
-    ask_about_ports(mesh, to, Ask::Firewall { ports }).await.ok().flatten()
+    ask_about_ports(mesh, to, Ask::Firewall { ports, is_proxy }).await.ok().flatten()
 }
 
-async fn advice_here(ports: Vec<HostPort>) -> Vec<network::Advice> {
+async fn advice_here(ports: Vec<HostPort>, is_proxy: bool) -> Vec<network::Advice> {
+    let delivery = if is_proxy { network::host::Delivery::Local } else { network::host::Delivery::Forwarded };
+    let ports = Vec::from_iter(ports.into_iter().map(|port| (port, delivery)));
     let find = move || network::host::HostFirewall::find().map(|firewall| Vec::from_iter(firewall.advice(ports)));
     crate::spawn_blocking(find).await.ok().flatten().unwrap_or_default()
 }

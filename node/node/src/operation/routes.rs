@@ -67,6 +67,7 @@ impl Operation for request::HttpRoutePut {
         if self.dry_run {
             return Ok(RouteChange { route, created, durability: None, warnings: Vec::from_iter(given) });
         }
+        let closed = super::firewalls::for_routes(context, call, std::slice::from_ref(&route)).await;
         let (unbound, foreign) = bind(context, &route).await?;
         let body = rows::route_body_with(&route, rows::Origin { unbound, is_confined: !call.rights.is_operator() });
         let wanted = key.clone();
@@ -77,6 +78,7 @@ impl Operation for request::HttpRoutePut {
             None => vec!["the route is stored, but the proxy of this node has not confirmed it yet".to_owned()],
         };
         warnings.extend(given);
+        warnings.extend(closed);
         warnings.extend(missing_certificates(context, call)(&route));
         warnings.extend(wildcard_warning(context, &route).filter(|_| call.rights.is_operator()));
         warnings.extend(foreign.into_iter().filter(|_| call.rights.is_operator()));

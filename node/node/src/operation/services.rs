@@ -75,6 +75,7 @@ impl ServiceWrite for request::ServiceCreate {
         let mut warnings =
             if self.resolve == Some(false) { Vec::new() } else { pinned(context, &mut spec, None).await };
         warnings.extend(super::autoscale::check_change(context, &mut spec, None).await?);
+        warnings.extend(super::firewalls::for_service(context, call, &spec).await);
         // Hold the admission lock, so that concurrent requests on this node do not choose the same
         // published port or address for different services.
         let _one = one_at_a_time(context, call, &spec).await;
@@ -206,6 +207,7 @@ impl ServiceWrite for request::ServiceUpdate {
             Vec::new()
         };
         warnings.extend(super::autoscale::check_change(context, &mut spec, Some(&before.spec)).await?);
+        warnings.extend(super::firewalls::for_service(context, call, &spec).await);
         networks::check_local(context, &spec, &before.spec.template.container.networks).await?;
         select_versions(context, &mut spec.template.files, &before.spec.template.files).await?;
         if spec.template.files != before.spec.template.files {

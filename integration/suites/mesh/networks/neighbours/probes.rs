@@ -1,7 +1,7 @@
 //! Tests that a node's probes name the cause of lost packets, and that the cure works.
 
 use super::{FIREWALLD, Site, UFW, sh, shoal};
-use crate::mesh::rig::{Node, PATIENCE};
+use crate::mesh::rig::{Mesh, Node, PATIENCE};
 use integration::{Host, binaries, eventually};
 
 fn doctor(site: &Site) -> String {
@@ -52,4 +52,21 @@ fn the_rules_of_each_firewall_are_named() {
     let filter = "sed -i 's/^IPv6_rpfilter=.*/IPv6_rpfilter=yes/' /etc/firewalld/firewalld.conf; firewall-cmd --reload
         ip -6 route replace default dev eth0";
     cure(&site, [zone, (filter, "IPv6_rpfilter")]);
+}
+
+#[test]
+fn closed_ports_of_the_node_and_the_proxy_are_named() {
+    let mesh = Mesh::of(vec![(Host::new("node"), &[][..])]);
+    let node = &mesh.nodes[0];
+    sh(
+        &node.host,
+        "iptables -A INPUT -i lo -j ACCEPT; iptables -A INPUT -p udp -j REJECT; iptables -A INPUT -p tcp -j REJECT",
+    );
+    let added = shoal(node, "route add shop.localhost --service web:80").run().stderr;
+    assert!(added.contains("iptables -I INPUT -p tcp --dport 443 -j ACCEPT"), "{added}");
+    let report = shoal(node, "mesh doctor").run().stdout;
+    assert!(
+        ["80/tcp", "4700/tcp", "4790/udp"].iter().all(|port| report.contains(&format!("opens port {port}"))),
+        "{report}"
+    );
 }

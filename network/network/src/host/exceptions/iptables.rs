@@ -118,7 +118,7 @@ impl<'a> Listing<'a> {
     }
 
     /// Returns true if `chain` refuses `protocol` by default, on whichever link it arrives.
-    fn closes(&self, chain: &str, protocol: Protocol) -> bool {
+    pub(super) fn closes(&self, chain: &str, protocol: Protocol) -> bool {
         let on_all = |rule: &str| value(rule, "-i").is_none() || rule.contains("! -i lo ");
         self.blocks(chain) || self.split(chain).1.iter().any(|rule| on_all(rule) && has_protocol(rule, protocol))
     }
@@ -248,7 +248,6 @@ impl<'a> Listing<'a> {
         }
         let option =
             if is_relayed { "--dport" } else { "-m conntrack --ctstate DNAT --ctdir ORIGINAL --ctorigdstport" };
-        let ports = ports.iter().filter(|port| port.address.is_none_or(|address| address.is_ipv6() == self.ipv6));
         let program = if self.ipv6 { "ip6tables" } else { "iptables" };
         let advise = |(range, protocol): (String, Protocol)| {
             let port = format!("{range}/{protocol}");
@@ -271,7 +270,10 @@ impl<'a> Listing<'a> {
             };
             Advice { cause, remedy }
         };
-        ranges(ports.filter(|port| !rules.iter().any(|rule| names_port(rule, port)))).into_iter().map(advise).collect()
+        ranges(ports.iter().filter(|port| !rules.iter().any(|rule| names_port(rule, port))))
+            .into_iter()
+            .map(advise)
+            .collect()
     }
 }
 

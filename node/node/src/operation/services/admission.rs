@@ -190,7 +190,7 @@ pub(super) async fn held_ports(
     let answers = futures::future::join_all(pending).await;
     let mut warnings = Vec::new();
     let mut answering = Vec::new();
-    for ((id, name, is_worker), all) in nodes.iter().zip(answers) {
+    for ((id, name, _), all) in nodes.iter().zip(answers) {
         let all = all.map_err(|error| {
             let detail = format!("failed to check the ports on {name}: {error}");
             Problem::new(client::ProblemKind::Unavailable, "busy", detail)
@@ -201,7 +201,7 @@ pub(super) async fn held_ports(
             ));
             continue;
         };
-        answering.extend((!is_worker).then(|| (id.clone(), name.clone())));
+        answering.push((id.clone(), name.clone()));
         for held in all {
             let taken = Message::about_host(held.to_string(), &format!("port {} is taken", held.port));
             if held.is_published {
@@ -212,11 +212,7 @@ pub(super) async fn held_ports(
             warnings.push(warning.render(&call.rights));
         }
     }
-    for text in firewall_warnings(context, &answering, &of_any_mode).await {
-        let otherwise =
-            "the hosts' firewalls may block a published port, or leave it open to everybody; ask an operator";
-        warnings.push(Message::about_host(text, otherwise).render(&call.rights));
-    }
+    warnings.extend(crate::operation::firewalls::warnings(context, call, &answering, &of_any_mode, false).await);
     warnings.dedup();
     Ok(warnings)
 }
@@ -231,23 +227,6 @@ async fn held_on_worker(context: &Context, node: &NodeId, ports: &[HostPort]) ->
             .map(|held| Held { port: held.port, program: crate::error::brief(&held.program), is_published: false })
             .collect(),
     )
-}
-
-/// Names the ports that the firewalls of `nodes` block or cannot protect, each with its nodes.
-async fn firewall_warnings(context: &Context, nodes: &[(NodeId, String)], ports: &[HostPort]) -> Vec<String> {
-    let mut pending = Vec::new();
-    for (id, _) in nodes {
-        pending.push(requests::ask_firewall(&context.mesh, id, ports.to_vec()));
-    }
-    let answers = futures::future::join_all(pending).await;
-    let mut names = std::collections::BTreeMap::<String, Vec<&str>>::new();
-    for ((_, name), answer) in nodes.iter().zip(answers) {
-        let unknown = answer.is_none().then(|| "the firewall was not checked; run shoal mesh doctor there".to_owned());
-        for text in answer.iter().flatten().map(ToString::to_string).chain(unknown) {
-            names.entry(crate::error::brief(&text)).or_default().push(name);
-        }
-    }
-    names.iter().map(|(text, names)| format!("on {}: {text}", names.join(", "))).collect()
 }
 
 /// Fills in the current version where a reference has none, and checks that the other versions

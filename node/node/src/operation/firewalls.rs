@@ -1,0 +1,75 @@
+//! Warns of the ports that the firewalls of the nodes' hosts block or cannot protect.
+
+use super::context::{Call, Context};
+use crate::instances::requests;
+use access::Message;
+use client::view::is_standard;
+use container::{HostPort, Protocol};
+use routes::Route;
+use scheduler::core::Core;
+use service::{NodeId, NodeLiveness, ServiceSpec};
+use std::collections::BTreeMap;
+
+/// The most lines from one node, which may be a stolen worker.
+const LINES_MAX: usize = 64;
+
+/// Asks `nodes`, each given with its name, about published `ports` or about those of the proxy.
+pub(super) async fn warnings(
+    context: &Context,
+    call: &Call,
+    nodes: &[(NodeId, String)],
+    ports: &[HostPort],
+    is_proxy: bool,
+) -> Vec<String> {
+    let mut pending = Vec::new();
+    for (id, _) in nodes {
+        pending.push(requests::ask_firewall(&context.mesh, id, ports.to_vec(), is_proxy));
+    }
+    let answers = futures::future::join_all(pending).await;
+    let mut names = BTreeMap::<String, Vec<&str>>::new();
+    for ((_, name), answer) in nodes.iter().zip(answers) {
+        let unknown =
+            answer.is_none().then(|| "the firewall was not checked; run shoal system doctor there".to_owned());
+        for text in answer.iter().flatten().take(LINES_MAX).map(ToString::to_string).chain(unknown) {
+            names.entry(crate::error::brief(&text)).or_default().push(name);
+        }
+    }
+    let otherwise = "the hosts' firewalls may block a port, or leave it open to everybody; ask an operator";
+    let texts = names.iter().map(|(text, names)| format!("on {}: {text}", names.join(", ")));
+    let mut warnings = Vec::from_iter(texts.map(|text| Message::about_host(text, otherwise).render(&call.rights)));
+    warnings.dedup();
+    warnings
+}
+
+/// Checks the ports that the proxies will open for the routes of a service.
+pub(super) async fn for_service(context: &Context, call: &Call, spec: &ServiceSpec) -> Vec<String> {
+    if spec.routes.is_empty() && spec.traefik_workload().is_none() {
+        return Vec::new();
+    }
+    for_routes(context, call, &spec.routes).await
+}
+
+/// Checks the ports that the proxies will open for `routes`, which are not stored yet.
+pub(super) async fn for_routes(context: &Context, call: &Call, routes: &[Route]) -> Vec<String> {
+    let settings = crate::routes::edge::rows::read_settings(&context.mesh).await.unwrap_or_default();
+    let mut new = settings.entry_points();
+    let named = Vec::from_iter(routes.iter().flat_map(|route| route.ports(&new)));
+    new.retain(|own| named.contains(&own.port) || routes.is_empty() && own.names.iter().any(|name| is_standard(name)));
+    if let Some(state) = context.edge.state() {
+        new.retain(|own| state.served.snapshot.entry_points.iter().all(|open| open.port != own.port));
+    }
+    let ports = Vec::from_iter(new.iter().map(|own| HostPort {
+        port: own.port,
+        protocol: Protocol::Tcp,
+        address: own.address,
+    }));
+    if ports.is_empty() {
+        return Vec::new();
+    }
+    let query = |core: &Core, _| -> Vec<(NodeId, String)> {
+        let alive = core.trusted().filter(|node| node.liveness == NodeLiveness::Alive);
+        alive.map(|node| (node.id.clone(), node.name().to_owned())).collect()
+    };
+    let nodes = context.query(query).await.unwrap_or_default();
+    warnings(context, call, &nodes, &ports, true).await
+}
