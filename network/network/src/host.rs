@@ -8,6 +8,7 @@
 mod addresses;
 pub(crate) mod attach;
 mod backends;
+mod dhcpcd;
 mod exceptions;
 mod firewall;
 mod interface;

@@ -31,8 +31,9 @@ fn links(engine: &Engine) -> Vec<Check> {
     let networks = engine.networks();
     let broken = networks.broken_links().unwrap_or_else(|error| vec![error.to_string()]);
     let broken = broken.into_iter().map(|what| (what, "repair it: shoal network reload".to_owned()));
-    let recurring = networks.recurring_repairs().map(|advice| (advice.cause, advice.remedy));
-    broken.chain(recurring).map(|(what, hint)| Check { ok: false, what, hint: Some(hint) }).collect()
+    let conflicts = networks.recurring_repairs().into_iter().chain(networks.dhcpcd_conflict());
+    let conflicts = conflicts.map(|advice| (advice.cause, advice.remedy));
+    broken.chain(conflicts).map(|(what, hint)| Check { ok: false, what, hint: Some(hint) }).collect()
 }
 
 fn probes(engine: &Engine) -> Vec<Check> {

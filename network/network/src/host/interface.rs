@@ -11,6 +11,8 @@ pub(super) const PORT_GROUP: u32 = 0x7368_7665;
 /// Makes the host's end of a veth pair a pure bridge port, which takes no IP packets itself.
 pub(super) fn seal(host: &mut Socket, port: &str) -> io::Result<()> {
     link::set_group(host, port, PORT_GROUP)?;
+    // A kernel without traffic control must still run containers. The doctors report the dhcpcd.
+    let _ = super::dhcpcd::drop_requests(host, port);
     disable_router_advertisements(port, false)
 }
 

@@ -386,7 +386,11 @@ impl traits::Network for Host {
         let remedy = "the node keeps trying; check the host: shoal system doctor";
         let errors = link_error.into_iter().chain(firewall_error.map(|error| error.to_string()));
         let errors = errors.map(|cause| Advice { cause, remedy: remedy.to_owned() });
-        errors.chain(networks.recurring_repairs()).chain(probed.unwrap_or_default()).collect()
+        errors
+            .chain(networks.recurring_repairs())
+            .chain(networks.dhcpcd_conflict())
+            .chain(probed.unwrap_or_default())
+            .collect()
     }
 
     fn filter_changes(&self) -> Option<OwnedFd> {
