@@ -260,6 +260,11 @@ impl Mesh {
 
     /// Like [`Self::of`], on a new switch for 10.78.`subnet`.0/24. Another mesh may have it too.
     pub(crate) fn in_subnet(subnet: u8, hosts: Vec<(Host, &[&str])>) -> Self {
+        Self::plugged(subnet, hosts).start()
+    }
+
+    /// Connects the hosts to a new switch, but starts no node before [`Self::start`].
+    pub(crate) fn plugged(subnet: u8, hosts: Vec<(Host, &[&str])>) -> Self {
         let lan = Lan::new(78, subnet);
         let mut nodes = Vec::new();
         for (number, (host, flags)) in (1u32..).zip(hosts) {
@@ -268,6 +273,12 @@ impl Mesh {
         }
         let client = Host::new("client");
         let client_address = lan.plug(&client);
+        Self { nodes, client, client_address, lan }
+    }
+
+    /// Starts the nodes of a mesh from [`Self::plugged`].
+    pub(crate) fn start(self) -> Self {
+        let Self { nodes, client, client_address, lan } = self;
         let _ = nodes[0].shoal(["load", "-i"]).arg(archive()).ok();
         nodes[0].up(None);
         let token = nodes[0].token("member");

@@ -1,5 +1,6 @@
 //! Tests a mesh beside the programs and settings of an ordinary server.
 
+mod matrix;
 mod probes;
 
 use super::{Container, PORT, create_network, ip, service, shoal};
@@ -31,6 +32,11 @@ impl Site {
         for node in &mesh.nodes {
             ip(&node.host, &format!("route add default via {}", mesh.client_address));
         }
+        Self::deploy(mesh)
+    }
+
+    /// Starts the containers on a mesh whose hosts have private files and a default route.
+    fn deploy(mesh: Mesh) -> (Self, String) {
         create_network(&mesh.nodes, "app", "--attachable --ipv6");
         let flags = format!("--wait --network app --constraint node.name==n1 -p {PUBLISHED}:{PORT}");
         let warnings = shoal(&mesh.nodes[0], &service("web", &flags)).run().expect_success().stderr;
