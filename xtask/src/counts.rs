@@ -196,7 +196,14 @@ pub(crate) const COUNTS: &[Count] = &[
     },
     Count {
         name: "neighbours",
-        round: "runs of a mesh beside each firewall, started before and after shoal",
+        round: "runs of a mesh beside each firewall and network manager, started before and after shoal",
+        ci: 0,
+        soak: 1,
+        variable: None,
+    },
+    Count {
+        name: "reboots",
+        round: "runs of a node behind ufw and firewalld across reboots of a virtual machine",
         ci: 0,
         soak: 1,
         variable: None,

@@ -55,7 +55,7 @@ const HELP: &str = "cargo xtask COMMAND
                         a bug and show the checkers' reports; --figures [N]: mesh benchmark results;
                         --scale N: the cost for one of N nodes
   fuzz [NAME --seconds N --seed S]  mutate the seeds in tests/fuzz/corpus/NAME
-  vm [--systemd] -- CMD a command in a small virtual machine with pure cgroup v2 (--lsm apparmor|selinux: enable that security module; --drivers: load kernel modules)
+  vm [--systemd] -- CMD a command in a small virtual machine with pure cgroup v2 (--lsm apparmor|selinux: enable that security module; --drivers: load kernel modules; --systemd --disk: keep writes, and reboot on exit code 75)
   lines                 code, comment and test lines of each crate
   measure               sizes of files and functions, documentation, unsafe blocks
   ui                    renew the libraries of the web page in api/web/page/vendor

@@ -56,6 +56,7 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         "dockerfile" => dockerfile(number),
         "api" => api(number),
         "neighbours" => (0..number).try_for_each(|_| neighbours()),
+        "reboots" => (0..number).try_for_each(|_| reboots()),
         "wireguard" => wireguard(number),
         "slow" => (0..number.max(1)).try_for_each(|_| crate::ci::slow()),
         "sim" => sim::run(number, args),
@@ -239,6 +240,14 @@ fn api(runs: u32) -> Result<()> {
 fn neighbours() -> Result<()> {
     let mut command = Command::new(suite::binary("suites")?);
     command.args(["networks::neighbours::", "--include-ignored", "--nocapture"]).env("SHOAL_BIN_DIR", shell::bin_dir());
+    shell::status(command)
+}
+
+/// Probes a node behind ufw and behind firewalld, before and after a reboot of its virtual machine.
+fn reboots() -> Result<()> {
+    let mut command = Command::new(shell::own_program()?);
+    command.args(["vm", "--systemd", "--disk", "--", "sh", "integration/suites/mesh/networks/neighbours/reboots.sh"]);
+    command.env("SHOAL_BIN_DIR", shell::bin_dir());
     shell::status(command)
 }
 

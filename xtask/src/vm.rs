@@ -2,7 +2,8 @@
 //!
 //! The default is user-mode-linux, which boots in seconds and can enable AppArmor or SELinux
 //! (`--lsm`) and load kernel modules (`--drivers`, or with `--lsm`).
-//! With `--systemd`, QEMU emulates Debian's cloud kernel with systemd as PID 1.
+//! With `--systemd`, QEMU emulates Debian's cloud kernel with systemd as PID 1. `--disk` adds a
+//! disk that keeps all writes. The exit code 75 then reboots the VM, and the command runs again.
 
 mod archive;
 mod systemd;
@@ -10,12 +11,14 @@ mod uml;
 
 use crate::shell::Result;
 
-const USAGE: &str = "usage: cargo xtask vm [--systemd | --drivers | --lsm apparmor|selinux] -- COMMAND…";
+const USAGE: &str = "usage: cargo xtask vm [--systemd [--disk] | --drivers | --lsm apparmor|selinux] -- COMMAND…";
 
 /// Runs the command after `--` in the VM, and fails if the command fails.
 pub(crate) fn run(args: &[String]) -> Result<()> {
     let drivers = args.first().is_some_and(|flag| ["--drivers", "--lsm"].contains(&flag.as_str()));
+    let has_disk = args.get(..2).is_some_and(|flags| flags == ["--systemd", "--disk"]);
     let (systemd, module, rest) = match args {
+        [_, _, rest @ ..] if has_disk => (true, None, rest),
         [flag, rest @ ..] if flag == "--drivers" => (false, None, rest),
         [flag, rest @ ..] if flag == "--systemd" => (true, None, rest),
         [flag, module, rest @ ..] if flag == "--lsm" => (false, Some(uml::Module::parse(module).ok_or(USAGE)?), rest),
@@ -27,7 +30,13 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
     };
     let folder = Folder::make()?;
     let line = line(command);
-    if systemd { systemd::boot(&folder.0, &line) } else { uml::boot(&folder.0, &line, module, drivers) }
+    if has_disk {
+        systemd::boot_with_disk(&folder.0, &line)
+    } else if systemd {
+        systemd::boot(&folder.0, &line)
+    } else {
+        uml::boot(&folder.0, &line, module, drivers)
+    }
 }
 
 /// The temporary directory of one VM run, removed on drop.

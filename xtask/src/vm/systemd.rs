@@ -1,8 +1,8 @@
 //! Runs a command in an emulated QEMU VM with Debian's cloud kernel and systemd as PID 1.
 //!
-//! The host's root is shared read-only through virtiofs, under an in-memory overlay, so writes
-//! never reach the host. The host's enabled services are replaced by two units that run the
-//! command.
+//! The host's root is shared read-only through virtiofs, under an overlay in memory or on a disk,
+//! so writes never reach the host. The host's enabled services are replaced by two units that run
+//! the command.
 
 use super::archive::Archive;
 use super::outcome;
@@ -16,16 +16,26 @@ use std::time::{Duration, Instant};
 /// VM memory in MiB, enough for systemd, a few containers and the files they write.
 const MEMORY: u32 = 1536;
 
+/// The image of the disk in the VM's folder. The VM has a disk if this file exists.
+const DISK: &str = "disk";
+
+/// The exit code with which the command asks a VM with a disk to reboot.
+const REBOOT: &str = "75";
+
+/// Ends a command that asks for a reboot every time.
+const BOOTS_MAX: u32 = 10;
+
 /// The Debian metapackage that depends on the latest cloud kernel.
 const KERNEL: &str = "linux-image-cloud-amd64";
 
-/// Modules needed to mount virtiofs and the overlay, in dependency order.
-const FIRST: [&str; 8] = [
+/// Modules needed to mount virtiofs, the disk and the overlay, in dependency order.
+const FIRST: [&str; 9] = [
     "drivers/virtio/virtio_ring",
     "drivers/virtio/virtio",
     "drivers/virtio/virtio_pci_modern_dev",
     "drivers/virtio/virtio_pci_legacy_dev",
     "drivers/virtio/virtio_pci",
+    "drivers/block/virtio_blk",
     "fs/fuse/fuse",
     "fs/fuse/virtiofs",
     "fs/overlayfs/overlay",
@@ -54,6 +64,24 @@ const BOOTED: &str = "shoal-vm: the kernel has booted";
 
 /// Timeout for the kernel to reach the init script.
 const BOOT_WITHIN: Duration = Duration::from_secs(120);
+
+/// Like [`boot`], with a disk that lasts across the reboots that the command asks for.
+pub(super) fn boot_with_disk(folder: &Path, line: &str) -> Result<()> {
+    let _ = shell::output("/sbin/mkfs.ext4", &["-q", &folder.join(DISK).to_string_lossy(), "8G"])?;
+    for _ in 0..BOOTS_MAX {
+        boot(folder, line)?;
+        if !wants_reboot(folder) {
+            return Ok(());
+        }
+        // The next boot must not find the console of this one.
+        write(&folder.join("log"), b"")?;
+    }
+    Err(format!("the command still asks for a reboot after {BOOTS_MAX} boots"))
+}
+
+fn wants_reboot(folder: &Path) -> bool {
+    folder.join(DISK).exists() && fs::read_to_string(folder.join("status")).is_ok_and(|code| code.trim() == REBOOT)
+}
 
 /// Boots the VM and runs the shell command `line`. Fails if the command fails.
 ///
@@ -102,7 +130,7 @@ fn boot_once(folder: &Path, line: &str) -> Result<()> {
     let _ = share.kill();
     let _ = share.wait();
     let _ = fs::remove_file(&socket);
-    ended.and_then(|()| outcome(&status)).inspect_err(|_| {
+    ended.and_then(|()| if wants_reboot(folder) { Ok(()) } else { outcome(&status) }).inspect_err(|_| {
         let text = fs::read(&log).unwrap_or_default();
         let text = String::from_utf8_lossy(&text);
         let lines: Vec<&str> = text.lines().collect();
@@ -113,7 +141,13 @@ fn boot_once(folder: &Path, line: &str) -> Result<()> {
 
 fn qemu(kernel: &Kernel, initrd: &Path, socket: &Path, status: &Path, log: &Path) -> Result<()> {
     let mut command = in_own_session("qemu-system-x86_64");
-    command.args(["-M", "q35", "-cpu", "max", "-accel", "tcg,thread=multi", "-smp", "2", "-m", &MEMORY.to_string()]);
+    let disk = initrd.with_file_name(DISK);
+    if disk.exists() {
+        command.args(["-drive", &format!("file={},format=raw,if=virtio,cache=unsafe", disk.display())]);
+    }
+    // Several boots take many minutes, in which the VM should not occupy a small host.
+    let cpus = if disk.exists() { "1" } else { "2" };
+    command.args(["-M", "q35", "-cpu", "max", "-accel", "tcg,thread=multi", "-smp", cpus, "-m", &MEMORY.to_string()]);
     command.args(["-nodefaults", "-no-reboot", "-display", "none"]);
     command.args([
         "-object",
@@ -267,19 +301,27 @@ fail() {{ echo \"$1\"; poweroff -f; }}
 mount -t proc proc /proc
 for m in {first}; do insmod /m/$m.ko || fail \"module $m\"; done
 mount -t virtiofs -o ro root /lower || fail 'mount the shared root'
-mount -t tmpfs -o size=80% upper /upper
-mkdir /upper/u /upper/w
+mkdir /devices
+mount -t devtmpfs dev /devices
+if [ -b /devices/vda ]; then
+    mount -t ext4 /devices/vda /upper || fail 'mount the disk'
+else
+    mount -t tmpfs -o size=80% upper /upper
+fi
+mkdir -p /upper/u /upper/w /upper/disk
 mount -t overlay -o lowerdir=/lower,upperdir=/upper/u,workdir=/upper/w overlay /new || fail 'mount the overlay'
 cd /new
 # Copy /etc, because tests on the host add and remove accounts meanwhile.
-mkdir /upper/etc
-cp -a etc/. /upper/etc/
+if [ ! -e /upper/etc ]; then
+    mkdir /upper/etc
+    cp -a etc/. /upper/etc/
+    rm -rf /upper/etc/systemd/system /upper/etc/systemd/user
+fi
 mount --bind /upper/etc etc || fail 'mount the copy of /etc'
 # If the host is a container, this file would make systemd ignore the kernel's command line.
 rm -f .dockerenv
-rm -rf etc/systemd/system etc/systemd/user
 mkdir -p etc/systemd/system
-for u in {MASKED}; do ln -s /dev/null etc/systemd/system/$u; done
+for u in {MASKED}; do ln -sf /dev/null etc/systemd/system/$u; done
 : > etc/fstab
 : > etc/machine-id
 rm -f usr/sbin/policy-rc.d
@@ -290,6 +332,8 @@ mount -t tmpfs -o mode=1777 tmp tmp
 [ -e /new{top} ] || {{ mkdir -p /new{top}; mount --bind /top /new{top}; }}
 mkdir -p usr/lib/modules shoal-vm
 mount --bind /new{modules} usr/lib/modules
+# The layers of containers cannot lie on an overlay.
+[ ! -b /devices/vda ] || {{ mkdir -p shoal-vm/disk; mount --bind /upper/disk shoal-vm/disk; }}
 cp /command shoal-vm/command
 cat > etc/systemd/system/shoal-vm.service <<END
 [Unit]
@@ -299,7 +343,7 @@ After=dbus.service basic.target
 [Service]
 Type=oneshot
 ExecStart=/shoal-vm/command
-ExecStopPost=/bin/systemctl --force --force poweroff
+ExecStopPost=/bin/sh -c '[ -e /run/shoal-vm-reboot ] || exec systemctl --force --force poweroff'
 StandardInput=null
 StandardOutput=file:/dev/ttyS1
 StandardError=inherit
@@ -329,7 +373,12 @@ for m in {LATER}; do modprobe -q $m; done
 ip link set lo up
 cd '{top}'
 {line} </dev/null
-echo $? > /dev/ttyS2
+code=$?
+echo $code > /dev/ttyS2
+if [ $code = {REBOOT} ] && [ -e /shoal-vm/disk ]; then
+    touch /run/shoal-vm-reboot
+    systemctl --no-block start reboot.target --job-mode=replace-irreversibly || rm /run/shoal-vm-reboot
+fi
 ",
         path = std::env::var("PATH").unwrap_or_default(),
         top = shell::top().display(),
