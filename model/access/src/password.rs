@@ -35,8 +35,8 @@ pub fn verify_slowly(hash: Option<&Hash>, password: &[u8], highest: u8) -> bool 
     if hash.is_some_and(|hash| hash.verify(password)) {
         return true;
     }
-    if !matches!(hash, Some(Hash::Apr1 { .. })) {
-        std::hint::black_box(apr1(password, &[0; 8]));
+    if !matches!(hash, Some(Hash::Md5Crypt { .. })) {
+        std::hint::black_box(md5_crypt(APR1, password, &[0; 8]));
     }
     for cost in padding(hash.and_then(Hash::bcrypt_cost), highest.clamp(COST, COST_MAX)) {
         std::hint::black_box(bcrypt::hash_with_salt(password, cost.into(), [0; 16]).is_ok());
@@ -56,7 +56,7 @@ fn padding(spent: Option<u8>, wanted: u8) -> std::ops::Range<u8> {
 #[derive(Clone)]
 pub enum Hash {
     Bcrypt { cost: u8, text: String },
-    Apr1 { salt: String, digest: String },
+    Md5Crypt { prefix: String, salt: String, digest: String },
     Sha1(String),
 }
 
@@ -76,8 +76,8 @@ impl Hash {
                 let cost = cost.parse().ok().filter(|cost| (4..=31).contains(cost))?;
                 Some(Self::Bcrypt { cost, text: text.to_owned() })
             }
-            ["", "apr1", salt, digest] if salt.len() <= 8 && is_encoded(digest, 22, "./") => {
-                Some(Self::Apr1 { salt: salt.to_owned(), digest: digest.to_owned() })
+            ["", kind @ ("apr1" | "1"), salt, digest] if salt.len() <= 8 && is_encoded(digest, 22, "./") => {
+                Some(Self::Md5Crypt { prefix: format!("${kind}$"), salt: salt.to_owned(), digest: digest.to_owned() })
             }
             _ => Some(Self::Sha1(text.strip_prefix("{SHA}").filter(|digest| is_encoded(digest, 28, "+/="))?.into())),
         }
@@ -92,7 +92,9 @@ impl Hash {
     pub fn verify(&self, password: &[u8]) -> bool {
         match self {
             Self::Bcrypt { text, .. } => bcrypt::verify(password, text).unwrap_or(false),
-            Self::Apr1 { salt, digest } => apr1(password, salt.as_bytes()).ct_eq(digest.as_bytes()).into(),
+            Self::Md5Crypt { prefix, salt, digest } => {
+                md5_crypt(prefix, password, salt.as_bytes()).ct_eq(digest.as_bytes()).into()
+            }
             Self::Sha1(digest) => {
                 let found = ring::digest::digest(&ring::digest::SHA1_FOR_LEGACY_USE_ONLY, password);
                 BASE64_STANDARD.encode(found).as_bytes().ct_eq(digest.as_bytes()).into()
@@ -105,8 +107,8 @@ fn is_encoded(text: &str, length: usize, signs: &str) -> bool {
     text.len() == length && text.chars().all(|next| next.is_ascii_alphanumeric() || signs.contains(next))
 }
 
-/// Computes the encoded digest of Apache's variant of the MD5-based crypt(3).
-fn apr1(password: &[u8], salt: &[u8]) -> Vec<u8> {
+/// Computes the encoded digest of the MD5-based crypt(3). Apache's variant has another `prefix`.
+fn md5_crypt(prefix: &str, password: &[u8], salt: &[u8]) -> Vec<u8> {
     let md5 = |parts: &[&[u8]]| -> [u8; 16] { parts.iter().fold(Md5::new(), Md5::chain_update).finalize().into() };
     let mut tail: Vec<u8> = md5(&[password, salt, password]).into_iter().cycle().take(password.len()).collect();
     let mut bits = password.len();
@@ -114,7 +116,7 @@ fn apr1(password: &[u8], salt: &[u8]) -> Vec<u8> {
         tail.push(if bits & 1 == 1 { 0 } else { password[0] });
         bits >>= 1;
     }
-    let mut digest = md5(&[password, APR1.as_bytes(), salt, &tail]);
+    let mut digest = md5(&[password, prefix.as_bytes(), salt, &tail]);
     for round in 0..1000 {
         let (first, last) = if round % 2 == 1 { (password, &digest[..]) } else { (&digest[..], password) };
         digest =
@@ -138,6 +140,7 @@ mod tests {
         for (hash, password) in [
             ("$apr1$dUFMVJ4J$0eRABx75wUlRWCTou1LAo0", "secret"),
             ("$apr1$KOwB7cgr$dP8wJ/AAt5QVydpw0Ah53/", "a password of more than 16 bytes"),
+            ("$1$dUFMVJ4J$XeO0EGLtQF/m6uyW3ZQSx1", "secret"),
             ("{SHA}5en6G6MezRroT3XKqkdPOmY/BfQ=", "secret"),
             ("$2y$04$abcdefghijklmnopqrstuu2r9OfJnfCsdneAXAGHnS4UpFFP8WIrW", "secret"),
         ] {
