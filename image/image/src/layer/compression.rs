@@ -1,8 +1,9 @@
 //! Detects and decompresses gzip, zstd, bzip2 and xz streams with bounded memory.
 //!
-//! Concatenated streams, trailing bytes after gzip data and skippable zstd frames are accepted. A
-//! checksum mismatch is an error.
+//! Concatenated streams, trailing bytes after gzip or bzip2 data and skippable zstd frames are
+//! accepted. A checksum mismatch is an error.
 
+use bzip2::bufread::BzDecoder;
 use flate2::bufread::GzDecoder;
 use kernel::memory::MemoryShare;
 use std::io::{self, BufRead, BufReader, Read};
@@ -64,7 +65,10 @@ pub fn plain_within<'a>(
     let memory = memory.fresh();
     let reader: Box<dyn Read + Send + 'a> = match compression {
         Compression::None => stream,
-        Compression::Gzip => Box::new(Labelled::new("gzip", Gzip { member: Some(GzDecoder::new(stream)) }, memory)),
+        Compression::Gzip => {
+            let members = Members::new(stream, &[0x1f, 0x8b], GzDecoder::new, GzDecoder::into_inner);
+            Box::new(Labelled::new("gzip", members, memory))
+        }
         Compression::Zstd => {
             let window_log = if memory.is_limited() { zstd_window_log(stream.fill_buf()?) } else { WINDOW_LOG_MAX };
             memory.add(1 << window_log)?;
@@ -72,7 +76,11 @@ pub fn plain_within<'a>(
             decoder.window_log_max(window_log)?;
             Box::new(Labelled::new("zstd", decoder, memory))
         }
-        Compression::Bzip2 => Box::new(Labelled::new("bzip2", bzip2::bufread::MultiBzDecoder::new(stream), memory)),
+        Compression::Bzip2 => Box::new(Labelled::new(
+            "bzip2",
+            Members::new(stream, b"BZh", BzDecoder::new, BzDecoder::into_inner),
+            memory,
+        )),
         Compression::Xz => {
             let mib: u32 = 1 << (WINDOW_LOG_MAX - 20 - u32::from(memory.is_limited()));
             memory.add((mib as usize) << 20)?;
@@ -178,12 +186,21 @@ impl<R: Read> Read for Xz<R> {
     }
 }
 
-/// A multi-member gzip decoder that ignores trailing garbage, as gzip(1) does.
-struct Gzip<R> {
-    member: Option<GzDecoder<R>>,
+/// Decodes concatenated streams and ignores trailing garbage, as gzip(1) and bzip2(1) do.
+struct Members<R, D> {
+    member: Option<D>,
+    magic: &'static [u8],
+    open: fn(R) -> D,
+    close: fn(D) -> R,
 }
 
-impl<R: BufRead> Read for Gzip<R> {
+impl<R, D> Members<R, D> {
+    fn new(stream: R, magic: &'static [u8], open: fn(R) -> D, close: fn(D) -> R) -> Self {
+        Self { member: Some(open(stream)), magic, open, close }
+    }
+}
+
+impl<R: BufRead, D: Read> Read for Members<R, D> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while let Some(member) = &mut self.member {
             let read = member.read(buffer)?;
@@ -191,10 +208,10 @@ impl<R: BufRead> Read for Gzip<R> {
                 return Ok(read);
             }
             let Some(ended) = self.member.take() else { break };
-            let mut rest = ended.into_inner();
+            let mut rest = (self.close)(ended);
             let ahead = rest.fill_buf()?;
-            if ahead.starts_with(&[0x1f, 0x8b]) || ahead == [0x1f] {
-                self.member = Some(GzDecoder::new(rest));
+            if !ahead.is_empty() && ahead.iter().zip(self.magic).all(|(found, wanted)| found == wanted) {
+                self.member = Some((self.open)(rest));
             } else {
                 io::copy(&mut rest, &mut io::sink())?;
             }
@@ -385,5 +402,13 @@ mod tests {
         drain(first).unwrap();
         let refusal = drain(plain_within(growing.as_slice(), &memory).unwrap().0).unwrap_err();
         assert_eq!(refusal.kind(), io::ErrorKind::Unsupported);
+    }
+
+    /// bsdtar pads the archives that it writes to a pipe.
+    #[test]
+    fn bzip2_may_end_in_zeros() {
+        let mut member = Vec::new();
+        bzip2::read::BzEncoder::new(&b"one"[..], bzip2::Compression::fast()).read_to_end(&mut member).unwrap();
+        assert_eq!(read(&[member.repeat(2), vec![0; 700]].concat()).unwrap().0, b"oneone");
     }
 }
