@@ -188,6 +188,13 @@ pub(crate) const COUNTS: &[Count] = &[
         variable: None,
     },
     Count {
+        name: "opentofu",
+        round: "states of over 1 MB that OpenTofu saves through Consul's API",
+        ci: 1,
+        soak: 20,
+        variable: None,
+    },
+    Count {
         name: "api",
         round: "runs of the clients suite against dockerd, of which the first records snapshots; then one against shoal",
         ci: 0,

@@ -38,6 +38,7 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         "image" => case("random_pushes_pulls", "SHOAL_IMAGE_OPERATIONS", number),
         "load" => load(number, counts::of("kills")?.soak),
         "gunicorn" => case("gunicorn_with", "SHOAL_GUNICORN_REQUESTS", number),
+        "opentofu" => case("opentofu_saves", "SHOAL_TOFU_STATES", number),
         "django" => django(number),
         "kills" => load(0, number),
         "data" => data(number, args),

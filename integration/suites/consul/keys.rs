@@ -96,9 +96,13 @@ fn opentofu_saves_states_that_exceed_the_limit_of_a_value() {
         mesh.client.cmd(rig::program("bin/tofu")).args(words.split(' ')).folder(scratch.path()).deadline(PATIENCE)
     };
     tofu("init").ok();
-    let value = "x".repeat(1_200_000);
-    let outputs = json!({"large": {"type": "string", "value": value}});
-    let state = json!({"version": 4, "serial": 1, "lineage": "test", "outputs": outputs});
-    tofu("state push -force -").input(state.to_string()).ok();
-    assert!(tofu("state pull").ok().contains(&value));
+    let count: usize = std::env::var("SHOAL_TOFU_STATES").map_or(1, |count| count.parse().unwrap());
+    for round in 0..count {
+        let value = "x".repeat(1_200_000 + round * 40_000);
+        let outputs = json!({"large": {"type": "string", "value": value}});
+        let state = json!({"version": 4, "serial": round + 1, "lineage": "test", "outputs": outputs});
+        tofu("state push -force -").input(state.to_string()).ok();
+        assert!(tofu("state pull").ok().contains(&value));
+        println!("OpenTofu has saved {} of {count} states", round + 1);
+    }
 }

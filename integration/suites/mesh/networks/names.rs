@@ -100,3 +100,25 @@ fn three_etcd_members_form_a_cluster_from_one_service() {
     let members = BTreeSet::from(answers.map(|answer| answer["header"]["member_id"].to_string()));
     assert_eq!(members.len(), 3);
 }
+
+/// nginx takes each address of a name for a server, and pauses one that refuses for ten seconds.
+#[test]
+fn nginx_sees_no_address_on_which_gunicorn_does_not_listen() {
+    let _ = (binaries::tool("nginx", "nginx"), binaries::tool("gunicorn", "gunicorn"));
+    let mesh = Mesh::of(vec![(integration::Host::new("node"), &[][..])]);
+    let node = &mesh.nodes[0];
+    serve(node, "app", "");
+    let app = Container::replica(node, "app");
+    eventually("the name resolves", PATIENCE, || (!app.resolve("app").is_empty()).then_some(()));
+    let resolver = shoal(node, &format!("inspect -f {{{{.ResolvConfPath}}}} {}", app.id)).ok();
+    let script = r#"mount --bind "$0" /etc/resolv.conf; mount -t tmpfs none /mnt; cd /mnt
+        gunicorn --daemon --bind 0.0.0.0:81 wsgiref.simple_server:demo_app
+        get() { curl --noproxy '*' --fail --silent --output /dev/null "$@"; }
+        get --retry 20 --retry-delay 1 --retry-all-errors http://app:81/
+        echo 'pid pid; events {} http { access_log off; server { location / { proxy_pass http://app:81; } } }' > conf
+        nginx -p /mnt -e errors -c conf
+        get http://127.0.0.1/; get http://127.0.0.1/; cat errors"#;
+    let run = app.cmd("unshare").args(["--mount", "--pid", "--kill-child", "sh", "-ec", script, resolver.trim()]);
+    let report = run.deadline(PATIENCE).run().expect_success();
+    assert_eq!(report.stdout + &report.stderr, "");
+}
