@@ -525,7 +525,7 @@ fn keys_are_listed_watched_removed_backed_up_and_restored() {
     assert!(third.json(&["mesh", "conflicts", "ls"]).as_array().is_some_and(Vec::is_empty), "edits, no conflicts");
     refused(&third.shoal(["mesh", "restore", "/etc/hostname"]), "not a backup");
     let rtt = eventually("round trips are measured", PATIENCE, || {
-        let text = first.shoal(["mesh", "rtt"]).ok();
+        let text = first.shoal(["node", "ls", "--connections"]).ok();
         (text.matches("ms").count() >= 2).then_some(text)
     });
     assert!(rtt.contains("self"), "{rtt}");

@@ -146,7 +146,7 @@ impl VolumeWait {
         };
         let promote = self.standby.as_ref().map_or_else(String::new, |holder| {
             format!(
-                "use the standby on {holder}, which lacks the last writes (`shoal volume promote {volume}`; any other \
+                "use the standby on {holder}, which lacks the last writes (`shoal volume failover {volume}`; any other \
                  data replaces it), "
             )
         });

@@ -18,7 +18,7 @@ const HELD_WITHIN: Duration = Duration::from_secs(10);
 /// Routes and published ports answer on the address. If its node fails, another node of the same
 /// LAN takes it over.
 ///
-/// Example: shoal address add 192.168.1.50 --service web
+/// Example: shoal address create 192.168.1.50 --service web
 #[derive(Debug, Args)]
 pub(crate) struct Add {
     /// A free IPv4 or IPv6 address of this node's LAN

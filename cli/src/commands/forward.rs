@@ -16,7 +16,7 @@ use text::quantity::show_duration;
 ///
 /// Each node sends its own data, and catches up after an outage.
 ///
-/// Example: shoal forward add prometheus http://10.0.0.9:9090/api/v1/write
+/// Example: shoal forward create prometheus http://10.0.0.9:9090/api/v1/write
 #[derive(Debug, Args)]
 pub(crate) struct Add {
     /// Name of the target

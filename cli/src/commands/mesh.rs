@@ -168,7 +168,7 @@ fn forget(global: &Global) -> Result<(), Error> {
     let failures: Vec<_> = node::forget_mesh(&folder, Some(&roots)).iter().map(ToString::to_string).collect();
     state.forget().map_err(failed)?;
     eprintln!(
-        "The node is not running, so only its local membership was deleted.\nOther members list it as down until you run on one of them: shoal mesh evict NAME\nService containers keep running (shoal ps -a); remove them before this host joins again.\nDisable any systemd unit that starts the node, or it will create a new mesh."
+        "The node is not running, so only its local membership was deleted.\nOther members list it as down until you run on one of them: shoal node rm NAME\nService containers keep running (shoal ps -a); remove them before this host joins again.\nDisable any systemd unit that starts the node, or it will create a new mesh."
     );
     if failures.is_empty() {
         return Ok(());

@@ -195,7 +195,9 @@ pub(crate) fn rm(client: &Client, rm: &Rm) -> Result<(), Error> {
             let hint = format!("on that node: shoal mesh leave; if you cannot access it: shoal node rm --force {node}");
             return Err(Error::new(format!("node {} is not down and can't be removed", view.name)).hint(hint));
         }
-        let plan = client.call(&request::Evict { node: view.id.to_string(), dry_run: true, confirm: false })?;
+        // Unlike the lookup above, an eviction refuses a name that several nodes have.
+        let wanted = if view.is_self { view.id.to_string() } else { node.to_owned() };
+        let plan = client.call(&request::Evict { node: wanted, dry_run: true, confirm: false })?;
         if rm.dry_run {
             return Ok(format!("{} would be removed\n{}", view.name, plan::preview(&plan)));
         }

@@ -46,7 +46,7 @@ pub(crate) struct SystemdArgs {
     /// Container name or ID
     #[arg(required_unless_present = "mesh", conflicts_with = "mesh")]
     container: Option<String>,
-    /// Generate a unit for the node that was set up with `mesh up` or `mesh join`
+    /// Generate a unit for the node that was set up with `mesh up`
     #[arg(long)]
     mesh: bool,
 }

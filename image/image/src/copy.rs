@@ -201,7 +201,7 @@ pub enum CopyError {
     /// A mirror has found no tag. A registry hides the repositories that a client may not read.
     #[error(
         "no tag in {place} matches; check the name and the patterns, and give a login that may read it \
-         (`shoal login`, or --src-secret for `mirror add`)"
+         (`shoal login`, or --src-secret for `mirror create`)"
     )]
     NoMatch { place: String },
     /// The source or destination cannot be used for this copy.

@@ -85,8 +85,8 @@ fn a_promoted_standby_serves_and_the_returning_home_only_keeps_its_data() {
     home.kill();
     let third = mesh.nodes.iter().find(|node| node.name != home.name && node.name != holder.name).expect("three nodes");
     // The standby's node may count the home as lost only seconds later.
-    eventually("the hint appears", PATIENCE, || explained(third).contains("shoal volume promote").then_some(()));
-    assert!(doctor(third).contains("shoal volume promote"), "{}", doctor(third));
+    eventually("the hint appears", PATIENCE, || explained(third).contains("shoal volume failover").then_some(()));
+    assert!(doctor(third).contains("shoal volume failover"), "{}", doctor(third));
     for (command, reason) in [("restore", "is newer than the snapshot"), ("backup", "has no running home")] {
         let refused = third.shoal(["volume", command, "data"]).run().expect_failure().stderr;
         assert!(refused.contains(reason), "{refused}");
@@ -129,7 +129,7 @@ fn older_data_does_not_replace_the_standby_of_a_lost_home_unasked() {
     let _ = home.shoal(["volume", "backup", "data"]).deadline(2 * PATIENCE).ok();
 
     mesh.lan.cable(third.plug, false);
-    eventually("the home seems lost", 2 * PATIENCE, || explained(third).contains("volume promote").then_some(()));
+    eventually("the home seems lost", 2 * PATIENCE, || explained(third).contains("volume failover").then_some(()));
     eventually("the standby's node seems lost", PATIENCE, || {
         (run("node ls").stdout.matches("Down").count() == 2).then_some(())
     });
@@ -143,7 +143,7 @@ fn older_data_does_not_replace_the_standby_of_a_lost_home_unasked() {
     eventually("the home is lost", PATIENCE, || explained(third).contains("any other data replaces it").then_some(()));
     let _ = run(&format!("mesh evict --yes {}", home.name)).expect_success();
     let imported = run(&format!("volume import data {archive}")).expect_success().stderr;
-    assert!(imported.contains("no replica uses") && imported.contains("shoal volume promote data"), "{imported}");
+    assert!(imported.contains("no replica uses") && imported.contains("shoal volume failover data"), "{imported}");
     let adopted = run(&format!("volume adopt {}:data", third.name)).expect_success().stderr;
     assert!(adopted.contains(&format!("replaces the standby on {}", holder.name)), "{adopted}");
     reported(third, "also in the standby on");
@@ -267,7 +267,7 @@ fn a_home_on_an_old_disk_image_waits_for_the_choice_between_its_data_and_the_sta
     renewed(&mesh, home);
     let report = returns_and_waits(home);
     let adopt = format!("volume adopt {}:", home.name);
-    assert!(report.contains(&adopt) && report.contains("shoal volume promote"), "{report}");
+    assert!(report.contains(&adopt) && report.contains("shoal volume failover"), "{report}");
     let _ = run(&format!("{adopt}data"));
     let _ = run(&format!("{adopt}log"));
     serves_the_copy(home);
@@ -286,7 +286,7 @@ fn a_home_on_an_old_disk_image_waits_for_the_choice_between_its_data_and_the_sta
     inside(home, "echo row > /data/rows").expect("the replica runs");
     let holder = renewed(&mesh, home);
     returns_and_waits(home);
-    let _ = run("volume promote --force data");
+    let _ = run("volume failover --force data");
     serves_the_copy(holder);
     kept_aside(home);
 }
@@ -308,11 +308,11 @@ fn an_emptied_volume_does_not_empty_its_standby() {
     let run = |line: &str| holder.shoal(line.split(' ')).ok();
     inside(home, "rm /data/rows").expect("the replica runs");
     let report = reported(holder, "its folder was emptied");
-    assert!(report.contains("shoal service scale db=0") && report.contains("shoal volume promote data"), "{report}");
+    assert!(report.contains("shoal service scale db=0") && report.contains("shoal volume failover data"), "{report}");
     inside(home, "echo new > /data/rows").expect("the replica runs on");
     let _ = run("service scale db=0");
     eventually("the replica stops", PATIENCE, || container(home).is_none().then_some(()));
-    let _ = run("volume promote --force data");
+    let _ = run("volume failover --force data");
     let _ = run("service scale --detach db=1");
     serves_the_copy(holder);
     kept_aside(home);

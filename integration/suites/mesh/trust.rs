@@ -42,10 +42,10 @@ fn a_stolen_founder_is_evicted_with_the_thiefs_node_all_tokens_and_the_keys() {
     let _ = shoal(own, "secret create password -").input("old").ok();
     let old_root = shoal(own, "route cert ca").ok();
 
-    let refusal = shoal(own, "mesh evict --compromised --yes n1").run().expect_failure().stderr;
+    let refusal = shoal(own, "node rm --compromised --yes n1").run().expect_failure().stderr;
     assert!(refusal.contains(" n3 ") && refusal.contains(" n4 ") && refusal.contains("--keep"), "{refusal}");
     mesh.all_alive();
-    let report = shoal(own, "mesh evict --compromised --keep n3 --evict-others --yes n1").ok();
+    let report = shoal(own, "node rm --compromised --keep n3 --evict-others --yes n1").ok();
     assert!(report.contains("\n  password\n") && report.contains("API tokens: 1"), "{report}");
     eventually("n3 knows of both evictions", PATIENCE, || {
         (kept.json(&["mesh", "members"]).as_array()?.len() == 2).then_some(())

@@ -70,7 +70,7 @@ fn a_dead_host_and_a_crash_reach_every_kind_of_receiver() {
     mesh.lan.cable(n3.plug, false);
     n3.kill();
     let mail = inbox.wait("ops@a.example", "[FIRING] NodeDown");
-    assert!(mail["body"].as_str().is_some_and(|body| body.contains("shoal mesh evict n3")), "{mail}");
+    assert!(mail["body"].as_str().is_some_and(|body| body.contains("shoal node rm n3")), "{mail}");
     inbox.wait("/picky", "NodeDown");
     let [ours, real] = ["/hook-hunter2", "/real"].map(|path| inbox.wait(path, "NodeDown")["body"].take());
     for field in ["receiver", "status", "groupKey", "groupLabels", "commonLabels", "version", "notification_reason"] {
@@ -263,9 +263,9 @@ fn a_promotion_is_mailed_and_outlasts_the_node_that_made_it() {
     mesh.lan.cable(n1.plug, false);
     n1.kill();
     eventually("the home counts as lost", PATIENCE, || {
-        n2.shoal(["service", "explain", "db"]).run().stdout.contains("shoal volume promote").then_some(())
+        n2.shoal(["service", "explain", "db"]).run().stdout.contains("shoal volume failover").then_some(())
     });
-    let _ = run(n2, "volume promote --force data");
+    let _ = run(n2, "volume failover --force data");
     let message = inbox.wait("/hook", "DataLost").to_string();
     for text in ["the writes from", "data.superseded-", "shoal mesh acknowledge data/"] {
         assert!(message.contains(text), "{text:?} is missing in {message}");

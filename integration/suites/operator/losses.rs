@@ -49,7 +49,7 @@ pub(crate) struct Losses {
     pub(crate) commits: Vec<Commit>,
     /// The cause and the period of each `data-lost`, by its name.
     stated: BTreeMap<String, (String, Period)>,
-    /// The period that `volume promote` has named.
+    /// The period that `volume failover` has named.
     accepted: Option<Period>,
     /// The time from which a move that a hint has advised was under way.
     moved: Option<SystemTime>,
@@ -68,7 +68,7 @@ impl Losses {
         }
     }
 
-    /// Takes the output of `volume promote`.
+    /// Takes the output of `volume failover`.
     pub(crate) fn note_promotion(&mut self, output: &str) {
         // The output says that a home which is only cut off writes until its lease ends.
         self.accepted = Period::find(output).map(|period| Period { until: period.until + LEASE, ..period });
@@ -105,7 +105,7 @@ impl Losses {
         }
         if let Some(period) = &self.accepted {
             let more = self.commits.iter().filter(|commit| !period.covers(commit)).count();
-            assert_eq!(more, 0, "check 7: `volume promote` has lost commits outside of {}", period.text);
+            assert_eq!(more, 0, "check 7: `volume failover` has lost commits outside of {}", period.text);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The commands `shoal route add|ls|inspect|test|stats|logs|metrics|rm`.
+//! The commands `shoal route create|ls|inspect|test|stats|logs|metrics|rm`.
 
 use crate::mesh::rig::{Mesh, Node, PATIENCE, at};
 use integration::{Cmd, binaries, eventually};

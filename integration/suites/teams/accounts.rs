@@ -153,7 +153,7 @@ impl Team {
         for line in ["ps", "secret rm prod_key", "user ls", "project audit test", "robot create test/ci"] {
             self.says(self.on("ben", line), false, "");
         }
-        self.says(self.on("ben", "volume promote test_data"), false, "has no standby copy");
+        self.says(self.on("ben", "volume failover test_data"), false, "has no standby copy");
         self.says(self.on("ben", "volume adopt n1:test_data"), false, "no such replica");
         self.says(self.on("root", "ps"), true, "test_web");
         let audit = || Some(self.on("anna", "project audit test").ok()).filter(|text| text.contains("kv/test/color"));

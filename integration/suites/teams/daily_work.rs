@@ -418,7 +418,7 @@ fn volumes_and_networks(team: &Team) {
     assert_eq!(team.developer("volume ls -q").ok().trim(), "n1:test_data");
     team.refused("volume rm n1:prod_data", FOREIGN);
     team.refused("volume rm prod_data", "no such volume");
-    team.refused("volume promote prod_data", FOREIGN);
+    team.refused("volume failover prod_data", FOREIGN);
     let _ = team.developer("volume rm test_data").ok();
     assert_eq!(team.operator("volume ls -q"), "prod_data");
 
@@ -463,7 +463,7 @@ fn archives(team: &Team) {
         team.refused(&format!("volume {verb} n2:prod_data"), FOREIGN);
     }
     team.refused("volume create --label shoal.service=prod_db test_other", "reserved");
-    team.refused("volume promote test_data", "is intact");
+    team.refused("volume failover test_data", "is intact");
     let flags = "--replicas 0 --mount type=volume,source=test_idle,target=/data";
     team.operator(&format!("service create --detach --name idle {flags} {IMAGE} true"));
     team.refused("volume import test_idle", "not confined");

@@ -65,7 +65,7 @@ fn a_worker_runs_its_service_and_has_no_power() {
     let _ = shoal(member, "route add / -s web:8000").ok();
     eventually("the route leads to the worker", PATIENCE, || ask(&mesh.client.netns_path(), member.address, 80));
     assert!(shoal(member, "volume ls").ok().contains("data"));
-    for line in ["volume rm n1:data", "volume export n1:data", "volume promote --force data"] {
+    for line in ["volume rm n1:data", "volume export n1:data", "volume failover --force data"] {
         let refusal = shoal(worker, line).run().expect_failure().stderr;
         assert!(refusal.contains("worker") && refusal.contains("member"), "{line}: {refusal}");
     }

@@ -201,7 +201,7 @@ impl Progress {
             };
             return Err(Stuck {
                 message: format!("{name}: the change has lost to another one that was written at the same time"),
-                hint: format!("to compare them, run: shoal mesh conflicts show {}", lost.id),
+                hint: format!("to compare them, run: shoal mesh conflicts inspect {}", lost.id),
             });
         }
         Ok(Verdict::Wait)
@@ -430,7 +430,7 @@ mod tests {
             let begun = Instant::now();
             let _ = progress.update(&resolved, begun);
             let hint = progress.update(&resolved, begun + STEADY_UNCHECKED).1.err().map(|stuck| stuck.hint);
-            assert_eq!(hint.as_deref(), (!succeeds).then_some("to compare them, run: shoal mesh conflicts show c1"));
+            assert_eq!(hint.as_deref(), (!succeeds).then_some("to compare them, run: shoal mesh conflicts inspect c1"));
         }
     }
 

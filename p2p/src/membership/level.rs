@@ -8,7 +8,7 @@ use super::{Member, Role};
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error(
     "it needs level {needed}, but the mesh works at level {lowest}; upgrade shoal on {names}, or remove a node that \
-     is gone for good with `shoal mesh evict`",
+     is gone for good with `shoal node rm`",
     names = .nodes.join(", ")
 )]
 pub struct LevelError {

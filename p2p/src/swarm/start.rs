@@ -107,7 +107,7 @@ pub(super) async fn prepare(config: Config) -> Result<(Task, Inbox, bool), Error
     let folder = Folder::open(&config.dir)?;
     let known = folder.cluster()?;
     if known.is_none() && config.intent == Intent::Resume {
-        return Err(wrong("this node is in no cluster yet; run `shoal mesh up` or `shoal mesh join TOKEN`"));
+        return Err(wrong("this node is in no cluster yet; run `shoal mesh up` or `shoal mesh up --join TOKEN`"));
     }
     let token = match &config.intent {
         Intent::Join(text) => Some(Token::from_text(text).map_err(|error| Error::Token { reason: error.to_string() })?),

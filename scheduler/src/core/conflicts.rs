@@ -46,7 +46,7 @@ impl Core {
         if counts {
             let text = format!(
                 "{what} of {name} written on {writer} lost to another one written at the same time; compare them: \
-                 shoal mesh conflicts show {id}"
+                 shoal mesh conflicts inspect {id}"
             );
             self.note("conflict", &name, text);
         }

@@ -193,7 +193,7 @@ impl Core {
             }
             Departure::Removal if self.is_data_lost(home) => (
                 EffectKind::Loss,
-                format!("loses its last copy{PRIOR_ADVICE}use that copy: shoal volume promote {volume}"),
+                format!("loses its last copy{PRIOR_ADVICE}use that copy: shoal volume failover {volume}"),
             ),
             Departure::Removal | Departure::Drain => {
                 (EffectKind::Warning, "needs another node for its standby copy".to_owned())

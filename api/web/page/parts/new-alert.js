@@ -28,7 +28,7 @@ const saveAsAlert = (explanation, fields) =>
     fields: [NAME, ...fields, ...DETAILS],
     command: ({ name, severity, summary, ...rule }) =>
       shoal(
-        ["alert", "rules", "add", name || "NAME"],
+        ["alert", "rules", "create", name || "NAME"],
         Object.entries(rule).flatMap(([option, value]) => repeated(`--${option}`, value ? [value] : [])),
         ["--label", `severity=${severity}`],
         summary ? ["--annotation", `summary=${summary}`] : [],

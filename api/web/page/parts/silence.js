@@ -35,7 +35,7 @@ export const silence = (labels, variant) =>
         { name: "comment", label: "Reason", required: true },
       ],
       command: ({ matchers, hours, comment }) =>
-        shoal("alert", "silence", "add", "--for", `${hours}h`, `--comment=${comment || "REASON"}`, lines(matchers)),
+        shoal("alert", "silence", "create", "--for", `${hours}h`, `--comment=${comment || "REASON"}`, lines(matchers)),
       run: ({ matchers, hours, comment }) =>
         request("POST", "/v1/alert-silences", {
           matchers: lines(matchers),

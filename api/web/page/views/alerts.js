@@ -22,7 +22,7 @@ const TABS = [
 ];
 /** Number of alerts that are drawn until the user asks for all. */
 const ALERTS_AT_FIRST = 50;
-const FIRST_RECEIVER = "shoal alert receiver add ops 'smtp://mail.example.org?to=ops@example.org'";
+const FIRST_RECEIVER = "shoal alert receiver create ops 'smtp://mail.example.org?to=ops@example.org'";
 
 export default function Alerts() {
   const tab = seesMesh() && param("tab");

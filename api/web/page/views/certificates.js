@@ -25,7 +25,7 @@ export default function Certificates() {
   const { data, error } = useQuery("/v1/certificates", 5000);
   const rows = data?.filter(({ name, names, issuer, state }) => matches(param("q"), name, issuer, state, ...names));
   const empty = "There are no certificates. A route with a host name gets one by itself.";
-  const list = { rows, error, empty, command: "shoal route add shop.example.com --service web:80" };
+  const list = { rows, error, empty, command: "shoal route create shop.example.com --service web:80" };
   return html`<${Heading} title="Certificates"><${Filter} label="Filter certificates" />${isOperator() && add()}<//>
     <div class="card">${listing(list, certificateTable)}</div>`;
 }
@@ -62,7 +62,7 @@ const add = () =>
       { name: "key", label: "Private key in PEM, unless the first file has it", type: "file" },
       { name: "name", label: "Name", hint: "Its first DNS name" },
     ],
-    command: ({ name, key }) => shoal("route", "cert", "add", name ? ["--name", name] : [], "CHAIN", key ? "KEY" : []),
+    command: ({ name, key }) => shoal("route", "cert", "create", name ? ["--name", name] : [], "CHAIN", key ? "KEY" : []),
     run: ({ name, chain, key }) =>
       request("POST", "/v1/certificates", { name: name || null, chain: atob(chain), key: atob(key || chain) }),
   });

@@ -98,7 +98,7 @@ async function deleteImage(image, name, only) {
 function Mirrors() {
   /** @type {{data?: Api.MirrorView[], error?: Error}} */
   const { data, error } = useQuery("/v1/mirrors", 5000);
-  const example = "shoal image mirror add base docker.io/library/alpine registry.example/alpine";
+  const example = "shoal image mirror create base docker.io/library/alpine registry.example/alpine";
   return html`<${Card} title="Mirrors" tools=${addMirror()}>
     ${!data && html`<${Pending} error=${error} />`}
     ${data?.length === 0 && html`<${Empty} command=${example}>A mirror keeps a copy of a repository up to date.<//>`}
@@ -170,7 +170,7 @@ const addMirror = () =>
       shoal(
         "image",
         "mirror",
-        "add",
+        "create",
         repeated("--include", lines(include)),
         [all && "--all", two_way && "--two-way", deletes && "--delete"].filter(Boolean),
         Number(mebibytes) ? ["--bandwidth", `${Number(mebibytes) * 2 ** 20}`] : [],

@@ -61,7 +61,7 @@ function Addresses() {
   const rows = data?.filter(({ ip, service, holders }) => matches(param("q"), ip, service, ...holders));
   const empty = "A floating address moves to a healthy node.";
   return html`<${Card} title="Floating addresses" tools=${isOperator() && addAddress()}>
-    ${listing({ rows, error, empty, command: "shoal address add 192.168.1.50" }, (rows) =>
+    ${listing({ rows, error, empty, command: "shoal address create 192.168.1.50" }, (rows) =>
       table("Floating addresses", rows, (view) => view.ip, [
         ["Address", ({ ip, service }) => html`${ip}${service && html`<small>follows ${service}</small>`}`],
         ["Held by", ({ holders }) => badge([holders.length === 1 ? "good" : "bad", holders.join(", ") || "nobody"])],
@@ -144,7 +144,7 @@ const addAddress = () =>
       { name: "ip", label: "A free address of this node's LAN", hint: "192.168.1.50", required: true },
       { name: "service", label: "Prefer the nodes of this service", hint: "None" },
     ],
-    command: ({ ip, service }) => shoal("address", "add", service ? ["--service", service] : [], ip || "IP"),
+    command: ({ ip, service }) => shoal("address", "create", service ? ["--service", service] : [], ip || "IP"),
     run: ({ ip, service }) => request("POST", "/v1/addresses", { ip, service: service || null }),
   });
 

@@ -96,7 +96,7 @@ function Settings({ route }) {
     <${Facts} facts=${[
       ["Fault", route.fault],
       ["Target", ends.length > 0 && several(ends)],
-      ["Defined by", owner ? html`${kind === "compose" ? "x-mesh" : "Traefik's labels"} of ${link(owner)}` : "shoal route add"],
+      ["Defined by", owner ? html`${kind === "compose" ? "x-mesh" : "Traefik's labels"} of ${link(owner)}` : "shoal route create"],
       ["Protocol", route.kind?.toUpperCase()],
       ["TLS", route.tls?.mode],
       ["Entry points", route.entry_points?.join(", ") || "web, websecure"],

@@ -11,7 +11,7 @@ import { perSecond, seconds } from "../parts/promql.js";
 import { listing, routeUrl, several, useConditions } from "../parts/resource.js";
 import { badge, conditionStatus, isProblem, useInstant } from "../parts/status.js";
 
-const EXAMPLE = "shoal route add shop.example.com --service web:80";
+const EXAMPLE = "shoal route create shop.example.com --service web:80";
 const REQUESTS = "sum by (route) (rate(shoal_route_requests_total[5m]))";
 const ERRORS = 'sum by (route) (rate(shoal_route_requests_total{code="5xx"}[5m]))';
 const LATENCY = "histogram_quantile(0.95, sum by (route, le) (rate(shoal_route_response_seconds_bucket[5m])))";

@@ -79,7 +79,7 @@ pub(crate) struct Ls {
 
 /// Allow the trust rules of all projects to name an issuer
 ///
-/// Example: shoal oidc issuer add https://token.actions.githubusercontent.com
+/// Example: shoal oidc issuer create https://token.actions.githubusercontent.com
 #[derive(Debug, Args)]
 pub(crate) struct AddIssuer {
     #[command(flatten)]
@@ -96,7 +96,7 @@ pub(crate) struct RmIssuer {
 
 /// Give a role in a project to the CI jobs whose ID tokens have certain claims
 ///
-/// Example: shoal oidc trust add shop/deploy --issuer https://gitlab.com --audience shop.example
+/// Example: shoal oidc trust create shop/deploy --issuer https://gitlab.com --audience shop.example
 /// --claim project_path=acme/shop --claim ref_protected=true
 #[derive(Debug, Args)]
 pub(crate) struct AddRule {

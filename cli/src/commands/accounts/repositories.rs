@@ -58,7 +58,7 @@ pub(crate) struct RetentionRules {
 
 /// Add or replace a webhook, and print the secret that signs its requests
 ///
-/// Example: shoal project webhook add shop ci https://ci.example.com/hook --events push
+/// Example: shoal project webhook create shop ci https://ci.example.com/hook --events push
 #[derive(Debug, Args)]
 pub(crate) struct AddWebhook {
     /// Events to send: push, delete or quota [default: all]

@@ -30,7 +30,7 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 ///   https://api.telegram.org/botTOKEN/sendMessage?chat_id=ID        Telegram
 ///   alertmanager+http://HOST:9093              an Alertmanager
 ///
-/// Example: shoal alert receiver add ops 'smtp://mail.example.org?to=ops@example.org'
+/// Example: shoal alert receiver create ops 'smtp://mail.example.org?to=ops@example.org'
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment, group(ArgGroup::new("source").required(true)))]
 pub(crate) struct Add {
@@ -159,7 +159,7 @@ pub(crate) fn test(client: &Client, Test { mut names }: Test) -> Result<(), Erro
         names.extend(client.call(&request::ReceiverList)?.into_iter().map(|view| view.receiver.name));
     }
     if names.is_empty() {
-        return Err(Error::new("the mesh has no receiver of alerts").hint("shoal alert receiver add --help"));
+        return Err(Error::new("the mesh has no receiver of alerts").hint("shoal alert receiver create --help"));
     }
     each(&names, |name| match client.call(&request::ReceiverTest { name: name.to_owned() })? {
         Delivery { delivered: true, partial: false, answer, .. } => Ok(format!("{name}: {answer}")),

@@ -41,7 +41,7 @@ pub(crate) struct Check {
 ///
 /// The rule gets a rule file of its own, with the name of the alert.
 ///
-/// Example: shoal alert rules add Tracebacks --search 'source:container Traceback' --above 3
+/// Example: shoal alert rules create Tracebacks --search 'source:container Traceback' --above 3
 #[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("query").required(true).args(["search", "expr"]))]
 pub(crate) struct Add {

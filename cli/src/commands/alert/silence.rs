@@ -54,7 +54,7 @@ pub(crate) struct Rm {
 ///
 /// An existing rule of this name is replaced.
 ///
-/// Example: shoal alert inhibit add db --source service=shop_db --target 'service=~shop_.*'
+/// Example: shoal alert inhibit create db --source service=shop_db --target 'service=~shop_.*'
 #[derive(Debug, Args)]
 pub(crate) struct Inhibit {
     /// Name of the rule

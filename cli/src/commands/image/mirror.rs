@@ -14,7 +14,7 @@ use image::pull::PullOptions;
 use oci::{Platform, Scope};
 use text::quantity::parse_bytes;
 
-/// Synchronize a repository, project or registry once, or continuously with `mirror add`
+/// Synchronize a repository, project or registry once, or continuously with `mirror create`
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Source: HOST/NAME, HOST[/PROJECT]/*, oci:DIRECTORY, or dir:DIRECTORY (a folder per tag)

@@ -1,4 +1,4 @@
-//! `shoal mesh evict --compromised` and `shoal mesh rotate-keys`.
+//! `shoal node rm --compromised` and `shoal mesh rotate-keys`.
 
 use super::Confirm;
 use crate::commands::Global;
@@ -70,7 +70,7 @@ fn report(rotation: KeyRotation) -> Result<(), Error> {
     }
     for (heading, names) in [
         ("These certificates are being ordered again (shoal route cert ls)", reordered),
-        ("Replace these certificates (shoal route cert add), and revoke the old ones", uploaded_certificates),
+        ("Replace these certificates (shoal route cert create), and revoke the old ones", uploaded_certificates),
         ("Change these secrets (shoal secret update NAME FILE)", secrets),
         ("Change any passwords in these configs (shoal config update NAME FILE)", configs),
         ("Check these definitions for changes, and change any passwords in them", definitions),

@@ -63,7 +63,7 @@ fn write_status(
     writeln!(out, "connections {}", status.connections)?;
     writeln!(out, "rows        {} ({} tombstones), digest {}", status.rows, status.tombstones, status.root)?;
     if let Some(why) = &status.expelled {
-        writeln!(out, "expelled    {why}; to come back: shoal mesh leave, then shoal mesh join TOKEN")?;
+        writeln!(out, "expelled    {why}; to come back: shoal mesh leave, then shoal mesh up --join TOKEN")?;
     }
     for (key, reason) in &status.quarantined {
         writeln!(out, "quarantined {key}: {reason}")?;

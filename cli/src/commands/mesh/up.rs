@@ -373,7 +373,7 @@ fn detach(global: &Global, options: &node::Options) -> Result<(), Error> {
             let status = client.call(&request::Status).map(|view| view.status);
             if let Some(why) = status.as_ref().ok().and_then(|status| status.expelled.clone()) {
                 return Err(Error::new(format!("the node is running, but the mesh rejects it: {why}"))
-                    .hint("rejoin as a new member: shoal mesh leave, then shoal mesh join TOKEN"));
+                    .hint("rejoin as a new member: shoal mesh leave, then shoal mesh up --join TOKEN"));
             }
             if is_healthy {
                 println!("{}", status?.id);

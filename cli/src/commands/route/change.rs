@@ -1,4 +1,4 @@
-//! `shoal route add` and `shoal route rm`.
+//! `shoal route create` and `shoal route rm`.
 
 use super::flags::Flags;
 use super::output::{find, route_name};
@@ -11,7 +11,7 @@ use client::view::{RouteChange, RouteDetails};
 use client::{Client, request};
 use routes::route::Source;
 
-/// Arguments of `route add`.
+/// Arguments of `route create`.
 #[derive(Debug, Args)]
 pub(crate) struct Add {
     /// Check the route and print it as JSON without storing it
@@ -21,7 +21,7 @@ pub(crate) struct Add {
     flags: Flags,
 }
 
-/// Remove routes that `shoal route add` made
+/// Remove routes that `shoal route create` made
 #[derive(Debug, Args)]
 pub(crate) struct Rm {
     /// Names or addresses of routes

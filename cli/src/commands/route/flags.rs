@@ -1,4 +1,4 @@
-//! The flags of `shoal route add`, and their translation to [`RouteOptions`].
+//! The flags of `shoal route create`, and their translation to [`RouteOptions`].
 
 use crate::error::Error;
 use crate::remote::caller;
@@ -59,7 +59,7 @@ pub(super) struct Flags {
     /// Obtain a certificate for this name instead of the route's hosts
     #[arg(long, value_name = "NAME", help_heading = "TLS")]
     tls_domain: Vec<String>,
-    /// Obtain no certificate, and use one from `shoal route cert add`
+    /// Obtain no certificate, and use one from `shoal route cert create`
     #[arg(long, help_heading = "TLS")]
     own_certificate: bool,
     /// Require a client certificate signed by an authority in this PEM file
@@ -287,7 +287,7 @@ fn in_flag_words(error: &OptionError) -> Error {
         option.map_or_else(|| word.to_owned(), flag)
     };
     let reason = error.reason.split(' ').map(spell).collect::<Vec<_>>().join(" ");
-    Error::new(format!("{} {reason}", flag(error.option))).hint("shoal route add --help").code(2)
+    Error::new(format!("{} {reason}", flag(error.option))).hint("shoal route create --help").code(2)
 }
 
 #[cfg(test)]

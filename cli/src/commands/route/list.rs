@@ -127,7 +127,7 @@ fn targets(route: &Route) -> String {
 
 fn source(route: &Route) -> String {
     match &route.source {
-        Source::Command => "route add".to_owned(),
+        Source::Command => "route create".to_owned(),
         Source::Compose(owner) => format!("x-mesh of {owner}"),
         Source::Traefik(owner) => format!("labels of {owner}"),
     }

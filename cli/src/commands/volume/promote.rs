@@ -1,4 +1,4 @@
-//! `shoal volume promote`: starts a replica on the standby copy of its volumes.
+//! `shoal volume failover`: starts a replica on the standby copy of its volumes.
 
 use crate::error::Error;
 use crate::output::prompt::accepted;

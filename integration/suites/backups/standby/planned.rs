@@ -152,13 +152,13 @@ fn a_mesh_of_two_says_that_it_needs_its_only_voter() {
     write_after_the_copy(&mesh);
     mesh.lan.cable(voter.plug, false);
     voter.kill();
-    eventually("the hint appears", 2 * PATIENCE, || explained(other).contains("shoal volume promote").then_some(()));
-    let refusal = shoal(other, "volume promote --force data").run().expect_failure().stderr;
+    eventually("the hint appears", 2 * PATIENCE, || explained(other).contains("shoal volume failover").then_some(()));
+    let refusal = shoal(other, "volume failover --force data").run().expect_failure().stderr;
     assert!(refusal.contains("run `shoal lock recover` and repeat this command"), "{refusal}");
 
     let _ = shoal(other, "lock recover --yes").ok();
     // With `max_loss`, the standby may have been promoted by now.
-    let promoted = shoal(other, "volume promote --force data").ok();
+    let promoted = shoal(other, "volume failover --force data").ok();
     assert!(promoted.contains(&format!("{}:data", other.name)), "{promoted}");
     let waits = soon(PATIENCE, || explained(other).contains("s after a recovery").then_some(()));
     assert!(waits.is_some(), "{}", explained(other));

@@ -114,7 +114,7 @@ impl Step<'_> {
             let advice = hint(&reports, WITHOUT_HOME, &drain).map(|line| (Command::Drain("--move-volumes"), line));
             // `--force` stands for the answer to the command's question.
             let promote = |line: String| (Command::PromoteStandby, line + " --force");
-            let Some((command, line)) = advice.or_else(|| hint(&reports, WITHOUT_HOME, "volume promote").map(promote))
+            let Some((command, line)) = advice.or_else(|| hint(&reports, WITHOUT_HOME, "volume failover").map(promote))
             else {
                 if may_lack_standby && began.elapsed() > HINT_WITHIN {
                     self.remarks.insert("[no hint]".to_owned());

@@ -29,11 +29,11 @@ const conditions = () => shell('curl -sS --unix-socket "$SHOAL_ROOT/run/node.soc
 /** Leaves the tags `1` and `2` in `test/api`, and `1` in `test/old`. */
 export async function runJobs() {
   const issuer = await new JobIssuer().start();
-  const trust = (options) => shell(`shoal oidc trust add test/deploy --issuer ${issuer.url} --audience shoal ${options}`);
+  const trust = (options) => shell(`shoal oidc trust create test/deploy --issuer ${issuer.url} --audience shoal ${options}`);
   const exchange = (token, project = "test") => call("POST", "/v1/oidc/exchange", { body: { project, token } });
   await assert.rejects(trust("--claim repository=acme/shop"), /not an allowed issuer/);
-  await assert.rejects(shell("shoal oidc issuer add http://192.0.2.1"), /must be an https/);
-  await shell(`shoal oidc issuer add ${issuer.url}`);
+  await assert.rejects(shell("shoal oidc issuer create http://192.0.2.1"), /must be an https/);
+  await shell(`shoal oidc issuer create ${issuer.url}`);
   await assert.rejects(trust("--claim 'sub=*'"), /every job/);
   await trust("--claim 'repository=acme/*' --ttl 10m");
 

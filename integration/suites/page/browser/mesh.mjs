@@ -204,7 +204,7 @@ await withBrowser(async (browser) => {
     await tab.sees(MARKUP, "table small");
     await shell(`${await tab.act("Expire")} --help`);
     await tab.sees("expired", "table");
-    await shell("shoal alert receiver add hook http://127.0.0.1:1/");
+    await shell("shoal alert receiver create hook http://127.0.0.1:1/");
     await page.getByRole("link", { name: "Receivers" }).click();
     await page.getByRole("button", { name: "Test" }).click();
     await page.locator("dialog").getByRole("button", { name: "Test" }).click();
@@ -224,7 +224,7 @@ await withBrowser(async (browser) => {
     await tab.visit("/images", "Images");
     await tab.sees(/n3: \d+ running/, "table");
     const mirror = { Name: "base", Source: "127.0.0.1:1/a", Destination: "127.0.0.1:1/b" };
-    await accepted(await tab.act("Add mirror", mirror), "shoal image mirror add base 127.0.0.1:1/a 127.0.0.1:1/b");
+    await accepted(await tab.act("Add mirror", mirror), "shoal image mirror create base 127.0.0.1:1/a 127.0.0.1:1/b");
     await tab.sees("127.0.0.1:1/b", "table");
     await tab.audit();
     await accepted(await tab.act("Remove"), "shoal image mirror rm base");

@@ -92,7 +92,7 @@ export async function useResources(tab) {
   });
 
   await tab.step("a route with its requests", async () => {
-    await shell(`shoal route add --name odd --tls off --rule "$1" --service store_app:8000`, `Path(\`/\`) || Header(\`A\`, \`${MARKUP}\`)`);
+    await shell(`shoal route create --name odd --tls off --rule "$1" --service store_app:8000`, `Path(\`/\`) || Header(\`A\`, \`${MARKUP}\`)`);
     await shell("until curl -fsS --noproxy '*' http://127.0.0.1/; do sleep 0.2; done");
     await page.keyboard.press("/");
     await page.getByRole("combobox", { name: "Search everything" }).fill("odd");

@@ -71,7 +71,7 @@ pub struct AuthorityView {
 #[serde(rename_all = "snake_case")]
 #[schemars(rename = "CertificateOrigin")]
 pub enum Origin {
-    /// Added with `shoal route cert add`.
+    /// Added with `shoal route cert create`.
     Own,
     Acme,
     /// Signed by the internal authority. Each node signs its own and does not store them.

@@ -121,7 +121,7 @@ pub fn set_rule(directory: &Directory, project: &str, name: &str, rule: TrustRul
     if issuer(directory, &rule.issuer).is_none() {
         let url = &rule.issuer;
         return Err(Refusal::Invalid(format!(
-            "{url} is not an allowed issuer; an operator runs: shoal oidc issuer add {url}"
+            "{url} is not an allowed issuer; an operator runs: shoal oidc issuer create {url}"
         )));
     }
     let existing = rules(directory, project);

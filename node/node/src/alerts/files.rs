@@ -11,7 +11,7 @@ use std::sync::Arc;
 use text::hash::fnv64;
 
 const VERSION: u32 = 1;
-/// The most rule files. `alert rules add` makes one for each rule.
+/// The most rule files. `alert rules create` makes one for each rule.
 pub(crate) const FILES_MAX: usize = 256;
 /// The longest chain of rules that [`reach`] follows. A rule may read its own series.
 const CHAIN_MAX: usize = 5;

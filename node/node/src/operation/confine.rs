@@ -104,7 +104,7 @@ async fn check_hosts(context: &Context, spec: &ServiceSpec, before: Option<&Serv
     allowance.check_hosts(spec, before).map_err(|refusal| {
         Problem::forbidden(format!(
             "service {}: {refusal}; use `shoal project update {project} --domains` or `--ports`, or store the \
-             route with `shoal route add`",
+             route with `shoal route create`",
             spec.name
         ))
     })

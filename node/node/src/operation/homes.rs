@@ -113,7 +113,7 @@ fn new_volume_warning(core: &Core, service: &str, row: &VolumeHome) -> String {
     let standby = core.standby_of(row).map(|(holder, _)| core.name_of(&holder.node));
     parts.extend(
         standby.map(|node| {
-            format!("the new volume replaces the standby on {node}, which `shoal volume promote` would use")
+            format!("the new volume replaces the standby on {node}, which `shoal volume failover` would use")
         }),
     );
     parts.join("; ")
@@ -306,7 +306,7 @@ fn adoption(core: &Core, request: &request::HomeAdopt, node: &NodeId) -> Result<
     if let Some(holder) = standby.as_ref().filter(|_| !request.force) {
         return Err(Problem::conflict(format!(
             "no replica uses {0}:{volume} yet, because it would replace the standby on {holder}; use that with `shoal \
-             volume promote {volume}`, or give it up with `shoal volume adopt {0}:{volume}`",
+             volume failover {volume}`, or give it up with `shoal volume adopt {0}:{volume}`",
             core.name_of(node)
         )));
     }

@@ -92,7 +92,7 @@ impl Operation for request::Evict {
         crate::cluster::naming::prefer(&mut found, |it| it.id.to_string() == wanted);
         let node = match found.as_slice() {
             [one] => one.id,
-            [] => return Err(Problem::not_found(format!("no node {wanted}; `shoal mesh members` lists them"))),
+            [] => return Err(Problem::not_found(format!("no node {wanted}; `shoal node ls` lists them"))),
             _ => return Err(Problem::conflict(format!("{} nodes are called {wanted}; give the id", found.len()))),
         };
         // The eviction itself checks this too, but only after the handovers.

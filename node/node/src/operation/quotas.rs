@@ -37,7 +37,7 @@ impl Operation for request::QuotaRemove {
         let Self { stack } = self;
         let key = Key::global(Table::QUOTA, &stack);
         if context.mesh.get(key.clone()).await?.is_none() {
-            return Err(Problem::not_found(format!("stack {stack} has no quota; `shoal stack quota show` lists them")));
+            return Err(Problem::not_found(format!("stack {stack} has no quota; `shoal stack quota ls` lists them")));
         }
         let written = context.delete(call, key).await?;
         let gone = stack.clone();
@@ -204,7 +204,7 @@ async fn check(
     let name = stack.to_owned();
     let query = move |core: &Core, _| core.check_quota(&name, &services, &removed, new_quota);
     let refusal = |error: ServiceError| {
-        Problem::refused(format!("{error}; nothing was changed; see `shoal stack quota show {stack}`"))
+        Problem::refused(format!("{error}; nothing was changed; see `shoal stack quota ls {stack}`"))
     };
     context.query(query).await?.map_err(refusal)
 }

@@ -200,7 +200,7 @@ async fn unattended(context: &Context) -> Result<Vec<String>, Problem> {
     let describe = |node: &service::Node| {
         format!(
             "the tunnels keep their keys until the node on {0} runs again, because its containers would be cut off; \
-             start it, or run: shoal mesh evict {0}",
+             start it, or run: shoal node rm {0}",
             node.name()
         )
     };
@@ -212,7 +212,7 @@ async fn unattended(context: &Context) -> Result<Vec<String>, Problem> {
 }
 
 /// All nodes that were ever admitted. It includes nodes that have a certificate and have never
-/// connected, which `mesh members` does not list.
+/// connected, which `node ls --connections` does not list.
 struct Roster {
     nodes: Vec<CertifiedNode>,
     certificates: Vec<Certificate>,

@@ -113,7 +113,7 @@ impl Diagnosis<'_> {
             Symptom::Expelled { reason } => {
                 about(node, Kind::NodeExpelled, reason).severity(Severity::Critical).remedy(
                     "if a copy of this host runs, switch it off and restart this node; if this node was evicted: \
-                         shoal mesh backup FILE, shoal mesh leave, then shoal mesh join TOKEN",
+                         shoal mesh backup FILE, shoal mesh leave, then shoal mesh up --join TOKEN",
                 )
             }
             Symptom::Cloned { text } => Condition::new(Kind::NodeCloned, mesh, text)

@@ -51,7 +51,7 @@ fn silence(node: &Node, is_alone: bool) -> Option<Condition> {
     let start = format!("start the node on {name}: shoal mesh up --detach");
     let condition = if node.away {
         about(node, Kind::NodeStopped, &format!("{name} does not answer: its node process was stopped"))
-            .remedy(&format!("{start}; if that host has left the mesh, run instead: shoal mesh evict {name}"))
+            .remedy(&format!("{start}; if that host has left the mesh, run instead: shoal node rm {name}"))
     } else if node.announces(AbsenceKind::Reboot) {
         about(node, Kind::NodeDown, &format!("{name} does not answer: it announced a reboot"))
             .remedy(&format!("wait for the host, then {start}"))
@@ -59,9 +59,8 @@ fn silence(node: &Node, is_alone: bool) -> Option<Condition> {
         about(node, Kind::NodeDown, &format!("{name} does not answer, and this node reaches no other member"))
             .remedy(&format!("check the network of this host, then {start}"))
     } else {
-        about(node, Kind::NodeDown, &format!("{name} does not answer")).remedy(&format!(
-            "check its power and network, and {start}; if it is gone for good: shoal mesh evict {name}"
-        ))
+        about(node, Kind::NodeDown, &format!("{name} does not answer"))
+            .remedy(&format!("check its power and network, and {start}; if it is gone for good: shoal node rm {name}"))
     };
     Some(condition.since(node.silent_since_ms))
 }
@@ -79,7 +78,7 @@ fn disk_fault(core: &Core, node: &Node) -> Option<Condition> {
     };
     let mut lost = core.homes().filter(|home| home.node == node.id && core.is_on_failed_disk(home));
     if let Some(home) = lost.find(|home| core.promotion_of(home, core.now).is_ok()) {
-        remedy += &format!("; to use a standby, which lacks the last writes: shoal volume promote {}", home.volume);
+        remedy += &format!("; to use a standby, which lacks the last writes: shoal volume failover {}", home.volume);
     }
     let effect = if node.fitness().has_failed() { "hands its work over" } else { "takes no new replicas" };
     let cause = format!("{name} cannot write to its disk and {effect}: {}", fault.message);
@@ -99,7 +98,7 @@ fn behind(core: &Core, node: &Node) -> Condition {
         cause += &format!("; it gives no work to {unserved}, whose replicas may be newer than its table");
     }
     about(node, Kind::NodeAlone, &cause).remedy(
-        "start another member; if all others are gone for good: shoal mesh evict NAME; to run a scheduled job \
+        "start another member; if all others are gone for good: shoal node rm NAME; to run a scheduled job \
          anyway: shoal job resume NAME",
     )
 }
@@ -120,11 +119,11 @@ fn table_repair(node: &Node) -> Option<Condition> {
 fn refused_claim(core: &Core, node: &Node, claim: &str) -> Condition {
     let remedy = match core.silent_holder(node) {
         Some(holder) => format!(
-            "{} has that subnet; if it is the former node of the same host: shoal mesh evict {}",
+            "{} has that subnet; if it is the former node of the same host: shoal node rm {}",
             holder.name(),
             holder.id
         ),
-        None => format!("let it leave and join again; if you did not change it: shoal mesh evict {}", node.id),
+        None => format!("let it leave and join again; if you did not change it: shoal node rm --force {}", node.id),
     };
     let name = node.name();
     about(node, Kind::WorkerRefused, &format!("the worker {name} claims {claim}, which the members do not accept"))
@@ -150,7 +149,7 @@ fn shared_names(members: &[&Node]) -> Vec<Condition> {
         .map(|nodes| {
             let ids = listed(nodes.iter().map(|node| node.id.as_str()));
             about(nodes[0], Kind::NameShared, &format!("the nodes {ids} share this name"))
-                .remedy("rename one: shoal mesh up --name NAME; if one is gone for good: shoal mesh evict ID")
+                .remedy("rename one: shoal mesh up --name NAME; if one is gone for good: shoal node rm ID")
         })
         .collect()
 }

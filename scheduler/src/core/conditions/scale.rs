@@ -20,7 +20,7 @@ impl Diagnosis<'_> {
             Hindrance::Quota { refusal } => {
                 about(known, Kind::ScalingLimited, &format!("it needs another replica, but {refusal}"))
                     .severity(if spec.replicas() == Some(0) { Severity::Critical } else { Severity::Warning })
-                    .remedy("raise the quota, or shrink another service of the stack: shoal stack quota show")
+                    .remedy("raise the quota, or shrink another service of the stack: shoal stack quota ls")
             }
             Hindrance::Silent { nodes } => {
                 let nodes = listed(nodes.iter().map(String::as_str));
@@ -29,7 +29,7 @@ impl Diagnosis<'_> {
             }
             Hindrance::NoRoute => {
                 about(known, Kind::MetricsMissing, "no route leads to it, so no proxy counts its requests or wakes it")
-                    .remedy(&format!("add one: shoal route add HOST --service {name}:PORT"))
+                    .remedy(&format!("add one: shoal route create HOST --service {name}:PORT"))
             }
             Hindrance::Query { problem } => {
                 let query = spec.autoscale.as_ref()?.query.as_ref()?.replace('\'', r"'\''");

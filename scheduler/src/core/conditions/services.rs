@@ -203,7 +203,7 @@ impl Diagnosis<'_> {
         let [holder] = self.core.image_holders(image)[..] else { return None };
         let cause = format!("only {} has its image, so a failover depends on a registry", holder.name());
         let condition = about(known, Kind::ImageSingleCopy, &cause).severity(Severity::Info);
-        Some(condition.remedy("another node fetches a copy; if this lasts, shoal mesh events there has the reason"))
+        Some(condition.remedy("another node fetches a copy; if this lasts, shoal mesh events has the reason"))
     }
 
     fn conflict(&self, known: &Known, version: &LostVersion) -> Condition {
@@ -220,7 +220,9 @@ impl Diagnosis<'_> {
         let cause = format!("{what} written on {writer}{saw} lost to another one written at the same time");
         let id = &version.id;
         about(known, Kind::WriteConflict, &cause)
-            .remedy(&format!("compare: shoal mesh conflicts show {id}; acknowledge: shoal mesh conflicts resolve {id}"))
+            .remedy(&format!(
+                "compare: shoal mesh conflicts inspect {id}; acknowledge: shoal mesh conflicts resolve {id}"
+            ))
             .since(version.at_ms)
     }
 

@@ -65,7 +65,7 @@ impl Diagnosis<'_> {
             let cause = format!("its standby on {} is not promoted: {problem}", core.name_of(&holder.node));
             let first = if is_alive { "bring the data back on" } else { "wait for" };
             let remedy =
-                format!("{first} {}, or accept the loss: shoal volume promote {volume}", core.name_of(&home.node));
+                format!("{first} {}, or accept the loss: shoal volume failover {volume}", core.name_of(&home.node));
             return Some(about(home, Kind::StandbyNotPromoted, &cause).remedy(&remedy));
         }
         let at = core.name_of(&home.node);

@@ -38,7 +38,7 @@ fn without_replica(known: &Known, node: &Node, row: &VolumeHome) -> Option<Condi
     if home::kept(spec, &known.row.id, &Slot::Number(row.slot)).iter().all(|kept| kept.volume != row.volume) {
         return None;
     }
-    let promote = spec.standby.map(|_| format!("use the standby (`shoal volume promote {volume}`), "));
+    let promote = spec.standby.map(|_| format!("use the standby (`shoal volume failover {volume}`), "));
     let recover = format!("mount its disk, {}or {}", promote.unwrap_or_default(), restore(node, &volume));
     let give_up = match data.has_folder {
         true => adopt(node, &volume),
@@ -75,7 +75,7 @@ impl Diagnosis<'_> {
         if !self.core.instances_of(&known.row.id).any(|row| row.slot == *slot && row.phase == Phase::Running) {
             return Some(self.volume(wait));
         }
-        let promote = standby.as_ref().map(|_| format!("use the standby (`shoal volume promote {volume}`), "));
+        let promote = standby.as_ref().map(|_| format!("use the standby (`shoal volume failover {volume}`), "));
         let recover = format!(
             "run `shoal service scale {service}=0`; then mount the disk, {}or {}; then scale it up again",
             promote.unwrap_or_default(),

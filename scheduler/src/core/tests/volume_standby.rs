@@ -221,7 +221,7 @@ fn an_automatic_promotion_needs_a_proven_bound() {
     case.sim.kill(case.home);
     case.sim.run(1_000);
     assert!(due(&case).is_none(), "the service sets no bound");
-    assert!(case.core(case.holder).volume_waits("web")[0].remedy().contains("shoal volume promote data"));
+    assert!(case.core(case.holder).volume_waits("web")[0].remedy().contains("shoal volume failover data"));
     case.sim.put_service(with_max_loss(), 2, None);
     case.sim.run(1_000);
     assert!(due(&case).unwrap().check_loss("b", 2_000).unwrap_err().to_string().contains("without a lease"));

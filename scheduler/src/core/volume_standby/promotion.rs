@@ -50,7 +50,7 @@ pub enum PromotionError {
         "volume {volume} has no standby copy; `shoal volume ls` lists them, and `shoal volume restore` uses a backup"
     )]
     NoCopy { volume: String },
-    #[error("several replicas have lost their volume {volume}; name one: shoal volume promote --replica N {volume}")]
+    #[error("several replicas have lost their volume {volume}; name one: shoal volume failover --replica N {volume}")]
     Ambiguous { volume: String },
     #[error("the standby copy was already promoted on {home}, which runs")]
     AlreadyPromoted { home: String },

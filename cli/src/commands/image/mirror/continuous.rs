@@ -1,4 +1,4 @@
-//! `shoal image mirror add|ls|status|rm`: manages continuous mirrors that run on the mesh.
+//! `shoal image mirror create|ls|status|rm`: manages continuous mirrors that run on the mesh.
 
 use super::Selection;
 use crate::error::Error;

@@ -92,9 +92,10 @@ impl Plan {
         if let Some(due) = self.overdue(backup, status) {
             let due = replica.policy.timetable().ok()?.show(due);
             let (reason, remedy) = match is_alive {
-                true => {
-                    (format!("{home} has not finished it"), format!("see shoal mesh events on {home}, or run: {again}"))
-                }
+                true => (
+                    format!("{home} has not finished it"),
+                    format!("see shoal mesh events --node {home}, or run: {again}"),
+                ),
                 false if is_gone => (format!("its home {home} has left the mesh"), rehome()),
                 false => (
                     format!("its home {home} does not answer"),

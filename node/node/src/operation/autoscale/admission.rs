@@ -23,7 +23,7 @@ pub(crate) async fn check_change(
         |spec: &ServiceSpec| before.is_none_or(|before| !needs_stored_route(before)) && needs_stored_route(spec);
     if is_new(spec) && !has_other_route(context, &name).await {
         let error = autoscale.missing_route();
-        let advice = format!("add one first: shoal route add HOST --service {name}:PORT");
+        let advice = format!("add one first: shoal route create HOST --service {name}:PORT");
         return Err(Problem::refused(format!("service {name}: autoscale.{}: {error}; {advice}", error.key)));
     }
     let Some(before) = before.filter(|before| before.autoscale.is_some() && before.mode != spec.mode) else {

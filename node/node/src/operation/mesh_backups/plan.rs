@@ -369,9 +369,7 @@ impl<'a> Planner<'a> {
             return home.map(drop).ok_or(cause);
         }
         if home.is_some_and(|home| !facts.found.contains_key(&home.id)) {
-            return Err(format!(
-                "its home {node_name} does not answer; start it, or run `shoal mesh evict {node_name}`"
-            ));
+            return Err(format!("its home {node_name} does not answer; start it, or run `shoal node rm {node_name}`"));
         }
         let source = facts.source(group, key);
         let is_home = home.is_some_and(|home| facts.found(home, volume).is_some());

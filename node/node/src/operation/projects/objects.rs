@@ -74,8 +74,7 @@ impl Objects {
         objects.add_volumes(&volumes.volumes, |view| view.node.clone());
         for (node, cause) in volumes.silent {
             let warning = format!("failed to list the volumes of {node}: {cause}");
-            let detail =
-                format!("{warning}; try again when it answers, or run `shoal mesh evict {node}` if it is lost");
+            let detail = format!("{warning}; try again when it answers, or run `shoal node rm {node}` if it is lost");
             objects.failure = Some(Problem::conflict(detail));
             objects.warnings.push(warning);
         }

@@ -40,7 +40,7 @@ pub(super) fn check(rights: &Rights, by: &Owner, change: &AgentChange, rows: &[R
                 own_service(&service.id)?;
             }
             if let Some(tag) = service.tags.iter().find(|tag| confinement::steers_proxy(tag)) {
-                return Err(Problem::forbidden(format!("the tag {tag:?} needs an operator; use `shoal route add`")));
+                return Err(Problem::forbidden(format!("the tag {tag:?} needs an operator; use `shoal route create`")));
             }
             checks.iter().try_for_each(|check| check_definition(rights.project_of(&service.name), by, check))
         }

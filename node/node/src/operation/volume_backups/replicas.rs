@@ -154,7 +154,7 @@ pub(in crate::operation) fn check_standby(
     match standby {
         Some((node, Some(as_of_ms))) if *as_of_ms > snapshot_ms => Err(format!(
             "the standby of {volume} on {node} is newer than the snapshot, and the restored data would replace it; \
-             use it with `shoal volume promote {volume}`, or give it up with --replace"
+             use it with `shoal volume failover {volume}`, or give it up with --replace"
         )),
         Some((node, None)) => Err(format!(
             "this node reaches neither {node} nor a majority, so the standby of {volume} there may be newer than the \

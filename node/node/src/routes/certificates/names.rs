@@ -76,7 +76,7 @@ pub(super) fn obstacle(name: &str, acme: Option<&Acme>) -> Option<&'static str> 
         && !name.contains('_')
         && !PRIVATE.iter().any(|domain| is_in(name, domain));
     if !is_public && acme.is_none_or(|acme| acme.ca_file.is_none()) {
-        return Some("public authorities do not certify this name; add a certificate with `shoal route cert add`");
+        return Some("public authorities do not certify this name; add a certificate with `shoal route cert create`");
     }
     let Some(acme) = acme else {
         return Some("ACME is off on this node; turn it on with `shoal mesh up --acme-email ADDRESS`");

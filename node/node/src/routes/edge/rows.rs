@@ -1,4 +1,4 @@
-//! The rows of the table `route`: one for each route of `shoal route add`, and one for the
+//! The rows of the table `route`: one for each route of `shoal route create`, and one for the
 //! settings.
 //!
 //! A route that this build cannot read answers 503. Leaving it out would hand its requests to a

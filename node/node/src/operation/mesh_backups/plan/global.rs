@@ -95,7 +95,7 @@ impl<'a> Planner<'a> {
             let name = &service.spec.name;
             let text = format!(
                 "{place} of global service {name} is not restored: {host} does not answer; start it, or run `shoal \
-                 mesh evict {host}`"
+                 node rm {host}`"
             );
             self.fail(name, volume, text);
         }

@@ -223,7 +223,7 @@ fn data_that_may_be_newer_than_the_backup_is_named() {
     assert_eq!(facts.steps(), ["n1:data s0"]);
     assert_eq!(plan(&facts).warnings, ["n2:data is not used, and may have newer data than the backup"]);
     facts.standbys.insert(("data".to_owned(), 0), ("n2".to_owned(), Some(1)));
-    assert!(facts.steps().is_empty() && plan(&facts).failures[0].text.contains("shoal volume promote data"));
+    assert!(facts.steps().is_empty() && plan(&facts).failures[0].text.contains("shoal volume failover data"));
     facts.replace = true;
     assert_eq!(facts.steps(), ["n1:data s0"]);
 }
