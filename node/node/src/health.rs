@@ -186,6 +186,7 @@ impl Context {
             let read = move || served::symptoms(&observe::exposition::Report::read_all(&roots));
             symptoms.extend(crate::spawn_blocking(read).await.ok()?);
         }
+        symptoms.extend(self.handle.query(|core, _| (!core.settled()).then_some(Symptom::Unsettled)).await?);
         symptoms.extend(self.alerts.symptoms(&self.fleet));
         symptoms.extend(membership(&status, &members, self.clock.unix_ms()));
         symptoms.extend(self.handle.query(move |core, _| paths(core, &me)).await?);

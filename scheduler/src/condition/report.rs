@@ -66,6 +66,8 @@ pub enum Symptom {
     Cloned { text: String },
     /// This node has found none of the other members since its start.
     Alone { text: String },
+    /// The scheduler of this node has not finished its start.
+    Unsettled,
     /// This node has started from a table that was older than the collected tombstones.
     TableOutdated { text: String },
     /// A project is filling a disk, so this node runs none of its containers.
@@ -213,6 +215,8 @@ impl Symptom {
             // A dead host misses pings before it misses heartbeats. Without the delay, it would
             // first be diagnosed as a closed port.
             Self::Path { .. } => 3_000,
+            // A node that starts alone waits 20 s for the others.
+            Self::Unsettled => 25_000,
             // An election takes a moment.
             Self::Holders { .. } => 3_000,
             // One listing can fail because of a concurrent removal.

@@ -20,7 +20,7 @@ mod standby;
 mod volumes;
 
 use super::Core;
-use crate::condition::report::{FINDINGS_MAX, Finding, Observation, Report};
+use crate::condition::report::{FINDINGS_MAX, Finding, Observation, Report, Symptom};
 use crate::condition::{Condition, Key, Kind, SubjectType};
 use service::{Ms, Node, NodeId, NodeLiveness};
 use std::cmp::Reverse;
@@ -80,6 +80,15 @@ impl Conditions {
 }
 
 impl Core {
+    /// Returns the members that can evaluate rules and notify: those that are alive, unless they
+    /// report that their start does not finish.
+    pub fn acting(&self) -> impl Iterator<Item = &Node> {
+        self.trusted().filter(move |node| {
+            let mut findings = self.health.reports.get(&node.id).into_iter().flat_map(|report| &report.findings);
+            node.liveness == NodeLiveness::Alive && !findings.any(|finding| finding.symptom == Symptom::Unsettled)
+        })
+    }
+
     /// Returns the conditions of the whole mesh.
     #[must_use]
     pub fn conditions(&self, now: Ms) -> Conditions {

@@ -29,11 +29,10 @@ pub(super) enum Silence {
 
 impl Members {
     pub(super) fn of(core: &Core, me: NodeId) -> Self {
-        let is_alive = |node: &&Node| node.liveness == NodeLiveness::Alive;
         let members = || core.nodes().filter(|node| node.liveness != NodeLiveness::Left);
         Self {
             me: core.knows_liveness().then_some(me),
-            evaluators: core.trusted().filter(is_alive).map(|node| (node.id.clone(), node.name().into())).collect(),
+            evaluators: core.acting().map(|node| (node.id.clone(), node.name().into())).collect(),
             names: members().map(|node| node.name().to_owned()).collect(),
             silent: members().filter_map(|node| Some((node.name().to_owned(), silence(node)?))).collect(),
         }

@@ -90,12 +90,12 @@ async fn senders(store: &Store, handle: &Handle) -> Option<Senders> {
     let me = NodeId::new(store.mesh.id());
     let query = move |core: &Core, _| {
         let can_send = |node: &&Node| node.liveness == NodeLiveness::Alive;
-        let nodes = || core.trusted().filter(can_send);
+        let nodes = core.trusted().filter(can_send);
         // After a restart, this node's table may lack the latest alerts and messages.
-        if !core.settled() || scheduler::steward::rank(SUBJECT, &me, nodes().map(|node| &node.id)) != Some(0) {
+        if !core.settled() || scheduler::steward::rank(SUBJECT, &me, core.acting().map(|node| &node.id)) != Some(0) {
             return None;
         }
-        let mut senders: Senders = nodes().map(|node| (node.id.clone(), node.name().to_owned())).collect();
+        let mut senders: Senders = nodes.map(|node| (node.id.clone(), node.name().to_owned())).collect();
         senders.sort_by_key(|(id, _)| *id != me);
         Some(senders)
     };

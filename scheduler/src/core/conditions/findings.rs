@@ -119,6 +119,12 @@ impl Diagnosis<'_> {
             Symptom::Cloned { text } => Condition::new(Kind::NodeCloned, mesh, text)
                 .remedy("switch the copy off; evict the node only if its key was stolen"),
             Symptom::Alone { text } => about(node, Kind::NodeAlone, text).remedy("details: shoal mesh status"),
+            Symptom::Unsettled => {
+                let cause = format!("{name} does not finish its start, so it runs no new replicas and no rules");
+                about(node, Kind::NodeUnknown, &cause)
+                    .remedy(&format!("check that shoal ps works on {name}, and read the log of its node"))
+                    .caused_by(fault)
+            }
             Symptom::TableOutdated { text } => about(node, Kind::TableDamaged, text).remedy(&format!(
                 "the volumes on {name} may be as old: compare them with their backups (shoal volume snapshots NAME)"
             )),

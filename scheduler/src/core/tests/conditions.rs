@@ -71,6 +71,13 @@ fn a_node_without_a_current_report_is_unknown() {
 }
 
 #[test]
+fn a_node_whose_start_does_not_finish_is_passed_over() {
+    let mut sim = Sim::serving(spec("a:1", 3));
+    assert_eq!(sim.diagnose(&[(1, Symptom::Unsettled)]), ["warning node-unknown n1 []"]);
+    assert!(sim.cores.iter().flatten().all(|core| core.acting().map(|node| node.id.clone()).eq([id(0), id(2)])));
+}
+
+#[test]
 fn a_full_conntrack_table_is_a_condition_of_its_node() {
     let mut sim = Sim::serving(spec("a:1", 3));
     let removed = Symptom::ConnectionShare { project_id: "gone".to_owned(), size: 400 };
