@@ -62,6 +62,8 @@ pub struct RunDetails {
     pub oom_kills: u64,
     /// See [`InstanceRow::listening`].
     pub listening: Option<BTreeSet<u16>>,
+    /// A closed TCP port that keeps the container from being ready, although others are open.
+    pub awaited_port: Option<u16>,
     pub paused: bool,
     /// True if the container's process has exited, but its monitor has not recorded that.
     pub has_exited: bool,

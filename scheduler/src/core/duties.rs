@@ -275,7 +275,7 @@ impl Core {
                 container,
                 health,
                 addresses,
-                details: RunDetails { oom_kills, listening, paused, has_exited },
+                details: RunDetails { oom_kills, listening, awaited_port, paused, has_exited },
             } => {
                 own.start_sent = true;
                 own.running_since.get_or_insert(now);
@@ -286,6 +286,7 @@ impl Core {
                 }
                 row.container = Some(container);
                 row.listening = listening;
+                readiness::note_awaited_port(&mut row, awaited_port);
                 row.paused = paused;
                 let is_held = health != HealthStatus::Unhealthy && (paused || self.must_listen_first(&row));
                 let health = if is_held { HealthStatus::Starting } else { health };

@@ -9,6 +9,8 @@ use service::{InstanceRow, Phase};
 
 /// The reason why a new instance is not ready before its checks have a result.
 pub const NOT_CHECKED: &str = "the check has no result yet";
+/// The start of the message of an instance that listens on only some of its ports.
+const AWAITS_PORT: &str = "does not listen on port ";
 
 impl Core {
     /// Returns true if a new instance refuses connections, although an instance of another revision
@@ -40,6 +42,18 @@ impl Core {
         row.health = health(of_engine, &row);
         self.put_if_changed(row);
     }
+}
+
+/// Names the port for which an instance waits in its message, unless it has another message.
+pub(super) fn note_awaited_port(row: &mut InstanceRow, port: Option<u16>) {
+    if row.message.is_empty() || awaits_port(row) {
+        row.message = port.map(|port| format!("{AWAITS_PORT}{port}")).unwrap_or_default();
+    }
+}
+
+/// Returns true if the message of `row` names a port for which the instance waits.
+pub(super) fn awaits_port(row: &InstanceRow) -> bool {
+    row.message.starts_with(AWAITS_PORT)
 }
 
 /// Returns the health for `row`, given the health that the engine reports.

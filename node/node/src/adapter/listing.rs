@@ -16,6 +16,8 @@ use std::time::Duration;
 /// Maximum time to wait for an instance without a health check to listen on its ports. After that
 /// it is considered ready even if it does not listen.
 const LISTEN_MAX: Duration = Duration::from_secs(15);
+/// A port that is still closed after this time is reported.
+const LISTEN_USUAL: Duration = Duration::from_secs(2);
 /// Maximum number of open ports to report. The list is part of the instance's row, and a container
 /// on the host's network can have more.
 const PORTS_MAX: usize = 32;
@@ -137,6 +139,7 @@ impl Host {
             addresses: self.addresses(container),
             details: RunDetails {
                 oom_kills: if state.oom_killed { self.engine.reading(container).oom_kills.max(1) } else { 0 },
+                awaited_port: ports.as_ref().and_then(Ports::awaited).filter(|_| state.health.is_none()),
                 listening: ports.and_then(|ports| ports.tcp).filter(|open| open.len() <= PORTS_MAX),
                 paused: state.status == Status::Paused,
                 has_exited,
@@ -155,6 +158,8 @@ struct Ports {
     tcp: Option<BTreeSet<u16>>,
     /// True if a port of the service is closed. Ports that cannot be read count as open.
     lacks_port: bool,
+    /// The first such TCP port.
+    closed_tcp: Option<u16>,
     /// The time since the container's start.
     age: Duration,
 }
@@ -165,18 +170,28 @@ impl Ports {
         let label = container.record.config.labels.get(LABEL_LISTEN)?;
         let process = container.state.process;
         let mut lacks_port = false;
+        let mut closed_tcp = None;
         let [tcp, _] = [Protocol::Tcp, Protocol::Udp].map(|protocol| {
             let ports = label.split(',').filter_map(|port| port.split_once('/'));
             let mut wanted = ports.filter(|(_, name)| *name == protocol.name()).peekable();
             wanted.peek()?;
             let open = reachable_ports(process.pid, protocol).ok()?;
-            lacks_port |= wanted.any(|(number, _)| number.parse().is_ok_and(|number| !open.contains(&number)));
+            let closed = wanted.filter_map(|(number, _)| number.parse::<u16>().ok()).find(|port| !open.contains(port));
+            lacks_port |= closed.is_some();
+            if protocol == Protocol::Tcp {
+                closed_tcp = closed;
+            }
             Some(open)
         });
         // Both times count from the boot, so setting the clock has no effect. A tick has 10 ms.
         let now = kernel::time::since_boot();
         let age = now.saturating_sub(Duration::from_millis(process.start.saturating_mul(10)));
-        Some(Self { tcp, lacks_port, age })
+        Some(Self { tcp, lacks_port, closed_tcp, age })
+    }
+
+    fn awaited(&self) -> Option<u16> {
+        let has_others = self.tcp.as_ref().is_some_and(|open| !open.is_empty());
+        self.closed_tcp.filter(|_| has_others && (LISTEN_USUAL..LISTEN_MAX).contains(&self.age))
     }
 
     fn is_starting(&self) -> bool {

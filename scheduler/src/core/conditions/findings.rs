@@ -335,8 +335,11 @@ impl Diagnosis<'_> {
         // Only the routes that services define have such names.
         let removal =
             if route.contains('@') { " from its service".to_owned() } else { format!(": shoal route rm {route}") };
-        let condition = Condition::new(Kind::RouteNoBackend, SubjectType::Route.named(route), &cause)
-            .remedy(&format!("start {target}, or remove the route{removal}"));
+        let remedy = match self.core.service(target) {
+            Some(_) => format!("find the cause: shoal service explain {target}"),
+            None => format!("start {target}, or remove the route{removal}"),
+        };
+        let condition = Condition::new(Kind::RouteNoBackend, SubjectType::Route.named(route), &cause).remedy(&remedy);
         Some(self.explained(self.failing(condition, [target])))
     }
 

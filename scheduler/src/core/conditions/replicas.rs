@@ -8,6 +8,7 @@ use crate::condition::{Condition, Kind, Severity, SubjectType};
 use crate::core::Known;
 use crate::core::causes::{Cause, reason};
 use crate::core::leaving::DrainWait;
+use crate::core::readiness::awaits_port;
 use crate::place::allowed;
 use crate::place::filter::Obstacle;
 use crate::presence::Presence;
@@ -294,6 +295,8 @@ impl Diagnosis<'_> {
             let lost = replicas.lost.iter().filter(|lost| !is_late && lost.slot == oldest.slot);
             let fault = std::iter::once(&oldest).chain(lost).find_map(|row| self.node_faults.get(&row.node));
             let condition = match is_late {
+                _ if awaits_port(oldest) => about(known, Kind::ReplicaNotReady, &cause)
+                    .remedy("if that port is wrong, correct the route or published port that names it: shoal route ls"),
                 true if oldest.phase == Phase::Preparing => about(known, Kind::ReplicaNotReady, &cause),
                 true => about(known, Kind::ReplicaNotReady, &cause).remedy(&read_logs(known)),
                 false if rows.iter().any(|row| is_needed(row)) => about(known, Kind::ReplicaStarting, &cause),
@@ -402,6 +405,7 @@ fn waits_for(known: &Known, row: &InstanceRow) -> String {
     let text = match (row.phase, &row.unready, row.health) {
         (Phase::Stopping, ..) => return format!("is stopping: {}", row.message),
         (Phase::Running, ..) if row.paused => "is paused; `shoal unpause` there resumes it",
+        (Phase::Running, ..) if awaits_port(row) => return row.message.clone(),
         (Phase::Running, Some(cause), _) => return format!("has not passed its readiness check: {cause}"),
         (Phase::Running, None, HealthStatus::Starting) if checks_config => {
             "is still starting, or its config has not passed its check"

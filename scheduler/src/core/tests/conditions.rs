@@ -78,6 +78,21 @@ fn a_node_whose_start_does_not_finish_is_passed_over() {
 }
 
 #[test]
+fn a_replica_names_the_port_that_it_lacks_and_no_route_is_blamed() {
+    let mut sim = Sim::serving(spec("a:1", 1));
+    let (node, id) = sim.first_instance();
+    let details = RunDetails { listening: Some([80].into()), awaited_port: Some(81), ..RunDetails::default() };
+    let health = container::HealthStatus::Starting;
+    let seen = Observed::Running { container: id.clone(), health, addresses: Vec::new(), details };
+    sim.at(sim.now, Due::Event(node, Box::new(Event::Container { id, seen })));
+    sim.run(1_000);
+    sim.diagnose(&[(node, Symptom::RouteNoBackend { route: "shop".to_owned(), target: "web".to_owned() })]);
+    let all = sim.explanation();
+    assert!(all[0].cause.contains("does not listen on port 81"), "{all:?}");
+    assert!(all.iter().all(|condition| !condition.remedy.contains("route rm")), "{all:?}");
+}
+
+#[test]
 fn a_full_conntrack_table_is_a_condition_of_its_node() {
     let mut sim = Sim::serving(spec("a:1", 3));
     let removed = Symptom::ConnectionShare { project_id: "gone".to_owned(), size: 400 };
