@@ -60,6 +60,20 @@ fn forward_auth_and_error_pages_survive_the_close_of_a_reused_connection() {
     assert_eq!((answer.status(), &answer.body[..]), (503, &b"ok"[..]));
 }
 
+#[test]
+fn a_request_that_cannot_be_repeated_avoids_a_connection_that_may_time_out() {
+    let proxy = shoal(json!({}), &[rig::backend(|stream| answer_once(stream, ""))]);
+    let mut client = End::client(&proxy, get("/", &[]));
+    client.message();
+    for (method, length) in [("POST", 2), ("PUT", 70_000)] {
+        // The pause is the input of the test.
+        std::thread::park_timeout(Duration::from_millis(900));
+        client
+            .write(get("/", &[&format!("Content-Length: {length}")]).replacen("GET", method, 1) + &"a".repeat(length));
+        assert_eq!(client.message().status(), 200, "{method}");
+    }
+}
+
 /// gunicorn with Python's demo application. Its worker exits when the main process has gone.
 struct Gunicorn(Child);
 

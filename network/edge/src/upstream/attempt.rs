@@ -46,8 +46,9 @@ impl Attempt<'_> {
         if self.single_use {
             return Box::pin(self.connect_and_send()).await;
         }
+        let must_be_fresh = !(self.request.head.method.is_idempotent() && self.source.is_small());
         if !*self.is_repeated
-            && let Some(connection) = self.pool.take(&self.destination)
+            && let Some(connection) = self.pool.take(&self.destination, must_be_fresh)
         {
             let result = connection.send(self.call(), self.source.body()).await;
             match result {

@@ -7,13 +7,15 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, HashSet};
 use std::net::SocketAddr;
 use std::rc::{Rc, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The pause between two sweeps over the idle connections.
 const SWEEP_PERIOD: Duration = Duration::from_secs(1);
-/// An idle connection closes at this sweep, after 3 to 4 s. Node.js, Apache and uvicorn close
-/// theirs after 5 s, and a POST that meets such a close can be lost.
-const IDLE_SWEEPS_MAX: u8 = 4;
+/// An idle connection closes at the next sweep after this time. Node.js, Apache and uvicorn close
+/// theirs after 5 s.
+const IDLE_MAX: Duration = Duration::from_secs(3);
+/// A backend does not close a connection as idle this early: keep-alive times begin at a second.
+const FRESH_MAX: Duration = Duration::from_millis(750);
 /// The most connections in a pool. Each holds a file descriptor at both ends.
 const CONNECTIONS_MAX: usize = 2048;
 /// The most destinations. Clients choose TLS names and PROXY headers, and so could add any number.
@@ -35,8 +37,8 @@ type Place = Rc<()>;
 /// The connections to one destination.
 #[derive(Default)]
 pub(super) struct Idle {
-    /// Newest last, each with the number of sweeps that it has seen.
-    http1: RefCell<Vec<(Rc<Connection>, u8, Place)>>,
+    /// Newest last, each with the end of its last request.
+    http1: RefCell<Vec<(Rc<Connection>, Instant, Place)>>,
     /// These stay here while requests use them.
     http2: RefCell<Vec<(http2::Connection, Place)>>,
     place: Weak<()>,
@@ -55,7 +57,7 @@ impl Idle {
 
 impl Keeper for Idle {
     fn keep(&self, connection: Rc<Connection>) {
-        self.http1.borrow_mut().extend(self.free_place().map(|place| (connection, 0, place)));
+        self.http1.borrow_mut().extend(self.free_place().map(|place| (connection, Instant::now(), place)));
     }
 }
 
@@ -66,11 +68,14 @@ impl std::fmt::Debug for Pool {
 }
 
 impl Pool {
-    /// Removes the newest connection that the backend has not closed.
-    pub(super) fn take(&self, destination: &Destination) -> Option<Rc<Connection>> {
+    /// Removes the newest connection that the backend has not closed. With `must_be_fresh`, it
+    /// leaves those that the backend may be about to close.
+    pub(super) fn take(&self, destination: &Destination, must_be_fresh: bool) -> Option<Rc<Connection>> {
         let lists = self.lists.borrow();
         let mut idle = lists.get(destination)?.http1.borrow_mut();
-        std::iter::from_fn(|| idle.pop()).map(|(connection, ..)| connection).find(|connection| connection.is_usable())
+        std::iter::from_fn(|| idle.pop_if(|(_, since, _)| !must_be_fresh || since.elapsed() < FRESH_MAX))
+            .map(|(connection, ..)| connection)
+            .find(|connection| connection.is_usable())
     }
 
     /// Returns the oldest HTTP/2 connection that has a free stream.
@@ -122,10 +127,9 @@ async fn sweep(lists: Weak<Lists>, sweeping: Rc<Cell<bool>>) {
         tokio::time::sleep(SWEEP_PERIOD).await;
         let Some(lists) = lists.upgrade() else { return };
         lists.borrow_mut().retain(|_, list| {
-            list.http1.borrow_mut().retain_mut(|(connection, sweeps, _)| {
-                *sweeps += 1;
-                *sweeps < IDLE_SWEEPS_MAX && connection.is_usable()
-            });
+            list.http1
+                .borrow_mut()
+                .retain(|(connection, since, _)| since.elapsed() < IDLE_MAX && connection.is_usable());
             list.http2.borrow_mut().retain(|(connection, _)| !connection.is_closed() && !connection.is_spent());
             // Each open HTTP/1.1 connection holds a weak reference.
             Rc::weak_count(list) > 0 || !list.http2.borrow().is_empty()
@@ -152,7 +156,7 @@ mod tests {
             list.upgrade().unwrap().keep(Connection::new(Box::new(stream), None));
 
             pool.retain(&HashSet::from([destination.address]));
-            list.upgrade().unwrap().keep(pool.take(&destination).unwrap());
+            list.upgrade().unwrap().keep(pool.take(&destination, false).unwrap());
             pool.retain(&HashSet::new());
             // A connection that is in use has no list to return to.
             assert!(list.upgrade().is_none());

@@ -51,6 +51,11 @@ impl Source {
         self.0.as_ref().is_none_or(|state| state.borrow().kept.is_some())
     }
 
+    /// Returns true if the body is known to be small enough for another attempt.
+    pub(super) fn is_small(&self) -> bool {
+        self.0.as_ref().is_none_or(|state| state.borrow().length.is_some_and(|length| length <= KEPT_BYTES_MAX))
+    }
+
     /// Returns the body from its start.
     pub(super) fn body(&self) -> Body {
         let Some(state) = &self.0 else { return Body::Empty };
