@@ -74,6 +74,34 @@ fn a_request_that_cannot_be_repeated_avoids_a_connection_that_may_time_out() {
     }
 }
 
+/// Answers with 200 once two requests on the connection have had credentials, as NTLM needs it.
+fn demand_login(stream: TcpStream) {
+    let mut server = End(BufReader::new(stream));
+    let mut steps = 0;
+    while let Some(request) = Message::read(&mut server.0) {
+        steps += usize::from(request.header("authorization").is_some());
+        server.write(if steps < 2 { "HTTP/1.1 401 Unauthorized\r\nContent-Length: 0\r\n\r\n" } else { OK });
+    }
+}
+
+#[test]
+fn the_login_of_a_connection_serves_its_client_and_no_other() {
+    let mut snapshot =
+        rig::snapshot(&[rig::route(json!({}))], &[rig::backend(demand_login), rig::backend(demand_login)]);
+    let proxy = Proxy::start(&snapshot);
+    let log_in = || {
+        let mut client = End::client(&proxy, get("/", &["Authorization: NTLM a"]).repeat(2) + &get("/", &[]));
+        [(); 3].map(|()| client.message().status())
+    };
+    for _ in 0..4 {
+        assert_eq!(log_in(), [401, 200, 200]);
+        assert_eq!([(); 4].map(|()| proxy.get("/", &[]).status()), [401; 4]);
+    }
+    snapshot["settings"]["trusted_proxies"] = json!(["127.0.0.0/8"]);
+    proxy.apply(&snapshot);
+    assert_eq!(log_in(), [401; 3]);
+}
+
 /// gunicorn with Python's demo application. Its worker exits when the main process has gone.
 struct Gunicorn(Child);
 

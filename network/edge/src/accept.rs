@@ -79,7 +79,7 @@ where
 /// Runs the handshakes within the time limit for a header.
 async fn open(proxy: &Proxy, tcp: TcpStream, peer: SocketAddr, port: u16) -> Option<(Transport, Protocol, Rc<Client>)> {
     let local = canonical(tcp.local_addr().ok()?);
-    let mut client = Client { peer: canonical(peer), local, port, tls: None };
+    let mut client = Client { peer: canonical(peer), local, port, tls: None, login: Default::default() };
     let mut stream = Stream::new(tcp);
     let deadline = tokio::time::Instant::now() + proxy.timeouts().header;
     let config = proxy.config();

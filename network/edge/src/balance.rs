@@ -154,7 +154,11 @@ impl Balancer {
             Algorithm::RoundRobin | Algorithm::LeastConn | Algorithm::Latency => None,
         };
         let cookie = self.cookie_name.as_ref().zip(head).and_then(|(name, head)| sticky::find(&head.headers, name));
-        Demand { key, pin: cookie.and_then(sticky::Pin::parse) }
+        let login = client
+            .login
+            .binding(&self.route.name)
+            .and_then(|binding| locked(&self.shared).state.pin_of(binding.backend?));
+        Demand { key, pin: login.or_else(|| cookie.and_then(sticky::Pin::parse)) }
     }
 
     fn lease(&self, choice: Choice) -> Lease {

@@ -344,7 +344,7 @@ mod tests {
             headers.iter().fold(http::Request::builder(), |request, (name, value)| request.header(*name, *value));
         let (mut head, ()) = request.body(()).unwrap().into_parts();
         let peer = SocketAddr::new(peer.parse().unwrap(), 1);
-        let client = Client { peer, local: peer, port: 80, tls: None };
+        let client = Client { peer, local: peer, port: 80, tls: None, login: Default::default() };
         let origin = apply(&mut head, &client, &["10.0.0.0/8".parse().unwrap()]);
         assert_eq!(client_address(&client, &head), origin.address);
         assert_eq!(head.headers.remove(X_REQUEST_ID).unwrap().len(), 32);
@@ -414,7 +414,7 @@ mod tests {
     fn lines_hold_the_headers_that_apply_inserts() {
         for (peer, host) in [("192.0.2.7:4000", "shop.test"), ("[2001:db8::7]:4000", "shop.test:8080")] {
             let peer = peer.parse().unwrap();
-            let client = Client { peer, local: peer, port: 80, tls: None };
+            let client = Client { peer, local: peer, port: 80, tls: None, login: Default::default() };
             let (mut head, ()) = http::Request::builder().header(HOST, host).body(()).unwrap().into_parts();
             apply(&mut head, &client, &[]);
             let (mut lines, id) = lines(&client, host.as_bytes());

@@ -16,6 +16,7 @@ mod forwarded;
 mod http1;
 mod http2;
 mod http3;
+mod login;
 mod message;
 mod middleware;
 mod pace;

@@ -85,6 +85,7 @@ pub(crate) struct Client {
     /// The port of the entry point.
     pub(crate) port: u16,
     pub(crate) tls: Option<ClientTls>,
+    pub(crate) login: crate::login::Login,
 }
 
 /// The result of a client's TLS handshake.

@@ -134,6 +134,18 @@ impl Proxy {
         if let Verdict::Pass(active) | Verdict::Answer(Some(active), _) = &verdict {
             record.route(&active.stats);
         }
+        // A proxy in front may send the requests of several users over one connection.
+        if let Verdict::Pass(active) = &verdict
+            && crate::login::binds_user(&request.head)
+            && !config
+                .snapshot
+                .settings
+                .trusted_proxies
+                .iter()
+                .any(|network| network.contains(&request.client.peer.ip()))
+        {
+            request.client.login.begin(&active.route.name);
+        }
         let mut is_refused = false;
         if let Verdict::Pass(active) = &verdict
             && !config.snapshot.projects.is_empty()

@@ -20,6 +20,7 @@ use self::pool::Pool;
 use self::source::Source;
 use crate::balance::{ATTEMPTS_MAX, Balancer, Lease, Outcome, Unavailable};
 use crate::http1::client::Failure;
+use crate::login::Binding;
 use crate::message::{Body, Client, Request, Response};
 use http::StatusCode;
 use http::header::{HOST, HeaderValue};
@@ -103,6 +104,7 @@ impl Connections {
         if search.retries > 0 {
             self.budgets.deposit(&route.name);
         }
+        let login = request.client.login.binding(&route.name).map(|binding| binding.id);
         loop {
             let lease = match balancer.pick(&request.client, Some(&request.head), &search.tried).await {
                 Ok(lease) => lease,
@@ -115,7 +117,7 @@ impl Connections {
                 request.head.headers.insert(HOST, host);
             }
             let pool = &self.pool;
-            let destination = Destination::of_route(route, address, request);
+            let destination = Destination::of_route(route, address, request, login);
             let mut attempt = Attempt {
                 pool,
                 destination,
@@ -129,6 +131,9 @@ impl Connections {
             let error = match attempt.run().await {
                 Ok(mut answer) => {
                     lease.report(Outcome::Answered(answer.head().status));
+                    if let Some(id) = login {
+                        request.client.login.set(&route.name, Binding { id, backend: Some(address) });
+                    }
                     lease.add_cookie(&mut answer.head().headers);
                     return answer.into_response(lease);
                 }

@@ -209,6 +209,14 @@ impl State {
         }
     }
 
+    /// Returns the pin that leads to the backend at `address`, unless its target has the weight 0.
+    pub(super) fn pin_of(&self, address: SocketAddr) -> Option<Pin> {
+        self.groups.iter().filter(|group| group.target.weight > 0).find_map(|group| {
+            let member = group.members.iter().find(|member| member.backend.address == address)?;
+            Some(Pin { target: group.token, backend: member.token })
+        })
+    }
+
     pub(super) fn has_free_place(&self) -> bool {
         self.members().any(|(_, member)| member.open < self.limit())
     }

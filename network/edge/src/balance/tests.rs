@@ -314,7 +314,13 @@ fn a_refusal_that_another_backend_makes_up_for_leaves_the_circuit_closed() {
 }
 
 fn client() -> Client {
-    Client { peer: ([192, 0, 2, 1], 1).into(), local: ([192, 0, 2, 2], 80).into(), port: 80, tls: None }
+    Client {
+        peer: ([192, 0, 2, 1], 1).into(),
+        local: ([192, 0, 2, 2], 80).into(),
+        port: 80,
+        tls: None,
+        login: Default::default(),
+    }
 }
 
 fn balancer(balancing: &Value, letters: &str, previous: Option<&Balancer>) -> Balancer {

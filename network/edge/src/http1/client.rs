@@ -5,6 +5,7 @@ use super::encode::{self, Framing, SendError, Sender};
 use super::parse::{self, ResponseHead};
 use super::syntax::{LineEnds, Scanner};
 use super::wire::Wire;
+use crate::login::binds_user;
 use crate::message::{Body, BodyError, Interim, Response};
 use crate::timer::Timer;
 use bytes::Bytes;
@@ -65,6 +66,8 @@ pub(crate) struct Call<'a> {
     pub(crate) limits: &'a Limits,
     /// True if the backend is told that no further request follows on this connection.
     pub(crate) close: bool,
+    /// True if only this client gets the connection afterwards.
+    pub(crate) is_private: bool,
 }
 
 /// The reason why a request got no response.
@@ -160,13 +163,6 @@ fn is_offered(chosen: &HeaderValue, offer: &HeaderValue) -> bool {
     parse::tokens(chosen.as_bytes()).all(offered)
 }
 
-/// Returns true if the request logs in the whole connection, which no other client may then use.
-fn binds_user(head: &http::request::Parts) -> bool {
-    let schemes = head.headers.get_all(header::AUTHORIZATION).into_iter();
-    let mut schemes = schemes.filter_map(|value| value.as_bytes().split(|byte| *byte == b' ').next());
-    schemes.any(|scheme| scheme.eq_ignore_ascii_case(b"ntlm") || scheme.eq_ignore_ascii_case(b"negotiate"))
-}
-
 /// The progress of sending a request.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Sending {
@@ -220,7 +216,7 @@ impl<'a> Pending<'a> {
         let read_before = wire.read;
         drop(wire);
         let state = Sending::Queued;
-        let reusable = call.upgrade.is_none() && !binds_user(call.head);
+        let reusable = call.upgrade.is_none() && (call.is_private || !binds_user(call.head));
         Self { connection, call, upload, tunnel, state, reusable, scanner, written_before, read_before }
     }
 
@@ -466,8 +462,15 @@ mod tests {
         let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let backend = Some(listener.accept().await.unwrap().0).filter(|_| reads_request);
         let (head, ()) = http::Request::new(()).into_parts();
-        let call =
-            Call { head: &head, lines: &[], upgrade: None, interim: None, limits: &Limits::default(), close: false };
+        let call = Call {
+            head: &head,
+            lines: &[],
+            upgrade: None,
+            interim: None,
+            limits: &Limits::default(),
+            close: false,
+            is_private: false,
+        };
         let read = async move {
             if let Some(mut backend) = backend {
                 assert_ne!(backend.read(&mut [0; 1024]).await.unwrap(), 0);

@@ -458,7 +458,7 @@ mod tests {
             Rc::new(Progress { last, stream, counts, _frames: Rc::default(), _open: Activity::new().open() });
         let mut call = Call { response, upload: None, progress, timer: Timer::default(), interim_left: 0 };
         let peer = ([127, 0, 0, 1], 1).into();
-        let client = Rc::new(Client { peer, local: peer, port: 80, tls: None });
+        let client = Rc::new(Client { peer, local: peer, port: 80, tls: None, login: Default::default() });
         let head = head.into_parts().0;
         let interim = Rc::new(HalfClosed);
         let request =

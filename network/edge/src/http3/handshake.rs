@@ -38,6 +38,7 @@ pub(super) fn describe(quic: &quinn::Connection, local: SocketAddr, config: &Con
         local: SocketAddr::new(quic.local_ip().unwrap_or_else(|| local.ip()).to_canonical(), local.port()),
         port: local.port(),
         tls: Some(tls),
+        login: Default::default(),
     }
 }
 

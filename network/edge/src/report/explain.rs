@@ -59,7 +59,7 @@ fn request(question: &Question) -> Result<Request, Box<dyn std::error::Error>> {
     let tls = (scheme == "https").then(|| ClientTls { name: authority.host().to_ascii_lowercase(), identity: None });
     let port = url.port_u16().unwrap_or_else(|| if tls.is_some() { 443 } else { 80 });
     let peer = SocketAddr::new(client.to_canonical(), 0);
-    let client = Rc::new(Client { peer, local: ([127, 0, 0, 1], port).into(), port, tls });
+    let client = Rc::new(Client { peer, local: ([127, 0, 0, 1], port).into(), port, tls, login: Default::default() });
     Ok(Request { head, body: Body::Empty, client, upgrade: None, interim: None, lines: Vec::new() })
 }
 

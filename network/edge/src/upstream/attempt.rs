@@ -46,7 +46,9 @@ impl Attempt<'_> {
         if self.single_use {
             return Box::pin(self.connect_and_send()).await;
         }
-        let must_be_fresh = !(self.request.head.method.is_idempotent() && self.source.is_small());
+        let is_repeatable = self.request.head.method.is_idempotent() && self.source.is_small();
+        // A new connection would lack the login.
+        let must_be_fresh = !is_repeatable && self.destination.login.is_none();
         if !*self.is_repeated
             && let Some(connection) = self.pool.take(&self.destination, must_be_fresh)
         {
@@ -127,6 +129,7 @@ impl Attempt<'_> {
             interim: interim.as_ref(),
             limits: self.limits,
             close: self.single_use,
+            is_private: self.destination.login.is_some(),
         }
     }
 }

@@ -22,6 +22,8 @@ pub(super) struct Destination {
     pub(super) h2c: bool,
     /// The PROXY header, which ties the connection to one client.
     pub(super) preamble: Option<Vec<u8>>,
+    /// The id of the [login](crate::login) that alone may use the connection.
+    pub(super) login: Option<u64>,
 }
 
 /// The reason why no connection was opened.
@@ -71,21 +73,27 @@ impl From<io::Error> for Unreachable {
 
 impl Destination {
     pub(super) fn new(address: SocketAddr, tls: Option<tls::Peer>) -> Self {
-        Self { address, tls, h2c: false, preamble: None }
+        Self { address, tls, h2c: false, preamble: None, login: None }
     }
 
     /// Returns the destination of a request. A TLS backend must have a certificate for its `Host`.
-    pub(super) fn of_route(route: &Route, address: SocketAddr, request: &Request) -> Self {
+    pub(super) fn of_route(route: &Route, address: SocketAddr, request: &Request, login: Option<u64>) -> Self {
         let Request { head, body: _, client, upgrade, interim: _, lines: _ } = request;
         let upstream = &route.upstream;
         let tls = (upstream.protocol == Protocol::Https).then(|| {
             let host = head.headers.get(http::header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
             let trust = if upstream.insecure { tls::Trust::Any } else { tls::Trust::System };
-            // Few backends take an upgrade over HTTP/2.
-            tls::Peer::new(host.split(':').next().unwrap_or_default(), address, trust, upgrade.is_none())
+            let is_grpc = || {
+                head.headers
+                    .get(http::header::CONTENT_TYPE)
+                    .is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+            };
+            // Few backends take an upgrade or the login of a connection over HTTP/2.
+            let offers_http2 = upgrade.is_none() && (login.is_none() || is_grpc());
+            tls::Peer::new(host.split(':').next().unwrap_or_default(), address, trust, offers_http2)
         });
         let preamble = upstream.proxy_protocol.map(|version| proxy_header(version, client));
-        Self { address, tls, h2c: upstream.protocol == Protocol::H2c, preamble }
+        Self { address, tls, h2c: upstream.protocol == Protocol::H2c, preamble, login }
     }
 
     /// Opens a connection, and returns it with true if it speaks HTTP/2.
@@ -158,7 +166,13 @@ mod tests {
     fn header(version: ProxyProtocol, peer: &str, local: &str) -> Vec<u8> {
         proxy_header(
             version,
-            &Client { peer: peer.parse().unwrap(), local: local.parse().unwrap(), port: 80, tls: None },
+            &Client {
+                peer: peer.parse().unwrap(),
+                local: local.parse().unwrap(),
+                port: 80,
+                tls: None,
+                login: Default::default(),
+            },
         )
     }
 

@@ -99,7 +99,11 @@ impl Pool {
         }
         // Destinations that clients choose may fill only half, so that others always fit.
         let chosen = destination.preamble.is_some() || destination.tls.is_some();
-        let limit = if chosen { DESTINATIONS_MAX / 2 } else { DESTINATIONS_MAX };
+        let limit = match destination.login {
+            Some(_) => DESTINATIONS_MAX / 4,
+            None if chosen => DESTINATIONS_MAX / 2,
+            None => DESTINATIONS_MAX,
+        };
         if lists.len() >= limit && !lists.contains_key(destination) {
             return None;
         }
