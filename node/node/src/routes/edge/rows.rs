@@ -155,9 +155,12 @@ fn blocking_route(body: &Body, cause: &str) -> Option<Route> {
         if old["kind"] == "tcp" { (Kind::Tcp, "HostSNI(`*`)") } else { (Kind::Http, "PathPrefix(`/`)") };
     let hosts = row["hosts"].as_array().into_iter().flatten().filter_map(Value::as_str);
     let hosts = Rule::for_hosts(kind, hosts).map(String::from).unwrap_or_default();
+    // A route with a higher priority would take its requests whatever the rule is.
+    let priority = old["priority"].as_i64().filter(|priority| *priority != 0 && row["v"] == VERSION);
+    let priority = Value::from(priority.map_or(PRIORITY_MAX, |priority| priority.saturating_add(1).max(1)));
     with_fault(old, &old["rule"], &old["priority"], &fault)
-        .or_else(|| with_fault(old, &hosts.into(), &PRIORITY_MAX.into(), &fault))
-        .or_else(|| with_fault(old, &anything.into(), &PRIORITY_MAX.into(), &fault))
+        .or_else(|| with_fault(old, &hosts.into(), &priority, &fault))
+        .or_else(|| with_fault(old, &anything.into(), &priority, &fault))
 }
 
 /// Returns a route that answers 503 in place of the unreadable route `old`, or `None` if `rule` or

@@ -450,6 +450,8 @@ fn an_unreadable_row_blocks_at_least_its_own_requests() {
     assert_eq!((read(&row).rule, read(&row).fault.is_some()), (route.rule.clone(), true));
     row["route"]["rule"] = "Newer(`a`)".into();
     assert_eq!((read(&row).rule.as_str(), read(&row).priority), ("Host(`shop.test`)", Some(i64::MAX)));
+    row["route"]["priority"] = 5.into();
+    assert_eq!(read(&row).priority, Some(6));
     assert_eq!(read(&json!(7)).rule.as_str(), "PathPrefix(`/`)");
 }
 
