@@ -9,7 +9,7 @@ use engine::log::{Entry, LINE_BYTES_MAX, Stream, decode};
 use memchr::{memchr, memrchr};
 use std::ops::{ControlFlow, Range};
 
-/// Maximum size of a block. A line that does not fit is searched in several parts.
+/// Maximum size of a block. A line that does not fit is stored in several parts.
 pub(super) const BLOCK_BYTES_MAX: usize = 1 << 20;
 /// A record continues a line only if it begins at most this far behind the line's last long
 /// record. This bounds the look-back that finds the start of a block.
@@ -60,7 +60,7 @@ fn joined_lines(block: &[u8]) -> Vec<Joined> {
         }
         let slot = &mut open[usize::from(entry.stream == Stream::Stderr)];
         let is_end = entry.text.ends_with(b"\n");
-        let is_cut = !is_end && entry.text.len() >= LONG_BYTES_MIN;
+        let is_cut = is_unfinished(&entry);
         if is_cut && slot.is_none() {
             let first = Entry { stream: entry.stream, time: entry.time, ..Entry::default() };
             *slot = Some(Joined { entry: first, records: Vec::new(), span: record.clone(), deadline: 0 });
@@ -76,6 +76,11 @@ fn joined_lines(block: &[u8]) -> Vec<Joined> {
     lines.extend(open.into_iter().flatten().map(|line| Joined { span: line.span.start..usize::MAX, ..line }));
     lines.sort_by_key(|line| line.span.start);
     lines
+}
+
+/// Returns true for a long record or part of a line that a later one may continue.
+pub(super) fn is_unfinished(entry: &Entry) -> bool {
+    entry.text.len() >= LONG_BYTES_MIN && !entry.text.ends_with(b"\n")
 }
 
 /// Returns the offset of the first whole record in bytes that begin anywhere in a file.

@@ -40,18 +40,40 @@ pub(super) fn scan(
     let file = collect::file_id(&log.origin, log.rank(at.file));
     let islands = LazyCell::new(|| trace::islands(records));
     let mut uncertain: Vec<(usize, Item)> = Vec::new();
+    let mut unfinished = Vec::new();
     let mut flow = block::scan(records, query.prefilter(), &mut |offset, entry| {
+        let id = LineId { time: entry.time, offset: at.offset + offset as u64, ..file };
         if query.matches(&log.origin, entry.stream, &entry.text) {
-            let id = LineId { time: entry.time, offset: at.offset + offset as u64, ..file };
             let island = islands.partition_point(|island| island.end <= offset);
             if islands.get(island).is_some_and(|island| island.contains(&offset)) {
                 uncertain.push((island, Item { id, entry: entry.clone() }));
             } else {
                 found(Hit { origin: &log.origin, id, entry, offset: id.offset, open_since: None });
             }
+        } else if block::is_unfinished(entry) {
+            unfinished.push(Item { id, entry: entry.clone() });
         }
         if is_late(entry) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     });
+    let mut following = None;
+    for Item { id, mut entry } in unfinished {
+        if flow.is_break() {
+            break;
+        }
+        let window = following.get_or_insert_with(|| Window::new(log, at, records));
+        let (rest, is_whole) = reader.rest_of_line(log, window, id);
+        if !is_whole {
+            query.note_cut();
+        }
+        entry.text.extend_from_slice(&rest);
+        // If the rest matches by itself, a later part reports the line.
+        if query.matches(&log.origin, entry.stream, &entry.text) && !query.matches(&log.origin, entry.stream, &rest) {
+            found(Hit { origin: &log.origin, id, entry: &entry, offset: id.offset, open_since: None });
+        }
+        if is_late(&entry) {
+            flow = ControlFlow::Break(());
+        }
+    }
     uncertain.sort_by_key(|(_, item)| item.id.offset);
     for matches in uncertain.chunk_by(|one, other| one.0 == other.0) {
         let island = islands[matches[0].0].clone();

@@ -54,6 +54,7 @@ pub struct Query {
     /// A longer line is not tested.
     line_bytes_max: usize,
     has_skipped: Arc<AtomicBool>,
+    has_cut: Arc<AtomicBool>,
 }
 
 #[derive(Debug, Clone)]
@@ -78,6 +79,7 @@ impl Query {
             root,
             line_bytes_max: LINE_STEPS_MAX / states.max(1),
             has_skipped: Arc::default(),
+            has_cut: Arc::default(),
         })
     }
 
@@ -91,12 +93,21 @@ impl Query {
         self.root.matches(&Subject { origin, stream, text: &text, unescaped: OnceCell::new(), json: OnceCell::new() })
     }
 
+    /// Notes that a line was tested without its end.
+    pub(super) fn note_cut(&self) {
+        self.has_cut.store(true, Ordering::Relaxed);
+    }
+
     /// Returns a warning if a line was too long to be tested since the previous call.
     pub(super) fn take_warning(&self) -> Option<String> {
-        self.has_skipped.swap(false, Ordering::Relaxed).then(|| {
+        let cut =
+            "searched a line of many megabytes in overlapping parts: terms that lie far apart in it may be missed";
+        let cut = self.has_cut.swap(false, Ordering::Relaxed).then(|| cut.to_owned());
+        let skipped = self.has_skipped.swap(false, Ordering::Relaxed).then(|| {
             let size = show_size(self.line_bytes_max as u64);
             format!("skipped lines longer than {size}: the query is too slow for them; use shorter patterns")
-        })
+        });
+        skipped.or(cut)
     }
 
     /// Returns the parts of `text` that words, phrases and regular expressions match, in order and

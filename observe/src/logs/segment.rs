@@ -196,6 +196,10 @@ fn summarize(bytes: &[u8]) -> (Vec<u8>, Nanos, Nanos) {
     let mut newest = 0;
     let _ = block::scan(bytes, None, &mut |_, entry| {
         let text = readable::visible(&entry.text);
+        // The rest of the line may have any word.
+        if block::is_unfinished(entry) {
+            filter.fill(u8::MAX);
+        }
         words::insert(&mut filter, &text);
         words::insert(&mut filter, &readable::unescaped(&text).unwrap_or_default());
         (oldest, newest) = (oldest.min(entry.time), newest.max(entry.time));

@@ -163,6 +163,27 @@ fn damaged_records_and_endless_lines_do_not_hide_other_lines() {
 }
 
 #[test]
+fn a_match_across_the_parts_of_a_line_is_found_once() {
+    let rig = Rig::new();
+    let start = "x".repeat(engine::log::LINE_BYTES_MAX - 3) + "nee";
+    let mut rotated = rig.container("rotated", "json-file", "20k", 5);
+    rotated.say(rig.start, &format!("{start}dle {start}"));
+    let mut interrupted = rig.container("interrupted", "json-file", "1g", 1);
+    interrupted.write(Stream::Stderr, rig.start, &start);
+    interrupted.say(rig.start, &"y".repeat(100_000));
+    interrupted.write(Stream::Stderr, rig.start, "dle\n");
+    let mut long = rig.container("long", "json-file", "1g", 1);
+    long.say(rig.start, &format!("first {} last", "x".repeat(1_200_000)));
+    let counts = || ["needle", "first last", "last"].map(|query| rig.texts(query).len());
+    assert_eq!(counts(), [2, 1, 1]);
+    for source in [rotated, interrupted, long] {
+        source.remove();
+    }
+    rig.archive();
+    assert_eq!(counts(), [2, 1, 1]);
+}
+
+#[test]
 fn following_continues_a_search_across_rotation_removal_and_archiving() {
     let rig = Rig::new();
     let now = kernel::time::now;

@@ -166,6 +166,27 @@ impl<'a> Reader<'a> {
         true
     }
 
+    /// Returns the text that follows the part `id` of `window` in its line. The flag is false if
+    /// the window became too large before the line ended.
+    pub(super) fn rest_of_line(&mut self, log: &mut Log, window: &mut Window, id: LineId) -> (Vec<u8>, bool) {
+        let mut rest = Vec::new();
+        let Some(first) = window.items.iter().position(|item| item.id == id) else { return (rest, true) };
+        let stream = window.items[first].entry.stream;
+        let mut next = first + 1;
+        loop {
+            for item in window.items[next..].iter().filter(|item| item.entry.stream == stream) {
+                rest.extend_from_slice(&item.entry.text);
+                if rest.ends_with(b"\n") {
+                    return (rest, true);
+                }
+            }
+            next = window.items.len();
+            if !self.widen_forward(log, window) {
+                return (rest, window.is_at_end());
+            }
+        }
+    }
+
     /// Adds earlier lines until the window holds the start of each trace that it touches.
     pub(super) fn complete_start(&mut self, log: &mut Log, window: &mut Window) {
         let is_plain = |at: Place| log.files[at.file].has_no_anchor_before(at.offset);
