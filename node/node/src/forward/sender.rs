@@ -49,6 +49,8 @@ const CATCH_UP_WITHIN: Duration = Duration::from_secs(30);
 const OUTSIDE: &str = "";
 /// A project that is this far behind the others is reported.
 const BEHIND_MS: Millis = 60_000;
+/// The time in which the mesh notices a dead sender, or a new one begins to store its series.
+const HANDOVER_MS: Millis = 60_000;
 
 /// The content of a cursor's file.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -61,6 +63,9 @@ struct Cursor {
     #[serde(default)]
     projects: VecDeque<(String, Position)>,
     logs: Option<logs::Cursor>,
+    /// This node sends the series of the mesh up to this time.
+    #[serde(default)]
+    copies_until: Millis,
 }
 
 /// The progress with some series.
@@ -74,6 +79,18 @@ struct Position {
     /// The length of the next window, if a longer one was too large.
     #[serde(skip)]
     window_ms: Option<Millis>,
+    /// The time since which another node has sent the series of the mesh.
+    skipped_since: Option<Millis>,
+}
+
+impl Position {
+    /// Returns the time after which the next window has the series of the mesh, if it has them.
+    /// It reaches back to cover the samples that the previous sender may have left.
+    fn copies_after(&self, copies_until: Millis, interval: Millis) -> Option<Millis> {
+        let earliest = self.sent_until - HANDOVER_MS - 2 * interval;
+        let after = self.skipped_since.map_or(self.sent_until, |since| since.clamp(earliest, self.sent_until));
+        (self.sent_until < copies_until).then_some(after)
+    }
 }
 
 /// The position that the next window moves.
@@ -91,6 +108,7 @@ impl Cursor {
             shared: Position { sent_until, ..Position::default() },
             projects: VecDeque::new(),
             logs: None,
+            copies_until: 0,
         }
     }
 
@@ -124,7 +142,7 @@ impl Cursor {
         let before = self.projects.len();
         for id in ids {
             if self.projects.iter().all(|(known, _)| *known != id) {
-                self.projects.push_back((id, Position { sent_until: self.shared.sent_until, ..Position::default() }));
+                self.projects.push_back((id, Position { sending_until: None, window_ms: None, ..self.shared }));
             }
         }
         self.projects.len() > before
@@ -251,16 +269,29 @@ impl Sender<'_> {
         if until <= after {
             return Ok(());
         }
-        let sends_copies = self.process.handle.query(|core, _| recorder::sends_copies(core)).await == Some(true);
+        if self.process.handle.query(|core, _| recorder::sends_copies(core)).await == Some(true) {
+            self.cursor.copies_until = now_ms() + HANDOVER_MS + interval;
+        }
+        let copies_until = self.cursor.copies_until;
+        let copies_after = self.cursor.position(turn).copies_after(copies_until, interval);
         // The mark of a series' end is derived from the sample one interval before it.
         let since = after - 2 * interval;
         let selectors = self.cursor.selectors(turn, selector)?.into_iter();
-        let selections = Vec::from_iter(selectors.map(|selector| Selection { selector, since, until }));
+        let mut selections = Vec::from_iter(selectors.map(|selector| Selection { selector, since, until }));
+        if let Some(earlier) = copies_after.filter(|earlier| *earlier < since) {
+            let of_mesh = selector.clone().with("instance", "").and(NAME, Operator::Matches, "shoal_.+");
+            let selectors = self.cursor.selectors(turn, &of_mesh.map_err(FleetError::failed)?)?;
+            selections.extend(selectors.into_iter().map(|selector| Selection { selector, since: earlier, until }));
+        }
         let origin = origin.clone();
-        let read = move |host: &Host| Ok(Window::read(host, &origin, &selections, after, sends_copies));
+        let read = move |host: &Host| Ok(Window::read(host, &origin, &selections, after, copies_after));
         match self.fleet.blocking(Work::Forward, read).await? {
             Err(QueryError::Limit { .. }) => self.shrink(turn, until - after, interval, end),
-            window => self.send(turn, window?, until).await?,
+            window => {
+                self.send(turn, window?, until).await?;
+                let skipped = &mut self.cursor.position(turn).skipped_since;
+                *skipped = skipped.or(Some(after)).filter(|_| copies_after.is_none());
+            }
         }
         Ok(())
     }
@@ -466,5 +497,17 @@ mod tests {
             ["", "a", "b"].map(|id| cursor.selectors(turn, &Selector::default()).unwrap()[0].allows(PROJECT_ID, id))
         };
         assert_eq!([Turn::Shared, Turn::Project].map(selects), [[true, false, true], [false, true, false]]);
+    }
+
+    #[test]
+    fn a_new_sender_of_the_mesh_reaches_back_and_the_old_one_finishes() {
+        let after = |skipped_since, until| {
+            Position { sent_until: 100_000, skipped_since, ..Position::default() }.copies_after(until, 1_000)
+        };
+        assert_eq!(
+            [Some(0), Some(90_000), None].map(|since| after(since, 100_001)),
+            [38_000, 90_000, 100_000].map(Some)
+        );
+        assert_eq!(after(None, 100_000), None);
     }
 }

@@ -7,7 +7,7 @@ use observe::metrics::{NODE, QueryError, SampleBudget};
 use observe::select::{self, Origin, Read, Want};
 use observe::series::{Millis, Series};
 use promql::{Input, LabelSet, Selection};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 /// Maximum number of samples in a window. They take 32 MB until they are encoded. One round of a
@@ -40,13 +40,14 @@ enum Writers {
 }
 
 impl Window {
-    /// Reads the samples of `selections` that are later than `after`.
+    /// Reads the samples of `selections` that are later than `after`. The series that two nodes
+    /// store begin after `copies_after`, and are left out without it.
     pub(super) fn read(
         host: &Host,
         origin: &Origin,
         selections: &[Selection],
         after: Millis,
-        sends_copies: bool,
+        copies_after: Option<Millis>,
     ) -> Result<Self, QueryError> {
         let deadline = Instant::now() + READ_WITHIN;
         let read = Read {
@@ -63,17 +64,47 @@ impl Window {
         select::merge(&mut all);
         let mut own = Requests::default();
         let mut shared = Requests::default();
+        let mut copies = Vec::new();
         for Input { labels, mut samples, .. } in all {
             let requests = match writers(&labels, &origin.name) {
                 Writers::This => &mut own,
-                Writers::Two if !sends_copies => continue,
-                Writers::One | Writers::Two => &mut shared,
+                Writers::One => &mut shared,
+                Writers::Two => {
+                    samples.retain(|(time, _)| copies_after.is_some_and(|after| *time > after));
+                    copies.push(Series { labels: labels.to_labels(), samples });
+                    continue;
+                }
             };
             samples.retain(|(time, _)| *time > after);
             requests.add(Series { labels: labels.to_labels(), samples });
         }
-        Ok(Self { own: own.finish(), shared: shared.finish(), warning, omitted: found.omitted })
+        Ok(Self {
+            own: own.finish(),
+            shared: [shared.finish(), by_time(&copies)].concat(),
+            warning,
+            omitted: found.omitted,
+        })
     }
+}
+
+/// Encodes the samples of each time apart. Prometheus refuses a whole request if the other writer
+/// has sent a later sample, and that must not take new samples with it.
+fn by_time(series: &[Series]) -> Vec<Vec<u8>> {
+    let mut rounds: BTreeMap<Millis, Vec<(&Series, f64)>> = BTreeMap::new();
+    for one in series {
+        for (time, value) in &one.samples {
+            rounds.entry(*time).or_default().push((one, *value));
+        }
+    }
+    let mut bodies = Vec::new();
+    for (time, round) in rounds {
+        let mut requests = Requests::default();
+        for (one, value) in round {
+            requests.add(Series { labels: one.labels.clone(), samples: vec![(time, value)] });
+        }
+        bodies.extend(requests.finish());
+    }
+    bodies
 }
 
 /// A node's own series have its name and an `instance`. The result of a rule may keep both, but by
