@@ -104,6 +104,28 @@ fn rules_record_and_alert_and_outlast_their_evaluator() {
     }
 }
 
+#[test]
+fn recorded_series_end_after_a_restart_and_with_their_group() {
+    let mesh = Mesh::with(&[&[]]);
+    let node = &mesh.nodes[0];
+    let await_series = |query: &str, count: usize| {
+        eventually(&format!("{query} has {count} series"), PATIENCE, || {
+            (prometheus(node, &format!("query?query={query}"))["result"].as_array()?.len() == count).then_some(())
+        });
+    };
+    // Each evaluation gives another series.
+    let text = r#"groups: [{name: g, interval: 1s, rules: [{record: a, expr: 'count_values("at", vector(time()))'}]}]"#;
+    let _ = rules(node, &["load", "--name", "ours", "-"]).input(text).ok();
+    await_series("a", 1);
+    node.kill();
+    let stopped = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs_f64();
+    node.up(None);
+    await_series(&format!("timestamp(a)%3E{stopped}"), 1);
+    await_series("a", 1);
+    let _ = rules(node, &["rm", "ours"]).ok();
+    await_series("a", 0);
+}
+
 /// The unit tests of the crate `alerts` expect the same texts from our templates.
 #[test]
 fn promtool_accepts_the_built_in_rules_and_agrees_on_templates() {

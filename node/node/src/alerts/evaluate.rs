@@ -36,12 +36,20 @@ const STORED_MAX: usize = 2 * rule::ALERTS_MAX;
 const OF_PROJECT_MAX: usize = rule::ALERTS_MAX / 5;
 /// The number of series that a head file takes at once, even with the longest scraped labels.
 const APPEND_SERIES: usize = 2_000;
+/// The assumed interval of a scraped series that has the name of a recorded one.
+const SCRAPE_MS: Millis = 30_000;
 const ERROR_CHARS_MAX: usize = 400;
 /// The time for the templates of one rule, with their queries. The rest of its group waits for it.
 const EXPAND_WITHIN: Duration = Duration::from_secs(30);
 
-/// The series that each rule of a group has stored in its last evaluation, by the id of the rule.
-pub(super) type Recorded = BTreeMap<u64, BTreeSet<LabelSet>>;
+/// The state that one evaluation of a group leaves to the next, by the ids of the rules.
+#[derive(Default)]
+pub(super) struct Recorded {
+    /// The series that each rule has stored last.
+    series: BTreeMap<u64, BTreeSet<LabelSet>>,
+    /// The [`Evaluation::inherited`] for which a rule has ended the series of former evaluators.
+    cleaned: BTreeMap<u64, Millis>,
+}
 
 /// An evaluation that is due.
 pub(super) struct Evaluation {
@@ -50,6 +58,8 @@ pub(super) struct Evaluation {
     /// The position of the group in its file.
     pub(super) index: usize,
     pub(super) time: Millis,
+    /// Another node or process may have stored series of the group before this time.
+    pub(super) inherited: Millis,
     pub(super) recorded: Recorded,
 }
 
@@ -86,15 +96,71 @@ impl Evaluation {
                 .await
                 .err()
                 .map(|problem| one_line(&problem.detail, ERROR_CHARS_MAX));
+            if error.is_none()
+                && unrecorded.omitted.is_empty()
+                && self.context.alerts.members().is_mine(&file.group_key(group))
+                && let Err(problem) = self.end_inherited(rule).await
+            {
+                debug!("failed to end the old series of {}: {}", rule.name, problem.detail);
+            }
             let evaluation = RuleEvaluation { at_ms: self.time, took_ms: now_ms() - began, error };
             let evaluated = Evaluated { name: format!("{}/{}", file.name, rule.name), evaluation };
             fleet::rules::own(&self.context.fleet).insert(file.rule_key(group, rule), evaluated);
         }
-        let removed = self.recorded.keys().filter(|id| group.rules.iter().all(|rule| rule.id != **id));
+        let removed = self.recorded.series.keys().filter(|id| group.rules.iter().all(|rule| rule.id != **id));
         for id in removed.copied().collect::<Vec<u64>>() {
             self.store_if_possible(id, Vec::new()).await;
         }
         self.recorded
+    }
+
+    /// Ends the series of a group that this node has lost, unless a rule of their name goes on.
+    pub(super) async fn end(mut self) {
+        let file = Arc::clone(&self.file);
+        let files = self.context.alerts.files();
+        for rule in &file.groups()[self.index].rules {
+            if !files::rules(&files).any(|(_, other)| other.name == rule.name) {
+                self.store_if_possible(rule.id, Vec::new()).await;
+            }
+        }
+    }
+
+    /// Ends the series that a former evaluator has stored for `rule`, and that nobody continues.
+    async fn end_inherited(&mut self, rule: &Rule) -> Result<(), Problem> {
+        self.recorded.cleaned.retain(|_, time| *time == self.inherited);
+        if self.recorded.cleaned.contains_key(&rule.id) || self.time - self.inherited > promql::LOOKBACK {
+            return Ok(());
+        }
+        let (metric, label) = match rule.kind {
+            Kind::Record(_) => (rule.name.as_str(), NAME),
+            Kind::Alert(_) | Kind::Search { .. } => ("ALERTS", ALERTNAME),
+        };
+        let [quoted, name] = [metric, rule.name.as_str()].map(serde_json::Value::from);
+        let query: Query =
+            format!("timestamp({{{NAME}={quoted},{label}={name}}})").parse().map_err(Problem::refused)?;
+        let found = self.query(&query, None).await?;
+        let files = self.context.alerts.files();
+        let others = files::rules(&files).filter(|(_, other)| other.name == rule.name && !std::ptr::eq(*other, rule));
+        let pause = others.map(|(group, _)| group.interval_ms + group.query_offset_ms).max().unwrap_or(0);
+        let mut ended = Vec::new();
+        let mut is_done = true;
+        for (mut labels, seconds) in found.samples {
+            labels.insert(NAME.to_owned(), metric.to_owned());
+            let is_own = self.recorded.series.get(&rule.id).is_some_and(|own| own.contains(&LabelSet::from(&labels)));
+            if is_own {
+                continue;
+            }
+            // Another rule or a program may still continue the series.
+            let pause = if labels.contains_key("instance") { pause.max(SCRAPE_MS) } else { pause };
+            if seconds * 1e3 < (self.query_time() - 2 * pause) as f64 {
+                ended.push((labels, STALE));
+            } else {
+                is_done = false;
+            }
+        }
+        self.append(ended).await?;
+        self.recorded.cleaned.extend(is_done.then_some((rule.id, self.inherited)));
+        Ok(())
     }
 
     fn group(&self) -> &Group {
@@ -116,7 +182,8 @@ impl Evaluation {
                 unrecorded.omitted.extend_from_slice(&omitted);
                 unrecorded.starting.extend(starting);
                 // The series of such a project have not ended, so they get no mark.
-                if let Some(before) = self.recorded.get_mut(&rule.id).filter(|_| !unrecorded.omitted.is_empty()) {
+                if let Some(before) = self.recorded.series.get_mut(&rule.id).filter(|_| !unrecorded.omitted.is_empty())
+                {
                     before.retain(|labels| !is_unknown(&unrecorded.omitted, &labels.to_labels(), rule, &directory));
                 }
                 self.store(rule.id, samples).await?;
@@ -305,15 +372,20 @@ impl Evaluation {
     /// Stores the samples of a rule on this host, and ends the series that it no longer has.
     async fn store(&mut self, rule: u64, samples: Vec<Sample>) -> Result<(), FleetError> {
         let current: BTreeSet<LabelSet> = samples.iter().map(|(labels, _)| labels.into()).collect();
-        let before = self.recorded.remove(&rule).unwrap_or_default();
+        let before = self.recorded.series.remove(&rule).unwrap_or_default();
         let ended = before.difference(&current).map(|labels| (labels.to_labels(), STALE));
+        let samples = samples.into_iter().chain(ended).collect();
+        self.recorded.series.extend((!current.is_empty()).then_some((rule, current)));
+        self.append(samples).await
+    }
+
+    async fn append(&self, samples: Vec<Sample>) -> Result<(), FleetError> {
         let time = self.query_time();
         let series = |(mut labels, value): Sample| {
             labels.insert(MESH_WIDE.to_owned(), "1".to_owned());
             Series { labels, samples: vec![(time, value)] }
         };
-        let series: Vec<Series> = samples.into_iter().chain(ended).map(series).collect();
-        self.recorded.extend((!current.is_empty()).then_some((rule, current)));
+        let series: Vec<Series> = samples.into_iter().map(series).collect();
         if series.is_empty() {
             return Ok(());
         }

@@ -29,6 +29,8 @@ struct Owned {
     index: usize,
     /// The time of the next evaluation.
     due: Millis,
+    /// See [`Evaluation::inherited`].
+    inherited: Millis,
     recorded: Recorded,
 }
 
@@ -45,10 +47,15 @@ pub(super) async fn run(context: Context) {
     loop {
         if std::mem::take(&mut is_outdated) {
             let before = std::mem::replace(&mut known, context.alerts.members());
-            owned = assign(&context.alerts.files(), &known, owned);
+            let mut former = std::mem::take(&mut owned);
+            owned = assign(&context.alerts.files(), &known, &mut former);
+            for mut group in former.into_values() {
+                group.evaluation(&context, now_ms()).end().await;
+            }
             if known.has_regained(&before) {
                 for group in owned.values_mut() {
                     group.due = group.due.min(now_ms() + AFTER_RETURN_MS);
+                    group.inherited = now_ms();
                 }
             }
             forget_evaluations(&context, &owned);
@@ -69,7 +76,7 @@ pub(super) async fn run(context: Context) {
             }
             if let Some(evaluation) = group.start(&context, now) {
                 busy.insert(key.clone());
-                let done = (key.clone(), Arc::clone(&group.file));
+                let done = (key.clone(), Arc::clone(&group.file), group.index);
                 let task = context.handle.tasks.run("rule group", evaluation.run());
                 running.push(async move { (done, task.await) });
             } else {
@@ -79,16 +86,23 @@ pub(super) async fn run(context: Context) {
         tokio::select! {
             () = tokio::time::sleep(Duration::from_millis((wake - now).max(0).unsigned_abs())) => {}
             _ = members.changed() => is_outdated = true,
-            _ = files.changed() => (is_outdated, swept) = (true, 0),
-            Some(((key, file), recorded)) = running.next() => {
+            _ = files.changed() => {
+                (is_outdated, swept) = (true, 0);
+                owned.values_mut().for_each(|group| group.inherited = now_ms());
+            }
+            Some(((key, file, index), recorded)) = running.next() => {
                 busy.remove(&key);
                 let group = owned.get_mut(&key);
                 // The evaluation of a replaced file may have written alerts after the last sweep.
                 if group.as_ref().is_none_or(|group| !Arc::ptr_eq(&group.file, &file)) {
                     (is_outdated, swept) = (true, 0);
                 }
+                let recorded = recorded.unwrap_or_default();
                 if let Some(group) = group {
-                    group.recorded = recorded.unwrap_or_default();
+                    group.recorded = recorded;
+                } else {
+                    let time = now_ms();
+                    Evaluation { context: context.clone(), file, index, time, inherited: time, recorded }.end().await;
                 }
             }
         }
@@ -106,13 +120,25 @@ impl Owned {
         }
         let time = Some(self.due).filter(|due| *due <= now)?;
         self.due += interval;
+        Some(self.evaluation(context, time))
+    }
+
+    fn evaluation(&mut self, context: &Context, time: Millis) -> Evaluation {
         let recorded = std::mem::take(&mut self.recorded);
-        Some(Evaluation { context: context.clone(), file: Arc::clone(&self.file), index: self.index, time, recorded })
+        Evaluation {
+            context: context.clone(),
+            file: Arc::clone(&self.file),
+            index: self.index,
+            time,
+            inherited: self.inherited,
+            recorded,
+        }
     }
 }
 
 /// Returns the groups of this node. A group that is new to it, or has changed, is due at once.
-fn assign(files: &Files, members: &Members, mut before: BTreeMap<String, Owned>) -> BTreeMap<String, Owned> {
+/// The groups that it no longer has stay in `before`.
+fn assign(files: &Files, members: &Members, before: &mut BTreeMap<String, Owned>) -> BTreeMap<String, Owned> {
     let mut owned = BTreeMap::new();
     for file in files.values() {
         for (index, group) in file.groups().iter().enumerate() {
@@ -120,8 +146,9 @@ fn assign(files: &Files, members: &Members, mut before: BTreeMap<String, Owned>)
             if members.is_mine(&key) {
                 let old = before.remove(&key);
                 let due = old.as_ref().filter(|old| Arc::ptr_eq(&old.file, file)).map_or_else(now_ms, |old| old.due);
+                let inherited = old.as_ref().map_or_else(now_ms, |old| old.inherited);
                 let recorded = old.map(|old| old.recorded).unwrap_or_default();
-                owned.insert(key, Owned { file: Arc::clone(file), index, due, recorded });
+                owned.insert(key, Owned { file: Arc::clone(file), index, due, inherited, recorded });
             }
         }
     }
