@@ -139,6 +139,11 @@ fn errors_and_replicas_are_stored_once_and_forwarded_after_an_outage() {
         (!shoal(first, "forward ls").ok().contains("nothing sent yet")).then_some(())
     });
     let _ = shoal(first, "forward rm store lines").ok();
+    // The proxy outlives its node process, and the next one stores its requests.
+    third.terminate();
+    let _ = mesh.client.cmd("curl").args(["-s", &format!("http://{}/shop/?[1-3]", third.address)]).ok();
+    third.up(None);
+    await_value(&own_api(third), r#"sum(shoal_route_requests_total{node="n3"})"#, "3");
     let _ = shoal(first, "service rm shop").ok();
     await_value(&own_api(first), "absent(shoal_service_replicas_wanted)", "1");
 }

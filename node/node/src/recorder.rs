@@ -14,6 +14,7 @@ use crate::routes::certificates::Certificates;
 use crate::routes::edge::proxy::{self, ProxyError};
 use crate::routes::edge::{Edge, State};
 use crate::startup::Startup;
+use kernel::file::{self, Unsynced};
 use kernel::sync::locked;
 use observe::Host;
 use observe::series::{Labels, Millis, NAME, Series};
@@ -28,6 +29,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tracing::debug;
 
+/// The file in the run directory with the readings of the last round.
+const READINGS: &str = "route-readings.json";
 /// The longest wait for the proxy. The next round gets the requests that this one has missed.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 /// With more routes, the list of their names could exceed the size of a request to the proxy.
@@ -46,10 +49,10 @@ async fn run(fleet: Fleet, edge: Edge, certificates: Certificates) {
         return std::future::pending().await;
     };
     let interval = settings.interval_ms.cast_signed().max(1);
-    let mut recorder = RequestRecorder { edge, ledger: None, heads: Heads::named("requests") };
+    let mut recorder = RequestRecorder { edge, ledger: None, backlog: None, heads: Heads::named("requests") };
     let mesh_heads = Heads::named("mesh");
     let mut known = mesh::Known::default();
-    recorder.read_proxy().await;
+    recorder.resume(&fleet).await;
     let mut previous = now_ms();
     loop {
         // Two nodes store the series of the mesh, and their samples should have equal times.
@@ -68,19 +71,64 @@ struct RequestRecorder {
     edge: Edge,
     /// `None` until it is known which requests the proxy had counted before this node started.
     ledger: Option<Ledger>,
+    /// The last round of the previous process, and the proxy's counters at the start of this one.
+    backlog: Option<(Millis, Vec<RouteCounts>)>,
     heads: Heads,
 }
 
 impl RequestRecorder {
-    async fn round(&mut self, fleet: &Fleet, process: &NodeProcess, previous: Millis, now: Millis) {
+    /// Continues from the readings of the previous process. It asks the proxy at once, because an
+    /// upgrade is about to replace it.
+    async fn resume(&mut self, fleet: &Fleet) {
+        let read = |host: &Host| std::fs::read(host.engine().roots().run.join(READINGS)).map_err(FleetError::failed);
+        let saved = fleet.blocking(Work::Read, read).await.ok().and_then(|bytes| Ledger::restore(&bytes));
+        let (Some((mut ledger, time)), Some(folder)) = (saved, self.edge.folder()) else {
+            return self.read_proxy().await;
+        };
+        let answer = tokio::time::timeout(ANSWER_WITHIN, changed_routes(folder, Some(&mut ledger))).await;
+        self.backlog = Some((time, answer.ok().and_then(Result::ok).unwrap_or_default()));
+        self.ledger = Some(ledger);
+    }
+
+    async fn round(&mut self, fleet: &Fleet, process: &NodeProcess, mut previous: Millis, now: Millis) {
+        // The services of the routes are not known yet.
+        if self.edge.state().is_none() {
+            return;
+        }
+        if let Some((time, routes)) = self.backlog.take().filter(|(_, routes)| !routes.is_empty()) {
+            // The series begin at the stop, so that its requests do not look like a burst.
+            previous = previous.min(time.saturating_add(1));
+            self.count(&routes);
+        }
         if let Some(ledger) = &mut self.ledger {
             ledger.set_owners(fleet.project_ids().await);
         }
         self.read_proxy().await;
         let entries = self.ledger.as_mut().map(|ledger| ledger.take(now)).unwrap_or_default();
+        self.save(fleet, now).await;
         if !entries.is_empty() {
             process.requests.add(entries.iter().take(SUMMARY_ROUTES).flat_map(|entry| entry.series(previous, now)));
             self.heads.append(fleet, entries.into_iter().flat_map(move |entry| entry.series(previous, now))).await;
+        }
+    }
+
+    async fn save(&self, fleet: &Fleet, now: Millis) {
+        let Some(bytes) = self.ledger.as_ref().map(|ledger| ledger.save(now)) else { return };
+        let write = move |host: &Host| {
+            let path = host.engine().roots().run.join(READINGS);
+            let written = file::replace_private_unsynced(&path, &bytes, Unsynced::UntilReboot);
+            // With older readings, the next process would count requests twice.
+            written.inspect_err(|_| drop(std::fs::remove_file(&path))).map_err(FleetError::failed)
+        };
+        if let Err(error) = fleet.blocking(Work::Write, write).await {
+            debug!("failed to write {READINGS}: {error}");
+        }
+    }
+
+    fn count(&mut self, routes: &[RouteCounts]) {
+        let (Some(ledger), Some(state)) = (&mut self.ledger, self.edge.state()) else { return };
+        for counts in routes {
+            ledger.add(counts, &targets(&state, &counts.name), now_ms());
         }
     }
 
@@ -88,13 +136,7 @@ impl RequestRecorder {
         let Some(folder) = self.edge.folder() else { return };
         let answer = tokio::time::timeout(ANSWER_WITHIN, changed_routes(folder, self.ledger.as_mut())).await;
         match (answer, &mut self.ledger) {
-            (Ok(Ok(routes)), Some(ledger)) => {
-                let state = self.edge.state();
-                for counts in &routes {
-                    let targets = state.as_deref().map(|state| targets(state, &counts.name)).unwrap_or_default();
-                    ledger.add(counts, &targets, now_ms());
-                }
-            }
+            (Ok(Ok(routes)), Some(_)) => self.count(&routes),
             (Ok(Ok(routes)), ledger @ None) => *ledger = Some(Ledger::after(&routes)),
             (Ok(Err(ProxyError::Connect(_))), ledger @ None) => *ledger = Some(Ledger::default()),
             (Ok(Err(_)) | Err(_), _) => {}

@@ -9,9 +9,12 @@ use observe::metrics::names::PROJECT_ID;
 use observe::series::{Millis, Series};
 use routes::control::Answers;
 use routes::stats::{BackendCounts, Counts, LATENCY_BOUNDS_US, RouteCounts};
+use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// The version of [`Saved`].
+const VERSION: u32 = 1;
 /// A route's series end this long after its last request, when `rate(x[5m])` has fallen to zero.
 const IDLE_MS: Millis = 300_000;
 /// Maximum number of entries in one round. Each has 21 to 24 series.
@@ -25,7 +28,7 @@ const BUCKETS: usize = LATENCY_SUM + 1;
 const FIELDS: usize = BUCKETS + LATENCY_BOUNDS_US.len() + 1;
 
 /// The stored ones of a route's counters.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Tally([u64; FIELDS]);
 
 /// The services to which a route leads.
@@ -47,11 +50,20 @@ pub(super) struct Ledger {
     owners: ProjectIds,
 }
 
-#[derive(Debug, Default)]
+/// The readings whose requests are stored. The next node process continues from them.
+#[derive(Serialize, Deserialize)]
+struct Saved {
+    v: u32,
+    time: Millis,
+    readings: BTreeMap<String, Reading>,
+    owners: ProjectIds,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 struct Reading {
     route: Tally,
-    /// By name and address.
-    backends: BTreeMap<(String, String), Tally>,
+    /// By address and name, with a space between them.
+    backends: BTreeMap<String, Tally>,
 }
 
 /// The requests of one route since it was last idle.
@@ -79,6 +91,18 @@ impl Ledger {
     pub(super) fn after(routes: &[RouteCounts]) -> Self {
         let readings = routes.iter().map(|route| (route.name.clone(), Reading::of(route))).collect();
         Self { readings, active: BTreeMap::new(), owners: ProjectIds::new() }
+    }
+
+    /// Reads the result of [`Self::save`], with its time.
+    pub(super) fn restore(bytes: &[u8]) -> Option<(Self, Millis)> {
+        let Saved { v, time, readings, owners } = serde_json::from_slice::<Saved>(bytes).ok()?;
+        (v == VERSION).then(|| (Self { readings, active: BTreeMap::new(), owners }, time))
+    }
+
+    /// Encodes the readings after the round at `time`.
+    pub(super) fn save(&self, time: Millis) -> Vec<u8> {
+        let saved = Saved { v: VERSION, time, readings: self.readings.clone(), owners: self.owners.clone() };
+        serde_json::to_vec(&saved).expect("the value serializes to JSON")
     }
 
     /// Sets the owners of the services. The counters of a route start at zero when one of its
@@ -110,8 +134,8 @@ impl Ledger {
                 Targets::One("") => {}
                 Targets::One(service) => count(service, new),
                 Targets::Several(services) => {
-                    for (key @ (_, address), tally) in &reading.backends {
-                        if let Some(service) = services.get(address) {
+                    for (key, tally) in &reading.backends {
+                        if let Some(service) = key.split_once(' ').and_then(|(address, _)| services.get(address)) {
                             count(service, tally.since(before.backends.get(key).copied().unwrap_or_default()));
                         }
                     }
@@ -149,7 +173,7 @@ impl Reading {
     fn of(route: &RouteCounts) -> Self {
         // A backend's errors are failed attempts, of which most are retried.
         let of_backend = |BackendCounts { name, address, counts, .. }: &BackendCounts| {
-            ((name.clone(), address.clone()), Tally::of(&Counts { errors: 0, ..counts.clone() }))
+            (format!("{address} {name}"), Tally::of(&Counts { errors: 0, ..counts.clone() }))
         };
         Self { route: Tally::of(&route.counts), backends: route.backends.iter().map(of_backend).collect() }
     }
@@ -317,5 +341,12 @@ mod tests {
         let found = round(&mut ledger, 10);
         let errors = ["old", "new", ""].map(|service| found(&format!(r#"{{code="5xx",service="{service}"}}"#))[1].1);
         assert_eq!(errors, [0.0, 2.0, 1.0]);
+    }
+
+    #[test]
+    fn the_next_process_counts_the_requests_since_the_last_round() {
+        let (mut ledger, time) = Ledger::restore(&Ledger::after(&[route([0, 7, 0, 0, 0])]).save(5)).unwrap();
+        ledger.add(&route([0, 9, 0, 0, 0]), &WEB, 15);
+        assert_eq!(round(&mut ledger, 15)(r#"{code="2xx"}"#), [(time, 0.0), (15, 2.0)]);
     }
 }
