@@ -105,7 +105,7 @@ mod shared {
     #[test]
     fn a_subnet_gives_replicas_services_and_containers_their_addresses() {
         let mesh = Mesh::shared();
-        let _cleanup = mesh.cleanup(&["service rm each fixed"]);
+        let _cleanup = mesh.cleanup(&["service rm each fixed late"]);
         let [first, second] = &mesh.nodes[..] else { panic!("two nodes") };
         create_network(&mesh.nodes, "numbered", SUBNETS);
         create_network(&mesh.nodes, "plain", "--attachable --ipv6");
@@ -141,6 +141,15 @@ mod shared {
         eventually("tool answers before the neighbour cache expires", Duration::from_secs(5), answers);
         shoal(first, "service restart fixed").ok();
         assert_eq!(tool.reach("fixed"), of_db.into(), "the next replica takes the address over");
+
+        serve(first, "late", "--network plain --replicas 2 --update-delay 1h");
+        shoal(first, "service update -d --network-add numbered late").ok();
+        eventually("the update has replaced one replica", PATIENCE, || {
+            let all = tool.resolve("tasks.late");
+            (all.len() == 4 && all.into_iter().filter(in_subnet(60)).count() == 2).then_some(())
+        });
+        tool.reach("tasks.late");
+        tool.reach("late");
     }
 
     #[test]
