@@ -147,7 +147,7 @@ impl Options {
     }
 
     /// Returns the checkpoint image directory, whose size is monitored to detect that CRIU has
-    /// hung. Returns `None` with `--lazy-pages`, which turns that detection off. In that mode CRIU
+    /// hung. Returns `None` with `--lazy-pages`, which turns that detection off. A lazy dump
     /// can legitimately sit idle while it waits for page requests.
     fn watched(&self) -> Option<&Path> {
         (!self.lazy_pages).then_some(&*self.image_path)
@@ -369,13 +369,14 @@ fn rebuild(
         inherit_as(&mut message, stream, number);
     }
     let log = options.work_path().join(RESTORE_LOG);
-    let answer =
-        criu::ask(Kind::Restore, &message, &inherit, &log, options.watched(), |answer, fd| match (&console, fd) {
+    let answer = criu::ask(Kind::Restore, &message, &inherit, &log, Some(&options.image_path), |answer, fd| {
+        match (&console, fd) {
             (Some(socket), Some(master)) if answer.notification == "orphan-pts-master" => {
                 console::send(socket.as_fd(), &master)
             }
             _ => Ok(()),
-        })?;
+        }
+    })?;
     record.pid = answer.pid;
     record.start_time = kernel::process::ProcessId::of(answer.pid).map_or(0, |init| init.start);
     let pidfd = pidfd_open(answer.pid).during(|| "open the restored process")?;

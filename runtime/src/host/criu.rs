@@ -209,8 +209,9 @@ pub fn ask(
     };
     match answer? {
         RequestOutcome::Nothing => Err(failed(format!(
-            "killed after {} s without progress, the container keeps running",
-            STALL_TIMEOUT.as_secs()
+            "killed after {} s without progress{}",
+            STALL_TIMEOUT.as_secs(),
+            if matches!(kind, Kind::Restore) { "" } else { ", the container keeps running" }
         ))),
         RequestOutcome::End => Err(failed(format!(
             "exited without a response ({})",
