@@ -207,6 +207,13 @@ impl Ledger {
         is_first
     }
 
+    /// Returns the blobs that [`Self::take`] would return, or `None` if the push was resumed.
+    pub(crate) fn peek(&self, pusher: &Pusher, now: Instant) -> Option<Vec<Digest>> {
+        let pushes = locked(&self.0);
+        let push = pushes.get(pusher).filter(|push| now.saturating_duration_since(push.active) >= REFUSED_AFTER)?;
+        Some(push.blobs.keys().filter(|_| push.is_refused).chain(&push.refused_blobs).copied().collect())
+    }
+
     /// Removes the blobs and the uploads that are to be taken back from a push, and returns them.
     pub(crate) fn take(&self, pusher: &Pusher) -> (Vec<Digest>, Vec<String>) {
         let mut pushes = locked(&self.0);

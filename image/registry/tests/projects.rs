@@ -488,8 +488,13 @@ async fn a_refused_push_loses_its_platforms_and_spares_the_other_pushes_of_its_u
     let upload = format!("POST /v2/test/a/blobs/uploads/?digest={}", digest("slow"));
     assert_eq!(fixture.ask("test-1.good", &upload, "slow").await.0, 201);
     assert_eq!(fixture.push("test-1.bad", "test/a:2", &["{}", &"x".repeat(10_000)]).await, Err(403));
-    assert_eq!(fixture.status("test-2", &format!("HEAD /v2/test/a/manifests/{}", platform("found"))).await, 200);
-    fixture.registry.take_back_idle_pushes(Instant::now() + Duration::from_secs(10)).await;
+    let pause = fixture.world.pause.get_or_init(|| tokio::sync::Barrier::new(2));
+    let find = async {
+        pause.wait().await;
+        assert_eq!(fixture.status("test-2", &format!("HEAD /v2/test/a/manifests/{}", platform("found"))).await, 200);
+        pause.wait().await;
+    };
+    futures::future::join(fixture.registry.take_back_idle_pushes(Instant::now() + Duration::from_secs(10)), find).await;
     fixture.put("test-1.good", "test/a", "3", manifest(&["{}", "slow"])).await.unwrap();
     for (_, layer, status) in pushes {
         for path in [format!("manifests/{}", platform(layer)), format!("blobs/{}", digest(layer))] {

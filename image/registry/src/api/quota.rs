@@ -181,19 +181,19 @@ impl Registry {
     /// been idle for long enough at `now`. The registry's upkeep calls it every second.
     pub async fn take_back_idle_pushes(&self, now: Instant) {
         for pusher in self.ledger.expire(now) {
-            self.take_back(&pusher).await;
+            self.take_back(&pusher, now).await;
         }
     }
 
-    /// Removes the manifests among a push's `parts` that nothing else names or uses.
-    async fn take_back_platforms(&self, pusher: &Pusher, parts: &[Digest]) -> Result<(), Refusal> {
+    /// Removes the manifests of a push that nothing else names or uses.
+    async fn take_back_platforms(&self, pusher: &Pusher, now: Instant) -> Result<(), Refusal> {
         let repository = pusher.repository.as_str();
         let is_platform = |digest: &Digest| {
             matches!(self.storage.manifest(repository, digest), Ok(Some(_)))
                 && !self.storage.lists_blob(repository, digest)
         };
-        let platforms: BTreeSet<Digest> = self.off(|| Ok(parts.iter().copied().filter(is_platform).collect())).await?;
-        if platforms.is_empty() {
+        let unclaimed = || BTreeSet::from_iter(self.ledger.peek(pusher, now).into_iter().flatten().filter(is_platform));
+        if self.off(|| Ok(unclaimed().is_empty())).await? {
             return Ok(());
         }
         let in_use = self.in_use().await?;
@@ -203,6 +203,8 @@ impl Registry {
             let _turn = self.storage.lock_repository(repository, false)?;
             let contents = self.whole_contents(repository)?;
             let attached = contents.attachments();
+            // Another push may have found a platform while this task waited for the mesh.
+            let platforms = unclaimed();
             let others = contents.manifests.keys().filter(|digest| !platforms.contains(*digest));
             let tagged = contents.tags.iter().map(|tag| &tag.digest);
             let kept = contents
@@ -219,12 +221,15 @@ impl Registry {
     }
 
     /// Removes a push's uploads, and those of its blobs that no manifest and no other push needs.
-    async fn take_back(&self, pusher: &Pusher) {
+    async fn take_back(&self, pusher: &Pusher, now: Instant) {
         let repository = pusher.repository.as_str();
-        let (blobs, uploads) = self.ledger.take(pusher);
-        if let Err(refusal) = self.take_back_platforms(pusher, &blobs).await {
+        if let Err(refusal) = self.take_back_platforms(pusher, now).await {
             tracing::warn!(repository, "failed to take back the platforms of a refused push: {refusal}");
         }
+        if self.ledger.peek(pusher, now).is_none() {
+            return;
+        }
+        let (blobs, uploads) = self.ledger.take(pusher);
         let remove = || {
             uploads.iter().for_each(|id| self.uploads.remove(&self.storage, id));
             let _turn = self.storage.lock_repository(repository, false)?;
