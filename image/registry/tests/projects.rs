@@ -502,3 +502,18 @@ async fn a_refused_push_loses_its_platforms_and_spares_the_other_pushes_of_its_u
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dry_run_that_waits_for_a_node_delays_no_change() {
+    let retention = Some(Retention { keep_tags: vec!["2".into()], ..Retention::default() });
+    let fixture = Fixture::new(None, Settings { retention, ..Settings::default() });
+    fixture.push("test-1", "test/a:1", &["{}"]).await.unwrap();
+    let pause = fixture.world.pause.get_or_init(|| tokio::sync::Barrier::new(2));
+    let [one, other] = [(); 2].map(|()| Arc::clone(&fixture));
+    tokio::spawn(async move { one.registry.retain("root", "test", true).await.is_ok() });
+    pause.wait().await;
+    let status = tokio::spawn(async move { other.status("test-1", "DELETE /v2/test/a/manifests/1").await });
+    let status = tokio::time::timeout(Duration::from_secs(20), status).await;
+    pause.wait().await;
+    assert_eq!(status.unwrap().unwrap(), 202);
+}

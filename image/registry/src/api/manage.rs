@@ -137,15 +137,24 @@ impl Registry {
             if candidates.is_ok_and(|candidates| candidates.is_empty()) {
                 continue;
             }
+            if is_dry_run {
+                let in_use = self.in_use().await?;
+                let plan = || {
+                    let _turn = self.storage.lock_repository(&repository, true)?;
+                    self.expire(&repository, &found, rules, &in_use, None)
+                };
+                expired.extend(self.off(plan).await?);
+                continue;
+            }
             let lock = self.begin_change(&repository).await?;
             let origin = Origin { user, repository: &repository, project: Some(&found) };
             let mut changes = Vec::new();
             let expire = || {
-                let _turn = self.storage.lock_repository(&repository, is_dry_run)?;
+                let _turn = self.storage.lock_repository(&repository, false)?;
                 // A deployment claims its image, and then waits for these locks to resolve the tag.
                 // An `await` would let other work of this task block on the lock of the repository.
                 let in_use = tokio::runtime::Handle::current().block_on(self.in_use())?;
-                self.expire(&repository, &found, rules, &in_use, (!is_dry_run).then_some(&mut changes))
+                self.expire(&repository, &found, rules, &in_use, Some(&mut changes))
             };
             let planned = self.off(expire).await;
             lock.release_after(self.commit_deletions(origin, &changes)).await?;
