@@ -24,6 +24,8 @@ mod deletions;
 mod inventory;
 pub(crate) mod leftovers;
 
+pub use deletions::CHANGE_GAP;
+
 use crate::source::Blobs;
 use crate::store::StoreError;
 use crate::store::layout::same_file;

@@ -858,6 +858,8 @@ async fn a_conditional_write_does_not_replace_another_push() {
         (Method::PUT, ("if-match", new.as_str()), 201),
         (Method::PUT, ("if-match", new.as_str()), 201),
         (Method::DELETE, ("if-match", old.as_str()), 202),
+        (Method::PUT, ("if-none-match", "*"), 201),
+        (Method::DELETE, ("if-match", old.as_str()), 202),
     ] {
         let headers = [("content-type", media::OCI_MANIFEST), ("shoal-pushed", "7000000000"), condition];
         fixture.ask(method, "/v2/a/manifests/1", &headers, raw.clone()).await.is(status);
@@ -865,4 +867,19 @@ async fn a_conditional_write_does_not_replace_another_push() {
     let deleted = fixture.get("/v2/a/manifests/1").await.is(404);
     assert!(deleted.header("shoal-pushed") == "7000000000" && deleted.header("shoal-deleted").len() > 10);
     assert_eq!(fixture.get("/v2/a/manifests/2").await.header("shoal-deleted"), "0");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_times_of_a_tag_never_go_back() {
+    let fixture = Fixture::new();
+    let (raw, _) = fixture.image("a", "1", "old").await;
+    let path = "/v2/a/manifests/1";
+    let mut times: Vec<u64> = Vec::new();
+    for header in [("shoal-pushed", "9000000000000000000"), ("accept", "*/*"), ("shoal-pushed", "7")] {
+        fixture.ask(Method::PUT, path, &[("content-type", media::OCI_MANIFEST), header], raw.clone()).await.is(201);
+        times.push(fixture.get(path).await.header("shoal-pushed").parse().unwrap());
+    }
+    fixture.ask(Method::DELETE, path, &[], raw).await.is(202);
+    times.push(fixture.get(path).await.header("shoal-deleted").parse().unwrap());
+    assert!(times.is_sorted_by(|one, next| one < next), "{times:?}");
 }

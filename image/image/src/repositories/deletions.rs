@@ -13,6 +13,9 @@ use text::time::Nanos;
 
 /// Maximum number of lines in each of 256 files. A project's 65,536 lines take less than 5 MiB.
 const LINES_MAX: usize = 256;
+/// The nanoseconds by which a change follows a push that a faster clock has dated. The copies of
+/// that push in other registries are less far ahead of it.
+pub const CHANGE_GAP: Nanos = 1_000;
 
 impl Storage {
     /// Returns the time of a tag's last push, or `None` if there is no such tag.
@@ -47,7 +50,7 @@ impl Storage {
         let _turn = self.lock(Kind::Deletions, [Self::offset(first(name), &key[..2])], false)?;
         let raw = absent(fs::read(&path))?.unwrap_or_default();
         let old = String::from_utf8_lossy(&raw);
-        let new = format!("{key}{pushed} {}", kernel::time::now());
+        let new = format!("{key}{pushed} {}", kernel::time::now().max(pushed.saturating_add(CHANGE_GAP)));
         let lines: Vec<&str> = old.lines().filter(|line| !line.starts_with(&key)).chain([new.as_str()]).collect();
         let kept = lines[lines.len().saturating_sub(LINES_MAX)..].join("\n");
         fs::create_dir_all(path.parent().unwrap_or(&self.root))?;

@@ -8,6 +8,7 @@ use ::text::time::Nanos;
 use http::header::{IF_MATCH, IF_NONE_MATCH};
 use http::{HeaderMap, StatusCode};
 use image::remote::client::{DELETED, PUSHED, TagWrite};
+use image::repositories::CHANGE_GAP;
 use oci::Digest;
 
 /// The time by which the clock of another registry may be ahead, in nanoseconds.
@@ -29,6 +30,24 @@ pub(super) fn tag_write(headers: &HeaderMap) -> Result<TagWrite, Refusal> {
 }
 
 impl Registry {
+    /// Dates `write` after the last push of `tags` if it would otherwise count as the earlier one.
+    /// Mirrors and the members of a mesh order the pushes of a tag by these times.
+    pub(super) fn after_last_push(
+        &self,
+        repository: &str,
+        tags: &[String],
+        mut write: TagWrite,
+    ) -> Result<TagWrite, Refusal> {
+        for tag in tags {
+            let last = self.storage.pushed_at(repository, tag)?.unwrap_or(0);
+            let now = kernel::time::now();
+            if write.pushed.unwrap_or(now) < last {
+                write.pushed = Some(last.min(now + AHEAD_MAX) + CHANGE_GAP);
+            }
+        }
+        Ok(write)
+    }
+
     /// Fails unless `tag` has the digest that `write` replaces, or `new` from an earlier attempt.
     /// The caller holds the repository's lock alone.
     pub(super) fn check_condition(

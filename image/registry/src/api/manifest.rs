@@ -163,6 +163,7 @@ impl Registry {
             // This fetches the manifests that other nodes have added to the project.
             self.usage(&quota.pusher.project).await?;
         }
+        let write = self.after_last_push(repository, tags, write)?;
         let descriptor = self.off(|| self.store_manifest(target, manifest, tags, write)).await?;
         let change = Change::Manifest {
             repository: repository.to_owned(),
