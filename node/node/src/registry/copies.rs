@@ -33,6 +33,8 @@ const RECOUNT_AFTER: Duration = Duration::from_secs(10);
 const COUNT_EVERY: Duration = Duration::from_secs(600);
 /// The time between two counts for which blobs are copied to a second site.
 const SPREAD_FOR: Duration = Duration::from_secs(60);
+/// The time after which a slow copy to another site is also made within the first site.
+const OTHER_SITE_WITHIN: Duration = Duration::from_secs(5);
 /// The interval at which each member collects its garbage.
 const COLLECT_EVERY: Duration = Duration::from_secs(3_600);
 
@@ -177,8 +179,17 @@ impl MeshRegistry {
             let Some(member) = placement.next(&held.holders, |id| !failed.contains(&id)) else {
                 return Err(io::Error::other(format!("failed to store {digest} on a second member: {cause}")));
             };
-            match self.copy_to(member.id, repository, digest, &held).await {
-                Ok(()) => held.holders.push(member.id),
+            let nearer = async {
+                let other = placement.nearer(&held.holders, member)?;
+                tokio::time::sleep(OTHER_SITE_WITHIN).await;
+                self.copy_to(other, repository, digest, &held).await.ok().map(|()| other)
+            };
+            let holder = tokio::select! {
+                copied = self.copy_to(member.id, repository, digest, &held) => copied.map(|()| member.id),
+                Some(other) = Box::pin(nearer) => Ok(other),
+            };
+            match holder {
+                Ok(holder) => held.holders.push(holder),
                 Err(error) => {
                     failed.push(member.id);
                     cause = error;
@@ -194,13 +205,14 @@ impl MeshRegistry {
         Ok(disk.f_bavail.saturating_mul(disk.f_frsize).saturating_sub(2 * image::store::reserve::of(&disk)[0]))
     }
 
-    /// Returns the live members. A silent one counts as having no space.
+    /// Returns the live members. A silent or suspected one counts as having no space.
     async fn candidates(&self) -> io::Result<Vec<Candidate>> {
         let mut members = self.members().await?;
         members.retain(|member| member.liveness != Liveness::Down);
         let describe = |member: Member| async move {
             let spare = match member.is_self {
                 true => Ok(self.spare_bytes().await),
+                false if member.liveness != Liveness::Alive => Ok(Ok(0)),
                 false => tokio::time::timeout(WORK_WITHIN, self.ask::<u64>(member.id, READS, &Read::Space)).await,
             };
             Candidate { id: member.id, site: member.site, spare_bytes: spare.ok().and_then(Result::ok).unwrap_or(0) }
@@ -297,7 +309,10 @@ impl MeshRegistry {
         for repository in self.repositories().await? {
             for (digest, held) in self.survey(&repository).await? {
                 let Some(member) = target(&members, digest, &held) else { continue };
-                match self.copy_to(member, Some(repository.as_str()), digest, &held).await {
+                let copy = self.copy_to(member, Some(repository.as_str()), digest, &held);
+                // The member goes on with its download.
+                let Ok(copied) = tokio::time::timeout(SPREAD_FOR, copy).await else { return Ok(false) };
+                match copied {
                     Ok(()) if began.elapsed() >= SPREAD_FOR => return Ok(false),
                     Ok(()) => members = self.candidates().await?,
                     Err(error) => {

@@ -32,6 +32,13 @@ impl<'a> Placement<'a> {
         })
     }
 
+    /// Returns a member with space at a site of `holders`, if `chosen` is at another site.
+    pub(super) fn nearer(self, holders: &[NodeId], chosen: &Candidate) -> Option<NodeId> {
+        let is_near = |member: &Candidate| self.has_site(holders, &member.site);
+        let best = self.next(holders, |id| self.members.iter().any(|member| member.id == id && is_near(member)))?;
+        (!is_near(chosen) && best.spare_bytes > self.size).then_some(best.id)
+    }
+
     /// Returns true if two other `holders` are a better pair than any with `member`.
     pub(super) fn is_surplus(self, holders: &[NodeId], member: NodeId) -> bool {
         let other = |kept: &[NodeId]| self.next(kept, |id| holders.contains(&id)).filter(|own| own.id != member);
@@ -62,6 +69,8 @@ mod tests {
         for (content, count) in (0..50_u8).zip((1..6).cycle()) {
             let placement = Placement { members: &members, digest: Digest::sha256(&[content]), size: 5 };
             assert_eq!(placement.next(&[NodeId(0)], |_| true).unwrap().id, NodeId(4));
+            let nearer = |holder: usize, chosen: usize| placement.nearer(&[members[holder].id], &members[chosen]);
+            assert_eq!([nearer(3, 0), nearer(4, 0), nearer(0, 1)], [Some(NodeId(4)), None, None]);
             let holders: Vec<NodeId> = (0..count).map(NodeId).collect();
             assert_eq!(placement.second_site(&holders), (count < 4).then_some(NodeId(4)));
             // All holders decide at once.
