@@ -97,6 +97,10 @@ fn the_login_of_a_connection_serves_its_client_and_no_other() {
         assert_eq!(log_in(), [401, 200, 200]);
         assert_eq!([(); 4].map(|()| proxy.get("/", &[]).status()), [401; 4]);
     }
+    for mark in ["Via: 1.1 front", "X-Forwarded-For: 192.0.2.1"] {
+        let mut front = End::client(&proxy, get("/", &["Authorization: NTLM a", mark]).repeat(2) + &get("/", &[mark]));
+        assert_eq!([(); 3].map(|()| front.message().status()), [401; 3], "{mark}");
+    }
     snapshot["settings"]["trusted_proxies"] = json!(["127.0.0.0/8"]);
     proxy.apply(&snapshot);
     assert_eq!(log_in(), [401; 3]);

@@ -6,7 +6,7 @@
 
 use crate::message::Client;
 use bytes::{BufMut, Bytes};
-use http::header::{FORWARDED, HOST};
+use http::header::{FORWARDED, HOST, VIA};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use ipnet::IpNet;
@@ -63,6 +63,13 @@ impl Origin {
 /// Returns the address of the original client of a request that has passed [`apply`].
 pub(crate) fn client_address(client: &Client, head: &Parts) -> IpAddr {
     head.extensions.get::<ClientAddress>().map_or_else(|| client.peer.ip(), |address| address.0)
+}
+
+/// Returns true if the peer is a trusted proxy, or if the headers that it has sent reveal a proxy.
+pub(crate) fn is_relayed(head: &Parts, client: &Client, trusted_proxies: &[IpNet]) -> bool {
+    trusted_proxies.iter().any(|network| network.contains(&client.peer.ip()))
+        || head.headers.contains_key(VIA)
+        || head.headers.keys().any(|name| *name != X_REQUEST_ID && is_forwarding_header(name.as_str()))
 }
 
 /// Removes the forwarding headers that cannot be believed, and adds those of this proxy. The

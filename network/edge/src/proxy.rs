@@ -99,6 +99,13 @@ impl Proxy {
 
     /// Adds the forwarding headers, starts the record and finds the route.
     async fn admit(&self, request: &mut Request) -> (Origin, Box<Record>, Verdict) {
+        // A proxy in front may send the requests of several users over one connection.
+        let is_login = crate::login::binds_user(&request.head)
+            && !forwarded::is_relayed(
+                &request.head,
+                &request.client,
+                &self.config.borrow().snapshot.settings.trusted_proxies,
+            );
         let (origin, mut record, mut is_early) = self.begin(request);
         let work = Work::trial();
         let mut verdict = self.pace.measure(
@@ -134,16 +141,7 @@ impl Proxy {
         if let Verdict::Pass(active) | Verdict::Answer(Some(active), _) = &verdict {
             record.route(&active.stats);
         }
-        // A proxy in front may send the requests of several users over one connection.
-        if let Verdict::Pass(active) = &verdict
-            && crate::login::binds_user(&request.head)
-            && !config
-                .snapshot
-                .settings
-                .trusted_proxies
-                .iter()
-                .any(|network| network.contains(&request.client.peer.ip()))
-        {
+        if is_login && let Verdict::Pass(active) = &verdict {
             request.client.login.begin(&active.route.name);
         }
         let mut is_refused = false;
