@@ -168,11 +168,21 @@ pub(super) async fn fetch(fleet: &Fleet, job: &Job, limits_projects: bool) -> Re
     }
     for (node, mut part) in all.answers {
         fetched.warnings.extend(node.warnings(std::mem::take(&mut part.warnings)));
-        fetched.uptimes.extend(part.uptime.map(|uptime| (origin(&node).name, uptime)));
+        let worker_since_ms = node.peer.as_ref().filter(|_| !is_member(&node)).map(|worker| worker.since_ms);
+        fetched
+            .uptimes
+            .extend(part.uptime.map(|uptime| (origin(&node).name, credible_uptime(uptime, worker_since_ms))));
         fetched.omit(&origin(&node).name, std::mem::take(&mut part.omitted));
         fetched.parts.push((Source { name: origin(&node).name, is_trusted: is_member(&node) }, part));
     }
     Ok(fetched)
+}
+
+/// Raises the uptime of a worker to the time for which this node has seen it alive. A worker that
+/// always claimed a fresh start would keep the alerts of the whole mesh from resolving.
+fn credible_uptime(claimed: Duration, worker_since_ms: Option<u64>) -> Duration {
+    let seen_ms = worker_since_ms.map_or(0, |since| now_ms().unsigned_abs().saturating_sub(since));
+    claimed.max(Duration::from_millis(seen_ms))
 }
 
 /// Returns false if the node `name` cannot have a matching series. Any node may have stored a
@@ -296,5 +306,12 @@ mod tests {
         assert_eq!(unpack(false, 100), Some((r#"node_load1{node="n2"}"#.into(), vec![])));
         assert_eq!(unpack(true, 10), None);
         assert_eq!(unpack(false, 10), Some((String::new(), vec!["n2".into()])));
+    }
+
+    #[test]
+    fn a_worker_cannot_claim_a_fresh_start_for_ever() {
+        let since = now_ms().unsigned_abs() - 3_600_000;
+        assert!(credible_uptime(Duration::ZERO, Some(since)) > crate::fleet::promql::WARM_UP);
+        assert_eq!(credible_uptime(Duration::ZERO, None), Duration::ZERO);
     }
 }
