@@ -51,17 +51,19 @@ pub(crate) async fn list(fleet: &Fleet, wanted: Option<&str>, request: &List) ->
     let nodes = fleet.nodes(None).await?;
     let all = fleet.ask_all(fleet.nodes(wanted).await?, request).await?;
     let mut warnings = all.warnings();
-    let mut events = Vec::new();
+    let mut of_members = Vec::new();
+    let mut of_workers = Vec::new();
     for (node, own) in all.answers {
         let name = node.unique_name(&nodes);
+        let is_trusted = node.peer.as_ref().is_none_or(|peer| peer.role.is_trusted());
+        let events = if is_trusted { &mut of_members } else { &mut of_workers };
         events
             .extend(own.into_iter().take(EVENTS_MAX + 1).rev().map(|event| EventView { node: name.clone(), ..event }));
     }
-    events.sort_by_key(|event| event.time_ms);
-    if events.len() > EVENTS_MAX {
-        events = events.split_off(events.len() - EVENTS_MAX);
-        warnings.push(format!("only the latest {EVENTS_MAX} events are shown; choose an earlier end or one node"));
+    if of_members.len() + of_workers.len() > EVENTS_MAX {
+        warnings.push(format!("only {EVENTS_MAX} recent events are shown; choose an earlier end or one node"));
     }
+    let mut events = merge(of_members, of_workers);
     for EventView { id, node, time_ms: _, kind, of_type, subject, message } in &mut events {
         if let Some(about) = nodes.iter().find(|other| other.id == *subject) {
             *subject = about.unique_name(&nodes);
@@ -72,4 +74,29 @@ pub(crate) async fn list(fleet: &Fleet, wanted: Option<&str>, request: &List) ->
         *message = one_line(message, MESSAGE_BYTES_MAX);
     }
     Ok(EventsView { events, now_ms, warnings })
+}
+
+/// Returns up to [`EVENTS_MAX`] events. A worker can invent any number of them with any time, so
+/// half of the places are reserved for those of members.
+fn merge(mut of_members: Vec<EventView>, of_workers: Vec<EventView>) -> Vec<EventView> {
+    let reserved = of_members.len().min(EVENTS_MAX / 2);
+    of_members.extend(latest(of_workers, EVENTS_MAX - reserved));
+    latest(of_members, EVENTS_MAX)
+}
+
+fn latest(mut events: Vec<EventView>, count: usize) -> Vec<EventView> {
+    events.sort_by_key(|event| event.time_ms);
+    events.split_off(events.len().saturating_sub(count))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_worker_cannot_displace_the_events_of_members() {
+        let at = |time_ms: u64| EventView { time_ms, ..EventView::default() };
+        let events = merge(vec![at(1)], vec![at(u64::MAX); EVENTS_MAX + 1]);
+        assert_eq!((events.len(), events[0].time_ms), (EVENTS_MAX, 1));
+    }
 }
