@@ -146,17 +146,25 @@ pub(super) async fn claim(
 fn finish_leave(engine: &dyn Engine, me: &NodeId) -> Result<(), HostError> {
     let Some(roots) = engine.roots() else { return Ok(()) };
     let (containers, _) = ::engine::Engine::open_existing(&roots).all().map_err(HostError::of)?;
+    let began = Instant::now();
     for container in containers {
         if container.record.config.labels.get(LABEL_NODE).is_some_and(|node| node.as_str() != me.as_str()) {
             let text = format!("removing {}, a replica of this host's former node", container.name());
             journal::note("traffic", Subject::Node(me), &text);
-            engine.stop(container.id(), 0)?;
+            engine.stop(container.id(), grace_ms(container.record.config.stop_grace_ms, began.elapsed()))?;
             engine.remove(container.id())?;
         }
     }
     engine.unroute()
 }
 
+/// Returns the time that a former replica gets to stop, after the earlier ones have taken `spent`.
+fn grace_ms(own_ms: Option<u64>, spent: Duration) -> u64 {
+    own_ms.unwrap_or(service::STOP_GRACE_MS).min(FORMER_STOP_WITHIN.saturating_sub(spent).as_secs() * 1_000)
+}
+
+/// The time for all replicas of a former node to stop. `mesh up` waits a minute for the node.
+const FORMER_STOP_WITHIN: Duration = Duration::from_secs(30);
 /// Maximum number of local images that a node announces to its peers. The limit keeps the
 /// announcement to a few kilobytes.
 const IMAGES_MAX: usize = 512;
@@ -248,5 +256,10 @@ mod tests {
         let announced = announced_images(&inventory, uses);
         assert_eq!(announced.len(), IMAGES_MAX);
         assert_eq!([last, last + 1].map(|at| announced.contains(&image_key(&image(at)))), [true, false]);
+    }
+
+    #[test]
+    fn former_replicas_get_their_grace_period_within_a_shared_limit() {
+        assert_eq!([0, 27, 99].map(|spent| grace_ms(Some(5_000), Duration::from_secs(spent))), [5_000, 3_000, 0]);
     }
 }
