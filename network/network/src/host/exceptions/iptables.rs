@@ -65,7 +65,7 @@ fn is_general(rule: &str) -> bool {
             && !matches.replace("! -i lo ", "").contains('!')
             && (value(rule, "--tcp-flags").is_none() || rule.contains("FIN,SYN,RST,ACK SYN "))
             && state.is_none_or(|state| state.contains("NEW"))
-            && !value(rule, "-i").is_some_and(|link| link.starts_with(BRIDGE_PREFIX))
+            && !value(rule, "-i").is_some_and(|link| link.starts_with(BRIDGE_PREFIX) || link == "sh+")
     })
 }
 
@@ -119,8 +119,7 @@ impl<'a> Listing<'a> {
 
     /// Returns true if `chain` refuses `protocol` by default, on whichever link it arrives.
     pub(super) fn closes(&self, chain: &str, protocol: Protocol) -> bool {
-        let on_all = |rule: &str| value(rule, "-i").is_none() || rule.contains("! -i lo ");
-        self.blocks(chain) || self.split(chain).1.iter().any(|rule| on_all(rule) && has_protocol(rule, protocol))
+        self.blocks(chain) || self.split(chain).1.iter().any(|rule| !names_link(rule) && has_protocol(rule, protocol))
     }
 
     /// If `chain` ends in another chain, shoal's jump precedes all of that. Returns the rules that
@@ -187,7 +186,11 @@ impl<'a> Listing<'a> {
             chains.insert("PORTS", ufw.into_iter().flatten().chain(default.map(str::to_owned)).collect());
         }
         for chain in BUILT_IN {
-            chains.entry(chain).and_modify(|rules| *rules = [self.deferrals(chain), std::mem::take(rules)].concat());
+            // A final rule for one link is an explicit ban if that link is a bridge of shoal.
+            let bans = self.split(chain).1.into_iter().filter(|rule| has_named_bridges && names_link(rule));
+            let mut first = self.deferrals(chain);
+            first.extend(bans.map(|matches| format!("{matches}-m devgroup --src-group {BRIDGE_GROUP} -j RETURN")));
+            chains.entry(chain).and_modify(|rules| *rules = [first, std::mem::take(rules)].concat());
         }
         chains
     }
@@ -275,6 +278,10 @@ impl<'a> Listing<'a> {
             .map(advise)
             .collect()
     }
+}
+
+fn names_link(rule: &str) -> bool {
+    value(rule, "-i").is_some() && !rule.contains("! -i lo ")
 }
 
 fn has_protocol(rule: &str, protocol: Protocol) -> bool {
@@ -384,5 +391,12 @@ mod tests {
         for explicit in ["-p udp -j DROP", "-o eth1 -j DROP", "-i sh-+ -j DROP", "-m state --state INVALID -j DROP"] {
             assert_eq!(script(&[explicit]), None, "{explicit}");
         }
+    }
+
+    #[test]
+    fn a_final_ban_of_shoals_own_bridge_stays_in_force() {
+        let wanted = Listing::new("-A FORWARD -i lab0 -j DROP", false).wanted(true);
+        assert_eq!(wanted["FORWARD"][0], format!("-i lab0 -m devgroup --src-group {BRIDGE_GROUP} -j RETURN"));
+        assert_eq!(Listing::new("-A FORWARD -i sh+ -j DROP", false).script(false), None);
     }
 }
