@@ -13,7 +13,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 
 /// A loopback address that no program uses. A socket on it keeps others off the wildcard address.
 const SPARE: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 255, 255, 254));
-/// The most sockets for the ports of services. It is an eighth of a node's limit on open files.
+/// The most sockets for the ports of services. Each one takes memory of the kernel.
 const SOCKETS_MAX: usize = 8_192;
 
 /// The sockets that keep other programs from binding the published ports of services.
@@ -47,13 +47,20 @@ impl ServiceSockets {
     }
 
     fn update(&mut self) {
+        // This only reads the limit.
+        self.update_within(kernel::descriptor::raise_limit(0));
+    }
+
+    /// Uses at most an eighth of `open_files`, so that a range of ports cannot starve the node.
+    fn update_within(&mut self, open_files: u64) {
+        let most = usize::try_from(open_files / 8).unwrap_or(SOCKETS_MAX).min(SOCKETS_MAX);
         let (on_one, on_all): (Vec<HostPort>, Vec<HostPort>) =
             self.ports.iter().partition(|port| port.address.is_some_and(|address| !address.is_unspecified()));
         let spread = self
             .addresses
             .iter()
             .flat_map(|address| on_all.iter().map(move |port| HostPort { address: Some(*address), ..*port }));
-        let wanted: BTreeSet<HostPort> = on_one.into_iter().chain(spread).take(SOCKETS_MAX).collect();
+        let wanted: BTreeSet<HostPort> = on_one.into_iter().chain(spread).take(most).collect();
         self.sockets.retain(|port, _| wanted.contains(port));
         // The firewall forwards a port even if it cannot be bound.
         let missing = wanted.into_iter().filter(|port| !self.sockets.contains_key(port));
@@ -151,5 +158,13 @@ mod tests {
         assert!(held.is_some());
         assert!(TcpListener::bind((here, port)).is_err(), "std sets SO_REUSEADDR");
         assert!(bind(here, port, Protocol::Tcp).is_err());
+    }
+
+    #[test]
+    fn service_ports_take_an_eighth_of_the_open_files_at_most() {
+        let ports = (21_000..21_064).map(|port| HostPort::any(port, Protocol::Udp)).collect();
+        let mut own = ServiceSockets { ports, addresses: vec![SPARE], sockets: BTreeMap::new() };
+        own.update_within(64);
+        assert!((1..=8).contains(&own.sockets.len()), "{}", own.sockets.len());
     }
 }
