@@ -2,7 +2,7 @@
 
 use super::context::{Call, Context, Operation, durability_name};
 use crate::network::rows::{self, ID_CHARS};
-use access::Message;
+use access::{Message, Rights};
 use client::view::{Done, NetworkView, RemovedNetwork};
 use client::{Problem, request};
 use container::overlay::{NETWORK, Overlay, overlap};
@@ -101,9 +101,7 @@ impl Operation for request::NetworkCreate {
         context.put_if(call, key, body, move |get| get(&own).is_none_or(|row| row.deleted)).await?;
         drop(admission);
         if let Some(reason) = context.network.refresh().await {
-            warnings.push(format!(
-                "the network exists, but this host cannot use it yet: {reason}; see `shoal mesh doctor`"
-            ));
+            warnings.push(host_warning("the network exists, but this host cannot use it yet", &reason, &call.rights));
         }
         Ok(NetworkView { network, services: Vec::new(), containers: Vec::new(), warnings })
     }
@@ -233,7 +231,7 @@ impl Operation for request::NetworkRemove {
             Some(durability_name(context.delete(call, Key::global(Table::NETWORK, name)).await?.durability));
         drop(admission);
         let warning = context.network.refresh().await.map(|reason| {
-            format!("network {name} is removed, but this host may still have it: {reason}; see `shoal mesh doctor`")
+            host_warning(&format!("network {name} is removed, but this host may still have it"), &reason, &call.rights)
         });
         Ok(RemovedNetwork {
             done: Done { subject: name.clone(), durability, count: None },
@@ -242,9 +240,26 @@ impl Operation for request::NetworkRemove {
     }
 }
 
+/// Hides `reason` from the members of projects, because it can name paths of the host.
+fn host_warning(effect: &str, reason: &str, rights: &Rights) -> String {
+    let full = format!("{effect}: {reason}; see `shoal mesh doctor`");
+    Message::about_host(full, &format!("{effect}; ask an operator")).render(rights)
+}
+
 /// Names one service or container that is on the network.
 pub(super) fn user(view: &NetworkView) -> Option<Message> {
     let service = view.services.first().map(|name| Message::object("service", name));
     service
         .or_else(|| view.containers.first().map(|name| Message::about_host(format!("container {name}"), "a container")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_member_does_not_see_the_error_of_the_host() {
+        let sees = |rights: Rights| host_warning("late", "/srv is full", &rights).contains("/srv");
+        assert_eq!([Rights::of(access::Role::Operator), Rights::default()].map(sees), [true, false]);
+    }
 }
