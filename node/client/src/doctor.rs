@@ -78,7 +78,8 @@ pub fn diagnose(client: &Client, roots: &Roots) -> Result<Diagnosis, ClientError
     let services = client.call(&request::ServiceList)?;
     checks.extend(passed(&members, &services));
     let specs: Vec<_> = services.iter().map(|view| &view.service.spec).collect();
-    checks.extend(protection::missing(&specs, !client.call(&request::ReceiverList)?.is_empty()));
+    let receivers = client.clone().with_timeout(ANSWER_WITHIN).call(&request::ReceiverList);
+    checks.extend(protection::missing(&specs, receivers.ok().map(|all| all.len())));
     dial_silent(&members, &mut conditions);
     Ok(Diagnosis { checks, conditions })
 }

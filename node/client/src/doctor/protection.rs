@@ -7,8 +7,9 @@ use service::{Mode, ServiceSpec};
 /// Maximum number of services that one line names.
 const NAMES_MAX: usize = 10;
 
-/// Returns one note each for missing backups, standbys and receivers of alerts.
-pub(super) fn missing(services: &[&ServiceSpec], has_receiver: bool) -> Vec<Check> {
+/// Returns one note each for missing backups, standbys and receivers of alerts. `receivers` is
+/// their number, if the node has told it.
+pub(super) fn missing(services: &[&ServiceSpec], receivers: Option<usize>) -> Vec<Check> {
     let without_backup = names(services, |spec| spec.backup.is_none() && data(spec).next().is_some());
     // Shared storage, such as NFS, outlasts a node.
     let without_standby = names(services, |spec| {
@@ -25,8 +26,13 @@ pub(super) fn missing(services: &[&ServiceSpec], has_receiver: bool) -> Vec<Chec
             "set x-mesh.standby in the compose file, or run: shoal service update --standby-every 1m SERVICE",
         ),
         (
-            (!has_receiver && !services.is_empty()).then(|| "alerts reach nobody: the mesh has no receiver".to_owned()),
+            (receivers == Some(0) && !services.is_empty())
+                .then(|| "alerts reach nobody: the mesh has no receiver".to_owned()),
             "create one: shoal alert receiver create NAME URL",
+        ),
+        (
+            receivers.is_none().then(|| "the receivers of alerts were not checked".to_owned()),
+            "find the reason: shoal alert receiver ls",
         ),
     ];
     notes
@@ -48,5 +54,15 @@ fn names(services: &[&ServiceSpec], lacks: fn(&ServiceSpec) -> bool) -> Option<S
         0 => None,
         1..=NAMES_MAX => Some(names.join(", ")),
         count => Some(format!("{} and {} more", names[..NAMES_MAX].join(", "), count - NAMES_MAX)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unknown_receivers_are_a_note_and_no_failure() {
+        assert!(matches!(&missing(&[], None)[..], [note] if note.ok && note.what.contains("not checked")));
     }
 }
