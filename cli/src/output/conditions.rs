@@ -61,7 +61,8 @@ pub(crate) fn routing_block(engine: &engine::Engine) -> Option<Check> {
     engine.networks().routing_block().map(|what| Check { ok: true, what, hint: None })
 }
 
-/// Checks the exceptions in the host's firewall, and says how it treats published and proxied ports.
+/// Checks the exceptions in the host's firewall, and says how it treats published and proxied
+/// ports.
 pub(crate) fn host_firewall(engine: &engine::Engine) -> Vec<Check> {
     let Some(firewall) = HostFirewall::find() else { return Vec::new() };
     let good = |what: String| Check { ok: true, what, hint: None };
