@@ -93,6 +93,9 @@ fn the_login_of_a_connection_serves_its_client_and_no_other() {
         let mut client = End::client(&proxy, get("/", &["Authorization: NTLM a"]).repeat(2) + &get("/", &[]));
         [(); 3].map(|()| client.message().status())
     };
+    assert_eq!([log_in(), log_in()], [[401; 3]; 2], "without the option");
+    snapshot["routes"][0]["upstream"] = json!({"ntlm": true});
+    proxy.apply(&snapshot);
     for _ in 0..4 {
         assert_eq!(log_in(), [401, 200, 200]);
         assert_eq!([(); 4].map(|()| proxy.get("/", &[]).status()), [401; 4]);

@@ -162,5 +162,8 @@ options! {
         rewrite_host,
         /// Pass on repeated slashes inside a path.
         keep_slashes,
+        /// Keep NTLM and Negotiate logins for a client's connection. The users of a proxy in front
+        /// that pools connections would share a login.
+        ntlm,
     }
 }

@@ -39,6 +39,10 @@ pub struct Upstream {
     /// Pass on repeated slashes inside a path, which are otherwise merged.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub keep_slashes: bool,
+    /// Keep NTLM and Negotiate logins for a client's connection. The users of a proxy in front
+    /// that pools connections would share a login.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub ntlm: bool,
     /// Start each backend connection with a PROXY protocol header.
     pub proxy_protocol: Option<ProxyProtocol>,
     /// The number of times that a request which reached a backend may be sent again.

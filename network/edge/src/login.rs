@@ -1,7 +1,7 @@
 //! Logins that authenticate a connection instead of a request, as NTLM and Negotiate do.
 //!
-//! After such a request, the client's connection stays with one backend, and gets connections to it
-//! that no other client uses.
+//! On a route with the option `ntlm`, the client's connection then stays with one backend, and gets
+//! connections to it that no other client uses. On other routes, the backend's connection closes.
 
 use http::header::AUTHORIZATION;
 use std::cell::RefCell;

@@ -141,7 +141,10 @@ impl Proxy {
         if let Verdict::Pass(active) | Verdict::Answer(Some(active), _) = &verdict {
             record.route(&active.stats);
         }
-        if is_login && let Verdict::Pass(active) = &verdict {
+        if is_login
+            && let Verdict::Pass(active) = &verdict
+            && active.route.upstream.ntlm
+        {
             request.client.login.begin(&active.route.name);
         }
         let mut is_refused = false;

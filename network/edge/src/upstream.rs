@@ -104,7 +104,7 @@ impl Connections {
         if search.retries > 0 {
             self.budgets.deposit(&route.name);
         }
-        let login = request.client.login.binding(&route.name).map(|binding| binding.id);
+        let login = request.client.login.binding(&route.name).filter(|_| route.upstream.ntlm).map(|binding| binding.id);
         loop {
             let lease = match balancer.pick(&request.client, Some(&request.head), &search.tried).await {
                 Ok(lease) => lease,

@@ -181,6 +181,10 @@ pub(super) struct Flags {
     /// Accept any certificate from an https backend
     #[arg(long, help_heading = "Backends")]
     insecure: bool,
+    /// Keep NTLM and Negotiate logins for a client's connection. Unsafe behind a proxy that pools
+    /// connections: its users would share a login
+    #[arg(long, help_heading = "Backends")]
+    ntlm: bool,
     /// Start each backend connection with a PROXY protocol header: v1 or v2
     #[arg(long, value_name = "VERSION", help_heading = "Backends")]
     proxy_protocol: Option<String>,
@@ -235,7 +239,7 @@ impl Flags {
                 response_header compress error_service error_status max_body buffer connect_timeout
                 response_timeout idle_timeout max_requests queue_length queue_timeout balance sticky local_first
                 slow_start circuit_breaker retries protocol insecure proxy_protocol check check_port
-                check_interval check_timeout check_host check_status keep_slashes
+                check_interval check_timeout check_host check_status keep_slashes ntlm
             ],
             (address alias client_ca basic_auth basic_auth_file error_html),
             host: host.into_iter().chain(alias).collect(),

@@ -61,6 +61,7 @@ const HTTP_ONLY: &[&str] = &[
     "buffer",
     "rewrite_host",
     "keep_slashes",
+    "ntlm",
     "retries",
 ];
 
@@ -271,6 +272,7 @@ impl RouteOptions {
             insecure: self.insecure,
             rewrite_host: self.rewrite_host,
             keep_slashes: self.keep_slashes,
+            ntlm: self.ntlm,
             proxy_protocol: value!(self.proxy_protocol, values::proxy_protocol),
             retries: self.retries.unwrap_or(0),
             balancing: Balancing {

@@ -276,6 +276,7 @@ impl Translator<'_> {
         let service = section.text("service");
         let keep_slashes = route.kind == Kind::Http && section.flag("keepslashes")?;
         route.upstream.keep_slashes = keep_slashes;
+        let ntlm = route.kind == Kind::Http && section.flag("ntlm")?;
         section.finish()?;
         let retries = middlewares::add(route, &steps, &steps_label, self.catalog)?;
         let own: Vec<&String> = self.labels.of(route.kind).services.keys().collect();
@@ -287,6 +288,7 @@ impl Translator<'_> {
         let definitions = self.catalog.find(route.kind, "service", service, &service_label)?;
         (route.targets, route.upstream) = services::translate(route.kind, definitions, &mut self.notes)?;
         (route.upstream.retries, route.upstream.keep_slashes) = (retries, keep_slashes);
+        route.upstream.ntlm = ntlm;
         Ok(())
     }
 

@@ -384,6 +384,12 @@ fn a_label_of_shoal_keeps_the_slashes_of_a_router() {
     assert!(!one(&[RULE]).upstream.keep_slashes);
 }
 
+#[test]
+fn a_router_keeps_logins_only_with_its_label() {
+    assert!(one(&[RULE, "shoal.routers.r.ntlm=true"]).upstream.ntlm);
+    assert!(!one(&[RULE]).upstream.ntlm);
+}
+
 /// Traefik 3.7.1 answers 404 for `a.test.other` with this router.
 #[test]
 fn a_host_regexp_of_v2_without_a_variable_is_a_plain_name() {

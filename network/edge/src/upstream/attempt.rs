@@ -61,8 +61,13 @@ impl Attempt<'_> {
         Box::pin(self.run_otherwise()).await
     }
 
+    /// Returns false if the request would leave its login on a connection that other clients get.
+    fn may_share(&self) -> bool {
+        self.destination.login.is_some() || !crate::login::binds_user(&self.request.head)
+    }
+
     async fn run_otherwise(&mut self) -> Result<Answer, Error> {
-        let result = match self.pool.share(&self.destination).filter(|_| !*self.is_repeated) {
+        let result = match self.pool.share(&self.destination).filter(|_| !*self.is_repeated && self.may_share()) {
             Some(connection) => match self.send_http2(&connection).await {
                 Err(Error::Failed(failure)) if self.repeats_after(&failure) => self.connect_and_send().await,
                 result => result,
@@ -90,7 +95,7 @@ impl Attempt<'_> {
 
     async fn connect_and_send(&mut self) -> Result<Answer, Error> {
         // Taken first, so that the reference ends if the backend leaves during the handshake.
-        let list = if self.single_use { None } else { self.pool.list(&self.destination) };
+        let list = if self.single_use || !self.may_share() { None } else { self.pool.list(&self.destination) };
         let limit = Duration::from_millis(self.limits.connect_ms);
         let (stream, is_http2) = connect::within(limit, self.destination.connect()).await?;
         if !is_http2 {
