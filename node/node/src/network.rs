@@ -185,8 +185,12 @@ pub(crate) fn start(
 }
 
 /// Returns true if the tunnel of `node` runs without its node process, and so learns no new key.
+/// A worker never counts, because it could keep the whole mesh from replacing its keys.
 pub(crate) fn is_unattended(node: &Node) -> bool {
-    !matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Left) && node.facts.tunnel.is_some() && node.answers()
+    !node.is_worker
+        && !matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Left)
+        && node.facts.tunnel.is_some()
+        && node.answers()
 }
 
 /// Removes the tunnel, its key and the mesh's network from a host that has left.

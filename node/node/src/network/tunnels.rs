@@ -329,4 +329,18 @@ mod tests {
         assert_eq!(link("", TALKS), None);
         assert!(is_local(Ipv4Addr::LOCALHOST) && !is_local(Ipv4Addr::new(192, 0, 2, 77)));
     }
+
+    #[test]
+    fn a_stopped_worker_does_not_delay_new_keys() {
+        let delays = |is_worker| {
+            let peer = node("a", "10.208.7.0/24", "192.0.2.1", 0);
+            crate::network::is_unattended(&Node {
+                is_worker,
+                liveness: NodeLiveness::Suspect,
+                path: Path::Good,
+                ..peer
+            })
+        };
+        assert_eq!([false, true].map(delays), [true, false]);
+    }
 }
