@@ -26,7 +26,7 @@ impl Diagnosis<'_> {
                 self.found.push(behind(self.core, node));
             }
             self.found.extend(table_repair(node));
-            self.found.extend(self.core.refused_claim(node).map(|claim| refused_claim(self.core, node, &claim)));
+            self.found.extend(self.core.refused_claim(node).map(|claim| refused_claim(node, &claim)));
         }
         self.found.extend(shared_names(&members));
         self.found.extend(versions(&members));
@@ -116,15 +116,12 @@ fn table_repair(node: &Node) -> Option<Condition> {
     })
 }
 
-fn refused_claim(core: &Core, node: &Node, claim: &str) -> Condition {
-    let remedy = match core.silent_holder(node) {
-        Some(holder) => format!(
-            "{} has that subnet; if it is the former node of the same host: shoal node rm {}",
-            holder.name(),
-            holder.id
-        ),
-        None => format!("let it leave and join again; if you did not change it: shoal node rm --force {}", node.id),
-    };
+/// The worker chooses its claim, so the remedy must not name the node that has the subnet.
+fn refused_claim(node: &Node, claim: &str) -> Condition {
+    let remedy = format!(
+        "remove its containers, then let it leave and join again; if you did not change it: shoal node rm --force {}",
+        node.id
+    );
     let name = node.name();
     about(node, Kind::WorkerRefused, &format!("the worker {name} claims {claim}, which the members do not accept"))
         .remedy(&remedy)
@@ -162,4 +159,16 @@ fn versions(members: &[&Node]) -> Option<Condition> {
         Condition::new(Kind::VersionsDiffer, SubjectType::Mesh.named("mesh"), &cause)
             .remedy("upgrade the older hosts one by one; shoal node ls shows each version")
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refused_claim_advises_to_remove_only_the_worker() {
+        let worker = Node { id: "w".into(), ..Node::default() };
+        let text = format!("{:?}", refused_claim(&worker, "the subnet 10.208.7.0/24"));
+        assert!(text.contains("node rm --force w") && text.matches("node rm").count() == 1, "{text}");
+    }
 }

@@ -113,13 +113,6 @@ impl Core {
         (is_renamed || claimed.site != enrolment.site).then(|| "another name or site than it joined with".to_owned())
     }
 
-    /// Returns the silent node that has the subnet which the worker `node` claims.
-    pub(in crate::core) fn silent_holder(&self, node: &Node) -> Option<&Node> {
-        let subnet = self.workers.by_id.get(&node.id)?.claimed_facts.as_ref()?.overlay?.subnet;
-        let mut silent = self.nodes().filter(|other| other.liveness != NodeLiveness::Alive && !self.is_gone(&other.id));
-        silent.find(|other| self.subnet_of(other) == Some(subnet))
-    }
-
     fn review_assignments(&mut self, node: &NodeId) {
         let worker = &self.workers.by_id[node];
         let mut surplus = worker.assignments.len().saturating_sub(ASSIGNMENTS_MAX);
