@@ -6,8 +6,10 @@ use std::net::IpAddr;
 
 /// The name of the pipe in the proxy's directory from which the node reads each [`Signal`].
 pub const PIPE: &str = "demand.pipe";
-/// The version of a [`Signal`].
+/// The version of a [`Signal`] without addresses, which older nodes read too.
 const VERSION: &str = "1";
+/// The version of a [`Signal`] with addresses.
+const VERSION_WITH_ADDRESSES: &str = "2";
 
 /// One proxy's answer to [`crate::control::Request::Demand`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,7 +55,8 @@ impl Signal {
     /// Returns the line, with its end.
     #[must_use]
     pub fn to_line(&self) -> String {
-        let mut words = vec![VERSION.to_owned(), self.requests.to_string(), self.service.clone()];
+        let version = if self.addresses.is_empty() { VERSION } else { VERSION_WITH_ADDRESSES };
+        let mut words = vec![version.to_owned(), self.requests.to_string(), self.service.clone()];
         words.extend(self.addresses.iter().map(IpAddr::to_string));
         words.join(" ") + "\n"
     }
@@ -61,7 +64,8 @@ impl Signal {
     /// Returns `None` if the line is malformed, incomplete or of another version.
     #[must_use]
     pub fn from_line(line: &str) -> Option<Self> {
-        let mut words = line.strip_suffix('\n')?.strip_prefix(VERSION)?.strip_prefix(' ')?.split(' ');
+        let mut words = line.strip_suffix('\n')?.split(' ');
+        words.next().filter(|version| [VERSION, VERSION_WITH_ADDRESSES].contains(version))?;
         let requests = words.next()?.parse().ok()?;
         let service = words.next()?.to_owned();
         Some(Self { service, requests, addresses: words.map(|word| word.parse().ok()).collect::<Option<_>>()? })
@@ -76,6 +80,13 @@ mod tests {
     fn only_a_whole_line_of_this_version_is_a_signal() {
         let signal = Signal { service: "shop_web".to_owned(), requests: 3, addresses: vec![[10, 0, 0, 1].into()] };
         assert_eq!(Signal::from_line(&signal.to_line()), Some(signal));
-        assert!(["1 3 shop_w", "2 3 web\n", "1 x web\n", "\n"].iter().all(|line| Signal::from_line(line).is_none()));
+        assert!(["1 3 shop_w", "3 3 web\n", "1 x web\n", "\n"].iter().all(|line| Signal::from_line(line).is_none()));
+    }
+
+    #[test]
+    fn only_a_signal_with_addresses_has_the_second_version() {
+        for line in ["1 3 web\n", "2 0 web 10.0.0.1\n"] {
+            assert_eq!(Signal::from_line(line).unwrap().to_line(), line);
+        }
     }
 }

@@ -29,12 +29,14 @@ pub(crate) fn report_changes(config: &Config, before: &mut Option<Demand>) {
     let now = read(config, |_| true);
     for (service, demand) in &now.services {
         let earlier = before.as_ref().and_then(|before| before.services.get(service)).unwrap_or(demand);
-        let mut requests = demand.requests.saturating_sub(earlier.requests);
+        let requests = demand.requests.saturating_sub(earlier.requests);
         if requests > 0 || demand.open > 0 {
+            // An older node ignores the signals with addresses.
+            send(&Signal { service: service.clone(), requests, addresses: Vec::new() });
             let mut rest = demand.addresses.iter().copied();
-            for _ in 0..rest.len().div_ceil(Signal::ADDRESSES_MAX).max(1) {
+            for _ in 0..rest.len().div_ceil(Signal::ADDRESSES_MAX) {
                 let addresses = rest.by_ref().take(Signal::ADDRESSES_MAX).collect();
-                send(&Signal { service: service.clone(), requests: std::mem::take(&mut requests), addresses });
+                send(&Signal { service: service.clone(), requests: 0, addresses });
             }
         }
     }

@@ -153,7 +153,7 @@ impl Edge {
     /// Adds the signals about `services` to the answer of the current proxy process.
     pub(super) fn add_signals(&self, services: &BTreeSet<String>, demand: &mut Demand) {
         let is_recent = |at: &Instant| at.elapsed() < SIGNAL_LASTS;
-        demand.is_provisional = self.0.listening.get().is_some_and(is_recent);
+        demand.is_provisional = self.0.listening.get().is_none_or(is_recent);
         for (service, signals) in locked(&self.0.signals).iter().filter(|(name, _)| services.contains(*name)) {
             let own = demand.services.entry(service.clone()).or_default();
             own.requests = own.requests.saturating_add(signals.requests);
@@ -193,11 +193,12 @@ mod tests {
     #[test]
     fn the_demand_includes_the_backends_of_replaced_proxies() {
         let edge = Edge::new(None);
-        for line in ["1 0 web 10.0.0.1\n", "1 0 web 10.0.0.2\n", "1 0 web\n"] {
+        for line in ["2 0 web 10.0.0.1\n", "2 0 web 10.0.0.2\n", "1 0 web\n"] {
             edge.signalled(&Signal::from_line(line).unwrap());
         }
         let mut demand = Demand::default();
         edge.add_signals(&["web".to_owned()].into(), &mut demand);
         assert_eq!(demand.services["web"].addresses.len(), 2);
+        assert!(demand.is_provisional, "the pipe is not open yet");
     }
 }
