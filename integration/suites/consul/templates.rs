@@ -166,6 +166,7 @@ fn the_configs_of_services_follow_their_keys() {
     let _ = shoal(first, "kv put colour red").ok();
     put(first, "app/greeting", "hi");
     holds("/etc/greeting", "hi slot1;");
+    reported("the signal waits for a handler");
     // The program installs its handler only now.
     inside(second, "signalled", "dd if=/dev/null of=/tmp/go");
     holds("/tmp/seen", "hi slot1;");

@@ -30,6 +30,8 @@ const READY_AGE_MS: Ms = 1_000;
 const UNREADY_AGE_MS: Ms = 10_000;
 /// A restart that other replicas have blocked for this long is reported.
 const BLOCKED_MS: Ms = 60_000;
+const NO_HANDLER: &str = "the signal waits for a handler until the container is 5 minutes old; if the program \
+                          has none, use `on_change: restart`";
 
 #[derive(Debug, thiserror::Error)]
 enum ApplyError {
@@ -257,6 +259,11 @@ impl Follower {
             OnChange::Signal(signal) => {
                 let engine = Arc::clone(&self.engine);
                 if !crate::blocking(move || engine.signal(&container, signal)).await? {
+                    // The content that has failed the first check is gone.
+                    if let Some(first) = &self.first {
+                        first.report.clear();
+                    }
+                    self.report.set(NO_HANDLER);
                     return Ok(());
                 }
             }
