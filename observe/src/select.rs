@@ -20,7 +20,7 @@ pub(crate) use view::is_derived;
 use crate::Host;
 use crate::metrics::names::{PROJECT_ID, is_detail};
 use crate::metrics::track::{Key, MAX_INTERVAL, Track, longest_pause};
-use crate::metrics::{END_OF_TIME, QueryError, SampleBudget};
+use crate::metrics::{END_OF_TIME, MESH_WIDE, QueryError, SampleBudget};
 use crate::series::{Millis, NAME};
 use crate::store::{Filter, Folded, Limits};
 use gather::{Gathered, Window};
@@ -275,6 +275,14 @@ impl<'a> Pass<'a> {
                     budget.take_series(labels.joined().len(), derived.samples.len())?;
                     found.series[number].push(Input { labels: labels.clone(), ..derived.clone() });
                 }
+            }
+        }
+        // Only a selector that demands the mark of the whole mesh gets series with it.
+        for (number, one) in &self.members {
+            if !one.selector.allows(MESH_WIDE, "") && self.read.origin.matches(&one.selector, parts) {
+                let labels = self.read.origin.labels(parts, &[(MESH_WIDE, "1")]);
+                budget.take_series(0, stored.samples.len())?;
+                found.series[*number].push(Input { labels, ..stored.clone() });
             }
         }
         let labels = self.read.origin.labels(parts, &[]);

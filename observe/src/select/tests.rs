@@ -1,7 +1,6 @@
 //! Tests of reading series for PromQL, in a temporary store.
 
 use super::*;
-use crate::metrics::MESH_WIDE;
 use crate::series::Series;
 use promql::{Downsampled, STALE};
 use std::time::Duration;
@@ -91,6 +90,14 @@ fn series_get_the_labels_of_their_node_unless_they_describe_the_mesh() {
         assert_eq!(store.labels(r#"{node="n2"}"#, &Want::Names), [NAME, "node"]);
         store.host.compact_metrics(store.now).unwrap();
     }
+}
+
+#[test]
+fn a_selector_can_tell_recorded_series_from_scraped_ones() {
+    let store = Store::new();
+    store.append(&[(NAME, "m"), ("id", "c"), ("instance", "a")], [0]);
+    store.append(&[(NAME, "m"), (MESH_WIDE, "1"), ("instance", "b")], [0]);
+    assert_eq!(store.labels("m{__mesh__='1'}", &Want::Samples), [r#"m{__mesh__="1", instance="b"}"#]);
 }
 
 #[test]

@@ -57,7 +57,12 @@ impl Origin {
     /// Returns true if the labels that PromQL sees for a stored series match `selector`.
     pub(super) fn matches(&self, selector: &Selector, parts: &[&str]) -> bool {
         let id = LazyCell::new(|| shown_id(parts));
-        selector.matches_with(|label| if label == "id" { &**id } else { self.label(parts, label) })
+        selector.matches_with(|label| match label {
+            "id" => &**id,
+            // Rules tell their series from scraped ones by this label.
+            MESH_WIDE => label_in(parts, MESH_WIDE),
+            _ => self.label(parts, label),
+        })
     }
 
     /// Returns the value of one of [`OF_DOCKER`] for a series of a container.

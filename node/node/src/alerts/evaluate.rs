@@ -36,8 +36,6 @@ const STORED_MAX: usize = 2 * rule::ALERTS_MAX;
 const OF_PROJECT_MAX: usize = rule::ALERTS_MAX / 5;
 /// The number of series that a head file takes at once, even with the longest scraped labels.
 const APPEND_SERIES: usize = 2_000;
-/// The assumed interval of a scraped series that has the name of a recorded one.
-const SCRAPE_MS: Millis = 30_000;
 const ERROR_CHARS_MAX: usize = 400;
 /// The time for the templates of one rule, with their queries. The rest of its group waits for it.
 const EXPAND_WITHIN: Duration = Duration::from_secs(30);
@@ -136,8 +134,9 @@ impl Evaluation {
             Kind::Alert(_) | Kind::Search { .. } => ("ALERTS", ALERTNAME),
         };
         let [quoted, name] = [metric, rule.name.as_str()].map(serde_json::Value::from);
-        let query: Query =
-            format!("timestamp({{{NAME}={quoted},{label}={name}}})").parse().map_err(Problem::refused)?;
+        let query: Query = format!("timestamp({{{NAME}={quoted},{label}={name},{MESH_WIDE}='1'}})")
+            .parse()
+            .map_err(Problem::refused)?;
         let found = self.query(&query, None).await?;
         let files = self.context.alerts.files();
         let others = files::rules(&files).filter(|(_, other)| other.name == rule.name && !std::ptr::eq(*other, rule));
@@ -146,12 +145,12 @@ impl Evaluation {
         let mut is_done = true;
         for (mut labels, seconds) in found.samples {
             labels.insert(NAME.to_owned(), metric.to_owned());
+            labels.remove(MESH_WIDE);
             let is_own = self.recorded.series.get(&rule.id).is_some_and(|own| own.contains(&LabelSet::from(&labels)));
             if is_own {
                 continue;
             }
-            // Another rule or a program may still continue the series.
-            let pause = if labels.contains_key("instance") { pause.max(SCRAPE_MS) } else { pause };
+            // Another rule may still continue the series.
             if seconds * 1e3 < (self.query_time() - 2 * pause) as f64 {
                 ended.push((labels, STALE));
             } else {
