@@ -149,6 +149,8 @@ struct Shared {
     quota: std::sync::Mutex<summaries::Quota>,
     evaluations: Mutex<rules::Evaluations>,
     started: std::time::Instant,
+    /// The recent start of each worker for which alerts were held, by node id.
+    worker_starts: Mutex<BTreeMap<String, u64>>,
 }
 
 /// The parts of a running node that requests use.
@@ -260,6 +262,7 @@ impl Fleet {
             quota: std::sync::Mutex::default(),
             evaluations: Mutex::default(),
             started: std::time::Instant::now(),
+            worker_starts: Mutex::default(),
         };
         Self(Arc::new(shared), Party::Operators)
     }

@@ -12,7 +12,7 @@ use observe::store::omission_warning;
 use p2p::membership::Role;
 use promql::{Input, Selection};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 /// Maximum number of selectors in one request. A node compiles their regular expressions.
@@ -21,6 +21,8 @@ pub(super) const SELECTIONS_MAX: usize = 100;
 const WORK_WITHIN: Duration = Duration::from_secs(15);
 /// A query that ends this close to the present shows a silent node as `up` with the value 0.
 const PRESENT_MS: Millis = 60_000;
+/// Only one start of a worker in this time holds alerts, so that it cannot renew the hold.
+const WORKER_START_EVERY_MS: u64 = 3_600_000;
 /// The samples of one project on all nodes, in the second attempt of a query that was too large.
 const PROJECT_SAMPLES_MAX: usize = SAMPLES_MAX / 4;
 /// A smaller mesh counts as this many nodes, so that a share's labels fit well into one answer.
@@ -168,7 +170,10 @@ pub(super) async fn fetch(fleet: &Fleet, job: &Job, limits_projects: bool) -> Re
     }
     for (node, mut part) in all.answers {
         fetched.warnings.extend(node.warnings(std::mem::take(&mut part.warnings)));
-        let worker_since_ms = node.peer.as_ref().filter(|_| !is_member(&node)).map(|worker| worker.since_ms);
+        let worker_since_ms = node.peer.as_ref().filter(|_| !is_member(&node)).map(|worker| {
+            let mut starts = kernel::sync::locked(&fleet.0.worker_starts);
+            counted_start(&mut starts, &node.id, worker.since_ms, now_ms().unsigned_abs())
+        });
         fetched
             .uptimes
             .extend(part.uptime.map(|uptime| (origin(&node).name, credible_uptime(uptime, worker_since_ms))));
@@ -176,6 +181,12 @@ pub(super) async fn fetch(fleet: &Fleet, job: &Job, limits_projects: bool) -> Re
         fetched.parts.push((Source { name: origin(&node).name, is_trusted: is_member(&node) }, part));
     }
     Ok(fetched)
+}
+
+/// Returns `since_ms`, the time of a worker's latest return, or that of a recent one before it.
+fn counted_start(starts: &mut BTreeMap<String, u64>, worker: &str, since_ms: u64, now: u64) -> u64 {
+    starts.retain(|_, start| now.abs_diff(*start) < WORKER_START_EVERY_MS);
+    *starts.entry(worker.to_owned()).or_insert(since_ms)
 }
 
 /// Raises the uptime of a worker to the time for which this node has seen it alive. A worker that
@@ -313,5 +324,12 @@ mod tests {
         let since = now_ms().unsigned_abs() - 3_600_000;
         assert!(credible_uptime(Duration::ZERO, Some(since)) > crate::fleet::promql::WARM_UP);
         assert_eq!(credible_uptime(Duration::ZERO, None), Duration::ZERO);
+    }
+
+    #[test]
+    fn a_worker_that_keeps_returning_counts_as_started_once_an_hour() {
+        let mut starts = BTreeMap::new();
+        let counted = [0, 240_000, 480_000, 3_600_000].map(|now| counted_start(&mut starts, "w", now, now));
+        assert_eq!(counted, [0, 0, 0, 3_600_000]);
     }
 }
