@@ -52,15 +52,18 @@ pub(crate) async fn list(fleet: &Fleet, wanted: Option<&str>, request: &List) ->
     let all = fleet.ask_all(fleet.nodes(wanted).await?, request).await?;
     let mut warnings = all.warnings();
     let mut of_members = Vec::new();
-    let mut of_workers = Vec::new();
+    let mut of_workers: Vec<Vec<EventView>> = Vec::new();
     for (node, own) in all.answers {
         let name = node.unique_name(&nodes);
         let is_trusted = node.peer.as_ref().is_none_or(|peer| peer.role.is_trusted());
-        let events = if is_trusted { &mut of_members } else { &mut of_workers };
-        events
-            .extend(own.into_iter().take(EVENTS_MAX + 1).rev().map(|event| EventView { node: name.clone(), ..event }));
+        let events = own.into_iter().take(EVENTS_MAX + 1).rev().map(|event| EventView { node: name.clone(), ..event });
+        if is_trusted {
+            of_members.extend(events);
+        } else {
+            of_workers.push(events.collect());
+        }
     }
-    if of_members.len() + of_workers.len() > EVENTS_MAX {
+    if of_members.len() + of_workers.iter().map(Vec::len).sum::<usize>() > EVENTS_MAX {
         warnings.push(format!("only {EVENTS_MAX} recent events are shown; choose an earlier end or one node"));
     }
     let mut events = merge(of_members, of_workers);
@@ -77,14 +80,21 @@ pub(crate) async fn list(fleet: &Fleet, wanted: Option<&str>, request: &List) ->
 }
 
 /// Returns up to [`EVENTS_MAX`] events. A worker can invent any number of them with any time, so
-/// half of the places are reserved for those of members.
-fn merge(mut of_members: Vec<EventView>, of_workers: Vec<EventView>) -> Vec<EventView> {
-    let reserved = of_members.len().min(EVENTS_MAX / 2);
-    of_members.extend(latest(of_workers, EVENTS_MAX - reserved));
-    latest(of_members, EVENTS_MAX)
+/// half of the places are reserved for those of members, and the others equally for each worker.
+fn merge(mut events: Vec<EventView>, of_workers: Vec<Vec<EventView>>) -> Vec<EventView> {
+    let share = EVENTS_MAX / 2 / of_workers.len().max(1);
+    let mut reserved = take_latest(&mut events, EVENTS_MAX / 2);
+    for mut own in of_workers {
+        reserved.extend(take_latest(&mut own, share));
+        events.extend(own);
+    }
+    let mut shown = take_latest(&mut events, EVENTS_MAX - reserved.len());
+    shown.extend(reserved);
+    shown.sort_by_key(|event| event.time_ms);
+    shown
 }
 
-fn latest(mut events: Vec<EventView>, count: usize) -> Vec<EventView> {
+fn take_latest(events: &mut Vec<EventView>, count: usize) -> Vec<EventView> {
     events.sort_by_key(|event| event.time_ms);
     events.split_off(events.len().saturating_sub(count))
 }
@@ -94,9 +104,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_worker_cannot_displace_the_events_of_members() {
+    fn a_worker_cannot_displace_the_events_of_other_nodes() {
         let at = |time_ms: u64| EventView { time_ms, ..EventView::default() };
-        let events = merge(vec![at(1)], vec![at(u64::MAX); EVENTS_MAX + 1]);
-        assert_eq!((events.len(), events[0].time_ms), (EVENTS_MAX, 1));
+        let events = merge(vec![at(1)], vec![vec![at(u64::MAX); EVENTS_MAX + 1], vec![at(2)]]);
+        assert_eq!((events.len(), events[0].time_ms, events[1].time_ms), (EVENTS_MAX, 1, 2));
     }
 }
