@@ -41,6 +41,7 @@ pub use resolver::main as resolver_main;
 pub use watch::{HostWatch, PendingCheck};
 
 use crate::{DIRECTORY_FOLDER, DIRECTORY_VERSION, DirectoryFile, Error, Member, Network, Step, plan};
+use container::HostPort;
 use container::overlay::directory::Directory;
 use kernel::file::absent;
 use resolver::redirect::is_resolver;
@@ -130,6 +131,16 @@ impl Networks {
     /// Returns the containers attached to a network, sorted by id.
     pub fn members(&self, network: &Network) -> Result<Vec<Member>, Error> {
         record::members(&self.run_folder(&network.id))
+    }
+
+    /// Returns the published ports of this host's containers and of services.
+    pub fn published_ports(&self) -> Result<Vec<(HostPort, Delivery)>, Error> {
+        let mut ports = Vec::from_iter(forwarded_ports().into_iter().map(|port| (port, Delivery::Forwarded)));
+        // The networks' records lie on the data disk, which may hang.
+        for entry in fs::read_dir(&self.run).into_iter().flatten().flatten().filter(|own| own.path().is_dir()) {
+            ports.extend(record::members(&entry.path())?.iter().flat_map(|own| Delivery::of(&own.attachment)));
+        }
+        Ok(ports)
     }
 
     /// Returns the container with this id, if it is attached to the network.

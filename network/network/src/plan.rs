@@ -6,6 +6,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// Name prefix of shoal's bridges. Other firewalls can match it to allow container traffic.
 pub const BRIDGE_PREFIX: &str = "sh-";
+/// The interface group of the host's ends of all veth pairs. The firewall drops its IP input.
+pub(crate) const PORT_GROUP: u32 = 0x7368_7665;
 /// The first two bytes of a container's MAC address. The other four are its IPv4 address, so ARP
 /// caches stay valid when an address is reused.
 const MAC_PREFIX: [u8; 2] = [0x02, 0x73];

@@ -5,8 +5,8 @@
 
 use crate::Advice;
 use crate::host::Networks;
-use crate::host::interface::PORT_GROUP;
 use crate::overlay::DEVICE;
+use crate::plan::PORT_GROUP;
 use kernel::netlink::message::{ACK, Attributes, Buffer, CREATE, Message, text};
 use kernel::netlink::{Family, Socket, link};
 use std::io;

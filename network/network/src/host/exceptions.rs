@@ -201,16 +201,6 @@ fn firewalld_advice(ports: &[(HostPort, Delivery)], has_ipv6: bool) -> Vec<Advic
 }
 
 impl super::Networks {
-    /// Returns the published ports of this host's containers and of services.
-    pub fn published_ports(&self) -> Result<Vec<(HostPort, Delivery)>, Error> {
-        let mut ports = Vec::from_iter(super::forwarded_ports().into_iter().map(|port| (port, Delivery::Forwarded)));
-        // The networks' records lie on the data disk, which may hang.
-        for entry in std::fs::read_dir(&self.run).into_iter().flatten().flatten().filter(|own| own.path().is_dir()) {
-            ports.extend(super::record::members(&entry.path())?.iter().flat_map(|own| Delivery::of(&own.attachment)));
-        }
-        Ok(ports)
-    }
-
     /// Adds, updates or removes the exceptions for containers in the host's firewall.
     pub fn keep_exceptions(&self) -> Result<(), Error> {
         HostFirewall::find().map_or(Ok(()), |firewall| firewall.keep(&self.run))

@@ -1,12 +1,10 @@
 //! Settings that protect the host and containers from the packets on an interface.
 
+use crate::plan::PORT_GROUP;
 use kernel::netlink::{Socket, link};
 use std::fs;
 use std::io;
 use std::path::Path;
-
-/// The interface group of the host's ends of all veth pairs. The firewall drops its IP input.
-pub(super) const PORT_GROUP: u32 = 0x7368_7665;
 
 /// Makes the host's end of a veth pair a pure bridge port, which takes no IP packets itself.
 pub(super) fn seal(host: &mut Socket, port: &str) -> io::Result<()> {

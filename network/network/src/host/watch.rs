@@ -1,10 +1,9 @@
 //! Tells the node process and one monitor when another program has changed the host's network.
 
 use super::firewall::table::TABLE;
-use super::interface::PORT_GROUP;
 use super::sources::{RENEW_EVERY, Sources};
 use super::{Networks, exceptions};
-use crate::plan::BRIDGE_PREFIX;
+use crate::plan::{BRIDGE_PREFIX, PORT_GROUP};
 use kernel::netlink::changes::ForeignChanges;
 use kernel::netlink::link;
 use kernel::netlink::message::{Attributes, Message, text};

@@ -2,8 +2,7 @@
 //!
 //! Ports and networks are set elements, so the rules stay unchanged as containers start and stop.
 
-use crate::host::interface::PORT_GROUP;
-use crate::plan::BRIDGE_PREFIX;
+use crate::plan::{BRIDGE_PREFIX, PORT_GROUP};
 use container::Protocol;
 use ipnet::IpNet;
 use kernel::nftables::{

@@ -3,7 +3,7 @@
 use super::PORTS_LOCK;
 use crate::host::Networks;
 use crate::host::attach::bridge;
-use crate::host::interface::PORT_GROUP;
+use crate::plan::PORT_GROUP;
 use crate::{Driver, Error, Network, Step};
 use kernel::netlink::link::{self, Link};
 use kernel::netlink::route::{self, Listed, Route, Via};

@@ -5,9 +5,9 @@
 
 use super::{ICMPV6, accept, discard, filter, group, icmp, named};
 use crate::Subnet;
-use crate::host::interface::PORT_GROUP;
 use crate::host::overlay::guard::{V4, V6, Version};
 use crate::overlay::Wanted;
+use crate::plan::PORT_GROUP;
 use container::overlay::{Isolated, NETWORK, range_of};
 use ipnet::IpNet;
 use kernel::nftables::{Data, Element, Kind, R1, R2, Rule, Ruleset, Type, Verdict, ifname, meta, octets, part};
