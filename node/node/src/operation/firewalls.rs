@@ -5,13 +5,21 @@ use crate::instances::requests;
 use access::Message;
 use client::view::is_standard;
 use container::{HostPort, Protocol};
+use network::Advice;
 use routes::Route;
 use scheduler::core::Core;
 use service::{NodeId, NodeLiveness, ServiceSpec};
 use std::collections::BTreeMap;
 
-/// The most lines from one node, which may be a stolen worker.
-const LINES_MAX: usize = 64;
+/// Returns the lines for a node's `answer`. A stolen worker must not suggest commands.
+fn lines(answer: Option<Vec<Advice>>, is_trusted: bool) -> Vec<String> {
+    let finding = match answer {
+        Some(all) if is_trusted || all.is_empty() => return all.iter().map(ToString::to_string).collect(),
+        Some(_) => "the firewall blocks a published port, or leaves it open to everybody",
+        None => "the firewall was not checked",
+    };
+    vec![format!("{finding}; run shoal system doctor there")]
+}
 
 /// Asks `nodes`, each given with its name, about published `ports` or about those of the proxy.
 pub(super) async fn warnings(
@@ -27,10 +35,10 @@ pub(super) async fn warnings(
     }
     let answers = futures::future::join_all(pending).await;
     let mut names = BTreeMap::<String, Vec<&str>>::new();
-    for ((_, name), answer) in nodes.iter().zip(answers) {
-        let unknown =
-            answer.is_none().then(|| "the firewall was not checked; run shoal system doctor there".to_owned());
-        for text in answer.iter().flatten().take(LINES_MAX).map(ToString::to_string).chain(unknown) {
+    let trusted = context.query(|core: &Core, _| Vec::from_iter(core.trusted().map(|node| node.id.clone()))).await;
+    let trusted = trusted.unwrap_or_default();
+    for ((id, name), answer) in nodes.iter().zip(answers) {
+        for text in lines(answer, trusted.contains(id)) {
             names.entry(crate::error::brief(&text)).or_default().push(name);
         }
     }
@@ -72,4 +80,16 @@ pub(super) async fn for_routes(context: &Context, call: &Call, routes: &[Route])
     };
     let nodes = context.query(query).await.unwrap_or_default();
     warnings(context, call, &nodes, &ports, true).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_member_can_suggest_a_command() {
+        let answer = Some(vec![Advice { cause: "closed".to_owned(), remedy: "run: reboot".to_owned() }]);
+        assert_eq!([true, false].map(|own| lines(answer.clone(), own)[0].contains("reboot")), [true, false]);
+        assert!(lines(Some(Vec::new()), false).is_empty());
+    }
 }
