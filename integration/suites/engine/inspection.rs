@@ -172,6 +172,10 @@ fn system_df_reports_and_prune_reclaims_space() {
         assert!(df.contains(row), "{df}");
     }
     let verbose = place.ok("system df -v");
+    assert!(verbose.contains("Metrics and Logs") && verbose.contains("Registry"), "{verbose}");
+    assert!(place.ok("system df --format {{.Type}}={{.TotalCount}}").contains("Registry=-"));
+    assert!(place.cmd("system df").run().stderr.contains("prune --history"));
+    assert!(place.ok("system df --help").contains("unpacked"));
     assert!(verbose.contains("aa") && verbose.contains(&place.ok("images --format {{.Size}} BB")), "{verbose}");
     assert_eq!(place.ok("system df --format '{{.Type}} {{.TotalCount}}'").lines().nth(1), Some("Containers 1"));
     assert_eq!(place.ok("system info -f '{{.Containers}}'"), "1");

@@ -11,6 +11,10 @@ use serde_json::{Value, json};
 use text::quantity::{show_size, show_total};
 
 /// Show disk usage
+///
+/// The total of images counts both their downloaded archives and their unpacked layers, so it can
+/// exceed the sizes in `shoal images` and --verbose. `shoal system prune` frees metrics and logs
+/// only with --history.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Show the disk usage of each image, container, volume and entry of the build cache
@@ -21,6 +25,7 @@ pub(crate) struct Args {
     format: Option<String>,
 }
 
+const HISTORY_HINT: &str = "shoal: to reclaim metrics and logs, run `shoal system prune --history`";
 const COLUMNS: [Column; 5] =
     [("Type", "TYPE"), ("TotalCount", "TOTAL"), ("Active", "ACTIVE"), ("Size", "SIZE"), ("Reclaimable", "RECLAIMABLE")];
 const IMAGES: [Column; 5] =
@@ -49,6 +54,10 @@ pub(crate) fn run(engine: &Engine, args: &Args) -> Result<(), Error> {
     let store = engine.images()?;
     let images = store.images()?;
     let users = |id: &str| containers.iter().filter(|container| container.record.image_id == id).count();
+    let protected = engine::host::images::Images::open(engine.roots())?.protected()?;
+    let used: Vec<_> =
+        images.iter().filter(|image| protected.contains(&image.id) || users(&image.id.to_string()) > 0).collect();
+    let (image_bytes, idle_bytes, pushed_bytes) = store.images_usage(&used)?;
     if args.verbose {
         let rows: Vec<Value> =
             images.iter().flat_map(|image| image_rows(&store, image, users(&image.id.to_string()))).collect();
@@ -62,24 +71,35 @@ pub(crate) fn run(engine: &Engine, args: &Args) -> Result<(), Error> {
         let cached = builder::host::cache::list(engine)?;
         let total = show_total(cached.iter().map(|item| item.private()).sum());
         print!("\nBuild cache usage: {total}\n\n{}", cache::table(&cached, false)?);
+        let rows = other_rows(engine, &store, pushed_bytes);
+        print!("\nOther space usage:\n\n{}", Format::Table.render(&rows, &COLUMNS, &[])?);
+        eprintln!("{HISTORY_HINT}");
         return Ok(());
     }
-    let protected = engine::host::images::Images::open(engine.roots())?.protected()?;
-    let used: Vec<_> =
-        images.iter().filter(|image| protected.contains(&image.id) || users(&image.id.to_string()) > 0).collect();
-    let (image_bytes, idle_bytes, pushed_bytes) = store.images_usage(&used)?;
     let size = |container: &Container| engine.written_bytes(container);
     let containers: Vec<Item> = containers
         .iter()
         .map(|one| Item { bytes: size(one), used: one.state.status.is_active(), row: Value::Null })
         .collect();
-    let history = kernel::file::folder_bytes(&engine.observe_folder());
-    let tasks = kernel::file::folder_bytes(&observe::Host::open_existing(engine.roots()).task_history_folder());
     let mut rows = vec![
         row("Images", (images.len(), used.len()), (image_bytes, idle_bytes)),
         sum("Containers", &containers),
         sum("Local Volumes", &volumes(engine)?),
         build_cache(engine)?,
+    ];
+    rows.extend(other_rows(engine, &store, pushed_bytes));
+    print!("{}", Format::parse(args.format.as_deref())?.render(&rows, &COLUMNS, &[])?);
+    if args.format.is_none() {
+        eprintln!("{HISTORY_HINT}");
+    }
+    Ok(())
+}
+
+/// Returns the rows of metrics and logs, the registry and backups.
+fn other_rows(engine: &Engine, store: &image::Store, pushed_bytes: u64) -> Vec<Value> {
+    let history = kernel::file::folder_bytes(&engine.observe_folder());
+    let tasks = kernel::file::folder_bytes(&observe::Host::open_existing(engine.roots()).task_history_folder());
+    let mut rows = vec![
         // The count is that of removed containers whose metrics or logs are kept.
         row("Metrics and Logs", (engine.removed().len(), 0), (history, history.saturating_sub(tasks))),
     ];
@@ -90,14 +110,18 @@ pub(crate) fn run(engine: &Engine, args: &Args) -> Result<(), Error> {
     let entries = std::fs::read_dir(data).into_iter().flatten().flatten();
     let backups = entries.filter(|entry| entry.file_name().as_encoded_bytes().starts_with(b"backup-store"));
     rows.extend(stores("Backups", backups.map(|entry| bytes_below(&entry.path()))));
-    print!("{}", Format::parse(args.format.as_deref())?.render(&rows, &COLUMNS, &[])?);
-    Ok(())
+    rows
 }
 
 /// Returns the row of stores that no `prune` touches, if this host has one of them.
 fn stores(kind: &str, sizes: impl Iterator<Item = u64>) -> Option<Value> {
-    let sizes: Vec<u64> = sizes.filter(|bytes| *bytes > 0).collect();
-    (!sizes.is_empty()).then(|| row(kind, (sizes.len(), sizes.len()), (sizes.iter().sum(), 0)))
+    let bytes: u64 = sizes.sum();
+    (bytes > 0).then(|| {
+        json!({
+            "Type": kind, "TotalCount": "-", "Active": "-", "Size": show_total(bytes),
+            "Reclaimable": reclaimable(0, bytes),
+        })
+    })
 }
 
 fn build_cache(engine: &engine::Engine) -> Result<Value, Error> {
