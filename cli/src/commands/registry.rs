@@ -96,6 +96,8 @@ pub(crate) struct Retention {
 }
 
 /// Free the space of deleted images, while clients keep pushing
+///
+/// A blob stays for 6 hours after a push has sent or checked it, even if its image is deleted.
 #[derive(Debug, Args)]
 pub(crate) struct Gc {}
 
@@ -103,7 +105,9 @@ pub(crate) fn enable(client: &Client, enable: Enable) -> Result<(), Error> {
     let Enable { name: host, plain_http, cache, cache_size: cache_bytes, forget_former_hosts } = enable;
     let cache = (!cache.is_empty()).then(|| cache.join(","));
     let view = client.call(&request::RegistryEnable { host, plain_http, cache, cache_bytes, forget_former_hosts })?;
-    println!("{}", printable(&view.host.unwrap_or_default()));
+    let host = printable(&view.host.unwrap_or_default());
+    println!("{host}");
+    eprintln!("shoal: next, add an account with `shoal user create NAME`, and sign in with `shoal login {host}`");
     Ok(())
 }
 
@@ -135,7 +139,7 @@ fn describe(view: &RegistryView) -> String {
         text += &format!("Blobs:    {under_replicated} with one copy too few, {unavailable} unavailable\n");
     }
     let projects = projects.iter().map(|own| {
-        let name = if own.project.is_empty() { "-".to_owned() } else { printable(&own.project) };
+        let name = if own.project.is_empty() { "(no project)".to_owned() } else { printable(&own.project) };
         let quota = own.quota_bytes.map_or_else(|| "-".to_owned(), show_size);
         vec![name, own.repositories.to_string(), show_size(own.bytes), quota]
     });
@@ -179,21 +183,30 @@ pub(crate) fn tags(target: &Accounts, tags: &Tags) -> Result<(), Error> {
         let cells = vec![name.clone(), digest, show_size(view.bytes), ago(view.pushed_ms), marks.join(", ")];
         Entry { id: name.clone(), name, cells }
     };
-    let views = target.call(request::TagList { repository: tags.repository.clone() })?;
+    let views = target
+        .call(request::TagList { repository: tags.repository.clone() })
+        .map_err(|error| error.maybe_hint(host_hint(&tags.repository)))?;
     tags.output.print(&["TAG", "DIGEST", "SIZE", "PUSHED", "NOTES"], &views, entry)
+}
+
+/// Returns a hint for a name that seems to start with the registry's host.
+fn host_hint(name: &str) -> Option<String> {
+    let (host, rest) = name.split_once('/')?;
+    (host.contains(['.', ':']) || host == "localhost")
+        .then(|| format!("if {host} is the host name, leave it out: {rest}"))
 }
 
 pub(crate) fn rm(target: &Accounts, rm: &Rm) -> Result<(), Error> {
     let force = rm.force;
     each(&rm.names, |name| {
         let done = match name.split_once(':') {
-            _ if rm.all => target.call(request::RepositoryRemove { repository: name.to_owned(), force })?,
+            _ if rm.all => target.call(request::RepositoryRemove { repository: name.to_owned(), force }),
             Some((repository, tag)) => {
-                target.call(request::TagRemove { repository: repository.to_owned(), tag: tag.to_owned(), force })?
+                target.call(request::TagRemove { repository: repository.to_owned(), tag: tag.to_owned(), force })
             }
-            None => return Err(Error::new(format!("{name} names no tag; --all deletes the whole repository"))),
+            None => Err(Error::new(format!("{name} names no tag; --all deletes the whole repository"))),
         };
-        Ok(done.subject)
+        Ok(done.map_err(|error| error.maybe_hint(host_hint(name)))?.subject)
     })
 }
 
@@ -215,6 +228,21 @@ pub(crate) fn retention(target: &Accounts, retention: &Retention) -> Result<(), 
 pub(crate) fn gc(target: &Accounts, _: &Gc) -> Result<(), Error> {
     let garbage = target.call(request::RegistryCollect)?;
     println!("Removed {} blobs and freed {}", garbage.blobs, show_size(garbage.bytes));
+    eprintln!("shoal: the blobs of deleted images stay for 6 hours after a push has sent or checked them");
     warn(&garbage.warnings.iter().map(|warning| printable(warning)).collect::<Vec<_>>());
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_status_labels_repositories_without_a_project() {
+        let view = serde_json::json!({
+            "former_hosts": [], "is_enabled": false, "nodes": [], "under_replicated": 0, "unavailable": 0,
+            "projects": [{"project": "", "repositories": 1, "bytes": 1}],
+        });
+        assert!(describe(&serde_json::from_value(view).unwrap()).contains("(no project)"));
+    }
 }

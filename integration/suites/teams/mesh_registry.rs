@@ -157,7 +157,9 @@ fn check_retention(client: &Client<'_>, images: &[String]) {
     assert_eq!(tags, ["3".to_owned(), "4".to_owned(), format!("{}.sig", images[2].replace(':', "-"))]);
     client.expect(200, 1, "GET", "/v2/test/api/manifests/3", b"");
     assert_eq!(shoal(member, "registry retention -q").ok().trim(), planned.trim());
-    let _ = shoal(member, "registry gc").ok();
+    assert!(shoal(member, "registry gc").run().expect_success().stderr.contains("6 hours"));
+    let with_host = shoal(member, "registry rm reg.mesh/test/api:1").run().expect_failure();
+    assert!(with_host.stderr.contains("leave it out: test/api:1"), "{with_host:?}");
     for node in 0..3 {
         for (image, status) in images.iter().zip([200, 200, 404, 200]) {
             client.expect(status, node, "GET", &format!("/v2/test/api/manifests/{image}"), b"");
@@ -220,7 +222,7 @@ fn pushes_survive_a_lost_member_and_retention_spares_what_services_need() {
     let _ = shoal(first, "project create test").ok();
     let client =
         Client { mesh: &mesh, token: shoal(first, "robot create test/ci --role developer").ok().trim().to_owned() };
-    let _ = shoal(first, &format!("registry enable {HOST}")).ok();
+    assert!(shoal(first, &format!("registry enable {HOST}")).run().expect_success().stderr.contains("shoal login"));
     let answers = |node, status| {
         eventually(&format!("node {node} answers {status}"), PATIENCE, || {
             (client.send(node, "GET", "/v2/", b"").status == status).then_some(())
