@@ -55,6 +55,7 @@ fn a_removed_label_and_a_dead_host_are_named_by_every_command() {
     let events = output(first, "mesh events --past");
     assert!(events.contains("n3] created db: the service was created") && events.contains("WARNING: n2"), "{events}");
     assert_eq!(first.shoal(["mesh", "events", "--until", "1h"]).ok(), "");
+    assert!(!output(first, "mesh events --help").contains("placements"));
     let curl = first.host.cmd("curl").args(["-s", "http://node/metrics", "--unix-socket"]);
     let metrics = curl.arg(first.host.root().join("run/node.sock")).ok();
     assert!(metrics.contains(r#"{kind="node-down",severity="critical",subject="n2",type="node"}"#), "{metrics}");
