@@ -14,6 +14,17 @@ use text::time::Nanos;
 /// Maximum size of the names and values of a container's own labels. Each of its some 50 series
 /// repeats them, so further labels are left out.
 const LABEL_BYTES_MAX: usize = 2048;
+/// The labels that tell whose container it is. One that ends in a dot is a prefix.
+const OWNER_LABELS: [&str; 8] = [
+    "com.docker.compose.",
+    "com.docker.stack.namespace",
+    "com.docker.swarm.",
+    "shoal.instance",
+    "shoal.node",
+    "shoal.project",
+    "shoal.project-id",
+    "shoal.service",
+];
 /// Maximum number of network interfaces of one container. A container can create any number.
 const INTERFACES_MAX: usize = 16;
 
@@ -150,12 +161,28 @@ fn is_external(interface: &str) -> bool {
     interface != "lo" && !is_veth && !["sh-", "shoal", "veth", "docker"].iter().any(|own| interface.starts_with(own))
 }
 
+/// Returns true for a key such as `shoal-project`, which anybody may set, but which would get the
+/// name of a protected label.
+fn is_lookalike(key: &str) -> bool {
+    let name = label_name(key);
+    ["com.docker.compose.", "com.docker.stack.", "com.docker.swarm.", "shoal."]
+        .iter()
+        .any(|start| name.starts_with(&label_name(start)) && !key.starts_with(start))
+}
+
 /// Returns the labels of all series of a container.
 fn labels(record: &Record) -> BTreeMap<String, String> {
     let own = &record.config.labels;
     // Dashboards select by the labels of docker, so those come first, and an image cannot set them.
     let is_reserved = |key: &str| ["com_docker_", "shoal_"].iter().any(|start| label_name(key).starts_with(start));
-    let (reserved, others): (Vec<_>, Vec<_>) = own.iter().partition(|(key, _)| is_reserved(key));
+    let (mut reserved, others): (Vec<_>, Vec<_>) = own.iter().partition(|(key, _)| is_reserved(key));
+    reserved.retain(|(key, _)| !is_lookalike(key));
+    // Members of a project can set some reserved labels, which must not displace those of the owner.
+    reserved.sort_by_key(|(key, value)| {
+        let is_owner =
+            OWNER_LABELS.iter().any(|own| key.as_str() == *own || (own.ends_with('.') && key.starts_with(own)));
+        (!is_owner, key.len() + value.len())
+    });
     let of_image = record.defaults.labels.iter().filter(|(key, _)| !is_reserved(key));
     let given = reserved.into_iter().chain(others).chain(of_image).map(|(key, value)| (key.as_str(), value));
     let mut labels = BTreeMap::from(
@@ -298,6 +325,22 @@ impl Writer<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn other_labels_neither_replace_nor_displace_those_of_the_owner() {
+        let mut record = Record::default();
+        let own = &mut record.config.labels;
+        own.extend((0..200).map(|number| (format!("com.docker.a{number}"), String::new())));
+        own.extend(["com.docker.swarm.service.name", "shoal.project"].map(|key| (key.to_owned(), "own".to_owned())));
+        own.extend(
+            ["com-docker-swarm-service-name", "shoal-project", "shoal-node"]
+                .map(|key| (key.to_owned(), "x".to_owned())),
+        );
+        let labels = labels(&record);
+        assert_eq!(labels["container_label_com_docker_swarm_service_name"], "own");
+        assert_eq!(labels["container_label_shoal_project"], "own");
+        assert!(!labels.contains_key("container_label_shoal_node"));
+    }
 
     #[test]
     fn labels_are_bounded_and_cannot_pose_as_those_of_a_service() {
