@@ -329,7 +329,10 @@ impl Engine {
                     ranges.into_iter().filter(|range| range.size > 0).collect::<Vec<_>>()
                 };
                 let group = keep_group(user);
-                Ok((keep(user, ids_known("uid_map")), keep(group, ids_known("gid_map"))))
+                let (uids, gids) = (keep(user, ids_known("uid_map")), keep(group, ids_known("gid_map")));
+                require_root_id(&uids, "/etc/subuid")?;
+                require_root_id(&gids, "/etc/subgid")?;
+                Ok((uids, gids))
             }
             UserNamespace::Auto { .. } if kernel::user::rootless().is_some() => {
                 Err(EngineError::Invalid("--userns auto needs root: in rootless mode, use keep-id or host".to_owned()))
@@ -488,4 +491,28 @@ pub(super) fn block_device(path: &str) -> Result<(i64, i64), EngineError> {
         return Err(EngineError::Invalid(format!("{path}: not a block device")));
     }
     Ok((i64::from(libc::major(meta.rdev())), i64::from(libc::minor(meta.rdev()))))
+}
+
+/// Fails unless the mappings of `keep-id` have the id 0, with which the runtime sets up a container.
+fn require_root_id(mappings: &[LinuxIdMapping], file: &str) -> Result<(), EngineError> {
+    if mappings.iter().any(|range| range.container_id == 0) {
+        return Ok(());
+    }
+    Err(EngineError::Invalid(format!(
+        "--userns keep-id needs subordinate ids, and shoal has none: add a range for your user to {file} and \
+         install newuidmap and newgidmap, or use --userns host"
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keep_id_without_subordinate_ids_names_the_remedy() {
+        let check =
+            |container_id| require_root_id(&[LinuxIdMapping { container_id, host_id: 0, size: 1 }], "/etc/subuid");
+        check(0).unwrap();
+        assert!(check(1000).unwrap_err().to_string().contains("/etc/subuid"));
+    }
 }
