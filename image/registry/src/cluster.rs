@@ -183,17 +183,25 @@ impl Event {
 pub struct InUse {
     /// Digests of manifests and indexes, in any repository.
     pub digests: HashSet<Digest>,
+    /// Pairs of a repository and a digest. Anybody can write any digest into a reference, so it
+    /// counts only for the repository that the reference names.
+    pub pinned: HashSet<(String, Digest)>,
     /// Pairs of a repository and a tag.
     pub tags: HashSet<(String, String)>,
 }
 
 impl InUse {
+    /// Returns true if this manifest or index of `repository` is in use.
+    pub fn has(&self, repository: &str, digest: Digest) -> bool {
+        self.digests.contains(&digest) || self.pinned.contains(&(repository.to_owned(), digest))
+    }
+
     /// Adds the tag and the digest of an image's name, or an image's id.
     pub fn add(&mut self, image: &str) {
         if let Ok(digest) = image.parse() {
             self.digests.insert(digest);
         } else if let Ok(reference) = image.parse::<Reference>() {
-            self.digests.extend(reference.digest());
+            self.pinned.extend(reference.digest().map(|digest| (reference.repository().to_owned(), *digest)));
             let tag = reference.tag().or_else(|| reference.digest().is_none().then_some("latest"));
             self.tags.extend(tag.map(|tag| (reference.repository().to_owned(), tag.to_owned())));
         }

@@ -70,10 +70,13 @@ impl<'a> Facts<'a> {
     /// Returns the manifests in use, and the indexes that list them. A host may know only the
     /// manifest of its platform, but the signatures belong to the index.
     fn used(&self) -> Vec<Digest> {
-        let used = &self.in_use.digests;
-        let listing =
-            self.contents.manifests.iter().filter(|(_, own)| own.parts().any(|(part, _)| used.contains(&part)));
-        used.iter().chain(listing.map(|(digest, _)| digest)).copied().collect()
+        let manifests = &self.contents.manifests;
+        // A layer is no image, and many images share it.
+        let is_used = |part: Digest| manifests.contains_key(&part) && self.in_use.has(self.repository, part);
+        let listing = manifests.iter().filter(|(_, own)| own.parts().any(|(part, _)| is_used(part)));
+        // Signatures may be stored apart from their image.
+        let signed = self.contents.attachments().into_keys().filter(|image| self.in_use.has(self.repository, *image));
+        listing.map(|(digest, _)| *digest).chain(signed).collect()
     }
 
     /// Returns the tags that stay for their own sake. The tags of signatures do not count as
@@ -86,7 +89,7 @@ impl<'a> Facts<'a> {
         let is_foreign = |tag: &&Tag| tag.subject().is_some_and(|image| !self.contents.manifests.contains_key(&image));
         let is_protected = |tag: &&Tag| {
             self.settings.is_immutable(&tag.name)
-                || self.in_use.digests.contains(&tag.digest)
+                || self.in_use.has(self.repository, tag.digest)
                 || self.in_use.tags.contains(&(self.repository.to_owned(), tag.name.clone()))
         };
         let others = signatures.into_iter().filter(is_foreign).chain(self.contents.tags.iter().filter(is_protected));
@@ -154,7 +157,7 @@ mod tests {
             push(&mut contents, &nested, None, day, &[], Some(&referrer));
             push(&mut contents, &signature, Some(&format!("sha256-{}.sig", digest(name).hex())), 9, &[], None);
         }
-        push(&mut contents, "old", None, 1, &[], None);
+        push(&mut contents, "old", None, 1, &["layer"], None);
         push(&mut contents, "new", None, 10, &[], None);
         contents
     }
@@ -174,6 +177,14 @@ mod tests {
     }
 
     #[test]
+    fn a_layer_or_a_reference_to_another_repository_keeps_nothing() {
+        let rules = serde_json::json!({"retention": {"untagged_after_ms": 0}});
+        for (start, name) in [("", "layer"), ("r.example/a/b@", "layer"), ("r.example/c/d@", "old")] {
+            assert_eq!(deleted(rules.clone(), &[&format!("{start}{}", digest(name))]).0, "old");
+        }
+    }
+
+    #[test]
     fn an_image_goes_with_its_platforms_and_signatures_and_others_keep_theirs() {
         let first = ("1 p1 r1 n1 s1".to_owned(), 2);
         for rules in [
@@ -189,7 +200,7 @@ mod tests {
     #[test]
     fn used_and_immutable_images_stay() {
         let last = serde_json::json!({"retention": {"keep_last": 1}});
-        let pinned = format!("elsewhere.example/c@{}", digest("1"));
+        let pinned = format!("elsewhere.example/a/b@{}", digest("1"));
         assert_eq!(deleted(last.clone(), &[&pinned, "r.example:5000/a/b:t2"]), (String::new(), 0));
         assert_eq!(deleted(last, &[&pinned, "r.example/a/other:t2"]).0, "2 p2 r2 n2 s2");
         let immutable = serde_json::json!({"immutable_tags": ["t*"], "retention": {"keep_last": 1}});

@@ -47,7 +47,7 @@ impl Deletion {
 
     fn breaks_used(&self, repository: &str, contents: &Contents, in_use: &InUse) -> bool {
         let tags = contents.tags.iter().filter(|tag| in_use.tags.contains(&(repository.to_owned(), tag.name.clone())));
-        let images = contents.manifests.keys().filter(|digest| in_use.digests.contains(digest));
+        let images = contents.manifests.keys().filter(|digest| in_use.has(repository, **digest));
         self.broken_tag(contents, tags).is_some() || self.broken_image(contents, images.copied()).is_some()
     }
 }

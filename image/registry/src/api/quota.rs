@@ -207,8 +207,8 @@ impl Registry {
             let platforms = unclaimed();
             let others = contents.manifests.keys().filter(|digest| !platforms.contains(*digest));
             let tagged = contents.tags.iter().map(|tag| &tag.digest);
-            let kept = contents
-                .closure(others.chain(tagged).chain(attached.keys()).chain(&in_use.digests).copied(), &attached);
+            let used = contents.manifests.keys().filter(|digest| in_use.has(repository, **digest));
+            let kept = contents.closure(others.chain(tagged).chain(attached.keys()).chain(used).copied(), &attached);
             for digest in contents.manifests.keys().filter(|digest| !kept.contains(*digest)) {
                 changes.push(self.remove_manifest(repository, &contents, *digest)?);
             }

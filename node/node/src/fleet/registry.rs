@@ -36,11 +36,13 @@ impl Claims {
         own.truncate(CLAIMS_MAX);
     }
 
-    /// Ends the claims on an image that the row of a service now protects.
-    pub(crate) fn settle(&self, image: &str) {
+    /// Ends a project's claims on an image that the row of its service now protects.
+    pub(crate) fn settle(&self, project: Option<&str>, image: &str) {
         let Ok(image) = image.parse::<oci::Reference>() else { return };
         let tag = image.tag().map(|_| image.without_digest());
-        self.retain(|claim| claim.image != image && Some(&claim.image) != tag.as_ref());
+        if let Some(own) = locked(&self.0).get_mut(project.unwrap_or_default()) {
+            own.retain(|claim| claim.image != image && Some(&claim.image) != tag.as_ref());
+        }
     }
 
     fn images(&self) -> BTreeSet<String> {
@@ -75,6 +77,10 @@ impl Request for UsedImages {
                 let unreadable = |_| FleetError::failed("the row of a service is unreadable; upgrade shoal");
                 let service = row.body.parse::<ServiceRow>().map_err(unreadable)?;
                 images.extend(service.specs().map(|spec| spec.template.container.image.clone()));
+                // A bare digest counts in all repositories, which only administrators may ask for.
+                let trusted = service.specs().filter(|spec| spec.project().is_none());
+                let names = trusted.filter_map(|spec| spec.template.container.image.split_once('@'));
+                images.extend(names.map(|(_, digest)| digest.to_owned()));
             }
         }
         if fleet.host().is_ok() {
@@ -115,4 +121,19 @@ pub(crate) fn container_images(engine: &Engine) -> io::Result<BTreeSet<String>> 
         }
     }
     Ok(images)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_project_ends_only_its_own_claims() {
+        let claims = Claims::default();
+        claims.add(Some("shop"), "app:1".parse().unwrap());
+        claims.settle(Some("other"), "app:1");
+        assert_eq!(claims.images().len(), 1);
+        claims.settle(Some("shop"), "app:1");
+        assert!(claims.images().is_empty());
+    }
 }

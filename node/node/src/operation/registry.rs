@@ -131,7 +131,8 @@ impl Operation for request::RegistryInUse {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<String>, Problem> {
         let in_use = in_use::images(context).await.map_err(|error| failed("list the images in use", error))?;
         let tags = in_use.tags.iter().map(|(repository, tag)| format!("localhost/{repository}:{tag}"));
-        Ok(tags.chain(in_use.digests.iter().map(ToString::to_string)).collect())
+        let pinned = in_use.pinned.iter().map(|(repository, digest)| format!("localhost/{repository}@{digest}"));
+        Ok(tags.chain(pinned).chain(in_use.digests.iter().map(ToString::to_string)).collect())
     }
 }
 

@@ -503,7 +503,7 @@ async fn write(
     let key = Key::global(Table::SERVICE, &row.spec.name);
     let check = is_unchanged(&row.spec.name, before);
     let written = context.put_if(call, key, body, check).await?;
-    context.process().claims.settle(&row.spec.template.container.image);
+    context.process().claims.settle(row.spec.project(), &row.spec.template.container.image);
     // The response is built from the scheduler's state, which lags behind the replicated table.
     // Wait until the scheduler has seen this version of the service or a newer one.
     let name = row.spec.name.clone();

@@ -82,7 +82,7 @@ impl Repositories {
         // The mark is only a hint. A deletion asks again, and fails without a complete answer.
         let in_use = self.cluster.in_use().await.unwrap_or_default();
         let view = |own: ::registry::TagInfo| TagView {
-            is_in_use: in_use.digests.contains(&own.digest)
+            is_in_use: in_use.has(&request.repository, own.digest)
                 || in_use.tags.contains(&(request.repository.clone(), own.name.clone())),
             tag: own.name,
             digest: own.digest.to_string(),
