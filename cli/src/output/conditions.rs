@@ -3,7 +3,7 @@
 use super::now_ms;
 use client::doctor::Check;
 use container::{HostPort, Protocol};
-use network::host::{Delivery, HostFirewall, ProxyPorts};
+use network::host::{Delivery, HostFirewall, ProxyPorts, port_advice};
 use scheduler::condition::{Condition, Severity};
 use std::time::Duration;
 use text::quantity::show_duration;
@@ -64,25 +64,33 @@ pub(crate) fn routing_block(engine: &engine::Engine) -> Option<Check> {
 /// Checks the exceptions in the host's firewall, and says how it treats published and proxied
 /// ports.
 pub(crate) fn host_firewall(engine: &engine::Engine) -> Vec<Check> {
-    let Some(firewall) = HostFirewall::find() else { return Vec::new() };
     let good = |what: String| Check { ok: true, what, hint: None };
     let bad = |what: String| Check {
         ok: false,
         what,
         hint: Some("update them: shoal network reload --host-firewall".to_owned()),
     };
-    let exceptions = match firewall.has_exceptions() {
+    let exceptions = HostFirewall::find().map(|firewall| match firewall.has_exceptions() {
         Ok(true) => good("the host's firewall lacks no exception for containers".to_owned()),
         Ok(false) => bad("the exceptions for containers in the host's firewall are out of date".to_owned()),
         Err(error) => bad(format!("the exceptions for containers may be missing: {error}")),
-    };
+    });
     let mut ports = match engine.networks().published_ports() {
         Ok(ports) => ports,
-        Err(error) => return vec![exceptions, good(format!("the published ports were not checked: {error}"))],
+        Err(error) => {
+            return exceptions
+                .into_iter()
+                .chain([good(format!("the published ports were not checked: {error}"))])
+                .collect();
+        }
     };
     let of_proxy = ProxyPorts::read(&engine.roots().run).all.into_iter().map(|port| HostPort::any(port, Protocol::Tcp));
     let of_proxy = Vec::from_iter(of_proxy.filter(|port| !ports.iter().any(|(own, _)| own.overlaps(port))));
     ports.extend(node::host::listening::held(&of_proxy, &[]).iter().map(|own| (own.port, Delivery::Local)));
-    let advice = firewall.advice(ports);
-    [exceptions].into_iter().chain(advice.iter().map(ToString::to_string).map(good)).collect()
+    exceptions.into_iter().chain(port_advice(ports).into_iter().map(note)).collect()
+}
+
+/// Makes a note of advice on a port. The administrator may want it as it is, so no check fails.
+pub(crate) fn note(advice: network::Advice) -> Check {
+    Check { ok: true, what: advice.cause, hint: Some(advice.remedy) }
 }

@@ -61,5 +61,5 @@ fn from_disk(roots: &Roots) -> Vec<Check> {
     });
     let (settings, backups) = checks.recv_timeout(DISK_PATIENCE).unwrap_or_default();
     let closed = settings.iter().flat_map(SavedSettings::closed_ports);
-    closed.map(|what| Check { ok: true, what, hint: None }).chain(backups).collect()
+    closed.map(conditions::note).chain(backups).collect()
 }

@@ -7,7 +7,8 @@ use super::consul_flags::ConsulFlags;
 use crate::commands::connection::MEMBERSHIP;
 use crate::error::Error;
 use container::{HostPort, Protocol};
-use network::host::{Delivery, HostFirewall};
+use network::Advice;
+use network::host::{Delivery, port_advice};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -107,8 +108,7 @@ pub(super) enum Encryption {
 
 impl SavedSettings {
     /// Names the node's ports that the host's firewall blocks, each with the command that opens it.
-    pub(super) fn closed_ports(&self) -> Vec<String> {
-        let Some(firewall) = HostFirewall::find() else { return Vec::new() };
+    pub(super) fn closed_ports(&self) -> Vec<Advice> {
         let default = self.listen.is_empty().then(|| "0.0.0.0:4700".to_owned());
         let given =
             self.listen.iter().chain(&default).chain(&self.api).filter_map(|text| p2p::address::parse(text).ok());
@@ -118,7 +118,10 @@ impl SavedSettings {
         let fixed = tcp.chain([tunnels]).filter(|(at, _)| at.port() != 0);
         let ports = fixed
             .map(|(at, protocol)| (HostPort { port: at.port(), protocol, address: Some(at.ip()) }, Delivery::Local));
-        firewall.advice(ports).iter().map(|own| format!("other hosts may not reach this node: {own}")).collect()
+        port_advice(ports)
+            .into_iter()
+            .map(|own| Advice { cause: format!("other hosts may not reach this node: {}", own.cause), ..own })
+            .collect()
     }
 
     /// Loads the saved settings. Returns the defaults if there are none or this host is not a mesh

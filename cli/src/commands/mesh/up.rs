@@ -95,7 +95,7 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<(), Error> {
     up.range.map(|range| check_range(global, range, up.join.is_some())).transpose()?;
     let options = options(global, &up)?;
     if !up.detached {
-        crate::output::warn(&up.settings.closed_ports());
+        crate::output::warn(&Vec::from_iter(up.settings.closed_ports().iter().map(ToString::to_string)));
         let addresses = host_addresses().unwrap_or_default();
         if let Some(warning) = lack_of_ipv4(addresses.iter().map(IpNet::addr)) {
             eprintln!("shoal: warning: {warning}");

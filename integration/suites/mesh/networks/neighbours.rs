@@ -216,7 +216,7 @@ fn beside(neighbour: &Neighbour, is_first: bool) {
     let doctor = shoal(&site.mesh.nodes[0], "mesh doctor");
     if !is_first {
         site.on_each(neighbour.start);
-        printed = doctor.run().stdout;
+        printed = doctor.run().stdout.replace("\n     hint: ", "; ");
     }
     let advice = printed.lines().find(|line| line.contains("port 8080/tcp"));
     // A dockerd that starts later blocks nothing, so there is nothing to say.

@@ -16,7 +16,7 @@ use super::firewall::Firewall;
 use super::interface::{self, disable_router_advertisements};
 use super::ipam::Refusal;
 use super::{neighbours, resolver};
-use crate::host::{Delivery, HostFirewall, Networks};
+use crate::host::{Delivery, Networks, port_advice};
 use crate::{
     ATTACHMENT_VERSION, Attach, Attachment, Driver, Error, Member, Network, PublishedPort, Step, Subnet, plan,
 };
@@ -164,11 +164,10 @@ impl Networks {
         }
         self.rename(out, &request.name)?;
         drop(paused);
-        if !out.ports.is_empty()
-            && let Some(firewall) = HostFirewall::find()
-        {
-            let advice = firewall.advice(Delivery::of(out));
-            out.warnings.extend(advice.iter().map(ToString::to_string));
+        if !out.ports.is_empty() {
+            let mut advice = Vec::from_iter(port_advice(Delivery::of(out)).iter().map(ToString::to_string));
+            advice.retain(|text| !out.warnings.contains(text));
+            out.warnings.extend(advice);
         }
         if !network.has_names() && !stands_in {
             return Ok(());

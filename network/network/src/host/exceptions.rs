@@ -5,8 +5,11 @@
 //! save its rules. It changes no configuration file. See `docs/reference/host-network.md`.
 
 mod iptables;
+mod nft;
 
-use super::firewall::foreign;
+pub use nft::unloadable_ruleset;
+
+use super::firewall::foreign::{self, Direction};
 use crate::plan::BRIDGE_PREFIX;
 use crate::{Advice, Attachment, Error, Step};
 use container::HostPort;
@@ -111,10 +114,7 @@ impl HostFirewall {
         results.into_iter().collect()
     }
 
-    /// Names the `ports` that the firewall blocks by default, or cannot protect.
-    pub fn advice(&self, ports: impl IntoIterator<Item = (HostPort, Delivery)>) -> BTreeSet<Advice> {
-        let ports =
-            Vec::from_iter(ports.into_iter().filter(|(port, _)| !port.address.is_some_and(|at| at.is_loopback())));
+    fn advice(&self, ports: &[(HostPort, Delivery)]) -> BTreeSet<Advice> {
         let mut all = BTreeSet::new();
         // The check of the exceptions reports a failure.
         let mut texts =
@@ -129,14 +129,40 @@ impl HostFirewall {
         let has_ipv6 = has_global_ipv6();
         for own in listings.iter().filter(|own| own.ufw().is_some() == has_ufw && (!own.ipv6 || has_ipv6)) {
             if own.restricts() || own.ipv6 && filters(false) && !filters(true) {
-                all.extend(iptables_advice(own, &ports));
+                all.extend(iptables_advice(own, ports));
             }
         }
         if self.has_firewalld {
-            all.extend(firewalld_advice(&ports, has_ipv6));
+            all.extend(firewalld_advice(ports, has_ipv6));
         }
         all
     }
+}
+
+/// Names the `ports` that a firewall of the host blocks by default, or cannot protect.
+pub fn port_advice(ports: impl IntoIterator<Item = (HostPort, Delivery)>) -> BTreeSet<Advice> {
+    let ports = Vec::from_iter(ports.into_iter().filter(|(port, _)| !port.address.is_some_and(|at| at.is_loopback())));
+    let mut all = HostFirewall::find().map(|firewall| firewall.advice(&ports)).unwrap_or_default();
+    let mut chains = foreign::closed_chains().unwrap_or_default();
+    chains.retain(|(own, _)| !own.is_of_iptables());
+    let blocking = chains.iter().find(|(own, has_exception)| own.direction == Direction::Forward && !has_exception);
+    for (chain, _) in &chains {
+        let args = ["list", "table", chain.family, &chain.table].map(str::to_owned);
+        let listing = installed("nft").and_then(|nft| run(&nft, &args, "").ok()).unwrap_or_default();
+        let families =
+            [(chain.family != "ip6").then_some(false), (chain.family != "ip" && has_global_ipv6()).then_some(true)];
+        for ipv6 in families.into_iter().flatten() {
+            if chain.direction == Direction::Input {
+                all.extend(nft::closed(chain, &listing, &passing(&ports, ipv6, true)));
+            }
+            let forwarded = passing(&ports, ipv6, false);
+            match blocking.filter(|_| !forwarded.is_empty()) {
+                Some((chain, _)) => all.extend([chain.warning()]),
+                None => all.extend(nft::open(&listing, &forwarded)),
+            }
+        }
+    }
+    all
 }
 
 /// The way from a port of the host to its server.
@@ -186,7 +212,7 @@ fn firewalld_advice(ports: &[(HostPort, Delivery)], has_ipv6: bool) -> Vec<Advic
     let mut all = Vec::from_iter(iptables::ranges(closed.iter()).iter().map(|(range, protocol)| {
         let port = format!("{}/{protocol}", range.replace(':', "-"));
         Advice {
-            cause: format!("firewalld has no rule for the host's own port {port}, so only wider rules admit clients"),
+            cause: format!("firewalld has no rule for the host's own port {port}"),
             remedy: format!(
                 "to open it, run: firewall-cmd --add-port={port}; firewall-cmd --permanent --add-port={port}"
             ),

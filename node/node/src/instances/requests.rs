@@ -219,8 +219,8 @@ pub(crate) async fn ask_firewall(
 async fn advice_here(ports: Vec<HostPort>, is_proxy: bool) -> Vec<network::Advice> {
     let delivery = if is_proxy { network::host::Delivery::Local } else { network::host::Delivery::Forwarded };
     let ports = Vec::from_iter(ports.into_iter().map(|port| (port, delivery)));
-    let find = move || network::host::HostFirewall::find().map(|firewall| Vec::from_iter(firewall.advice(ports)));
-    crate::spawn_blocking(find).await.ok().flatten().unwrap_or_default()
+    let find = move || Vec::from_iter(network::host::port_advice(ports));
+    crate::spawn_blocking(find).await.unwrap_or_default()
 }
 
 async fn ask_about_ports<T: serde::de::DeserializeOwned>(

@@ -72,7 +72,7 @@ prepare_node() {
 
 # Runs the commands that shoal prints for the published ports.
 open_ports() {
-    shoal mesh doctor | sed -n '/port 80[58].*to open it/s/.*: //p' | sort -u | sh -e >&2
+    shoal mesh doctor | sed -n '/to open it.*[ =]80[58]/s/.*: //p' | sort -u | sh -e >&2
     optional "$1_open" >&2
 }
 

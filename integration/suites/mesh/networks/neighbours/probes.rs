@@ -70,3 +70,24 @@ fn closed_ports_of_the_node_and_the_proxy_are_named() {
         "{report}"
     );
 }
+
+#[test]
+fn the_ports_and_the_saved_file_of_an_own_nftables_table_are_checked() {
+    let host = Host::new("node").with_private_files(&[crate::mesh::rig::archive().parent().expect("a folder")]);
+    let mesh = Mesh::of(vec![(host, &[][..])]);
+    let node = &mesh.nodes[0];
+    let rules = "type filter hook input priority 0; policy drop; iif lo accept; udp dport 4780-4799 accept";
+    sh(&node.host, &format!("nft 'table inet own {{ chain input {{ {rules}; }}; }}'"));
+    let hint = |command: &str, cause: &str| {
+        let report = shoal(node, command).run().stdout;
+        Some(report.lines().skip_while(|line| !line.contains(cause)).nth(1)?.rsplit_once(": ")?.1.to_owned())
+    };
+    sh(&node.host, &hint("mesh doctor", "opens port 4700/tcp").expect("a hint"));
+    assert_eq!(hint("mesh doctor", "opens port"), None);
+
+    let cure = eventually("the saved file is reported", PATIENCE, || {
+        sh(&node.host, "nft list ruleset > /etc/nftables.conf");
+        hint("system doctor", "boots without its firewall")
+    });
+    sh(&node.host, &format!("{cure}; unshare --net nft -f /etc/nftables.conf; grep 4700 /etc/nftables.conf"));
+}

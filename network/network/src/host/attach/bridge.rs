@@ -40,9 +40,9 @@ pub(super) fn build(
         warnings.push(format!("{error}; containers may have no connectivity"));
     }
     let serves_dns = network.has_names() || super::super::resolver::host_dns_is_loopback();
-    for chain in foreign::closed_chains().unwrap_or_default() {
+    for (chain, _) in foreign::closed_chains().unwrap_or_default().iter().filter(|(_, has_exception)| !has_exception) {
         if chain.direction != Direction::Input {
-            warnings.push(chain.advice("containers may have no connectivity").to_string());
+            warnings.push(chain.warning().to_string());
         } else if serves_dns {
             warnings.push(chain.advice("DNS queries from containers may fail").to_string());
         }

@@ -257,7 +257,7 @@ impl<'a> Listing<'a> {
             let rule = format!("{program} -I {chain} -p {protocol} {option} {range}");
             let [cause, remedy] = if ufw.is_some() {
                 [
-                    format!("ufw has no rule for port {port}, so only its rules for all ports admit clients"),
+                    format!("ufw has no rule for port {port}, so it is closed unless a wider rule opens it"),
                     format!("to open it to everybody, run: ufw allow {port}"),
                 ]
             } else if self.closes(chain, protocol) && !self.is_only_docker() {

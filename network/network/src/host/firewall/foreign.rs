@@ -27,6 +27,9 @@ pub(crate) fn compared_values(table: &str) -> io::Result<BTreeSet<Vec<u8>>> {
     Ok(comparisons.map(|(_, expression)| nested(expression, &[2, 3, 1]).to_vec()).collect())
 }
 
+/// Introduces commands of nft. Saving the whole ruleset would include shoal's tables.
+pub(crate) const KEEP_RULES: &str = "copy the rules into nftables.conf, and run";
+
 /// The place at which a chain sees a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Direction {
@@ -39,9 +42,9 @@ pub(crate) enum Direction {
 /// A chain of another program that drops packets of containers.
 #[derive(Debug)]
 pub(crate) struct ForeignDrop {
-    family: &'static str,
-    table: String,
-    chain: String,
+    pub(crate) family: &'static str,
+    pub(crate) table: String,
+    pub(crate) chain: String,
     pub(crate) direction: Direction,
 }
 
@@ -55,9 +58,6 @@ impl ForeignDrop {
     /// Names the chain as the cause of `effect`, with the cure in the words of its program.
     pub(crate) fn advice(&self, effect: &str) -> Advice {
         let Self { family, table, chain, direction } = self;
-        let is_of_iptables = *family != "inet"
-            && ["filter", "raw", "mangle"].contains(&table.as_str())
-            && chain.contains(|letter: char| letter.is_ascii_uppercase());
         let (culprit, remedy) = if table == "firewalld" && *direction == Direction::Prerouting {
             let cure = "sed -i 's/^IPv6_rpfilter=.*/IPv6_rpfilter=no/' /etc/firewalld/firewalld.conf";
             ("firewalld's IPv6_rpfilter".to_owned(), format!("run: {cure}; systemctl restart firewalld"))
@@ -72,7 +72,7 @@ impl ForeignDrop {
                 _ => "limit the denying rule to the host's own links, as in `deny in on eth0`: ufw status numbered",
             };
             ("a rule of ufw".to_owned(), remedy.to_owned())
-        } else if is_of_iptables || chain.starts_with("ufw") {
+        } else if self.is_of_iptables() || chain.starts_with("ufw") {
             let rules: &[&str] = match direction {
                 Direction::Prerouting => &["-i sh-+"],
                 Direction::Input if *family == "ip" => &["-i sh-+ -m conntrack --ctorigdstport 53"],
@@ -94,6 +94,17 @@ impl ForeignDrop {
         Advice { cause: format!("{effect}, because {culprit} drops the packets"), remedy }
     }
 
+    pub(crate) fn is_of_iptables(&self) -> bool {
+        self.family != "inet"
+            && ["filter", "raw", "mangle"].contains(&self.table.as_str())
+            && self.chain.contains(|letter: char| letter.is_ascii_uppercase())
+    }
+
+    /// Warns of a closed forward chain.
+    pub(crate) fn warning(&self) -> Advice {
+        self.advice("containers may have no connectivity")
+    }
+
     fn nft_remedy(&self) -> String {
         let Self { family, table, chain, direction } = self;
         let rules: &[&str] = match direction {
@@ -104,13 +115,13 @@ impl ForeignDrop {
         };
         let all = rules.iter().map(|rule| format!("nft insert rule {family} {table} {chain} {rule} accept"));
         let risk = if *direction == Direction::Forward { ", which opens published ports to everybody" } else { "" };
-        format!("to let them through{risk}, run and save: {}", Vec::from_iter(all).join("; "))
+        format!("to let them through{risk}, {KEEP_RULES}: {}", Vec::from_iter(all).join("; "))
     }
 }
 
-/// Finds the input and forward chains of other programs that drop packets by default and have no
-/// rule for shoal's links. Unlike a probe, this is cheap enough for each start of a container.
-pub(crate) fn closed_chains() -> io::Result<Vec<ForeignDrop>> {
+/// Finds the input and forward chains of other programs that drop packets by default, each with
+/// true if it has a rule for shoal's links. This is cheap enough for each start of a container.
+pub(crate) fn closed_chains() -> io::Result<Vec<(ForeignDrop, bool)>> {
     let mut socket = Socket::open(Family::Netfilter)?;
     let mut found = Vec::new();
     for answer in socket.dump(GETCHAIN, &[0, 0, 0, 0])? {
@@ -134,7 +145,9 @@ pub(crate) fn closed_chains() -> io::Result<Vec<ForeignDrop>> {
             (*own == chain || own.to_ascii_lowercase().contains("input") == (direction == Direction::Input))
                 && body.windows(BRIDGE_PREFIX.len()).any(|bytes| bytes == BRIDGE_PREFIX.as_bytes())
         });
-        found.extend(ForeignDrop::new(family, table, chain, direction).filter(|_| is_closed && !has_exception));
+        found.extend(
+            ForeignDrop::new(family, table, chain, direction).filter(|_| is_closed).map(|own| (own, has_exception)),
+        );
     }
     Ok(found)
 }
