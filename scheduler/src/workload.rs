@@ -67,6 +67,8 @@ pub struct RunDetails {
     pub paused: bool,
     /// True if the container's process has exited, but its monitor has not recorded that.
     pub has_exited: bool,
+    /// True if another program has deleted a network link of the container.
+    pub has_lost_link: bool,
 }
 
 /// The inputs for creating the container of a local instance.

@@ -275,7 +275,7 @@ impl Core {
                 container,
                 health,
                 addresses,
-                details: RunDetails { oom_kills, listening, awaited_port, paused, has_exited },
+                details: RunDetails { oom_kills, listening, awaited_port, paused, has_exited, has_lost_link },
             } => {
                 own.start_sent = true;
                 own.running_since.get_or_insert(now);
@@ -288,6 +288,8 @@ impl Core {
                 row.listening = listening;
                 readiness::note_awaited_port(&mut row, awaited_port);
                 row.paused = paused;
+                let has_lost_link = has_lost_link && row.phase != Phase::Stopping;
+                let health = if has_lost_link { HealthStatus::Unhealthy } else { health };
                 let is_held = health != HealthStatus::Unhealthy && (paused || self.must_listen_first(&row));
                 let health = if is_held { HealthStatus::Starting } else { health };
                 let own = self.own.entry(id.to_owned()).or_default();
@@ -302,9 +304,10 @@ impl Core {
                     row.oom = Some(OomKills { count: oom_kills, last_ms: now });
                 }
                 advance(&mut row, Phase::Running);
-                let restarts = row.ready != Some(Readiness::Healthcheck);
+                let restarts = has_lost_link || row.ready != Some(Readiness::Healthcheck);
                 if health == HealthStatus::Unhealthy && restarts && own.failing.is_none() {
-                    own.failing = Some("unhealthy: its health check failed".to_owned());
+                    let cause = if has_lost_link { "its network link was deleted" } else { "its health check failed" };
+                    own.failing = Some(format!("unhealthy: {cause}"));
                     self.put_if_changed(row);
                     self.stop(id, "unhealthy");
                     return;

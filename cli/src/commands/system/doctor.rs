@@ -5,6 +5,7 @@ use crate::error::Error;
 use crate::output::conditions::print_checks;
 use client::doctor::Check;
 use engine::Engine;
+use scheduler::workload::LABEL_INSTANCE;
 use std::process::ExitCode;
 
 /// Check this host's programs, disk, packet filters, containers and backups; exits with 1 if a
@@ -37,7 +38,8 @@ fn links(engine: &Engine) -> Vec<Check> {
 }
 
 fn probes(engine: &Engine) -> Vec<Check> {
-    let Some(failures) = engine.networks().probe() else { return Vec::new() };
+    let is_replica = |id: &str| engine.load(id).is_ok_and(|own| own.record.label(LABEL_INSTANCE).is_some());
+    let Some(failures) = engine.networks().probe(is_replica) else { return Vec::new() };
     if failures.is_empty() {
         return vec![Check { ok: true, what: "no probe from the containers' side is lost".to_owned(), hint: None }];
     }

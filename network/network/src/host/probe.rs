@@ -12,10 +12,11 @@ use super::interface::is;
 use super::ipam::Refusal;
 use super::{Networks, resolver};
 use crate::overlay::{DEVICE, probe_address};
-use crate::{Advice, Driver, Error, Network, Step, Subnet};
+use crate::{Advice, Driver, Error, Member, Network, Step, Subnet};
 use endpoint::{Endpoint, Probe};
 use ipnet::IpNet;
 use kernel::netlink::{Family, Socket, link, route};
+use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -41,7 +42,8 @@ pub struct Prober {
 #[derive(Debug, Default)]
 struct Shared {
     peers: Vec<Vec<IpNet>>,
-    findings: Vec<Advice>,
+    failure: Option<Advice>,
+    unlinked: BTreeMap<String, Advice>,
 }
 
 fn lock(shared: &Mutex<Shared>) -> MutexGuard<'_, Shared> {
@@ -67,7 +69,12 @@ impl Prober {
             cause: "the probes of the network have stopped".to_owned(),
             remedy: "restart the node: shoal mesh down; shoal mesh up --detach".to_owned(),
         });
-        shared.findings.iter().cloned().chain(ended).collect()
+        shared.failure.iter().cloned().chain(ended).collect()
+    }
+
+    /// Returns the ids of the containers whose loss of a link has lasted, each with its cure.
+    pub fn unlinked(&self) -> BTreeMap<String, Advice> {
+        lock(&self.shared).unlinked.clone()
     }
 }
 
@@ -82,7 +89,8 @@ fn unchecked(error: Error) -> Advice {
 impl Networks {
     fn keep_probing(&self, network: &Network, shared: &Mutex<Shared>, stopped: &mpsc::Receiver<()>) {
         let mut endpoint = None;
-        let mut failing: Vec<(Advice, Instant)> = Vec::new();
+        let mut failing_since: Option<Instant> = None;
+        let mut lost_since = BTreeMap::<String, Instant>::new();
         let mut pause = RETRY;
         // Nodes start at different peers, and stay with one while its probes fail.
         let mut turn = network.id.bytes().map(usize::from).sum::<usize>();
@@ -91,15 +99,17 @@ impl Networks {
             let peer = peers.get(turn % peers.len().max(1)).map(Vec::as_slice).unwrap_or_default();
             let failure = self.probe_mesh(network, &mut endpoint, peer).unwrap_or_else(|error| Some(unchecked(error)));
             turn += usize::from(failure.is_none());
-            let lost = self.lost_links().unwrap_or_default();
-            let dated = |found: Advice| {
-                let known = failing.iter().find(|(own, _)| own.remedy == found.remedy);
-                (found, known.map_or_else(Instant::now, |(_, since)| *since))
-            };
-            failing = failure.into_iter().chain(lost).map(dated).collect();
-            let lasting = failing.iter().filter(|(_, since)| since.elapsed() >= LASTING);
-            lock(shared).findings = lasting.map(|(found, _)| found.clone()).collect();
-            pause = if failing.is_empty() { EVERY } else { RETRY };
+            let mut lost = self.lost_links().unwrap_or_default();
+            let now = Instant::now();
+            // A failure whose cause changes has not ended.
+            failing_since = failure.is_some().then_some(failing_since.unwrap_or(now));
+            lost_since.retain(|id, _| lost.contains_key(id));
+            let has_lasted = |since: Instant| now.duration_since(since) >= LASTING;
+            lost.retain(|id, _| has_lasted(*lost_since.entry(id.clone()).or_insert(now)));
+            let mut found = lock(shared);
+            found.failure = failure.filter(|_| failing_since.is_some_and(has_lasted));
+            found.unlinked = lost;
+            pause = if failing_since.is_none() && lost_since.is_empty() { EVERY } else { RETRY };
         }
     }
 
@@ -130,7 +140,7 @@ impl Networks {
 
     /// Probes each bridge network that has containers, from a temporary namespace. Returns the
     /// failures, or `None` if there is nothing to probe. Takes some seconds if packets are lost.
-    pub fn probe(&self) -> Option<Vec<Advice>> {
+    pub fn probe(&self, is_replica: impl Fn(&str) -> bool) -> Option<Vec<Advice>> {
         // Rootless bridges lie in a namespace that no firewall of the host filters.
         let mut used = self.list().ok().filter(|_| self.uplink.is_none())?;
         used.retain(|own| own.driver == Driver::Bridge && self.members(own).is_ok_and(|all| !all.is_empty()));
@@ -138,7 +148,11 @@ impl Networks {
         let mut failures = used.iter().filter_map(|network| self.probe_once(network).transpose());
         let failure = failures.next().map(|found| found.unwrap_or_else(unchecked));
         // The link of a container that is stopping is missing for a moment.
-        let still_lost = self.lost_links().unwrap_or_default().into_iter().filter(|own| lost.contains(own));
+        let still_lost = self.lost_links().unwrap_or_default().into_iter().filter(|(id, _)| lost.contains_key(id));
+        let still_lost = still_lost.map(|(id, Advice { cause, remedy })| {
+            let wait = "wait until the node replaces this replica, and check that it runs: shoal mesh doctor";
+            Advice { cause, remedy: if is_replica(&id) { wait.to_owned() } else { remedy } }
+        });
         (!used.is_empty()).then(|| failure.into_iter().chain(still_lost).collect())
     }
 
@@ -210,8 +224,9 @@ impl Networks {
         Ok(None)
     }
 
-    /// Names the containers whose veth pair another program has deleted.
-    fn lost_links(&self) -> Result<Vec<Advice>, Error> {
+    /// Names the containers whose veth pair another program has deleted, by their ids. A container
+    /// that is starting or stopping may be among them.
+    pub fn lost_links(&self) -> Result<BTreeMap<String, Advice>, Error> {
         let mut members = Vec::new();
         for network in self.list()?.iter().filter(|own| own.driver == Driver::Bridge) {
             // A container joins the mesh's network before it gets its link and its name servers.
@@ -220,11 +235,11 @@ impl Networks {
         }
         let links = Socket::open(Family::Route).and_then(|mut host| link::list(&mut host)).step(probing)?;
         members.retain(|own| links.iter().all(|link| link.name != own.attachment.host_interface));
-        let advice = members.iter().map(|own| Advice {
+        let advice = |own: &Member| Advice {
             cause: format!("container {} has lost its link to network {}", own.name, own.attachment.network),
             remedy: format!("connect it again: shoal restart {}", own.name),
-        });
-        Ok(advice.collect())
+        };
+        Ok(members.iter().map(|own| (own.attachment.container.clone(), advice(own))).collect())
     }
 }
 

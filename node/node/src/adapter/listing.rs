@@ -125,6 +125,9 @@ impl Host {
 
     fn running_state(&self, container: &Container, ports: Option<Ports>, is_unchecked: bool) -> Observed {
         let state = &container.state;
+        // The container may have got a new link since the last probe.
+        let is_unlinked = self.tracker.is_unlinked(container.id())
+            && self.engine.networks().lost_links().is_ok_and(|lost| lost.contains_key(container.id()));
         let has_exited = !state.process.alive();
         Observed::Running {
             container: container.id().to_owned(),
@@ -143,6 +146,7 @@ impl Host {
                 listening: ports.and_then(|ports| ports.tcp).filter(|open| open.len() <= PORTS_MAX),
                 paused: state.status == Status::Paused,
                 has_exited,
+                has_lost_link: is_unlinked && !has_exited,
             },
         }
     }

@@ -375,10 +375,12 @@ impl traits::Network for Host {
         let mut state = self.network_state();
         state.keep_links(&networks);
         let probed = state.probe(&networks);
+        let mut unlinked = state.prober.as_ref().map(Prober::unlinked).unwrap_or_default();
         let link_error = state.link_error.clone().or_else(|| probed.as_ref().err().map(ToString::to_string));
         let is_due = state.watch.as_mut().is_some_and(HostWatch::take_exceptions);
         // A firewall's program can take seconds, in which routes must follow the mesh.
         drop(state);
+        self.tracker.take_unlinked_replicas(&mut unlinked);
         let firewall_error = if is_due { networks.keep_exceptions().err() } else { None };
         if let Some(watch) = self.network_state().watch.as_mut().filter(|_| firewall_error.is_some()) {
             watch.exceptions.request();
@@ -391,6 +393,7 @@ impl traits::Network for Host {
             .chain(networks.dhcpcd_conflict())
             .chain(network::host::unloadable_ruleset())
             .chain(probed.unwrap_or_default())
+            .chain(unlinked.into_values())
             .collect()
     }
 

@@ -13,10 +13,11 @@ use ::engine::event::Event;
 use ::engine::host::events::{self, Follower, Watcher};
 use kernel::process::ProcessId;
 use kernel::sync::locked;
+use network::Advice;
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
 use rustix::process::{Resource, getrlimit};
 use scheduler::workload::LABEL_INSTANCE;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -39,6 +40,8 @@ pub(super) struct Tracker {
     epoll: Epoll,
     pidfds_max: usize,
     containers: Mutex<HashMap<String, Tracked>>,
+    /// The replicas whose loss of a link has lasted, each with whether the thread has named it.
+    unlinked: Mutex<HashMap<String, bool>>,
     /// The callbacks of [`crate::host::traits::Proxy::watch_running`].
     proxy: Mutex<Vec<ProxyChanged>>,
 }
@@ -67,6 +70,7 @@ impl Tracker {
             epoll: Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?,
             pidfds_max: usize::try_from(descriptors / DESCRIPTOR_SHARE).unwrap_or(usize::MAX),
             containers: Mutex::default(),
+            unlinked: Mutex::default(),
             proxy: Mutex::default(),
         })
     }
@@ -101,7 +105,7 @@ impl Tracker {
         std::thread::Builder::new().name("events".to_owned()).spawn(follow).map(drop)
     }
 
-    /// Returns the ids of the containers that `news` or an ended process concerns.
+    /// Returns the ids of the containers that `news`, an ended process or a lost link concerns.
     fn changed(&self, news: &[Event], ready: &[EpollEvent]) -> Vec<String> {
         let mut containers = locked(&self.containers);
         let mut ids: Vec<String> = news.iter().filter_map(container_of).cloned().collect();
@@ -116,7 +120,27 @@ impl Tracker {
                 ids.extend(ended.map(|_| id.clone()));
             }
         }
+        for (id, is_named) in locked(&self.unlinked).iter_mut() {
+            if !std::mem::replace(is_named, true) {
+                ids.push(id.clone());
+            }
+        }
         ids
+    }
+
+    /// Takes the replicas out of the containers that have `lost` a link, and has them read again.
+    pub(super) fn take_unlinked_replicas(&self, lost: &mut BTreeMap<String, Advice>) {
+        let containers = locked(&self.containers);
+        let mut unlinked = locked(&self.unlinked);
+        unlinked.retain(|id, _| lost.contains_key(id));
+        for id in lost.keys().filter(|id| containers.get(*id).is_some_and(|own| own.instance.is_some())) {
+            unlinked.entry(id.clone()).or_default();
+        }
+        lost.retain(|id, _| containers.get(id).is_some_and(|own| own.instance.is_none()));
+    }
+
+    pub(super) fn is_unlinked(&self, id: &str) -> bool {
+        locked(&self.unlinked).contains_key(id)
     }
 
     /// Records a container that was just read, and watches its processes. If its next change may

@@ -91,3 +91,16 @@ fn the_ports_and_the_saved_file_of_an_own_nftables_table_are_checked() {
     });
     sh(&node.host, &format!("{cure}; unshare --net nft -f /etc/nftables.conf; grep 4700 /etc/nftables.conf"));
 }
+
+#[test]
+fn a_replica_whose_link_is_deleted_is_replaced() {
+    let mesh = Mesh::of(vec![(Host::new("node"), &[][..])]);
+    let node = &mesh.nodes[0];
+    mesh.serve("web", 8080, 1);
+    // This group holds the host's ends of all veth pairs.
+    sh(&node.host, "ip link del group 0x73687665");
+    eventually("the replica ends with the cause", 2 * PATIENCE, || {
+        shoal(node, "service ps --no-trunc web").ok().contains("its network link was deleted").then_some(())
+    });
+    mesh.answers(node, 8080);
+}
