@@ -1,6 +1,7 @@
 //! The questions of a registry to each node.
 
 use super::{Caller, Fleet, FleetError, Request, Work};
+use crate::images::hosted::Settings;
 use engine::Engine;
 use kernel::sync::locked;
 use observe::Host;
@@ -16,6 +17,14 @@ use std::time::{Duration, Instant};
 const CLAIMED_FOR: Duration = Duration::from_secs(120);
 /// Maximum number of the claims of one project. A further one replaces the oldest.
 const CLAIMS_MAX: usize = 1_024;
+
+/// Returns true if a reference of `project` keeps `image` from retention. Admission checks the right
+/// to read another's repository only under the host names of the mesh's `registry`.
+pub(crate) fn may_keep(registry: Option<&Settings>, project: Option<&str>, image: &str) -> bool {
+    let Some(project) = project.filter(|name| !name.is_empty()) else { return true };
+    let Ok(image) = image.parse::<oci::Reference>() else { return false };
+    access::rights::owns(project, image.repository()) || registry.is_some_and(|own| own.repository_of(&image).is_some())
+}
 
 /// The images of the deployments at this node that have no row yet, by project.
 #[derive(Debug, Default)]
@@ -73,10 +82,14 @@ impl Request for UsedImages {
         if let Some(process) = fleet.process() {
             // The claims come first, because each ends after its row is written.
             images = process.claims.images();
+            let registry = Settings::read(&process.mesh).await?;
             for row in process.mesh.rows_with(Table::SERVICE, "", true).await? {
                 let unreadable = |_| FleetError::failed("the row of a service is unreadable; upgrade shoal");
                 let service = row.body.parse::<ServiceRow>().map_err(unreadable)?;
-                images.extend(service.specs().map(|spec| spec.template.container.image.clone()));
+                let counted = service
+                    .specs()
+                    .filter(|spec| may_keep(registry.as_ref(), spec.project(), &spec.template.container.image));
+                images.extend(counted.map(|spec| spec.template.container.image.clone()));
                 // A bare digest counts in all repositories, which only administrators may ask for.
                 let trusted = service.specs().filter(|spec| spec.project().is_none());
                 let names = trusted.filter_map(|spec| spec.template.container.image.split_once('@'));
@@ -114,7 +127,11 @@ pub(crate) fn container_images(engine: &Engine) -> io::Result<BTreeSet<String>> 
     let manifests = image::rootfs::used_manifests(&store).map_err(io::Error::other)?;
     let mut images: BTreeSet<String> = manifests.iter().map(ToString::to_string).collect();
     for container in containers {
-        images.insert(container.record.image.clone());
+        // The digests protect what a project's container runs from the repositories of others.
+        let project = container.record.config.labels.get(service::PROJECT_LABEL).map(String::as_str);
+        if may_keep(None, project, &container.record.image) {
+            images.insert(container.record.image.clone());
+        }
         match store.find(&container.record.image_id) {
             Err(error @ image::StoreError::Io { .. }) => return Err(io::Error::other(error)),
             found => images.extend(found.ok().map(|image| image.target.digest.to_string())),
@@ -126,6 +143,20 @@ pub(crate) fn container_images(engine: &Engine) -> io::Result<BTreeSet<String>> 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_project_keeps_the_images_of_others_only_under_the_names_of_the_registry() {
+        let former_hosts = BTreeSet::from(["old.test".to_owned()]);
+        let registry = Settings { v: 1, host: "r.test".to_owned(), former_hosts, is_enabled: true, cache: None };
+        for image in ["r.test/bank/app:1", "old.test/bank/app:1", "other.test/shop/app:1"] {
+            assert!(may_keep(Some(&registry), Some("shop"), image), "{image}");
+        }
+        let pinned = format!("other.test/bank/app@sha256:{}", "a".repeat(64));
+        for image in ["other.test/bank/app:1", "bank/app", pinned.as_str()] {
+            assert!(!may_keep(Some(&registry), Some("shop"), image), "{image}");
+            assert!(may_keep(Some(&registry), None, image), "{image}");
+        }
+    }
 
     #[test]
     fn a_project_ends_only_its_own_claims() {

@@ -361,8 +361,13 @@ impl Context {
     /// Protects an image from retention while `project` deploys it. Call it before the tag is
     /// resolved: it waits for a retention that has missed the claim.
     pub(super) async fn claim_image(&self, project: Option<&str>, image: &str) {
+        let is_own = crate::fleet::registry::may_keep(None, project, image);
         let Ok(image) = image.parse::<oci::Reference>() else { return };
-        let owner = self.registry.repository_of(&image).and_then(|name| self.fleet.identity().project_of(&name));
+        let repository = self.registry.repository_of(&image);
+        if !is_own && repository.is_none() {
+            return;
+        }
+        let owner = repository.and_then(|name| self.fleet.identity().project_of(&name));
         self.process().claims.add(project, image);
         if let Some(owner) = owner.filter(|owner| owner.settings.retention.is_some()) {
             let party = serve::limiter::Party::Project(owner.name);

@@ -301,12 +301,16 @@ fn finish(result: Result<(), Problem>, done: StackChange, name_changes: bool) ->
 /// Returns the images of all stored releases, or `None` if this node cannot read one of them.
 pub(super) async fn released_images(context: &Context) -> Option<Vec<String>> {
     let mut images = Vec::new();
+    let registry = crate::images::hosted::Settings::read(&context.mesh).await.ok()?;
     let rows = context.mesh.rows_with(p2p::table::Table::STACK, "", true).await.ok()?;
     for stack in rows.iter().map(|row| &row.key.id).filter(|id| !id.contains('/')) {
         let Some(stored) = Stored::read(context, stack).await.ok()? else { continue };
         for release in stored.row.releases() {
             let definition = Definition::read(context, stack, &release.definition).await.ok()??;
-            images.extend(definition.services.into_iter().map(|spec| spec.template.container.image));
+            let counted = definition.services.into_iter().filter(|spec| {
+                crate::fleet::registry::may_keep(registry.as_ref(), spec.project(), &spec.template.container.image)
+            });
+            images.extend(counted.map(|spec| spec.template.container.image));
         }
     }
     Some(images)

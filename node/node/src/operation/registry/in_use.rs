@@ -1,7 +1,8 @@
 //! Lists the images that the mesh's services, jobs and containers run, or can roll back to.
 
 use crate::fleet::FleetError;
-use crate::fleet::registry::UsedImages;
+use crate::fleet::registry::{UsedImages, may_keep};
+use crate::images::hosted::Settings;
 use crate::operation::context::Context;
 use crate::operation::stacks;
 use ::registry::InUse;
@@ -15,9 +16,13 @@ pub(super) async fn images(context: &Context) -> io::Result<InUse> {
     if let Some(away) = context.registry.members().await?.iter().find(|member| member.liveness != Liveness::Alive) {
         return Err(io::Error::other(format!("the services of {} are unknown; start or evict that node", away.name)));
     }
-    let running = |core: &Core, _| {
-        core.is_current()
-            .then(|| Vec::from_iter(core.instances().filter(|row| !row.phase.ended()).map(|row| row.image.clone())))
+    let registry = Settings::read(&context.mesh).await.map_err(io::Error::other)?;
+    let running = move |core: &Core, _| {
+        let counted = core.instances().filter(|row| {
+            let project = core.service(&row.service).and_then(|(service, _)| service.spec.project());
+            !row.phase.ended() && may_keep(registry.as_ref(), project, &row.image)
+        });
+        core.is_current().then(|| Vec::from_iter(counted.map(|row| row.image.clone())))
     };
     let images = context.handle.query(running).await.flatten();
     let mut images = images.ok_or_else(|| io::Error::other("this node is still catching up; try again"))?;
