@@ -38,16 +38,15 @@ pub(super) async fn images(context: &Context) -> io::Result<InUse> {
 async fn ask_nodes(context: &Context) -> io::Result<Vec<String>> {
     let failed = |error: FleetError| io::Error::other(error.message);
     let fleet = context.fleet.for_party(crate::request_slots::current_party());
-    let nodes = fleet.nodes(None).await.map_err(failed)?;
+    let mut nodes = fleet.nodes(None).await.map_err(failed)?;
+    // A worker could delay retention under its locks, or keep any image. The rows name its replicas.
+    nodes.retain(|node| node.peer.as_ref().is_none_or(|member| member.role.is_trusted()));
     let all = fleet.ask_all(nodes, &UsedImages {}).await.map_err(failed)?;
-    for (node, error) in &all.failures {
+    if let Some((node, error)) = all.failures.first() {
         // The cause may name a container of another project than the caller's.
         tracing::warn!("failed to list the images in use on {}: {}", node.name, error.message);
-        // A worker is not trusted, and so must not be able to stop retention.
-        if node.peer.as_ref().is_none_or(|member| member.role.is_trusted()) {
-            let name = &node.name;
-            return Err(io::Error::other(format!("{name} did not list its own; try again, or see this node's log")));
-        }
+        let name = &node.name;
+        return Err(io::Error::other(format!("{name} did not list its own; try again, or see this node's log")));
     }
     Ok(all.answers.into_iter().flat_map(|(_, images)| images).collect())
 }
