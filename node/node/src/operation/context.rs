@@ -359,19 +359,21 @@ impl Context {
     }
 
     /// Protects an image from retention while `project` deploys it. Call it before the tag is
-    /// resolved: it waits for a retention that has missed the claim.
-    pub(super) async fn claim_image(&self, project: Option<&str>, image: &str) {
+    /// resolved: it waits for a retention that has missed the claim. Returns a warning if it gives up.
+    pub(super) async fn claim_image(&self, project: Option<&str>, image: &str) -> Option<String> {
         let is_own = crate::fleet::registry::may_keep(None, project, image);
-        let Ok(image) = image.parse::<oci::Reference>() else { return };
-        let repository = self.registry.repository_of(&image);
+        let reference = image.parse::<oci::Reference>().ok()?;
+        let repository = self.registry.repository_of(&reference);
         if !is_own && repository.is_none() {
-            return;
+            return None;
         }
         let owner = repository.and_then(|name| self.fleet.identity().project_of(&name));
-        self.process().claims.add(project, image);
-        if let Some(owner) = owner.filter(|owner| owner.settings.retention.is_some()) {
-            let party = serve::limiter::Party::Project(owner.name);
-            let _ = tokio::time::timeout(RETENTION_WITHIN, Box::pin(self.registry.exclude(&party))).await;
+        self.process().claims.add(project, reference);
+        let owner = owner.filter(|owner| owner.settings.retention.is_some())?;
+        let party = serve::limiter::Party::Project(owner.name);
+        match tokio::time::timeout(RETENTION_WITHIN, Box::pin(self.registry.exclude(&party))).await {
+            Ok(Ok(_)) => None,
+            _ => Some(format!("the registry is busy, and retention may be deleting {image}; check that it exists")),
         }
     }
 

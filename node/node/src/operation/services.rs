@@ -130,8 +130,10 @@ impl Operation for request::ImagePin {
             return Err(Problem::bad_request("missing query parameter `image`"));
         }
         let image = &self.image;
-        context.claim_image(None, image).await;
-        Ok(pin_image(&context.mesh, &(context.worker.engine() as Arc<dyn Images>), image, &[], None).await)
+        let busy = context.claim_image(None, image).await;
+        let mut pin = pin_image(&context.mesh, &(context.worker.engine() as Arc<dyn Images>), image, &[], None).await;
+        pin.warning = pin.warning.or(busy);
+        Ok(pin)
     }
 }
 

@@ -194,13 +194,14 @@ async fn pin_images(
 ) -> Result<Vec<String>, Problem> {
     let images: Arc<dyn Images> = context.worker.engine();
     let mut pins = BTreeMap::new();
+    let mut busy: Vec<String> = Vec::new();
     for spec in &mut stack.body.services {
         let tag = &spec.template.container.image;
         spec.template.container.image = match plan::image(spec, deployed, stack.body.resolve_image) {
             Image::Use(image) => image,
             Image::Resolve { fallback } => {
                 if !pins.contains_key(tag) {
-                    context.claim_image(spec.project(), tag).await;
+                    busy.extend(context.claim_image(spec.project(), tag).await);
                     pins.insert(tag.clone(), pin::resolve(&context.mesh, &images, tag, deployed, spec.project()).await);
                 }
                 match &pins[tag] {
@@ -210,7 +211,7 @@ async fn pin_images(
             }
         };
     }
-    Ok(pins.into_values().filter_map(|pin| pin.ok()?.warning).collect())
+    Ok(pins.into_values().filter_map(|pin| pin.ok()?.warning).chain(busy).collect())
 }
 
 fn missing_image(tag: &str, cause: &pin::TagError) -> Problem {

@@ -70,7 +70,9 @@ fn is_foreign_tag(context: &Context, project: &str, image: &str) -> bool {
 async fn pin_foreign(context: &Context, project: &str, image: &str) -> Result<Option<String>, Problem> {
     let Some(tag) = pin::unpinned(image).filter(|_| is_foreign_tag(context, project, image)) else { return Ok(None) };
     let images: Arc<dyn Images> = context.worker.engine();
-    context.claim_image(Some(project), image).await;
+    if context.claim_image(Some(project), image).await.is_some() {
+        return Err(Problem::refused(format!("image: failed to use {image}: the registry is busy; try again")));
+    }
     let pinned = match hosted::find(&context.mesh, image).await? {
         Some(found) => found.target.map(|target| tag.with_digest(target.digest).familiar()),
         None => pin::resolve(&context.mesh, &images, image, &[], Some(project)).await.ok().map(|found| found.image),

@@ -86,10 +86,10 @@ fn may_run_without_lease(service: &str, node: &str) -> Problem {
 pub(super) async fn pinned(context: &Context, spec: &mut ServiceSpec, before: Option<&ServiceRow>) -> Vec<String> {
     let images: Arc<dyn Images> = context.worker.engine();
     let rows = before.map_or(&[][..], std::slice::from_ref);
-    context.claim_image(spec.project(), &spec.template.container.image).await;
+    let busy = context.claim_image(spec.project(), &spec.template.container.image).await;
     let pin = pin_image(&context.mesh, &images, &spec.template.container.image, rows, spec.project()).await;
     spec.template.container.image = pin.image;
-    pin.warning.into_iter().collect()
+    pin.warning.into_iter().chain(busy).collect()
 }
 
 /// Takes the lock that serializes the assignment of published ports and addresses, if the service
