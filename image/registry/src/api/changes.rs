@@ -8,9 +8,13 @@ use crate::contents::Contents;
 use crate::error::{Code, Refusal};
 use access::registry::EventKind;
 use http::StatusCode;
+use image::remote::client::TagWrite;
 use oci::Digest;
 use std::io;
 use std::sync::Arc;
+
+/// The name of the lock of all repositories that no project owns.
+const UNOWNED: &str = "-";
 
 /// The user and the repository of an event.
 #[derive(Debug, Clone, Copy)]
@@ -45,6 +49,17 @@ impl Registry {
         {
             lock = cluster.lock_project(&project.name).await.map_err(unavailable("lock the project"))?;
         }
+        self.refresh(repository).await?;
+        Ok(lock)
+    }
+
+    /// Like [`Self::begin_change`], but a write with a condition takes the lock in any project.
+    pub(super) async fn begin_write(&self, repository: &str, write: TagWrite) -> Result<ProjectLock, Refusal> {
+        let Some(cluster) = self.cluster.as_ref().filter(|_| write.replaces.is_some()) else {
+            return self.begin_change(repository).await;
+        };
+        let name = self.project_of(repository).map_or_else(|| UNOWNED.to_owned(), |project| project.name);
+        let lock = cluster.lock_project(&name).await.map_err(unavailable("lock the project"))?;
         self.refresh(repository).await?;
         Ok(lock)
     }
