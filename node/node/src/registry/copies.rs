@@ -101,13 +101,21 @@ impl MeshRegistry {
     pub(super) async fn count(&self, repository: &str, mut census: Census, renews: bool) -> io::Result<Census> {
         let members = self.live_members().await?;
         for batch in Vec::from_iter(census.keys().copied()).chunks(BATCH_MAX) {
-            let answers = join_all(members.iter().map(|member| self.sizes(*member, repository, batch, renews))).await;
-            for (member, sizes) in members.iter().zip(answers) {
+            let mut pending = futures::stream::FuturesUnordered::new();
+            for member in &members {
+                pending.push(async move { (member, self.sizes(*member, repository, batch, renews).await) });
+            }
+            while let Some((member, sizes)) = pending.next().await {
                 for (digest, size) in batch.iter().zip(sizes.unwrap_or_default()) {
                     if let Some((held, size)) = census.get_mut(digest).zip(size) {
                         held.size = size;
                         held.holders.push(*member);
+                        held.holders.sort_by_key(|holder| members.iter().position(|id| id == holder));
                     }
+                }
+                // A push may hold the lock of its project, and needs no further answer.
+                if renews && census.values().all(|held| held.holders.len() >= COPIES) {
+                    break;
                 }
             }
         }
