@@ -13,7 +13,7 @@ use crate::error::{Code, Refusal};
 use crate::ledger::Pusher;
 use access::registry::EventKind;
 use oci::Digest;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::time::Instant;
 use text::quantity::show_memory;
@@ -178,9 +178,24 @@ impl Registry {
     }
 
     /// Removes the layers of the refused pushes, and the uploads of the abandoned ones, that have
-    /// been idle for long enough at `now`. The registry's upkeep calls it every second.
+    /// been idle for long enough at `now`. The registry's upkeep does the same every second.
     pub async fn take_back_idle_pushes(&self, now: Instant) {
+        for pushers in self.idle_pushes(now).into_values() {
+            self.take_back_all(pushers, now).await;
+        }
+    }
+
+    /// Returns the pushes of each project that have something to take back.
+    pub(super) fn idle_pushes(&self, now: Instant) -> BTreeMap<String, Vec<Pusher>> {
+        let mut projects: BTreeMap<String, Vec<Pusher>> = BTreeMap::new();
         for pusher in self.ledger.expire(now) {
+            projects.entry(pusher.project.clone()).or_default().push(pusher);
+        }
+        projects
+    }
+
+    pub(super) async fn take_back_all(&self, pushers: Vec<Pusher>, now: Instant) {
+        for pusher in pushers {
             self.take_back(&pusher, now).await;
         }
     }

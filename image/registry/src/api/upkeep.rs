@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use text::prometheus::Exposition;
+use tokio::task::{AbortHandle, JoinSet};
 
 /// Interval at which refused pushes, the settings of webhooks and due retention are looked at.
 const TICK: Duration = Duration::from_secs(1);
@@ -52,7 +53,9 @@ impl Registry {
         tokio::join!(sweep, self.follow_pushes(), self.follow_projects(), self.collect_garbage());
     }
 
-    async fn follow_pushes(&self) {
+    async fn follow_pushes(self: &Arc<Self>) {
+        let mut tasks = JoinSet::<()>::new();
+        let mut busy: BTreeMap<String, AbortHandle> = BTreeMap::new();
         let mut has_failed = false;
         loop {
             // Accounts that cannot be read have no projects, and must not cost the events.
@@ -64,7 +67,15 @@ impl Registry {
                 has_failed = resumed.is_err();
             }
             tokio::time::sleep(TICK).await;
-            self.take_back_idle_pushes(Instant::now()).await;
+            while tasks.try_join_next().is_some() {}
+            busy.retain(|_, task| !task.is_finished());
+            let now = Instant::now();
+            // Each project has its own task, which may wait minutes for the project's lock.
+            for (project, pushers) in self.idle_pushes(now) {
+                let registry = Arc::clone(self);
+                let work = async move { registry.take_back_all(pushers, now).await };
+                busy.entry(project).or_insert_with(|| tasks.spawn(work));
+            }
             self.webhooks.update(|project, name| self.project_of(project)?.settings.webhooks.remove(name));
         }
     }
