@@ -38,6 +38,18 @@ struct Writes {
     unlisted: Vec<Digest>,
 }
 
+impl Writes {
+    /// Adds the rows of a push. As on a single host, only tags can be backdated: retention spares
+    /// the platforms that are newer than their index.
+    fn add_manifest(&mut self, repository: &str, mut entry: Entry, tags: &[String]) -> io::Result<()> {
+        let tagged = Body::json(&entry)?;
+        entry.pushed = entry.pushed.max(kernel::time::now());
+        self.rows.push((hosted::manifest_key(repository, &entry.digest), Some(Body::json(&entry)?)));
+        self.rows.extend(tags.iter().map(|tag| (hosted::tag_key(repository, tag), Some(tagged.clone()))));
+        Ok(())
+    }
+}
+
 /// Has the files compared with the rows when it is dropped, even if the client has disconnected.
 struct Outdate<'a>(&'a MeshRegistry, &'a str);
 
@@ -128,10 +140,7 @@ impl MeshRegistry {
                 self.spread_image(repository, descriptor).await?;
                 let Descriptor { media_type, digest, size, .. } = Descriptor::clone(descriptor);
                 let entry = Entry { v: hosted::VERSION, digest, media_type, size, subject: *subject, pushed: *pushed };
-                let body = Body::json(&entry)?;
-                let tags = tags.iter().map(|tag| hosted::tag_key(repository, tag));
-                let keys = [hosted::manifest_key(repository, &digest)].into_iter().chain(tags);
-                writes.rows.extend(keys.map(|key| (key, Some(body.clone()))));
+                writes.add_manifest(repository, entry, tags)?;
             }
         }
         Ok(())
@@ -289,6 +298,16 @@ pub(super) mod tests {
         let descriptor = Descriptor::new(media::OCI_INDEX, Digest::sha256(&raw), raw.len() as u64);
         storage.put_manifest(repository, &descriptor, &raw, None).unwrap();
         descriptor
+    }
+
+    #[test]
+    fn only_the_tag_of_a_push_is_backdated() {
+        let digest = Digest::sha256(b"x");
+        let entry = Entry { v: 1, digest, media_type: "a/b".to_owned(), size: 1, subject: None, pushed: 5 };
+        let mut writes = Writes::default();
+        writes.add_manifest("a", entry, &["1".to_owned()]).unwrap();
+        let pushed = |row: usize| writes.rows[row].1.as_ref().unwrap().parse::<Entry>().unwrap().pushed;
+        assert!(pushed(0) > 5 && pushed(1) == 5);
     }
 
     #[test]
