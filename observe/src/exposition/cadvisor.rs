@@ -177,7 +177,7 @@ fn labels(record: &Record) -> BTreeMap<String, String> {
     let is_reserved = |key: &str| ["com_docker_", "shoal_"].iter().any(|start| label_name(key).starts_with(start));
     let (mut reserved, others): (Vec<_>, Vec<_>) = own.iter().partition(|(key, _)| is_reserved(key));
     reserved.retain(|(key, _)| !is_lookalike(key));
-    // Members of a project can set some reserved labels, which must not displace those of the owner.
+    // Project members can set some reserved labels, which must not displace those of the owner.
     reserved.sort_by_key(|(key, value)| {
         let is_owner =
             OWNER_LABELS.iter().any(|own| key.as_str() == *own || (own.ends_with('.') && key.starts_with(own)));

@@ -53,14 +53,14 @@ impl ServiceSockets {
 
     /// Uses at most an eighth of `open_files`, so that a range of ports cannot starve the node.
     fn update_within(&mut self, open_files: u64) {
-        let most = usize::try_from(open_files / 8).unwrap_or(SOCKETS_MAX).min(SOCKETS_MAX);
+        let limit = usize::try_from(open_files / 8).unwrap_or(SOCKETS_MAX).min(SOCKETS_MAX);
         let (on_one, on_all): (Vec<HostPort>, Vec<HostPort>) =
             self.ports.iter().partition(|port| port.address.is_some_and(|address| !address.is_unspecified()));
         let spread = self
             .addresses
             .iter()
             .flat_map(|address| on_all.iter().map(move |port| HostPort { address: Some(*address), ..*port }));
-        let wanted: BTreeSet<HostPort> = on_one.into_iter().chain(spread).take(most).collect();
+        let wanted: BTreeSet<HostPort> = on_one.into_iter().chain(spread).take(limit).collect();
         self.sockets.retain(|port, _| wanted.contains(port));
         // The firewall forwards a port even if it cannot be bound.
         let missing = wanted.into_iter().filter(|port| !self.sockets.contains_key(port));

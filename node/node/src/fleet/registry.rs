@@ -18,7 +18,7 @@ const CLAIMED_FOR: Duration = Duration::from_secs(120);
 /// Maximum number of the claims of one project. A further one replaces the oldest.
 const CLAIMS_MAX: usize = 1_024;
 
-/// Returns true if a reference of `project` keeps `image` from retention. Admission checks the right
+/// Returns true if `project`'s reference keeps `image` from retention. Admission checks the right
 /// to read another's repository only under the host names of the mesh's `registry`.
 pub(crate) fn may_keep(registry: Option<&Settings>, project: Option<&str>, image: &str) -> bool {
     let Some(project) = project.filter(|name| !name.is_empty()) else { return true };

@@ -359,7 +359,7 @@ impl Context {
     }
 
     /// Protects an image from retention while `project` deploys it. Call it before the tag is
-    /// resolved: it waits for a retention that has missed the claim. Returns a warning if it gives up.
+    /// resolved: it waits for a retention that has missed the claim. Warns if it gives up.
     pub(super) async fn claim_image(&self, project: Option<&str>, image: &str) -> Option<String> {
         let is_own = crate::fleet::registry::may_keep(None, project, image);
         let reference = image.parse::<oci::Reference>().ok()?;

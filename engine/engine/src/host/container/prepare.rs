@@ -329,7 +329,8 @@ impl Engine {
                     ranges.into_iter().filter(|range| range.size > 0).collect::<Vec<_>>()
                 };
                 let group = keep_group(user);
-                let (uids, gids) = (keep(user, ids_known("uid_map")), keep(group, ids_known("gid_map")));
+                let uids = keep(user, ids_known("uid_map"));
+                let gids = keep(group, ids_known("gid_map"));
                 require_root_id(&uids, "/etc/subuid")?;
                 require_root_id(&gids, "/etc/subgid")?;
                 Ok((uids, gids))
@@ -493,7 +494,7 @@ pub(super) fn block_device(path: &str) -> Result<(i64, i64), EngineError> {
     Ok((i64::from(libc::major(meta.rdev())), i64::from(libc::minor(meta.rdev()))))
 }
 
-/// Fails unless the mappings of `keep-id` have the id 0, with which the runtime sets up a container.
+/// Fails unless `keep-id` maps the id 0, with which the runtime sets up a container.
 fn require_root_id(mappings: &[LinuxIdMapping], file: &str) -> Result<(), EngineError> {
     if mappings.iter().any(|range| range.container_id == 0) {
         return Ok(());

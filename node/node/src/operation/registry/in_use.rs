@@ -39,7 +39,7 @@ async fn ask_nodes(context: &Context) -> io::Result<Vec<String>> {
     let failed = |error: FleetError| io::Error::other(error.message);
     let fleet = context.fleet.for_party(crate::request_slots::current_party());
     let mut nodes = fleet.nodes(None).await.map_err(failed)?;
-    // A worker could delay retention under its locks, or keep any image. The rows name its replicas.
+    // A worker could delay retention under its locks, or keep any image. Rows name its replicas.
     nodes.retain(|node| node.peer.as_ref().is_none_or(|member| member.role.is_trusted()));
     let all = fleet.ask_all(nodes, &UsedImages {}).await.map_err(failed)?;
     if let Some((node, error)) = all.failures.first() {
