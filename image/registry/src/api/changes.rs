@@ -8,13 +8,9 @@ use crate::contents::Contents;
 use crate::error::{Code, Refusal};
 use access::registry::EventKind;
 use http::StatusCode;
-use image::remote::client::TagWrite;
 use oci::Digest;
 use std::io;
 use std::sync::Arc;
-
-/// The name of the lock of all repositories that no project owns.
-const UNOWNED: &str = "-";
 
 /// The user and the repository of an event.
 #[derive(Debug, Clone, Copy)]
@@ -37,29 +33,17 @@ impl Registry {
         cluster.refresh(repository).await.map_err(unavailable("read the repository from the mesh"))
     }
 
-    /// Refreshes a repository for a change of its manifests or tags. If a rule of its project
-    /// depends on the other images, no other node changes those while the result exists.
+    /// Refreshes a repository for a change of its manifests or tags. No other node changes those
+    /// while the result exists, nor the project's other images if one of its rules depends on them.
     pub(super) async fn begin_change(&self, repository: &str) -> Result<ProjectLock, Refusal> {
+        let Some(cluster) = &self.cluster else { return Ok(ProjectLock::default()) };
         let project = self.project_of(repository).filter(|own| {
             own.quota_bytes.is_some() || own.settings.retention.is_some() || !own.settings.immutable_tags.is_empty()
         });
-        let mut lock = ProjectLock::default();
-        if let Some(cluster) = &self.cluster
-            && let Some(project) = &project
-        {
-            lock = cluster.lock_project(&project.name).await.map_err(unavailable("lock the project"))?;
-        }
-        self.refresh(repository).await?;
-        Ok(lock)
-    }
-
-    /// Like [`Self::begin_change`], but a write with a condition takes the lock in any project.
-    pub(super) async fn begin_write(&self, repository: &str, write: TagWrite) -> Result<ProjectLock, Refusal> {
-        let Some(cluster) = self.cluster.as_ref().filter(|_| write.replaces.is_some()) else {
-            return self.begin_change(repository).await;
-        };
-        let name = self.project_of(repository).map_or_else(|| UNOWNED.to_owned(), |project| project.name);
-        let lock = cluster.lock_project(&name).await.map_err(unavailable("lock the project"))?;
+        // No project's name starts with a hyphen.
+        let of_repository = || format!("-{}", &Digest::sha256(repository.as_bytes()).hex()[..16]);
+        let name = project.map_or_else(of_repository, |project| project.name);
+        let lock = cluster.lock_project(&name).await.map_err(unavailable("lock the repository"))?;
         self.refresh(repository).await?;
         Ok(lock)
     }

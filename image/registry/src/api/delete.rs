@@ -73,7 +73,7 @@ impl Registry {
         write: TagWrite,
     ) -> Result<(), Refusal> {
         route::name(repository)?;
-        let lock = self.begin_write(repository, write).await?;
+        let lock = self.begin_change(repository).await?;
         let project = self.project_of(repository);
         let settings = project.as_ref().map(|project| &project.settings).filter(|own| !own.immutable_tags.is_empty());
         let in_use = if force { None } else { Some(self.in_use().await?) };

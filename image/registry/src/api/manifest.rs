@@ -157,7 +157,7 @@ impl Registry {
             check_size(manifest)?;
         }
         self.check_reserve(target, 0)?;
-        let lock = self.begin_write(repository, write).await?;
+        let lock = self.begin_change(repository).await?;
         self.check_children(target, manifest).await?;
         if let Some(quota) = Quota::of(target) {
             // This fetches the manifests that other nodes have added to the project.
