@@ -82,7 +82,6 @@ pub struct Registry {
     proxies: Proxies,
     reader: Reader,
     ledger: Ledger,
-    unconfirmed: conditions::Unconfirmed,
     webhooks: Webhooks,
     upkeep: Mutex<BTreeMap<String, upkeep::Upkeep>>,
     /// Wakes the garbage collection.
@@ -160,7 +159,6 @@ impl Registry {
             proxies: Proxies(Box::new(|_| false)),
             reader: Reader::default(),
             ledger: Ledger::default(),
-            unconfirmed: conditions::Unconfirmed::default(),
             webhooks,
             upkeep: Mutex::default(),
             has_garbage: Notify::new(),

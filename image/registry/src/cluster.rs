@@ -16,6 +16,11 @@ const SETTLED_AFTER: Duration = Duration::from_secs(2);
 
 /// The surroundings of a registry. The defaults suit a registry that has all its content itself.
 pub trait Cluster: Debug + Send + Sync {
+    /// Returns true if [`Self::commit`] stores the tags of a push, once it has replicated them.
+    fn writes_tags(&self) -> bool {
+        false
+    }
+
     /// Returns the images that run or can be rolled back to. It must fail unless the list is
     /// complete, because retention deletes the others.
     fn in_use(&self) -> BoxFuture<'_, io::Result<InUse>>;

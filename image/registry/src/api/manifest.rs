@@ -173,7 +173,6 @@ impl Registry {
             pushed: write.pushed.unwrap_or_else(kernel::time::now),
         };
         lock.release_after(self.commit(&change)).await?;
-        self.unconfirmed.confirm(repository, tags);
         let origin = Origin { user: &target.visitor.name(), repository, project: target.project.as_ref() };
         self.emit(EventKind::Push, origin, tags.to_vec(), Some(descriptor.digest));
         Ok(descriptor)
@@ -223,12 +222,16 @@ impl Registry {
             && subject.is_none()
             && manifest.image().is_some()
             && matches!(self.storage.manifest(repository, &descriptor.digest), Ok(None));
-        if self.cluster.is_some() {
-            self.unconfirmed.add(repository, tags, kernel::time::now());
-        }
-        self.storage.put_tagged(repository, &descriptor, manifest.raw(), subject, tags, true)?;
+        // Undoing the tag of a failed push would record a deletion, which mirrors repeat.
+        let written: &[String] = if self.cluster.as_ref().is_some_and(|own| own.writes_tags()) { &[] } else { tags };
+        self.storage.put_tagged(repository, &descriptor, manifest.raw(), subject, written, true)?;
         if let Some(pushed) = write.pushed {
-            self.storage.date_tags(repository, &descriptor.digest, tags, UNIX_EPOCH + Duration::from_nanos(pushed))?;
+            self.storage.date_tags(
+                repository,
+                &descriptor.digest,
+                written,
+                UNIX_EPOCH + Duration::from_nanos(pushed),
+            )?;
         }
         if let Some(quota) = quota {
             let mut claimed: Vec<Digest> = parts.iter().map(|(digest, _)| *digest).collect();

@@ -51,6 +51,10 @@ pub(super) fn describe(event: &Event) -> (Actor, String) {
 }
 
 impl Cluster for MeshCluster {
+    fn writes_tags(&self) -> bool {
+        true
+    }
+
     fn in_use(&self) -> BoxFuture<'_, io::Result<InUse>> {
         Box::pin(async { in_use::images(&*self.context()?).await })
     }
