@@ -162,6 +162,7 @@ const FOR_TESTS: &[(&str, &str)] = &[
     ("open_backend", "opens the table on a disk that fails"),
     ("probe_under", "reads the cgroups of a fixture"),
     ("send_stdin", "fills a connection"),
+    ("take_back_idle_pushes", "runs the upkeep of a registry at a chosen time"),
 ];
 
 fn words(line: &str) -> impl Iterator<Item = &str> {
