@@ -87,10 +87,11 @@ pub(crate) fn host_firewall(engine: &engine::Engine) -> Vec<Check> {
     let of_proxy = ProxyPorts::read(&engine.roots().run).all.into_iter().map(|port| HostPort::any(port, Protocol::Tcp));
     let of_proxy = Vec::from_iter(of_proxy.filter(|port| !ports.iter().any(|(own, _)| own.overlaps(port))));
     ports.extend(node::host::listening::held(&of_proxy, &[]).iter().map(|own| (own.port, Delivery::Local)));
-    exceptions.into_iter().chain(port_advice(ports).into_iter().map(note)).collect()
+    let zone = HostFirewall::find().and_then(|firewall| firewall.zone_advice());
+    exceptions.into_iter().chain(zone.into_iter().chain(port_advice(ports)).map(note)).collect()
 }
 
-/// Makes a note of advice on a port. The administrator may want it as it is, so no check fails.
+/// Makes a note of advice. The administrator may want it as it is, so no check fails.
 pub(crate) fn note(advice: network::Advice) -> Check {
     Check { ok: true, what: advice.cause, hint: Some(advice.remedy) }
 }

@@ -94,6 +94,19 @@ impl HostFirewall {
         changes
     }
 
+    /// Names a zone of firewalld that the administrator has chosen for shoal's links. The probes
+    /// pass in any zone that forwards between its own links.
+    pub fn zone_advice(&self) -> Option<Advice> {
+        let program = installed("firewall-cmd").filter(|_| self.has_firewalld)?;
+        let answer = run(&program, &[format!("--get-zone-of-interface={BRIDGE_PREFIX}+")], "").ok()?;
+        let zone = answer.trim();
+        let cure = format!("firewall-cmd {ZONE} --change-interface={BRIDGE_PREFIX}+");
+        (zone != "trusted").then(|| Advice {
+            cause: format!("containers are in firewalld's zone {zone}, which may block their outgoing traffic"),
+            remedy: format!("unless a policy of yours allows that traffic, run: {cure} --permanent; {cure}"),
+        })
+    }
+
     /// Returns true if the exceptions are up to date. Changes nothing.
     pub fn has_exceptions(&self) -> Result<bool, Error> {
         self.changes().into_iter().collect::<Result<Vec<_>, _>>().map(|changes| changes.is_empty())

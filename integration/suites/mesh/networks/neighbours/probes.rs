@@ -48,7 +48,9 @@ fn the_rules_of_each_firewall_are_named() {
 
     let (site, _) = Site::new(FIREWALLD.start);
     site.passes("the start", PATIENCE);
-    let zone = ("firewall-cmd --zone=block --change-interface=sh-+", "firewalld's chain");
+    sh(&site.mesh.nodes[0].host, "firewall-cmd --zone=block --change-interface=sh-+");
+    assert!(doctor(&site).contains("firewalld's zone block"));
+    let zone = ("firewall-cmd --zone=block --remove-forward", "firewalld's chain");
     let filter = "sed -i 's/^IPv6_rpfilter=.*/IPv6_rpfilter=yes/' /etc/firewalld/firewalld.conf; firewall-cmd --reload
         ip -6 route replace default dev eth0";
     cure(&site, [zone, (filter, "IPv6_rpfilter")]);
