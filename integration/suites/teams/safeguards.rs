@@ -141,7 +141,8 @@ fn a_rule_goes_on_without_a_project_that_has_too_many_series() {
     for (member, count) in mesh.nodes.iter().zip([1200, 200]) {
         let file = member.host.root().join("samples");
         fs::write(&file, (0..count).map(loud).collect::<String>() + &line(r#"shoal_project_id="quiet""#)).unwrap();
-        let _ = member.shoal(["system", "import-metrics"]).arg(file).ok();
+        // The import needs seconds of CPU time, which it shares with the nodes of other tests.
+        let _ = member.shoal(["system", "import-metrics"]).arg(file).deadline(4 * PATIENCE).ok();
     }
     let refusal = node.shoal(["query", query]).run().stderr;
     assert!(refusal.contains("would load more than"), "{refusal}");
