@@ -48,8 +48,8 @@ pub(super) struct Health {
 #[derive(Debug)]
 struct Active {
     since_ms: Ms,
-    /// True if an event has announced the condition, so that its end needs one too.
-    is_announced: bool,
+    /// The cause with which an event has announced the condition. The event at its end repeats it.
+    announced_cause: Option<String>,
 }
 
 /// A set of conditions with their consequences, the most severe first.
@@ -164,19 +164,21 @@ impl Core {
             if self.health.active.contains_key(&key) {
                 continue;
             }
-            let was_announced = before.remove(&key).is_some_and(|active| active.is_announced);
+            let mut announced_cause = before.remove(&key).and_then(|active| active.announced_cause);
             let has_lasted = self.now >= condition.since_ms + EVENT_AFTER_MS;
             let is_due = has_lasted && condition.caused_by.is_none() && self.settled();
-            if is_due && !was_announced {
+            if is_due && announced_cause.is_none() {
                 let Condition { severity, kind, .. } = &condition;
                 let cause = condition.anonymous_cause();
                 self.note("condition", &event_subject(&key), format!("{severity} {kind}: {cause}"));
+                announced_cause = Some(cause);
             }
-            let active = Active { since_ms: condition.since_ms, is_announced: was_announced || is_due };
+            let active = Active { since_ms: condition.since_ms, announced_cause };
             self.health.active.insert(key, active);
         }
-        for (key, _) in before.into_iter().filter(|(_, active)| active.is_announced) {
-            self.note("condition", &event_subject(&key), format!("resolved {}", key.kind));
+        for (key, active) in before {
+            let Some(cause) = active.announced_cause else { continue };
+            self.note("condition", &event_subject(&key), format!("resolved {} (was: {cause})", key.kind));
         }
     }
 }

@@ -17,7 +17,7 @@ const TOGETHER_MS: u64 = 3_000;
 
 /// Show the events of all nodes, oldest first: services, problems, members, volumes
 ///
-/// A `resolved` line repeats the cause of its problem if the output includes the beginning.
+/// A `resolved` line repeats the cause of its problem.
 /// `shoal service ps` shows where replicas run.
 #[derive(Debug, Args)]
 pub(crate) struct Events {
@@ -59,18 +59,12 @@ pub(crate) fn run(client: &Client, args: &Events) -> Result<(), Error> {
     let mut view = client.call(&query)?;
     let mut printed: BTreeMap<(String, String), u64> = BTreeMap::new();
     let mut warned: Vec<String> = Vec::new();
-    let mut causes = Causes::new();
     loop {
         let EventsView { mut events, now_ms, warnings } = view;
         events.retain(|event| printed.insert((event.node.clone(), event.id.clone()), now_ms).is_none());
         printed.retain(|_, seen_ms| now_ms.saturating_sub(*seen_ms) < 2 * OVERLAP_MS);
         let lines: Vec<String> = match args.output {
-            Layout::Text => {
-                for event in &mut events {
-                    repeat_cause(event, &mut causes);
-                }
-                text_lines(&events)
-            }
+            Layout::Text => text_lines(&events),
             Layout::Json => events.iter().map(serde_json::to_string).collect::<Result<_, _>>()?,
         };
         lines.iter().for_each(|line| println!("{line}"));
@@ -101,21 +95,6 @@ fn poll(client: &Client, query: &request::EventList) -> Result<EventsView, Error
     }
 }
 
-/// The causes of open problems, by node, subject and kind of problem.
-type Causes = BTreeMap<[String; 3], String>;
-
-/// Remembers the cause of a problem that begins, and adds it to the event that ends the problem.
-fn repeat_cause(event: &mut EventView, causes: &mut Causes) {
-    let Some((state, rest)) = event.message.split_once(' ').filter(|_| event.kind == "condition") else { return };
-    let (kind, cause) = rest.split_once(": ").unwrap_or((rest, ""));
-    let key = [event.node.clone(), event.subject.clone(), kind.to_owned()];
-    if state != "resolved" {
-        causes.insert(key, cause.to_owned());
-    } else if let Some(cause) = causes.remove(&key) {
-        event.message = format!("resolved {kind} (was: {cause})");
-    }
-}
-
 /// Formats events. Every node records the changes of services and members, so these share a line.
 fn text_lines(events: &[EventView]) -> Vec<String> {
     let mut groups: Vec<(u64, String, Vec<&str>)> = Vec::new();
@@ -137,18 +116,6 @@ fn text_lines(events: &[EventView]) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_resolved_problem_repeats_its_own_cause() {
-        let mut causes = Causes::new();
-        let messages = ["warning a: full", "warning b: slow", "resolved a", "resolved a"].map(|message| {
-            let mut event =
-                EventView { kind: "condition".to_owned(), message: message.to_owned(), ..EventView::default() };
-            repeat_cause(&mut event, &mut causes);
-            event.message
-        });
-        assert_eq!(messages[2..], ["resolved a (was: full)", "resolved a"]);
-    }
 
     #[test]
     fn only_simultaneous_events_of_different_nodes_share_a_line() {

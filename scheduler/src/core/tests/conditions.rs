@@ -125,6 +125,10 @@ fn a_closed_port_is_one_condition_with_an_event_at_each_end() {
     assert!(sim.diagnose(&[]).is_empty());
     let events = |start: &str| sim.notes.iter().filter(|note| note.message.starts_with(start)).count();
     assert_eq!((events("warning path-broken"), events("resolved path-broken")), (3, 3), "one on each node");
+    for cause in sim.notes.iter().filter_map(|note| note.message.strip_prefix("warning path-broken: ")) {
+        let end = format!("resolved path-broken (was: {cause})");
+        assert!(events(&end) > 0, "{:?}", sim.notes);
+    }
 }
 
 #[test]
