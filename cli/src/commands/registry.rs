@@ -9,8 +9,9 @@ use crate::output::{each, now_ms, warn};
 use clap::Args;
 use client::view::{RegistryView, RepositoryView, RetentionEntry, TagView};
 use client::{Client, request};
+use image::repositories::ORPHAN_GRACE;
 use std::time::Duration;
-use text::quantity::{show_ago, show_size};
+use text::quantity::{show_age, show_ago, show_size};
 
 /// Serve a registry on all members of the mesh
 ///
@@ -96,9 +97,8 @@ pub(crate) struct Retention {
 }
 
 /// Free the space of deleted images, while clients keep pushing
-///
-/// A blob stays for 6 hours after a push has sent or checked it, even if its image is deleted.
 #[derive(Debug, Args)]
+#[command(after_help = format!("The {}.", grace_note()))]
 pub(crate) struct Gc {}
 
 pub(crate) fn enable(client: &Client, enable: Enable) -> Result<(), Error> {
@@ -228,9 +228,13 @@ pub(crate) fn retention(target: &Accounts, retention: &Retention) -> Result<(), 
 pub(crate) fn gc(target: &Accounts, _: &Gc) -> Result<(), Error> {
     let garbage = target.call(request::RegistryCollect)?;
     println!("Removed {} blobs and freed {}", garbage.blobs, show_size(garbage.bytes));
-    eprintln!("shoal: the blobs of deleted images stay for 6 hours after a push has sent or checked them");
+    eprintln!("shoal: the {}", grace_note());
     warn(&garbage.warnings.iter().map(|warning| printable(warning)).collect::<Vec<_>>());
     Ok(())
+}
+
+fn grace_note() -> String {
+    format!("blobs of deleted images stay for {} after a push has sent or checked them", show_age(ORPHAN_GRACE))
 }
 
 #[cfg(test)]
