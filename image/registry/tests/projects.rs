@@ -13,10 +13,11 @@ use oci::Digest;
 use oci::manifest::media;
 use registry::error::{Code, Refusal};
 use registry::route::Name;
-use registry::{Account, Accounts, Cluster, Credentials, Deletion, Event, InUse, Project, Registry};
+use registry::{Account, Accounts, Change, Cluster, Credentials, Deletion, Event, InUse, Project, Registry};
 use serde_json::{Value, json};
 use std::io;
 use std::net::IpAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -29,6 +30,8 @@ struct World {
     events: Mutex<Vec<String>>,
     /// If it is set, the list of the images in use waits here twice.
     pause: std::sync::OnceLock<tokio::sync::Barrier>,
+    /// Makes the host a member of a mesh that fails to replicate.
+    is_cut_off: AtomicBool,
 }
 
 impl Accounts for World {
@@ -70,6 +73,16 @@ impl Accounts for World {
 }
 
 impl Cluster for World {
+    fn writes_tags(&self) -> bool {
+        self.is_cut_off.load(Ordering::Relaxed)
+    }
+
+    fn commit<'a>(&'a self, _: &'a Change) -> BoxFuture<'a, io::Result<()>> {
+        Box::pin(async {
+            if self.is_cut_off.load(Ordering::Relaxed) { Err(io::Error::other("cut off")) } else { Ok(()) }
+        })
+    }
+
     fn in_use(&self) -> BoxFuture<'_, io::Result<InUse>> {
         Box::pin(async {
             if let Some(pause) = self.pause.get() {
@@ -168,6 +181,16 @@ fn manifest(blobs: &[&str]) -> Value {
 fn index(blobs: &[&str]) -> Value {
     let child = descriptor(media::OCI_MANIFEST, &manifest(blobs).to_string());
     json!({"schemaVersion": 2, "mediaType": media::OCI_INDEX, "manifests": [child]})
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failed_push_to_a_mesh_neither_adds_nor_moves_a_tag() {
+    let fixture = Fixture::new(None, Settings::default());
+    let old = fixture.push("test-1", "test/a:1", &["config", "layer"]).await.unwrap();
+    fixture.world.is_cut_off.store(true, Ordering::Relaxed);
+    assert_eq!(fixture.put("test-1", "test/a", "1?tag=2", manifest(&["config"])).await, Err(503));
+    assert_eq!(digest(&fixture.ask("test-1", "GET /v2/test/a/manifests/1", "").await.1), old);
+    assert_eq!(fixture.status("test-1", "GET /v2/test/a/manifests/2").await, 404);
 }
 
 #[tokio::test(flavor = "multi_thread")]
