@@ -34,7 +34,8 @@ pub trait Cluster: Debug + Send + Sync {
         Box::pin(async { Ok(()) })
     }
 
-    /// Keeps the other nodes from changing the manifests and tags of a project.
+    /// Keeps the other nodes from changing the manifests and tags of a project. The name
+    /// `PROJECT/NUMBER` stands for some of its repositories, and is a lock of its own.
     fn lock_project<'a>(&'a self, _project: &'a str) -> BoxFuture<'a, io::Result<ProjectLock>> {
         Box::pin(async { Ok(ProjectLock::default()) })
     }

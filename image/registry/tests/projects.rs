@@ -13,8 +13,11 @@ use oci::Digest;
 use oci::manifest::media;
 use registry::error::{Code, Refusal};
 use registry::route::Name;
-use registry::{Account, Accounts, Change, Cluster, Credentials, Deletion, Event, InUse, Project, Registry};
+use registry::{
+    Account, Accounts, Change, Cluster, Credentials, Deletion, Event, InUse, Project, ProjectLock, Registry,
+};
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -32,6 +35,8 @@ struct World {
     pause: std::sync::OnceLock<tokio::sync::Barrier>,
     /// Makes the host a member of a mesh that fails to replicate.
     is_cut_off: AtomicBool,
+    /// The names of the locks that were taken.
+    locks: Mutex<BTreeSet<String>>,
 }
 
 impl Accounts for World {
@@ -75,6 +80,11 @@ impl Accounts for World {
 impl Cluster for World {
     fn writes_tags(&self) -> bool {
         self.is_cut_off.load(Ordering::Relaxed)
+    }
+
+    fn lock_project<'a>(&'a self, name: &'a str) -> BoxFuture<'a, io::Result<ProjectLock>> {
+        self.locks.lock().unwrap().insert(name.to_owned());
+        Box::pin(async { Ok(ProjectLock::default()) })
     }
 
     fn commit<'a>(&'a self, _: &'a Change) -> BoxFuture<'a, io::Result<()>> {
@@ -191,6 +201,30 @@ async fn a_failed_push_to_a_mesh_neither_adds_nor_moves_a_tag() {
     assert_eq!(fixture.put("test-1", "test/a", "1?tag=2", manifest(&["config"])).await, Err(503));
     assert_eq!(digest(&fixture.ask("test-1", "GET /v2/test/a/manifests/1", "").await.1), old);
     assert_eq!(fixture.status("test-1", "GET /v2/test/a/manifests/2").await, 404);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_change_takes_one_of_the_few_locks_of_its_project() {
+    let fixture = Fixture::new(None, Settings::default());
+    let taken = || std::mem::take(&mut *fixture.world.locks.lock().unwrap());
+    fixture.push("test-1", "test/a:1", &["config"]).await.unwrap();
+    let of_push = taken();
+    assert_eq!(of_push.len(), 1);
+    assert_eq!(fixture.status("test-1", "DELETE /v2/test/a/manifests/1").await, 202);
+    assert_eq!(taken(), of_push);
+
+    let locks_of = async |project: &str| {
+        for number in 0..20 {
+            let line = format!("DELETE /v2/{project}/r{number}/manifests/1");
+            assert_eq!(fixture.status("the-operator", &line).await, 404);
+        }
+        taken()
+    };
+    let of_test = locks_of("test").await;
+    assert!((2..=8).contains(&of_test.len()), "{of_test:?}");
+    assert!(locks_of("prod").await.is_disjoint(&of_test));
+    fixture.world.projects.lock().unwrap()[0].quota_bytes = Some(1 << 30);
+    assert_eq!(locks_of("test").await.len(), 1, "a quota depends on all repositories");
 }
 
 #[tokio::test(flavor = "multi_thread")]

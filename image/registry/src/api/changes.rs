@@ -12,6 +12,10 @@ use oci::Digest;
 use std::io;
 use std::sync::Arc;
 
+/// The number of locks that the repositories of one project share. Each lock in use takes one of
+/// the 512 streams of a link of the mesh.
+const LOCKS_MAX: usize = 8;
+
 /// The user and the repository of an event.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Origin<'a> {
@@ -37,12 +41,7 @@ impl Registry {
     /// while the result exists, nor the project's other images if one of its rules depends on them.
     pub(super) async fn begin_change(&self, repository: &str) -> Result<ProjectLock, Refusal> {
         let Some(cluster) = &self.cluster else { return Ok(ProjectLock::default()) };
-        let project = self.project_of(repository).filter(|own| {
-            own.quota_bytes.is_some() || own.settings.retention.is_some() || !own.settings.immutable_tags.is_empty()
-        });
-        // No project's name starts with a hyphen.
-        let of_repository = || format!("-{}", &Digest::sha256(repository.as_bytes()).hex()[..16]);
-        let name = project.map_or_else(of_repository, |project| project.name);
+        let name = lock_name(repository, self.project_of(repository));
         let lock = cluster.lock_project(&name).await.map_err(unavailable("lock the repository"))?;
         self.refresh(repository).await?;
         Ok(lock)
@@ -145,4 +144,12 @@ impl Registry {
             self.webhooks.send(project, &event);
         }
     }
+}
+
+/// Returns the name of the lock of a repository. All members must compute the same one.
+fn lock_name(repository: &str, project: Option<Project>) -> String {
+    let number = Digest::sha256(repository.as_bytes()).hex().bytes().map(usize::from).sum::<usize>() % LOCKS_MAX;
+    let Some(Project { name, quota_bytes, settings, .. }) = project else { return format!("/{number}") };
+    let has_rules = quota_bytes.is_some() || settings.retention.is_some() || !settings.immutable_tags.is_empty();
+    if has_rules { name } else { format!("{name}/{number}") }
 }
