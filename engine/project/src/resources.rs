@@ -138,6 +138,7 @@ fn running_on(session: &Session, network: &str) -> Result<Vec<Member>, Error> {
 
 /// Fails if a container other than `ours` is attached to a network that has to be recreated.
 fn check_replaceable(session: &Session, network: &network::Network, ours: &[Member]) -> Result<(), Error> {
+    session.engine.finish_cleanups();
     let members = session.engine.networks().members(network)?;
     match members.iter().find(|member| ours.iter().all(|own| own.id() != member.attachment.container)) {
         Some(other) => {

@@ -96,6 +96,33 @@ fn monitor_cleans_up_if_the_client_dies_first() {
 }
 
 #[test]
+fn an_exited_container_holds_no_port_address_or_network() {
+    use nix::sys::signal::{Signal, kill};
+    use nix::unistd::Pid;
+    let place = Place::new("pending");
+    let _ = place.ok("network create --subnet 10.79.0.0/24 own");
+    for next in ["run --rm -p 18099:80 BB true", "run --rm --network own --ip 10.79.0.9 BB true", "network rm own"] {
+        let mut client = place
+            .cmd("run --name box --network own --ip 10.79.0.9 -p 18099:80 BB sh -c")
+            .arg("echo; sleep 1000")
+            .command();
+        let mut client = client.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().expect("it starts");
+        let output = client.stdout.as_mut().expect("a pipe");
+        std::io::Read::read_exact(output, &mut [0]).expect("the client is attached");
+        // The attached client has promised the cleanup, so freezing it keeps the cleanup pending.
+        kill(Pid::from_raw(client.id().cast_signed()), Signal::SIGSTOP).expect("the client exists");
+        let process = place.ok("inspect -f {{.State.Pid}} box").trim().parse().expect("a process number");
+        kill(Pid::from_raw(process), Signal::SIGKILL).expect("the container runs");
+        place.await_state("box", "Status", "exited");
+        let outcome = place.cmd(next).attempt();
+        client.kill().and_then(|()| client.wait()).expect("the client exists");
+        let outcome = outcome.expect("the command ends");
+        assert!(outcome.status.success(), "{next}: {}", outcome.stderr);
+        let _ = place.ok("rm box");
+    }
+}
+
+#[test]
 fn closed_stdout_does_not_fail_a_command() {
     let place = Place::new("enough");
     for name in ["one", "two", "three"] {

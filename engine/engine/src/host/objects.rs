@@ -20,7 +20,8 @@ impl Engine {
 
     /// Removes a network and records the event.
     pub fn remove_network(&self, name: &str) -> Result<Network, network::Error> {
-        self.networks().remove(name).inspect(|network| self.network_event(network, "destroy", None))
+        self.retry_after_cleanups(|| self.networks().remove(name))
+            .inspect(|network| self.network_event(network, "destroy", None))
     }
 
     /// Lists the networks that `prune` may remove: those that neither a running container, a

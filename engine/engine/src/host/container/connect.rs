@@ -64,29 +64,27 @@ impl Engine {
             }
             let mark = locked.container.data.join(CONNECTING);
             std::fs::write(&mark, "").map_err(EngineError::io(format!("write {}", mark.display())))?;
-            let mut attachment = networks.attach(
-                &network,
-                &Attach {
-                    container: locked.container.record.id.clone(),
-                    name: locked.container.record.name.clone(),
-                    hostname: locked.container.record.hostname(),
-                    netns: locked.container.netns(),
-                    ip: wanted.ip,
-                    ip6: wanted.ip6,
-                    mac,
-                    interface,
-                    aliases: wanted.aliases.clone(),
-                    links: wanted.links.clone(),
-                    domain: locked.container.record.config.domainname.clone(),
-                    project: network::Project::of(&locked.container.record.config),
-                    confined_to: container::overlay::confined_to(&locked.container.record.config),
-                    owner_id: container::overlay::owner_id(&locked.container.record.config),
-                    dns: locked.container.record.config.dns.iter().filter_map(|text| text.parse().ok()).collect(),
-                    default_route: leads_out,
-                    overlays: (network.driver == Driver::Overlay).then_some(place).into_iter().collect(),
-                    ..Attach::default()
-                },
-            )?;
+            let request = Attach {
+                container: locked.container.record.id.clone(),
+                name: locked.container.record.name.clone(),
+                hostname: locked.container.record.hostname(),
+                netns: locked.container.netns(),
+                ip: wanted.ip,
+                ip6: wanted.ip6,
+                mac,
+                interface,
+                aliases: wanted.aliases.clone(),
+                links: wanted.links.clone(),
+                domain: locked.container.record.config.domainname.clone(),
+                project: network::Project::of(&locked.container.record.config),
+                confined_to: container::overlay::confined_to(&locked.container.record.config),
+                owner_id: container::overlay::owner_id(&locked.container.record.config),
+                dns: locked.container.record.config.dns.iter().filter_map(|text| text.parse().ok()).collect(),
+                default_route: leads_out,
+                overlays: (network.driver == Driver::Overlay).then_some(place).into_iter().collect(),
+                ..Attach::default()
+            };
+            let mut attachment = self.retry_after_cleanups(|| networks.attach(&network, &request))?;
             if leads_out && let Err(error) = self.publish_on(&networks, &locked.container, &mut attachment) {
                 networks.disconnect(&attachment, &locked.container.netns())?;
                 return Err(error);

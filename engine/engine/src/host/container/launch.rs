@@ -341,7 +341,7 @@ impl Engine {
                 ports: if leads_out { network.bound(self.ports(container)?) } else { Vec::new() },
                 overlays: if network.is_of_mesh() { overlays.clone() } else { Memberships::new() },
             };
-            let mut attachment = networks.attach(network, &request)?;
+            let mut attachment = self.retry_after_cleanups(|| networks.attach(network, &request))?;
             warnings.append(&mut attachment.warnings);
             self.attachment_event(&attachment, "connect");
             attachments.push(attachment);
@@ -357,10 +357,11 @@ impl Engine {
     /// or slirp4netns process instead of a bridge.
     fn connect_by_process(&self, container: &Container, wanted: &Wanted, netns: &Path) -> Result<(), EngineError> {
         let config = &container.record.config;
-        let ports = settle(&self.ports(container)?, container.id())?;
+        let mappings = self.ports(container)?;
+        let ports = self.retry_after_cleanups(|| settle(&mappings, container.id()))?;
         // Bind the published host ports and release them right away. This reports a port that
         // another program uses before the rootless network helper is started.
-        drop(reserve(&ports)?);
+        drop(self.retry_after_cleanups(|| reserve(&ports))?);
         let connected = usernet::start(wanted, &container.run, netns, &ports)?;
         let mut attachment = attachment(container.id(), connected, ports);
         attachment.links.clone_from(&config.links);

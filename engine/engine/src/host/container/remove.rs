@@ -16,6 +16,7 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::time::Instant;
 
 impl Engine {
     /// Releases a stopped container's cgroup, network, mounts and run directory. Continues after
@@ -139,6 +140,55 @@ impl Engine {
             return self.remove_locked(locked, true);
         }
         self.release_resources(&locked.container)
+    }
+
+    /// Runs `operation`. If a port, an address or a network is in use, finishes the pending
+    /// cleanups and runs it once more. A container counts as exited before its cleanup has ended,
+    /// and the next command must not fail because of that.
+    pub(crate) fn retry_after_cleanups<T>(
+        &self,
+        operation: impl Fn() -> Result<T, network::Error>,
+    ) -> Result<T, network::Error> {
+        use network::Error::{AddressTaken, Exhausted, InUse, PortBusy, PortTaken};
+        match operation() {
+            Err(AddressTaken { .. } | Exhausted { .. } | InUse { .. } | PortBusy { .. } | PortTaken { .. }) => {
+                self.finish_cleanups();
+                operation()
+            }
+            other => other,
+        }
+    }
+
+    /// Releases the resources that exited containers still hold, or waits for the process that is
+    /// doing so. The caller may hold a container's lock, so the wait for other locks is limited.
+    pub fn finish_cleanups(&self) {
+        let deadline = Instant::now() + super::SETTLE_TIMEOUT;
+        // A container that is being started again has no `monitor.json` while it joins networks.
+        let is_pending = |container: &Container| {
+            matches!(container.state.status, Status::Exited | Status::Removing)
+                && container.run.join("monitor.json").exists()
+        };
+        let is_unfinished = |id: &String| {
+            let pending = || self.load(id).ok().filter(is_pending);
+            let Some(Ok(file)) = pending().map(|container| fs::File::open(container.data.join("lock"))) else {
+                return false;
+            };
+            let Ok(_lock) = Flock::lock(file, FlockArg::LockExclusiveNonblock) else { return true };
+            let Some(container) = pending() else { return false };
+            if !container.monitored {
+                // After a failure, the caller reports what is still in use.
+                self.release_resources(&container).ok();
+            }
+            container.monitored
+        };
+        let mut ids = self.with_run_folder();
+        loop {
+            ids.retain(is_unfinished);
+            if ids.is_empty() || Instant::now() >= deadline {
+                return;
+            }
+            std::thread::sleep(super::SETTLE_POLL);
+        }
     }
 
     /// Removes a container with `--rm` that a reboot or a killed `run` has left, and returns true
