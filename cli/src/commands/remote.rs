@@ -106,14 +106,22 @@ pub(crate) struct StartArgs {}
 pub(crate) fn serve(global: &Global, args: &ServeArgs) -> Result<(), Error> {
     server::serve(global.root.as_deref(), |request| {
         let Some(announced) = &args.command else { return Ok(()) };
-        let words: Vec<OsString> = request.arguments.iter().map(OsString::from).collect();
-        let definition = crate::definition();
-        let commands = crate::argv::subcommands(&definition, &words);
-        match commands.iter().map(|(command, _)| command.get_name()).eq(announced.split(' ')) {
+        match is_announced(&request.arguments, announced) {
             true => Ok(()),
             false => Err(Error::new(format!("the arguments are not those of `shoal {announced}`"))),
         }
     })
+}
+
+/// Returns true if `arguments` run the `announced` command. An older client uses its former name.
+fn is_announced(arguments: &[String], announced: &str) -> bool {
+    let words: Vec<OsString> = arguments.iter().map(OsString::from).collect();
+    let definition = crate::definition();
+    let commands = crate::argv::subcommands(&definition, &words);
+    commands.len() == announced.split(' ').count()
+        && commands.iter().zip(announced.split(' ')).all(|((command, _), word)| {
+            command.get_name() == word || command.get_all_aliases().any(|alias| alias == word)
+        })
 }
 
 pub(crate) fn start(_global: &Global, _args: &StartArgs) -> Result<(), Error> {
@@ -318,4 +326,16 @@ fn receive_copy(
         staged.and_then(|staged| staged.copy_to(destination, options)).map_err(failed)?;
     }
     code
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_client_may_announce_the_former_name_of_its_command() {
+        let arguments = ["route", "add", "a.test"].map(str::to_owned);
+        let names = ["route add", "route create", "route ls", "route", "route add a.test"];
+        assert_eq!(names.map(|name| is_announced(&arguments, name)), [true, true, false, false, false]);
+    }
 }
