@@ -107,7 +107,8 @@ pub(crate) fn enable(client: &Client, enable: Enable) -> Result<(), Error> {
     let view = client.call(&request::RegistryEnable { host, plain_http, cache, cache_bytes, forget_former_hosts })?;
     let host = printable(&view.host.unwrap_or_default());
     println!("{host}");
-    eprintln!("shoal: next, add an account with `shoal user create NAME`, and sign in with `shoal login {host}`");
+    let flag = if plain_http { "--tls-verify=false " } else { "" };
+    eprintln!("shoal: next, add an account with `shoal user create NAME`, and sign in with `shoal login {flag}{host}`");
     Ok(())
 }
 

@@ -261,7 +261,8 @@ fn pushes_survive_a_lost_member_and_retention_spares_what_services_need() {
     assert!(metrics.contains("shoal_registry_requests_total"));
 
     // The client's host resolves no names, so a real client needs an address.
-    let _ = shoal(first, &format!("registry enable --plain-http {}", first.address)).ok();
+    let enabled = shoal(first, &format!("registry enable --plain-http {}", first.address)).run().expect_success();
+    assert!(enabled.stderr.contains("shoal login --tls-verify=false "), "{enabled:?}");
     let [from, to] = ["api:1", "copy:1"].map(|name| format!("docker://{}/test/{name}", first.address));
     let login = format!("test/ci:{}", client.token);
     let skopeo =
