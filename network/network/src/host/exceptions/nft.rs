@@ -25,7 +25,7 @@ pub fn unloadable_ruleset() -> Option<Advice> {
 /// Advises on the `ports` that the closed input `chain` blocks. `listing` is its table as text.
 pub(super) fn closed(chain: &ForeignDrop, listing: &str, ports: &[HostPort]) -> Vec<Advice> {
     let ForeignDrop { family, table, chain, .. } = chain;
-    let unnamed = ranges(ports.iter().filter(|own| !names(listing, own.port)));
+    let unnamed = ranges(ports.iter().filter(|own| !names(listing, own)));
     Vec::from_iter(unnamed.iter().map(|(range, protocol)| {
         let range = range.replace(':', "-");
         Advice {
@@ -40,7 +40,7 @@ pub(super) fn closed(chain: &ForeignDrop, listing: &str, ports: &[HostPort]) -> 
 /// Advises on the forwarded `ports`, which bypass a closed input chain.
 pub(super) fn open(listing: &str, ports: &[HostPort]) -> Vec<Advice> {
     let of_original = Vec::from_iter(listing.lines().filter(|line| line.contains("proto-dst"))).join("\n");
-    let unnamed = ranges(ports.iter().filter(|own| !names(&of_original, own.port)));
+    let unnamed = ranges(ports.iter().filter(|own| !names(&of_original, own)));
     Vec::from_iter(unnamed.iter().map(|(range, protocol)| {
         let range = range.replace(':', "-");
         Advice {
@@ -52,10 +52,36 @@ pub(super) fn open(listing: &str, ports: &[HostPort]) -> Vec<Advice> {
     }))
 }
 
-/// Returns true if a rule or a set has the number `port`, or a range with it.
-fn names(listing: &str, port: u16) -> bool {
-    listing.split([' ', ',', '\n', '\t']).any(|word| {
+/// Returns true if a rule for its protocol, or a set, has the `wanted` port or a range with it.
+fn names(listing: &str, wanted: &HostPort) -> bool {
+    let protocol = wanted.protocol.to_string();
+    let port = wanted.port;
+    let covers = |word: &str| {
         let (first, last) = word.split_once('-').unwrap_or((word, word));
         first.parse().is_ok_and(|first: u16| first <= port) && last.parse().is_ok_and(|last: u16| port <= last)
+    };
+    listing.lines().any(|line| {
+        // nft indents each line, so no number is the first of these words.
+        let words: Vec<&str> = line.split([' ', ',', '\t']).collect();
+        let has_protocol = ["tcp", "udp", "sctp"].iter().any(|name| words.contains(name));
+        (!has_protocol || words.contains(&protocol.as_str()))
+            && words.windows(2).any(|pair| !["sport", "packets", "bytes"].contains(&pair[0]) && covers(pair[1]))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use container::Protocol;
+
+    #[test]
+    fn another_protocol_a_source_port_or_a_counter_opens_no_port() {
+        let opens = |line: &str| names(line, &HostPort::any(4790, Protocol::Udp));
+        for line in ["udp dport { 53, 4790 } accept", "meta l4proto { tcp, udp } th dport 4700-4799", "\t4790 }"] {
+            assert!(opens(line), "{line}");
+        }
+        for line in ["tcp dport 4790 accept", "udp sport 1024-65535 udp dport 53", "counter packets 9 bytes 4790"] {
+            assert!(!opens(line), "{line}");
+        }
+    }
 }
