@@ -417,7 +417,7 @@ impl Registry {
                     route::Name::Tag(_) => self.await_retention(target).await,
                     route::Name::Digest(digest) => self.share_platform(target, *digest),
                 }
-                self.dated(repository, name, self.manifest(repository, name, headers).await)
+                self.dated_manifest(repository, name, headers).await
             }
             (Route::Uploads { .. }, _) => self.start_upload(target, headers, query, body).await,
             (Route::Upload { id, .. }, _) => self.continue_upload(target, id, parts, query, body).await,

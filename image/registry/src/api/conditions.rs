@@ -66,12 +66,19 @@ impl Registry {
         Err(Refusal::new(Code::Denied, message).status(StatusCode::PRECONDITION_FAILED))
     }
 
-    /// Adds the times of a tag to the answer about it.
-    pub(super) fn dated(&self, repository: &str, name: &Name, reply: Reply) -> Reply {
-        let Name::Tag(tag) = name else { return reply };
+    /// Answers a request for a manifest, with the times of its tag.
+    pub(super) async fn dated_manifest(&self, repository: &str, name: &Name, headers: &HeaderMap) -> Reply {
+        let Name::Tag(tag) = name else { return self.manifest(repository, name, headers).await };
+        let pushed_at = || self.storage.pushed_at(repository, tag).map(Option::unwrap_or_default);
+        let before = pushed_at()?;
+        let mut reply = self.manifest(repository, name, headers).await;
+        let pushed = pushed_at()?;
+        // The time of a push that came in between would make the former image look like the newest.
+        if pushed != before {
+            reply = self.manifest(repository, name, headers).await;
+        }
         match reply {
             Ok(mut answer) => {
-                let pushed = self.storage.pushed_at(repository, tag)?.unwrap_or(0);
                 set(answer.headers_mut(), PUSHED, &pushed.to_string());
                 Ok(answer)
             }
