@@ -338,3 +338,14 @@ fn runc_runs_a_container_with_userns_auto() {
     assert_eq!(place.cmd("start -a box").env("SHOAL_RUNTIME", runc).ok(), "0\n0\n0\n");
     assert!(!std::path::Path::new(&format!("/run/shoal-rootfs-{id}")).exists());
 }
+
+#[test]
+fn crun_runs_a_container() {
+    let place = Place::new("crun");
+    let crun = integration::binaries::tool("crun", "crun");
+    // crun refuses a host that has both versions of cgroups.
+    let view = "umount /sys/fs/cgroup/unified 2>/dev/null; exec \"$@\"";
+    let script = format!("exec unshare --mount sh -c '{view}' sh {} \"$@\"", crun.display());
+    let runtime = place.script("runtime.sh", &script);
+    assert_eq!(place.cmd("run --rm --network none BB echo hello").env("SHOAL_RUNTIME", runtime).ok(), "hello\n");
+}

@@ -7,7 +7,7 @@ pub mod seccomp;
 use crate::{ContainerConfig, Limits, ParseError, Ulimit};
 use oci::spec::{
     Linux, LinuxCapabilities, LinuxCpu, LinuxDevice, LinuxDeviceCgroup, LinuxIdMapping, LinuxNamespace, LinuxResources,
-    LinuxSeccomp, Mount, OCI_VERSION, PosixRlimit, Process, Root, Spec, Sysctls, User,
+    LinuxSeccomp, Mount, PosixRlimit, Process, Root, Spec, Sysctls, User,
 };
 use std::collections::BTreeMap;
 
@@ -311,8 +311,7 @@ pub fn spec(config: &ContainerConfig, resolved: &Resolved) -> Result<Spec, Conve
         mount_label: resolved.mount_label.clone(),
         ..Linux::default()
     };
-    Ok(Spec {
-        oci_version: OCI_VERSION.to_owned(),
+    let mut spec = Spec {
         process: Some(process),
         root: Some(Root { path: resolved.rootfs.clone(), readonly: *read_only }),
         hostname: own_uts(&resolved.hostname),
@@ -321,7 +320,25 @@ pub fn spec(config: &ContainerConfig, resolved: &Resolved) -> Result<Spec, Conve
         annotations: annotations.clone(),
         linux: Some(linux),
         ..Spec::default()
-    })
+    };
+    declare_version(&mut spec);
+    Ok(spec)
+}
+
+/// Sets the oldest version of the specification that covers a result of [`spec`], because a runtime
+/// may refuse versions that are newer than itself. Call it again after adding mounts or hooks.
+pub fn declare_version(spec: &mut Spec) {
+    let mut options = spec.mounts.iter().flat_map(|mount| &mount.options);
+    let version = if spec.hooks.as_ref().is_some_and(|hooks| !hooks.poststart.is_empty()) {
+        // Older versions only log the failure of such a hook.
+        "1.3.0"
+    } else if options.any(|option| matches!(option.split('=').next(), Some("idmap" | "ridmap"))) {
+        "1.2.0"
+    } else {
+        // It has seccomp's error numbers, `domainname`, `rro` and the id mappings of mounts.
+        "1.1.0"
+    };
+    spec.oci_version = version.to_owned();
 }
 
 fn rlimit(limit: Ulimit) -> PosixRlimit {

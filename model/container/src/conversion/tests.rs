@@ -125,3 +125,14 @@ fn a_umask_is_octal_in_json_and_reaches_the_process() {
         assert!(ContainerConfig::parse_umask(text).is_err(), "{text}");
     }
 }
+
+#[test]
+fn the_declared_version_rises_with_the_features_in_use() {
+    assert_eq!(spec(&config(), &resolved()).unwrap().oci_version, "1.1.0");
+    let mounts = vec![Mount { options: words("rbind idmap"), ..Mount::default() }];
+    let mut mapped = spec(&config(), &Resolved { mounts, ..resolved() }).unwrap();
+    assert_eq!(mapped.oci_version, "1.2.0");
+    mapped.hooks.get_or_insert_default().poststart.push(oci::spec::Hook::default());
+    declare_version(&mut mapped);
+    assert_eq!(mapped.oci_version, "1.3.0");
+}

@@ -186,6 +186,7 @@ impl Engine {
         limit_terminals(config, &mut spec);
         self.shared_memory(container, &prepared.labels, &mut spec)?;
         crate::host::cdi::add_devices(&config.device_requests, &mut spec)?;
+        conversion::declare_version(&mut spec);
         Ok(spec)
     }
 
