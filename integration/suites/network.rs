@@ -602,6 +602,15 @@ fn a_closed_nftables_table_is_reported_with_the_rules_to_add() {
 }
 
 #[test]
+fn a_link_has_the_dhcp_filter_before_dhcpcd_is_installed() {
+    let host = host("dhcp-filter");
+    let _ = run(&host, &["--name", "one"]);
+    let show = "tc filter show dev $(ip -br link show group 0x73687665 | cut -d@ -f1) egress";
+    let filters = host.cmd("sh").args(["-ec", show]).ok();
+    assert!(filters.contains("bpf"), "{filters}");
+}
+
+#[test]
 fn an_interface_of_the_host_never_becomes_a_networks_bridge() {
     let host = host("bridges");
     let bridge = |name: &str| host.cmd("ip").args(["link", "add", name, "type", "bridge"]).ok();

@@ -16,8 +16,9 @@ const CONFIG: &str = "/etc/dhcpcd.conf";
 /// The pattern for the host's ends of the containers' links.
 const PORT_NAMES: &str = "ve????????????";
 
-/// Keeps the host's DHCP requests from leaving through a container's `port`, if dhcpcd is
-/// installed. The container could answer them, and so choose the host's routes and DNS servers.
+/// Keeps the host's DHCP requests from leaving through a container's `port`. The container could
+/// answer them, and so choose the host's routes and DNS servers. Every port gets the filter,
+/// because a dhcpcd that is installed later would ask before a repair could add it.
 ///
 /// dhcpcd sends through a packet socket, which passes traffic control but not shoal's tables.
 pub(super) fn drop_requests(host: &mut Socket, port: &str) -> io::Result<()> {
@@ -28,9 +29,6 @@ pub(super) fn drop_requests(host: &mut Socket, port: &str) -> io::Result<()> {
     const TCA_BPF_FLAGS: u16 = 8;
     const DIRECT_ACTION: u32 = 1;
     const IPV4: u16 = 0x0800;
-    if !Path::new(CONFIG).exists() {
-        return Ok(());
-    }
     let index = link::find(host, port)?.ok_or(io::ErrorKind::NotFound)?.index;
     // `struct tcmsg`.
     let header = |handle: u32, parent: u32, info: u32| [0, index, handle, parent, info].map(u32::to_ne_bytes).concat();
