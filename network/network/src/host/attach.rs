@@ -485,7 +485,10 @@ impl Networks {
 fn refused(refusal: Refusal, network: &Network, subnet: &Subnet, wanted: Option<IpAddr>) -> Error {
     match (refusal, wanted) {
         (Refusal::Taken(holder), Some(address)) => {
-            let holder = format!("container {}", holder.get(..12).unwrap_or(&holder));
+            let holder = match holder.strip_prefix(super::ipam::PROBE_PREFIX) {
+                Some(pid) => format!("`shoal system doctor` (process {pid}); try again when it has ended"),
+                None => format!("container {}", holder.get(..12).unwrap_or(&holder)),
+            };
             Error::AddressTaken { address, network: network.name.clone(), holder }
         }
         (Refusal::Io(source), _) => Error::Io { step: format!("lease an address of {}", subnet.subnet), source },

@@ -12,6 +12,15 @@ use std::io::{self, Write};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::{Duration, Instant};
+
+/// The start of a holder's id that names a probe of `system doctor` and no container.
+pub(crate) const PROBE_PREFIX: &str = "probe-";
+/// Each running probe shares a lock on this file. Without one, the leases of probes are stale.
+const PROBES_LOCK: &str = "probes.lock";
+/// The longest wait for a probe's address. A probe takes some seconds if its packets are lost.
+const PROBE_WAIT: Duration = Duration::from_secs(10);
+const PROBE_POLL: Duration = Duration::from_millis(20);
 
 /// The leases of one network.
 #[derive(Debug, Clone)]
@@ -43,6 +52,14 @@ impl Leases {
     /// Returns a handle to the leases in a network's runtime directory.
     pub(crate) fn new(network_run: &Path, containers: &Path) -> Self {
         Self { folder: network_run.join("leases"), containers: containers.to_owned() }
+    }
+
+    /// Returns the id for a probe's leases, and a file that keeps them valid until it is closed.
+    pub(crate) fn begin_probe(&self) -> io::Result<(String, File)> {
+        fs::create_dir_all(&self.folder)?;
+        let lock = kernel::file::open_lock(&self.folder.with_file_name(PROBES_LOCK))?;
+        kernel::file::lock_byte(&lock, 0, true)?;
+        Ok((format!("{PROBE_PREFIX}{}", std::process::id()), lock))
     }
 
     /// Leases the `wanted` address, or the next free one. A container may request an address that
@@ -121,19 +138,39 @@ impl Leases {
     /// to `container` itself, or if it was taken over from a container that no longer exists. A
     /// file lock prevents two processes from taking over the same lease.
     fn reclaim(&self, draft: &Path, container: &str, address: IpAddr) -> io::Result<bool> {
+        if !container.starts_with(PROBE_PREFIX) {
+            self.wait_for_probe(address)?;
+        }
         let lock = File::create(self.folder.with_file_name("reclaim.lock"))?;
         let _lock = kernel::file::flock(lock, FlockArg::LockExclusive)?;
         match self.holder(address)? {
             Some(holder) if holder == container => return Ok(true),
+            Some(holder) if self.is_running_probe(&holder)? => return Ok(false),
             // This IP address is leased to a container that no longer exists, since its directory
-            // is gone. Delete the stale lease.
+            // is gone. Delete the stale lease, unless the address has just got a new holder.
             Some(holder) if !holder.is_empty() && !self.containers.join(&holder).try_exists()? => {
-                self.remove(address)?
+                self.give_back(&holder, address)?
             }
             Some(_) => return Ok(false),
             None => {}
         }
         self.link(draft, address)
+    }
+
+    /// Waits while a probe has `address`, so that the doctor makes no container's start fail.
+    fn wait_for_probe(&self, address: IpAddr) -> io::Result<()> {
+        let start = Instant::now();
+        while self.is_running_probe(&self.holder(address)?.unwrap_or_default())? && start.elapsed() < PROBE_WAIT {
+            std::thread::sleep(PROBE_POLL);
+        }
+        Ok(())
+    }
+
+    fn is_running_probe(&self, holder: &str) -> io::Result<bool> {
+        if !holder.starts_with(PROBE_PREFIX) {
+            return Ok(false);
+        }
+        kernel::file::is_locked(&kernel::file::open_lock(&self.folder.with_file_name(PROBES_LOCK))?)
     }
 
     fn path(&self, address: IpAddr) -> PathBuf {
@@ -223,6 +260,21 @@ mod tests {
         assert!(matches!(leases.take("b", subnet(), None, vec![], wanted), Err(Refusal::Taken(id)) if id == "a"));
         fs::remove_dir(root.join("containers/a")).expect("removable");
         assert!(leases.take("b", subnet(), None, vec![], wanted).is_ok());
+        fs::remove_dir_all(root).expect("removable");
+    }
+
+    #[test]
+    fn the_address_of_a_probe_is_reclaimed_only_after_its_end() {
+        let (root, leases) = scratch("probe");
+        let (id, running) = leases.begin_probe().expect("lockable");
+        let address = leases.take(&id, subnet(), None, vec![], None).expect("free");
+        let take = |id: &str| leases.take(id, subnet(), None, vec![], Some(address));
+        std::thread::scope(|scope| {
+            let container = scope.spawn(|| take("a"));
+            assert!(matches!(take("probe-0"), Err(Refusal::Taken(holder)) if holder == id));
+            drop(running);
+            assert_eq!(container.join().expect("no panic").expect("the lease is stale"), address);
+        });
         fs::remove_dir_all(root).expect("removable");
     }
 

@@ -157,9 +157,8 @@ impl Networks {
     }
 
     fn probe_once(&self, network: &Network) -> Result<Option<Advice>, Error> {
-        // No container has this id, so the leases of a killed process count as free.
-        let id = format!("probe-{}", std::process::id());
         let leases = self.leases(&network.id);
+        let (id, _running) = leases.begin_probe().step(probing)?;
         let mut addresses = Vec::new();
         for own in &network.subnets {
             let mut reserved = Vec::from_iter(own.reserved.values().copied());
