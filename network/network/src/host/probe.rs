@@ -52,11 +52,17 @@ fn lock(shared: &Mutex<Shared>) -> MutexGuard<'_, Shared> {
 
 impl Prober {
     /// Starts probing the mesh's bridge `network`. Fails if no thread can start.
-    pub fn start(networks: Networks, network: Network) -> Result<Self, Error> {
+    ///
+    /// `service_of` takes a container's id, and returns its service if it is a replica.
+    pub fn start(
+        networks: Networks,
+        network: Network,
+        service_of: impl Fn(&str) -> Option<String> + Send + 'static,
+    ) -> Result<Self, Error> {
         let shared = Arc::new(Mutex::new(Shared::default()));
         let (stop, stopped) = mpsc::sync_channel(1);
         let own = Arc::clone(&shared);
-        let work = move || networks.keep_probing(&network, &own, &stopped);
+        let work = move || networks.keep_probing(&network, &own, &stopped, &service_of);
         let thread = std::thread::Builder::new().name("probes".to_owned()).spawn(work).step(probing)?;
         Ok(Self { shared, thread, _stop: stop })
     }
@@ -87,7 +93,13 @@ fn unchecked(error: Error) -> Advice {
 }
 
 impl Networks {
-    fn keep_probing(&self, network: &Network, shared: &Mutex<Shared>, stopped: &mpsc::Receiver<()>) {
+    fn keep_probing(
+        &self,
+        network: &Network,
+        shared: &Mutex<Shared>,
+        stopped: &mpsc::Receiver<()>,
+        service_of: &impl Fn(&str) -> Option<String>,
+    ) {
         let mut endpoint = None;
         let mut failing_since: Option<Instant> = None;
         let mut lost_since = BTreeMap::<String, Instant>::new();
@@ -97,7 +109,9 @@ impl Networks {
         while stopped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
             let peers = lock(shared).peers.clone();
             let peer = peers.get(turn % peers.len().max(1)).map(Vec::as_slice).unwrap_or_default();
-            let failure = self.probe_mesh(network, &mut endpoint, peer).unwrap_or_else(|error| Some(unchecked(error)));
+            let failure = self
+                .probe_mesh(network, &mut endpoint, peer, service_of)
+                .unwrap_or_else(|error| Some(unchecked(error)));
             turn += usize::from(failure.is_none());
             let mut lost = self.lost_links().unwrap_or_default();
             let now = Instant::now();
@@ -118,6 +132,7 @@ impl Networks {
         network: &Network,
         kept: &mut Option<Endpoint>,
         peer: &[IpNet],
+        service_of: &impl Fn(&str) -> Option<String>,
     ) -> Result<Option<Advice>, Error> {
         let addresses = Vec::from_iter(network.subnets.iter().map(|own| (probe_address(own.subnet), own.clone())));
         for (address, _) in &addresses {
@@ -126,7 +141,7 @@ impl Networks {
             {
                 return Ok(Some(Advice {
                     cause: format!("the network is not probed, because a container has the probes' address {address}"),
-                    remedy: format!("give it another one: shoal restart {}", member.name),
+                    remedy: new_address_remedy(&member.name, service_of(&id).as_deref()),
                 }));
             }
         }
@@ -242,6 +257,14 @@ impl Networks {
     }
 }
 
+/// Returns the way to give a container another address. Only its service starts a replica.
+fn new_address_remedy(container: &str, service: Option<&str>) -> String {
+    match service {
+        Some(service) => format!("replace that replica: shoal service update --force {service}"),
+        None => format!("give it another one: shoal restart {container}"),
+    }
+}
+
 /// Names a sysctl that turns forwarding off. No probe arrives on the uplink, so they are read.
 fn forwarding(network: &Network, host: &mut Socket) -> io::Result<Option<Advice>> {
     let uplink = route::default_interface(host)?;
@@ -280,4 +303,15 @@ fn untraced(probe: Probe, to: IpAddr, effect: &str, host: &mut Socket) -> io::Re
         ],
     };
     Ok(Advice { cause, remedy })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::new_address_remedy;
+
+    #[test]
+    fn a_replica_gets_a_new_address_through_its_service() {
+        assert!(new_address_remedy("web.1", Some("web")).ends_with(": shoal service update --force web"));
+        assert!(new_address_remedy("box", None).ends_with(": shoal restart box"));
+    }
 }

@@ -4,6 +4,7 @@ use super::Host;
 use crate::error::HostError;
 use crate::host::traits;
 use container::overlay::{self, NETWORK};
+use engine::Engine;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use network::host::reserve::ServiceSockets;
 use network::host::{HostWatch, Networks, Overlay, Prober};
@@ -11,6 +12,7 @@ use network::overlay::{Backend, Carrier, Local, Peer, Services, Wanted, bridge_n
 use network::{Advice, Member, Network, Overlays, ServicePorts};
 use scheduler::discovery::parts::Parts;
 use scheduler::discovery::traffic::{Frame, PeerRoute, Traffic};
+use scheduler::workload::LABEL_SERVICE;
 use service::ServiceSpec;
 use service::subnets::{check_range, range};
 use std::collections::{BTreeMap, BTreeSet};
@@ -163,11 +165,14 @@ impl NetworkState {
     }
 
     /// Returns the lasting failures of the probes, and starts them once the network is set up.
-    fn probe(&mut self, networks: &Networks) -> Result<Vec<Advice>, network::Error> {
+    fn probe(&mut self, engine: &Engine) -> Result<Vec<Advice>, network::Error> {
         let (Some(network), Some(Traffic { frame, .. })) = (&self.network, &self.applied) else {
             return Ok(Vec::new());
         };
-        let prober = self.prober.take().map_or_else(|| Prober::start(networks.clone(), network.clone()), Ok)?;
+        let own = engine.clone();
+        let service_of = move |id: &str| own.load(id).ok()?.record.config.labels.get(LABEL_SERVICE).cloned();
+        let prober =
+            self.prober.take().map_or_else(|| Prober::start(engine.networks(), network.clone(), service_of), Ok)?;
         // A worker could report failures that do not exist.
         let members = frame.peers.iter().map(|(subnet, way)| vec![IpNet::V4(*subnet), IpNet::V6(way.subnet6)]);
         Ok(self.prober.insert(prober).update(members.filter(|own| frame.isolation.trusted.contains(&own[0])).collect()))
@@ -374,7 +379,7 @@ impl traits::Network for Host {
         let networks = self.engine.networks();
         let mut state = self.network_state();
         state.keep_links(&networks);
-        let probed = state.probe(&networks);
+        let probed = state.probe(&self.engine);
         let mut unlinked = state.prober.as_ref().map(Prober::unlinked).unwrap_or_default();
         let link_error = state.link_error.clone().or_else(|| probed.as_ref().err().map(ToString::to_string));
         let is_due = state.watch.as_mut().is_some_and(HostWatch::take_exceptions);
