@@ -10,6 +10,7 @@ mod key;
 mod link;
 mod members;
 pub(crate) mod paths;
+mod polling;
 pub(crate) mod rows;
 mod subnet;
 pub(crate) mod traffic;

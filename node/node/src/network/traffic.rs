@@ -8,8 +8,9 @@ use super::addresses::{self, Keeper};
 use super::carriers::{Carriers, Own, Ways};
 use super::members::{self, Join, Local, Notice, ReplicatedAt};
 use super::paths::{self, Targets};
+use super::polling::{HostState, POLL_EVERY, poll_host, tend};
 use super::rows::{Rows, Watcher};
-use super::subnet::{apply_inventory, claim, image_uses, inventory, underlay};
+use super::subnet::{apply_inventory, claim, image_uses};
 use super::tunnels;
 pub(crate) use super::wanted::endpoints;
 use super::wanted::{Inputs, Memory, vni};
@@ -54,9 +55,6 @@ const SETTLE: Duration = Duration::from_millis(10);
 const PACE: Duration = Duration::from_millis(100);
 /// The number of updates that may follow each other without that pause. One replica needs fewer.
 const BURST: u32 = 8;
-/// Interval for polling the host's state and rechecking the network configuration, even if no
-/// change was signalled.
-const POLL_EVERY: Duration = Duration::from_secs(2);
 /// Interval at which all local containers are read, because a killed command reports no change.
 const RELOAD_EVERY: Duration = Duration::from_secs(30);
 /// Interval of the reviews while the path to a live peer is broken.
@@ -668,40 +666,6 @@ fn sweep(context: &Context) {
             journal::fault("traffic", Subject::Node(&me), &fault);
         }
     });
-}
-
-/// The result of [`poll_host`].
-struct HostState {
-    /// The error message if this node's DNS resolver could not be started.
-    unanswered: Option<String>,
-    inventory: Inventory,
-    underlay: Option<Ipv4Addr>,
-    conflicts: Vec<Advice>,
-    is_forwarding_off: bool,
-}
-
-/// Sleeps, then reads the parts of the host's state that have no change notifications, such as its
-/// images and addresses. This can take seconds on a busy host, so it runs concurrently with route
-/// updates instead of delaying them.
-async fn poll_host(engine: Arc<dyn Engine>, mesh: Mesh, options: Arc<Options>, range: Ipv4Net) -> HostState {
-    let unfiltered = super::filters::keep_for(&engine, POLL_EVERY).await;
-    let conflicts = super::filters::keep_network(&engine).await;
-    let unanswered = tend(&engine).await.or(unfiltered);
-    HostState {
-        unanswered,
-        conflicts,
-        inventory: inventory(&engine).await,
-        underlay: underlay(&mesh, &options, range).await,
-        is_forwarding_off: std::fs::read("/proc/sys/net/ipv4/ip_forward").is_ok_and(|value| value.starts_with(b"0")),
-    }
-}
-
-/// Ensures that the DNS resolver for service containers is running. Returns an error message if it
-/// could not be started.
-async fn tend(engine: &Arc<dyn Engine>) -> Option<String> {
-    let engine = Arc::clone(engine);
-    let error = blocking(move || engine.tend()).await.err()?;
-    Some(format!("this node's DNS resolver could not be started: {error}"))
 }
 
 /// Replaces `last` with `error`, and writes a new error into the journal.
