@@ -7,8 +7,10 @@
 
 mod limits;
 mod ruleset;
+mod types;
 
 pub use ruleset::Ruleset;
+pub use types::Type;
 
 use crate::netlink::message::{APPEND, Buffer, CREATE, EXCL};
 use ipnet::IpNet;
@@ -40,53 +42,6 @@ const BRIDGE: u8 = 7;
 pub const IPV4: u8 = 2;
 /// The IPv6 family (`NFPROTO_IPV6`).
 pub const IPV6: u8 = 10;
-
-/// The data type of a set's keys or values: the type id used by the `nft` program, and a length in
-/// bytes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Type {
-    number: u32,
-    bytes: u32,
-}
-
-impl Type {
-    /// An IPv4 address.
-    pub const IPV4_ADDR: Self = Self { number: 7, bytes: 4 };
-    /// An IPv6 address.
-    pub const IPV6_ADDR: Self = Self { number: 8, bytes: 16 };
-    /// A hardware address.
-    pub const ETHER_ADDR: Self = Self { number: 9, bytes: 6 };
-    /// A transport protocol.
-    pub const PROTOCOL: Self = Self { number: 12, bytes: 1 };
-    /// A port.
-    pub const PORT: Self = Self { number: 13, bytes: 2 };
-    /// A packet or connection mark.
-    pub const MARK: Self = Self { number: 19, bytes: 4 };
-    /// An interface's name.
-    pub const IFNAME: Self = Self { number: 41, bytes: 16 };
-    /// An integer, as produced by `numgen`.
-    pub const INTEGER: Self = Self { number: 4, bytes: 4 };
-    /// An address family, such as [`IPV4`].
-    pub const FAMILY: Self = Self { number: 2, bytes: 1 };
-
-    /// Encodes the "user data" attribute of an nftables set, from which the `nft` tool learns the
-    /// byte order of the set's keys. The attribute holds one type-length-value entry, whose value
-    /// is 1 for host order or 2 for network order.
-    fn user_data(self) -> [u8; 6] {
-        let host_order = [Self::IFNAME, Self::MARK, Self::INTEGER].contains(&self);
-        let value = u32::from(!host_order) + 1;
-        let bytes = value.to_ne_bytes();
-        [0, 4, bytes[0], bytes[1], bytes[2], bytes[3]]
-    }
-
-    /// Concatenates types, padding each to a multiple of 4 bytes.
-    pub fn concat(parts: &[Self]) -> Self {
-        parts.iter().fold(Self { number: 0, bytes: 0 }, |sum, part| Self {
-            number: (sum.number << 6) | part.number,
-            bytes: sum.bytes + part.bytes.next_multiple_of(4),
-        })
-    }
-}
 
 /// Zero-pads one component of a concatenated key to a multiple of 4 bytes, the size of an nftables
 /// register.
@@ -375,7 +330,16 @@ impl Rule {
         self.payload(0, offset, length, register)
     }
 
-    /// Loads `length` bytes at `offset` in the packet's IP header into `register`.
+    /// Matches packets from an Ethernet device, and loads their source MAC address into `R1`.
+    /// Without that match, `nft` takes the address for an integer in the family inet.
+    pub fn source_mac(self) -> Self {
+        const IIFTYPE: u32 = 8;
+        const ETHERNET: u16 = 1;
+        self.meta(IIFTYPE, R1).equals(R1, &ETHERNET.to_ne_bytes()).link_header(6, 6, R1)
+    }
+
+    /// Loads `length` bytes at `offset` in the packet's IP header into `register`. `nft` can load
+    /// a lookup of them only if the same rule has matched the IP version.
     pub fn network_header(self, offset: u32, length: u32, register: u32) -> Self {
         self.payload(1, offset, length, register)
     }
@@ -450,6 +414,12 @@ impl Rule {
     /// Matches packets of the transport protocol with this number.
     pub fn protocol(self, number: u8) -> Self {
         self.meta(meta::L4PROTO, R1).equals(R1, &[number])
+    }
+
+    /// Matches packets of a local socket. The comparison is always true, but `nft` would not list
+    /// the load without it.
+    pub fn has_socket(self) -> Self {
+        self.meta(meta::SKUID, R1).differs(R1, &[0xff; 4])
     }
 
     /// Matches packets that are longer than `bytes`.
@@ -874,7 +844,7 @@ impl<'a> Batch<'a> {
         if let Kind::Leased(_, time) | Kind::Recent(_, time) = kind {
             b.raw(11, &u64::try_from(time.as_millis()).unwrap_or(u64::MAX).to_be_bytes());
         }
-        b.raw(13, &key.user_data());
+        b.raw(13, &types::user_data(key, kind));
         self
     }
 

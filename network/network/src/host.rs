@@ -31,7 +31,7 @@ mod watch;
 
 pub use addresses::{bindable_addresses, foreign_routes, host_addresses, lack_of_ipv4};
 pub use attach::{Reservation, loopback, reserve, reserve_except, settle};
-pub use exceptions::{Delivery, HostFirewall, port_advice, unloadable_ruleset};
+pub use exceptions::{Delivery, HostFirewall, port_advice};
 pub use firewall::container_ports;
 pub use overlay::{Census, Overlay, TableHealth, end_connections, forwarded_ports};
 pub use overlays::Reply;

@@ -207,9 +207,10 @@ pub(crate) fn build_record(request: &Create, id: &str, taken: &[IpNet], salt: u6
         Driver::Bridge => option(OPTION_NAME).cloned().unwrap_or_else(|| plan::bridge_name(id)),
         Driver::Macvlan | Driver::Overlay => String::new(),
     };
-    if bridge.len() > 15 || bridge.contains(['/', ' ']) {
+    // `nft` lists a name without escaping it, and reads an asterisk as a wildcard.
+    if bridge.len() > 15 || bridge.contains(['/', ' ', '"', '*']) {
         return Err(invalid(format!(
-            "{bridge} is not a valid interface name: at most 15 characters, no slash, no space"
+            "{bridge} is not a valid interface name: at most 15 characters, no slash, space, quote or asterisk"
         )));
     }
     Ok(Network {
@@ -398,6 +399,7 @@ mod tests {
             },
             Create { options: [("colour".to_owned(), "red".to_owned())].into(), ..request("a") },
             Create { options: [("mtu".to_owned(), "12".to_owned())].into(), ..request("a") },
+            Create { options: [(OPTION_NAME.to_owned(), "a*".to_owned())].into(), ..request("a") },
             Create { driver: Driver::Macvlan, ..request("a") },
         ];
         for request in wrong {

@@ -33,7 +33,7 @@ fn links(engine: &Engine) -> Vec<Check> {
     let broken = networks.broken_links().unwrap_or_else(|error| vec![error.to_string()]);
     let broken = broken.into_iter().map(|what| (what, "repair it: shoal network reload".to_owned()));
     let conflicts = networks.recurring_repairs().into_iter().chain(networks.dhcpcd_conflict());
-    let conflicts = conflicts.chain(network::host::unloadable_ruleset()).map(|advice| (advice.cause, advice.remedy));
+    let conflicts = conflicts.map(|advice| (advice.cause, advice.remedy));
     broken.chain(conflicts).map(|(what, hint)| Check { ok: false, what, hint: Some(hint) }).collect()
 }
 

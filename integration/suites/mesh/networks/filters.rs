@@ -126,6 +126,10 @@ fn a_project_reaches_only_the_internet_the_routes_and_its_allowed_ranges() {
         host.await_open(replica, &BTreeSet::from([IpAddr::V4(member.address)]));
         assert!(outside.is_closed(replica, &closed));
     }
+    for node in &mesh.nodes {
+        let saved = node.host.cmd("nft").arg("list ruleset").ok();
+        node.host.cmd("unshare").args(["--net", "nft", "-f", "-"]).input(format!("{saved}\n")).ok();
+    }
     connections_are_charged_to_their_sender(&mesh, &replicas);
 }
 

@@ -7,7 +7,7 @@
 mod iptables;
 mod nft;
 
-pub use nft::unloadable_ruleset;
+pub(super) use nft::listable;
 
 use super::firewall::foreign::{self, Direction};
 use crate::plan::BRIDGE_PREFIX;

@@ -23,7 +23,7 @@ use super::sources::Sources;
 use crate::overlay::{DEVICE, Local, MARK, OpenPort, Peer, TABLE, Wanted, mark, source_towards_home};
 use crate::plan::BRIDGE_PREFIX;
 use crate::{Error, Step};
-use container::overlay::mac;
+use container::overlay::{mac, slot};
 use ipnet::IpNet;
 use kernel::netlink::link::BRIDGE_GROUP;
 use kernel::netlink::message::{Buffer, DUMP};
@@ -306,7 +306,7 @@ fn transaction(before: Option<&Wanted>, wanted: &Wanted, zones: bool) -> (Batch<
                 homes(&mut batch, wanted);
             }
             if before.peers != wanted.peers {
-                batch.set_flush("peers");
+                batch.set_flush("peers").set_flush("zones");
                 peers(&mut batch, &wanted.peers);
             }
         }
@@ -343,11 +343,12 @@ fn frame(batch: &mut Batch<'_>, local: &Local, zones: bool) {
     let hook = |kind, number, priority| Some(Hook { kind, number, priority });
     batch
         .set("peers", Type::ETHER_ADDR, Kind::Map(Type::MARK))
+        .set("zones", Type::ETHER_ADDR, Kind::Map(Type::ZONE))
         .set("homes4", Type::concat(&[Type::IPV4_ADDR, Type::IPV4_ADDR]), Kind::Set)
         .set("homes6", Type::concat(&[Type::IPV6_ADDR, Type::IPV6_ADDR]), Kind::Set)
         .set("sources4", Type::IFNAME, Kind::Leased(Type::IPV4_ADDR, LEASE))
         .set("sources6", Type::IFNAME, Kind::Leased(Type::IPV6_ADDR, LEASE))
-        .chain("mark", hook("filter", 0, -150))
+        .chain("marks", hook("filter", 0, -150))
         .chain("prerouting", hook("nat", 0, -101))
         .chain("output", hook("nat", 3, -101))
         .chain("postrouting", hook("nat", 4, 99));
@@ -358,22 +359,19 @@ fn frame(batch: &mut Batch<'_>, local: &Local, zones: bool) {
     const NEW: u32 = 8;
     if zones {
         // Keep the connections from each peer node in a separate conntrack zone, identified by the
-        // low 16 bits of the peer's packet mark.
+        // peer's slot.
         //
         // A client may connect to two nodes from the same source port, and both may forward it to
         // the same container here. Without zones, conntrack would treat the two connections as one.
         // With zones, it tracks both and gives the second a different source port.
         batch
-            .chain("zone", hook("filter", 0, -300))
-            .rule("zone", &from(&device).link_header(6, 6, R1).map("peers", R1, R1).ct_zone_of_origin(R1));
+            .chain("zones", hook("filter", 0, -300))
+            .rule("zones", &from(&device).source_mac().map("zones", R1, R1).ct_zone_of_origin(R1));
     }
     batch
+        .rule("marks", &from(&device).ct_any(ct::STATE, NEW).source_mac().map("peers", R1, R1).ct_set(ct::MARK, R1))
         .rule(
-            "mark",
-            &from(&device).ct_any(ct::STATE, NEW).link_header(6, 6, R1).map("peers", R1, R1).ct_set(ct::MARK, R1),
-        )
-        .rule(
-            "mark",
+            "marks",
             &from(&bridge)
                 .ct(ct::MARK, R1)
                 .mask(R1, &0xff00_0000_u32.to_ne_bytes())
@@ -495,11 +493,10 @@ fn homes(batch: &mut Batch<'_>, wanted: &Wanted) {
 }
 
 fn peers(batch: &mut Batch<'_>, peers: &BTreeSet<Peer>) {
-    let elements: Vec<Element> = peers
-        .iter()
-        .map(|peer| Element::value(mac(peer.subnet).to_vec(), mark(peer.subnet).to_ne_bytes().to_vec()))
-        .collect();
-    batch.add("peers", &elements, false);
+    let element = |peer: &Peer, value: &[u8]| Element::value(mac(peer.subnet).to_vec(), value.to_vec());
+    let marks = Vec::from_iter(peers.iter().map(|peer| element(peer, &mark(peer.subnet).to_ne_bytes())));
+    let zones = Vec::from_iter(peers.iter().map(|peer| element(peer, &slot(peer.subnet).to_ne_bytes())));
+    batch.add("peers", &marks, false).add("zones", &zones, false);
 }
 
 /// Ends the TCP connections to containers that disappeared before this process started.

@@ -396,7 +396,6 @@ impl traits::Network for Host {
         errors
             .chain(networks.recurring_repairs())
             .chain(networks.dhcpcd_conflict())
-            .chain(network::host::unloadable_ruleset())
             .chain(probed.unwrap_or_default())
             .chain(unlinked.into_values())
             .collect()

@@ -87,11 +87,15 @@ fn the_ports_and_the_saved_file_of_an_own_nftables_table_are_checked() {
     sh(&node.host, &hint("mesh doctor", "opens port 4700/tcp").expect("a hint"));
     assert_eq!(hint("mesh doctor", "opens port"), None);
 
-    let cure = eventually("the saved file is reported", PATIENCE, || {
-        sh(&node.host, "nft list ruleset > /etc/nftables.conf");
-        hint("system doctor", "boots without its firewall")
+    let listing = || node.host.cmd("nft").arg("list ruleset").run().stdout;
+    eventually("the mesh's table exists", PATIENCE, || listing().contains("shoal-mesh").then_some(()));
+    sh(&node.host, "nft list ruleset > /etc/nftables.conf");
+    sh(&node.host, "unshare --net sh -ec 'nft -f /etc/nftables.conf; nft list table inet own' | grep 4700");
+    sh(&node.host, "(echo flush ruleset; cat /etc/nftables.conf; echo add chain inet shoal-mesh stale) | nft -f -");
+    eventually("the node replaces the loaded table", PATIENCE, || {
+        let rules = listing();
+        (rules.contains("shoal-mesh") && !rules.contains("chain stale")).then_some(())
     });
-    sh(&node.host, &format!("{cure}; unshare --net nft -f /etc/nftables.conf; grep 4700 /etc/nftables.conf"));
 }
 
 #[test]

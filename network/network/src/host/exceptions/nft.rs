@@ -1,25 +1,29 @@
 //! Advises on the tables that an administrator has written with `nft`. shoal never changes them.
+//! Also chooses the types of sets that the host's `nft` can list.
 
 use super::iptables::ranges;
+use super::{installed, run};
 use crate::Advice;
 use crate::host::firewall::foreign::{ForeignDrop, KEEP_RULES};
-use crate::overlay::TABLE;
 use container::HostPort;
+use kernel::nftables::Type;
+use std::sync::LazyLock;
 
-/// The files from which distributions load the ruleset at boot.
-const FILES: [&str; 2] = ["/etc/nftables.conf", "/etc/sysconfig/nftables.conf"];
+/// The first version of `nft` that is known to list a plain integer as a part of a key.
+const LISTS_INTEGERS: [u32; 3] = [1, 0, 6];
 
-/// Reports a saved ruleset that includes the mesh's table. nft 1.0.6 lists that table in a form
-/// that it cannot read, and then loads no rule of the file.
-pub fn unloadable_ruleset() -> Option<Advice> {
-    let head = format!("table inet {TABLE} {{");
-    let file = FILES
-        .iter()
-        .find(|file| std::fs::read_to_string(file).is_ok_and(|text| text.lines().any(|line| line == head)))?;
-    Some(Advice {
-        cause: format!("{file} includes shoal's tables, which nft cannot load, so the host boots without its firewall"),
-        remedy: format!("remove them from the file: sed -i -E '/^table [a-z]+ shoal(-mesh)? /,/^}}/d' {file}"),
-    })
+/// Returns the type `integer`, with which `nft` can load its listing. If the host's `nft` is too
+/// old to list that type at all, returns `named`, which must have the same length.
+pub(crate) fn listable(integer: Type, named: Type) -> Type {
+    static IS_OLD: LazyLock<bool> = LazyLock::new(|| {
+        let version = installed("nft").and_then(|nft| run(&nft, &["--version".to_owned()], "").ok());
+        version.is_some_and(|text| is_old(&text))
+    });
+    if *IS_OLD { named } else { integer }
+}
+
+fn is_old(version: &str) -> bool {
+    version.split(['v', '.', ' ']).filter_map(|word| word.parse::<u32>().ok()).lt(LISTS_INTEGERS)
 }
 
 /// Advises on the `ports` that the closed input `chain` blocks. `listing` is its table as text.
@@ -83,5 +87,11 @@ mod tests {
         for line in ["tcp dport 4790 accept", "udp sport 1024-65535 udp dport 53", "counter packets 9 bytes 4790"] {
             assert!(!opens(line), "{line}");
         }
+    }
+
+    #[test]
+    fn versions_are_compared_by_number() {
+        let is_old = |version| super::is_old(&format!("nftables v{version} (Name #5)\n"));
+        assert_eq!(["0.9.8", "1.0.2", "1.0.6", "1.0.10", "1.1.3"].map(is_old), [true, true, false, false, false]);
     }
 }

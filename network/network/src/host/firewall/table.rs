@@ -273,7 +273,7 @@ fn apart(batch: &mut Batch<'_>) {
     // This host's own packets can have an incoming interface too, such as their tunnel.
     batch
         .rule("apart", &Rule::new().ct_any(ct::STATE, ct::ESTABLISHED_RELATED).verdict(Verdict::Accept))
-        .rule("apart", &Rule::new().meta(meta::SKUID, R1).differs(R1, &[0xff; 4]).verdict(Verdict::Accept))
+        .rule("apart", &Rule::new().has_socket().verdict(Verdict::Accept))
         .rule("apart", &Rule::new().claims_this_host().verdict(Verdict::Accept))
         .rule("apart", &Rule::new().verdict(Verdict::Jump("transit")));
     // The kernel refuses a forged local source only in IPv4.

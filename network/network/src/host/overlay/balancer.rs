@@ -5,6 +5,7 @@
 //! the kernel finds sets by walking a list, and validates all reachable chains after each change.
 
 use super::guard::Version;
+use crate::host::exceptions::listable;
 use kernel::nftables::{Element, Kind, R1, R32, Rule, Ruleset, Type, meta, octets, part};
 use std::collections::BTreeMap;
 
@@ -69,8 +70,6 @@ impl Balancer {
                 maps.entry(count).or_default().extend(elements);
             }
         }
-        // The `nft` tool cannot print a plain integer as a part of a key.
-        let key = Type::concat(&[self.key(), vec![Type::MARK]].concat());
         let value = if self.has_port { Type::concat(&[address, Type::PORT]) } else { address };
         let mut chain = Vec::new();
         for (count, elements) in maps {
@@ -82,6 +81,7 @@ impl Balancer {
             } else {
                 chosen.dnat_address(family, R1)
             });
+            let key = Type::concat(&[self.key(), vec![listable(Type::random(count), Type::MARK)]].concat());
             rules.set(&map, key, Kind::Map(value), elements);
         }
         rules.chain(&self.name(), None, chain);

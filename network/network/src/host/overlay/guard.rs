@@ -14,6 +14,7 @@
 //!   conntrack would mistake incoming VXLAN traffic for replies and deliver it to a container.
 //! - `outgoing` stops programs on this host from sending forged VXLAN packets to members.
 
+use crate::host::exceptions::listable;
 use crate::overlay::{Carrier, DEVICE, Local, MARK, OpenPort, Wanted, device_address};
 use crate::plan::BRIDGE_PREFIX;
 use container::overlay::{Audience, PORT, TUNNEL_RANGE, WIREGUARD_DEVICE, mac, range_of};
@@ -43,8 +44,6 @@ pub(super) const TCP: u8 = 6;
 pub(super) const UDP: u8 = 17;
 /// IP protocol number and message type of an echo request (ping), for ICMP and for ICMPv6.
 const ECHO: [(u8, u8); 2] = [(1, 8), (58, 128)];
-/// Offset of the source address in an Ethernet header.
-const LINK_SOURCE: u32 = 6;
 /// Offsets of the VXLAN network identifier and of the inner source MAC address, from the start of
 /// the UDP header.
 const NETWORK_NUMBER: u32 = 12;
@@ -121,7 +120,7 @@ impl Version {
 
     /// Starts a rule that matches packets from a peer's container in a network's own subnet.
     fn of_owner(&self) -> Rule {
-        let source = self.rule().link_header(LINK_SOURCE, 6, R32).network_header(self.source, self.length, R32 + 2);
+        let source = self.rule().source_mac().network_header(self.source, self.length, R32 + 2);
         source.in_set(self.owners, R1)
     }
 }
@@ -130,9 +129,7 @@ impl Version {
 /// Together they form the lookup key for the `origins` set, which records the subnet that each node
 /// may send from.
 fn origin(rule: Rule, version: &Version, subnet: IpNet) -> Rule {
-    rule.link_header(LINK_SOURCE, 6, R32)
-        .network_header(version.source, version.length, R32 + 2)
-        .mask(R32 + 2, &octets(subnet.netmask()))
+    rule.source_mac().network_header(version.source, version.length, R32 + 2).mask(R32 + 2, &octets(subnet.netmask()))
 }
 
 /// Creates the nftables sets and chains that filter overlay traffic. The sets start empty, so all
@@ -140,11 +137,12 @@ fn origin(rule: Rule, version: &Version, subnet: IpNet) -> Rule {
 /// packets to the node's probing namespace, which may have any source.
 pub(super) fn frame(batch: &mut Batch<'_>, local: &Local, probes: impl Iterator<Item = Rule>) {
     let hook = |number, priority| Some(Hook { kind: "filter", number, priority });
+    let inner_source = listable(Type::transport_bytes(INNER_SOURCE, 6), Type::ETHER_ADDR);
     let port = |address| Type::concat(&[address, Type::PROTOCOL, Type::PORT]);
     batch
         .set(PROXY_PORTS, Type::PORT, Kind::Set)
         .set(MEMBERS, Type::IPV4_ADDR, Kind::Set)
-        .set(SENDERS, Type::concat(&[Type::IPV4_ADDR, Type::ETHER_ADDR]), Kind::Set)
+        .set(SENDERS, Type::concat(&[Type::IPV4_ADDR, inner_source]), Kind::Set)
         .set(V4.origins, Type::concat(&[Type::ETHER_ADDR, Type::IPV4_ADDR]), Kind::Set)
         .set(V6.origins, Type::concat(&[Type::ETHER_ADDR, Type::IPV6_ADDR]), Kind::Set)
         .set(V4.published, port(Type::IPV4_ADDR), Kind::Set)
@@ -209,13 +207,10 @@ fn to_member(rule: Rule) -> Rule {
 fn outgoing(batch: &mut Batch<'_>) {
     let own = Rule::new().meta(meta::PRIORITY, R1).equals(R1, &OWN.to_ne_bytes());
     batch
-        .rule(
-            "shadow",
-            &Rule::new().interface(meta::OIFNAME, DEVICE).meta(meta::SKUID, R1).meta_set_value(meta::PRIORITY, OWN),
-        )
+        .rule("shadow", &Rule::new().interface(meta::OIFNAME, DEVICE).has_socket().meta_set_value(meta::PRIORITY, OWN))
         .rule("outgoing", &to_member(to_overlay_port(true)).verdict(Verdict::Jump("program")))
         .rule("program", &own.meta_set_value(meta::PRIORITY, 0).verdict(Verdict::Accept))
-        .rule("program", &Rule::new().meta(meta::SKUID, R1).verdict(Verdict::Drop));
+        .rule("program", &Rule::new().has_socket().verdict(Verdict::Drop));
 }
 
 fn wrapped(batch: &mut Batch<'_>, local: &Local) {
@@ -263,7 +258,7 @@ fn wrapped(batch: &mut Batch<'_>, local: &Local) {
                 .verdict(Verdict::Return),
         )
         .rule("relay", &from_containers().verdict(Verdict::Drop))
-        .rule("relay", &Rule::new().network_header(V4.source, 4, R1).not_in_set(MEMBERS, R1).verdict(Verdict::Drop))
+        .rule("relay", &V4.rule().network_header(V4.source, 4, R1).not_in_set(MEMBERS, R1).verdict(Verdict::Drop))
         .rule("relay", &Rule::new().fails_reverse_path().verdict(Verdict::Drop))
         .rule(
             "shadow",
@@ -328,7 +323,7 @@ fn unwrapped(batch: &mut Batch<'_>, local: &Local, probes: impl Iterator<Item = 
         for sender in [origin(container.clone(), version, subnet).in_set(version.origins, R1), version.of_owner()] {
             batch.rule("host", &to_proxy(sender.within(version.destination, gateway)).verdict(Verdict::Accept));
         }
-        let of_proxy = version.to_port_in(version.proxied).link_header(LINK_SOURCE, 6, R1).in_set(PROXY_HOSTS, R1);
+        let of_proxy = version.to_port_in(version.proxied).source_mac().in_set(PROXY_HOSTS, R1);
         let forged = origin(of_family().within(version.source, range_of(subnet.addr())), version, subnet);
         batch
             .rule("container", &origin(container, version, subnet).in_set(version.origins, R1).verdict(Verdict::Accept))
@@ -367,10 +362,9 @@ fn between(batch: &mut Batch<'_>, local: &Local) {
         batch.rule("between", &leaving.verdict(Verdict::Drop));
     }
     batch.rule("between", &Rule::new().ct_any(ct::STATE, ct::ESTABLISHED_RELATED).verdict(Verdict::Accept));
-    for name in [DEVICE, &local.bridge] {
-        batch
-            .rule("between", &Rule::new().interface_prefix(meta::OIFNAME, name).verdict(Verdict::Jump("isolated")))
-            .rule("isolated", &Rule::new().interface_prefix(meta::IIFNAME, name).verdict(Verdict::Accept));
+    let links = |side| [Rule::new().interface_prefix(side, DEVICE), Rule::new().interface(side, &local.bridge)];
+    for (to, from) in links(meta::OIFNAME).into_iter().zip(links(meta::IIFNAME)) {
+        batch.rule("between", &to.verdict(Verdict::Jump("isolated"))).rule("isolated", &from.verdict(Verdict::Accept));
     }
     // Accept connections that went through DNAT, which means that they arrived on a published port.
     batch

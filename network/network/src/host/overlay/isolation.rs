@@ -148,11 +148,11 @@ impl Family<'_> {
     }
 
     fn source(&self) -> Rule {
-        Rule::new().network_header(self.version.source, self.version.length, R1)
+        self.version.rule().network_header(self.version.source, self.version.length, R1)
     }
 
     fn destination(&self) -> Rule {
-        Rule::new().network_header(self.version.destination, self.version.length, R1)
+        self.version.rule().network_header(self.version.destination, self.version.length, R1)
     }
 
     fn to(&self, subnet: IpNet) -> Rule {
@@ -211,13 +211,12 @@ impl Family<'_> {
     fn add_unknown(&self, rules: &mut Ruleset) {
         let trusted = self.wanted.isolation.trusted.iter().map(IpNet::network).filter(|address| self.has(*address));
         rules.set(&self.name("trusted"), self.version.address, Kind::Set, trusted.map(octets).map(Element::key));
-        let source = || self.version.rule().network_header(self.version.source, self.version.length, R1);
         let host_bits = octets(self.subnet.hostmask());
         let chain = [
             // A member has checked its own container, which this node has not heard of yet.
-            accept(source().mask(R1, &octets(self.subnet.netmask())).in_set(&self.name("trusted"), R1)),
+            accept(self.source().mask(R1, &octets(self.subnet.netmask())).in_set(&self.name("trusted"), R1)),
             // The chain `unwrapped` limits hosts and outside clients to published ports and pings.
-            accept(source().mask(R1, &host_bits).equals(R1, &vec![0; host_bits.len()])),
+            accept(self.source().mask(R1, &host_bits).equals(R1, &vec![0; host_bits.len()])),
             self.version.rule().within(self.version.source, range_of(self.subnet.addr())).verdict(Verdict::Return),
             accept(Rule::new()),
         ];

@@ -1,6 +1,7 @@
 //! Compares the kernel's table after a series of patches with a table that was written at once.
 
 mod connections;
+mod listing;
 
 use super::*;
 use crate::overlay::{Backend, Services};
@@ -135,8 +136,12 @@ fn patch_and_compare() {
 
 #[test]
 fn patches_leave_the_same_rules_as_a_complete_rewrite() {
-    let thread = std::thread::spawn(|| match unshare(CloneFlags::CLONE_NEWNET) {
-        Ok(()) if Command::new("nft").arg("--version").output().is_ok() => patch_and_compare(),
+    in_new_namespace(patch_and_compare);
+}
+
+fn in_new_namespace(test: fn()) {
+    let thread = std::thread::spawn(move || match unshare(CloneFlags::CLONE_NEWNET) {
+        Ok(()) if Command::new("nft").arg("--version").output().is_ok() => test(),
         _ => testkit::skip("root"),
     });
     thread.join().unwrap();

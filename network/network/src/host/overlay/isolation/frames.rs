@@ -5,6 +5,7 @@
 
 use super::{ICMPV6, accept, discard, filter, group, icmp, named};
 use crate::Subnet;
+use crate::host::exceptions::listable;
 use crate::host::overlay::guard::{V4, V6, Version};
 use crate::overlay::Wanted;
 use crate::plan::PORT_GROUP;
@@ -26,6 +27,8 @@ const VLAN: [u16; 2] = [0x8100, 0x88a8];
 const TO_MAC: u32 = 0;
 const FROM_MAC: u32 = 6;
 const ARP_SENDER: u32 = 14;
+/// The offset of the address in a neighbour advertisement.
+const TARGET: u32 = 8;
 const NEIGHBOUR_SOLICITATION: u8 = 135;
 const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
 const LINK_LOCAL4: IpNet = IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(169, 254, 0, 0)), 16);
@@ -50,13 +53,33 @@ impl Claim {
         if matches!(self, Self::Source4 | Self::Arp) { &V4 } else { &V6 }
     }
 
-    /// Starts a rule that matches the frames with this field, and loads it into `R2`.
+    /// Starts a rule that matches the frames with this field.
+    fn frames(self) -> Rule {
+        match self {
+            Self::Source4 => of_type(IPV4),
+            Self::Arp => of_type(ARP),
+            Self::Source6 => of_type(IPV6),
+            Self::Advertisement => icmp(of_type(IPV6), ICMPV6, NEIGHBOUR_ADVERTISEMENT),
+        }
+    }
+
+    /// Starts a rule that loads this field into `R2`.
     fn load(self) -> Rule {
         match self {
-            Self::Source4 => of_type(IPV4).network_header(V4.source, 4, R2),
-            Self::Arp => of_type(ARP).network_header(ARP_SENDER, 4, R2),
-            Self::Source6 => of_type(IPV6).network_header(V6.source, 16, R2),
-            Self::Advertisement => icmp(of_type(IPV6), ICMPV6, NEIGHBOUR_ADVERTISEMENT).transport_header(8, 16, R2),
+            Self::Source4 => self.frames().network_header(V4.source, 4, R2),
+            Self::Arp => self.frames().network_header(ARP_SENDER, 4, R2),
+            Self::Source6 => self.frames().network_header(V6.source, 16, R2),
+            // Only the jump to the chain matches the frames. After a match in the same rule, some
+            // versions of `nft` take the field for an address and others for an integer.
+            Self::Advertisement => Rule::new().transport_header(TARGET, 16, R2),
+        }
+    }
+
+    /// Returns the end of the names of this field's sets, and its type in them.
+    fn sets(self) -> (&'static str, Type) {
+        match self {
+            Self::Advertisement => ("advertised", listable(Type::transport_bytes(TARGET, 16), V6.address)),
+            _ => (self.version().hosted, self.version().address),
         }
     }
 
@@ -107,8 +130,9 @@ fn sources(rules: &mut Ruleset, wanted: &Wanted) {
     for (index, claim) in [Claim::Source4, Claim::Arp, Claim::Source6, Claim::Advertisement].into_iter().enumerate() {
         let version = claim.version();
         let has = |address: &IpAddr| Version::of(*address).family == version.family;
-        let owned = format!("port-{}", version.hosted);
-        let taken = format!("taken-{}", version.hosted);
+        let (suffix, key) = claim.sets();
+        let owned = format!("port-{suffix}");
+        let taken = format!("taken-{suffix}");
         let each = || {
             isolation
                 .containers
@@ -116,9 +140,9 @@ fn sources(rules: &mut Ruleset, wanted: &Wanted) {
                 .flat_map(|own| own.addresses.iter().copied().filter(has).map(move |address| (own, address)))
         };
         let pairs = each().map(|(own, address)| Element::key([ifname(&own.port), octets(address)].concat()));
-        rules.set(&owned, Type::concat(&[Type::IFNAME, version.address]), Kind::Set, pairs);
+        rules.set(&owned, Type::concat(&[Type::IFNAME, key]), Kind::Set, pairs);
         let addresses = each().map(|(_, address)| address).chain(gateways.iter().copied().filter(has));
-        rules.set(&taken, version.address, Kind::Set, addresses.map(|address| Element::key(octets(address))));
+        rules.set(&taken, key, Kind::Set, addresses.map(|address| Element::key(octets(address))));
 
         let pass = |rule: Rule| rule.verdict(Verdict::Return);
         let mut chain = vec![
@@ -135,7 +159,7 @@ fn sources(rules: &mut Ruleset, wanted: &Wanted) {
         let foreign = own.map(|subnet| range_of(subnet.addr())).into_iter().chain(isolation.subnets.iter().copied());
         chain.extend(foreign.filter(|subnet| has(&subnet.addr())).map(|subnet| discard(claim.within(subnet))));
         let name = format!("claim-{index}");
-        first.push(Rule::new().verdict(Verdict::Jump(&name)));
+        first.push(claim.frames().verdict(Verdict::Jump(&name)));
         rules.chain(&name, None, chain);
     }
     // After DNAT, br_netfilter can bridge a routed frame without passing the input hook.
