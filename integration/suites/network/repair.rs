@@ -177,3 +177,15 @@ fn the_printed_rules_restrict_a_port_in_both_address_families() {
     assert_eq!(open(), [false; 2]);
     assert!(!doctor.run().stdout.contains("8080/tcp"));
 }
+
+#[test]
+fn a_saved_port_does_not_lead_to_the_next_container_with_its_address() {
+    let host = super::host("saved");
+    let _ = host.shoal(["network", "create", "--subnet", "10.78.0.0/24", "own"]).ok();
+    let earlier = run(&host, &["--network=own", "--ip=10.78.0.5", "-p9100:80"]);
+    let saved = host.cmd("nft").arg("list ruleset").ok();
+    let _ = host.shoal(["rm", "-f", &earlier.id]).ok();
+    let _ = host.cmd("nft").args(["-f", "-"]).input(format!("flush ruleset\n{saved}\n")).ok();
+    run(&host, &["--network=own", "--ip=10.78.0.5"]);
+    assert!(!host.cmd("nft").arg("list map inet shoal port4").ok().contains("9100"));
+}

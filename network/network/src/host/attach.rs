@@ -125,7 +125,7 @@ impl Networks {
         let mut host = Socket::open(Family::Route).step(|| "open a netlink socket".to_owned())?;
         match network.driver {
             Driver::Bridge | Driver::Overlay => {
-                let bridge = build(network, &self.run, &mut host, &mut out.warnings)?;
+                let bridge = build(network, &self.run, &mut host, &out.addresses, &mut out.warnings)?;
                 out.host_interface = plan::host_interface(&out.container, &network.id);
                 if !out.overlays.is_empty() {
                     self.join(&request.name, out)?;
@@ -446,7 +446,7 @@ impl Networks {
             if of.is_empty() || network.driver != Driver::Bridge {
                 continue;
             }
-            build(&network, &self.run, &mut host, &mut warnings)?;
+            build(&network, &self.run, &mut host, &[], &mut warnings)?;
             if network.has_names() {
                 self.resolve(&network)?;
             }

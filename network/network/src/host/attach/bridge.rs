@@ -23,15 +23,20 @@ const MTU: u32 = 1500;
 const HALF_CLOSED: &str = "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close_wait";
 
 /// Creates a network's bridge and its entries in the nftables sets if they are missing, and returns
-/// the bridge.
+/// the bridge. Removes the published ports that lead to the addresses `leased` for a new container:
+/// a saved ruleset can hold those of an earlier one.
 pub(super) fn build(
     network: &Network,
     run: &Path,
     host: &mut Socket,
+    leased: &[IpNet],
     warnings: &mut Vec<String>,
 ) -> Result<link::Link, Error> {
     let bridge = set_up(network, host)?;
     let mut firewall = add_filters(network, run)?;
+    firewall
+        .unpublish_if(|target, _| leased.iter().any(|own| own.addr() == target))
+        .step(|| format!("remove stale published ports of network {}", network.name))?;
     // After a failure, the rules fall back to `masquerade`.
     let _ = super::super::sources::seed(host, &mut firewall);
     let name = &network.bridge;
@@ -110,7 +115,7 @@ pub(crate) fn make_present(network: &Network, run: &Path) -> Result<(), Error> {
     if link::find(&mut host, &network.bridge).step(|| format!("look up bridge {}", network.bridge))?.is_some() {
         return Ok(());
     }
-    build(network, run, &mut host, &mut Vec::new()).map(drop)
+    build(network, run, &mut host, &[], &mut Vec::new()).map(drop)
 }
 
 /// Creates the network's bridge. Returns the bridge and the MTU that the caller should set on it.
