@@ -10,7 +10,7 @@ mod copy;
 mod disks;
 mod edges;
 mod everyday;
-mod faults;
+pub(crate) mod faults;
 mod flags;
 mod inspection;
 mod launcher;

@@ -192,6 +192,33 @@ fn a_service_keeps_its_port_from_a_later_host_program_when_the_node_restarts() {
 }
 
 #[test]
+fn a_repair_without_the_node_restores_all_chains_and_ends_dead_udp_flows() {
+    use nix::sys::signal::{Signal, kill};
+    let mesh = Mesh::with(&[&[]]);
+    let node = &mesh.nodes[0];
+    let shoal = |line: &str| node.shoal(line.split(' ')).ok().trim().to_owned();
+    shoal(&format!("service create --name echo -p 5300:8000/udp --wait {IMAGE} probe serve 8000"));
+    eventually("the node has saved the service's map", PATIENCE, || {
+        let saved = std::fs::read(node.host.root().join("run/mesh-filters")).ok()?;
+        String::from_utf8_lossy(&saved).contains("balance-port4-of-1").then_some(())
+    });
+    let _ = Cmd::new("kill").args(["-KILL", &node.agent().to_string()]).ok();
+    eventually("the node has ended", PATIENCE, || (!node.shoal(["node", "ls"]).run().status.success()).then_some(()));
+    let monitor = crate::engine::faults::monitor_below(node.host.root(), &shoal("ps -q --no-trunc"));
+    let signal = |signal| kill(nix::unistd::Pid::from_raw(monitor), signal).expect("the monitor runs");
+    let client = at(&mesh.client.netns_path(), || std::net::UdpSocket::bind("0.0.0.0:0").expect("a free port"));
+    client.set_read_timeout(Some(std::time::Duration::from_millis(200))).expect("a timeout");
+    let ask = || client.send_to(b"?", (node.address, 5300)).and_then(|_| client.recv(&mut [0; 256])).ok();
+    signal(Signal::SIGSTOP);
+    let _ = node.host.cmd("nft").arg("delete table inet shoal-mesh").ok();
+    let early = ask();
+    signal(Signal::SIGCONT);
+    assert_eq!(early, None);
+    eventually("the same flow reaches the replica", PATIENCE, ask);
+    let _ = node.host.cmd("nft").arg("list chain inet shoal-mesh refuse").ok();
+}
+
+#[test]
 fn killing_service_exec_terminates_the_remote_process() {
     let mesh = Mesh::with(&[&[], &[]]);
     let [first, second] = &mesh.nodes[..] else { panic!("two nodes") };

@@ -30,7 +30,10 @@ pub(crate) fn run(engine: &Engine, _args: &Args) -> Result<ExitCode, Error> {
 
 fn links(engine: &Engine) -> Vec<Check> {
     let networks = engine.networks();
-    let broken = networks.broken_links().unwrap_or_else(|error| vec![error.to_string()]);
+    let mut broken = networks.broken_links().unwrap_or_else(|error| vec![error.to_string()]);
+    if networks.has_stale_mesh_table() {
+        broken.push("table inet shoal-mesh comes from a saved ruleset, and takes the ports of its services".to_owned());
+    }
     let broken = broken.into_iter().map(|what| (what, "repair it: shoal network reload".to_owned()));
     let conflicts = networks.recurring_repairs().into_iter().chain(networks.dhcpcd_conflict());
     let conflicts = conflicts.map(|advice| (advice.cause, advice.remedy));

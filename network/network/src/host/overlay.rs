@@ -214,7 +214,12 @@ impl Overlay {
     /// Passes `write` the transaction that replaces the tables, if they have changed.
     pub(super) fn save(&mut self, write: impl FnOnce(&[u8]) -> io::Result<()>) -> io::Result<()> {
         let Some(applied) = self.applied.as_ref().filter(|_| self.is_unsaved) else { return Ok(()) };
-        let (batch, _) = transaction(None, applied, !self.unzoned);
+        let mut batch = transaction(None, applied, !self.unzoned);
+        // Older kernels lack this chain, and would refuse the whole transaction with it.
+        if has_rules(services::REFUSE)? {
+            services::refuse(&mut batch, &applied.local, &applied.services);
+        }
+        isolation::change(&mut batch, None, applied);
         write(batch.finish().0.bytes())?;
         self.is_unsaved = false;
         Ok(())
@@ -253,11 +258,16 @@ impl Overlay {
         let mut socket = Socket::open(Family::Route).step(|| "open a netlink socket".to_owned())?;
         self.routes = Routes::default();
         routes::remove_all(&mut socket, local)?;
-        isolation::remove_bridge_table();
-        let mut batch = Batch::new(TABLE);
-        batch.table(false).table_remove();
-        commit(batch, "remove table inet shoal-mesh")
+        remove_tables()
     }
+}
+
+/// Removes the tables `shoal-mesh` of both families.
+pub(super) fn remove_tables() -> Result<(), Error> {
+    isolation::remove_bridge_table();
+    let mut batch = Batch::new(TABLE);
+    batch.table(false).table_remove();
+    commit(batch, "remove table inet shoal-mesh")
 }
 
 fn commit(batch: Batch<'_>, what: &str) -> Result<(), Error> {
@@ -267,17 +277,18 @@ fn commit(batch: Batch<'_>, what: &str) -> Result<(), Error> {
 
 /// Returns true if the table has its rules. `nft flush table` leaves it with empty chains.
 pub(super) fn is_present() -> io::Result<bool> {
-    if super::firewall::is_dormant(TABLE)? {
-        return Ok(false);
-    }
+    Ok(!super::firewall::is_dormant(TABLE)? && has_rules("postrouting")?)
+}
+
+fn has_rules(chain: &str) -> io::Result<bool> {
     let mut b = Buffer::message(GETRULE, DUMP, &[INET, 0, 0, 0]);
     b.text(1, TABLE);
-    b.text(2, "postrouting");
+    b.text(2, chain);
     Ok(kernel::file::absent(Socket::open(Family::Netfilter)?.query(&b))?.is_some_and(|rules| !rules.is_empty()))
 }
 
-/// Builds the transaction of [`firewall`]. Also returns true if the bridge table exists after it.
-fn transaction(before: Option<&Wanted>, wanted: &Wanted, zones: bool) -> (Batch<'static>, bool) {
+/// Builds the transaction of [`firewall`]. It must end with [`isolation::change`].
+fn transaction(before: Option<&Wanted>, wanted: &Wanted, zones: bool) -> Batch<'static> {
     let mut batch = Batch::new(TABLE);
     if before.is_none() {
         // Create the table so that deleting it cannot fail, then delete and recreate it. The
@@ -312,8 +323,7 @@ fn transaction(before: Option<&Wanted>, wanted: &Wanted, zones: bool) -> (Batch<
         }
     }
     tunnel::relay(wanted).write(&before.map(tunnel::relay).unwrap_or_default(), &mut batch);
-    let has_bridge_table = isolation::change(&mut batch, before, wanted);
-    (batch, has_bridge_table)
+    batch
 }
 
 /// Updates the table from `before` to `wanted` in one transaction. Without `before`, replaces the
@@ -322,7 +332,8 @@ fn firewall(before: Option<&Wanted>, wanted: &Wanted, zones: bool) -> Result<(),
     if before == Some(wanted) {
         return Ok(());
     }
-    let (batch, has_bridge_table) = transaction(before, wanted, zones);
+    let mut batch = transaction(before, wanted, zones);
+    let has_bridge_table = isolation::change(&mut batch, before, wanted);
     if batch.next_sequence() != Batch::new(TABLE).next_sequence() {
         commit(batch, "change table inet shoal-mesh")?;
     }

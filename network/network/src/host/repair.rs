@@ -156,15 +156,32 @@ impl Networks {
         Ok(is_done)
     }
 
+    /// Returns true if the host has the table `shoal-mesh` although no node has written it. That
+    /// happens when a ruleset is loaded that was saved before the host left its mesh.
+    pub fn has_stale_mesh_table(&self) -> bool {
+        let device = || link::find(&mut Socket::open(Family::Route)?, crate::overlay::DEVICE);
+        !self.run.with_file_name(SAVED).exists()
+            && overlay::is_present().unwrap_or(false)
+            && matches!(device(), Ok(None))
+    }
+
     fn repair_mesh_tables(&self, saw_damage: bool) -> Result<(), Error> {
-        if !self.run.with_file_name(SAVED).exists() {
+        let is_stale = self.has_stale_mesh_table();
+        if !is_stale && !self.run.with_file_name(SAVED).exists() {
             return Ok(());
         }
         let Some(_no_node) = self.lock_filters(NODE_LOCK, FlockArg::LockExclusiveNonblock)? else { return Ok(()) };
+        if is_stale {
+            return overlay::remove_tables();
+        }
         if !saw_damage && overlay::is_present().step(reading)? {
             return Ok(());
         }
-        self.saved_mesh_filters().step(reading)?.map_or(Ok(()), |bytes| replay(&bytes).step(restoring))
+        let Some(transaction) = self.saved_mesh_filters().step(reading)? else { return Ok(()) };
+        replay(&transaction).step(restoring)?;
+        // A flow that began meanwhile leads to no replica, and each retry would keep it alive.
+        let udp = overlay::forwarded_ports().into_iter().filter(|own| own.protocol == container::Protocol::Udp);
+        firewall::conntrack::forget_unanswered_udp(&Vec::from_iter(udp.map(|own| own.port))).map(drop).step(restoring)
     }
 
     /// Restores isolation first, and then ports. A failure in one network does not stop the others.

@@ -96,6 +96,12 @@ fn the_ports_and_the_saved_file_of_an_own_nftables_table_are_checked() {
         let rules = listing();
         (rules.contains("shoal-mesh") && !rules.contains("chain stale")).then_some(())
     });
+
+    let _ = shoal(node, "mesh leave --yes").ok();
+    sh(&node.host, "(echo flush ruleset; cat /etc/nftables.conf) | nft -f -");
+    assert_eq!(hint("system doctor", "comes from a saved ruleset").as_deref(), Some("shoal network reload"));
+    let _ = shoal(node, "network reload").ok();
+    assert!(!listing().contains("shoal-mesh"));
 }
 
 #[test]

@@ -13,6 +13,7 @@ const CT_GET: u16 = SUBSYSTEM | 1;
 const CT_DELETE: u16 = SUBSYSTEM | 2;
 const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
+const CTA_STATUS: u16 = 3;
 const CTA_PROTOINFO: u16 = 4;
 const CTA_ID: u16 = 12;
 const CTA_ZONE: u16 = 18;
@@ -75,6 +76,16 @@ fn phase(attributes: &[u8]) -> Phase {
 /// Deletes the conntrack entries of all UDP flows whose original destination port is in `ports`.
 pub(crate) fn forget_udp(ports: &[u16]) -> io::Result<usize> {
     forget(|attributes| Attributes::find(attributes, CTA_TUPLE_ORIG).is_some_and(|tuple| matches(tuple, ports)))
+}
+
+/// Like [`forget_udp`], but keeps the flows that have had a reply.
+pub(crate) fn forget_unanswered_udp(ports: &[u16]) -> io::Result<usize> {
+    const IPS_SEEN_REPLY: u8 = 2;
+    forget(|attributes| {
+        let low_bits = Attributes::find(attributes, CTA_STATUS).and_then(<[u8]>::last);
+        low_bits.is_some_and(|bits| bits & IPS_SEEN_REPLY == 0)
+            && Attributes::find(attributes, CTA_TUPLE_ORIG).is_some_and(|tuple| matches(tuple, ports))
+    })
 }
 
 /// Deletes the conntrack entries of the UDP flows that were sent to `port` of one of `addresses`.

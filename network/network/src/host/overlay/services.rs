@@ -22,7 +22,7 @@ use std::net::IpAddr;
 const CHAIN: &str = "services";
 const PRIORITY: i32 = -102;
 /// Name of the nftables chain that rejects connections to virtual IPs that no container serves.
-const REFUSE: &str = "refuse";
+pub(super) const REFUSE: &str = "refuse";
 const AFTER_TRANSLATION: i32 = -90;
 
 fn balancer(version: &'static Version) -> Balancer {

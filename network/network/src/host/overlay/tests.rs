@@ -122,7 +122,10 @@ fn patch_and_compare() {
     assert!(patches > 40, "only {patches} changes were patches");
     assert!(!changes.take(|_| true), "shoal's own writes must cause no repair");
     let flush = || assert!(Command::new("nft").args(["flush", "ruleset"]).status().unwrap().success());
-    commit(transaction(None, &state(&services), false).0, "write the tables").unwrap();
+    let wanted = state(&services);
+    let mut batch = transaction(None, &wanted, false);
+    isolation::change(&mut batch, None, &wanted);
+    commit(batch, "write the tables").unwrap();
     let whole = listed();
     flush();
     assert!(changes.take(crate::host::watch::is_damage));
