@@ -348,4 +348,7 @@ fn crun_runs_a_container() {
     let script = format!("exec unshare --mount sh -c '{view}' sh {} \"$@\"", crun.display());
     let runtime = place.script("runtime.sh", &script);
     assert_eq!(place.cmd("run --rm --network none BB echo hello").env("SHOAL_RUNTIME", runtime).ok(), "hello\n");
+    let stand_in = place.script("crun", "exit 1");
+    let refused = place.cmd("run --rm --network none --userns auto BB true").env("SHOAL_RUNTIME", stand_in).run();
+    assert!(refused.stderr.contains("cannot have a user namespace with crun"), "{}", refused.stderr);
 }

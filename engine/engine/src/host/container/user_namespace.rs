@@ -90,6 +90,11 @@ impl Engine {
         if kernel::user::rootless().is_some() || self.runtime()?.ends_with("shoal-runtime") {
             return Ok(());
         }
+        // crun 1.8.1 changes the owner of the standard streams, even of the host's devices.
+        if self.runtime()?.ends_with("crun") {
+            let reason = "cannot have a user namespace with crun: unset SHOAL_RUNTIME, or use runc";
+            return Err(container.state_error(reason));
+        }
         let step = |path: &str| EngineError::io(format!("mount {path} for the user namespace of {}", container.name()));
         if let Some(root) = spec.root.as_mut() {
             let place = new_outside_pin(container, first.host_id);
