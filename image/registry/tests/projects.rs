@@ -224,7 +224,9 @@ async fn each_change_takes_one_of_the_few_locks_of_its_project() {
     assert!((2..=8).contains(&of_test.len()), "{of_test:?}");
     assert!(locks_of("prod").await.is_disjoint(&of_test));
     fixture.world.projects.lock().unwrap()[0].quota_bytes = Some(1 << 30);
-    assert_eq!(locks_of("test").await.len(), 1, "a quota depends on all repositories");
+    let mut with_quota = locks_of("test").await;
+    assert!(with_quota.remove("test"), "a quota depends on all repositories");
+    assert_eq!(with_quota, of_test, "a change that began before the quota must still be waited for");
 }
 
 #[tokio::test(flavor = "multi_thread")]

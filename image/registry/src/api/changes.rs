@@ -42,7 +42,12 @@ impl Registry {
     pub(super) async fn begin_change(&self, repository: &str) -> Result<ProjectLock, Refusal> {
         let Some(cluster) = &self.cluster else { return Ok(ProjectLock::default()) };
         let name = lock_name(repository, self.project_of(repository));
-        let lock = cluster.lock_project(&name).await.map_err(unavailable("lock the repository"))?;
+        // Rules come and go, so only the first lock is sure to be the same for two changes.
+        let mut lock = cluster.lock_project(&name).await.map_err(unavailable("lock the repository"))?;
+        if let Some(project) = self.project_of(repository).filter(has_rules) {
+            let whole = cluster.lock_project(&project.name).await.map_err(unavailable("lock the project"))?;
+            lock = ProjectLock::new((whole, lock));
+        }
         self.refresh(repository).await?;
         Ok(lock)
     }
@@ -149,7 +154,10 @@ impl Registry {
 /// Returns the name of the lock of a repository. All members must compute the same one.
 fn lock_name(repository: &str, project: Option<Project>) -> String {
     let number = Digest::sha256(repository.as_bytes()).hex().bytes().map(usize::from).sum::<usize>() % LOCKS_MAX;
-    let Some(Project { name, quota_bytes, settings, .. }) = project else { return format!("/{number}") };
-    let has_rules = quota_bytes.is_some() || settings.retention.is_some() || !settings.immutable_tags.is_empty();
-    if has_rules { name } else { format!("{name}/{number}") }
+    format!("{}/{number}", project.map(|project| project.name).unwrap_or_default())
+}
+
+/// Returns true if a change of one repository depends on the project's other images.
+fn has_rules(Project { quota_bytes, settings, .. }: &Project) -> bool {
+    quota_bytes.is_some() || settings.retention.is_some() || !settings.immutable_tags.is_empty()
 }
