@@ -172,7 +172,8 @@ fn a_large_project_is_forwarded_apart_from_the_others() {
     let remote = mesh.client.cmd("curl").arg("http://127.0.0.1:9090/api/v1/query");
     await_value(&remote, "count(count_over_time(m[1h]))", "81");
     await_value(&remote, &format!("count(timestamp(node_load1) > {now})"), "1");
-    eventually("the drop is a condition", PATIENCE, || {
+    // The sender halves its window before it drops one, and reads 32 MB of labels for each half.
+    eventually("the drop is a condition", 4 * PATIENCE, || {
         shoal(node, "mesh doctor").run().stdout.find("has too many series")
     });
 }
