@@ -22,6 +22,7 @@ use crate::id::NodeId;
 use crate::membership::Role;
 use crate::membership::view::{Verdict, View};
 use crate::node::event::Alarm;
+use crate::table::schema::SavedOn;
 use crate::table::tombstone::ClosedPeriod;
 use crate::table::{Body, Damage, Key, Position, Replica, Row, Rows, Table, Version, codec, rows};
 use crate::wire::Message;
@@ -145,7 +146,7 @@ pub struct Node {
     compare_at: u64,
     tombstones_at: u64,
     refute: bool,
-    /// The last writes of this process to the tables that [describe it](Table::describes_process).
+    /// The last writes of this process to the tables that describe it.
     descriptions: BTreeMap<Key, Option<Body>>,
     /// True if peers may have the description of an earlier process instead.
     is_misdescribed: bool,
@@ -182,7 +183,7 @@ impl Node {
         let leaf = setup.chain.first().and_then(|bytes| crate::admission::Certificate::from_bytes(bytes).ok());
         let role = leaf.map_or(Role::Worker, |leaf| leaf.role);
         // A worker never sends the copies that it was handed, and a member tells it which are gone.
-        let is_copied = |table: Table| catch_up::COPIED.contains(&table) && table.is_synced_with(role);
+        let is_copied = |table: Table| table.is_saved_on(SavedOn::EveryDiskLater) && table.is_synced_with(role);
         for packed in disk {
             match codec::head(&packed) {
                 Ok(head) if is_copied(head.table) && head.version.owner() != Some(setup.id) => {

@@ -4,7 +4,7 @@
 //! Until then, some rows are *unconfirmed*. This node reads them like any other row, but sends them
 //! to nobody, and the first version from a peer replaces them. There are two kinds:
 //!
-//! - The saved copies of other nodes' rows in [`COPIED`]. They tell a node that starts alone which
+//! - The saved copies of other nodes' rows in some tables. They tell a node that starts alone which
 //!   containers ran elsewhere.
 //! - The old shared rows of a table that is behind a peer's [`Horizon`]. Their tombstones may be
 //!   gone, so those that the peer lacks were deleted.
@@ -15,13 +15,11 @@ use super::{Node, Now, Output};
 use crate::admission::Certificate;
 use crate::id::NodeId;
 use crate::table::codec::{self, Head};
-use crate::table::schema::TABLES;
+use crate::table::schema::Rule;
 use crate::table::tombstone::{self, Horizon, Replacement};
 use crate::table::{Class, Damage, Key, Position, Sum, Table};
 use crate::wire::Hello;
 
-/// The tables of which a node saves the other nodes' rows every few seconds.
-pub(super) const COPIED: [Table; 4] = [Table::NODE_FACTS, Table::INSTANCE, Table::NETWORK_MEMBER, Table::REGISTRATION];
 /// A table has caught up after it was synced with a peer for this long. In a large and busy mesh,
 /// two tables may never be equal.
 const SYNCED_MS: u64 = 10_000;
@@ -106,15 +104,14 @@ impl Node {
             return;
         }
         let role = self.role(self.setup.id);
-        let matters = |table: &Table| {
-            table.is_synced_with(role) && (!table.is_owned() || matches!(*table, Table::NODE | Table::INSTANCE))
-        };
+        let matters =
+            |table: &Table| table.is_synced_with(role) && (!table.is_owned() || table.has(Rule::AwaitedAtStart));
         let is_equal = |table: Table| {
             let class = Class::of(table, false);
             let theirs = sums.iter().find(|(other, _)| *other == class.0).map(|(_, sum)| *sum);
             self.replica.rows().matches_except_old_tombstones(class, theirs.unwrap_or_default())
         };
-        if TABLES.iter().map(|schema| schema.table).filter(matters).all(is_equal) {
+        if Table::all().filter(matters).all(is_equal) {
             self.caught_up(now, peer);
         } else if self.is_behind && self.is_source(peer) {
             self.ripple_at.get_or_insert(now.ms + self.ripple_wait);

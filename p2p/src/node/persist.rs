@@ -1,12 +1,12 @@
 //! Saves accepted rows of the replicated table to disk and notifies watchers. Also garbage-collects
 //! tombstones and obsolete failure reports.
 
-use super::catch_up::COPIED;
 use super::{Node, Now, Output, links};
 use crate::id::NodeId;
 use crate::membership::Liveness;
 use crate::membership::view::{Verdict, read_watch};
 use crate::table::row::Version;
+use crate::table::schema::SavedOn;
 use crate::table::tombstone::{self, ClosedPeriod};
 use crate::table::{Key, Position, Row, Table, codec, rows};
 
@@ -37,7 +37,7 @@ impl Node {
         self.unconfirmed.remove(at);
         if self.is_kept(row.key.table, owner) {
             self.unsaved.insert(at, Some(codec::encode(row)));
-        } else if COPIED.contains(&row.key.table) {
+        } else if row.key.table.is_saved_on(SavedOn::EveryDiskLater) {
             self.unsaved_copies.insert(at);
         }
         self.changes += 1;
@@ -58,10 +58,10 @@ impl Node {
     pub(super) fn is_kept(&self, table: Table, owner: Option<NodeId>) -> bool {
         // The stored horizon stays as old as the stored rows, so that a restart replaces them too.
         let is_early = self.is_replacing() && table == Table::NODE && owner == Some(self.setup.id);
-        if is_early || matches!(table, Table::BLOB_HOLDER | Table::CAPACITY) {
+        if is_early || table.is_saved_on(SavedOn::NoDisk) {
             return false;
         }
-        owner.is_none_or(|owner| owner == self.setup.id || matches!(table, Table::NODE | Table::AUDIT))
+        owner.is_none_or(|owner| owner == self.setup.id || table.is_saved_on(SavedOn::EveryDisk))
     }
 
     /// Writes all persistent rows to disk again after the disk has recovered from a failure.

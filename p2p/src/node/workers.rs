@@ -1,14 +1,13 @@
 //! The rows that a node with the role `worker` may send, and the copies that it is handed.
 //!
-//! A worker syncs only the tables of the membership. It gets filtered copies of [`HANDED`] tables
-//! from one member, and sends its rows of [`REPORTED`] tables by broadcast.
+//! A worker syncs only the tables of the membership. It gets filtered copies of the handed tables
+//! from one member, and sends its rows of the reported tables by broadcast.
 
 use super::rules::signed_version;
 use super::{Node, Now};
 use crate::id::NodeId;
 use crate::membership::Role;
 use crate::sync;
-use crate::table::schema::{HANDED, REPORTED};
 use crate::table::{Body, Key, Row, Table, Version, codec};
 
 /// Maximum size of the rows in which a worker describes its host.
@@ -66,7 +65,7 @@ impl Node {
 
     /// Returns `true` if this node is a worker that keeps rows of `table` without syncing them.
     fn keeps_as_worker(&self, table: Table) -> bool {
-        self.role(self.setup.id) == Role::Worker && (HANDED.contains(&table) || REPORTED.contains(&table))
+        self.role(self.setup.id) == Role::Worker && (table.is_handed() || table.is_reported())
     }
 
     /// Stores the copy of a row that a member has handed to this worker, or removes the copy if
@@ -103,7 +102,7 @@ impl Node {
         let Some(link) = self.links.get_mut(&peer).filter(|link| is_wanted && !link.has_reported) else { return };
         link.has_reported = true;
         let rows = self.replica.rows();
-        let all = REPORTED.iter().flat_map(|table| rows.table(*table));
+        let all = Table::reported().into_iter().flat_map(|table| rows.table(table));
         let messages = sync::pack(rows, all.filter(|(_, head)| head.version.owner() == Some(me)).map(|(at, _)| at));
         self.answer(peer, messages);
     }
@@ -111,7 +110,7 @@ impl Node {
     /// Broadcasts a row of this worker again, because a member has another version. If the worker
     /// has no such row, it is deleted at the members.
     pub fn resend(&mut self, now: Now, key: Key) {
-        if !REPORTED.contains(&key.table) || key.owner() != Some(self.setup.id) {
+        if !key.table.is_reported() || key.owner() != Some(self.setup.id) {
             return;
         }
         let row: Row = self.replica.rows().get(&key).unwrap_or_else(|| self.replica.own_tombstone(key, now.unix_ms));

@@ -6,6 +6,7 @@ use super::rules::signed_version;
 use super::{Node, Now, Output};
 use crate::id::NodeId;
 use crate::node::event::Durability;
+use crate::table::schema::Rule;
 use crate::table::{Body, Key, Refusal, Row, Table, codec};
 use crate::wire::Message;
 
@@ -49,7 +50,7 @@ impl Node {
         if !self.role(self.setup.id).is_trusted() && !key.table.is_owned() && key.table != Table::CERTIFICATE {
             return Err(Refusal::Writer { key: key.to_string(), writer: self.setup.id });
         }
-        let description = key.table.describes_process().then(|| (key.clone(), body.clone()));
+        let description = key.table.has(Rule::DescribesProcess).then(|| (key.clone(), body.clone()));
         let name = self.rng.next_u64();
         let held = self.row(&key);
         let signed = body.as_ref().filter(|_| held.is_none()).and_then(|body| signed_version(key.table, &body.0));

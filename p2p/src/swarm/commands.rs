@@ -12,6 +12,7 @@ use crate::admission::{Revocation, Token, TokenRow, token_key};
 use crate::id::NodeId;
 use crate::membership::{Liveness, Role};
 use crate::mesh::{Actor, Conflict, Error, Resolve, Serve, Status, StoreFault, TokenOptions, Written};
+use crate::table::schema::Rule;
 use crate::table::{Body, Key, Row, Table, codec};
 
 /// A request from a `Mesh` handle to the mesh task.
@@ -66,15 +67,12 @@ impl Task {
         // So do alerts and their messages, or nobody would hear of this disk.
         if let Some(StoreFault::Failed(cause)) = &self.storage.fault
             && !key.table.is_owned()
-            && !matches!(key.table, Table::ALERT | Table::NOTIFICATION)
+            && !key.table.has(Rule::NeedsNoDisk)
             && !has_peer()
         {
             return Err(Error::Disk { step: "store", path: key.to_string(), reason: cause.clone() });
         }
-        if matches!(
-            key.table,
-            Table::CERTIFICATE | Table::REVOKED | Table::NODE | Table::WATCH | Table::TOMBSTONES | Table::CONFLICT
-        ) {
+        if key.table.has(Rule::Internal) {
             return Err(refused(key, "only the mesh itself writes this table"));
         }
         Ok(())

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::codec::{self, Head, Reader, VersionHead, put_varint};
 use super::row::{Body, Row, Table};
+use super::schema::Rule;
 
 /// Milliseconds per day.
 pub const DAY_MS: u64 = 86_400_000;
@@ -28,7 +29,7 @@ pub const PERIODS_MAX: usize = 512;
 /// Returns the body of a tombstone written to `table` at `time_ms`.
 #[must_use]
 pub fn body(table: Table, time_ms: u64) -> Body {
-    let is_short = matches!(table, Table::INSTANCE | Table::NETWORK_MEMBER | Table::ALERT);
+    let is_short = table.has(Rule::ShortTombstones);
     let mut out = Vec::new();
     put_varint(&mut out, if is_short { u64::from(FIRST_SHORT) + time_ms / SHORT_MS } else { time_ms / DAY_MS });
     Body(out)
@@ -85,7 +86,7 @@ pub fn written_ms(head: &Head<'_>) -> u64 {
     match head.version {
         VersionHead::Owned(..) => 0,
         // The dates of claims count down.
-        VersionHead::Shared(_, time_ms @ 1.., ..) if matches!(head.table, Table::ALERT | Table::VOLUME_HOME) => {
+        VersionHead::Shared(_, time_ms @ 1.., ..) if head.table.has(Rule::Claimed) => {
             time_ms.max(super::earlier_first(time_ms))
         }
         VersionHead::Shared(_, time_ms, ..) => time_ms,

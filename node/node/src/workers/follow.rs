@@ -6,7 +6,6 @@ use crate::journal::{self, Subject};
 use crate::startup::Startup;
 use crate::worker_calls::{self, Ask};
 use p2p::Mesh;
-use p2p::table::schema::{HANDED, REPORTED};
 use p2p::table::{Key, Table};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -51,7 +50,7 @@ async fn follow(mesh: Mesh, current: watch::Sender<bool>) {
 /// Applies one answer of a member. Returns false if more copies are missing.
 async fn update(mesh: &Mesh, waits: bool) -> Result<bool, CallError> {
     let mut held = BTreeMap::new();
-    for table in HANDED {
+    for table in Table::all().filter(|table| table.is_handed()) {
         let rows = mesh.rows_with(table, "", true).await?;
         let copies = rows.into_iter().filter(|row| !table.is_owned() || row.key.owner() != Some(mesh.id()));
         held.extend(copies.map(|row| (fingerprint_of(&row), row.key)));
@@ -74,7 +73,7 @@ async fn repair(mesh: &Mesh, reported: Vec<(Table, String, u64)>) -> Result<(), 
     let mut theirs: BTreeMap<Key, u64> =
         reported.into_iter().map(|(table, id, print)| (Key::global(table, id), print)).collect();
     let mut differing = Vec::new();
-    for table in REPORTED {
+    for table in Table::reported() {
         let own = mesh.rows_with(table, &mesh.id().to_string(), true).await?.into_iter();
         differing.extend(own.filter(|row| theirs.remove(&row.key) != Some(fingerprint_of(row))).map(|row| row.key));
     }

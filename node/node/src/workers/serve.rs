@@ -9,7 +9,6 @@ use kernel::sync::locked;
 use p2p::Mesh;
 use p2p::membership::Role;
 use p2p::mesh::{Error, Handler, Refusal};
-use p2p::table::schema::REPORTED;
 use p2p::table::{Body, Key, Row, Table};
 use scheduler::core::{Core, Handout};
 use scheduler::home::{self, Claim};
@@ -148,7 +147,7 @@ impl Server {
             }
             changes = self.changes(peer, held).await?;
         }
-        for table in REPORTED {
+        for table in Table::reported() {
             let own = self.mesh.rows_with(table, &peer.to_string(), true).await?;
             changes.reported.extend(own.iter().map(|row| (table, row.key.id.clone(), fingerprint_of(row))));
         }
