@@ -1,6 +1,7 @@
 //! Output as tables, JSON or Go templates. Results go to stdout and diagnostics to stderr.
 
 use crate::error::Error;
+use kernel::time::now_ms;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -114,11 +115,6 @@ pub(crate) fn warn(warnings: &[String]) {
     for warning in warnings {
         eprintln!("WARNING: {warning}");
     }
-}
-
-/// Returns the current time in ms since 1970.
-pub(crate) fn now_ms() -> u64 {
-    kernel::time::now() / 1_000_000
 }
 
 /// Describes how long ago a time in Unix milliseconds was.

@@ -92,5 +92,5 @@ fn series(Sample { name, mut labels, value }: Sample<'_>, time: Millis) -> Serie
 }
 
 fn now() -> Millis {
-    Millis::try_from(kernel::time::now() / 1_000_000).unwrap_or(0)
+    kernel::time::now_ms().cast_signed()
 }

@@ -14,7 +14,7 @@ pub use target::Program;
 
 use crate::Host;
 use crate::metrics::names::{PROJECT_ID, container_labels};
-use crate::series::{Labels, Millis};
+use crate::series::Labels;
 use crate::store::{HeadWriter, StoreError};
 use engine::container::record::Status;
 use engine::{Container, EngineError, Filter};
@@ -91,7 +91,7 @@ impl Host {
     ) {
         let Some(target) = Target::of(&container.record) else { return };
         let began = Instant::now();
-        let time = Millis::try_from(kernel::time::now() / 1_000_000).unwrap_or(0);
+        let time = kernel::time::now_ms().cast_signed();
         let text = obstacle.map_or(target, Err).and_then(|target| {
             let addresses = self.addresses(container);
             fetch::follow(&target.path, began + FETCH_WITHIN, || {

@@ -23,6 +23,11 @@ pub fn now() -> u64 {
     u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
 }
 
+/// Returns the system time in milliseconds since the Unix epoch.
+pub fn now_ms() -> u64 {
+    now() / 1_000_000
+}
+
 /// Returns the time since the host booted, including time in suspension (`CLOCK_BOOTTIME`).
 pub fn since_boot() -> std::time::Duration {
     // SAFETY: `timespec` holds only integers, so zero is a valid value. The pointer is valid for

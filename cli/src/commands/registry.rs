@@ -5,13 +5,12 @@ use crate::error::Error;
 use crate::output::document::{Document, printable};
 use crate::output::listing::{Entry, Output};
 use crate::output::table::aligned;
-use crate::output::{each, now_ms, warn};
+use crate::output::{ago, each, warn};
 use clap::Args;
 use client::view::{RegistryView, RepositoryView, RetentionEntry, TagView};
 use client::{Client, request};
 use image::repositories::ORPHAN_GRACE;
-use std::time::Duration;
-use text::quantity::{show_age, show_ago, show_size};
+use text::quantity::{show_age, show_size};
 
 /// Serve a registry on all members of the mesh
 ///
@@ -155,10 +154,6 @@ fn describe(view: &RegistryView) -> String {
 fn table(headings: [&str; 4], rows: impl Iterator<Item = Vec<String>>) -> String {
     let rows: Vec<Vec<String>> = [headings.map(str::to_owned).to_vec()].into_iter().chain(rows).collect();
     if rows.len() > 1 { format!("\n{}", aligned(&rows)) } else { String::new() }
-}
-
-fn ago(time_ms: u64) -> String {
-    show_ago(Duration::from_millis(now_ms().saturating_sub(time_ms)))
 }
 
 fn digest(digest: &str, output: &Output) -> String {

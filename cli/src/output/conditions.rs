@@ -1,8 +1,8 @@
 //! Prints health conditions. Every status command uses these functions.
 
-use super::now_ms;
 use client::doctor::Check;
 use container::{HostPort, Protocol};
+use kernel::time::now_ms;
 use network::host::{Delivery, HostFirewall, ProxyPorts, port_advice};
 use scheduler::condition::{Condition, Severity};
 use std::time::Duration;

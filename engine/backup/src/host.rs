@@ -17,6 +17,7 @@ pub use health::{Problem, Report};
 use crate::{Action, Cancel, Credentials, Error, ErrorKind, Event, Filter, Forgotten, Hook, Key, Outcome, Request};
 use crate::{Identity, Restored, Saved, SnapshotInfo, Verified};
 use engine::{Container, Engine};
+use kernel::time::now_ms;
 use service::{BackupPolicy, BackupTarget, Retention};
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -339,8 +340,4 @@ fn volumes_of<'a>(container: &'a Container, policy: &'a BackupPolicy) -> impl It
 
 fn unexpected(outcome: &Outcome) -> Error {
     Error::new(ErrorKind::Other, format!("shoal-backup gave an unexpected answer: {outcome:?}"))
-}
-
-fn now_ms() -> u64 {
-    kernel::time::now() / 1_000_000
 }

@@ -27,7 +27,7 @@ fn periods(time_ms: u64) -> [i64; 5] {
 fn expired(snapshots: &[SnapshotInfo], keep: Retention) -> Vec<SnapshotInfo> {
     let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
     // A snapshot from a wrong clock stays, but must not push out those that were made after it.
-    let now_ms = kernel::time::now() / 1_000_000;
+    let now_ms = kernel::time::now_ms();
     for snapshot in snapshots.iter().rev().filter(|snapshot| snapshot.time_ms <= now_ms) {
         let owner = snapshot.owner.as_ref();
         // A slot keeps its group when it moves to another node.

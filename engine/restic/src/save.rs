@@ -132,7 +132,7 @@ pub(crate) fn mesh(
     folder: &Path,
     parent: Option<&str>,
 ) -> Result<Saved, Error> {
-    let time_ms = kernel::time::now() / 1_000_000;
+    let time_ms = kernel::time::now_ms();
     let tree = Tree::new(folder).map_err(other)?;
     let entries = tree.list().map_err(other)?;
     let info = SnapshotInfo { time_ms, host: host.clone(), run: run.clone(), mesh: true, ..SnapshotInfo::default() };

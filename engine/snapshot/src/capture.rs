@@ -201,7 +201,7 @@ impl Stager<'_> {
     /// Returns the entries, the start of the freeze and its length.
     fn under_freeze(&mut self, freezer: &mut dyn Freezer) -> Result<(Vec<Vec<Captured>>, u64, Duration), Error> {
         freezer.freeze()?;
-        let began_ms = kernel::time::now() / 1_000_000;
+        let began_ms = kernel::time::now_ms();
         let began = Instant::now();
         let limit = freezer.limit();
         let check = || if began.elapsed() < limit { Ok(()) } else { Err(Error::TooSlow { limit }) };

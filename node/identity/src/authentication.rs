@@ -8,6 +8,7 @@ use access::directory::{Directory, KEY_PREFIX, Refusal, Write};
 use access::session::{self, Key};
 use access::token::{self, AccountToken, ApiToken};
 use access::{Caller, Credential, Limit, Rights, Subject};
+use kernel::time::now_ms;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -37,11 +38,6 @@ pub struct Issued {
     pub expires_ms: u64,
     /// The caller that the token stands for.
     pub caller: Caller,
-}
-
-/// Returns the system time in ms since 1970.
-pub fn now_ms() -> u64 {
-    kernel::time::now() / 1_000_000
 }
 
 impl Identity {

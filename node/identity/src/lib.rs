@@ -9,7 +9,7 @@ mod passwords;
 mod registry;
 mod store;
 
-pub use authentication::{Credentials, Issued, LOGIN_LIFETIME, now_ms};
+pub use authentication::{Credentials, Issued, LOGIN_LIFETIME};
 pub use handle::{Edit, Identity};
 pub use passwords::AuthError;
 pub use store::{ApiGrant, Store, StoreError};

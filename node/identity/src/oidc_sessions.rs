@@ -1,6 +1,6 @@
 //! Issues sessions to the users of an OpenID provider, and to CI jobs that present an ID token.
 
-use crate::authentication::{Issued, now_ms};
+use crate::authentication::Issued;
 use crate::handle::Identity;
 use crate::oidc::settings::{self, Registration};
 use crate::oidc::{Failure, Flow, OidcError, printable, unverified_claims};
@@ -9,6 +9,7 @@ use access::Limit;
 use access::directory::Refusal;
 use access::oidc::{Claims, Issuer};
 use kernel::sync::locked;
+use kernel::time::now_ms;
 use serve::limiter::Party;
 use std::net::IpAddr;
 use std::time::Duration;

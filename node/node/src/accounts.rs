@@ -57,7 +57,7 @@ impl ApiTokenRow {
     /// Returns the token `id`, unless it has expired or the node that issued it was evicted.
     pub(crate) async fn find(mesh: &Mesh, id: &str) -> Option<Self> {
         let row: Self = mesh.get(Key::global(Table::API_TOKEN, id)).await.ok()??.body.parse().ok()?;
-        let is_expired = row.expires_ms != 0 && identity::now_ms() >= row.expires_ms;
+        let is_expired = row.expires_ms != 0 && kernel::time::now_ms() >= row.expires_ms;
         let revoked = mesh.get(Key::global(Table::REVOKED, row.node.clone())).await.ok()?;
         let is_evicted = revoked.is_some_and(|row| !Revocation::from_bytes(&row.body.0).is_ok_and(|own| own.left));
         (row.v == 1 && !is_expired && !is_evicted).then_some(row)

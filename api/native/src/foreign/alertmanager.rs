@@ -8,6 +8,7 @@ use alerts::notify::{Matcher, Ms, Notice, Operator, all_match, rfc3339};
 use client::payload::JSON;
 use client::view::{FiringView, SilenceAsk, SilenceView};
 use client::{Problem, ProblemKind, request};
+use kernel::time::now_ms;
 use node::fleet::party;
 use node::operation::Operation;
 use serde::Deserialize;
@@ -60,7 +61,7 @@ struct PostedMatcher {
 pub(super) async fn status(_: Backend, _: Call) -> Answer {
     let version = json!({"version": VERSION, "branch": "shoal", "revision": "", "buildUser": "", "buildDate": "", "goVersion": ""});
     let cluster = json!({"status": "disabled", "peers": []});
-    ok(&json!({"cluster": cluster, "config": {"original": ""}, "uptime": rfc3339(now()), "versionInfo": version}))
+    ok(&json!({"cluster": cluster, "config": {"original": ""}, "uptime": rfc3339(now_ms()), "versionInfo": version}))
 }
 
 pub(super) async fn receivers(backend: Backend, call: Call) -> Answer {
@@ -205,7 +206,7 @@ fn alert(FiringView { alert, fingerprint, receivers, silenced_by, inhibited_by, 
         "annotations": super::without_logs(&alert.annotations),
         "startsAt": rfc3339(alert.starts_ms),
         "updatedAt": rfc3339(alert.starts_ms),
-        "endsAt": rfc3339(alert.ends_ms.unwrap_or_else(|| now() + VALID_MS)),
+        "endsAt": rfc3339(alert.ends_ms.unwrap_or_else(|| now_ms() + VALID_MS)),
         "generatorURL": alert.generator_url,
         "fingerprint": fingerprint,
         "receivers": receivers.iter().map(|name| json!({"name": name})).collect::<Value>(),
@@ -248,10 +249,6 @@ fn time(text: Option<String>) -> Result<Option<Ms>, Problem> {
     let nanos = text::time::parse(&text, 0).filter(|_| text.contains('T'));
     let nanos = nanos.ok_or_else(|| Problem::bad_request(format!("{text:?} is no RFC 3339 time from 1970 to 2553")))?;
     Ok(Some(nanos / 1_000_000))
-}
-
-fn now() -> Ms {
-    kernel::time::now() / 1_000_000
 }
 
 fn ok(document: &Value) -> Answer {

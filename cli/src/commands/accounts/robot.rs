@@ -3,13 +3,14 @@
 use super::{Accounts, RobotRole, expiry};
 use crate::error::Error;
 use crate::output::listing::{Entry, Output};
-use crate::output::{ago, each, now_ms, warn};
+use crate::output::{ago, each, warn};
 use access::token::{AccountToken, Holder};
 use clap::Args;
 use client::permission::role_name;
 use client::remote::Target;
 use client::view::NewRobot;
 use client::{Client, request};
+use kernel::time::now_ms;
 use text::quantity::parse_duration_ms;
 
 /// A robot's commands warn this long before it expires, so that a weekly job warns twice.

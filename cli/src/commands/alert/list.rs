@@ -31,7 +31,7 @@ pub(crate) fn run(client: &Client, Ls { all, output }: &Ls) -> Result<(), Error>
         }
         return Ok(());
     }
-    let now_ms = crate::output::now_ms();
+    let now_ms = kernel::time::now_ms();
     output.print(&["ALERT", "STATE", "SEVERITY", "SINCE", "LABELS", "SUMMARY"], &views, |view| {
         let alert = &view.alert;
         let age = Duration::from_millis(now_ms.saturating_add_signed(alert.active_ms.saturating_neg()));

@@ -69,7 +69,7 @@ fn write_status(
         writeln!(out, "quarantined {key}: {reason}")?;
     }
     for alarm in &status.alarms {
-        let ago = show_ago(Duration::from_millis(crate::output::now_ms().saturating_sub(alarm.at_ms)));
+        let ago = show_ago(Duration::from_millis(kernel::time::now_ms().saturating_sub(alarm.at_ms)));
         let advice = if alarm.kind == "alone" { "; run `shoal mesh doctor`" } else { "" };
         writeln!(out, "alarm       {}, {}: {}{advice}", alarm.kind, ago.to_lowercase(), alarm.text)?;
     }

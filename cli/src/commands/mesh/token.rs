@@ -3,10 +3,11 @@
 use crate::error::Error;
 use crate::output::format::cell;
 use crate::output::listing::{Entry, Output};
-use crate::output::{each, now_ms, warn};
+use crate::output::{each, warn};
 use clap::{Args, ValueEnum};
 use client::view::{ApiTokenAsk, TokenAsk};
 use client::{Client, request};
+use kernel::time::now_ms;
 use p2p::membership::Role;
 use text::quantity::parse_duration_ms;
 

@@ -125,7 +125,7 @@ impl Target {
         };
         let current = self.current().ok();
         let current = current.as_ref().map(|(bytes, modified_ms)| (&bytes[..], *modified_ms));
-        let rendered_ms = kernel::time::now() / 1_000_000;
+        let rendered_ms = kernel::time::now_ms();
         let setting = Setting { owner: Owner::Host(&read_file), variables, now_ms: rendered_ms, current };
         let outcome = self.template.render(snapshot, setting, reads);
         let inputs = Some((snapshot.digest(), included.get()));

@@ -178,7 +178,7 @@ fn unavailable_row(standby: &client::view::VolumeStandby) -> Value {
 }
 
 fn standby_cell(standby: &client::view::VolumeStandby) -> String {
-    let age = Duration::from_secs(crate::output::now_ms().saturating_sub(standby.as_of_ms) / 1_000);
+    let age = Duration::from_secs(kernel::time::now_ms().saturating_sub(standby.as_of_ms) / 1_000);
     format!("{}, {} old", standby.node, text::quantity::show_duration(age))
 }
 

@@ -1,10 +1,11 @@
 //! The problems with the backups of a host.
 
 use super::status::Attempts;
-use super::{Host, now_ms, volumes_of};
+use super::{Host, volumes_of};
 use crate::error::remedy_for_loss;
 use crate::{Error, ErrorKind};
 use engine::Container;
+use kernel::time::now_ms;
 use service::{BackupPolicy, BackupTarget};
 use std::collections::BTreeSet;
 use std::time::Duration;

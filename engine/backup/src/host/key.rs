@@ -1,8 +1,9 @@
 //! The recovery key of a host.
 
-use super::{Host, SECRET_BYTES_MAX, now_ms};
+use super::{Host, SECRET_BYTES_MAX};
 use crate::{Error, ErrorKind, Key};
 use kernel::file;
+use kernel::time::now_ms;
 use std::path::PathBuf;
 
 const KEY: &str = "recovery-key";

@@ -1,11 +1,12 @@
 //! Runs the backup policy of a container. Its monitor starts `shoal container backup` for this.
 
 use super::status::{Attempts, shortened};
-use super::{Host, Plan, now_ms, policy_of, read_credentials, volumes_of};
+use super::{Host, Plan, policy_of, read_credentials, volumes_of};
 use crate::{Error, Filter, Owner};
 use container::HealthStatus;
 use engine::Container;
 use engine::container::record::Status;
+use kernel::time::now_ms;
 use service::{BackupPolicy, BackupTarget};
 use std::collections::BTreeSet;
 

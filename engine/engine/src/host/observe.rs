@@ -37,11 +37,6 @@ fn create_private(folder: &Path) -> std::io::Result<()> {
     std::fs::DirBuilder::new().mode(0o700).create(folder)
 }
 
-/// Returns the system time in milliseconds since the Unix epoch.
-pub(crate) fn now_ms() -> u64 {
-    kernel::time::now() / 1_000_000
-}
-
 /// Prepares a `shoal` command that runs in the background, without output.
 pub(crate) fn background(setup: &Setup, words: &[&str]) -> Option<Command> {
     let (program, arguments) = setup.shoal.split_first()?;

@@ -34,7 +34,7 @@ impl Mirror {
     /// Reads the parts that are due, and prepares the damaged files for their replacement.
     pub(super) fn check(&mut self) -> Result<(), Error> {
         let path = self.path.join(CHECKED);
-        let now = kernel::time::now() / 1_000_000;
+        let now = kernel::time::now_ms();
         let checked = fs::read_to_string(&path).ok().and_then(|text| text.trim().parse::<u64>().ok());
         let start = checked.unwrap_or(now).clamp(now.saturating_sub(PERIOD_MS), now);
         let end = now.min(start + STEP_MS_MAX);

@@ -71,7 +71,7 @@ pub fn send(stream: &UnixStream, source: Source<'_>, pass: Pass, progress: &dyn 
         let (theirs, has_moment) = hear_files(wire)?;
         let sent = Sent::default();
         let mut sender = Sender { wire, trees, pass, devices, theirs, progress, done: 0, total: 0, sent };
-        let began_ms = kernel::time::now() / 1_000_000;
+        let began_ms = kernel::time::now_ms();
         if pass == Pass::Stopped || !has_moment {
             let nodes = sender.live()?;
             sender.commit(nodes, (pass == Pass::Stopped).then_some(began_ms), pass == Pass::Moment)?;

@@ -175,7 +175,7 @@ impl Store {
     /// `target` and its blobs must be in the store. For a multi-platform index, only one platform
     /// has to be present. If `name` includes a digest, it must be the digest of `target`.
     pub fn tag(&self, name: &Reference, target: &Descriptor) -> Result<(), StoreError> {
-        self.tag_at(name, target, name.digest().is_none().then(|| kernel::time::now() / 1_000_000))
+        self.tag_at(name, target, name.digest().is_none().then(kernel::time::now_ms))
     }
 
     /// Like [`Store::tag`], but records no time, because the name only repeats an earlier choice.

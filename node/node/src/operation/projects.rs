@@ -14,7 +14,7 @@ use client::view::{
     CreatedProject, Done, IssuedToken, NewProject, NewRobot, ProjectLimits, ProjectSettings, ProjectView, RobotView,
 };
 use client::{Problem, request};
-use identity::now_ms;
+use kernel::time::now_ms;
 use objects::Objects;
 use routes::Route;
 use routes::route::Source;

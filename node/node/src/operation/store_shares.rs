@@ -219,7 +219,7 @@ type Additions = BTreeMap<(u64, Party, String), usize>;
 /// so that a viewer cannot use up that of others. The tokens of each user are a kind.
 pub(super) fn count_addition(call: &Call, kind: &str) -> Result<(), Problem> {
     static COUNTS: Mutex<Additions> = Mutex::new(BTreeMap::new());
-    let today = identity::now_ms() / 86_400_000;
+    let today = kernel::time::now_ms() / 86_400_000;
     count_in(&mut kernel::sync::locked(&COUNTS), today, crate::fleet::party(&call.rights), kind)
 }
 

@@ -7,7 +7,8 @@ use access::password::{COST_MAX, Hash};
 use access::{Limit, Role};
 use client::view::{Done, ImportedUsers, IssuedToken, LoginMethod, PersonalTokenView, UserView};
 use client::{Problem, request};
-use identity::{Issued, LOGIN_LIFETIME, StoreError, now_ms};
+use identity::{Issued, LOGIN_LIFETIME, StoreError};
+use kernel::time::now_ms;
 use std::sync::Arc;
 
 /// Maximum number of users in one import, which is written as one batch.

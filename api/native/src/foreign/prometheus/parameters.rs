@@ -9,7 +9,7 @@ const OPEN_ENDS: [(&str, Millis); 2] =
     [("-292273086-05-16T16:47:06Z", Millis::MIN), ("292277025-08-18T07:12:54.999999999Z", Millis::MAX)];
 
 pub(super) fn now() -> Millis {
-    Millis::try_from(kernel::time::now() / 1_000_000).unwrap_or(Millis::MAX)
+    kernel::time::now_ms().cast_signed()
 }
 
 /// Parses seconds since 1970, or a time in the format of RFC 3339.

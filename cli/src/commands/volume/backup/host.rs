@@ -131,7 +131,7 @@ fn newest_of(all: &[(BackupTarget, SnapshotInfo)], target: &BackupTarget, snapsh
         Some(format!("{}.{slot}", owner.service))
     };
     let own = replica(snapshot)?;
-    let now_ms = kernel::time::now() / 1_000_000;
+    let now_ms = kernel::time::now_ms();
     let replaces = |other: &SnapshotInfo| {
         (snapshot.time_ms.saturating_add(1)..=now_ms).contains(&other.time_ms)
             && replica(other).as_ref() == Some(&own)
@@ -208,7 +208,7 @@ fn choose(host: &Host, args: &Restore) -> Result<(BackupTarget, SnapshotInfo), E
     if wanted.is_none() && !found.is_empty() {
         let all: Vec<&SnapshotInfo> = found.iter().map(|(_, snapshot)| snapshot).collect();
         let replaces = args.replace && args.into.as_ref().is_none_or(|place| place.volume == *volume);
-        let now_ms = kernel::time::now() / 1_000_000;
+        let now_ms = kernel::time::now_ms();
         let (at, warning) = backup::choose(&all, &kernel::machine::hostname(), replaces, now_ms).map_err(failed)?;
         if let Some(warning) = warning {
             eprintln!("WARNING: {}", builder::excerpt::printable(&warning));

@@ -3,11 +3,12 @@
 //! Such a log has the `json-file` format and lives in its directory of rotated logs. Its full files
 //! are handed over like a container's, so the archive's age limit and budget apply to them.
 
+use crate::host::observe::FOLDER;
 use crate::host::observe::kept::{self, DESCRIPTION, ROTATED, RotatedLogs};
-use crate::host::observe::{FOLDER, now_ms};
 use crate::log::{Entry, Stream};
 use crate::observe::{Description, Kept, Setup};
 use kernel::file::absent;
+use kernel::time::now_ms;
 use std::fs::{self, File, Metadata};
 use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};

@@ -4,8 +4,8 @@
 //! run directory (see [`crate::host::backup_timer`]).
 
 use crate::host::backup_timer;
-use crate::host::observe::now_ms;
 use crate::monitor::Plan;
+use kernel::time::now_ms;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::path::Path;

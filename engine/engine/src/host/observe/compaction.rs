@@ -5,9 +5,10 @@
 //! most one runs at a time. The byte count is updated without the lock: a lost update only delays
 //! a compaction.
 
-use super::{FOLDER, background, create_private, now_ms};
+use super::{FOLDER, background, create_private};
 use crate::observe::schedule::Backlog;
 use crate::observe::{Settings, Setup};
+use kernel::time::now_ms;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::os::unix::process::CommandExt;

@@ -317,7 +317,7 @@ impl Volumes {
         // Clear the list of containers that use this volume. They refer to it by its old name, so
         // they no longer use the renamed copy.
         let _ = fs::remove_dir_all(self.data.join(name).join("users"));
-        self.label(name, MOVED_AT, &(kernel::time::now() / 1_000_000).to_string())?;
+        self.label(name, MOVED_AT, &kernel::time::now_ms().to_string())?;
         self.label(name, MOVED, to)?;
         self.set_leaving(name, None)
     }
