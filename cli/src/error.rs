@@ -1,7 +1,7 @@
 //! The CLI's error type, with causes, hints and an exit code.
 
 use builder::BuildError;
-use builder::excerpt::{self, printable};
+use builder::excerpt::{self, without_escapes};
 use client::ClientError;
 use engine::EngineError;
 use project::ErrorKind;
@@ -198,10 +198,12 @@ impl Error {
     /// Converts the error of a build. `output` is the last output of the step that failed.
     pub(crate) fn of_build(error: &BuildError, output: &str) -> Self {
         if let BuildError::Context { message, source } = error {
-            return Self::of_build(source, output).context(printable(message));
+            return Self::of_build(source, output).context(without_escapes(message));
         }
         let details = excerpt::details(error, output).into();
-        Self { details, ..Self::of_chain(error) }.map_texts(printable).maybe_hint(error.hint().map(printable))
+        Self { details, ..Self::of_chain(error) }
+            .map_texts(without_escapes)
+            .maybe_hint(error.hint().map(without_escapes))
     }
 
     /// Converts the errors in compose files.

@@ -12,6 +12,7 @@ use service::Ms;
 use std::collections::BTreeSet;
 use std::fmt;
 use strum_macros::Display;
+pub use text::words::one_line;
 
 /// The text in a cause after which the output of a program follows.
 pub const LAST_LOG: &str = "; last log line: ";
@@ -297,10 +298,4 @@ impl fmt::Display for Subject {
             of_type => write!(f, "{of_type} {}", self.name),
         }
     }
-}
-
-/// Shortens an untrusted text to `limit` characters and replaces its control characters.
-#[must_use]
-pub fn one_line(text: &str, limit: usize) -> String {
-    text.chars().take(limit).map(|letter| if letter.is_control() { ' ' } else { letter }).collect()
 }

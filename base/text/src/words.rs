@@ -1,4 +1,4 @@
-//! Shortens text, and finds the word that a user probably meant.
+//! Shortens and cleans text, and finds the word that a user probably meant.
 
 /// Cuts `text` to `chars_max` characters, of which the last is then `…`.
 pub fn shorten(text: &str, chars_max: usize) -> String {
@@ -6,6 +6,19 @@ pub fn shorten(text: &str, chars_max: usize) -> String {
         return text.to_owned();
     }
     text.chars().take(chars_max.saturating_sub(1)).chain(['…']).collect()
+}
+
+/// Replaces control characters, line separators and marks that change the direction of writing with
+/// spaces, so that an untrusted text cannot control a terminal or forge a line.
+pub fn printable(text: &str) -> String {
+    one_line(text, usize::MAX)
+}
+
+/// Returns the first `chars_max` characters of an untrusted text, made [`printable`].
+pub fn one_line(text: &str, chars_max: usize) -> String {
+    let is_unsafe =
+        |letter: char| letter.is_control() || matches!(letter, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    text.chars().take(chars_max).map(|letter| if is_unsafe(letter) { ' ' } else { letter }).collect()
 }
 
 /// Counts the edits that turn one word into the other, if there are at most `edits_max`. Case is
@@ -34,6 +47,12 @@ mod tests {
     fn text_is_cut_between_characters() {
         assert_eq!(shorten("äöü", 3), "äöü");
         assert_eq!(shorten("äöü", 2), "ä…");
+    }
+
+    #[test]
+    fn untrusted_text_stays_on_its_line() {
+        assert_eq!(printable("a\nb\x1b[2J\u{202e}c"), "a b [2J c");
+        assert_eq!(one_line("ä\töü", 3), "ä ö");
     }
 
     #[test]

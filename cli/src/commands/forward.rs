@@ -2,7 +2,6 @@
 
 use crate::commands::alert::receiver::read_text;
 use crate::error::Error;
-use crate::output::document::printable;
 use crate::output::listing::{Entry, Output};
 use crate::output::{each, warn};
 use clap::{Args, ValueEnum};
@@ -11,6 +10,7 @@ use client::{Client, request};
 use std::path::PathBuf;
 use std::time::Duration;
 use text::quantity::show_duration;
+use text::words::printable;
 
 /// Send the metrics or logs of all nodes to Prometheus, Loki or a compatible system
 ///

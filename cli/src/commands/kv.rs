@@ -145,7 +145,7 @@ pub(crate) fn ls(client: &Client, ls: &Ls) -> Result<(), Error> {
             client.call(&request::ConsistentList { prefix: Some(ls.prefix.clone()), stale: ls.reading.stale })?;
         return ls.output.print(&["KEY", "BYTES", "VERSION", "LOCKED"], &keys, |view| {
             let locked = if view.locked { "yes" } else { "no" };
-            let key = builder::excerpt::printable(&view.key);
+            let key = text::words::printable(&view.key);
             let cells = vec![key, view.bytes.to_string(), view.version.to_string(), locked.to_owned()];
             Entry { id: view.key.clone(), name: view.key.clone(), cells }
         });

@@ -8,12 +8,12 @@ mod schedule;
 
 use crate::error::Error;
 use crate::output::listing::{Entry, Output};
-use builder::excerpt::printable;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use client::{Client, request};
 use std::time::Duration;
 use text::quantity::show_duration;
+use text::words::printable;
 
 /// List the locks that are held, with the leases of services
 #[derive(Debug, Args)]

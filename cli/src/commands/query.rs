@@ -3,7 +3,7 @@
 use crate::commands::Global;
 use crate::commands::connection::{HostFlag, roots};
 use crate::error::Error;
-use crate::output::document::{Document, printable, warn};
+use crate::output::document::{Document, warn};
 use crate::output::table::aligned;
 use crate::remote::caller;
 use access::Role;
@@ -17,6 +17,7 @@ use observe::report::{SHORT_ID, draw_series};
 use observe::series::{NAME, Series};
 use p2p::mesh::Actor;
 use std::collections::BTreeSet;
+use text::words::printable;
 
 /// Evaluate a PromQL expression over the metrics of all nodes
 ///

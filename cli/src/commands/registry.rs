@@ -2,7 +2,7 @@
 
 use super::accounts::Accounts;
 use crate::error::Error;
-use crate::output::document::{Document, printable};
+use crate::output::document::Document;
 use crate::output::listing::{Entry, Output};
 use crate::output::table::aligned;
 use crate::output::{ago, each, warn};
@@ -11,6 +11,7 @@ use client::view::{RegistryView, RepositoryView, RetentionEntry, TagView};
 use client::{Client, request};
 use image::repositories::ORPHAN_GRACE;
 use text::quantity::{show_age, show_size};
+use text::words::printable;
 
 /// Serve a registry on all members of the mesh
 ///

@@ -5,6 +5,7 @@ use super::listing::{Form, print_document};
 use crate::error::Error;
 use clap::{Args, ValueEnum};
 use serde::Serialize;
+use text::words::printable;
 
 /// Flags that print a result as data.
 #[derive(Debug, Args)]
@@ -51,9 +52,4 @@ impl Document {
 
 pub(crate) fn warn(warning: impl AsRef<str>) {
     eprintln!("shoal: warning: {}", printable(warning.as_ref()));
-}
-
-/// Replaces control characters, so that a label or another node cannot control the terminal.
-pub(crate) fn printable(text: &str) -> String {
-    text.replace(char::is_control, " ")
 }

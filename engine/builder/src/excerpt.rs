@@ -26,12 +26,12 @@ pub fn details(error: &BuildError, output: &str) -> String {
 pub fn warning(file: &str, text: &str, diagnostic: &Diagnostic) -> String {
     let Diagnostic { location, message, hint, rule } = diagnostic;
     let rule = rule.as_ref().map_or_else(String::new, |rule| format!("{rule} - "));
-    let mut out = printable(&format!("WARNING: {rule}{message}"));
+    let mut out = without_escapes(&format!("WARNING: {rule}{message}"));
     if location.line > 0 {
-        let _ = write!(out, "\n  at {}:{}", printable(file), location.line);
+        let _ = write!(out, "\n  at {}:{}", without_escapes(file), location.line);
     }
     let _ = write!(out, "\n{}", excerpt(text, *location));
-    out.extend(hint.iter().map(|hint| format!("  hint: {}\n", printable(hint))));
+    out.extend(hint.iter().map(|hint| format!("  hint: {}\n", without_escapes(hint))));
     out
 }
 
@@ -58,11 +58,11 @@ fn excerpt(text: &str, location: Location) -> String {
 }
 
 /// Returns a text as one line without terminal escape sequences and other control characters.
-pub fn printable(text: &str) -> String {
+pub fn without_escapes(text: &str) -> String {
     without_controls(text, false)
 }
 
-/// Like [`printable`], but keeps colours, tabs and carriage returns, for the output of a step.
+/// Like [`without_escapes`], but keeps colours, tabs and carriage returns, for a step's output.
 pub fn harmless(line: &str) -> String {
     without_controls(line, true)
 }
@@ -108,7 +108,7 @@ mod tests {
 
     #[test]
     fn escape_sequences_are_removed() {
-        assert_eq!(printable("a\x1b[31;1mb\x1b]0;title\x07c\u{9b}d\x08\te\x1b"), "abcd e");
+        assert_eq!(without_escapes("a\x1b[31;1mb\x1b]0;title\x07c\u{9b}d\x08\te\x1b"), "abcd e");
         assert_eq!(harmless("\x1b[31;1ma\x1b]52;c;eA==\x07\x1b[2J\x1b[>4;2m\tb\r"), "\x1b[31;1ma\tb\r");
     }
 }

@@ -7,7 +7,7 @@ pub mod settings;
 mod token;
 
 pub use error::OidcError;
-pub(crate) use error::printable;
+pub(crate) use error::quotation;
 pub use flow::Flow;
 pub(crate) use issuer::{Issuers, unverified_claims};
 

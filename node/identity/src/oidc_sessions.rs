@@ -3,7 +3,7 @@
 use crate::authentication::Issued;
 use crate::handle::Identity;
 use crate::oidc::settings::{self, Registration};
-use crate::oidc::{Failure, Flow, OidcError, printable, unverified_claims};
+use crate::oidc::{Failure, Flow, OidcError, quotation, unverified_claims};
 use crate::passwords::party_of;
 use access::Limit;
 use access::directory::Refusal;
@@ -72,7 +72,7 @@ impl Identity {
             // The cause would tell a forger that the claims meet a rule.
             if matches!(error, OidcError::Refused(_)) { OidcError::Untrusted } else { error }
         })?;
-        let who = format!("job {project}/{name} ({})", printable(claims.text("sub").unwrap_or_default()));
+        let who = format!("job {project}/{name} ({})", quotation(claims.text("sub").unwrap_or_default()));
         let subject = directory.job_subject(&who, &settings::rule_key(project, &name), project, rule.role);
         let ttl = Duration::from_millis(rule.ttl_ms);
         Ok(self.issue_session(subject.ok_or(OidcError::Untrusted)?, ttl, Limit::Derived).await?)

@@ -7,7 +7,7 @@ use crate::error::Error;
 use crate::output::format::cell;
 use crate::output::prompt::warned;
 use crate::output::{Column, Format};
-use builder::excerpt::printable;
+use builder::excerpt::without_escapes;
 use builder::host::cache::{self, Item, Kind, Prune};
 use engine::Engine;
 use serde_json::{Value, json};
@@ -138,7 +138,7 @@ pub(crate) fn table(items: &[Item], is_verbose: bool) -> Result<String, Error> {
 }
 
 fn row(item: &Item, is_whole: bool) -> Value {
-    let description = printable(&item.description);
+    let description = without_escapes(&item.description);
     json!({
         "ID": if is_whole { &item.id } else { short_id(item) },
         "Type": match item.kind { Kind::Step => "regular", Kind::CacheMount => "exec.cachemount" },

@@ -5,7 +5,7 @@ use super::session::Session;
 use crate::error::Error;
 use crate::output::table::aligned;
 use builder::Builder;
-use builder::excerpt::printable;
+use builder::excerpt::without_escapes;
 use builder::host::batch::Job;
 use builder::plan::{Credential, Outline, Target};
 use serde_json::json;
@@ -115,9 +115,9 @@ fn check_text(count: usize, warnings: &[String]) -> String {
 
 fn outline_text(outline: &Outline) -> String {
     let name = if outline.name.is_empty() { "(default)" } else { &outline.name };
-    let mut out = format!("TARGET:      {}\n", printable(name));
+    let mut out = format!("TARGET:      {}\n", without_escapes(name));
     if !outline.description.is_empty() {
-        out += &format!("DESCRIPTION: {}\n", printable(&outline.description));
+        out += &format!("DESCRIPTION: {}\n", without_escapes(&outline.description));
     }
     let args = outline.args.iter().map(|arg| [&*arg.name, &*arg.value, &*arg.description]);
     let tables = [
@@ -141,5 +141,5 @@ fn targets_text(targets: &[Target]) -> String {
 }
 
 fn table<'a, const N: usize>(headings: [&'a str; N], rows: impl Iterator<Item = [&'a str; N]>) -> String {
-    aligned(&std::iter::once(headings).chain(rows).map(|row| row.map(printable).to_vec()).collect::<Vec<_>>())
+    aligned(&std::iter::once(headings).chain(rows).map(|row| row.map(without_escapes).to_vec()).collect::<Vec<_>>())
 }

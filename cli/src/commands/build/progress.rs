@@ -7,7 +7,7 @@ mod plain;
 mod task;
 mod terminal;
 
-use builder::excerpt::{printable, warning};
+use builder::excerpt::{warning, without_escapes};
 use builder::host::environment::variable;
 use builder::progress::{Event, Outcome, Progress, TaskId};
 use kernel::sync::locked;
@@ -138,7 +138,7 @@ impl Reporter {
     }
 
     fn title(&self, title: &str) -> String {
-        printable(&match title.strip_prefix('[') {
+        without_escapes(&match title.strip_prefix('[') {
             _ if self.name.is_empty() => title.to_owned(),
             Some(rest) => format!("[{} {rest}", self.name),
             None => format!("[{}] {title}", self.name),
@@ -161,7 +161,7 @@ impl Reporter {
             }
             Event::Status { task, text, done, total } => {
                 let task = running.get_mut(&task)?;
-                let status = task.update(printable(text), done, total)?;
+                let status = task.update(without_escapes(text), done, total)?;
                 Some(style.as_mut()?.status(task, &status))
             }
             Event::Finished { task, outcome, result } => {
@@ -177,7 +177,7 @@ impl Reporter {
                 let long = Some(warning(file, text, diagnostic)).filter(|long| !warnings.contains(long))?;
                 warnings.push(long.clone());
                 match style {
-                    Some(style) => Some(style.warning(&printable(file), diagnostic)),
+                    Some(style) => Some(style.warning(&without_escapes(file), diagnostic)),
                     // A warning that is not about style, such as a leaked secret, is always shown.
                     None => diagnostic.rule.is_none().then(|| long.into_bytes()),
                 }

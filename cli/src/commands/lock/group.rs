@@ -4,12 +4,12 @@ use crate::error::Error;
 use crate::output::listing::{Form, print_document};
 use crate::output::prompt::confirmed;
 use crate::output::table::aligned;
-use builder::excerpt::printable;
 use clap::Args;
 use client::{Client, request};
 use locks::{GroupStatus, RecoveredGroup};
 use std::process::ExitCode;
 use text::quantity::parse_duration_ms;
+use text::words::printable;
 
 /// Show the voters and the leader of the group for locks; exit with 1 if it does not work
 #[derive(Debug, Args)]

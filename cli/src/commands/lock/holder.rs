@@ -2,13 +2,13 @@
 
 use super::schedule::Schedule;
 use crate::error::Error;
-use builder::excerpt::printable;
 use client::view::{LockClaim, LockHolder, LockView};
 use client::{Client, ClientError, ProblemKind, request};
 use kernel::time::since_boot;
 use std::io::PipeReader;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
+use text::words::printable;
 
 /// The pause after a failed request.
 const RETRY: Duration = Duration::from_millis(200);

@@ -103,7 +103,7 @@ fn backup_to_file(client: &Client, file: &Path, args: &FileKeys) -> Result<(), E
     };
     let document: Map<String, Value> = serde_json::from_slice(&bytes).unwrap_or_default();
     if let Some(reason) = document.get(client::view::BACKUP_LACKS_CONSISTENT_KEYS).and_then(Value::as_str) {
-        eprintln!("WARNING: the backup lacks the consistent keys: {}", builder::excerpt::printable(reason));
+        eprintln!("WARNING: the backup lacks the consistent keys: {}", text::words::printable(reason));
     }
     if document.contains_key(client::view::BACKUP_KEYS_MAY_EXPIRE) {
         eprintln!(
@@ -113,7 +113,7 @@ fn backup_to_file(client: &Client, file: &Path, args: &FileKeys) -> Result<(), E
     }
     let left_out = document.get(BACKUP_LEFT_OUT).and_then(Value::as_array).into_iter().flatten();
     for text in left_out.filter_map(Value::as_str).chain([NOT_IN_A_FILE]) {
-        eprintln!("left out: {}", builder::excerpt::printable(text));
+        eprintln!("left out: {}", text::words::printable(text));
     }
     if is_stdio(file) {
         std::io::stdout().write_all(&bytes)?;
@@ -149,7 +149,7 @@ fn restore_from_file(client: &Client, file: &Path, flags: &Restore) -> Result<Ex
         answer = send(Some(prompt("Passphrase of the backup: ")?));
     }
     let Restored { done, planned, waiting, warnings, failures } = answer?;
-    planned.iter().for_each(|entry| println!("{}: would be restored", builder::excerpt::printable(entry)));
+    planned.iter().for_each(|entry| println!("{}: would be restored", text::words::printable(entry)));
     println!("{} rows {}", done.count.unwrap_or(0), if dry_run { "would be written" } else { "written" });
     warnings.iter().chain(&waiting).for_each(|line| eprintln!("WARNING: {line}"));
     for (kind, FileView { name, .. }) in stored(client)?.into_iter().filter(|(_, view)| !view.has_key && !dry_run) {

@@ -1,13 +1,13 @@
 //! `shoal mesh conflicts`: lists, compares and resolves concurrent writes.
 
 use crate::error::Error;
-use crate::output::document::printable;
 use crate::output::listing::{Entry, Form, Output, print_document, short};
 use clap::Args;
 use client::view::MemberView;
 use client::{Client, request};
 use serde_json::Value;
 use std::collections::BTreeSet;
+use text::words::printable;
 
 /// Show how the current and the lost value of a write conflict differ
 #[derive(Debug, Args)]

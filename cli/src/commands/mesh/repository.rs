@@ -2,13 +2,13 @@
 
 use crate::commands::volume::backup::args::{aws_variables, given_key, target};
 use crate::error::Error;
-use builder::excerpt::printable;
 use clap::Args;
 use client::view::{Confidential, MeshBackupAsk, MeshReport, MeshRestoreAsk, MeshStep};
 use client::{Client, ClientError, request};
 use service::BackupTarget;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use text::words::printable;
 
 /// The flags of a restore from repositories.
 #[derive(Debug, Args)]

@@ -2,7 +2,7 @@
 
 use super::output::{find, section};
 use crate::error::Error;
-use crate::output::document::{Document, printable, warn};
+use crate::output::document::{Document, warn};
 use crate::output::listing::{Entry, Output};
 use clap::Args;
 use client::view::{RouteDetails, RouteList};
@@ -10,6 +10,7 @@ use client::{Client, request};
 use routes::Route;
 use routes::route::Source;
 use routes::upstream::Target;
+use text::words::printable;
 
 const HEADINGS: [&str; 6] = ["NAME", "RULE", "TARGET", "TLS", "SOURCE", "STATUS"];
 /// The most characters of a rule in the table, so that one long rule does not widen all rows.

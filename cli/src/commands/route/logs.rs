@@ -5,13 +5,14 @@ use crate::commands::grep::print::{Layout, Printer};
 use crate::commands::grep::source::Source;
 use crate::commands::{connection, grep, log_query};
 use crate::error::Error;
-use crate::output::document::{printable, warn};
+use crate::output::document::warn;
 use clap::Args;
 use client::logs::POLL_INTERVAL;
 use client::view::NodeLog;
 use client::{Client, request};
 use observe::logs::Search;
 use std::collections::{BTreeMap, BTreeSet};
+use text::words::printable;
 
 /// The number of lines of each node that are searched for a route's requests.
 const SEARCHED_LINES: usize = 10_000;

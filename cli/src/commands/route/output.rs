@@ -1,9 +1,9 @@
 //! The helpers that several route commands share.
 
 use crate::error::Error;
-use crate::output::document::printable;
 use client::view::RouteDetails;
 use client::{Client, request};
+use text::words::printable;
 
 /// Prints values beside their heading, one on each line. Prints nothing without values.
 pub(super) fn section(heading: &str, values: impl IntoIterator<Item = String>) {

@@ -3,13 +3,14 @@
 use super::output::existing;
 use super::stats_table::table;
 use crate::error::Error;
-use crate::output::document::{Document, printable, warn};
+use crate::output::document::{Document, warn};
 use clap::Args;
 use client::view::NodeStats;
 use client::{Client, request};
 use routes::stats::{Stats, prometheus};
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
+use text::words::printable;
 
 /// The time between two samples of `--watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);

@@ -1,7 +1,7 @@
 //! The targets, groups and variables of bake files: merging, inheritance, selection and `--set`.
 
 use crate::error::BuildError;
-use crate::excerpt::printable;
+use crate::excerpt::without_escapes;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use std::collections::btree_map::Entry;
@@ -68,7 +68,7 @@ impl Definition {
                 }
                 (Some(text), _) => variable.value = text.into(),
                 (None, _) => expand(&mut variable.value, &BTreeMap::new()).map_err(|error| {
-                    error.context(printable(&format!("the default of the variable {name} must be a constant")))
+                    error.context(without_escapes(&format!("the default of the variable {name} must be a constant")))
                 })?,
             }
         }
@@ -263,7 +263,7 @@ fn expand(value: &mut Value, variables: &BTreeMap<String, Variable>) -> Result<(
         }
         let (name, after) = after.split_once('}').unwrap_or((after, ""));
         let variable = variables.get(name.trim()).ok_or_else(|| {
-            BuildError::invalid(printable(&format!("${{{name:.80}}} is not a declared variable")))
+            BuildError::invalid(without_escapes(&format!("${{{name:.80}}} is not a declared variable")))
                 .with_hint("functions and operators are not supported; write $${ for a literal ${")
         })?;
         if out.is_empty() && after.is_empty() {
@@ -288,7 +288,7 @@ fn text(value: &Value) -> String {
 
 fn rows<const N: usize>(headings: [&str; N], rows: impl Iterator<Item = [String; N]>) -> Vec<Vec<String>> {
     let rows = std::iter::once(headings.map(str::to_owned)).chain(rows);
-    rows.map(|row| row.iter().map(|cell| printable(cell)).collect()).collect()
+    rows.map(|row| row.iter().map(|cell| without_escapes(cell)).collect()).collect()
 }
 
 fn unknown(name: &str) -> BuildError {

@@ -4,7 +4,7 @@ use super::definition::Override;
 use super::target::Target;
 use crate::address::GitAddress;
 use crate::error::BuildError;
-use crate::excerpt::printable;
+use crate::excerpt::without_escapes;
 use crate::host::environment::variable;
 use crate::request::{CacheLocation, DockerfileSource, Entitlement, Output, Request, SecretSource, Source};
 use std::path::{Path, PathBuf};
@@ -77,7 +77,7 @@ impl Grants {
             return Ok(());
         }
         missing.dedup();
-        let hint = printable(&format!("if you trust the file, add {}", missing.join(" ")));
+        let hint = without_escapes(&format!("if you trust the file, add {}", missing.join(" ")));
         Err(BuildError::invalid("it needs privileges that were not granted").with_hint(hint))
     }
 }

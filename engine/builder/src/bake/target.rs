@@ -1,7 +1,7 @@
 //! The attributes of a bake target, and their conversion to a build.
 
 use crate::error::BuildError;
-use crate::excerpt::printable;
+use crate::excerpt::without_escapes;
 use crate::host::batch::Job;
 use crate::host::environment;
 use crate::request::{DockerfileSource, Request, Source};
@@ -68,7 +68,7 @@ impl Target {
             if let Err(error) = Self::deserialize(serde_json::json!({key: value})) {
                 let reason = error.to_string();
                 let reason = if reason.starts_with("unknown field") { "it is not supported" } else { &reason };
-                return Err(BuildError::invalid(printable(&format!("invalid attribute {key}: {reason}"))));
+                return Err(BuildError::invalid(without_escapes(&format!("invalid attribute {key}: {reason}"))));
             }
         }
         Self::deserialize(attributes).map_err(malformed)

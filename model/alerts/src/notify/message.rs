@@ -73,7 +73,7 @@ impl Notification {
             (firing, resolved) => format!("FIRING:{firing}, RESOLVED:{resolved}"),
         };
         let first = self.alerts.first().map(headline).unwrap_or_default();
-        one_line(&format!("[{state}] {first}"), TITLE_CHARS_MAX)
+        abridged(&format!("[{state}] {first}"), TITLE_CHARS_MAX)
     }
 
     /// Returns the text below the title, in at most `bytes_max` bytes.
@@ -92,15 +92,9 @@ impl Notification {
     }
 }
 
-/// Shortens a text to one line of `limit` characters, without control characters or marks that
-/// change the direction of writing.
-pub(super) fn one_line(text: &str, limit: usize) -> String {
-    let is_unsafe =
-        |letter: char| letter.is_control() || matches!(letter, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-    let text = text.trim_end();
-    let is_cut = text.chars().nth(limit).is_some();
-    let kept = text.chars().take(limit.saturating_sub(usize::from(is_cut)));
-    kept.map(|letter| if is_unsafe(letter) { ' ' } else { letter }).chain(is_cut.then_some('…')).collect()
+/// Shortens a text to one printable line of `limit` characters, and marks the cut.
+pub(super) fn abridged(text: &str, limit: usize) -> String {
+    text::words::printable(&text::words::shorten(text.trim_end(), limit))
 }
 
 /// Names the alert, its service and its cause.
@@ -116,16 +110,16 @@ fn headline(alert: &Notice) -> String {
 
 fn describe(alert: &Notice) -> String {
     let state = if alert.ends_ms.is_some() { "RESOLVED" } else { "FIRING" };
-    let mut text = format!("{state} {}\n", one_line(&headline(alert), 2 * LINE_CHARS_MAX));
+    let mut text = format!("{state} {}\n", abridged(&headline(alert), 2 * LINE_CHARS_MAX));
     let mut field = |name: &str, value: &str| {
-        let name = one_line(&name.replace('_', " "), TITLE_CHARS_MAX);
+        let name = abridged(&name.replace('_', " "), TITLE_CHARS_MAX);
         let lines: Vec<&str> = value.lines().collect();
         if let [line] = lines[..] {
-            let _ = writeln!(text, "  {name}: {}", one_line(line, LINE_CHARS_MAX));
+            let _ = writeln!(text, "  {name}: {}", abridged(line, LINE_CHARS_MAX));
         } else if !lines.is_empty() {
             let _ = writeln!(text, "  {name}:");
             for line in &lines[lines.len().saturating_sub(LINES_MAX)..] {
-                let _ = writeln!(text, "    | {}", one_line(line, LINE_CHARS_MAX));
+                let _ = writeln!(text, "    | {}", abridged(line, LINE_CHARS_MAX));
             }
         }
     };
@@ -191,7 +185,7 @@ pub(super) mod tests {
 
     #[test]
     fn a_cut_is_marked() {
-        assert_eq!([one_line("code 13\n", 7), one_line("code 137", 7)], ["code 13", "code 1…"]);
+        assert_eq!([abridged("code 13\n", 7), abridged("code 137", 7)], ["code 13", "code 1…"]);
     }
 
     #[test]

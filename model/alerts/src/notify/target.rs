@@ -144,7 +144,7 @@ impl Target {
         secrets.retain(|secret| !secret.is_empty());
         secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
         let clean = secrets.iter().fold(answer.to_owned(), |text, secret| text.replace(secret, "…"));
-        super::message::one_line(&clean, ANSWER_CHARS_MAX)
+        super::message::abridged(&clean, ANSWER_CHARS_MAX)
     }
 
     pub(super) fn parameter(&self, name: &str) -> Option<String> {

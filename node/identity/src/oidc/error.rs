@@ -13,7 +13,7 @@ pub enum OidcError {
     #[error("the origin must be https://HOST[:PORT], or http:// with a loopback address")]
     Origin,
     /// The code or the ID token is not valid.
-    #[error("failed to verify the log-in: {}", printable(.0))]
+    #[error("failed to verify the log-in: {}", quotation(.0))]
     Refused(String),
     /// The answer is the same for every cause, so that it reveals nothing about projects or rules.
     #[error(
@@ -33,7 +33,7 @@ pub enum OidcError {
 
 impl OidcError {
     pub(crate) fn unavailable(issuer: &Issuer, cause: &dyn std::fmt::Display) -> Self {
-        Self::Unavailable { issuer: issuer.url.clone(), cause: printable(&cause.to_string()) }
+        Self::Unavailable { issuer: issuer.url.clone(), cause: quotation(&cause.to_string()) }
     }
 }
 
@@ -43,7 +43,7 @@ impl From<Refusal> for OidcError {
     }
 }
 
-/// Shortens a foreign text, and removes its control characters.
-pub(crate) fn printable(text: &str) -> String {
-    text.chars().filter(|letter| !letter.is_control()).take(QUOTED_CHARS_MAX).collect()
+/// Shortens a foreign text, and replaces its control characters.
+pub(crate) fn quotation(text: &str) -> String {
+    text::words::one_line(text, QUOTED_CHARS_MAX)
 }

@@ -2,7 +2,7 @@
 
 use super::task::{Status, Style, Task, warning_line};
 use builder::error::Diagnostic;
-use builder::excerpt::{harmless, printable};
+use builder::excerpt::{harmless, without_escapes};
 use builder::progress::Outcome;
 use std::collections::BTreeMap;
 
@@ -50,7 +50,7 @@ impl Style for Plain {
             Outcome::Cached => format!("CACHED {result}"),
             Outcome::Skipped => "skipped".to_owned(),
             Outcome::Cancelled => "CANCELED".to_owned(),
-            Outcome::Failed(reason) => format!("ERROR: {}", printable(reason)),
+            Outcome::Failed(reason) => format!("ERROR: {}", without_escapes(reason)),
         };
         out.extend(format!("#{} {}\n\n", task.number, end.trim_end()).bytes());
         out

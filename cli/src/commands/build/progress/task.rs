@@ -1,7 +1,7 @@
 //! The state of a running task, and the interface of the styles that show it.
 
 use builder::error::Diagnostic;
-use builder::excerpt::printable;
+use builder::excerpt::without_escapes;
 use builder::progress::Outcome;
 use std::borrow::Cow;
 use std::time::{Duration, Instant};
@@ -90,7 +90,7 @@ impl Task {
     /// Returns the last lines of output that are not empty, as a terminal would show them.
     pub(super) fn last_lines(&self, count: usize) -> Vec<String> {
         let text = String::from_utf8_lossy(&self.tail);
-        let visible = |line: &str| printable(line.trim_end().rsplit('\r').next().unwrap_or_default());
+        let visible = |line: &str| without_escapes(line.trim_end().rsplit('\r').next().unwrap_or_default());
         let mut lines: Vec<String> =
             text.lines().rev().map(visible).filter(|line| !line.is_empty()).take(count).collect();
         lines.reverse();
@@ -125,7 +125,7 @@ pub(super) fn warning_line(file: &str, diagnostic: &Diagnostic) -> String {
         0 => String::new(),
         line => format!(" ({file}:{line})"),
     };
-    printable(&format!("WARN: {rule}{}{place}", diagnostic.message))
+    without_escapes(&format!("WARN: {rule}{}{place}", diagnostic.message))
 }
 
 #[cfg(test)]

@@ -37,7 +37,7 @@ fn open_host(global: &Global, access: &Access) -> Result<Host, Error> {
 
 /// Converts the error of a request, and adds the advice for its kind.
 fn failed(error: backup::Error) -> Error {
-    Error::new(builder::excerpt::printable(&error.message)).maybe_hint(error.advice_on_host().map(str::to_owned))
+    Error::new(text::words::printable(&error.message)).maybe_hint(error.advice_on_host().map(str::to_owned))
 }
 
 fn local_name(place: &Place) -> Result<String, Error> {
@@ -165,7 +165,7 @@ pub(super) fn forget(global: &Global, args: &Forget, of_services: Option<&[Backu
         "while the node is stopped, the newest snapshot of each service stays; to start it: shoal mesh up --detach"
             .to_owned()
     });
-    let refused = |error: backup::Error| Error::new(builder::excerpt::printable(&error.message)).maybe_hint(hint);
+    let refused = |error: backup::Error| Error::new(text::words::printable(&error.message)).maybe_hint(hint);
     for (target, ids) in chosen.map_err(refused)? {
         let forgotten = with_progress(target, |show| host.remove(ids, target, show));
         output::forgotten(&target.to_string(), &forgotten.map_err(failed)?);
@@ -211,7 +211,7 @@ fn choose(host: &Host, args: &Restore) -> Result<(BackupTarget, SnapshotInfo), E
         let now_ms = kernel::time::now_ms();
         let (at, warning) = backup::choose(&all, &kernel::machine::hostname(), replaces, now_ms).map_err(failed)?;
         if let Some(warning) = warning {
-            eprintln!("WARNING: {}", builder::excerpt::printable(&warning));
+            eprintln!("WARNING: {}", text::words::printable(&warning));
         }
         return Ok(found.swap_remove(at));
     }
@@ -251,7 +251,7 @@ pub(super) fn recovery_key(global: &Global, args: &RecoveryKey) -> Result<ExitCo
 }
 
 fn warn(problem: &Problem) {
-    eprintln!("WARNING: {}; {}", builder::excerpt::printable(&problem.cause), problem.remedy);
+    eprintln!("WARNING: {}; {}", text::words::printable(&problem.cause), problem.remedy);
 }
 
 /// Prints a warning for each problem with the backups of this host.
@@ -264,6 +264,6 @@ pub(crate) fn checks(engine: &Engine) -> Vec<Check> {
     let report = Host::new(engine).report();
     let sound = report.sound.into_iter().map(|what| Check { ok: true, what, hint: None });
     let problem =
-        |Problem { cause, remedy }| Check { ok: false, what: builder::excerpt::printable(&cause), hint: Some(remedy) };
+        |Problem { cause, remedy }| Check { ok: false, what: text::words::printable(&cause), hint: Some(remedy) };
     sound.chain(report.problems.into_iter().map(problem)).collect()
 }

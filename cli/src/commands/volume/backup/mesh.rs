@@ -5,7 +5,6 @@ use super::output::{self, Progress};
 use crate::commands::volume::mesh::{Place, place};
 use crate::error::{Error, INTERRUPTED};
 use backup::{Owner, SnapshotInfo, VolumeInfo};
-use builder::excerpt::printable;
 use client::view::{BackupJob, BackupStatus, Confidential, Repositories, SnapshotView};
 use client::view::{SnapshotsAsk, VolumeBackupAsk, VolumeForgetAsk, VolumeRestoreAsk};
 use client::{Client, Request, request};
@@ -14,6 +13,7 @@ use service::BackupTarget;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 use text::quantity::show_total;
+use text::words::printable;
 
 /// The command gives up if the job's node does not answer for this long.
 const SILENT_MAX: Duration = Duration::from_secs(60);

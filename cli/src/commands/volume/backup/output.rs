@@ -4,11 +4,11 @@ use super::args::Snapshots;
 use crate::error::Error;
 use crate::output::{Column, Format, ago};
 use backup::{Event, Forgotten, Restored, Saved, SnapshotInfo, Verified};
-use builder::excerpt::printable;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use text::quantity::show_total;
+use text::words::printable;
 
 const COLUMNS: [Column; 8] = [
     ("ID", "ID"),
