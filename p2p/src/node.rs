@@ -510,7 +510,7 @@ impl Node {
         }
         if self.ripple_at.is_some_and(|at| now.ms >= at) {
             self.ripple_at = None;
-            self.ripple_wait = (self.ripple_wait * 2).min(REPAIR_MS);
+            self.ripple_wait = text::backoff::doubled(self.ripple_wait, 1, REPAIR_MS);
             self.ripple();
         }
         self.part(now);

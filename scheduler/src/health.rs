@@ -61,8 +61,8 @@ pub fn after_end(policy: &RestartPolicy, last: &InstanceRow) -> Next {
     // If no container was created, for example because the image pull failed, keep the restart
     // delay short. The application has not crashed, and the next attempt may well succeed.
     let doublings = if failed && last.container.is_none() && last.exit_code.is_none() { UNMADE_DOUBLINGS } else { 16 };
-    let doubled = policy.delay_ms.saturating_mul(1 << (attempt - 1).min(doublings));
-    Next::After { wait_ms: doubled.min(BACKOFF_MS_MAX.max(policy.delay_ms)), attempt }
+    let max_ms = BACKOFF_MS_MAX.max(policy.delay_ms);
+    Next::After { wait_ms: text::backoff::doubled(policy.delay_ms, (attempt - 1).min(doublings), max_ms), attempt }
 }
 
 #[cfg(test)]

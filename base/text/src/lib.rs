@@ -1,5 +1,6 @@
 //! Parses and prints quantities, times, globs, words and error chains.
 
+pub mod backoff;
 mod boolean;
 pub mod error;
 pub mod hash;

@@ -32,7 +32,7 @@ pub const BLOBS_IN_FLIGHT_MAX: usize = 6;
 /// longer. Returns `None` if `retry_after` exceeds [`RETRY_AFTER_MAX`].
 #[must_use]
 pub fn pause(attempt: u32, random: u64, retry_after: Option<Duration>) -> Option<Duration> {
-    let ceiling = PAUSE_FIRST.saturating_mul(1 << attempt.saturating_sub(1).min(16)).min(PAUSE_MAX);
+    let ceiling = text::backoff::doubled(PAUSE_FIRST, attempt.saturating_sub(1), PAUSE_MAX);
     let millis = u64::try_from(ceiling.as_millis()).unwrap_or(u64::MAX);
     // Pick a random delay between half of the current backoff limit and the full limit. Jitter that
     // went down to zero would let clients hammer a failing server.

@@ -43,7 +43,7 @@ impl Failures {
     /// Returns the time left until the next attempt is allowed.
     fn wait(&self) -> Duration {
         let Some(over) = self.count.checked_sub(FREE_FAILURES) else { return Duration::ZERO };
-        let wait = Duration::from_secs(1 << over.min(10)).min(WAIT_MAX);
+        let wait = text::backoff::doubled(Duration::from_secs(1), over, WAIT_MAX);
         wait.saturating_sub(self.last.elapsed())
     }
 }

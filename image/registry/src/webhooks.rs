@@ -166,7 +166,7 @@ impl Webhooks {
             failures = if failure.is_some() { (failures + 1) % ATTEMPTS } else { 0 };
             self.note(&key, failure, failures == 0);
             if failures > 0 {
-                tokio::time::sleep(FIRST_PAUSE * (1 << (failures - 1))).await;
+                tokio::time::sleep(text::backoff::doubled(FIRST_PAUSE, failures - 1, Duration::MAX)).await;
             }
         }
     }

@@ -39,7 +39,10 @@ impl Pace {
     /// Notes a failed attempt.
     pub fn failed(&mut self, now_ms: u64) {
         self.changes = None;
-        self.failure = Some((now_ms, self.failure.map_or(RETRY_MIN_MS, |(_, pause)| (pause * 2).min(RETRY_MAX_MS))));
+        self.failure = Some((
+            now_ms,
+            self.failure.map_or(RETRY_MIN_MS, |(_, pause)| text::backoff::doubled(pause, 1, RETRY_MAX_MS)),
+        ));
     }
 
     /// Returns the time of the next attempt.

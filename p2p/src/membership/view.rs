@@ -486,7 +486,7 @@ impl View {
                 self.accused.insert(*node);
             }
             if std::mem::take(&mut watched.refuted) {
-                let wait = (watched.repeat.1 * 2).clamp(REPEAT_MS, REPEAT_MAX_MS);
+                let wait = text::backoff::doubled(watched.repeat.1, 1, REPEAT_MAX_MS).max(REPEAT_MS);
                 watched.repeat = (now_ms + wait, wait);
             }
             // Publish a report if the peer's status is worse than the last one that we published.

@@ -559,7 +559,7 @@ impl Node {
                 continue;
             }
             let jitter = self.rng.below(next.wait_ms / 4 + 1);
-            let wait_ms = (next.wait_ms * 2).min(DIAL_MAX_MS);
+            let wait_ms = text::backoff::doubled(next.wait_ms, 1, DIAL_MAX_MS);
             self.tries.insert(peer, DialBackoff { at_ms: now.ms + next.wait_ms + jitter, wait_ms, ..next });
             let addresses = self.facts(peer).map(|facts| facts.addresses.clone()).unwrap_or_default();
             self.count("dials", 1);

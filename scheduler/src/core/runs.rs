@@ -285,8 +285,8 @@ impl Core {
     fn retry_at(&self, known: &Known, slot: &Slot, failures: u32) -> Option<Ms> {
         let ended = self.instances_of(&known.row.id).filter(|row| row.slot == *slot && row.phase.ended());
         let delay_ms = known.service.spec.template.restart.delay_ms;
-        let doubled = delay_ms.saturating_mul(1 << failures.saturating_sub(1).min(16));
-        let wait_ms = doubled.min(crate::health::BACKOFF_MS_MAX.max(delay_ms));
+        let max_ms = crate::health::BACKOFF_MS_MAX.max(delay_ms);
+        let wait_ms = text::backoff::doubled(delay_ms, failures.saturating_sub(1).min(16), max_ms);
         Some(ended.map(|row| self.ended_at(row)).max()?.saturating_add(wait_ms))
     }
 

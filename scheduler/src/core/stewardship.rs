@@ -663,7 +663,7 @@ impl Core {
         }
         let mut out = BTreeSet::new();
         for (node, (last, times)) in nodes {
-            let until = last + NO_IMAGE_MS.saturating_mul(1 << times.min(NO_IMAGE_DOUBLINGS));
+            let until = last + text::backoff::doubled(NO_IMAGE_MS, times, NO_IMAGE_MS << NO_IMAGE_DOUBLINGS);
             if until > self.now {
                 wake.at(until);
                 out.insert(node.clone());

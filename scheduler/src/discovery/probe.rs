@@ -125,7 +125,7 @@ impl Lane {
         self.flying.push_back((number, now));
         self.sent_ms = Some(now);
         self.tries += 1;
-        self.retry_ms = (self.retry_ms * 2).clamp(RETRY_MS, retry_max);
+        self.retry_ms = text::backoff::doubled(self.retry_ms, 1, retry_max).max(RETRY_MS);
     }
 
     /// Forgets the outstanding pings and makes the next one due immediately. A broken path stays

@@ -55,7 +55,8 @@ impl Backoff {
             return None;
         }
         self.failures += 1;
-        self.pause_ms = if self.pause_ms == 0 { PAUSE_FIRST_MS } else { (self.pause_ms * 2).min(PAUSE_MAX_MS) };
+        self.pause_ms =
+            if self.pause_ms == 0 { PAUSE_FIRST_MS } else { text::backoff::doubled(self.pause_ms, 1, PAUSE_MAX_MS) };
         Some(self.pause_ms)
     }
 }

@@ -246,7 +246,7 @@ impl Lane {
     fn finished(&mut self, now: Ms, is_delivered: bool) {
         let Some(alerts) = self.sending.take() else { return };
         if !is_delivered {
-            self.pause_ms = (self.pause_ms * 2).clamp(RETRY_MS_MIN, RETRY_MS_MAX);
+            self.pause_ms = text::backoff::doubled(self.pause_ms, 1, RETRY_MS_MAX).max(RETRY_MS_MIN);
             self.failed_ms = now;
             self.detours = self.detours.wrapping_add(1);
             return;

@@ -60,7 +60,8 @@ impl Exclusions {
     /// Excludes `node` for twice as long as the last time. The first pause is short, because a
     /// node that is still starting is a member already and cannot answer yet.
     fn note_failure(&mut self, node: NodeId) {
-        let pause = self.failed.get(&node).map_or(ROUND_EVERY, |(_, pause)| (*pause * 2).min(EXCLUDE_FOR));
+        let pause =
+            self.failed.get(&node).map_or(ROUND_EVERY, |(_, pause)| text::backoff::doubled(*pause, 1, EXCLUDE_FOR));
         self.failed.insert(node, (Instant::now(), pause));
     }
 

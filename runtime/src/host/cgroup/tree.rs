@@ -130,7 +130,7 @@ pub(super) fn remove(dir: &Path, deadline: Instant) -> Result<(), CgroupError> {
             return Err(CgroupError::Remove { path: dir.to_owned(), cause: error, detail: describe_remaining(dir) });
         }
         thread::sleep(pause);
-        pause = (pause * 2).min(Duration::from_millis(20));
+        pause = text::backoff::doubled(pause, 1, Duration::from_millis(20));
     }
 }
 

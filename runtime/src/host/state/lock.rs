@@ -82,7 +82,7 @@ pub(super) fn wait_for<T>(
             }
         }
         std::thread::sleep(pause);
-        pause = (pause * 2).min(PAUSE_MAX);
+        pause = text::backoff::doubled(pause, 1, PAUSE_MAX);
     }
 }
 

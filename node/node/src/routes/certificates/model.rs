@@ -121,7 +121,7 @@ impl Cause {
             Self::Validation => (5 * 60_000, DELAY_MAX_MS),
             Self::Other => (HOUR_MS, DELAY_MAX_MS),
         };
-        2_u64.saturating_pow(failures).saturating_mul(first).min(longest)
+        text::backoff::doubled(first, failures, longest)
     }
 }
 
