@@ -4,6 +4,7 @@ pub mod backoff;
 mod boolean;
 pub mod error;
 pub mod hash;
+pub mod json;
 pub mod path;
 pub mod prometheus;
 pub mod quantity;

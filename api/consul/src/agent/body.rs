@@ -1,6 +1,6 @@
 //! The bodies of registrations, and their translation into definitions.
 
-use crate::json::{GoDuration, is_same_name};
+use crate::json::GoDuration;
 use crate::reply::Error;
 use catalog::definition::{CheckDefinition, Definition, Probe, TIMEOUT_MS};
 use catalog::external::{Addition, Edit};
@@ -10,6 +10,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
 use std::collections::BTreeMap;
+use text::json::Dialect;
 
 type Texts = BTreeMap<String, String>;
 
@@ -134,7 +135,9 @@ impl ServiceBody {
         }
         // An empty object asks for a sidecar with the default settings.
         let mut connect = self.connect.as_object().into_iter().flatten();
-        let sidecar = Value::Bool(connect.any(|(key, value)| is_same_name(key, "SidecarService") && !value.is_null()));
+        let sidecar = Value::Bool(
+            connect.any(|(key, value)| Dialect::Consul.is_same_name(key, "SidecarService") && !value.is_null()),
+        );
         let lacking = [
             ("Kind", &self.kind),
             ("Proxy", &self.proxy),
@@ -277,7 +280,7 @@ fn external_definition(fields: BTreeMap<String, Value>) -> Result<BTreeMap<Strin
         GRPCUseTLS H2PingUseTLS DisableRedirects Interval Timeout DeregisterCriticalServiceAfter TTL";
     let mut definition = BTreeMap::new();
     for (key, value) in fields.into_iter().filter(|(_, value)| !is_empty(value)) {
-        let Some(name) = NAMES.split(' ').find(|name| is_same_name(name, &key)) else {
+        let Some(name) = NAMES.split(' ').find(|name| Dialect::Consul.is_same_name(name, &key)) else {
             return Err(Error::unsupported(format_args!("the field {key} of a check's Definition")));
         };
         let parsed = match name {
