@@ -3,7 +3,7 @@
 use backup::store::{FILE_BYTES_MAX, FILES_MAX, Id, Kind, Name, Pulse, Range, Store, foreign};
 use backup::{Error, ErrorKind};
 use bytes::{Buf, Bytes};
-use reqwest::blocking::{Body, Client, RequestBuilder};
+use reqwest::blocking::{Body, Client, ClientBuilder, RequestBuilder};
 use reqwest::{StatusCode, header};
 use rusty_s3::actions::ListObjectsV2;
 use rusty_s3::{Bucket, Credentials, S3Action, UrlStyle};
@@ -98,18 +98,10 @@ impl S3 {
         let region = region.or_else(|| region_of(endpoint.host_str()?)).unwrap_or(DEFAULT_REGION).to_owned();
         let bucket =
             Bucket::new(endpoint, UrlStyle::Path, place.name.clone(), region).map_err(|error| invalid(&error))?;
-        // An error only means that the provider is already installed.
-        let _ = rustls::crypto::ring::default_provider().install_default();
-        let mut client = Client::builder()
-            .user_agent(concat!("shoal/", env!("CARGO_PKG_VERSION")))
-            .redirect(reqwest::redirect::Policy::none())
+        let client = ClientBuilder::from(egress::Policy::OneServer.builder_for(&place.endpoint, None))
             .connect_timeout(CONNECT_TIMEOUT)
             // The caller watches the pulse, so a slow transfer may take any time.
             .timeout(None);
-        if place.endpoint.starts_with("http:") {
-            // Loading the host's certificates takes time, and fails if it has none.
-            client = client.tls_certs_only([]);
-        }
         let credentials = credentials.map(|given| match &given.session_token {
             Some(token) => Credentials::new_with_token(&given.access_key, &given.secret_key, token),
             None => Credentials::new(&given.access_key, &given.secret_key),

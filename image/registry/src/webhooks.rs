@@ -226,13 +226,9 @@ async fn deliver(guard: &Guard, webhook: &Webhook, event: &Event) -> Result<(), 
         Some(Host::Domain(_)) | None => {}
     }
     let failed = |error: reqwest::Error| DeliveryError::Request(error.without_url());
-    // An error only means that the provider is already installed.
-    let _ = rustls::crypto::ring::default_provider().install_default();
     // A proxy or a redirect would choose an address that the guard has not seen.
-    let builder = reqwest::Client::builder().no_proxy().redirect(reqwest::redirect::Policy::none());
+    let builder = egress::Policy::Direct.builder_for(url.as_str(), None);
     let builder = builder.dns_resolver(Arc::new(guard)).timeout(ANSWER_WITHIN);
-    let builder = builder.user_agent(concat!("shoal/", env!("CARGO_PKG_VERSION")));
-    let builder = if url.scheme() == "http" { builder.tls_certs_only([]) } else { builder };
     // This reads the certificates of the system.
     let client = tokio::task::spawn_blocking(move || builder.build()).await?.map_err(failed)?;
     let body = serde_json::to_vec(event).expect("an event has only string keys");

@@ -46,16 +46,8 @@ fn without_layers(chain: &str) -> &str {
 
 impl<'a> Client<'a> {
     pub(crate) async fn new(target: &'a Target) -> Result<Self, HttpError> {
-        // An error only means that the provider is already installed.
-        let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
-        // A redirect could lead the credentials to another server.
-        let builder = reqwest::Client::builder().redirect(reqwest::redirect::Policy::none());
-        let builder = builder.connect_timeout(CONNECT_WITHIN).user_agent(concat!("shoal/", env!("CARGO_PKG_VERSION")));
-        let builder = match &target.ca {
-            Some(pem) => builder.tls_backend_preconfigured(trusting(pem)?),
-            None if target.url.scheme() == "http" => builder.tls_certs_only([]),
-            None => builder,
-        };
+        let tls = target.ca.as_deref().map(trusting).transpose()?;
+        let builder = egress::Policy::OneServer.builder_for(target.url.as_str(), tls).connect_timeout(CONNECT_WITHIN);
         // This reads the roots of the system.
         Ok(Self { http: crate::spawn_blocking(move || builder.build()).await??, target })
     }

@@ -103,3 +103,9 @@ fn front_ends_spell_no_paths_of_the_api() {
 fn handlers_do_not_touch_the_table() {
     none("only an operation of the node reads or writes rows", &occurrences(&["api/"], "p2p::table"));
 }
+
+#[test]
+fn http_clients_name_a_policy() {
+    let folders = ["image/", "network/", "engine/", "observe/", "node/", "api/", "cli/"];
+    none("begin an HTTP client with egress::Policy", &occurrences(&folders, "Client::builder()"));
+}

@@ -6,6 +6,7 @@
 use super::config::Tls;
 use super::error::{Error, Result};
 use super::limits::Limits;
+use egress::Policy;
 use serve::tls::pem::{certificates, private_key, without_marks};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,20 +19,13 @@ const IDLE_MAX: usize = 64;
 
 /// Builds a client for downloads from web servers. Unlike a registry client, it follows redirects.
 pub fn web_client(limits: Limits) -> reqwest::Result<reqwest::Client> {
-    // An error only means that the provider is already installed.
-    let _ = rustls::crypto::ring::default_provider().install_default();
-    reqwest::Client::builder()
-        .user_agent(concat!("shoal/", env!("CARGO_PKG_VERSION")))
-        .referer(false)
-        .connect_timeout(limits.connect)
-        .read_timeout(limits.stall)
-        .build()
+    Policy::Download.builder().connect_timeout(limits.connect).read_timeout(limits.stall).build()
 }
 
 pub(crate) fn client(tls: &Tls, limits: Limits, sends: bool) -> Result<reqwest::Client> {
-    let mut builder = reqwest::Client::builder()
-        .user_agent(concat!("shoal/", env!("CARGO_PKG_VERSION")))
-        .redirect(reqwest::redirect::Policy::none())
+    let policy = if tls.skips_proxy { Policy::Direct } else { Policy::OneServer };
+    let mut builder = policy
+        .builder()
         .connect_timeout(limits.connect)
         .pool_max_idle_per_host(IDLE_MAX)
         .pool_idle_timeout(Duration::from_secs(60))
@@ -39,9 +33,6 @@ pub(crate) fn client(tls: &Tls, limits: Limits, sends: bool) -> Result<reqwest::
         // Disable HTTP/2. It would multiplex parallel range requests over one TCP connection and
         // remove their speed benefit. It also uses more CPU.
         .http1_only();
-    if tls.skips_proxy {
-        builder = builder.no_proxy();
-    }
     if !sends {
         builder = builder.read_timeout(limits.stall);
     }

@@ -79,24 +79,10 @@ impl From<reqwest::Error> for FetchError {
 
 impl Http {
     async fn new(issuer: &Issuer) -> Result<Self, FetchError> {
-        // An error only means that the provider is already installed.
-        let _ = rustls::crypto::ring::default_provider().install_default();
-        let mut builder = reqwest::Client::builder()
-            .redirect(reqwest::redirect::Policy::none())
-            .timeout(REQUEST_WITHIN)
-            .user_agent(concat!("shoal/", env!("CARGO_PKG_VERSION")));
-        if is_loopback(&issuer.url) {
-            builder = builder.no_proxy();
-        }
-        match &issuer.ca {
-            Some(pem) => {
-                let config = serve::tls::trusting(pem.as_bytes());
-                let config = config.map_err(|error| FetchError(format!("failed to read the CA file: {error}")))?;
-                builder = builder.tls_backend_preconfigured(config);
-            }
-            None if issuer.url.starts_with("http:") => builder = builder.tls_certs_only([]),
-            None => {}
-        }
+        let policy = if is_loopback(&issuer.url) { egress::Policy::Direct } else { egress::Policy::OneServer };
+        let tls = issuer.ca.as_ref().map(|pem| serve::tls::trusting(pem.as_bytes())).transpose();
+        let tls = tls.map_err(|error| FetchError(format!("failed to read the CA file: {error}")))?;
+        let builder = policy.builder_for(&issuer.url, tls).timeout(REQUEST_WITHIN);
         // This reads the roots of the system.
         let built = tokio::task::spawn_blocking(move || builder.build()).await;
         Ok(Self(built.map_err(|error| FetchError(error.to_string()))??))

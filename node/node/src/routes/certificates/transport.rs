@@ -32,10 +32,7 @@ struct Transport {
 
 /// Returns an ACME client that trusts the roots in `ca_file`, or else those of the system.
 pub(super) fn client(ca_file: Option<&Path>, retry_after: RetryAfter) -> Result<AccountBuilder, CertificateError> {
-    // An error only means that the provider is already installed.
-    let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
-    let builder = reqwest::Client::builder().https_only(true).timeout(REQUEST_WITHIN);
-    let mut builder = builder.redirect(reqwest::redirect::Policy::none());
+    let mut builder = egress::Policy::OneServer.builder().https_only(true).timeout(REQUEST_WITHIN);
     if let Some(path) = ca_file {
         let failed = |cause: String| CertificateError::File { path: path.to_owned(), cause };
         let pem = std::fs::read(path).map_err(|error| failed(error.to_string()))?;
