@@ -8,7 +8,7 @@
 //! attacker's own connection has a different key.
 
 use libp2p::identity::ed25519;
-use schemars::JsonSchema;
+pub use peers::member::TokenRow;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::id::{ClusterId, NodeId};
@@ -473,43 +473,19 @@ pub fn is_of_one_member(refusal: &str) -> bool {
 /// second [`TokenRow`] to the `token` table, under the token's id followed by this suffix.
 pub const REVOKED_SUFFIX: &str = ".revoked";
 
-/// A join token as stored in the `token` table.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct TokenRow {
-    /// The role granted to the joining node.
-    pub role: Role,
-    /// Expiry time in Unix milliseconds; 0 means never.
-    pub expires_ms: u64,
-    /// Maximum number of uses; 0 means unlimited.
-    pub uses: u32,
-    /// Number of times the token has been used.
-    pub used: u32,
-    /// True if the token was revoked.
-    pub revoked: bool,
-    /// The node that created the token.
-    pub issuer: NodeId,
-    /// The public key from [`token_key`], as hex.
-    pub key: String,
-    /// Unknown fields written by newer versions, preserved on rewrite.
-    #[serde(flatten)]
-    pub other: serde_json::Map<String, serde_json::Value>,
-}
-
-impl TokenRow {
-    /// Checks that the token is still usable.
-    ///
-    /// # Errors
-    /// Fails if the token is revoked, expired or used up.
-    pub fn check(&self, now_ms: u64) -> Result<(), AdmissionError> {
-        if self.revoked {
-            Err(AdmissionError::RevokedToken)
-        } else if self.expires_ms != 0 && now_ms >= self.expires_ms {
-            Err(AdmissionError::Expired)
-        } else if self.uses != 0 && self.used >= self.uses {
-            Err(AdmissionError::Spent)
-        } else {
-            Ok(())
-        }
+/// Checks that a token is still usable.
+///
+/// # Errors
+/// Fails if the token is revoked, expired or used up.
+pub fn check_token(row: &TokenRow, now_ms: u64) -> Result<(), AdmissionError> {
+    if row.revoked {
+        Err(AdmissionError::RevokedToken)
+    } else if row.expires_ms != 0 && now_ms >= row.expires_ms {
+        Err(AdmissionError::Expired)
+    } else if row.uses != 0 && row.used >= row.uses {
+        Err(AdmissionError::Spent)
+    } else {
+        Ok(())
     }
 }
 
@@ -656,10 +632,10 @@ mod tests {
             key: String::new(),
             other: serde_json::Map::new(),
         };
-        assert_eq!(row.check(99), Ok(()));
-        assert_eq!(row.check(100), Err(AdmissionError::Expired));
-        assert_eq!(TokenRow { used: 1, ..row.clone() }.check(0), Err(AdmissionError::Spent));
-        assert_eq!(TokenRow { revoked: true, ..row }.check(0), Err(AdmissionError::RevokedToken));
+        assert_eq!(check_token(&row, 99), Ok(()));
+        assert_eq!(check_token(&row, 100), Err(AdmissionError::Expired));
+        assert_eq!(check_token(&TokenRow { used: 1, ..row.clone() }, 0), Err(AdmissionError::Spent));
+        assert_eq!(check_token(&TokenRow { revoked: true, ..row }, 0), Err(AdmissionError::RevokedToken));
     }
 
     #[test]

@@ -8,12 +8,9 @@ pub mod address;
 pub mod admission;
 pub mod backup;
 pub mod disk;
-pub mod error;
-pub mod id;
 pub mod membership;
 pub mod mesh;
 pub mod node;
-mod role;
 pub mod supervisor;
 pub mod suspects;
 pub mod swarm;
@@ -22,4 +19,5 @@ pub mod table;
 pub mod wire;
 
 pub use id::{ClusterId, NodeId};
+pub use peers::{error, id};
 pub use swarm::handle::Mesh;

@@ -6,14 +6,15 @@ use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 pub use crate::error::{Error, Refusal};
 pub use crate::node::event::{Alarm, Durability};
+pub use peers::row::Resolve;
+pub use peers::status::Status;
 
-use crate::id::{ClusterId, NodeId};
+use crate::id::NodeId;
 use crate::membership::{Liveness, Role};
 use crate::table::{Damage, Key, Row};
 
@@ -160,54 +161,6 @@ pub struct Actor {
     pub from: String,
 }
 
-/// The state of this node's mesh, as shown by `mesh status`.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
-pub struct Status {
-    /// This node's id.
-    pub id: NodeId,
-    /// This node's libp2p peer id, as used in relay addresses (`/p2p/PEER/p2p-circuit`).
-    #[serde(default)]
-    pub peer: String,
-    /// This node's name.
-    pub name: String,
-    /// This node's site: a named group of nearby nodes, such as a datacenter.
-    pub site: String,
-    /// The cluster id.
-    pub cluster: ClusterId,
-    /// A counter that increases each time this node starts.
-    pub epoch: u64,
-    /// The addresses that this node listens on.
-    pub listening: Vec<String>,
-    /// The addresses advertised to peers.
-    pub addresses: Vec<String>,
-    /// Number of members that are alive.
-    pub alive: usize,
-    /// Number of members that are suspect.
-    pub suspect: usize,
-    /// Number of members that are down.
-    pub down: usize,
-    /// Number of open connections to members.
-    pub connections: usize,
-    /// Number of rows in the replicated table, including tombstones of deleted rows.
-    pub rows: usize,
-    /// Number of tombstones.
-    pub tombstones: usize,
-    /// Digest of this node's copy of the replicated table. Nodes that are in sync have the same
-    /// digest.
-    pub root: String,
-    /// The level that the mesh works at: the lowest among its members, apart from workers.
-    pub level: u16,
-    /// Keys of rows that could not be parsed, each with the reason. Limited to a few hundred.
-    pub quarantined: Vec<(String, String)>,
-    /// Conditions that need an operator's attention, newest last.
-    pub alarms: Vec<Alarm>,
-    /// The reason this node stopped participating: it was evicted, or another machine uses its key.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub expelled: Option<String>,
-    /// Counters by name, for metrics.
-    pub counters: BTreeMap<String, u64>,
-}
-
 /// A write that lost against a concurrent write, as shown by `mesh conflicts`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Conflict {
@@ -219,15 +172,6 @@ pub struct Conflict {
     pub lost: Row,
     /// The row that is currently stored under `key`, if any.
     pub stands: Option<Row>,
-}
-
-/// A way to resolve a conflict between two concurrent writes to the same row.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Resolve {
-    /// Keep the current row and discard the losing one.
-    KeepCurrent,
-    /// Overwrite the current row with the losing one.
-    TakeLost,
 }
 
 /// A handler for peer calls on one protocol. It receives the caller's id and the request.

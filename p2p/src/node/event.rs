@@ -6,7 +6,7 @@ use crate::membership::Liveness;
 use crate::membership::view::Facts;
 use crate::table::{Key, Position, Row};
 use crate::wire::Message;
-use schemars::JsonSchema;
+pub use peers::status::Alarm;
 use serde::{Deserialize, Serialize};
 
 /// The durability that a write had reached when it was acknowledged.
@@ -19,19 +19,6 @@ pub enum Durability {
     Local,
     /// Stored by at least one peer, but not on this node's disk, which takes no writes.
     Remote,
-}
-
-/// A condition that an operator should look at.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(extend("x-public" = true))]
-pub struct Alarm {
-    /// Milliseconds since 1970.
-    pub at_ms: u64,
-    /// Kind: `alone`, `cloned-key`, `clock`, `name`, `quarantine`, `bad-message`, `mass-failure`,
-    /// `store`, `tombstones`.
-    pub kind: String,
-    /// A description of the problem and the suggested action.
-    pub text: String,
 }
 
 /// The current time on the monotonic clock and on the system clock.

@@ -244,7 +244,7 @@ impl Task {
         // Accept a token that has no uses left if this same node has already been admitted with it.
         // Such a node is repeating its request because it did not receive our response.
         let again = self.held_certificate(ask).is_some();
-        match row.check(self.clock.now().unix_ms) {
+        match crate::admission::check_token(&row, self.clock.now().unix_ms) {
             Err(admission::AdmissionError::Spent) if again => Ok(row),
             Err(error) => Err(error.to_string()),
             Ok(()) => Ok(row),

@@ -8,7 +8,7 @@ use super::row::{ANCESTORS_MAX, Body, KEY_ID_MAX, Key, LastWrite, Row, SITE_MAX,
 use super::rows::{Merged, Position, Rows, position};
 use super::tombstone;
 use crate::id::NodeId;
-use crate::role::Role;
+use peers::role::Role;
 
 /// Maximum number of unparsable rows listed in `mesh status`.
 pub const QUARANTINE_MAX: usize = 256;

@@ -7,7 +7,7 @@ use std::fmt;
 use self::OnConflict::{DropLosers, KeepLosers};
 use self::SavedOn::{EveryDisk, EveryDiskLater, NoDisk, OwnDisk};
 use super::row::Table;
-use crate::role::Role;
+use peers::role::Role;
 
 /// The nodes that may write a table's rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
-use p2p::admission::{Certificate, Revocation, Token, TokenRow, check_chain};
+use p2p::admission::{Certificate, Revocation, Token, TokenRow, check_chain, check_token};
 use p2p::id::{ClusterId, NodeId};
 use p2p::membership::Role;
 use p2p::membership::view::{Facts, read_watch, watch_body};
@@ -270,7 +270,7 @@ pub(crate) fn body(bytes: &[u8]) -> String {
         outcome += &format!("facts with {} addresses ", facts.addresses.len().min(9));
     }
     if let Ok(row) = serde_json::from_slice::<TokenRow>(bytes) {
-        outcome += &format!("token {:?} ", row.check(UNIX_MS).err());
+        outcome += &format!("token {:?} ", check_token(&row, UNIX_MS).err());
     }
     let days = tombstone::published(bytes);
     assert!(days.len() <= tombstone::PERIODS_MAX);

@@ -27,7 +27,7 @@ const ONLY: &[(&str, &[&str])] = &[
     ("runtime", &["base/kernel", "base/oci", "base/text"]),
     ("image", &["base", "model/access", "image"]),
     ("network", &["base", "model"]),
-    ("p2p", &["base"]),
+    ("p2p", &["base", "model/peers"]),
     (
         "scheduler",
         &[

@@ -292,7 +292,7 @@ fn a_row_of_another_site_or_of_a_worker_is_refused() {
     let mut b = Replica::new(NodeId(2), "eu".into(), 1);
     let row = b.write(Key::site("eu", Table::KV, "x"), Some(Body::default()), UNIX_MS, 1).unwrap();
     assert!(matches!(a.merge(&codec::encode(&row[0])), Err(Refusal::WrongSite { .. })));
-    a.set_role(NodeId(2), crate::role::Role::Worker);
+    a.set_role(NodeId(2), peers::role::Role::Worker);
     let row = b.write(kv("x"), Some(Body::default()), UNIX_MS, 2).unwrap();
     assert!(matches!(a.merge(&codec::encode(&row[0])), Err(Refusal::Writer { .. })));
 }
