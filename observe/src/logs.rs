@@ -5,7 +5,6 @@
 //! answer. No line is then missed or repeated. A client that lost its cursors searches again with
 //! [`Search::after`] set to the last line that it received.
 
-mod answer;
 mod archive;
 mod block;
 mod budget;
@@ -17,9 +16,7 @@ mod fields;
 mod file;
 mod follow;
 pub mod gelf;
-mod histogram;
 mod hits;
-mod line;
 mod listings;
 mod need;
 mod origin;
@@ -34,19 +31,20 @@ mod trace;
 mod window;
 mod words;
 
-pub use answer::{ANSWER_BYTES_MAX, Answer, Batch, Field, Truncation};
 pub use archive::Archived;
 pub(crate) use catalog::archive as archive_folder;
-pub use histogram::Histogram;
-pub use line::{InvalidLineId, Line, LineId, Neighbour};
+pub use fields::with_fields;
 pub(crate) use listings::Listings;
-pub use origin::{Origin, Source};
+pub use origin::Origin;
 pub use query::{Case, Query, QueryError};
 pub use readable::without_sequences;
 pub use request::{
-    BUCKETS_MAX, CONTEXT_MAX, Cursor, InvalidSearch, LIMIT_DEFAULT, LIMIT_MAX, Search, TIMEOUT_MS_DEFAULT,
-    TIMEOUT_MS_MAX,
+    BUCKETS_MAX, CONTEXT_MAX, InvalidSearch, LIMIT_DEFAULT, LIMIT_MAX, Search, TIMEOUT_MS_DEFAULT, TIMEOUT_MS_MAX,
 };
+pub use telemetry::answer::{ANSWER_BYTES_MAX, Answer, Batch, Field, Truncation};
+pub use telemetry::cursor::Cursor;
+pub use telemetry::histogram::Histogram;
+pub use telemetry::line::{InvalidLineId, Line, LineId, Neighbour, Source};
 
 use crate::Host;
 use crate::timeline::Timeline;

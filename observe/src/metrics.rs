@@ -1,7 +1,7 @@
 //! Queries over stored metrics, and the names of the stored series. This module does no I/O.
 //!
 //! Each node evaluates a [`MetricsQuery`] over its own samples with [`crate::Host::metrics_part`].
-//! [`MetricsAnswer::merge`] combines the parts into the result that one store with all samples
+//! [`MetricsQuery::merge`] combines the parts into the result that one store with all samples
 //! would give. [`crate::Host::metrics`] does both for a single host.
 
 mod answer;
@@ -12,7 +12,8 @@ mod query;
 mod tests;
 pub(crate) mod track;
 
-pub use answer::{Group, MetricsAnswer, MetricsPart, Point};
+pub use answer::{Group, MetricsPart, Point};
 pub use query::{Aggregate, MESH_WIDE, MetricsQuery, NODE, QueryError, SampleBudget, Scope, default_step};
 pub(crate) use query::{EXPORTED_NODE, MAX_POINTS, MAX_SERIES, SUMMARY_OF};
+pub use telemetry::metrics::MetricsAnswer;
 pub(crate) use track::END_OF_TIME;

@@ -78,7 +78,7 @@ impl Host {
     /// # Errors
     /// [`QueryError`] if the query is invalid or exceeds a limit.
     pub fn metrics(&self, query: &MetricsQuery) -> Result<MetricsAnswer, QueryError> {
-        Ok(MetricsAnswer::merge(query, [self.metrics_part(query, &Scope::default())?]))
+        Ok(query.merge([self.metrics_part(query, &Scope::default())?]))
     }
 
     /// Evaluates this host's part of a query over the mesh.

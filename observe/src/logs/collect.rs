@@ -1,14 +1,14 @@
 //! Turns matching records into the lines, the count and the histogram of an answer.
 
-use super::answer::{ANSWER_BYTES_MAX, Answer};
-use super::histogram::Histogram;
-use super::line::{Line, LineId};
 use super::origin::Origin;
 use super::query::without_ending;
 use super::request::Search;
 use crate::series::Millis;
 use engine::log::Entry;
 use std::collections::BTreeMap;
+use telemetry::answer::{ANSWER_BYTES_MAX, Answer};
+use telemetry::histogram::Histogram;
+use telemetry::line::{Line, LineId};
 use text::time::{Nanos, rfc3339};
 
 /// Longer lines are cut, so that any line fits into an answer.
@@ -43,7 +43,7 @@ pub(super) fn line(id: LineId, origin: &Origin, entry: &Entry) -> Line {
 }
 
 pub(super) fn completed(line: Line) -> Line {
-    Line { time: rfc3339(line.id.time), ..line }.with_fields()
+    super::fields::with_fields(Line { time: rfc3339(line.id.time), ..line })
 }
 
 /// Keeps the newest lines that fit into an answer, and counts all.

@@ -2,13 +2,13 @@
 
 use super::catalog::Log;
 use super::collect;
-use super::line::{Line, LineId, Neighbour};
 use super::query::Query;
 use super::request::Search;
 use super::trace::{Group, NEAR};
 use super::window::{Item, Place, Reader, Window};
 use engine::Engine;
 use std::time::{Duration, Instant};
+use telemetry::line::{Line, LineId, Neighbour};
 use text::time::rfc3339;
 
 /// Maximum size of the context on each side, so that any match fits into an answer.

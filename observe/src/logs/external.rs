@@ -3,7 +3,6 @@
 //! Each route and each sender has a log of its own. Its name has a slash and its ID is short, so it
 //! cannot be taken for a container.
 
-use super::origin::Source;
 use crate::Host;
 use container::overlay::PROJECT_ID_LABEL;
 use engine::host::log::ExternalLog;
@@ -11,6 +10,7 @@ use engine::log::{Entry, Stream};
 use engine::observe::{DESCRIPTION_VERSION, Description, Setup};
 use std::collections::BTreeMap;
 use std::io;
+use telemetry::line::Source;
 use text::time::Nanos;
 
 /// The length of the ID of such a log. A container's ID has 64 digits.

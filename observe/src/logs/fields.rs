@@ -4,6 +4,7 @@ use super::readable::{visible, without_sequences};
 use serde_json::Value;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use telemetry::line::Line;
 
 /// Limits of the fields that are listed with a line. A query can test all fields.
 const FIELDS_MAX: usize = 64;
@@ -32,8 +33,13 @@ pub(super) fn test(json: &Value, key: &str, accepts: &dyn Fn(&str) -> bool) -> O
     }
 }
 
+/// Sets the fields of a line from its text.
+pub fn with_fields(line: Line) -> Line {
+    Line { fields: list(&line.text), ..line }
+}
+
 /// Returns the fields of a line, with dots between nested keys.
-pub(super) fn list(line: &str) -> BTreeMap<String, String> {
+fn list(line: &str) -> BTreeMap<String, String> {
     let mut fields = BTreeMap::new();
     if let Some(json) = parse(&visible(line.as_bytes())) {
         flatten("", &json, &mut fields);

@@ -3,16 +3,14 @@
 //! Each call reads a bounded amount, in turns from all containers, and leaves the rest to the next
 //! call. A container that stays too far ahead of the reader has lines skipped, with a warning.
 
-use super::answer::{ANSWER_BYTES_MAX, Batch};
 use super::catalog::{self, Log, Selection, Warnings};
 use super::collect;
 use super::context::Context;
 use super::file::{self, LogFile};
 use super::hits::{self, Hit};
-use super::line::{Line, LineId};
-use super::origin::{Source, key};
+use super::origin::key;
 use super::query::Query;
-use super::request::{Cursor, Position, Search};
+use super::request::Search;
 use super::segment::FileId;
 use super::trace;
 use super::window::{self, Place};
@@ -23,6 +21,9 @@ use kernel::sync::locked;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::time::{Duration, Instant};
+use telemetry::answer::{ANSWER_BYTES_MAX, Batch};
+use telemetry::cursor::{Cursor, Position};
+use telemetry::line::{Line, LineId, Source};
 use text::quantity::show_size;
 use text::time::Nanos;
 

@@ -6,7 +6,6 @@
 use super::block;
 use super::catalog::Log;
 use super::collect;
-use super::line::LineId;
 use super::origin::Origin;
 use super::query::Query;
 use super::trace;
@@ -14,6 +13,7 @@ use super::window::{Item, Place, Reader, Window};
 use engine::log::Entry;
 use std::cell::LazyCell;
 use std::ops::ControlFlow;
+use telemetry::line::LineId;
 use text::time::Nanos;
 
 /// A matching entry.

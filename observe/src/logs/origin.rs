@@ -1,39 +1,13 @@
 //! The container that wrote a log, and the selection of containers by name.
 
 use crate::metrics::names::{PROJECT_ID, container_labels};
-use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use telemetry::line::Source;
 use text::wildcard;
 
 /// A shorter text selects no container by its ID, so that `db` is only a name.
 const ID_DIGITS_MIN: usize = 6;
-
-/// The kind of a log.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "lowercase")]
-#[schemars(rename = "LogSource")]
-#[schemars(extend("x-public" = true))]
-pub enum Source {
-    /// The output of a container.
-    #[default]
-    Container,
-    /// The requests of a route.
-    Access,
-    /// The messages of a GELF sender.
-    Gelf,
-}
-
-impl Source {
-    /// Tells the kind from a log's name. The name of a container has no slash.
-    pub(super) fn of(name: &str) -> Self {
-        match name.split_once('/') {
-            Some(("route", _)) => Self::Access,
-            Some(("gelf", _)) => Self::Gelf,
-            _ => Self::Container,
-        }
-    }
-}
 
 /// The container that wrote a log.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

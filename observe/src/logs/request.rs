@@ -1,11 +1,10 @@
-//! The description of a search, and the cursor from which following continues.
+//! The description of a search.
 
-use super::line::LineId;
 use super::origin::Origin;
 use super::query::{Case, Query, QueryError};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use telemetry::line::LineId;
 use text::time::Nanos;
 
 /// Number of lines in an answer unless the search sets a limit.
@@ -61,7 +60,7 @@ pub struct Search {
     pub buckets: u32,
     /// Counts all matching lines instead of stopping at `limit`. A histogram implies this.
     pub count: bool,
-    /// Adds a [`Cursor`] to the answer, from which following continues without a gap.
+    /// Adds a cursor to the answer, from which following continues without a gap.
     pub follow: bool,
     /// The time after which a host answers with the lines found so far, at most
     /// [`TIMEOUT_MS_MAX`].
@@ -176,32 +175,4 @@ impl Search {
             && self.before.is_none_or(|before| id < before)
             && self.after.is_none_or(|after| id > after)
     }
-}
-
-/// The point up to which the logs of one host have been read. It takes about 100 bytes for each
-/// container. The host keeps no state for a follower.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "LogCursor")]
-#[schemars(extend("x-public" = true))]
-pub struct Cursor {
-    /// Removed containers without an entry in `positions` have been read completely if all their
-    /// files began before this time.
-    pub(super) horizon: Nanos,
-    /// The next record of each container, by the first 16 digits of the container's ID.
-    pub(super) positions: BTreeMap<String, Position>,
-}
-
-/// The place of a record in a container's log.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "LogPosition")]
-pub(super) struct Position {
-    /// The time of the file's first record.
-    pub(super) first: Nanos,
-    pub(super) inode: u64,
-    pub(super) offset: u64,
-    /// The number of calls in a row that did not find the log.
-    pub(super) absences: u8,
-    /// The last match, if the log ended before all lines of its `after_context`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) unfinished: Option<LineId>,
 }

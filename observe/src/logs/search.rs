@@ -3,7 +3,6 @@
 //! This order lets a search stop as soon as it has enough lines. A search that runs out of time
 //! has read all logs back to the same moment.
 
-use super::answer::{ANSWER_BYTES_MAX, Answer, Truncation, frequent_fields};
 use super::block::BLOCK_BYTES_MAX;
 use super::catalog::{self, Log, Selection, Warnings};
 use super::collect::{self, Collector};
@@ -12,7 +11,7 @@ use super::file::{self, BLOCK_BYTES_MIN, Wanted};
 use super::hits::{self, Hit};
 use super::origin::key;
 use super::query::Query;
-use super::request::{Cursor, Search};
+use super::request::Search;
 use super::window::{Place, Reader};
 use super::{follow, trace};
 use engine::Engine;
@@ -20,6 +19,8 @@ use engine::log::Entry;
 use std::collections::BinaryHeap;
 use std::io;
 use std::time::{Duration, Instant};
+use telemetry::answer::{ANSWER_BYTES_MAX, Answer, Truncation, frequent_fields};
+use telemetry::cursor::Cursor;
 use text::quantity::show_size;
 use text::time::{Nanos, rfc3339};
 

@@ -51,7 +51,7 @@ fn pages_of_several_containers_and_files_have_each_line_once_in_order() {
     loop {
         // Each container stands for a node.
         let of = |name: &str| rig.search(&Search { containers: vec![name.into()], ..search.clone() });
-        let page = Answer::merge(&search, [of("a"), of("b")]);
+        let page = Answer::merge(search.limit, search.buckets, [of("a"), of("b")]);
         assert_eq!(page, Answer { bytes_read: page.bytes_read, ..rig.search(&search) });
         numbers.extend(page.lines.iter().map(|line| line.fields["n"].parse::<u64>().unwrap()));
         search.before = page.lines.last().map(|line| line.id);

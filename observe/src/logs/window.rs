@@ -4,13 +4,13 @@ use super::block::{self, BLOCK_BYTES_MAX};
 use super::catalog::Log;
 use super::collect;
 use super::file::{self, BLOCK_BYTES_MIN, Wanted};
-use super::line::LineId;
 use super::need::Need;
 use super::query::without_ending;
 use super::trace::{self, Group, NEAR};
 use engine::Engine;
 use engine::log::Entry;
 use std::ops::ControlFlow;
+use telemetry::line::LineId;
 use text::time::Nanos;
 
 /// A window stops growing at this size of records.

@@ -5,17 +5,7 @@ use crate::series::{Labels, Millis, Series};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-
-/// The answer to a [`MetricsQuery`].
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
-pub struct MetricsAnswer {
-    /// The series, ordered by labels. Steps without data have no point. All values are finite.
-    pub series: Vec<Series>,
-    /// The distance between points.
-    pub step_ms: Millis,
-    /// The reasons why the answer may be incomplete.
-    pub warnings: Vec<String>,
-}
+use telemetry::metrics::MetricsAnswer;
 
 /// The result of a [`MetricsQuery`] over the samples of one node.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -76,15 +66,15 @@ impl Point {
     }
 }
 
-impl MetricsAnswer {
-    /// Combines the parts that nodes returned for `query`.
+impl MetricsQuery {
+    /// Combines the parts that nodes returned for this query.
     ///
     /// An answer that would exceed the limits of series or points is cut, with a warning. Of two
     /// series with equal labels, the one in the earlier part decides where both have a point. That
     /// also holds for aggregates of [`MESH_WIDE`] series, of which several nodes have copies.
-    pub fn merge(query: &MetricsQuery, parts: impl IntoIterator<Item = MetricsPart>) -> Self {
-        let step_ms = query.step().max(1);
-        let mut merged = Merged { step: step_ms, aggregate: query.aggregate, ..Merged::default() };
+    pub fn merge(&self, parts: impl IntoIterator<Item = MetricsPart>) -> MetricsAnswer {
+        let step_ms = self.step().max(1);
+        let mut merged = Merged { step: step_ms, aggregate: self.aggregate, ..Merged::default() };
         let mut warnings = Vec::new();
         for part in parts {
             warnings.extend(part.warnings);
@@ -101,7 +91,7 @@ impl MetricsAnswer {
                 merged.omitted
             ));
         }
-        Self { series: merged.finish(), step_ms, warnings }
+        MetricsAnswer { series: merged.finish(), step_ms, warnings }
     }
 }
 
@@ -180,7 +170,7 @@ mod tests {
         let query = MetricsQuery::new(crate::selector::Selector::metric("replicas"), 0, 30);
         let query = MetricsQuery { step_ms: Some(10), aggregate: Some(Aggregate::Sum), ..query };
         let once = Series { labels: Labels::new(), samples: vec![(0, 3.0), (10, 3.0), (20, 3.0)] };
-        assert_eq!(MetricsAnswer::merge(&query, [part(&[0, 10]), part(&[10, 20])]).series, [once]);
+        assert_eq!(query.merge([part(&[0, 10]), part(&[10, 20])]).series, [once]);
     }
 
     #[test]

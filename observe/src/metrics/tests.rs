@@ -24,7 +24,7 @@ fn part(query: &MetricsQuery, scope: &Scope, tracks: &[Track]) -> Result<Metrics
 }
 
 fn points(query: &MetricsQuery, tracks: &[Track]) -> Vec<(Millis, f64)> {
-    MetricsAnswer::merge(query, [part(query, &Scope::default(), tracks).unwrap()]).series.remove(0).samples
+    query.merge([part(query, &Scope::default(), tracks).unwrap()]).series.remove(0).samples
 }
 
 #[test]
@@ -78,7 +78,7 @@ fn limits_are_named_with_a_remedy() {
 
     let query = query(0, 1000, false, None);
     let parts = many.chunks(1500).map(|tracks| part(&query, &Scope::default(), tracks).unwrap());
-    let answer = MetricsAnswer::merge(&query, parts);
+    let answer = query.merge(parts);
     assert_eq!((answer.series.len(), answer.warnings.len()), (MAX_SERIES, 1));
 }
 
@@ -130,8 +130,8 @@ proptest! {
             parts.push(serde_json::from_str(&serde_json::to_string(&part).unwrap()).unwrap());
         }
         let flat = |answer: MetricsAnswer| answer.series.into_iter().flat_map(|series| series.samples).collect::<Vec<_>>();
-        let whole = flat(MetricsAnswer::merge(&query, [part(&query, &Scope::default(), &tracks).unwrap()]));
-        let merged = flat(MetricsAnswer::merge(&query, parts));
+        let whole = flat(query.merge([part(&query, &Scope::default(), &tracks).unwrap()]));
+        let merged = flat(query.merge(parts));
         prop_assert_eq!(merged.len(), whole.len());
         prop_assert!(merged.iter().zip(&whole).all(|(a, b)| a.0 == b.0 && (a.1 - b.1).abs() < 1e-9));
     }

@@ -274,7 +274,7 @@ fn summaries_appear_only_in_their_own_scope() {
         MetricsQuery { aggregate: Some(Aggregate::Sum), ..MetricsQuery::new(Selector::metric("m"), START, START) };
     for (summaries, expected) in [(false, 0.0), (true, 2.0)] {
         let part = store.host.metrics_part(&query, &Scope { node: Some("n2".into()), clock_offset_ms: 0, summaries });
-        assert_eq!(MetricsAnswer::merge(&query, [part.unwrap()]).series[0].samples, [(START, expected)]);
+        assert_eq!(query.merge([part.unwrap()]).series[0].samples, [(START, expected)]);
     }
 }
 

@@ -98,7 +98,8 @@ fn rows(hit: &Line) -> Vec<Row> {
     let origin = Line { text: String::new(), ..line.clone() };
     let row = |neighbour: &Neighbour| {
         let Neighbour { id, time, stream, text, cut_bytes, is_match } = neighbour.clone();
-        Row { line: Line { id, time, stream, text, cut_bytes, ..origin.clone() }.with_fields(), is_context: !is_match }
+        let line = observe::logs::with_fields(Line { id, time, stream, text, cut_bytes, ..origin.clone() });
+        Row { line, is_context: !is_match }
     };
     let own = Row { line, is_context: false };
     hit.before.iter().map(row).chain([own]).chain(hit.after.iter().map(row)).collect()

@@ -132,7 +132,7 @@ pub(crate) async fn search_naming_silent(
         answer
     };
     let search = search.clone();
-    let merge = move || Answer::merge(&search, all.answers.into_iter().map(attributed));
+    let merge = move || Answer::merge(search.limit, search.buckets, all.answers.into_iter().map(attributed));
     let mut answer = fleet.compute(Work::Read, merge).await?;
     answer.warnings.splice(..0, warnings);
     Ok((answer, silent))

@@ -75,7 +75,7 @@ pub(crate) async fn query(
     }
     parts.extend(all.answers.into_iter().map(|(node, part)| labelled(part, &node)));
     let query = query.clone();
-    let mut answer = fleet.compute(Work::Metrics, move || MetricsAnswer::merge(&query, parts)).await?;
+    let mut answer = fleet.compute(Work::Metrics, move || query.merge(parts)).await?;
     answer.warnings.splice(..0, warnings);
     Ok(answer)
 }

@@ -136,9 +136,7 @@ impl Fleet {
 /// Returns the id that a line of this moment would have. A stream never resumes from a later id,
 /// because it would skip the lines until then.
 fn present() -> LineId {
-    let mut id = LineId::default();
-    id.time = kernel::time::now();
-    id
+    LineId { time: kernel::time::now(), ..LineId::default() }
 }
 
 fn search(fleet: &Fleet, request: &request::ObserveLogs, call: &Call) -> Result<Search, Problem> {

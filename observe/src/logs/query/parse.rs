@@ -3,10 +3,10 @@
 use super::term::{Term, Test};
 use super::{Case, Expression, QueryError};
 use crate::logs::need::{FAST_TEXT_MAX, Need};
-use crate::logs::origin::Source;
 use engine::log::Stream;
 use regex::bytes::{Regex, RegexBuilder};
 use std::cmp::Ordering::{self, Equal, Greater, Less};
+use telemetry::line::Source;
 use text::regex::{Budget, Cost};
 
 /// Limits of a query. They bound the stack, and the memory and time for its regular expressions.

@@ -2,7 +2,7 @@
 
 use crate::logs::fields;
 use crate::logs::need::Need;
-use crate::logs::origin::{Origin, Source};
+use crate::logs::origin::Origin;
 use crate::logs::readable;
 use engine::log::Stream;
 use regex::bytes::Regex;
@@ -10,6 +10,7 @@ use serde_json::Value;
 use std::cell::OnceCell;
 use std::cmp::Ordering;
 use std::ops::Range;
+use telemetry::line::Source;
 
 /// A line that is being tested. Its JSON is parsed at most once.
 pub(super) struct Subject<'a> {

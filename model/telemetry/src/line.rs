@@ -1,12 +1,37 @@
 //! A log line as a search returns it.
 
-use super::origin::Source;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 use text::time::Nanos;
+
+/// The kind of a log.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+#[schemars(rename = "LogSource")]
+#[schemars(extend("x-public" = true))]
+pub enum Source {
+    /// The output of a container.
+    #[default]
+    Container,
+    /// The requests of a route.
+    Access,
+    /// The messages of a GELF sender.
+    Gelf,
+}
+
+impl Source {
+    /// Tells the kind from a log's name. The name of a container has no slash.
+    pub fn of(name: &str) -> Self {
+        match name.split_once('/') {
+            Some(("route", _)) => Self::Access,
+            Some(("gelf", _)) => Self::Gelf,
+            _ => Self::Container,
+        }
+    }
+}
 
 /// A log line with its origin. The container chose `text` and `fields`: show them as text only.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -66,7 +91,7 @@ pub struct Neighbour {
 
 impl Neighbour {
     /// Returns the approximate size of the line in an answer.
-    pub(super) fn bytes(&self) -> usize {
+    pub fn bytes(&self) -> usize {
         /// The keys, the ID and the time.
         const FIXED_BYTES: usize = 200;
         FIXED_BYTES + json_bytes(&self.text)
@@ -84,14 +109,8 @@ impl Line {
         if self.slot.is_empty() { self.name.clone() } else { format!("{}.{}", self.service, self.slot) }
     }
 
-    /// Sets the fields from the text.
-    #[must_use]
-    pub fn with_fields(self) -> Self {
-        Self { fields: super::fields::list(&self.text), ..self }
-    }
-
     /// Returns the approximate size of the line in an answer.
-    pub(super) fn bytes(&self) -> usize {
+    pub fn bytes(&self) -> usize {
         /// The keys, the IDs and the time.
         const FIXED_BYTES: usize = 350;
         // The fields repeat the text.
@@ -113,11 +132,11 @@ pub struct LineId {
     /// The time of the line.
     pub time: Nanos,
     /// The first 16 digits of the container's ID.
-    pub(super) container: u64,
+    pub container: u64,
     /// A number that grows from one file of the container's log to the next.
-    pub(super) file: u64,
+    pub file: u64,
     /// The offset of the line in its file.
-    pub(super) offset: u64,
+    pub offset: u64,
 }
 
 impl LineId {

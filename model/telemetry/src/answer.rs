@@ -1,8 +1,8 @@
 //! The answers to searching and following, and the merging of several nodes' answers.
 
-use super::histogram::Histogram;
-use super::line::Line;
-use super::request::{Cursor, Search};
+use crate::cursor::Cursor;
+use crate::histogram::Histogram;
+use crate::line::Line;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
@@ -73,8 +73,8 @@ pub struct Truncation {
 }
 
 impl Answer {
-    /// Combines the answers of several nodes to `search`.
-    pub fn merge(search: &Search, answers: impl IntoIterator<Item = Self>) -> Self {
+    /// Combines the answers of several nodes to a search with this `limit` and these `buckets`.
+    pub fn merge(limit: usize, buckets: u32, answers: impl IntoIterator<Item = Self>) -> Self {
         let mut all = Self::default();
         let mut oldest = None;
         for answer in answers {
@@ -82,13 +82,13 @@ impl Answer {
                 answer;
             // A node with more lines ends the page, or the next page would skip those lines.
             // That holds only if its own page is full, so a few lines cannot hide all others.
-            let is_full = lines.len() >= search.limit || lines.iter().map(Line::bytes).sum::<usize>() >= FULL_BYTES_MIN;
+            let is_full = lines.len() >= limit || lines.iter().map(Line::bytes).sum::<usize>() >= FULL_BYTES_MIN;
             oldest = oldest.max(lines.iter().map(|line| line.id).min().filter(|_| more && is_full));
             all.lines.extend(lines);
             all.more |= more;
             all.total = total.map(|total| total.saturating_add(all.total.unwrap_or(0))).or(all.total);
             if let Some(histogram) = histogram {
-                all.histogram.get_or_insert_default().merge(&histogram, search.buckets);
+                all.histogram.get_or_insert_default().merge(&histogram, buckets);
             }
             all.truncated.extend(truncated);
             all.bytes_read = all.bytes_read.saturating_add(bytes_read);
@@ -102,7 +102,7 @@ impl Answer {
             bytes += line.bytes();
             Some(line.id) >= oldest && bytes <= ANSWER_BYTES_MAX
         };
-        let kept = all.lines.iter().take(search.limit).take_while(fits).count();
+        let kept = all.lines.iter().take(limit).take_while(fits).count();
         all.more |= kept < all.lines.len();
         all.lines.truncate(kept);
         all.fields = frequent_fields(&all.lines);
@@ -111,7 +111,7 @@ impl Answer {
 }
 
 /// Returns the most frequent fields of `lines`.
-pub(super) fn frequent_fields(lines: &[Line]) -> Vec<Field> {
+pub fn frequent_fields(lines: &[Line]) -> Vec<Field> {
     let mut seen: BTreeMap<&str, BTreeMap<&str, u64>> = BTreeMap::new();
     for (name, value) in lines.iter().flat_map(|line| &line.fields) {
         *seen.entry(name).or_default().entry(value).or_default() += 1;
@@ -168,6 +168,6 @@ mod tests {
             line.id.time = time;
             Answer { lines: vec![line], more, ..Answer::default() }
         };
-        assert_eq!(Answer::merge(&Search::default(), [answer(9, true), answer(1, false)]).lines.len(), 2);
+        assert_eq!(Answer::merge(200, 0, [answer(9, true), answer(1, false)]).lines.len(), 2);
     }
 }

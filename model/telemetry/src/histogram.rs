@@ -3,7 +3,7 @@
 //! Buckets begin at multiples of their width, and each width divides the next. Histograms of
 //! different nodes can therefore be added, whatever times they cover.
 
-use crate::series::Millis;
+use promql::series::Millis;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -32,7 +32,7 @@ fn steps() -> impl Iterator<Item = Millis> {
 
 impl Histogram {
     /// Adds `count` lines at `time`. Widens the buckets if there would be more than `buckets`.
-    pub(super) fn add(&mut self, time: Millis, count: u64, buckets: u32) {
+    pub fn add(&mut self, time: Millis, count: u64, buckets: u32) {
         let time = time.clamp(0, TIME_MS_MAX);
         if self.bucket(time).is_none() {
             self.extend(time, self.step_ms, buckets);
@@ -43,7 +43,7 @@ impl Histogram {
     }
 
     /// Adds the lines of `other`.
-    pub(super) fn merge(&mut self, other: &Self, buckets: u32) {
+    pub fn merge(&mut self, other: &Self, buckets: u32) {
         if !other.counts.is_empty() {
             self.extend(other.start_ms.clamp(0, TIME_MS_MAX), self.step_ms.max(other.step_ms), buckets);
         }
