@@ -12,10 +12,12 @@ mod output;
 mod argv;
 mod commands;
 mod config;
+mod doctor;
 mod error;
 pub mod launcher;
 mod log;
 mod progress;
+mod queries;
 mod remote;
 mod usage;
 

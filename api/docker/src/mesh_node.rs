@@ -15,7 +15,7 @@ pub(crate) const OPTIONAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns a client for the node that runs on this host.
 pub(crate) fn client(context: &Context) -> Client {
-    Client::local(context.engine.roots())
+    Client::local(&context.engine.roots().run)
 }
 
 /// Returns a client for the node, or fails with status 503 if none runs. Handlers call this before

@@ -48,7 +48,7 @@ pub(crate) fn check_attachable(engine: &Engine, wanted: &str) -> Result<(), ApiE
 /// Returns the warnings.
 pub fn prune(engine: &Engine, filter: &PruneFilter, removed: &mut Vec<String>) -> Result<Vec<String>, ClientError> {
     let mut warnings = Vec::new();
-    let client = Client::local(engine.roots());
+    let client = Client::local(&engine.roots().run);
     for Overlay { name, labels, created_ms, .. } in unused_overlays(engine)? {
         if filter.fits(&labels, created_ms.saturating_mul(MS)) {
             match client.call(&NetworkRemove { name }) {

@@ -74,7 +74,7 @@ pub(crate) fn has_joined(roots: &engine::Roots) -> bool {
 pub(crate) fn local_client(global: &Global) -> Result<Client, Error> {
     match direct_target() {
         Some(target) => Ok(Client::remote(target.clone())),
-        None => Ok(Client::local(&roots(global)?)),
+        None => Ok(Client::local(&roots(global)?.run)),
     }
 }
 

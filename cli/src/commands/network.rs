@@ -55,7 +55,7 @@ pub(crate) fn rm(global: &Global, rm: &Rm) -> Result<(), Error> {
     let engine = &open(global)?;
     each(&rm.networks, |name| {
         if let Some(overlay) = Entry::find(engine, name).ok().filter(Entry::is_overlay) {
-            return remove_overlay(&Client::local(engine.roots()), &overlay.name, name);
+            return remove_overlay(&Client::local(&engine.roots().run), &overlay.name, name);
         }
         match engine.remove_network(name) {
             Ok(_) => Ok(Some(name.to_owned())),

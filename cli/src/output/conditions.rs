@@ -1,6 +1,6 @@
 //! Prints health conditions. Every status command uses these functions.
 
-use client::doctor::Check;
+use crate::doctor::Check;
 use container::{HostPort, Protocol};
 use kernel::time::now_ms;
 use network::host::{Delivery, HostFirewall, ProxyPorts, port_advice};

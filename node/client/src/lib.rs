@@ -7,7 +7,6 @@
 //! ```
 
 pub mod convergence;
-pub mod doctor;
 pub mod endpoint;
 mod local;
 pub mod logs;
@@ -16,7 +15,6 @@ pub mod payload;
 pub mod permission;
 mod problem;
 pub mod public;
-mod queries;
 pub mod redact;
 pub mod remote;
 pub mod request;

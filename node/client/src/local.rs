@@ -128,9 +128,9 @@ impl Client {
         Self { address: Address::Tls(Target { token: password, ..target }, Some(user)), timeout: TIMEOUT }
     }
 
-    /// Creates a client for the node that runs with the given state directories.
-    pub fn local(roots: &engine::Roots) -> Self {
-        Self::new(socket::path(roots))
+    /// Creates a client for the node whose run directory is `run`.
+    pub fn local(run: &std::path::Path) -> Self {
+        Self::new(run.join("node.sock"))
     }
 
     /// Sets the time after which a read or write on the socket fails.

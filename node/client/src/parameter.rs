@@ -2,7 +2,7 @@
 
 use crate::problem::Problem;
 use crate::view::{TargetKind, VolumesAtDrain};
-use p2p::mesh::Resolve;
+use peers::row::Resolve;
 use std::collections::BTreeMap;
 
 /// Decoded parameters by name.

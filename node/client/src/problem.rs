@@ -142,9 +142,9 @@ impl Problem {
     }
 }
 
-impl From<p2p::mesh::Error> for Problem {
-    fn from(error: p2p::mesh::Error) -> Self {
-        use p2p::mesh::Error;
+impl From<peers::error::Error> for Problem {
+    fn from(error: peers::error::Error) -> Self {
+        use peers::error::Error;
         match error {
             Error::Stopped => Self::ending(),
             Error::Refused { .. } | Error::Token { .. } | Error::Declined { .. } => Self::refused(error),

@@ -22,11 +22,6 @@ pub enum ListenError {
     Running { path: PathBuf },
 }
 
-/// Returns the socket of the node that runs with the given state directories.
-pub fn path(roots: &engine::Roots) -> PathBuf {
-    roots.run.join("node.sock")
-}
-
 /// Connects to a node's socket.
 pub fn connect(path: &Path) -> io::Result<UnixStream> {
     let (_folder, short) = shorten(path)?;

@@ -40,6 +40,7 @@ const ONLY: &[(&str, &[&str])] = &[
             "model/service",
         ],
     ),
+    ("node/client", &["base", "model", "scheduler"]),
     ("api/web", &["base", "model/access"]),
     ("api/docker", &["base", "model", "image", "network/network", "engine", "observe", "scheduler", "node/client"]),
     ("cli/runtime", &["base", "runtime"]),
@@ -80,6 +81,22 @@ fn crates_import_only_lower_layers() {
         }
     }
     none("these imports break the order of FOLDERS or a rule in ONLY", &found);
+}
+
+#[test]
+fn the_client_needs_no_builder_engine_or_libp2p() {
+    let manifests: Vec<String> = members().iter().map(|member| manifest(member)).collect();
+    let mut needed = std::collections::BTreeSet::new();
+    let mut pending = vec!["client"];
+    while let Some(name) = pending.pop() {
+        let header = format!("[package]\nname = \"{name}\"");
+        let Some(manifest) = manifests.iter().find(|manifest| manifest.contains(&header)) else { continue };
+        pending.extend(declared(manifest, "[dependencies]").into_iter().filter(|name| needed.insert(*name)));
+    }
+    assert!(needed.contains("oci"), "indirect imports are found");
+    for name in ["builder", "engine", "libp2p"] {
+        assert!(!needed.contains(name), "client imports {name}; move the shared types to model/");
+    }
 }
 
 /// Returns the places in the production code below `folders` that contain `needle`.

@@ -219,7 +219,7 @@ fn endpoint(container_name: &str, attachment: Option<&Attachment>) -> Value {
 /// this host uses. Without a running node, or with an unreadable container, every network counts as
 /// used.
 pub(crate) fn unused_overlays(engine: &Engine) -> Result<Vec<Overlay>, ClientError> {
-    let mut views = match Client::local(engine.roots()).with_timeout(OPTIONAL_TIMEOUT).call(&NetworkList) {
+    let mut views = match Client::local(&engine.roots().run).with_timeout(OPTIONAL_TIMEOUT).call(&NetworkList) {
         Err(ClientError::Connect { .. } | ClientError::Refused { status: 404, .. }) => return Ok(Vec::new()),
         views => views?,
     };

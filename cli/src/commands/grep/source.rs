@@ -5,7 +5,8 @@ use crate::commands::Global;
 use crate::commands::connection::{self, HostFlag, roots};
 use crate::error::Error;
 use crate::output;
-use client::{Client, request};
+use crate::queries;
+use client::Client;
 use observe::Host;
 use observe::logs::{Answer, Batch, FOLLOW_INTERVAL, LIMIT_MAX, Search, TIMEOUT_MS_MAX};
 use std::time::Duration;
@@ -47,7 +48,7 @@ impl Source {
     /// Returns one page of lines.
     pub(crate) fn search(&self, search: &Search) -> Result<Answer, Error> {
         match self {
-            Self::Mesh { client, node } => Ok(client.call(&request::ObserveLogs::new(search, node.as_deref()))?.answer),
+            Self::Mesh { client, node } => Ok(client.call(&queries::logs(search, node.as_deref()))?.answer),
             Self::Host { host, name } => Ok(host.search_logs(name, search)?),
         }
     }
@@ -85,7 +86,7 @@ impl Source {
         match self {
             Self::Mesh { client, node } => {
                 let mut is_resumed = false;
-                connection::follow(client, &request::ObserveLogs::new(&first, node.as_deref()), "", |kind, data| {
+                connection::follow(client, &queries::logs(&first, node.as_deref()), "", |kind, data| {
                     match kind {
                         // After a lost connection, the answer has the lines of the meantime.
                         "answer" => {

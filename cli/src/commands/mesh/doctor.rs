@@ -3,11 +3,11 @@
 use super::saved_settings::SavedSettings;
 use crate::commands::Global;
 use crate::commands::connection::{HostFlag, roots};
+use crate::doctor::{Check, diagnose};
 use crate::error::Error;
 use crate::output::conditions;
 use crate::output::listing::{Form, print_document};
 use clap::Args;
-use client::doctor::{Check, diagnose};
 use engine::{Engine, Roots};
 use std::process::ExitCode;
 use std::time::Duration;

@@ -3,6 +3,7 @@
 use crate::commands::stats_history::{History, Selection};
 use crate::error::Error;
 use crate::output::document::Document;
+use crate::queries;
 use clap::Args;
 use client::view::{NodeView, ServiceView};
 use client::{Client, request};
@@ -41,7 +42,7 @@ const SERVICES: Kind = Kind { heading: "SERVICE", label: "service", panels: pane
 const NODES: Kind = Kind { heading: "NODE", label: "node", panels: panel::NODE };
 
 pub(crate) fn services(client: &Client, args: &Services) -> Result<(), Error> {
-    let source = |query: &MetricsQuery| Ok(client.call(&request::ObserveMetrics::from(query))?.answer);
+    let source = |query: &MetricsQuery| Ok(client.call(&queries::metrics(query))?.answer);
     let mut history = History::new(&source, &args.flags.selection, SERVICES)?;
     let describe = |view: ServiceView| (view.service.spec.name, format!("{}/{}", view.running, view.wanted));
     let mut statuses: BTreeMap<String, String> =
@@ -63,7 +64,7 @@ pub(crate) fn services(client: &Client, args: &Services) -> Result<(), Error> {
 }
 
 pub(crate) fn nodes(client: &Client, args: &Nodes) -> Result<(), Error> {
-    let source = |query: &MetricsQuery| Ok(client.call(&request::ObserveMetrics::from(query))?.answer);
+    let source = |query: &MetricsQuery| Ok(client.call(&queries::metrics(query))?.answer);
     let history = History::new(&source, &args.flags.selection, NODES)?;
     let mut views: Vec<NodeView> = match args.nodes.as_slice() {
         [] => client.call(&request::NodeList)?,

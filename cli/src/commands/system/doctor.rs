@@ -1,9 +1,9 @@
 //! `shoal system doctor`: checks a host that needs no mesh.
 
 use crate::commands::volume::backup::host::checks;
+use crate::doctor::Check;
 use crate::error::Error;
 use crate::output::conditions::print_checks;
-use client::doctor::Check;
 use engine::Engine;
 use scheduler::workload::LABEL_INSTANCE;
 use std::process::ExitCode;
@@ -14,7 +14,7 @@ use std::process::ExitCode;
 pub(crate) struct Args {}
 
 pub(crate) fn run(engine: &Engine, _args: &Args) -> Result<ExitCode, Error> {
-    let mut all = client::doctor::one_host(engine.roots());
+    let mut all = crate::doctor::one_host(engine.roots());
     all.push(filters(engine));
     all.extend(links(engine));
     all.extend(probes(engine));

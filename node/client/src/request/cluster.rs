@@ -7,7 +7,7 @@ use crate::view::{
     ApiTokenAsk, ApiTokenView, BackupAsk, ConflictView, Done, HealthView, KeyRotation, MemberView, NodeView, Recovery,
     RecoveryRequest, Restored, SiteView, StatusView, TokenAsk, TokenMade, TokenView, VolumesAtDrain,
 };
-use p2p::mesh::Resolve;
+use peers::row::Resolve;
 use scheduler::condition::Condition;
 use scheduler::core::rebalance::RebalancePlan;
 use scheduler::disruption::DisruptionPlan;

@@ -159,7 +159,7 @@ fn table_events<Row: JsonSchema>(generator: &mut SchemaGenerator) -> Value {
 }
 
 fn log_events(generator: &mut SchemaGenerator) -> Value {
-    json!({"anyOf": [generator.subschema_for::<LogsView>(), generator.subschema_for::<observe::logs::Batch>()]})
+    json!({"anyOf": [generator.subschema_for::<LogsView>(), generator.subschema_for::<telemetry::answer::Batch>()]})
 }
 
 fn journal_events(_: &mut SchemaGenerator) -> Value {

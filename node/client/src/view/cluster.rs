@@ -2,8 +2,8 @@
 
 use super::capacity::HostCapacity;
 use container::{Amount, DeviceCatalog};
-use p2p::NodeId;
-use p2p::table::{Scope, Version};
+use peers::id::NodeId;
+use peers::row::{Scope, Version};
 use scheduler::condition::Condition;
 use scheduler::mirror::{Policy, State};
 use scheduler::workload::VolumeSeen;
@@ -92,7 +92,7 @@ pub struct NodeView {
 #[schemars(extend("x-public" = true))]
 pub struct MemberView {
     #[serde(flatten)]
-    pub member: p2p::membership::Member,
+    pub member: peers::member::Member,
     /// The planned stop or reboot that the member has announced, if it is still in effect.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub absence: Option<Absence>,
@@ -114,7 +114,7 @@ pub struct MemberView {
 #[schemars(extend("x-public" = true))]
 pub struct StatusView {
     #[serde(flatten)]
-    pub status: p2p::mesh::Status,
+    pub status: peers::status::Status,
     /// When many nodes fail at once, the scheduler limits how fast it replaces their instances.
     /// This is the time at which that limit took effect (ms since 1970), or absent if it is not
     /// active.
@@ -184,7 +184,7 @@ pub struct TokenView {
     /// The id used to revoke the token.
     pub id: String,
     #[serde(flatten)]
-    pub row: p2p::admission::TokenRow,
+    pub row: peers::member::TokenRow,
 }
 
 /// A token for the API over TLS, without its secret.
@@ -311,18 +311,18 @@ pub struct TokenAsk {
     pub uses: Option<u32>,
     /// The role of nodes that join with the token. Defaults to `member`.
     #[serde(default, deserialize_with = "role_of_node")]
-    pub role: p2p::membership::Role,
+    pub role: peers::role::Role,
 }
 
 /// Reads the role of a node. The error for `reader`, a role of API tokens, names the alternatives.
-fn role_of_node<'de, D: Deserializer<'de>>(deserializer: D) -> Result<p2p::membership::Role, D::Error> {
+fn role_of_node<'de, D: Deserializer<'de>>(deserializer: D) -> Result<peers::role::Role, D::Error> {
     let name = String::deserialize(deserializer)?;
     if name == "reader" {
         return Err(de::Error::custom(
             "a node cannot have the role `reader`: use `worker`, or /v1/api-tokens for read-only access",
         ));
     }
-    p2p::membership::Role::deserialize(de::value::StrDeserializer::<D::Error>::new(&name))
+    peers::role::Role::deserialize(de::value::StrDeserializer::<D::Error>::new(&name))
 }
 
 /// A request to create a token for the API over TLS.

@@ -3,7 +3,7 @@
 //! Times are milliseconds since 1970, by the clock of the node that serves the API request.
 
 use container::{HealthStatus, Limits, Mount};
-use observe::series::Millis;
+use promql::series::Millis;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use service::{Availability, NodeLiveness, Phase};
@@ -45,7 +45,7 @@ pub struct EventView {
 #[schemars(extend("x-public" = true))]
 pub struct MetricsView {
     #[serde(flatten)]
-    pub answer: observe::metrics::MetricsAnswer,
+    pub answer: telemetry::metrics::MetricsAnswer,
     /// The name of the node that served the request.
     pub answered_by: String,
 }
@@ -55,7 +55,7 @@ pub struct MetricsView {
 #[schemars(extend("x-public" = true))]
 pub struct LogsView {
     #[serde(flatten)]
-    pub answer: observe::logs::Answer,
+    pub answer: telemetry::answer::Answer,
     /// The name of the node that served the request.
     pub answered_by: String,
 }

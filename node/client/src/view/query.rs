@@ -1,6 +1,6 @@
 //! The result of a PromQL query.
 
-use observe::series::{Labels, Millis};
+use promql::series::{Labels, Millis};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

@@ -1,6 +1,6 @@
 //! The requests and responses of the recovery from a compromised node.
 
-use p2p::NodeId;
+use peers::id::NodeId;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -42,7 +42,7 @@ pub struct CertifiedNode {
     pub id: NodeId,
     /// The id, if the node was evicted or has never connected.
     pub name: String,
-    pub role: p2p::membership::Role,
+    pub role: peers::role::Role,
     pub addresses: Vec<String>,
 }
 

@@ -43,7 +43,7 @@ pub(super) async fn open(
 /// Returns the images of this host's containers, and those that its mesh uses.
 fn used_images(roots: &Roots) -> io::Result<InUse> {
     let images = match roots.data.join("mesh/cluster.json").try_exists()? {
-        true => Client::local(roots).call(&request::RegistryInUse).map_err(io::Error::other)?,
+        true => Client::local(&roots.run).call(&request::RegistryInUse).map_err(io::Error::other)?,
         false => Vec::new(),
     };
     let mut in_use = InUse::default();

@@ -6,9 +6,8 @@
 
 mod protection;
 
-use crate::local::{Client, ClientError};
-use crate::request;
-use crate::view::{MemberView, ServiceView};
+use client::view::{MemberView, ServiceView};
+use client::{Client, ClientError, request};
 use engine::Roots;
 use kernel::process::ProcessId;
 use p2p::membership::Liveness;
@@ -38,10 +37,10 @@ const MTU_MIN: u32 = 1_280 + 50;
 
 /// The result of one check, with a hint if it failed. A passed check with a hint names a risk.
 #[derive(Debug, PartialEq, Eq, Serialize)]
-pub struct Check {
-    pub ok: bool,
-    pub what: String,
-    pub hint: Option<String>,
+pub(crate) struct Check {
+    pub(crate) ok: bool,
+    pub(crate) what: String,
+    pub(crate) hint: Option<String>,
 }
 
 fn good(what: impl Into<String>) -> Check {
@@ -54,14 +53,14 @@ fn bad(what: impl Into<String>, hint: impl Into<String>) -> Check {
 
 /// The result of [`diagnose`].
 #[derive(Debug, Serialize)]
-pub struct Diagnosis {
-    pub checks: Vec<Check>,
+pub(crate) struct Diagnosis {
+    pub(crate) checks: Vec<Check>,
     /// The root causes of the mesh's problems, the most severe first.
-    pub conditions: Vec<Condition>,
+    pub(crate) conditions: Vec<Condition>,
 }
 
 /// Checks this host and its mesh. If no node answers, looks for the reason instead.
-pub fn diagnose(client: &Client, roots: &Roots) -> Result<Diagnosis, ClientError> {
+pub(crate) fn diagnose(client: &Client, roots: &Roots) -> Result<Diagnosis, ClientError> {
     let mut checks = host();
     let members = match client.clone().with_timeout(ANSWER_WITHIN).call(&request::Members) {
         Ok(members) => members,
@@ -85,7 +84,7 @@ pub fn diagnose(client: &Client, roots: &Roots) -> Result<Diagnosis, ClientError
 }
 
 /// Checks the programs and the disk, which every host needs even without a mesh.
-pub fn one_host(roots: &Roots) -> Vec<Check> {
+pub(crate) fn one_host(roots: &Roots) -> Vec<Check> {
     [helpers(), writes(&roots.data)].into_iter().chain(disk_space(&roots.data)).collect()
 }
 
