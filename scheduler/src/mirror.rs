@@ -6,11 +6,11 @@
 
 pub mod chain;
 
+use crate::steward::{Rank, sort_key};
 use oci::Scope;
 use oci::reference::ReferenceError;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use service::random::mix;
 use service::{Ms, NameError, Node, NodeId, NodeLiveness};
 use std::collections::BTreeMap;
 use thiserror::Error;
@@ -294,10 +294,10 @@ fn order<'a>(
         node.liveness == NodeLiveness::Alive && policy.site.as_ref().is_none_or(|site| node.facts.site == *site)
     };
     let mut order: Vec<&NodeId> = nodes.filter(may).map(|node| &node.id).collect();
-    order.sort_by_key(|node| {
-        let of_policy = states.get(*node).filter(|seen| seen.state.policy_id == policy.id);
+    order.sort_by_key(|&node| {
+        let of_policy = states.get(node).filter(|seen| seen.state.policy_id == policy.id);
         let failed = of_policy.is_some_and(|seen| !seen.state.error.is_empty());
-        (failed, std::cmp::Reverse(mix(&policy.id, node)), *node)
+        (failed, sort_key(&policy.id, node))
     });
     order
 }
@@ -354,7 +354,7 @@ pub fn turn<'a>(
     if order.iter().any(|node| *node != me && of(node).is_some_and(|seen| seen.state.running)) {
         return None;
     }
-    let rank = u64::try_from(order.iter().position(|node| *node == me)?).unwrap_or(u64::MAX);
+    let rank = Rank(order.iter().position(|node| *node == me)?);
     let of_policy = states.iter().filter(|(node, seen)| seen.state.policy_id == policy.id && !foreign(node));
     let last = of_policy.map(|(_, seen)| seen).max_by_key(|seen| seen.at);
     let base = last.map_or(since, |seen| {
@@ -362,7 +362,7 @@ pub fn turn<'a>(
         let again = if failed { policy.every_ms.clamp(FAILED_MS, FAILED_MS_MAX) } else { pause(policy, &seen.state) };
         seen.at.saturating_add(again)
     });
-    Some(base.saturating_add(rank.saturating_mul(TURN_MS)))
+    Some(rank.turn_at(base, TURN_MS))
 }
 
 #[cfg(test)]

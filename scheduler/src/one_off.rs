@@ -4,7 +4,7 @@
 //! the job only if the keeper stays down.
 
 use crate::core::{Core, Cursor};
-use crate::steward::PATIENCE_MS;
+use crate::steward::{PATIENCE_MS, Rank};
 use service::{Ms, NodeLiveness, ONE_OFF_LABEL};
 use std::collections::BTreeMap;
 
@@ -46,8 +46,8 @@ impl Leases {
             if !is_own && core.nodes().any(|node| node.id.as_str() == keeper && node.liveness == NodeLiveness::Alive) {
                 *renewed = now;
             }
-            let rank = if is_own { Some(0) } else { core.rank_for(name) };
-            if rank.is_some_and(|rank| now >= *renewed + LEASE_MS + rank as u64 * PATIENCE_MS) {
+            let rank = if is_own { Some(Rank::FIRST) } else { core.rank_for(name) };
+            if rank.is_some_and(|rank| now >= rank.turn_at(*renewed + LEASE_MS, PATIENCE_MS)) {
                 expired.push(name.clone());
                 *renewed = now;
             }

@@ -5,7 +5,7 @@
 //! node claims the release when the driver is down, but only on a side with a majority. Every step
 //! may be repeated.
 
-use crate::steward::PATIENCE_MS;
+use crate::steward::{PATIENCE_MS, Rank};
 use service::stack::{Dependency, Milestone, StackRow};
 use service::{Ms, NodeId};
 use std::collections::BTreeMap;
@@ -60,7 +60,7 @@ pub enum Majority {
 pub struct Facts {
     pub me: NodeId,
     /// This node's turn to claim the release, or `None` if it may not act at present.
-    pub rank: Option<usize>,
+    pub rank: Option<Rank>,
     pub driver_is_alive: bool,
     pub majority: Majority,
     /// The services whose step is done. Only the driver needs them.
@@ -160,7 +160,7 @@ impl Driver {
             return None;
         };
         let since = *self.orphaned_since.get_or_insert(now);
-        (now >= since.saturating_add(PATIENCE_MS.saturating_mul(rank as u64))).then_some(Action::Claim)
+        (now >= rank.turn_at(since, PATIENCE_MS)).then_some(Action::Claim)
     }
 
     /// Returns the cause for each service that has failed for good or has missed its deadline.

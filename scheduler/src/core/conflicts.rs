@@ -7,7 +7,7 @@
 use super::{Action, Core, Known};
 use crate::condition::{Condition, Kind, SubjectType};
 use crate::conflict::{LostVersion, settle, settled};
-use crate::steward::PATIENCE_MS;
+use crate::steward::{PATIENCE_MS, Rank};
 use service::{Ms, Node, NodeLiveness, ServiceRow};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -109,7 +109,7 @@ impl Core {
     ///
     /// Returns the time of the next attempt, or `None` if there is no conflict. The caller suspends
     /// rolling updates until that time.
-    pub(super) fn settle_conflict(&mut self, known: &Known, rank: u64) -> Option<Ms> {
+    pub(super) fn settle_conflict(&mut self, known: &Known, rank: Rank) -> Option<Ms> {
         let name = known.row.spec.name.clone();
         let now = self.now;
         let lost = self.conflicts.lost.values().filter(|version| version.service == name);
@@ -118,7 +118,7 @@ impl Core {
             self.conflicts.open.remove(&name);
             return None;
         };
-        let turn = now + rank.saturating_mul(PATIENCE_MS);
+        let turn = rank.turn_at(now, PATIENCE_MS);
         let at = self.conflicts.open.entry(name.clone()).or_insert(turn);
         if now < *at {
             return Some(*at);

@@ -3,7 +3,7 @@
 
 use super::Core;
 use crate::place::eligible;
-use service::random::mix;
+use crate::steward::{Rank, sort_key};
 use service::{Node, NodeLiveness, image_key};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +19,7 @@ impl Core {
     /// Returns the images of services that only one other node has, each with this node's rank
     /// among the nodes that could copy it. Nodes that can run the service come first.
     #[must_use]
-    pub fn images_to_copy(&self) -> BTreeMap<String, usize> {
+    pub fn images_to_copy(&self) -> BTreeMap<String, Rank> {
         let mut ranks = BTreeMap::new();
         let mut seen = BTreeSet::new();
         for known in self.services.values().filter(|_| !self.retired) {
@@ -30,11 +30,15 @@ impl Core {
             let [holder] = self.image_holders(image)[..] else { continue };
             let mut others: Vec<&Node> =
                 self.trusted().filter(|node| node.id != holder.id && node.liveness == NodeLiveness::Alive).collect();
-            others.sort_by_cached_key(|node| {
-                (node.facts.arch != holder.facts.arch, eligible(&known.service, node).is_err(), mix(image, &node.id))
+            others.sort_by_cached_key(|&node| {
+                (
+                    node.facts.arch != holder.facts.arch,
+                    eligible(&known.service, node).is_err(),
+                    sort_key(image, &node.id),
+                )
             });
             if let Some(rank) = others.iter().position(|node| node.id == self.me) {
-                ranks.insert(image.clone(), rank);
+                ranks.insert(image.clone(), Rank(rank));
             }
         }
         ranks

@@ -12,7 +12,7 @@ use super::stewardship::Wake;
 use super::{Action, Core, Known};
 use crate::health::{Next, after_end};
 use crate::reconcile::{SlotView, wanted, wanted_count};
-use crate::steward::PATIENCE_MS;
+use crate::steward::{PATIENCE_MS, Rank};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use service::{Availability, InstanceRow, Ms, Node, Phase, RolloutRow, RolloutState, Slot};
@@ -149,12 +149,12 @@ impl Core {
     /// Remembers a job's task results, and writes them to its rollout row if the row lacks some.
     /// The node delays the write in proportion to its `rank`, so that usually only the first-ranked
     /// node writes.
-    pub(super) fn record_results(&mut self, known: &Known, rank: u64, wake: &mut Wake) {
+    pub(super) fn record_results(&mut self, known: &Known, rank: Rank, wake: &mut Wake) {
         let name = &known.row.spec.name;
         let results = self.results(known);
         let watch = self.watches.entry(name.clone()).or_default();
         watch.results = results.clone();
-        let turn_at = watch.progress_at.saturating_add(rank.saturating_mul(PATIENCE_MS));
+        let turn_at = rank.turn_at(watch.progress_at, PATIENCE_MS);
         let stored = self.rollouts.get(name).filter(|row| row.service_id == known.row.id);
         let current = stored.filter(|row| row.revision == known.service.revision);
         // Do not overwrite a rollout record that is newer than our copy of the job. It belongs to

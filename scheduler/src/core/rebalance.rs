@@ -268,7 +268,7 @@ impl Core {
         let now = self.now;
         let Some(request) = self.rebalance.request.filter(|_| self.is_requested()) else { return };
         let Some(rank) = self.rank_for("rebalance") else { return };
-        let turn_at = *self.rebalance.idle_since.get_or_insert(now) + QUIET_MS + rank as Ms * PATIENCE_MS;
+        let turn_at = rank.turn_at(*self.rebalance.idle_since.get_or_insert(now) + QUIET_MS, PATIENCE_MS);
         if now < turn_at {
             return self.wake_own(now + POLL_MS);
         }

@@ -15,7 +15,7 @@ use super::stewardship::Wake;
 use super::{Action, Core, Known};
 use crate::reconcile::NodeEffect;
 use crate::schedule::{Attempt, MeshClock, Outcome, Step, deadline};
-use crate::steward::PATIENCE_MS;
+use crate::steward::{PATIENCE_MS, Rank};
 use service::{
     FailureKind, InstanceRow, Ms, NodeLiveness, Overlap, Phase, RolloutRow, RolloutState, RunId, RunLog, RunState,
     Schedule, Slot, Timetable,
@@ -139,7 +139,7 @@ impl Core {
     }
 
     /// Computes the next version of a job's log, and stores it when it is this node's turn.
-    pub(super) fn advance_runs(&mut self, known: &Known, schedule: &Schedule, rank: u64, wake: &mut Wake) {
+    pub(super) fn advance_runs(&mut self, known: &Known, schedule: &Schedule, rank: Rank, wake: &mut Wake) {
         let name = &known.row.spec.name;
         let Some(log) = self.next_log(known, schedule, wake) else { return };
         let stored = self.rollouts.get(name).filter(|row| row.service_id == known.row.id);
@@ -152,7 +152,7 @@ impl Core {
             job.outdated_since = None;
             return;
         }
-        let turn_at = job.outdated_since.get_or_insert(self.now).saturating_add(rank.saturating_mul(PATIENCE_MS));
+        let turn_at = rank.turn_at(*job.outdated_since.get_or_insert(self.now), PATIENCE_MS);
         if self.now < turn_at {
             return wake.at(turn_at);
         }

@@ -6,6 +6,7 @@
 use super::{Core, Known};
 use crate::autoscale::{FIRST_COUNT, Facts};
 use crate::reconcile::NodeEffect;
+use crate::steward::Rank;
 use crate::trial::is_withheld;
 use service::{InstanceRow, Mode, Ms, Node, NodeId, NodeLiveness, Phase, ScaleRow, Service, ServiceRow, Slot};
 use std::collections::{BTreeMap, BTreeSet};
@@ -150,8 +151,8 @@ impl Core {
     }
 
     /// Returns this node's rank for a service, behind the node that wakes it.
-    pub(super) fn rank_after_waker(&self, known: &Known, rank: u64) -> u64 {
-        self.waker(known).map_or(rank, |waker| if *waker == self.me { 0 } else { rank.saturating_add(1) })
+    pub(super) fn rank_after_waker(&self, known: &Known, rank: Rank) -> Rank {
+        rank.preferring(self.waker(known), &self.me)
     }
 }
 

@@ -139,7 +139,7 @@ impl Core {
     /// Records the result of an attempt to place replicas of a service.
     pub(super) fn track_claim(&mut self, known: &Known, placed: &[Slot], lacks_capacity: bool) {
         let name = &known.row.spec.name;
-        if lacks_capacity && reserves(&known.service.spec) && self.rank_for(&known.row.id) == Some(0) {
+        if lacks_capacity && reserves(&known.service.spec) && self.is_first_for(&known.row.id) {
             // The other nodes keep their timers, so that they do not all act at the same moment.
             self.sharing.blocked.insert(name.clone());
         }

@@ -59,7 +59,7 @@ impl Core {
         let is_majority_class = |known: &Known| known.service.spec.partition.class == PartitionClass::Majority;
         let is_needed = self.side.recorded.is_some() || self.services.values().any(|known| is_majority_class(known));
         let may_record = is_needed && (is_first_record || 2 * present > count) && self.settled() && !self.retired;
-        let next = (may_record && self.rank_for(VotersRow::KEY) == Some(0)).then(|| {
+        let next = (may_record && self.is_first_for(VotersRow::KEY)).then(|| {
             let joined = members().filter(|node| node.liveness == NodeLiveness::Alive && !is_recorded(node));
             voters.iter().copied().chain(joined).take(VOTERS_MAX).map(|node| node.id.clone()).collect::<BTreeSet<_>>()
         });

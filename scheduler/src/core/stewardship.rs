@@ -21,7 +21,7 @@ use crate::place::{
 };
 use crate::reconcile::{NodeEffect, SlotView, slots};
 use crate::rollout;
-use crate::steward::PATIENCE_MS;
+use crate::steward::{PATIENCE_MS, Rank};
 use crate::trial::has_candidate;
 use service::{
     Answer, InstanceRow, Ms, NodeId, NodeLiveness, Phase, Reserve, RolloutRow, RolloutState, Slot, UpdateOrder,
@@ -57,7 +57,7 @@ impl Wake {
 struct Snapshot<'a> {
     known: &'a Known,
     /// This node's position in the service's failover order. The steward has rank 0.
-    rank: u64,
+    rank: Rank,
     /// The examined slots that should have an instance.
     wanted: Vec<Slot>,
     slots: BTreeMap<Slot, SlotView<'a>>,
@@ -177,7 +177,7 @@ impl Core {
         let rollout = self.rollouts.get(&known.row.spec.name).filter(|row| row.service_id == known.row.id);
         Some(Snapshot {
             known,
-            rank: u64::try_from(rank).unwrap_or(u64::MAX),
+            rank,
             wanted,
             slots,
             pending: pending.map(|pending| pending.slot.clone()).collect(),
@@ -470,14 +470,14 @@ impl Core {
         name: &str,
         missing: &BTreeMap<Slot, u32>,
         slots: &BTreeMap<Slot, SlotView<'_>>,
-        rank: u64,
+        rank: Rank,
         wake: &mut Wake,
     ) -> Vec<(Slot, u32)> {
         let now = self.now;
         let mut due = Vec::new();
         for (slot, attempt) in missing {
             let since = self.watches.get(name).and_then(|watch| watch.missing_since.get(slot)).copied().unwrap_or(now);
-            let turn_at = since.saturating_add(rank.saturating_mul(PATIENCE_MS));
+            let turn_at = rank.turn_at(since, PATIENCE_MS);
             if turn_at > now {
                 wake.at(turn_at);
                 continue;

@@ -10,7 +10,7 @@ pub use handout::Handout;
 
 use super::{Action, Core, Known};
 use crate::home;
-use crate::steward::rank;
+use crate::steward::{Rank, rank};
 use service::{
     Assignment, Enrolment, InstanceRow, Ms, Node, NodeFacts, NodeId, NodeLiveness, Reserve, ServiceSpec, WorkerRow,
 };
@@ -72,9 +72,15 @@ impl Core {
     /// Returns this node's position among the live nodes that may act on `subject`. The node with
     /// rank 0 acts first. Returns `None` if this node is not trusted or is not alive.
     #[must_use]
-    pub fn rank_for(&self, subject: &str) -> Option<usize> {
+    pub fn rank_for(&self, subject: &str) -> Option<Rank> {
         let alive = self.trusted().filter(|node| node.liveness == NodeLiveness::Alive);
         rank(subject, &self.me, alive.map(|node| &node.id))
+    }
+
+    /// Returns true if this node is the first to act on `subject`.
+    #[must_use]
+    pub fn is_first_for(&self, subject: &str) -> bool {
+        self.rank_for(subject) == Some(Rank::FIRST)
     }
 
     /// Returns the assignments of a worker whose instances have not ended.

@@ -18,7 +18,7 @@ fn standing(stage: Stage) -> Standing {
 
 fn facts(services: &[(&str, Stage)]) -> Facts {
     let services = services.iter().map(|(name, stage)| ((*name).to_owned(), standing(*stage))).collect();
-    Facts { me: "n0".into(), rank: Some(0), driver_is_alive: true, majority: Majority::Present, services }
+    Facts { me: "n0".into(), rank: Some(Rank::FIRST), driver_is_alive: true, majority: Majority::Present, services }
 }
 
 /// Returns the decision after `facts` have held for `ms`.
@@ -178,7 +178,7 @@ impl Model {
         let applied = services.iter().filter(|(name, _)| row.steps[*name].generation.is_some());
         Facts {
             me: format!("n{me}").into(),
-            rank: Some((0..me).filter(|node| is_alive(*node)).count()),
+            rank: Some(Rank((0..me).filter(|node| is_alive(*node)).count())),
             driver_is_alive: (0..NODES).any(|node| row.driver.as_str() == format!("n{node}") && is_alive(node)),
             majority: if 2 * (0..NODES).filter(|node| is_alive(*node)).count() > NODES {
                 Majority::Present

@@ -4,6 +4,7 @@
 //! and scheduler get the rows of the whole mesh, which gives CPU time and memory. The traffic comes
 //! from a simulated mesh without those rows, because idle nodes exchange only digests of them.
 
+use scheduler::steward::Rank;
 use std::time::Instant;
 
 use node::cluster::tables;
@@ -153,7 +154,7 @@ fn one_node(count: usize, print: &impl Fn(&str, f64)) {
     }
     // This node is the steward of the first service, and not of the second.
     let ids: Vec<_> = probe.core.nodes().map(|node| node.id.clone()).collect();
-    let is_mine = |name: &String| scheduler::steward::rank(name, &me, ids.iter()) == Some(0);
+    let is_mine = |name: &String| scheduler::steward::rank(name, &me, ids.iter()) == Some(Rank::FIRST);
     let mine = (0..).map(|number| format!("m{number}")).find(is_mine);
     let others = (0..).map(|number| format!("s{number}")).filter(|name| !is_mine(name));
     let names: Vec<String> = mine.into_iter().chain(others).take(count).collect();

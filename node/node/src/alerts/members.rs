@@ -1,7 +1,7 @@
 //! The nodes that can evaluate rules, and the choice among them.
 
 use scheduler::core::Core;
-use scheduler::steward::rank;
+use scheduler::steward::{Rank, rank};
 use service::{AbsenceKind, Node, NodeId, NodeLiveness};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -54,7 +54,7 @@ impl Members {
     }
 
     fn is_first(&self, group: &str, node: &NodeId) -> bool {
-        rank(group, node, self.evaluators.keys()) == Some(0)
+        rank(group, node, self.evaluators.keys()) == Some(Rank::FIRST)
     }
 }
 

@@ -8,6 +8,7 @@ use super::{Backups, failed};
 use crate::secrets::{Edit, Record, SecretError};
 use backup::{Error, ErrorKind, Key};
 use p2p::mesh::Actor;
+use scheduler::steward::Rank;
 use service::FileKind;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,8 +25,8 @@ const ARRIVAL_ATTEMPTS: u32 = 25;
 const ARRIVAL_PAUSE: Duration = Duration::from_millis(200);
 /// The first backups of all nodes may be due in the same second. Each node waits this long for each
 /// node before it, so that usually only one creates a key.
-const RANK_PAUSE: Duration = Duration::from_millis(400);
-const RANK_MAX: usize = 25;
+const PATIENCE_MS: u64 = 400;
+const RANK_MAX: Rank = Rank(25);
 
 fn unreadable(error: SecretError) -> Error {
     failed("read the recovery key", error)
@@ -72,8 +73,8 @@ impl Backups {
         if keys.is_empty() {
             let nodes = self.candidates().await?;
             let up = nodes.iter().filter(|node| node.is_up).map(|node| &node.id);
-            let rank = scheduler::steward::rank(PREFIX, &self.me, up).unwrap_or(0).min(RANK_MAX);
-            tokio::time::sleep(RANK_PAUSE * u32::try_from(rank).unwrap_or(0)).await;
+            let rank = scheduler::steward::rank(PREFIX, &self.me, up).unwrap_or(Rank::FIRST).min(RANK_MAX);
+            tokio::time::sleep(Duration::from_millis(rank.turn_at(0, PATIENCE_MS))).await;
             keys = self.known_keys().await?;
         }
         if !keys.iter().any(Key::is_generated) {

@@ -16,7 +16,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(2);
 /// The delay of the first node, in which the nodes that run the service announce their own copies.
 const FIRST_DELAY: Duration = Duration::from_secs(6);
 /// The time that a node gives each node before it to make the copy.
-const PATIENCE: Duration = Duration::from_secs(60);
+const PATIENCE_MS: u64 = 60_000;
 /// The pause between two attempts of one node.
 const RETRY_AFTER: Duration = Duration::from_secs(120);
 
@@ -58,7 +58,7 @@ pub(crate) async fn copy(handle: Handle, worker: Worker, me: NodeId) {
         running.retain(|_, (_, task)| !task.is_finished());
         for (image, rank) in ranks {
             let since = *waiting_since.entry(image.clone()).or_insert(now);
-            if now >= since + FIRST_DELAY + PATIENCE * u32::try_from(*rank).unwrap_or(u32::MAX) {
+            if now >= since + FIRST_DELAY + Duration::from_millis(rank.turn_at(0, PATIENCE_MS)) {
                 let party = worker.party_of_image(image).await;
                 running.entry(party).or_insert_with(|| {
                     let work = copy_one(worker.clone(), image.clone(), me.clone());

@@ -10,6 +10,7 @@ use alerts::notify::{Action, Delivery, Dispatcher, Facts, Notice, Notification};
 use p2p::mesh::{Change, Error};
 use p2p::table::{Key, Table, Version};
 use scheduler::core::Core;
+use scheduler::steward::Rank;
 use service::{Ms, Node, NodeId, NodeLiveness};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -92,7 +93,9 @@ async fn senders(store: &Store, handle: &Handle) -> Option<Senders> {
         let can_send = |node: &&Node| node.liveness == NodeLiveness::Alive;
         let nodes = core.trusted().filter(can_send);
         // After a restart, this node's table may lack the latest alerts and messages.
-        if !core.settled() || scheduler::steward::rank(SUBJECT, &me, core.acting().map(|node| &node.id)) != Some(0) {
+        if !core.settled()
+            || scheduler::steward::rank(SUBJECT, &me, core.acting().map(|node| &node.id)) != Some(Rank::FIRST)
+        {
             return None;
         }
         let mut senders: Senders = nodes.map(|node| (node.id.clone(), node.name().to_owned())).collect();

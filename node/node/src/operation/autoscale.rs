@@ -177,8 +177,7 @@ async fn own_facts(context: &Context, services: &[String]) -> Option<BTreeMap<St
     let services: Vec<_> = services.iter().map(|name| (name.clone(), edge.plan.routes_to(name).count() > 0)).collect();
     let query = move |core: &Core, _| {
         let own = |(name, is_routed): (String, bool)| {
-            let (row, _) = core.service(&name).filter(|_| core.settled())?;
-            core.rank_for(&row.id).filter(|rank| *rank == 0)?;
+            core.service(&name).filter(|(row, _)| core.settled() && core.is_first_for(&row.id))?;
             core.scale_facts(&name, is_routed).map(|facts| (name, facts))
         };
         services.into_iter().filter_map(own).collect()
@@ -232,7 +231,7 @@ fn write(context: &Context, name: &str, facts: &Facts, row: &ScaleRow) {
 async fn forget(context: Arc<Context>, name: String, id: String) {
     let key = Key::global(Table::SCALE, &name);
     let subject = id.clone();
-    if context.handle.query(move |core, _| core.rank_for(&subject)).await == Some(Some(0))
+    if context.handle.query(move |core, _| core.is_first_for(&subject)).await == Some(true)
         && context.mesh.get(key.clone()).await.is_ok_and(|row| stored(row, &id).is_some())
     {
         let _ = context.mesh.delete(key, None).await;

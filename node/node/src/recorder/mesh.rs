@@ -62,13 +62,13 @@ impl Known {
 
 /// Returns true on the one node that forwards these series to other systems.
 pub(crate) fn sends_copies(core: &Core) -> bool {
-    core.rank_for(SUBJECT) == Some(0)
+    core.is_first_for(SUBJECT)
 }
 
 /// Returns the current values, or `None` if other nodes store them.
 pub(super) async fn gauges(process: &NodeProcess, certificates: &Certificates, now: Millis) -> Option<Vec<Gauge>> {
     let query = |core: &Core, now| {
-        let is_writer = core.knows_liveness() && core.rank_for(SUBJECT).is_some_and(|rank| rank < WRITERS);
+        let is_writer = core.knows_liveness() && core.rank_for(SUBJECT).is_some_and(|rank| rank.0 < WRITERS);
         is_writer.then(|| (of_scheduler(core, now), project_ids(core)))
     };
     let (mut gauges, owners) = process.handle.query(query).await??;

@@ -363,7 +363,7 @@ pub(super) async fn repair(registry: MeshRegistry) {
             registry.report_error(content::COPY, None);
             collected = Instant::now();
         }
-        let is_first = |core: &Core, _| core.settled() && core.rank_for("registry") == Some(0);
+        let is_first = |core: &Core, _| core.settled() && core.is_first_for("registry");
         let Some(is_first) = registry.handle.query(is_first).await else { return };
         let Ok(members) = registry.members().await else { return };
         let members: Vec<_> = members.iter().map(|member| (member.id, member.epoch, member.liveness)).collect();

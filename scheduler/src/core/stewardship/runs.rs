@@ -7,7 +7,7 @@ impl Core {
     /// Reconciles a scheduled job. Like a service, it has a steward and fallbacks that wait.
     pub(super) fn steward_runs(&mut self, known: &Known, schedule: &Schedule, forecast: &mut Option<Forecast>) {
         let name = &known.row.spec.name;
-        let Some(rank) = self.rank_for(&known.row.id).and_then(|rank| u64::try_from(rank).ok()) else { return };
+        let Some(rank) = self.rank_for(&known.row.id) else { return };
         if let Some(until) = self.runs_unsure_until(known) {
             return self.wakes.set(name, Some(until));
         }

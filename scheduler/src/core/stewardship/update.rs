@@ -4,6 +4,7 @@ use super::{Snapshot, Wake};
 use crate::core::{Action, Core, Known};
 use crate::release::Majority;
 use crate::rollout::{self, Step};
+use crate::steward::Rank;
 use crate::trial::{self, Review, meter::Verdict};
 use service::history::RevisionOutcome;
 use service::{InstanceRow, Ms, NodeLiveness, RolloutFailure, RolloutRow, RolloutState, Slot};
@@ -38,7 +39,7 @@ impl Core {
     ) -> Vec<Slot> {
         let known = snapshot.known;
         let progress_at = self.watches.get(&known.row.spec.name).map_or(self.now, |watch| watch.progress_at);
-        let turn_at = progress_at.saturating_add(snapshot.rank.saturating_mul(ROLLOUT_PATIENCE_MS));
+        let turn_at = snapshot.rank.turn_at(progress_at, ROLLOUT_PATIENCE_MS);
         let turn_at = turn_at.max(conflict_until.unwrap_or_default());
         if self.now < turn_at {
             wake.at(turn_at);
@@ -112,7 +113,7 @@ impl Core {
             can_roll_back: failures.kind.is_some() && rollout::automatic_target(&known.row).is_some(),
             rolled_back: known.row.rolled_back,
         };
-        let verdict = open_trial.filter(|_| snapshot.rank == 0).map(|trial| self.verdict(known, trial));
+        let verdict = open_trial.filter(|_| snapshot.rank == Rank::FIRST).map(|trial| self.verdict(known, trial));
         let review = verdict.as_ref().map(|verdict| Review { verdict, waited_ms: self.waited_ms(known, wake) });
         let mut step = match open_trial {
             Some(_) => trial::step(&known.row, &facts, review.as_ref()),

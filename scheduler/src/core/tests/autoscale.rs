@@ -56,7 +56,7 @@ fn a_node_that_learns_the_count_late_keeps_its_new_replica() {
         let mut sim = Sim::new(3, seed);
         sim.put_service(scaled("a:1"), 1, None);
         sim.run(15_000);
-        let is_steward = |n: &usize| sim.cores[*n].as_ref().unwrap().rank_for("sid") == Some(0);
+        let is_steward = |n: &usize| sim.cores[*n].as_ref().unwrap().is_first_for("sid");
         let steward = (0..3).find(is_steward).unwrap();
         for n in 0..3 {
             sim.at(sim.now + if n == steward { 0 } else { 3_000 }, Due::Event(n, Box::new(count(3, None))));

@@ -121,7 +121,7 @@ fn a_replica_stays_if_no_late_node_takes_it() {
 #[test]
 fn an_image_is_copied_whenever_one_live_node_has_it() {
     let ranks = |sim: &Sim| -> BTreeSet<usize> {
-        sim.cores.iter().flatten().flat_map(|core| core.images_to_copy().into_values()).collect()
+        sim.cores.iter().flatten().flat_map(|core| core.images_to_copy().into_values()).map(|rank| rank.0).collect()
     };
     let mut sim = Sim::new(3, 1);
     deploy(&mut sim, "web", 1, 0);

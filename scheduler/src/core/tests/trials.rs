@@ -27,7 +27,7 @@ fn rollout(sim: &Sim) -> &RolloutRow {
 }
 
 fn steward(sim: &Sim) -> usize {
-    sim.cores.iter().position(|core| core.as_ref().is_some_and(|core| core.rank_for("sid") == Some(0))).unwrap()
+    sim.cores.iter().position(|core| core.as_ref().is_some_and(|core| core.is_first_for("sid"))).unwrap()
 }
 
 fn counts(sim: &Sim) -> [usize; 2] {

@@ -24,7 +24,7 @@ const KEY_CHARS: usize = 64;
 impl Core {
     /// Returns true if this node is the member that acts for the workers.
     pub(in crate::core) fn reviews_workers(&self) -> bool {
-        !self.workers.by_id.is_empty() && self.rank_for(SUBJECT) == Some(0)
+        !self.workers.by_id.is_empty() && self.is_first_for(SUBJECT)
     }
 
     pub(in crate::core) fn review_workers(&mut self) {

@@ -3,7 +3,7 @@
 use super::replicas::{Activity, Facts, Replica};
 use super::status::{Place, Restore, Status, Statuses};
 use backup::SnapshotInfo;
-use service::random::mix;
+use scheduler::steward::sort_key;
 use service::{BackupTarget, Ms, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -334,8 +334,8 @@ impl Used {
         let verify_ms = Some(replica.policy.verify_ms).filter(|interval| *interval != 0);
         self.verify_ms = self.verify_ms.into_iter().chain(verify_ms).min();
         let node = place.node.as_ref().unwrap_or(&replica.home);
-        let rank = |node: &NodeId| (mix(&place.name, node), node.clone());
-        if facts.is_alive(node) && self.keeper.as_ref().is_none_or(|keeper| rank(node) < rank(keeper)) {
+        let is_before = |keeper: &NodeId| sort_key(&place.name, node) < sort_key(&place.name, keeper);
+        if facts.is_alive(node) && self.keeper.as_ref().is_none_or(is_before) {
             self.keeper = Some(node.clone());
             self.credentials.clone_from(&replica.policy.credentials);
         }

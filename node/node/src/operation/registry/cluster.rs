@@ -159,10 +159,8 @@ pub(in crate::operation) fn start(context: &Arc<Context>, tasks: &mut Supervisor
 }
 
 async fn follow_rank(context: &Context, is_first: &AtomicBool) {
-    while let Some(rank) =
-        context.handle.query(|core, _| core.rank_for("retention").filter(|_| core.is_current())).await
-    {
-        is_first.store(rank == Some(0), Ordering::Relaxed);
+    while let Some(acts) = context.handle.query(|core, _| core.is_current() && core.is_first_for("retention")).await {
+        is_first.store(acts, Ordering::Relaxed);
         tokio::time::sleep(RANK_EVERY).await;
     }
 }

@@ -106,7 +106,7 @@ impl Trials {
         let changed = core.changed_services(&mut self.cursor).unwrap_or_else(all);
         self.services.extend(changed.into_iter().filter(|name| core.has_metered_canaries(name)).map(str::to_owned));
         self.services.retain(|name| core.has_metered_canaries(name));
-        let is_own = |name: &&String| core.service(name).is_some_and(|(row, _)| core.rank_for(&row.id) == Some(0));
+        let is_own = |name: &&String| core.service(name).is_some_and(|(row, _)| core.is_first_for(&row.id));
         self.services.iter().filter(is_own).cloned().collect()
     }
 }

@@ -39,7 +39,7 @@ impl LostRecords {
     pub(super) async fn repeat_rotations(&mut self, context: &Arc<Context>) {
         let is_own_turn = |core: &Core, now| {
             let has_all_rows = core.is_current() && core.majority(now) == Majority::Present;
-            has_all_rows && !core.has_open_conflicts() && core.rank_for("rotation") == Some(0)
+            has_all_rows && !core.has_open_conflicts() && core.is_first_for("rotation")
         };
         if !context.query(is_own_turn).await.unwrap_or(false) {
             return;

@@ -113,7 +113,7 @@ async fn is_own_turn(context: &Context, stack: &str, row: Option<StackRow>) -> R
     let stack = stack.to_owned();
     let query = move |core: &Core, _| match row.filter(|row| core.has_live_driver(row)) {
         Some(row) => row.driver == me,
-        None => core.rank_for(&stack) == Some(0),
+        None => core.is_first_for(&stack),
     };
     context.query(query).await
 }

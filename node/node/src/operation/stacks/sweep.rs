@@ -30,9 +30,8 @@ pub(in crate::operation) async fn run(context: Arc<Context>) {
         {
             tracing::warn!("failed to delete the unused keys for secrets: {error}");
         }
-        let is_due = |core: &Core, _| {
-            core.is_current() && core.unreachable_node().is_none() && core.rank_for("sweep") == Some(0)
-        };
+        let is_due =
+            |core: &Core, _| core.is_current() && core.unreachable_node().is_none() && core.is_first_for("sweep");
         if context.query(is_due).await.unwrap_or(false) {
             if let Err(error) = crate::worker_addresses::sweep(&context.mesh).await {
                 debug!(%error, "failed to delete the addresses of removed workers");

@@ -10,6 +10,7 @@ use super::names;
 use super::settings::Acme;
 use super::x509::{DAY_MS, HOUR_MS};
 use client::view::Origin;
+use scheduler::steward::Rank;
 use service::{Ms, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +19,7 @@ const ORDER_PATIENCE_MS: Ms = 10_000;
 /// The time that a node gives each node before it to create the internal authority.
 const AUTHORITY_PATIENCE_MS: Ms = 4_000;
 /// Nodes of a later rank wait no longer than this rank, which bounds the delay in a large mesh.
-const RANK_MAX: usize = 6;
+const RANK_MAX: Rank = Rank(6);
 /// The node that ended an order this recently goes first for the next one.
 const STREAK_MS: Ms = 60_000;
 /// Maximum number of times that an order is continued, in case it is what makes nodes crash.
@@ -99,7 +100,7 @@ impl Planner {
         if has_waited(&mut self.order_due, order.is_some(), now, order_rank(now, facts, rank), ORDER_PATIENCE_MS) {
             actions.extend(order);
         }
-        if rank == 0 {
+        if rank == Rank::FIRST {
             actions.extend(obsolete(now, facts));
         }
         actions
@@ -129,20 +130,17 @@ impl Planner {
 }
 
 /// Tracks since when some work is due, and returns true once the turn of `rank` has come.
-fn has_waited(since: &mut Option<Ms>, is_due: bool, now: Ms, rank: usize, patience: Ms) -> bool {
+fn has_waited(since: &mut Option<Ms>, is_due: bool, now: Ms, rank: Rank, patience: Ms) -> bool {
     *since = is_due.then(|| since.unwrap_or(now).min(now));
-    since.is_some_and(|since| since + rank.min(RANK_MAX) as u64 * patience <= now)
+    since.is_some_and(|since| rank.min(RANK_MAX).turn_at(since, patience) <= now)
 }
 
 /// Returns this node's rank for the next order. A node that has just run an order goes first, so
 /// that it does not wait again for each of many names.
-fn order_rank(now: Ms, facts: &Facts, rank: usize) -> usize {
+fn order_rank(now: Ms, facts: &Facts, rank: Rank) -> Rank {
     let is_recent = |order: &&Order| now < order.at_ms.saturating_add(STREAK_MS) && facts.members.contains(&order.node);
-    match facts.orders.iter().filter(is_recent).max_by_key(|order| order.at_ms) {
-        Some(order) if order.node == facts.me => 0,
-        Some(_) => rank + 1,
-        None => rank,
-    }
+    let last = facts.orders.iter().filter(is_recent).max_by_key(|order| order.at_ms);
+    rank.preferring(last.map(|order| &order.node), &facts.me)
 }
 
 /// Returns the order that this node would run next, unless some node is running one.

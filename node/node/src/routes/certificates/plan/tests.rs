@@ -10,7 +10,7 @@ const NAME: &str = "shop.org";
 /// Returns the facts of the node with this rank in a mesh of three.
 fn facts(rank: usize, wanted: &[&str]) -> Facts {
     let members: BTreeSet<NodeId> = ["a", "b", "c"].map(NodeId::from).into();
-    let me = members.iter().find(|me| scheduler::steward::rank("certificates", me, members.iter()) == Some(rank));
+    let me = members.iter().find(|me| scheduler::steward::rank("certificates", me, members.iter()) == Some(Rank(rank)));
     let acme = Acme {
         directory: "https://acme.org".to_owned(),
         email: "ops@shop.org".to_owned(),
