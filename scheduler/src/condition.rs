@@ -206,6 +206,7 @@ pub enum Kind {
     BackupIncomplete,
     BackupUpkeepFailed,
     RecoveryKeyUnsaved,
+    ControllerFailing,
     GelfFailing,
     RegistrationFailing,
     ConsulDnsFailing,

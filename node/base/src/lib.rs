@@ -1,2 +1,5 @@
 //! The mechanisms that the features of a node share. A feature brings types and decisions, and
 //! this crate follows its tables, runs its controllers and carries its calls to peers.
+
+pub mod controller;
+pub mod symptoms;

@@ -132,6 +132,7 @@ impl Process {
             alerts,
             locks,
             catalog: node.catalog,
+            controllers: node.controllers,
             registrations,
             fleet,
             clock,

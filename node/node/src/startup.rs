@@ -2,6 +2,8 @@
 
 use crate::host::traits::Engine;
 use crate::{Clock, Handle, Input, Options};
+use base::controller::{Controller, Controllers};
+use base::symptoms::Symptoms;
 use futures::future::BoxFuture;
 use p2p::Mesh;
 use p2p::supervisor::Supervisor;
@@ -26,6 +28,8 @@ pub(crate) struct Startup {
     pub(crate) catalog: crate::catalog::Catalogs,
     /// The current problem with the host's file of accounts.
     pub(crate) accounts: Arc<Mutex<Option<Symptom>>>,
+    pub(crate) controllers: Controllers,
+    pub(crate) symptoms: Symptoms,
     /// The tasks that run already.
     pub(crate) tasks: Supervisor,
     deferred: Vec<(&'static str, BoxFuture<'static, ()>)>,
@@ -56,6 +60,8 @@ impl Startup {
                 network_changed,
                 catalog: Default::default(),
                 accounts: Default::default(),
+                controllers: Controllers::default(),
+                symptoms: Symptoms::default(),
                 tasks,
                 deferred: Vec::new(),
             },
@@ -66,6 +72,11 @@ impl Startup {
     /// Adds a long-lived task that needs the scheduler's state or this node's published facts.
     pub(crate) fn defer(&mut self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
         self.deferred.push((name, Box::pin(task)));
+    }
+
+    /// Adds a controller, which starts with the deferred tasks.
+    pub(crate) fn control<C: Controller>(&mut self, controller: C) {
+        self.deferred.push((C::NAME, self.controllers.drive(controller)));
     }
 
     /// Spawns the deferred tasks. Call it after the node has announced itself.

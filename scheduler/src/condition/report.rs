@@ -140,6 +140,9 @@ pub enum Symptom {
     Receiver { name: String, error: String },
     /// This node cannot evaluate an alerting or recording rule, or cannot read a rule file.
     Rule { name: String, error: String },
+    /// The passes of a controller keep failing, or one does not end. The error stays on the node,
+    /// because it can name the objects of any project.
+    Controller { name: String, is_overdue: bool },
     /// This node cannot listen for GELF messages, or cannot store them.
     Gelf { error: String },
     /// This node cannot read, store or publish a registration of an outside service.

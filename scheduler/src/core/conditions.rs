@@ -80,7 +80,7 @@ impl Conditions {
 }
 
 impl Core {
-    /// Returns the members that can evaluate rules and notify: those that are alive, unless they
+    /// Returns the members that can act for a controller: those that are alive, unless they
     /// report that their start does not finish.
     pub fn acting(&self) -> impl Iterator<Item = &Node> {
         self.trusted().filter(move |node| {

@@ -4,7 +4,7 @@ use crate::error::Error;
 use crate::output::listing::{Entry, Form, Output, absent, print_document};
 use crate::output::template::Template;
 use clap::Args;
-use client::view::{HostCapacity, MemberView, StatusView, Summary};
+use client::view::{ControllerView, HostCapacity, MemberView, StatusView, Summary};
 use client::{Client, request};
 use p2p::membership::{Liveness, Member};
 use service::Path;
@@ -18,6 +18,9 @@ pub(crate) struct Status {
     /// Print the status every two seconds
     #[arg(short, long)]
     watch: bool,
+    /// Also list the node's background tasks, with the acting node, last pass and last error
+    #[arg(long)]
+    controllers: bool,
     /// Output format: json or a Go template using the fields of `-o json`
     #[arg(short, long, value_name = "FORMAT", conflicts_with = "output")]
     format: Option<String>,
@@ -29,7 +32,12 @@ pub(crate) struct Status {
 /// Prints the status of this node and its view of the mesh.
 pub(crate) fn status(client: &Client, status: &Status) -> Result<(), Error> {
     loop {
-        let value: serde_json::Value = client.call_as(&request::Status)?;
+        let mut value: serde_json::Value = client.call_as(&request::Status)?;
+        let mut controllers = Vec::new();
+        if status.controllers {
+            controllers = client.call(&request::Controllers)?;
+            value["controllers"] = serde_json::json!(controllers);
+        }
         match (status.format.as_deref(), status.output) {
             (Some("json"), _) => println!("{value}"),
             (Some(text), _) => println!("{}", Template::parse(text)?.render(&value)?),
@@ -39,6 +47,7 @@ pub(crate) fn status(client: &Client, status: &Status) -> Result<(), Error> {
                         .hint("the node may run another build of shoal; check it with: shoal mesh doctor")
                 })?;
                 crate::output::write(|out| write_status(out, &view));
+                crate::output::write(|out| write_controllers(out, &controllers));
             }
             (None, Form::Name) => println!("{}", value["name"].as_str().unwrap_or_default()),
             (None, form) => print_document(form, &value)?,
@@ -81,6 +90,26 @@ fn write_status(
     }
     if let Some(url) = consul {
         writeln!(out, "consul      {url}")?;
+    }
+    Ok(())
+}
+
+fn write_controllers(mut out: impl Write, controllers: &[ControllerView]) -> std::io::Result<()> {
+    let now = kernel::time::now_ms();
+    let ago = |at_ms: u64| show_ago(Duration::from_millis(now.saturating_sub(at_ms))).to_lowercase();
+    for ControllerView { name, node, running_since_ms, last_pass_ms, last_error_ms, last_error } in controllers {
+        write!(out, "controller  {name}, on {}", node.as_deref().unwrap_or("every node"))?;
+        match last_pass_ms {
+            Some(at_ms) => write!(out, ", last pass here {}", ago(*at_ms))?,
+            None => write!(out, ", no pass here yet")?,
+        }
+        if let Some(at_ms) = running_since_ms {
+            write!(out, ", current pass began {}", ago(*at_ms))?;
+        }
+        if let (Some(at_ms), Some(error)) = (last_error_ms, last_error) {
+            write!(out, ", last error {}: {error}", ago(*at_ms))?;
+        }
+        writeln!(out)?;
     }
     Ok(())
 }

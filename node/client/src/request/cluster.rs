@@ -4,8 +4,9 @@ use crate::endpoint::endpoints;
 use crate::payload::Payload as _;
 use crate::payload::{Binary, Text};
 use crate::view::{
-    ApiTokenAsk, ApiTokenView, BackupAsk, ConflictView, Done, HealthView, KeyRotation, MemberView, NodeView, Recovery,
-    RecoveryRequest, Restored, SiteView, StatusView, TokenAsk, TokenMade, TokenView, VolumesAtDrain,
+    ApiTokenAsk, ApiTokenView, BackupAsk, ConflictView, ControllerView, Done, HealthView, KeyRotation, MemberView,
+    NodeView, Recovery, RecoveryRequest, Restored, SiteView, StatusView, TokenAsk, TokenMade, TokenView,
+    VolumesAtDrain,
 };
 use peers::row::Resolve;
 use scheduler::condition::Condition;
@@ -27,6 +28,9 @@ endpoints! {
 
     /// List the root causes of all problems in the mesh
     Conditions: Viewer[*] GET "/v1/conditions" => Vec<Condition>;
+
+    /// List the controllers of this node with their last pass and last error
+    Controllers: Reader GET "/v1/controllers" => Vec<ControllerView> where needs_member: false;
 
     /// List members with liveness and latency
     Members: Viewer[*] GET "/v1/members" => Vec<MemberView> where needs_member: false;

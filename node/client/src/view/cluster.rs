@@ -131,6 +131,24 @@ pub struct StatusView {
     pub departing: Vec<DepartingNode>,
 }
 
+/// A background task of a node, which works in repeated passes.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
+pub struct ControllerView {
+    pub name: String,
+    /// The name of the member that acts. Absent if every node runs passes.
+    pub node: Option<String>,
+    /// The start of the pass that is in progress on this node, in ms since 1970.
+    pub running_since_ms: Option<u64>,
+    /// The end of the last pass on this node, in ms since 1970.
+    pub last_pass_ms: Option<u64>,
+    /// The end of the last failed pass on this node, in ms since 1970.
+    pub last_error_ms: Option<u64>,
+    /// The error of the last failed pass. A later success does not remove it.
+    #[schemars(extend("x-public" = false))]
+    pub last_error: Option<String>,
+}
+
 /// A member whose stop or removal has begun.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(extend("x-public" = true))]

@@ -200,6 +200,7 @@ pub struct Context {
     pub(crate) backups: crate::backups::Backups,
     pub(crate) edge: Edge,
     pub(crate) network: crate::network::Network,
+    pub(crate) controllers: base::controller::Controllers,
     pub(crate) alerts: crate::alerts::Alerts,
     /// The nodes and service instances, in Consul's terms.
     pub catalog: crate::catalog::Catalogs,

@@ -7,7 +7,8 @@ use crate::End;
 use crate::cluster::naming::is_called;
 use crate::cluster::{capacity, policy};
 use crate::journal::{self, Subject};
-use client::view::{ConflictView, Done, HealthView, MemberView, StatusView, TokenMade};
+use base::controller::ControllerStatus;
+use client::view::{ConflictView, ControllerView, Done, HealthView, MemberView, StatusView, TokenMade};
 use client::{Problem, ProblemKind, Text, request};
 use p2p::admission::{REVOKED_SUFFIX, Token};
 use p2p::mesh::{Alarm, Conflict, Error, TokenOptions};
@@ -60,6 +61,22 @@ impl Operation for request::Conditions {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<Condition>, Problem> {
         let roots = |core: &Core, now| core.conditions(now).roots().cloned().collect::<Vec<_>>();
         context.query(roots).await
+    }
+}
+
+impl Operation for request::Controllers {
+    async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<ControllerView>, Problem> {
+        let now = context.clock.unix_ms();
+        let time = |ago: Duration| now.saturating_sub(u64::try_from(ago.as_millis()).unwrap_or(now));
+        let view = |status: ControllerStatus| ControllerView {
+            name: status.name.to_owned(),
+            node: status.node,
+            running_since_ms: status.running_for.map(time),
+            last_pass_ms: status.last_pass.map(time),
+            last_error_ms: status.last_error.as_ref().map(|(ago, _)| time(*ago)),
+            last_error: status.last_error.map(|(_, error)| error),
+        };
+        Ok(context.controllers.statuses().into_iter().map(view).collect())
     }
 }
 

@@ -99,6 +99,7 @@ impl Bench {
         });
         let context = Arc::new(Context {
             alerts: Default::default(),
+            controllers: node.controllers,
             locks,
             catalog: Default::default(),
             registrations: crate::registrations::Registrations::new(Default::default(), crate::Clock::start(), None),

@@ -8,12 +8,13 @@ use crate::network::Network;
 use crate::routes::edge::Edge;
 use crate::startup::Startup;
 use crate::{Clock, Handle, Input};
+use base::controller::{Controllers, Ranking, Stage};
 use container::HealthStatus;
 use p2p::Mesh;
 use scheduler::core::{Action, Config, Core, Event, Note};
 use scheduler::reconcile::NodeEffect;
 use scheduler::workload::Observed;
-use service::{Answer, InstanceRow, NodeFacts, NodeId};
+use service::{Answer, InstanceRow, Ms, NodeFacts, NodeId};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,6 +24,10 @@ use tracing::{Span, debug, info, info_span, warn};
 /// The scheduler task wakes up at least this often, even if no timer is due. If it ever misses a
 /// timer, the work is delayed by at most this long.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
+
+/// The ranking also depends on the reports of peers, so it is compared this often even if the
+/// scheduler's version stays.
+const RANK_EVERY_MS: Ms = 1_000;
 
 /// Maximum number of inputs that the scheduler takes before it checks its timers and acts. A steady
 /// stream of inputs therefore cannot delay a failover.
@@ -62,6 +67,8 @@ pub(crate) async fn start(
         edge,
         network,
         ready: ready_tx,
+        controllers: node.controllers.clone(),
+        ranked_at: 0,
     };
     node.tasks.spawn("scheduler", driver.run(inputs));
     // Without the tables and the list of local containers, the API would show incomplete data.
@@ -92,6 +99,9 @@ struct Driver {
     /// Set to true once the scheduler has loaded the replicated tables and the list of local
     /// containers.
     ready: tokio::sync::watch::Sender<bool>,
+    controllers: Controllers,
+    /// The time at which the published ranking was last compared with the members.
+    ranked_at: Ms,
 }
 
 impl Driver {
@@ -122,9 +132,24 @@ impl Driver {
             self.ready.send_replace(true);
         }
         let version = self.core.version();
+        if *self.handle.version.borrow() != version || self.clock.now() >= self.ranked_at + RANK_EVERY_MS {
+            self.publish_ranking();
+        }
+        self.controllers.set_stage(Stage::of(&self.core));
         if self.handle.version.send_if_modified(|published| std::mem::replace(published, version) != version) {
             self.changed.notify_one();
             self.edge.wake();
+        }
+    }
+
+    fn publish_ranking(&mut self) {
+        self.ranked_at = self.clock.now();
+        let acting = || self.core.acting().map(|node| (&node.id, node.name()));
+        // The members rarely change, so compare them before copying them.
+        let published = self.controllers.ranking();
+        if !acting().eq(published.candidates.iter().map(|(id, name)| (id, name.as_str()))) {
+            let candidates = acting().map(|(id, name)| (id.clone(), name.to_owned())).collect();
+            self.controllers.set_ranking(Ranking { me: self.me.clone(), candidates });
         }
     }
 

@@ -22,6 +22,16 @@ fn kernel_limit(node: &Node, resource: &str, setting: &str, limit: u64) -> Condi
         .remedy(&format!("stop the container that uses them; or as root on {name}: sysctl -w {setting}={larger}"))
 }
 
+fn controller(node: &Node, controller: &str, is_overdue: bool) -> Condition {
+    let name = node.name();
+    let (problem, remedy) = match is_overdue {
+        true => ("does not finish its pass", "check the disk and the engine, then restart the node; details"),
+        false => ("keeps failing", "the node keeps trying; read the error"),
+    };
+    about(node, Kind::ControllerFailing, &format!("the controller \"{controller}\" on {name} {problem}"))
+        .remedy(&format!("{remedy} on {name}: shoal mesh status --controllers"))
+}
+
 impl Diagnosis<'_> {
     /// Adds a condition for each finding. Equal findings of several nodes become one.
     pub(super) fn examine_findings(&mut self) {
@@ -290,6 +300,7 @@ impl Diagnosis<'_> {
                     .severity(Severity::Critical)
                     .remedy("repair the server or the network; containers that use these volumes continue by themselves")
             }
+            Symptom::Controller { name, is_overdue } => controller(node, name, *is_overdue).caused_by(fault),
             Symptom::Gelf { error } => about(node, Kind::GelfFailing, &format!("GELF on {name}: {error}"))
                 .remedy(&format!("correct that, or choose another address on {name}: shoal mesh up --gelf IP:PORT")),
             Symptom::Registrator { subject, error } => {

@@ -1,0 +1,135 @@
+//! Tests the driver on virtual time.
+
+use super::*;
+use scheduler::condition::report::Symptom;
+use service::NodeId;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use tokio::sync::watch;
+
+#[derive(Clone, Copy)]
+enum Outcome {
+    Succeed(Next),
+    Report,
+    Fail,
+    Hang,
+}
+
+#[derive(Clone)]
+struct Scripted {
+    outcome: watch::Sender<Outcome>,
+    /// The number of passes since the controller last stood down.
+    passes: Arc<AtomicUsize>,
+}
+
+impl Controller for Scripted {
+    const NAME: &'static str = "scripted";
+    const RUNS_ON: RunsOn = RunsOn::FirstMember;
+    const NEEDS: Stage = Stage::Current;
+
+    fn wakes(&mut self) -> Wakes {
+        Wakes::default().on(self.outcome.subscribe())
+    }
+
+    async fn reconcile(&mut self, turn: &Turn) -> Result<Next, Failure> {
+        assert!(turn.is_mine(Self::NAME));
+        self.passes.fetch_add(1, Ordering::Relaxed);
+        let outcome = *self.outcome.borrow();
+        match outcome {
+            Outcome::Succeed(next) => Ok(next),
+            Outcome::Report => {
+                turn.report(vec![Symptom::RowsUnreadable]);
+                Ok(Next::OnWake)
+            }
+            Outcome::Fail => Err("refused".into()),
+            Outcome::Hang => std::future::pending().await,
+        }
+    }
+
+    fn stand_down(&mut self) {
+        self.passes.store(0, Ordering::Relaxed);
+    }
+}
+
+impl Scripted {
+    async fn passes_after(&self, seconds: u64) -> usize {
+        tokio::time::sleep(Duration::from_secs(seconds)).await;
+        self.passes.load(Ordering::Relaxed)
+    }
+}
+
+fn only(node: &str) -> Ranking {
+    Ranking { me: NodeId::from("me"), candidates: [(NodeId::from(node), node.to_owned())].into() }
+}
+
+fn start(outcome: Outcome) -> (Controllers, Scripted) {
+    let controllers = Controllers::default();
+    controllers.set_stage(Stage::Current);
+    controllers.set_ranking(only("me"));
+    let scripted = Scripted { outcome: watch::Sender::new(outcome), passes: Arc::default() };
+    tokio::spawn(controllers.drive(scripted.clone()));
+    (controllers, scripted)
+}
+
+fn fault(is_overdue: bool) -> Symptom {
+    Symptom::Controller { name: Scripted::NAME.to_owned(), is_overdue }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_controller_sleeps_and_a_burst_causes_one_pass() {
+    let (_, scripted) = start(Outcome::Succeed(Next::OnWake));
+    assert_eq!(scripted.passes_after(86_400).await, 1);
+    for _ in 0..5 {
+        scripted.outcome.send_modify(|_| ());
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    assert_eq!(scripted.passes_after(60).await, 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wake_up_shortens_a_limit_but_not_a_pause() {
+    let minute = Duration::from_secs(60);
+    for (next, passes) in [(Next::Within(minute), 2), (Next::After(minute), 1)] {
+        let (_, scripted) = start(Outcome::Succeed(next));
+        assert_eq!(scripted.passes_after(1).await, 1);
+        scripted.outcome.send_modify(|_| ());
+        assert_eq!(scripted.passes_after(1).await, passes);
+        assert_eq!(scripted.passes_after(60).await, passes + 1);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_the_first_member_with_current_rows_acts() {
+    let (controllers, scripted) = start(Outcome::Report);
+    controllers.set_stage(Stage::KnowsLiveness);
+    assert_eq!(scripted.passes_after(60).await, 0);
+    controllers.set_stage(Stage::Current);
+    assert_eq!(scripted.passes_after(1).await, 1);
+    assert_eq!(controllers.symptoms(), [Symptom::RowsUnreadable]);
+    controllers.set_ranking(only("other"));
+    assert_eq!(scripted.passes_after(1).await, 0);
+    assert!(controllers.symptoms().is_empty());
+    assert_eq!(controllers.statuses()[0].node.as_deref(), Some("other"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lasting_failure_backs_off_and_is_a_symptom_until_a_pass_succeeds() {
+    let (controllers, scripted) = start(Outcome::Fail);
+    assert_eq!(scripted.passes_after(10).await, 4, "after 0, 1, 3 and 7 seconds");
+    assert!(controllers.symptoms().is_empty());
+    assert_eq!(scripted.passes_after(90).await, 8, "after 15, 31, 61 and 91 seconds");
+    assert_eq!(controllers.symptoms(), [fault(false)]);
+    scripted.outcome.send_replace(Outcome::Succeed(Next::OnWake));
+    assert_eq!(scripted.passes_after(1).await, 9);
+    assert!(controllers.symptoms().is_empty());
+    assert_eq!(controllers.statuses()[0].last_error.as_ref().unwrap().1, "refused");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pass_that_hangs_is_a_symptom() {
+    let (controllers, scripted) = start(Outcome::Hang);
+    assert_eq!(scripted.passes_after(Scripted::PASS_WITHIN.as_secs() - 1).await, 1);
+    assert!(controllers.symptoms().is_empty());
+    assert_eq!(scripted.passes_after(2).await, 1);
+    assert_eq!(controllers.symptoms(), [fault(true)]);
+}

@@ -1,0 +1,88 @@
+//! The changes that start a pass of a controller.
+
+use futures::stream::{self, BoxStream, SelectAll};
+use futures::{FutureExt as _, Stream, StreamExt as _};
+use p2p::Mesh;
+use p2p::mesh::Change;
+use p2p::table::Table;
+use std::time::Duration;
+use tokio::sync::{mpsc, watch};
+
+/// The default pause after a wake-up, so that one pass reads a burst of changes.
+const BATCH: Duration = Duration::from_millis(20);
+/// Maximum number of wake-ups that one pass consumes, so that a flood cannot delay it.
+const PENDING_MAX: usize = 4_096;
+
+/// The sources of a controller's wake-ups. A change during a pass starts another pass.
+#[must_use]
+#[expect(missing_debug_implementations, reason = "it consists of streams")]
+pub struct Wakes {
+    sources: SelectAll<BoxStream<'static, ()>>,
+    batch: Duration,
+    pub(super) first_delay: Duration,
+}
+
+impl Default for Wakes {
+    fn default() -> Self {
+        Self { sources: SelectAll::new(), batch: BATCH, first_delay: Duration::ZERO }
+    }
+}
+
+impl Wakes {
+    /// Wakes when `signal` changes, such as that of a followed table or of the scheduler's state.
+    pub fn on<T: Send + Sync + 'static>(self, signal: watch::Receiver<T>) -> Self {
+        self.on_stream(stream::unfold(signal, |mut signal| async move {
+            signal.changed().await.ok()?;
+            Some(((), signal))
+        }))
+    }
+
+    /// Wakes when any row of `table` changes, for a controller that keeps no copy of the rows.
+    pub fn on_table(self, mesh: &Mesh, table: Table) -> Self {
+        let unsubscribed: Option<mpsc::Receiver<Change>> = None;
+        self.on_stream(stream::unfold((mesh.clone(), unsubscribed), move |(mesh, mut changes)| async move {
+            if let Some(open) = &mut changes
+                && open.recv().await.is_some()
+            {
+                while open.try_recv().is_ok() {}
+            } else {
+                // A new subscription wakes too, because it lacks the earlier changes.
+                changes = Some(mesh.watch(table).await.ok()?);
+            }
+            Some(((), (mesh, changes)))
+        }))
+    }
+
+    /// Wakes for each item of `source`. The driver polls it only between passes.
+    pub fn on_stream(mut self, source: impl Stream<Item = ()> + Send + 'static) -> Self {
+        self.sources.push(source.boxed());
+        self
+    }
+
+    /// Sets the pause between a wake-up and its pass.
+    pub fn batched(self, batch: Duration) -> Self {
+        Self { batch, ..self }
+    }
+
+    /// Delays the first pass after the start of the node.
+    pub fn first_after(self, first_delay: Duration) -> Self {
+        Self { first_delay, ..self }
+    }
+
+    /// Waits for a wake-up, and then for the rest of its burst.
+    pub(super) async fn wait(&mut self) {
+        if self.sources.next().await.is_none() {
+            std::future::pending::<()>().await;
+        }
+        tokio::time::sleep(self.batch).await;
+    }
+
+    /// Drops the pending wake-ups, because the pass that follows sees their changes.
+    pub(super) fn clear(&mut self) {
+        for _ in 0..PENDING_MAX {
+            if self.sources.next().now_or_never().flatten().is_none() {
+                break;
+            }
+        }
+    }
+}
