@@ -39,6 +39,6 @@ pub(crate) async fn start(node: &mut Startup, secrets: Secrets, identity: Identi
         traffic: Arc::clone(&node.network_changed),
     };
     node.defer("HTTP routes", edge::task::follow(context));
-    node.defer("certificates", certificates::follow(certificates.clone(), node.handle.clone()));
+    node.control(certificates::Upkeep::new(certificates.clone(), node.handle.clone()));
     Ok(Routes { edge, certificates })
 }

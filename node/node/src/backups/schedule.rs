@@ -13,6 +13,7 @@ mod work;
 
 use super::Backups;
 use crate::Handle;
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
 use futures::future::BoxFuture;
 use p2p::Mesh;
 use p2p::table::{Body, Key, Row, Table};
@@ -90,24 +91,34 @@ pub(crate) async fn read(mesh: &Mesh, handle: &Handle) -> Option<Plan> {
     Some(Plan::new(facts, statuses, now))
 }
 
-/// Runs this node's tasks until the node stops.
-pub(crate) async fn run(context: Context) {
-    let context = Arc::new(context);
-    let Backups { mesh, handle, shared, .. } = &context.backups;
-    let mut versions = handle.version.subscribe();
-    let mut started = BTreeMap::new();
-    let mut turns = Turns::new();
-    loop {
-        let writing = shared.writing_status.lock().await;
-        let Some(plan) = read(mesh, handle).await else { return };
-        if plan.facts.knows_liveness {
-            round(&context, &plan, &mut started, &mut turns).await;
-        }
-        drop(writing);
-        if plan.facts.knows_liveness && plan.is_idle() {
-            let _ = tokio::time::timeout(IDLE_MAX, versions.changed()).await;
-        }
-        tokio::time::sleep(ROUND_EVERY).await;
+/// Starts this node's backups and chores when they are due.
+pub(crate) struct Schedule {
+    context: Arc<Context>,
+    started: BTreeMap<String, Started>,
+    turns: Turns,
+}
+
+impl Schedule {
+    pub(crate) fn new(context: Context) -> Self {
+        Self { context: Arc::new(context), started: BTreeMap::new(), turns: Turns::new() }
+    }
+}
+
+impl Controller for Schedule {
+    const NAME: &'static str = "backup schedule";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    const NEEDS: Stage = Stage::KnowsLiveness;
+
+    fn wakes(&mut self) -> Wakes {
+        Wakes::default().on(self.context.backups.handle.version.subscribe()).batched(ROUND_EVERY)
+    }
+
+    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+        let Backups { mesh, handle, shared, .. } = &self.context.backups;
+        let _writing = shared.writing_status.lock().await;
+        let plan = read(mesh, handle).await.ok_or(p2p::mesh::Error::Stopped)?;
+        round(&self.context, &plan, &mut self.started, &mut self.turns).await;
+        Ok(if plan.is_idle() { Next::Within(IDLE_MAX) } else { Next::After(ROUND_EVERY) })
     }
 }
 

@@ -15,7 +15,7 @@ use std::sync::Arc;
 pub(crate) fn start(context: &Arc<Context>, tasks: &mut Supervisor) {
     tasks.spawn("one-off tasks", super::one_off::remove_abandoned(Arc::clone(context)));
     tasks.spawn("backup jobs", super::volume_backups::jobs::serve(Arc::clone(context)));
-    tasks.spawn("backup schedule", schedule::run(backup_schedule(Arc::clone(context))));
+    context.controllers.spawn(tasks, schedule::Schedule::new(backup_schedule(Arc::clone(context))));
     tasks.spawn("project quotas", super::quotas::follow_projects(Arc::clone(context)));
     tasks.spawn("forgotten members", super::losses::follow_forgotten(Arc::clone(context)));
     tasks.spawn("network checks", super::network_check::answer_peers(Arc::clone(context)));

@@ -22,7 +22,7 @@ mod x509;
 pub(crate) use error::CertificateError;
 
 pub use settings::{Acme, ChallengeKind, DEFAULT_DIRECTORY};
-pub(crate) use task::follow;
+pub(crate) use task::Upkeep;
 
 use crate::Clock;
 use crate::journal::{self, Subject};
@@ -37,7 +37,7 @@ use routes::route::Route;
 use routes::snapshot::{Certificate, Challenges};
 use std::sync::{Arc, Mutex, MutexGuard};
 use store::{Entry, Store};
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use x509::Info;
 
 /// A handle to the certificates of the mesh; clones share it.
@@ -51,7 +51,7 @@ struct Shared {
     local: Mutex<Local>,
     confirmed: Confirmed,
     changed: watch::Sender<()>,
-    wanted_changed: Notify,
+    wanted_changed: watch::Sender<()>,
     /// Held while the table is read, so that an older reading cannot replace a newer one.
     loading: tokio::sync::Mutex<()>,
     /// Held while the internal authority is created, so that this node creates only one.
@@ -72,7 +72,7 @@ impl Certificates {
             local: Mutex::default(),
             confirmed: Confirmed::default(),
             changed: watch::Sender::default(),
-            wanted_changed: Notify::new(),
+            wanted_changed: watch::Sender::default(),
             loading: tokio::sync::Mutex::default(),
             creating: tokio::sync::Mutex::default(),
         }));
@@ -89,7 +89,7 @@ impl Certificates {
         if local.wanted != wanted {
             local.wanted = wanted;
             local.refresh(self.0.store.clock.unix_ms());
-            self.0.wanted_changed.notify_one();
+            self.0.wanted_changed.send_replace(());
         }
         (local.served.clone(), local.answers.challenges())
     }

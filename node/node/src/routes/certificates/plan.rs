@@ -37,7 +37,8 @@ const DOMAIN_LABELS: usize = 5;
 #[derive(Debug, Clone, Default)]
 pub(super) struct Facts {
     pub(super) me: NodeId,
-    /// The members that are not down and may write.
+    pub(super) rank: Option<Rank>,
+    /// The members that are not down and may write. Their open orders are not taken over.
     pub(super) members: BTreeSet<NodeId>,
     /// The names that this node's routes need a certificate for.
     pub(super) wanted: BTreeSet<String>,
@@ -84,7 +85,7 @@ impl Planner {
     pub(super) fn plan(&mut self, now: Ms, facts: &Facts) -> Vec<Action> {
         let index = Index::new(facts.held.iter(), now);
         let mut actions = self.warnings(now, facts, &index);
-        let Some(rank) = scheduler::steward::rank("certificates", &facts.me, facts.members.iter()) else {
+        let Some(rank) = facts.rank else {
             return actions;
         };
         let lacks_authority = model::signing_root(facts.held.iter(), now).is_none()

@@ -1,4 +1,4 @@
-//! The task that follows the table and carries out the decisions of [`super::plan`].
+//! The controller that follows the table and carries out the decisions of [`super::plan`].
 
 use super::acme::Run;
 use super::error::CertificateError;
@@ -7,22 +7,21 @@ use super::plan::{Action, Facts, Planner};
 use super::{Certificates, store};
 use crate::Handle;
 use crate::journal::{self, Subject};
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
 use client::view::Origin;
 use p2p::membership::{Liveness, Role};
 use service::{Ms, NodeId};
 use std::time::Duration;
 use text::quantity::show_age;
 use tokio::task::AbortHandle;
-use tracing::warn;
 
 /// The interval between two plans while an order, a key or this node's turn is awaited.
 const BUSY_EVERY: Duration = Duration::from_secs(1);
 /// The interval between two plans otherwise. Renewals and warnings are late by at most this time.
 const IDLE_EVERY: Duration = Duration::from_secs(30);
-/// The pause after a change of the table, so that a burst of changes is read once.
-const BATCH: Duration = Duration::from_millis(20);
 
-struct Task {
+/// Keeps the certificates up to date.
+pub(crate) struct Upkeep {
     certificates: Certificates,
     handle: Handle,
     planner: Planner,
@@ -30,42 +29,26 @@ struct Task {
     order: Option<AbortHandle>,
 }
 
-/// Keeps the certificates up to date until the mesh stops.
-pub(crate) async fn follow(certificates: Certificates, handle: Handle) {
-    let shared = std::sync::Arc::clone(&certificates.0);
-    let mut task = Task { certificates, handle, planner: Planner::default(), order: None };
-    while let Ok(mut changes) = shared.store.mesh.watch(store::TABLE).await {
-        loop {
-            while changes.try_recv().is_ok() {}
-            let pause = task.step().await.unwrap_or_else(|error| {
-                if !shared.store.mesh.has_stopped() {
-                    warn!("failed to update the certificates: {error}");
-                }
-                IDLE_EVERY
-            });
-            tokio::select! {
-                change = changes.recv() => match change {
-                    Some(_) => tokio::time::sleep(BATCH).await,
-                    None => break,
-                },
-                () = shared.wanted_changed.notified() => {}
-                () = tokio::time::sleep(pause) => {}
-            }
-        }
-    }
-}
+impl Controller for Upkeep {
+    const NAME: &'static str = "certificates";
+    const RUNS_ON: RunsOn = RunsOn::EveryNodeByRank;
+    // The proxy needs the stored certificates at once.
+    const NEEDS: Stage = Stage::Starting;
 
-impl Task {
-    /// Reads the table, acts, and returns the time until the next step.
-    async fn step(&mut self) -> Result<Duration, CertificateError> {
+    fn wakes(&mut self) -> Wakes {
+        let shared = &self.certificates.0;
+        Wakes::default().on_table(&shared.store.mesh, store::TABLE).on(shared.wanted_changed.subscribe())
+    }
+
+    async fn reconcile(&mut self, turn: &Turn) -> Result<Next, Failure> {
         // Look at the order before the table, so that a finished order's outcome is in the table.
         let is_ordering = self.order.as_ref().is_some_and(|order| !order.is_finished());
         self.certificates.load().await?;
         // After a restart, this node's table may lack certificates and failures of other nodes.
-        if self.handle.query(|core, _| core.settled()).await != Some(true) {
-            return Ok(BUSY_EVERY);
+        if turn.stage() < Stage::Settled {
+            return Ok(Next::Within(BUSY_EVERY));
         }
-        let facts = self.facts(is_ordering).await?;
+        let facts = self.facts(turn, is_ordering).await?;
         let now = self.certificates.0.store.clock.unix_ms();
         for action in self.planner.plan(now, &facts) {
             self.act(action, now).await?;
@@ -77,16 +60,23 @@ impl Task {
             || (lacks_key && facts.members.contains(&facts.me));
         let until_due =
             facts.orders.iter().filter_map(|order| order.next_ms().checked_sub(now)).map(Duration::from_millis);
-        Ok(until_due.fold(if is_busy { BUSY_EVERY } else { IDLE_EVERY }, Duration::min))
+        Ok(Next::Within(until_due.fold(if is_busy { BUSY_EVERY } else { IDLE_EVERY }, Duration::min)))
+    }
+}
+
+impl Upkeep {
+    pub(crate) fn new(certificates: Certificates, handle: Handle) -> Self {
+        Self { certificates, handle, planner: Planner::default(), order: None }
     }
 
-    async fn facts(&self, is_ordering: bool) -> Result<Facts, CertificateError> {
+    async fn facts(&self, turn: &Turn, is_ordering: bool) -> Result<Facts, CertificateError> {
         let shared = &self.certificates.0;
         let mut members = shared.store.mesh.members().await?;
         members.retain(|it| it.role >= Role::Member && matches!(it.liveness, Liveness::Alive | Liveness::Suspect));
         let local = self.certificates.lock();
         Ok(Facts {
             me: NodeId::new(shared.store.mesh.id()),
+            rank: turn.rank(Self::NAME),
             members: members.iter().map(|member| NodeId::new(member.id)).collect(),
             wanted: local.wanted.clone(),
             held: local.stored.values().map(|loaded| loaded.held.clone()).collect(),

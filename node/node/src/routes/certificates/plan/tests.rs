@@ -10,7 +10,7 @@ const NAME: &str = "shop.org";
 /// Returns the facts of the node with this rank in a mesh of three.
 fn facts(rank: usize, wanted: &[&str]) -> Facts {
     let members: BTreeSet<NodeId> = ["a", "b", "c"].map(NodeId::from).into();
-    let me = members.iter().find(|me| scheduler::steward::rank("certificates", me, members.iter()) == Some(Rank(rank)));
+    let me = members.iter().nth(rank);
     let acme = Acme {
         directory: "https://acme.org".to_owned(),
         email: "ops@shop.org".to_owned(),
@@ -21,7 +21,7 @@ fn facts(rank: usize, wanted: &[&str]) -> Facts {
     };
     let me = me.unwrap().clone();
     let wanted = wanted.iter().map(|name| (*name).to_owned()).collect();
-    Facts { me, members, wanted, acme: Some(acme), ..Facts::default() }
+    Facts { me, rank: Some(Rank(rank)), members, wanted, acme: Some(acme), ..Facts::default() }
 }
 
 fn held(origin: Origin, name: &str, days: u64) -> Held {
@@ -66,6 +66,7 @@ fn the_next_node_continues_the_order_of_a_dead_node_a_bounded_number_of_times() 
     let mut second = facts(1, &[NAME]);
     second.orders = vec![Order { state: running(0), ..first_order(START, &first).unwrap() }];
     second.members.remove(&first.me);
+    second.rank = Some(Rank::FIRST);
     for takeovers in 1..=TAKEOVERS_MAX {
         second.orders = vec![first_order(START, &second).unwrap()];
         assert_eq!(second.orders[0].state, running(takeovers));
@@ -89,6 +90,7 @@ fn failed_orders_are_repeated_after_doubling_hours_across_restarts_and_takeovers
     for (turn, hours) in [1, 2, 4, 8, 16, 32, 32].into_iter().enumerate() {
         let mut facts = facts(turn % 3, &[NAME]);
         facts.members.retain(|member| *member == facts.me);
+        facts.rank = Some(Rank::FIRST);
         facts.orders = vec![Order { state: OrderState::Failed { error: String::new() }, ..last }];
         now += hours * HOUR_MS;
         assert_eq!(first_order(now - 1, &facts), None);
