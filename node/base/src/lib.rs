@@ -2,4 +2,5 @@
 //! this crate follows its tables, runs its controllers and carries its calls to peers.
 
 pub mod controller;
+pub mod request_slots;
 pub mod symptoms;

@@ -41,7 +41,6 @@ mod project_policies;
 mod recorder;
 mod registrations;
 mod registry;
-pub mod request_slots;
 pub mod routes;
 #[cfg(test)]
 mod samples;
@@ -56,6 +55,7 @@ mod worker_calls;
 mod workers;
 
 pub use self::alerts::files::parse as parse_rules;
+pub use base::request_slots;
 pub use leave::{ForgetError, forget_mesh};
 pub use process::Process;
 
@@ -256,4 +256,42 @@ pub fn merged_labels(facts: &NodeFacts, policy: &service::NodePolicy) -> BTreeMa
     labels.retain(|key, _| !policy.hidden_labels.contains(key));
     labels.extend(policy.labels.clone());
     labels
+}
+
+#[cfg(test)]
+mod tests {
+    use base::request_slots::RequestSlots;
+    use serve::limiter::{Limiter, Party};
+    use std::sync::Arc;
+    use std::sync::atomic::AtomicBool;
+
+    #[tokio::test]
+    async fn a_thread_keeps_the_slot_of_its_ended_request() {
+        let limiter = Limiter::new(2, 0);
+        let party = Party::named("project:test");
+        let mut slots = RequestSlots::default();
+        slots.add(&limiter, &party).await.unwrap();
+        let (release, released) = std::sync::mpsc::channel::<()>();
+        slots.hold(async move { drop(crate::spawn_blocking(move || released.recv())) }).await;
+        assert!(limiter.try_acquire(&party).is_none());
+        assert!(limiter.try_acquire(&Party::named("project:prod")).is_some());
+        drop(release);
+        RequestSlots::default().add(&limiter, &party).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn the_threads_of_an_unwanted_fetch_read_no_layer() {
+        let unpack = || {
+            let folder = tempfile::tempdir().unwrap();
+            let store = image::Store::open(&folder.path().join("images")).unwrap().leased();
+            let blob = store.put("application/vnd.oci.image.layer.v1.tar", &[0; 1024]).unwrap();
+            let store = store.within_share("shop", Default::default(), Default::default());
+            let form = image::store::layers::Form::Directory;
+            let layer = store.ensure_layer(&blob, &blob.digest, form, &image::progress::Silent);
+            layer.err().map(|error| text::error::chain(&error)).unwrap_or_default()
+        };
+        let slots = RequestSlots::default().until(&Arc::new(AtomicBool::new(true)));
+        let refusal = slots.hold(async { crate::spawn_blocking(unpack).await.unwrap() }).await;
+        assert!(refusal.contains("no replica needs it"), "{refusal}");
+    }
 }

@@ -38,7 +38,7 @@ pub struct RequestSlots {
     permits: Vec<Arc<Permit>>,
     party: Option<Party>,
     /// Ends the unpacking of images on the request's threads once it is set.
-    pub(crate) unwanted: Option<Arc<AtomicBool>>,
+    pub unwanted: Option<Arc<AtomicBool>>,
 }
 
 impl RequestSlots {
@@ -48,7 +48,7 @@ impl RequestSlots {
     }
 
     /// Makes the request's threads stop reading a project's layers once `unwanted` is set.
-    pub(crate) fn until(self, unwanted: &Arc<AtomicBool>) -> Self {
+    pub fn until(self, unwanted: &Arc<AtomicBool>) -> Self {
         Self { unwanted: Some(Arc::clone(unwanted)), ..self }
     }
 
@@ -77,12 +77,12 @@ impl RequestSlots {
 }
 
 /// Returns the party for which this task works.
-pub(crate) fn current_party() -> Party {
+pub fn current_party() -> Party {
     CURRENT.try_with(|slots| slots.party.clone()).ok().flatten().unwrap_or(Party::Operators)
 }
 
 /// Waits until this task may put a query into the scheduler's queue. Operators need no slot.
-pub(crate) async fn query_slot() -> Option<Permit> {
+pub async fn query_slot() -> Option<Permit> {
     match current_party() {
         Party::Operators => None,
         party => Some(QUERIES.acquire(&party).await),
@@ -91,11 +91,12 @@ pub(crate) async fn query_slot() -> Option<Permit> {
 
 /// A slot for a call to a peer. The peer works on after its caller has gone, so a dropped slot
 /// stays taken for the time of a call.
-pub(crate) struct CallSlot(Option<tokio::task::AbortHandle>);
+#[derive(Debug)]
+pub struct CallSlot(Option<tokio::task::AbortHandle>);
 
 impl CallSlot {
     /// Waits for a slot if this task serves a member or a reader. Returns `None` after a timeout.
-    pub(crate) async fn take(target: String) -> Option<Self> {
+    pub async fn take(target: String) -> Option<Self> {
         let Some(party) = RequestSlots::current().party else { return Some(Self(None)) };
         let limiter = calls_to(target);
         let permit = tokio::time::timeout(CALL_WITHIN, limiter.acquire(&party)).await.ok()?;
@@ -107,7 +108,7 @@ impl CallSlot {
     }
 
     /// Returns the slot of a call that has ended.
-    pub(crate) fn release(self) {
+    pub fn release(self) {
         if let Some(holder) = self.0 {
             holder.abort();
         }
@@ -140,41 +141,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_thread_keeps_the_slot_of_its_ended_request() {
-        let limiter = Limiter::new(2, 0);
-        let party = Party::named("project:test");
-        let mut slots = RequestSlots::default();
-        slots.add(&limiter, &party).await.unwrap();
-        let (release, released) = std::sync::mpsc::channel::<()>();
-        slots.hold(async move { drop(crate::spawn_blocking(move || released.recv())) }).await;
-        assert!(limiter.try_acquire(&party).is_none());
-        assert!(limiter.try_acquire(&Party::named("project:prod")).is_some());
-        drop(release);
-        RequestSlots::default().add(&limiter, &party).await.unwrap();
-    }
-
-    #[tokio::test]
     async fn a_project_has_few_queries_in_the_queue_of_the_scheduler() {
         use futures::FutureExt as _;
         let slot = |name: &str| RequestSlots::of(&Party::named(name)).hold(query_slot()).now_or_never();
         let held = Vec::from_iter((0..QUERIES_MAX).map_while(|_| slot("project:flood")));
         assert_eq!(held.len(), QUERIES_EACH_MAX);
         assert!(slot("project:other").is_some() && slot("operators").is_some());
-    }
-
-    #[tokio::test]
-    async fn the_threads_of_an_unwanted_fetch_read_no_layer() {
-        let unpack = || {
-            let folder = tempfile::tempdir().unwrap();
-            let store = image::Store::open(&folder.path().join("images")).unwrap().leased();
-            let blob = store.put("application/vnd.oci.image.layer.v1.tar", &[0; 1024]).unwrap();
-            let store = store.within_share("shop", Default::default(), Default::default());
-            let form = image::store::layers::Form::Directory;
-            let layer = store.ensure_layer(&blob, &blob.digest, form, &image::progress::Silent);
-            layer.err().map(|error| text::error::chain(&error)).unwrap_or_default()
-        };
-        let slots = RequestSlots::default().until(&Arc::new(AtomicBool::new(true)));
-        let refusal = slots.hold(async { crate::spawn_blocking(unpack).await.unwrap() }).await;
-        assert!(refusal.contains("no replica needs it"), "{refusal}");
     }
 }
