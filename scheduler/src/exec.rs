@@ -1,8 +1,9 @@
 //! The wire format between a client that runs a process in an instance and the instance's node.
 //!
-//! A frame consists of a one-byte kind, a four-byte big-endian length and the body.
+//! The stream consists of the frames of [`text::frame`].
 
 use serde::{Deserialize, Serialize};
+use text::frame;
 use thiserror::Error;
 
 /// The protocol name of exec streams between nodes.
@@ -12,8 +13,6 @@ pub const UPGRADE: &str = "shoal-exec/1";
 /// Maximum size of a frame's body. Sized for long command lines; other data is sent in smaller
 /// chunks.
 pub const FRAME_BYTES_MAX: usize = 256 * 1024;
-/// Size of the frame header.
-const HEAD_BYTES: usize = 5;
 
 /// A request to run a process in an instance.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,8 +79,7 @@ impl Frame {
             Self::End(code) => (5, code.to_be_bytes().to_vec()),
             Self::Failed(reason) => (6, reason.clone().into_bytes()),
         };
-        let length = u32::try_from(body.len()).expect("a frame body is smaller than 4 GiB");
-        [&[kind][..], &length.to_be_bytes(), &body].concat()
+        frame::encode(kind, &body, usize::MAX).expect("a frame body is smaller than 4 GiB")
     }
 
     fn decode(kind: u8, body: &[u8]) -> Result<Self, FrameError> {
@@ -106,8 +104,8 @@ impl Frame {
 #[derive(Debug, Error)]
 pub enum FrameError {
     /// The length in the header exceeds [`FRAME_BYTES_MAX`].
-    #[error("a frame of {bytes} bytes is longer than {max}", max = FRAME_BYTES_MAX)]
-    TooLong { bytes: usize },
+    #[error(transparent)]
+    TooLong(#[from] frame::TooLong),
     /// The frame's kind is unknown, or its length is wrong for that kind.
     #[error("invalid frame of kind {kind} with {bytes} bytes")]
     Unknown {
@@ -135,14 +133,11 @@ impl Frames {
     /// # Errors
     /// [`FrameError`] if the frame is invalid. The stream is unusable after that.
     pub fn next_frame(&mut self) -> Result<Option<Frame>, FrameError> {
-        let Some((head, rest)) = self.0.split_first_chunk::<HEAD_BYTES>() else { return Ok(None) };
-        let length = u32::from_be_bytes([head[1], head[2], head[3], head[4]]) as usize;
-        if length > FRAME_BYTES_MAX {
-            return Err(FrameError::TooLong { bytes: length });
-        }
+        let Some((head, rest)) = self.0.split_first_chunk::<{ size_of::<frame::Head>() }>() else { return Ok(None) };
+        let (kind, length) = frame::parse(*head, FRAME_BYTES_MAX)?;
         let Some(body) = rest.get(..length) else { return Ok(None) };
-        let frame = Frame::decode(head[0], body)?;
-        self.0.drain(..HEAD_BYTES + length);
+        let frame = Frame::decode(kind, body)?;
+        self.0.drain(..size_of::<frame::Head>() + length);
         Ok(Some(frame))
     }
 }

@@ -3,6 +3,7 @@
 pub mod backoff;
 mod boolean;
 pub mod error;
+pub mod frame;
 pub mod hash;
 pub mod json;
 pub mod path;

@@ -1,7 +1,7 @@
 //! The protocol between `shoal-backup` and a repository on another node.
 //!
-//! A frame is the length of a JSON head and the length of a body, each as four big-endian bytes,
-//! followed by both. The client sends a [`Call`], and the server answers each with a `Result`.
+//! A message is two frames of [`text::frame`], both of kind 0: a JSON head and a body.
+//! The client sends a [`Call`], and the server answers each with a `Result`.
 //! The body holds a file or, in the answer to `List`, 36 bytes for each id and size.
 
 use super::{Directory, FILE_BYTES_MAX, Id, Kind, Name, Pulse, Range, Store};
@@ -13,6 +13,7 @@ use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::{Condvar, Mutex, PoisonError};
+use text::frame;
 
 const VERSION: u32 = 1;
 /// Maximum number of connections of one client.
@@ -40,38 +41,41 @@ struct Head<T> {
 
 fn send(stream: &mut impl Write, content: impl Serialize, body: &[u8], pulse: &dyn Fn()) -> io::Result<()> {
     let head = serde_json::to_vec(&Head { version: VERSION, content })?;
-    let length = |bytes: &[u8]| u32::try_from(bytes.len()).map(u32::to_be_bytes).map_err(io::Error::other);
-    stream.write_all(&[&length(&head)?[..], &length(body)?, &head].concat())?;
+    let mut start = frame::encode(0, &head, usize::MAX).map_err(io::Error::other)?;
+    start.extend(frame::head(0, body.len(), usize::MAX).map_err(io::Error::other)?);
+    stream.write_all(&start)?;
     body.chunks(PIECE_BYTES).try_for_each(|piece| stream.write_all(piece).map(|()| pulse()))?;
     stream.flush()
 }
 
-/// Returns `None` if the stream ends before a frame.
+/// Returns `None` if the stream ends before a message.
 fn receive<T: DeserializeOwned>(stream: &mut impl Read, pulse: &dyn Fn()) -> io::Result<Option<(T, Vec<u8>)>> {
-    let mut lengths = [[0; 4]; 2];
-    match stream.read_exact(lengths.as_flattened_mut()) {
+    let mut start = frame::Head::default();
+    match stream.read_exact(&mut start) {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
         other => other?,
     }
-    let [head, body] = lengths.map(|length| u64::from(u32::from_be_bytes(length)));
-    if head > HEAD_BYTES_MAX || body > FILE_BYTES_MAX {
-        return Err(io::Error::other("the frame is too large"));
-    }
-    let mut read = |length: u64| {
-        let mut bytes = Vec::new();
-        while let missing @ 1.. = length - bytes.len() as u64 {
-            if stream.by_ref().take(missing.min(PIECE_BYTES as u64)).read_to_end(&mut bytes)? == 0 {
-                return Err(io::Error::from(io::ErrorKind::UnexpectedEof));
-            }
-            pulse();
-        }
-        Ok(bytes)
-    };
-    let Head::<serde_json::Value> { version, content } = serde_json::from_slice(&read(head)?)?;
+    let head = read_body(stream, start, HEAD_BYTES_MAX, pulse)?;
+    let Head::<serde_json::Value> { version, content } = serde_json::from_slice(&head)?;
     if version != VERSION {
         return Err(io::Error::other(format!("the other side speaks version {version}, not {VERSION}")));
     }
-    Ok(Some((serde_json::from_value(content)?, read(body)?)))
+    let content = serde_json::from_value(content)?;
+    stream.read_exact(&mut start)?;
+    Ok(Some((content, read_body(stream, start, FILE_BYTES_MAX, pulse)?)))
+}
+
+/// Reads the rest of the frame that begins with `start`.
+fn read_body(stream: &mut impl Read, start: frame::Head, max: u64, pulse: &dyn Fn()) -> io::Result<Vec<u8>> {
+    let (_, length) = frame::parse(start, usize::try_from(max).unwrap_or(usize::MAX)).map_err(io::Error::other)?;
+    let mut bytes = Vec::new();
+    while let missing @ 1.. = length - bytes.len() {
+        if stream.by_ref().take(missing.min(PIECE_BYTES) as u64).read_to_end(&mut bytes)? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        pulse();
+    }
+    Ok(bytes)
 }
 
 /// Serves the repository in `directory` to one connection, until the client closes it.

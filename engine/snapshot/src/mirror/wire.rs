@@ -9,6 +9,7 @@ use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::sync::{Mutex, mpsc};
 use std::time::{Duration, Instant};
+use text::frame;
 
 /// The largest frame is an entry with many extended attributes.
 const FRAME_BYTES_MAX: usize = 16 << 20;
@@ -100,11 +101,9 @@ pub(super) fn run<T>(
 
 fn put(output: &Output, kind: u8, parts: &[&[u8]]) -> Result<(), Error> {
     let length: usize = parts.iter().map(|part| part.len()).sum();
-    let length = u32::try_from(length).ok().filter(|_| length <= FRAME_BYTES_MAX);
-    let length = length.ok_or(Error::Protocol("a frame is too long"))?.to_be_bytes();
+    let head = frame::head(kind, length, FRAME_BYTES_MAX).map_err(|_| Error::Protocol("a frame is too long"))?;
     let mut output = output.lock().expect("the lock is not poisoned");
-    let head: [&[u8]; 2] = [&[kind], &length];
-    head.iter().chain(parts).try_for_each(|part| output.write_all(part)).map_err(Error::Link)
+    [&head[..]].iter().chain(parts).try_for_each(|part| output.write_all(part)).map_err(Error::Link)
 }
 
 fn queue(output: &Output, word: &Word) -> Result<(), Error> {
@@ -140,16 +139,13 @@ impl Wire<'_> {
 
     /// Reads a frame into `body`. Returns its kind, and its word if it is one.
     fn read(&mut self) -> Result<(u8, Option<Word>), Error> {
-        let mut head = [0; 5];
+        let mut head = frame::Head::default();
         self.input.read_exact(&mut head).map_err(Error::Link)?;
-        let length = u32::from_be_bytes([head[1], head[2], head[3], head[4]]) as usize;
-        if length > FRAME_BYTES_MAX {
-            return Err(Error::Protocol("a frame is too long"));
-        }
+        let (kind, length) = frame::parse(head, FRAME_BYTES_MAX).map_err(|_| Error::Protocol("a frame is too long"))?;
         self.body.resize(length, 0);
         self.input.read_exact(&mut self.body).map_err(Error::Link)?;
-        if head[0] != WORD {
-            return Ok((head[0], None));
+        if kind != WORD {
+            return Ok((kind, None));
         }
         match serde_json::from_slice(&self.body).map_err(|_| Error::Protocol("unknown message"))? {
             Word::Failed(reason) => Err(Error::Peer(reason)),

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use text::frame;
 
 /// The first bytes from the server: the protocol's name and version.
 pub const GREETING: &str = crate::remote::UPGRADE;
@@ -163,9 +164,8 @@ impl Request {
 
 /// Writes one frame.
 pub fn write(out: &mut impl Write, kind: Kind, body: &[u8]) -> io::Result<()> {
-    let length = u32::try_from(body.len()).ok().filter(|_| body.len() <= REQUEST_BYTES_MAX);
-    let length = length.ok_or_else(|| io::Error::other("the files of the command are too large"))?;
-    out.write_all(&[&[kind as u8][..], &length.to_be_bytes(), body].concat())
+    let bytes = frame::encode(kind as u8, body, REQUEST_BYTES_MAX);
+    out.write_all(&bytes.map_err(|_| io::Error::other("the files of the command are too large"))?)
 }
 
 /// Reads the client's first frame and returns its JSON.
@@ -182,11 +182,10 @@ pub fn read(input: &mut impl Read) -> io::Result<(Kind, Vec<u8>)> {
 }
 
 fn read_at_most(input: &mut impl Read, limit: usize) -> io::Result<(Kind, Vec<u8>)> {
-    let mut head = [0; 5];
+    let mut head = frame::Head::default();
     input.read_exact(&mut head)?;
-    let [kind, length @ ..] = head;
-    let length = usize::try_from(u32::from_be_bytes(length)).ok().filter(|length| *length <= limit);
-    let (kind, length) = Kind::from_byte(kind).zip(length).ok_or_else(invalid)?;
+    let (kind, length) = frame::parse(head, limit).map_err(|_| invalid())?;
+    let kind = Kind::from_byte(kind).ok_or_else(invalid)?;
     let mut body = vec![0; length];
     input.read_exact(&mut body)?;
     Ok((kind, body))

@@ -1,6 +1,6 @@
 //! The peer protocol `/shoal/observe/1`: one request and one answer on a stream.
 //!
-//! A frame is one byte of kind, four bytes of length (big-endian) and a JSON body. The caller sends
+//! The stream has the frames of [`text::frame`], and each body is JSON. The caller sends
 //! a [`Head`] and the request. The other node sends empty frames while it works, and then the
 //! answer or an error. The caller can therefore tell a frozen node from a long search.
 
@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use serve::limiter::Party;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
+use text::frame;
 use tokio::time::timeout;
 
 pub(super) const PROTOCOL: &str = "/shoal/observe/1";
@@ -137,7 +138,7 @@ async fn read_answer(
 ) -> Result<Vec<u8>, FleetError> {
     let fits = |kind, length| match kind {
         WORKING => length == 0,
-        _ => length <= ANSWER_BYTES_MAX && budget.take(length),
+        _ => budget.take(length),
     };
     loop {
         match read(stream, silence, fits).await? {
@@ -182,9 +183,9 @@ pub(super) async fn respond(
 }
 
 async fn write(stream: &mut (impl AsyncWrite + Unpin), kind: u8, body: &[u8]) -> Result<(), FleetError> {
-    let [a, b, c, d] = u32::try_from(body.len()).map_err(|_| too_large())?.to_be_bytes();
+    let head = frame::head(kind, body.len(), usize::MAX).map_err(|_| too_large())?;
     let send = async {
-        stream.write_all(&[kind, a, b, c, d]).await?;
+        stream.write_all(&head).await?;
         stream.write_all(body).await?;
         stream.flush().await
     };
@@ -197,10 +198,9 @@ async fn read(
     silence: Duration,
     fits: impl FnOnce(u8, usize) -> bool,
 ) -> Result<(u8, Vec<u8>), FleetError> {
-    let mut head = [0; 5];
+    let mut head = frame::Head::default();
     fill(stream, silence, &mut head).await?;
-    let [kind, length @ ..] = head;
-    let length = usize::try_from(u32::from_be_bytes(length)).unwrap_or(usize::MAX);
+    let (kind, length) = frame::parse(head, ANSWER_BYTES_MAX).map_err(|_| too_large())?;
     if !fits(kind, length) {
         return Err(too_large());
     }

@@ -1,14 +1,14 @@
 //! The protocol that transfers a volume's content. A client exports or imports a checksummed tar
 //! stream, and a node starts the update of a mirror on another node.
 //!
-//! A frame consists of a one-byte kind, a four-byte big-endian length and the body. Kind 0 is a
-//! [`Control`] as JSON, and kind 1 is content. The side that opened the stream sends the first
-//! message.
+//! In its frames ([`text::frame`]), kind 0 is a [`Control`] as JSON, and kind 1 is content. The
+//! side that opened the stream sends the first message.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::time::{Duration, Instant};
+use text::frame;
 
 /// Name of the protocol for streams between nodes.
 pub const PROTOCOL: &str = "/shoal/volume/1";
@@ -119,8 +119,8 @@ enum Frame {
     Content(Vec<u8>),
 }
 
-fn bad(reason: impl Into<String>) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, reason.into())
+fn bad(reason: impl ToString) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, reason.to_string())
 }
 
 /// Reads the control message with which a stream begins, if it does. Also returns the bytes read.
@@ -133,15 +133,14 @@ pub(crate) async fn first_control(
         if kind != 0 {
             return Ok((vec![kind], None));
         }
-        let length = stream.read_u32().await?;
-        if length as usize > FRAME_BYTES_MAX {
-            return Err(bad("a frame is too long"));
-        }
-        let mut body = vec![0; length as usize];
+        let mut head = frame::Head::default();
+        stream.read_exact(&mut head[1..]).await?;
+        let (_, length) = frame::parse(head, FRAME_BYTES_MAX).map_err(bad)?;
+        let mut body = vec![0; length];
         stream.read_exact(&mut body).await?;
         let control: Option<Control> = serde_json::from_slice(&body).ok();
         if control != Some(Control::Busy) {
-            return Ok(([&[kind][..], &length.to_be_bytes()[..], &body[..]].concat(), control));
+            return Ok(([&head[..], &body[..]].concat(), control));
         }
     }
 }
@@ -167,8 +166,7 @@ impl<S: Read + Write> Transfer<S> {
     }
 
     fn frame(&mut self, kind: u8, body: &[u8]) -> io::Result<()> {
-        let length = u32::try_from(body.len()).map_err(|_| bad("a frame is too long"))?;
-        self.stream.write_all(&[&[kind][..], &length.to_be_bytes()].concat())?;
+        self.stream.write_all(&frame::head(kind, body.len(), FRAME_BYTES_MAX).map_err(bad)?)?;
         self.stream.write_all(body)?;
         self.last_sent = Instant::now();
         Ok(())
@@ -200,15 +198,12 @@ impl<S: Read + Write> Transfer<S> {
 
     fn hear(&mut self) -> io::Result<Frame> {
         loop {
-            let mut head = [0; 5];
+            let mut head = frame::Head::default();
             self.stream.read_exact(&mut head)?;
-            let length = u32::from_be_bytes([head[1], head[2], head[3], head[4]]) as usize;
-            if length > FRAME_BYTES_MAX {
-                return Err(bad(format!("a frame of {length} bytes is longer than {FRAME_BYTES_MAX}")));
-            }
+            let (kind, length) = frame::parse(head, FRAME_BYTES_MAX).map_err(bad)?;
             let mut body = vec![0; length];
             self.stream.read_exact(&mut body)?;
-            return Ok(match head[0] {
+            return Ok(match kind {
                 0 => match serde_json::from_slice(&body)? {
                     Control::Busy => continue,
                     Control::Failed(reason) => return Err(io::Error::other(reason)),
