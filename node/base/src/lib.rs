@@ -4,3 +4,4 @@
 pub mod controller;
 pub mod request_slots;
 pub mod symptoms;
+pub mod tables;

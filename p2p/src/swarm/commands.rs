@@ -79,9 +79,24 @@ impl Task {
     }
 
     pub(super) fn put(&mut self, key: Key, body: Option<Body>, actor: Option<&Actor>, answer: Reply<Written>) {
+        self.put_dated(key, body, actor, None, answer);
+    }
+
+    pub(super) fn put_dated(
+        &mut self,
+        key: Key,
+        body: Option<Body>,
+        actor: Option<&Actor>,
+        date_ms: Option<u64>,
+        answer: Reply<Written>,
+    ) {
         let verb = if body.is_some() { "put" } else { "delete" };
         let project = actor.and_then(|_| (self.project_of)(&key, body.as_ref()));
-        let written = self.write(&key, body);
+        // The date of a deletion also decides how long its tombstone is kept.
+        let written = match date_ms.filter(|_| body.is_some()) {
+            Some(date_ms) => self.write_dated(&key, body, date_ms),
+            None => self.write(&key, body),
+        };
         if self.written(written, answer)
             && let Some(actor) = actor
         {

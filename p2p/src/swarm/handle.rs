@@ -11,6 +11,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use super::Task;
 use super::commands::{Command, Reply};
+use super::watch::KeyFilter;
 use crate::id::{ClusterId, NodeId};
 use crate::membership::{Member, Role};
 use crate::mesh::{
@@ -98,6 +99,28 @@ impl Mesh {
     ) -> Result<impl Future<Output = Result<Written, Error>> + Send + use<>, Error> {
         let (answer, wait) = oneshot::channel();
         self.enqueue(move |task| task.put(key, body, None, answer)).await?;
+        Ok(async move { wait.await.map_err(|_| Error::Stopped)? })
+    }
+
+    /// Like [`Mesh::begin`], with the `actor` and the `check` of [`Mesh::put_if`]. For a new body,
+    /// `date_ms` replaces the present time in the decision between concurrent writes.
+    pub async fn begin_if(
+        &self,
+        key: Key,
+        body: Option<Body>,
+        actor: Option<Actor>,
+        date_ms: Option<u64>,
+        check: Check,
+    ) -> Result<impl Future<Output = Result<Written, Error>> + Send + use<>, Error> {
+        let (answer, wait) = oneshot::channel();
+        self.enqueue(move |task| {
+            if check(&|key| task.node.get(key)) {
+                task.put_dated(key, body, actor.as_ref(), date_ms, answer);
+            } else {
+                drop(answer.send(Err(Error::Changed { key: key.to_string() })));
+            }
+        })
+        .await?;
         Ok(async move { wait.await.map_err(|_| Error::Stopped)? })
     }
 
@@ -241,6 +264,11 @@ impl Mesh {
     /// Subscribes to changes of a table. Up to `WATCH_LAG_MAX` changes are buffered.
     pub async fn watch(&self, table: Table) -> Result<mpsc::Receiver<Change>, Error> {
         self.query(move |task| task.watchers.watch(table)).await
+    }
+
+    /// Returns a signal that is set whenever a row changes whose key `is_wanted`.
+    pub async fn signal(&self, table: Table, is_wanted: KeyFilter) -> Result<watch::Receiver<()>, Error> {
+        self.query(move |task| task.watchers.signal(table, is_wanted)).await
     }
 
     /// Subscribes to liveness changes of members.
@@ -430,6 +458,18 @@ impl Mesh {
         self.enqueue(move |task| task.node.quarantine(task.clock.now(), key, reason)).await
     }
 
+    /// Like [`Mesh::quarantine`], unless the row is listed already or was replaced meanwhile.
+    pub async fn quarantine_row(&self, row: &Row, reason: String) -> Result<(), Error> {
+        let row = row.clone();
+        self.enqueue(move |task| {
+            let is_listed = task.node.replica().quarantined().any(|(key, _)| *key == row.key);
+            if !is_listed && task.node.get(&row.key).is_some_and(|held| held.body == row.body) {
+                task.node.quarantine(task.clock.now(), row.key, reason);
+            }
+        })
+        .await
+    }
+
     /// Changes this node's name until its next restart. The explanation `why` is shown to the
     /// operator as an alarm.
     pub async fn rename(&self, name: impl Into<String>, why: impl Into<String>) -> Result<(), Error> {
@@ -520,10 +560,6 @@ impl Mesh {
     }
 
     async fn put_dated_if(&self, key: Key, body: Body, unix_ms: u64, check: Check) -> Result<Written, Error> {
-        self.write_if(key, check, move |task, key, answer| {
-            let written = task.write_dated(&key, Some(body), unix_ms);
-            task.written(written, answer);
-        })
-        .await
+        self.begin_if(key, Some(body), None, Some(unix_ms), check).await?.await
     }
 }

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 use crate::id::NodeId;
 use crate::membership::Liveness;
@@ -24,9 +24,18 @@ impl Watcher {
     }
 }
 
+/// Selects the rows whose changes set a signal.
+pub(crate) type KeyFilter = Box<dyn Fn(&Key) -> bool + Send + Sync>;
+
+struct Signal {
+    sender: watch::Sender<()>,
+    is_wanted: KeyFilter,
+}
+
 /// The subscribers to table and membership changes. Also holds the alarms about database failures.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct Watchers {
+    signals: BTreeMap<Table, Vec<Signal>>,
     tables: BTreeMap<Table, Vec<Watcher>>,
     /// `true` if some watcher has missed changes but has not been sent [`Change::Lagged`] yet. A
     /// timer then retries the notification, because there may be no further change to trigger it.
@@ -43,6 +52,14 @@ impl Watchers {
         // table changes, so they would accumulate on a table that never does.
         watchers.retain(|watcher| !watcher.sender.is_closed());
         watchers.push(Watcher { sender, lagged: false });
+        receiver
+    }
+
+    pub(crate) fn signal(&mut self, table: Table, is_wanted: KeyFilter) -> watch::Receiver<()> {
+        let (sender, receiver) = watch::channel(());
+        let signals = self.signals.entry(table).or_default();
+        signals.retain(|signal| !signal.sender.is_closed());
+        signals.push(Signal { sender, is_wanted });
         receiver
     }
 
@@ -69,6 +86,17 @@ impl Watchers {
     }
 
     fn notify(&mut self, table: Table, change: &Change) {
+        // A reader that a signal wakes must find the change in its queue.
+        self.enqueue(table, change);
+        for signal in self.signals.get(&table).into_iter().flatten() {
+            match change {
+                Change::Row(Row { key, .. }) | Change::Gone(key) if !(signal.is_wanted)(key) => {}
+                _ => signal.sender.send_replace(()),
+            }
+        }
+    }
+
+    fn enqueue(&mut self, table: Table, change: &Change) {
         let Some(watchers) = self.tables.get_mut(&table) else { return };
         watchers.retain_mut(|watcher| {
             watcher.send_lag_notice();

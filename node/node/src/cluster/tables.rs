@@ -3,17 +3,21 @@
 use super::{naming, policy};
 use crate::Handle;
 use crate::journal::{self, Subject};
+use base::tables::shared::{
+    ASSIGNMENTS, INSTANCES, LOSSES, NODE_FACTS, NODE_POLICIES, QUOTAS, REBALANCE, ROLLOUTS, SCALES, SERVICES, STACKS,
+    VOLUME_HOMES, VOLUME_STANDBYS, VOTERS,
+};
+use base::tables::{Damage, Feed, Format, Ids, Owner, Record, Update};
 use p2p::Mesh;
 use p2p::membership::Role;
-use p2p::mesh::Change;
 use p2p::supervisor::Supervisor;
 use p2p::table::{Key, Row, Table, Version, codec};
+use scheduler::condition::report::Report;
 use scheduler::conflict::LostVersion;
 use scheduler::core::Event;
-use service::{InstanceRow, NodeFacts, NodeId, NodeLiveness, NodePolicy, RolloutRow, ServiceRow, VolumeHome};
+use service::{NodeId, NodeLiveness};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use thiserror::Error;
 use tokio::sync::{mpsc, watch};
 
 /// Capacity of the channel that carries the changes of all tables.
@@ -45,12 +49,16 @@ pub const TABLES: [Table; 16] = [
     Table::STACK,
 ];
 
+/// The problems that each node observes, by node id.
+pub(crate) static REPORTS: Record<Report> =
+    Record { table: Table::NODE_REPORT, ids: Ids::All, format: Format::JSON, check: |_, _| Ok(()), owner: Owner::Node };
+
 /// The keys of the facts of nodes whose role is not known yet. The scheduler must not get these
 /// facts, because it trusts every node that it does not know as a worker.
 type HeldFacts = BTreeMap<NodeId, Key>;
 
 /// Lets a task wait until the table changes so far are in the scheduler's queue. A later query then
-/// sees them, unless [`follow`] was so far behind that it must read a table again.
+/// sees them.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Barrier {
     /// The serial number of the latest request.
@@ -79,7 +87,7 @@ impl Barrier {
 
 /// A message from the watcher of one table.
 enum Notice {
-    Changed(Box<Change>),
+    Changed(Box<Update>),
     /// All changes from before this request to the [`Barrier`] were sent.
     Reached(u64),
 }
@@ -95,7 +103,6 @@ pub(crate) async fn follow(mesh: Mesh, handle: Handle) {
     let mut reached = BTreeMap::from(TABLES.map(|table| (table, 0)));
     let Ok(mut members) = mesh.watch_members().await else { return };
     let mut known = BTreeMap::new();
-    let mut keys = KnownKeys::default();
     let mut held = HeldFacts::new();
     let mut watchers = Supervisor::default();
     read_members(&mesh, &handle, &mut known).await;
@@ -104,11 +111,12 @@ pub(crate) async fn follow(mesh: Mesh, handle: Handle) {
     handle.event(progress.clone()).await;
     watchers.spawn("catch-up", follow_catch_up(mesh.clone(), handle.clone(), progress));
     for table in TABLES {
-        let Ok(receiver) = mesh.watch(table).await else { return };
-        if !read_table(&mesh, &handle, &mut keys, &mut held, table).await {
-            return;
+        let Ok((mut feed, signal)) = Feed::open(&mesh, table).await else { return };
+        let Ok(rows) = feed.take().await else { return };
+        for update in rows {
+            apply(&mesh, &handle, &mut held, table, update).await;
         }
-        watchers.spawn(&table.to_string(), pass_on(mesh.clone(), table, receiver, requested.clone(), sender.clone()));
+        watchers.spawn(&table.to_string(), pass_on(table, feed, signal, requested.clone(), sender.clone()));
     }
     handle.event(Event::TablesRead).await;
     let mut every = tokio::time::interval(MEMBERS_EVERY);
@@ -149,9 +157,7 @@ pub(crate) async fn follow(mesh: Mesh, handle: Handle) {
                 },
             },
             change = changes.recv() => match change {
-                Some((table, Notice::Changed(change))) => {
-                    apply(&mesh, &handle, &mut keys, &mut held, table, *change).await;
-                }
+                Some((table, Notice::Changed(update))) => apply(&mesh, &handle, &mut held, table, *update).await,
                 Some((table, Notice::Reached(serial))) => {
                     reached.insert(table, serial);
                     handle.barrier.reached.send_replace(reached.values().copied().min().unwrap_or(serial));
@@ -197,50 +203,29 @@ async fn follow_catch_up(mesh: Mesh, handle: Handle, mut sent: Event) {
     }
 }
 
-async fn apply(mesh: &Mesh, handle: &Handle, keys: &mut KnownKeys, held: &mut HeldFacts, table: Table, change: Change) {
-    match change {
-        Change::Row(row) => {
-            keys.saw(&row);
-            deliver(mesh, handle, held, table, row).await;
-        }
-        Change::Gone(key) => {
-            keys.gone(&key);
-            forget(mesh, handle, table, &key).await;
-        }
-        Change::Lagged => {
-            let _ = read_table(mesh, handle, keys, held, table).await;
-        }
+async fn apply(mesh: &Mesh, handle: &Handle, held: &mut HeldFacts, table: Table, update: Update) {
+    match update {
+        Update::Written(row) => deliver(mesh, handle, held, table, row).await,
+        Update::Removed(key) => forget(mesh, handle, table, &key).await,
     }
 }
 
-/// Forwards a table's changes to `changes` until the mesh stops. If the subscription is dropped,
-/// subscribes again and sends [`Change::Lagged`], so that the receiver re-reads the whole table.
+/// Forwards a table's changes to `changes` until the mesh stops.
 async fn pass_on(
-    mesh: Mesh,
     table: Table,
-    mut receiver: mpsc::Receiver<Change>,
+    mut feed: Feed,
+    mut signal: watch::Receiver<()>,
     mut requested: watch::Receiver<u64>,
     changes: mpsc::Sender<(Table, Notice)>,
 ) {
-    let changed = |change: Change| Notice::Changed(Box::new(change));
     loop {
-        let notices: Vec<Notice> = tokio::select! {
-            change = receiver.recv() => match change {
-                Some(change) => vec![changed(change)],
-                None => {
-                    let Ok(again) = mesh.watch(table).await else { return };
-                    receiver = again;
-                    vec![changed(Change::Lagged)]
-                }
-            },
-            Ok(()) = requested.changed() => {
-                let serial = *requested.borrow_and_update();
-                let count = receiver.len();
-                let queued = std::iter::from_fn(|| receiver.try_recv().ok()).take(count);
-                queued.map(changed).chain([Notice::Reached(serial)]).collect()
-            }
+        let reached = tokio::select! {
+            // The signal closes when the mesh stops, and then the feed fails.
+            _ = signal.changed() => None,
+            Ok(()) = requested.changed() => Some(Notice::Reached(*requested.borrow_and_update())),
         };
-        for notice in notices {
+        let Ok(updates) = feed.take().await else { return };
+        for notice in updates.into_iter().map(Box::new).map(Notice::Changed).chain(reached) {
             if changes.send((table, notice)).await.is_err() {
                 return;
             }
@@ -272,50 +257,6 @@ async fn read_members(mesh: &Mesh, handle: &Handle, known: &mut BTreeMap<NodeId,
     *known = present;
 }
 
-/// The keys of all rows of the replicated tables that a subscriber has seen. If it misses change
-/// notifications, comparing these keys with the current table reveals which rows were deleted.
-#[derive(Debug, Default)]
-pub(crate) struct KnownKeys(BTreeSet<Key>);
-
-impl KnownKeys {
-    /// Records that the subscriber received `row`. Adds its key, or removes the key if the row
-    /// marks a deletion.
-    pub(crate) fn saw(&mut self, row: &Row) {
-        if row.deleted {
-            self.0.remove(&row.key);
-        } else {
-            self.0.insert(row.key.clone());
-        }
-    }
-
-    /// Records that a row was removed.
-    pub(crate) fn gone(&mut self, key: &Key) {
-        self.0.remove(key);
-    }
-
-    /// Replaces the known keys of `table` with those of `rows`, and returns the keys that have
-    /// vanished.
-    pub(crate) fn missing(&mut self, table: Table, rows: &[Row]) -> Vec<Key> {
-        let present: BTreeSet<&Key> = rows.iter().filter(|row| !row.deleted).map(|row| &row.key).collect();
-        let missing: Vec<Key> =
-            self.0.iter().filter(|key| key.table == table && !present.contains(key)).cloned().collect();
-        self.0.retain(|key| key.table != table);
-        self.0.extend(present.into_iter().cloned());
-        missing
-    }
-}
-
-async fn read_table(mesh: &Mesh, handle: &Handle, keys: &mut KnownKeys, held: &mut HeldFacts, table: Table) -> bool {
-    let Ok(rows) = mesh.rows_with(table, "", true).await else { return false };
-    for key in keys.missing(table, &rows) {
-        forget(mesh, handle, table, &key).await;
-    }
-    for row in rows {
-        deliver(mesh, handle, held, table, row).await;
-    }
-    true
-}
-
 /// Tells the scheduler that a table row was deleted. A node's policy (availability and labels)
 /// spans two rows, so for that table both rows are re-read and the combined policy is sent.
 async fn forget(mesh: &Mesh, handle: &Handle, table: Table, key: &Key) {
@@ -343,7 +284,7 @@ async fn release(mesh: &Mesh, handle: &Handle, held: &mut HeldFacts, known: &BTr
 }
 
 async fn deliver(mesh: &Mesh, handle: &Handle, held: &mut HeldFacts, table: Table, row: Row) {
-    if row.deleted || table == Table::NODE_POLICY {
+    if table == Table::NODE_POLICY {
         // A node's availability and labels are stored in two separate rows. When either one
         // changes, `forget` re-reads both and sends the combined result to the scheduler.
         return forget(mesh, handle, table, &row.key).await;
@@ -368,111 +309,58 @@ async fn deliver(mesh: &Mesh, handle: &Handle, held: &mut HeldFacts, table: Tabl
                 // An earlier version of the row would show a release that may have ended.
                 handle.event(Event::Stack(row.key.id.clone(), None)).await;
             }
-            let _ = mesh.quarantine(row.key, reason.to_string()).await;
+            let _ = mesh.quarantine_row(&row, reason.to_string()).await;
         }
     }
 }
 
-/// An error from converting a row of a replicated table into a scheduler event.
-#[derive(Debug, Error)]
-pub enum EventError {
-    /// The body does not parse as the table's row type.
-    #[error(transparent)]
-    Body(#[from] serde_json::Error),
-    /// A write conflict record contains an overwritten row that cannot be decoded.
-    #[error(transparent)]
-    Lost(#[from] codec::RowError),
-    /// The service name in the body does not match the row's key.
-    #[error("the row of {key} names {name}")]
-    Service { key: String, name: String },
-    /// The volume name or replica index in the row's body does not match the row's key.
-    #[error("the row of {key} names {volume}, slot {slot}")]
-    Home { key: String, volume: String, slot: u32 },
-    /// The node or instance id in the body does not match the row's key.
-    #[error("the row of {key} names another node or instance")]
-    Instance { key: String },
-    /// The row of a stack has an unknown version, or does not match its key.
-    #[error("the row of stack {key} has another version or name, so this node cannot continue its release")]
-    Stack { key: String },
-}
-
 /// Converts a row of a replicated table into a scheduler event, or returns `None` if the row needs
-/// no event. The ids in the row's body must match its key, so that a node cannot publish data on
-/// behalf of another node.
+/// no event.
 ///
 /// # Errors
-/// [`EventError`] if the row is invalid and should be quarantined.
-pub fn event(table: Table, row: &Row) -> Result<Option<Event>, EventError> {
+/// [`Damage`] if the row is invalid and should be quarantined.
+pub fn event(table: Table, row: &Row) -> Result<Option<Event>, Damage> {
     let owner = || row.key.owner().map(NodeId::new).unwrap_or_default();
     Ok(Some(match table {
-        Table::NODE_FACTS => Event::Facts(owner(), row.body.parse::<NodeFacts>()?),
-        Table::NODE_REPORT => Event::Report(owner(), Some(row.body.parse()?)),
+        Table::NODE_FACTS => Event::Facts(owner(), NODE_FACTS.parse(row)?),
+        Table::NODE_REPORT => Event::Report(owner(), Some(REPORTS.parse(row)?)),
         Table::NODE_POLICY => match policy::subject(&row.key.id) {
-            (node, false) => Event::Policy(node.into(), Some(row.body.parse::<NodePolicy>()?)),
+            (node, false) => Event::Policy(node.into(), Some(NODE_POLICIES.parse(row)?)),
             // This row holds only a node's labels. Return no event, because the scheduler's event
             // for a node's settings must also include its availability, which is stored in a
             // separate row.
             (_, true) => return Ok(None),
         },
-        Table::SERVICE => {
-            let service: ServiceRow = row.body.parse()?;
-            if service.spec.name != row.key.id {
-                return Err(EventError::Service { key: row.key.id.clone(), name: service.spec.name });
-            }
-            Event::Service(Box::new(service))
-        }
-        Table::VOLUME_HOME => {
-            let home: VolumeHome = row.body.parse()?;
-            if VolumeHome::key(&home.volume, home.slot) != row.key.id {
-                return Err(EventError::Home { key: row.key.id.clone(), volume: home.volume, slot: home.slot });
-            }
-            Event::Home(Box::new(home))
-        }
+        Table::SERVICE => Event::Service(Box::new(SERVICES.parse(row)?)),
+        Table::VOLUME_HOME => Event::Home(Box::new(VOLUME_HOMES.parse(row)?)),
         Table::VOLUME_STANDBY => {
-            let standby: Box<service::StandbyRow> = row.body.parse()?;
-            if standby.node != owner() || standby.key() != row.key.rest() {
-                return Err(EventError::Instance { key: row.key.id.clone() });
-            }
-            Event::VolumeStandby(owner(), standby.key(), Some(standby))
+            Event::VolumeStandby(owner(), row.key.rest().to_owned(), Some(Box::new(VOLUME_STANDBYS.parse(row)?)))
         }
-        Table::LOSS => Event::Loss(row.key.id.clone(), Some(row.body.parse()?)),
+        Table::LOSS => Event::Loss(row.key.id.clone(), Some(Box::new(LOSSES.parse(row)?))),
         Table::CONFLICT => match lost_version(row)? {
             Some(version) => Event::Conflict(Box::new(version)),
             None => Event::OtherConflict(row.key.id.clone()),
         },
-        Table::ASSIGNMENT => Event::WorkerRow(row.key.id.clone(), Some(row.body.parse()?)),
-        Table::SCALE => Event::Scale(row.key.id.clone(), Some(row.body.parse()?)),
-        Table::QUOTA => Event::Quota(row.key.id.clone(), Some(row.body.parse::<service::QuotaRow>()?.quota)),
-        Table::ROLLOUT => Event::Rollout(row.key.id.clone(), row.body.parse::<RolloutRow>()?),
-        // The scheduler does not read the parts of definitions.
-        Table::STACK if !row.key.id.contains('/') => {
-            let stack: Box<service::stack::StackRow> = row.body.parse()?;
-            if !stack.is_valid(&row.key.id) {
-                return Err(EventError::Stack { key: row.key.id.clone() });
-            }
-            Event::Stack(row.key.id.clone(), Some(stack))
-        }
-        Table::REBALANCE if row.key.id == service::RebalanceRow::KEY => Event::Rebalance(Some(row.body.parse()?)),
-        Table::VOTERS if row.key.id == service::VotersRow::KEY => Event::Voters(Some(row.body.parse()?)),
-        Table::INSTANCE => {
-            let instance: InstanceRow = row.body.parse()?;
-            if instance.node != owner() || instance.id != row.key.rest() {
-                return Err(EventError::Instance { key: row.key.id.clone() });
-            }
-            Event::Instance(Box::new(instance))
-        }
+        Table::ASSIGNMENT => Event::WorkerRow(row.key.id.clone(), Some(Box::new(ASSIGNMENTS.parse(row)?))),
+        Table::SCALE => Event::Scale(row.key.id.clone(), Some(SCALES.parse(row)?)),
+        Table::QUOTA => Event::Quota(row.key.id.clone(), Some(QUOTAS.parse(row)?.quota)),
+        Table::ROLLOUT => Event::Rollout(row.key.id.clone(), ROLLOUTS.parse(row)?),
+        Table::INSTANCE => Event::Instance(Box::new(INSTANCES.parse(row)?)),
+        _ if STACKS.id(&row.key).is_some() => Event::Stack(row.key.id.clone(), Some(Box::new(STACKS.parse(row)?))),
+        _ if REBALANCE.id(&row.key).is_some() => Event::Rebalance(Some(REBALANCE.parse(row)?)),
+        _ if VOTERS.id(&row.key).is_some() => Event::Voters(Some(VOTERS.parse(row)?)),
         _ => return Ok(None),
     }))
 }
 
 /// Decodes the overwritten version of a service from a write conflict record. Returns `None` if the
 /// conflict is not about a service.
-fn lost_version(row: &Row) -> Result<Option<LostVersion>, EventError> {
+fn lost_version(row: &Row) -> Result<Option<LostVersion>, Damage> {
     let lost = codec::decode(&row.body.0)?;
     let (Table::SERVICE, Version::Shared { time_ms, writer, .. }) = (lost.key.table, &lost.version) else {
         return Ok(None);
     };
-    let service = if lost.deleted { None } else { lost.body.parse().ok().map(Box::new) };
+    let service = if lost.deleted { None } else { SERVICES.parse(&lost).ok().map(Box::new) };
     Ok(Some(LostVersion {
         id: row.key.id.clone(),
         service: lost.key.id,
@@ -523,7 +411,6 @@ pub fn liveness(liveness: p2p::membership::Liveness) -> NodeLiveness {
 pub(crate) mod tests {
     use super::*;
     use crate::Input;
-    use p2p::table::Body;
 
     /// Checks [`HeldFacts`] on the mesh of a running member, which another test has started.
     pub(crate) async fn assert_facts_wait_for_the_role(mesh: &Mesh) {
@@ -555,28 +442,5 @@ pub(crate) mod tests {
         assert!(matches!(received.try_recv(), Ok(Input::Event(Event::Facts(node, _))) if node == member));
         assert!(received.try_recv().is_err());
         assert_eq!(held.into_keys().collect::<Vec<_>>(), [NodeId::new(stranger)]);
-    }
-
-    fn row(table: Table, id: &str, deleted: bool) -> Row {
-        let writer = p2p::NodeId(1);
-        let version = Version::Shared { generation: 1, time_ms: 1, writer, id: 1, ancestors: vec![], writers: vec![] };
-        Row { key: Key::global(table, id), version, deleted, body: Body(vec![]) }
-    }
-
-    #[test]
-    fn a_watcher_that_fell_behind_learns_what_was_deleted_meanwhile() {
-        let mut keys = KnownKeys::default();
-        let services = [row(Table::SERVICE, "a", false), row(Table::SERVICE, "b", false)];
-        assert!(keys.missing(Table::SERVICE, &services).is_empty());
-        keys.saw(&row(Table::SERVICE, "c", false));
-        keys.saw(&row(Table::ROLLOUT, "a", false));
-        keys.saw(&row(Table::SERVICE, "b", true));
-        // Simulate missed notifications: services `a` and `c` are deleted and `d` is created
-        // without the subscriber seeing it.
-        let now = [row(Table::SERVICE, "d", false), row(Table::SERVICE, "a", true)];
-        let missing: Vec<String> = keys.missing(Table::SERVICE, &now).into_iter().map(|key| key.id).collect();
-        assert_eq!(missing, ["a", "c"]);
-        assert!(keys.missing(Table::SERVICE, &now).is_empty(), "deletions are reported once");
-        assert_eq!(keys.missing(Table::ROLLOUT, &[]).len(), 1, "tables are tracked separately");
     }
 }

@@ -383,6 +383,16 @@ impl Context {
         Ok(self.fleet.audit_about(&call.actor, action.to_owned(), &call.objects).await?)
     }
 
+    /// Applies a caller's write or deletion, with its audit entry.
+    pub(super) async fn write(&self, call: &Call, write: base::tables::Write) -> Result<Written, Problem> {
+        if !write.is_deletion() {
+            Box::pin(super::deleted_rows::check_new_row(&self.mesh, &call.rights, write.key())).await?;
+        }
+        let mesh = self.mesh.clone();
+        let write = write.by(call.actor.clone());
+        self.confirm(Box::pin(async move { write.apply(&mesh).await })).await
+    }
+
     /// Writes a row and its audit entry if `check` accepts the current rows.
     pub(super) async fn put_if(
         &self,

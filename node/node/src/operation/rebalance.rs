@@ -1,8 +1,8 @@
 //! Operations that plan, start and stop a rebalance. The schedulers of all nodes carry it out.
 
 use super::context::{Call, Context, Operation};
+use base::tables::shared::REBALANCE;
 use client::{Problem, request};
-use p2p::table::{Body, Key, Table};
 use scheduler::core::rebalance::RebalancePlan;
 use service::{RebalanceRow, RebalanceState};
 use std::sync::Arc;
@@ -35,8 +35,7 @@ impl Operation for request::RebalanceStop {
 }
 
 async fn write(context: &Context, call: &Call, row: RebalanceRow) -> Result<(), Problem> {
-    let body = Body::json(&row).expect("the value serializes to JSON");
-    context.put_if(call, Key::global(Table::REBALANCE, RebalanceRow::KEY), body, |_| true).await?;
+    context.write(call, REBALANCE.put(RebalanceRow::KEY, &row)).await?;
     context.wait_until(move |core| core.rebalance_request() == Some(row)).await;
     Ok(())
 }

@@ -1,0 +1,109 @@
+//! Deletes the rows whose owner is gone.
+//!
+//! An operation may delete such rows at once, but its node can fail halfway, and the other side of
+//! a partition can write them again.
+
+use super::{Condition, Record, Write};
+use p2p::Mesh;
+use p2p::mesh::Error;
+use p2p::table::{Key, Row, Table, Version};
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The object that a row must not outlast.
+#[derive(Debug)]
+pub enum Owner<T> {
+    /// Only a user removes the row. Every row that locates data has this owner.
+    User,
+    /// The node in the row's id. The mesh removes the row when that node leaves.
+    Node,
+    /// The mesh: the row stays, or the controller that writes it also deletes it.
+    Mesh,
+    /// Another row.
+    Row {
+        /// Takes the id and the value of the owned row.
+        is_gone: fn(&str, &T) -> Condition,
+        /// The time for which the row is kept without its owner, which may be written later.
+        grace: Duration,
+    },
+}
+
+/// A [`Record`] of any type.
+pub trait AnyRecord: Debug + Sync {
+    /// Returns the table of the rows.
+    fn table(&self) -> Table;
+    /// Returns the fields of [`Owner::Row`] for `row`. A damaged row has no known owner.
+    fn ownership(&self, row: &Row) -> Option<(Condition, Duration)>;
+}
+
+impl<T: Debug + Send + 'static> AnyRecord for Record<T> {
+    fn table(&self) -> Table {
+        self.table
+    }
+
+    fn ownership(&self, row: &Row) -> Option<(Condition, Duration)> {
+        let Owner::Row { is_gone, grace } = &self.owner else { return None };
+        Some((is_gone(self.id(&row.key)?, &self.parse(row).ok()?), *grace))
+    }
+}
+
+/// Finds and deletes the rows whose [`Owner::Row`] is gone.
+#[derive(Debug)]
+pub struct Collector {
+    mesh: Mesh,
+    records: Vec<&'static dyn AnyRecord>,
+    /// The rows without an owner, each with the time of the sweep that first found this version.
+    orphans: BTreeMap<Key, (Version, Instant)>,
+}
+
+impl Collector {
+    /// Creates a collector for the rows of `records`.
+    #[must_use]
+    pub fn new(mesh: Mesh, records: Vec<&'static dyn AnyRecord>) -> Self {
+        Self { mesh, records, orphans: BTreeMap::new() }
+    }
+
+    /// Deletes the rows that have been unchanged and without an owner since an earlier sweep, and
+    /// for their grace period. Does nothing while this node may lack an owner's row.
+    pub async fn sweep(&mut self) -> Result<(), Error> {
+        let mut before = std::mem::take(&mut self.orphans);
+        if !is_informed(&self.mesh).await? {
+            return Ok(());
+        }
+        for record in &self.records {
+            for row in self.mesh.rows(record.table()).await? {
+                let Some((is_gone, _)) = record.ownership(&row) else { continue };
+                if !is_gone.holds(&self.mesh).await? {
+                    continue;
+                }
+                let since = before.remove(&row.key).filter(|(version, _)| *version == row.version).map(|(_, at)| at);
+                match (since, record.ownership(&row)) {
+                    (Some(since), Some((is_gone, grace))) if since.elapsed() >= grace => {
+                        delete(&self.mesh, row, is_gone).await?;
+                    }
+                    _ => drop(self.orphans.insert(row.key, (row.version, since.unwrap_or_else(Instant::now)))),
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns true if this node's table is current, and no unreachable member can have newer rows.
+async fn is_informed(mesh: &Mesh) -> Result<bool, Error> {
+    use p2p::membership::Liveness::{Alive, Left};
+    let table = mesh.store_status().await?;
+    let members = mesh.members().await?;
+    let reaches_all = members.iter().all(|member| !member.role.is_trusted() || matches!(member.liveness, Alive | Left));
+    Ok(reaches_all && !table.is_incomplete && !table.is_behind)
+}
+
+async fn delete(mesh: &Mesh, row: Row, is_gone: Condition) -> Result<(), Error> {
+    let unchanged = Condition::version_is(row.key.clone(), Some(row.version));
+    match Write::new(row.key, None).only_if(unchanged).only_if(is_gone).apply(mesh).await {
+        Ok(_) | Err(Error::Changed { .. }) => Ok(()),
+        Err(error) => Err(error),
+    }
+}
