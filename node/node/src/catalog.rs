@@ -3,6 +3,8 @@
 //! The task in `catalog_tasks` starts to derive it at the first query, and rests again when nobody
 //! has asked for some minutes.
 
+pub(crate) mod rows;
+
 use access::{ProjectRole, Rights, Role};
 use catalog::{Catalog, Topic};
 use client::{Problem, ProblemKind};

@@ -13,7 +13,6 @@ use catalog::definition::{CheckDefinition, Definition, Probe};
 use catalog::registration::Service;
 use catalog::registrator::{self, Origin, Port, Settings, Subject};
 use container::Protocol;
-use p2p::table::Table;
 use routes::upstream::Endpoint;
 use scheduler::condition::report::Symptom;
 use scheduler::core::Core;
@@ -57,8 +56,7 @@ pub(super) async fn run(context: Arc<Context>) {
     let mut plain = Arc::default();
     let mut images = BTreeMap::new();
     let mut applied = None;
-    let Some(mut registered) = ClientNames::watch(&context.mesh, Table::REGISTRATION).await else { return };
-    let Some(mut external) = ClientNames::watch(&context.mesh, Table::EXTERNAL_NODE).await else { return };
+    let Ok(mut names) = ClientNames::follow(&context.mesh).await else { return };
     loop {
         versions.mark_unchanged();
         routes.mark_unchanged();
@@ -74,10 +72,10 @@ pub(super) async fn run(context: Arc<Context>) {
                 }
             }
         }
-        let Some(mut taken) = registered.current(&context.mesh).await else { return };
-        let Some(more) = external.current(&context.mesh).await else { return };
-        taken.extend(more);
-        let Some(wanted) = round(&context, &plain, &mut images, taken).await else { return };
+        if names.update().await.is_err() {
+            return;
+        }
+        let Some(wanted) = round(&context, &plain, &mut images, names.current()).await else { return };
         if let Some(wanted) = wanted.filter(|wanted| applied.as_ref() != Some(wanted)) {
             context.registrations.set_projects(&context.fleet.identity().directory());
             let refused = context.registrations.set_derived(wanted.definitions.clone()).await.into_iter();
@@ -89,12 +87,17 @@ pub(super) async fn run(context: Arc<Context>) {
             applied = Some(wanted);
         }
         tokio::time::sleep(PAUSE).await;
-        tokio::select! {
-            _ = containers.changed() => containers.mark_changed(),
-            _ = versions.changed() => {}
-            _ = routes.changed() => {}
-            Some(()) = registered.changed() => {}
-            Some(()) = external.changed() => {}
+        loop {
+            tokio::select! {
+                _ = containers.changed() => containers.mark_changed(),
+                _ = versions.changed() => {}
+                _ = routes.changed() => {}
+                // Most changes are results of checks, which need no round.
+                Ok(()) = names.changed() => if matches!(names.update().await, Ok(false)) {
+                    continue;
+                },
+            }
+            break;
         }
     }
 }

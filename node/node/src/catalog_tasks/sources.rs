@@ -120,12 +120,6 @@ impl Sources {
         self.list_external(key);
     }
 
-    /// Removes the rows of both tables.
-    pub(super) fn clear_rows(&mut self) {
-        Vec::from_iter(self.registrations.keys().cloned()).iter().for_each(|key| self.set_registration(key, None));
-        Vec::from_iter(self.external.keys().cloned()).iter().for_each(|key| self.set_external(key, None));
-    }
-
     /// Applies all changes to the catalog, and returns the topics that have changed.
     pub(super) fn commit(&mut self) -> Vec<Topic> {
         if std::mem::take(&mut self.are_nodes_stale) {

@@ -2,11 +2,9 @@
 
 use super::replicas::{self, Replica, Source};
 use super::sources::Sources;
+use crate::catalog::rows::{EXTERNAL_NODES, REGISTRATIONS};
 use crate::operation::Context;
-use catalog::registration::{ExternalNode, Registration};
 use catalog::{Builder, Node};
-use p2p::mesh::Change;
-use p2p::table::{Row, Table};
 use routes::upstream::Endpoint;
 use scheduler::core::{Core, Cursor};
 use scheduler::presence::Presence;
@@ -23,7 +21,6 @@ const REST_AFTER: Duration = Duration::from_secs(120);
 const READ_EVERY: Duration = Duration::from_millis(50);
 /// The most services in one query of the scheduler, which does nothing else meanwhile.
 const SERVICES_AT_ONCE: usize = 64;
-const TABLES: [Table; 2] = [Table::REGISTRATION, Table::EXTERNAL_NODE];
 
 pub(super) async fn run(context: Arc<Context>) {
     let mut changes = 0;
@@ -91,20 +88,22 @@ impl Task<'_> {
     /// Publishes catalogs until nobody reads them. Returns `None` if the node is shutting down.
     async fn follow(&mut self) -> Option<()> {
         let Context { mesh, handle, edge, catalog, .. } = self.context;
-        let mut registrations = mesh.watch(TABLES[0]).await.ok()?;
-        let mut external = mesh.watch(TABLES[1]).await.ok()?;
+        let mut registrations = REGISTRATIONS.follow(mesh).await.ok()?;
+        let mut external = EXTERNAL_NODES.follow(mesh).await.ok()?;
         let mut versions = handle.version.subscribe();
         let mut routes = edge.states();
-        let mut first = Some(Change::Lagged);
         let mut read_at = Instant::now();
         let mut rest_at = Instant::now() + REST_AFTER;
         let mut is_stale = true;
         loop {
             let requests = catalog.requests();
-            while let Some(change) =
-                first.take().or_else(|| registrations.try_recv().or_else(|_| external.try_recv()).ok())
-            {
-                self.take(change).await?;
+            for (id, row) in registrations.take().await.ok()? {
+                self.sources.set_registration(&id, row);
+                tokio::task::consume_budget().await;
+            }
+            for (id, row) in external.take().await.ok()? {
+                self.sources.set_external(&id, row);
+                tokio::task::consume_budget().await;
             }
             if is_stale && Instant::now() >= read_at {
                 versions.mark_unchanged();
@@ -117,8 +116,8 @@ impl Task<'_> {
             let changed = self.sources.commit();
             catalog.publish(self.sources.builder.catalog(), &changed, requests);
             tokio::select! {
-                change = registrations.recv() => first = Some(change?),
-                change = external.recv() => first = Some(change?),
+                change = registrations.changed() => change.ok()?,
+                change = external.changed() => change.ok()?,
                 _ = versions.changed(), if !is_stale => is_stale = true,
                 _ = routes.changed(), if !is_stale => is_stale = true,
                 () = sleep_until(read_at), if is_stale => {}
@@ -130,32 +129,6 @@ impl Task<'_> {
                     rest_at = Instant::now() + REST_AFTER;
                 }
             }
-        }
-    }
-
-    async fn take(&mut self, change: Change) -> Option<()> {
-        match change {
-            Change::Row(row) => self.set_row(&row),
-            Change::Gone(key) if key.table == Table::REGISTRATION => self.sources.set_registration(&key.id, None),
-            Change::Gone(key) => self.sources.set_external(&key.id, None),
-            Change::Lagged => {
-                self.sources.clear_rows();
-                for table in TABLES {
-                    for row in self.context.mesh.rows_with(table, "", true).await.ok()? {
-                        self.set_row(&row);
-                        tokio::task::consume_budget().await;
-                    }
-                }
-            }
-        }
-        Some(())
-    }
-
-    fn set_row(&mut self, row: &Row) {
-        let body = Some(row.body.0.as_slice()).filter(|_| !row.deleted);
-        match row.key.table {
-            Table::REGISTRATION => self.sources.set_registration(&row.key.id, body.and_then(Registration::parse)),
-            _ => self.sources.set_external(&row.key.id, body.and_then(ExternalNode::parse)),
         }
     }
 

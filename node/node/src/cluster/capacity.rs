@@ -5,10 +5,10 @@
 //! show actual usage; the scheduler tracks resource reservations separately.
 
 use crate::journal::{self, Subject};
+use base::tables::{Format, Ids, Owner, Record, Table, require};
 use client::view::HostCapacity;
 use kernel::machine::meminfo_bytes;
 use p2p::Mesh;
-use p2p::table::{Body, Key, Scope, Table};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -30,6 +30,15 @@ pub const PORTS_MAX: usize = 256;
 const COST: u32 = 200;
 /// The period over which CPU utilization is averaged: 30 seconds, in clock ticks of 10 ms.
 const MEAN_TICKS: u64 = 3_000;
+
+/// The free resources of the nodes of this site, by node id.
+static CAPACITIES: Record<HostCapacity> = Record {
+    table: Table::CAPACITY,
+    ids: Ids::All,
+    format: Format::JSON,
+    check: |id, _| require(!id.contains('/'), "its key is not a node"),
+    owner: Owner::Node,
+};
 
 /// Returns `part / whole` in thousandths, or 0 if `whole` is 0.
 fn thousandths(part: u64, whole: u64) -> u64 {
@@ -129,7 +138,6 @@ fn processor_time() -> Duration {
 
 /// Publishes this host's free resources while the node runs.
 pub(crate) async fn follow(mesh: Mesh, site: String, folder: PathBuf) {
-    let key = Key { scope: Scope::Site(site), ..Key::owned(Table::CAPACITY, mesh.id(), "") };
     let mut sampler = Sampler::new(&folder);
     let mut published: Option<(HostCapacity, Instant)> = None;
     let mut last_error = String::new();
@@ -142,8 +150,7 @@ pub(crate) async fn follow(mesh: Mesh, site: String, folder: PathBuf) {
         let Ok((again, means, cost)) = looked.await else { return };
         sampler = again;
         if published.as_ref().is_none_or(|(before, at)| should_publish(&means, before, at.elapsed())) {
-            let body = Body::json(&means).expect("the value serializes to JSON");
-            match mesh.put(key.clone(), body).await {
+            match CAPACITIES.put(&mesh.id().to_string(), &means).in_site(&site).apply(&mesh).await {
                 Ok(_) => published = Some((means, Instant::now())),
                 // Publishing this host's free resources can fail if the disk is full. It is tried
                 // again after the next measurement.
@@ -162,9 +169,7 @@ pub(crate) async fn follow(mesh: Mesh, site: String, folder: PathBuf) {
 
 /// Returns the published resources of the nodes in this site, by node id.
 pub(crate) async fn of_all(mesh: &Mesh) -> Result<BTreeMap<String, HostCapacity>, p2p::mesh::Error> {
-    let rows = mesh.rows(Table::CAPACITY).await?;
-    let read = |row: &p2p::table::Row| Some((row.key.owner()?.to_string(), row.body.parse::<HostCapacity>().ok()?));
-    Ok(rows.iter().filter_map(read).collect())
+    Ok(CAPACITIES.list_live(mesh).await?.into_iter().collect())
 }
 
 #[cfg(test)]

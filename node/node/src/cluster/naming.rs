@@ -5,7 +5,6 @@ use super::facts::announce_again;
 use crate::journal::{self, Subject};
 use p2p::Mesh;
 use p2p::membership::{Liveness, Member, Role};
-use p2p::mesh::Change;
 use p2p::table::Table;
 
 /// Number of characters of a node's name that are kept when a 5-character suffix is appended. The
@@ -69,17 +68,14 @@ pub(crate) async fn keep_apart(mesh: &Mesh) {
 /// Calls `on_rename` with each new name of this node, which is now called `name`. Runs until the
 /// mesh stops.
 pub async fn follow_renames(mesh: Mesh, mut name: String, on_rename: impl Fn(String)) {
-    while let Ok(mut changes) = mesh.watch(Table::NODE).await {
-        while let Some(change) = changes.recv().await {
-            // A notification of missed changes may hide one of this node's row.
-            let is_foreign = matches!(&change, Change::Row(row) if row.key.owner() != Some(mesh.id()));
-            if !is_foreign
-                && let Ok(status) = mesh.status().await
-                && status.name != name
-            {
-                name = status.name;
-                on_rename(name.clone());
-            }
+    let me = mesh.id();
+    let Ok(mut own_row) = mesh.signal(Table::NODE, Box::new(move |key| key.owner() == Some(me))).await else { return };
+    while own_row.changed().await.is_ok() {
+        if let Ok(status) = mesh.status().await
+            && status.name != name
+        {
+            name = status.name;
+            on_rename(name.clone());
         }
     }
 }

@@ -4,8 +4,9 @@
 //! Availability is stored under the key `NODE` and labels under `NODE/labels`, so that draining a
 //! node cannot conflict with a concurrent label change.
 
+use base::tables::shared::NODE_POLICIES;
 use p2p::Mesh;
-use p2p::table::{Body, Key, Table};
+use p2p::table::{Body, Key};
 use service::{Availability, NodeId, NodePolicy};
 
 /// Suffix appended to a node id to form the table key under which the node's labels are stored.
@@ -13,12 +14,12 @@ const LABELS: &str = "/labels";
 
 /// Returns the table key under which a node's availability (active, pause or drain) is stored.
 pub(crate) fn availability_key(node: &str) -> Key {
-    Key::global(Table::NODE_POLICY, node)
+    NODE_POLICIES.key(node)
 }
 
 /// Returns the table key under which the labels that operators set on a node are stored.
 pub(crate) fn labels_key(node: &str) -> Key {
-    Key::global(Table::NODE_POLICY, format!("{node}{LABELS}"))
+    NODE_POLICIES.key(&format!("{node}{LABELS}"))
 }
 
 /// Parses a table key of the form `NODE` or `NODE/labels`. Returns the node id, and true if the key
@@ -50,10 +51,10 @@ pub(crate) async fn read(mesh: &Mesh, id: &str) -> (NodeId, Option<NodePolicy>) 
     let mut stored = [None, None];
     for (key, stored) in [availability_key(node), labels_key(node)].into_iter().zip(&mut stored) {
         let Ok(Some(row)) = mesh.get(key).await else { continue };
-        *stored = Some(match row.body.parse::<NodePolicy>() {
+        *stored = Some(match NODE_POLICIES.parse(&row) {
             Ok(policy) => policy,
             Err(error) => {
-                let _ = mesh.quarantine(row.key, error.to_string()).await;
+                let _ = mesh.quarantine_row(&row, error.to_string()).await;
                 stand_in(&row.body)
             }
         });

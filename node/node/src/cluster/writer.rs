@@ -1,11 +1,12 @@
 //! Applies the scheduler's writes to the replicated tables.
 
+use base::tables::shared::{ASSIGNMENTS, INSTANCES, REBALANCE, ROLLOUTS, SERVICES, VOTERS};
+use base::tables::{self, Condition, Record, owned_id};
 use p2p::Mesh;
 use p2p::mesh::Error;
 use p2p::supervisor::{Spawner, Supervisor};
-use p2p::table::{Body, Key, Row, Table};
+use p2p::table::{Body, Key};
 use scheduler::conflict::Settlement;
-use serde::Serialize;
 use service::{InstanceRow, NodeId, RolloutRow, ServiceRow};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,16 +21,12 @@ const WRITE_AGAIN: Duration = Duration::from_secs(2);
 /// version of the service on which the resolution is based. Nothing is written if the service has
 /// changed since.
 pub(crate) async fn settle(mesh: &Mesh, stands: &ServiceRow, settlement: Settlement) {
-    let key = Key::global(Table::SERVICE, &stands.spec.name);
-    let body = Body::json(&settlement.row).expect("the value serializes to JSON");
+    let key = SERVICES.key(&stands.spec.name);
     let known = stands.clone();
-    let at = key.clone();
-    let check = move |get: &dyn Fn(&Key) -> Option<Row>| {
-        get(&at).and_then(|row| row.body.parse::<ServiceRow>().ok()).is_some_and(|row| row == known)
-    };
+    let unchanged = SERVICES.when(&stands.spec.name, move |row| row == Some(known));
     // Ignore errors. Either another node has already resolved the conflict, or the scheduler will
     // try again.
-    let _ = mesh.settle(key, body, settlement.lost, check).await;
+    let _ = mesh.settle(key, SERVICES.body(&settlement.row), settlement.lost, move |get| unchanged.holds_in(get)).await;
 }
 
 /// A queue that applies the scheduler's writes to the replicated tables in order, without waiting
@@ -47,16 +44,14 @@ enum Write {
     /// have reached this node's copy of the table.
     Mark(oneshot::Sender<()>),
     Delete(Key),
-    /// A change to a service made by the scheduler, with the service's id and its new generation
-    /// (update counter). It is written only if the stored service still has the preceding
-    /// generation, so it never overwrites an operator's concurrent update.
-    Service(Key, Body, String, u64),
+    /// A change to a service made by the scheduler. It is written only if the stored service still
+    /// has the preceding generation, so it never overwrites an operator's concurrent update.
+    Service(tables::Write),
 }
 
-/// Returns true if `row` holds the service `id` at generation `generation - 1`.
-fn precedes(row: Option<Row>, id: &str, generation: u64) -> bool {
-    let known = row.and_then(|row| row.body.parse::<ServiceRow>().ok());
-    known.is_some_and(|known| known.id == id && known.generation + 1 == generation)
+/// Returns the condition that the service `name` has this `id`, and is at `generation - 1`.
+fn precedes(name: &str, id: String, generation: u64) -> Condition {
+    SERVICES.when(name, move |known| known.is_some_and(|known| known.id == id && known.generation + 1 == generation))
 }
 
 /// Tracks writes that failed with a disk error. The scheduler assumes that they succeeded, so they
@@ -116,12 +111,10 @@ async fn do_write(
             let _ = done.send(());
             return;
         }
-        Write::Service(key, body, id, generation) => {
-            let service = key.clone();
-            let check = move |get: &dyn Fn(&Key) -> Option<Row>| precedes(get(&service), &id, generation);
+        Write::Service(write) => {
             // Ignore the result. If an operator changed the service first, this write is skipped
             // and the scheduler receives the operator's version from the table.
-            spawner.spawn("service write", async move { drop(mesh.yield_if(key, body, check).await) });
+            spawner.spawn("service write", async move { drop(write.apply(&mesh).await) });
             return;
         }
     };
@@ -165,9 +158,8 @@ impl Writer {
         Self { writes }
     }
 
-    async fn put(&self, key: Key, body: &impl Serialize) {
-        let body = Body::json(body).expect("the value serializes to JSON");
-        let _ = self.writes.send(Write::Put(key, body)).await;
+    async fn put<T: Send + 'static>(&self, record: &Record<T>, id: &str, row: &T) {
+        let _ = self.writes.send(Write::Put(record.key(id), record.body(row))).await;
     }
 
     /// Waits until all queued writes are in the local table.
@@ -178,45 +170,43 @@ impl Writer {
     }
 
     pub(crate) async fn put_instance(&self, row: &InstanceRow) {
-        let owner = row.node.parse().expect("the row is this node's own");
-        self.put(Key::owned(Table::INSTANCE, owner, &row.id), row).await;
+        self.put(&INSTANCES, &owned_id(&row.node, &row.id), row).await;
     }
 
     pub(crate) async fn drop_instance(&self, me: &NodeId, id: &str) {
-        let owner = me.parse().expect("the mesh's own id");
-        let _ = self.writes.send(Write::Delete(Key::owned(Table::INSTANCE, owner, id))).await;
+        let _ = self.writes.send(Write::Delete(INSTANCES.key(&owned_id(me, id)))).await;
     }
 
     pub(crate) async fn put_rollout(&self, name: &str, row: &RolloutRow) {
-        self.put(Key::global(Table::ROLLOUT, name), row).await;
+        self.put(&ROLLOUTS, name, row).await;
     }
 
     pub(crate) async fn put_rebalance(&self, row: &service::RebalanceRow) {
-        self.put(Key::global(Table::REBALANCE, service::RebalanceRow::KEY), row).await;
+        self.put(&REBALANCE, service::RebalanceRow::KEY, row).await;
     }
 
     pub(crate) async fn put_voters(&self, row: &service::VotersRow) {
-        self.put(Key::global(Table::VOTERS, service::VotersRow::KEY), row).await;
+        self.put(&VOTERS, service::VotersRow::KEY, row).await;
     }
 
     pub(crate) async fn put_worker_row(&self, id: &str, row: Option<&service::WorkerRow>) {
-        let key = Key::global(Table::ASSIGNMENT, id);
         match row {
-            Some(row) => self.put(key, row).await,
-            None => drop(self.writes.send(Write::Delete(key)).await),
+            Some(row) => self.put(&ASSIGNMENTS, id, row).await,
+            None => drop(self.writes.send(Write::Delete(ASSIGNMENTS.key(id))).await),
         }
     }
 
     pub(crate) async fn put_service(&self, row: &ServiceRow) {
-        let body = Body::json(row).expect("the value serializes to JSON");
-        let key = Key::global(Table::SERVICE, &row.spec.name);
-        let _ = self.writes.send(Write::Service(key, body, row.id.clone(), row.generation)).await;
+        let name = &row.spec.name;
+        let write = SERVICES.put(name, row).only_if(precedes(name, row.id.clone(), row.generation)).yielding();
+        let _ = self.writes.send(Write::Service(write)).await;
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use p2p::table::{Row, Table};
 
     #[test]
     fn automatic_rollback_overwrites_only_the_preceding_generation() {
@@ -240,6 +230,9 @@ mod tests {
                 deleted: false,
                 body: Body::json(&body).unwrap(),
             })
+        };
+        let precedes = |row: Option<Row>, id: &str, generation| {
+            precedes("web", id.to_owned(), generation).holds_in(&|_| row.clone())
         };
         assert!(precedes(service(4), "sid", 5));
         assert!(!precedes(service(5), "sid", 5), "an operator was faster");

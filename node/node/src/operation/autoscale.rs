@@ -9,7 +9,7 @@ mod wake;
 pub(super) use admission::{check_change, current_spec};
 
 use super::context::Context;
-use p2p::table::{Body, Key, Row, Table};
+use base::tables::shared::SCALES;
 use scheduler::autoscale::{Decision, Facts, Round, Scaler};
 use scheduler::core::{Core, Cursor};
 use service::{Hindrance, Ms, ScaleRow};
@@ -209,35 +209,21 @@ async fn within_quota(context: &Context, name: &str, facts: &Facts, decision: De
 /// so nothing waits for the disk or for peers. The next round repeats a failed write.
 fn write(context: &Context, name: &str, facts: &Facts, row: &ScaleRow) {
     let mesh = context.mesh.clone();
-    let key = Key::global(Table::SCALE, name);
-    let body = Body::json(row).expect("the value serializes to JSON");
-    let grows = row.replicas > facts.replicas;
-    let is_unchanged = {
-        let key = key.clone();
-        let id = row.service_id.clone();
-        let before = facts.row.clone();
-        move |get: &dyn Fn(&Key) -> Option<Row>| stored(get(&key), &id) == before
-    };
-    context.tasks().spawn("scale row", async move {
-        // Of two concurrent writes, the one that adds replicas wins.
-        let _ = match grows {
-            true => mesh.put_if(None, key, body, is_unchanged).await,
-            false => mesh.yield_if(key, body, is_unchanged).await,
-        };
-    });
+    let id = row.service_id.clone();
+    let before = facts.row.clone();
+    let unchanged = SCALES.when_readable(name, move |stored| stored.filter(|it| it.service_id == id) == before);
+    let write = SCALES.put(name, row).only_if(unchanged);
+    // Of two concurrent writes, the one that adds replicas wins.
+    let write = if row.replicas > facts.replicas { write } else { write.yielding() };
+    context.tasks().spawn("scale row", async move { drop(write.apply(&mesh).await) });
 }
 
-/// Deletes the row of a service that was removed or is no longer autoscaled, on its steward.
+/// Deletes the row of a service that was removed or is no longer autoscaled, on its steward. The
+/// collector would be too late for a service that is autoscaled again at once.
 async fn forget(context: Arc<Context>, name: String, id: String) {
-    let key = Key::global(Table::SCALE, &name);
     let subject = id.clone();
-    if context.handle.query(move |core, _| core.is_first_for(&subject)).await == Some(true)
-        && context.mesh.get(key.clone()).await.is_ok_and(|row| stored(row, &id).is_some())
-    {
-        let _ = context.mesh.delete(key, None).await;
+    if context.handle.query(move |core, _| core.is_first_for(&subject)).await == Some(true) {
+        let is_own = SCALES.when(&name, move |row| row.is_some_and(|row| row.service_id == id));
+        let _ = SCALES.delete(&name).only_if(is_own).apply(&context.mesh).await;
     }
-}
-
-fn stored(row: Option<Row>, service_id: &str) -> Option<ScaleRow> {
-    row?.body.parse::<ScaleRow>().ok().filter(|row| row.service_id == service_id)
 }

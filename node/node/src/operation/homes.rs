@@ -8,9 +8,10 @@ use super::{confine, losses, nodes};
 use crate::host::traits::{Content, ContentAdoption};
 use crate::journal::{self, Subject};
 use access::Rights;
+use base::tables::Write;
+use base::tables::shared::VOLUME_HOMES;
 use client::view::{AdoptedVolume, Done, ServiceView};
 use client::{Problem, request};
-use p2p::table::{Body as RowBody, Key, Row, Table};
 use scheduler::core::Core;
 use scheduler::home;
 use scheduler::place::eligible;
@@ -21,21 +22,15 @@ use std::time::Duration;
 /// Maximum time that an adoption waits until the home no longer reports the data as missing.
 const REPORT_WITHIN: Duration = Duration::from_secs(10);
 
-fn key(row: &VolumeHome) -> Key {
-    Key::global(Table::VOLUME_HOME, VolumeHome::key(&row.volume, row.slot))
-}
-
-/// Returns true if the replicated table still contains `row` unchanged. `get` looks up a key in the
-/// table.
-fn is_still(row: &VolumeHome, get: &dyn Fn(&Key) -> Option<Row>) -> bool {
-    get(&key(row)).and_then(|found| found.body.parse::<VolumeHome>().ok()).as_ref() == Some(row)
+/// Returns the write that replaces or deletes `row`, if the table still contains it unchanged.
+fn replace(row: VolumeHome, next: Option<&VolumeHome>) -> Write {
+    let id = VolumeHome::key(&row.volume, row.slot);
+    VOLUME_HOMES.set(&id, next).only_if(VOLUME_HOMES.when(&id, move |found| found == Some(row)))
 }
 
 /// Writes `next` if the table still contains `row`, and returns the name of the write's durability.
 async fn update(context: &Context, call: &Call, row: VolumeHome, next: &VolumeHome) -> Result<String, Problem> {
-    let body = RowBody::json(next).expect("the value serializes to JSON");
-    let is_unchanged = move |get: &dyn Fn(&Key) -> Option<Row>| is_still(&row, get);
-    Ok(durability_name(context.put_if(call, key(next), body, is_unchanged).await?.durability))
+    Ok(durability_name(context.write(call, replace(row, Some(next))).await?.durability))
 }
 
 /// Records that `event` gives up the data of the home in `row`, or its writes since `from_ms`.
@@ -349,22 +344,11 @@ pub(super) async fn removed(
         if next.as_ref() == Some(&row) {
             continue;
         }
-        let key = key(&row);
         // Write only if the volume's location record is unchanged since it was read. Otherwise this
         // could overwrite the result of a volume move that has just finished.
-        let is_unchanged = move |get: &dyn Fn(&Key) -> Option<Row>| is_still(&row, get);
-        let written = match next {
-            None => {
-                let held = context.mesh.get(key.clone()).await?;
-                if !is_unchanged(&|_| held.clone()) {
-                    continue;
-                }
-                context.delete(call, key).await?
-            }
-            Some(next) => {
-                let body = RowBody::json(&next).expect("the value serializes to JSON");
-                context.put_if(call, key, body, is_unchanged).await?
-            }
+        let written = match context.write(call, replace(row, next.as_ref())).await {
+            Err(problem) if next.is_none() && problem.kind == client::ProblemKind::Conflict => continue,
+            written => written?,
         };
         (count, durability) = (count + 1, Some(durability_name(written.durability)));
     }

@@ -4,10 +4,12 @@ use super::context::{Call, Context, Operation, durability_name};
 use super::{disruption, drain};
 use crate::cluster::{capacity, naming, policy};
 use crate::merged_labels;
+use base::tables::Entry;
+use base::tables::shared::NODE_POLICIES;
 use client::view::{Done, NodeView, VolumesAtDrain};
 use client::{Problem, request};
 use container::Amount;
-use p2p::table::{Body as RowBody, Key, Row};
+use p2p::table::Key;
 use scheduler::condition::SubjectType;
 use scheduler::core::Core;
 use scheduler::disruption::{Departure, DisruptionPlan, Effect, EffectKind};
@@ -138,22 +140,19 @@ async fn write(
     key: Key,
     change: impl FnOnce(&mut NodePolicy) -> Result<(), Problem>,
 ) -> Result<String, Problem> {
-    let held = context.mesh.get(key.clone()).await?;
-    let mut policy = match held.as_ref().map(|row| row.body.parse::<NodePolicy>()) {
-        Some(Ok(policy)) => policy,
+    let Entry { value, unchanged } = NODE_POLICIES.entry(&context.mesh, &key.id).await?;
+    let mut policy = match value {
+        Ok(Some(policy)) => policy,
         // A new availability replaces the whole row, but a change of one label would drop the rest.
-        Some(Err(error)) if policy::subject(&key.id).1 => {
+        Err(error) if policy::subject(&key.id).1 => {
             let text = format!("failed to read the node's stored labels: {error}; upgrade shoal on this node");
             return Err(Problem::refused(text));
         }
-        Some(Err(_)) | None => NodePolicy::default(),
+        Err(_) | Ok(None) => NodePolicy::default(),
     };
     policy.v = 1;
     change(&mut policy)?;
-    let body = RowBody::json(&policy).expect("the value serializes to JSON");
-    let wanted = key.clone();
-    let check = move |get: &dyn Fn(&Key) -> Option<Row>| get(&wanted) == held;
-    let written = context.put_if(call, key, body, check).await?;
+    let written = context.write(call, NODE_POLICIES.put(&key.id, &policy).only_if(unchanged)).await?;
     Ok(durability_name(written.durability))
 }
 

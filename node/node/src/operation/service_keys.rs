@@ -5,8 +5,8 @@
 
 use super::context::Context;
 use crate::locks::Consistency;
+use base::tables::shared::SERVICES;
 use locks::{Command, KeyOperation, LockKind, LockName, NODE_KEYS, State, Verb};
-use p2p::table::{Key, Table};
 use scheduler::core::Core;
 use scheduler::lease::Starts;
 use std::collections::BTreeMap;
@@ -65,7 +65,7 @@ pub(super) async fn sweep(context: &Context, before: &Unused) -> Option<Unused> 
     }
     let mut unused = Unused::new();
     for (service, key, version) in keys {
-        if context.mesh.get(Key::global(Table::SERVICE, &service)).await.ok()?.is_some() {
+        if SERVICES.exists(&context.mesh, &service).await.ok()? {
             continue;
         }
         if before.get(&key) == Some(&version) {
