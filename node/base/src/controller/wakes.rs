@@ -1,12 +1,14 @@
 //! The changes that start a pass of a controller.
 
+use crate::tables::Record;
+use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, SelectAll};
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use p2p::Mesh;
-use p2p::mesh::Change;
+use p2p::mesh::Error;
 use p2p::table::Table;
 use std::time::Duration;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 
 /// The default pause after a wake-up, so that one pass reads a burst of changes.
 const BATCH: Duration = Duration::from_millis(20);
@@ -28,28 +30,36 @@ impl Default for Wakes {
     }
 }
 
+fn changes<T: Send + Sync + 'static>(signal: watch::Receiver<T>) -> impl Stream<Item = ()> + Send {
+    stream::unfold(signal, |mut signal| async move {
+        signal.changed().await.ok()?;
+        Some(((), signal))
+    })
+}
+
 impl Wakes {
     /// Wakes when `signal` changes, such as that of a followed table or of the scheduler's state.
     pub fn on<T: Send + Sync + 'static>(self, signal: watch::Receiver<T>) -> Self {
-        self.on_stream(stream::unfold(signal, |mut signal| async move {
-            signal.changed().await.ok()?;
-            Some(((), signal))
-        }))
+        self.on_stream(changes(signal))
     }
 
     /// Wakes when any row of `table` changes, for a controller that keeps no copy of the rows.
     pub fn on_table(self, mesh: &Mesh, table: Table) -> Self {
-        let unsubscribed: Option<mpsc::Receiver<Change>> = None;
-        self.on_stream(stream::unfold((mesh.clone(), unsubscribed), move |(mesh, mut changes)| async move {
-            if let Some(open) = &mut changes
-                && open.recv().await.is_some()
-            {
-                while open.try_recv().is_ok() {}
-            } else {
-                // A new subscription wakes too, because it lacks the earlier changes.
-                changes = Some(mesh.watch(table).await.ok()?);
-            }
-            Some(((), (mesh, changes)))
+        let mesh = mesh.clone();
+        self.on_subscription(Box::pin(async move { mesh.signal(table, Box::new(|_| true)).await }))
+    }
+
+    /// Wakes when a row of `record` changes.
+    pub fn on_record<T: Send + 'static>(self, mesh: &Mesh, record: &'static Record<T>) -> Self {
+        let mesh = mesh.clone();
+        self.on_subscription(Box::pin(async move { record.signal(&mesh).await }))
+    }
+
+    fn on_subscription(self, subscribe: BoxFuture<'static, Result<watch::Receiver<()>, Error>>) -> Self {
+        self.on_stream(stream::once(subscribe).flat_map(stream::iter).flat_map(|mut signal| {
+            // A new subscription wakes too, because it lacks the earlier changes.
+            signal.mark_changed();
+            changes(signal)
         }))
     }
 

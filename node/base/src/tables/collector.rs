@@ -4,6 +4,7 @@
 //! a partition can write them again.
 
 use super::{Condition, Record, Write};
+use crate::controller::{Controller, Failure, Next, RunsOn, Stage, Turn};
 use p2p::Mesh;
 use p2p::mesh::Error;
 use p2p::table::{Key, Row, Table, Version};
@@ -11,6 +12,9 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::time::Duration;
 use tokio::time::Instant;
+
+/// The pause between two sweeps. A row without an owner only takes space.
+const SWEEP_EVERY: Duration = Duration::from_secs(60);
 
 /// The object that a row must not outlast.
 #[derive(Debug)]
@@ -88,6 +92,21 @@ impl Collector {
             }
         }
         Ok(())
+    }
+}
+
+impl Controller for Collector {
+    const NAME: &'static str = "row collector";
+    const RUNS_ON: RunsOn = RunsOn::FirstMember;
+    const NEEDS: Stage = Stage::Current;
+
+    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+        self.sweep().await?;
+        Ok(Next::After(SWEEP_EVERY))
+    }
+
+    fn stand_down(&mut self) {
+        self.orphans.clear();
     }
 }
 

@@ -1,11 +1,11 @@
-//! Reads the tables of networks, their members and floating addresses. Malformed rows are skipped.
+//! Reads the tables of networks, their members and floating addresses.
 
 use crate::worker_addresses::{self, Confirmed};
+use base::tables::{Format, Ids, Owner, Record, Table, require, split_owned_id};
 use container::overlay::{NETWORK, Overlay, overlap};
 use ipnet::IpNet;
 use p2p::Mesh;
 use p2p::mesh::Error;
-use p2p::table::{Body, Key, Row, Table};
 use scheduler::discovery::topology::Member;
 use serde::{Deserialize, Serialize};
 use service::{FloatingAddress, MemberRow, NodeId, check_name};
@@ -19,6 +19,41 @@ pub(crate) const ID_CHARS: usize = 25;
 /// The key of a [`Rotation`] in the table `network`. No network can have this name.
 const ROTATION: &str = "/rotation";
 
+/// The overlay networks apart from `mesh`, by name.
+pub(crate) static OVERLAYS: Record<Overlay> = Record {
+    table: Table::NETWORK,
+    ids: Ids::Matching(|id| !id.contains('/')),
+    format: Format::JSON,
+    check: |id, overlay| {
+        require(overlay.name == id && id != NETWORK && check_name(id).is_ok(), "it has a wrong name")?;
+        require(overlay.v == 1 && overlay.check_subnets().is_ok(), "it has another version or invalid subnets")
+    },
+    owner: Owner::User,
+};
+/// The containers on overlay networks, by `NODE/CONTAINER`.
+pub(crate) static MEMBERS: Record<MemberRow> = Record {
+    table: Table::NETWORK_MEMBER,
+    ids: Ids::All,
+    format: Format::JSON,
+    check: |_, row| require(row.v == 1, "it has another version"),
+    owner: Owner::Node,
+};
+/// The floating addresses, by address.
+pub(crate) static ADDRESSES: Record<FloatingAddress> = Record {
+    table: Table::ADDRESS,
+    ids: Ids::All,
+    format: Format::JSON,
+    check: |id, row| require(row.v == 1 && row.ip.to_string() == id, "it has another version or address"),
+    owner: Owner::User,
+};
+static ROTATIONS: Record<Rotation> = Record {
+    table: Table::NETWORK,
+    ids: Ids::Matching(|id| id == ROTATION),
+    format: Format::JSON,
+    check: |_, _| Ok(()),
+    owner: Owner::Mesh,
+};
+
 /// A request that all nodes replace their WireGuard keys.
 #[derive(Debug, Serialize, Deserialize)]
 struct Rotation {
@@ -28,32 +63,22 @@ struct Rotation {
 
 /// Asks all nodes to replace their WireGuard keys.
 pub(crate) async fn request_rotation(mesh: &Mesh) -> Result<(), Error> {
-    let body = Body::json(&Rotation { v: 1, id: kernel::random::new_id() }).expect("the value serializes to JSON");
-    mesh.put(Key::global(Table::NETWORK, ROTATION), body).await.map(drop)
+    ROTATIONS.put(ROTATION, &Rotation { v: 1, id: kernel::random::new_id() }).apply(mesh).await.map(drop)
 }
 
 /// Returns the overlay networks apart from `mesh`, sorted by name.
 pub(crate) async fn overlays(mesh: &Mesh) -> Result<Vec<Overlay>, Error> {
-    let parse = |row: Row| {
-        let overlay: Overlay = row.body.parse().ok()?;
-        let is_named = row.key.id == overlay.name && overlay.name != NETWORK;
-        let is_valid = overlay.v == 1 && check_name(&overlay.name).is_ok() && overlay.check_subnets().is_ok();
-        (is_named && is_valid).then_some(overlay)
-    };
-    let rows = mesh.rows_with(Table::NETWORK, "", true).await?;
-    let mut overlays: Vec<Overlay> = rows.into_iter().filter_map(parse).collect();
-    overlays.sort_by(|one, other| one.name.cmp(&other.name));
-    Ok(overlays)
+    OVERLAYS.values(mesh).await
 }
 
 /// Returns the published containers of all nodes, apart from those started by hand on workers.
 pub(crate) async fn members(mesh: &Mesh) -> Result<Vec<Member>, Error> {
-    let parse = |row: Row| {
-        let body = row.body.parse::<MemberRow>().ok().filter(|body| body.v == 1)?;
+    let member = |(id, row): (String, MemberRow)| {
+        let (node, container) = split_owned_id(&id)?;
         Some(Member {
-            node: NodeId::new(row.key.owner()?),
-            container: row.key.rest().to_owned(),
-            row: body,
+            node: NodeId::new(node),
+            container: container.to_owned(),
+            row,
             link: None,
             project: None,
             confirmed_ms: None,
@@ -62,15 +87,13 @@ pub(crate) async fn members(mesh: &Mesh) -> Result<Vec<Member>, Error> {
     let mut workers = mesh.members().await?;
     workers.retain(|node| node.role == p2p::membership::Role::Worker && !node.is_self);
     let workers: BTreeSet<NodeId> = workers.into_iter().map(|node| NodeId::new(node.id)).collect();
-    let all = mesh.rows_with(Table::NETWORK_MEMBER, "", true).await?.into_iter().filter_map(parse);
+    let all = MEMBERS.list(mesh).await?.into_iter().filter_map(member);
     Ok(all.filter(|member| member.row.instance.is_some() || !workers.contains(&member.node)).collect())
 }
 
 /// Returns the floating addresses.
 pub(crate) async fn addresses(mesh: &Mesh) -> Result<Vec<FloatingAddress>, Error> {
-    let parse =
-        |row: Row| row.body.parse().ok().filter(|own: &FloatingAddress| own.v == 1 && own.ip.to_string() == row.key.id);
-    Ok(mesh.rows_with(Table::ADDRESS, "", true).await?.into_iter().filter_map(parse).collect())
+    ADDRESSES.values(mesh).await
 }
 
 /// The contents of the tables.
@@ -147,8 +170,7 @@ impl Watcher {
             return Ok(None);
         }
         let mesh = &self.mesh;
-        let rotation =
-            mesh.get(Key::global(Table::NETWORK, ROTATION)).await?.and_then(|row| row.body.parse::<Rotation>().ok());
+        let rotation = ROTATIONS.get(mesh, ROTATION).await?;
         let mut overlays = overlays(mesh).await?;
         Ok(Some(Rows {
             clashes: settle_clashes(&mut overlays),

@@ -7,12 +7,15 @@
 use super::context::{Call, Context};
 use crate::backups::{quiet, schedule};
 use access::{Rights, Role};
+use base::tables::Collector;
+use base::tables::shared::{ROLLOUTS, SCALES};
 use p2p::mesh::Actor;
 use p2p::supervisor::Supervisor;
 use std::sync::Arc;
 
 /// Spawns the controllers. The node exits if one of them ends.
 pub(crate) fn start(context: &Arc<Context>, tasks: &mut Supervisor) {
+    context.controllers.spawn(tasks, Collector::new(context.mesh.clone(), vec![&ROLLOUTS, &SCALES]));
     tasks.spawn("one-off tasks", super::one_off::remove_abandoned(Arc::clone(context)));
     tasks.spawn("backup jobs", super::volume_backups::jobs::serve(Arc::clone(context)));
     context.controllers.spawn(tasks, schedule::Schedule::new(backup_schedule(Arc::clone(context))));
