@@ -4,6 +4,7 @@
 //! and every member keeps a copy of the rows for the host's other processes. A registry without
 //! accounts is open to all, so a change of mesh removes only the credentials from that copy.
 
+use crate::error::brief;
 use crate::startup::Startup;
 use access::Role;
 use access::directory::{Directory, KEY_PREFIX, Refusal, Rows, Write};
@@ -29,7 +30,7 @@ const ROBOT_NOTICE_MS: u64 = 14 * 86_400_000;
 const EVICTED: &str = "evicted";
 
 /// The current problem with the host's file of accounts.
-pub(crate) type Health = Arc<Mutex<Option<Symptom>>>;
+type Health = Arc<Mutex<Option<Symptom>>>;
 
 /// An API token as stored in the replicated `api-token` table (format version 1).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -165,8 +166,14 @@ fn project_of_row(directory: &Directory, key: &Key, body: Option<&p2p::table::Bo
     directory.owner(name).map(|(_, project)| project.id.clone())
 }
 
+fn symptoms(identity: &Identity) -> Vec<Symptom> {
+    let issuers = identity.oidc_failures().into_iter();
+    let issuers = issuers.map(|failure| Symptom::Oidc { issuer: failure.issuer, error: brief(&failure.cause) });
+    issuers.chain(expiring_robots(&identity.directory(), kernel::time::now_ms())).collect()
+}
+
 /// Reports the robots near their expiry, except those that were made for a short task.
-pub(crate) fn expiring_robots(directory: &Directory, now_ms: u64) -> Option<Symptom> {
+fn expiring_robots(directory: &Directory, now_ms: u64) -> Option<Symptom> {
     let due = directory.robots.values().filter(|robot| is_expiring(robot.created_ms, robot.expires_ms, now_ms));
     let mut names: Vec<String> = due.map(|robot| format!("{}/{}", robot.project, robot.name)).collect();
     names.sort();
@@ -232,8 +239,12 @@ pub(crate) async fn start(node: &mut Startup) -> Result<Identity, p2p::mesh::Err
     if let Some(file) = node.engine.roots().map(|roots| FileStore::new(&roots.data)) {
         let failure = adopt(&mesh, &identity, &file).await.err();
         failure.iter().for_each(|error| warn!("the mesh does not know the accounts of this host: {error}"));
-        node.tasks.spawn("copy of the accounts", keep_copy(identity.clone(), file, failure, node.accounts.clone()));
+        let health = Health::default();
+        node.symptoms.add(&health, |health| Vec::from_iter(kernel::sync::locked(health).clone()));
+        node.tasks.spawn("copy of the accounts", keep_copy(identity.clone(), file, failure, health));
     }
+    node.symptoms.add(&identity, symptoms);
+    node.defer("OIDC issuers", identity.clone().retry_issuers());
     node.tasks.spawn("session keys", follow_evictions(mesh.clone(), identity.clone()));
     let follower = identity.clone();
     // A change of an API token also refreshes, because that makes open streams check their caller.

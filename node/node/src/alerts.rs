@@ -109,6 +109,7 @@ pub(crate) async fn start(node: &mut Startup, fleet: &Fleet) -> Result<Alerts, E
     }
     node.defer("condition alerts", conditions::follow(context.clone()));
     node.defer("rule groups", groups::run(context));
+    node.symptoms.add(&(alerts.clone(), fleet.clone()), |(alerts, fleet)| alerts.symptoms(fleet));
     Ok(alerts)
 }
 

@@ -368,5 +368,6 @@ pub(crate) async fn start(node: &mut Startup, secrets: Secrets) -> Result<Backup
     backups.serve(&mut node.tasks).await?;
     backups.serve_delegates(&mut node.tasks).await?;
     node.defer("backup handover", handover::follow(backups.clone()));
+    node.symptoms.add_async(&backups, |backups| async move { backups.symptoms().await.unwrap_or_default() });
     Ok(backups)
 }

@@ -74,9 +74,10 @@ struct Server {
 }
 
 /// Starts the servers that the node's options ask for.
-pub(crate) fn start(node: &mut Startup, network: &Network) -> Problems {
+pub(crate) fn start(node: &mut Startup, network: &Network) {
     let catalog = node.catalog.clone();
     let problems = Problems::default();
+    node.symptoms.add(&problems, Problems::symptoms);
     let handle = node.handle.clone();
     let mesh = node.mesh.clone();
     let server = |port| Server {
@@ -96,7 +97,6 @@ pub(crate) fn start(node: &mut Startup, network: &Network) -> Problems {
     } else if let Err(error) = delegate(&*engine, None) {
         locked(&problems.0).insert(Port::Resolvers, text::error::chain(&error));
     }
-    problems
 }
 
 /// Tells the resolvers of this host where to send queries for `*.consul`.

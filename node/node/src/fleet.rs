@@ -40,6 +40,7 @@ use observe::series::Millis;
 use p2p::Mesh;
 use p2p::membership::{Liveness, Member};
 use p2p::mesh::Actor;
+use scheduler::condition::report::Symptom;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serve::limiter::{Limiter, Party, Permit};
@@ -520,6 +521,16 @@ pub(crate) async fn start(
         spawner.spawn("metrics backfill", backfill::run(sampled.clone()));
         summaries::sample(sampled).await;
     });
+    node.symptoms.add(&fleet, symptoms);
     node.defer("task history", history::record(fleet.clone()));
     Ok(fleet)
+}
+
+/// Returns the failures of forwarding and of Consul's API.
+fn symptoms(fleet: &Fleet) -> Vec<Symptom> {
+    let Some(process) = fleet.process() else { return Vec::new() };
+    let mut symptoms = process.forwarded.symptoms(now_ms());
+    let error = kernel::sync::locked(&process.consul_errors).values().next().cloned();
+    symptoms.extend(error.map(|error| Symptom::ConsulApi { error }));
+    symptoms
 }

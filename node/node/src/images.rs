@@ -55,6 +55,8 @@ pub(crate) async fn start(
         pushes: Arc::clone(&pushes),
     };
     node.defer("mirror", mirror::follow(context));
+    node.symptoms
+        .add_async(&node.mesh, |mesh| async move { mirror::health::symptoms(&mesh).await.unwrap_or_default() });
     Ok(pushes)
 }
 

@@ -50,14 +50,14 @@ impl Problems {
 }
 
 /// Starts the tasks, unless the node has no container engine and thus no logs.
-pub(crate) fn start(node: &mut Startup, fleet: &Fleet, edge: Edge) -> Problems {
+pub(crate) fn start(node: &mut Startup, fleet: &Fleet, edge: Edge) {
     let problems = Problems::default();
-    let Ok(host) = fleet.host() else { return problems };
+    node.symptoms.add(&problems, Problems::symptoms);
+    let Ok(host) = fleet.host() else { return };
     if let Some(folder) = edge.folder().map(std::path::Path::to_owned) {
         node.defer("access log", requests::copy(fleet.clone(), Arc::clone(host), folder, edge, problems.clone()));
     }
     if let Some(address) = node.options.gelf {
         node.defer("GELF", gelf::receive(Arc::clone(host), address, problems.clone()));
     }
-    problems
 }

@@ -25,6 +25,8 @@ pub(crate) async fn start(node: &mut Startup) -> Result<Locks, p2p::mesh::Error>
     let is_worker = mesh.role(mesh.id()).await? < Role::Member;
     let host = Arc::new(MeshHost { mesh: mesh.clone(), is_worker });
     let locks = Locks::new(NodeId(mesh.id().0), host, Arc::new(node.options.mesh.dir.join(FILE)));
+    let source = (locks.clone(), node.options.mesh.dir.clone());
+    node.symptoms.add_async(&source, |(locks, folder)| async move { symptoms(&locks, &folder).await });
     if is_worker {
         return Ok(locks);
     }
@@ -58,7 +60,7 @@ pub fn problem(error: Error) -> Problem {
 }
 
 /// Returns the problems of the group that this node has to report.
-pub(crate) async fn symptoms(locks: &Locks, folder: &Path) -> Vec<Symptom> {
+async fn symptoms(locks: &Locks, folder: &Path) -> Vec<Symptom> {
     let symptom = |trouble| match trouble {
         Trouble::Split(text) => Symptom::LocksSplit { text: brief(&text) },
         Trouble::NoMajority(text) => Symptom::LocksNoMajority { text: brief(&text) },

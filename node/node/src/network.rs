@@ -139,15 +139,11 @@ pub(crate) async fn prepare(node: &Startup, facts: &mut NodeFacts) -> Key {
     key
 }
 
-/// Starts maintaining and probing the networks. Also returns a handle to their current problems.
-pub(crate) fn start(
-    node: &mut Startup,
-    facts: NodeFacts,
-    key: Key,
-    edge: Edge,
-) -> (Network, watch::Receiver<Vec<Symptom>>) {
+/// Starts maintaining and probing the networks.
+pub(crate) fn start(node: &mut Startup, facts: NodeFacts, key: Key, edge: Edge) -> Network {
     let (targets_tx, targets) = watch::channel(paths::Targets::default());
-    let (symptoms_tx, symptoms) = watch::channel(Vec::new());
+    let (symptoms_tx, symptoms) = watch::channel(Vec::<Symptom>::new());
+    node.symptoms.add(&symptoms, |symptoms| symptoms.borrow().clone());
     let (state_tx, state) = watch::channel(State::default());
     let (refreshes_tx, refreshes) = mpsc::channel(REQUESTS_MAX);
     let (joins_tx, joins) = mpsc::channel(REQUESTS_MAX);
@@ -182,7 +178,7 @@ pub(crate) fn start(
         keeper: keeper.clone(),
     };
     node.defer("traffic", traffic::follow(context, carriers::Carriers::new(key, probes), joins, refreshes));
-    (Network { stale_rows, refreshes: refreshes_tx, state, keeper }, symptoms)
+    Network { stale_rows, refreshes: refreshes_tx, state, keeper }
 }
 
 /// Returns true if the tunnel of `node` runs without its node process, and so learns no new key.

@@ -81,8 +81,7 @@ impl Process {
         let locks = crate::locks::start(&mut node).await?;
         let templates = crate::templates::Templates::start(&node, locks.clone()).await?;
         let worker =
-            instances::start(&mut node, facts.clone(), secrets.clone(), templates.clone(), &pushes, registry.clone())
-                .await?;
+            instances::start(&mut node, facts.clone(), secrets.clone(), templates, &pushes, registry.clone()).await?;
         let volumes = volumes::start(&mut node, worker.fetches()).await?;
         let backups = crate::backups::start(&mut node, secrets.clone()).await?;
         let (address, tls_endpoint) = tls.unzip();
@@ -90,27 +89,20 @@ impl Process {
             fleet::start(&mut node, observed, routes.edge.clone(), address, identity, Arc::clone(&journal)).await?;
         crate::recorder::start(&mut node, &fleet, &routes);
         crate::forward::start(&mut node, &fleet, secrets);
-        let (network, symptoms) = network::start(&mut node, facts.clone(), key, routes.edge.clone());
-        let intake = crate::intake::start(&mut node, &fleet, routes.edge.clone());
+        let network = network::start(&mut node, facts.clone(), key, routes.edge.clone());
+        crate::intake::start(&mut node, &fleet, routes.edge.clone());
         let alerts = crate::alerts::start(&mut node, &fleet).await?;
-        let consul_dns = crate::consul_dns::start(&mut node, &network);
-        let consul_dns: health::Symptoms = Box::new(move || consul_dns.symptoms());
+        crate::consul_dns::start(&mut node, &network);
         let registrations = crate::registrations::start(&mut node).await?;
-        health::start(
-            &mut node,
-            &routes,
-            symptoms,
-            intake,
-            fleet.clone(),
-            &alerts,
-            &registrations,
-            consul_dns,
-            &locks,
-            templates,
-            backups.clone(),
-            registry.clone(),
-        )
-        .await?;
+        crate::project_policies::start(&mut node);
+        node.symptoms.add(&node.catalog, crate::catalog::Catalogs::symptoms);
+        node.symptoms.add(&(registry.clone(), fleet.clone()), |(registry, fleet)| {
+            registry.symptoms(fleet.process().and_then(|process| process.registry.get()).map(|served| &**served))
+        });
+        node.symptoms.add_async(&node.mesh, |mesh| async move {
+            crate::notifications::failures(&mesh).await.unwrap_or_default()
+        });
+        health::start(&mut node).await?;
         let writer = cluster::start(&mut node);
         services::start(&mut node, inputs, &facts, worker.clone(), routes.edge.clone(), network.clone(), &writer)
             .await?;

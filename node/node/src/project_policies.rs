@@ -3,8 +3,10 @@
 use crate::Handle;
 use crate::error::brief;
 use crate::host::traits::Engine;
+use crate::startup::Startup;
 use access::directory::policy::{ContainerPolicy, Policies};
 use access::directory::{Directory, PortRange};
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn};
 use ipnet::IpNet;
 use p2p::Mesh;
 use p2p::mesh::{Change, Error};
@@ -68,8 +70,16 @@ pub(crate) async fn of_service(mesh: &Mesh, spec: &ServiceSpec) -> Result<Contai
     Ok(read(mesh).await?.projects.remove(id).unwrap_or_default())
 }
 
+/// Starts enforcing the policies on this host.
+pub(crate) fn start(node: &mut Startup) {
+    node.control(DiskGuard(node.engine.clone()));
+    let (failures, symptoms) = watch::channel(Vec::<Symptom>::new());
+    node.symptoms.add(&symptoms, |symptoms| symptoms.borrow().clone());
+    node.defer("project limits", follow(node.mesh.clone(), node.handle.clone(), node.engine.clone(), failures));
+}
+
 /// Keeps the parent cgroups and the lost ports up to date, and stores the failures in `health`.
-pub(crate) async fn follow(mesh: Mesh, handle: Handle, engine: Arc<dyn Engine>, health: watch::Sender<Vec<Symptom>>) {
+async fn follow(mesh: Mesh, handle: Handle, engine: Arc<dyn Engine>, health: watch::Sender<Vec<Symptom>>) {
     // Each round subscribes before it reads, so it misses no change. Only a stopped mesh fails.
     while let Ok(mut accounts) = mesh.watch(Table::ACCOUNT).await
         && let Ok(mut copies) = mesh.watch(Table::NETWORK).await
@@ -87,23 +97,21 @@ pub(crate) async fn follow(mesh: Mesh, handle: Handle, engine: Arc<dyn Engine>, 
     }
 }
 
-/// Stops the projects that fill a disk, and stores them in `health`. A measurement can take long,
-/// so [`follow`] does not wait for it.
-pub(crate) async fn guard_disks(engine: Arc<dyn Engine>, health: watch::Sender<Vec<Symptom>>) {
-    let mut has_failed = false;
-    loop {
-        let host = Arc::clone(&engine);
-        let enforced = crate::blocking(move || host.enforce_disk_shares()).await;
-        let had_failed = std::mem::replace(&mut has_failed, enforced.is_err());
-        match enforced {
-            Ok(ids) => {
-                health.send_replace(ids.into_iter().map(|project_id| Symptom::DiskShare { project_id }).collect());
-            }
-            Err(_) if had_failed => {}
-            // Only listings fail, and the inventory makes that a condition.
-            Err(error) => tracing::warn!("failed to measure the disk usage of projects: {error}"),
-        }
-        tokio::time::sleep(DISK_CHECK_EVERY).await;
+/// Stops the projects that fill a disk. A measurement can take long, so [`follow`] does not wait
+/// for it.
+struct DiskGuard(Arc<dyn Engine>);
+
+impl Controller for DiskGuard {
+    const NAME: &'static str = "disk shares";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    const NEEDS: Stage = Stage::Starting;
+    const RETRY_MAX: Duration = DISK_CHECK_EVERY;
+
+    async fn reconcile(&mut self, turn: &Turn) -> Result<Next, Failure> {
+        let host = Arc::clone(&self.0);
+        let stopped = crate::blocking(move || host.enforce_disk_shares()).await?;
+        turn.report(stopped.into_iter().map(|project_id| Symptom::DiskShare { project_id }).collect());
+        Ok(Next::After(DISK_CHECK_EVERY))
     }
 }
 

@@ -71,6 +71,7 @@ pub(crate) async fn start(node: &mut Startup) -> Result<Registrations, p2p::mesh
     let registrations = Registrations::new(registry, node.clock, unreadable);
     node.defer("registered checks", registrations.clone().run_checks());
     node.defer("registrations", store.follow(registrations.clone()));
+    node.symptoms.add(&registrations, Registrations::symptoms);
     Ok(registrations)
 }
 

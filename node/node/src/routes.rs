@@ -2,6 +2,7 @@
 
 pub mod certificates;
 pub mod edge;
+mod health;
 
 use crate::NodeError;
 use crate::host::traits::Engine;
@@ -40,5 +41,6 @@ pub(crate) async fn start(node: &mut Startup, secrets: Secrets, identity: Identi
     };
     node.defer("HTTP routes", edge::task::follow(context));
     node.control(certificates::Upkeep::new(certificates.clone(), node.handle.clone()));
+    health::report(node, &edge, &certificates);
     Ok(Routes { edge, certificates })
 }

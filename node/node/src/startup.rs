@@ -7,9 +7,8 @@ use base::symptoms::Symptoms;
 use futures::future::BoxFuture;
 use p2p::Mesh;
 use p2p::supervisor::Supervisor;
-use scheduler::condition::report::Symptom;
 use service::NodeId;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use tokio::sync::{Notify, mpsc};
 
 /// Capacity of the scheduler's input channel.
@@ -26,8 +25,6 @@ pub(crate) struct Startup {
     /// Wakes the task that maintains container networking.
     pub(crate) network_changed: Arc<Notify>,
     pub(crate) catalog: crate::catalog::Catalogs,
-    /// The current problem with the host's file of accounts.
-    pub(crate) accounts: Arc<Mutex<Option<Symptom>>>,
     pub(crate) controllers: Controllers,
     pub(crate) symptoms: Symptoms,
     /// The tasks that run already.
@@ -59,7 +56,6 @@ impl Startup {
                 handle,
                 network_changed,
                 catalog: Default::default(),
-                accounts: Default::default(),
                 controllers: Controllers::default(),
                 symptoms: Symptoms::default(),
                 tasks,

@@ -59,6 +59,7 @@ impl Templates {
             followed: Arc::default(),
         };
         templates.resume().await;
+        node.symptoms.add(&templates, Self::symptoms);
         Ok(templates)
     }
 

@@ -2,26 +2,34 @@
 
 use crate::error::brief;
 use crate::host::traits::{Census, Engine, TableHealth};
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
 use scheduler::condition::report::Symptom;
 use std::sync::Arc;
-use tokio::sync::watch;
 
-/// Checks the table until the node stops, and stores the symptoms in `health`.
-pub(super) async fn follow(engine: Arc<dyn Engine>, health: watch::Sender<Vec<Symptom>>) {
-    let mut census = Census::default();
-    loop {
-        tokio::time::sleep(census.interval()).await;
-        let host = Arc::clone(&engine);
-        let check = move || {
-            let found = match host.check_connections(&mut census) {
-                Ok(table) => symptoms(table),
-                Err(error) => vec![Symptom::ConnectionLimits { error: brief(&error.to_string()) }],
-            };
-            (census, found)
-        };
-        let Ok((checked, found)) = crate::spawn_blocking(check).await else { return };
-        census = checked;
-        health.send_replace(found);
+pub(super) struct Conntrack {
+    pub(super) engine: Arc<dyn Engine>,
+    pub(super) census: Census,
+}
+
+impl Controller for Conntrack {
+    const NAME: &'static str = "conntrack table";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    const NEEDS: Stage = Stage::Starting;
+
+    fn wakes(&mut self) -> Wakes {
+        Wakes::default().first_after(self.census.interval())
+    }
+
+    async fn reconcile(&mut self, turn: &Turn) -> Result<Next, Failure> {
+        let host = Arc::clone(&self.engine);
+        let mut census = std::mem::take(&mut self.census);
+        let (checked, census) = crate::spawn_blocking(move || (host.check_connections(&mut census), census)).await?;
+        self.census = census;
+        turn.report(match checked {
+            Ok(table) => symptoms(table),
+            Err(error) => vec![Symptom::ConnectionLimits { error: brief(&error.to_string()) }],
+        });
+        Ok(Next::After(self.census.interval()))
     }
 }
 

@@ -1,27 +1,29 @@
 //! Watches the kernel's host-wide counts that no cgroup divides.
 
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn};
 use scheduler::condition::report::Symptom;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tokio::sync::watch;
 
 const CHECK_EVERY: Duration = Duration::from_secs(10);
 /// An overflow is over within seconds, so it is reported for this many checks.
 const OVERFLOW_CHECKS: u32 = 30;
 
-/// Checks the counts until the node stops, and stores the symptoms in `health`.
-pub(super) async fn follow(health: watch::Sender<Vec<Symptom>>) {
-    let mut counts = Counts::default();
-    loop {
-        health.send_replace(counts.check(|path| std::fs::read_to_string(format!("/proc/{path}")).ok()));
-        tokio::time::sleep(CHECK_EVERY).await;
-    }
-}
-
 #[derive(Default)]
-struct Counts {
+pub(super) struct Counts {
     /// For each neighbour table: its overflows so far, and the checks that still report the last.
     overflows: BTreeMap<&'static str, (u64, u32)>,
+}
+
+impl Controller for Counts {
+    const NAME: &'static str = "kernel counts";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    const NEEDS: Stage = Stage::Starting;
+
+    async fn reconcile(&mut self, turn: &Turn) -> Result<Next, Failure> {
+        turn.report(self.check(|path| std::fs::read_to_string(format!("/proc/{path}")).ok()));
+        Ok(Next::After(CHECK_EVERY))
+    }
 }
 
 impl Counts {

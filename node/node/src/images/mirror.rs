@@ -3,6 +3,7 @@
 //!
 //! [`scheduler::mirror`] decides when this node should run a policy. The engine copies the images.
 
+pub(super) mod health;
 mod ledger;
 pub(crate) mod logins;
 

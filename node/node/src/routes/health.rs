@@ -1,13 +1,17 @@
 //! Checks this node's HTTP proxy, the backends of its routes, and the statuses that clients get.
 
-use super::brief;
+use crate::error::brief;
+use crate::routes::certificates::Certificates;
 use crate::routes::edge::proxy;
 use crate::routes::edge::{Edge, State};
+use crate::startup::Startup;
+use client::view::{CertificateState, CertificateView};
 use routes::Route;
 use routes::control::{Answers, Request};
 use scheduler::condition::report::Symptom;
 use service::Ms;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The proxy counts as frozen if it takes longer to send its statistics.
@@ -21,13 +25,28 @@ const FAILURES_MIN: u64 = 5;
 /// Maximum number of services that one symptom names, which keeps the published row small.
 const SERVICES_MAX: usize = 256;
 
+/// Lets each round of the health task check the proxy, the routes and the certificates.
+pub(super) fn report(node: &Startup, edge: &Edge, certificates: &Certificates) {
+    let monitor = Arc::new(tokio::sync::Mutex::new(Monitor::default()));
+    node.symptoms.add_async(&(monitor, edge.clone(), node.clock), |(monitor, edge, clock)| async move {
+        monitor.lock().await.check(&edge, clock.now()).await
+    });
+    node.symptoms.add(certificates, |all| all.loaded().into_iter().filter_map(certificate).collect());
+}
+
+fn certificate(view: CertificateView) -> Option<Symptom> {
+    let expired = (view.state == CertificateState::Expired).then_some("it has expired");
+    let error = brief(view.error.as_deref().or(expired)?);
+    Some(Symptom::Certificate { name: view.name, error, is_usable: view.state == CertificateState::Valid })
+}
+
 /// The recent counters of each route, by its name.
 #[derive(Debug, Default)]
-pub(super) struct Monitor(BTreeMap<String, Window>);
+struct Monitor(BTreeMap<String, Window>);
 
 impl Monitor {
     /// Returns the symptoms of the proxy and its routes.
-    pub(super) async fn check(&mut self, edge: &Edge, now: Ms) -> Vec<Symptom> {
+    async fn check(&mut self, edge: &Edge, now: Ms) -> Vec<Symptom> {
         let before = std::mem::take(&mut self.0);
         let (Some(state), Some(folder)) = (edge.state(), edge.folder()) else { return Vec::new() };
         let routes = &state.plan.routes;
