@@ -72,7 +72,11 @@ impl Call {
     }
 
     pub(crate) fn parse<R: client::Request>(&self) -> Result<R, Problem> {
-        parse_apart(&self.input.body, || R::from_http(&self.input))
+        self.parse_with(R::from_http)
+    }
+
+    pub(crate) fn parse_with<T>(&self, decode: fn(&Input) -> Result<T, Problem>) -> Result<T, Problem> {
+        parse_apart(&self.input.body, || decode(&self.input))
     }
 
     pub(crate) fn header(&self, name: &str) -> Option<&str> {

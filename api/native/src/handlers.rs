@@ -9,15 +9,17 @@ use crate::reply::{self, Answer};
 use crate::terminal::Handshake;
 use client::endpoint::Endpoint;
 use client::{Problem, request};
-use node::operation::{FleetOperation, Operation};
-use std::any::TypeId;
+use node::fleet::Fleet;
+use node::operation::{Context, Decode, Decoder, Served};
 use std::ffi::OsString;
 use std::sync::{Arc, LazyLock};
+
+static OPERATIONS: LazyLock<Vec<Served>> = LazyLock::new(Served::all);
 
 /// Every endpoint with its handler.
 pub(crate) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
     let mut routes = vec![
-        on_fleet::<request::Session>(),
+        Route::new::<request::Session>(|backend, call| Box::pin(operation(backend, call))),
         Route::new::<request::Rows>(|backend, call| Box::pin(rows(backend, call))),
         Route::new::<request::KvList>(|backend, call| Box::pin(keys(backend, call))),
         Route::new::<request::Events>(|backend, call| Box::pin(events(backend, call))),
@@ -31,29 +33,12 @@ pub(crate) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
         Route::new::<request::Logout>(|_, _| Box::pin(no_session())),
         Route::new::<request::OpenApi>(|_, _| Box::pin(async { Ok(reply::ok(&openapi::document(endpoints()))) })),
     ];
-    routes.extend(client::cluster_endpoints!(on_node));
-    routes.extend(client::service_endpoints!(on_node));
-    routes.extend(client::progress_endpoints!(with_progress));
-    routes.extend(client::mesh_backup_endpoints!(with_progress));
-    routes.extend(client::network_endpoints!(on_node));
-    routes.extend(client::notification_endpoints!(on_node));
-    routes.extend(client::forwarding_endpoints!(on_node));
-    routes.extend(client::alert_endpoints!(on_node));
-    routes.extend(client::lock_endpoints!(on_node));
-    routes.extend(client::quota_endpoints!(on_node));
-    routes.extend(client::registry_endpoints!(on_node));
-    routes.extend(client::repository_endpoints!(on_node_or_host));
-    routes.extend(client::route_endpoints!(on_node));
-    routes.extend(client::storage_endpoints!(on_node));
-    routes.extend(client::template_endpoints!(on_node));
-    routes.extend(client::volume_backup_endpoints!(on_node));
-    routes.extend(client::fleet_endpoints!(on_fleet));
-    routes.extend(client::host_network_endpoints!(on_fleet));
-    routes.extend(client::volume_endpoints!(on_node_or_host));
-    routes.extend(client::panel_endpoints!(on_fleet));
-    routes.extend(client::account_endpoints!(on_fleet));
-    routes.extend(client::oidc_endpoints!(on_fleet));
-    routes.extend(client::project_endpoints!(on_node_or_host));
+    for served in OPERATIONS.iter() {
+        if routes.iter().all(|route| route.endpoint.name != served.endpoint.name) {
+            routes
+                .push(Route { endpoint: served.endpoint, handler: |backend, call| Box::pin(operation(backend, call)) });
+        }
+    }
     routes
 });
 
@@ -67,45 +52,34 @@ pub(crate) fn endpoints() -> impl Iterator<Item = &'static Endpoint> {
 #[derive(Debug, Clone)]
 pub(crate) struct ServerArguments(pub(crate) Arc<[OsString]>);
 
-fn on_node<R: Operation>() -> Route {
-    if TypeId::of::<R>() == TypeId::of::<request::SilenceAdd>() {
-        return Route::new::<R>(|backend, call| Box::pin(add_silence(backend, call)));
+/// Runs the operation of the call's endpoint.
+async fn operation(backend: Backend, call: Call) -> Answer {
+    let served = OPERATIONS.iter().find(|served| served.endpoint.name == call.endpoint.name);
+    match served.expect("only the endpoints of operations have this handler").decoder {
+        Decoder::Fleet(decode) => call_fleet(backend, call, decode).await,
+        Decoder::NodeOrHost(_, decode) if matches!(backend, Backend::Host { .. }) => {
+            call_fleet(backend, call, decode).await
+        }
+        Decoder::Progress(decode) if call.input.query.parse("progress") == Ok(true) => {
+            backend.node(&call)?.call_with_progress(&call.principal, call.parse_with(decode)?).await.map(reply::events)
+        }
+        Decoder::Node(decode) if call.endpoint.is::<request::SilenceAdd>() => add_silence(backend, call, decode).await,
+        Decoder::Node(decode) | Decoder::Progress(decode) | Decoder::NodeOrHost(decode, _) => {
+            call_node(backend, call, decode).await
+        }
     }
-    Route::new::<R>(|backend, call| Box::pin(call_node::<R>(backend, call)))
 }
 
-fn with_progress<R: Operation<Response: serde::Serialize>>() -> Route {
-    Route::new::<R>(|backend, call| Box::pin(call_with_progress::<R>(backend, call)))
-}
-
-fn on_fleet<R: FleetOperation>() -> Route {
-    Route::new::<R>(|backend, call| Box::pin(call_fleet::<R>(backend, call)))
-}
-
-fn on_node_or_host<R: Operation + FleetOperation>() -> Route {
-    Route::new::<R>(|backend, call| match backend {
-        Backend::Node(_) => Box::pin(call_node::<R>(backend, call)),
-        Backend::Host { .. } => Box::pin(call_fleet::<R>(backend, call)),
-    })
-}
-
-async fn call_node<R: Operation>(backend: Backend, call: Call) -> Answer {
-    let answer = backend.node(&call)?.answer(&call.principal, call.parse::<R>()?).await?;
+async fn call_node(backend: Backend, call: Call, decode: Decode<Arc<Context>>) -> Answer {
+    let answer = backend.node(&call)?.answer_any(&call.principal, call.parse_with(decode)?).await?;
     if !answer.is_reduced() {
         return Ok(reply::answer(call.status(), answer));
     }
     encode_apart(Box::new(move || reply::answer(call.status(), answer))).await
 }
 
-async fn call_with_progress<R: Operation<Response: serde::Serialize>>(backend: Backend, call: Call) -> Answer {
-    if call.input.query.parse("progress") != Ok(true) {
-        return call_node::<R>(backend, call).await;
-    }
-    backend.node(&call)?.call_with_progress(&call.principal, call.parse::<R>()?).await.map(reply::events)
-}
-
-async fn call_fleet<R: FleetOperation>(backend: Backend, call: Call) -> Answer {
-    let answer = backend.fleet().answer(&call.principal, call.parse::<R>()?).await?;
+async fn call_fleet(backend: Backend, call: Call, decode: Decode<Fleet>) -> Answer {
+    let answer = backend.fleet().answer_any(&call.principal, call.parse_with(decode)?).await?;
     encode_apart(Box::new(move || reply::answer(call.status(), answer))).await
 }
 
@@ -116,18 +90,18 @@ async fn encode_apart(encode: Box<dyn FnOnce() -> axum::response::Response + Sen
 }
 
 /// Parses the request on another thread, because that compiles its matchers.
-async fn add_silence(backend: Backend, call: Call) -> Answer {
+async fn add_silence(backend: Backend, call: Call, decode: Decode<Arc<Context>>) -> Answer {
     let party = node::fleet::party(&call.principal.rights);
-    let parse = move || call.parse::<request::SilenceAdd>().map(|request| (request, call));
+    let parse = move || call.parse_with(decode).map(|request| (request, call));
     let (request, call) = backend.fleet().compute_for(party, parse).await?;
-    let answer = backend.node(&call)?.answer(&call.principal, request).await?;
+    let answer = backend.node(&call)?.answer_any(&call.principal, request).await?;
     Ok(reply::answer(call.status(), answer))
 }
 
 async fn rows(backend: Backend, call: Call) -> Answer {
     let request: request::Rows = call.parse()?;
     if !request.watch {
-        return call_node::<request::Rows>(backend, call).await;
+        return operation(backend, call).await;
     }
     let last_id = call.last_event_id().map(str::to_owned);
     backend.node(&call)?.watch_rows(&call.principal, request, last_id).await.map(reply::events)
@@ -136,7 +110,7 @@ async fn rows(backend: Backend, call: Call) -> Answer {
 async fn keys(backend: Backend, call: Call) -> Answer {
     let request: request::KvList = call.parse()?;
     if !request.watch {
-        return call_node::<request::KvList>(backend, call).await;
+        return operation(backend, call).await;
     }
     let last_id = call.last_event_id().map(str::to_owned);
     backend.node(&call)?.watch_keys(&call.principal, request, last_id).await.map(reply::events)
@@ -149,7 +123,7 @@ async fn events(backend: Backend, call: Call) -> Answer {
 async fn logs(backend: Backend, call: Call) -> Answer {
     let request: request::ObserveLogs = call.parse()?;
     if !request.follow {
-        return call_fleet::<request::ObserveLogs>(backend, call).await;
+        return operation(backend, call).await;
     }
     Ok(reply::events(match backend {
         Backend::Node(context) => context.follow_logs(&call.principal, &request, call.last_event_id()).await?,

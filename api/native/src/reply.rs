@@ -28,8 +28,8 @@ pub(crate) fn with_status<T: Payload>(status: u16, payload: &T) -> Response<Body
 }
 
 /// Builds the response to an operation.
-pub(crate) fn answer<T: Payload>(status: u16, answer: operation::Answer<T>) -> Response<Body> {
-    build(status, T::MEDIA_TYPE, answer.into_bytes().into())
+pub(crate) fn answer<T: operation::AnyResponse + ?Sized>(status: u16, answer: operation::Answer<T>) -> Response<Body> {
+    build(status, answer.content_type(), answer.into_bytes().into())
 }
 
 pub(crate) fn problem(problem: Problem, request_id: &str) -> Response<Body> {

@@ -23,6 +23,7 @@ pub(crate) mod controllers;
 mod deleted_rows;
 pub(crate) mod disruption;
 mod drain;
+mod erased;
 mod errors;
 mod feed;
 mod firewalls;
@@ -61,6 +62,7 @@ mod release_drivers;
 mod routes;
 mod routine_audit;
 mod secrets;
+mod served;
 mod service_keys;
 mod services;
 mod silences;
@@ -82,8 +84,10 @@ mod volumes;
 pub use answer::{Answer, AnswerStream, Event};
 pub use connections::Connection;
 pub use context::{Call, Context, FleetOperation, Operation, Principal};
+pub use erased::{AnyRequest, AnyResponse};
 pub use registrations::AgentChange;
 pub use registry::host_cluster;
+pub use served::{Decode, Decoder, Served};
 
 #[cfg(test)]
 mod tests;

@@ -4,7 +4,9 @@
 //! only through [`client::public`]. An API thus cannot skip either filter.
 
 use super::context::{Context, FleetOperation, Operation, Principal};
+use super::erased::{AnyRequest, AnyResponse};
 use crate::fleet::Fleet;
+use client::endpoint::Endpoint;
 use client::payload::Payload;
 use client::redact::Filter;
 use client::{Problem, Request};
@@ -37,6 +39,17 @@ impl Context {
     ) -> Result<Answer<R::Response>, Problem> {
         self.call(principal, request).await.map(|response| principal.answer::<R>(response))
     }
+
+    /// Like [`Self::answer`], for a decoded request of any type.
+    pub async fn answer_any(
+        self: &Arc<Self>,
+        principal: &Principal,
+        request: AnyRequest<Arc<Self>>,
+    ) -> Result<Answer<dyn AnyResponse>, Problem> {
+        let endpoint = request.endpoint;
+        let response = self.call_any(principal, request).await?;
+        Ok(Answer { response, filter: Filter::new(endpoint, &principal.rights) })
+    }
 }
 
 impl Fleet {
@@ -48,17 +61,32 @@ impl Fleet {
     ) -> Result<Answer<R::Response>, Problem> {
         self.call(principal, request).await.map(|response| principal.answer::<R>(response))
     }
+
+    /// Like [`Self::answer`], for a decoded request of any type.
+    pub async fn answer_any(
+        &self,
+        principal: &Principal,
+        request: AnyRequest<Self>,
+    ) -> Result<Answer<dyn AnyResponse>, Problem> {
+        let endpoint = request.endpoint;
+        let response = self.call_any(principal, request).await?;
+        Ok(Answer { response, filter: Filter::new(endpoint, &principal.rights) })
+    }
 }
 
 impl Principal {
     /// Wraps a response that holds only the objects that this caller may see.
     pub(super) fn answer<R: Request>(&self, response: R::Response) -> Answer<R::Response> {
-        Answer { response, filter: Filter::new(R::ENDPOINT, &self.rights) }
+        Answer { response: Box::new(response), filter: Filter::new(R::ENDPOINT, &self.rights) }
     }
 
     /// Wraps events that concern only the objects that this caller may see.
     pub(super) fn stream<R: Request>(&self, events: Events) -> AnswerStream {
-        let Some(filter) = Filter::new(R::ENDPOINT, &self.rights) else { return AnswerStream(events) };
+        self.stream_of(R::ENDPOINT, events)
+    }
+
+    pub(super) fn stream_of(&self, endpoint: &'static Endpoint, events: Events) -> AnswerStream {
+        let Some(filter) = Filter::new(endpoint, &self.rights) else { return AnswerStream(events) };
         let reduce = move |event: Event| match event {
             Event::Data { id, kind, json } => Event::Data { id, kind, json: filter.event(&json) },
             Event::Listening(_) | Event::KeepAlive => event,
@@ -69,12 +97,17 @@ impl Principal {
 
 /// The response of an operation for one caller.
 #[expect(missing_debug_implementations, reason = "that would show the response without the filter")]
-pub struct Answer<T> {
-    response: T,
+pub struct Answer<T: ?Sized> {
+    response: Box<T>,
     filter: Option<Filter>,
 }
 
-impl<T: Payload> Answer<T> {
+impl<T: AnyResponse + ?Sized> Answer<T> {
+    /// Returns the value of the `Content-Type` header.
+    pub fn content_type(&self) -> &'static str {
+        T::media_type(&self.response)
+    }
+
     /// Returns true if the caller sees only a part. Reducing a large response takes long.
     pub fn is_reduced(&self) -> bool {
         self.filter.is_some()
@@ -82,17 +115,19 @@ impl<T: Payload> Answer<T> {
 
     /// Encodes the part that the caller may see.
     pub fn into_bytes(self) -> Vec<u8> {
-        let bytes = self.response.to_bytes();
+        let bytes = T::encode(&self.response);
         match self.filter {
-            Some(filter) => filter.body(T::MEDIA_TYPE, bytes),
+            Some(filter) => filter.body(T::media_type(&self.response), bytes),
             None => bytes,
         }
     }
+}
 
+impl<T: Payload> Answer<T> {
     /// Returns the part that the caller may see. Fails if that is no longer a valid `T`.
     pub fn into_value(self) -> Result<T, Problem> {
         if !self.is_reduced() {
-            return Ok(self.response);
+            return Ok(*self.response);
         }
         T::from_response(self.into_bytes())
             .map_err(|error| Problem::failed(format!("failed to reduce the answer to its public part: {error}")))

@@ -129,9 +129,13 @@ impl Principal {
     }
 
     pub(super) fn authorize<R: Request>(&self, request: &R) -> Result<Call, Problem> {
-        let call = self.admit(R::ENDPOINT)?;
-        R::ENDPOINT.permission.check_names(&self.rights, &request.names())?;
-        Ok(call.about(request.names().into_iter().flatten()))
+        self.authorize_names(R::ENDPOINT, &request.names())
+    }
+
+    pub(super) fn authorize_names(&self, endpoint: &Endpoint, names: &[Option<&str>]) -> Result<Call, Problem> {
+        let call = self.admit(endpoint)?;
+        endpoint.permission.check_names(&self.rights, names)?;
+        Ok(call.about(names.iter().flatten()))
     }
 
     /// Does the first half of [`Self::authorize`]. The caller must check the request's names.
@@ -170,19 +174,6 @@ impl Call {
             }
             _ => Ok(response),
         }
-    }
-}
-
-impl Fleet {
-    /// Like [`Self::answer`], but the result still has the parts that are not public.
-    pub(super) async fn call<R: FleetOperation>(
-        &self,
-        principal: &Principal,
-        request: R,
-    ) -> Result<R::Response, Problem> {
-        let call = principal.authorize(&request)?;
-        let fleet = self.for_party(crate::fleet::party(&call.rights));
-        call.restrict::<R>(request.run(&fleet, &call).await)
     }
 }
 
@@ -257,17 +248,6 @@ pub(crate) struct State {
 }
 
 impl Context {
-    /// Like [`Self::answer`], but the result still has the parts that are not public.
-    pub(super) async fn call<R: Operation>(
-        self: &Arc<Self>,
-        principal: &Principal,
-        request: R,
-    ) -> Result<R::Response, Problem> {
-        let call = self.authorize(principal, &request).await?;
-        self.check_member(R::ENDPOINT).await?;
-        call.restrict::<R>(request.run(self, &call).await)
-    }
-
     /// Fails if this node is a worker and lacks the rows that `endpoint` needs.
     pub async fn check_member(&self, endpoint: &Endpoint) -> Result<(), Problem> {
         if self.needs_member(endpoint).await? {

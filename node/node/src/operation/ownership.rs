@@ -6,8 +6,9 @@ use super::services::view::lookup;
 use crate::fleet::Fleet;
 use crate::fleet::containers::{self, Located};
 use access::ProjectRole;
+use client::Problem;
+use client::endpoint::Endpoint;
 use client::view::ContainerView;
-use client::{Problem, Request};
 use scheduler::core::Core;
 use scheduler::exec::{FRAME_BYTES_MAX, Frame, Frames};
 use service::FileKind;
@@ -21,13 +22,17 @@ const FIRST_FRAME_WITHIN: Duration = Duration::from_secs(10);
 impl Context {
     /// Checks a request as [`Principal::authorize`] does. Services, secrets, configs and networks
     /// can also be selected by a prefix of their id, so the check uses the name that it selects.
-    pub(super) async fn authorize<R: Request>(&self, principal: &Principal, request: &R) -> Result<Call, Problem> {
-        let permission = R::ENDPOINT.permission;
-        let names = request.names();
-        let kind = R::ENDPOINT.path.split_once("/{name}").map(|(kind, _)| kind);
+    pub(super) async fn authorize(
+        &self,
+        principal: &Principal,
+        endpoint: &Endpoint,
+        names: Vec<Option<&str>>,
+    ) -> Result<Call, Problem> {
+        let permission = endpoint.permission;
+        let kind = endpoint.path.split_once("/{name}").map(|(kind, _)| kind);
         let given = names.first().copied().flatten().filter(|_| principal.rights.mesh < permission.mesh_role());
-        let (Some(kind), Some(given)) = (kind, given) else { return principal.authorize(request) };
-        let call = principal.admit(R::ENDPOINT)?;
+        let (Some(kind), Some(given)) = (kind, given) else { return principal.authorize_names(endpoint, &names) };
+        let call = principal.admit(endpoint)?;
         match self.name_of(kind, given).await? {
             Some(name) if call.rights.sees(&name) => {
                 permission.check_names(&call.rights, &[&[Some(name.as_str())], &names[1..]].concat())?;

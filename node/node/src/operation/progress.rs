@@ -1,7 +1,8 @@
 //! Runs an operation with several steps, and streams the steps to the caller as they happen.
 
 use super::answer::AnswerStream;
-use super::context::{Call, Context, Operation, Principal};
+use super::context::{Call, Context, Principal};
+use super::erased::AnyRequest;
 use super::stream::{Event, KEEP_ALIVE};
 use crate::request_slots::RequestSlots;
 use client::Problem;
@@ -15,18 +16,18 @@ impl Context {
     /// `done` with its response or `failed` with a problem document.
     ///
     /// If the stream is dropped, the operation finishes its current step and ends.
-    pub async fn call_with_progress<R: Operation<Response: Serialize>>(
+    pub async fn call_with_progress(
         self: &Arc<Self>,
         principal: &Principal,
-        request: R,
+        request: AnyRequest<Arc<Self>>,
     ) -> Result<AnswerStream, Problem> {
         let (sender, receiver) = mpsc::channel(1);
-        let call = Call { progress: Some(sender.clone()), ..self.authorize(principal, &request).await? };
-        self.check_member(R::ENDPOINT).await?;
+        let call = Call { progress: Some(sender.clone()), ..self.admit_request(principal, &request).await? };
+        let endpoint = request.endpoint;
         let context = Arc::clone(self);
         let operation = Box::pin(async move {
-            let last = match call.restrict::<R>(request.run(&context, &call).await) {
-                Ok(response) => event("done", &response),
+            let last = match request.run(&context, &call).await {
+                Ok(response) => ("done", String::from_utf8_lossy(&response.encode()).into_owned()),
                 Err(problem) => {
                     context.count_failure();
                     event("failed", &problem.document(None))
@@ -45,7 +46,7 @@ impl Context {
             };
             Some((event, (context, receiver)))
         });
-        Ok(principal.stream::<R>(events.boxed()).while_valid(principal, self))
+        Ok(principal.stream_of(endpoint, events.boxed()).while_valid(principal, self))
     }
 
     /// Waits for the interval of keep-alives, and then for an answer of the scheduler and the mesh.
