@@ -36,6 +36,7 @@ mod notifications;
 pub mod operation;
 mod outbound;
 mod party;
+mod probe;
 mod process;
 mod project_policies;
 mod recorder;

@@ -5,7 +5,7 @@
 //! published ports and rolling updates follow. A container of `compose up` has no row, so its
 //! result only decides whether this node offers it as a backend.
 
-pub(crate) mod probe;
+mod probe;
 
 use crate::Handle;
 use container::NetworkRef;

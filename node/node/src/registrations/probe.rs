@@ -5,28 +5,23 @@
 //! No probe reads the body of a response, and no output has the credentials or the query of a URL.
 
 use crate::error::Cause;
-use crate::instances::checks::probe::{USER_AGENT, grpc, http_request};
+use crate::probe::{connect, connector, grpc, http_request, inside, send};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use catalog::Status;
 use catalog::definition::{Probe, endpoint};
 use catalog::registry::Job;
-use http_body_util::Full;
 use hyper::StatusCode;
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use network::dns::{self, kind};
 use reqwest::Url;
 use serve::Stream;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs as _};
+use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs as _};
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::{TcpSocket, TcpStream, UdpSocket};
-use tokio::sync::{OnceCell, Semaphore};
-use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::client::danger::ServerCertVerifier;
-use tokio_rustls::rustls::crypto::ring::default_provider;
+use tokio::net::UdpSocket;
+use tokio::sync::Semaphore;
 
 /// The most redirects that a probe follows, as in Go.
 const REDIRECTS_MAX: usize = 10;
@@ -107,17 +102,15 @@ async fn http(
         let stream = open(&url, (url.scheme() == "https").then_some((skips_verify, "http/1.1")), netns).await?;
         let origin = url.origin().ascii_serialization();
         let path = url.query().map_or_else(|| url.path().to_owned(), |query| format!("{}?{query}", url.path()));
-        headers.entry(header::USER_AGENT).or_insert(HeaderValue::from_static(USER_AGENT));
-        headers.entry(header::ACCEPT).or_insert(HeaderValue::from_static("*/*"));
         let request = http_request(method, &origin, &path, headers.clone(), false)?;
-        let response = serve::client::send(stream, request.map(|()| Full::from(body.to_owned()))).await?;
-        let location = response.headers().get(header::LOCATION).filter(|_| response.status().is_redirection());
-        let Some(location) = location else { return Ok(response.status()) };
+        let (status, answered) = send(stream, request, body).await?;
+        let location = answered.get(header::LOCATION).filter(|_| status.is_redirection());
+        let Some(location) = location else { return Ok(status) };
         let next = url.join(location.to_str()?)?;
         if !matches!(next.scheme(), "http" | "https") {
             return Err("the redirect does not lead to HTTP".into());
         }
-        if !matches!(response.status().as_u16(), 307 | 308) {
+        if !matches!(status.as_u16(), 307 | 308) {
             method = "GET";
             body = "";
         }
@@ -144,35 +137,9 @@ async fn open(url: &Url, tls: Option<(bool, &str)>, netns: Option<&Path>) -> Res
     }
     let stream = stream?;
     let Some((skips_verify, protocol)) = tls else { return Ok(Box::new(stream)) };
-    let verifier = if skips_verify { serve::tls::any_certificate() } else { system_roots().await? };
-    let mut config = serve::tls::client_config(verifier)?;
-    config.alpn_protocols = vec![protocol.into()];
-    let connected = TlsConnector::from(Arc::new(config)).connect(host.try_into()?, stream).await;
+    let connector = connector(skips_verify, &[protocol]).await?;
+    let connected = connector.connect(host.try_into()?, stream).await;
     Ok(Box::new(connected.map_err(|error| text::error::chain(&error))?))
-}
-
-async fn system_roots() -> Result<Arc<dyn ServerCertVerifier>, Cause> {
-    static ROOTS: OnceCell<Arc<dyn ServerCertVerifier>> = OnceCell::const_new();
-    let load = async || {
-        let verifier = crate::spawn_blocking(|| rustls_platform_verifier::Verifier::new(default_provider().into()));
-        Ok::<Arc<dyn ServerCertVerifier>, Cause>(Arc::new(verifier.await??))
-    };
-    ROOTS.get_or_try_init(load).await.cloned()
-}
-
-async fn connect(address: SocketAddr, netns: Option<&Path>) -> io::Result<TcpStream> {
-    let open = if address.is_ipv4() { TcpSocket::new_v4 } else { TcpSocket::new_v6 };
-    let socket = match netns {
-        Some(netns) => inside(netns, open).await?,
-        None => open()?,
-    };
-    socket.connect(address).await
-}
-
-/// Opens a socket in a network namespace.
-async fn inside<T: Send + 'static>(netns: &Path, open: fn() -> io::Result<T>) -> io::Result<T> {
-    let netns = netns.to_owned();
-    crate::spawn_blocking(move || kernel::netlink::in_namespace(&netns, open)?).await?
 }
 
 /// Returns the addresses of `host`, as a container or else this host sees them. The caller limits
@@ -212,6 +179,7 @@ mod tests {
     use catalog::definition::{CheckDefinition, Definition};
     use catalog::registration::Service;
     use catalog::registry::{Owner, Registry};
+    use std::sync::Arc;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
 

@@ -1,24 +1,15 @@
 //! One attempt of an active check, by TCP, HTTP or gRPC. Each attempt has its own connection.
 
 use crate::error::Cause;
-use http_body_util::Full;
-use hyper::body::Bytes;
+use crate::probe::{self, grpc, http_request};
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
-use hyper::{Request, StatusCode};
 use routes::upstream::{Check, Probe, Protocol, ProxyProtocol};
+use serve::Stream;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
-use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
+use tokio::io::AsyncWriteExt as _;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-/// Maximum size of a response's header, as in the proxy.
-const HEADER_BYTES_MAX: u32 = 64 << 10;
-/// Maximum size of a gRPC answer. A real one has 7 bytes.
-const ANSWER_BYTES_MAX: usize = 1_024;
-pub(crate) const USER_AGENT: &str = "shoal-check";
 /// PROXY protocol headers for a connection that the proxy makes on its own behalf.
 const PROXY_V1_UNKNOWN: &[u8] = b"PROXY UNKNOWN\r\n";
 const PROXY_V2_LOCAL: &[u8] = b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0";
@@ -44,8 +35,7 @@ pub(super) async fn attempt(plan: &Plan, address: IpAddr) -> Result<(), String> 
 
 async fn connect(plan: &Plan, address: SocketAddr) -> Result<(), Cause> {
     let Plan { check: Check { probe, .. }, port: _, protocol, proxy_protocol, headers: _ } = plan;
-    let mut stream = TcpStream::connect(address).await?;
-    stream.set_nodelay(true)?;
+    let mut stream = probe::connect(address, None).await?;
     match proxy_protocol {
         Some(ProxyProtocol::V1) => stream.write_all(PROXY_V1_UNKNOWN).await?,
         Some(ProxyProtocol::V2) => stream.write_all(PROXY_V2_LOCAL).await?,
@@ -57,12 +47,14 @@ async fn connect(plan: &Plan, address: SocketAddr) -> Result<(), Cause> {
         None => address.to_string(),
     };
     if *protocol != Protocol::Https || *probe == Probe::Tcp {
-        return ask(stream, probe, &format!("http://{host}"), headers, *protocol == Protocol::H2c).await;
+        return ask(Box::new(stream), probe, &format!("http://{host}"), headers, *protocol == Protocol::H2c).await;
     }
     let name = ServerName::try_from(host.split(':').next().unwrap_or_default().to_owned());
-    let stream = connector()?.connect(name.unwrap_or_else(|_| address.ip().into()), stream).await?;
+    // A check never leaves the host, and it reads only a status.
+    let connector = probe::connector(true, &["h2", "http/1.1"]).await?;
+    let stream = connector.connect(name.unwrap_or_else(|_| address.ip().into()), stream).await?;
     let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
-    ask(stream, probe, &format!("https://{host}"), headers, is_http2).await
+    ask(Box::new(stream), probe, &format!("https://{host}"), headers, is_http2).await
 }
 
 /// Returns the headers of the request. Those of the check replace those of its route.
@@ -72,150 +64,34 @@ fn headers(plan: &Plan) -> Result<HeaderMap, Cause> {
         for (name, value) in headers {
             all.insert(HeaderName::try_from(name)?, HeaderValue::try_from(value)?);
         }
-        all.entry(header::ACCEPT).or_insert(HeaderValue::from_static("*/*"));
     }
-    all.entry(header::USER_AGENT).or_insert(HeaderValue::from_static(USER_AGENT));
     Ok(all)
 }
 
 /// Sends the probe's request, if it has one. `origin` is the scheme and the host of a URL.
-async fn ask<S>(stream: S, probe: &Probe, origin: &str, headers: HeaderMap, is_http2: bool) -> Result<(), Cause>
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
+async fn ask(
+    stream: Box<dyn Stream>,
+    probe: &Probe,
+    origin: &str,
+    headers: HeaderMap,
+    is_http2: bool,
+) -> Result<(), Cause> {
     match probe {
         Probe::Tcp => Ok(()),
         Probe::Grpc { service } => grpc(stream, origin, service, headers).await,
         Probe::Http { method, path, headers: _, status: (lowest, highest) } => {
             let request = http_request(method, origin, path, headers, is_http2)?;
-            let status = match is_http2 {
-                true => http2(stream, request, None, async |response| Ok(response.status())).await?,
-                false => serve::client::send(stream, request.map(|()| Full::default())).await?.status(),
-            };
-            let status = status.as_u16();
+            let status = probe::send(stream, request, "").await?.0.as_u16();
             if (*lowest..=*highest).contains(&status) { Ok(()) } else { Err(format!("status {status}").into()) }
         }
     }
 }
 
-pub(crate) fn http_request(
-    method: &str,
-    origin: &str,
-    path: &str,
-    headers: HeaderMap,
-    is_http2: bool,
-) -> Result<Request<()>, Cause> {
-    let (scheme, host) = origin.split_once("://").unwrap_or_default();
-    let request = match is_http2 {
-        true => Request::builder().uri(format!("{scheme}://{host}{path}")),
-        false => Request::builder().uri(path).header(header::HOST, host).header(header::CONNECTION, "close"),
-    };
-    let mut request = request.method(method).body(())?;
-    request.headers_mut().extend(headers);
-    Ok(request)
-}
-
-/// Sends one request over HTTP/2, and passes the response to `read`.
-async fn http2<S, T, F>(
-    stream: S,
-    request: Request<()>,
-    body: Option<Bytes>,
-    read: impl FnOnce(hyper::Response<h2::RecvStream>) -> F,
-) -> Result<T, Cause>
-where
-    S: AsyncRead + AsyncWrite + Unpin,
-    F: Future<Output = Result<T, Cause>>,
-{
-    let mut builder = h2::client::Builder::new();
-    let (sender, connection) = builder.max_header_list_size(HEADER_BYTES_MAX).handshake(stream).await?;
-    let exchange = async {
-        let mut sender = sender.ready().await?;
-        let (response, mut upload) = sender.send_request(request, body.is_none())?;
-        if let Some(body) = body {
-            upload.send_data(body, true)?;
-        }
-        read(response.await?).await
-    };
-    drive(connection, exchange).await
-}
-
-/// Polls `connection` until `exchange` ends. If the connection fails, the exchange reports that.
-async fn drive<T>(connection: impl Future, exchange: impl Future<Output = T>) -> T {
-    let connection = async {
-        connection.await;
-        std::future::pending().await
-    };
-    tokio::select! {
-        result = exchange => result,
-        never = connection => never,
-    }
-}
-
-/// Calls `grpc.health.v1.Health/Check`
-/// (<https://github.com/grpc/grpc/blob/master/doc/health-checking.md>).
-pub(crate) async fn grpc(
-    stream: impl AsyncRead + AsyncWrite + Unpin,
-    origin: &str,
-    service: &str,
-    headers: HeaderMap,
-) -> Result<(), Cause> {
-    let mut request = Request::post(format!("{origin}/grpc.health.v1.Health/Check"))
-        .header(header::CONTENT_TYPE, "application/grpc")
-        .header(header::TE, "trailers")
-        .body(())?;
-    request.headers_mut().extend(headers);
-    http2(stream, request, Some(grpc_request(service)?), grpc_response).await
-}
-
-/// Encodes a `HealthCheckRequest`, whose field 1 is the name of the service.
-fn grpc_request(service: &str) -> Result<Bytes, Cause> {
-    let mut message = vec![0x0a];
-    let mut length = service.len();
-    while length >= 0x80 {
-        message.push(length.to_le_bytes()[0] | 0x80);
-        length >>= 7;
-    }
-    message.push(length.to_le_bytes()[0]);
-    message.extend(service.as_bytes());
-    Ok([&[0][..], &u32::try_from(message.len())?.to_be_bytes(), &message].concat().into())
-}
-
-async fn grpc_response(response: hyper::Response<h2::RecvStream>) -> Result<(), Cause> {
-    let (head, mut body) = response.into_parts();
-    if head.status != StatusCode::OK {
-        return Err(format!("status {}", head.status.as_u16()).into());
-    }
-    let mut answer = Vec::new();
-    while let Some(data) = body.data().await {
-        answer.extend(data?);
-        if answer.len() > ANSWER_BYTES_MAX {
-            return Err("the answer is too long".into());
-        }
-    }
-    // A failed call may have its status in the header and no trailers.
-    let trailers: HeaderMap = body.trailers().await?.unwrap_or(head.headers);
-    let code = trailers.get("grpc-status").and_then(|code| code.to_str().ok()?.parse::<u8>().ok());
-    // After the 5 bytes of the frame, field 1 of `HealthCheckResponse` is 1 for `SERVING`.
-    match (code, answer.as_slice()) {
-        (Some(0), [0, _, _, _, _, 0x08, 1, ..]) => Ok(()),
-        (Some(0), _) => Err("the status is not SERVING".into()),
-        (Some(5), _) => Err("the server does not know the service".into()),
-        (Some(12), _) => Err("the server does not implement grpc.health.v1".into()),
-        (Some(code), _) => Err(format!("gRPC status {code}").into()),
-        (None, _) => Err("the answer has no gRPC status".into()),
-    }
-}
-
-fn connector() -> Result<TlsConnector, Cause> {
-    // A check never leaves the host, and it reads only a status.
-    let mut config = serve::tls::client_config(serve::tls::any_certificate())?;
-    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    Ok(Arc::new(config).into())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::probe::drive;
+    use std::sync::Arc;
     use tokio::io::AsyncReadExt as _;
     use tokio::net::TcpListener;
 
@@ -238,7 +114,7 @@ mod tests {
     }
 
     /// Answers one HTTP/1.1 request with `status`, and returns the request.
-    async fn answer(mut stream: impl AsyncRead + AsyncWrite + Unpin, status: u16) -> String {
+    async fn answer(mut stream: impl Stream, status: u16) -> String {
         let mut request = Vec::new();
         while !request.ends_with(b"\r\n\r\n") {
             request.push(stream.read_u8().await.unwrap());
