@@ -680,7 +680,8 @@ const ALERT_RULES: &[Command] = &[
 
 const ALERT_RECEIVER: &[Command] = &[
     command!("create", alert::receiver::add(alert::receiver::Add)).formerly(&["add"]),
-    command!("ls" | "list", alert::receiver::ls(&alert::receiver::Ls)),
+    command!("ls" | "list", alert::receiver::ls(&Output))
+        .about("List the receivers of alerts, with their latest answers"),
     command!("rm" | "remove", alert::receiver::rm(&alert::receiver::Rm)),
 ];
 
@@ -692,7 +693,7 @@ const ALERT_SILENCE: &[Command] = &[
 
 const ALERT_INHIBIT: &[Command] = &[
     command!("create", alert::silence::inhibit(alert::silence::Inhibit)).formerly(&["add"]),
-    command!("ls" | "list", alert::silence::inhibit_ls(&alert::silence::InhibitLs)),
+    command!("ls" | "list", alert::silence::inhibit_ls(&Output)).about("List inhibition rules"),
     command!("rm" | "remove", alert::silence::inhibit_rm(&alert::silence::InhibitRm)),
 ];
 
@@ -737,7 +738,7 @@ const REGISTRY: &[Command] = &[
 
 const FORWARD: &[Command] = &[
     command!("create", forward::add(forward::Add)).formerly(&["add"]),
-    command!("ls" | "list", forward::ls(&forward::Ls)),
+    command!("ls" | "list", forward::ls(&Output)).about("List the targets, with the lag of the slowest node"),
     command!("rm" | "remove", forward::rm(&forward::Rm)),
 ];
 

@@ -56,13 +56,6 @@ enum Protocol {
     Loki,
 }
 
-/// List the targets, with the lag of the slowest node
-#[derive(Debug, Args)]
-pub(crate) struct Ls {
-    #[command(flatten)]
-    output: Output,
-}
-
 /// Stop sending to targets, and delete their credentials
 #[derive(Debug, Args)]
 pub(crate) struct Rm {
@@ -84,9 +77,9 @@ pub(crate) fn add(client: &Client, add: Add) -> Result<(), Error> {
     Ok(())
 }
 
-pub(crate) fn ls(client: &Client, ls: &Ls) -> Result<(), Error> {
+pub(crate) fn ls(client: &Client, output: &Output) -> Result<(), Error> {
     let list = client.call(&request::ForwardList)?;
-    ls.output.print(&["NAME", "DATA", "TARGET", "FILTER", "LAG", "DROPPED", "STATE"], &list.targets, entry)?;
+    output.print(&["NAME", "DATA", "TARGET", "FILTER", "LAG", "DROPPED", "STATE"], &list.targets, entry)?;
     let troubles = list.targets.iter().filter_map(|view| {
         let failure = view.nodes.iter().find_map(|each| Some((each, "failed to send", each.error.as_ref()?)));
         let loss = || view.nodes.iter().find_map(|each| Some((each, "last dropped data", each.last_drop.as_ref()?)));

@@ -3,9 +3,9 @@
 pub(crate) mod drain;
 
 use crate::commands::mesh;
-use crate::commands::service::list::{Filters, print_instances};
+use crate::commands::service::list::print_instances;
 use crate::error::Error;
-use crate::output::listing::{Entry, Inspection, Output, absent, status};
+use crate::output::listing::{Entry, Filters, Inspection, Output, absent, status};
 use crate::output::{conditions, each, plan};
 use clap::{Args, ValueEnum};
 use client::view::{HostCapacity, InstanceView, NodePatch, NodeView};

@@ -132,6 +132,33 @@ fn table(headings: &[&str], entries: &[Entry]) -> String {
     super::table::aligned_to(0, &rows).lines().flat_map(|line| [line.trim_end(), "\n"]).collect()
 }
 
+/// Parsed `--filter KEY=VALUE` options, all of which must match.
+pub(crate) struct Filters(Vec<(String, String)>);
+
+impl Filters {
+    pub(crate) fn new(texts: &[String], known: &[&str]) -> Result<Self, Error> {
+        let mut out = Vec::new();
+        for text in texts {
+            let (key, value) = text.split_once('=').unwrap_or((text, ""));
+            if !known.contains(&key) {
+                return Err(Error::new(format!("--filter {key}: expected one of {}", known.join(", "))).code(2));
+            }
+            out.push((key.to_owned(), value.to_owned()));
+        }
+        Ok(Self(out))
+    }
+
+    pub(crate) fn all(&self, test: impl Fn(&str, &str) -> bool) -> bool {
+        self.0.iter().all(|(key, value)| test(key, value))
+    }
+
+    /// Returns true if there is no filter with this key, or if `test` accepts the value of one.
+    pub(crate) fn any_of(&self, key: &str, test: impl Fn(&str) -> bool) -> bool {
+        let mut values = self.0.iter().filter(|(given, _)| given == key).peekable();
+        values.peek().is_none() || values.any(|(_, value)| test(value))
+    }
+}
+
 /// Output flags of the `inspect` commands.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct Inspection {

@@ -75,13 +75,6 @@ pub(crate) struct Add {
     no_resolved: bool,
 }
 
-/// List the receivers of alerts, with their latest answers
-#[derive(Debug, Args)]
-pub(crate) struct Ls {
-    #[command(flatten)]
-    output: Output,
-}
-
 /// Remove receivers, with their credentials and unsent messages
 #[derive(Debug, Args)]
 pub(crate) struct Rm {
@@ -127,7 +120,7 @@ pub(crate) fn add(client: &Client, add: Add) -> Result<(), Error> {
     Ok(())
 }
 
-pub(crate) fn ls(client: &Client, Ls { output }: &Ls) -> Result<(), Error> {
+pub(crate) fn ls(client: &Client, output: &Output) -> Result<(), Error> {
     let views = client.call(&request::ReceiverList)?;
     output.print(&["NAME", "TYPE", "SERVER", "MATCH", "STATE", "LAST ANSWER"], &views, |view| {
         let ReceiverView { receiver, failing, last } = view;

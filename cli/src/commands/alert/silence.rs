@@ -70,13 +70,6 @@ pub(crate) struct Inhibit {
     equal: Vec<String>,
 }
 
-/// List inhibition rules
-#[derive(Debug, Args)]
-pub(crate) struct InhibitLs {
-    #[command(flatten)]
-    output: Output,
-}
-
 /// Remove inhibition rules
 #[derive(Debug, Args)]
 pub(crate) struct InhibitRm {
@@ -124,7 +117,7 @@ pub(crate) fn inhibit(client: &Client, Inhibit { name, source, target, equal }: 
     Ok(())
 }
 
-pub(crate) fn inhibit_ls(client: &Client, InhibitLs { output }: &InhibitLs) -> Result<(), Error> {
+pub(crate) fn inhibit_ls(client: &Client, output: &Output) -> Result<(), Error> {
     output.print(&["NAME", "SOURCE", "TARGET", "EQUAL"], &client.call(&request::InhibitionList)?, |view| {
         let InhibitionView { rule: Inhibition { name, source, target, equal }, built_in } = view;
         let shown = if *built_in { format!("{name} (built in)") } else { name.clone() };

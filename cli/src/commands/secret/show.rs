@@ -1,11 +1,10 @@
 //! Formats secrets and configs for `ls` and `inspect`, as docker does.
 
 use super::BASE64;
-use crate::commands::service::list::Filters;
 use crate::error::Error;
 use crate::output::ago;
 use crate::output::format::{Format, LABEL};
-use crate::output::listing::{Entry, Output};
+use crate::output::listing::{Entry, Filters, Output};
 use base64::Engine as _;
 use client::view::FileView;
 use docker::document::model::time;

@@ -4,7 +4,7 @@ use super::networks;
 use crate::commands::connection::HostFlag;
 use crate::error::Error;
 use crate::output::conditions;
-use crate::output::listing::{Entry, Inspection, Output, short, shown_image};
+use crate::output::listing::{Entry, Filters, Inspection, Output, short, shown_image};
 use clap::Args;
 use client::convergence::{job_progress, state_word};
 use client::view::{InstanceView, ServiceView};
@@ -343,33 +343,6 @@ fn pretty(view: &ServiceView) {
         println!("Waiting:      {why}");
     }
     println!("Promise:      {}", view.guarantee);
-}
-
-/// Parsed `--filter KEY=VALUE` options, all of which must match.
-pub(crate) struct Filters(Vec<(String, String)>);
-
-impl Filters {
-    pub(crate) fn new(texts: &[String], known: &[&str]) -> Result<Self, Error> {
-        let mut out = Vec::new();
-        for text in texts {
-            let (key, value) = text.split_once('=').unwrap_or((text, ""));
-            if !known.contains(&key) {
-                return Err(Error::new(format!("--filter {key}: expected one of {}", known.join(", "))).code(2));
-            }
-            out.push((key.to_owned(), value.to_owned()));
-        }
-        Ok(Self(out))
-    }
-
-    pub(crate) fn all(&self, test: impl Fn(&str, &str) -> bool) -> bool {
-        self.0.iter().all(|(key, value)| test(key, value))
-    }
-
-    /// Returns true if there is no filter with this key, or if `test` accepts the value of one.
-    pub(crate) fn any_of(&self, key: &str, test: impl Fn(&str) -> bool) -> bool {
-        let mut values = self.0.iter().filter(|(given, _)| given == key).peekable();
-        values.peek().is_none() || values.any(|(_, value)| test(value))
-    }
 }
 
 #[cfg(test)]
