@@ -139,14 +139,14 @@ impl Clock {
     /// Starts a clock at the current system time.
     #[must_use]
     pub fn start() -> Self {
-        Self { base_ms: kernel::time::now() / 1_000_000, began: Instant::now() }
+        Self { base_ms: kernel::time::now_ms(), began: Instant::now() }
     }
 
     /// Returns the system time in ms since 1970, for timestamps shared with other hosts. Unlike
     /// [`Self::now`], this is not monotonic.
     #[must_use]
     pub fn unix_ms(&self) -> Ms {
-        kernel::time::now() / 1_000_000
+        kernel::time::now_ms()
     }
 
     /// Returns the monotonic time, for measuring intervals on this host.

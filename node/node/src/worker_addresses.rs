@@ -67,7 +67,7 @@ pub(crate) async fn record(mesh: &Mesh, worker: p2p::NodeId, announced: Option<I
     if !own.iter().eq(before.addresses.keys()) {
         let mut others = mesh.rows_with(Table::NETWORK_MEMBER, "", true).await?;
         others.retain(|row| row.key.owner() != Some(worker));
-        next.update(&own, &claimed(&others), kernel::time::now() / 1_000_000);
+        next.update(&own, &claimed(&others), kernel::time::now_ms());
     }
     if next != before {
         let body = Body::json(&Confirmed { v: VERSION, ..next }).expect("the value serializes to JSON");

@@ -241,7 +241,7 @@ async fn read_members(mesh: &Mesh, handle: &Handle, known: &mut BTreeMap<NodeId,
     }
     let live = members.iter().filter(|member| member.connected && member.liveness == p2p::membership::Liveness::Alive);
     let peers = live.filter(|member| member.role != Role::Worker).filter_map(|member| member.clock_offset_ms).collect();
-    handle.event(Event::Clocks { unix_ms: kernel::time::now() / 1_000_000, peers }).await;
+    handle.event(Event::Clocks { unix_ms: kernel::time::now_ms(), peers }).await;
     for member in members {
         let node = NodeId::new(member.id);
         present.insert(node.clone(), member.epoch);

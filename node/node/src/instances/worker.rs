@@ -298,7 +298,7 @@ impl Worker {
         let Some(number) = &slot.volume_number() else { return Ok(true) };
         // Claim all volumes with the same timestamp. The earliest claim wins, so if two nodes start
         // this replica at once, one node gets all of its volumes.
-        let now = kernel::time::now() / 1_000_000;
+        let now = kernel::time::now_ms();
         for kept in home::kept(&request.service.spec, service_id, slot) {
             let engine = Arc::clone(&self.engine);
             let wanted = Arc::clone(request);

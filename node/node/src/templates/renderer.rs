@@ -154,7 +154,7 @@ impl Renderer {
                 self.sources.check_project(&self.subject.stored).await?;
             }
             self.known = Some(snapshot.digest());
-            let now_ms = kernel::time::now() / 1_000_000;
+            let now_ms = kernel::time::now_ms();
             let subject = Arc::clone(&self.subject);
             let render = move || {
                 let (outcome, reads) = subject.render(&snapshot, now_ms);

@@ -104,7 +104,7 @@ impl Server {
             crate::volumes::homes::check_share(&self.mesh, &volume).await?;
         }
         let home = before.as_ref().map(|row| row.body.parse()).transpose()?;
-        let now = kernel::time::now() / 1_000_000;
+        let now = kernel::time::now_ms();
         // In the other cases, the worker finds the outcome in its copy of the row.
         if let Claim::Write(row) = home::claim(home, &volume, slot, &NodeId::new(peer), now) {
             let checked = key.clone();
@@ -115,7 +115,7 @@ impl Server {
 
     /// The member finds the volumes itself, so that a worker can report only its own as lost.
     async fn record_losses(&self, worker: NodeId) -> Result<(), Refusal> {
-        let now = kernel::time::now() / 1_000_000;
+        let now = kernel::time::now_ms();
         let query = move |core: &Core, _| core.unrecorded_losses(&worker, now);
         let losses = self.handle.query(query).await.ok_or_else(|| Refusal::new("the member is stopping"))?;
         for loss in losses {
