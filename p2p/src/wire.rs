@@ -27,18 +27,8 @@ pub const ADMIT: &str = "/shoal/admit/2";
 /// message, so that no node joins a cluster whose members it cannot talk to.
 const VERSION: u8 = 2;
 
-/// The only protocols with which a node calls a worker. A request of any other protocol could hand
-/// it a key or foreign data, or its answer would be believed.
-pub const TO_WORKERS: [&str; 8] = [
-    "/shoal/scheduler/1",
-    "/shoal/exec/1",
-    "/shoal/terminal/1",
-    "/shoal/observe/1",
-    "/shoal/counters/1",
-    "/shoal/volume/1",
-    "/shoal/volumes/1",
-    "/shoal/network-check/1",
-];
+/// The protocol of all calls and streams of [`crate::Mesh`]. The first frame names the handler.
+pub const CALL: &str = "/shoal/call/1";
 
 /// Maximum frame size in bytes. It fits one row of maximum size, or a full batch.
 pub const FRAME_MAX: usize = BODY_MAX + 4096;

@@ -2,6 +2,7 @@
 //! this crate follows its tables, runs its controllers and carries its calls to peers.
 
 pub mod controller;
+pub mod peers;
 pub mod request_slots;
 pub mod symptoms;
 pub mod tables;

@@ -130,7 +130,9 @@ struct MeshHost {
 impl Host for MeshHost {
     fn call(&self, node: NodeId, lane: Lane, request: Vec<u8>) -> BoxFuture<'_, Option<Vec<u8>>> {
         let party = crate::request_slots::current_party();
-        Box::pin(async move { self.mesh.call_for(party, p2p::NodeId(node.0), protocol(lane), request).await.ok() })
+        Box::pin(async move {
+            self.mesh.call_for(party, p2p::NodeId(node.0), Role::Member, protocol(lane), request).await.ok()
+        })
     }
 
     fn members(&self) -> BoxFuture<'_, Option<Vec<Member>>> {

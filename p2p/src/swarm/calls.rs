@@ -1,6 +1,7 @@
 //! Request/response calls between members. Each call uses its own stream, with one frame each way.
 //!
-//! A call for a project has a further frame in front, which names the party whose share it uses.
+//! A frame in front names the handler. In a call for a project, a second one names the party whose
+//! share it uses.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,7 +50,7 @@ const HELLO_TIME: Duration = Duration::from_secs(3);
 pub(crate) async fn call(
     control: libp2p_stream::Control,
     peer: PeerId,
-    protocol: StreamProtocol,
+    protocol: &str,
     party: &Party,
     bytes: Vec<u8>,
 ) -> Result<Vec<u8>, Failure> {
@@ -64,7 +65,7 @@ pub(crate) async fn call(
     let work = async {
         let mut pauses = AGAIN_AFTER.iter();
         loop {
-            match once(control.clone(), peer, protocol.clone(), &frames).await {
+            match once(control.clone(), peer, protocol, &frames).await {
                 Ok(answer) => return Ok(answer),
                 Err(Failure::Link(words)) => match pauses.next() {
                     Some(pause) => tokio::time::sleep(*pause).await,
@@ -89,22 +90,33 @@ pub(crate) enum Failure {
     Link(String),
 }
 
-async fn once(
+/// Opens a stream to the handler of `protocol`. A peer that has none closes the stream.
+pub(crate) async fn open(
     mut control: libp2p_stream::Control,
     peer: PeerId,
-    protocol: StreamProtocol,
+    protocol: &str,
+) -> Result<Stream, OpenStreamError> {
+    let mut stream = control.open_stream(peer, StreamProtocol::new(wire::CALL)).await?;
+    stream.write_all(&wire::frame(protocol.as_bytes())).await.map_err(OpenStreamError::Io)?;
+    stream.flush().await.map_err(OpenStreamError::Io)?;
+    Ok(stream)
+}
+
+async fn once(
+    control: libp2p_stream::Control,
+    peer: PeerId,
+    protocol: &str,
     frames: &[u8],
 ) -> Result<Vec<u8>, Failure> {
     let link = |error: std::io::Error| Failure::Link(error.to_string());
-    let mut stream = control.open_stream(peer, protocol).await.map_err(|error| match error {
+    let mut stream = open(control, peer, protocol).await.map_err(|error| match error {
         OpenStreamError::Io(error) => link(error),
-        // A starting node is a member before it serves all its protocols.
-        error @ OpenStreamError::UnsupportedProtocol(_) => Failure::Link(error.to_string()),
         other => Failure::Never(other.to_string()),
     })?;
     stream.write_all(frames).await.map_err(link)?;
     stream.flush().await.map_err(link)?;
     let answer = read_frame(&mut stream, CALL_MAX + 1).await.map_err(Failure::Link)?;
+    // A starting node is a member before it serves all its protocols.
     let answer = answer.ok_or_else(|| Failure::Link("the peer closed the stream without an answer".to_owned()))?;
     let _ = stream.close().await;
     match answer.split_first() {
@@ -130,16 +142,16 @@ pub(crate) async fn role_of(admitted: &Admitted, node: NodeId) -> Option<Role> {
     }
 }
 
-/// Waits until `node` has authenticated, and fails unless its role lets this node call it with
-/// `protocol`. The role comes from the handshake, so it is known even before the certificate's row.
-pub(crate) async fn check_callee(admitted: &Admitted, node: NodeId, protocol: &str) -> Result<(), String> {
+/// Waits until `node` has authenticated, and fails unless its role is at least `least`.
+/// The role comes from the handshake, so it is known even before the certificate's row.
+pub(crate) async fn check_callee(admitted: &Admitted, node: NodeId, least: Role) -> Result<(), String> {
     let role = role_of(admitted, node).await.ok_or("it cannot be reached")?;
-    check_role(role, protocol)
+    check_role(role, least)
 }
 
-/// Fails if nodes with `role` must not be called with `protocol`.
-pub(crate) fn check_role(role: Role, protocol: &str) -> Result<(), String> {
-    if role.is_trusted() || wire::TO_WORKERS.contains(&protocol) { Ok(()) } else { Err("it is a worker".to_owned()) }
+/// Fails if the `role` of a called node is below `least`.
+pub(crate) fn check_role(role: Role, least: Role) -> Result<(), String> {
+    if role >= least { Ok(()) } else { Err(format!("it is a {role}")) }
 }
 
 /// Wraps a handler so that it runs on the current runtime, and not on the mesh's thread.
@@ -160,19 +172,18 @@ pub(crate) fn on_this_runtime(handler: Handler) -> Handler {
 /// Starts serving a protocol to the nodes that have at least the role `least`.
 pub(crate) fn serve(
     inbound: &Inbound,
-    protocol: StreamProtocol,
+    protocol: &str,
     serve: Serve,
     least: Role,
     admitted: Admitted,
     acceptors: &mut Supervisor,
 ) -> Result<(), String> {
-    let name = protocol.to_string();
-    let mut streams = inbound.accept(protocol).ok_or_else(|| format!("protocol {name} is served already"))?;
+    let mut streams = inbound.accept(protocol).ok_or_else(|| format!("protocol {protocol} is served already"))?;
     let limiter = StreamLimiter::new(admitted.clone(), CALLS_EACH_MAX);
     let serve = Arc::new(serve);
     // Use `spawn_finite`, so that the supervisor does not treat a normal exit of this task as a
     // failure. The task exits normally when the receiver of the incoming streams is dropped.
-    acceptors.spawn_finite(&name, async move {
+    acceptors.spawn_finite(protocol, async move {
         let slots = Limiter::new(CALLS_MAX, CALLS_RESERVED);
         while let Some((peer, stream)) = streams.recv().await {
             let Some((node, _)) = node_of(&peer) else { continue };

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use libp2p::StreamProtocol;
 use serve::limiter::Party;
 use tokio::sync::oneshot;
 
@@ -137,7 +136,7 @@ impl Task {
     }
 
     /// Returns a member's libp2p peer id, and starts dialling the member if it is not connected.
-    fn reach(&mut self, node: NodeId, protocol: &str) -> Result<libp2p::PeerId, String> {
+    fn reach(&mut self, node: NodeId, callee: Role) -> Result<libp2p::PeerId, String> {
         if node == self.node.id() {
             return Err("that is this node itself".into());
         }
@@ -147,7 +146,7 @@ impl Task {
         }
         // Refuse a known worker without dialling it. `check_callee` covers every other node.
         if self.node.is_worker(node) {
-            calls::check_role(Role::Worker, protocol)?;
+            calls::check_role(Role::Worker, callee)?;
         }
         if !self.node.is_linked(node) {
             let addresses = self.node.facts(node).map(|facts| facts.addresses.clone()).unwrap_or_default();
@@ -160,21 +159,21 @@ impl Task {
         &mut self,
         party: Party,
         peer: NodeId,
+        callee: Role,
         protocol: String,
         bytes: Vec<u8>,
         mut answer: Reply<Vec<u8>>,
     ) {
         let failed = move |protocol: &str, reason: String| Error::Call { peer, protocol: protocol.to_owned(), reason };
-        let named = StreamProtocol::try_from_owned(protocol.clone()).map_err(|error| error.to_string());
-        match named.and_then(|named| self.reach(peer, &protocol).map(|id| (named, id))) {
+        match self.reach(peer, callee) {
             Err(reason) => drop(answer.send(Err(failed(&protocol, reason)))),
-            Ok((named, id)) => {
+            Ok(id) => {
                 let control = self.control.clone();
                 let admitted = self.admitted.clone();
                 tokio::spawn(async move {
                     let work = async {
-                        calls::check_callee(&admitted, peer, &protocol).await.map_err(calls::Failure::Link)?;
-                        calls::call(control, id, named, &party, bytes).await
+                        calls::check_callee(&admitted, peer, callee).await.map_err(calls::Failure::Link)?;
+                        calls::call(control, id, &protocol, &party, bytes).await
                     };
                     // Cancel the call if the caller gives up, so that it is not delivered late.
                     let result = tokio::select! {
@@ -190,20 +189,21 @@ impl Task {
         }
     }
 
-    pub(super) fn open(&mut self, peer: NodeId, protocol: String, answer: Reply<libp2p::Stream>) {
+    pub(super) fn open(&mut self, peer: NodeId, callee: Role, protocol: String, answer: Reply<libp2p::Stream>) {
         let failed = move |protocol: &str, reason: String| Error::Call { peer, protocol: protocol.to_owned(), reason };
-        let named = StreamProtocol::try_from_owned(protocol.clone()).map_err(|error| error.to_string());
-        match named.and_then(|named| self.reach(peer, &protocol).map(|id| (named, id))) {
+        match self.reach(peer, callee) {
             Err(reason) => drop(answer.send(Err(failed(&protocol, reason)))),
-            Ok((named, id)) => {
-                let mut control = self.control.clone();
+            Ok(id) => {
+                let control = self.control.clone();
                 let admitted = self.admitted.clone();
                 tokio::spawn(async move {
-                    let result = match calls::check_callee(&admitted, peer, &protocol).await {
-                        Ok(()) => match tokio::time::timeout(calls::CALL_TIME, control.open_stream(id, named)).await {
-                            Ok(opened) => opened.map_err(|error| error.to_string()),
-                            Err(_) => Err("no answer in time".to_owned()),
-                        },
+                    let result = match calls::check_callee(&admitted, peer, callee).await {
+                        Ok(()) => {
+                            match tokio::time::timeout(calls::CALL_TIME, calls::open(control, id, &protocol)).await {
+                                Ok(opened) => opened.map_err(|error| error.to_string()),
+                                Err(_) => Err("no answer in time".to_owned()),
+                            }
+                        }
                         Err(reason) => Err(reason),
                     };
                     let _ = answer.send(result.map_err(|reason| failed(&protocol, reason)));
@@ -213,9 +213,8 @@ impl Task {
     }
 
     pub(super) fn serve(&mut self, protocol: String, serve: Serve, least: Role) -> Result<(), Error> {
-        let named = StreamProtocol::try_from_owned(protocol).map_err(|error| Error::Start(error.to_string()))?;
         let inbound = &self.swarm.behaviour().inbound;
-        calls::serve(inbound, named, serve, least, self.admitted.clone(), &mut self.acceptors).map_err(Error::Start)
+        calls::serve(inbound, &protocol, serve, least, self.admitted.clone(), &mut self.acceptors).map_err(Error::Start)
     }
 
     pub(super) fn token_create(&mut self, options: &TokenOptions, actor: &Actor) -> Result<String, Error> {

@@ -309,19 +309,27 @@ impl Mesh {
     /// [`Error::Call`] when the peer is unknown, unreachable, does not serve the protocol or is too
     /// slow; [`Error::Declined`] when its handler refuses.
     pub async fn call(&self, peer: NodeId, protocol: &str, bytes: Vec<u8>) -> Result<Vec<u8>, Error> {
-        self.call_for(Party::Operators, peer, protocol, bytes).await
+        self.call_for(Party::Operators, peer, Role::Member, protocol, bytes).await
     }
 
     /// Like [`Mesh::call`], but the call uses the share of `party` among the peer's handlers.
+    /// Nothing is sent unless the peer has at least the role `callee`.
     ///
     /// # Errors
     /// Also [`Error::Declined`] if that share stays in use for five seconds.
-    pub async fn call_for(&self, party: Party, peer: NodeId, protocol: &str, bytes: Vec<u8>) -> Result<Vec<u8>, Error> {
+    pub async fn call_for(
+        &self,
+        party: Party,
+        peer: NodeId,
+        callee: Role,
+        protocol: &str,
+        bytes: Vec<u8>,
+    ) -> Result<Vec<u8>, Error> {
         let protocol = protocol.to_owned();
-        self.request(move |task, answer| task.call(party, peer, protocol, bytes, answer)).await?
+        self.request(move |task, answer| task.call(party, peer, callee, protocol, bytes, answer)).await?
     }
 
-    /// Registers `handler` for calls on `protocol` (`/shoal/NAME/VERSION`). A bounded number of
+    /// Registers `handler` for calls on `protocol`, which is any short name. A bounded number of
     /// calls run concurrently, on the caller's runtime.
     ///
     /// # Errors
@@ -360,13 +368,14 @@ impl Mesh {
         self.query(|task| keys.into_iter().for_each(|key| task.node.resend(task.clock.now(), key))).await
     }
 
-    /// Opens a raw stream of `protocol` to `peer`, for bulk transfers.
+    /// Opens a raw stream of `protocol` to `peer`, which must have at least the role `callee`.
+    /// A peer that does not serve the protocol closes the stream.
     ///
     /// # Errors
     /// Returns the errors of [`Mesh::call`].
-    pub async fn open(&self, peer: NodeId, protocol: &str) -> Result<libp2p::Stream, Error> {
+    pub async fn open(&self, peer: NodeId, callee: Role, protocol: &str) -> Result<libp2p::Stream, Error> {
         let protocol = protocol.to_owned();
-        self.request(move |task, answer| task.open(peer, protocol, answer)).await?
+        self.request(move |task, answer| task.open(peer, callee, protocol, answer)).await?
     }
 
     /// Returns a channel of the raw `protocol` streams that members open to this node.

@@ -1,14 +1,15 @@
-//! Accepts the incoming streams of peer calls, with a queue for each protocol.
+//! Accepts the incoming streams of peer calls, with a queue for each protocol. libp2p negotiates
+//! only [`wire::CALL`], and the first frame of a stream names the queue.
 //!
 //! `libp2p_stream` queues one incoming stream for each protocol and drops the next, so it loses
 //! requests that arrive together. It still opens the outgoing streams.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
-use std::future::{Ready, ready};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll};
 
+use futures::future::BoxFuture;
 use libp2p::core::Endpoint;
 use libp2p::core::transport::PortUse;
 use libp2p::core::upgrade::{DeniedUpgrade, InboundUpgrade, UpgradeInfo};
@@ -20,11 +21,16 @@ use libp2p::swarm::{
 use libp2p::{Multiaddr, PeerId, Stream, StreamProtocol};
 use tokio::sync::mpsc;
 
+use super::lanes::read_frame;
+use crate::wire;
+
 /// Maximum number of queued streams of one protocol. The acceptor never waits, so the queue only
 /// has to hold one burst. Further streams are dropped.
 const QUEUE_MAX: usize = 256;
+/// Maximum length of the name of a queue. A stranger can send one too.
+const NAME_BYTES_MAX: usize = 64;
 
-type Queues = HashMap<StreamProtocol, mpsc::Sender<(PeerId, Stream)>>;
+type Queues = HashMap<Vec<u8>, mpsc::Sender<(PeerId, Stream)>>;
 
 /// The libp2p behaviour that holds the queues.
 #[derive(Debug, Clone, Default)]
@@ -32,13 +38,13 @@ pub struct Inbound(Arc<Mutex<Queues>>);
 
 impl Inbound {
     /// Accepts `protocol` until the receiver is dropped. Returns `None` if it is accepted already.
-    pub(crate) fn accept(&self, protocol: StreamProtocol) -> Option<mpsc::Receiver<(PeerId, Stream)>> {
+    pub(crate) fn accept(&self, protocol: &str) -> Option<mpsc::Receiver<(PeerId, Stream)>> {
         let mut queues = self.queues();
-        if queues.contains_key(&protocol) {
+        if queues.contains_key(protocol.as_bytes()) {
             return None;
         }
         let (sender, receiver) = mpsc::channel(QUEUE_MAX);
-        queues.insert(protocol, sender);
+        queues.insert(protocol.as_bytes().to_vec(), sender);
         Some(receiver)
     }
 
@@ -92,23 +98,27 @@ pub struct Acceptor {
 
 impl UpgradeInfo for Acceptor {
     type Info = StreamProtocol;
-    type InfoIter = Vec<StreamProtocol>;
+    type InfoIter = [StreamProtocol; 1];
 
-    fn protocol_info(&self) -> Vec<StreamProtocol> {
-        self.inbound.queues().keys().cloned().collect()
+    fn protocol_info(&self) -> [StreamProtocol; 1] {
+        [StreamProtocol::new(wire::CALL)]
     }
 }
 
 impl InboundUpgrade<Stream> for Acceptor {
     type Output = ();
     type Error = Infallible;
-    type Future = Ready<Result<(), Infallible>>;
+    type Future = BoxFuture<'static, Result<(), Infallible>>;
 
-    fn upgrade_inbound(self, stream: Stream, protocol: StreamProtocol) -> Self::Future {
-        if let Some(queue) = self.inbound.queues().get(&protocol) {
-            let _ = queue.try_send((self.peer, stream));
-        }
-        ready(Ok(()))
+    /// libp2p limits the time and the number of unfinished upgrades of each connection.
+    fn upgrade_inbound(self, mut stream: Stream, _: StreamProtocol) -> Self::Future {
+        Box::pin(async move {
+            let Ok(Some(name)) = read_frame(&mut stream, NAME_BYTES_MAX).await else { return Ok(()) };
+            if let Some(queue) = self.inbound.queues().get(&name) {
+                let _ = queue.try_send((self.peer, stream));
+            }
+            Ok(())
+        })
     }
 }
 

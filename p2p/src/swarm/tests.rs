@@ -255,7 +255,7 @@ async fn streams_that_arrive_together_are_all_accepted() {
     let dir = tempfile::tempdir().unwrap();
     let [a, b, c] = three(dir.path()).await;
     let mut accepted = a.accept("/shoal/burst/1").await.unwrap();
-    let opening = [&b, &c].repeat(20).into_iter().map(|node| node.open(a.id(), "/shoal/burst/1"));
+    let opening = [&b, &c].repeat(20).into_iter().map(|node| node.open(a.id(), Role::Member, "/shoal/burst/1"));
     let opened = futures::future::try_join_all(opening).await.unwrap();
     for count in 0..opened.len() {
         assert!(tokio::time::timeout(PATIENCE, accepted.recv()).await.is_ok(), "only {count} streams arrived");
@@ -275,7 +275,7 @@ async fn a_worker_reaches_only_the_protocols_for_workers() {
     assert_eq!(worker.call(a.id(), "/shoal/open/1", vec![7]).await.unwrap(), [7]);
 
     assert!(worker.call(a.id(), "/shoal/echo/1", vec![7]).await.is_err());
-    if let Ok(mut stream) = worker.open(a.id(), "/shoal/stream/1").await {
+    if let Ok(mut stream) = worker.open(a.id(), Role::Member, "/shoal/stream/1").await {
         let _ = stream.write_all(&[7]).await;
         let _ = stream.flush().await;
         let read = tokio::time::timeout(PATIENCE, stream.read(&mut [0])).await.expect("the stream is closed");
@@ -294,10 +294,10 @@ async fn a_call_is_refused_if_the_handshake_reveals_a_worker() {
         admitted.write().unwrap().linked.extend([(worker, Role::Worker), (member, Role::Member)]);
     };
     // The check begins while the role is still unknown.
-    let (checked, ()) = futures::future::join(check_callee(&admitted, worker, "/shoal/echo/1"), handshakes).await;
+    let (checked, ()) = futures::future::join(check_callee(&admitted, worker, Role::Member), handshakes).await;
     assert_eq!(checked, Err("it is a worker".to_owned()));
-    assert_eq!(check_callee(&admitted, worker, crate::wire::TO_WORKERS[0]).await, Ok(()));
-    assert_eq!(check_callee(&admitted, member, "/shoal/echo/1").await, Ok(()));
+    assert_eq!(check_callee(&admitted, worker, Role::Worker).await, Ok(()));
+    assert_eq!(check_callee(&admitted, member, Role::Member).await, Ok(()));
 }
 
 /// Ordinary members are still served while two workers hold many unfinished requests open.
@@ -316,7 +316,7 @@ async fn workers_cannot_exhaust_the_call_slots_of_members() {
         let worker = Mesh::start(config(dir.path(), name, Intent::Join(token.clone()))).await.unwrap();
         // Together, the two workers open more requests than the concurrency limit `CALLS_MAX`.
         for _ in 0..super::calls::CALLS_MAX * 5 / 8 {
-            let mut stream = worker.open(a.id(), "/shoal/echo/1").await.unwrap();
+            let mut stream = worker.open(a.id(), Role::Member, "/shoal/echo/1").await.unwrap();
             // Send a length prefix but never the request.
             stream.write_all(&[2]).await.unwrap();
             stream.flush().await.unwrap();
@@ -343,13 +343,15 @@ async fn a_project_has_one_share_of_the_handlers_from_all_its_nodes() {
     let party = serve::limiter::Party::named;
     let stall = |from: &Mesh| {
         let (from, to) = (from.clone(), a.id());
-        Box::pin(async move { from.call_for(party("project:test"), to, "/shoal/echo/1", b"stall".to_vec()).await })
+        Box::pin(async move {
+            from.call_for(party("project:test"), to, Role::Member, "/shoal/echo/1", b"stall".to_vec()).await
+        })
     };
     let flood = [&b, &c].into_iter().cycle().take(super::calls::CALLS_MAX).map(stall);
     let (refused, _, _stalled) = futures::future::select_all(flood).await;
     assert!(matches!(refused, Err(Error::Declined { .. })), "{refused:?}");
     for name in ["project:prod", "operators"] {
-        assert_eq!(b.call_for(party(name), a.id(), "/shoal/echo/1", vec![7]).await.unwrap(), [7]);
+        assert_eq!(b.call_for(party(name), a.id(), Role::Member, "/shoal/echo/1", vec![7]).await.unwrap(), [7]);
     }
 }
 
