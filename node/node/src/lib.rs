@@ -14,7 +14,6 @@ mod accounts;
 pub mod adapter;
 mod alerts;
 mod backups;
-mod calls;
 pub mod catalog;
 mod catalog_tasks;
 pub mod cluster;

@@ -1,15 +1,12 @@
-//! Adapts peer streams, processes and non-blocking file descriptors to tokio's I/O interfaces.
+//! Adapts processes and non-blocking file descriptors to tokio's I/O interfaces.
 
 use std::ffi::OsString;
 use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
-use std::pin::Pin;
 use std::process::{Command, Stdio};
-use std::task::{Context, Poll, ready};
 use tokio::io::unix::AsyncFd;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// Registers a non-blocking descriptor with tokio for readiness events.
 #[expect(deprecated, reason = "the AsyncFd owns the file and never replaces it, as the new API requires")]
@@ -30,28 +27,4 @@ pub(crate) fn start_shoal(arguments: &[OsString]) -> io::Result<tokio::net::Unix
     std::thread::Builder::new().spawn(move || child.wait())?;
     ours.set_nonblocking(true)?;
     tokio::net::UnixStream::from_std(ours)
-}
-
-/// Wraps a `futures::io` stream to a peer so that it implements tokio's `AsyncRead` and
-/// `AsyncWrite`.
-pub(crate) struct Peer<T>(pub(crate) T);
-
-impl<T: futures::io::AsyncRead + Unpin> AsyncRead for Peer<T> {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, to: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let count = ready!(futures::io::AsyncRead::poll_read(Pin::new(&mut self.0), cx, to.initialize_unfilled()))?;
-        to.advance(count);
-        Poll::Ready(Ok(()))
-    }
-}
-
-impl<T: futures::io::AsyncWrite + Unpin> AsyncWrite for Peer<T> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        futures::io::AsyncWrite::poll_write(Pin::new(&mut self.0), cx, bytes)
-    }
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        futures::io::AsyncWrite::poll_flush(Pin::new(&mut self.0), cx)
-    }
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        futures::io::AsyncWrite::poll_close(Pin::new(&mut self.0), cx)
-    }
 }

@@ -13,23 +13,18 @@ pub mod protocol;
 pub(crate) use error::VolumeError;
 
 use super::blocking;
-use super::calls::{self, CallError};
 use super::error::HostError;
-use super::streams::Peer;
 use crate::host::traits::{self, ContentAdoption, MirrorId, MirrorJob, MirrorPass, VolumeStatus};
 use crate::keyed_locks::KeyedLocks;
 use crate::startup::Startup;
+use base::peers::{self, CallError, Channel, Handlers, PeerCall};
 use client::view::{CopyState, VolumeDetails};
 use fetches::{Fetches, ImageState};
 use kernel::sync::locked;
 use p2p::Mesh;
-use p2p::membership::Role;
-use p2p::mesh::{Handler, Refusal};
 use p2p::supervisor::{Spawner, Supervisor};
 use p2p::table::Table;
-use protocol::PROTOCOL;
 use scheduler::workload::{VolumeOwner, VolumeSeen};
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serve::Stream;
 use serve::limiter::{Limiter, Party, Permit};
@@ -39,9 +34,13 @@ use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// Protocol name for volume requests between nodes. Each request is a JSON-encoded [`Ask`], and
-/// each response is JSON too.
-pub const CALLS: &str = "/shoal/volumes/1";
+/// The channel of the requests about volumes.
+const CALLS: Channel = Channel::among_members("volumes").also_to_workers();
+/// The channel of the streams of [`protocol`].
+const TRANSFERS: Channel = Channel::among_members("volume-content").also_to_workers();
+/// Maximum number of streams, including those that have yet to name their party or to read their
+/// refusal. It is high, because no party has a share of it.
+const STREAMS_MAX: usize = 16_384;
 /// The number of a project's volumes on one node from which its members create no more by hand.
 /// Every list of volumes measures each of them.
 pub(crate) const VOLUMES_MAX: usize = 256;
@@ -66,48 +65,35 @@ const BETWEEN_BYTES: usize = 256 * 1024;
 /// Maximum time to wait for buffered data to be sent after a transfer's worker thread has finished.
 const DRAIN_WITHIN: Duration = Duration::from_secs(10);
 
-/// A request about volumes from one node to another.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-enum Ask {
-    /// List the node's volumes.
-    List,
-    /// Create a volume, unless it exists.
-    Create { volume: String, labels: BTreeMap<String, String> },
-    /// Return the [`VolumeDetails`] of a volume, if it exists.
-    Details { volume: String },
-    /// Remove a volume that no container uses.
-    Remove { volume: String },
-    /// Start copying a volume to another node, unless a copy with the same id was already started.
-    /// The response is the copy's [`CopyState`].
-    Copy(Copy),
-    /// List the progress of the node's outgoing volume copies.
-    Copies,
-    /// Remove a volume, but only if the copy operation `copy` created it and no container has used
-    /// it since.
-    Discard {
-        volume: String,
-        /// The id of the copy operation that created the volume.
-        copy: String,
-    },
-    /// Take the present content of a volume for its data. The response is true for a change.
-    Adopt(ContentAdoption),
-    /// Open a TCP port for a single volume transfer.
-    Listen,
-    /// Return the [`VolumeStatus`] for the planned transfer `copy`.
-    Status { volume: String, copy: String },
-    /// Return the [`VolumeOwner`], if the volume exists.
-    Owner { volume: String },
-    /// Give a volume to a project.
-    Give { volume: String, project_id: String },
-    /// Fetch an image in the background, and return its [`ImageState`].
-    Fetch { image: String },
-    /// List the mirrors that the node stores.
-    Mirrors,
-    /// Turn a mirror into volumes.
-    InstallMirror(MirrorId),
-    /// Remove a mirror.
-    DropMirror { id: MirrorId, keep_standby: bool },
+base::peer_calls! {
+    struct List {} -> Vec<VolumeSeen>, on CALLS;
+    /// Creates a volume, unless it exists.
+    struct Create { volume: String, labels: BTreeMap<String, String> } -> (), on CALLS;
+    struct Details { volume: String } -> Option<VolumeDetails>, on CALLS;
+    /// Removes a volume that no container uses.
+    struct Remove { volume: String } -> (), on CALLS;
+    /// Starts copying a volume to another node, unless a copy with the same id was already started.
+    struct StartCopy { copy: Copy } -> CopyState, on CALLS;
+    /// Lists the progress of the node's outgoing volume copies.
+    struct ListCopies {} -> Vec<CopyState>, on CALLS;
+    /// Removes a volume, but only if the copy with the id `copy` created it and no container has
+    /// used it since.
+    struct Discard { volume: String, copy: String } -> (), on CALLS;
+    /// Takes the present content of a volume for its data. The reply is true for a change.
+    struct Adopt { adoption: ContentAdoption } -> bool, on CALLS;
+    /// Opens a TCP port for a single volume transfer.
+    struct Listen {} -> link::TransferPort, on CALLS;
+    /// Describes a volume for the planned transfer `copy`.
+    struct Status { volume: String, copy: String } -> VolumeStatus, on CALLS;
+    struct FindOwner { volume: String } -> Option<VolumeOwner>, on CALLS;
+    /// Gives a volume to a project.
+    struct Give { volume: String, project_id: String } -> (), on CALLS;
+    /// Fetches an image in the background.
+    struct Fetch { image: String } -> ImageState, on CALLS;
+    struct Mirrors {} -> Vec<traits::MirrorSeen>, on CALLS;
+    /// Turns a mirror into volumes.
+    struct InstallMirror { id: MirrorId } -> (), on CALLS;
+    struct DropMirror { id: MirrorId, keep_standby: bool } -> (), on CALLS;
 }
 
 /// A request to copy a volume.
@@ -370,38 +356,43 @@ pub(crate) async fn with_thread<T: Send + 'static>(
 
 /// Starts serving volume requests and transfers from other nodes.
 async fn serve(volumes: &Volumes, tasks: &mut Supervisor) -> Result<(), p2p::mesh::Error> {
-    let mut streams = volumes.mesh.accept(PROTOCOL).await?;
+    let streams = peers::accept(&volumes.mesh, TRANSFERS).await?;
     let served = volumes.clone();
-    tasks.spawn("volume server", async move {
-        while let Some((peer, stream)) = streams.recv().await {
-            if served.mesh.role(peer).await.is_ok_and(|role| role >= Role::Member) {
-                let taken = take(served.clone(), Peer(stream));
-                served.tasks.spawn("volume", served.clone().until_cut_off(peer, taken));
-            }
-        }
-    });
-    let served = volumes.clone();
-    let handler: Handler = Arc::new(move |peer, bytes| Box::pin(answer(served.clone(), peer, bytes)));
-    volumes.mesh.serve(CALLS, handler).await
+    let transfer = move |peer, stream| served.clone().until_cut_off(peer, take(served.clone(), stream));
+    tasks.spawn("volume server", peers::serve_streams(streams, STREAMS_MAX, volumes.tasks.clone(), transfer));
+    handlers().serve(&volumes.mesh, volumes.clone()).await
 }
 
-/// Handles one volume request from another node.
-async fn answer(volumes: Volumes, peer: p2p::NodeId, bytes: Vec<u8>) -> Result<Vec<u8>, Refusal> {
-    if volumes.mesh.role(peer).await? < Role::Member {
-        return Err(Refusal::new(format!("node {peer} is a worker")));
-    }
-    let answer = match calls::read::<Ask>(&bytes)? {
-        Ask::Listen => {
-            let served = volumes.clone();
-            let serve = move |stream| served.clone().until_cut_off(peer, take(served, stream));
-            serde_json::to_vec(&link::listen(&volumes.tasks, serve).await?)
-        }
-        ask => volumes.do_here(ask).await?,
-    };
-    Ok(answer?)
+fn handlers() -> Handlers<Volumes, VolumeError> {
+    Handlers::<Volumes, VolumeError>::default()
+        .on(|own, _, List {}| on_thread(move || own.engine.volumes()))
+        .on(|own, _, Create { volume, labels }| on_thread(move || own.engine.create_volume(&volume, &labels)))
+        .on(|own, _, Details { volume }| on_thread(move || own.engine.volume_details(&volume)))
+        .on(|own, _, Remove { volume }| on_thread(move || own.engine.remove_volume(&volume)))
+        .on(|own, _, StartCopy { copy }| async move { own.copies.ask(&own, copy) })
+        .on(|own, _, ListCopies {}| async move { Ok(own.copies.all()) })
+        .on(|own, _, Discard { volume, copy }| own.discard_here(volume, copy))
+        .on(|own, _, Adopt { adoption }| on_thread(move || own.engine.adopt_content(&adoption)))
+        .on(|own, peer, Listen {}| async move {
+            let tasks = own.tasks.clone();
+            link::listen(&tasks, move |stream| own.clone().until_cut_off(peer, take(own, stream))).await
+        })
+        .on(|own, _, Status { volume, copy }| on_thread(move || own.engine.volume_status(&volume, &copy)))
+        .on(|own, _, FindOwner { volume }| on_thread(move || own.engine.volume_owner(&volume)))
+        .on(|own, _, Give { volume, project_id }| on_thread(move || own.engine.give_volume(&volume, &project_id)))
+        .on(|own, _, Fetch { image }| async move { Ok(own.fetches.poll(&own.tasks, image).await) })
+        .on(|own, _, Mirrors {}| on_thread(move || Ok(own.engine.mirrors())))
+        .on(|own, _, InstallMirror { id }| on_thread(move || own.engine.install_mirror(&id)))
+        .on(|own, _, DropMirror { id, keep_standby }| {
+            on_thread(move || own.engine.drop_mirror(&id, keep_standby).map(|()| own.dropped.notify_one()))
+        })
 }
 
-type Json = Result<Vec<u8>, serde_json::Error>;
+async fn on_thread<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, HostError> + Send + 'static,
+) -> Result<T, VolumeError> {
+    Ok(blocking(work).await?)
+}
 
 /// Serves one transfer of a volume's content for another node, which first names the party.
 async fn take(volumes: Volumes, mut stream: impl Stream + 'static) {
@@ -463,54 +454,21 @@ impl std::fmt::Debug for Volumes {
 }
 
 impl Volumes {
-    async fn do_here(&self, ask: Ask) -> Result<Json, VolumeError> {
-        let engine = Arc::clone(&self.engine);
-        Ok(match ask {
-            Ask::List => serde_json::to_vec(&blocking(move || engine.volumes()).await?),
-            Ask::Create { volume, labels } => {
-                serde_json::to_vec(&blocking(move || engine.create_volume(&volume, &labels)).await?)
-            }
-            Ask::Details { volume } => serde_json::to_vec(&blocking(move || engine.volume_details(&volume)).await?),
-            Ask::Remove { volume } => serde_json::to_vec(&blocking(move || engine.remove_volume(&volume)).await?),
-            Ask::Discard { volume, copy } => {
-                // Refuse to discard the volume if the replicated table says that this node owns it
-                // or is about to receive it. A new move to this node may have begun since the
-                // discard request was sent.
-                let rows = self.mesh.rows_with(Table::VOLUME_HOME, &format!("{volume}/"), true).await?;
-                if homes::is_named(rows, &volume, &NodeId::new(self.mesh.id())) {
-                    return Err(VolumeError::Needed { volume });
-                }
-                serde_json::to_vec(&blocking(move || engine.discard_arrival(&volume, Some(&copy))).await?)
-            }
-            Ask::Adopt(adoption) => serde_json::to_vec(&blocking(move || engine.adopt_content(&adoption)).await?),
-            Ask::Copy(copy) => serde_json::to_vec(&self.copies.ask(self, copy)?),
-            Ask::Owner { volume } => serde_json::to_vec(&blocking(move || engine.volume_owner(&volume)).await?),
-            Ask::Give { volume, project_id } => {
-                serde_json::to_vec(&blocking(move || engine.give_volume(&volume, &project_id)).await?)
-            }
-            Ask::Copies => serde_json::to_vec(&self.copies.all()),
-            Ask::Status { volume, copy } => {
-                serde_json::to_vec(&blocking(move || engine.volume_status(&volume, &copy)).await?)
-            }
-            Ask::Fetch { image } => serde_json::to_vec(&self.fetches.poll(&self.tasks, image).await),
-            Ask::Mirrors => serde_json::to_vec(&blocking(move || Ok::<_, HostError>(engine.mirrors())).await?),
-            Ask::InstallMirror(id) => serde_json::to_vec(&blocking(move || engine.install_mirror(&id)).await?),
-            Ask::DropMirror { id, keep_standby } => {
-                let dropped = Arc::clone(&self.dropped);
-                let work = move || engine.drop_mirror(&id, keep_standby).map(|()| dropped.notify_one());
-                serde_json::to_vec(&blocking(work).await?)
-            }
-            Ask::Listen => return Err(VolumeError::Itself),
-        })
+    async fn discard_here(self, volume: String, copy: String) -> Result<(), VolumeError> {
+        // Refuse to discard the volume if the replicated table says that this node owns it
+        // or is about to receive it. A new move to this node may have begun since the
+        // discard request was sent.
+        let rows = self.mesh.rows_with(Table::VOLUME_HOME, &format!("{volume}/"), true).await?;
+        if homes::is_named(rows, &volume, &NodeId::new(self.mesh.id())) {
+            return Err(VolumeError::Needed { volume });
+        }
+        on_thread(move || self.engine.discard_arrival(&volume, Some(&copy))).await
     }
 
-    async fn ask<T: DeserializeOwned>(&self, node: &NodeId, ask: Ask) -> Result<T, VolumeError> {
-        if *node == NodeId::new(self.mesh.id()) {
-            let answer = self.do_here(ask).await?.and_then(|answer| serde_json::from_slice(&answer));
-            return Ok(answer.map_err(HostError::of)?);
-        }
-        let peer = self.peer(node).await?;
-        Ok(calls::call(&self.mesh, peer, CALLS, &ask).await?)
+    async fn ask<C: PeerCall>(&self, node: &NodeId, call: C) -> Result<C::Reply, VolumeError> {
+        let me = self.mesh.id();
+        let node = if *node == NodeId::new(me) { me } else { self.peer(node).await? };
+        handlers().call(&self.mesh, self, node, &call).await
     }
 
     /// Returns the peer to ask about another node's volumes. Fails on a worker, which none answers.
@@ -539,7 +497,7 @@ impl Volumes {
     /// Returns the volumes of each node, or an error for a node that does not answer in time.
     pub(crate) async fn list(&self, nodes: Vec<NodeId>) -> BTreeMap<NodeId, Result<Vec<VolumeSeen>, VolumeError>> {
         let each = nodes.into_iter().map(|node| async move {
-            let answer = tokio::time::timeout(LIST_WITHIN, self.ask(&node, Ask::List)).await;
+            let answer = tokio::time::timeout(LIST_WITHIN, self.ask(&node, List {})).await;
             let answer = answer.unwrap_or_else(|_| Err(CallError::Late.into()));
             (node, answer)
         });
@@ -553,27 +511,27 @@ impl Volumes {
         volume: &str,
         source: &NodeId,
     ) -> Result<VolumeStatus, VolumeError> {
-        self.ask(node, Ask::Status { volume: volume.to_owned(), copy: moves::copy_id(volume, source) }).await
+        self.ask(node, Status { volume: volume.to_owned(), copy: moves::copy_id(volume, source) }).await
     }
 
     /// Returns the owner of a volume of `node`, if the volume exists.
     pub(crate) async fn owner(&self, node: &NodeId, volume: &str) -> Result<Option<VolumeOwner>, VolumeError> {
-        self.ask(node, Ask::Owner { volume: volume.to_owned() }).await
+        self.ask(node, FindOwner { volume: volume.to_owned() }).await
     }
 
     /// Gives a volume of `node` to a project.
     pub(crate) async fn give(&self, node: &NodeId, volume: &str, project_id: &str) -> Result<(), VolumeError> {
-        self.ask(node, Ask::Give { volume: volume.to_owned(), project_id: project_id.to_owned() }).await
+        self.ask(node, Give { volume: volume.to_owned(), project_id: project_id.to_owned() }).await
     }
 
     /// Asks a node to fetch an image. Repeat the request to get the result.
     pub(crate) async fn fetch(&self, node: &NodeId, image: &str) -> Result<ImageState, VolumeError> {
-        self.ask(node, Ask::Fetch { image: image.to_owned() }).await
+        self.ask(node, Fetch { image: image.to_owned() }).await
     }
 
     /// Has a node take the present content of a volume for its data. Returns true for a change.
     pub(crate) async fn adopt(&self, node: &NodeId, adoption: ContentAdoption) -> Result<bool, VolumeError> {
-        self.ask(node, Ask::Adopt(adoption)).await
+        self.ask(node, Adopt { adoption }).await
     }
 
     /// Creates a volume on a node, unless it exists.
@@ -583,33 +541,33 @@ impl Volumes {
         volume: &str,
         labels: BTreeMap<String, String>,
     ) -> Result<(), VolumeError> {
-        self.ask(node, Ask::Create { volume: volume.to_owned(), labels }).await
+        self.ask(node, Create { volume: volume.to_owned(), labels }).await
     }
 
     /// Returns the record of a volume of a node, if it exists.
     pub(crate) async fn details(&self, node: &NodeId, volume: &str) -> Result<Option<VolumeDetails>, VolumeError> {
-        self.ask(node, Ask::Details { volume: volume.to_owned() }).await
+        self.ask(node, Details { volume: volume.to_owned() }).await
     }
 
     /// Removes a volume of a node.
     pub(crate) async fn remove(&self, node: &NodeId, volume: &str) -> Result<(), VolumeError> {
-        self.ask(node, Ask::Remove { volume: volume.to_owned() }).await
+        self.ask(node, Remove { volume: volume.to_owned() }).await
     }
 
     /// Removes the volume that a cancelled copy created on a node.
     async fn discard(&self, node: &NodeId, volume: String, copy: String) -> Result<(), VolumeError> {
-        self.ask(node, Ask::Discard { volume, copy }).await
+        self.ask(node, Discard { volume, copy }).await
     }
 
     /// Asks node `from` to start copying one of its volumes, and returns the progress. Repeating
     /// the request with the same copy id only returns the progress.
     pub(crate) async fn copy(&self, from: &NodeId, copy: Copy) -> Result<CopyState, VolumeError> {
-        self.ask(from, Ask::Copy(copy)).await
+        self.ask(from, StartCopy { copy }).await
     }
 
     /// Returns the progress of a node's outgoing volume copies.
     pub(crate) async fn copies(&self, node: &NodeId) -> Result<Vec<CopyState>, VolumeError> {
-        self.ask(node, Ask::Copies).await
+        self.ask(node, ListCopies {}).await
     }
 }
 

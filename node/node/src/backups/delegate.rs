@@ -1,51 +1,44 @@
 //! Lets other members do their part of a backup or a restore of the whole mesh.
 //!
-//! A stream carries one [`Ask`] and its answer, as lines of JSON. Closing it cancels the work.
+//! Each call has a stream of its own. Closing it cancels the work.
 
 use super::{Backups, Destination, OnEvent, Repository, failed, unexpected};
-use crate::streams::Peer;
 use backup::{Action, Error, ErrorKind, Event, Hook, Outcome, Owner, SnapshotInfo};
+use base::peers::{self, CallError, Channel, Handlers, PeerCall};
 use kernel::sync::locked;
 use p2p::supervisor::Supervisor;
 use p2p::table::{Key, Table};
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use service::NodeId;
 use std::collections::BTreeMap;
-use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
-use tokio::sync::Semaphore;
 
-const PROTOCOL: &str = "/shoal/mesh-backup/1";
+const CHANNEL: Channel = Channel::among_members("mesh-backup").request_bytes(MESSAGE_BYTES_MAX);
 /// The label of a restored volume, with the id of its snapshot. A repeated restore recognizes its
 /// own work by it.
 const RESTORED: &str = "shoal.restored-from";
 /// Maximum number of requests that a node serves at once. A command sends a few at a time.
 const SERVED_MAX: usize = 16;
 /// Maximum size of a message, which allows for 100,000 volumes.
-const LINE_BYTES_MAX: u64 = 16 << 20;
+const MESSAGE_BYTES_MAX: usize = 16 << 20;
 /// Maximum number of warnings of one backup.
 const WARNINGS_MAX: usize = 20;
 /// Maximum time for a request that moves no data.
 const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 const ROW_POLL: Duration = Duration::from_millis(50);
 
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-enum Ask {
-    /// Returns the [`Found`] of each volume.
-    List,
+base::peer_calls! {
+    struct List {} -> Result<BTreeMap<String, Found>, Error>, on CHANNEL;
     /// Returns the number of bytes that new volumes can take.
-    FreeBytes,
+    struct FreeBytes {} -> Result<u64, Error>, on CHANNEL;
     /// Returns once the node has these rows, given by table number and id.
-    Await(Vec<(u16, String)>),
-    /// Returns [`Stored`]. Without a repository, the node chooses the stores.
-    BackUp { to: Destination, repository: Option<Repository>, work: Box<BackupWork> },
+    struct Await { rows: Vec<(u16, String)> } -> Result<(), Error>, on CHANNEL;
+    /// Without a repository, the node chooses the stores.
+    struct BackUp { to: Destination, repository: Option<Repository>, work: BackupWork }
+        -> Result<Stored, Error>, on CHANNEL;
     /// Returns the name of the volume with the replaced data, if there is one.
-    Restore { repository: Repository, work: RestoreWork },
+    struct Restore { repository: Repository, work: RestoreWork } -> Result<Option<String>, Error>, on CHANNEL;
 }
 
 /// The content of an existing volume.
@@ -83,19 +76,20 @@ pub(crate) struct RestoreWork {
     pub(crate) replace: bool,
 }
 
-async fn send(stream: &mut (impl AsyncWrite + Unpin), message: &impl Serialize) -> io::Result<()> {
-    let mut line = serde_json::to_vec(message)?;
-    line.push(b'\n');
-    stream.write_all(&line).await?;
-    stream.flush().await
-}
-
-async fn receive<T: DeserializeOwned>(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<T> {
-    let mut line = Vec::new();
-    if BufReader::new(stream.take(LINE_BYTES_MAX)).read_until(b'\n', &mut line).await? == 0 {
-        return Err(io::Error::other("it closed the connection"));
-    }
-    Ok(serde_json::from_slice(&line)?)
+fn handlers() -> Handlers<Backups, CallError> {
+    Handlers::<Backups, CallError>::default()
+        .on(|own, _, List {}| async move { Ok(own.volumes_here().await) })
+        .on(|own, _, FreeBytes {}| async move { Ok(own.free_bytes_here().await) })
+        .on(|own, _, Await { rows }| async move {
+            for (table, id) in rows {
+                while own.mesh.get(Key::global(Table(table), &id)).await.is_ok_and(|row| row.is_none()) {
+                    tokio::time::sleep(ROW_POLL).await;
+                }
+            }
+            Ok(Ok(()))
+        })
+        .on(|own, _, BackUp { to, repository, work }| async move { Ok(own.back_up_here(&to, repository, work).await) })
+        .on(|own, _, Restore { repository, work }| async move { Ok(own.restore_here(&repository, work).await) })
 }
 
 fn list_volumes(roots: &engine::Roots) -> Result<BTreeMap<String, Found>, engine::EngineError> {
@@ -117,23 +111,23 @@ fn list_volumes(roots: &engine::Roots) -> Result<BTreeMap<String, Found>, engine
 impl Backups {
     /// Returns the volumes of a node.
     pub(crate) async fn volumes_on(&self, node: &NodeId) -> Result<BTreeMap<String, Found>, Error> {
-        self.ask_briefly(node, Ask::List).await
+        self.ask_briefly(node, List {}).await
     }
 
     /// Returns the space that a node has for new volumes.
     pub(crate) async fn free_bytes_on(&self, node: &NodeId) -> Result<u64, Error> {
-        self.ask_briefly(node, Ask::FreeBytes).await
+        self.ask_briefly(node, FreeBytes {}).await
     }
 
     /// Waits until a node has some version of each of the rows.
     pub(crate) async fn await_rows(&self, node: &NodeId, keys: &[Key]) -> Result<(), Error> {
-        self.ask_briefly(node, Ask::Await(keys.iter().map(|key| (key.table.0, key.id.clone())).collect())).await
+        self.ask_briefly(node, Await { rows: keys.iter().map(|key| (key.table.0, key.id.clone())).collect() }).await
     }
 
     /// Backs up volumes of `node`. A folder is one of this node.
     pub(crate) async fn back_up_on(&self, node: &NodeId, to: &Destination, work: BackupWork) -> Result<Stored, Error> {
         let (repository, _loan) = self.direct(to).map(|repository| self.lend(repository, node)).unzip();
-        self.ask(node, Ask::BackUp { to: to.clone(), repository, work: Box::new(work) }).await
+        self.ask(node, BackUp { to: to.clone(), repository, work }).await
     }
 
     /// Restores a volume on `node` from a repository that this node has found. Returns the name of
@@ -145,53 +139,30 @@ impl Backups {
         work: RestoreWork,
     ) -> Result<Option<String>, Error> {
         let (repository, _loan) = self.lend(repository.clone(), node);
-        self.ask(node, Ask::Restore { repository, work }).await
+        self.ask(node, Restore { repository, work }).await
     }
 
-    async fn ask_briefly<T: DeserializeOwned>(&self, node: &NodeId, ask: Ask) -> Result<T, Error> {
+    async fn ask_briefly<T, C: PeerCall<Reply = Result<T, Error>>>(&self, node: &NodeId, call: C) -> Result<T, Error> {
         let late = || Error::new(ErrorKind::Unreachable, "the node did not answer in time");
-        tokio::time::timeout(ANSWER_WITHIN, self.ask(node, ask)).await.map_err(|_| late())?
+        tokio::time::timeout(ANSWER_WITHIN, self.ask(node, call)).await.map_err(|_| late())?
     }
 
-    async fn ask<T: DeserializeOwned>(&self, node: &NodeId, ask: Ask) -> Result<T, Error> {
-        let answer = if *node == self.me { self.perform(ask).await? } else { self.ask_peer(node, &ask).await? };
-        serde_json::from_value(answer).map_err(|error| failed("read the node's answer", error))
-    }
-
-    async fn ask_peer(&self, node: &NodeId, ask: &Ask) -> Result<Value, Error> {
+    async fn ask<T, C: PeerCall<Reply = Result<T, Error>>>(&self, node: &NodeId, call: C) -> Result<T, Error> {
         let unreachable =
             |cause: String| Error::new(ErrorKind::Unreachable, format!("failed to reach the node: {cause}"));
         let peer = node.parse().map_err(|error| failed("reach the node", error))?;
-        let opened = self.mesh.open(peer, PROTOCOL).await;
-        let mut stream = Peer(opened.map_err(|error| unreachable(crate::calls::reason(&error)))?);
-        let talk = async {
-            send(&mut stream, ask).await?;
-            receive(&mut stream).await
-        };
-        tokio::select! {
-            answer = talk => answer.map_err(|error| unreachable(error.to_string()))?,
-            () = self.until_down(peer) => Err(unreachable("it is down".to_owned())),
-        }
-    }
-
-    async fn perform(&self, ask: Ask) -> Result<Value, Error> {
-        let answer = match ask {
-            Ask::List => serde_json::to_value(self.volumes_here().await?),
-            Ask::FreeBytes => serde_json::to_value(self.free_bytes_here().await?),
-            Ask::Await(rows) => {
-                for (table, id) in rows {
-                    while self.mesh.get(Key::global(Table(table), &id)).await.is_ok_and(|row| row.is_none()) {
-                        tokio::time::sleep(ROW_POLL).await;
-                    }
-                }
-                Ok(Value::Null)
+        let reply = if *node == self.me {
+            handlers().call(&self.mesh, self, peer, &call).await
+        } else {
+            tokio::select! {
+                reply = peers::call_on_stream(&self.mesh, peer, &call) => reply,
+                () = self.until_down(peer) => return Err(unreachable("it is down".to_owned())),
             }
-            Ask::BackUp { to, repository, work } => {
-                serde_json::to_value(self.back_up_here(&to, repository, *work).await?)
-            }
-            Ask::Restore { repository, work } => serde_json::to_value(self.restore_here(&repository, work).await?),
         };
-        answer.map_err(|error| failed("encode the answer", error))
+        reply.map_err(|error| match error {
+            CallError::Answer(error) => failed("read the node's answer", error),
+            error => unreachable(error.reason()),
+        })?
     }
 
     async fn volumes_here(&self) -> Result<BTreeMap<String, Found>, Error> {
@@ -261,37 +232,20 @@ impl Backups {
         }
     }
 
-    async fn serve_request(&self, mut stream: impl serve::Stream) -> io::Result<()> {
-        let ask = tokio::time::timeout(ANSWER_WITHIN, receive(&mut stream)).await??;
-        let answer = tokio::select! {
-            answer = self.perform(ask) => answer,
-            _ = stream.read_u8() => return Ok(()),
-        };
-        send(&mut stream, &answer).await?;
-        stream.shutdown().await
+    async fn serve_request(self, peer: p2p::NodeId, stream: peers::PeerStream) {
+        tokio::select! {
+            // The member that asked reports a broken stream.
+            _ = handlers().answer_stream(self.clone(), peer, stream) => {}
+            () = self.until_down(peer) => {}
+        }
     }
 
     /// Starts serving the requests of the members.
     pub(super) async fn serve_delegates(&self, tasks: &mut Supervisor) -> Result<(), p2p::mesh::Error> {
-        let mut streams = self.mesh.accept(PROTOCOL).await?;
+        let streams = peers::accept(&self.mesh, CHANNEL).await?;
         let backups = self.clone();
-        let places = Arc::new(Semaphore::new(SERVED_MAX));
-        tasks.spawn("mesh backups", async move {
-            while let Some((peer, stream)) = streams.recv().await {
-                let (Ok(()), Ok(place)) = (backups.admit(peer).await, Arc::clone(&places).try_acquire_owned()) else {
-                    continue;
-                };
-                let served = backups.clone();
-                backups.handle.tasks.spawn("mesh backup", async move {
-                    tokio::select! {
-                        // The member that asked reports a broken stream.
-                        _ = served.serve_request(Peer(stream)) => {}
-                        () = served.until_down(peer) => {}
-                    }
-                    drop(place);
-                });
-            }
-        });
+        let answer = move |peer, stream| backups.clone().serve_request(peer, stream);
+        tasks.spawn("mesh backups", peers::serve_streams(streams, SERVED_MAX, self.handle.tasks.clone(), answer));
         Ok(())
     }
 }

@@ -5,16 +5,15 @@
 
 use super::loan::{LoanId, NO_LOAN};
 use super::{Backups, failed};
-use crate::calls::{self, CallError};
-use crate::streams::Peer;
 use crate::volumes::link::{self, TransferPort};
 use crate::volumes::with_thread;
 use backup::store::{CONNECTIONS_MAX, FORMER_STORE, Kind};
 use backup::{Error, ErrorKind, Identity, Target};
+use base::peers::{self, Channel, Handlers};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use p2p::membership::{Liveness, Member, Role};
-use p2p::mesh::{Handler, Refusal};
+use p2p::membership::{Liveness, Member};
+use p2p::mesh::Refusal;
 use p2p::supervisor::Supervisor;
 use serde::{Deserialize, Serialize};
 use serve::Stream;
@@ -30,10 +29,9 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Semaphore;
 
-/// The protocol of streams to a repository.
-const PROTOCOL: &str = "/shoal/backup/2";
-/// The protocol of [`Ask`].
-const CALLS: &str = "/shoal/backup-store/1";
+/// The channel of the streams to a repository.
+const STREAMS: Channel = Channel::among_members("backup-content");
+const CALLS: Channel = Channel::among_members("backup-store");
 /// The repository, in the data directory.
 const FOLDER: &str = "backup-store";
 /// The sockets of running requests, in the run directory.
@@ -53,15 +51,10 @@ const BUFFER_BYTES: usize = 128 << 10;
 /// The pause between two looks at the liveness of a store that is in use.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-enum Ask {
-    /// Returns a [`Status`].
-    Status,
-    /// Opens a port for one stream, and returns its [`TransferPort`].
-    /// Its name has the version of [`PROTOCOL`].
-    #[serde(rename = "listen2")]
-    Listen,
+base::peer_calls! {
+    struct Describe {} -> Status, on CALLS.within(STATUS_WITHIN);
+    /// Opens a port for one stream.
+    struct Listen {} -> TransferPort, on CALLS;
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -171,41 +164,29 @@ impl Backups {
         if let Ok(roots) = self.roots() {
             let _ = std::fs::remove_dir_all(roots.run.join(SOCKETS));
         }
-        let mut streams = self.mesh.accept(PROTOCOL).await?;
+        let streams = peers::accept(&self.mesh, STREAMS).await?;
         let backups = self.clone();
-        tasks.spawn("backup store", async move {
-            while let Some((peer, stream)) = streams.recv().await {
-                if backups.admit(peer).await.is_ok()
-                    && let Ok(place) = Arc::clone(&backups.shared.limits.unnamed).try_acquire_owned()
-                {
-                    backups.handle.tasks.spawn("backup stream", backups.clone().take(Peer(stream), place));
+        // A stream is either unnamed or admitted.
+        let server = peers::serve_streams(streams, 2 * ADMITTED_MAX, self.handle.tasks.clone(), move |_, stream| {
+            let own = backups.clone();
+            async move {
+                if let Ok(place) = Arc::clone(&own.shared.limits.unnamed).try_acquire_owned() {
+                    own.take(stream, place).await;
                 }
             }
         });
-        let backups = self.clone();
-        let handler: Handler = Arc::new(move |peer, bytes| Box::pin(backups.clone().answer(peer, bytes)));
-        self.mesh.serve(CALLS, handler).await
+        tasks.spawn("backup store", server);
+        let handlers = Handlers::<Self>::default()
+            .on(|own, _, Describe {}| async move { Ok(own.own_status().await?) })
+            .on(|own, _, Listen {}| own.listen());
+        handlers.serve(&self.mesh, self.clone()).await
     }
 
-    /// Fails unless `peer` may change the mesh.
-    pub(crate) async fn admit(&self, peer: p2p::NodeId) -> Result<(), Refusal> {
-        if self.mesh.role(peer).await? < Role::Member {
-            return Err(Refusal::new(format!("node {peer} is a worker")));
-        }
-        Ok(())
-    }
-
-    async fn answer(self, peer: p2p::NodeId, bytes: Vec<u8>) -> Result<Vec<u8>, Refusal> {
-        self.admit(peer).await?;
-        Ok(match calls::read(&bytes)? {
-            Ask::Status => serde_json::to_vec(&self.own_status().await?)?,
-            Ask::Listen => {
-                let place = Arc::clone(&self.shared.limits.unnamed).try_acquire_owned();
-                let place = place.map_err(|_| Refusal::new("the store has too many streams".to_owned()))?;
-                let tasks = self.handle.tasks.clone();
-                serde_json::to_vec(&link::listen(&tasks, move |stream| self.take(stream, place)).await?)?
-            }
-        })
+    async fn listen(self) -> Result<TransferPort, Refusal> {
+        let place = Arc::clone(&self.shared.limits.unnamed).try_acquire_owned();
+        let place = place.map_err(|_| Refusal::new("the store has too many streams"))?;
+        let tasks = self.handle.tasks.clone();
+        Ok(link::listen(&tasks, move |stream| self.take(stream, place)).await?)
     }
 
     async fn take(self, mut stream: impl Stream + 'static, unnamed: tokio::sync::OwnedSemaphorePermit) {
@@ -245,11 +226,8 @@ impl Backups {
         if *node == self.me {
             return self.own_status().await;
         }
-        let reply = async { calls::call(&self.mesh, node.parse()?, CALLS, &Ask::Status).await };
-        tokio::time::timeout(STATUS_WITHIN, reply)
-            .await
-            .unwrap_or(Err(CallError::Late))
-            .map_err(|error| Error::new(ErrorKind::Unreachable, error.reason()))
+        let reply = async { peers::call(&self.mesh, node.parse()?, &Describe {}).await };
+        reply.await.map_err(|error| Error::new(ErrorKind::Unreachable, error.reason()))
     }
 
     /// Opens a socket that leads to the repository of `node`.
@@ -301,14 +279,13 @@ impl Backups {
     ) -> io::Result<()> {
         let mut stream = None;
         if !is_port_blocked.load(Ordering::Relaxed) {
-            let port: TransferPort =
-                calls::call(&self.mesh, peer, CALLS, &Ask::Listen).await.map_err(io::Error::other)?;
+            let port = peers::call(&self.mesh, peer, &Listen {}).await.map_err(io::Error::other)?;
             stream = link::connect(&self.mesh, peer, &port).await;
             is_port_blocked.store(stream.is_none(), Ordering::Relaxed);
         }
         let mut stream = match stream {
             Some(stream) => stream,
-            None => Box::new(Peer(self.mesh.open(peer, PROTOCOL).await.map_err(io::Error::other)?)),
+            None => peers::open(&self.mesh, STREAMS, peer).await.map_err(io::Error::other)?,
         };
         stream.write_all(&loan).await?;
         crate::party::send(&mut stream, party).await?;

@@ -12,17 +12,16 @@ mod renewal;
 mod returning;
 
 use super::context::{Call, Context, Operation};
-use crate::calls::{self, CallError};
 use crate::host::traits::MirrorId;
+use base::peers::{CallError, Channel, Handlers, PeerCall};
 use client::view::{LostWrites, VolumePromotion};
 use client::{Problem, ProblemKind, request};
-use p2p::membership::{Liveness, Role};
-use p2p::mesh::{Actor, Handler, Refusal};
+use p2p::membership::Liveness;
+use p2p::mesh::Actor;
 use p2p::supervisor::Supervisor;
 use p2p::table::{Body, Key, Row, Table};
 use scheduler::core::Core;
 use scheduler::core::volume_standby::{Promotion, PromotionError};
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use service::{NodeId, StandbyCopy, StandbyOrigins, StandbyRow, VolumeHome};
 use std::sync::Arc;
@@ -30,9 +29,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Protocol name for requests about standby copies. Each is a JSON [`Ask`], and each response is a
-/// JSON `Result` whose error is a [`Declined`].
-const CALLS: &str = "/shoal/volume-standby/1";
+const CHANNEL: Channel = Channel::among_members("volume-standby");
 /// Pause between two rounds of a task that has work, and least pause of one that has none.
 const ROUND: Duration = Duration::from_millis(250);
 /// Maximum time that a request to promote waits for the lease and for the verdict on a suspect
@@ -44,17 +41,16 @@ const PROBES_WITHIN: Duration = Duration::from_secs(10);
 /// Maximum time that a request to promote waits for the new home record from the holder.
 const RECORD_WITHIN: Duration = Duration::from_secs(10);
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-enum Ask {
-    /// The home is about to send a copy. The response is the [`StandbyCopy`] that it will be.
-    Begin { row: StandbyRow, origins: StandbyOrigins },
+base::peer_calls! {
+    /// The home is about to send a copy. The reply describes that copy.
+    struct Begin { row: StandbyRow, origins: StandbyOrigins } -> Result<StandbyCopy, Declined>, on CHANNEL;
     /// The copy is complete.
-    Commit { row: StandbyRow, copy: StandbyCopy },
-    /// Promote the node's copy, on behalf of the user `who`.
-    Promote { volume: String, slot: u32, who: String },
-    /// Return the node's versions of the home records with these keys, and their newest copies.
-    Homes(Vec<String>),
+    struct Commit { row: StandbyRow, copy: StandbyCopy } -> Result<(), Declined>, on CHANNEL;
+    /// Promotes the node's copy, on behalf of the user `who`.
+    #[derive(Clone)]
+    struct Promote { volume: String, slot: u32, who: String } -> Result<(), Declined>, on CHANNEL;
+    /// Returns the node's versions of the home records with these keys, and their newest copies.
+    struct ReadHomes { keys: Vec<String> } -> Result<Vec<returning::Version>, Declined>, on CHANNEL;
 }
 
 /// The reason why a step was not done.
@@ -89,43 +85,33 @@ pub(super) fn start(context: &Arc<Context>, tasks: &mut Supervisor) {
 }
 
 async fn serve_and_hold(context: Arc<Context>) {
-    // The mesh owns the handler, so a strong reference would be a cycle.
-    let served = Arc::downgrade(&context);
-    let handler: Handler = Arc::new(move |peer, bytes| {
-        let context = served.upgrade();
-        Box::pin(async move {
-            let context = context.ok_or_else(|| Refusal::new("the node is shutting down"))?;
-            if context.mesh.role(peer).await? < Role::Member {
-                return Err(Refusal::new(format!("node {peer} is a worker")));
-            }
-            Ok(answer(&context, &NodeId::new(peer), calls::read(&bytes)?).await?)
-        })
-    });
-    if context.mesh.serve(CALLS, handler).await.is_ok() {
+    if handlers().serve_weakly(&context.mesh, &context).await.is_ok() {
         holder::run(&context).await;
     }
 }
 
-async fn answer(context: &Arc<Context>, peer: &NodeId, ask: Ask) -> Result<Vec<u8>, serde_json::Error> {
-    match ask {
-        Ask::Begin { row, origins } => serde_json::to_vec(&holder::begin(context, peer, row, origins).await),
-        Ask::Commit { row, copy } => serde_json::to_vec(&holder::commit(context, peer, row, copy).await),
-        Ask::Promote { volume, slot, who } => {
+fn handlers() -> Handlers<Arc<Context>> {
+    Handlers::<Arc<Context>>::default()
+        .on(|context, peer, Begin { row, origins }| async move {
+            Ok(holder::begin(&context, &NodeId::new(peer), row, origins).await)
+        })
+        .on(|context, peer, Commit { row, copy }| async move {
+            Ok(holder::commit(&context, &NodeId::new(peer), row, copy).await)
+        })
+        .on(|context, peer, Promote { volume, slot, who }| async move {
             let actor = Actor { who, from: format!("node {peer}") };
-            serde_json::to_vec(&holder::promote_by_hand(context, volume, slot, actor).await)
-        }
-        Ask::Homes(keys) => serde_json::to_vec(&returning::homes(context, keys).await),
-    }
+            Ok(holder::promote_by_hand(&context, volume, slot, actor).await)
+        })
+        .on(|context, _, ReadHomes { keys }| async move { Ok(returning::homes(&context, keys).await) })
 }
 
-async fn ask<T: DeserializeOwned>(context: &Arc<Context>, node: &NodeId, ask: Ask) -> Result<T, Declined> {
-    let answer = match *node == me(context) {
-        true => {
-            answer(context, node, ask).await.and_then(|bytes| serde_json::from_slice(&bytes)).map_err(CallError::Answer)
-        }
-        false => calls::call(&context.mesh, node.parse().map_err(Declined::of)?, CALLS, &ask).await,
-    };
-    answer.unwrap_or_else(|error| Err(Declined::of(error)))
+async fn ask<T, C: PeerCall<Reply = Result<T, Declined>>>(
+    context: &Arc<Context>,
+    node: &NodeId,
+    call: C,
+) -> Result<T, Declined> {
+    let node = node.parse().map_err(Declined::of)?;
+    handlers().call(&context.mesh, context, node, &call).await.map_err(|refusal| Declined::Failed(refusal.reason))?
 }
 
 fn me(context: &Context) -> NodeId {
@@ -234,7 +220,7 @@ impl Operation for request::VolumePromote {
             .audit(&call.about([&volume]), &format!("promote the standby of volume {volume} on {}", view.node))
             .await?;
         let slot = plan.holder.volumes.get(&volume).copied().unwrap_or_default();
-        let request = Ask::Promote { volume: volume.clone(), slot, who: call.actor.who.clone() };
+        let request = Promote { volume: volume.clone(), slot, who: call.actor.who.clone() };
         loop {
             match ask(context, &plan.holder.node, request.clone()).await {
                 Ok(()) => break,

@@ -1,8 +1,8 @@
 //! Errors of requests about volumes.
 
 use super::COPIES_MAX;
-use crate::calls::{self, CallError, SILENCE_HINT};
 use crate::error::{Cause, HostError};
+use base::peers::{self, CallError, SILENCE_HINT};
 use p2p::mesh;
 use thiserror::Error;
 
@@ -51,10 +51,6 @@ pub(crate) enum VolumeError {
     /// The node could not open a dedicated port for the transfer.
     #[error("failed to open a port for the copy: {cause}")]
     Port { cause: Cause },
-    /// This node sent itself a request to open a TCP port for a volume transfer. That request is
-    /// valid only between different nodes.
-    #[error("a node cannot open a transfer port for itself")]
-    Itself,
     /// This node is a worker, and the request is for another node.
     #[error(
         "a worker has no access to the volumes of other nodes; use a member, and `shoal volume export` for a worker's data"
@@ -85,7 +81,7 @@ impl VolumeError {
     pub(crate) fn reason(&self) -> String {
         match self {
             Self::Call(error) => error.reason(),
-            Self::Mesh(error) => calls::reason(error),
+            Self::Mesh(error) => peers::reason(error),
             _ => self.to_string(),
         }
     }

@@ -7,10 +7,9 @@
 //!
 //! If a firewall or NAT blocks the port, the transfer falls back to the mesh connection.
 
-use super::{Ask, CALLS, PROTOCOL, VolumeError};
-use crate::calls;
+use super::{Listen, TRANSFERS, VolumeError};
 use crate::error::Cause;
-use crate::streams::Peer;
+use base::peers;
 use p2p::Mesh;
 use p2p::supervisor::Spawner;
 use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256};
@@ -149,12 +148,12 @@ pub(crate) async fn connect(mesh: &Mesh, peer: p2p::NodeId, port: &TransferPort)
 /// Opens a stream to a peer for a volume transfer. Prefers a dedicated TLS connection and falls
 /// back to the regular mesh connection.
 pub(super) async fn open(mesh: &Mesh, peer: p2p::NodeId) -> Result<Box<dyn Stream>, VolumeError> {
-    if let Ok(transfer_port) = calls::call::<TransferPort>(mesh, peer, CALLS, &Ask::Listen).await
+    if let Ok(transfer_port) = peers::call(mesh, peer, &Listen {}).await
         && let Some(stream) = connect(mesh, peer, &transfer_port).await
     {
         return Ok(stream);
     }
-    Ok(Box::new(Peer(mesh.open(peer, PROTOCOL).await?)))
+    Ok(peers::open(mesh, TRANSFERS, peer).await?)
 }
 
 #[cfg(test)]

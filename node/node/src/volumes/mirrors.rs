@@ -3,7 +3,7 @@
 //! A mirror is stored apart from the node's volumes, and no container can use it. Moves, copies
 //! and standbys all fill a mirror, and then install it as volumes.
 
-use super::{Ask, BETWEEN_BYTES, VolumeError, Volumes, link, take_local, with_thread};
+use super::{BETWEEN_BYTES, DropMirror, InstallMirror, Mirrors, VolumeError, Volumes, link, take_local, with_thread};
 use crate::error::HostError;
 use crate::host::traits::{MirrorId, MirrorJob, MirrorPass, MirrorSeen};
 use serve::Stream;
@@ -36,14 +36,14 @@ impl Volumes {
 
     /// Returns the mirrors that `node` stores.
     pub(crate) async fn mirrors(&self, node: &NodeId) -> Result<Vec<MirrorSeen>, VolumeError> {
-        self.ask(node, Ask::Mirrors).await
+        self.ask(node, Mirrors {}).await
     }
 
     /// Turns the last complete moment of a mirror on `node` into volumes there, and removes the
     /// mirror. Other volumes of these names are renamed, unless they are in use. The call can be
     /// repeated.
     pub(crate) async fn install_mirror(&self, node: &NodeId, id: &MirrorId) -> Result<(), VolumeError> {
-        self.ask(node, Ask::InstallMirror(id.clone())).await
+        self.ask(node, InstallMirror { id: id.clone() }).await
     }
 
     /// Ends the transfers that `source` has opened to this node. A transfer from a node that has
@@ -65,7 +65,7 @@ impl Volumes {
 
     /// Removes a mirror from `node`. Succeeds if it does not exist.
     pub(crate) async fn drop_mirror(&self, node: &NodeId, id: &MirrorId) -> Result<(), VolumeError> {
-        self.ask(node, Ask::DropMirror { id: id.clone(), keep_standby: false }).await
+        self.ask(node, DropMirror { id: id.clone(), keep_standby: false }).await
     }
 
     /// Returns the id that mirrors of this node's `volumes` have.

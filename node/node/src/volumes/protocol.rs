@@ -10,8 +10,6 @@ use std::io::{self, Read, Write};
 use std::time::{Duration, Instant};
 use text::frame;
 
-/// Name of the protocol for streams between nodes.
-pub const PROTOCOL: &str = "/shoal/volume/1";
 /// Maximum length of one frame's content, in bytes.
 const FRAME_BYTES_MAX: usize = 256 * 1024;
 /// Interval between [`Control::Busy`] keep-alives during long disk operations.

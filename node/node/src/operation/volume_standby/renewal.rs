@@ -1,6 +1,6 @@
 //! Renews the standby copies of this node's volumes.
 
-use super::{Ask, Declined, ask, pause, publish, query};
+use super::{Begin, Commit, Declined, ask, pause, publish, query};
 use crate::blocking;
 use crate::error::brief;
 use crate::operation::Context;
@@ -130,9 +130,7 @@ async fn renew(context: &Arc<Context>, renewal: &mut Renewal, party: &Party) -> 
         .map_err(Declined::of)?;
     let volumes = renewal.row.volumes.keys().cloned().collect();
     context.volumes.update_mirror(&volumes, &target, party).await.map_err(|error| on_target(&error))?;
-    ask::<()>(context, &target, Ask::Commit { row: renewal.row.clone(), copy })
-        .await
-        .map_err(|error| on_target(&error))?;
+    ask(context, &target, Commit { row: renewal.row.clone(), copy }).await.map_err(|error| on_target(&error))?;
     for image in &renewal.images {
         fetch(context, &target, image, deadline_ms).await.map_err(|error| on_target(&error))?;
     }
@@ -196,7 +194,7 @@ async fn begin(
                 // After a reboot, this row tells the home which node to ask about a promotion.
                 row.target = Some(target.clone());
                 publish(context, row).await?;
-                ask(context, &target, Ask::Begin { row: row.clone(), origins: origins.clone() }).await
+                ask(context, &target, Begin { row: row.clone(), origins: origins.clone() }).await
             }
             Err(declined) => Err(declined),
         };

@@ -2,7 +2,7 @@
 //! which it no longer is. Also records the loss if another node's claim has won against its own.
 
 use super::ledger::Ledger;
-use super::{Ask, Declined, ask, pause, query, replace_home, within};
+use super::{Declined, ReadHomes, ask, pause, query, replace_home, within};
 use crate::blocking;
 use crate::journal::{self, Subject};
 use crate::operation::{Call, Context, losses};
@@ -23,7 +23,7 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 const ASKED_MAX: usize = 16;
 
 /// A node's version of a home record, and the origin of the newest copy that it knows of.
-type Version = (VolumeHome, Option<StandbyOrigin>);
+pub(super) type Version = (VolumeHome, Option<StandbyOrigin>);
 
 /// Does these jobs for as long as the node runs.
 pub(super) async fn run(context: Arc<Context>) {
@@ -112,8 +112,8 @@ async fn confirm(context: &Arc<Context>, confirmation: &Confirmation) {
 async fn peers_agree(context: &Arc<Context>, confirmation: &Confirmation) -> bool {
     let keys: Vec<String> = confirmation.homes.iter().map(|home| VolumeHome::key(&home.volume, home.slot)).collect();
     let question = |peer: NodeId| {
-        let request = Ask::Homes(keys.clone());
-        async move { (within(ANSWER_WITHIN, ask::<Vec<Version>>(context, &peer, request)).await, peer) }
+        let request = ReadHomes { keys: keys.clone() };
+        async move { (within(ANSWER_WITHIN, ask(context, &peer, request)).await, peer) }
     };
     // The holders come first, so that none of them is passed over for quicker nodes.
     let mut answers = futures::stream::iter(confirmation.peers.clone()).map(question).buffered(ASKED_MAX);

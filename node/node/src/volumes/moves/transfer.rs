@@ -4,7 +4,7 @@
 use super::{Context, copy_id};
 use crate::host::traits::{MirrorJob, MirrorPass};
 use crate::volumes::fetches::ImageState;
-use crate::volumes::{Ask, VolumeError};
+use crate::volumes::{DropMirror, VolumeError};
 use client::view::CopyState;
 use scheduler::core::Core;
 use serve::Stream;
@@ -103,9 +103,9 @@ impl Transfers {
     pub(super) fn keep_only(&mut self, context: &Context, wanted: &BTreeSet<Route>) {
         for (route, _) in self.states.extract_if(.., |route, _| !wanted.contains(route)) {
             let volumes = context.volumes.clone();
-            let ask = Ask::DropMirror { id: volumes.mirror_id(&route.volumes), keep_standby: true };
+            let ask = DropMirror { id: volumes.mirror_id(&route.volumes), keep_standby: true };
             // If this fails, the target removes the mirror after a week.
-            context.volumes.tasks.spawn("mirror discard", async move { drop(volumes.ask::<()>(&route.to, ask).await) });
+            context.volumes.tasks.spawn("mirror discard", async move { drop(volumes.ask(&route.to, ask).await) });
         }
     }
 }
