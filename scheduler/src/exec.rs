@@ -6,8 +6,6 @@ use serde::{Deserialize, Serialize};
 use text::frame;
 use thiserror::Error;
 
-/// The protocol name of exec streams between nodes.
-pub const PROTOCOL: &str = "/shoal/exec/1";
 /// The protocol name in the HTTP `Upgrade` header of the node API.
 pub const UPGRADE: &str = "shoal-exec/1";
 /// Maximum size of a frame's body. Sized for long command lines; other data is sent in smaller

@@ -1,7 +1,7 @@
 //! The pages of metrics that Prometheus scrapes: of one node, and of all nodes.
 
 use super::{Caller, Fleet, FleetError, NodeProcess, Request, Work};
-use crate::routes::edge::peers::{self, Ask};
+use crate::routes::edge::peers::{self, ReadStats};
 use observe::Host;
 use p2p::membership::Member;
 use scheduler::condition::Severity;
@@ -103,7 +103,7 @@ pub(crate) async fn of_mesh(process: &NodeProcess) -> Result<Exposition, FleetEr
         registry.report(&mut page, ("listen", "mesh"));
     }
     let own = process.mesh.id().to_string();
-    if let Ok(Some(stats)) = peers::ask(&process.mesh, &process.edge, &own, Ask::Stats).await {
+    if let Ok(Some(stats)) = peers::ask(&process.mesh, &process.edge, &own, ReadStats {}).await {
         page.merge(&routes::stats::prometheus(&[stats]), &[]).map_err(FleetError::failed)?;
     }
     Ok(page)

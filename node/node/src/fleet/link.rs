@@ -1,11 +1,11 @@
-//! The peer protocol `/shoal/observe/1`: one request and one answer on a stream.
+//! The queries between nodes: one request and one answer on a stream.
 //!
 //! The stream has the frames of [`text::frame`], and each body is JSON. The caller sends
 //! a [`Head`] and the request. The other node sends empty frames while it works, and then the
 //! answer or an error. The caller can therefore tell a frozen node from a long search.
 
 use super::error::{ErrorKind, FleetError};
-use futures::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use base::peers::{self, Channel};
 use observe::series::Millis;
 use p2p::Mesh;
 use p2p::membership::{Liveness, Member};
@@ -15,9 +15,10 @@ use serve::limiter::Party;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use text::frame;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 
-pub(super) const PROTOCOL: &str = "/shoal/observe/1";
+pub(super) const CHANNEL: Channel = Channel::among_members("observe").also_to_workers();
 
 /// The kinds of frames.
 const HEAD: u8 = 0;
@@ -112,7 +113,7 @@ pub(super) async fn ask<R: super::Request>(
     let round_trip = Duration::from_micros(peer.rtt_us.unwrap_or(0)).min(SILENCE);
     let of_reads = if peer.liveness == Liveness::Alive { SILENCE_OF_LIVE_NODES } else { SILENCE };
     let silence = if R::IS_ESSENTIAL { SILENCE_MAX } else { of_reads + 3 * round_trip };
-    let opened = timeout(silence, mesh.open(peer.id, PROTOCOL)).await.map_err(|_| silent())?;
+    let opened = timeout(silence, peers::open(mesh, CHANNEL, peer.id)).await.map_err(|_| silent())?;
     let mut stream = opened.map_err(|_| silent())?;
     let head = Head {
         kind: R::KIND.to_owned(),
@@ -179,7 +180,7 @@ pub(super) async fn respond(
         Ok(_) => write(stream, ERROR, &encode(&too_large())).await?,
         Err(error) => write(stream, ERROR, &encode(&error)).await?,
     }
-    stream.close().await.map_err(|_| silent())
+    stream.shutdown().await.map_err(|_| silent())
 }
 
 async fn write(stream: &mut (impl AsyncWrite + Unpin), kind: u8, body: &[u8]) -> Result<(), FleetError> {
@@ -238,7 +239,7 @@ fn too_large() -> FleetError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use futures::io::Cursor;
+    use std::io::Cursor;
 
     #[test]
     fn the_offset_of_the_mesh_counts_only_if_the_request_confirms_it() {
@@ -268,8 +269,7 @@ mod tests {
 
     #[tokio::test]
     async fn silent_and_oversized_answers_are_errors() {
-        use futures::TryStreamExt;
-        let mut frozen = futures::stream::pending::<std::io::Result<Vec<u8>>>().into_async_read();
+        let (mut frozen, _open) = tokio::io::duplex(1);
         let error = read_answer(&mut frozen, Duration::from_millis(10), &Budget::default()).await.unwrap_err();
         assert_eq!(error.on("n5").message, "n5 did not answer");
 

@@ -2,12 +2,10 @@
 
 use super::error::{ErrorKind, FleetError};
 use super::{Caller, Fleet, Request, containers, exposition, history, images, link, logs, metrics, summaries, targets};
-use futures::{AsyncRead, AsyncWrite};
+use base::peers;
 use p2p::Mesh;
 use p2p::supervisor::Supervisor;
 use serve::limiter::Party;
-use std::sync::Arc;
-use tokio::sync::Semaphore;
 
 /// Maximum number of requests from members in progress.
 pub(super) const REQUESTS_MAX: usize = 64;
@@ -50,31 +48,20 @@ async fn run<R: Request>(fleet: &Fleet, caller: Caller, body: &[u8]) -> Result<V
 
 /// Starts the task that accepts the requests of other nodes.
 pub(crate) async fn serve(fleet: &Fleet, mesh: &Mesh, tasks: &mut Supervisor) -> Result<(), p2p::mesh::Error> {
-    let mut streams = mesh.accept(link::PROTOCOL).await?;
+    let streams = peers::accept(mesh, link::CHANNEL).await?;
     let fleet = fleet.clone();
-    let spawner = tasks.spawner();
-    let permits = Arc::new(Semaphore::new(STREAMS_MAX));
-    tasks.spawn("query server", async move {
-        while let Some((peer, stream)) = streams.recv().await {
-            // Without a permit the stream is closed, and the caller names this node in a warning.
-            let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else {
-                continue;
-            };
-            let fleet = fleet.clone();
-            spawner.spawn("query", async move {
-                let _ = tokio::time::timeout(link::REQUEST_WITHIN, handle(&fleet, peer, stream)).await;
-                drop(permit);
-            });
+    // If a stream is closed at the limit, the caller names this node in a warning.
+    let server = peers::serve_streams(streams, STREAMS_MAX, tasks.spawner(), move |peer, stream| {
+        let fleet = fleet.clone();
+        async move {
+            let _ = tokio::time::timeout(link::REQUEST_WITHIN, handle(&fleet, peer, stream)).await;
         }
     });
+    tasks.spawn("query server", server);
     Ok(())
 }
 
-async fn handle(
-    fleet: &Fleet,
-    peer: p2p::NodeId,
-    mut stream: impl AsyncRead + AsyncWrite + Unpin,
-) -> Result<(), FleetError> {
+async fn handle(fleet: &Fleet, peer: p2p::NodeId, mut stream: peers::PeerStream) -> Result<(), FleetError> {
     let (head, body) = link::read_request(&mut stream).await?;
     let caller = Caller { peer: Some(peer), offset_ms: head.offset_ms(super::now_ms()) };
     let fleet = fleet.for_party(Party::named(&head.party));

@@ -5,13 +5,13 @@
 
 use super::worker::Worker;
 use crate::blocking;
-use crate::calls::{CallError, SILENCE_HINT};
 use crate::error::HostError;
 use crate::host::traits::Running;
-use crate::streams::{Peer, watched};
+use crate::streams::watched;
+use base::peers::{self, Channel};
 use p2p::Mesh;
 use p2p::supervisor::Supervisor;
-use scheduler::exec::{ExecRequest, Frame, Frames, PROTOCOL};
+use scheduler::exec::{ExecRequest, Frame, Frames};
 use serve::limiter::{Limiter, Party, Permit};
 use service::NodeId;
 use std::io::{self, Read, Write};
@@ -20,7 +20,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf};
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 /// Maximum number of concurrent exec sessions from other nodes.
@@ -43,9 +43,10 @@ const SPEAK_EVERY: Duration = Duration::from_secs(2);
 /// Time between SIGTERM and SIGKILL.
 const END_WITHIN: Duration = Duration::from_secs(2);
 
-/// The protocol of terminals between nodes. It has the frames of an exec stream, but the field
-/// `instance` of the request holds the name or id of any container.
-const TERMINAL_PROTOCOL: &str = "/shoal/terminal/1";
+const EXECS: Channel = Channel::among_members("exec").also_to_workers();
+/// The channel of terminals. It has the frames of an exec stream, but the field `instance` of the
+/// request holds the name or id of any container.
+const TERMINALS: Channel = Channel::among_members("terminal").also_to_workers();
 
 /// The sessions of this node's own API. Projects get as many as from other nodes.
 static LOCAL: LazyLock<Limiter> = LazyLock::new(|| Limiter::new(LOCAL_MAX, LOCAL_MAX - (EXECS_MAX - EXECS_RESERVED)));
@@ -53,10 +54,10 @@ static LOCAL: LazyLock<Limiter> = LazyLock::new(|| Limiter::new(LOCAL_MAX, LOCAL
 /// Starts the process that a client asks for. It may block.
 type Start = dyn Fn(&ExecRequest) -> Result<Running, ExecError> + Send + Sync;
 
-/// A way to start processes on this host, with the protocol by which other nodes ask for it.
+/// A way to start processes on this host, with the channel on which other nodes ask for it.
 #[derive(Clone)]
 pub(crate) struct Service {
-    protocol: &'static str,
+    channel: Channel,
     start: Arc<Start>,
 }
 
@@ -68,7 +69,7 @@ impl Service {
             let container = worker.container(&ask.instance).ok_or(ExecError::NoContainer)?;
             Ok(worker.engine().exec(&container, ask)?)
         };
-        Self { protocol: PROTOCOL, start: Arc::new(start) }
+        Self { channel: EXECS, start: Arc::new(start) }
     }
 
     /// Opens terminals in all containers of a node.
@@ -81,29 +82,21 @@ impl Service {
     pub(crate) fn with_terminals(
         start: impl Fn(&ExecRequest) -> Result<Running, HostError> + Send + Sync + 'static,
     ) -> Self {
-        Self { protocol: TERMINAL_PROTOCOL, start: Arc::new(move |ask: &ExecRequest| Ok(start(ask)?)) }
+        Self { channel: TERMINALS, start: Arc::new(move |ask: &ExecRequest| Ok(start(ask)?)) }
     }
 }
 
 /// Starts accepting the streams of `service` from other nodes.
 pub(crate) async fn serve(mesh: &Mesh, service: Service, tasks: &mut Supervisor) -> Result<(), p2p::mesh::Error> {
-    let mut streams = mesh.accept(service.protocol).await?;
-    let permits = Arc::new(Semaphore::new(STREAMS_MAX));
+    let streams = peers::accept(mesh, service.channel).await?;
+    let name = format!("{} server", service.channel.name);
     let sessions = Limiter::new(EXECS_MAX, EXECS_RESERVED);
-    let spawner = tasks.spawner();
-    tasks.spawn(&format!("{} server", service.protocol), async move {
-        while let Some((_, stream)) = streams.recv().await {
-            // Close the stream without a reply if too many are open.
-            if let Ok(permit) = Arc::clone(&permits).try_acquire_owned() {
-                let service = service.clone();
-                let sessions = sessions.clone();
-                spawner.spawn("exec", async move {
-                    carry_within(Peer(stream), &service, &sessions).await;
-                    drop(permit);
-                });
-            }
-        }
+    let server = peers::serve_streams(streams, STREAMS_MAX, tasks.spawner(), move |_, stream| {
+        let service = service.clone();
+        let sessions = sessions.clone();
+        async move { carry_within(stream, &service, &sessions).await }
     });
+    tasks.spawn(&name, server);
     Ok(())
 }
 
@@ -118,16 +111,16 @@ pub(crate) async fn pass(
         return carry(client, service).await;
     }
     let opened = match node.parse::<p2p::NodeId>() {
-        Ok(peer) => mesh.open(peer, service.protocol).await.map_err(CallError::from),
+        Ok(peer) => peers::open(mesh, service.channel, peer).await,
         Err(error) => Err(error.into()),
     };
     match opened {
-        Ok(stream) => drop(tokio::io::copy_bidirectional(&mut client, &mut Peer(stream)).await),
+        Ok(mut stream) => drop(tokio::io::copy_bidirectional(&mut client, &mut stream).await),
         Err(error) => {
             let members = mesh.members().await.unwrap_or_default();
             let member = members.into_iter().find(|member| NodeId::new(member.id) == *node);
             let name = member.map(|member| format!(" {}", member.name)).unwrap_or_default();
-            let text = format!("failed to reach its node{name}: {}; {SILENCE_HINT}", error.reason());
+            let text = format!("failed to reach its node{name}: {}; {}", error.reason(), peers::SILENCE_HINT);
             let _ = client.write_all(&Frame::Failed(text).encode()).await;
             let _ = client.shutdown().await;
         }
@@ -376,7 +369,7 @@ mod tests {
     async fn local_sessions_have_a_share() {
         let party = Party::named("project:local");
         let _taken = Vec::from_iter(std::iter::from_fn(|| LOCAL.try_acquire(&party)));
-        let service = Service { protocol: PROTOCOL, start: Arc::new(|_: &ExecRequest| Err(ExecError::NoContainer)) };
+        let service = Service { channel: EXECS, start: Arc::new(|_: &ExecRequest| Err(ExecError::NoContainer)) };
         let (mut caller, node) = tokio::io::duplex(BLOCK_BYTES);
         let ask = ExecRequest { party: Some(party.name()), ..ExecRequest::default() };
         caller.write_all(&Frame::Request(ask).encode()).await.unwrap();
@@ -390,7 +383,7 @@ mod tests {
     async fn a_project_leaves_sessions_to_others() {
         let sessions = Limiter::new(2, 0);
         let _taken = sessions.try_acquire(&Party::named("project:test"));
-        let service = Service { protocol: PROTOCOL, start: Arc::new(|_: &ExecRequest| Err(ExecError::NoContainer)) };
+        let service = Service { channel: EXECS, start: Arc::new(|_: &ExecRequest| Err(ExecError::NoContainer)) };
         for (party, is_refused) in [(Some("project:test"), true), (Some("project:prod"), false), (None, false)] {
             let (mut caller, node) = tokio::io::duplex(BLOCK_BYTES);
             let ask = ExecRequest { party: party.map(str::to_owned), ..ExecRequest::default() };

@@ -1,26 +1,23 @@
 //! The requests between the schedulers of two nodes: run or stop an instance, read its log, and
 //! report used ports.
 
-use crate::calls::{self, CallError};
 use crate::host::listening::{self, Held};
+use crate::images::mirror::Pushes;
 use crate::instances::worker::Worker;
-use crate::request_slots::{CallSlot, RequestSlots};
 use crate::{Handle, Input};
+use base::peers::{self, CallError, Channel, Handlers, PeerCall};
 use container::HostPort;
 use p2p::Mesh;
 use p2p::mesh::Error;
 use scheduler::core::RESERVE_MS_MAX;
 use scheduler::workload::{LABEL_INSTANCE, LogPart, LogQuery};
-use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
+use serve::limiter::Party;
 use service::{Answer, LIST_MAX, NodeId, Release, Reserve};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// The protocol between schedulers. A request is an [`Ask`] as JSON, and the response is JSON too,
-/// such as an [`Answer`] or a [`LogPart`].
-pub const PROTOCOL: &str = "/shoal/scheduler/1";
+const CHANNEL: Channel = Channel::among_members("scheduler").also_to_workers();
 /// Timeout for asking a node which host ports are in use. It is short because a user is waiting and
 /// the result is only a warning.
 const HELD_WITHIN: Duration = Duration::from_secs(3);
@@ -30,88 +27,62 @@ const HELD_SLOT_WITHIN: Duration = Duration::from_secs(1);
 /// The time for which a worker waits for the rows of a reservation.
 const HANDED_WITHIN: Duration = Duration::from_millis(RESERVE_MS_MAX - 1_000);
 
-/// A request from one node's scheduler to another's.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Ask {
-    /// Run an instance.
-    Reserve(Box<Reserve>),
-    /// Stop an instance.
-    Release(Release),
-    /// Return an instance's log.
-    Logs {
-        /// The instance id.
+base::peer_calls! {
+    /// Runs an instance. The call ends when the scheduler gives up on it and picks another node.
+    /// Otherwise an unreachable node could receive it later and start a duplicate instance.
+    struct Run { reserve: Box<Reserve> } -> Answer, on CHANNEL.within(Duration::from_millis(RESERVE_MS_MAX));
+    /// Stops an instance.
+    struct Stop { release: Release } -> Answer, on CHANNEL;
+    /// Returns the log of the instance `id`. The other fields are those of [`LogQuery`].
+    #[derive(Debug, PartialEq)]
+    pub struct Logs {
         id: String,
-        /// Maximum number of lines, counted from the end.
         tail: usize,
-        /// Skip lines before this time, in nanoseconds since 1970.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
         since: Option<u64>,
-        /// Prefix each line with its timestamp and a space.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        times: bool,
-        /// The log position at which to resume.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        after: Option<String>,
-    },
-    /// A notification that an image was pushed to a registry.
-    Pushed {
-        /// The repository name, without the registry host.
-        repository: String,
-    },
-    /// Report which of these ports are in use by host processes.
-    Held { ports: Vec<HostPort> },
-    /// Report which of these ports the host's firewall blocks, or cannot protect.
-    Firewall {
-        ports: Vec<HostPort>,
-        /// True if the proxy listens on the ports, and false if they are published.
         #[serde(default)]
-        is_proxy: bool,
-    },
+        times: bool,
+        after: Option<String>,
+    } -> LogPart, on CHANNEL;
+    /// Announces a push to a repository, which is named without the host of its registry.
+    #[derive(Debug, PartialEq)]
+    pub struct Pushed { repository: String } -> (), on CHANNEL;
+    /// Reports which of these ports are in use by host processes.
+    #[derive(Debug, PartialEq)]
+    pub struct HeldPorts { ports: Vec<HostPort> } -> Vec<Held>, on CHANNEL.within(HELD_WITHIN);
+    /// Reports which of these ports the host's firewall blocks, or cannot protect. The proxy
+    /// listens on them if `is_proxy` is set, and otherwise they are published.
+    #[derive(Debug, PartialEq)]
+    pub struct Firewall { ports: Vec<HostPort>, is_proxy: bool }
+        -> Vec<network::Advice>, on CHANNEL.within(HELD_WITHIN);
 }
 
 /// Registers the handler for scheduler requests from other nodes.
-pub(crate) async fn serve(
-    mesh: &Mesh,
-    handle: &Handle,
-    worker: &Worker,
-    pushes: &Arc<crate::images::mirror::Pushes>,
-) -> Result<(), Error> {
+pub(crate) async fn serve(mesh: &Mesh, handle: &Handle, worker: &Worker, pushes: &Arc<Pushes>) -> Result<(), Error> {
     let is_worker = crate::worker_calls::is_worker(mesh).await?;
-    let shared = (handle.clone(), worker.clone(), Arc::clone(pushes));
-    mesh.serve(
-        PROTOCOL,
-        Arc::new(move |_, bytes| {
-            let (handle, worker, pushes) = shared.clone();
-            Box::pin(async move {
-                let ask: Ask = calls::read(&bytes)?;
-                let answer = match ask {
-                    Ask::Reserve(reserve) if is_worker && !has_rows(&handle, &reserve).await => {
-                        serde_json::to_vec(&Answer::Refused("the worker has not got the service's rows".to_owned()))
-                    }
-                    Ask::Reserve(reserve) => serde_json::to_vec(&reserve_here(&handle, reserve).await),
-                    Ask::Release(release) => serde_json::to_vec(&release_here(&handle, release).await),
-                    Ask::Pushed { repository } => {
-                        pushes.notify(&repository);
-                        serde_json::to_vec(&())
-                    }
-                    Ask::Held { mut ports } => {
-                        ports.truncate(LIST_MAX);
-                        serde_json::to_vec(&held_here(&worker, ports).await)
-                    }
-                    Ask::Firewall { mut ports, is_proxy } => {
-                        ports.truncate(LIST_MAX);
-                        serde_json::to_vec(&advice_here(ports, is_proxy).await)
-                    }
-                    Ask::Logs { id, tail, since, times, after } => {
-                        serde_json::to_vec(&worker.logs(&id, LogQuery { tail, since, times, after }).await?)
-                    }
-                };
-                Ok(answer?)
-            })
-        }),
-    )
-    .await
+    let handlers = Handlers::<(Handle, Worker, Arc<Pushes>)>::default()
+        .on(move |(handle, ..), _, Run { reserve }| async move {
+            if is_worker && !has_rows(&handle, &reserve).await {
+                return Ok(Answer::Refused("the worker has not got the service's rows".to_owned()));
+            }
+            Ok(reserve_here(&handle, reserve).await)
+        })
+        .on(|(handle, ..), _, Stop { release }| async move { Ok(release_here(&handle, release).await) })
+        .on(|(_, worker, _), _, Logs { id, tail, since, times, after }| async move {
+            Ok(worker.logs(&id, LogQuery { tail, since, times, after }).await?)
+        })
+        .on(|(.., pushes), _, Pushed { repository }| async move {
+            pushes.notify(&repository);
+            Ok(())
+        })
+        .on(|(_, worker, _), _, HeldPorts { mut ports }| async move {
+            ports.truncate(LIST_MAX);
+            Ok(held_here(&worker, ports).await)
+        })
+        .on(|_, _, Firewall { mut ports, is_proxy }| async move {
+            ports.truncate(LIST_MAX);
+            Ok(advice_here(ports, is_proxy).await)
+        });
+    handlers.serve(mesh, (handle.clone(), worker.clone(), Arc::clone(pushes))).await
 }
 
 /// Waits until a worker has been handed the rows of a reservation. Returns false if that takes so
@@ -155,12 +126,7 @@ pub(crate) async fn ask_reserve(
     if to == me {
         return reserve_here(handle, reserve).await;
     }
-    // Cancel the request when the scheduler gives up on it and picks another node. Otherwise an
-    // unreachable node could receive the request later and start a duplicate instance.
-    let within = Duration::from_millis(RESERVE_MS_MAX);
-    let ask = Ask::Reserve(reserve);
-    let answer = tokio::time::timeout(within, call(mesh, to, &ask)).await;
-    answer.unwrap_or(Err(CallError::Late)).unwrap_or_else(refused)
+    call(mesh, to, &Run { reserve }).await.unwrap_or_else(refused)
 }
 
 /// Asks a node, or this one, to stop an instance.
@@ -168,7 +134,7 @@ pub(crate) async fn ask_release(mesh: &Mesh, handle: &Handle, me: &NodeId, to: &
     if to == me {
         return release_here(handle, release).await;
     }
-    call(mesh, to, &Ask::Release(release)).await.unwrap_or_else(refused)
+    call(mesh, to, &Stop { release }).await.unwrap_or_else(refused)
 }
 
 /// Reports a failed request to the scheduler as if the other node had refused it.
@@ -179,13 +145,13 @@ fn refused(error: CallError) -> Answer {
 /// Fetches an instance's log from its node.
 pub(crate) async fn ask_logs(mesh: &Mesh, to: &NodeId, id: &str, log_query: LogQuery) -> Result<LogPart, CallError> {
     let LogQuery { tail, since, times, after } = log_query;
-    call(mesh, to, &Ask::Logs { id: id.to_owned(), tail, since, times, after }).await
+    call(mesh, to, &Logs { id: id.to_owned(), tail, since, times, after }).await
 }
 
 /// Notifies a node that an image was pushed to a registry. Errors are ignored, because the node's
 /// mirrors also check the registry periodically.
 pub(crate) async fn notify_pushed(mesh: &Mesh, to: &NodeId, repository: &str) {
-    let _ = call::<()>(mesh, to, &Ask::Pushed { repository: repository.to_owned() }).await;
+    let _ = call(mesh, to, &Pushed { repository: repository.to_owned() }).await;
 }
 
 /// Asks a node, possibly this one, which of `ports` are already in use by processes on its host.
@@ -200,7 +166,7 @@ pub(crate) async fn ask_held(
     if *to == NodeId::new(mesh.id()) {
         return Ok(Some(held_here(worker, ports.to_vec()).await));
     }
-    ask_about_ports(mesh, to, Ask::Held { ports: ports.to_vec() }).await
+    ask_about_ports(mesh, to, HeldPorts { ports: ports.to_vec() }).await
 }
 
 /// Asks a node how its host's firewall treats `ports`. Returns `None` if it does not answer.
@@ -213,7 +179,7 @@ pub(crate) async fn ask_firewall(
     if *to == NodeId::new(mesh.id()) {
         return Some(advice_here(ports, is_proxy).await);
     }
-    ask_about_ports(mesh, to, Ask::Firewall { ports, is_proxy }).await.ok().flatten()
+    ask_about_ports(mesh, to, Firewall { ports, is_proxy }).await.ok().flatten()
 }
 
 async fn advice_here(ports: Vec<HostPort>, is_proxy: bool) -> Vec<network::Advice> {
@@ -223,17 +189,16 @@ async fn advice_here(ports: Vec<HostPort>, is_proxy: bool) -> Vec<network::Advic
     crate::spawn_blocking(find).await.unwrap_or_default()
 }
 
-async fn ask_about_ports<T: serde::de::DeserializeOwned>(
-    mesh: &Mesh,
-    to: &NodeId,
-    ask: Ask,
-) -> Result<Option<T>, CallError> {
+async fn ask_about_ports<C: PeerCall>(mesh: &Mesh, to: &NodeId, call: C) -> Result<Option<C::Reply>, CallError> {
     let peer = to.parse::<p2p::NodeId>()?;
-    let slot = tokio::time::timeout(HELD_SLOT_WITHIN, CallSlot::take(format!("{peer}{PROTOCOL}"))).await;
-    let slot = slot.ok().flatten().ok_or(CallError::Busy)?;
+    let slot = tokio::time::timeout(HELD_SLOT_WITHIN, peers::take_slot(CHANNEL, peer)).await;
+    let slot = slot.map_err(|_| CallError::Busy)??;
     // The call uses no share at the peer, where a member could make it wait until the timeout.
-    let request = RequestSlots::default().hold(calls::call_in(slot, mesh, peer, PROTOCOL, &ask));
-    Ok(tokio::time::timeout(HELD_WITHIN, request).await.ok().and_then(Result::ok))
+    let reply = peers::call_as(mesh, Party::Operators, peer, &call).await;
+    if !matches!(reply, Err(CallError::Late)) {
+        slot.release();
+    }
+    Ok(reply.ok())
 }
 
 async fn held_here(worker: &Worker, ports: Vec<HostPort>) -> Vec<Held> {
@@ -253,6 +218,6 @@ async fn held_here(worker: &Worker, ports: Vec<HostPort>) -> Vec<Held> {
     crate::spawn_blocking(find).await.unwrap_or_default()
 }
 
-async fn call<T: DeserializeOwned>(mesh: &Mesh, to: &NodeId, ask: &Ask) -> Result<T, CallError> {
-    calls::call(mesh, to.parse()?, PROTOCOL, ask).await
+async fn call<C: PeerCall>(mesh: &Mesh, to: &NodeId, call: &C) -> Result<C::Reply, CallError> {
+    peers::call(mesh, to.parse()?, call).await
 }

@@ -2,16 +2,13 @@
 
 use super::smtp::{self, MailError, Missed};
 use super::store::Store;
-use crate::calls;
 use crate::outbound::{self, HttpError};
 use alerts::notify::{Delivery, Notification, Request, Target};
+use base::peers::{self, Channel, Handlers};
 use p2p::mesh;
 use serde::{Deserialize, Serialize};
-use std::sync::Arc;
 use std::time::Duration;
 
-/// The protocol with which the notifier asks another member to send a [`Notification`].
-const PROTOCOL: &str = "/shoal/notify/1";
 /// Maximum time for one attempt.
 const SEND_WITHIN: Duration = Duration::from_secs(20);
 /// Maximum time for an attempt on behalf of another node, whose call ends after ten seconds.
@@ -19,14 +16,13 @@ const HELP_WITHIN: Duration = Duration::from_secs(9);
 /// The longest answer that is stored. It also bounds the answers that other nodes report.
 const ANSWER_CHARS_MAX: usize = 400;
 
-/// A notification with its recipients.
-#[derive(Serialize, Deserialize)]
-pub(super) struct Addressed {
-    #[serde(flatten)]
-    pub(super) notification: Notification,
-    /// The mail addresses that still lack it. Empty for a first attempt, which goes to all.
-    #[serde(default)]
-    pub(super) only: Vec<String>,
+base::peer_calls! {
+    /// A notification with its recipients. The notifier can ask another member to send it.
+    pub(super) struct Addressed {
+        notification: Notification,
+        /// The mail addresses that still lack it. Empty for a first attempt, which goes to all.
+        only: Vec<String>,
+    } -> Outcome, on Channel::among_members("notify");
 }
 
 /// The result of one attempt.
@@ -91,21 +87,16 @@ impl Store {
         let Some(peer) = sender.as_str().parse::<p2p::NodeId>().ok().filter(|peer| *peer != self.mesh.id()) else {
             return self.send_within(&message.notification, &message.only, SEND_WITHIN).await;
         };
-        let answer = calls::call(&self.mesh, peer, PROTOCOL, message).await;
+        let answer = peers::call(&self.mesh, peer, message).await;
         answer.unwrap_or_else(|error| Outcome::failed(&format!("failed to ask another node to send it: {error}")))
     }
 
     /// Makes the attempts that other members ask for.
     pub(super) async fn serve(&self) -> Result<(), mesh::Error> {
-        let store = self.clone();
-        let handler: mesh::Handler = Arc::new(move |_, bytes| {
-            let store = store.clone();
-            Box::pin(async move {
-                let Addressed { notification, only } = calls::read(&bytes)?;
-                Ok(serde_json::to_vec(&store.send_within(&notification, &only, HELP_WITHIN).await)?)
-            })
+        let handlers = Handlers::<Self>::default().on(|store, _, Addressed { notification, only }| async move {
+            Ok(store.send_within(&notification, &only, HELP_WITHIN).await)
         });
-        self.mesh.serve(PROTOCOL, handler).await
+        handlers.serve(&self.mesh, self.clone()).await
     }
 
     async fn send_within(&self, notification: &Notification, only: &[String], limit: Duration) -> Outcome {

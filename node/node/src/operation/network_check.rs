@@ -4,15 +4,15 @@
 //! caller's node chooses the sender, because a worker has no accounts.
 
 use super::context::{Call, Context, Operation};
-use crate::calls;
 use crate::network::rows;
 use access::rights::owns;
+use base::peers::{self, Channel, Handlers};
 use client::view::{CheckStep, PathCheck};
 use client::{Problem, request};
 use container::overlay::directory::Target;
 use container::overlay::{Egress, NETWORK};
 use network::dns::{self, kind};
-use p2p::mesh::{Handler, Refusal};
+use p2p::mesh::Refusal;
 use scheduler::condition::one_line;
 use scheduler::core::Core;
 use scheduler::discovery::names::domain;
@@ -26,29 +26,23 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::path::PathBuf;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The time that the resolver and the receiver each have to answer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 /// The port that is tried if the user names none. A refusal proves the path too.
 const DISCARD_PORT: u16 = 9;
-/// A request is a [`Check`] as JSON, and the answer a [`PathCheck`].
-const PROTOCOL: &str = "/shoal/network-check/1";
 /// The most checks that run for other nodes, and the operators' reserve. Each holds two threads.
 const CHECKS_MAX: usize = 24;
 const CHECKS_RESERVED: usize = 4;
 /// The most characters that are taken from each text of another node.
 const TEXT_CHARS_MAX: usize = 2_000;
 
-/// The work for the node of the sender.
-#[derive(Debug, Serialize, Deserialize)]
-struct Check {
-    sender: Sender,
-    to: String,
-    port: Option<u16>,
-    /// The name of the caller's [`Party`].
-    party: String,
+base::peer_calls! {
+    /// The work for the node of the sender. `party` is the name of the caller's [`Party`].
+    struct Check { sender: Sender, to: String, port: Option<u16>, party: String }
+        -> PathCheck, on Channel::among_members("network-check").also_to_workers();
 }
 
 impl Check {
@@ -203,7 +197,7 @@ impl Operation for request::NetworkCheck {
         };
         let node = sender.node.parse::<p2p::NodeId>().ok().filter(|_| !self.local);
         let node = node.ok_or_else(|| failed(&"the request allows only a sender on this node"))?;
-        calls::call(&context.mesh, node, PROTOCOL, &check).await.map(printable).map_err(|error| failed(&error))
+        peers::call(&context.mesh, node, &check).await.map(printable).map_err(|error| failed(&error))
     }
 }
 
@@ -217,20 +211,18 @@ fn printable(mut report: PathCheck) -> PathCheck {
     report
 }
 
-async fn answer(context: Weak<Context>, slots: Limiter, bytes: Vec<u8>) -> Result<Vec<u8>, Refusal> {
-    let context = context.upgrade().ok_or_else(Problem::ending)?;
-    let check: Check = calls::read(&bytes)?;
+async fn answer(context: Arc<Context>, slots: Limiter, check: Check) -> Result<PathCheck, Refusal> {
     let busy = || Refusal::new("your share of its checks is in use; try again");
     let _permit = slots.try_acquire(&Party::named(&check.party)).ok_or_else(busy)?;
-    Ok(serde_json::to_vec(&check.run_here(&context).await?)?)
+    Ok(check.run_here(&context).await?)
 }
 
 /// Runs the checks that members ask for. It ends only if it cannot begin.
 pub(super) async fn answer_peers(context: Arc<Context>) {
-    let weak = Arc::downgrade(&context);
     let slots = Limiter::new(CHECKS_MAX, CHECKS_RESERVED);
-    let handler: Handler = Arc::new(move |_, bytes| Box::pin(answer(Weak::clone(&weak), slots.clone(), bytes)));
-    match context.mesh.serve(PROTOCOL, handler).await {
+    let handlers =
+        Handlers::<Arc<Context>>::default().on(move |context, _, check: Check| answer(context, slots.clone(), check));
+    match handlers.serve_weakly(&context.mesh, &context).await {
         Ok(()) => std::future::pending().await,
         Err(error) => tracing::warn!("failed to serve the network checks of other nodes: {error}"),
     }

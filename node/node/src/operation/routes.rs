@@ -4,7 +4,7 @@ mod view;
 
 use super::context::{Call, Context, Operation, durability_name};
 use super::nodes;
-use crate::routes::edge::peers::{self, Ask};
+use crate::routes::edge::peers::{self, ReadLog, ReadStats};
 use crate::routes::edge::{State, proxy, rows};
 use access::Message;
 use access::directory::covers_host;
@@ -195,8 +195,13 @@ fn for_member(explanation: Explanation, state: &State, call: &Call) -> Explanati
 
 impl Operation for request::ProxyStats {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Vec<NodeStats>, Problem> {
-        let each = async |(id, node): (NodeId, String)| match peers::ask(&context.mesh, &context.edge, &id, Ask::Stats)
-            .await
+        let each = async |(id, node): (NodeId, String)| match peers::ask(
+            &context.mesh,
+            &context.edge,
+            &id,
+            ReadStats {},
+        )
+        .await
         {
             Ok(stats) => NodeStats { node, stats, error: None },
             Err(error) => NodeStats { node, stats: None, error: Some(error) },
@@ -232,7 +237,7 @@ impl Operation for request::ProxyLog {
             let id = id.to_string();
             let mut positions = positions.split(',').filter_map(|pair| pair.split_once('='));
             let after = positions.find(|(own, _)| *own == id).map(|(_, position)| position.to_owned());
-            match peers::ask(&context.mesh, &context.edge, &id, Ask::Log { tail, after: after.clone() }).await {
+            match peers::ask(&context.mesh, &context.edge, &id, ReadLog { tail, after: after.clone() }).await {
                 Ok(peers::Part { lines, next, .. }) => NodeLog { id, node, lines, next: Some(next), error: None },
                 Err(error) => NodeLog { id, node, lines: Vec::new(), next: after, error: Some(error) },
             }

@@ -9,7 +9,7 @@
 use super::cipher::{self, MeshKey};
 use super::error::SecretError;
 use super::rows::{self, Record};
-use crate::calls;
+use base::peers::{self, Channel, Handlers};
 use kernel::file::absent;
 use kernel::file::replace_private;
 use p2p::membership::{Liveness, Role};
@@ -25,9 +25,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-/// The protocol for exchanging keys. The request is a JSON list of keys that the caller offers, and
-/// the response is the list of the called node's keys, apart from the unused ones.
-const PROTOCOL: &str = "/shoal/secret-keys/1";
+base::peer_calls! {
+    /// Offers keys. The reply has the keys of the called node, apart from the unused ones.
+    pub(super) struct ExchangeKeys { offered: Vec<MeshKey> }
+        -> Vec<MeshKey>, on Channel::among_members("secret-keys").within(EXCHANGE_WITHIN);
+}
+
 /// The name of the key file in the mesh's directory.
 const FILE: &str = "secret-keys.json";
 /// Format version of the key file. Version 1 lacks `unused`, and is written while that is empty.
@@ -110,25 +113,18 @@ impl Keyring {
 
     /// Registers the handler for key exchanges. It refuses workers.
     pub(super) async fn serve(&self) -> Result<(), mesh::Error> {
-        let keyring = self.clone();
-        let handler: mesh::Handler = Arc::new(move |peer, bytes| {
-            let keyring = keyring.clone();
-            Box::pin(async move {
-                if keyring.mesh.role(peer).await? < Role::Member {
-                    return Err(Refusal::new(format!("node {peer} is a worker")));
-                }
-                keyring.add(calls::read(&bytes)?, None).await?;
-                // An evicted node's connection stays open for a moment, so check for eviction here.
-                // Copy the keys before the check. In the opposite order, the peer could be evicted
-                // in between and receive a key that was generated after its eviction.
-                let keys = keyring.shared().await?;
-                if keyring.mesh.get(Key::global(Table::REVOKED, peer.to_string())).await?.is_some() {
-                    return Err(Refusal::new(format!("node {peer} is no longer a member")));
-                }
-                Ok(serde_json::to_vec(&keys)?)
-            })
+        let handlers = Handlers::<Self>::default().on(|keyring, peer, ExchangeKeys { offered }| async move {
+            keyring.add(offered, None).await?;
+            // An evicted node's connection stays open for a moment, so check for eviction here.
+            // Copy the keys before the check. In the opposite order, the peer could be evicted
+            // in between and receive a key that was generated after its eviction.
+            let keys = keyring.shared().await?;
+            if keyring.mesh.get(Key::global(Table::REVOKED, peer.to_string())).await?.is_some() {
+                return Err(Refusal::new(format!("node {peer} is no longer a member")));
+            }
+            Ok(keys)
         });
-        self.mesh.serve(PROTOCOL, handler).await
+        handlers.serve(&self.mesh, self.clone()).await
     }
 
     /// Returns the key with this id, if this node has it.
@@ -275,13 +271,9 @@ impl Keyring {
         members.retain(|member| !member.is_self && member.role >= Role::Member && member.liveness == Liveness::Alive);
         members.shuffle(&mut rand::rng());
         members.truncate(count);
-        let mut requests = Vec::new();
-        for member in members {
-            let call = calls::call::<Vec<MeshKey>>(&self.mesh, member.id, PROTOCOL, &offered);
-            requests.push(tokio::time::timeout(EXCHANGE_WITHIN, call));
-        }
-        let answers = futures::future::join_all(requests).await;
-        self.add(answers.into_iter().flatten().flatten().flatten().collect(), None).await
+        let members = Vec::from_iter(members.iter().map(|member| member.id));
+        let answers = peers::call_all(&self.mesh, members, &ExchangeKeys { offered: offered.to_vec() }).await;
+        self.add(answers.into_iter().flatten().flatten().collect(), None).await
     }
 
     /// Adds keys. They are on disk before they are used.

@@ -72,7 +72,8 @@ async fn a_joining_member_gets_the_key_from_any_member_and_a_worker_does_not() {
     assert!(worker.value(&record).await.is_err());
     // A malicious worker could skip its local permission check. Request the keys directly from a
     // peer, as such a node would. The peer must refuse.
-    let answer = worker.secrets.mesh.call(second.secrets.mesh.id(), "/shoal/secret-keys/1", b"[]".to_vec()).await;
+    let request = super::keyring::ExchangeKeys { offered: Vec::new() };
+    let answer = base::peers::call(&worker.secrets.mesh, second.secrets.mesh.id(), &request).await;
     assert!(answer.is_err());
     second.create("later", b"value").await;
     assert!(worker.secrets.keyring.all().is_empty());

@@ -2,10 +2,11 @@
 //!
 //! The service's steward keeps the lock in its memory, so it needs no majority.
 
-use crate::{Handle, calls};
+use crate::Handle;
+use base::peers::{self, Channel, Handlers};
 use kernel::sync::locked;
 use p2p::Mesh;
-use p2p::mesh::{Error, Handler};
+use p2p::mesh::Error;
 use scheduler::core::Core;
 use scheduler::presence::Presence;
 use scheduler::reconcile::{NodeEffect, wanted_count};
@@ -14,8 +15,11 @@ use service::{InstanceRow, Ms};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-/// A request is the id of an instance as JSON. The answer is true if the instance may restart.
-const PROTOCOL: &str = "/shoal/template-turn/1";
+base::peer_calls! {
+    /// Asks whether the instance with this id may restart.
+    struct TakeTurn { instance: String } -> bool, on Channel::among_members("template-turn");
+}
+
 /// The time after which a replica loses a turn that it has not used.
 const TURN_MS: Ms = 30_000;
 
@@ -35,15 +39,9 @@ impl Turns {
     /// Starts answering the other members.
     pub(super) async fn start(mesh: Mesh, handle: Handle) -> Result<Self, Error> {
         let turns = Self { mesh, handle, holders: Arc::default() };
-        let server = turns.clone();
-        let handler: Handler = Arc::new(move |_, bytes| {
-            let server = server.clone();
-            Box::pin(async move {
-                let instance: String = calls::read(&bytes)?;
-                Ok(serde_json::to_vec(&server.grant(instance).await)?)
-            })
-        });
-        turns.mesh.serve(PROTOCOL, handler).await?;
+        let handlers = Handlers::<Self>::default()
+            .on(|own, _, TakeTurn { instance }| async move { Ok(own.grant(instance).await) });
+        handlers.serve(&turns.mesh, turns.clone()).await?;
         Ok(turns)
     }
 
@@ -52,7 +50,7 @@ impl Turns {
         let id = instance.clone();
         match self.handle.query(move |core, _| steward(core, &id)).await.flatten() {
             Some(node) if node == self.mesh.id() => self.grant(instance).await,
-            Some(node) => calls::call::<bool>(&self.mesh, node, PROTOCOL, &instance).await.unwrap_or(false),
+            Some(node) => peers::call(&self.mesh, node, &TakeTurn { instance }).await.unwrap_or(false),
             None => false,
         }
     }

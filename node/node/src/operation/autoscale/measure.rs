@@ -1,15 +1,15 @@
 //! Asks the nodes for the counters of their containers and proxies, and evaluates expressions.
 
-use crate::calls;
 use crate::catalog::rights_of_container;
 use crate::fleet::scope::Scope;
 use crate::fleet::{Work, now_ms};
 use crate::operation::context::Context;
 use crate::routes::edge::peers;
 use access::Role;
+use base::peers::{Channel, Handlers};
 use futures::StreamExt;
 use futures::future::{join_all, join3};
-use p2p::mesh::{Error, Handler, Refusal};
+use p2p::mesh::Error;
 use promql::{Query, Range, Value};
 use routes::demand::Demand;
 use scheduler::autoscale::{Counters, Facts, ProxyCounters, QueryResult, Round};
@@ -19,8 +19,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A request is a JSON list of instance ids, and the response maps them to their [`Counters`].
-const PROTOCOL: &str = "/shoal/counters/1";
+base::peer_calls! {
+    /// Returns the counters of the instances with these ids.
+    struct ReadCounters { ids: BTreeSet<String> }
+        -> BTreeMap<String, Counters>, on Channel::among_members("counters").also_to_workers();
+}
+
 /// The longest wait for a node. A later answer would distort the rates.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 /// The longest wait for a PromQL expression, which delays the other expressions of its project.
@@ -30,15 +34,9 @@ const QUERIES_AT_ONCE: usize = 4;
 
 /// Registers the handler for the questions of other nodes.
 pub(super) async fn serve(context: &Arc<Context>) -> Result<(), Error> {
-    let weak = Arc::downgrade(context);
-    let handler: Handler = Arc::new(move |_, bytes| {
-        let context = weak.upgrade();
-        Box::pin(async move {
-            let context = context.ok_or_else(|| Refusal::new("the node is shutting down"))?;
-            Ok(serde_json::to_vec(&read(&context, calls::read(&bytes)?).await)?)
-        })
-    });
-    context.mesh.serve(PROTOCOL, handler).await
+    let handlers = Handlers::<Arc<Context>>::default()
+        .on(|context, _, ReadCounters { ids }| async move { Ok(read(&context, ids).await) });
+    handlers.serve_weakly(&context.mesh, context).await
 }
 
 /// Measures `services` with at most two questions for each node.
@@ -56,7 +54,7 @@ pub(super) async fn all(context: &Context, services: &BTreeMap<String, Facts>) -
     let containers = instances.into_iter().map(|(node, ids)| in_time(node, containers(context, node, ids)));
     let proxies = routed.into_iter().map(|(node, names)| {
         in_time(node, async {
-            peers::ask::<Demand>(&context.mesh, &context.edge, node, peers::Ask::Demand(names)).await.ok()
+            peers::ask(&context.mesh, &context.edge, node, peers::ReadDemand { services: names }).await.ok()
         })
     });
     let (containers, proxies, queries) =
@@ -124,7 +122,7 @@ async fn containers(context: &Context, node: &NodeId, ids: BTreeSet<String>) -> 
     if peer == context.id() {
         return Some(read(context, ids).await);
     }
-    calls::call(&context.mesh, peer, PROTOCOL, &ids).await.ok()
+    base::peers::call(&context.mesh, peer, &ReadCounters { ids }).await.ok()
 }
 
 /// Reads the cgroups of local instances. It omits those that it cannot read.

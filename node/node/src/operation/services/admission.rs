@@ -185,7 +185,7 @@ pub(super) async fn held_ports(
         }
         let Some(held) = requests::ask_held(&context.mesh, &context.worker, id, ports).await? else { return Ok(None) };
         let held = crate::routes::edge::peers::without_released(&context.mesh, &context.edge, id, held).await;
-        Ok::<_, crate::calls::CallError>(Some(held))
+        Ok::<_, base::peers::CallError>(Some(held))
     });
     let answers = futures::future::join_all(pending).await;
     let mut warnings = Vec::new();

@@ -5,13 +5,12 @@
 //! it has changed anything. No quorum is needed: a member that does not answer is left out.
 
 use super::store::{self, Stored};
-use crate::calls;
 use crate::operation::context::{Call, Context};
+use base::peers::{self, Channel, Handlers};
 use client::{Problem, ProblemKind};
 use p2p::membership::{Liveness, Member};
-use p2p::mesh::{Error, Handler, Refusal};
+use p2p::mesh::Error;
 use scheduler::release::Driver;
-use serde::{Deserialize, Serialize};
 use service::stack::{ReleaseOrigin, StackRow};
 use service::{Ms, NodeId};
 use std::sync::Arc;
@@ -19,8 +18,6 @@ use std::time::Duration;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{sleep, timeout};
 
-/// The protocol of a [`Question`]. The answer is a boolean.
-const PROTOCOL: &str = "/shoal/release/1";
 /// The time that the members have to confirm a row.
 const CONFIRM_WITHIN: Duration = Duration::from_secs(5);
 /// The time for which a command waits for another one on the same stack.
@@ -29,28 +26,20 @@ const TURN_WITHIN: Duration = Duration::from_secs(20);
 const COMMAND_MS_MAX: Ms = 30_000;
 const POLL_EVERY: Duration = Duration::from_millis(50);
 
-/// Asks whether a member has a row with this definition, and takes no step of an earlier release.
-#[derive(Debug, Serialize, Deserialize)]
-struct Question {
-    stack: String,
-    /// The id of the definition.
-    definition: String,
+base::peer_calls! {
+    /// Asks whether a member has a row with the definition of this id, and takes no step of an
+    /// earlier release.
+    struct Question { stack: String, definition: String } -> bool, on Channel::among_members("release");
 }
 
 /// Registers the handler for the questions of other nodes.
 pub(super) async fn serve(context: &Arc<Context>) -> Result<(), Error> {
-    let weak = Arc::downgrade(context);
-    let handler: Handler = Arc::new(move |_, bytes| {
-        let context = weak.upgrade();
-        Box::pin(async move {
-            let context = context.ok_or_else(|| Refusal::new("the node is shutting down"))?;
-            let question: Question = calls::read(&bytes)?;
-            let has_row = has_row(&context, &question).await.unwrap_or(false);
-            let is_idle = context.state.releases.of(&question.stack).try_lock().is_ok();
-            Ok(serde_json::to_vec(&(has_row && is_idle))?)
-        })
+    let handlers = Handlers::<Arc<Context>>::default().on(|context, _, question: Question| async move {
+        let has_row = has_row(&context, &question).await.unwrap_or(false);
+        let is_idle = context.state.releases.of(&question.stack).try_lock().is_ok();
+        Ok(has_row && is_idle)
     });
-    context.mesh.serve(PROTOCOL, handler).await
+    handlers.serve_weakly(&context.mesh, context).await
 }
 
 /// Locks `stack` on this node once no other command is changing it, and returns its row.
@@ -112,7 +101,7 @@ pub(super) async fn begin(
 
 /// Waits until `peer` answers yes, or fails to answer.
 async fn confirmation(context: &Context, peer: p2p::NodeId, question: &Question) {
-    while !calls::call::<bool>(&context.mesh, peer, PROTOCOL, question).await.unwrap_or(true) {
+    while !peers::call(&context.mesh, peer, question).await.unwrap_or(true) {
         sleep(POLL_EVERY).await;
     }
 }

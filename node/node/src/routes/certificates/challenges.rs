@@ -4,21 +4,22 @@ use super::error::CertificateError;
 use super::model::{Challenge, Order, OrderState};
 use super::settings::ChallengeKind;
 use super::x509;
-use crate::calls;
+use base::peers::{self, Channel, Handlers};
 use p2p::Mesh;
 use p2p::membership::Liveness;
 use p2p::mesh;
 use routes::snapshot::{Certificate, Challenges};
 use service::Ms;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tracing::warn;
 
-/// The request is a key authorization as a JSON string. The response is `true` if the node's proxy
-/// answers that challenge.
-const PROTOCOL: &str = "/shoal/acme-challenge/1";
+base::peer_calls! {
+    /// Asks whether the node's proxy answers a challenge.
+    struct IsServed { key_authorization: String } -> bool, on Channel::among_members("acme-challenge");
+}
+
 /// The time for which a node waits for its proxy before it responds with `false`.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 /// The time after which validation starts without the nodes that have not confirmed.
@@ -87,15 +88,10 @@ impl Confirmed {
 
     /// Answers the questions of other nodes.
     pub(super) async fn serve(&self, mesh: &Mesh) -> Result<(), mesh::Error> {
-        let confirmed = self.clone();
-        let handler: mesh::Handler = Arc::new(move |_, bytes| {
-            let confirmed = confirmed.clone();
-            Box::pin(async move {
-                let key_authorization: String = calls::read(&bytes)?;
-                Ok(serde_json::to_vec(&confirmed.here(&key_authorization, ANSWER_WITHIN).await)?)
-            })
+        let handlers = Handlers::<Self>::default().on(|own, _, IsServed { key_authorization }| async move {
+            Ok(own.here(&key_authorization, ANSWER_WITHIN).await)
         });
-        mesh.serve(PROTOCOL, handler).await
+        handlers.serve(mesh, self.clone()).await
     }
 
     /// Waits until the proxies of all live nodes answer a challenge. One broken node must not stop
@@ -104,8 +100,9 @@ impl Confirmed {
         let mut members = mesh.members().await?;
         members.retain(|member| !member.is_self && member.role.is_trusted() && member.liveness == Liveness::Alive);
         let peers = members.into_iter().map(|member| async move {
+            let question = IsServed { key_authorization: key_authorization.to_owned() };
             let ask = async {
-                while !calls::call::<bool>(mesh, member.id, PROTOCOL, &key_authorization).await.unwrap_or(false) {
+                while !peers::call(mesh, member.id, &question).await.unwrap_or(false) {
                     tokio::time::sleep(ASK_AGAIN).await;
                 }
             };
