@@ -1,7 +1,6 @@
 //! Errors from the node's operations on the local container engine. Each error message includes the
 //! full chain of causes, outermost first.
 
-use p2p::mesh;
 use scheduler::condition::one_line;
 use scheduler::instance::InstanceError;
 use service::{FailureKind, PlaceholderError};
@@ -128,7 +127,7 @@ pub enum HolderError {
     },
     /// A peer was unreachable or refused the request.
     #[error(transparent)]
-    Call(#[from] mesh::Error),
+    Call(#[from] base::peers::CallError),
 }
 
 /// Failure to fetch an image or to start a container.

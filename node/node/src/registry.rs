@@ -32,13 +32,11 @@ pub(crate) async fn start(node: &mut Startup) -> Result<MeshRegistry, p2p::mesh:
     let settings = hosted::Settings::read(&node.mesh).await?;
     let registry = MeshRegistry::new(node.mesh.clone(), node.handle.clone(), folder, settings);
     peers::serve(&registry).await?;
-    let mut streams = node.mesh.accept(exclusion::LOCKS).await?;
+    let streams = base::peers::accept(&node.mesh, exclusion::LOCKS).await?;
     let own = registry.clone();
-    node.defer("registry locks", async move {
-        while let Some((peer, stream)) = streams.recv().await {
-            own.handle.tasks.spawn("registry lock", own.clone().serve_lock(peer, crate::streams::Peer(stream)));
-        }
-    });
+    let grant = move |peer, stream| own.clone().serve_lock(peer, stream);
+    let server = base::peers::serve_streams(streams, exclusion::STREAMS_MAX, node.handle.tasks.clone(), grant);
+    node.defer("registry locks", server);
     node.defer("registry settings", replica::follow_settings(registry.clone()));
     node.defer("registry rows", replica::follow(registry.clone()));
     node.defer("registry copies", copies::repair(registry.clone()));

@@ -342,8 +342,8 @@ impl Secrets {
         if !worker_calls::is_worker(&self.mesh).await? {
             return self.value(file.kind, &file.source, &file.version).await;
         }
-        let answer = worker_calls::ask(&self.mesh, &worker_calls::Ask::File(file.clone())).await;
-        answer.map_err(|cause| SecretError::NotHanded {
+        let answer = worker_calls::ask(&self.mesh, &worker_calls::ReadFile { file: file.clone() }).await;
+        answer.map(|value| value.0).map_err(|cause| SecretError::NotHanded {
             kind: file.kind,
             name: file.source.clone(),
             cause: cause.into(),

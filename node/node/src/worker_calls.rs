@@ -1,33 +1,28 @@
 //! The requests with which a worker gets its work from a member. See [`crate::workers`].
 
-use crate::calls::CallError;
+use base::peers::{self, Bytes, CallError, Channel, PeerCall};
 use p2p::Mesh;
 use p2p::membership::{Liveness, Role};
 use p2p::mesh::Error;
-use serde::{Deserialize, Serialize};
+use serve::limiter::Party;
 use service::FileRef;
-use std::collections::BTreeSet;
+use std::time::Duration;
 
-/// The protocol. A request is an [`Ask`] as JSON.
-pub(crate) const PROTOCOL: &str = "/shoal/worker/1";
+pub(crate) const CHANNEL: Channel = Channel::among_members("worker").also_from_workers();
+/// The longest wait for the proxy of one member, so that a dead one does not hold up the others.
+const USED_WITHIN: Duration = Duration::from_secs(5);
 /// The number of members that get one request, one after the other.
 const MEMBERS_MAX: usize = 3;
 
-/// A request of a worker.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum Ask {
-    /// Return the changes to the copies that have these fingerprints. Without changes, the member
-    /// waits a few seconds for one if `waits` is set.
-    Rows { held: BTreeSet<u64>, waits: bool },
-    /// Return the value of a secret or a config of an assigned instance.
-    File(FileRef),
-    /// Record the worker as the home of a volume of an assigned instance.
-    Home { volume: String, slot: u32 },
-    /// Return whether the member's proxy still sends requests to an instance of the worker.
-    Used { instance: String },
-    /// Record the loss of the worker's volumes, because it is about to leave.
-    Leave,
+base::peer_calls! {
+    /// Returns the value of a secret or config of an assigned instance.
+    pub(crate) struct ReadFile { file: FileRef } -> Bytes, on CHANNEL;
+    /// Records the worker as the home of a volume of an assigned instance.
+    pub(crate) struct ClaimHome { volume: String, slot: u32 } -> (), on CHANNEL;
+    /// Returns whether the member's proxy still sends requests to an instance of the worker.
+    pub(crate) struct IsUsed { instance: String } -> bool, on CHANNEL.within(USED_WITHIN);
+    /// Records the loss of the worker's volumes, because it is about to leave.
+    pub(crate) struct Leave {} -> (), on CHANNEL;
 }
 
 /// Returns true if this node is a worker.
@@ -45,13 +40,12 @@ pub(crate) async fn members(mesh: &Mesh) -> Result<Vec<p2p::NodeId>, Error> {
 }
 
 /// Returns the answer of the first member that grants the request, or the last failure.
-pub(crate) async fn ask(mesh: &Mesh, ask: &Ask) -> Result<Vec<u8>, CallError> {
-    let bytes = serde_json::to_vec(ask).expect("the value serializes to JSON");
+pub(crate) async fn ask<C: PeerCall>(mesh: &Mesh, call: &C) -> Result<C::Reply, CallError> {
     let mut failure = CallError::NoMember;
     for member in members(mesh).await? {
-        match mesh.call(member, PROTOCOL, bytes.clone()).await {
+        match peers::call_as(mesh, Party::Operators, member, call).await {
             Ok(answer) => return Ok(answer),
-            Err(error) => failure = error.into(),
+            Err(error) => failure = error,
         }
     }
     Err(failure)

@@ -4,12 +4,13 @@ use crate::class;
 use client::view::{HostCapacity, Summary};
 use container::Amount;
 use node::cluster::{capacity, tables};
-use node::images::blobs::Want;
-use node::instances::requests::Ask;
+use node::images::blobs::{FindImage, FindTag, ReadPart};
+use node::instances::requests::{Firewall, HeldPorts, Logs, Pushed};
 use p2p::id::NodeId;
 use p2p::table::row::Version;
 use p2p::table::{Body, Key, Row, Table};
 use scheduler::core::{Action, Config, Core, Event};
+use serde::{Deserialize, Serialize};
 use service::{Answer, NodeFacts};
 
 const MEMORY: u64 = 1 << 30;
@@ -47,6 +48,27 @@ fn settle(core: &mut Core) -> usize {
     actions
 }
 
+/// The content of one call between schedulers.
+#[derive(PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Ask {
+    Reserve(Box<service::Reserve>),
+    Release(service::Release),
+    Logs(Logs),
+    Pushed(Pushed),
+    Held(HeldPorts),
+    Firewall(Firewall),
+}
+
+/// One call about images.
+#[derive(PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Want {
+    Image(FindImage),
+    Tagged(FindTag),
+    Part(ReadPart),
+}
+
 /// Fuzzes the parsing and handling of a scheduler request from a peer.
 pub(crate) fn ask(bytes: &[u8]) -> String {
     let ask = match serde_json::from_slice::<Ask>(bytes) {
@@ -59,11 +81,11 @@ pub(crate) fn ask(bytes: &[u8]) -> String {
     match ask {
         Ask::Reserve(reserve) => core.handle(1_000, Event::Reserve(7, reserve)),
         Ask::Release(release) => core.handle(1_000, Event::Release(7, release)),
-        Ask::Held { ports } | Ask::Firewall { ports, .. } => {
+        Ask::Held(HeldPorts { ports }) | Ask::Firewall(Firewall { ports, .. }) => {
             return format!("held {:b}", ports.len().next_power_of_two());
         }
-        Ask::Pushed { repository } => return format!("pushed {:b}", repository.len().next_power_of_two()),
-        Ask::Logs { tail, .. } => return format!("logs {:b}", tail.checked_next_power_of_two().unwrap_or(0)),
+        Ask::Pushed(Pushed { repository }) => return format!("pushed {:b}", repository.len().next_power_of_two()),
+        Ask::Logs(Logs { tail, .. }) => return format!("logs {:b}", tail.checked_next_power_of_two().unwrap_or(0)),
     }
     let mut answers = Vec::new();
     while let Some(action) = core.poll_action() {
@@ -90,10 +112,10 @@ pub(crate) fn want(bytes: &[u8]) -> String {
             let text = serde_json::to_vec(&want).expect("a parsed request can be serialized");
             assert!(serde_json::from_slice::<Want>(&text).is_ok_and(|again| again == want));
             match want {
-                Want::Image { image, checked_for: _ } | Want::Tagged { image } => {
+                Want::Image(FindImage { image, checked_for: _ }) | Want::Tagged(FindTag { image }) => {
                     format!("image of {:b}", image.len().next_power_of_two())
                 }
-                Want::Part { .. } => "part".to_owned(),
+                Want::Part(ReadPart { .. }) => "part".to_owned(),
             }
         }
     }

@@ -1,6 +1,7 @@
 //! Gathers the blobs of images in the folder of a new snapshot of the state.
 
 use crate::images::blobs::Holders;
+use base::peers::Channel;
 use image::Store;
 use image::store::Layout;
 use oci::Digest;
@@ -26,8 +27,8 @@ pub(crate) struct Content {
 pub(crate) struct Part {
     /// For example `image app:1`.
     pub(crate) name: String,
-    /// The protocol on which the holders send the blobs.
-    pub(crate) protocol: &'static str,
+    /// The channel on which the holders send the blobs.
+    pub(crate) channel: Channel,
     pub(crate) blobs: BTreeMap<Digest, Blob>,
 }
 
@@ -54,7 +55,7 @@ impl Content {
             for (digest, blob) in &part.blobs {
                 if !present.contains(digest)
                     && !inherited.contains(digest)
-                    && let Err(error) = self.obtain(mesh, layout, part.protocol, *digest, blob).await
+                    && let Err(error) = self.obtain(mesh, layout, part.channel, *digest, blob).await
                 {
                     errors.push(error);
                     continue;
@@ -71,7 +72,7 @@ impl Content {
         &self,
         mesh: &Mesh,
         layout: &Arc<Layout>,
-        protocol: &'static str,
+        channel: Channel,
         digest: Digest,
         blob: &Blob,
     ) -> io::Result<()> {
@@ -88,7 +89,7 @@ impl Content {
             }
         }
         for peer in blob.holders.iter().filter(|peer| **peer != mesh.id()) {
-            let downloaded = download(Holders::new(mesh, protocol, vec![*peer]), layout, digest, blob.size).await;
+            let downloaded = download(Holders::new(mesh, channel, vec![*peer]), layout, digest, blob.size).await;
             match verified(layout, digest, downloaded).await {
                 Ok(()) => return Ok(()),
                 Err(error) => cause = error,

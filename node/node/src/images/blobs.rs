@@ -7,7 +7,8 @@
 use crate::error::{HolderError, HostError};
 use crate::host::traits::Images;
 use crate::request_slots::current_party;
-use crate::{Handle, blocking, calls};
+use crate::{Handle, blocking};
+use base::peers::{self, Bytes, CallError, Channel, Handlers, PeerCall};
 use futures::future::BoxFuture;
 use image::Store;
 use image::store::Layout;
@@ -15,7 +16,6 @@ use oci::{Digest, Platform};
 use p2p::Mesh;
 use p2p::membership::{Liveness, Member, Role};
 use p2p::mesh::{Error, Refusal};
-use serde::{Deserialize, Serialize};
 use serve::limiter::Party;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -25,9 +25,8 @@ use std::time::Duration;
 use thiserror::Error;
 use tracing::debug;
 
-/// The image transfer protocol. A request is a [`Want`] as JSON. The response is blob data, or a
-/// descriptor or a digest with its time as JSON (empty if the peer lacks the image).
-pub const PROTOCOL: &str = "/shoal/blob/1";
+/// The channel of image transfers. A worker gets only the images of its work.
+pub(crate) const CHANNEL: Channel = Channel::among_members("blobs").also_from_workers();
 /// Timeout for a peer to answer whether it has an image.
 const FIND_WITHIN: Duration = Duration::from_secs(2);
 /// Maximum number of times to ask the peers whether they have an image. The query is repeated if no
@@ -45,101 +44,104 @@ const OTHERS_WITHIN: Duration = Duration::from_secs(3);
 /// minutes, because it may first have to write the blob of a layer that it built.
 const TRIES: usize = 12;
 
-/// An image request from one node to another.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Want {
-    /// Requests the descriptor that an image name resolves to.
-    Image {
-        /// The image name, as written in the service.
-        image: String,
-        /// The caller's platform, if the peer must have checked the manifest for it.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        checked_for: Option<Box<Platform>>,
-    },
-    /// Requests the digest that an image name resolves to, and the time at which it was set.
-    Tagged { image: String },
-    /// Requests a byte range of a blob.
-    Part {
-        digest: String,
-        /// Start of the range, in bytes.
-        offset: u64,
-        /// Maximum length of the range.
-        bytes: u64,
-    },
+base::peer_calls! {
+    /// Returns the descriptor that an image name resolves to, as JSON. It is empty if the peer
+    /// lacks the image, or has not checked its manifest for the platform `checked_for`.
+    #[derive(Debug, PartialEq)]
+    pub struct FindImage { image: String, checked_for: Option<Box<Platform>> }
+        -> String, on CHANNEL.within(FIND_WITHIN);
+    /// Returns the digest that an image name resolves to and the time at which it was set, as JSON.
+    /// It is empty if the peer lacks the image.
+    #[derive(Debug, PartialEq)]
+    pub struct FindTag { image: String } -> String, on CHANNEL.within(FIND_WITHIN);
+    /// Returns at most `bytes` of a blob, from `offset` on.
+    #[derive(Debug, PartialEq)]
+    pub struct ReadPart { digest: String, offset: u64, bytes: u64 } -> Bytes, on CHANNEL;
 }
 
 /// Registers the handler that serves this host's images to peers.
 pub(crate) async fn serve(mesh: &Mesh, handle: Handle, images: Arc<dyn Images>) -> Result<(), Error> {
-    let served = mesh.clone();
-    mesh.serve_workers_too(
-        PROTOCOL,
-        Arc::new(move |peer, bytes| {
-            let images = Arc::clone(&images);
-            let mesh = served.clone();
-            let handle = handle.clone();
-            Box::pin(async move {
-                let want: Want = calls::read(&bytes)?;
-                match mesh.role(peer).await? {
-                    Role::Member | Role::Operator => {}
-                    Role::Worker if is_assigned(&handle, Arc::clone(&images), peer, want.clone()).await => {}
-                    Role::Worker => return Err(Refusal::new(format!("node {peer} was given no such image"))),
-                }
-                let answer: Result<Vec<u8>, HostError> = match want {
-                    Want::Image { image, checked_for: Some(platform) } => {
-                        blocking(move || Ok(images.holds_for(&image, &platform).unwrap_or_default().into_bytes())).await
-                    }
-                    Want::Image { image, checked_for: None } => {
-                        blocking(move || Ok(images.holds(&image).unwrap_or_default().into_bytes())).await
-                    }
-                    Want::Tagged { image } => {
-                        let json = |tagged: (Digest, u64)| serde_json::json!(tagged).to_string().into_bytes();
-                        blocking(move || images.tagged(&image)).await.map(|tagged| tagged.map(json).unwrap_or_default())
-                    }
-                    Want::Part { digest, offset, bytes } => {
-                        blocking(move || images.blob(&digest, offset, bytes.min(PART_BYTES))).await
-                    }
-                };
-                Ok(answer?)
-            })
-        }),
-    )
-    .await
+    let handlers = Handlers::<Server>::default()
+        .on(|own, peer, FindImage { image, checked_for }| async move {
+            own.check_image(peer, &image).await?;
+            let find = move || match checked_for {
+                Some(platform) => own.images.holds_for(&image, &platform).unwrap_or_default(),
+                None => own.images.holds(&image).unwrap_or_default(),
+            };
+            Ok(crate::spawn_blocking(find).await?)
+        })
+        .on(|own, peer, FindTag { image }| async move {
+            own.check_image(peer, &image).await?;
+            let tagged = blocking(move || own.images.tagged(&image)).await?;
+            Ok(tagged.map(|tagged| serde_json::json!(tagged).to_string()).unwrap_or_default())
+        })
+        .on(|own, peer, ReadPart { digest, offset, bytes }| async move {
+            own.check_blob(peer, digest.clone()).await?;
+            Ok(Bytes(blocking(move || own.images.blob(&digest, offset, bytes.min(PART_BYTES))).await?))
+        });
+    handlers.serve(mesh, Server { mesh: mesh.clone(), handle, images }).await
 }
 
-/// Returns true if `want` belongs to the image of an instance that the worker `peer` was given.
-async fn is_assigned(handle: &Handle, images: Arc<dyn Images>, peer: p2p::NodeId, want: Want) -> bool {
-    let node = service::NodeId::new(peer);
-    let names = handle.query(move |core, _| core.open_assignments(&node).map(|own| own.image.clone()).collect());
-    let names: BTreeSet<String> = names.await.unwrap_or_default();
-    match want {
-        Want::Image { image, checked_for: _ } | Want::Tagged { image } => names.contains(&image),
-        Want::Part { digest, .. } => {
-            let mut given = Vec::new();
-            for name in names {
-                let is_trusted = super::trusts_all_entries(handle, &name).await;
-                given.push((name, is_trusted));
-            }
-            crate::spawn_blocking(move || super::entitled::has_blob(&*images, &given, &digest)).await.unwrap_or(false)
+#[derive(Clone)]
+struct Server {
+    mesh: Mesh,
+    handle: Handle,
+    images: Arc<dyn Images>,
+}
+
+impl Server {
+    /// Fails if `peer` is a worker, and no instance that it was given has this image.
+    async fn check_image(&self, peer: p2p::NodeId, image: &str) -> Result<(), Refusal> {
+        let is_trusted = self.mesh.role(peer).await?.is_trusted();
+        if is_trusted || assigned_images(&self.handle, peer).await.contains(image) {
+            Ok(())
+        } else {
+            Err(not_given(peer))
         }
     }
+
+    /// Fails if `peer` is a worker, and no image of an instance that it was given has this blob.
+    async fn check_blob(&self, peer: p2p::NodeId, digest: String) -> Result<(), Refusal> {
+        if self.mesh.role(peer).await?.is_trusted() {
+            return Ok(());
+        }
+        let mut given = Vec::new();
+        for name in assigned_images(&self.handle, peer).await {
+            let is_trusted = super::trusts_all_entries(&self.handle, &name).await;
+            given.push((name, is_trusted));
+        }
+        let images = Arc::clone(&self.images);
+        let has_blob = crate::spawn_blocking(move || super::entitled::has_blob(&*images, &given, &digest));
+        if has_blob.await.unwrap_or(false) { Ok(()) } else { Err(not_given(peer)) }
+    }
+}
+
+fn not_given(worker: p2p::NodeId) -> Refusal {
+    Refusal::new(format!("node {worker} was given no such image"))
+}
+
+/// Returns the images of the instances that members have assigned to `worker`.
+pub(crate) async fn assigned_images(handle: &Handle, worker: p2p::NodeId) -> BTreeSet<String> {
+    let node = service::NodeId::new(worker);
+    let names = handle.query(move |core, _| core.open_assignments(&node).map(|own| own.image.clone()).collect());
+    names.await.unwrap_or_default()
 }
 
 /// The peers that have a given image. Download requests go to them in round-robin order.
 pub(crate) struct Holders {
     mesh: Mesh,
-    protocol: &'static str,
+    channel: Channel,
     party: Party,
     peers: Mutex<Vec<p2p::NodeId>>,
     turn: AtomicUsize,
 }
 
 impl Holders {
-    /// Uses `peers`, which answer [`Want::Part`] on `protocol`, for the party of the current task.
-    pub(crate) fn new(mesh: &Mesh, protocol: &'static str, peers: Vec<p2p::NodeId>) -> Self {
+    /// Uses `peers`, which answer [`ReadPart`] on `channel`, for the party of the current task.
+    pub(crate) fn new(mesh: &Mesh, channel: Channel, peers: Vec<p2p::NodeId>) -> Self {
         Self {
             mesh: mesh.clone(),
-            protocol,
+            channel,
             party: current_party(),
             peers: Mutex::new(peers),
             turn: AtomicUsize::new(0),
@@ -154,15 +156,15 @@ impl Holders {
     /// Requests one chunk of a blob from `peer`. Uses the short timeout [`OTHERS_WITHIN`] if the
     /// peer is down, or if other peers could supply the chunk instead (`others`). Otherwise uses
     /// the normal request timeout.
-    async fn part(&self, peer: p2p::NodeId, others: bool, want: Vec<u8>) -> Result<Vec<u8>, Error> {
-        let mut call = std::pin::pin!(self.mesh.call_for(self.party.clone(), peer, self.protocol, want));
+    async fn part(&self, peer: p2p::NodeId, others: bool, want: Vec<u8>) -> Result<Vec<u8>, CallError> {
+        let mut call = peers::send(&self.mesh, self.channel, self.party.clone(), peer, want);
         loop {
             if let Ok(answer) = tokio::time::timeout(OTHERS_WITHIN, &mut call).await {
                 return answer;
             }
             if others || self.is_down(peer).await {
                 let reason = format!("no part within {} s", OTHERS_WITHIN.as_secs());
-                return Err(Error::Call { peer, protocol: self.protocol.to_owned(), reason });
+                return Err(Error::Call { peer, protocol: self.channel.name.to_owned(), reason }.into());
             }
         }
     }
@@ -176,8 +178,7 @@ impl Holders {
     /// it from the list and tries the next one.
     pub(crate) async fn read(&self, digest: Digest, range: Range<u64>) -> Result<Vec<u8>, HolderError> {
         let requested = (range.end - range.start).min(PART_BYTES);
-        let want = Want::Part { digest: digest.to_string(), offset: range.start, bytes: requested };
-        let want = serde_json::to_vec(&want).expect("the value serializes to JSON");
+        let want = peers::encode(&ReadPart { digest: digest.to_string(), offset: range.start, bytes: requested });
         let mut failed = HolderError::NoneLeft;
         for _ in 0..TRIES {
             let (peer, others) = {
@@ -186,7 +187,7 @@ impl Holders {
                 (peers[self.turn.fetch_add(1, Ordering::Relaxed) % count], count.get() > 1)
             };
             let answer = self.part(peer, others, want.clone()).await;
-            let is_slow = matches!(answer, Err(Error::Call { .. })) && !self.is_down(peer).await;
+            let is_slow = answer.as_ref().is_err_and(CallError::is_silence) && !self.is_down(peer).await;
             failed = match answer {
                 Ok(part) if !part.is_empty() && part.len() as u64 <= requested => return Ok(part),
                 Ok(part) => HolderError::Length { peer, sent: part.len(), requested },
@@ -232,8 +233,11 @@ pub(crate) enum Reach {
 
 /// Asks the live peers to resolve an image name. Returns the peers grouped by answer, and the
 /// number that did not answer.
-async fn find(mesh: &Mesh, want: &Want, reach: Reach) -> Result<(BTreeMap<String, Vec<p2p::NodeId>>, usize), Error> {
-    let ask = serde_json::to_vec(want).expect("the value serializes to JSON");
+async fn find<C: PeerCall<Reply = String>>(
+    mesh: &Mesh,
+    want: &C,
+    reach: Reach,
+) -> Result<(BTreeMap<String, Vec<p2p::NodeId>>, usize), Error> {
     let mut members = mesh.members().await?;
     let site = members.iter().find(|member| member.is_self).map(|member| member.site.clone());
     members.retain(|member| reach == Reach::Mesh || Some(&member.site) == site.as_ref());
@@ -242,11 +246,8 @@ async fn find(mesh: &Mesh, want: &Want, reach: Reach) -> Result<(BTreeMap<String
     let lives =
         |member: &Member| member.role >= Role::Member && matches!(member.liveness, Liveness::Alive | Liveness::Suspect);
     let queries = members.into_iter().filter(|member| !member.is_self && lives(member)).map(|member| {
-        let call = mesh.call_for(current_party(), member.id, PROTOCOL, ask.clone());
-        async move {
-            let answer = tokio::time::timeout(FIND_WITHIN, call).await.ok()?.ok()?;
-            Some((String::from_utf8(answer).ok()?, member.id))
-        }
+        let call = peers::call_as(mesh, current_party(), member.id, want);
+        async move { Some((call.await.ok()?, member.id)) }
     });
     let mut found: BTreeMap<String, Vec<p2p::NodeId>> = BTreeMap::new();
     let mut silent = 0;
@@ -266,7 +267,7 @@ pub(crate) type Tagged = (Digest, u64);
 /// Returns the digests that the live peers have for an image name, with the most common one last,
 /// and the number of peers that did not answer.
 pub(crate) async fn tagged(mesh: &Mesh, image: &str) -> Result<(Vec<Tagged>, usize), Error> {
-    let (found, silent) = find(mesh, &Want::Tagged { image: image.to_owned() }, Reach::Mesh).await?;
+    let (found, silent) = find(mesh, &FindTag { image: image.to_owned() }, Reach::Mesh).await?;
     let mut found = Vec::from_iter(found);
     found.sort_by_key(|(_, peers)| peers.len());
     Ok((found.iter().filter_map(|(answer, _)| serde_json::from_str(answer).ok()).collect(), silent))
@@ -286,7 +287,7 @@ pub(crate) async fn locate(
     is_trusted: bool,
 ) -> Result<(String, Vec<p2p::NodeId>), FetchError> {
     let checked_for = (!is_trusted).then(Platform::host).map(Box::new);
-    let want = Want::Image { image: image.to_owned(), checked_for };
+    let want = FindImage { image: image.to_owned(), checked_for };
     let (mut found, mut silent) = find(mesh, &want, reach).await?;
     for _ in 1..FIND_ROUNDS {
         if !found.is_empty() || silent == 0 {
@@ -302,7 +303,7 @@ pub(crate) async fn locate(
 
 /// Returns true if a peer has checked the entry for `platform` in the index `digest` of `image`.
 pub(crate) async fn is_checked(mesh: &Mesh, image: &str, digest: Digest, platform: Platform) -> bool {
-    let want = Want::Image { image: image.to_owned(), checked_for: Some(Box::new(platform)) };
+    let want = FindImage { image: image.to_owned(), checked_for: Some(Box::new(platform)) };
     let Ok((found, _)) = find(mesh, &want, Reach::Mesh).await else { return false };
     found.keys().any(|target| serde_json::from_str::<oci::Descriptor>(target).is_ok_and(|own| own.digest == digest))
 }
@@ -331,7 +332,7 @@ pub(crate) async fn fetch(
     let (target, peers) = locate(mesh, image, reach, is_trusted).await?;
     let project = project.map(str::to_owned);
     debug!(image, holders = peers.len(), "fetching the image from other nodes");
-    let holders = Holders::new(mesh, PROTOCOL, peers);
+    let holders = Holders::new(mesh, CHANNEL, peers);
     let images = Arc::clone(images);
     let image = image.to_owned();
     let fetched = blocking(move || {

@@ -12,7 +12,7 @@ use super::context::{Call, Context, Operation as _};
 use super::drain::Targets;
 use super::losses;
 use crate::journal::{self, Subject};
-use crate::worker_calls::{self, Ask};
+use crate::worker_calls;
 use client::view::{DepartingNode, VolumeView};
 use client::{Problem, ProblemKind, request};
 use features::Vote;
@@ -351,7 +351,9 @@ impl Plan {
             return Ok(());
         }
         let failure = match worker_calls::is_worker(&context.mesh).await? {
-            true => worker_calls::ask(&context.mesh, &Ask::Leave).await.err().map(|error| error.to_string()),
+            true => {
+                worker_calls::ask(&context.mesh, &worker_calls::Leave {}).await.err().map(|error| error.to_string())
+            }
             false => losses::record_all(context, &rows).await.err().map(|problem| problem.detail),
         };
         if let Some(cause) = failure {

@@ -6,9 +6,10 @@
 use super::content;
 use super::copies::{self, Census};
 use super::handle::MeshRegistry;
-use super::protocol::{BATCH_MAX, ORDERS, Order, WORK_WITHIN};
+use super::protocol::{Apply, BATCH_MAX, WORK_WITHIN};
 use crate::images::hosted::{self, Entry};
 use ::registry::Change;
+use base::peers;
 use futures::future::join_all;
 use image::repositories::Storage;
 use kernel::sync::locked;
@@ -204,13 +205,13 @@ impl MeshRegistry {
         let row = writes.rows.last().map(|(key, body)| (key.id.clone(), body.as_ref().map(text)));
         // The garbage collection of each member finds the further blobs.
         let unlisted = writes.unlisted.iter().take(BATCH_MAX).copied().collect();
-        let order = Order::Apply { repository: repository.to_owned(), row, unlisted };
+        let order = Apply { repository: repository.to_owned(), row, unlisted };
         let others = self.live_members().await?.into_iter().filter(|member| *member != self.mesh.id());
-        let answers = join_all(others.map(|member| self.ask::<bool>(member, ORDERS, &order))).await;
+        let answers = peers::call_all(&self.mesh, others, &order).await;
         Ok(answers.iter().filter(|answer| matches!(answer, Ok(true))).count())
     }
 
-    /// Answers [`Order::Apply`]. Returns true if the row has arrived.
+    /// Answers [`Apply`]. Returns true if the row has arrived.
     pub(super) async fn take_over(
         &self,
         repository: &str,

@@ -1,7 +1,7 @@
 //! Finds the members that hold a blob or manifest, and fetches it from them.
 
 use super::handle::MeshRegistry;
-use super::protocol::{READS, Read};
+use super::protocol::{READS, Sizes};
 use crate::error::HostError;
 use crate::images::blobs::{Holders, PART_BYTES};
 use futures::StreamExt as _;
@@ -31,7 +31,7 @@ pub(super) fn manifest(storage: &Storage, descriptor: &Descriptor) -> io::Result
 }
 
 impl MeshRegistry {
-    /// Answers [`Read::Sizes`] for `member`, which may be this node.
+    /// Answers [`Sizes`] for `member`, which may be this node.
     pub(super) async fn sizes(
         &self,
         member: NodeId,
@@ -42,7 +42,7 @@ impl MeshRegistry {
         let repository = ::registry::route::name(repository).map_err(io::Error::other)?;
         let digests = digests.to_vec();
         if member != self.mesh.id() {
-            return self.ask(member, READS, &Read::Sizes { repository, digests, renews }).await;
+            return self.ask(member, &Sizes { repository, digests, renews }).await;
         }
         let size = move |storage: &Storage, digest: &Digest| match storage.lists_blob(&repository, digest) {
             true if renews => storage.renew_blob(&repository, digest),
@@ -52,7 +52,7 @@ impl MeshRegistry {
         self.on_disk(move |storage| digests.iter().map(|digest| size(storage, digest)).collect()).await
     }
 
-    /// Answers [`Read::Part`].
+    /// Answers [`super::protocol::ReadPart`].
     pub(super) async fn part(&self, digest: Digest, offset: u64, bytes: u64) -> io::Result<Vec<u8>> {
         let read = move |storage: &Storage| {
             let file = storage.blobs.open(&digest)?.ok_or(io::ErrorKind::NotFound)?;

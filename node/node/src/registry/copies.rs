@@ -6,7 +6,7 @@
 use super::content::{self, unheld};
 use super::handle::MeshRegistry;
 use super::placement::{Candidate, Placement};
-use super::protocol::{BATCH_MAX, ORDERS, Order, READS, Read, WORK_WITHIN};
+use super::protocol::{BATCH_MAX, Keep, Space, WORK_WITHIN};
 use futures::StreamExt as _;
 use futures::future::join_all;
 use image::repositories::Storage;
@@ -142,7 +142,7 @@ impl MeshRegistry {
         Ok(all)
     }
 
-    /// Answers [`Order::Copy`] once the content is on this node's disk.
+    /// Answers [`Keep`] once the content is on this node's disk.
     pub(super) async fn keep(
         &self,
         repository: Option<String>,
@@ -163,8 +163,8 @@ impl MeshRegistry {
         if member == self.mesh.id() {
             return self.keep(repository, digest, held.size, held.holders.clone()).await;
         }
-        let order = Order::Copy { repository, digest, size: held.size, holders: held.holders.clone() };
-        while !self.ask::<bool>(member, ORDERS, &order).await? {}
+        let order = Keep { repository, digest, size: held.size, holders: held.holders.clone() };
+        while !self.ask(member, &order).await? {}
         Ok(())
     }
 
@@ -221,7 +221,7 @@ impl MeshRegistry {
             let spare = match member.is_self {
                 true => Ok(self.spare_bytes().await),
                 false if member.liveness != Liveness::Alive => Ok(Ok(0)),
-                false => tokio::time::timeout(WORK_WITHIN, self.ask::<u64>(member.id, READS, &Read::Space)).await,
+                false => tokio::time::timeout(WORK_WITHIN, self.ask(member.id, &Space {})).await,
             };
             Candidate { id: member.id, site: member.site, spare_bytes: spare.ok().and_then(Result::ok).unwrap_or(0) }
         };

@@ -8,15 +8,18 @@
 //! the lock, and holds it until the stream ends.
 
 use super::handle::MeshRegistry;
-use crate::streams::Peer;
+use base::peers::{self, Channel};
 use p2p::NodeId;
 use serve::limiter::Party;
 use std::io;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
-/// The protocol of a stream that holds one lock.
-pub(super) const LOCKS: &str = "/shoal/registry-lock/1";
+/// The channel of the streams that each hold one lock.
+pub(super) const LOCKS: Channel = Channel::among_members("registry-lock");
+/// Maximum number of such streams. It is far above one for each pushing project and member, because
+/// a caller passes over a member that closes its stream.
+pub(super) const STREAMS_MAX: usize = 65_536;
 /// The number of members that grant each lock.
 const GRANTORS: usize = 2;
 /// The longest wait for a lock. It lets several hundred pushes of one project go first.
@@ -65,7 +68,7 @@ impl MeshRegistry {
             let grant = self.grants.lock(party.name()).await;
             held.0.push(Box::new(grant));
         } else {
-            let mut stream = Peer(self.mesh.open(member, LOCKS).await.map_err(io::Error::other)?);
+            let mut stream = peers::open(&self.mesh, LOCKS, member).await.map_err(io::Error::other)?;
             crate::party::send(&mut stream, party).await?;
             stream.read_u8().await?;
             held.0.push(Box::new(stream));

@@ -2,47 +2,75 @@
 
 use super::content;
 use super::handle::MeshRegistry;
-use super::protocol::{BATCH_MAX, ORDERS, Order, READS, Read, WORK_WITHIN};
-use crate::calls;
+use super::protocol::{
+    Apply, BATCH_MAX, Collect, IsPrivate, IsStored, Keep, ReadPart, Resolve, Sizes, Space, WORK_WITHIN,
+};
 use crate::images::Availability;
+use crate::images::blobs::assigned_images;
 use crate::images::hosted;
-use futures::future::{BoxFuture, join_all};
+use base::peers::{Bytes, Handlers};
+use futures::future::join_all;
 use image::repositories::Storage;
 use oci::Digest;
 use p2p::NodeId;
 use p2p::membership::Role;
-use p2p::mesh::{Error, Handler, Refusal};
-use scheduler::core::Core;
+use p2p::mesh::{Error, Refusal};
 use std::collections::BTreeSet;
 use std::io;
-use std::sync::Arc;
 
-type Answer = BoxFuture<'static, io::Result<Vec<u8>>>;
-
-/// Registers the handlers of both protocols.
+/// Registers the handlers of both channels.
 pub(super) async fn serve(registry: &MeshRegistry) -> Result<(), Error> {
-    let reads = handler(registry, |own, peer, read: Read| Box::pin(async move { own.read(peer, read).await }));
-    let orders = handler(registry, |own, peer, order: Order| Box::pin(async move { own.obey(peer, order).await }));
-    registry.mesh.serve_workers_too(READS, reads).await?;
-    registry.mesh.serve(ORDERS, orders).await
+    for handlers in [reads(), orders()] {
+        let own = registry.clone();
+        handlers.serve_if(&registry.mesh, move |_| own.clone().unless_worker()).await?;
+    }
+    Ok(())
 }
 
-fn handler<T: serde::de::DeserializeOwned + Send + 'static>(
-    registry: &MeshRegistry,
-    answer: fn(MeshRegistry, NodeId, T) -> Answer,
-) -> Handler {
-    let registry = registry.clone();
-    Arc::new(move |peer, bytes| {
-        let registry = registry.clone();
-        Box::pin(async move {
-            let request = calls::read(&bytes)?;
-            answer(registry, peer, request).await.map_err(|error| Refusal::new(error.to_string()))
+fn reads() -> Handlers<MeshRegistry> {
+    Handlers::<MeshRegistry>::default()
+        .on(|own, peer, Resolve { image }| async move {
+            require(own.may_name(peer, &image).await?)?;
+            Ok(hosted::find(&own.mesh, &image).await?)
         })
-    })
+        .on(|own, peer, IsPrivate { image }| async move {
+            require(own.may_name(peer, &image).await?)?;
+            Ok(own.is_private_name(&image).await)
+        })
+        .on(|own, peer, IsStored { image }| async move {
+            // The work has ended, but only a node that has had the image knows its digest.
+            let has_digest = image.parse::<oci::Reference>().is_ok_and(|name| name.digest().is_some());
+            require(has_digest || own.trusts(peer).await?)?;
+            Ok(own.availability(&image).await?)
+        })
+        .on(|own, peer, Sizes { repository, digests, renews }| async move {
+            require(own.may_read(peer, Some(repository.as_str()), &digests).await?)?;
+            if digests.len() > BATCH_MAX {
+                return Err(Refusal::new("the request has too many digests"));
+            }
+            Ok(own.sizes(own.mesh.id(), &repository, &digests, renews).await?)
+        })
+        .on(|own, _, Space {}| async move { Ok(own.spare_bytes().await?) })
+        .on(|own, peer, ReadPart { digest, offset, bytes }| async move {
+            require(own.may_read(peer, None, &[digest]).await?)?;
+            Ok(Bytes(own.part(digest, offset, bytes).await?))
+        })
 }
 
-fn denied() -> io::Error {
-    io::Error::new(io::ErrorKind::PermissionDenied, "only members, and workers for their images, use the registry")
+fn orders() -> Handlers<MeshRegistry> {
+    Handlers::<MeshRegistry>::default()
+        .on(|own, _, Keep { repository, digest, size, holders }| async move {
+            let kept = tokio::time::timeout(WORK_WITHIN, own.keep(repository, digest, size, holders)).await;
+            Ok(kept.ok().transpose()?.is_some())
+        })
+        .on(|own, _, Apply { repository, row, unlisted }| async move {
+            Ok(own.take_over(&repository, row, unlisted).await?)
+        })
+        .on(|own, _, Collect {}| async move { Ok(own.begin_collection().await?) })
+}
+
+fn require(is_allowed: bool) -> Result<(), Refusal> {
+    if is_allowed { Ok(()) } else { Err(Refusal::new("only members, and workers for their images, use the registry")) }
 }
 
 /// Returns the digests of an image and of everything that it needs. Only the repository's manifests
@@ -62,32 +90,14 @@ fn closure(storage: &Storage, repository: &str, image: Digest) -> io::Result<BTr
 }
 
 impl MeshRegistry {
-    async fn role(&self, node: NodeId) -> io::Result<Role> {
-        self.mesh.role(node).await.map_err(io::Error::other)
+    async fn trusts(&self, node: NodeId) -> io::Result<bool> {
+        self.mesh.role(node).await.map(Role::is_trusted).map_err(io::Error::other)
     }
 
-    async fn read(&self, peer: NodeId, read: Read) -> io::Result<Vec<u8>> {
-        let me = self.mesh.id();
-        let is_allowed = match self.role(peer).await? {
-            Role::Member | Role::Operator => true,
-            Role::Worker => self.is_for_work_of(peer, &read).await?,
-        };
-        if !is_allowed || !self.role(me).await?.is_trusted() {
-            return Err(denied());
-        }
-        Ok(match read {
-            Read::Resolve { image } => {
-                serde_json::to_vec(&hosted::find(&self.mesh, &image).await.map_err(io::Error::other)?)?
-            }
-            Read::Private { image } => serde_json::to_vec(&self.is_private_name(&image).await)?,
-            Read::Stored { image } => serde_json::to_vec(&self.availability(&image).await?)?,
-            Read::Sizes { digests, .. } if digests.len() > BATCH_MAX => return Err(io::ErrorKind::InvalidInput.into()),
-            Read::Sizes { repository, digests, renews } => {
-                serde_json::to_vec(&self.sizes(me, &repository, &digests, renews).await?)?
-            }
-            Read::Space => serde_json::to_vec(&self.spare_bytes().await?)?,
-            Read::Part { digest, offset, bytes } => self.part(digest, offset, bytes).await?,
-        })
+    /// Fails if this node is a worker, which has no part in the registry.
+    async fn unless_worker(self) -> Result<Self, Refusal> {
+        require(self.trusts(self.mesh.id()).await?)?;
+        Ok(self)
     }
 
     /// Returns whether live members have all content of `image`, or `None` if it belongs to another
@@ -113,26 +123,21 @@ impl MeshRegistry {
         Ok(Some(if missing.is_empty() { Availability::Stored } else { Availability::Unknown }))
     }
 
-    /// Returns true if `read` concerns only images that members have assigned to `worker`.
-    async fn is_for_work_of(&self, worker: NodeId, read: &Read) -> io::Result<bool> {
-        let images = move |core: &Core, _| -> BTreeSet<String> {
-            core.open_assignments(&service::NodeId::new(worker)).map(|own| own.image.clone()).collect()
-        };
-        let images = self.handle.query(images).await.unwrap_or_default();
-        let (repository, digests) = match read {
-            Read::Resolve { image } | Read::Private { image } => return Ok(images.contains(image)),
-            // The work has ended, but only a node that has had the image knows its digest.
-            Read::Stored { image } => {
-                return Ok(image.parse::<oci::Reference>().is_ok_and(|name| name.digest().is_some()));
-            }
-            Read::Sizes { repository, digests, .. } => (Some(repository), digests.as_slice()),
-            Read::Space => return Ok(false),
-            Read::Part { digest, .. } => (None, std::slice::from_ref(digest)),
-        };
+    /// Returns true if `peer` is a member, or members have assigned the image to it.
+    async fn may_name(&self, peer: NodeId, image: &str) -> io::Result<bool> {
+        Ok(self.trusts(peer).await? || assigned_images(&self.handle, peer).await.contains(image))
+    }
+
+    /// Returns true if `peer` is a member, or the digests belong to images that are assigned to it.
+    async fn may_read(&self, peer: NodeId, repository: Option<&str>, digests: &[Digest]) -> io::Result<bool> {
+        if self.trusts(peer).await? {
+            return Ok(true);
+        }
+        let images = assigned_images(&self.handle, peer).await;
         let mut roots = Vec::new();
         for image in &images {
             let found = hosted::find(&self.mesh, image).await.map_err(io::Error::other)?;
-            let found = found.filter(|found| repository.is_none_or(|name| *name == found.repository));
+            let found = found.filter(|found| repository.is_none_or(|name| name == found.repository));
             roots.extend(found.and_then(|found| Some((found.repository, found.target?.digest))));
         }
         if roots.is_empty() {
@@ -141,22 +146,6 @@ impl MeshRegistry {
         let read = move |storage: &Storage| roots.iter().map(|(name, image)| closure(storage, name, *image)).collect();
         let reached: Vec<BTreeSet<Digest>> = self.on_disk(read).await?;
         Ok(digests.iter().all(|digest| reached.iter().any(|image| image.contains(digest))))
-    }
-
-    async fn obey(&self, peer: NodeId, order: Order) -> io::Result<Vec<u8>> {
-        if !self.role(peer).await?.is_trusted() || !self.role(self.mesh.id()).await?.is_trusted() {
-            return Err(denied());
-        }
-        Ok(match order {
-            Order::Copy { repository, digest, size, holders } => {
-                let kept = tokio::time::timeout(WORK_WITHIN, self.keep(repository, digest, size, holders)).await;
-                serde_json::to_vec(&kept.ok().transpose()?.is_some())?
-            }
-            Order::Apply { repository, row, unlisted } => {
-                serde_json::to_vec(&self.take_over(&repository, row, unlisted).await?)?
-            }
-            Order::Collect => serde_json::to_vec(&self.begin_collection().await?)?,
-        })
     }
 
     /// Starts a collection, and returns its result if it ends soon.
@@ -174,7 +163,7 @@ impl MeshRegistry {
         let collect = |member: p2p::membership::Member| async move {
             let outcome = match member.is_self {
                 true => self.begin_collection().await,
-                false => self.ask(member.id, ORDERS, &Order::Collect).await,
+                false => self.ask(member.id, &Collect {}).await,
             };
             (member.name, outcome)
         };

@@ -2,17 +2,20 @@
 //! bytes of a blob.
 
 use super::handle::MeshRegistry;
+use crate::images::Availability;
+use crate::images::hosted::Hosted;
+use base::peers::{self, Bytes, Channel, PeerCall};
 use oci::Digest;
 use p2p::NodeId;
-use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 use std::io;
 use std::time::Duration;
 
-/// The protocol of a [`Read`]. An [`Order`] waits for reads, so the two must not share a limit.
-pub(crate) const READS: &str = "/shoal/registry-read/1";
-/// The protocol of an [`Order`].
-pub(super) const ORDERS: &str = "/shoal/registry-order/1";
+/// The channel of the questions of a member, or of a worker about the images of its work.
+pub(crate) const READS: Channel = Channel::among_members("registry-read").also_from_workers();
+const QUESTIONS: Channel = READS.within(ANSWER_WITHIN);
+/// The channel of the requests that change a member's files. They wait for reads, so the two must
+/// not share a limit.
+const ORDERS: Channel = Channel::among_members("registry-order").within(ANSWER_WITHIN);
 /// Maximum number of digests or rows in one request.
 pub(super) const BATCH_MAX: usize = 2_048;
 /// The time after which a member answers an order, even if its work goes on.
@@ -20,48 +23,36 @@ pub(super) const WORK_WITHIN: Duration = Duration::from_secs(2);
 /// The time after which a silent member is passed over.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
-/// A question of a member, or of a worker about the images of its work.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub(super) enum Read {
+base::peer_calls! {
     /// Asks for the result of [`crate::images::hosted::find`].
-    Resolve { image: String },
+    pub(super) struct Resolve { image: String } -> Option<Hosted>, on QUESTIONS;
     /// Asks for the result of [`MeshRegistry::is_private_name`].
-    Private { image: String },
+    pub(super) struct IsPrivate { image: String } -> bool, on QUESTIONS;
     /// Asks for the result of [`MeshRegistry::availability`].
-    Stored { image: String },
+    pub(super) struct IsStored { image: String } -> Option<Availability>, on QUESTIONS;
     /// Asks for the size of each digest, if the member has its content and lists it in the
     /// repository. `renews` protects those blobs from garbage collection, as a push does.
-    Sizes { repository: String, digests: Vec<Digest>, renews: bool },
+    pub(super) struct Sizes { repository: String, digests: Vec<Digest>, renews: bool }
+        -> Vec<Option<u64>>, on QUESTIONS;
     /// Asks for the result of [`MeshRegistry::spare_bytes`].
-    Space,
-    /// Asks for bytes, in the form of [`crate::images::blobs::Want::Part`].
-    Part { digest: Digest, offset: u64, bytes: u64 },
-}
-
-/// A request of a member that changes another one's files.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub(super) enum Order {
+    pub(super) struct Space {} -> u64, on Channel::among_members(READS.name).within(ANSWER_WITHIN);
+    /// Asks for bytes, with the name and in the form of [`crate::images::blobs::ReadPart`].
+    pub(super) struct ReadPart { digest: Digest, offset: u64, bytes: u64 } -> Bytes, on READS;
     /// Asks to fetch content, and to list it as a blob of `repository` if one is given. The answer
     /// is `true` once it is on the disk. After `false`, the caller asks again.
-    Copy { repository: Option<String>, digest: Digest, size: u64, holders: Vec<NodeId> },
+    pub(super) struct Keep { repository: Option<String>, digest: Digest, size: u64, holders: Vec<NodeId> }
+        -> bool, on ORDERS;
     /// Asks to wait until the row `id` has `body`, to apply the repository's rows, and to stop
     /// listing the blobs `unlisted`.
-    Apply { repository: String, row: Option<(String, Option<String>)>, unlisted: Vec<Digest> },
+    pub(super) struct Apply { repository: String, row: Option<(String, Option<String>)>, unlisted: Vec<Digest> }
+        -> bool, on ORDERS;
     /// Asks to collect garbage. The answer is the number of blobs and bytes, if it is known yet.
-    Collect,
+    pub(super) struct Collect {} -> Option<(usize, u64)>, on ORDERS;
 }
 
 impl MeshRegistry {
     /// Sends a request to another member.
-    pub(super) async fn ask<T: DeserializeOwned>(
-        &self,
-        peer: NodeId,
-        protocol: &str,
-        request: &(impl Serialize + Sync),
-    ) -> io::Result<T> {
-        let answer = tokio::time::timeout(ANSWER_WITHIN, crate::calls::call(&self.mesh, peer, protocol, request)).await;
-        answer.unwrap_or(Err(crate::calls::CallError::Late)).map_err(io::Error::other)
+    pub(super) async fn ask<C: PeerCall>(&self, peer: NodeId, call: &C) -> io::Result<C::Reply> {
+        peers::call(&self.mesh, peer, call).await.map_err(io::Error::other)
     }
 }

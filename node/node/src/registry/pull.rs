@@ -3,17 +3,17 @@
 
 use super::content::{ATTEMPTS, unheld};
 use super::handle::MeshRegistry;
-use super::protocol::{READS, Read};
+use super::protocol::{IsPrivate, IsStored, READS, Resolve};
 use crate::error::HostError;
 use crate::host::traits::Images;
 use crate::images::blobs::Holders;
 use crate::images::hosted::{self, Hosted};
 use crate::images::{Availability, local_repository};
+use base::peers::PeerCall;
 use futures::future::BoxFuture;
 use kernel::sync::locked;
 use oci::{Digest, Reference};
 use p2p::NodeId;
-use serde::de::DeserializeOwned;
 use serve::limiter::Party;
 use std::collections::HashMap;
 use std::io;
@@ -80,7 +80,7 @@ impl MeshRegistry {
         let is_member = self.mesh.role(self.mesh.id()).await.ok()?.is_trusted();
         let Hosted { repository, target } = match is_member {
             true => hosted::find(&self.mesh, image).await.ok()??,
-            false => self.ask_a_member::<Option<Hosted>>(Read::Resolve { image: image.to_owned() }).await??,
+            false => self.ask_a_member(Resolve { image: image.to_owned() }).await??,
         };
         let Some(target) = target.and_then(|target| serde_json::to_string(&target).ok()) else {
             let cause = format!("the mesh's registry has no image {image}; see: shoal registry tags {repository}");
@@ -110,7 +110,7 @@ impl MeshRegistry {
     pub(crate) async fn serves(&self, image: &str) -> Option<Availability> {
         let answer = match self.mesh.role(self.mesh.id()).await {
             Ok(role) if role.is_trusted() => self.availability(image).await.ok(),
-            _ => self.ask_a_member(Read::Stored { image: image.to_owned() }).await,
+            _ => self.ask_a_member(IsStored { image: image.to_owned() }).await,
         };
         answer.unwrap_or(Some(Availability::Unknown))
     }
@@ -127,7 +127,7 @@ impl MeshRegistry {
         if is_member {
             return Some(self.is_private_name(image).await);
         }
-        self.ask_a_member(Read::Private { image: image.to_owned() }).await
+        self.ask_a_member(IsPrivate { image: image.to_owned() }).await
     }
 
     /// Returns true if `image` is in this registry, or is a local image that a project owns.
@@ -141,8 +141,8 @@ impl MeshRegistry {
     }
 
     /// Sends `read` to a member, because a worker has no rows of the registry.
-    async fn ask_a_member<T: DeserializeOwned>(&self, read: Read) -> Option<T> {
-        first_answer(&self.live_members().await.ok()?, |member| self.ask(member, READS, &read)).await
+    async fn ask_a_member<C: PeerCall>(&self, read: C) -> Option<C::Reply> {
+        first_answer(&self.live_members().await.ok()?, |member| self.ask(member, &read)).await
     }
 }
 

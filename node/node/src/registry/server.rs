@@ -4,13 +4,13 @@
 
 use super::handle::MeshRegistry;
 use crate::host::listening::user_of_client;
-use crate::streams::Peer;
 use ::registry::api::{Answer, Authenticated, Client};
 use ::registry::error::{Code, Refusal};
 use ::registry::route::{self, Route};
 use ::registry::{Account, Registry};
 use access::token::{self, Verifier};
 use access::{Rights, Role};
+use base::peers::{self, Channel};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HeaderValue, LOCATION};
@@ -26,10 +26,9 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::mpsc;
 
-/// The protocol of a stream that carries one HTTP/1.1 request to the member with its upload.
-const UPLOADS: &str = "/shoal/registry-upload/1";
+/// The channel of the streams that each carry one HTTP/1.1 request to the member with its upload.
+const UPLOADS: Channel = Channel::among_members("registry-upload");
 /// The query parameter that names that member.
 const NODE: &str = "node";
 /// The header in which the proxy names the client.
@@ -55,22 +54,15 @@ const LOST_AFTER: Duration = Duration::from_secs(30);
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 
 /// The streams that members have opened.
-struct Members<S> {
-    mesh: Mesh,
-    streams: mpsc::Receiver<(NodeId, S)>,
-}
+struct Members(peers::Incoming);
 
-impl<S: futures::AsyncRead + futures::AsyncWrite + Send + Unpin + 'static> Listener for Members<S> {
-    type Stream = Peer<S>;
+impl Listener for Members {
+    type Stream = peers::PeerStream;
     type Peer = ();
 
-    async fn next(&mut self) -> io::Result<(Peer<S>, ())> {
-        loop {
-            let (peer, stream) = self.streams.recv().await.ok_or(io::ErrorKind::BrokenPipe)?;
-            if self.mesh.role(peer).await.is_ok_and(p2p::membership::Role::is_trusted) {
-                return Ok((Peer(stream), ()));
-            }
-        }
+    async fn next(&mut self) -> io::Result<(peers::PeerStream, ())> {
+        let (_, stream) = futures::StreamExt::next(&mut self.0).await.ok_or(io::ErrorKind::BrokenPipe)?;
+        Ok((stream, ()))
     }
 }
 
@@ -99,8 +91,7 @@ struct Server {
 
 /// Answers requests until the node stops. `announce` gets the loopback port for the proxy.
 pub(crate) async fn run(registry: MeshRegistry, served: Arc<Registry>, announce: impl FnOnce(u16)) {
-    let Ok(streams) = registry.mesh.accept(UPLOADS).await else { return };
-    let members = Members { mesh: registry.mesh.clone(), streams };
+    let Ok(members) = peers::accept(&registry.mesh, UPLOADS).await.map(Members) else { return };
     let listener = loop {
         let listener = listen().await.and_then(|listener| Ok((listener.local_addr()?.port(), listener)));
         registry.report_error("listen on a loopback port", listener.as_ref().err());
@@ -223,8 +214,8 @@ impl Server {
         if !self.registry.live_members().await?.contains(&owner) {
             return Err(io::Error::other("it is no live member"));
         }
-        let stream = self.registry.mesh.open(owner, UPLOADS).await.map_err(io::Error::other)?;
-        let handshake = hyper::client::conn::http1::handshake(TokioIo::new(Peer(stream))).await;
+        let stream = peers::open(&self.registry.mesh, UPLOADS, owner).await.map_err(io::Error::other)?;
+        let handshake = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
         let (mut sender, connection) = handshake.map_err(io::Error::other)?;
         let exchange = async {
             let (parts, body) = sender.send_request(request).await.map_err(io::Error::other)?.into_parts();

@@ -1,8 +1,8 @@
 //! Delays the stop of a replica that autoscaling removes, until no proxy has a request open at it.
 
+use crate::Handle;
 use crate::routes::edge::{Edge, peers};
-use crate::worker_calls::{self, Ask};
-use crate::{Handle, calls};
+use crate::worker_calls::IsUsed;
 use p2p::Mesh;
 use scheduler::core::{Core, SCALED_DOWN};
 use service::{InstanceRow, NodeId, NodeLiveness};
@@ -61,9 +61,7 @@ async fn is_used(mesh: &Mesh, edge: &Edge, node: &NodeId, row: &InstanceRow, is_
         return peers::is_used(mesh, edge, node, row).await;
     }
     let Ok(member) = node.parse::<p2p::NodeId>() else { return false };
-    let ask = Ask::Used { instance: row.id.clone() };
-    let call = calls::call::<bool>(mesh, member, worker_calls::PROTOCOL, &ask);
-    !matches!(tokio::time::timeout(peers::ANSWER_WITHIN, call).await, Ok(Ok(false)))
+    base::peers::call(mesh, member, &IsUsed { instance: row.id.clone() }).await.unwrap_or(true)
 }
 
 #[cfg(test)]

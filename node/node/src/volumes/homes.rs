@@ -64,7 +64,7 @@ pub(crate) async fn claim(
     };
     if worker_calls::is_worker(mesh).await? {
         // A member writes the row. The caller tries again, and then finds its copy.
-        worker_calls::ask(mesh, &worker_calls::Ask::Home { volume: volume.to_owned(), slot }).await?;
+        worker_calls::ask(mesh, &worker_calls::ClaimHome { volume: volume.to_owned(), slot }).await?;
         return Ok(false);
     }
     let body = Body::json(&row).expect("the value serializes to JSON");

@@ -10,6 +10,12 @@ const ANSWER_BYTES_MAX: usize = 1 << 20;
 /// Copies up to this size keep their order. Larger ones follow, in steps of this size.
 const SMALL_BYTES: usize = 4 << 10;
 
+base::peer_calls! {
+    /// Returns the changes to the copies that have these fingerprints. Without changes, the member
+    /// waits a few seconds for one if `waits` is set.
+    pub(super) struct ReadRows { held: BTreeSet<u64>, waits: bool } -> Changes, on crate::worker_calls::CHANNEL;
+}
+
 /// The content of a row.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct RowCopy {

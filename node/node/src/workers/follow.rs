@@ -1,10 +1,10 @@
 //! The task with which a worker keeps its copies current, and its own rows at the members.
 
-use super::copies::{Changes, RowCopy, fingerprint_of, key_fingerprint};
-use crate::calls::CallError;
+use super::copies::{Changes, ReadRows, RowCopy, fingerprint_of, key_fingerprint};
 use crate::journal::{self, Subject};
 use crate::startup::Startup;
-use crate::worker_calls::{self, Ask};
+use crate::worker_calls;
+use base::peers::CallError;
 use p2p::Mesh;
 use p2p::table::{Key, Table};
 use std::collections::{BTreeMap, BTreeSet};
@@ -55,9 +55,8 @@ async fn update(mesh: &Mesh, waits: bool) -> Result<bool, CallError> {
         let copies = rows.into_iter().filter(|row| !table.is_owned() || row.key.owner() != Some(mesh.id()));
         held.extend(copies.map(|row| (fingerprint_of(&row), row.key)));
     }
-    let answer = worker_calls::ask(mesh, &Ask::Rows { held: held.keys().copied().collect(), waits }).await?;
-    let Changes { new, is_partial, stale, pending, reported } =
-        serde_json::from_slice(&answer).map_err(CallError::Answer)?;
+    let request = ReadRows { held: held.keys().copied().collect(), waits };
+    let Changes { new, is_partial, stale, pending, reported } = worker_calls::ask(mesh, &request).await?;
     let mut copies: Vec<_> = new.into_iter().map(RowCopy::into_parts).map(|(key, body)| (key, Some(body))).collect();
     let replaced: BTreeSet<Key> = copies.iter().map(|(key, _)| key.clone()).collect();
     let gone = stale.iter().filter_map(|print| held.remove(print)).filter(|key| !replaced.contains(key));

@@ -1,14 +1,15 @@
 //! Answers the requests of workers. Root on a worker can send any request.
 
-use super::copies::{Changes, RowCopy, fingerprint_of};
+use super::copies::{Changes, ReadRows, RowCopy, fingerprint_of};
+use crate::Handle;
 use crate::routes::edge::{Edge, peers, rows};
 use crate::secrets::Secrets;
-use crate::worker_calls::{Ask, PROTOCOL};
-use crate::{Handle, calls};
+use crate::worker_calls::{ClaimHome, IsUsed, Leave, ReadFile};
+use base::peers::{Bytes, Handlers};
 use kernel::sync::locked;
 use p2p::Mesh;
 use p2p::membership::Role;
-use p2p::mesh::{Error, Handler, Refusal};
+use p2p::mesh::{Error, Refusal};
 use p2p::table::{Body, Key, Row, Table};
 use scheduler::core::{Core, Handout};
 use scheduler::home::{self, Claim};
@@ -46,27 +47,23 @@ impl Drop for Turn<'_> {
 
 pub(super) async fn start(mesh: Mesh, handle: Handle, secrets: Secrets, edge: Edge) -> Result<(), Error> {
     let server = Arc::new(Server { mesh: mesh.clone(), handle, secrets, edge, busy: Mutex::default() });
-    let handler: Handler = Arc::new(move |peer, bytes| {
-        let server = Arc::clone(&server);
-        Box::pin(async move { server.answer(peer, calls::read(&bytes)?).await })
-    });
-    mesh.serve_workers_too(PROTOCOL, handler).await
+    let handlers = Handlers::<Arc<Server>>::default()
+        .on(|own, peer, ReadRows { held, waits }| async move { own.rows(peer, held, waits).await })
+        .on(|own, peer, ReadFile { file }| async move { own.file(peer, file).await.map(Bytes) })
+        .on(|own, peer, ClaimHome { volume, slot }| async move { own.home(peer, volume, slot).await })
+        .on(|own, peer, IsUsed { instance }| async move { Ok(own.is_used(peer, instance).await) })
+        .on(|own, peer, Leave {}| async move { own.record_losses(NodeId::new(peer)).await });
+    handlers.serve_if(&mesh, move |peer| Arc::clone(&server).admit(peer)).await
 }
 
 impl Server {
-    async fn answer(&self, peer: p2p::NodeId, ask: Ask) -> Result<Vec<u8>, Refusal> {
+    async fn admit(self: Arc<Self>, peer: p2p::NodeId) -> Result<Arc<Self>, Refusal> {
         // An evicted node's connection stays open for a moment.
         let is_evicted = self.mesh.get(Key::global(Table::REVOKED, peer.to_string())).await?.is_some();
         if is_evicted || self.mesh.role(peer).await? != Role::Worker {
             return Err(Refusal::new(format!("node {peer} is no worker of this mesh")));
         }
-        match ask {
-            Ask::Rows { held, waits } => Ok(serde_json::to_vec(&self.rows(peer, held, waits).await?)?),
-            Ask::File(file) => self.file(peer, file).await,
-            Ask::Home { volume, slot } => self.home(peer, volume, slot).await.map(|()| Vec::new()),
-            Ask::Used { instance } => Ok(serde_json::to_vec(&self.is_used(peer, instance).await)?),
-            Ask::Leave => self.record_losses(NodeId::new(peer)).await.map(|()| Vec::new()),
-        }
+        Ok(self)
     }
 
     /// Fails unless an instance that `peer` was given, and that has not ended, `needs` something.

@@ -1,9 +1,10 @@
 //! A worker that runs no shoal, and sends a real member whatever it likes.
 
+use super::copies::ReadRows;
 use crate::host::idle::Idle;
 use crate::journal::Journal;
 use crate::process::tests::options;
-use crate::worker_calls::{Ask, ask};
+use crate::worker_calls::{ClaimHome, Leave, ReadFile, ask};
 use crate::{Clock, Process};
 use p2p::Mesh;
 use p2p::membership::Role;
@@ -25,32 +26,39 @@ async fn a_member_gives_a_worker_without_work_nothing() {
     let config = Config { name: "w".to_owned(), intent, ..options(&folder.path().join("w")).mesh };
     let worker = Mesh::start(config).await.unwrap();
     let answered = async {
-        while ask(&worker, &Ask::Rows { held: [].into(), waits: false }).await.is_err() {
+        while ask(&worker, &ReadRows { held: [].into(), waits: false }).await.is_err() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
     tokio::time::timeout(Duration::from_secs(60), answered).await.expect("the member answers");
 
     let file = serde_json::from_value(json!({"kind": "secret", "source": "pw", "version": "1"})).unwrap();
-    for request in [Ask::File(file), Ask::Home { volume: "data".to_owned(), slot: 0 }] {
-        assert!(ask(&worker, &request).await.unwrap_err().to_string().contains("no instance"));
+    let home = ClaimHome { volume: "data".to_owned(), slot: 0 };
+    for refusal in [ask(&worker, &ReadFile { file }).await.unwrap_err(), ask(&worker, &home).await.unwrap_err()] {
+        assert!(refusal.to_string().contains("no instance"));
     }
     assert!(member.rows(Table::VOLUME_HOME).await.unwrap().is_empty());
     assert_an_acknowledged_loss_stays_so(&process, &worker).await;
-    let blob = json!({"part": {"digest": "sha256:00", "offset": 0, "bytes": 1}});
     let calls = [
-        ("/shoal/blob/1", blob),
-        ("/shoal/blob/1", json!({"image": {"image": "a"}})),
-        ("/shoal/secret-keys/1", json!([])),
-        ("/shoal/scheduler/1", json!({"logs": {"id": "a", "tail": 1}})),
-        ("/shoal/volumes/1", json!("list")),
-        ("/shoal/proxy/1", json!("kept_ports")),
+        ("blobs", r#"ReadPart {"digest": "sha256:00", "offset": 0, "bytes": 1}"#),
+        ("blobs", r#"FindImage {"image": "a"}"#),
+        ("blobs", r#"FindTag {"image": "a"}"#),
+        ("registry-read", "Space {}"),
+        ("registry-read", r#"Resolve {"image": "a"}"#),
+        ("registry-read", r#"IsPrivate {"image": "a"}"#),
+        ("registry-read", r#"IsStored {"image": "a"}"#),
+        ("registry-read", r#"Sizes {"repository": "a", "digests": [], "renews": false}"#),
+        ("secret-keys", r#"ExchangeKeys {"offered": []}"#),
+        ("scheduler", r#"Logs {"id": "a", "tail": 1}"#),
+        ("volumes", "List {}"),
+        ("proxy", "KeptPorts {}"),
     ];
-    let call = async |(protocol, request): (&str, serde_json::Value)| {
-        assert!(worker.call(member.id(), protocol, request.to_string().into_bytes()).await.is_err(), "{protocol}");
+    let call = async |(channel, request): (&str, &str)| {
+        let refusal = worker.call(member.id(), channel, request.into()).await.expect_err(request);
+        assert!(!refusal.to_string().contains("does not know"), "{refusal}");
     };
     futures::future::join_all(calls.map(call)).await;
-    let offer = member.call(worker.id(), "/shoal/secret-keys/1", b"[]".to_vec()).await;
+    let offer = member.call(worker.id(), "secret-keys", b"[]".to_vec()).await;
     assert!(offer.unwrap_err().to_string().contains("it is a worker"));
 }
 
@@ -61,7 +69,7 @@ async fn assert_an_acknowledged_loss_stays_so(process: &Process, worker: &Mesh) 
     context.mesh.put(Key::global(Table::VOLUME_HOME, "data/0"), Body::json(&home).unwrap()).await.unwrap();
     for expected in [1, 0] {
         context.handle.barrier.pass().await;
-        ask(worker, &Ask::Leave).await.unwrap();
+        ask(worker, &Leave {}).await.unwrap();
         let losses = context.mesh.rows(Table::LOSS).await.unwrap();
         assert_eq!(losses.len(), expected);
         for loss in losses {

@@ -138,7 +138,7 @@ async fn read_manifest(
     if let Ok(Ok(manifest)) = crate::spawn_blocking(move || store.manifest(&digest, own.as_deref())).await {
         return Some(manifest);
     }
-    let holders = Holders::new(&context.mesh, blobs::PROTOCOL, peers.to_vec());
+    let holders = Holders::new(&context.mesh, blobs::CHANNEL, peers.to_vec());
     let size = wanted.size.min(MANIFEST_BYTES_MAX);
     let mut raw = Vec::new();
     while (raw.len() as u64) < size {
@@ -277,7 +277,7 @@ pub(super) async fn add(
                 needed.retain(|arch| lacking.contains(arch) && platforms.iter().all(|it| it.architecture != *arch));
                 let gaps = needed.iter().map(|arch| format!("image {image} for {arch}: no live member has it"));
                 manifest.gaps.extend(gaps);
-                content.parts.push(Part { name: format!("image {image}"), protocol: blobs::PROTOCOL, blobs });
+                content.parts.push(Part { name: format!("image {image}"), channel: blobs::CHANNEL, blobs });
                 manifest.platforms.extend((!platforms.is_empty()).then(|| (image.clone(), platforms)));
                 manifest.images.insert(image, target);
             }

@@ -49,7 +49,7 @@ pub(super) async fn add(
         manifest.registry.insert(repository, census.keys().copied().collect());
         blobs
             .extend(census.into_iter().map(|(digest, held)| (digest, Blob { size: held.size, holders: held.holders })));
-        content.parts.push(Part { name, protocol: READS, blobs });
+        content.parts.push(Part { name, channel: READS, blobs });
     }
     Ok(())
 }
