@@ -123,7 +123,21 @@ impl<T: Send + 'static> Record<T> {
 
     /// Reads a row in order to change it.
     pub async fn entry(&self, mesh: &Mesh, id: &str) -> Result<Entry<T>, Error> {
-        let row = mesh.get(self.key(id)).await?;
+        self.entry_of(mesh, id, mesh.get(self.key(id)).await?).await
+    }
+
+    /// Like [`Self::list_below`], with the damaged rows and with the conditions for a change.
+    pub async fn entries_below(&self, mesh: &Mesh, prefix: &str) -> Result<Vec<(String, Entry<T>)>, Error> {
+        let mut entries = Vec::new();
+        for row in mesh.rows_with(self.table, &self.key(prefix).id, true).await? {
+            let Some(id) = self.id(&row.key).map(str::to_owned) else { continue };
+            let entry = self.entry_of(mesh, &id, Some(row)).await?;
+            entries.push((id, entry));
+        }
+        Ok(entries)
+    }
+
+    async fn entry_of(&self, mesh: &Mesh, id: &str, row: Option<Row>) -> Result<Entry<T>, Error> {
         let value = row.as_ref().map(|row| self.parse(row)).transpose();
         if let (Some(row), Some(reason)) = (&row, value.as_ref().err().map(Damage::to_string)) {
             mesh.quarantine_row(row, reason).await?;

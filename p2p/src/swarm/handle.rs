@@ -231,6 +231,11 @@ impl Mesh {
         self.query(move |task| task.node.get(&key)).await
     }
 
+    /// Returns `true` if `node` has left the mesh or was evicted.
+    pub async fn is_revoked(&self, node: NodeId) -> Result<bool, Error> {
+        Ok(self.get(Key::global(Table::REVOKED, node.to_string())).await?.is_some())
+    }
+
     /// Returns `true` if the row for `key` was deleted, for as long as its tombstone is kept.
     pub async fn was_deleted(&self, key: Key) -> Result<bool, Error> {
         self.query(move |task| task.node.replica().rows().get(&key).is_some_and(|row| row.deleted)).await

@@ -54,6 +54,11 @@ impl<T: Serialize + DeserializeOwned> Format<T> {
     };
 }
 
+impl Format<Vec<u8>> {
+    /// The body as it is.
+    pub const BYTES: Self = Self { decode: |bytes| Ok(bytes.to_vec()), encode: Vec::clone, is_slow: false };
+}
+
 fn json<T: Serialize>(value: &T) -> Vec<u8> {
     serde_json::to_vec(value).expect("the value serializes to JSON")
 }
