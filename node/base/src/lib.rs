@@ -6,3 +6,4 @@ pub mod peers;
 pub mod request_slots;
 pub mod symptoms;
 pub mod tables;
+pub mod tasks;

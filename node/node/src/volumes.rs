@@ -18,6 +18,7 @@ use crate::host::traits::{self, ContentAdoption, MirrorId, MirrorJob, MirrorPass
 use crate::keyed_locks::KeyedLocks;
 use crate::startup::Startup;
 use base::peers::{self, CallError, Channel, Handlers, PeerCall};
+use base::tasks::{Admission, Task, Tasks};
 use client::view::{CopyState, VolumeDetails};
 use fetches::{Fetches, ImageState};
 use kernel::sync::locked;
@@ -32,7 +33,7 @@ use service::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// The channel of the requests about volumes.
 const CALLS: Channel = Channel::among_members("volumes").also_to_workers();
@@ -116,18 +117,9 @@ pub(crate) struct Copy {
     pub(crate) owners: Option<Box<[String; 2]>>,
 }
 
-struct Entry {
-    state: CopyState,
-    /// The time at which the copy started. It identifies this attempt, so that late progress
-    /// updates from a cancelled copy with the same id are ignored.
-    begun: Instant,
-    since: Instant,
-}
-
 /// Tracks this node's outgoing volume copies.
-#[derive(Default)]
 pub(crate) struct Copies {
-    entries: Mutex<BTreeMap<String, Entry>>,
+    tasks: Tasks<CopyState>,
     /// For each source volume, the number of copy operations that are reading it. Containers cannot
     /// start with the volume until the count drops to zero.
     readers: Mutex<BTreeMap<String, usize>>,
@@ -135,42 +127,35 @@ pub(crate) struct Copies {
     turns: KeyedLocks<String>,
 }
 
+impl Default for Copies {
+    fn default() -> Self {
+        Self { tasks: Tasks::new(COPIES_MAX, OUTCOME_KEPT), readers: Mutex::default(), turns: KeyedLocks::default() }
+    }
+}
+
 impl Copies {
     /// Starts a volume copy and returns its progress. If a copy with the same id already exists,
     /// only returns that copy's progress.
-    fn ask(self: &Arc<Self>, volumes: &Volumes, copy: Copy) -> Result<CopyState, VolumeError> {
-        let mut copies = self.entries.lock().expect("the lock is not poisoned");
-        if let Some(entry) = copies.get(&copy.id) {
-            return Ok(entry.state.clone());
+    fn ask(&self, volumes: &Volumes, copy: Copy) -> Result<CopyState, VolumeError> {
+        if let Some(known) = self.tasks.get(&copy.id) {
+            return Ok(known.state());
         }
         let permit = volumes.sending.try_acquire(&Party::named(&copy.party)).ok_or(VolumeError::Busy)?;
-        copies.retain(|_, entry| !entry.state.ended || entry.since.elapsed() < OUTCOME_KEPT);
-        if copies.len() >= COPIES_MAX
-            && let Some(id) = copies
-                .iter()
-                .filter(|(_, entry)| entry.state.ended)
-                .min_by_key(|(_, entry)| entry.since)
-                .map(|(id, _)| id.clone())
-        {
-            copies.remove(&id);
-        }
-        if copies.len() >= COPIES_MAX {
-            return Err(VolumeError::Full);
-        }
         let state = CopyState { volume: copy.volume.clone(), to: copy.to.clone(), ..CopyState::default() };
-        let begun = Instant::now();
-        copies.insert(copy.id.clone(), Entry { state: state.clone(), begun, since: begun });
-        drop(copies);
-        let copies = Arc::clone(self);
+        let task = Task::new(state.clone(), Some(permit));
+        match self.tasks.add(&copy.id, &task, |_| true) {
+            Admission::Added => {}
+            Admission::Known(known) => return Ok(known.state()),
+            Admission::Full => return Err(VolumeError::Full),
+        }
+        let shown = task.clone();
+        let progress = move |done, total| shown.change(|state| (state.done, state.total) = (done, total));
         let sender = volumes.clone();
-        volumes.tasks.spawn("volume copy", async move {
-            let shared = Arc::clone(&copies);
-            let id = copy.id.clone();
-            let progress =
-                move |done, total| shared.change(&id, begun, |state| (state.done, state.total) = (done, total));
-            let problem = copies.send_held(&sender, &copy, progress).await.err().map(|error| error.to_string());
-            drop(permit);
-            copies.change(&copy.id, begun, |state| (state.ended, state.problem) = (true, problem));
+        let work =
+            async move { sender.copies.send_held(&sender, &copy, progress).await.err().map(|error| error.to_string()) };
+        task.run(&volumes.tasks, "volume copy", work, |state, problem| {
+            state.ended = true;
+            state.problem = problem.unwrap_or_else(|| Some("the copy was aborted".to_owned()));
         });
         Ok(state)
     }
@@ -231,42 +216,19 @@ impl Copies {
         locked(&self.readers).contains_key(volume)
     }
 
-    fn change(&self, id: &str, begun: Instant, change: impl FnOnce(&mut CopyState)) {
-        let mut copies = self.entries.lock().expect("the lock is not poisoned");
-        if let Some(entry) = copies.get_mut(id).filter(|entry| entry.begun == begun) {
-            change(&mut entry.state);
-            entry.since = Instant::now();
-        }
-    }
-
-    /// Lists the copy of a volume that moves. Returns the time that [`Self::change`] needs.
-    fn list(&self, id: &str, state: CopyState) -> Instant {
-        let now = Instant::now();
-        let entry = Entry { state, begun: now, since: now };
-        self.entries.lock().expect("the lock is not poisoned").insert(id.to_owned(), entry);
-        now
-    }
-
     /// Stops tracking a copy operation.
     fn forget(&self, id: &str) {
-        self.entries.lock().expect("the lock is not poisoned").remove(id);
+        self.tasks.forget(|other, _| other == id);
     }
 
     /// Forgets the copies of volume moves that were called off, and returns their ids and last
     /// states. `moving` lists the volumes that should still move.
     fn given_up(&self, moving: &BTreeSet<&String>) -> Vec<(String, CopyState)> {
-        let is_over =
-            |(id, entry): &(&String, &Entry)| id.starts_with(moves::MOVE) && !moving.contains(&entry.state.volume);
-        let over: Vec<(String, CopyState)> = {
-            let entries = self.entries.lock().expect("the lock is not poisoned");
-            entries.iter().filter(is_over).map(|(id, entry)| (id.clone(), entry.state.clone())).collect()
-        };
-        over.iter().for_each(|(id, _)| self.forget(id));
-        over
+        self.tasks.forget(|id, state| id.starts_with(moves::MOVE) && !moving.contains(&state.volume))
     }
 
     fn all(&self) -> Vec<CopyState> {
-        self.entries.lock().expect("the lock is not poisoned").values().map(|entry| entry.state.clone()).collect()
+        self.tasks.states().into_values().collect()
     }
 }
 

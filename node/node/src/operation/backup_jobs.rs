@@ -2,15 +2,15 @@
 
 use crate::backups::OnEvent;
 use backup::{Cancel, Event, SnapshotInfo};
+use base::tasks::{Task, Tasks};
 use client::view::BackupJob;
 use client::{Problem, ProblemKind};
-use kernel::sync::locked;
+use p2p::supervisor::Spawner;
 use serde::{Deserialize, Serialize};
-use serve::limiter::{Limiter, Party, Permit};
-use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex};
+use serve::limiter::{Limiter, Party};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
 
 /// Maximum number of running jobs. Each one starts processes.
 const RUNNING_MAX: usize = 16;
@@ -18,6 +18,8 @@ const RUNNING_MAX: usize = 16;
 const RUNNING_RESERVED: usize = 8;
 /// Maximum number of remembered jobs. The oldest result goes first.
 const JOBS_MAX: usize = 64;
+/// Time for which a result is kept for a client that lost its connection.
+const RESULT_KEPT: Duration = Duration::from_secs(600);
 /// Time for which one poll waits for the end of a job.
 const POLL_WITHIN: Duration = Duration::from_millis(300);
 /// Maximum number of warnings of one job. A volume can have a million unreadable files.
@@ -44,41 +46,82 @@ impl Member {
     }
 }
 
-/// The running and the recently ended jobs of this node, oldest first.
+/// The running and the recently ended jobs of this node.
 #[derive(Debug)]
-pub(super) struct Jobs(Mutex<VecDeque<Job>>, Limiter);
+pub(super) struct Jobs {
+    tasks: Tasks<State>,
+    running: Limiter,
+}
 
 impl Default for Jobs {
     fn default() -> Self {
-        Self(Mutex::default(), Limiter::new(RUNNING_MAX, RUNNING_RESERVED))
+        Self { tasks: Tasks::new(JOBS_MAX, RESULT_KEPT), running: Limiter::new(RUNNING_MAX, RUNNING_RESERVED) }
+    }
+}
+
+#[derive(Debug, Clone)]
+struct State {
+    view: BackupJob,
+    member: Option<Member>,
+}
+
+impl State {
+    fn shares_project(&self, member: Option<&Member>) -> bool {
+        let both = self.member.as_ref().zip(member);
+        both.is_some_and(|(own, other)| own.projects.keys().any(|name| other.projects.contains_key(name)))
     }
 }
 
 /// The state of one job; clones share it.
 #[derive(Debug, Clone)]
-pub(super) struct Job(watch::Sender<BackupJob>, Cancel, Option<Member>, Arc<Mutex<Option<Permit>>>);
+pub(super) struct Job {
+    task: Task<State>,
+    cancel: Cancel,
+    member: Option<Member>,
+}
 
 impl Job {
     /// Returns `None` for the job of an operator.
     pub(super) fn member(&self) -> Option<&Member> {
-        self.2.as_ref()
+        self.member.as_ref()
     }
 
-    fn shares_project(&self, member: Option<&Member>) -> bool {
-        let both = self.member().zip(member);
-        both.is_some_and(|(own, other)| own.projects.keys().any(|name| other.projects.contains_key(name)))
+    /// Runs `work` apart from its caller.
+    pub(super) fn run(
+        &self,
+        spawner: &Spawner,
+        work: impl Future<Output = Result<(), backup::Error>> + Send + 'static,
+    ) {
+        let job = self.clone();
+        let mut work = Box::pin(work);
+        let cancellable = async move {
+            // A node that stops drops this future.
+            let _cancels = job.cancel.on_drop();
+            let result = tokio::select! {
+                biased;
+                () = job.task.cancelled() => {
+                    job.cancel.cancel();
+                    work.await
+                }
+                result = &mut work => result,
+            };
+            if let Err(error) = result {
+                job.fail(error);
+            }
+        };
+        self.task.run(spawner, "backup job", cancellable, |state, result| {
+            state.view.problems.extend(result.is_none().then(|| "the job was aborted".to_owned()));
+            state.view.ended = true;
+        });
     }
 
     /// Returns the handle that ends the job's requests to repositories.
     pub(super) fn cancellation(&self) -> &Cancel {
-        &self.1
+        &self.cancel
     }
 
     pub(super) fn change(&self, change: impl FnOnce(&mut BackupJob)) {
-        self.0.send_modify(change);
-        if self.has_ended() {
-            *locked(&self.3) = None;
-        }
+        self.task.change(|state| change(&mut state.view));
     }
 
     pub(super) fn note(&self, note: String) {
@@ -112,37 +155,27 @@ impl Job {
     }
 
     pub(super) fn has_snapshots(&self) -> bool {
-        !self.0.borrow().snapshots.is_empty()
+        self.task.read(|state| !state.view.snapshots.is_empty())
     }
 
     pub(super) fn state(&self) -> BackupJob {
-        self.0.borrow().clone()
-    }
-
-    fn has_ended(&self) -> bool {
-        self.0.borrow().ended
+        self.task.state().view
     }
 }
 
 impl Jobs {
     pub(super) fn add(&self, node: String, member: Option<Member>) -> Result<Job, Problem> {
-        let mut jobs = locked(&self.0);
         let party = member.as_ref().map_or(Party::Operators, |member| Party::of_projects(member.projects.keys()));
-        let permit = self.1.try_acquire(&party).ok_or_else(|| {
+        let permit = self.running.try_acquire(&party).ok_or_else(|| {
             let detail = "your share of the node's backups and restores is in use; try again later";
             Problem::new(ProblemKind::Unavailable, "busy", detail)
         })?;
-        // A project displaces its own results first.
-        let own = jobs.iter().position(|job| job.has_ended() && job.shares_project(member.as_ref()));
-        let oldest = own.or_else(|| jobs.iter().position(Job::has_ended));
-        if let Some(oldest) = oldest.filter(|_| jobs.len() >= JOBS_MAX) {
-            jobs.remove(oldest);
-        }
         let id = hex::encode(rand::random::<[u8; 12]>());
-        let state = watch::Sender::new(BackupJob { node, id, ..BackupJob::default() });
-        let job = Job(state, Cancel::default(), member, Arc::new(Mutex::new(Some(permit))));
-        jobs.push_back(job.clone());
-        Ok(job)
+        let view = BackupJob { node, id: id.clone(), ..BackupJob::default() };
+        let task = Task::new(State { view, member: member.clone() }, Some(permit));
+        // A project displaces its own results first. Running jobs never fill the list.
+        self.tasks.add(&id, &task, |old| old.shares_project(member.as_ref()));
+        Ok(Job { task, cancel: Cancel::default(), member })
     }
 
     /// Returns true if `caller` has started the job, and is still a developer of its projects.
@@ -150,24 +183,17 @@ impl Jobs {
         let is_caller = |own: &Member| {
             own.who == caller.who && own.projects.iter().all(|(name, id)| caller.projects.get(name) == Some(id))
         };
-        locked(&self.0).iter().find(|job| job.0.borrow().id == id).and_then(Job::member).is_some_and(is_caller)
-    }
-
-    pub(super) fn forget(&self, id: &str) {
-        locked(&self.0).retain(|job| job.0.borrow().id != id);
+        self.tasks.get(id).is_some_and(|task| task.read(|state| state.member.as_ref().is_some_and(is_caller)))
     }
 
     pub(super) fn cancel(&self, id: &str) {
-        if let Some(job) = locked(&self.0).iter().find(|job| job.0.borrow().id == id).filter(|job| !job.has_ended()) {
-            job.change(|state| state.cancelled = true);
-            job.1.cancel();
+        if let Some(task) = self.tasks.get(id) {
+            task.cancel(|state| state.view.cancelled = true);
         }
     }
 
     pub(super) async fn poll(&self, id: &str) -> Option<BackupJob> {
-        let mut state = locked(&self.0).iter().find(|job| job.0.borrow().id == id)?.0.subscribe();
-        let _ = tokio::time::timeout(POLL_WITHIN, state.wait_for(|state| state.ended)).await;
-        Some(state.borrow().clone())
+        Some(self.tasks.get(id)?.poll(POLL_WITHIN).await.view)
     }
 }
 
@@ -218,9 +244,9 @@ mod tests {
     async fn a_running_job_is_never_forgotten() {
         let jobs = Jobs::default();
         let add = || jobs.add(String::new(), None);
-        let first = add().unwrap().0.borrow().id.clone();
-        (0..2 * JOBS_MAX).for_each(|_| add().unwrap().change(|state| state.ended = true));
-        assert_eq!(locked(&jobs.0).len(), JOBS_MAX);
+        let first = add().unwrap().state().id;
+        (0..2 * JOBS_MAX).for_each(|_| add().unwrap().task.end(|state| state.view.ended = true));
+        assert_eq!(jobs.tasks.states().len(), JOBS_MAX);
         assert!(jobs.poll(&first).await.is_some_and(|state| !state.ended));
         assert_eq!((0..JOBS_MAX).filter(|_| add().is_ok()).count(), RUNNING_MAX - 1);
     }

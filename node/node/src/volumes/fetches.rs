@@ -2,16 +2,14 @@
 //! can outlast a call between nodes, so the caller polls.
 
 use crate::host::traits::Images;
-use futures::FutureExt;
-use futures::future::{BoxFuture, Shared};
+use base::tasks::{Admission, Task, Tasks};
+use futures::future::BoxFuture;
 use p2p::supervisor::Spawner;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
-use tokio::sync::oneshot;
+use std::sync::Arc;
+use std::time::Duration;
 
-/// Maximum number of tracked fetches. Further ones wait.
+/// Maximum number of running fetches. Further ones wait.
 const FETCHES_MAX: usize = 64;
 /// Time for which one poll waits for the result.
 const POLL_WITHIN: Duration = Duration::from_millis(500);
@@ -30,22 +28,17 @@ pub(crate) enum ImageState {
 /// A function that fetches an image unless this host has it.
 type Fetcher = Arc<dyn Fn(String) -> BoxFuture<'static, ImageState> + Send + Sync>;
 
-struct Fetch {
-    result: Shared<oneshot::Receiver<ImageState>>,
-    polled: Instant,
-}
-
 /// The running and recently finished fetches, by image.
 #[derive(Clone)]
 pub(crate) struct Fetches {
     images: Arc<dyn Images>,
     fetcher: Fetcher,
-    fetches: Arc<Mutex<BTreeMap<String, Fetch>>>,
+    fetches: Arc<Tasks<ImageState>>,
 }
 
 impl Fetches {
     pub(crate) fn new(images: Arc<dyn Images>, fetcher: Fetcher) -> Self {
-        Self { images, fetcher, fetches: Arc::default() }
+        Self { images, fetcher, fetches: Arc::new(Tasks::new(FETCHES_MAX, RESULT_KEPT)) }
     }
 
     /// Returns the state of an image, and starts to fetch it if needed.
@@ -55,28 +48,17 @@ impl Fetches {
         if crate::spawn_blocking(move || images.has_image(&name)).await.unwrap_or(false) {
             return ImageState::Present;
         }
-        let Some(result) = self.start(tasks, image) else { return ImageState::Fetching };
-        match tokio::time::timeout(POLL_WITHIN, result).await {
-            Ok(state) => state.unwrap_or_else(|_| ImageState::Failed("the fetch was aborted".to_owned())),
-            Err(_) => ImageState::Fetching,
+        // The image of an earlier fetch may have been removed since.
+        self.fetches.forget(|_, state| *state == ImageState::Present);
+        let mut task = Task::new(ImageState::Fetching, None);
+        match self.fetches.add(&image, &task, |_| true) {
+            Admission::Added => task.run(tasks, "image fetch", (self.fetcher)(image), |state, result| {
+                *state = result.unwrap_or_else(|| ImageState::Failed("the fetch was aborted".to_owned()));
+            }),
+            Admission::Known(known) => task = known,
+            Admission::Full => return ImageState::Fetching,
         }
-    }
-
-    fn start(&self, tasks: &Spawner, image: String) -> Option<Shared<oneshot::Receiver<ImageState>>> {
-        let mut fetches = self.fetches.lock().expect("the lock is not poisoned");
-        fetches.retain(|_, fetch| match fetch.result.clone().now_or_never() {
-            None => true,
-            Some(Ok(ImageState::Present)) => false,
-            Some(_) => fetch.polled.elapsed() < RESULT_KEPT,
-        });
-        if fetches.len() >= FETCHES_MAX && !fetches.contains_key(&image) {
-            return None;
-        }
-        let fetch = fetches.entry(image.clone()).or_insert_with(|| Fetch {
-            result: tasks.run("image fetch", (self.fetcher)(image)).shared(),
-            polled: Instant::now(),
-        });
-        fetch.polled = Instant::now();
-        Some(fetch.result.clone())
+        task.renew();
+        task.poll(POLL_WITHIN).await
     }
 }

@@ -8,11 +8,8 @@ use client::view::{BackupJob, Repositories, SnapshotsAsk, VolumeBackupAsk, Volum
 use serde::{Deserialize, Serialize};
 use service::NodeId;
 use std::sync::Arc;
-use std::time::Duration;
 
 const CHANNEL: Channel = Channel::among_members("backup-jobs");
-/// Time for which a result is kept for a client that lost its connection.
-const RESULT_KEPT: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -89,24 +86,11 @@ fn start_here(context: &Arc<Context>, Start { who, member, work }: Start) -> Res
     let who = member.as_ref().map_or(who, |member| member.who.clone());
     let job = context.state.backup_jobs.add(context.id().to_string(), member)?;
     let state = job.state();
-    let result = context.tasks().run("backup job", perform(Arc::clone(context), who, *work, job.clone()));
-    let shared = Arc::clone(context);
-    context.tasks().spawn("backup result", async move {
-        if let Err(error) = result.await.unwrap_or_else(|_| Err(super::other("the job was aborted"))) {
-            job.fail(error);
-        }
-        job.change(|state| state.ended = true);
-        let id = job.state().id;
-        drop(job);
-        tokio::time::sleep(RESULT_KEPT).await;
-        shared.state.backup_jobs.forget(&id);
-    });
+    job.run(context.tasks(), perform(Arc::clone(context), who, *work, job.clone()));
     Ok(state)
 }
 
 async fn perform(context: Arc<Context>, who: String, work: Work, job: Job) -> Result<(), backup::Error> {
-    // A node that stops drops this future.
-    let _cancels = job.cancellation().on_drop();
     match work {
         Work::BackUp(ask) => back_up::run(&context, &who, ask, &job).await,
         Work::Forget(ask) => forget::run(&context, ask, &job).await,

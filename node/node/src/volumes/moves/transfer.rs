@@ -131,17 +131,18 @@ pub(super) fn show(
     pass: u32,
     problem: Option<&str>,
 ) -> impl Fn(u64, u64) + Send + Sync + 'static + use<> {
-    let copies = Arc::clone(&context.volumes.copies);
     let register = |volume: &String| {
         let id = copy_id(volume, &context.me);
         let problem = problem.map(str::to_owned);
         let state = CopyState { volume: volume.clone(), to: route.to.clone(), pass, problem, ..CopyState::default() };
-        (copies.list(&id, state), id)
+        let task = base::tasks::Task::new(state, None);
+        context.volumes.copies.tasks.replace(&id, &task);
+        task
     };
     let entries: Vec<_> = route.volumes.iter().map(register).collect();
     move |done, total| {
-        for (begun, id) in &entries {
-            copies.change(id, *begun, |state| (state.done, state.total) = (done, total));
+        for task in &entries {
+            task.change(|state| (state.done, state.total) = (done, total));
         }
     }
 }
