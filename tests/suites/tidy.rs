@@ -1,6 +1,8 @@
 //! Enforces the project's conventions: crate dependencies, locations of unsafe code, file headers,
 //! formats and names. Labels such as I1 refer to the invariants in docs/internals/architecture.md.
 
+#[path = "tidy/channels.rs"]
+mod channels;
 #[path = "tidy/cycles.rs"]
 mod cycles;
 #[path = "tidy/errors.rs"]

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Condvar, Mutex, PoisonError};
 use text::frame;
 
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
 /// Maximum number of connections of one client.
 pub const CONNECTIONS_MAX: usize = 4;
 const HEAD_BYTES_MAX: u64 = 16 << 10;
