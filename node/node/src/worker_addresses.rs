@@ -3,10 +3,12 @@
 //! A worker can claim any address. The member that it asks for its rows therefore records its own
 //! observations in the table `network`, which no worker can write.
 
+use crate::network::rows::MEMBERS;
+use base::tables::{Format, Ids, Owner, Record, Table, require};
 use container::overlay::Membership;
 use p2p::Mesh;
 use p2p::mesh::Error;
-use p2p::table::{Body, Key, Row, Table};
+use p2p::table::Key;
 use serde::{Deserialize, Serialize};
 use service::{MemberRow, Ms, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,6 +19,14 @@ const VERSION: u32 = 1;
 const PREFIX: &str = "/confirmed/";
 /// Bounds the size of a row. It allows two addresses for each container of a full subnet.
 const ADDRESSES_MAX: usize = 512;
+
+static CONFIRMED: Record<Confirmed> = Record {
+    table: Table::NETWORK,
+    ids: Ids::Below(PREFIX),
+    format: Format::JSON,
+    check: |_, row| require(row.v == VERSION, "it has another version"),
+    owner: Owner::Mesh,
+};
 
 /// The confirmed addresses of one worker.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,41 +54,36 @@ impl Confirmed {
     }
 }
 
-fn parse(row: &Row) -> Option<Confirmed> {
-    row.body.parse::<Confirmed>().ok().filter(|own| own.v == VERSION)
-}
-
 /// Returns the rows of all workers.
 pub(crate) async fn read(mesh: &Mesh) -> Result<BTreeMap<NodeId, Confirmed>, Error> {
-    let rows = mesh.rows_with(Table::NETWORK, PREFIX, true).await?;
-    Ok(rows.iter().filter_map(|row| Some((NodeId::new(row.key.id.strip_prefix(PREFIX)?), parse(row)?))).collect())
+    Ok(CONFIRMED.list(mesh).await?.into_iter().map(|(worker, row)| (NodeId::new(worker), row)).collect())
 }
 
 /// Updates the row of a worker that has called this member. `announced` is the address that it
 /// gives for its host, if one of its replicas needs that.
 pub(crate) async fn record(mesh: &Mesh, worker: p2p::NodeId, announced: Option<IpAddr>) -> Result<(), Error> {
-    let key = Key::global(Table::NETWORK, format!("{PREFIX}{worker}"));
-    let before = mesh.get(key.clone()).await?.as_ref().and_then(parse).unwrap_or_default();
+    let id = worker.to_string();
+    let before = CONFIRMED.get(mesh, &id).await?.unwrap_or_default();
     let mut next = before.clone();
     if announced.is_some() && announced != before.host {
         next.host = mesh.remotes().await?.get(&worker).map(IpAddr::to_canonical).or(before.host);
     }
-    let own = claimed(&mesh.rows_with(Table::NETWORK_MEMBER, &worker.to_string(), true).await?);
+    let own = claimed(MEMBERS.list_below(mesh, &id).await?);
     if !own.iter().eq(before.addresses.keys()) {
-        let mut others = mesh.rows_with(Table::NETWORK_MEMBER, "", true).await?;
-        others.retain(|row| row.key.owner() != Some(worker));
-        next.update(&own, &claimed(&others), kernel::time::now_ms());
+        let mut others = MEMBERS.list(mesh).await?;
+        others.retain(|(other, _)| !other.starts_with(&id));
+        next.update(&own, &claimed(others), kernel::time::now_ms());
     }
     if next != before {
-        let body = Body::json(&Confirmed { v: VERSION, ..next }).expect("the value serializes to JSON");
         // The worker's next call repeats a write that has failed.
-        drop(mesh.begin(key, Some(body)).await?);
+        drop(CONFIRMED.put(&id, &Confirmed { v: VERSION, ..next }).begin(mesh).await?);
     }
     Ok(())
 }
 
 /// Deletes the rows of workers that were removed, or that a backup of another mesh has brought.
 pub(crate) async fn sweep(mesh: &Mesh) -> Result<(), Error> {
+    // Damaged rows must go too.
     for row in mesh.rows_with(Table::NETWORK, PREFIX, true).await? {
         let Ok(worker) = row.key.id.trim_start_matches(PREFIX).parse::<p2p::NodeId>() else { continue };
         let is_removed = mesh.get(Key::global(Table::REVOKED, worker.to_string())).await?.is_some();
@@ -89,9 +94,8 @@ pub(crate) async fn sweep(mesh: &Mesh) -> Result<(), Error> {
     Ok(())
 }
 
-fn claimed(rows: &[Row]) -> BTreeSet<IpAddr> {
-    let rows = rows.iter().filter_map(|row| row.body.parse::<MemberRow>().ok());
-    rows.flat_map(|row| row.networks.into_values()).flat_map(|own| own.addresses()).collect()
+fn claimed(rows: Vec<(String, MemberRow)>) -> BTreeSet<IpAddr> {
+    rows.into_iter().flat_map(|(_, row)| row.networks.into_values()).flat_map(|own| own.addresses()).collect()
 }
 
 #[cfg(test)]
@@ -112,8 +116,8 @@ mod tests {
     async fn the_row_of_a_node_that_is_no_worker_is_deleted() {
         let folder = tempfile::tempdir().unwrap();
         let mesh = Mesh::start(crate::process::tests::options(folder.path()).mesh).await.unwrap();
-        let body = Body::json(&Confirmed { v: VERSION, ..Confirmed::default() }).unwrap();
-        mesh.put(Key::global(Table::NETWORK, format!("{PREFIX}{}", mesh.id())), body).await.unwrap();
+        let row = Confirmed { v: VERSION, ..Confirmed::default() };
+        CONFIRMED.put(&mesh.id().to_string(), &row).apply(&mesh).await.unwrap();
         assert_eq!(read(&mesh).await.unwrap().len(), 1);
         sweep(&mesh).await.unwrap();
         assert!(read(&mesh).await.unwrap().is_empty());

@@ -1,8 +1,10 @@
 //! This host's containers on overlay networks: their requests to join, and their published rows.
 
+use super::rows::MEMBERS;
 use crate::error::HostError;
 use crate::host::traits::Engine;
 use crate::{Handle, blocking};
+use base::tables::owned_id;
 use container::overlay::Memberships;
 use futures::FutureExt as _;
 use futures::future::join_all;
@@ -10,7 +12,6 @@ use network::host::Reply;
 use p2p::Mesh;
 use p2p::mesh::{Durability, Written};
 use p2p::supervisor::Spawner;
-use p2p::table::{Body, Key, Table};
 use scheduler::core::Core;
 use scheduler::discovery::topology::Member;
 use service::{MemberRow, Ms, NodeId};
@@ -225,13 +226,12 @@ pub(super) async fn publish(
     let gone = published.iter().filter(|old| wanted.iter().all(|new| new.container != old.container));
     let changed =
         wanted.iter().filter(|new| !published.iter().any(|old| old.container == new.container && old.row == new.row));
-    let writes: Vec<_> =
-        gone.map(|own| (own, None)).chain(changed.map(|own| (own, Body::json(&own.row).ok()))).collect();
+    let writes: Vec<_> = gone.map(|own| (own, None)).chain(changed.map(|own| (own, Some(&own.row)))).collect();
     let has_writes = !writes.is_empty();
     let mut pending = Vec::new();
-    for (own, body) in writes {
+    for (own, row) in writes {
         // The next update repeats a write that has failed.
-        pending.extend(mesh.begin(Key::owned(Table::NETWORK_MEMBER, mesh.id(), &own.container), body).await.ok());
+        pending.extend(MEMBERS.set(&owned_id(mesh.id(), &own.container), row).begin(mesh).await.ok());
     }
     if replicated_at.is_some() || !replies.is_empty() {
         let mesh = mesh.clone();
@@ -255,8 +255,8 @@ async fn repeat(mesh: &Mesh, mut written: Option<Written>) {
         if mesh.members().await.is_ok_and(|members| members.len() == 1) {
             return;
         }
-        let key = row.key.clone();
-        let body = row.body.clone();
-        written = mesh.put_if(None, key, body, move |get| get(&row.key).as_ref() == Some(&row)).await.ok();
+        let Ok(offer) = MEMBERS.parse(&row) else { return };
+        let write = MEMBERS.put(&row.key.id, &offer);
+        written = write.only_if(MEMBERS.when(&row.key.id, move |stored| stored == Some(offer))).apply(mesh).await.ok();
     }
 }

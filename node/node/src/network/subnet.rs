@@ -5,11 +5,11 @@ use crate::error::HostError;
 use crate::host::traits::Engine;
 use crate::journal::{self, Subject};
 use crate::{Handle, Options, blocking};
+use base::tables::shared::{ASSIGNMENTS, NODE_FACTS};
 use container::overlay::DEFAULT_RANGE;
 use ipnet::{IpNet, Ipv4Net};
 use p2p::Mesh;
 use p2p::membership::Role;
-use p2p::table::Table;
 use scheduler::condition::report::Symptom;
 use scheduler::workload::{Inventory, LABEL_NODE};
 use service::subnets::{candidates, check_range, range, subnet6};
@@ -72,12 +72,12 @@ fn dotted(text: &str) -> Option<Ipv4Addr> {
 async fn other_claims(mesh: &Mesh) -> Vec<OverlayFacts> {
     let deadline = Instant::now() + FACTS_WITHIN;
     loop {
-        let mut rows = mesh.rows_with(Table::NODE_FACTS, "", true).await.unwrap_or_default();
+        let mut rows = NODE_FACTS.list(mesh).await.unwrap_or_default();
         let mut members = mesh.members().await.unwrap_or_default();
         members.retain(|member| !member.is_self && member.role >= Role::Member);
-        rows.retain(|row| members.iter().any(|member| row.key.owner() == Some(member.id)));
+        rows.retain(|(id, _)| id.parse::<p2p::NodeId>().is_ok_and(|id| members.iter().any(|member| member.id == id)));
         if !rows.is_empty() || !mesh.joined() || Instant::now() >= deadline {
-            return rows.iter().filter_map(|row| row.body.parse::<NodeFacts>().ok()?.overlay).collect();
+            return rows.iter().filter_map(|(_, facts)| facts.overlay).collect();
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -85,15 +85,15 @@ async fn other_claims(mesh: &Mesh) -> Vec<OverlayFacts> {
 
 /// Returns the subnets that the members have accepted for other workers than `me`.
 async fn subnets_of_workers(mesh: &Mesh, me: &NodeId) -> Vec<Ipv4Net> {
-    let rows = mesh.rows_with(Table::ASSIGNMENT, "", true).await.unwrap_or_default();
-    let subnet = |row: p2p::table::Row| match row.body.parse().ok()? {
+    let rows = ASSIGNMENTS.list(mesh).await.unwrap_or_default();
+    let subnet = |(_, row): (String, WorkerRow)| match row {
         WorkerRow::Enrolment(enrolment) => Some(enrolment.subnet?.0),
         WorkerRow::Assignment(_) => None,
     };
     let mut members = mesh.members().await.unwrap_or_default();
     members.retain(|member| member.liveness != p2p::membership::Liveness::Left);
     let ids: BTreeSet<String> = members.iter().map(|member| member.id.to_string()).collect();
-    rows.into_iter().filter(|row| row.key.id != me.as_str() && ids.contains(&row.key.id)).filter_map(subnet).collect()
+    rows.into_iter().filter(|(id, _)| id != me.as_str() && ids.contains(id)).filter_map(subnet).collect()
 }
 
 /// Allocates an overlay subnet for this node's containers and records it in `facts`. A failure is

@@ -2,10 +2,9 @@
 
 use super::context::{Call, Context, Operation, durability_name};
 use crate::network::addresses::{candidates, holders};
-use crate::network::rows;
+use crate::network::rows::{ADDRESSES, OVERLAYS};
 use client::view::{AddressView, Done};
 use client::{Problem, request};
-use p2p::table::{Body, Key, Row, Table};
 use scheduler::core::Core;
 use service::subnets::Ranges;
 use service::{FloatingAddress, LIST_MAX, Node, NodeId};
@@ -29,7 +28,7 @@ fn view(core: &Core, address: FloatingAddress) -> AddressView {
 
 impl Operation for request::AddressList {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<AddressView>, Problem> {
-        let mut addresses = rows::addresses(&context.mesh).await?;
+        let mut addresses = ADDRESSES.values(&context.mesh).await?;
         addresses.sort_by_key(|address| address.ip);
         context.query(move |core, _| addresses.into_iter().map(|address| view(core, address)).collect()).await
     }
@@ -101,14 +100,14 @@ impl Operation for request::AddressAdd {
         let ip = address.ip;
         check(&address).map_err(Problem::refused)?;
         if let Some(overlay) =
-            rows::overlays(&context.mesh).await?.iter().find(|overlay| overlay.subnet_of(ip).is_some())
+            OVERLAYS.values(&context.mesh).await?.iter().find(|overlay| overlay.subnet_of(ip).is_some())
         {
             return Err(Problem::refused(format!(
                 "{ip} lies in the subnet of network {}; choose another",
                 overlay.name
             )));
         }
-        let known = rows::addresses(&context.mesh).await?;
+        let known = ADDRESSES.values(&context.mesh).await?;
         if known.iter().any(|other| other.ip == ip) {
             return Err(Problem::conflict(format!("the address {ip} exists; `shoal address rm {ip}` removes it")));
         }
@@ -131,10 +130,8 @@ impl Operation for request::AddressAdd {
                 )));
             }
         }
-        let key = Key::global(Table::ADDRESS, ip.to_string());
-        let body = Body::json(&address).expect("the value serializes to JSON");
-        let wanted = key.clone();
-        context.put_if(call, key, body, move |get: &dyn Fn(&Key) -> Option<Row>| get(&wanted).is_none()).await?;
+        let id = ip.to_string();
+        context.write(call, ADDRESSES.put(&id, &address).only_if(ADDRESSES.absent(&id))).await?;
         context.query(move |core, _| view(core, address)).await
     }
 }
@@ -142,13 +139,12 @@ impl Operation for request::AddressAdd {
 impl Operation for request::AddressRemove {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let ip = self.ip.parse::<IpAddr>().map_or(self.ip, |ip| ip.to_string());
-        let key = Key::global(Table::ADDRESS, &ip);
-        if context.mesh.get(key.clone()).await?.is_none() {
+        if !ADDRESSES.exists(&context.mesh, &ip).await? {
             return Err(Problem::not_found(format!(
                 "there is no floating address {ip}; `shoal address ls` lists them"
             )));
         }
-        let written = context.delete(call, key).await?;
+        let written = context.write(call, ADDRESSES.delete(&ip)).await?;
         Ok(Done { subject: ip, durability: Some(durability_name(written.durability)), count: None })
     }
 }

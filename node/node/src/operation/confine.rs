@@ -10,7 +10,7 @@ pub(super) use owner::{
 
 use super::context::{Call, Context};
 use super::volume_users::check_new_mounts;
-use crate::network::rows::{ID_CHARS, overlays};
+use crate::network::rows::{ID_CHARS, OVERLAYS};
 use crate::routes::edge::rows;
 use access::ProjectRole;
 use access::directory::{Project, covers_host};
@@ -20,7 +20,7 @@ use client::view::StackDefinition;
 use confinement::{Allowance, Reference, Refusal, default_network, resolve};
 use container::NetworkRef;
 use container::overlay::Overlay;
-use p2p::table::{Body, Key, Table};
+use p2p::table::Table;
 use routes::Route;
 use routes::middleware::Middleware;
 use routes::route::Source;
@@ -147,7 +147,7 @@ pub(super) async fn admit_stack(
     deployed: &[ServiceRow],
 ) -> Result<(), Problem> {
     let Some(project) = call.project_for(stack)? else {
-        let existing = overlays(&context.mesh).await?;
+        let existing = OVERLAYS.values(&context.mesh).await?;
         for network in definition.networks.iter().filter(|new| existing.iter().all(|old| old.name != new.name)) {
             owner::check_new_network(context, call, network, Some(stack))?;
         }
@@ -391,7 +391,7 @@ pub(super) fn check_network_label(project: &str, network: &Overlay) -> Result<()
 
 /// Checks those of `networks` that do not exist. An operator may have given the others a subnet.
 async fn check_new_networks(context: &Context, project: &str, networks: &[Overlay]) -> Result<(), Problem> {
-    let existing = overlays(&context.mesh).await?;
+    let existing = OVERLAYS.values(&context.mesh).await?;
     let mut count = existing.iter().filter(|network| owns(project, &network.name)).count();
     for network in networks.iter().filter(|network| existing.iter().all(|other| other.name != network.name)) {
         confinement::check_network(project, network).map_err(refused("network", &network.name))?;
@@ -423,11 +423,10 @@ pub(super) fn add_project_networks(specs: &[ServiceSpec], known: &mut Vec<Overla
 /// Creates the [`project_network`] of a service that is about to be stored, unless it exists.
 pub(super) async fn create_project_network(context: &Context, call: &Call, spec: &ServiceSpec) -> Result<(), Problem> {
     let Some(network) = project_network(spec) else { return Ok(()) };
-    let key = Key::global(Table::NETWORK, &network.name);
-    if context.mesh.get(key.clone()).await?.is_none_or(|row| row.deleted) {
+    if !OVERLAYS.exists(&context.mesh, &network.name).await? {
         let id = kernel::random::new_id()[..ID_CHARS].to_owned();
         let network = Overlay { id, created_ms: context.clock.unix_ms(), ..network };
-        context.put_if(call, key, Body::json(&network).expect("the value serializes to JSON"), |_| true).await?;
+        context.write(call, OVERLAYS.put(&network.name, &network)).await?;
         context.network.refresh().await;
     }
     Ok(())

@@ -1,13 +1,12 @@
 //! Operations that list, create and remove overlay networks.
 
 use super::context::{Call, Context, Operation, durability_name};
-use crate::network::rows::{self, ID_CHARS};
+use crate::network::rows::{self, ID_CHARS, OVERLAYS};
 use access::{Message, Rights};
 use client::view::{Done, NetworkView, RemovedNetwork};
 use client::{Problem, request};
 use container::overlay::{NETWORK, Overlay, overlap};
 use ipnet::IpNet;
-use p2p::table::{Body as RowBody, Key, Table};
 use scheduler::core::Core;
 use scheduler::discovery::topology::Member;
 use scheduler::workload::Inventory;
@@ -33,7 +32,7 @@ pub(super) async fn overlays(context: &Context) -> Result<Vec<Overlay>, Problem>
         network::host::Networks::new(&roots.data, &roots.run, |_| true).overlays().get(NETWORK).cloned()
     };
     let mesh = crate::spawn_blocking(read).await.ok().flatten().unwrap_or_else(|| Overlay::mesh(NETWORK, 0));
-    Ok(std::iter::once(mesh).chain(rows::overlays(&context.mesh).await?).collect())
+    Ok(std::iter::once(mesh).chain(OVERLAYS.values(&context.mesh).await?).collect())
 }
 
 /// Finds a network by its name, or else by a prefix of its id that no other id has.
@@ -95,10 +94,7 @@ impl Operation for request::NetworkCreate {
         let admission = context.state.admission.enter(&call.rights).await;
         super::confine::check_network(context, call, &network).await?;
         let mut warnings = check_new(context, &network, &overlays(context).await?, &inventory).await?;
-        let key = Key::global(Table::NETWORK, &network.name);
-        let body = RowBody::json(&network).expect("the value serializes to JSON");
-        let own = key.clone();
-        context.put_if(call, key, body, move |get| get(&own).is_none_or(|row| row.deleted)).await?;
+        context.write(call, OVERLAYS.put(&network.name, &network).only_if(OVERLAYS.absent(&network.name))).await?;
         drop(admission);
         if let Some(reason) = context.network.refresh().await {
             warnings.push(host_warning("the network exists, but this host cannot use it yet", &reason, &call.rights));
@@ -139,7 +135,7 @@ pub(super) async fn check_new(
         let reason = format!("a mesh can have {NETWORKS_MAX} networks; remove some with `shoal network prune`");
         return Err(Problem::refused(failed(reason)));
     }
-    if RowBody::json(network).expect("the value serializes to JSON").0.len() > NETWORK_BYTES_MAX {
+    if OVERLAYS.body(network).0.len() > NETWORK_BYTES_MAX {
         return Err(Problem::refused(failed(format!("its labels and options exceed {NETWORK_BYTES_MAX} bytes"))));
     }
     network.check_subnets().map_err(|error| Problem::refused(failed(error.to_string())))?;
@@ -227,8 +223,7 @@ impl Operation for request::NetworkRemove {
             };
             return Err(Problem::naming(Problem::conflict, message.and(advice)));
         }
-        let durability =
-            Some(durability_name(context.delete(call, Key::global(Table::NETWORK, name)).await?.durability));
+        let durability = Some(durability_name(context.write(call, OVERLAYS.delete(name)).await?.durability));
         drop(admission);
         let warning = context.network.refresh().await.map(|reason| {
             host_warning(&format!("network {name} is removed, but this host may still have it"), &reason, &call.rights)

@@ -3,16 +3,17 @@
 mod members;
 
 use super::context::{Call, Context, Principal};
+use crate::catalog::rows::EXTERNAL_NODES;
 use crate::catalog::{IGNORED_META, SERVICE_META};
 use crate::registrations::probe::resolve;
 use access::{Message, Rights};
 use catalog::Status;
 use catalog::definition::{CheckDefinition, Definition};
 use catalog::external::Edit;
-use catalog::registration::{ExternalNode, Registration, Service};
+use catalog::registration::{Registration, Service};
 use catalog::registry::Owner;
 use client::{Problem, Request as _, request};
-use p2p::table::{Body, Key, Table};
+use p2p::table::Table;
 use scheduler::core::Core;
 use std::net::IpAddr;
 use std::path::Path;
@@ -176,23 +177,24 @@ impl Context {
         let site = catalog.datacenters().into_iter().find(|site| site.eq_ignore_ascii_case(wanted));
         let site = site.ok_or_else(|| Problem::failed("No path to datacenter"))?;
         let _only = self.registrations.lock_external().await;
-        let key = Key::global(Table::EXTERNAL_NODE, name.to_ascii_lowercase());
-        let row = self.mesh.get(key.clone()).await?;
+        let id = name.to_ascii_lowercase();
+        let stored = EXTERNAL_NODES.entry(&self.mesh, &id).await?.value;
+        let is_new = matches!(stored, Ok(None));
         let is_member = self.mesh.members().await?.iter().any(|member| member.name.eq_ignore_ascii_case(name));
-        if is_member && (row.is_none() || edit != Edit::RemoveNode) {
+        if is_member && (is_new || edit != Edit::RemoveNode) {
             return Err(Problem::refused(format!("{name} is a node of the mesh; use agent/service/register on it")));
         }
-        let before = row.as_ref().and_then(|row| ExternalNode::parse(&row.body.0));
-        if row.is_some() && before.is_none() && edit != Edit::RemoveNode {
+        if stored.is_err() && edit != Edit::RemoveNode {
             return Err(Problem::conflict(format!("this release cannot read the row of {name}; upgrade this node")));
         }
+        let before = stored.unwrap_or(None);
         match edit.apply(name, site, before.clone()).map_err(Problem::refused)? {
-            None if row.is_some() => drop(self.delete(&call, key).await?),
+            None if !is_new => drop(self.write(&call, EXTERNAL_NODES.delete(&id)).await?),
             Some(node) if before.as_ref() != Some(&node) => {
-                if row.is_none() && self.mesh.rows(Table::EXTERNAL_NODE).await?.len() >= EXTERNAL_NODES_MAX {
+                if is_new && self.mesh.rows(Table::EXTERNAL_NODE).await?.len() >= EXTERNAL_NODES_MAX {
                     return Err(Problem::refused(format!("a mesh may have {EXTERNAL_NODES_MAX} external nodes")));
                 }
-                self.put_if(&call, key, Body::json(&node).expect("the value serializes to JSON"), |_| true).await?;
+                self.write(&call, EXTERNAL_NODES.put(&id, &node)).await?;
             }
             None | Some(_) => return Ok(()),
         }

@@ -5,7 +5,8 @@ mod view;
 use super::context::{Call, Context, Operation, durability_name};
 use super::nodes;
 use crate::routes::edge::peers::{self, ReadLog, ReadStats};
-use crate::routes::edge::{State, proxy, rows};
+use crate::routes::edge::rows::{self, Origin, ROUTES, SETTINGS, SETTINGS_ID};
+use crate::routes::edge::{State, proxy};
 use access::Message;
 use access::directory::covers_host;
 use client::permission::Visible as _;
@@ -13,7 +14,6 @@ use client::view::{
     CertificateState, CertificateView, Done, NodeLog, NodeStats, ProxySettings, RouteChange, RouteDetails, RouteList,
 };
 use client::{Problem, ProblemKind, request};
-use p2p::table::{Key, Row};
 use routes::Route;
 use routes::control::Request;
 use routes::explain::Explanation;
@@ -55,11 +55,9 @@ impl Operation for request::HttpRoutePut {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<RouteChange, Problem> {
         let mut route = self.body;
         super::confine::admit_route(context, call, &mut route).await?;
-        let key = rows::route_key(&route.name);
-        let created = context.mesh.get(key.clone()).await?.is_none();
+        let created = !ROUTES.exists(&context.mesh, &route.name).await?;
         check(context, &route, &self.name, created).await?;
-        let must_create = self.create;
-        if must_create && !created {
+        if self.create && !created {
             let name = &route.name;
             return Err(Problem::conflict(format!("route {name} exists; `shoal route rm {name}` removes it")));
         }
@@ -69,10 +67,10 @@ impl Operation for request::HttpRoutePut {
         }
         let closed = super::firewalls::for_routes(context, call, std::slice::from_ref(&route)).await;
         let (unbound, foreign) = bind(context, &route).await?;
-        let body = rows::route_body_with(&route, rows::Origin { unbound, is_confined: !call.rights.is_operator() });
-        let wanted = key.clone();
-        let is_allowed = move |get: &dyn Fn(&Key) -> Option<Row>| !must_create || get(&wanted).is_none();
-        let written = context.put_if(call, key, body, is_allowed).await?;
+        let origin = Origin { unbound, is_confined: !call.rights.is_operator() };
+        let write = ROUTES.put(&route.name, &(route.clone(), origin));
+        let write = if self.create { write.only_if(ROUTES.absent(&route.name)) } else { write };
+        let written = context.write(call, write).await?;
         let mut warnings = match context.edge.refresh().await {
             Some(state) => view::warnings(&route, &state, &call.rights),
             None => vec!["the route is stored, but the proxy of this node has not confirmed it yet".to_owned()],
@@ -142,11 +140,10 @@ async fn bind(context: &Context, route: &Route) -> Result<(BTreeSet<String>, Vec
 impl Operation for request::HttpRouteRemove {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let name = &self.name;
-        let key = rows::route_key(name);
-        if context.mesh.get(key.clone()).await?.is_none() {
+        if !ROUTES.exists(&context.mesh, name).await? {
             return Err(defined_elsewhere(find(&*fresh(context).await?, name)?));
         }
-        let written = context.delete(call, key).await?;
+        let written = context.write(call, ROUTES.delete(name)).await?;
         context.edge.refresh().await;
         Ok(Done { subject: name.to_owned(), durability: Some(durability_name(written.durability)), count: None })
     }
@@ -256,8 +253,7 @@ impl Operation for request::ProxySettingsPut {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let settings = self.body;
         settings.check().map_err(Problem::refused)?;
-        let body = rows::settings_body(settings);
-        let written = context.put_if(call, rows::settings_key(), body, |_| true).await?;
+        let written = context.write(call, SETTINGS.put(SETTINGS_ID, &settings.into())).await?;
         context.edge.refresh().await;
         Ok(Done { subject: "settings".to_owned(), durability: Some(durability_name(written.durability)), count: None })
     }

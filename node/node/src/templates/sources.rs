@@ -10,15 +10,14 @@ use client::{Problem, ProblemKind};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use p2p::Mesh;
-use p2p::mesh::Change;
-use p2p::table::{Key, Row, Table};
+use p2p::table::{Key, Table};
 use serve::limiter::{Limiter, Party, Permit};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use templates::{Read, Snapshot, Source, keys_version};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
 /// The pause between a change and the next snapshot, which joins a burst of changes.
@@ -73,7 +72,7 @@ impl Sources {
         let sources: BTreeSet<Source> = reads.iter().map(Read::source).collect();
         loop {
             let keys = sources.contains(&Source::Keys).then(|| self.locks.watch());
-            let rows = if sources.contains(&Source::Table) { Some(self.mesh.watch(Table::KV).await?) } else { None };
+            let rows = if sources.contains(&Source::Table) { Some(self.mesh_keys_signal(reads).await?) } else { None };
             let permit = self.snapshots.acquire(&party(rights)).await;
             let (snapshot, versions) = self.snapshot(reads, rights, &sources).await?;
             if Some(snapshot.digest()) != known {
@@ -87,7 +86,7 @@ impl Sources {
                 tokio::select! {
                     Some(_) = topics.next() => {}
                     Some(()) = self.key_changed(keys, reads, versions.keys) => {}
-                    Some(()) = row_changed(rows, reads) => {}
+                    Some(()) = async move { rows?.changed().await.ok() } => {}
                     else => std::future::pending().await,
                 }
             };
@@ -96,6 +95,15 @@ impl Sources {
             }
             sleep(JOIN_FOR).await;
         }
+    }
+
+    /// Returns the signal that a mesh key in `reads` has changed.
+    async fn mesh_keys_signal(&self, reads: &Arc<BTreeSet<Read>>) -> Result<watch::Receiver<()>, p2p::mesh::Error> {
+        // The mesh keeps the filter for longer than the signal.
+        let reads = Arc::downgrade(reads);
+        let is_read =
+            move |key: &Key| reads.upgrade().is_some_and(|all| all.contains(&Read::MeshKey { path: key.id.clone() }));
+        self.mesh.signal(Table::KV, Box::new(is_read)).await
     }
 
     /// Fails if the names in a template no longer mean the data of its project.
@@ -200,17 +208,6 @@ impl Sources {
 /// The services of operators render with the rights of a reader.
 fn party(rights: &Rights) -> Party {
     if rights.mesh.is_some() { Party::Operators } else { crate::party::party(rights) }
-}
-
-/// Waits until a key in `reads` changes, or changes may have been lost.
-async fn row_changed(rows: Option<mpsc::Receiver<Change>>, reads: &BTreeSet<Read>) -> Option<()> {
-    let mut rows = rows?;
-    while let Some(Change::Row(Row { key, .. }) | Change::Gone(key)) = rows.recv().await {
-        if reads.contains(&Read::MeshKey { path: key.id }) {
-            break;
-        }
-    }
-    Some(())
 }
 
 #[cfg(test)]

@@ -10,22 +10,40 @@ use super::model::{self, Delay, Order};
 use super::names;
 use crate::Clock;
 use crate::secrets::{Edit, Record, Secrets};
+use base::tables::{self, Format, Ids, Owner, Table, Write, require};
 use client::view::Origin;
 use p2p::Mesh;
 use p2p::mesh::{Actor, Durability};
-use p2p::table::{Body, Key, Row, Table};
 use service::FileKind;
 use std::collections::BTreeMap;
 
 /// The table of all rows. It is the only one that the task has to watch.
 pub(super) const TABLE: Table = Table::SECRET;
 const CERTIFICATES: &str = "tls:";
-const ORDERS: &str = "order/";
+const ORDER_PREFIX: &str = "order/";
 const CHAIN: &str = "chain";
 /// The prefix of the names of ACME accounts.
 pub(super) const ACCOUNTS: &str = "acme:";
 /// The label of an ACME certificate that must be replaced and then revoked.
 pub(super) const EXPOSED: &str = "exposed";
+
+static ORDERS: tables::Record<Order> = tables::Record {
+    table: TABLE,
+    ids: Ids::Matching(|id| id.starts_with(ORDER_PREFIX) && id.split('/').count() == 3),
+    format: Format::JSON,
+    check: |id, order| {
+        require(order.v == model::FORMAT, "it has another version")?;
+        require(names::is_dns_name(&order.name) && order_id(order) == id, "it has a wrong name")
+    },
+    owner: Owner::Mesh,
+};
+static DELAYS: tables::Record<Delay> = tables::Record {
+    table: TABLE,
+    ids: Ids::Matching(|id| id.starts_with(ORDER_PREFIX) && id.split('/').nth(3) == Some("delay")),
+    format: Format::JSON,
+    check: |_, _| Ok(()),
+    owner: Owner::Mesh,
+};
 
 #[derive(Debug, Clone)]
 pub(super) struct Store {
@@ -105,28 +123,25 @@ impl Store {
 
     /// Returns the latest order for each name and directory.
     pub(super) async fn orders(&self) -> Result<Vec<Order>, CertificateError> {
-        let rows = self.mesh.rows_with(TABLE, ORDERS, true).await?;
-        let by_key: BTreeMap<&Key, &Row> = rows.iter().map(|row| (&row.key, row)).collect();
-        let with_delay = |order: Order| {
-            let delay: Option<Delay> = by_key.get(&delay_key(&order)).and_then(|row| row.body.parse().ok());
+        // A delay is written before its order, so it is read after it.
+        let orders = ORDERS.list_below(&self.mesh, ORDER_PREFIX).await?;
+        let delays = BTreeMap::from_iter(DELAYS.list_below(&self.mesh, ORDER_PREFIX).await?);
+        let with_delay = |(_, order): (String, Order)| {
+            let delay = delays.get(&delay_id(&order)).copied();
             Order { delay: delay.filter(|delay| delay.from_ms == order.at_ms), ..order }
         };
-        Ok(rows.iter().filter_map(parse_order).map(with_delay).collect())
+        Ok(orders.into_iter().map(with_delay).collect())
     }
 
     /// Writes an order. Fails if its row is not `before`, for example because another node has
     /// taken the order over, or because a newer version of shoal wrote the row.
     pub(super) async fn put_order(&self, before: Option<Order>, order: &Order) -> Result<(), CertificateError> {
-        let key = order_key(order);
-        let body = Body::json(order).expect("the value serializes to JSON");
-        let checked = key.clone();
+        let id = order_id(order);
         let before = before.map(|before| Order { delay: None, ..before });
         if let Some(delay) = order.delay {
             self.put_delay(order, delay, None).await?;
         }
-        let is_unchanged =
-            move |get: &dyn Fn(&Key) -> Option<Row>| get(&checked).as_ref().map(parse_order) == before.map(Some);
-        self.mesh.put_if(None, key, body, is_unchanged).await?;
+        ORDERS.put(&id, order).only_if(ORDERS.when(&id, move |stored| stored == before)).apply(&self.mesh).await?;
         Ok(())
     }
 
@@ -136,8 +151,7 @@ impl Store {
         delay: Delay,
         actor: Option<&Actor>,
     ) -> Result<Durability, CertificateError> {
-        let body = Body::json(&delay).expect("the value serializes to JSON");
-        Ok(self.mesh.put_if(actor.cloned(), delay_key(order), body, |_| true).await?.durability)
+        self.apply(DELAYS.put(&delay_id(order), &delay), actor).await
     }
 
     pub(super) async fn remove_order(
@@ -145,10 +159,15 @@ impl Store {
         order: &Order,
         actor: Option<&Actor>,
     ) -> Result<Durability, CertificateError> {
-        if self.mesh.get(delay_key(order)).await?.is_some() {
-            self.mesh.delete(delay_key(order), None).await?;
+        if DELAYS.exists(&self.mesh, &delay_id(order)).await? {
+            DELAYS.delete(&delay_id(order)).apply(&self.mesh).await?;
         }
-        Ok(self.mesh.delete(order_key(order), actor.cloned()).await?.durability)
+        self.apply(ORDERS.delete(&order_id(order)), actor).await
+    }
+
+    async fn apply(&self, write: Write, actor: Option<&Actor>) -> Result<Durability, CertificateError> {
+        let write = if let Some(actor) = actor { write.by(actor.clone()) } else { write };
+        Ok(write.apply(&self.mesh).await?.durability)
     }
 }
 
@@ -156,15 +175,10 @@ fn secret_name(origin: Origin, name: &str) -> String {
     format!("{CERTIFICATES}{}:{name}", origin.as_str())
 }
 
-fn order_key(order: &Order) -> Key {
-    Key::global(TABLE, format!("{ORDERS}{}/{}", order.directory, order.name))
+fn order_id(order: &Order) -> String {
+    format!("{ORDER_PREFIX}{}/{}", order.directory, order.name)
 }
 
-fn delay_key(order: &Order) -> Key {
-    Key::global(TABLE, format!("{ORDERS}{}/{}/delay", order.directory, order.name))
-}
-
-fn parse_order(row: &Row) -> Option<Order> {
-    let order: Order = row.body.parse().ok()?;
-    (order.v == model::FORMAT && names::is_dns_name(&order.name) && order_key(&order) == row.key).then_some(order)
+fn delay_id(order: &Order) -> String {
+    format!("{}/delay", order_id(order))
 }

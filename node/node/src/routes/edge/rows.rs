@@ -4,21 +4,43 @@
 //! A route that this build cannot read answers 503. Leaving it out would hand its requests to a
 //! broader route, which may lack its authentication.
 
+use base::tables::{Damage, Format, Ids, Owner, Record, Table, require};
 use client::Problem;
 use client::view::ProxySettings;
 use p2p::Mesh;
-use p2p::table::{Body, Key, Row, Table};
+use p2p::table::{Body, Key};
 use routes::middleware::Middleware;
 use routes::route::{Kind, Source};
 use routes::{Route, Rule};
+use serde::de::Error as _;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
 const VERSION: u32 = 1;
 pub(crate) const ROUTE_PREFIX: &str = "route/";
-const SETTINGS: &str = "settings";
+pub(crate) const SETTINGS_ID: &str = "settings";
 const PRIORITY_MAX: i64 = i64::MAX;
+
+/// The routes, by name. Use [`read`] for routes that are served: it trusts no name in a body.
+pub(crate) static ROUTES: Record<(Route, Origin)> = Record {
+    table: Table::ROUTE,
+    ids: Ids::Below(ROUTE_PREFIX),
+    format: Format { decode: decode_route, encode: encode_route, is_slow: false },
+    check: |_, _| Ok(()),
+    owner: Owner::User,
+};
+/// The settings of all proxies, under [`SETTINGS_ID`].
+pub(crate) static SETTINGS: Record<SettingsRow> = Record {
+    table: Table::ROUTE,
+    ids: Ids::Matching(|id| id == SETTINGS_ID),
+    format: Format::JSON,
+    check: |_, row| {
+        require(row.v == VERSION, "it has another version")?;
+        Ok(row.settings.check().map_err(serde_json::Error::custom)?)
+    },
+    owner: Owner::User,
+};
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -44,9 +66,15 @@ pub(crate) struct Origin {
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct SettingsRow {
+pub(crate) struct SettingsRow {
     v: u32,
     settings: ProxySettings,
+}
+
+impl From<ProxySettings> for SettingsRow {
+    fn from(settings: ProxySettings) -> Self {
+        Self { v: VERSION, settings }
+    }
 }
 
 /// The content of the table.
@@ -66,11 +94,7 @@ impl Default for Stored {
 }
 
 pub(crate) fn route_key(name: &str) -> Key {
-    Key::global(Table::ROUTE, format!("{ROUTE_PREFIX}{name}"))
-}
-
-pub(crate) fn settings_key() -> Key {
-    Key::global(Table::ROUTE, SETTINGS)
+    ROUTES.key(name)
 }
 
 /// Returns the names in `route` that a new service could have.
@@ -84,71 +108,53 @@ pub(crate) fn server_names(route: &Route) -> BTreeSet<String> {
 }
 
 pub(crate) fn route_body(route: &Route) -> Body {
-    route_body_with(route, Origin::default())
-}
-
-pub(crate) fn route_body_with(route: &Route, Origin { unbound, is_confined }: Origin) -> Body {
-    let row = RouteRow { v: VERSION, hosts: route.rule.hosts(), route: route.clone(), unbound, is_confined };
-    Body::json(&row).expect("the value serializes to JSON")
-}
-
-pub(crate) fn settings_body(settings: ProxySettings) -> Body {
-    Body::json(&SettingsRow { v: VERSION, settings }).expect("the value serializes to JSON")
+    ROUTES.body(&(route.clone(), Origin::default()))
 }
 
 /// Reads the table.
 pub(crate) async fn read(mesh: &Mesh) -> Result<Stored, p2p::mesh::Error> {
-    let mut stored = Stored::default();
-    for Row { key, body, deleted, .. } in mesh.rows_with(Table::ROUTE, "", true).await? {
-        match key.id.strip_prefix(ROUTE_PREFIX) {
-            _ if deleted => {}
-            Some(name) => {
-                if let Some((route, origin)) = route(name, &body) {
-                    stored.routes.push(route);
-                    stored.origins.insert(name.to_owned(), origin);
-                }
-            }
-            None if key.id == SETTINGS => stored.settings = settings(&body),
-            None => {}
-        }
+    let mut stored = Stored { settings: settings(mesh).await?, ..Stored::default() };
+    for (name, (route, origin)) in ROUTES.list(mesh).await? {
+        stored.origins.insert(name.clone(), origin);
+        stored.routes.push(Route { name, source: Source::Command, ..route });
     }
-    stored.routes.sort_by(|one, other| one.name.cmp(&other.name));
     Ok(stored)
 }
 
 /// Reads only the settings. Fails if this build cannot read them.
 pub(crate) async fn read_settings(mesh: &Mesh) -> Result<ProxySettings, Problem> {
-    let Some(row) = mesh.get(settings_key()).await? else { return Ok(ProxySettings::default()) };
-    settings(&row.body).map_err(|cause| {
+    settings(mesh).await?.map_err(|cause| {
         Problem::failed(format!("failed to read the stored settings of the proxy: {cause}; upgrade shoal on this node"))
     })
 }
 
-fn settings(body: &Body) -> Result<ProxySettings, String> {
-    let SettingsRow { v, settings } = body.parse().map_err(|error| error.to_string())?;
-    check_version(v)?;
-    settings.check().map_err(|error| error.to_string())?;
-    Ok(settings)
+async fn settings(mesh: &Mesh) -> Result<Result<ProxySettings, String>, p2p::mesh::Error> {
+    let row = SETTINGS.entry(mesh, SETTINGS_ID).await?.value.map_err(|damage| damage.to_string());
+    Ok(row.map(|row| row.map(|row| row.settings).unwrap_or_default()))
 }
 
-fn check_version(version: u32) -> Result<(), String> {
-    if version == VERSION { Ok(()) } else { Err(format!("unsupported row version {version}, expected {VERSION}")) }
+fn encode_route(value: &(Route, Origin)) -> Vec<u8> {
+    let (route, Origin { unbound, is_confined }) = value.clone();
+    let row = RouteRow { v: VERSION, hosts: route.rule.hosts(), route, unbound, is_confined };
+    serde_json::to_vec(&row).expect("the value serializes to JSON")
 }
 
 /// Returns the route in a row, or a route with a fault that takes at least the same requests.
-pub(super) fn route(name: &str, body: &Body) -> Option<(Route, Origin)> {
-    let read = body.parse::<RouteRow>().map_err(|error| error.to_string());
-    let read = read.and_then(|RouteRow { v, hosts: _, route, unbound, is_confined }| {
-        check_version(v).map(|()| (route, Origin { unbound, is_confined }))
-    });
-    let (route, origin) = read.map_or_else(|cause| Some((blocking_route(body, &cause)?, Origin::default())), Some)?;
-    Some((Route { name: name.to_owned(), source: Source::Command, ..route }, origin))
+pub(super) fn decode_route(body: &[u8]) -> Result<(Route, Origin), Damage> {
+    let cause = match serde_json::from_slice::<RouteRow>(body) {
+        Ok(RouteRow { v: VERSION, hosts: _, route, unbound, is_confined }) => {
+            return Ok((route, Origin { unbound, is_confined }));
+        }
+        Ok(row) => format!("unsupported row version {}, expected {VERSION}", row.v),
+        Err(error) => error.to_string(),
+    };
+    Ok((blocking_route(body, &cause).ok_or(Damage::Invalid("it holds no route"))?, Origin::default()))
 }
 
 /// Builds a route that answers 503 from the parts of a row that are readable: its rule, or else its
 /// hosts. If neither is readable, the route takes every request.
-fn blocking_route(body: &Body, cause: &str) -> Option<Route> {
-    let row: Value = body.parse().unwrap_or_default();
+fn blocking_route(body: &[u8], cause: &str) -> Option<Route> {
+    let row: Value = serde_json::from_slice(body).unwrap_or_default();
     let fault = format!("failed to read the stored route: {cause}; upgrade shoal on this node, or remove the route");
     let old = &row["route"];
     let (kind, anything) =

@@ -144,7 +144,7 @@ fn a_later_service_does_not_hide_the_container_of_a_stored_route() {
     route.middlewares = serde_json::from_value(json!([{"forward_auth": {"address": "http://shop_web"}}])).unwrap();
     let containers = [container("shop", "web", 1, &[])];
     let origin = rows::Origin { unbound: rows::server_names(&route), is_confined: false };
-    let (_, later) = rows::route("r", &rows::route_body_with(&route, origin)).unwrap();
+    let (_, later) = rows::decode_route(&rows::ROUTES.body(&(route.clone(), origin)).0).unwrap();
     let earlier = rows::Origin::default();
     for (project, origin, expected) in
         [(Some("shop"), &later, "shop-web-1"), (None, &later, "shop_web.1"), (Some("shop"), &earlier, "shop_web.1")]
@@ -334,8 +334,8 @@ fn only_an_operator_stores_a_route_that_reaches_a_service_on_the_host() {
     let targets = serde_json::from_value(json!([{"endpoint": {"service": "test_web", "port": 22}, "weight": 1}]));
     let route = Route { targets: targets.unwrap(), ..project_route() };
     for is_confined in [true, false] {
-        let body = rows::route_body_with(&route, rows::Origin { is_confined, ..rows::Origin::default() });
-        let (mut route, origin) = rows::route("test-a", &body).unwrap();
+        let body = rows::ROUTES.body(&(route.clone(), rows::Origin { is_confined, ..rows::Origin::default() }));
+        let (mut route, origin) = rows::decode_route(&body.0).unwrap();
         plan::apply_origin(&mut route, &origin, &names, &[]);
         assert_eq!(route.targets.is_empty(), is_confined, "{route:?}");
     }
@@ -444,7 +444,7 @@ fn another_project_does_not_answer_for_a_stopped_container() {
 fn an_unreadable_row_blocks_at_least_its_own_requests() {
     let route = Route::from_address("shop.test/admin").unwrap();
     let mut row: Value = rows::route_body(&route).parse().unwrap();
-    let read = |row: &Value| rows::route(&route.name, &Body::json(row).unwrap()).unwrap().0;
+    let read = |row: &Value| rows::decode_route(&Body::json(row).unwrap().0).unwrap().0;
     assert_eq!(read(&row), route);
     row["route"]["middlewares"] = json!([{"from_a_newer_release": {}}]);
     assert_eq!((read(&row).rule, read(&row).fault.is_some()), (route.rule.clone(), true));
@@ -464,7 +464,7 @@ fn no_host_makes_an_unreadable_row_block_other_hosts() {
     for rule in [BREAKING_HOST.to_owned(), format!("Host({many})"), "Host(`a/b\n`)".to_owned()] {
         let route = Route::new("test-a", rule.parse().unwrap());
         let mut row: Value = rows::route_body(&route).parse().unwrap();
-        let read = |row: &Value| rows::route(&route.name, &Body::json(row).unwrap()).unwrap().0;
+        let read = |row: &Value| rows::decode_route(&Body::json(row).unwrap().0).unwrap().0;
         assert_eq!(read(&row), route);
         row["route"]["rule"] = "Newer(`a`)".into();
         assert_eq!(read(&row).rule.required_hosts(), route.rule.required_hosts());
