@@ -296,9 +296,8 @@ async fn refuse_double(mesh: &Mesh, name: &str) -> Result<(), NodeError> {
 pub(crate) mod tests {
     use super::*;
     use crate::host::idle::Idle;
-    use p2p::table::{Key, Table};
+    use base::tables::shared::NODE_FACTS;
     use scheduler::workload::Inventory;
-    use service::NodeFacts;
 
     pub(crate) fn options(folder: &std::path::Path) -> Options {
         let mesh = p2p::mesh::Config {
@@ -360,11 +359,9 @@ pub(crate) mod tests {
         let process = Process::start(options(folder.path()), None, engine, journal()).await.unwrap();
         let pulled = Inventory { images: vec!["sha256:0123".to_owned()], ..Inventory::default() };
         *idle.inventory.lock().unwrap() = pulled;
-        let key = Key::owned(Table::NODE_FACTS, process.context.mesh.id(), "");
-        let is_listed = async || {
-            let row = process.context.mesh.get(key.clone()).await.unwrap().unwrap();
-            row.body.parse::<NodeFacts>().unwrap().images.contains("0123")
-        };
+        let mesh = &process.context.mesh;
+        let is_listed =
+            async || NODE_FACTS.get(mesh, &mesh.id().to_string()).await.unwrap().unwrap().images.contains("0123");
         let published = async {
             while !is_listed().await {
                 tokio::time::sleep(Duration::from_millis(20)).await;

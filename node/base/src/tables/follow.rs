@@ -30,7 +30,9 @@ impl Feed {
         Ok((Self::new(mesh, table), mesh.signal(table, Box::new(|_| true)).await?))
     }
 
-    fn new(mesh: &Mesh, table: Table) -> Self {
+    /// Returns the feed alone, for a controller that wakes on the table.
+    #[must_use]
+    pub fn new(mesh: &Mesh, table: Table) -> Self {
         Self { mesh: mesh.clone(), table, changes: None, keys: KnownKeys::default() }
     }
 

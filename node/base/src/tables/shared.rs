@@ -70,6 +70,10 @@ pub static STACKS: Record<StackRow> = Record {
 pub static QUOTAS: Record<QuotaRow> =
     Record { table: Table::QUOTA, ids: Ids::All, format: Format::JSON, check: |_, _| Ok(()), owner: Owner::User };
 
+/// The values of `shoal kv`, by key.
+pub static KV: Record<Vec<u8>> =
+    Record { table: Table::KV, ids: Ids::All, format: Format::BYTES, check: |_, _| Ok(()), owner: Owner::User };
+
 /// The descriptions of nodes, by node id.
 pub static NODE_FACTS: Record<NodeFacts> =
     Record { table: Table::NODE_FACTS, ids: Ids::All, format: Format::JSON, check: |_, _| Ok(()), owner: Owner::Node };

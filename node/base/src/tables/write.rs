@@ -160,6 +160,11 @@ impl<T: Send + 'static> Record<T> {
         Condition { key: self.key(id), test: Box::new(test) }
     }
 
+    /// Like [`Self::when`], for a test of the row's version or bytes.
+    pub fn when_row(&self, id: &str, test: impl FnOnce(Option<Row>) -> bool + Send + Sync + 'static) -> Condition {
+        Condition { key: self.key(id), test: Box::new(test) }
+    }
+
     /// Returns the condition that there is no row `id`.
     pub fn absent(&self, id: &str) -> Condition {
         Condition::version_is(self.key(id), None)

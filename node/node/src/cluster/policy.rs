@@ -65,7 +65,8 @@ pub(crate) async fn read(mesh: &Mesh, id: &str) -> (NodeId, Option<NodePolicy>) 
 
 /// Returns the policy that takes the place of an unreadable row. It keeps a drain that is legible.
 fn stand_in(body: &Body) -> NodePolicy {
-    let is_drained = body.parse::<serde_json::Value>().is_ok_and(|row| row["availability"] == "drain");
+    let is_drained =
+        serde_json::from_slice::<serde_json::Value>(&body.0).is_ok_and(|row| row["availability"] == "drain");
     let availability = if is_drained { Availability::Drain } else { Availability::Pause };
     NodePolicy { v: 1, availability, is_unreadable: true, ..NodePolicy::default() }
 }

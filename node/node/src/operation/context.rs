@@ -368,8 +368,12 @@ impl Context {
         if !write.is_deletion() {
             Box::pin(super::deleted_rows::check_new_row(&self.mesh, &call.rights, write.key())).await?;
         }
+        self.apply(write.by(call.actor.clone())).await
+    }
+
+    /// Applies a write through [`Self::confirm`], and adds no audit entry.
+    pub(super) async fn apply(&self, write: base::tables::Write) -> Result<Written, Problem> {
         let mesh = self.mesh.clone();
-        let write = write.by(call.actor.clone());
         self.confirm(Box::pin(async move { write.apply(&mesh).await })).await
     }
 

@@ -2,9 +2,9 @@
 
 use super::context::{Call, Context, Operation, durability_name};
 use super::services::view::lookup;
+use base::tables::shared::ROLLOUTS;
 use client::view::{Done, JobView};
 use client::{Problem, request};
-use p2p::table::{Body, Key, Table};
 use scheduler::core::Core;
 use scheduler::core::runs::RunView;
 use scheduler::schedule::{request_run, set_paused};
@@ -92,10 +92,7 @@ async fn change_log<T: Send + 'static>(
     };
     let (name, row, result) = context.query(query).await??;
     context.audit(&call.about([&name]), &format!("{verb} job {name}")).await?;
-    let mesh = context.mesh.clone();
-    let key = Key::global(Table::ROLLOUT, &name);
-    let body = Body::json(&row).expect("the value serializes to JSON");
-    let written = context.confirm(Box::pin(async move { mesh.put(key, body).await })).await?;
+    let written = context.apply(ROLLOUTS.put(&name, &row)).await?;
     let subject = name.clone();
     let log = row.runs.unwrap_or_default();
     let has_arrived = move |known: &RunLog| {

@@ -4,9 +4,10 @@ use super::answer::AnswerStream;
 use super::context::{Call, Context, Operation, Principal, durability_name};
 use super::stream;
 use super::tokens::without_secrets;
+use base::tables::shared::KV;
 use client::view::{Done, KvView, RowView};
 use client::{Binary, Problem, request};
-use p2p::table::{Body, Key, Row, Table, Version};
+use p2p::table::{Row, Table, Version};
 use serde_json::{Value, json};
 use std::sync::Arc;
 
@@ -27,7 +28,7 @@ impl Operation for request::Rows {
 /// Converts a row for display. The body is included if it is JSON or UTF-8 text.
 pub(super) fn shown(row: &Row) -> RowView {
     let text = || std::str::from_utf8(&row.body.0).ok().map(Value::from);
-    let mut body = if row.deleted { None } else { row.body.parse().ok().or_else(text) };
+    let mut body = if row.deleted { None } else { serde_json::from_slice::<Value>(&row.body.0).ok().or_else(text) };
     if row.key.table == Table::API_TOKEN {
         body = body.and_then(without_secrets);
     }
@@ -56,40 +57,34 @@ impl Operation for request::KvList {
 
 impl Operation for request::KvGet {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Binary, Problem> {
-        let key = self.key.as_str();
-        let row = context.mesh.get(Key::global(Table::KV, key)).await?;
-        let row = row.ok_or_else(|| Problem::not_found(format!("there is no key {key}")))?;
-        Ok(Binary(row.body.0))
+        let value = KV.get(&context.mesh, &self.key).await?;
+        value.map(Binary).ok_or_else(|| Problem::not_found(format!("there is no key {}", self.key)))
     }
 }
 
 impl Operation for request::KvPut {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<KvView, Problem> {
-        let key = Key::global(Table::KV, &self.key);
         if let Err(problem) = super::confine::check_new_key(context, call, &self.key)
-            && context.mesh.get(key.clone()).await?.is_none()
+            && !KV.exists(&context.mesh, &self.key).await?
         {
             return Err(problem);
         }
         super::store_shares::check_table_key(context, call, &self.key, self.body.0.len()).await?;
-        let body = Body(self.body.0);
         let over = self.over;
-        let wanted = key.clone();
-        let check = move |get: &dyn Fn(&Key) -> Option<Row>| {
-            over.is_none_or(|over| over == get(&wanted).map_or_else(|| ABSENT.to_owned(), |row| version(&row)))
-        };
-        let written = context.put_if(call, key, body, check).await?;
+        let is_expected = KV.when_row(&self.key, move |row| {
+            over.is_none_or(|over| over == row.map_or_else(|| ABSENT.to_owned(), |row| version(&row)))
+        });
+        let written = context.write(call, KV.put(&self.key, &self.body.0).only_if(is_expected)).await?;
         Ok(view(&written.row, Some(durability_name(written.durability))))
     }
 }
 
 impl Operation for request::KvDelete {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
-        let key = Key::global(Table::KV, &self.key);
-        if context.mesh.get(key.clone()).await?.is_none() {
+        if !KV.exists(&context.mesh, &self.key).await? {
             return Err(Problem::not_found(format!("there is no key {}", self.key)));
         }
-        let written = context.delete(call, key).await?;
+        let written = context.write(call, KV.delete(&self.key)).await?;
         let durability = Some(durability_name(written.durability));
         Ok(Done { subject: self.key, durability, count: None })
     }

@@ -8,17 +8,18 @@ use crate::cluster::naming::is_called;
 use crate::cluster::{capacity, policy};
 use crate::journal::{self, Subject};
 use base::controller::ControllerStatus;
+use base::tables::shared::NODE_POLICIES;
+use base::tables::{Format, Ids, Owner, Record, Table};
 use client::view::{ConflictView, ControllerView, Done, HealthView, MemberView, StatusView, TokenMade};
 use client::{Problem, ProblemKind, Text, request};
 use p2p::admission::{REVOKED_SUFFIX, Token};
 use p2p::mesh::{Alarm, Conflict, Error, TokenOptions};
-use p2p::table::{Key, Row, Table};
 use scheduler::condition::Condition;
 use scheduler::core::{Core, Event};
 use scheduler::disruption::{Departure, DisruptionPlan};
-use serde_json::Value;
+use serde_json::{Map, Value};
 use service::{Absence, NodeId, Path};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,6 +27,16 @@ use std::time::Duration;
 const RETIRE_WITHIN: Duration = Duration::from_secs(20);
 /// Interval at which a leaving node checks whether its containers have stopped.
 const RETIRE_POLL: Duration = Duration::from_millis(50);
+
+/// The join tokens, by id. They are untyped, so that those of a newer version can be listed and
+/// revoked.
+static TOKENS: Record<Map<String, Value>> = Record {
+    table: Table::TOKEN,
+    ids: Ids::Matching(|id| !id.ends_with(REVOKED_SUFFIX)),
+    format: Format::JSON,
+    check: |_, _| Ok(()),
+    owner: Owner::Mesh,
+};
 
 impl Operation for request::Status {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<StatusView, Problem> {
@@ -145,7 +156,7 @@ pub(super) async fn remove_member(
     // Ignore errors, because the node may have no such settings.
     let id = node.to_string();
     for key in [policy::availability_key(&id), policy::labels_key(&id)] {
-        let _ = context.mesh.delete(key, None).await;
+        let _ = NODE_POLICIES.delete(&key.id).apply(&context.mesh).await;
     }
     if had_keys {
         // The keys on its disk could sign a session of any user.
@@ -253,21 +264,13 @@ impl Operation for request::TokenCreate {
 
 impl Operation for request::TokenList {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<Value>, Problem> {
-        let rows = context.mesh.rows(Table::TOKEN).await?;
-        let revoked: BTreeSet<&str> = rows.iter().filter_map(|row| row.key.id.strip_suffix(REVOKED_SUFFIX)).collect();
-        // Read the stored tokens as untyped JSON, so that tokens in a newer version's format can
-        // still be listed and revoked.
-        let shown = |row: &Row| {
-            let mut value: serde_json::Value = row.body.parse().ok()?;
-            let fields = value.as_object_mut()?;
-            let _ = fields.insert("id".to_owned(), row.key.id.clone().into());
-            if revoked.contains(row.key.id.as_str()) {
-                let _ = fields.insert("revoked".to_owned(), true.into());
-            }
-            Some(value)
-        };
-        let tokens: Vec<serde_json::Value> =
-            rows.iter().filter(|row| !row.key.id.ends_with(REVOKED_SUFFIX)).filter_map(shown).collect();
+        let mut tokens = Vec::new();
+        for (id, mut fields) in TOKENS.list(&context.mesh).await? {
+            let is_revoked = TOKENS.exists(&context.mesh, &format!("{id}{REVOKED_SUFFIX}")).await?;
+            fields.insert("id".to_owned(), id.into());
+            fields.extend(is_revoked.then(|| ("revoked".to_owned(), Value::Bool(true))));
+            tokens.push(Value::Object(fields));
+        }
         Ok(tokens)
     }
 }
@@ -275,7 +278,7 @@ impl Operation for request::TokenList {
 impl Operation for request::TokenRevoke {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let id = self.id.as_str();
-        if context.mesh.get(Key::global(Table::TOKEN, id)).await?.is_none() {
+        if !TOKENS.exists(&context.mesh, id).await? {
             return Err(Problem::not_found(format!("no token {id}; `shoal mesh token ls` lists them")));
         }
         context.mesh.token_revoke(id, call.actor.clone()).await?;

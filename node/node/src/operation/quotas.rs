@@ -6,13 +6,14 @@
 
 use super::context::{Call, Context, Operation, durability_name};
 use access::directory::Project;
+use base::tables::shared::{QUOTAS, SERVICES};
 use client::view::{Done, QuotaView};
 use client::{Problem, request};
-use p2p::table::{Body, Key, Row, Table};
+use p2p::table::{Key, Row};
 use scheduler::core::{Core, Event};
 use scheduler::quota::{Usage, excess};
 use serve::limiter::Permit;
-use service::{Quota, QuotaRow, Service, ServiceError, ServiceRow, ServiceSpec};
+use service::{Quota, QuotaRow, Service, ServiceError, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -35,11 +36,10 @@ impl Operation for request::QuotaSet {
 impl Operation for request::QuotaRemove {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let Self { stack } = self;
-        let key = Key::global(Table::QUOTA, &stack);
-        if context.mesh.get(key.clone()).await?.is_none() {
+        if !QUOTAS.exists(&context.mesh, &stack).await? {
             return Err(Problem::not_found(format!("stack {stack} has no quota; `shoal stack quota ls` lists them")));
         }
-        let written = context.delete(call, key).await?;
+        let written = context.write(call, QUOTAS.delete(&stack)).await?;
         let gone = stack.clone();
         context.wait_until(move |core| !core.quotas().contains_key(&gone)).await;
         Ok(Done { subject: stack, durability: Some(durability_name(written.durability)), count: None })
@@ -112,15 +112,15 @@ pub(super) async fn check_release(
 /// could otherwise prevent every restore.
 pub(super) async fn check_restore(context: &Context, saved: &[Row], wanted: &BTreeSet<Key>) -> Result<(), Problem> {
     let mut stacks: BTreeMap<String, Vec<Service>> = BTreeMap::new();
-    for row in saved.iter().filter(|row| row.key.table == Table::SERVICE && wanted.contains(&row.key)) {
-        let Some(service) = row.body.parse::<ServiceRow>().ok().and_then(|row| row.accept().ok()) else { continue };
+    for row in saved.iter().filter(|row| wanted.contains(&row.key)) {
+        let Some(service) = SERVICES.parse(row).ok().and_then(|row| row.accept().ok()) else { continue };
         // A restore runs no job again.
         if let Some(stack) = service.spec.stack().filter(|_| !service.spec.runs_once()).map(str::to_owned) {
             stacks.entry(stack).or_default().push(service);
         }
     }
     for (stack, services) in stacks {
-        let has_quota = saved.iter().any(|row| row.key.table == Table::QUOTA && row.key.id == stack);
+        let has_quota = saved.iter().any(|row| QUOTAS.id(&row.key) == Some(stack.as_str()));
         if !has_quota && context.fleet.owner_id(&stack).is_none() {
             check(context, &stack, services, Vec::new(), None).await?;
         }
@@ -187,8 +187,7 @@ pub(super) async fn stored(context: &Context, stack: &str) -> Result<Option<Quot
 
 /// Writes the quota of a stack, and waits until the checks use it.
 pub(super) async fn store(context: &Context, call: &Call, stack: &str, quota: Quota) -> Result<(), Problem> {
-    let body = Body::json(&QuotaRow { v: 1, quota }).expect("the value serializes to JSON");
-    context.put_if(call, Key::global(Table::QUOTA, stack), body, |_| true).await?;
+    context.write(call, QUOTAS.put(stack, &QuotaRow { v: 1, quota })).await?;
     let stack = stack.to_owned();
     context.wait_until(move |core| core.quotas().get(&stack) == Some(&quota)).await;
     Ok(())

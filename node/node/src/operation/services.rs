@@ -17,9 +17,11 @@ use super::context::{Call, Context, Operation, durability_name};
 use crate::host::traits::Images;
 use crate::images::pin::pin as pin_image;
 use admission::{check_template, free_id, held_ports, one_at_a_time, pinned, select_versions, settle_ports};
+use base::tables::Condition;
+use base::tables::shared::{ROLLOUTS, SERVICES};
 use client::view::{Deployment, Done, PinView, ServiceView};
 use client::{Problem, request};
-use p2p::table::{Body as RowBody, Key, Row, Table};
+use p2p::table::{Row, Table};
 use scheduler::core::Core;
 use scheduler::disruption;
 use service::history::{History, RevisionOutcome, RevisionSummary, RollbackError};
@@ -63,7 +65,7 @@ impl ServiceWrite for request::ServiceCreate {
         let checked = spec.check_creation().and_then(|()| spec.clone().accept_new());
         checked.map_err(Problem::refused)?;
         let name = spec.name.clone();
-        if context.mesh.get(Key::global(Table::SERVICE, &name)).await?.is_some() {
+        if SERVICES.exists(&context.mesh, &name).await? {
             return Err(Problem::conflict(format!(
                 "service {name} exists; change it with `shoal service update {name}`"
             )));
@@ -251,8 +253,8 @@ impl ServiceWrite for request::ServiceRollback {
         let Stored { row: before, outcome, is_paused: _ } = stored(context, &self.name).await?;
         let number = self.revision;
         let current = before.clone();
-        let target = context.handle.query(move |core: &Core, _| core.rollback_target(&current, number)).await;
-        let mut target = target.ok_or_else(Problem::ending)?.map_err(|error| no_rollback(&before.spec.name, &error))?;
+        let target = context.query(move |core: &Core, _| core.rollback_target(&current, number)).await?;
+        let mut target = target.map_err(|error| no_rollback(&before.spec.name, &error))?;
         target.spec.take_project(&before.spec);
         let unproven = (target.outcome != RevisionOutcome::Healthy).then(|| {
             format!("revision {} is not known to be healthy (outcome: {})", target.origin.number, target.outcome.word())
@@ -290,15 +292,11 @@ fn no_rollback(name: &str, error: &RollbackError) -> Problem {
     })
 }
 
-/// A function that looks up a row of the replicated table by key.
-pub(super) type Lookup<'a> = dyn Fn(&Key) -> Option<Row> + 'a;
-
 /// Returns the precondition for a conditional write: the service's stored record must still equal
 /// `before`. If `before` is `None`, the service must not exist.
-fn is_unchanged(name: &str, before: Option<&ServiceRow>) -> impl FnOnce(&Lookup<'_>) -> bool + Send + use<> {
-    let key = Key::global(Table::SERVICE, name);
+fn is_unchanged(name: &str, before: Option<&ServiceRow>) -> Condition {
     let before = before.cloned();
-    move |get| get(&key).and_then(|row| row.body.parse::<ServiceRow>().ok()) == before
+    SERVICES.when_readable(name, move |stored| stored == before)
 }
 
 /// A service update: the stored service record before and after the update, and the validated new
@@ -369,22 +367,12 @@ async fn commit(
             failed: BTreeSet::new(),
             runs: None,
         };
-        let mesh = context.mesh.clone();
-        let key = Key::global(Table::ROLLOUT, &name);
-        let body = RowBody::json(&rollout).expect("the value serializes to JSON");
-        // The rollout record must be stored before the service record. Poll its write once, which
-        // puts it in the write queue ahead of the service record. Do not await it yet, because the
-        // service write would then have to wait for the rollout record to be replicated.
-        let check = is_unchanged(&name, Some(before));
-        let mut put = Box::pin(async move { mesh.put_if(None, key, body, check).await });
-        match futures::poll!(&mut put) {
-            std::task::Poll::Ready(done) => drop(done?),
-            std::task::Poll::Pending => {
-                let (durability, _) =
-                    futures::try_join!(write(context, call, admitted, Some(before)), context.confirm(put))?;
-                return written(context, &name, durability, warnings).await;
-            }
-        }
+        // The rollout record is queued ahead of the service record, which must not wait until the
+        // rollout record is replicated.
+        let put = ROLLOUTS.put(&name, &rollout).only_if(is_unchanged(&name, Some(before)));
+        let put = Box::pin(put.begin(&context.mesh).await?);
+        let (durability, _) = futures::try_join!(write(context, call, admitted, Some(before)), context.confirm(put))?;
+        return written(context, &name, durability, warnings).await;
     }
     let durability = write(context, call, admitted, Some(before)).await?;
     written(context, &name, durability, warnings).await
@@ -396,10 +384,10 @@ pub(super) async fn take_lost(context: &Context, call: &Call, id: &str) -> Resul
     let conflicts = context.mesh.conflicts().await?;
     let mut fits = conflicts.iter().filter(|conflict| conflict.id.starts_with(id));
     let (Some(conflict), None) = (fits.next(), fits.next()) else { return Ok(None) };
-    if conflict.key.table != Table::SERVICE || conflict.lost.deleted || conflict.stands.is_none() {
+    if conflict.lost.deleted || conflict.stands.is_none() {
         return Ok(None);
     }
-    let Ok(mut lost) = conflict.lost.body.parse::<ServiceRow>() else { return Ok(None) };
+    let Ok(mut lost) = SERVICES.parse(&conflict.lost) else { return Ok(None) };
     let Stored { row: before, outcome, is_paused: _ } = stored(context, &conflict.key.id).await?;
     lost.spec.take_project(&before.spec);
     lost.spec.number_job_run(&before.spec);
@@ -418,10 +406,9 @@ pub(super) async fn restore(
     saved: &Row,
     dry_run: bool,
 ) -> Result<Option<ServiceView>, Problem> {
-    let refused = |detail: String| Problem::refused(detail);
     let Stored { row: before, outcome, is_paused: _ } = stored(context, &saved.key.id).await?;
-    let saved = saved.body.parse::<ServiceRow>().ok().filter(|row| row.spec.name == before.spec.name);
-    let mut saved = saved.ok_or_else(|| refused("its row in the backup is malformed".to_owned()))?;
+    let saved = SERVICES.parse(saved).ok().filter(|row| row.spec.name == before.spec.name);
+    let mut saved = saved.ok_or_else(|| Problem::refused("its row in the backup is malformed"))?;
     saved.spec.take_project(&before.spec);
     // As in an update, a service that stays autoscaled keeps its first count.
     if saved.spec.autoscale.is_some() && before.spec.autoscale.is_some() {
@@ -433,8 +420,8 @@ pub(super) async fn restore(
         return Ok(None);
     }
     confine::check_safeguards(context, &saved.spec, Some(&before.spec))?;
-    saved.spec.check_mode_change(&before.spec).map_err(|error| refused(error.to_string()))?;
-    let service = saved.accept().map_err(|error| refused(error.to_string()))?;
+    saved.spec.check_mode_change(&before.spec).map_err(Problem::refused)?;
+    let service = saved.accept().map_err(Problem::refused)?;
     let is_current = before.accept().is_ok_and(|old| old.revision == service.revision);
     let state = (!is_current).then_some(RolloutState::Updating);
     let mut row = before.updated(saved.spec, outcome, context.clock.unix_ms());
@@ -449,23 +436,18 @@ impl ServiceWrite for request::ServiceRemove {
             Ok(stored) => (stored.row.spec.name, stored.row.spec.ports),
             // The scheduler does not list a service whose record this version cannot parse. Look in
             // the replicated table directly, so that such a service can still be removed.
-            Err(problem) => match context.mesh.get(Key::global(Table::SERVICE, &self.name)).await? {
-                Some(row) if !row.deleted => (row.key.id, Vec::new()),
-                _ => return Err(problem),
-            },
+            Err(_) if SERVICES.exists(&context.mesh, &self.name).await? => (self.name.clone(), Vec::new()),
+            Err(problem) => return Err(problem),
         };
         confine::check_removal(context, call, std::slice::from_ref(&name)).await?;
-        let key = Key::global(Table::SERVICE, &name);
-        let written = context.delete(call, key).await?;
+        let written = context.write(call, SERVICES.delete(&name)).await?;
         let gone = name.clone();
         context.wait_until(move |core| core.service(&gone).is_none()).await;
         if !ports.is_empty() {
             context.network.ports_released().await;
         }
-        let rollout = Key::global(Table::ROLLOUT, &name);
-        if context.mesh.get(rollout.clone()).await?.is_some() {
-            let mesh = context.mesh.clone();
-            context.confirm(Box::pin(async move { mesh.delete(rollout, None).await })).await?;
+        if ROLLOUTS.exists(&context.mesh, &name).await? {
+            context.apply(ROLLOUTS.delete(&name)).await?;
         }
         let durability = Some(durability_name(written.durability));
         Ok(Done { subject: name, durability, count: None })
@@ -498,13 +480,11 @@ async fn write(
         signed
     };
     let signed = context.query(sign).await?;
-    let body = RowBody::json(&signed).expect("the value serializes to JSON");
+    let bytes = SERVICES.body(&signed).0.len();
     // The spec names the project, because a controller writes the services of a stack.
-    super::store_shares::check_object(context, row.spec.project(), Table::SERVICE, &row.spec.name, Some(body.0.len()))
-        .await?;
-    let key = Key::global(Table::SERVICE, &row.spec.name);
-    let check = is_unchanged(&row.spec.name, before);
-    let written = context.put_if(call, key, body, check).await?;
+    super::store_shares::check_object(context, row.spec.project(), Table::SERVICE, &row.spec.name, Some(bytes)).await?;
+    let put = SERVICES.put(&row.spec.name, &signed).only_if(is_unchanged(&row.spec.name, before));
+    let written = context.write(call, put).await?;
     context.process().claims.settle(row.spec.project(), &row.spec.template.container.image);
     // The response is built from the scheduler's state, which lags behind the replicated table.
     // Wait until the scheduler has seen this version of the service or a newer one.

@@ -33,6 +33,7 @@ use super::{confine, secrets};
 use crate::host::traits::Images;
 use crate::images::pin;
 use access::{Message, ProjectRole};
+use base::tables::shared::STACKS;
 use client::request::{ServiceCreate, ServiceRemove, ServiceUpdate, StackDeploy, StackRemove};
 use client::view::{FileView, ServiceView, StackAction, StackChange, StackStep};
 use client::{Problem, ProblemKind};
@@ -42,7 +43,7 @@ use scheduler::core::Core;
 use service::{FileKind, STACK_LABEL, ServiceRow, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use store::{Definition, Stored};
+use store::Definition;
 
 impl Operation for StackDeploy {
     async fn run(mut self, context: &Arc<Context>, call: &Call) -> Result<StackChange, Problem> {
@@ -92,7 +93,7 @@ async fn remove(
 ) -> Result<(), Problem> {
     let driver = context.state.releases.of(&stack.name);
     let _driver = driver.lock().await;
-    let has_releases = store::exists(context, &stack.name).await?;
+    let has_releases = STACKS.exists(&context.mesh, &stack.name).await?;
     let present: Vec<String> = services(context, &stack.name).await?.into_iter().map(|row| row.spec.name).collect();
     check_owner(call, &stack.name, present.iter().map(String::as_str))?;
     super::confine::check_removal(context, call, &present).await?;
@@ -303,11 +304,10 @@ fn finish(result: Result<(), Problem>, done: StackChange, name_changes: bool) ->
 pub(super) async fn released_images(context: &Context) -> Option<Vec<String>> {
     let mut images = Vec::new();
     let registry = crate::images::hosted::Settings::read(&context.mesh).await.ok()?;
-    let rows = context.mesh.rows_with(p2p::table::Table::STACK, "", true).await.ok()?;
-    for stack in rows.iter().map(|row| &row.key.id).filter(|id| !id.contains('/')) {
-        let Some(stored) = Stored::read(context, stack).await.ok()? else { continue };
-        for release in stored.row.releases() {
-            let definition = Definition::read(context, stack, &release.definition).await.ok()??;
+    for (stack, entry) in STACKS.entries_below(&context.mesh, "").await.ok()? {
+        let row = entry.value.ok()??;
+        for release in row.releases() {
+            let definition = Definition::read(context, &stack, &release.definition).await.ok()??;
             let counted = definition.services.into_iter().filter(|spec| {
                 crate::fleet::registry::may_keep(registry.as_ref(), spec.project(), &spec.template.container.image)
             });

@@ -17,6 +17,7 @@ use crate::journal::Journal;
 use crate::startup::Startup;
 use crate::{Clock, Handle, Input};
 use access::Role;
+use base::tables::shared::{KV, ROLLOUTS, SERVICES, STACKS, VOLUME_HOMES};
 use client::view::{ApiTokenAsk, BackupAsk, TokenMade};
 use client::{Problem, ProblemKind, Request as _, request};
 use futures::StreamExt as _;
@@ -210,7 +211,7 @@ async fn api_writes_reach_the_scheduler_only_through_the_table() {
 async fn a_write_is_visible_after_the_barrier() {
     let bench = Bench::start().await;
     bench.call(create(spec("a:1", 1))).await.unwrap();
-    bench.context.mesh.delete(Key::global(Table::SERVICE, "web"), None).await.unwrap();
+    bench.context.mesh.delete(SERVICES.key("web"), None).await.unwrap();
     bench.context.handle.barrier.pass().await;
     assert!(bench.context.query(|core, _| core.service("web").is_none()).await.unwrap());
 }
@@ -245,7 +246,7 @@ async fn dry_run_of_giving_up_a_volume_is_not_journaled() {
     // Record the volume as stored on a node outside the mesh, so that the volume counts as
     // unavailable.
     let home = serde_json::json!({"v": 1, "volume": "data", "slot": 0, "node": "0123456789abcdef", "since_ms": 0});
-    bench.context.mesh.put(Key::global(Table::VOLUME_HOME, "data/0"), RowBody::json(&home).unwrap()).await.unwrap();
+    bench.context.mesh.put(VOLUME_HOMES.key("data/0"), RowBody::json(&home).unwrap()).await.unwrap();
     let mut web = spec("a:1", 1);
     let mount = r#"{"kind": "volume", "source": "data", "target": "/data"}"#;
     web.template.container.mounts.push(serde_json::from_str(mount).unwrap());
@@ -270,7 +271,7 @@ async fn the_node_refuses_harm_that_its_caller_has_not_confirmed() {
     let bench = Bench::start().await;
     let node = bench.context.id().to_string();
     let home = serde_json::json!({"v": 1, "volume": "data", "slot": 0, "node": node, "since_ms": 0});
-    bench.context.mesh.put(Key::global(Table::VOLUME_HOME, "data/0"), RowBody::json(&home).unwrap()).await.unwrap();
+    bench.context.mesh.put(VOLUME_HOMES.key("data/0"), RowBody::json(&home).unwrap()).await.unwrap();
     let mut web = spec("a:1", 1);
     let mount = r#"{"kind": "volume", "source": "data", "target": "/data"}"#;
     web.template.container.mounts.push(serde_json::from_str(mount).unwrap());
@@ -305,7 +306,7 @@ async fn a_service_whose_row_is_not_understood_can_be_removed() {
     let row = serde_json::json!({
         "v": 3, "id": "x", "generation": 1, "spec": spec("a:1", 1), "created_ms": 0, "updated_ms": 0
     });
-    let key = Key::global(Table::SERVICE, "web");
+    let key = SERVICES.key("web");
     bench.context.mesh.put(key.clone(), RowBody::json(&row).unwrap()).await.unwrap();
     bench.call(request::ServiceRemove { name: "web".to_owned() }).await.unwrap();
     assert_eq!(bench.context.mesh.get(key).await.unwrap(), None);
@@ -390,8 +391,7 @@ async fn api_token_cannot_grant_a_higher_role_than_its_node() {
 #[tokio::test]
 async fn table_watch_resumes_from_the_last_event_id() {
     let bench = Bench::start().await;
-    let put =
-        async |key: &str| drop(bench.context.mesh.put(Key::global(Table::KV, key), RowBody(vec![b'1'])).await.unwrap());
+    let put = async |key: &str| drop(bench.context.mesh.put(KV.key(key), RowBody(vec![b'1'])).await.unwrap());
     put("a").await;
     put("b").await;
     // Watches the key-value store until the `synced` event. Returns each event as "TYPE KEY", and
@@ -411,7 +411,7 @@ async fn table_watch_resumes_from_the_last_event_id() {
     };
     let (first, id) = watch(None).await;
     assert_eq!(first, ["row a", "row b", "synced"]);
-    bench.context.mesh.delete(Key::global(Table::KV, "a"), None).await.unwrap();
+    bench.context.mesh.delete(KV.key("a"), None).await.unwrap();
     put("c").await;
     let (since, _) = watch(Some(id)).await;
     assert_eq!(since, ["gone a", "row c", "synced"]);
@@ -543,6 +543,6 @@ async fn an_image_is_in_use_from_its_resolution_until_its_service_is_gone() {
     bench.eventually(async || lists(&[image]).await).await;
     bench.call(create(spec(image, 0))).await.unwrap();
     assert!(lists(&[image]).await);
-    bench.context.mesh.delete(Key::global(Table::SERVICE, "web"), None).await.unwrap();
+    bench.context.mesh.delete(SERVICES.key("web"), None).await.unwrap();
     assert!(lists(&[]).await);
 }

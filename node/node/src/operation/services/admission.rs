@@ -6,9 +6,9 @@ use crate::images::pin::pin as pin_image;
 use crate::instances::requests;
 use crate::operation::context::{Call, Context};
 use access::Message;
+use base::tables::shared::SERVICES;
 use client::Problem;
 use container::HostPort;
-use p2p::table::{Key, Table};
 use scheduler::core::Core;
 use scheduler::discovery::endpoint;
 use service::random::{Rng, mix};
@@ -60,12 +60,11 @@ pub(in crate::operation) async fn check_new_single(
     spec: &ServiceSpec,
 ) -> Result<Option<String>, Problem> {
     let name = &spec.name;
-    let key = Key::global(Table::SERVICE, name);
-    if !spec.is_single() || context.mesh.get(key.clone()).await?.is_some() {
+    if !spec.is_single() || SERVICES.exists(&context.mesh, name).await? {
         return Ok(None);
     }
     let Some(node) = unreachable_node(context).await? else { return Ok(None) };
-    if context.mesh.was_deleted(key).await? {
+    if context.mesh.was_deleted(SERVICES.key(name)).await? {
         return Err(may_run_without_lease(name, &node));
     }
     Ok(Some(format!("{node} is unreachable; if it has another service {name}, that one can run without the lease")))

@@ -9,11 +9,12 @@ use crate::operation::context::{Call, Context, Operation};
 use crate::operation::services::ServiceWrite as _;
 use crate::operation::services::view::lookup;
 use crate::secrets::SecretError;
+use base::tables::shared::SERVICES;
 use client::request::{ConflictResolve, ServiceCreate, ServiceRemove, ServiceRollback, ServiceUpdate};
 use client::view::{Done, ServiceView, StackAction};
 use client::{Problem, ProblemKind};
 use p2p::mesh::{Conflict, Resolve};
-use p2p::table::{Row, Table};
+use p2p::table::Row;
 use scheduler::release::Driver;
 use service::stack::{FileVersion, ReleaseOrigin, ReleaseStep, StackRow};
 use service::{NodeId, ServiceRow, ServiceSpec};
@@ -91,7 +92,7 @@ async fn take_lost(context: &Arc<Context>, call: &Call, id: &str, conflict: Conf
         let advice = format!("`shoal {kind} update {name} FILE` gives the restored value to the remaining services");
         return if failures.is_empty() { Ok(()) } else { Err(Problem::failed(format!("{failures}; {advice}"))) };
     }
-    let service = |row: Option<Row>| row.filter(|it| it.key.table == Table::SERVICE)?.body.parse::<ServiceRow>().ok();
+    let service = |row: Option<Row>| SERVICES.parse(&row?).ok();
     let before = service(stands).map(|row| row.spec);
     let after = service(context.mesh.get(key).await?);
     for warning in record_all(context, call, before.as_ref(), after.as_ref()).await {

@@ -11,6 +11,7 @@ use super::{apply, is_in, merge, record, release, repetition, rotation, services
 use crate::operation::context::{Call, Context, Operation};
 use crate::operation::services::ServiceWrite as _;
 use crate::operation::{quotas, secrets};
+use base::tables::shared::STACKS;
 use client::request::{QuotaRemove, ServiceRemove, ServiceRollback};
 use client::view::{StackAction, StackChange, StackStep};
 use client::{Problem, ProblemKind};
@@ -318,7 +319,7 @@ async fn apply_all(
             };
         // A removal of the stack through another node may have missed the new service, or lost
         // against the update.
-        if action != StackAction::Unchanged && !store::exists(context, &stored.row.name).await? {
+        if action != StackAction::Unchanged && !STACKS.exists(&context.mesh, &stored.row.name).await? {
             ServiceRemove { name }.apply(context, call).await?;
             return check_current(context, stored).await;
         }

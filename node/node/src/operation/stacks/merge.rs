@@ -8,6 +8,7 @@ use super::store::{self, Definition, Stored, owner};
 use super::{release, rotation, services};
 use crate::operation::context::{Call, Context};
 use crate::secrets::Record;
+use base::tables::shared::STACKS;
 use client::{Problem, ProblemKind};
 use p2p::mesh::{Conflict, Resolve};
 use p2p::table::{Row, codec};
@@ -26,11 +27,11 @@ pub(super) fn stack_of(conflict: &Row) -> Option<String> {
 pub(super) async fn resolve(context: &Context, call: &Call, stack: &str, driver: &mut Driver) -> Result<bool, Problem> {
     let mut conflicts = context.mesh.conflicts().await?;
     conflicts.retain(|conflict| owner(&conflict.key) == Some(stack));
-    for Conflict { id, key, lost, stands: _ } in conflicts {
+    for Conflict { id, lost, .. } in conflicts {
         if !is_own_turn(context, stack, Stored::read(context, stack).await?.map(|it| it.row)).await? {
             return Ok(false);
         }
-        if let Some(lost) = lost.body.parse::<StackRow>().ok().filter(|row| row.is_valid(&key.id)) {
+        if let Ok(lost) = STACKS.parse(&lost) {
             Box::pin(merge(context, &lost, driver)).await?;
         }
         context.mesh.resolve_conflict(&id, Resolve::KeepCurrent, call.actor.clone()).await?;

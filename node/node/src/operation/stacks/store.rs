@@ -4,14 +4,15 @@
 //! as deflated JSON. They are written before the row that refers to them, and never change.
 
 use crate::operation::context::{Call, Context};
-use crate::operation::services::Lookup;
 use crate::secrets::FileState;
+use base::tables::shared::STACKS;
+use base::tables::{Format, Ids, Owner, Record};
 use client::Problem;
 use container::overlay::Overlay;
 use flate2::Compression;
 use flate2::read::{DeflateDecoder, DeflateEncoder};
 use p2p::table::row::BODY_MAX;
-use p2p::table::{Body, Key, Row, Table};
+use p2p::table::{Body, Key, Table};
 use serde::{Deserialize, Serialize};
 use service::stack::{DefinitionRef, Dependencies, FileVersion, StackRow};
 use service::{Ms, Quota, ServiceSpec};
@@ -29,6 +30,15 @@ const MESSAGE_RESERVE_BYTES: usize = 8 * 1024;
 const ORPHAN_MS: Ms = 600_000;
 /// The number of hexadecimal digits at the start of a release's id that hold its time.
 const TIME_DIGITS: usize = 12;
+
+/// The pieces of definitions, by `STACK/ID/PART`.
+pub(super) static PIECES: Record<Vec<u8>> = Record {
+    table: Table::STACK,
+    ids: Ids::Matching(|id| id.contains('/')),
+    format: Format::BYTES,
+    check: |_, _| Ok(()),
+    owner: Owner::Mesh,
+};
 
 /// The objects of a release, with the digests of images and the versions of secrets and configs.
 #[derive(Debug, Serialize, Deserialize)]
@@ -56,11 +66,10 @@ pub(super) struct Stored {
 impl Stored {
     /// Returns the row of `stack`, or `None` if the stack has no releases.
     pub(super) async fn read(context: &Context, stack: &str) -> Result<Option<Self>, Problem> {
-        let Some(Row { body, .. }) = context.mesh.get(key(stack)).await? else { return Ok(None) };
-        let row = body.parse::<StackRow>().ok().filter(|row| row.is_valid(stack));
+        let Some(stored) = context.mesh.get(STACKS.key(stack)).await? else { return Ok(None) };
         let unreadable =
-            || Problem::refused(format!("failed to read the releases of stack {stack}; upgrade this node"));
-        Ok(Some(Self { row: row.ok_or_else(unreadable)?, body }))
+            |_| Problem::refused(format!("failed to read the releases of stack {stack}; upgrade this node"));
+        Ok(Some(Self { row: STACKS.parse(&stored).map_err(unreadable)?, body: stored.body }))
     }
 
     /// Writes `row`, unless the stored row differs from `before`. Without a `call`, the write has
@@ -71,17 +80,14 @@ impl Stored {
         row: StackRow,
         before: Option<&Self>,
     ) -> Result<Self, Problem> {
-        let body = encode(&row);
-        let stored = Self { body: body.clone(), row };
-        let check = holds(&stored.row.name, before.map(|before| before.body.clone()));
-        let key = key(&stored.row.name);
-        if let Some(call) = call {
-            context.put_if(call, key, body, check).await?;
-        } else {
-            let mesh = context.mesh.clone();
-            context.confirm(Box::pin(async move { mesh.yield_if(key, body, check).await })).await?;
-        }
-        Ok(stored)
+        let expected = before.map(|before| before.body.clone());
+        let unchanged = STACKS.when_row(&row.name, move |stored| stored.map(|stored| stored.body) == expected);
+        let put = STACKS.put(&row.name, &row).only_if(unchanged);
+        match call {
+            Some(call) => context.write(call, put).await?,
+            None => context.apply(put.yielding()).await?,
+        };
+        Ok(Self { body: STACKS.body(&row), row })
     }
 
     /// Writes the changes that the driver has made to `row`.
@@ -93,7 +99,7 @@ impl Stored {
 
     /// Returns true unless somebody else has written or removed the row.
     pub(super) async fn is_current(&self, context: &Context) -> Result<bool, Problem> {
-        Ok(context.mesh.get(key(&self.row.name)).await?.is_some_and(|row| row.body == self.body))
+        Ok(context.mesh.get(STACKS.key(&self.row.name)).await?.is_some_and(|row| row.body == self.body))
     }
 }
 
@@ -122,10 +128,7 @@ impl Definition {
         let json = self.json();
         DeflateEncoder::new(&json[..], Compression::default()).read_to_end(&mut packed).expect("memory is readable");
         for (index, part) in packed.chunks(PART_BYTES).enumerate() {
-            let key = key(&format!("{stack}/{id}/{index:04}"));
-            let body = Body(part.to_vec());
-            let mesh = context.mesh.clone();
-            context.confirm(Box::pin(async move { mesh.put(key, body).await })).await?;
+            context.apply(PIECES.put(&format!("{stack}/{id}/{index:04}"), &part.to_vec())).await?;
         }
         let used = self.services.iter().flat_map(|spec| &spec.template.files).map(|file| file.version.clone());
         let versions = used.chain(self.files.iter().map(|own| own.file.version.clone())).collect();
@@ -134,8 +137,8 @@ impl Definition {
 
     /// Returns a stored definition, or `None` if this node lacks a piece or cannot read it.
     pub(super) async fn read(context: &Context, stack: &str, place: &DefinitionRef) -> Result<Option<Self>, Problem> {
-        let parts = context.mesh.rows_with(Table::STACK, &format!("{stack}/{}/", place.id), true).await?;
-        let packed: Vec<u8> = parts.into_iter().flat_map(|part| part.body.0).collect();
+        let parts = PIECES.list_below(&context.mesh, &format!("{stack}/{}/", place.id)).await?;
+        let packed: Vec<u8> = parts.into_iter().flat_map(|(_, part)| part).collect();
         let mut json = Vec::new();
         let is_whole = DeflateDecoder::new(&packed[..]).take(DEFINITION_BYTES_MAX).read_to_end(&mut json).is_ok()
             && blake3::hash(&json).to_hex().as_str() == place.digest;
@@ -161,7 +164,7 @@ pub(super) fn is_older(id: &str, age_ms: Ms, now: Ms) -> bool {
 
 /// Drops old releases until the row fits the table. Fails if the current release alone does not.
 pub(super) fn fit(row: &mut StackRow) -> Result<(), Problem> {
-    while encode(row).0.len() + row.steps.len() * STEP_RESERVE_BYTES + MESSAGE_RESERVE_BYTES > BODY_MAX {
+    while STACKS.body(row).0.len() + row.steps.len() * STEP_RESERVE_BYTES + MESSAGE_RESERVE_BYTES > BODY_MAX {
         if !row.drop_oldest() {
             let text = format!("stack {} has too many services and dependencies for one release; split it", row.name);
             return Err(Problem::refused(text));
@@ -175,15 +178,10 @@ pub(super) fn owner(key: &Key) -> Option<&str> {
     key.id.split('/').next().filter(|_| key.table == Table::STACK)
 }
 
-/// Returns true if `stack` has a row, even an unreadable one.
-pub(super) async fn exists(context: &Context, stack: &str) -> Result<bool, Problem> {
-    Ok(context.mesh.get(key(stack)).await?.is_some())
-}
-
 /// Removes all releases of a stack, which also ends a running one.
 pub(super) async fn remove(context: &Context, call: &Call, stack: &str) -> Result<(), Problem> {
-    if exists(context, stack).await? {
-        context.delete(call, key(stack)).await?;
+    if STACKS.exists(&context.mesh, stack).await? {
+        context.write(call, STACKS.delete(stack)).await?;
     }
     delete_parts(context, stack, |_| true).await
 }
@@ -200,23 +198,9 @@ pub(super) async fn collect(context: &Context, before: Option<&Stored>, row: &St
 }
 
 async fn delete_parts(context: &Context, stack: &str, is_obsolete: impl Fn(&str) -> bool) -> Result<(), Problem> {
-    let mut parts = context.mesh.rows_with(Table::STACK, &format!("{stack}/"), true).await?;
-    parts.retain(|part| part.key.id.split('/').nth(1).is_some_and(&is_obsolete));
+    let mut parts = PIECES.list_below(&context.mesh, &format!("{stack}/")).await?;
+    parts.retain(|(id, _)| id.split('/').nth(1).is_some_and(&is_obsolete));
     // A piece that is left only takes up space, and the next release deletes it.
-    futures::future::join_all(parts.into_iter().map(|part| context.mesh.delete(part.key, None))).await;
+    futures::future::join_all(parts.into_iter().map(|(id, _)| PIECES.delete(&id).apply(&context.mesh))).await;
     Ok(())
-}
-
-fn key(id: &str) -> Key {
-    Key::global(Table::STACK, id)
-}
-
-fn encode(row: &StackRow) -> Body {
-    Body::json(row).expect("the value serializes to JSON")
-}
-
-/// Returns the precondition that the row of `stack` has the body `expected`.
-fn holds(stack: &str, expected: Option<Body>) -> impl FnOnce(&Lookup<'_>) -> bool + Send + use<> {
-    let key = key(stack);
-    move |get| get(&key).map(|row| row.body) == expected
 }

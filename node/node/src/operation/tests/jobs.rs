@@ -50,7 +50,7 @@ async fn a_restore_repeats_no_task_and_keeps_the_log_of_a_job() {
     let body = bench.call(request::Backup).await.unwrap();
     bench.call(request::ServiceRemove { name: task.name.clone() }).await.unwrap();
     bench.call(request::JobResume { name: "job".to_owned() }).await.unwrap();
-    let log = async || bench.context.mesh.get(Key::global(Table::ROLLOUT, "job")).await.unwrap().unwrap().body.0;
+    let log = async || bench.context.mesh.get(ROLLOUTS.key("job")).await.unwrap().unwrap().body.0;
     let before = log().await;
     bench.call(restore(body)).await.unwrap();
     assert!(bench.shown(&task.name).await.is_none());
@@ -66,8 +66,8 @@ async fn a_restored_global_job_does_not_run_on_the_new_nodes() {
     new.eventually(async || new.context.handle.query(|core, _| core.nodes().count()).await == Some(1)).await;
     let warnings = new.call(restore(body)).await.unwrap().warnings;
     assert!(warnings.iter().any(|line| line.contains("service update --force job")), "{warnings:?}");
-    let row = new.context.mesh.get(Key::global(Table::ROLLOUT, "job")).await.unwrap().unwrap();
-    let results: service::RolloutRow = row.body.parse().unwrap();
+    let row = new.context.mesh.get(ROLLOUTS.key("job")).await.unwrap().unwrap();
+    let results = ROLLOUTS.parse(&row).unwrap();
     assert!(results.failed.contains(&service::Slot::Node(service::NodeId::new(new.context.id()))));
 }
 

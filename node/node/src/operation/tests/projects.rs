@@ -14,7 +14,7 @@ fn developer() -> Principal {
 async fn a_developer_cannot_give_up_a_foreign_volume_through_a_service_of_its_project() {
     let bench = Bench::start().await;
     let home = json!({"v": 1, "volume": "bank_data", "slot": 0, "node": "0123456789abcdef", "since_ms": 0});
-    let key = Key::global(Table::VOLUME_HOME, "bank_data/0");
+    let key = VOLUME_HOMES.key("bank_data/0");
     bench.context.mesh.put(key, RowBody::json(&home).unwrap()).await.unwrap();
     let mut side = ServiceSpec { name: "shop_side".to_owned(), ..spec("a:1", 1) };
     let mounts = json!([{"kind": "volume", "source": "bank_data", "target": "/data"}]);

@@ -52,7 +52,7 @@ impl Bench {
             "state": service::RolloutState::Completed, "started_ms": 0, "changed_ms": 0,
         });
         results[list] = json!([service::Slot::Number(0)]);
-        self.context.mesh.put(Key::global(Table::ROLLOUT, name), RowBody::json(&results).unwrap()).await.unwrap();
+        self.context.mesh.put(ROLLOUTS.key(name), RowBody::json(&results).unwrap()).await.unwrap();
     }
 
     async fn create_key(&self) {
@@ -110,7 +110,7 @@ async fn a_stack_of_an_unknown_version_is_reported() {
     let bench = Bench::start().await;
     bench.call(deploy(&[("web", "a:1", 0)], json!({"on_failure": "rollback"}))).await.unwrap();
     let mesh = &bench.context.mesh;
-    let key = Key::global(Table::STACK, "shop");
+    let key = STACKS.key("shop");
     let mut row: Value = mesh.get(key.clone()).await.unwrap().unwrap().body.parse().unwrap();
     row["v"] = json!(99);
     mesh.put(key, RowBody::json(&row).unwrap()).await.unwrap();
@@ -559,7 +559,7 @@ async fn a_change_that_joins_a_release_deletes_old_definitions() {
     let bench = Bench::start().await;
     bench.create_key().await;
     bench.call(with_key("a:1", json!({"on_failure": "rollback"}))).await.unwrap();
-    let old = Key::global(Table::STACK, "shop/00000000000100000000/0000");
+    let old = STACKS.key("shop/00000000000100000000/0000");
     bench.context.mesh.put(old.clone(), RowBody(vec![0])).await.unwrap();
     bench.rotate("Yg==").await;
     assert!(bench.context.mesh.get(old).await.unwrap().is_none());
@@ -601,7 +601,7 @@ async fn a_refused_service_keeps_a_new_value_only_from_its_dependants() {
     // A newer build may write a placeholder for which this node refuses every change.
     let mut api = bench.shown("api").await.unwrap();
     api.spec.template.container.env = vec!["A={{.Unknown}}".to_owned()];
-    bench.context.mesh.put(Key::global(Table::SERVICE, "api"), RowBody::json(&api).unwrap()).await.unwrap();
+    bench.context.mesh.put(SERVICES.key("api"), RowBody::json(&api).unwrap()).await.unwrap();
     bench.context.handle.barrier.pass().await;
     let change = bench.call(key_update("Yg==")).await.unwrap();
     assert!(matches!(&change.failures[..], [text] if text.contains("service api")), "{:?}", change.failures);
@@ -631,8 +631,8 @@ async fn a_deploy_takes_over_a_value_that_was_rotated_after_its_checks() {
     bench.call(with_key("a:1", more)).await.unwrap();
     let current = async || bench.call(request::SecretGet { name: "key".into() }).await.unwrap().version;
     // The release returns to the moment before its first step.
-    let key = Key::global(Table::STACK, "shop");
-    let mut row: StackRow = bench.context.mesh.get(key.clone()).await.unwrap().unwrap().body.parse().unwrap();
+    let key = STACKS.key("shop");
+    let mut row: StackRow = STACKS.get(&bench.context.mesh, "shop").await.unwrap().unwrap();
     row.prepares = true;
     row.found = vec![FileVersion { kind: FileKind::Secret, name: "key".into(), version: current().await }];
     bench.context.mesh.put(key, RowBody::json(&row).unwrap()).await.unwrap();
@@ -654,8 +654,8 @@ async fn a_deploy_replaces_a_value_that_an_earlier_deploy_selects_after_its_chec
         states.push(state().await);
     }
     // The last release returns to the moment before its first step.
-    let key = Key::global(Table::STACK, "shop");
-    let mut row: StackRow = bench.context.mesh.get(key.clone()).await.unwrap().unwrap().body.parse().unwrap();
+    let key = STACKS.key("shop");
+    let mut row: StackRow = STACKS.get(&bench.context.mesh, "shop").await.unwrap().unwrap();
     row.prepares = true;
     row.found = vec![states[0].file.clone()];
     bench.context.mesh.put(key, RowBody::json(&row).unwrap()).await.unwrap();
@@ -724,7 +724,7 @@ async fn the_second_sweep_deletes_the_rows_of_a_release_that_never_began() {
         let file = FileVersion { kind: FileKind::Secret, name: name.into(), version: "1".into() };
         context.worker.secrets().write_version(&file, b"value").await.unwrap();
     }
-    context.mesh.put(Key::global(Table::STACK, "new/1/0000"), RowBody(vec![0])).await.unwrap();
+    context.mesh.put(STACKS.key("new/1/0000"), RowBody(vec![0])).await.unwrap();
     let found = sweep(context, &Default::default()).await.unwrap();
     assert_eq!(count().await, used + 3);
     sweep(context, &found).await.unwrap();

@@ -12,7 +12,7 @@ async fn a_merge_repeats_a_rotation_once_its_rows_have_arrived() {
     bench.call(with_key("a:1", json!({}))).await.unwrap();
     bench.end_releases().await;
     let mesh = &bench.context.mesh;
-    let mut lost: StackRow = mesh.get(Key::global(Table::STACK, "shop")).await.unwrap().unwrap().body.parse().unwrap();
+    let mut lost = STACKS.get(mesh, "shop").await.unwrap().unwrap();
     let file = bench.begin_rotation("Yg==").await;
     lost.add_rotation(file.clone());
     let piece = mesh.rows_with(Table::STACK, "shop/", true).await.unwrap().remove(0);
@@ -37,8 +37,8 @@ async fn services_get_the_rotation_that_has_won_a_conflict_but_not_the_value_of_
     bench.end_releases().await;
     assert_eq!(bench.key_of("web").await, deployed);
 
-    let key = Key::global(Table::STACK, "shop");
-    let mut row: StackRow = bench.context.mesh.get(key.clone()).await.unwrap().unwrap().body.parse().unwrap();
+    let key = STACKS.key("shop");
+    let mut row: StackRow = STACKS.get(&bench.context.mesh, "shop").await.unwrap().unwrap();
     row.add_rotation(file.clone());
     bench.context.mesh.put(key.clone(), RowBody::json(&row).unwrap()).await.unwrap();
     bench.context.handle.barrier.pass().await;
@@ -57,11 +57,11 @@ const SERVICES: [&str; 3] = ["api", "db", "web"];
 
 impl Bench {
     async fn stack_row(&self) -> StackRow {
-        self.context.mesh.get(Key::global(Table::STACK, "shop")).await.unwrap().unwrap().body.parse().unwrap()
+        STACKS.get(&self.context.mesh, "shop").await.unwrap().unwrap()
     }
 
     async fn put_stack_row(&self, row: &StackRow) {
-        self.context.mesh.put(Key::global(Table::STACK, "shop"), RowBody::json(row).unwrap()).await.unwrap();
+        self.context.mesh.put(STACKS.key("shop"), RowBody::json(row).unwrap()).await.unwrap();
         self.context.handle.barrier.pass().await;
     }
 
@@ -170,7 +170,7 @@ async fn a_repetition_replaces_only_the_changes_that_its_deploy_knew_whatever_th
     let mark = async |name: &str, time| {
         let mut service = bench.shown(name).await.unwrap();
         service.direct_changes.settings_ms = Some(time);
-        bench.context.mesh.put(Key::global(Table::SERVICE, name), RowBody::json(&service).unwrap()).await.unwrap();
+        bench.context.mesh.put(SERVICES.key(name), RowBody::json(&service).unwrap()).await.unwrap();
         bench.context.handle.barrier.pass().await;
     };
     bench.call(deploy(&[("api", "a:0", 0)], json!({}))).await.unwrap();
