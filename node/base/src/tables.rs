@@ -165,6 +165,18 @@ impl<T: Send + 'static> Record<T> {
         self.read(mesh, "", false).await
     }
 
+    /// Returns the ids that start with `prefix`, also those of damaged rows. Decodes nothing.
+    pub async fn ids_below(&self, mesh: &Mesh, prefix: &str) -> Result<Vec<String>, Error> {
+        let rows = mesh.rows_with(self.table, &self.key(prefix).id, true).await?;
+        Ok(rows.iter().filter_map(|row| self.id(&row.key)).map(str::to_owned).collect())
+    }
+
+    /// Quarantines a row that has passed this record's check, but not its reader's.
+    pub async fn reject(&self, mesh: &Mesh, id: &str, reason: &str) -> Result<(), Error> {
+        let Some(row) = mesh.get(self.key(id)).await? else { return Ok(()) };
+        mesh.quarantine_row(&row, reason.to_owned()).await
+    }
+
     /// Returns a signal that is set whenever a row changes from now on. It needs no task and
     /// misses no change. It closes when the mesh stops.
     pub async fn signal(&'static self, mesh: &Mesh) -> Result<watch::Receiver<()>, Error> {

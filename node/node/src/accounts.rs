@@ -8,17 +8,19 @@ use crate::error::brief;
 use crate::startup::Startup;
 use access::Role;
 use access::directory::{Directory, KEY_PREFIX, Refusal, Rows, Write};
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::tables::shared::{ACCOUNTS, REVOCATIONS};
+use base::tables::{Format, Ids, Owner, Record, require};
 use futures::future::BoxFuture;
 use identity::file::{Contents, FileStore, drop_credentials};
 use identity::{ApiGrant, Identity, Store, StoreError};
 use p2p::Mesh;
-use p2p::admission::Revocation;
 use p2p::membership::Role as MeshRole;
 use p2p::table::{Body, Key, Table};
 use scheduler::condition::report::Symptom;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 use tracing::{info, warn};
 
@@ -29,8 +31,14 @@ const ROBOT_NOTICE_MS: u64 = 14 * 86_400_000;
 /// The field of a session key's row that lists the members that were evicted before its creation.
 const EVICTED: &str = "evicted";
 
-/// The current problem with the host's file of accounts.
-type Health = Arc<Mutex<Option<Symptom>>>;
+/// The API tokens, by id.
+pub(crate) static API_TOKENS: Record<ApiTokenRow> = Record {
+    table: Table::API_TOKEN,
+    ids: Ids::All,
+    format: Format::JSON,
+    check: |_, row| require(row.v == 1, "it has another version"),
+    owner: Owner::User,
+};
 
 /// An API token as stored in the replicated `api-token` table (format version 1).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,11 +65,11 @@ pub(crate) struct ApiTokenRow {
 impl ApiTokenRow {
     /// Returns the token `id`, unless it has expired or the node that issued it was evicted.
     pub(crate) async fn find(mesh: &Mesh, id: &str) -> Option<Self> {
-        let row: Self = mesh.get(Key::global(Table::API_TOKEN, id)).await.ok()??.body.parse().ok()?;
+        let row = API_TOKENS.get(mesh, id).await.ok()??;
         let is_expired = row.expires_ms != 0 && kernel::time::now_ms() >= row.expires_ms;
-        let revoked = mesh.get(Key::global(Table::REVOKED, row.node.clone())).await.ok()?;
-        let is_evicted = revoked.is_some_and(|row| !Revocation::from_bytes(&row.body.0).is_ok_and(|own| own.left));
-        (row.v == 1 && !is_expired && !is_evicted).then_some(row)
+        let revocation = REVOCATIONS.entry(mesh, &row.node).await.ok()?.value.ok()?;
+        let is_evicted = revocation.is_some_and(|own| !own.left);
+        (!is_expired && !is_evicted).then_some(row)
     }
 }
 
@@ -76,9 +84,7 @@ fn failed(error: p2p::mesh::Error) -> StoreError {
 impl Store for MeshStore {
     fn load(&self) -> BoxFuture<'_, Result<Rows, StoreError>> {
         Box::pin(async {
-            let rows = self.0.rows_with(Table::ACCOUNT, "", true).await.map_err(failed)?;
-            let mut rows: Rows =
-                rows.into_iter().map(|row| (row.key.id, row.body.parse().unwrap_or_default())).collect();
+            let mut rows = Rows::from_iter(ACCOUNTS.list(&self.0).await.map_err(failed)?);
             if self.0.is_expelled().await.map_err(failed)? {
                 drop_credentials(&mut rows);
             }
@@ -100,8 +106,7 @@ impl Store for MeshStore {
                     }
                     row[EVICTED] = ids.into();
                 }
-                let body = value.map(|value| Body(value.to_string().into_bytes()));
-                pending.push(self.0.begin(Key::global(Table::ACCOUNT, key), body).await.map_err(failed)?);
+                pending.push(ACCOUNTS.set(&key, value.as_ref()).begin(&self.0).await.map_err(failed)?);
             }
             futures::future::try_join_all(pending).await.map(drop).map_err(failed)
         })
@@ -156,9 +161,9 @@ const OWNED_ROWS: [&str; 11] = [
 ];
 
 /// Returns the id of the project that owns a row.
-fn project_of_row(directory: &Directory, key: &Key, body: Option<&p2p::table::Body>) -> Option<String> {
+fn project_of_row(directory: &Directory, key: &Key, body: Option<&Body>) -> Option<String> {
     if key.table == Table::MUTING {
-        let silence: serde_json::Value = body?.parse().ok()?;
+        let silence: serde_json::Value = serde_json::from_slice(&body?.0).ok()?;
         return silence["project_id"].as_str().map(str::to_owned);
     }
     let key = key.to_string();
@@ -187,8 +192,7 @@ fn is_expiring(created_ms: u64, expires_ms: u64, now_ms: u64) -> bool {
 
 /// Returns the nodes that have not left by themselves, and so have not deleted their keys.
 async fn evicted(mesh: &Mesh) -> Result<Vec<p2p::NodeId>, p2p::mesh::Error> {
-    let rows = mesh.rows(Table::REVOKED).await?;
-    let revocations = rows.iter().filter_map(|row| Revocation::from_bytes(&row.body.0).ok());
+    let revocations = REVOCATIONS.values(mesh).await?.into_iter();
     Ok(revocations.filter(|it| p2p::NodeId::of_key(&it.issuer) != it.subject).map(|it| it.subject).collect())
 }
 
@@ -213,16 +217,51 @@ async fn delete_exposed_keys(mesh: &Mesh, identity: &Identity) -> Result<(), Sto
 }
 
 /// Ends the sessions after each eviction. Every member does so, because the evicting one can crash.
-async fn follow_evictions(mesh: Mesh, identity: Identity) {
-    let mut changes = identity.watch();
-    loop {
-        if let Err(error) = delete_exposed_keys(&mesh, &identity).await {
-            warn!("failed to end the sessions after an eviction: {error}");
-            tokio::time::sleep(WRITE_AGAIN).await;
-        } else {
-            // An eviction refreshes the directory too.
-            let _ = changes.changed().await;
+struct SessionKeys {
+    mesh: Mesh,
+    identity: Identity,
+}
+
+impl Controller for SessionKeys {
+    const NAME: &'static str = "session keys";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    const NEEDS: Stage = Stage::Starting;
+    const RETRY_MAX: Duration = WRITE_AGAIN;
+
+    fn wakes(&mut self) -> Wakes {
+        // An eviction refreshes the directory too.
+        Wakes::default().on(self.identity.watch()).batched(Duration::ZERO)
+    }
+
+    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+        delete_exposed_keys(&self.mesh, &self.identity).await?;
+        Ok(Next::OnWake)
+    }
+}
+
+/// Reloads the directory without a pause, because a client's next request may come to any member.
+struct Reload {
+    mesh: Mesh,
+    identity: Identity,
+}
+
+impl Controller for Reload {
+    const NAME: &'static str = "accounts";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    const NEEDS: Stage = Stage::Starting;
+
+    fn wakes(&mut self) -> Wakes {
+        let wakes = Wakes::default().on_record(&self.mesh, &ACCOUNTS).batched(Duration::ZERO);
+        // A refresh also makes open streams check their caller.
+        wakes.on_record(&self.mesh, &API_TOKENS).on_record(&self.mesh, &REVOCATIONS)
+    }
+
+    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+        let directory = self.identity.refresh().await?;
+        for id in &directory.unreadable {
+            ACCOUNTS.reject(&self.mesh, id, "not an account that this version can read").await?;
         }
+        Ok(Next::OnWake)
     }
 }
 
@@ -232,39 +271,17 @@ pub(crate) async fn start(node: &mut Startup) -> Result<Identity, p2p::mesh::Err
     let identity = Identity::new(MeshStore(mesh.clone()));
     let directory = identity.watch();
     mesh.attribute_writes(move |key, body| project_of_row(&directory.borrow(), key, body)).await?;
-    let mut accounts = mesh.watch(Table::ACCOUNT).await?;
-    let mut api_tokens = mesh.watch(Table::API_TOKEN).await?;
-    let mut evictions = mesh.watch(Table::REVOKED).await?;
     let _ = identity.refresh().await;
     if let Some(file) = node.engine.roots().map(|roots| FileStore::new(&roots.data)) {
-        let failure = adopt(&mesh, &identity, &file).await.err();
-        failure.iter().for_each(|error| warn!("the mesh does not know the accounts of this host: {error}"));
-        let health = Health::default();
-        node.symptoms.add(&health, |health| Vec::from_iter(kernel::sync::locked(health).clone()));
-        node.tasks.spawn("copy of the accounts", keep_copy(identity.clone(), file, failure, health));
+        let unadopted = adopt(&mesh, &identity, &file).await.err();
+        unadopted.iter().for_each(|error| warn!("the mesh does not know the accounts of this host: {error}"));
+        let copy = HostCopy { identity: identity.clone(), file, unadopted, had_accounts: false };
+        node.controllers.spawn(&mut node.tasks, copy);
     }
     node.symptoms.add(&identity, symptoms);
     node.defer("OIDC issuers", identity.clone().retry_issuers());
-    node.tasks.spawn("session keys", follow_evictions(mesh.clone(), identity.clone()));
-    let follower = identity.clone();
-    // A change of an API token also refreshes, because that makes open streams check their caller.
-    node.tasks.spawn("accounts", async move {
-        loop {
-            for key in &follower.refresh().await.unwrap_or_default().unreadable {
-                let key = Key::global(Table::ACCOUNT, key);
-                let _ = mesh.quarantine(key, "not an account that this version can read").await;
-            }
-            let change = tokio::select! {
-                change = accounts.recv() => change,
-                change = api_tokens.recv() => change,
-                change = evictions.recv() => change,
-            };
-            if change.is_none() {
-                return;
-            }
-            while accounts.try_recv().is_ok() {}
-        }
-    });
+    node.controllers.spawn(&mut node.tasks, SessionKeys { mesh: mesh.clone(), identity: identity.clone() });
+    node.controllers.spawn(&mut node.tasks, Reload { mesh, identity: identity.clone() });
     Ok(identity)
 }
 
@@ -314,31 +331,35 @@ fn update_copy(file: &FileStore, rows: Option<Rows>) -> Result<bool, StoreError>
     file.replace(&Contents { is_copy: true, rows }).map(|()| is_apart)
 }
 
-/// Writes each state of the directory to the host's file. `unadopted` is the error of the adoption.
-async fn keep_copy(identity: Identity, file: FileStore, unadopted: Option<StoreError>, health: Health) {
-    let symptom = |error: Option<&StoreError>| Symptom::Accounts {
-        error: error.map(|error| crate::error::brief(&error.to_string())),
-    };
-    let mut changes = identity.watch();
-    let mut had_accounts = false;
-    loop {
-        let directory = Arc::clone(&changes.borrow_and_update());
+/// Writes each state of the directory to the host's file.
+struct HostCopy {
+    identity: Identity,
+    file: FileStore,
+    /// The error of the adoption.
+    unadopted: Option<StoreError>,
+    had_accounts: bool,
+}
+
+impl Controller for HostCopy {
+    const NAME: &'static str = "copy of the accounts";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    const NEEDS: Stage = Stage::Starting;
+
+    fn wakes(&mut self) -> Wakes {
+        Wakes::default().on(self.identity.watch()).batched(Duration::ZERO)
+    }
+
+    async fn reconcile(&mut self, turn: &Turn) -> Result<Next, Failure> {
+        let directory = self.identity.directory();
         // Only a removal that this process has seen may empty the copy. Otherwise the table is that
         // of a worker or of another mesh, or has not arrived yet.
-        had_accounts |= !directory.is_empty();
-        let rows = had_accounts.then(|| directory.rows().clone());
-        match file.blocking(move |file| update_copy(file, rows)).await {
-            Ok(is_apart) => {
-                *kernel::sync::locked(&health) = is_apart.then(|| symptom(unadopted.as_ref()));
-                // The handle that this task holds keeps the channel open.
-                let _ = changes.changed().await;
-            }
-            Err(error) => {
-                warn!("{error}");
-                *kernel::sync::locked(&health) = Some(symptom(Some(&error)));
-                tokio::time::sleep(WRITE_AGAIN).await;
-            }
-        }
+        self.had_accounts |= !directory.is_empty();
+        let rows = self.had_accounts.then(|| directory.rows().clone());
+        let is_apart = self.file.blocking(move |file| update_copy(file, rows)).await;
+        let error = is_apart.as_ref().err().inspect(|error| warn!("{error}")).or(self.unadopted.as_ref());
+        let symptom = Symptom::Accounts { error: error.map(|error| brief(&error.to_string())) };
+        turn.report(if is_apart == Ok(false) { Vec::new() } else { vec![symptom] });
+        Ok(if is_apart.is_ok() { Next::OnWake } else { Next::After(WRITE_AGAIN) })
     }
 }
 

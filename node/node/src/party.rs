@@ -1,8 +1,8 @@
 //! Maps callers to the parties of [`serve::limiter`], and names a party to another node.
 
 use access::{Rights, Role};
+use base::tables::shared::PROJECTS;
 use p2p::Mesh;
-use p2p::table::Table;
 use serve::limiter::Party;
 use std::io;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -22,11 +22,9 @@ pub fn party(rights: &Rights) -> Party {
 
 /// Returns the party of an object of which at most the name is known.
 pub(crate) async fn of_name(mesh: &Mesh, name: Option<&str>) -> Party {
-    let Ok(rows) = mesh.rows_with(Table::ACCOUNT, "project/", true).await else { return Party::Unknown };
-    let Some(name) = name else { return if rows.is_empty() { Party::Operators } else { Party::Unknown } };
-    let mut projects = rows.iter().filter_map(|row| row.key.id.strip_prefix("project/"));
-    let owner = projects.find(|project| access::rights::owns(project, name));
-    owner.map_or(Party::Operators, |project| Party::Project(project.to_owned()))
+    let Ok(projects) = PROJECTS.ids_below(mesh, "").await else { return Party::Unknown };
+    let Some(name) = name else { return if projects.is_empty() { Party::Operators } else { Party::Unknown } };
+    projects.into_iter().find(|project| access::rights::owns(project, name)).map_or(Party::Operators, Party::Project)
 }
 
 /// Tells another node whose work a stream carries: the version, two bytes of length, and a name.

@@ -94,7 +94,7 @@ impl Process {
         let alerts = crate::alerts::start(&mut node, &fleet).await?;
         crate::consul_dns::start(&mut node, &network);
         let registrations = crate::registrations::start(&mut node).await?;
-        crate::project_policies::start(&mut node);
+        crate::project_policies::start(&mut node).await?;
         node.symptoms.add(&node.catalog, crate::catalog::Catalogs::symptoms);
         node.symptoms.add(&(registry.clone(), fleet.clone()), |(registry, fleet)| {
             registry.symptoms(fleet.process().and_then(|process| process.registry.get()).map(|served| &**served))

@@ -6,11 +6,12 @@ use crate::host::traits::Engine;
 use crate::startup::Startup;
 use access::directory::policy::{ContainerPolicy, Policies};
 use access::directory::{Directory, PortRange};
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn};
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::tables::shared::{ACCOUNTS, PROJECTS};
+use base::tables::{Format, Ids, Owner, Record, Table, require};
 use ipnet::IpNet;
 use p2p::Mesh;
-use p2p::mesh::{Change, Error};
-use p2p::table::{Key, Row, Table};
+use p2p::mesh::Error;
 use scheduler::condition::report::Symptom;
 use scheduler::core::Event;
 use serde::{Deserialize, Serialize};
@@ -18,7 +19,7 @@ use service::ServiceSpec;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 
 /// The key of [`PolicyRow`] in a worker's copy of the table `network`.
 pub(crate) const KEY: &str = "/policies";
@@ -26,6 +27,14 @@ pub(crate) const KEY: &str = "/policies";
 const REPAIR_EVERY: Duration = Duration::from_secs(3);
 /// Interval at which the free space is read. A project can exceed its share for this long.
 const DISK_CHECK_EVERY: Duration = Duration::from_secs(1);
+
+static WORKER_POLICIES: Record<PolicyRow> = Record {
+    table: Table::NETWORK,
+    ids: Ids::Matching(|id| id == KEY),
+    format: Format::JSON,
+    check: |_, row| require(row.v == 1, "it has another version"),
+    owner: Owner::Mesh,
+};
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct PolicyRow {
@@ -41,12 +50,9 @@ pub(crate) struct PolicyRow {
 /// Reads the policies from the projects, or on a worker from the row that a member has sent.
 pub(crate) async fn read(mesh: &Mesh) -> Result<PolicyRow, Error> {
     if mesh.role(mesh.id()).await? == p2p::membership::Role::Worker {
-        let row = mesh.get(Key::global(Table::NETWORK, KEY)).await?;
-        return Ok(row.and_then(|row| row.body.parse::<PolicyRow>().ok()).filter(|own| own.v == 1).unwrap_or_default());
+        return Ok(WORKER_POLICIES.get(mesh, KEY).await?.unwrap_or_default());
     }
-    let rows = mesh.rows_with(Table::ACCOUNT, "project/", true).await?.into_iter();
-    let rows = rows.map(|row| (row.key.id, row.body.parse::<serde_json::Value>().unwrap_or_default()));
-    let directory = Directory::from_rows(rows.collect());
+    let directory = Directory::from_rows(ACCOUNTS.list_below(mesh, "project/").await?.into_iter().collect());
     let projects = directory.projects.values().map(|own| (own.id.clone(), ContainerPolicy::of(own))).collect();
     let opened = directory.projects.values().filter(|own| !own.egress.is_empty());
     let egress = opened.map(|own| (own.id.clone(), own.egress.iter().filter_map(|it| it.parse().ok()).collect()));
@@ -60,8 +66,7 @@ pub(crate) async fn is_current(mesh: &Mesh, name: &str, id: &str) -> Result<bool
     if mesh.role(mesh.id()).await? == p2p::membership::Role::Worker {
         return Ok(read(mesh).await?.projects.contains_key(id));
     }
-    let row = mesh.get(Key::global(Table::ACCOUNT, format!("project/{name}"))).await?;
-    Ok(row.and_then(|row| row.body.parse::<serde_json::Value>().ok()).is_some_and(|project| project["id"] == id))
+    Ok(PROJECTS.get(mesh, name).await?.is_some_and(|project| project["id"] == id))
 }
 
 /// Returns the policy of a service's project. An unknown project has all safeguards.
@@ -71,33 +76,46 @@ pub(crate) async fn of_service(mesh: &Mesh, spec: &ServiceSpec) -> Result<Contai
 }
 
 /// Starts enforcing the policies on this host.
-pub(crate) fn start(node: &mut Startup) {
+pub(crate) async fn start(node: &mut Startup) -> Result<(), Error> {
     node.control(DiskGuard(node.engine.clone()));
-    let (failures, symptoms) = watch::channel(Vec::<Symptom>::new());
-    node.symptoms.add(&symptoms, |symptoms| symptoms.borrow().clone());
-    node.defer("project limits", follow(node.mesh.clone(), node.handle.clone(), node.engine.clone(), failures));
+    let mesh = node.mesh.clone();
+    let changes = [PROJECTS.signal(&mesh).await?, WORKER_POLICIES.signal(&mesh).await?];
+    node.control(Limits { mesh, handle: node.handle.clone(), engine: node.engine.clone(), changes, policies: None });
+    Ok(())
 }
 
-/// Keeps the parent cgroups and the lost ports up to date, and stores the failures in `health`.
-async fn follow(mesh: Mesh, handle: Handle, engine: Arc<dyn Engine>, health: watch::Sender<Vec<Symptom>>) {
-    // Each round subscribes before it reads, so it misses no change. Only a stopped mesh fails.
-    while let Ok(mut accounts) = mesh.watch(Table::ACCOUNT).await
-        && let Ok(mut copies) = mesh.watch(Table::NETWORK).await
-        && let Ok(row) = read(&mesh).await
-    {
-        handle.event(Event::FormerPorts(row.former_ports.clone())).await;
-        loop {
-            health.send_replace(apply(Arc::clone(&engine), row.projects.clone()).await);
-            tokio::select! {
-                () = changed(&mut accounts, "project/") => break,
-                () = changed(&mut copies, KEY) => break,
-                () = tokio::time::sleep(REPAIR_EVERY) => {}
-            }
+/// Keeps the parent cgroups and the lost ports up to date.
+struct Limits {
+    mesh: Mesh,
+    handle: Handle,
+    engine: Arc<dyn Engine>,
+    changes: [watch::Receiver<()>; 2],
+    /// The result of the last read, so that a repair wakes neither the mesh nor the scheduler.
+    policies: Option<Policies>,
+}
+
+impl Controller for Limits {
+    const NAME: &'static str = "project limits";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    const NEEDS: Stage = Stage::Starting;
+
+    fn wakes(&mut self) -> Wakes {
+        self.changes.iter().cloned().fold(Wakes::default(), Wakes::on)
+    }
+
+    async fn reconcile(&mut self, turn: &Turn) -> Result<Next, Failure> {
+        if self.policies.is_none() || self.changes.iter().any(|signal| signal.has_changed().unwrap_or(true)) {
+            self.changes.iter_mut().for_each(watch::Receiver::mark_unchanged);
+            let row = read(&self.mesh).await?;
+            self.handle.event(Event::FormerPorts(row.former_ports)).await;
+            self.policies = Some(row.projects);
         }
+        turn.report(apply(Arc::clone(&self.engine), self.policies.clone().unwrap_or_default()).await);
+        Ok(Next::Within(REPAIR_EVERY))
     }
 }
 
-/// Stops the projects that fill a disk. A measurement can take long, so [`follow`] does not wait
+/// Stops the projects that fill a disk. A measurement can take long, so [`Limits`] does not wait
 /// for it.
 struct DiskGuard(Arc<dyn Engine>);
 
@@ -112,15 +130,6 @@ impl Controller for DiskGuard {
         let stopped = crate::blocking(move || host.enforce_disk_shares()).await?;
         turn.report(stopped.into_iter().map(|project_id| Symptom::DiskShare { project_id }).collect());
         Ok(Next::After(DISK_CHECK_EVERY))
-    }
-}
-
-/// Waits until a row below `prefix` changes, or changes may have been lost.
-async fn changed(rows: &mut mpsc::Receiver<Change>, prefix: &str) {
-    while let Some(Change::Row(Row { key, .. }) | Change::Gone(key)) = rows.recv().await {
-        if key.id.starts_with(prefix) {
-            break;
-        }
     }
 }
 

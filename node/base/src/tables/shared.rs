@@ -1,6 +1,8 @@
 //! The records that the scheduler and several features read. All others live in their feature.
 
-use super::{Format, Ids, Owner, Record, Table, require, split_owned_id};
+use super::{Damage, Format, Ids, Owner, Record, Table, require, split_owned_id};
+use p2p::admission::Revocation;
+use serde_json::Value;
 use service::stack::StackRow;
 use service::{
     InstanceRow, LossRow, NodeFacts, NodePolicy, QuotaRow, RebalanceRow, RolloutRow, ScaleRow, ServiceRow, StandbyRow,
@@ -124,6 +126,36 @@ pub static VOTERS: Record<VotersRow> = Record {
     format: Format::JSON,
     check: |_, _| Ok(()),
     owner: Owner::Mesh,
+};
+
+/// The nodes that have left or were evicted, by node id. The mesh checks the signatures.
+pub static REVOCATIONS: Record<Revocation> = Record {
+    table: Table::REVOKED,
+    ids: Ids::All,
+    format: Format {
+        decode: |bytes| Revocation::from_bytes(bytes).map_err(|_| Damage::Invalid("it is no revocation")),
+        encode: Revocation::to_bytes,
+        is_slow: false,
+    },
+    check: |_, _| Ok(()),
+    owner: Owner::Mesh,
+};
+
+/// A damaged account reads as `null` and is not omitted: a registry without accounts is open.
+const ACCOUNT_FORMAT: Format<Value> =
+    Format { decode: |bytes| Ok(serde_json::from_slice(bytes).unwrap_or_default()), ..Format::JSON };
+
+/// The rows of the directory of users and projects, which checks them.
+pub static ACCOUNTS: Record<Value> =
+    Record { table: Table::ACCOUNT, ids: Ids::All, format: ACCOUNT_FORMAT, check: |_, _| Ok(()), owner: Owner::User };
+
+/// The projects among the [`ACCOUNTS`], by name.
+pub static PROJECTS: Record<Value> = Record {
+    table: Table::ACCOUNT,
+    ids: Ids::Below("project/"),
+    format: ACCOUNT_FORMAT,
+    check: |_, _| Ok(()),
+    owner: Owner::User,
 };
 
 /// Returns true if `id` has these parts, so that no node publishes a row on behalf of another.

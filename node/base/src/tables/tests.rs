@@ -40,6 +40,7 @@ async fn a_damaged_row_is_quarantined_and_not_taken_for_absent() {
     assert_eq!(mesh.status().await.unwrap().quarantined.len(), 2);
     let entries = SHELVES.entries_below(&mesh, "g").await.unwrap();
     assert_eq!(Vec::from_iter(entries.iter().map(|(_, entry)| entry.value.is_ok())), [false, true]);
+    assert_eq!(SHELVES.ids_below(&mesh, "i").await.unwrap(), ["invalid"]);
     assert!(SHELVES.exists(&mesh, "invalid").await.unwrap());
     assert!(SHELVES.update(&mesh, "invalid", |_| Ok::<_, Error>(1)).await.is_err());
     let repair = SHELVES.put("invalid", &1).only_if(SHELVES.when_readable("invalid", |old| old.is_none()));

@@ -6,6 +6,8 @@ use super::users::store_problem;
 use super::{losses, member_api, mesh};
 use crate::cluster::naming::is_called;
 use crate::routes::edge::rows::ROUTE_PREFIX;
+use base::tables::shared::REVOCATIONS;
+use base::tables::{Format, Ids, Owner, Record, Table};
 use client::view::{CertifiedNode, KeyRotation, Recovery};
 use client::{Problem, request};
 use futures::StreamExt as _;
@@ -13,7 +15,6 @@ use p2p::NodeId;
 use p2p::admission::{Certificate, REVOKED_SUFFIX, TokenRow};
 use p2p::membership::{Liveness, Role};
 use p2p::mesh::Actor;
-use p2p::table::{Row, Table};
 use service::{FileKind, LossRow};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,6 +27,15 @@ const CONFIRM_WITHIN: Duration = Duration::from_secs(10);
 const CONFIRM_AGAIN: Duration = Duration::from_millis(200);
 /// Number of members that are asked at once.
 const REQUESTS_MAX: usize = 64;
+
+/// The join tokens, by their id in hex.
+static JOIN_TOKENS: Record<TokenRow> = Record {
+    table: Table::TOKEN,
+    ids: Ids::Matching(|id| u64::from_str_radix(id, 16).is_ok()),
+    format: Format::JSON,
+    check: |_, _| Ok(()),
+    owner: Owner::User,
+};
 
 impl Operation for request::EvictCompromised {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Recovery, Problem> {
@@ -111,6 +121,7 @@ async fn recover(
 /// Revokes all tokens. A member can write a token under the name of any node, and it sees the
 /// tokens and passwords that clients send to it.
 async fn revoke_tokens(context: &Context, recovery: &mut Recovery, actor: &Actor) -> Result<(), Problem> {
+    // The raw rows include those whose key, scope or body no record accepts.
     for row in context.mesh.rows(Table::API_TOKEN).await? {
         context.mesh.delete(row.key, Some(actor.clone())).await?;
         recovery.api_tokens += 1;
@@ -140,7 +151,7 @@ async fn revoke_tokens(context: &Context, recovery: &mut Recovery, actor: &Actor
 /// Waits until the other members know of all evictions, because they would otherwise give the new
 /// keys to an evicted node. Returns a message for each member that has not confirmed them.
 async fn unconfirmed(context: &Context) -> Result<Vec<String>, Problem> {
-    let revoked = context.mesh.rows(Table::REVOKED).await?;
+    let revoked = REVOCATIONS.ids_below(&context.mesh, "").await?;
     let deadline = Instant::now() + CONFIRM_WITHIN;
     let mut members = context.mesh.members().await?;
     members.retain(|member| !member.is_self && member.role >= Role::Member && !revoked.is_empty());
@@ -159,13 +170,13 @@ async fn unconfirmed(context: &Context) -> Result<Vec<String>, Problem> {
     Ok(failures.into_iter().flatten().collect())
 }
 
-async fn confirm(context: &Context, member: NodeId, revoked: &[Row]) {
+async fn confirm(context: &Context, member: NodeId, revoked: &[String]) {
     loop {
         let request = request::Rows { table: Table::REVOKED.to_string(), ..Default::default() };
         let rows = member_api::call(context, member, &request).await.unwrap_or_default();
         let known: BTreeSet<&str> =
             rows.as_array().into_iter().flatten().filter_map(|row| row["id"].as_str()).collect();
-        if revoked.iter().all(|row| known.contains(row.key.id.as_str())) {
+        if revoked.iter().all(|id| known.contains(id.as_str())) {
             return;
         }
         tokio::time::sleep(CONFIRM_AGAIN).await;
@@ -196,7 +207,7 @@ async fn rotate(context: &Context, failures: Vec<String>, actor: &Actor) -> Resu
 /// Returns a message for each node for which the others keep the keys of their tunnels.
 async fn unattended(context: &Context) -> Result<Vec<String>, Problem> {
     // The scheduler may not know of an eviction yet.
-    let revoked = context.mesh.rows(Table::REVOKED).await?;
+    let revoked = REVOCATIONS.ids_below(&context.mesh, "").await?;
     let describe = |node: &service::Node| {
         format!(
             "the tunnels keep their keys until the node on {0} runs again, because its containers would be cut off; \
@@ -205,7 +216,7 @@ async fn unattended(context: &Context) -> Result<Vec<String>, Problem> {
         )
     };
     let query = move |core: &scheduler::core::Core, _| {
-        let nodes = core.nodes().filter(|node| revoked.iter().all(|row| row.key.id != node.id.as_str()));
+        let nodes = core.nodes().filter(|node| revoked.iter().all(|id| id != node.id.as_str()));
         nodes.filter(|node| crate::network::is_unattended(node)).map(describe).collect()
     };
     context.query(query).await
@@ -223,8 +234,8 @@ struct Roster {
 impl Roster {
     async fn read(context: &Context) -> Result<Self, Problem> {
         let members = context.mesh.members().await?;
-        let tokens = context.mesh.rows(Table::TOKEN).await?;
-        let revocations = context.mesh.rows(Table::REVOKED).await?;
+        let tokens = JOIN_TOKENS.list(&context.mesh).await?;
+        let revocations = REVOCATIONS.ids_below(&context.mesh, "").await?;
         let rows = context.mesh.rows(Table::CERTIFICATE).await?;
         let certificates: Vec<_> = rows.iter().filter_map(|row| Certificate::from_bytes(&row.body.0).ok()).collect();
         let node = |certificate: &Certificate| {
@@ -234,13 +245,12 @@ impl Roster {
             let addresses = member.map(|member| member.addresses.clone()).unwrap_or_default();
             CertifiedNode { id, name, role: certificate.role, addresses }
         };
-        let issuer =
-            |row: &Row| Some((u64::from_str_radix(&row.key.id, 16).ok()?, row.body.parse::<TokenRow>().ok()?.issuer));
+        let issuer = |(id, token): &(String, TokenRow)| Some((u64::from_str_radix(id, 16).ok()?, token.issuer));
         Ok(Self {
             nodes: certificates.iter().map(node).collect(),
             certificates,
             token_issuers: tokens.iter().filter_map(issuer).collect(),
-            revoked: revocations.iter().filter_map(|row| row.key.id.parse().ok()).collect(),
+            revoked: revocations.iter().filter_map(|id| id.parse().ok()).collect(),
         })
     }
 

@@ -4,9 +4,10 @@
 //! work on every node. Only a hash of the secret is stored, and the token itself is shown once.
 
 use super::context::{Call, Context, Operation, Principal, durability_name};
-use crate::accounts::{ApiTokenRow, NO_ACCOUNTS, has_accounts};
+use crate::accounts::{API_TOKENS, ApiTokenRow, NO_ACCOUNTS, has_accounts};
 use access::token::ApiToken;
 use access::{Caller, Credential, Rights, Subject};
+use base::tables::{Format, Ids, Owner, Record, Table};
 use client::view::{Done, TokenMade};
 use client::{Problem, ProblemKind, request};
 use futures::StreamExt as _;
@@ -15,10 +16,13 @@ use futures::stream::BoxStream;
 use identity::AuthError;
 pub use identity::Credentials;
 use p2p::membership::Role as MeshRole;
-use p2p::table::{Body as RowBody, Key, Table};
 use serde_json::Value;
 use std::net::IpAddr;
 use std::sync::Arc;
+
+/// The API tokens as untyped JSON, so that those of a newer version can be listed and revoked.
+static ANY_TOKENS: Record<Value> =
+    Record { table: Table::API_TOKEN, ids: Ids::All, format: Format::JSON, check: |_, _| Ok(()), owner: Owner::User };
 
 /// Identifies the client at `address` by its password or token.
 pub async fn authenticate(context: &Context, credentials: Credentials<'_>, address: IpAddr) -> Result<Caller, Problem> {
@@ -109,21 +113,16 @@ impl Operation for request::ApiTokenCreate {
             node: context.mesh.id().to_string(),
             other: serde_json::Map::new(),
         };
-        let body = RowBody::json(&row).expect("the value serializes to JSON");
-        let key = Key::global(Table::API_TOKEN, id.clone());
-        context.put_if(call, key, body, |_| true).await?;
+        context.write(call, API_TOKENS.put(&id, &row)).await?;
         Ok(TokenMade { token: token.expose(), id })
     }
 }
 
 impl Operation for request::ApiTokenList {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<Value>, Problem> {
-        let rows = context.mesh.rows(Table::API_TOKEN).await?;
-        // Read the stored tokens as untyped JSON, so that tokens in a newer version's format can
-        // still be listed and revoked.
-        let shown = rows.iter().filter_map(|row| {
-            let mut value = without_secrets(row.body.parse().ok()?)?;
-            value["id"] = row.key.id.clone().into();
+        let shown = ANY_TOKENS.list(&context.mesh).await?.into_iter().filter_map(|(id, row)| {
+            let mut value = without_secrets(row)?;
+            value["id"] = id.into();
             Some(value)
         });
         Ok(shown.collect::<Vec<_>>())
@@ -133,11 +132,10 @@ impl Operation for request::ApiTokenList {
 impl Operation for request::ApiTokenRevoke {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let id = self.id;
-        let key = Key::global(Table::API_TOKEN, id.clone());
-        if context.mesh.get(key.clone()).await?.is_none() {
+        if !API_TOKENS.exists(&context.mesh, &id).await? {
             return Err(Problem::not_found(format!("there is no token {id}; `shoal mesh token ls --api` lists them")));
         }
-        let written = context.delete(call, key).await?;
+        let written = context.write(call, API_TOKENS.delete(&id)).await?;
         Ok(Done { subject: id, durability: Some(durability_name(written.durability)), count: None })
     }
 }

@@ -3,15 +3,18 @@
 use crate::fleet::Fleet;
 use crate::operation::context::{Call, FleetOperation};
 use crate::operation::users::{current, refused};
+use base::tables::{Format, Ids, Owner, Record, Table};
 use client::view::AuditEntry;
 use client::{Problem, request};
-use p2p::table::Table;
 
 /// Replaces the text of an entry that can name foreign objects.
 const SHARED: &str = "an action that also touches objects outside the project";
 
+static AUDIT_LOG: Record<Stored> =
+    Record { table: Table::AUDIT, ids: Ids::All, format: Format::JSON, check: |_, _| Ok(()), owner: Owner::Mesh };
+
 /// A row of the audit log.
-#[derive(serde::Deserialize)]
+#[derive(serde::Serialize, serde::Deserialize)]
 struct Stored {
     #[serde(flatten)]
     entry: AuditEntry,
@@ -25,9 +28,8 @@ impl FleetOperation for request::ProjectAudit {
         let id = current(fleet).await?.project(&self.project).map_err(refused)?.id.clone();
         let detail = "a host without a mesh records changes as events: shoal events --filter type=audit --since 24h";
         let process = fleet.process().ok_or_else(|| Problem::refused(detail))?;
-        let rows = process.mesh.rows_with(Table::AUDIT, "", true).await?;
         let mut entries = Vec::new();
-        for Stored { mut entry, projects } in rows.iter().filter_map(|row| row.body.parse::<Stored>().ok()) {
+        for Stored { mut entry, projects } in AUDIT_LOG.values(&process.mesh).await? {
             if call.rights.mesh.is_none() && projects.iter().any(|other| *other != id) {
                 SHARED.clone_into(&mut entry.what);
             }

@@ -1,12 +1,13 @@
 //! Finds the existing objects that a project's name owns.
 
+use crate::catalog::rows::{EXTERNAL_NODES, REGISTRATIONS};
 use crate::fleet::Fleet;
 use crate::images::local_repository;
 use crate::locks::Consistency;
 use crate::operation::context::{Call, Context, FleetOperation, Operation};
 use crate::routes::edge::rows::ROUTE_PREFIX;
 use access::rights::owns;
-use catalog::registration::{ExternalNode, Registration};
+use base::tables::shared::QUOTAS;
 use client::view::VolumeView;
 use client::{Problem, request};
 use oci::Reference;
@@ -53,9 +54,8 @@ impl Objects {
             let rows = context.mesh.rows_with(table, &format!("{prefix}{project}"), true).await?;
             objects.add(kind, rows.iter().filter_map(|row| row.key.id.strip_prefix(prefix)));
         }
-        let rows = context.mesh.rows_with(Table::REGISTRATION, "", true).await?;
-        let registered = Vec::from_iter(rows.iter().filter_map(|row| Registration::parse(&row.body.0)?.service));
-        objects.add("Consul service", registered.iter().map(|service| service.name.as_str()));
+        let registered = REGISTRATIONS.values(&context.mesh).await?;
+        objects.add("Consul service", registered.iter().filter_map(|row| Some(row.service.as_ref()?.name.as_str())));
         let stacks = Operation::run(request::StackList, context, call).await?;
         objects.add("stack", stacks.iter().map(|stack| stack.name.as_str()));
         for kind in [FileKind::Secret, FileKind::Config] {
@@ -96,10 +96,8 @@ impl Objects {
 
     /// Adds the objects that a new project would get, although they prevent no removal.
     pub(super) async fn add_remains(&mut self, context: &Context) -> Result<(), Problem> {
-        let quotas = context.mesh.rows_with(Table::QUOTA, "", true).await?;
-        self.add("quota of stack", quotas.iter().map(|row| row.key.id.as_str()));
-        let rows = context.mesh.rows_with(Table::EXTERNAL_NODE, "", true).await?;
-        for node in rows.iter().filter_map(|row| ExternalNode::parse(&row.body.0)) {
+        self.add("quota of stack", QUOTAS.ids_below(&context.mesh, "").await?.iter().map(String::as_str));
+        for node in EXTERNAL_NODES.values(&context.mesh).await? {
             let services = node.registrations.iter().filter_map(|row| row.service.as_ref());
             self.add("Consul service", services.map(|service| service.name.as_str()));
         }
