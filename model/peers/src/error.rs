@@ -52,6 +52,12 @@ pub enum Error {
     NoConflict(String),
 }
 
+impl From<Error> for std::io::Error {
+    fn from(error: Error) -> Self {
+        Self::other(error)
+    }
+}
+
 /// The error that a protocol handler returns to reject a request. Any error converts into it, so
 /// handlers can use `?`.
 #[derive(Debug, Clone, PartialEq, Eq)]

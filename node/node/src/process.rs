@@ -96,9 +96,6 @@ impl Process {
         let registrations = crate::registrations::start(&mut node).await?;
         crate::project_policies::start(&mut node).await?;
         node.symptoms.add(&node.catalog, crate::catalog::Catalogs::symptoms);
-        node.symptoms.add(&(registry.clone(), fleet.clone()), |(registry, fleet)| {
-            registry.symptoms(fleet.process().and_then(|process| process.registry.get()).map(|served| &**served))
-        });
         node.symptoms.add_async(&node.mesh, |mesh| async move {
             crate::notifications::failures(&mesh).await.unwrap_or_default()
         });

@@ -5,7 +5,7 @@
 //! fetch it on demand ([`content`]). That store is apart from the host's images, so `image prune`
 //! never sees it.
 
-pub(crate) mod cache;
+mod cache;
 pub(crate) mod commit;
 pub(crate) mod content;
 pub(crate) mod copies;
@@ -24,6 +24,10 @@ pub(crate) use protocol::READS;
 
 use crate::images::hosted;
 use crate::startup::Startup;
+use std::time::Duration;
+
+/// The time after which a pass over the repositories counts as stuck. Projects decide their size.
+const LONG_PASS: Duration = Duration::from_secs(24 * 3_600);
 
 /// Starts answering other nodes, and following the rows. Nothing is stored before the registry is
 /// first enabled.
@@ -37,8 +41,12 @@ pub(crate) async fn start(node: &mut Startup) -> Result<MeshRegistry, p2p::mesh:
     let grant = move |peer, stream| own.clone().serve_lock(peer, stream);
     let server = base::peers::serve_streams(streams, exclusion::STREAMS_MAX, node.handle.tasks.clone(), grant);
     node.defer("registry locks", server);
-    node.defer("registry settings", replica::follow_settings(registry.clone()));
-    node.defer("registry rows", replica::follow(registry.clone()));
-    node.defer("registry copies", copies::repair(registry.clone()));
+    let rows = replica::Rows::new(registry.clone()).await?;
+    node.control(rows);
+    node.control(replica::LoadSettings(registry.clone()));
+    node.control(copies::Repair { registry: registry.clone(), counted: None });
+    node.control(copies::Garbage { registry: registry.clone(), is_due: false });
+    node.control(cache::PullCache { registry: registry.clone(), applied: None });
+    node.symptoms.add(&registry, MeshRegistry::symptoms);
     Ok(registry)
 }

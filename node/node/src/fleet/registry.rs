@@ -2,12 +2,11 @@
 
 use super::{Caller, Fleet, FleetError, Request, Work};
 use crate::images::hosted::Settings;
+use base::tables::shared::SERVICES;
 use engine::Engine;
 use kernel::sync::locked;
 use observe::Host;
-use p2p::table::Table;
 use serde::{Deserialize, Serialize};
-use service::ServiceRow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::sync::Mutex;
@@ -83,9 +82,9 @@ impl Request for UsedImages {
             // The claims come first, because each ends after its row is written.
             images = process.claims.images();
             let registry = Settings::read(&process.mesh).await?;
-            for row in process.mesh.rows_with(Table::SERVICE, "", true).await? {
+            for (_, entry) in SERVICES.entries_below(&process.mesh, "").await? {
                 let unreadable = |_| FleetError::failed("the row of a service is unreadable; upgrade shoal");
-                let service = row.body.parse::<ServiceRow>().map_err(unreadable)?;
+                let Some(service) = entry.value.map_err(unreadable)? else { continue };
                 let counted = service
                     .specs()
                     .filter(|spec| may_keep(registry.as_ref(), spec.project(), &spec.template.container.image));

@@ -3,6 +3,7 @@
 //! The row `settings` is a [`Settings`]. The rows `REPOSITORY:TAG` and `REPOSITORY:@DIGEST` are
 //! each an [`Entry`]. Blobs have no rows, because the members that hold them are asked instead.
 
+use base::tables::{Format, Ids, Owner, Record, require};
 use oci::{Descriptor, Digest, Reference};
 use p2p::Mesh;
 use p2p::mesh::Error;
@@ -13,6 +14,25 @@ use text::time::Nanos;
 
 /// The version of all rows of the table.
 pub(crate) const VERSION: u32 = 1;
+/// The id of the only row of [`SETTINGS`].
+pub(crate) const SETTINGS_ID: &str = "settings";
+
+pub(crate) static SETTINGS: Record<Settings> = Record {
+    table: Table::REGISTRY,
+    ids: Ids::Matching(|id| id == SETTINGS_ID),
+    format: Format::JSON,
+    check: |_, row| require(row.v == VERSION, "it has another version"),
+    owner: Owner::User,
+};
+
+/// The tags and manifests, by [`tag_id`] and [`manifest_id`].
+pub(crate) static ENTRIES: Record<Entry> = Record {
+    table: Table::REGISTRY,
+    ids: Ids::Matching(|id| id.contains(':')),
+    format: Format::JSON,
+    check: |_, row| require(row.v == VERSION, "it has another version"),
+    owner: Owner::User,
+};
 
 /// The settings of the registry. They outlast `registry disable`, because its images do.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,14 +55,9 @@ pub(crate) struct CacheSettings {
 }
 
 impl Settings {
-    pub(crate) fn key() -> Key {
-        Key::global(Table::REGISTRY, "settings")
-    }
-
     /// Returns the settings, or `None` if the registry was never enabled.
     pub(crate) async fn read(mesh: &Mesh) -> Result<Option<Self>, Error> {
-        let row = mesh.get(Self::key()).await?;
-        Ok(row.and_then(|row| row.body.parse::<Self>().ok()).filter(|settings| settings.v == VERSION))
+        SETTINGS.get(mesh, SETTINGS_ID).await
     }
 
     /// Returns the repository of an image that has a present or former host name of the registry.
@@ -80,17 +95,17 @@ impl Entry {
     }
 }
 
-pub(crate) fn tag_key(repository: &str, tag: &str) -> Key {
-    Key::global(Table::REGISTRY, format!("{repository}:{tag}"))
+pub(crate) fn tag_id(repository: &str, tag: &str) -> String {
+    format!("{repository}:{tag}")
 }
 
-pub(crate) fn manifest_key(repository: &str, digest: &Digest) -> Key {
-    tag_key(repository, &format!("@{digest}"))
+pub(crate) fn manifest_id(repository: &str, digest: &Digest) -> String {
+    tag_id(repository, &format!("@{digest}"))
 }
 
 /// Returns the repository that a row belongs to.
 pub(crate) fn repository_in(key: &Key) -> Option<&str> {
-    key.id.split_once(':').map(|(repository, _)| repository)
+    ENTRIES.id(key)?.split_once(':').map(|(repository, _)| repository)
 }
 
 /// The place of an image whose name has the registry's host name.
@@ -106,11 +121,11 @@ pub(crate) async fn find(mesh: &Mesh, image: &str) -> Result<Option<Hosted>, Err
     let Ok(image) = image.parse::<Reference>() else { return Ok(None) };
     let repository = Settings::read(mesh).await?.and_then(|settings| settings.repository_of(&image));
     let Some(repository) = repository else { return Ok(None) };
-    let by_digest = image.digest().map(|digest| manifest_key(&repository, digest));
+    let by_digest = image.digest().map(|digest| manifest_id(&repository, digest));
     let mut target = None;
-    for key in by_digest.into_iter().chain([tag_key(&repository, image.tag().unwrap_or("latest"))]) {
-        let entry = mesh.get(key).await?.and_then(|row| row.body.parse::<Entry>().ok());
-        let is_wanted = |entry: &Entry| entry.v == VERSION && image.digest().is_none_or(|own| *own == entry.digest);
+    for id in by_digest.into_iter().chain([tag_id(&repository, image.tag().unwrap_or("latest"))]) {
+        let entry = ENTRIES.get(mesh, &id).await?;
+        let is_wanted = |entry: &Entry| image.digest().is_none_or(|own| *own == entry.digest);
         target = target.or_else(|| entry.filter(is_wanted).map(|entry| entry.descriptor()));
     }
     Ok(Some(Hosted { repository, target }))

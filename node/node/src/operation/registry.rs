@@ -19,7 +19,6 @@ use crate::routes::edge::{self, rows};
 use client::view::{Done, RegistryGarbage, RegistryHolder, RegistryView};
 use client::{Problem, request};
 use p2p::membership::Liveness;
-use p2p::table::Body;
 use repositories::Repositories;
 use routes::Route;
 use routes::route::TlsMode;
@@ -140,7 +139,6 @@ impl Operation for request::RegistryEnable {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<RegistryView, Problem> {
         let host = self.host.to_ascii_lowercase();
         let route = route(&host, self.plain_http)?;
-        let own_key = rows::route_key(ROUTE);
         let origins: Vec<String> =
             self.cache.iter().flat_map(|list| list.split_terminator(',')).map(str::to_owned).collect();
         if let Some(origin) = origins.iter().find(|origin| !oci::reference::is_registry(origin) || **origin == host) {
@@ -170,7 +168,7 @@ impl Operation for request::RegistryEnable {
         };
         save(context, call, &settings).await?;
         cluster::served(context).await?;
-        context.put_if(call, own_key, rows::route_body(&route), |_| true).await?;
+        context.write(call, rows::ROUTES.put(ROUTE, &(route, rows::Origin::default()))).await?;
         context.edge.refresh().await;
         Operation::run(request::RegistryStatus, context, call).await
     }
@@ -180,8 +178,8 @@ impl Operation for request::RegistryDisable {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let settings = Settings::read(&context.mesh).await?.filter(|settings| settings.is_enabled);
         let settings = settings.ok_or_else(|| Problem::not_found("the mesh's registry is not enabled"))?;
-        if context.mesh.get(rows::route_key(ROUTE)).await?.is_some() {
-            context.delete(call, rows::route_key(ROUTE)).await?;
+        if rows::ROUTES.exists(&context.mesh, ROUTE).await? {
+            context.write(call, rows::ROUTES.delete(ROUTE)).await?;
         }
         let durability = save(context, call, &Settings { is_enabled: false, ..settings.clone() }).await?;
         context.edge.refresh().await;
@@ -191,9 +189,8 @@ impl Operation for request::RegistryDisable {
 
 /// Writes the settings, and returns the name of their durability.
 async fn save(context: &Context, call: &Call, settings: &Settings) -> Result<String, Problem> {
-    let body = Body::json(settings).expect("the value serializes to JSON");
-    let written = context.put_if(call, Settings::key(), body, |_| true).await?;
-    context.registry.load_settings().await.map_err(|error| failed("read the registry's settings", error))?;
+    let written = context.write(call, hosted::SETTINGS.put(hosted::SETTINGS_ID, settings)).await?;
+    context.registry.load_settings().await?;
     Ok(durability_name(written.durability))
 }
 

@@ -2,41 +2,55 @@
 //! cache of its own.
 
 use super::MeshRegistry;
-use crate::images::hosted::Settings;
-use ::registry::Registry;
+use crate::images::hosted::CacheSettings;
 use ::registry::cache::{Cache, Options};
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
 use std::io;
+use std::path::Path;
 use std::time::Duration;
 
 /// Delay before another attempt. The former cache stays locked until its last download ends.
 const RETRY_AFTER: Duration = Duration::from_secs(2);
 
-/// Replaces the cache of `served` whenever its settings change.
-pub(crate) async fn follow(registry: &MeshRegistry, served: &Registry) {
-    let mut changes = registry.settings.subscribe();
-    let of = |settings: &Option<Settings>| settings.as_ref().and_then(|settings| settings.cache.clone());
-    loop {
-        let wanted = of(&changes.borrow_and_update());
-        served.set_cache(None);
-        let folder = registry.folder.with_file_name("registry-cache");
-        let own = wanted.clone();
-        let open = move || -> io::Result<Option<Cache>> {
-            let Some(own) = own else {
-                return kernel::file::absent(std::fs::remove_dir_all(folder)).map(|_| None);
-            };
-            let settings = image::remote::Settings::of_host(image::remote::environment).map_err(io::Error::other)?;
-            let options = Options { origins: own.origins, bytes_max: own.bytes, uses_logins: false };
-            Cache::open(&folder, &options, settings).map(Some)
-        };
-        let opened = tokio::task::spawn_blocking(open).await.map_err(io::Error::other).and_then(|opened| opened);
-        registry.report_error("open its pull-through cache", opened.as_ref().err());
-        let Ok(cache) = opened else {
-            tokio::time::sleep(RETRY_AFTER).await;
-            continue;
-        };
-        served.set_cache(cache);
-        if changes.wait_for(|settings| of(settings) != wanted).await.is_err() {
-            return;
-        }
+/// Replaces the cache of the request handler whenever its settings change.
+pub(super) struct PullCache {
+    pub(super) registry: MeshRegistry,
+    /// The settings of the last pass, if it has succeeded.
+    pub(super) applied: Option<Option<CacheSettings>>,
+}
+
+impl Controller for PullCache {
+    const NAME: &'static str = "registry cache";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    const NEEDS: Stage = Stage::Starting;
+
+    fn wakes(&mut self) -> Wakes {
+        let wakes = Wakes::default().on(self.registry.settings.subscribe()).on(self.registry.served.subscribe());
+        wakes.batched(Duration::ZERO)
     }
+
+    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+        let served = self.registry.served.borrow().upgrade();
+        let wanted = self.registry.settings.borrow().as_ref().and_then(|settings| settings.cache.clone());
+        let Some(served) = served.filter(|_| self.applied.as_ref() != Some(&wanted)) else { return Ok(Next::OnWake) };
+        self.applied = None;
+        served.set_cache(None);
+        let folder = self.registry.folder.with_file_name("registry-cache");
+        let own = wanted.clone();
+        let opened = tokio::task::spawn_blocking(move || open(&folder, own)).await?;
+        self.registry.report_error("open its pull-through cache", opened.as_ref().err());
+        let Ok(cache) = opened else { return Ok(Next::After(RETRY_AFTER)) };
+        served.set_cache(cache);
+        self.applied = Some(wanted);
+        Ok(Next::OnWake)
+    }
+}
+
+/// Opens the cache in `folder`, or removes it if none is wanted.
+fn open(folder: &Path, wanted: Option<CacheSettings>) -> io::Result<Option<Cache>> {
+    let Some(CacheSettings { origins, bytes }) = wanted else {
+        return kernel::file::absent(std::fs::remove_dir_all(folder)).map(|_| None);
+    };
+    let settings = image::remote::Settings::of_host(image::remote::environment).map_err(io::Error::other)?;
+    Cache::open(folder, &Options { origins, bytes_max: bytes, uses_logins: false }, settings).map(Some)
 }

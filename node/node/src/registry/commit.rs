@@ -7,7 +7,7 @@ use super::content;
 use super::copies::{self, Census};
 use super::handle::MeshRegistry;
 use super::protocol::{Apply, BATCH_MAX, WORK_WITHIN};
-use crate::images::hosted::{self, Entry};
+use crate::images::hosted::{self, ENTRIES, Entry};
 use ::registry::Change;
 use base::peers;
 use futures::future::join_all;
@@ -16,7 +16,7 @@ use kernel::sync::locked;
 use oci::manifest::media;
 use oci::{Descriptor, Digest};
 use p2p::mesh::{Durability, Error};
-use p2p::table::{Body, Key, Row, Table};
+use p2p::table::Table;
 use std::io;
 use std::time::{Duration, Instant};
 
@@ -29,25 +29,22 @@ const DELETED_MAX: usize = ROWS_MAX;
 const RECOUNT_AFTER: Duration = Duration::from_secs(60);
 /// Maximum length of a media type, as in RFC 6838.
 const MEDIA_TYPE_BYTES_MAX: usize = 255;
-/// The interval at which a member looks for a row that is on its way.
-const ROW_POLL: Duration = Duration::from_millis(10);
 
 /// The rows to write or delete in order, and the blobs to stop listing.
 #[derive(Debug, Default)]
 struct Writes {
-    rows: Vec<(Key, Option<Body>)>,
+    rows: Vec<(String, Option<Entry>)>,
     unlisted: Vec<Digest>,
 }
 
 impl Writes {
     /// Adds the rows of a push. As on a single host, only tags can be backdated: retention spares
     /// the platforms that are newer than their index.
-    fn add_manifest(&mut self, repository: &str, mut entry: Entry, tags: &[String]) -> io::Result<()> {
-        let tagged = Body::json(&entry)?;
+    fn add_manifest(&mut self, repository: &str, mut entry: Entry, tags: &[String]) {
+        let tagged = entry.clone();
         entry.pushed = entry.pushed.max(kernel::time::now());
-        self.rows.push((hosted::manifest_key(repository, &entry.digest), Some(Body::json(&entry)?)));
-        self.rows.extend(tags.iter().map(|tag| (hosted::tag_key(repository, tag), Some(tagged.clone()))));
-        Ok(())
+        self.rows.push((hosted::manifest_id(repository, &entry.digest), Some(entry)));
+        self.rows.extend(tags.iter().map(|tag| (hosted::tag_id(repository, tag), Some(tagged.clone()))));
     }
 }
 
@@ -118,7 +115,7 @@ impl MeshRegistry {
         }
         let owner = project.to_owned();
         let is_own = move |id: &str| access::rights::owns(&owner, id.split(':').next().unwrap_or(id));
-        let count = self.mesh.count_deleted(Table::REGISTRY, is_own).await.map_err(io::Error::other)?;
+        let count = self.mesh.count_deleted(Table::REGISTRY, is_own).await?;
         counts.insert(project.to_owned(), (Instant::now(), count));
         Ok(count)
     }
@@ -128,20 +125,20 @@ impl MeshRegistry {
         match change {
             Change::Blob { repository, digest, size } => self.spread_own(Some(repository), *digest, *size).await?,
             Change::BlobRemoved { digest, .. } => writes.unlisted.push(*digest),
-            Change::TagRemoved { repository, tag } => writes.rows.push((hosted::tag_key(repository, tag), None)),
+            Change::TagRemoved { repository, tag } => writes.rows.push((hosted::tag_id(repository, tag), None)),
             Change::ManifestRemoved { repository, digest, tags, .. } => {
-                for key in tags.iter().map(|tag| hosted::tag_key(repository, tag)) {
+                for id in tags.iter().map(|tag| hosted::tag_id(repository, tag)) {
                     // A push at another member may have moved the tag meanwhile.
-                    let row = self.mesh.get(key.clone()).await.map_err(io::Error::other)?;
-                    writes.rows.extend((target(row.as_ref()) == Some(*digest)).then_some((key, None)));
+                    let entry = ENTRIES.get(&self.mesh, &id).await?;
+                    writes.rows.extend(entry.is_some_and(|own| own.digest == *digest).then_some((id, None)));
                 }
-                writes.rows.push((hosted::manifest_key(repository, digest), None));
+                writes.rows.push((hosted::manifest_id(repository, digest), None));
             }
             Change::Manifest { repository, descriptor, subject, tags, pushed } => {
                 self.spread_image(repository, descriptor).await?;
                 let Descriptor { media_type, digest, size, .. } = Descriptor::clone(descriptor);
                 let entry = Entry { v: hosted::VERSION, digest, media_type, size, subject: *subject, pushed: *pushed };
-                writes.add_manifest(repository, entry, tags)?;
+                writes.add_manifest(repository, entry, tags);
             }
         }
         Ok(())
@@ -171,29 +168,30 @@ impl MeshRegistry {
     /// Writes rows. Returns true if other members have confirmed all of them.
     async fn write(
         &self,
-        rows: &[(Key, Option<Body>)],
+        rows: &[(String, Option<Entry>)],
         is_immutable: &(dyn Fn(&str) -> bool + Sync),
     ) -> io::Result<bool> {
         let mut changes = Vec::new();
-        for (key, body) in rows {
-            let before = self.mesh.get(key.clone()).await.map_err(io::Error::other)?;
-            let name = key.id.split_once(':').map_or("", |(_, name)| name);
-            let moves = target(before.as_ref()).zip(body.as_ref().and_then(digest_in)).is_some_and(|(a, b)| a != b);
+        for (id, entry) in rows {
+            let before = ENTRIES.entry(&self.mesh, id).await?.value.transpose();
+            let name = id.split_once(':').map_or("", |(_, name)| name);
+            let pair = before.as_ref().zip(entry.as_ref());
+            let moves = pair.is_some_and(|(old, new)| !old.as_ref().is_ok_and(|old| old.digest == new.digest));
             if moves && is_immutable(name) {
                 return Err(io::Error::other(format!("tag {name} points to another manifest, and is immutable")));
             }
-            if before.is_some() || body.is_some() {
-                changes.push((key.clone(), body.clone()));
+            if before.is_some() || entry.is_some() {
+                changes.push((id, entry));
             }
         }
         let mut is_replicated = true;
         for batch in changes.chunks(BATCH_MAX) {
             let mut pending = Vec::new();
-            for (key, body) in batch {
-                pending.push(self.mesh.begin(key.clone(), body.clone()).await.map_err(io::Error::other)?);
+            for (id, entry) in batch {
+                pending.push(ENTRIES.set(id, entry.as_ref()).begin(&self.mesh).await?);
             }
             for written in join_all(pending).await {
-                is_replicated &= written.map_err(io::Error::other)?.durability == Durability::Replicated;
+                is_replicated &= written?.durability == Durability::Replicated;
             }
         }
         Ok(is_replicated)
@@ -201,8 +199,7 @@ impl MeshRegistry {
 
     /// Has the other live members apply the rows. Returns the number of those that have done so.
     async fn announce(&self, repository: &str, writes: &Writes) -> io::Result<usize> {
-        let text = |body: &Body| String::from_utf8_lossy(&body.0).into_owned();
-        let row = writes.rows.last().map(|(key, body)| (key.id.clone(), body.as_ref().map(text)));
+        let row = writes.rows.last().cloned();
         // The garbage collection of each member finds the further blobs.
         let unlisted = writes.unlisted.iter().take(BATCH_MAX).copied().collect();
         let order = Apply { repository: repository.to_owned(), row, unlisted };
@@ -215,13 +212,11 @@ impl MeshRegistry {
     pub(super) async fn take_over(
         &self,
         repository: &str,
-        row: Option<(String, Option<String>)>,
+        row: Option<(String, Option<Entry>)>,
         unlisted: Vec<Digest>,
     ) -> io::Result<bool> {
         let has_row = match row {
-            Some((id, body)) => {
-                self.await_row(Key::global(Table::REGISTRY, id), body).await.map_err(io::Error::other)?
-            }
+            Some((id, entry)) => self.await_row(&id, entry).await?,
             None => true,
         };
         self.refresh(repository).await?;
@@ -235,17 +230,17 @@ impl MeshRegistry {
         self.on_disk(unlist).await.map(|()| has_row)
     }
 
-    /// Waits until a row has `body`. That may never happen, because a concurrent write can win.
-    async fn await_row(&self, key: Key, body: Option<String>) -> Result<bool, Error> {
-        let began = Instant::now();
-        let body = body.map(|text| Body(text.into_bytes()));
-        let pushed = |body: &Option<Body>| Some(body.as_ref()?.parse::<Entry>().ok()?.pushed);
-        while began.elapsed() < WORK_WITHIN {
-            let current = self.mesh.get(key.clone()).await?.map(|row| row.body);
-            if current == body || (body.is_some() && pushed(&current) > pushed(&body)) {
+    /// Waits until a row is `wanted`. That may never happen, because a concurrent write can win.
+    async fn await_row(&self, id: &str, wanted: Option<Entry>) -> Result<bool, Error> {
+        let deadline = tokio::time::Instant::now() + WORK_WITHIN;
+        let mut changes = ENTRIES.signal(&self.mesh).await?;
+        while tokio::time::Instant::now() < deadline {
+            let current = ENTRIES.get(&self.mesh, id).await?;
+            let is_newer = current.as_ref().zip(wanted.as_ref()).is_some_and(|(own, other)| own.pushed > other.pushed);
+            if current == wanted || is_newer {
                 return Ok(true);
             }
-            tokio::time::sleep(ROW_POLL).await;
+            let _ = tokio::time::timeout_at(deadline, changes.changed()).await;
         }
         Ok(false)
     }
@@ -275,14 +270,6 @@ fn check_whole(storage: &Storage, repository: &str, pushed: &Descriptor) -> io::
     Ok(())
 }
 
-fn digest_in(body: &Body) -> Option<Digest> {
-    body.parse::<Entry>().ok().map(|entry| entry.digest)
-}
-
-fn target(row: Option<&Row>) -> Option<Digest> {
-    digest_in(&row?.body)
-}
-
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
@@ -306,8 +293,8 @@ pub(super) mod tests {
         let digest = Digest::sha256(b"x");
         let entry = Entry { v: 1, digest, media_type: "a/b".to_owned(), size: 1, subject: None, pushed: 5 };
         let mut writes = Writes::default();
-        writes.add_manifest("a", entry, &["1".to_owned()]).unwrap();
-        let pushed = |row: usize| writes.rows[row].1.as_ref().unwrap().parse::<Entry>().unwrap().pushed;
+        writes.add_manifest("a", entry, &["1".to_owned()]);
+        let pushed = |row: usize| writes.rows[row].1.as_ref().unwrap().pushed;
         assert!(pushed(0) > 5 && pushed(1) == 5);
     }
 

@@ -167,7 +167,7 @@ pub(super) fn unheld(digest: &Digest) -> io::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use p2p::table::{Body, Key, Table};
+    use base::tables::shared::PROJECTS;
     use serve::limiter::Limiter;
     use std::time::Duration;
 
@@ -175,9 +175,8 @@ mod tests {
     async fn slow_copies_of_a_project_delay_only_its_own() {
         let folder = tempfile::tempdir().unwrap();
         let mut node = crate::process::tests::bare_node(folder.path()).await;
-        for id in ["project/shop", "project/bank"] {
-            let body = Body::json(&serde_json::json!({"v": 1})).unwrap();
-            node.mesh.put(Key::global(Table::ACCOUNT, id), body).await.unwrap();
+        for name in ["shop", "bank"] {
+            PROJECTS.put(name, &serde_json::json!({"v": 1})).apply(&node.mesh).await.unwrap();
         }
         let registry = crate::registry::start(&mut node).await.unwrap();
         // The copy of a stored blob takes its slots, but needs no other node.

@@ -7,6 +7,7 @@ use super::content::{self, unheld};
 use super::handle::MeshRegistry;
 use super::placement::{Candidate, Placement};
 use super::protocol::{BATCH_MAX, Keep, Space, WORK_WITHIN};
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
 use futures::StreamExt as _;
 use futures::future::join_all;
 use image::repositories::Storage;
@@ -15,11 +16,11 @@ use oci::manifest::{Manifest, media};
 use p2p::NodeId;
 use p2p::membership::{Liveness, Member};
 use scheduler::condition::report::Symptom;
-use scheduler::core::Core;
 use serve::limiter::Party;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// The number of members that hold each blob.
 const COPIES: usize = 2;
@@ -37,6 +38,9 @@ const SPREAD_FOR: Duration = Duration::from_secs(60);
 const OTHER_SITE_WITHIN: Duration = Duration::from_secs(5);
 /// The interval at which each member collects its garbage.
 const COLLECT_EVERY: Duration = Duration::from_secs(3_600);
+
+/// The action under which a failed count is reported.
+const COUNT: &str = "count the copies of blobs";
 
 /// A blob with the live members that hold it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -334,11 +338,11 @@ impl MeshRegistry {
     }
 
     /// Counts all copies, reports a shortage and repairs it. Returns true if there was none.
-    async fn restore_copies(&self) -> io::Result<bool> {
+    async fn restore_copies(&self, turn: &Turn) -> io::Result<bool> {
         let census = self.survey_all().await?;
         let (single, lost) = shortage(&census, self.copies().await?);
         let is_complete = single + lost == 0;
-        self.report("copies", (!is_complete).then_some(Symptom::RegistryCopies { is_unavailable: lost > 0 }));
+        turn.report(if is_complete { Vec::new() } else { vec![Symptom::RegistryCopies { is_unavailable: lost > 0 }] });
         for repository in if single > 0 { self.repositories().await? } else { BTreeSet::new() } {
             if let Some(error) = self.spread_all(&repository, self.survey(&repository).await?).await?.first() {
                 tracing::debug!(repository, "failed to restore a copy: {error}");
@@ -348,33 +352,73 @@ impl MeshRegistry {
     }
 }
 
-/// Collects garbage on every member, and restores missing copies on one, until the node stops.
-pub(super) async fn repair(registry: MeshRegistry) {
-    registry.created().await;
-    let mut collected = Instant::now();
-    // The members at the last count, and the time of the next one.
-    let mut counted = (Vec::new(), Instant::now());
-    loop {
-        tokio::time::sleep(TICK).await;
-        if collected.elapsed() >= COLLECT_EVERY {
-            let outcome = registry.collect().await;
-            registry.report_error("collect garbage", outcome.as_ref().err());
+/// The id, the epoch and the liveness of each member.
+type Roll = Vec<(NodeId, u64, Liveness)>;
+
+/// Restores missing copies.
+pub(super) struct Repair {
+    pub(super) registry: MeshRegistry,
+    /// The members at the last count, and the time of the next one.
+    pub(super) counted: Option<(Roll, Instant)>,
+}
+
+impl Controller for Repair {
+    const NAME: &'static str = "registry copies";
+    const RUNS_ON: RunsOn = RunsOn::FirstMember;
+    const NEEDS: Stage = Stage::Settled;
+    const PASS_WITHIN: Duration = super::LONG_PASS;
+
+    fn wakes(&mut self) -> Wakes {
+        Wakes::default().on(self.registry.settings.subscribe()).batched(TICK)
+    }
+
+    async fn reconcile(&mut self, turn: &Turn) -> Result<Next, Failure> {
+        if !self.registry.is_created() {
+            return Ok(Next::OnWake);
+        }
+        let members = self.registry.members().await?;
+        let members: Roll = members.iter().map(|member| (member.id, member.epoch, member.liveness)).collect();
+        if self.counted.as_ref().is_none_or(|(before, due)| *before != members || Instant::now() >= *due) {
+            let outcome = self.registry.restore_copies(turn).await;
+            self.registry.report_error(COUNT, outcome.as_ref().err());
+            let pause = if outcome.unwrap_or(false) { COUNT_EVERY } else { RECOUNT_AFTER };
+            self.counted = Some((members, Instant::now() + pause));
+        }
+        Ok(Next::After(TICK))
+    }
+
+    fn stand_down(&mut self) {
+        self.counted = None;
+        self.registry.report_error(COUNT, None);
+    }
+}
+
+/// Collects this member's garbage.
+pub(super) struct Garbage {
+    pub(super) registry: MeshRegistry,
+    /// False until the first interval begins.
+    pub(super) is_due: bool,
+}
+
+impl Controller for Garbage {
+    const NAME: &'static str = "registry garbage";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    const NEEDS: Stage = Stage::Starting;
+    const PASS_WITHIN: Duration = super::LONG_PASS;
+
+    fn wakes(&mut self) -> Wakes {
+        Wakes::default().on(self.registry.settings.subscribe())
+    }
+
+    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+        if self.is_due {
+            let outcome = self.registry.collect().await;
+            self.registry.report_error("collect garbage", outcome.as_ref().err());
             // A cause that lasts is reported again by the next copy.
-            registry.report_error(content::COPY, None);
-            collected = Instant::now();
+            self.registry.report_error(content::COPY, None);
         }
-        let is_first = |core: &Core, _| core.settled() && core.is_first_for("registry");
-        let Some(is_first) = registry.handle.query(is_first).await else { return };
-        let Ok(members) = registry.members().await else { return };
-        let members: Vec<_> = members.iter().map(|member| (member.id, member.epoch, member.liveness)).collect();
-        if !is_first {
-            registry.report("copies", None);
-            counted.0.clear();
-        } else if members != counted.0 || Instant::now() >= counted.1 {
-            let outcome = registry.restore_copies().await;
-            registry.report_error("count the copies of blobs", outcome.as_ref().err());
-            counted = (members, Instant::now() + if outcome.unwrap_or(false) { COUNT_EVERY } else { RECOUNT_AFTER });
-        }
+        self.is_due = self.registry.is_created();
+        Ok(if self.is_due { Next::After(COLLECT_EVERY) } else { Next::OnWake })
     }
 }
 

@@ -8,6 +8,7 @@
 //! the lock, and holds it until the stream ends.
 
 use super::handle::MeshRegistry;
+use super::placement::order;
 use base::peers::{self, Channel};
 use p2p::NodeId;
 use serve::limiter::Party;
@@ -45,12 +46,12 @@ impl MeshRegistry {
         let first = self.lock_queues.lock(party.name()).await;
         let mut members = self.live_members().await?;
         // All callers take the grants in one order, and so cannot wait for each other.
-        members.sort_by_cached_key(|member| *blake3::hash(format!("{name}{member}").as_bytes()).as_bytes());
+        members.sort_by_cached_key(|member| order(&name, *member));
         let mut held = Exclusion(Vec::new());
         for member in members {
             let granted = tokio::select! {
                 granted = self.add_grant(member, party, &mut held) => granted,
-                () = self.gone(member) => Err(io::Error::other("it is down")),
+                () = self.gone(member, CHECK_EVERY, Duration::ZERO) => Err(io::Error::other("it is down")),
             };
             if let Err(error) = granted {
                 tracing::debug!(%member, "failed to get a lock of the registry from a member: {error}");
@@ -80,7 +81,7 @@ impl MeshRegistry {
     pub(super) async fn serve_lock(self, peer: NodeId, stream: impl AsyncRead + AsyncWrite + Unpin) {
         tokio::select! {
             _ = tokio::time::timeout(HELD_MAX, self.grant(stream)) => {}
-            () = self.gone(peer) => {}
+            () = self.gone(peer, CHECK_EVERY, Duration::ZERO) => {}
         }
     }
 
@@ -90,15 +91,5 @@ impl MeshRegistry {
         stream.write_u8(1).await?;
         stream.flush().await?;
         stream.read_u8().await
-    }
-
-    /// Returns when `member` is down. A connection over a cut link stays open for many minutes.
-    async fn gone(&self, member: NodeId) {
-        loop {
-            tokio::time::sleep(CHECK_EVERY).await;
-            if !self.live_members().await.is_ok_and(|members| members.contains(&member)) {
-                return;
-            }
-        }
     }
 }

@@ -17,8 +17,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::ops::Deref;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, OnceLock};
-use tokio::sync::{Notify, OnceCell, watch};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::time::{Duration, Instant};
+use tokio::sync::{OnceCell, watch};
 
 /// Maximum number of blobs that are fetched at once. Each takes two threads.
 const TRANSFERS_MAX: usize = 16;
@@ -41,6 +42,8 @@ pub(crate) struct Shared {
     /// The way in for this node's mirrors, once the server listens.
     pub(crate) loopback: Arc<OnceLock<Loopback>>,
     pub(super) settings: watch::Sender<Option<Settings>>,
+    /// The request handler, once it is open. It owns a handle to this value.
+    pub(crate) served: watch::Sender<Weak<::registry::Registry>>,
     /// Held while a repository's rows are written or copied to its files.
     pub(super) turns: KeyedLocks<String>,
     /// The mesh-wide locks that this node's tasks hold or wait for, and those that it has granted.
@@ -49,10 +52,10 @@ pub(crate) struct Shared {
     /// The hash and the number of the rows that each repository's files reflect.
     pub(super) applied: Mutex<HashMap<String, (Option<blake3::Hash>, usize)>>,
     /// The recent counts of deleted rows by project, each with its time.
-    pub(super) deleted: tokio::sync::Mutex<HashMap<String, (std::time::Instant, usize)>>,
+    pub(super) deleted: tokio::sync::Mutex<HashMap<String, (Instant, usize)>>,
     /// The repositories whose files may differ from their rows.
     pub(super) outdated: Mutex<BTreeSet<String>>,
-    pub(super) has_outdated: Notify,
+    pub(super) has_outdated: watch::Sender<()>,
     /// The running and waiting downloads. Each publishes whether it has succeeded.
     pub(super) downloads: Mutex<HashMap<Digest, watch::Receiver<Option<bool>>>>,
     pub(super) transfers: Limiter,
@@ -60,7 +63,7 @@ pub(crate) struct Shared {
     pub(super) queued: Limiter,
     /// Held during a garbage collection.
     pub(super) collecting: tokio::sync::Mutex<()>,
-    /// The current problem of each task.
+    /// The current error of each action.
     symptoms: Mutex<BTreeMap<&'static str, Symptom>>,
 }
 
@@ -88,13 +91,14 @@ impl MeshRegistry {
             disk: OnceCell::new(),
             loopback: Arc::default(),
             settings: watch::Sender::new(settings),
+            served: watch::Sender::new(Weak::new()),
             turns: KeyedLocks::default(),
             lock_queues: KeyedLocks::default(),
             grants: KeyedLocks::default(),
             applied: Mutex::default(),
             deleted: tokio::sync::Mutex::default(),
             outdated: Mutex::default(),
-            has_outdated: Notify::new(),
+            has_outdated: watch::Sender::new(()),
             downloads: Mutex::default(),
             transfers: Limiter::new(TRANSFERS_MAX, TRANSFERS_MAX / RESERVED_ONE_IN),
             queued: Limiter::new(DOWNLOADS_MAX, DOWNLOADS_MAX / RESERVED_ONE_IN),
@@ -110,10 +114,15 @@ impl MeshRegistry {
     }
 
     /// Reads the settings from the table. Returns `None` if the registry was never enabled.
-    pub(crate) async fn load_settings(&self) -> io::Result<Option<Settings>> {
-        let settings = Settings::read(&self.mesh).await.map_err(io::Error::other)?;
+    pub(crate) async fn load_settings(&self) -> Result<Option<Settings>, p2p::mesh::Error> {
+        let settings = Settings::read(&self.mesh).await?;
         self.settings.send_replace(settings.clone());
         Ok(settings)
+    }
+
+    /// Returns true if the registry has been enabled once.
+    pub(super) fn is_created(&self) -> bool {
+        self.settings.borrow().is_some()
     }
 
     /// Waits until the registry has been enabled once. Workers never get that row.
@@ -146,7 +155,7 @@ impl MeshRegistry {
 
     /// Returns the members that may hold blobs, also those that are down.
     pub(crate) async fn members(&self) -> io::Result<Vec<Member>> {
-        let mut members = self.mesh.members().await.map_err(io::Error::other)?;
+        let mut members = self.mesh.members().await?;
         members.retain(|member| member.role.is_trusted() && member.liveness != Liveness::Left);
         Ok(members)
     }
@@ -157,22 +166,32 @@ impl MeshRegistry {
         Ok(members.filter(|member| member.liveness != Liveness::Down).map(|member| member.id).collect())
     }
 
-    /// Sets or clears the problem of one task.
-    pub(super) fn report(&self, task: &'static str, symptom: Option<Symptom>) {
-        let mut symptoms = locked(&self.symptoms);
-        symptoms.remove(task);
-        symptoms.extend(symptom.map(|symptom| (task, symptom)));
+    /// Returns when `member` has been down for `patience`. A connection over a cut link stays open
+    /// for many minutes.
+    pub(super) async fn gone(&self, member: NodeId, check_every: Duration, patience: Duration) {
+        let mut seen = Instant::now();
+        loop {
+            tokio::time::sleep(check_every).await;
+            if self.live_members().await.is_ok_and(|members| members.contains(&member)) {
+                seen = Instant::now();
+            } else if seen.elapsed() >= patience {
+                return;
+            }
+        }
     }
 
     /// Sets or clears the error of `action`, such as "open its folder".
     pub(crate) fn report_error(&self, action: &'static str, error: Option<&io::Error>) {
         let symptom = |error| Symptom::Registry { error: brief(&format!("failed to {action}: {error}")) };
-        self.report(action, error.map(symptom));
+        let mut symptoms = locked(&self.symptoms);
+        symptoms.remove(action);
+        symptoms.extend(error.map(|error| (action, symptom(error))));
     }
 
-    /// Returns the current problems, with those of the request handler `served`.
-    pub(crate) fn symptoms(&self, served: Option<&::registry::Registry>) -> Vec<Symptom> {
-        let failures = served.map(::registry::Registry::failures).unwrap_or_default();
+    /// Returns the current problems, with those of the request handler.
+    pub(super) fn symptoms(&self) -> Vec<Symptom> {
+        let served = self.served.borrow().upgrade();
+        let failures = served.as_deref().map(::registry::Registry::failures).unwrap_or_default();
         let failures = failures.into_iter().map(|failure| match failure {
             ::registry::Failure::Webhook { project, name, cause } => Symptom::RegistryProject {
                 project,

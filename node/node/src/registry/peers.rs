@@ -103,7 +103,7 @@ impl MeshRegistry {
     /// Returns whether live members have all content of `image`, or `None` if it belongs to another
     /// registry.
     pub(super) async fn availability(&self, image: &str) -> io::Result<Option<Availability>> {
-        let Some(found) = hosted::find(&self.mesh, image).await.map_err(io::Error::other)? else { return Ok(None) };
+        let Some(found) = hosted::find(&self.mesh, image).await? else { return Ok(None) };
         let Some(target) = found.target else { return Ok(Some(Availability::Deleted)) };
         let repository = found.repository.clone();
         let mut missing =
@@ -136,7 +136,7 @@ impl MeshRegistry {
         let images = assigned_images(&self.handle, peer).await;
         let mut roots = Vec::new();
         for image in &images {
-            let found = hosted::find(&self.mesh, image).await.map_err(io::Error::other)?;
+            let found = hosted::find(&self.mesh, image).await?;
             let found = found.filter(|found| repository.is_none_or(|name| name == found.repository));
             roots.extend(found.and_then(|found| Some((found.repository, found.target?.digest))));
         }

@@ -4,6 +4,13 @@
 
 use oci::Digest;
 use p2p::NodeId;
+use std::cmp::Reverse;
+
+/// Returns the key that orders the members for `subject`.
+pub(super) fn order(subject: &str, member: NodeId) -> Reverse<(u64, NodeId)> {
+    let Reverse((hash, _)) = scheduler::steward::sort_key(subject, &service::NodeId::new(member));
+    Reverse((hash, member))
+}
 
 /// A live member.
 #[derive(Debug, Clone)]
@@ -26,9 +33,9 @@ impl<'a> Placement<'a> {
     /// Returns the best member for a copy besides those of `holders`, among the eligible ones.
     pub(super) fn next(self, holders: &[NodeId], is_eligible: impl Fn(NodeId) -> bool) -> Option<&'a Candidate> {
         let others = self.members.iter().filter(|member| !holders.contains(&member.id) && is_eligible(member.id));
+        let subject = self.digest.to_string();
         others.min_by_key(|member| {
-            let hash = blake3::hash(format!("{}{}", self.digest, member.id).as_bytes());
-            (member.spare_bytes <= self.size, self.has_site(holders, &member.site), *hash.as_bytes())
+            (member.spare_bytes <= self.size, self.has_site(holders, &member.site), order(&subject, member.id))
         })
     }
 

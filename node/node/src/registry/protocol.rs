@@ -3,7 +3,7 @@
 
 use super::handle::MeshRegistry;
 use crate::images::Availability;
-use crate::images::hosted::Hosted;
+use crate::images::hosted::{Entry, Hosted};
 use base::peers::{self, Bytes, Channel, PeerCall};
 use oci::Digest;
 use p2p::NodeId;
@@ -42,9 +42,9 @@ base::peer_calls! {
     /// is `true` once it is on the disk. After `false`, the caller asks again.
     pub(super) struct Keep { repository: Option<String>, digest: Digest, size: u64, holders: Vec<NodeId> }
         -> bool, on ORDERS;
-    /// Asks to wait until the row `id` has `body`, to apply the repository's rows, and to stop
+    /// Asks to wait until `row` has arrived, to apply the repository's rows, and to stop
     /// listing the blobs `unlisted`.
-    pub(super) struct Apply { repository: String, row: Option<(String, Option<String>)>, unlisted: Vec<Digest> }
+    pub(super) struct Apply { repository: String, row: Option<(String, Option<Entry>)>, unlisted: Vec<Digest> }
         -> bool, on ORDERS;
     /// Asks to collect garbage. The answer is the number of blobs and bytes, if it is known yet.
     pub(super) struct Collect {} -> Option<(usize, u64)>, on ORDERS;

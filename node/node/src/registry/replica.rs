@@ -5,15 +5,18 @@
 
 use super::content;
 use super::handle::MeshRegistry;
-use crate::images::hosted::{self, Entry};
+use crate::images::hosted::{self, ENTRIES, Entry, SETTINGS};
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::tables::{Feed, Update};
 use image::repositories::Storage;
 use kernel::sync::locked;
 use oci::{Descriptor, Digest};
-use p2p::mesh::Change;
-use p2p::table::{Key, Row, Table};
+use p2p::table::{Row, Table};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use tokio::sync::watch;
+use tokio::time::Instant;
 
 /// The pause after which a repository that failed, or that lacks a manifest, is tried again.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
@@ -29,9 +32,10 @@ impl Wanted {
     /// Fails if a row is unreadable, because its files would otherwise be deleted.
     fn of(rows: &[Row]) -> io::Result<Self> {
         let mut wanted = Self::default();
-        for Row { key, body, .. } in rows {
+        for row in rows {
+            let key = &row.key;
             let unreadable = || io::Error::other(format!("the row {key} is unreadable; upgrade shoal on this node"));
-            let entry = body.parse::<Entry>().ok().filter(|entry| entry.v == hosted::VERSION).ok_or_else(unreadable)?;
+            let entry = ENTRIES.parse(row).map_err(|_| unreadable())?;
             let name = key.id.split_once(':').map_or("", |(_, name)| name);
             if !name.starts_with('@') {
                 wanted.tags.insert(::registry::route::tag(name).map_err(|_| unreadable())?, entry.clone());
@@ -101,7 +105,7 @@ impl MeshRegistry {
     pub(crate) async fn refresh(&self, repository: &str) -> io::Result<()> {
         let name = ::registry::route::name(repository).map_err(io::Error::other)?;
         let _turn = self.turns.lock(repository.to_owned()).await;
-        let rows = self.mesh.rows_with(Table::REGISTRY, &format!("{name}:"), true).await.map_err(io::Error::other)?;
+        let rows = self.mesh.rows_with(Table::REGISTRY, &format!("{name}:"), true).await?;
         let mut hasher = blake3::Hasher::new();
         for row in &rows {
             hasher.update(row.key.id.as_bytes()).update(&row.body.0);
@@ -125,7 +129,7 @@ impl MeshRegistry {
         let missing = move |storage: &Storage| Ok(digests.into_iter().filter(|own| is_missing(storage, own)).collect());
         let missing: BTreeSet<Digest> = self.on_disk(missing).await?;
         // A table that has lost rows must not take the images with it.
-        let is_whole = !self.mesh.store_status().await.map_err(io::Error::other)?.is_incomplete;
+        let is_whole = !self.mesh.store_status().await?.is_incomplete;
         let mut is_final = is_whole;
         for digest in missing {
             is_final &= self.fetch(&repository, digest).await.is_ok();
@@ -137,70 +141,103 @@ impl MeshRegistry {
         self.on_disk(write).await.map(|()| is_final)
     }
 
-    /// Has the background task compare a repository's files with its rows.
+    /// Has [`Rows`] compare a repository's files with its rows.
     pub(super) fn outdate(&self, repository: &str) {
         if let Some((hash, _)) = locked(&self.applied).get_mut(repository) {
             *hash = None;
         }
-        self.enqueue(repository);
-    }
-
-    fn enqueue(&self, repository: &str) {
         locked(&self.outdated).insert(repository.to_owned());
-        self.has_outdated.notify_one();
+        self.has_outdated.send_replace(());
     }
 
     /// Returns the repositories that have rows or files.
     pub(super) async fn repositories(&self) -> io::Result<BTreeSet<String>> {
-        let rows = self.mesh.rows_with(Table::REGISTRY, "", true).await.map_err(io::Error::other)?;
+        let rows = self.mesh.rows_with(Table::REGISTRY, "", true).await?;
         let mut all = BTreeSet::from_iter(self.on_disk(Storage::repositories).await?);
         all.extend(rows.iter().filter_map(|row| hosted::repository_in(&row.key)).map(str::to_owned));
         Ok(all)
     }
 }
 
-/// Follows the settings, and notes the repositories whose rows change, until the node stops.
-pub(super) async fn follow_settings(registry: MeshRegistry) {
-    while let Ok(mut changes) = registry.mesh.watch(Table::REGISTRY).await {
-        let Ok(settings) = registry.load_settings().await else { return };
-        if settings.is_some() {
-            registry.repositories().await.unwrap_or_default().iter().for_each(|name| registry.enqueue(name));
-        }
-        loop {
-            let key: Key = match changes.recv().await {
-                Some(Change::Row(Row { key, .. }) | Change::Gone(key)) => key,
-                Some(Change::Lagged) | None => break,
-            };
-            match hosted::repository_in(&key) {
-                Some(repository) => registry.enqueue(repository),
-                None => break,
-            }
-        }
+/// Follows the settings. A pass of [`Rows`] can take too long for that.
+pub(super) struct LoadSettings(pub(super) MeshRegistry);
+
+impl Controller for LoadSettings {
+    const NAME: &'static str = "registry settings";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    const NEEDS: Stage = Stage::Starting;
+
+    fn wakes(&mut self) -> Wakes {
+        Wakes::default().on_record(&self.0.mesh, &SETTINGS).batched(Duration::ZERO)
+    }
+
+    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+        self.0.load_settings().await?;
+        Ok(Next::OnWake)
     }
 }
 
-/// Applies the rows of the noted repositories until the node stops.
-pub(super) async fn follow(registry: MeshRegistry) {
-    registry.created().await;
-    let mut failed: BTreeMap<String, Option<io::Error>> = BTreeMap::new();
-    let mut retries = tokio::time::interval(RETRY_AFTER);
-    retries.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    loop {
-        tokio::select! {
-            () = registry.has_outdated.notified() => {}
-            _ = retries.tick(), if !failed.is_empty() => locked(&registry.outdated).extend(failed.keys().cloned()),
+/// Applies the rows of the repositories that have changed.
+pub(super) struct Rows {
+    registry: MeshRegistry,
+    feed: Feed,
+    signal: watch::Receiver<()>,
+    /// True once the repositories on the disk are listed. Their rows may have gone during a stop.
+    has_listed: bool,
+    /// The repositories that need another pass at `retry_at`, with their errors.
+    failed: BTreeMap<String, Option<io::Error>>,
+    retry_at: Instant,
+}
+
+impl Rows {
+    pub(super) async fn new(registry: MeshRegistry) -> Result<Self, p2p::mesh::Error> {
+        let (feed, signal) = Feed::open(&registry.mesh, Table::REGISTRY).await?;
+        Ok(Self { registry, feed, signal, has_listed: false, failed: BTreeMap::new(), retry_at: Instant::now() })
+    }
+}
+
+impl Controller for Rows {
+    const NAME: &'static str = "registry rows";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    const NEEDS: Stage = Stage::Starting;
+    const PASS_WITHIN: Duration = super::LONG_PASS;
+
+    fn wakes(&mut self) -> Wakes {
+        let wakes = Wakes::default().on(self.signal.clone()).on(self.registry.has_outdated.subscribe());
+        wakes.on(self.registry.settings.subscribe()).batched(Duration::ZERO)
+    }
+
+    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+        let registry = &self.registry;
+        if !registry.is_created() {
+            return Ok(Next::OnWake);
         }
-        let outdated = std::mem::take(&mut *locked(&registry.outdated));
+        let mut outdated = std::mem::take(&mut *locked(&registry.outdated));
+        for Update::Written(Row { key, .. }) | Update::Removed(key) in self.feed.take().await? {
+            outdated.extend(hosted::repository_in(&key).map(str::to_owned));
+        }
+        if !self.has_listed
+            && let Ok(stored) = registry.on_disk(Storage::repositories).await
+        {
+            outdated.extend(stored);
+            self.has_listed = true;
+        }
+        if !self.failed.is_empty() && Instant::now() >= self.retry_at {
+            outdated.extend(self.failed.keys().cloned());
+            self.retry_at = Instant::now() + RETRY_AFTER;
+        }
         for repository in outdated {
             let error = registry.refresh(&repository).await.err();
             let is_final = locked(&registry.applied).get(&repository).is_none_or(|(hash, _)| hash.is_some());
             if error.is_some() || !is_final {
-                failed.insert(repository, error);
+                self.failed.insert(repository, error);
             } else {
-                failed.remove(&repository);
+                self.failed.remove(&repository);
             }
         }
-        registry.report_error("store a repository", failed.values().flatten().next());
+        registry.report_error("store a repository", self.failed.values().flatten().next());
+        let pause = self.retry_at.saturating_duration_since(Instant::now());
+        Ok(if self.failed.is_empty() { Next::OnWake } else { Next::Within(pause) })
     }
 }
 
@@ -214,7 +251,7 @@ mod tests {
         let digest = Digest::sha256(content.as_bytes());
         let entry = Entry { v: 1, digest, media_type: "a/b".to_owned(), size: 1, subject: None, pushed };
         let version = Version::Owned { owner: p2p::NodeId(1), epoch: 0, seq: 0 };
-        Row { key: hosted::tag_key("a", name), version, deleted: false, body: Body::json(&entry).unwrap() }
+        Row { key: ENTRIES.key(&hosted::tag_id("a", name)), version, deleted: false, body: ENTRIES.body(&entry) }
     }
 
     #[test]

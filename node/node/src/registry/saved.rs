@@ -4,12 +4,12 @@ use super::content;
 use super::copies::{Census, Held, add_needs};
 use super::handle::MeshRegistry;
 use crate::images::blobs;
-use crate::images::hosted::{self, Entry};
+use crate::images::hosted::{self, ENTRIES};
 use image::Store;
 use image::repositories::Storage;
 use image::store::Layout;
 use oci::{Descriptor, Digest};
-use p2p::table::{Row, Table};
+use p2p::table::Row;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
@@ -20,10 +20,10 @@ pub(crate) type Manifests = BTreeMap<Digest, Descriptor>;
 /// Returns the manifests that the rows of a backup name, by repository.
 pub(crate) fn manifests(rows: &[Row]) -> BTreeMap<String, Manifests> {
     let mut all: BTreeMap<String, Manifests> = BTreeMap::new();
-    for row in rows.iter().filter(|row| row.key.table == Table::REGISTRY) {
+    for row in rows {
         if let Some(repository) = hosted::repository_in(&row.key) {
             // An unreadable row still names its repository, whose next refresh reports it.
-            let entry = row.body.parse::<Entry>().ok();
+            let entry = ENTRIES.parse(row).ok();
             all.entry(repository.to_owned()).or_default().extend(entry.map(|it| (it.digest, it.descriptor())));
         }
     }
@@ -33,8 +33,8 @@ pub(crate) fn manifests(rows: &[Row]) -> BTreeMap<String, Manifests> {
 /// Removes the rows that name one of the manifests `digests` in `repository`.
 pub(crate) fn remove_images(rows: &mut Vec<Row>, repository: &str, digests: &BTreeSet<Digest>) {
     rows.retain(|row| {
-        let is_own = row.key.table == Table::REGISTRY && hosted::repository_in(&row.key) == Some(repository);
-        !(is_own && row.body.parse::<Entry>().is_ok_and(|entry| digests.contains(&entry.digest)))
+        let is_own = hosted::repository_in(&row.key) == Some(repository);
+        !(is_own && ENTRIES.parse(row).is_ok_and(|entry| digests.contains(&entry.digest)))
     });
 }
 

@@ -17,14 +17,13 @@ use hyper::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HeaderValue, LOCATI
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use image::remote::config::Loopback;
-use p2p::membership::{Liveness, Member};
-use p2p::{Mesh, NodeId};
+use p2p::NodeId;
 use serve::{Limits, Listener};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 
 /// The channel of the streams that each carry one HTTP/1.1 request to the member with its upload.
@@ -230,20 +229,7 @@ impl Server {
         tokio::select! {
             answer = exchange => answer,
             answer = connection => answer,
-            () = lost(&self.registry.mesh, owner) => Err(io::Error::other("it is down")),
-        }
-    }
-}
-
-/// Returns when `peer` has been down for [`LOST_AFTER`]. A connection over a cut link stays open
-/// for many minutes.
-async fn lost(mesh: &Mesh, peer: NodeId) {
-    let is_up = |member: &Member| member.id == peer && matches!(member.liveness, Liveness::Alive | Liveness::Suspect);
-    let mut seen = Instant::now();
-    while seen.elapsed() < LOST_AFTER {
-        tokio::time::sleep(CHECK_EVERY).await;
-        if mesh.members().await.is_ok_and(|members| members.iter().any(is_up)) {
-            seen = Instant::now();
+            () = self.registry.gone(owner, CHECK_EVERY, LOST_AFTER) => Err(io::Error::other("it is down")),
         }
     }
 }

@@ -6,6 +6,7 @@ use crate::operation::context::{Call, Context, Operation as _};
 use crate::registry::{MeshRegistry, server};
 use ::registry::{Accounts as _, Change, Cluster, Event, InUse, ProjectLock, Pusher, Registry};
 use access::registry::EventKind;
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn};
 use client::{Problem, request};
 use futures::future::BoxFuture;
 use oci::Digest;
@@ -13,14 +14,12 @@ use p2p::mesh::Actor;
 use p2p::supervisor::Supervisor;
 use serve::limiter::Party;
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 /// The pause after which the node tries again to open the registry's folder.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
-/// The interval at which a member checks whether it is the one that runs retention.
-const RANK_EVERY: Duration = Duration::from_secs(2);
 
 /// The mesh as the request handler sees it.
 #[derive(Debug)]
@@ -123,7 +122,9 @@ pub(super) async fn served(context: &Arc<Context>) -> Result<Arc<Registry>, Prob
         let storage = context.registry.disk().await?.storage.clone();
         let registry = crate::spawn_blocking(move || Registry::new(storage, None, false)).await?;
         let accounts = Arc::new(context.fleet.identity().clone());
-        Ok(Arc::new(registry.with_accounts(accounts).with_cluster(Arc::new(MeshCluster::new(context)))))
+        let served = Arc::new(registry.with_accounts(accounts).with_cluster(Arc::new(MeshCluster::new(context))));
+        context.registry.served.send_replace(Arc::downgrade(&served));
+        Ok(served)
     };
     let served = context.process().registry.get_or_try_init(open).await;
     context.registry.report_error("open its folder", served.as_ref().err());
@@ -148,19 +149,24 @@ pub(in crate::operation) fn start(context: &Arc<Context>, tasks: &mut Supervisor
         server::run(own.registry.clone(), opened(&own).await, |port| own.edge.set_registry_port(port)).await;
     });
     let own = Arc::clone(context);
-    tasks.spawn("registry upkeep", async move {
-        let served = opened(&own).await;
-        tokio::select! {
-            () = served.maintain() => {}
-            () = crate::registry::cache::follow(&own.registry, &served) => {}
-            () = follow_rank(&own, &own.state.runs_retention) => {}
-        }
-    });
+    tasks.spawn("registry upkeep", async move { opened(&own).await.maintain().await });
+    context.controllers.spawn(tasks, Retention(Arc::clone(context)));
 }
 
-async fn follow_rank(context: &Context, is_first: &AtomicBool) {
-    while let Some(acts) = context.handle.query(|core, _| core.is_current() && core.is_first_for("retention")).await {
-        is_first.store(acts, Ordering::Relaxed);
-        tokio::time::sleep(RANK_EVERY).await;
+/// Lets one member's request handler run the scheduled retention, which keeps its own times.
+struct Retention(Arc<Context>);
+
+impl Controller for Retention {
+    const NAME: &'static str = "registry retention";
+    const RUNS_ON: RunsOn = RunsOn::FirstMember;
+    const NEEDS: Stage = Stage::Current;
+
+    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+        self.0.state.runs_retention.store(true, Ordering::Relaxed);
+        Ok(Next::OnWake)
+    }
+
+    fn stand_down(&mut self) {
+        self.0.state.runs_retention.store(false, Ordering::Relaxed);
     }
 }

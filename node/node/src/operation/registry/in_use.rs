@@ -16,7 +16,7 @@ pub(super) async fn images(context: &Context) -> io::Result<InUse> {
     if let Some(away) = context.registry.members().await?.iter().find(|member| member.liveness != Liveness::Alive) {
         return Err(io::Error::other(format!("the services of {} are unknown; start or evict that node", away.name)));
     }
-    let registry = Settings::read(&context.mesh).await.map_err(io::Error::other)?;
+    let registry = Settings::read(&context.mesh).await?;
     let running = move |core: &Core, _| {
         let counted = core.instances().filter(|row| {
             let project = core.service(&row.service).and_then(|(service, _)| service.spec.project());

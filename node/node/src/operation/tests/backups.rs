@@ -41,7 +41,7 @@ async fn a_tag_returns_only_with_its_image() {
     let index = format!(r#"{{"schemaVersion":2,"mediaType":"{media_type}","manifests":[]}}"#);
     let store = bench.context.registry.leased_store().await.unwrap();
     store.put(media_type, index.as_bytes()).unwrap();
-    let keys = ["held", "lost"].map(|tag| hosted::tag_key("shop/api", tag));
+    let keys = ["held", "lost"].map(|tag| hosted::ENTRIES.key(&hosted::tag_id("shop/api", tag)));
     for (key, content) in keys.iter().zip([index.as_str(), "lost"]) {
         let digest = Digest::sha256(content.as_bytes());
         let size = content.len() as u64;
