@@ -15,8 +15,7 @@ use writer::Writer;
 
 /// Starts feeding the scheduler and publishing free capacity. Returns the queue of table writes.
 pub(crate) fn start(node: &mut Startup) -> Writer {
-    let site = node.options.mesh.site.clone();
     node.tasks.spawn("table watcher", tables::follow(node.mesh.clone(), node.handle.clone()));
-    node.defer("capacity", capacity::follow(node.mesh.clone(), site, node.options.mesh.dir.clone()));
+    node.control(capacity::Capacity::new(node.mesh.clone(), &node.options.mesh));
     Writer::start(node.mesh.clone(), &mut node.tasks)
 }

@@ -132,6 +132,7 @@ impl Process {
             state: Default::default(),
         });
         crate::catalog_tasks::start(&context, &mut node.tasks, context.consul_url.is_some());
+        crate::operation::controllers::serve(&context).await?;
         crate::operation::controllers::start(&context, &mut node.tasks);
         Ok(Self { context, writer, folder: node.options.mesh.dir, tasks: node.tasks, ended })
     }

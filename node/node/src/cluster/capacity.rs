@@ -4,14 +4,16 @@
 //! disk. It is published again only when a value changes by more than a threshold. These figures
 //! show actual usage; the scheduler tracks resource reservations separately.
 
-use crate::journal::{self, Subject};
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn};
 use base::tables::{Format, Ids, Owner, Record, Table, require};
 use client::view::HostCapacity;
 use kernel::machine::meminfo_bytes;
 use p2p::Mesh;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
+use tracing::debug;
 
 /// Minimum interval between two measurements of the host's free resources.
 pub const POLL_EVERY: Duration = Duration::from_secs(2);
@@ -82,6 +84,7 @@ fn ticks(stat: &str) -> (u64, u64) {
 }
 
 /// Samples this host's resource usage.
+#[derive(Clone)]
 struct Sampler {
     folder: PathBuf,
     before: Option<(u64, u64)>,
@@ -136,34 +139,42 @@ fn processor_time() -> Duration {
     Duration::new(time.tv_sec.unsigned_abs(), u32::try_from(time.tv_nsec).unwrap_or(0))
 }
 
-/// Publishes this host's free resources while the node runs.
-pub(crate) async fn follow(mesh: Mesh, site: String, folder: PathBuf) {
-    let mut sampler = Sampler::new(&folder);
-    let mut published: Option<(HostCapacity, Instant)> = None;
-    let mut last_error = String::new();
-    loop {
-        let looked = tokio::task::spawn_blocking(move || {
+/// Publishes this host's free resources.
+pub(super) struct Capacity {
+    mesh: Mesh,
+    site: String,
+    sampler: Sampler,
+    published: Option<(HostCapacity, Instant)>,
+}
+
+impl Capacity {
+    pub(super) fn new(mesh: Mesh, config: &p2p::mesh::Config) -> Self {
+        Self { mesh, site: config.site.clone(), sampler: Sampler::new(&config.dir), published: None }
+    }
+}
+
+impl Controller for Capacity {
+    const NAME: &'static str = "capacity";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    const NEEDS: Stage = Stage::Starting;
+
+    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+        let mut sampler = self.sampler.clone();
+        let measured = tokio::task::spawn_blocking(move || {
             let began = processor_time();
             let means = sampler.sample();
             (sampler, means, processor_time().saturating_sub(began))
         });
-        let Ok((again, means, cost)) = looked.await else { return };
-        sampler = again;
-        if published.as_ref().is_none_or(|(before, at)| should_publish(&means, before, at.elapsed())) {
-            match CAPACITIES.put(&mesh.id().to_string(), &means).in_site(&site).apply(&mesh).await {
-                Ok(_) => published = Some((means, Instant::now())),
-                // Publishing this host's free resources can fail if the disk is full. It is tried
-                // again after the next measurement.
-                Err(error) => {
-                    let text = format!("failed to publish this host's free resources: {error}");
-                    if text != last_error {
-                        journal::fault("means", Subject::Node(&mesh.id().to_string()), &text);
-                        last_error = text;
-                    }
-                }
+        let (sampler, means, cost) = measured.await?;
+        self.sampler = sampler;
+        if self.published.as_ref().is_none_or(|(before, at)| should_publish(&means, before, at.elapsed())) {
+            match CAPACITIES.put(&self.mesh.id().to_string(), &means).in_site(&self.site).apply(&self.mesh).await {
+                Ok(_) => self.published = Some((means, Instant::now())),
+                // A full disk has its own condition. The next pass tries again.
+                Err(error) => debug!(%error, "failed to publish this host's free resources"),
             }
         }
-        tokio::time::sleep(POLL_EVERY.max(cost * COST)).await;
+        Ok(Next::After(POLL_EVERY.max(cost * COST)))
     }
 }
 

@@ -7,16 +7,19 @@ mod measure;
 mod wake;
 
 pub(super) use admission::{check_change, current_spec};
+pub(super) use measure::serve;
 
 use super::context::Context;
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
 use base::tables::shared::SCALES;
+use client::Problem;
 use scheduler::autoscale::{Decision, Facts, Round, Scaler};
 use scheduler::core::{Core, Cursor};
 use service::{Hindrance, Ms, ScaleRow};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::watch;
 
 /// The changes of services within this time are read together.
 const SETTLE: Duration = Duration::from_millis(100);
@@ -47,48 +50,63 @@ struct Tracked {
     scaler: Scaler,
 }
 
-struct Controller {
+/// Runs the rounds of all autoscaled services.
+pub(super) struct Autoscale {
     context: Arc<Context>,
     cursor: Cursor,
     services: BTreeMap<String, Tracked>,
     /// The groups whose round is in progress.
     busy: BTreeSet<Group>,
+    /// The rounds that have ended since the last pass, at most one for each group.
+    results: watch::Sender<Vec<Measured>>,
+    is_listening: bool,
 }
 
-/// Runs until the node stops.
-pub(super) async fn run(context: Arc<Context>) {
-    if measure::serve(&context).await.is_err() {
-        return;
+impl Controller for Autoscale {
+    const NAME: &'static str = "autoscale";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    const NEEDS: Stage = Stage::Starting;
+
+    fn wakes(&mut self) -> Wakes {
+        Wakes::default().on(self.context.handle.version.subscribe()).on(self.results.subscribe()).batched(SETTLE)
     }
-    let mut versions = context.handle.version.subscribe();
-    let mut controller =
-        Controller { context, cursor: Cursor::default(), services: BTreeMap::new(), busy: BTreeSet::new() };
-    let (sender, mut results) = mpsc::channel::<Measured>(1);
-    let mut listener = None;
-    while controller.follow().await.is_some() {
-        controller.begin_rounds(&sender);
-        let Controller { context, services, busy, .. } = &controller;
-        if !services.is_empty() {
-            listener.get_or_insert_with(|| context.tasks().spawn("wake", wake::listen(Arc::clone(context))));
+
+    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+        let mut ended = Vec::new();
+        // Taking the results must not wake this controller.
+        self.results.send_if_modified(|results| {
+            ended.append(results);
+            false
+        });
+        for measured in ended {
+            self.decide(measured).await?;
         }
-        let due = services.values().filter(|tracked| !busy.contains(&tracked.group)).map(|tracked| tracked.due).min();
-        let pause = Duration::from_millis(due.unwrap_or(0).saturating_sub(context.clock.now()));
-        tokio::select! {
-            biased;
-            Some(measured) = results.recv() => {
-                if controller.decide(measured).await.is_none() {
-                    return;
-                }
-            }
-            _ = versions.changed() => tokio::time::sleep(SETTLE).await,
-            () = tokio::time::sleep(pause), if due.is_some() => {}
+        self.follow().await?;
+        self.begin_rounds();
+        if !self.services.is_empty() && !self.is_listening {
+            self.is_listening = true;
+            self.context.tasks().spawn("wake", wake::listen(Arc::clone(&self.context)));
         }
+        let waiting = self.services.values().filter(|tracked| !self.busy.contains(&tracked.group));
+        let pause_ms = waiting.map(|tracked| tracked.due.saturating_sub(self.context.clock.now())).min();
+        Ok(pause_ms.map_or(Next::OnWake, |ms| Next::Within(Duration::from_millis(ms))))
     }
 }
 
-impl Controller {
-    /// Updates the set of autoscaled services. Returns `None` if the node is shutting down.
-    async fn follow(&mut self) -> Option<()> {
+impl Autoscale {
+    pub(super) fn new(context: Arc<Context>) -> Self {
+        Self {
+            context,
+            cursor: Cursor::default(),
+            services: BTreeMap::new(),
+            busy: BTreeSet::new(),
+            results: watch::Sender::default(),
+            is_listening: false,
+        }
+    }
+
+    /// Updates the set of autoscaled services.
+    async fn follow(&mut self) -> Result<(), Problem> {
         let mut cursor = self.cursor;
         let query = move |core: &Core, _| {
             let changed = core.changed_services(&mut cursor);
@@ -104,7 +122,7 @@ impl Controller {
             let paces: BTreeMap<_, _> = names.into_iter().map(|name| (name.to_owned(), pace(name))).collect();
             (paces, is_all, cursor)
         };
-        let (paces, is_all, cursor) = self.context.handle.query(query).await?;
+        let (paces, is_all, cursor) = self.context.query(query).await?;
         self.cursor = cursor;
         let has_ended = |name: &String, _: &mut Tracked| paces.get(name).map_or(is_all, Option::is_none);
         for (name, Tracked { id, .. }) in self.services.extract_if(.., has_ended) {
@@ -117,11 +135,11 @@ impl Controller {
                 self.services.insert(name, Tracked { id, group, every_ms, due, scaler: Scaler::default() });
             }
         }
-        Some(())
+        Ok(())
     }
 
     /// Starts to measure the services that are due, with one task for each group.
-    fn begin_rounds(&mut self, results: &mpsc::Sender<Measured>) {
+    fn begin_rounds(&mut self) {
         let began = self.context.clock.now();
         let mut groups: BTreeMap<Group, Vec<String>> = BTreeMap::new();
         for (name, tracked) in &mut self.services {
@@ -133,7 +151,7 @@ impl Controller {
         for (group, due) in groups {
             self.busy.insert(group.clone());
             let context = Arc::clone(&self.context);
-            let results = results.clone();
+            let results = self.results.clone();
             let names = due.clone();
             let rounds = self.context.tasks().run("scale round", async move {
                 let facts = own_facts(&context, &names).await.unwrap_or_default();
@@ -142,13 +160,13 @@ impl Controller {
             // A round that panics must free its group too.
             self.context.tasks().spawn("scale result", async move {
                 let rounds = rounds.await.unwrap_or_default();
-                let _ = results.send(Measured { group, began, due, rounds }).await;
+                results.send_modify(|results| results.push(Measured { group, began, due, rounds }));
             });
         }
     }
 
-    /// Decides for the services of a round. Returns `None` if the node is shutting down.
-    async fn decide(&mut self, measured: Measured) -> Option<()> {
+    /// Decides for the services of a round.
+    async fn decide(&mut self, measured: Measured) -> Result<(), Problem> {
         let Measured { group, began, due, mut rounds } = measured;
         self.busy.remove(&group);
         let context = &self.context;
@@ -167,13 +185,13 @@ impl Controller {
                 write(context, &name, &facts, &row);
             }
         }
-        Some(())
+        Ok(())
     }
 }
 
 /// Returns the facts of those `services` of which this node is the steward.
-async fn own_facts(context: &Context, services: &[String]) -> Option<BTreeMap<String, Facts>> {
-    let Some(edge) = context.edge.state() else { return Some(BTreeMap::new()) };
+async fn own_facts(context: &Context, services: &[String]) -> Result<BTreeMap<String, Facts>, Problem> {
+    let Some(edge) = context.edge.state() else { return Ok(BTreeMap::new()) };
     let services: Vec<_> = services.iter().map(|name| (name.clone(), edge.plan.routes_to(name).count() > 0)).collect();
     let query = move |core: &Core, _| {
         let own = |(name, is_routed): (String, bool)| {
@@ -182,22 +200,22 @@ async fn own_facts(context: &Context, services: &[String]) -> Option<BTreeMap<St
         };
         services.into_iter().filter_map(own).collect()
     };
-    context.handle.query(query).await
+    context.query(query).await
 }
 
 /// Lowers a growing count to the highest one that the stack's quota allows.
-async fn within_quota(context: &Context, name: &str, facts: &Facts, decision: Decision) -> Option<Decision> {
+async fn within_quota(context: &Context, name: &str, facts: &Facts, decision: Decision) -> Result<Decision, Problem> {
     let current = facts.replicas;
     // The refusal of a wake stays in the row for as long as the next wake would be refused too.
     let hindrance = facts.row.as_ref().and_then(|row| row.hindrance.as_ref());
     let was_refused = current == 0 && matches!(hindrance, Some(Hindrance::Quota { .. }));
     let wanted = decision.replicas.max(was_refused.into());
     if wanted <= current {
-        return Some(decision);
+        return Ok(decision);
     }
     let name = name.to_owned();
-    let refused = context.handle.query(move |core, _| core.first_refused_count(&name, wanted)).await?;
-    Some(match refused {
+    let refused = context.query(move |core, _| core.first_refused_count(&name, wanted)).await?;
+    Ok(match refused {
         Some((count, refusal)) => {
             Decision { replicas: count - 1, hindrance: Some(Hindrance::Quota { refusal }), ..decision }
         }

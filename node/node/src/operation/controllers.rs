@@ -13,26 +13,34 @@ use p2p::mesh::Actor;
 use p2p::supervisor::Supervisor;
 use std::sync::Arc;
 
+/// Starts to answer the calls of other nodes about releases and autoscaling.
+pub(crate) async fn serve(context: &Arc<Context>) -> Result<(), p2p::mesh::Error> {
+    super::stacks::serve(context).await?;
+    super::autoscale::serve(context).await
+}
+
 /// Spawns the controllers. The node exits if one of them ends.
 pub(crate) fn start(context: &Arc<Context>, tasks: &mut Supervisor) {
     context.controllers.spawn(tasks, Collector::new(context.mesh.clone(), vec![&ROLLOUTS, &SCALES]));
-    tasks.spawn("one-off tasks", super::one_off::remove_abandoned(Arc::clone(context)));
+    context.controllers.spawn(tasks, super::one_off::AbandonedTasks(Arc::clone(context)));
     tasks.spawn("backup jobs", super::volume_backups::jobs::serve(Arc::clone(context)));
     context.controllers.spawn(tasks, schedule::Schedule::new(backup_schedule(Arc::clone(context))));
-    tasks.spawn("project quotas", super::quotas::follow_projects(Arc::clone(context)));
-    tasks.spawn("forgotten members", super::losses::follow_forgotten(Arc::clone(context)));
+    context.controllers.spawn(tasks, super::quotas::ProjectQuotas::new(Arc::clone(context)));
+    context.controllers.spawn(tasks, super::losses::ForgottenMembers::new(Arc::clone(context)));
     tasks.spawn("network checks", super::network_check::answer_peers(Arc::clone(context)));
     tasks.spawn("leases", super::leases::run(Arc::clone(context)));
     tasks.spawn("service keys", super::service_keys::run(Arc::clone(context)));
     tasks.spawn("sessions", super::consistent::end_failed_sessions(Arc::clone(context)));
-    tasks.spawn("releases", super::stacks::driver::run(Arc::clone(context)));
-    tasks.spawn("sweep", super::stacks::sweep::run(Arc::clone(context)));
+    context.controllers.spawn(tasks, super::stacks::driver::Releases::new(Arc::clone(context)));
+    context.controllers.spawn(tasks, super::stacks::lost_records::LostRecords::new(Arc::clone(context)));
+    context.controllers.spawn(tasks, super::stacks::sweep::UnusedKeys(Arc::clone(context)));
+    context.controllers.spawn(tasks, super::stacks::sweep::UnusedRows::new(Arc::clone(context)));
     super::volume_standby::start(context, tasks);
     super::registry::start(context, tasks);
-    tasks.spawn("autoscale", super::autoscale::run(Arc::clone(context)));
+    context.controllers.spawn(tasks, super::autoscale::Autoscale::new(Arc::clone(context)));
     let notifier = crate::notifications::run(context.notifications(), context.alerts.clone(), context.handle.clone());
     tasks.spawn("notifications", notifier);
-    tasks.spawn("canaries", super::services::promotion::read_proxies(Arc::clone(context)));
+    context.controllers.spawn(tasks, super::services::promotion::Canaries::new(Arc::clone(context)));
 }
 
 fn backup_schedule(context: Arc<Context>) -> schedule::Context {

@@ -1,14 +1,15 @@
 //! Records the events that give up data, and takes their acknowledgements.
 
 use super::context::{Call, Context, Operation, durability_name};
-use crate::journal::{self, Subject};
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
 use client::view::Done;
 use client::{Problem, request};
 use p2p::admission::Revocation;
-use p2p::mesh::Change;
 use p2p::table::{Body, Key, Table};
 use service::{LossRow, Ms, NodeId};
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Makes a loss a condition and an alert. Call this before the step that cannot be repeated after a
 /// crash, so that no loss goes unreported.
@@ -39,23 +40,46 @@ pub(super) async fn record_all(context: &Context, losses: &[LossRow]) -> Result<
 }
 
 /// Records the volumes that are lost with the members that this node evicts by `--forget-after`.
-pub(super) async fn follow_forgotten(context: Arc<Context>) {
-    while let Ok(mut changes) = context.mesh.watch(Table::REVOKED).await {
-        while let Some(change) = changes.recv().await {
-            let Change::Row(row) = change else { continue };
+pub(super) struct ForgottenMembers {
+    context: Arc<Context>,
+    /// The evictions that need no record. It starts with all those of the first pass, because an
+    /// operator may have acknowledged their losses.
+    handled: Option<BTreeSet<p2p::NodeId>>,
+}
+
+impl ForgottenMembers {
+    pub(super) fn new(context: Arc<Context>) -> Self {
+        Self { context, handled: None }
+    }
+}
+
+impl Controller for ForgottenMembers {
+    const NAME: &'static str = "forgotten members";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    const NEEDS: Stage = Stage::Starting;
+
+    fn wakes(&mut self) -> Wakes {
+        Wakes::default().on_table(&self.context.mesh, Table::REVOKED).batched(Duration::ZERO)
+    }
+
+    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+        let me = self.context.id();
+        let mut forgotten = BTreeSet::new();
+        for row in self.context.mesh.rows_with(Table::REVOKED, "", true).await? {
             let Ok(revocation) = Revocation::from_bytes(&row.body.0) else { continue };
             // A command does not mark its eviction as `left`, and a leave is self-signed.
-            let me = context.id();
-            if !revocation.left || revocation.subject == me || p2p::NodeId::of_key(&revocation.issuer) != me {
-                continue;
-            }
-            let node = NodeId::new(revocation.subject);
-            let Ok(losses) = context.query(move |core, now| core.unrecorded_losses(&node, now)).await else { return };
-            if let Err(problem) = record_all(&context, &losses).await {
-                let text = format!("failed to record the volumes that are lost with it: {problem}");
-                journal::fault("member", Subject::Node(&row.key.id), &text);
+            if revocation.left && revocation.subject != me && p2p::NodeId::of_key(&revocation.issuer) == me {
+                forgotten.insert(revocation.subject);
             }
         }
+        let handled = self.handled.get_or_insert_with(|| forgotten.clone());
+        forgotten.retain(|member| !handled.contains(member));
+        for member in forgotten {
+            let losses = self.context.query(move |core, now| core.unrecorded_losses(&NodeId::new(member), now)).await?;
+            record_all(&self.context, &losses).await?;
+            handled.insert(member);
+        }
+        Ok(Next::OnWake)
     }
 }
 

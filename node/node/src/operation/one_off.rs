@@ -2,6 +2,7 @@
 
 use super::context::{Call, Context, Operation};
 use super::services::view::find;
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
 use client::view::{InstanceView, ServiceView, TaskCreate};
 use client::{Problem, request};
 use scheduler::core::Core;
@@ -73,24 +74,30 @@ impl Operation for request::TaskKeep {
     }
 }
 
-/// Removes the one-off tasks whose client has gone, for as long as the node runs.
-pub(super) async fn remove_abandoned(context: Arc<Context>) {
-    let call = Call::of_controller("one-off tasks");
-    let mut version = context.handle.version.subscribe();
-    loop {
-        let shared = Arc::clone(&context);
+/// Removes the one-off tasks whose client has gone.
+pub(super) struct AbandonedTasks(pub(super) Arc<Context>);
+
+impl Controller for AbandonedTasks {
+    const NAME: &'static str = "one-off tasks";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    const NEEDS: Stage = Stage::Starting;
+    // A project can abandon many tasks at once.
+    const PASS_WITHIN: Duration = Duration::from_secs(3_600);
+
+    fn wakes(&mut self) -> Wakes {
+        Wakes::default().on(self.0.handle.version.subscribe()).batched(CHECK_EVERY)
+    }
+
+    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+        let call = Call::of_controller(Self::NAME);
+        let shared = Arc::clone(&self.0);
         let query = move |core: &Core, now| leases(&shared).expired(core, &shared.id().to_string(), now);
-        let Ok(expired) = context.query(query).await else { return };
-        for name in expired {
-            if let Err(problem) = (request::ServiceRemove { name: name.clone() }).run(&context, &call).await {
+        for name in self.0.query(query).await? {
+            if let Err(problem) = (request::ServiceRemove { name: name.clone() }).run(&self.0, &call).await {
                 warn!("failed to remove the one-off task {name}: {}", problem.detail);
             }
         }
-        tokio::time::sleep(CHECK_EVERY).await;
-        let is_idle = leases(&context).is_empty();
-        if is_idle && version.changed().await.is_err() {
-            return;
-        }
+        Ok(if leases(&self.0).is_empty() { Next::OnWake } else { Next::After(CHECK_EVERY) })
     }
 }
 

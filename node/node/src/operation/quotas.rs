@@ -6,6 +6,7 @@
 
 use super::context::{Call, Context, Operation, durability_name};
 use access::directory::Project;
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
 use base::tables::shared::{QUOTAS, SERVICES};
 use client::view::{Done, QuotaView};
 use client::{Problem, request};
@@ -16,6 +17,7 @@ use serve::limiter::Permit;
 use service::{Quota, QuotaRow, Service, ServiceError, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 impl Operation for request::QuotaList {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<QuotaView>, Problem> {
@@ -154,28 +156,42 @@ async fn check_project(
 }
 
 /// Tells the scheduler the quotas of projects, for autoscaling and for health conditions.
-pub(super) async fn follow_projects(context: Arc<Context>) {
-    let mut directories = context.fleet.identity().watch();
-    let mut known = BTreeMap::new();
-    let mut known_relaxed = BTreeMap::new();
-    loop {
-        let directory = Arc::clone(&directories.borrow_and_update());
+pub(super) struct ProjectQuotas {
+    context: Arc<Context>,
+    quotas: BTreeMap<String, Quota>,
+    relaxed: BTreeMap<String, Vec<String>>,
+}
+
+impl ProjectQuotas {
+    pub(super) fn new(context: Arc<Context>) -> Self {
+        Self { context, quotas: BTreeMap::new(), relaxed: BTreeMap::new() }
+    }
+}
+
+impl Controller for ProjectQuotas {
+    const NAME: &'static str = "project quotas";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    const NEEDS: Stage = Stage::Starting;
+
+    fn wakes(&mut self) -> Wakes {
+        Wakes::default().on(self.context.fleet.identity().watch()).batched(Duration::ZERO)
+    }
+
+    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+        let directory = self.context.fleet.identity().directory();
         let quotas = directory.projects.iter().filter_map(|(name, project)| Some((name.clone(), limits(project)?)));
         let quotas: BTreeMap<String, Quota> = quotas.collect();
-        if quotas != known {
-            known.clone_from(&quotas);
-            context.handle.event(Event::ProjectQuotas(quotas)).await;
+        if quotas != self.quotas {
+            self.quotas.clone_from(&quotas);
+            self.context.handle.event(Event::ProjectQuotas(quotas)).await;
         }
         let relaxing = directory.projects.values().filter(|project| !project.relaxed.is_empty());
-        let relaxed: BTreeMap<String, Vec<String>> =
-            relaxing.map(|own| (own.id.clone(), own.relaxed.clone())).collect();
-        if relaxed != known_relaxed {
-            known_relaxed.clone_from(&relaxed);
-            context.handle.event(Event::RelaxedSafeguards(relaxed)).await;
+        let relaxed: BTreeMap<_, _> = relaxing.map(|own| (own.id.clone(), own.relaxed.clone())).collect();
+        if relaxed != self.relaxed {
+            self.relaxed.clone_from(&relaxed);
+            self.context.handle.event(Event::RelaxedSafeguards(relaxed)).await;
         }
-        if directories.changed().await.is_err() {
-            return;
-        }
+        Ok(Next::OnWake)
     }
 }
 

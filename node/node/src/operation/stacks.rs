@@ -26,6 +26,7 @@ mod upload;
 
 pub(super) use direct::record_restore;
 pub(super) use rotation::update_only;
+pub(super) use start::serve;
 
 use super::context::{Call, Context, Operation};
 use super::services::{ServiceWrite as _, removal};

@@ -33,7 +33,7 @@ const QUERY_WITHIN: Duration = Duration::from_secs(10);
 const QUERIES_AT_ONCE: usize = 4;
 
 /// Registers the handler for the questions of other nodes.
-pub(super) async fn serve(context: &Arc<Context>) -> Result<(), Error> {
+pub(in crate::operation) async fn serve(context: &Arc<Context>) -> Result<(), Error> {
     let handlers = Handlers::<Arc<Context>>::default()
         .on(|context, _, ReadCounters { ids }| async move { Ok(read(&context, ids).await) });
     handlers.serve_weakly(&context.mesh, context).await

@@ -72,7 +72,7 @@ async fn handle(context: &Context, signal: Signal) -> Option<()> {
     let name = signal.service.clone();
     let facts = context.handle.query(move |core, _| core.scale_facts(&name, true)).await??;
     context.edge.signalled(&signal);
-    let decision = within_quota(context, &signal.service, &facts, facts.wake()?).await?;
+    let decision = within_quota(context, &signal.service, &facts, facts.wake()?).await.ok()?;
     let mut row = facts.row_after(decision, context.clock.unix_ms())?;
     row.woken_by = (row.replicas > 0).then(|| NodeId::new(context.id()));
     write(context, &signal.service, &facts, &row);

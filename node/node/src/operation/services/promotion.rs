@@ -3,6 +3,7 @@
 use super::view::lookup;
 use super::{Change, commit};
 use crate::operation::context::{Call, Context, Operation};
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
 use client::view::{NodeStats, ServiceView};
 use client::{Problem, request};
 use routes::route::Kind;
@@ -52,28 +53,37 @@ pub(super) fn warning(before: &ServiceRow, row: &ServiceRow) -> Option<String> {
 
 /// Passes the counters of all proxies to the scheduler, while this node is the steward of a service
 /// with canaries. In a mesh without canaries, it only looks at the services that change.
-pub(crate) async fn read_proxies(context: Arc<Context>) {
-    let call = Call::of_controller("canaries");
-    let mut changes = context.handle.version.subscribe();
-    let mut trials = Trials::default();
-    loop {
-        changes.mark_unchanged();
-        let query = move |core: &Core, _| {
-            let own = trials.update(core);
-            (trials, own)
-        };
-        let Some((updated, own)) = context.handle.query(query).await else { return };
-        trials = updated;
-        if !own.is_empty()
-            && let Ok(all) = (request::ProxyStats { node: None }).run(&context, &call).await
-        {
-            let readings = http_readings(&context, all);
-            context.handle.event(Event::ProxiesRead(own, readings)).await;
+pub(in crate::operation) struct Canaries {
+    context: Arc<Context>,
+    trials: Trials,
+}
+
+impl Canaries {
+    pub(in crate::operation) fn new(context: Arc<Context>) -> Self {
+        Self { context, trials: Trials::default() }
+    }
+}
+
+impl Controller for Canaries {
+    const NAME: &'static str = "canaries";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    const NEEDS: Stage = Stage::Starting;
+    const RETRY_MAX: Duration = READ_EVERY;
+
+    fn wakes(&mut self) -> Wakes {
+        Wakes::default().on(self.context.handle.version.subscribe()).batched(READ_EVERY)
+    }
+
+    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+        let context = &self.context;
+        let mut trials = std::mem::take(&mut self.trials);
+        let (own, trials) = context.query(move |core, _| (trials.update(core), trials)).await?;
+        self.trials = trials;
+        if !own.is_empty() {
+            let all = (request::ProxyStats { node: None }).run(context, &Call::of_controller(Self::NAME)).await?;
+            context.handle.event(Event::ProxiesRead(own, http_readings(context, all))).await;
         }
-        tokio::time::sleep(READ_EVERY).await;
-        if trials.services.is_empty() && changes.changed().await.is_err() {
-            return;
-        }
+        Ok(if self.trials.services.is_empty() { Next::OnWake } else { Next::After(READ_EVERY) })
     }
 }
 

@@ -3,20 +3,20 @@
 //! The controller looks at a stack only while its release runs. A deploy without stages calls
 //! [`advance`] itself, so that its caller sees each step.
 
-use super::lost_records::LostRecords;
 use super::networks::{self, Unused};
 use super::plan::{self, Step};
 use super::store::{self, Definition, Stored};
-use super::{apply, is_in, merge, record, release, repetition, rotation, services, start, undo, write};
+use super::{apply, is_in, merge, record, release, repetition, rotation, services, undo, write};
 use crate::operation::context::{Call, Context, Operation};
 use crate::operation::services::ServiceWrite as _;
 use crate::operation::{quotas, secrets};
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
 use base::tables::shared::STACKS;
+use base::tables::{Feed, Table, Update};
 use client::request::{QuotaRemove, ServiceRemove, ServiceRollback};
 use client::view::{StackAction, StackChange, StackStep};
 use client::{Problem, ProblemKind};
-use p2p::mesh::Change;
-use p2p::table::Table;
+use p2p::table::Row;
 use scheduler::condition::one_line;
 use scheduler::core::Core;
 use scheduler::release::{Action, Driver, Majority};
@@ -27,15 +27,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
-use tokio::time::MissedTickBehavior;
-use tracing::{Instrument as _, debug, info, warn};
+use tracing::{Instrument as _, debug, info};
 
 /// The interval at which a running release is examined.
 const ROUND_EVERY: Duration = Duration::from_millis(250);
 /// Maximum number of rounds at once. A project gets one, and its slow steps delay no other.
 const ROUNDS_MAX: usize = 32;
-/// The interval at which the services are compared with a secret or config that has a conflict.
-const REPEAT_EVERY: Duration = Duration::from_secs(3);
 /// Maximum number of attempts to change a service that others change at the same time.
 const ATTEMPTS_MAX: usize = 3;
 const RETRY_AFTER: Duration = Duration::from_millis(100);
@@ -45,58 +42,62 @@ const DEFINITION_WITHIN_MS: Ms = 60_000;
 const MESSAGE_CHARS_MAX: usize = 1_000;
 const NO_MAJORITY: &str = "this side of the mesh has no majority, and another side may have continued the release";
 
-/// Continues the running releases of all stacks, until the mesh stops.
-pub(in crate::operation) async fn run(context: Arc<Context>) {
-    if let Err(error) = start::serve(&context).await {
-        return warn!("failed to answer the questions of other nodes about releases: {error}");
+/// Continues the running releases of all stacks.
+pub(in crate::operation) struct Releases {
+    context: Arc<Context>,
+    stacks: Feed,
+    conflicts: Feed,
+    /// The stacks that need another round.
+    due: BTreeSet<String>,
+    /// The stacks whose round is in `rounds`.
+    running: BTreeSet<String>,
+    rounds: JoinSet<(String, bool)>,
+    slots: Limiter,
+}
+
+impl Releases {
+    pub(in crate::operation) fn new(context: Arc<Context>) -> Self {
+        Self {
+            stacks: Feed::new(&context.mesh, Table::STACK),
+            conflicts: Feed::new(&context.mesh, Table::CONFLICT),
+            due: BTreeSet::new(),
+            running: BTreeSet::new(),
+            rounds: JoinSet::new(),
+            slots: Limiter::new(ROUNDS_MAX, 1).with_share_max(1),
+            context,
+        }
     }
-    let is_stack = |id: &String| !id.contains('/');
-    let mut rounds = tokio::time::interval(ROUND_EVERY);
-    rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut repetitions = tokio::time::interval(REPEAT_EVERY);
-    repetitions.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut active = BTreeSet::new();
-    let slots = Limiter::new(ROUNDS_MAX, 1).with_share_max(1);
-    let mut tasks = JoinSet::new();
-    let mut running = BTreeSet::new();
-    loop {
-        let Ok(mut changes) = context.mesh.watch(Table::STACK).await else { return };
-        let Ok(rows) = context.mesh.rows(Table::STACK).await else { return };
-        active.extend(rows.into_iter().map(|row| row.key.id).filter(is_stack));
-        let Ok(mut conflicts) = context.mesh.watch(Table::CONFLICT).await else { return };
-        let Ok(rows) = context.mesh.rows(Table::CONFLICT).await else { return };
-        active.extend(rows.iter().filter_map(merge::stack_of));
-        let mut lost = LostRecords::default();
-        rows.iter().for_each(|row| lost.update(row));
-        loop {
-            tokio::select! {
-                change = changes.recv() => match change {
-                    Some(Change::Row(row)) => active.extend(Some(row.key.id).filter(is_stack)),
-                    Some(Change::Gone(_)) => {}
-                    Some(Change::Lagged) | None => break,
-                },
-                change = conflicts.recv() => match change {
-                    Some(Change::Row(row)) => {
-                        active.extend(merge::stack_of(&row));
-                        lost.update(&row);
-                    }
-                    Some(Change::Gone(_)) => {}
-                    Some(Change::Lagged) | None => break,
-                },
-                _ = repetitions.tick(), if !lost.is_empty() => lost.repeat_rotations(&context).await,
-                _ = rounds.tick(), if !active.is_empty() => {
-                    for stack in active.extract_if(.., |stack| running.insert(stack.clone())) {
-                        tasks.spawn(round_in_turn(Arc::clone(&context), slots.clone(), stack).in_current_span());
-                    }
-                }
-                Some(ended) = tasks.join_next() => {
-                    // The supervisor reports the end of this task after a panic.
-                    let Ok((stack, is_active)) = ended else { return };
-                    running.remove(&stack);
-                    active.extend(is_active.then_some(stack));
-                }
+}
+
+impl Controller for Releases {
+    const NAME: &'static str = "releases";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    const NEEDS: Stage = Stage::Starting;
+
+    fn wakes(&mut self) -> Wakes {
+        Wakes::default().on_record(&self.context.mesh, &STACKS).on_table(&self.context.mesh, Table::CONFLICT)
+    }
+
+    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+        let Self { context, stacks, conflicts, due, running, rounds, slots } = self;
+        for update in stacks.take().await? {
+            let (Update::Written(Row { key, .. }) | Update::Removed(key)) = update;
+            due.extend(STACKS.id(&key).map(str::to_owned));
+        }
+        for update in conflicts.take().await? {
+            if let Update::Written(row) = update {
+                due.extend(merge::stack_of(&row));
             }
         }
+        while let Some(ended) = rounds.try_join_next() {
+            let (stack, is_active) = ended.expect("a round does not panic");
+            running.remove(&stack);
+            due.extend(is_active.then_some(stack));
+        }
+        for stack in due.extract_if(.., |stack| running.insert(stack.clone())) {
+            rounds.spawn(round_in_turn(Arc::clone(context), slots.clone(), stack).in_current_span());
+        }
+        Ok(if running.is_empty() { Next::OnWake } else { Next::After(ROUND_EVERY) })
     }
 }
 

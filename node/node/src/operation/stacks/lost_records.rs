@@ -3,54 +3,66 @@
 
 use super::rotation;
 use crate::operation::context::{Call, Context};
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
 use client::Problem;
-use p2p::table::{Row, Table, codec};
+use p2p::table::{Row, Table};
 use scheduler::core::Core;
 use scheduler::release::Majority;
 use service::stack::FileVersion;
 use service::{STACK_LABEL, ServiceSpec};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 use tracing::warn;
 
 /// Maximum number of attempts to give services the winner of a conflict, which stays a condition.
 const REPETITIONS_MAX: usize = 3;
+/// The interval at which the services are compared with a secret or config that has a conflict.
+const REPEAT_EVERY: Duration = Duration::from_secs(3);
 
-/// The records of secrets and configs that have lost a conflict, by the id of the conflict. Each
-/// has the number of attempts that are left.
-#[derive(Default)]
-pub(super) struct LostRecords(BTreeMap<String, (Row, usize)>);
+/// Runs [`repeat_rotation`] for each record of a secret or config that has lost a conflict.
+pub(in crate::operation) struct LostRecords {
+    context: Arc<Context>,
+    /// The number of attempts so far, by the id of the conflict.
+    attempts: BTreeMap<String, usize>,
+}
 
 impl LostRecords {
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+    pub(in crate::operation) fn new(context: Arc<Context>) -> Self {
+        Self { context, attempts: BTreeMap::new() }
+    }
+}
+
+impl Controller for LostRecords {
+    const NAME: &'static str = "rotations";
+    const RUNS_ON: RunsOn = RunsOn::FirstMember;
+    const NEEDS: Stage = Stage::Current;
+    // A rotation waits for each stack that a command is changing.
+    const PASS_WITHIN: Duration = Duration::from_secs(3_600);
+
+    fn wakes(&mut self) -> Wakes {
+        Wakes::default().on_table(&self.context.mesh, Table::CONFLICT)
     }
 
-    /// Takes a change of the table `conflict`.
-    pub(super) fn update(&mut self, conflict: &Row) {
-        let is_file = |lost: &Row| !conflict.deleted && matches!(lost.key.table, Table::SECRET | Table::CONFIG);
-        match codec::decode(&conflict.body.0).ok().filter(is_file) {
-            Some(lost) => drop(self.0.entry(conflict.key.id.clone()).or_insert((lost, REPETITIONS_MAX))),
-            None => drop(self.0.remove(&conflict.key.id)),
+    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+        let mut conflicts = self.context.mesh.conflicts().await?;
+        conflicts.retain(|conflict| matches!(conflict.key.table, Table::SECRET | Table::CONFIG));
+        self.attempts.retain(|id, _| conflicts.iter().any(|conflict| conflict.id == *id));
+        conflicts.retain(|conflict| self.attempts.get(&conflict.id) != Some(&REPETITIONS_MAX));
+        if conflicts.is_empty() {
+            return Ok(Next::OnWake);
         }
-    }
-
-    /// Runs [`repeat_rotation`] for each record, if it is this node's turn.
-    pub(super) async fn repeat_rotations(&mut self, context: &Arc<Context>) {
-        let is_own_turn = |core: &Core, now| {
-            let has_all_rows = core.is_current() && core.majority(now) == Majority::Present;
-            has_all_rows && !core.has_open_conflicts() && core.is_first_for("rotation")
-        };
-        if !context.query(is_own_turn).await.unwrap_or(false) {
-            return;
-        }
-        for (lost, attempts) in self.0.values_mut().filter(|(_, attempts)| *attempts > 0) {
-            let repeated = Box::pin(repeat_rotation(context, lost)).await;
-            if let Some(warnings) = repeated.unwrap_or_else(|problem| Some(vec![problem.detail])) {
-                *attempts -= 1;
-                warnings.iter().for_each(|warning| warn!(key = %lost.key, "{warning}"));
+        let has_all_rows = |core: &Core, now| core.majority(now) == Majority::Present && !core.has_open_conflicts();
+        if self.context.query(has_all_rows).await? {
+            for conflict in conflicts {
+                let repeated = Box::pin(repeat_rotation(&self.context, &conflict.lost)).await;
+                if let Some(warnings) = repeated.unwrap_or_else(|problem| Some(vec![problem.detail])) {
+                    warnings.iter().for_each(|warning| warn!(key = %conflict.key, "{warning}"));
+                    *self.attempts.entry(conflict.id).or_default() += 1;
+                }
             }
         }
+        Ok(Next::After(REPEAT_EVERY))
     }
 }
 

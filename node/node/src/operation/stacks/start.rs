@@ -33,7 +33,7 @@ base::peer_calls! {
 }
 
 /// Registers the handler for the questions of other nodes.
-pub(super) async fn serve(context: &Arc<Context>) -> Result<(), Error> {
+pub(in crate::operation) async fn serve(context: &Arc<Context>) -> Result<(), Error> {
     let handlers = Handlers::<Arc<Context>>::default().on(|context, _, question: Question| async move {
         let has_row = has_row(&context, &question).await.unwrap_or(false);
         let is_idle = context.state.releases.of(&question.stack).try_lock().is_ok();

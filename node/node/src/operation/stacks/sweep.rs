@@ -4,44 +4,87 @@
 //! That row may also be in transit, or on another side of a partition. A sweep therefore needs all
 //! nodes, and deletes only the rows that the sweep before it has found unused too.
 
-use super::store::Stored;
+use super::store::PIECES;
 use crate::operation::context::Context;
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::tables::shared::{SERVICES, STACKS};
 use client::Problem;
-use p2p::table::{Key, Table};
+use p2p::table::Key;
 use scheduler::core::Core;
-use service::ServiceRow;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
-use tracing::debug;
+use tracing::{debug, warn};
 
 /// The pause between two sweeps. It far exceeds the time between the writes of one command.
 const SWEEP_EVERY: Duration = Duration::from_secs(600);
 
-/// Sweeps on one node of the mesh, for as long as the node runs. Each node sweeps its own keys.
-pub(in crate::operation) async fn run(context: Arc<Context>) {
-    let mut found = BTreeSet::new();
-    loop {
-        tokio::time::sleep(SWEEP_EVERY).await;
-        let earlier = std::mem::take(&mut found);
-        let is_whole = |core: &Core, _| core.is_current() && core.unreachable_node().is_none();
-        if context.query(is_whole).await.unwrap_or(false)
-            && let Err(error) = context.worker.secrets().sweep_keys(SWEEP_EVERY).await
+/// Deletes this node's unused keys for secrets. Each pass ages them by [`SWEEP_EVERY`], so neither
+/// a failure nor a change of the stage may start one early.
+pub(in crate::operation) struct UnusedKeys(pub(in crate::operation) Arc<Context>);
+
+impl Controller for UnusedKeys {
+    const NAME: &'static str = "unused keys";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    const NEEDS: Stage = Stage::Starting;
+
+    fn wakes(&mut self) -> Wakes {
+        Wakes::default().first_after(SWEEP_EVERY)
+    }
+
+    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+        if is_whole(&self.0).await?
+            && let Err(error) = self.0.worker.secrets().sweep_keys(SWEEP_EVERY).await
         {
-            tracing::warn!("failed to delete the unused keys for secrets: {error}");
+            warn!("failed to delete the unused keys for secrets: {error}");
         }
-        let is_due =
-            |core: &Core, _| core.is_current() && core.unreachable_node().is_none() && core.is_first_for("sweep");
-        if context.query(is_due).await.unwrap_or(false) {
-            if let Err(error) = crate::worker_addresses::sweep(&context.mesh).await {
-                debug!(%error, "failed to delete the addresses of removed workers");
-            }
-            match sweep(&context, &earlier).await {
-                Ok(unused) => found = unused,
+        Ok(Next::After(SWEEP_EVERY))
+    }
+}
+
+/// Deletes the unused rows.
+pub(in crate::operation) struct UnusedRows {
+    context: Arc<Context>,
+    /// The result of the last sweep.
+    found: BTreeSet<Key>,
+}
+
+impl UnusedRows {
+    pub(in crate::operation) fn new(context: Arc<Context>) -> Self {
+        Self { context, found: BTreeSet::new() }
+    }
+}
+
+impl Controller for UnusedRows {
+    const NAME: &'static str = "unused rows";
+    const RUNS_ON: RunsOn = RunsOn::FirstMember;
+    const NEEDS: Stage = Stage::Current;
+
+    fn wakes(&mut self) -> Wakes {
+        Wakes::default().first_after(SWEEP_EVERY)
+    }
+
+    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+        let earlier = std::mem::take(&mut self.found);
+        if is_whole(&self.context).await? {
+            crate::worker_addresses::sweep(&self.context.mesh).await?;
+            match sweep(&self.context, &earlier).await {
+                Ok(unused) => self.found = unused,
+                // An unreadable row has its own condition.
                 Err(problem) => debug!(%problem, "failed to find the unused versions of secrets"),
             }
         }
+        Ok(Next::After(SWEEP_EVERY))
     }
+
+    fn stand_down(&mut self) {
+        self.found.clear();
+    }
+}
+
+/// Returns true if no node can have a row that this one lacks.
+async fn is_whole(context: &Context) -> Result<bool, Problem> {
+    context.query(|core: &Core, _| core.is_current() && core.unreachable_node().is_none()).await
 }
 
 /// Returns the unused rows, and deletes those that were among the `earlier` ones too. Fails if a
@@ -53,14 +96,13 @@ pub(in crate::operation) async fn sweep(context: &Context, earlier: &BTreeSet<Ke
         return Ok(BTreeSet::new());
     }
     let mut versions = BTreeSet::new();
-    for row in mesh.rows(Table::SERVICE).await? {
-        let service: ServiceRow = row.body.parse().map_err(Problem::failed)?;
+    for (_, entry) in SERVICES.entries_below(mesh, "").await? {
+        let Some(service) = entry.value.map_err(Problem::failed)? else { continue };
         versions.extend(service.specs().flat_map(|spec| &spec.template.files).map(|file| file.version.clone()));
     }
-    let keys = mesh.rows(Table::STACK).await?.into_iter().map(|row| row.key);
-    let (mut pieces, stacks): (Vec<Key>, Vec<Key>) = keys.partition(|key| key.id.contains('/'));
-    for key in stacks {
-        let Some(Stored { row, .. }) = Stored::read(context, &key.id).await? else { continue };
+    let mut pieces = Vec::from_iter(PIECES.list(mesh).await?.into_iter().map(|(id, _)| PIECES.key(&id)));
+    for (_, entry) in STACKS.entries_below(mesh, "").await? {
+        let Some(row) = entry.value.map_err(Problem::failed)? else { continue };
         versions.extend(row.rotations.iter().map(|rotation| rotation.file.version.clone()));
         for place in row.definitions() {
             let prefix = format!("{}/{}/", row.name, place.id);
