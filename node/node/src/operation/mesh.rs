@@ -30,7 +30,7 @@ const RETIRE_POLL: Duration = Duration::from_millis(50);
 
 /// The join tokens, by id. They are untyped, so that those of a newer version can be listed and
 /// revoked.
-static TOKENS: Record<Map<String, Value>> = Record {
+pub(super) static TOKENS: Record<Map<String, Value>> = Record {
     table: Table::TOKEN,
     ids: Ids::Matching(|id| !id.ends_with(REVOKED_SUFFIX)),
     format: Format::JSON,

@@ -6,8 +6,8 @@ use super::users::store_problem;
 use super::{losses, member_api, mesh};
 use crate::cluster::naming::is_called;
 use crate::routes::edge::rows::ROUTE_PREFIX;
+use base::tables::Table;
 use base::tables::shared::REVOCATIONS;
-use base::tables::{Format, Ids, Owner, Record, Table};
 use client::view::{CertifiedNode, KeyRotation, Recovery};
 use client::{Problem, request};
 use futures::StreamExt as _;
@@ -15,6 +15,7 @@ use p2p::NodeId;
 use p2p::admission::{Certificate, REVOKED_SUFFIX, TokenRow};
 use p2p::membership::{Liveness, Role};
 use p2p::mesh::Actor;
+use serde_json::{Map, Value};
 use service::{FileKind, LossRow};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,15 +28,6 @@ const CONFIRM_WITHIN: Duration = Duration::from_secs(10);
 const CONFIRM_AGAIN: Duration = Duration::from_millis(200);
 /// Number of members that are asked at once.
 const REQUESTS_MAX: usize = 64;
-
-/// The join tokens, by their id in hex.
-static JOIN_TOKENS: Record<TokenRow> = Record {
-    table: Table::TOKEN,
-    ids: Ids::Matching(|id| u64::from_str_radix(id, 16).is_ok()),
-    format: Format::JSON,
-    check: |_, _| Ok(()),
-    owner: Owner::User,
-};
 
 impl Operation for request::EvictCompromised {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Recovery, Problem> {
@@ -234,7 +226,7 @@ struct Roster {
 impl Roster {
     async fn read(context: &Context) -> Result<Self, Problem> {
         let members = context.mesh.members().await?;
-        let tokens = JOIN_TOKENS.list(&context.mesh).await?;
+        let tokens = mesh::TOKENS.list(&context.mesh).await?;
         let revocations = REVOCATIONS.ids_below(&context.mesh, "").await?;
         let rows = context.mesh.rows(Table::CERTIFICATE).await?;
         let certificates: Vec<_> = rows.iter().filter_map(|row| Certificate::from_bytes(&row.body.0).ok()).collect();
@@ -245,11 +237,14 @@ impl Roster {
             let addresses = member.map(|member| member.addresses.clone()).unwrap_or_default();
             CertifiedNode { id, name, role: certificate.role, addresses }
         };
-        let issuer = |(id, token): &(String, TokenRow)| Some((u64::from_str_radix(id, 16).ok()?, token.issuer));
+        let issuer = |(id, fields): (String, Map<String, Value>)| {
+            let token: TokenRow = serde_json::from_value(Value::Object(fields)).ok()?;
+            Some((u64::from_str_radix(&id, 16).ok()?, token.issuer))
+        };
         Ok(Self {
             nodes: certificates.iter().map(node).collect(),
             certificates,
-            token_issuers: tokens.iter().filter_map(issuer).collect(),
+            token_issuers: tokens.into_iter().filter_map(issuer).collect(),
             revoked: revocations.iter().filter_map(|id| id.parse().ok()).collect(),
         })
     }
