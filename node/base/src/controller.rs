@@ -40,6 +40,12 @@ pub trait Controller: Send + 'static {
         Wakes::default()
     }
 
+    /// Waits for a wake-up that depends on the controller's state, such as a message that it must
+    /// keep. The pass then starts without batching. Any other wake-up cancels this call.
+    fn event(&mut self) -> impl Future<Output = ()> + Send {
+        std::future::pending()
+    }
+
     /// Runs one pass. It must be safe to repeat, and to run on two nodes at once.
     fn reconcile(&mut self, turn: &Turn) -> impl Future<Output = Result<Next, Failure>> + Send;
 

@@ -114,12 +114,17 @@ impl Controllers {
 /// A [`Controller`] without its type, so that the loop is compiled once.
 trait Boxed: Send {
     fn pass<'a>(&'a mut self, turn: &'a Turn) -> BoxFuture<'a, Result<Next, Failure>>;
+    fn next_event(&mut self) -> BoxFuture<'_, ()>;
     fn forget(&mut self);
 }
 
 impl<C: Controller> Boxed for C {
     fn pass<'a>(&'a mut self, turn: &'a Turn) -> BoxFuture<'a, Result<Next, Failure>> {
         Box::pin(self.reconcile(turn))
+    }
+
+    fn next_event(&mut self) -> BoxFuture<'_, ()> {
+        Box::pin(self.event())
     }
 
     fn forget(&mut self) {
@@ -211,6 +216,7 @@ async fn run(entry: Arc<Entry>, published: watch::Sender<Position>, mut wakes: W
     let mut positions = published.subscribe();
     sleep(wakes.first_delay).await;
     loop {
+        wakes.keep_pace().await;
         until(&mut positions, &entry, true).await;
         wakes.clear();
         let position = positions.borrow().clone();
@@ -224,7 +230,7 @@ async fn run(entry: Arc<Entry>, published: watch::Sender<Position>, mut wakes: W
                 turn.report(Vec::new());
                 locked(&entry.passes).failing_since = None;
             }
-            () = rest(&mut wakes, pause, next) => {}
+            () = rest(&mut wakes, &mut *controller, pause, next) => {}
         }
     }
 }
@@ -236,13 +242,20 @@ async fn until(positions: &mut watch::Receiver<Position>, entry: &Entry, may_run
 }
 
 /// Waits until the next pass is due.
-async fn rest(wakes: &mut Wakes, pause: Duration, next: Next) {
+async fn rest(wakes: &mut Wakes, controller: &mut dyn Boxed, pause: Duration, next: Next) {
     if !pause.is_zero() {
         sleep(pause).await;
     }
+    let woken = async {
+        tokio::select! {
+            biased;
+            () = controller.next_event() => {}
+            () = wakes.wait() => {}
+        }
+    };
     match next {
-        Next::OnWake => wakes.wait().await,
-        Next::Within(limit) => timeout(limit, wakes.wait()).await.unwrap_or_default(),
+        Next::OnWake => woken.await,
+        Next::Within(limit) => timeout(limit, woken).await.unwrap_or_default(),
         Next::After(pause) => sleep(pause).await,
     }
 }

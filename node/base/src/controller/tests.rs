@@ -133,3 +133,33 @@ async fn a_pass_that_hangs_is_a_symptom() {
     assert_eq!(scripted.passes_after(2).await, 1);
     assert_eq!(controllers.symptoms(), [fault(true)]);
 }
+
+/// Counts its passes, and always has an event.
+struct Eager(Arc<AtomicUsize>);
+
+impl Controller for Eager {
+    const NAME: &'static str = "eager";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    const NEEDS: Stage = Stage::Starting;
+
+    fn wakes(&mut self) -> Wakes {
+        Wakes::default().paced(Duration::from_secs(10), 3)
+    }
+
+    async fn event(&mut self) {}
+
+    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+        self.0.fetch_add(1, Ordering::Relaxed);
+        Ok(Next::OnWake)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn events_start_a_burst_of_passes_and_then_keep_the_pace() {
+    let passes = Arc::new(AtomicUsize::new(0));
+    tokio::spawn(Controllers::default().drive(Eager(Arc::clone(&passes))));
+    for (seconds, expected) in [(5, 3), (20, 5)] {
+        tokio::time::sleep(Duration::from_secs(seconds)).await;
+        assert_eq!(passes.load(Ordering::Relaxed), expected);
+    }
+}

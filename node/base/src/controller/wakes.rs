@@ -9,6 +9,7 @@ use p2p::mesh::Error;
 use p2p::table::Table;
 use std::time::Duration;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 /// The default pause after a wake-up, so that one pass reads a burst of changes.
 const BATCH: Duration = Duration::from_millis(20);
@@ -21,12 +22,20 @@ const PENDING_MAX: usize = 4_096;
 pub struct Wakes {
     sources: SelectAll<BoxStream<'static, ()>>,
     batch: Duration,
+    pace: Option<Pace>,
     pub(super) first_delay: Duration,
+}
+
+struct Pace {
+    every: Duration,
+    burst: u32,
+    /// The time until which the passes so far would last if each took `every`.
+    used_until: Instant,
 }
 
 impl Default for Wakes {
     fn default() -> Self {
-        Self { sources: SelectAll::new(), batch: BATCH, first_delay: Duration::ZERO }
+        Self { sources: SelectAll::new(), batch: BATCH, pace: None, first_delay: Duration::ZERO }
     }
 }
 
@@ -74,6 +83,11 @@ impl Wakes {
         Self { batch, ..self }
     }
 
+    /// Limits the passes to one in each period `every`, once `burst` passes have come faster.
+    pub fn paced(self, every: Duration, burst: u32) -> Self {
+        Self { pace: Some(Pace { every, burst, used_until: Instant::now() }), ..self }
+    }
+
     /// Delays the first pass after the start of the node.
     pub fn first_after(self, first_delay: Duration) -> Self {
         Self { first_delay, ..self }
@@ -85,6 +99,14 @@ impl Wakes {
             std::future::pending::<()>().await;
         }
         tokio::time::sleep(self.batch).await;
+    }
+
+    /// Waits until [`Self::paced`] allows another pass.
+    pub(super) async fn keep_pace(&mut self) {
+        let Some(pace) = &mut self.pace else { return };
+        let now = Instant::now();
+        pace.used_until = pace.used_until.max(now) + pace.every;
+        tokio::time::sleep((pace.used_until - now).saturating_sub(pace.every * pace.burst)).await;
     }
 
     /// Drops the pending wake-ups, because the pass that follows sees their changes.
