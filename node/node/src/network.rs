@@ -1,6 +1,6 @@
 //! The overlay networks between the containers of all nodes, and the floating addresses.
 //!
-//! One task, [`traffic::follow`], owns all state. The other modules are its parts.
+//! One controller, [`traffic::Upkeep`], owns all state. The other modules are its parts.
 
 pub(crate) mod addresses;
 mod carriers;
@@ -23,11 +23,9 @@ use crate::routes::edge::Edge;
 use crate::startup::Startup;
 use client::view::TunnelView;
 use key::Key;
-use scheduler::condition::report::Symptom;
 use scheduler::discovery::traffic::Traffic;
 use service::{Node, NodeFacts, NodeId, NodeLiveness};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use traffic::State;
@@ -46,7 +44,7 @@ const REFRESHED_WITHIN: Duration = Duration::from_secs(20);
 /// A handle to the task that maintains the networks.
 #[derive(Debug, Clone)]
 pub(crate) struct Network {
-    stale_rows: Arc<AtomicBool>,
+    stale_rows: watch::Sender<()>,
     refreshes: mpsc::Sender<oneshot::Sender<()>>,
     state: watch::Receiver<State>,
     keeper: addresses::Keeper,
@@ -56,7 +54,7 @@ impl Network {
     /// Waits until the engine knows the networks that are in the table now. Otherwise returns the
     /// reason why it does not.
     pub(crate) async fn refresh(&self) -> Option<String> {
-        self.stale_rows.store(true, Ordering::SeqCst);
+        self.stale_rows.send_replace(());
         let mut state = self.state.clone();
         let mirrored = async {
             self.updated().await;
@@ -115,9 +113,9 @@ impl Network {
 impl Network {
     /// Returns a handle without a task.
     pub(crate) fn detached() -> Self {
-        let keeper = addresses::Keeper::new(Arc::default());
+        let keeper = addresses::Keeper::default();
         Self {
-            stale_rows: Arc::default(),
+            stale_rows: watch::Sender::default(),
             refreshes: mpsc::channel(1).0,
             state: watch::channel(State::default()).1,
             keeper,
@@ -140,45 +138,45 @@ pub(crate) async fn prepare(node: &Startup, facts: &mut NodeFacts) -> Key {
 }
 
 /// Starts maintaining and probing the networks.
-pub(crate) fn start(node: &mut Startup, facts: NodeFacts, key: Key, edge: Edge) -> Network {
+pub(crate) async fn start(
+    node: &mut Startup,
+    facts: NodeFacts,
+    key: Key,
+    edge: Edge,
+) -> Result<Network, p2p::mesh::Error> {
     let (targets_tx, targets) = watch::channel(paths::Targets::default());
-    let (symptoms_tx, symptoms) = watch::channel(Vec::<Symptom>::new());
-    node.symptoms.add(&symptoms, |symptoms| symptoms.borrow().clone());
     let (state_tx, state) = watch::channel(State::default());
     let (refreshes_tx, refreshes) = mpsc::channel(REQUESTS_MAX);
     let (joins_tx, joins) = mpsc::channel(REQUESTS_MAX);
-    let changed = Arc::clone(&node.network_changed);
-    let stale_rows = Arc::new(AtomicBool::new(true));
-    let rows = rows::Watcher::new(node.mesh.clone(), Arc::clone(&stale_rows), Arc::clone(&changed));
+    let stale_rows = watch::Sender::default();
+    let mut row_signals = rows::signals(&node.mesh).await?;
+    row_signals.push(stale_rows.subscribe());
     let probes = direct::Probes::default();
-    let keeper = addresses::Keeper::new(Arc::clone(&changed));
+    let keeper = addresses::Keeper::default();
     node.defer(
         "path prober",
         paths::follow(paths::Context { handle: node.handle.clone(), clock: node.clock, targets }),
     );
-    node.defer("network rows", rows.clone().follow());
     if facts.overlay.is_some() {
         node.defer("network joins", members::serve(Arc::clone(&node.engine), node.handle.tasks.clone(), joins_tx));
         node.defer("direct paths", probes.clone().serve());
     }
     let context = traffic::Context {
-        symptoms: symptoms_tx,
         mesh: node.mesh.clone(),
-        options: node.options.clone(),
+        options: Arc::new(node.options.clone()),
         engine: Arc::clone(&node.engine),
         handle: node.handle.clone(),
         me: node.me.clone(),
         facts,
-        changed,
         clock: node.clock,
         targets: targets_tx,
         edge,
         state: state_tx,
-        rows,
+        row_signals,
         keeper: keeper.clone(),
     };
-    node.defer("traffic", traffic::follow(context, carriers::Carriers::new(key, probes), joins, refreshes));
-    Network { stale_rows, refreshes: refreshes_tx, state, keeper }
+    node.control(traffic::Upkeep::new(context, carriers::Carriers::new(key, probes), joins, refreshes));
+    Ok(Network { stale_rows, refreshes: refreshes_tx, state, keeper })
 }
 
 /// Returns true if the tunnel of `node` runs without its node process, and so learns no new key.

@@ -89,7 +89,7 @@ impl Process {
             fleet::start(&mut node, observed, routes.edge.clone(), address, identity, Arc::clone(&journal)).await?;
         crate::recorder::start(&mut node, &fleet, &routes);
         crate::forward::start(&mut node, &fleet, secrets);
-        let network = network::start(&mut node, facts.clone(), key, routes.edge.clone());
+        let network = network::start(&mut node, facts.clone(), key, routes.edge.clone()).await?;
         crate::intake::start(&mut node, &fleet, routes.edge.clone());
         let alerts = crate::alerts::start(&mut node, &fleet).await?;
         crate::consul_dns::start(&mut node, &network);

@@ -37,9 +37,8 @@ pub(crate) async fn start(node: &mut Startup, secrets: Secrets, identity: Identi
         handle: node.handle.clone(),
         certificates: certificates.clone(),
         clock: node.clock,
-        traffic: Arc::clone(&node.network_changed),
     };
-    node.defer("HTTP routes", edge::task::follow(context));
+    node.control(edge::task::Task::new(context).await?);
     node.control(certificates::Upkeep::new(certificates.clone(), node.handle.clone()));
     health::report(node, &edge, &certificates);
     Ok(Routes { edge, certificates })

@@ -9,7 +9,7 @@ use p2p::Mesh;
 use p2p::supervisor::Supervisor;
 use service::NodeId;
 use std::sync::Arc;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::mpsc;
 
 /// Capacity of the scheduler's input channel.
 const INPUTS_MAX: usize = 4_096;
@@ -22,8 +22,6 @@ pub(crate) struct Startup {
     pub(crate) clock: Clock,
     pub(crate) engine: Arc<dyn Engine>,
     pub(crate) handle: Handle,
-    /// Wakes the task that maintains container networking.
-    pub(crate) network_changed: Arc<Notify>,
     pub(crate) catalog: crate::catalog::Catalogs,
     pub(crate) controllers: Controllers,
     pub(crate) symptoms: Symptoms,
@@ -45,7 +43,6 @@ impl Startup {
         let handle =
             Handle { inputs, tasks: tasks.spawner(), version: Default::default(), barrier: Default::default() };
         let me = NodeId::new(mesh.id());
-        let network_changed = Arc::default();
         (
             Self {
                 options,
@@ -54,7 +51,6 @@ impl Startup {
                 clock,
                 engine,
                 handle,
-                network_changed,
                 catalog: Default::default(),
                 controllers: Controllers::default(),
                 symptoms: Symptoms::default(),

@@ -8,7 +8,6 @@ use base::tables::{Format, Ids, Owner, Record, Table, require};
 use container::overlay::Membership;
 use p2p::Mesh;
 use p2p::mesh::Error;
-use p2p::table::Key;
 use serde::{Deserialize, Serialize};
 use service::{MemberRow, Ms, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -86,8 +85,7 @@ pub(crate) async fn sweep(mesh: &Mesh) -> Result<(), Error> {
     // Damaged rows must go too.
     for row in mesh.rows_with(Table::NETWORK, PREFIX, true).await? {
         let Ok(worker) = row.key.id.trim_start_matches(PREFIX).parse::<p2p::NodeId>() else { continue };
-        let is_removed = mesh.get(Key::global(Table::REVOKED, worker.to_string())).await?.is_some();
-        if is_removed || !mesh.is_worker(worker).await? {
+        if mesh.is_revoked(worker).await? || !mesh.is_worker(worker).await? {
             mesh.delete(row.key, None).await?;
         }
     }

@@ -3,6 +3,7 @@
 use super::tunnels::dotted;
 use crate::error::brief;
 use floating::{Address, Fitness, State};
+use kernel::sync::locked;
 use scheduler::condition::report::Symptom;
 use scheduler::core::Core;
 use scheduler::release::Majority;
@@ -11,8 +12,8 @@ use service::{Availability, FloatingAddress, Ms, Node, NodeId, NodeLiveness};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use tokio::sync::Notify;
+use std::sync::{Arc, Mutex};
+use tokio::sync::watch;
 
 /// The number of nodes that exchange heartbeats for one address.
 const CANDIDATES_MAX: usize = 5;
@@ -123,21 +124,14 @@ pub(super) fn symptoms(core: &Core, addresses: &[FloatingAddress]) -> Vec<Sympto
 type Running = (floating::Keeper, Option<Vec<Address>>);
 
 /// The thread that runs the elections.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Keeper {
     running: Arc<Mutex<Option<Running>>>,
-    changed: Arc<Notify>,
+    /// Signals a change of the states.
+    pub(super) changed: watch::Sender<()>,
 }
 
 impl Keeper {
-    pub(super) fn new(changed: Arc<Notify>) -> Self {
-        Self { running: Arc::default(), changed }
-    }
-
-    fn running(&self) -> MutexGuard<'_, Option<Running>> {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Replaces the addresses, and returns their states.
     pub(super) fn configure(&self, addresses: Vec<Address>) -> BTreeMap<IpAddr, State> {
         let failed = |error: io::Error| State {
@@ -145,10 +139,10 @@ impl Keeper {
             fault: Some(format!("failed to start the election: {error}")),
             unheard: None,
         };
-        let mut running = self.running();
+        let mut running = locked(&self.running);
         if running.is_none() {
-            let changed = Arc::clone(&self.changed);
-            match floating::Keeper::start(move || changed.notify_one()).map_err(failed) {
+            let changed = self.changed.clone();
+            match floating::Keeper::start(move || changed.send_replace(())).map_err(failed) {
                 Ok(keeper) => *running = Some((keeper, None)),
                 Err(state) => return addresses.iter().map(|address| (address.ip, state.clone())).collect(),
             }
@@ -164,7 +158,7 @@ impl Keeper {
 
     /// See [`floating::Keeper::stop`].
     pub(super) fn stop(&self, for_good: bool) {
-        self.running().iter().for_each(|(keeper, _)| keeper.stop(for_good));
+        locked(&self.running).iter().for_each(|(keeper, _)| keeper.stop(for_good));
     }
 }
 

@@ -11,8 +11,7 @@ use serde::{Deserialize, Serialize};
 use service::{FloatingAddress, MemberRow, NodeId, check_name};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use tokio::sync::Notify;
+use tokio::sync::watch;
 
 /// The length of a network's id, as in Docker Swarm.
 pub(crate) const ID_CHARS: usize = 25;
@@ -64,11 +63,6 @@ struct Rotation {
 /// Asks all nodes to replace their WireGuard keys.
 pub(crate) async fn request_rotation(mesh: &Mesh) -> Result<(), Error> {
     ROTATIONS.put(ROTATION, &Rotation { v: 1, id: kernel::random::new_id() }).apply(mesh).await.map(drop)
-}
-
-/// Returns the overlay networks apart from `mesh`, sorted by name.
-pub(crate) async fn overlays(mesh: &Mesh) -> Result<Vec<Overlay>, Error> {
-    OVERLAYS.values(mesh).await
 }
 
 /// Returns the published containers of all nodes, apart from those started by hand on workers.
@@ -131,48 +125,17 @@ fn settle_clashes(overlays: &mut [Overlay]) -> Vec<String> {
     clashes
 }
 
-/// Notices changes of the tables.
-#[derive(Debug, Clone)]
-pub(super) struct Watcher {
-    mesh: Mesh,
-    is_stale: Arc<AtomicBool>,
-    changed: Arc<Notify>,
+/// Returns the signals of the tables that [`Rows`] are read from.
+pub(super) async fn signals(mesh: &Mesh) -> Result<Vec<watch::Receiver<()>>, Error> {
+    let tables = [Table::NETWORK, Table::NETWORK_MEMBER, Table::ADDRESS, Table::ACCOUNT];
+    futures::future::try_join_all(tables.map(|table| mesh.signal(table, Box::new(|_| true)))).await
 }
 
-impl Watcher {
-    /// Creates a watcher. Setting `is_stale` makes the next call of [`Self::read`] read the tables.
-    pub(super) fn new(mesh: Mesh, is_stale: Arc<AtomicBool>, changed: Arc<Notify>) -> Self {
-        Self { mesh, is_stale, changed }
-    }
-
-    /// Wakes the task after each change, until the mesh stops.
-    pub(super) async fn follow(self) {
-        let tables = [Table::NETWORK, Table::NETWORK_MEMBER, Table::ADDRESS, Table::ACCOUNT];
-        futures::future::join_all(tables.map(|table| self.follow_table(table))).await;
-    }
-
-    async fn follow_table(&self, table: Table) {
-        while let Ok(mut changes) = self.mesh.watch(table).await {
-            // Changes may have been missed before the subscription, so it counts as one.
-            loop {
-                self.is_stale.store(true, Ordering::SeqCst);
-                self.changed.notify_one();
-                if changes.recv().await.is_none() {
-                    break;
-                }
-            }
-        }
-    }
-
-    /// Returns the rows if they may have changed since the last call.
-    pub(super) async fn read(&self) -> Result<Option<Rows>, Error> {
-        if !self.is_stale.swap(false, Ordering::SeqCst) {
-            return Ok(None);
-        }
-        let mesh = &self.mesh;
+impl Rows {
+    pub(super) async fn read(mesh: &Mesh) -> Result<Self, Error> {
         let rotation = ROTATIONS.get(mesh, ROTATION).await?;
-        let mut overlays = overlays(mesh).await?;
-        Ok(Some(Rows {
+        let mut overlays = OVERLAYS.values(mesh).await?;
+        Ok(Self {
             clashes: settle_clashes(&mut overlays),
             overlays,
             members: members(mesh).await?.into_iter().map(Arc::new).collect(),
@@ -180,6 +143,6 @@ impl Watcher {
             addresses: addresses(mesh).await?,
             allowed: crate::project_policies::read(mesh).await?.egress,
             rotation: rotation.map(|rotation| rotation.id).unwrap_or_default(),
-        }))
+        })
     }
 }

@@ -1,4 +1,4 @@
-//! The task that maintains this node's container networking.
+//! The controller that maintains this node's container networking.
 //!
 //! It derives the desired configuration from the scheduler's state and the tables, and calls
 //! [`Network::route`](crate::host::traits::Network::route) when the configuration changes. The
@@ -9,7 +9,7 @@ use super::carriers::{Carriers, Own, Ways};
 use super::members::{self, Join, Local, Notice, ReplicatedAt};
 use super::paths::{self, Targets};
 use super::polling::{HostState, POLL_EVERY, poll_host, tend};
-use super::rows::{Rows, Watcher};
+use super::rows::Rows;
 use super::subnet::{apply_inventory, claim, image_uses};
 use super::tunnels;
 pub(crate) use super::wanted::endpoints;
@@ -22,12 +22,14 @@ use crate::host::traits::Engine;
 use crate::journal::{self, Subject};
 use crate::routes::edge::Edge;
 use crate::{Clock, Handle, Options, blocking};
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
 use client::view::TunnelView;
 use container::HostPort;
 use container::overlay::{DEFAULT_RANGE, Overlay, overlap};
 use floating::Fitness;
-use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use ipnet::{IpNet, Ipv4Net};
+use kernel::sync::locked;
 use network::Advice;
 use network::host::Reply;
 use p2p::Mesh;
@@ -42,9 +44,9 @@ use service::subnets::range;
 use service::{Ms, NodeFacts, NodeId, NodeLiveness, OverlayFacts};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
@@ -79,23 +81,21 @@ pub(super) struct State {
     pub(super) mirror_error: Option<String>,
 }
 
-/// The state and node components used by [`follow`], the task that maintains container networking.
+/// The state and node components used by [`Upkeep`].
 pub(super) struct Context {
     pub(super) mesh: Mesh,
-    pub(super) options: Options,
+    pub(super) options: Arc<Options>,
     pub(super) engine: Arc<dyn Engine>,
     pub(super) handle: Handle,
     pub(super) me: NodeId,
     pub(super) facts: NodeFacts,
-    pub(super) changed: Arc<Notify>,
     pub(super) clock: Clock,
     /// Tells the connectivity probing task which peers to ping.
     pub(super) targets: watch::Sender<Targets>,
     pub(super) edge: Edge,
-    /// Tells the health task what currently fails.
-    pub(super) symptoms: watch::Sender<Vec<Symptom>>,
     pub(super) state: watch::Sender<State>,
-    pub(super) rows: Watcher,
+    /// Each says that the [`Rows`] must be read again.
+    pub(super) row_signals: Vec<watch::Receiver<()>>,
     pub(super) keeper: Keeper,
 }
 
@@ -107,34 +107,78 @@ impl Context {
 
 /// Keeps this node's published description and its overlay network configuration up to date until
 /// the node stops. On a host without an overlay network, only the description is maintained.
-pub(super) async fn follow(
-    mut context: Context,
-    mut carriers: Carriers,
-    mut notices: mpsc::Receiver<Notice>,
-    mut refreshes: mpsc::Receiver<oneshot::Sender<()>>,
-) {
-    let mut data_path = DataPath { is_due: true, ..DataPath::default() };
-    let published = Arc::new(Mutex::new(Some(context.facts.clone())));
-    let options = Arc::new(context.options.clone());
-    let begin_poll = |context: &Context| {
-        Box::pin(poll_host(Arc::clone(&context.engine), context.mesh.clone(), Arc::clone(&options), context.range()))
-    };
-    let mut poll_host = begin_poll(&context);
-    let mut waiting: Vec<oneshot::Sender<()>> = Vec::new();
-    let mut paced_until = Instant::now();
-    loop {
-        let own = context.facts.overlay;
-        match own {
-            Some(own) if data_path.update(&mut context, &mut carriers, own).await.is_none() => return,
-            Some(_) => {}
-            None => {
-                data_path.read_rows(&context).await;
-                data_path.routed_on = None;
-                context.targets.send_if_modified(|targets| std::mem::take(targets) != Targets::default());
+pub(super) struct Upkeep {
+    context: Context,
+    carriers: Carriers,
+    data_path: DataPath,
+    published: Arc<Mutex<Option<NodeFacts>>>,
+    notices: mpsc::Receiver<Notice>,
+    refreshes: mpsc::Receiver<oneshot::Sender<()>>,
+    /// The callers that wait for the next pass.
+    waiting: Vec<oneshot::Sender<()>>,
+    /// The poll of the host, which advances only between passes.
+    polling: Option<BoxFuture<'static, HostState>>,
+}
+
+impl Upkeep {
+    pub(super) fn new(
+        context: Context,
+        carriers: Carriers,
+        notices: mpsc::Receiver<Notice>,
+        refreshes: mpsc::Receiver<oneshot::Sender<()>>,
+    ) -> Self {
+        let data_path = DataPath { review_at: Some(Instant::now()), ..DataPath::default() };
+        let published = Arc::new(Mutex::new(Some(context.facts.clone())));
+        Self { context, carriers, data_path, published, notices, refreshes, waiting: Vec::new(), polling: None }
+    }
+}
+
+impl Controller for Upkeep {
+    const NAME: &'static str = "traffic";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    const NEEDS: Stage = Stage::Starting;
+
+    fn wakes(&mut self) -> Wakes {
+        let Context { facts, handle, edge, keeper, row_signals, .. } = &self.context;
+        let wakes = Wakes::default().batched(SETTLE).paced(PACE, BURST);
+        if facts.overlay.is_none() {
+            return wakes;
+        }
+        let wakes = wakes.on(handle.version.subscribe()).on(edge.endpoint_changes()).on(keeper.changed.subscribe());
+        row_signals.iter().cloned().fold(wakes, Wakes::on)
+    }
+
+    async fn event(&mut self) {
+        let Context { engine, mesh, options, .. } = &self.context;
+        let range = self.context.range();
+        let polling = self
+            .polling
+            .get_or_insert_with(|| Box::pin(poll_host(Arc::clone(engine), mesh.clone(), Arc::clone(options), range)));
+        tokio::select! {
+            Some(notice) = self.notices.recv() => self.data_path.notice(notice),
+            Some(done) = self.refreshes.recv() => self.waiting.push(done),
+            state = polling => {
+                self.polling = None;
+                self.data_path.polled = Some(state);
             }
         }
-        publish_facts(&context, &published);
-        context.symptoms.send_replace(data_path.symptoms(&context, &carriers));
+    }
+
+    async fn reconcile(&mut self, turn: &Turn) -> Result<Next, Failure> {
+        let Self { context, carriers, data_path, published, notices, refreshes, waiting, polling: _ } = self;
+        data_path.take_poll(context).await;
+        std::iter::from_fn(|| notices.try_recv().ok()).for_each(|notice| data_path.notice(notice));
+        waiting.extend(std::iter::from_fn(|| refreshes.try_recv().ok()));
+        data_path.read_rows(context).await;
+        let own = context.facts.overlay;
+        if let Some(own) = own {
+            data_path.update(context, carriers, own).await.ok_or(p2p::mesh::Error::Stopped)?;
+        } else {
+            data_path.routed_on = None;
+            context.targets.send_if_modified(|targets| std::mem::take(targets) != Targets::default());
+        }
+        publish_facts(context, published);
+        turn.report(data_path.symptoms(context, carriers));
         let tunnels = carriers.ways.peers.iter().map(|(node, way)| (node.clone(), way.view.clone())).collect();
         context.state.send_replace(State {
             tunnels,
@@ -147,36 +191,11 @@ pub(super) async fn follow(
         for done in waiting.drain(..) {
             let _ = done.send(());
         }
-        tokio::select! {
-            () = context.changed.notified(), if own.is_some() => tokio::time::sleep(SETTLE).await,
-            () = tokio::time::sleep(SEARCH_EVERY), if carriers.is_searching() => data_path.is_due = true,
-            () = tokio::time::sleep(CONFIRM_EVERY), if !data_path.joins.is_empty() => {}
-            Some(notice) = notices.recv() => data_path.notice(notice),
-            Some(done) = refreshes.recv() => waiting.push(done),
-            host_state = &mut poll_host => {
-                data_path.is_due = true;
-                let HostState { unanswered, inventory, underlay, is_forwarding_off, conflicts } = host_state;
-                data_path.conflicts = conflicts;
-                data_path.is_forwarding_off = is_forwarding_off;
-                record_error(&context, unanswered, &mut data_path.resolver_error);
-                let unlisted = Some(inventory.errors.join("; ")).filter(|text| !text.is_empty());
-                record_error(&context, unlisted, &mut data_path.inventory_error);
-                data_path.host_routes.clone_from(&inventory.routes);
-                let moved = refresh(&mut context, inventory, underlay).await;
-                poll_host = begin_poll(&context);
-                if moved {
-                    // This node switched to a new container subnet, which removed the old network
-                    // with its routes and published ports. Forget what was applied, so that the
-                    // next update applies everything again.
-                    (data_path.applied, data_path.mirrored, data_path.routed_on) = (None, None, None);
-                }
-            }
-        }
-        paced_until = paced_until.max(Instant::now()) + PACE;
-        tokio::time::sleep(paced_until.duration_since(Instant::now()).saturating_sub(PACE * BURST)).await;
-        context.changed.notified().now_or_never();
-        std::iter::from_fn(|| notices.try_recv().ok()).for_each(|notice| data_path.notice(notice));
-        waiting.extend(std::iter::from_fn(|| refreshes.try_recv().ok()));
+        let search = carriers.is_searching().then_some(SEARCH_EVERY);
+        let now = Instant::now();
+        data_path.review_at = data_path.review_at.filter(|at| *at <= now).or_else(|| Some(now + search?));
+        let confirm = (!data_path.joins.is_empty()).then_some(CONFIRM_EVERY);
+        Ok(confirm.or(search).map_or(Next::OnWake, Next::Within))
     }
 }
 
@@ -215,8 +234,10 @@ struct DataPath {
     /// The repairs of the host's network that fail or recur.
     conflicts: Vec<Advice>,
     is_forwarding_off: bool,
-    /// True if the next update should review the path to each peer. Set periodically.
-    is_due: bool,
+    /// The result of a poll that no pass has taken yet.
+    polled: Option<HostState>,
+    /// The time from which an update reviews the path to each peer.
+    review_at: Option<Instant>,
     /// The inputs of the last routing, unless it has left work or another input has changed.
     routed_on: Option<Basis>,
 }
@@ -251,6 +272,24 @@ impl DataPath {
                 self.stale.insert(join.container.clone());
                 self.joins.push(join);
             }
+        }
+    }
+
+    async fn take_poll(&mut self, context: &mut Context) {
+        let Some(state) = self.polled.take() else { return };
+        let HostState { unanswered, inventory, underlay, is_forwarding_off, conflicts } = state;
+        self.review_at = Some(Instant::now());
+        self.conflicts = conflicts;
+        self.is_forwarding_off = is_forwarding_off;
+        record_error(context, unanswered, &mut self.resolver_error);
+        let unlisted = Some(inventory.errors.join("; ")).filter(|text| !text.is_empty());
+        record_error(context, unlisted, &mut self.inventory_error);
+        self.host_routes.clone_from(&inventory.routes);
+        if refresh(context, inventory, underlay).await {
+            // This node switched to a new container subnet, which removed the old network with its
+            // routes and published ports. Forget what was applied, so that the next update applies
+            // everything again.
+            (self.applied, self.mirrored, self.routed_on) = (None, None, None);
         }
     }
 
@@ -292,9 +331,12 @@ impl DataPath {
     }
 
     /// Reads the tables if they have changed, and passes the networks to the engine.
-    async fn read_rows(&mut self, context: &Context) {
-        self.rows_at = Some(Instant::now());
-        if let Ok(Some(rows)) = context.rows.read().await {
+    async fn read_rows(&mut self, context: &mut Context) {
+        let mut is_stale = self.rows_at.replace(Instant::now()).is_none();
+        for signal in &mut context.row_signals {
+            is_stale |= signal.borrow_and_update().has_changed();
+        }
+        if is_stale && let Ok(rows) = Rows::read(&context.mesh).await {
             self.rows = Arc::new(rows);
             self.routed_on = None;
         }
@@ -359,7 +401,6 @@ impl DataPath {
     /// Computes the desired network configuration and applies it if it has changed. Returns `None`
     /// if the node is shutting down.
     async fn update(&mut self, context: &mut Context, carriers: &mut Carriers, own: OverlayFacts) -> Option<()> {
-        self.read_rows(context).await;
         self.joins.retain(|join| !join.reply.is_closed());
         // After a restart, apply nothing until the scheduler has synchronized with its peers, so
         // that the routes already in the kernel keep working.
@@ -482,7 +523,7 @@ impl DataPath {
         if has_rotated {
             journal::note("traffic", Subject::Node(&context.me), "the tunnel has a new key");
         }
-        if std::mem::take(&mut self.is_due) || has_changed || has_rotated {
+        if self.review_at.take_if(|at| *at <= Instant::now()).is_some() || has_changed || has_rotated {
             let now = context.clock.now();
             let remotes = context.mesh.remotes().await.unwrap_or_default();
             carriers.tunnels = tunnels::review(&carriers.tunnels, &carriers.seen, &remotes, own.underlay, now);
@@ -739,7 +780,7 @@ async fn measure_disputed(context: &mut Context) {
 /// Publishes this node's description in a background task, unless it equals `published`. A failed
 /// write clears `published`, so that it is repeated.
 fn publish_facts(context: &Context, published: &Arc<Mutex<Option<NodeFacts>>>) {
-    let mut known = published.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut known = locked(published);
     if known.as_ref() == Some(&context.facts) {
         return;
     }
@@ -750,7 +791,7 @@ fn publish_facts(context: &Context, published: &Arc<Mutex<Option<NodeFacts>>>) {
     context.handle.tasks.spawn("facts", async move {
         let change = |facts: &mut NodeFacts| {
             // Tasks can run in any order, so each writes the latest description.
-            let Some(current) = published.lock().unwrap_or_else(PoisonError::into_inner).clone() else { return };
+            let Some(current) = locked(&published).clone() else { return };
             // Keep the fields that other tasks write, because our copies may be out of date.
             let absence = facts.absence;
             let name = std::mem::take(&mut facts.name);
@@ -767,7 +808,7 @@ fn publish_facts(context: &Context, published: &Arc<Mutex<Option<NodeFacts>>>) {
         if let Err(error) = facts::change_facts(&mesh, change).await {
             journal::fault("facts", Subject::Node(&me), &format!("this node's facts were not written: {error}"));
             tokio::time::sleep(POLL_EVERY).await;
-            *published.lock().unwrap_or_else(PoisonError::into_inner) = None;
+            *locked(&published) = None;
         }
     });
 }

@@ -16,9 +16,8 @@ use scheduler::reconcile::NodeEffect;
 use scheduler::workload::Observed;
 use service::{Answer, InstanceRow, Ms, NodeFacts, NodeId};
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 use tracing::{Span, debug, info, info_span, warn};
 
 /// The scheduler task wakes up at least this often, even if no timer is due. If it ever misses a
@@ -63,7 +62,6 @@ pub(crate) async fn start(
         worker,
         calls: HashMap::new(),
         call_serial: 0,
-        changed: Arc::clone(&node.network_changed),
         edge,
         network,
         ready: ready_tx,
@@ -90,10 +88,7 @@ struct Driver {
     worker: Worker,
     calls: HashMap<u64, oneshot::Sender<Answer>>,
     call_serial: u64,
-    /// Wakes the task that updates network routing. Notified when the scheduler's state has
-    /// changed.
-    changed: Arc<Notify>,
-    /// Woken together with `changed`, to update the backends of HTTP routes.
+    /// Woken when the scheduler's state has changed, to update the backends of HTTP routes.
     edge: Edge,
     network: Network,
     /// Set to true once the scheduler has loaded the replicated tables and the list of local
@@ -137,7 +132,6 @@ impl Driver {
         }
         self.controllers.set_stage(Stage::of(&self.core));
         if self.handle.version.send_if_modified(|published| std::mem::replace(published, version) != version) {
-            self.changed.notify_one();
             self.edge.wake();
         }
     }

@@ -35,6 +35,7 @@ struct Shared {
     /// Counts the reasons to read the table and the containers again.
     invalidations: AtomicU64,
     state: watch::Sender<Option<Arc<State>>>,
+    endpoints_changed: watch::Sender<()>,
     registry_port: std::sync::OnceLock<u16>,
     lan_workers: Mutex<BTreeMap<NodeId, IpAddr>>,
     signals: Mutex<BTreeMap<String, Signals>>,
@@ -116,6 +117,11 @@ impl Edge {
         self.0.state.subscribe()
     }
 
+    /// Returns the signal of the first state, and of each with other [`Plan::open_endpoints`].
+    pub(crate) fn endpoint_changes(&self) -> watch::Receiver<()> {
+        self.0.endpoints_changed.subscribe()
+    }
+
     /// Waits for a round that begins after this call, and returns its state. The proxy then serves
     /// all earlier changes, unless the state has an error. Returns `None` if no round ends in time.
     pub(crate) async fn refresh(&self) -> Option<Arc<State>> {
@@ -181,8 +187,9 @@ impl Edge {
         self.0.wake.notified().await;
     }
 
-    pub(super) fn publish(&self, state: State) {
+    pub(super) fn publish(&self, state: State, has_new_endpoints: bool) {
         self.0.state.send_replace(Some(Arc::new(state)));
+        self.0.endpoints_changed.send_if_modified(|()| has_new_endpoints);
     }
 }
 

@@ -1,4 +1,4 @@
-//! The task that keeps the proxy's snapshot current and the proxy running.
+//! The controller that keeps the proxy's snapshot current and the proxy running.
 
 use super::absent::Reservations;
 use super::cluster::{Changes, Follower};
@@ -14,14 +14,17 @@ use crate::host::listening::{self, Held};
 use crate::host::traits::{LocalContainer, Proxy};
 use crate::instances::checks::Checks;
 use crate::journal::{self, Subject};
+use crate::network::rows::{MEMBERS, OVERLAYS};
 use crate::routes::certificates::Certificates;
 use crate::{Clock, Handle, blocking};
 use access::directory::Directory;
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::tables::{Table, split_owned_id};
 use container::{HostPort, Protocol};
 use identity::Identity;
 use ipnet::IpNet;
 use p2p::Mesh;
-use p2p::table::Table;
+use p2p::mesh::Error;
 use routes::Snapshot;
 use routes::control::{Request, Status};
 use routes::snapshot::EntryPoint;
@@ -32,8 +35,9 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
-use tokio::sync::Notify;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::Instant;
 
 /// A burst of changes within this time causes one round.
 const SETTLE: Duration = Duration::from_millis(5);
@@ -46,7 +50,7 @@ const ROUND_EVERY: Duration = Duration::from_secs(2);
 /// The containers are listed this often without an event, in case one was lost.
 const LIST_EVERY: Duration = Duration::from_secs(10);
 
-/// The node components that [`follow`] uses.
+/// The node components that [`Task`] uses.
 pub(crate) struct Context {
     pub(crate) edge: Edge,
     pub(crate) mesh: Mesh,
@@ -56,37 +60,6 @@ pub(crate) struct Context {
     pub(crate) checks: Checks,
     pub(crate) identity: Identity,
     pub(crate) clock: Clock,
-    /// Wakes the task that opens the firewall for the proxies of other nodes.
-    pub(crate) traffic: Arc<Notify>,
-}
-
-/// Runs until the node stops. The proxy keeps running after that.
-pub(crate) async fn follow(context: Context) {
-    let Ok(mut changes) = context.mesh.watch(Table::ROUTE).await else { return };
-    let mut certificates = context.certificates.changes();
-    let mut task = Task::new(context);
-    task.watch_containers();
-    while task.round().await.is_some() {
-        let Context { edge, mesh, .. } = &task.context;
-        tokio::select! {
-            () = edge.woken(task.pause.take()) => tokio::time::sleep(SETTLE).await,
-            () = tokio::time::sleep_until(task.due.into()) => {}
-            Ok(()) = certificates.changed() => task.is_outdated = true,
-            change = changes.recv() => {
-                while changes.try_recv().is_ok() {}
-                edge.invalidate();
-                if change.is_none() {
-                    let Ok(again) = mesh.watch(Table::ROUTE).await else { return };
-                    changes = again;
-                }
-            }
-            () = task.process.ended() => {
-                // Restart from the snapshot on disk at once. The round reports a failure.
-                let _ = task.ensure().await;
-                task.due = Instant::now();
-            }
-        }
-    }
 }
 
 /// Returns [`Snapshot::owners`]. It leaves out the replicas of unknown services.
@@ -114,10 +87,16 @@ struct Events {
     of_containers: AtomicBool,
 }
 
-struct Task {
+/// The state of the controller. The proxy keeps running after the node has stopped.
+pub(crate) struct Task {
     context: Context,
     me: NodeId,
     process: Process,
+    /// True if the proxy has exited since the last round.
+    has_exited: bool,
+    route_changes: watch::Receiver<()>,
+    certificate_changes: watch::Receiver<()>,
+    overlay_changes: watch::Receiver<()>,
     stored: Stored,
     directory: Arc<Directory>,
     /// The subnets that operators have given to the networks of projects.
@@ -127,7 +106,7 @@ struct Task {
     /// The time from which `owners` may change again.
     owners_due: Instant,
     /// The changes of containers since `owners` was complete.
-    owner_changes: Option<tokio::sync::mpsc::Receiver<p2p::mesh::Change>>,
+    owner_changes: watch::Receiver<()>,
     /// The local containers, or `None` until the engine has listed them once.
     containers: Option<Vec<LocalContainer>>,
     /// The invalidation count at which `stored` was read.
@@ -162,18 +141,56 @@ struct Task {
     reported: BTreeSet<String>,
 }
 
+impl Controller for Task {
+    const NAME: &'static str = "HTTP routes";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    // Until the node has its tables and has heard its peers, the proxy keeps its last backends.
+    const NEEDS: Stage = Stage::Settled;
+
+    fn wakes(&mut self) -> Wakes {
+        self.watch_containers();
+        Wakes::default().on(self.route_changes.clone()).on(self.certificate_changes.clone()).batched(Duration::ZERO)
+    }
+
+    async fn event(&mut self) {
+        tokio::select! {
+            () = self.context.edge.woken(self.pause) => tokio::time::sleep(SETTLE).await,
+            () = self.process.ended() => self.has_exited = true,
+        }
+    }
+
+    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+        self.pause = None;
+        if std::mem::take(&mut self.has_exited) {
+            // Restart from the snapshot on disk at once. The round reports a failure.
+            let _ = self.ensure().await;
+            self.due = Instant::now();
+        }
+        self.round().await?;
+        Ok(Next::Within(self.due.duration_since(Instant::now())))
+    }
+}
+
 impl Task {
-    fn new(context: Context) -> Self {
+    pub(crate) async fn new(context: Context) -> Result<Self, Error> {
+        let route_changes = context.mesh.signal(Table::ROUTE, Box::new(|_| true)).await?;
+        let overlay_changes = OVERLAYS.signal(&context.mesh).await?;
+        let mut owner_changes = MEMBERS.signal(&context.mesh).await?;
+        owner_changes.mark_changed();
         let written = context.edge.folder().and_then(Served::read);
-        Self {
+        Ok(Self {
             me: NodeId::new(context.mesh.id()),
             process: Process::new(context.edge.folder().map(Path::to_owned).unwrap_or_default()),
+            has_exited: false,
+            route_changes,
+            certificate_changes: context.certificates.changes(),
+            overlay_changes,
             stored: Stored::default(),
             directory: Arc::default(),
             project_subnets: Vec::new(),
             owners: BTreeMap::new(),
             owners_due: Instant::now(),
-            owner_changes: None,
+            owner_changes,
             containers: None,
             read: None,
             listed: None,
@@ -194,7 +211,7 @@ impl Task {
             announced: None,
             reported: BTreeSet::new(),
             context,
-        }
+        })
     }
 
     fn watch_containers(&self) {
@@ -210,17 +227,13 @@ impl Task {
         self.context.engine.watch_running(Box::new(changed));
     }
 
-    /// Brings the proxy up to date. Returns `None` if the node is shutting down.
-    async fn round(&mut self) -> Option<()> {
+    /// Brings the proxy up to date.
+    async fn round(&mut self) -> Result<(), Error> {
         let invalidations = self.context.edge.invalidations();
         let is_due = self.events.any.swap(false, Ordering::SeqCst) || Instant::now() >= self.due;
         let mut error = self.read_sources(invalidations).await?;
         let all = self.entry_points();
-        // Until the node has its tables and has heard its peers, the proxy keeps its last backends.
-        let Some(changes) = self.follow_cluster(&all).await? else {
-            self.due = Instant::now() + ROUND_EVERY;
-            return Some(());
-        };
+        let changes = self.follow_cluster(&all).await?;
         if let Some(state) = self.context.edge.state() {
             self.reservations.update(&self.follower, &state.plan, &self.context.engine);
         }
@@ -228,7 +241,7 @@ impl Task {
         self.is_outdated |= changes.affects_plan || self.context.checks.failing() != self.failing;
         let before = self.context.edge.state().filter(|_| !self.is_outdated);
         if !is_due && before.as_ref().is_some_and(|state| state.served.endpoints(&changes.backends).next().is_none()) {
-            return Some(());
+            return Ok(());
         }
         self.due = Instant::now() + ROUND_EVERY;
         let plan = before.as_ref().map_or_else(|| self.derive(&all), |state| Arc::clone(&state.plan));
@@ -252,22 +265,24 @@ impl Task {
         let closed = choice.closed;
         self.publish(State { plan, served, pid, error, closed, invalidations });
         self.announce();
-        Some(())
+        Ok(())
     }
 
     /// Reads the table and the containers if they may have changed. The inner value is a failure.
-    async fn read_sources(&mut self, invalidations: u64) -> Option<Option<String>> {
-        if self.read.replace(invalidations) != Some(invalidations) {
-            self.stored = rows::read(&self.context.mesh).await.ok()?;
+    async fn read_sources(&mut self, invalidations: u64) -> Result<Option<String>, Error> {
+        self.is_outdated |= self.certificate_changes.borrow_and_update().has_changed();
+        let has_new_rows = self.route_changes.borrow_and_update().has_changed();
+        if self.read.replace(invalidations) != Some(invalidations) || has_new_rows {
+            self.stored = rows::read(&self.context.mesh).await?;
             self.is_outdated = true;
             self.listed = None;
         }
         let before = std::mem::replace(&mut self.directory, self.context.identity.directory());
         self.is_outdated |= !Arc::ptr_eq(&before, &self.directory) && before.projects != self.directory.projects;
-        if !self.directory.projects.is_empty() {
-            let networks = self.context.mesh.rows_with(Table::NETWORK, "", true).await.ok()?;
-            let owned = networks.iter().filter(|row| self.directory.owner(&row.key.id).is_some());
-            let overlays = owned.filter_map(|row| row.body.parse::<container::overlay::Overlay>().ok());
+        let has_new_overlays = self.overlay_changes.borrow_and_update().has_changed();
+        if !self.directory.projects.is_empty() && (has_new_overlays || !Arc::ptr_eq(&before, &self.directory)) {
+            let all = OVERLAYS.values(&self.context.mesh).await?;
+            let overlays = all.into_iter().filter(|overlay| self.directory.owner(&overlay.name).is_some());
             let subnets: Vec<IpNet> = overlays.flat_map(|overlay| overlay.subnets).map(|own| own.subnet).collect();
             self.is_outdated |= subnets != self.project_subnets;
             self.project_subnets = subnets;
@@ -275,68 +290,62 @@ impl Task {
         let has_events = self.events.of_containers.swap(false, Ordering::SeqCst);
         self.listed = self.listed.filter(|at| !has_events && at.elapsed() < LIST_EVERY);
         if self.listed.is_some() {
-            return Some(None);
+            return Ok(None);
         }
         let engine = Arc::clone(&self.context.engine);
         let containers = match blocking(move || engine.running()).await {
             Ok(containers) => containers,
-            Err(error) => return Some(Some(format!("failed to list the containers: {error}"))),
+            Err(error) => return Ok(Some(format!("failed to list the containers: {error}"))),
         };
         self.is_outdated |= self.containers.as_ref().is_none_or(|old| standalone(old).ne(standalone(&containers)));
         self.containers = Some(containers);
         self.listed = Some(Instant::now());
-        Some(None)
+        Ok(None)
     }
 
-    /// Takes over the scheduler's changes. The inner value is `None` until the node has settled.
-    async fn follow_cluster(&mut self, all: &[EntryPoint]) -> Option<Option<Changes>> {
+    /// Takes over the scheduler's changes.
+    async fn follow_cluster(&mut self, all: &[EntryPoint]) -> Result<Changes, Error> {
         let me = self.me.clone();
         let ports = ports(all).collect();
-        let confirmed = crate::worker_addresses::read(&self.context.mesh).await.ok()?;
+        let confirmed = crate::worker_addresses::read(&self.context.mesh).await?;
         self.follower.confirmed = confirmed.into_iter().filter_map(|(node, own)| Some((node, own.host?))).collect();
         self.follower.direct.clear();
         if !self.follower.confirmed.is_empty() {
-            let remotes = self.context.mesh.remotes().await.ok()?;
+            let remotes = self.context.mesh.remotes().await?;
             let all = remotes.into_iter().map(|(node, address)| (NodeId::new(node), address.to_canonical()));
             self.follower.direct = all.filter(|(node, _)| self.follower.confirmed.contains_key(node)).collect();
         }
         self.follower.direct.extend(self.context.edge.lan_workers());
         let mut follower = std::mem::take(&mut self.follower);
-        let query = self
-            .context
-            .handle
-            .query(move |core, _| (core.settled().then(|| follower.update(core, &me, ports)), follower));
-        let (changes, follower) = query.await?;
+        let query = self.context.handle.query(move |core, _| (follower.update(core, &me, ports), follower));
+        let (changes, follower) = query.await.ok_or(Error::Stopped)?;
         self.follower = follower;
-        if changes.as_ref().is_some_and(|changes| changes.affects_checks) {
+        if changes.affects_checks {
             self.context.checks.wake();
         }
-        Some(changes)
+        Ok(changes)
     }
 
     /// Finds the projects of the containers. Changes are batched, because each costs a snapshot.
-    async fn update_owners(&mut self) -> Option<()> {
+    async fn update_owners(&mut self) -> Result<(), Error> {
         if self.directory.projects.is_empty() || self.written.is_none() {
             self.owners.clear();
-            self.owner_changes = None;
-        } else if Instant::now() >= self.owners_due
-            && self.owner_changes.as_ref().is_none_or(|changes| changes.is_closed() || !changes.is_empty())
-        {
-            let changes = self.context.mesh.watch(Table::NETWORK_MEMBER).await.ok()?;
+            self.owner_changes.mark_changed();
+        } else if Instant::now() >= self.owners_due && self.owner_changes.borrow_and_update().has_changed() {
             self.owners_due = Instant::now() + ROUND_EVERY;
-            let published = self.context.mesh.rows_with(Table::NETWORK_MEMBER, "", true).await.ok()?;
-            let parsed = published.iter().filter_map(|row| {
-                let body = row.body.parse::<MemberRow>().ok().filter(|body| body.v == 1)?;
-                Some((NodeId::new(row.key.owner()?), body))
-            });
+            let published = MEMBERS.list(&self.context.mesh).await?;
+            let parsed = published.into_iter().filter_map(|(id, row)| Some((NodeId::new(split_owned_id(&id)?.0), row)));
             let containers: Vec<_> = parsed.collect();
             let addresses: Vec<_> = containers.iter().flat_map(|(_, row)| row.addresses.iter().copied()).collect();
-            let next = self.context.handle.query(move |core, _| owners(core, containers)).await?;
-            self.owner_changes = addresses.iter().all(|address| next.contains_key(address)).then_some(changes);
+            let next =
+                self.context.handle.query(move |core, _| owners(core, containers)).await.ok_or(Error::Stopped)?;
+            if !addresses.iter().all(|address| next.contains_key(address)) {
+                self.owner_changes.mark_changed();
+            }
             self.is_outdated |= next != self.owners;
             self.owners = next;
         }
-        Some(())
+        Ok(())
     }
 
     fn names(&self) -> Names<'_> {
@@ -381,7 +390,7 @@ impl Task {
         let all_ports: BTreeSet<u16> = ports(all).collect();
         let containers = self.containers.as_deref().unwrap_or_default();
         let published = &plan::published(&self.follower.cluster, containers, &all_ports);
-        let reserved = self.holders.update(published.clone(), Instant::now());
+        let reserved = self.holders.update(published.clone(), Instant::now().into_std());
         let choose = |task: &Self| {
             let requested = task.context.engine.requested_ports(&all_ports);
             let users = Users { published, reserved: &reserved, requested: &requested, open: &task.open };
@@ -513,7 +522,7 @@ impl Task {
     }
 
     fn publish(&mut self, state: State) {
-        let Context { edge, engine, traffic, .. } = &self.context;
+        let Context { edge, engine, .. } = &self.context;
         let faults = state.plan.routes.iter().filter_map(|route| {
             let problem = route.fault.clone().or_else(|| state.plan.narrowing(route))?;
             Some(format!("route {}: {problem}", route.name))
@@ -531,10 +540,7 @@ impl Task {
         if is_new {
             engine.set_routed(&state.plan.open_endpoints);
         }
-        edge.publish(state);
-        if is_new {
-            traffic.notify_one();
-        }
+        edge.publish(state, is_new);
     }
 }
 
