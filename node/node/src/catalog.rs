@@ -9,7 +9,6 @@ use access::{ProjectRole, Rights, Role};
 use catalog::{Catalog, Topic};
 use client::{Problem, ProblemKind};
 use kernel::sync::locked;
-use scheduler::condition::report::Symptom;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -66,7 +65,6 @@ struct State {
     is_used: bool,
     /// True if this node lacks the rows, because it is a worker.
     is_worker: bool,
-    symptoms: Vec<Symptom>,
 }
 
 /// A place among the watchers of a topic. The last one to leave removes the topic.
@@ -146,24 +144,19 @@ impl Catalogs {
         locked(&self.0.state)
     }
 
-    /// Returns the problems of Registrator.
-    pub(crate) fn symptoms(&self) -> Vec<Symptom> {
-        self.state().symptoms.clone()
-    }
-
-    /// Replaces the problems of Registrator.
-    pub(crate) fn set_symptoms(&self, symptoms: Vec<Symptom>) {
-        self.state().symptoms = symptoms;
-    }
-
     /// Returns the number of requests for a fresh catalog so far.
     pub(crate) fn requests(&self) -> u64 {
         self.state().requests
     }
 
+    /// Returns true if a request has no answer yet.
+    pub(crate) fn is_requested(&self) -> bool {
+        self.requests() != *self.0.answered.borrow()
+    }
+
     /// Returns once a request has no answer yet.
     pub(crate) async fn requested(&self) {
-        while self.requests() == *self.0.answered.borrow() {
+        while !self.is_requested() {
             self.0.requested.notified().await;
         }
     }

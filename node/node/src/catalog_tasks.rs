@@ -12,13 +12,18 @@ use p2p::supervisor::Supervisor;
 use std::sync::Arc;
 
 /// Spawns the catalog's task, and Registrator if the node serves Consul's API.
-pub(crate) fn start(context: &Arc<Context>, tasks: &mut Supervisor, serves_consul: bool) {
-    tasks.spawn("catalog", task::run(Arc::clone(context)));
+pub(crate) async fn start(
+    context: &Arc<Context>,
+    tasks: &mut Supervisor,
+    serves_consul: bool,
+) -> Result<(), p2p::mesh::Error> {
+    context.controllers.spawn(tasks, task::Upkeep::new(Arc::clone(context)));
     if serves_consul {
-        tasks.spawn("Registrator", registrator::run(Arc::clone(context)));
+        context.controllers.spawn(tasks, registrator::Registrator::new(Arc::clone(context)).await?);
     } else {
         // An earlier process may have had the flag.
         let registrations = context.registrations.clone();
         context.tasks().spawn("Registrator", async move { drop(registrations.set_derived(Vec::new()).await) });
     }
+    Ok(())
 }

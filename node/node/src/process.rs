@@ -95,7 +95,6 @@ impl Process {
         crate::consul_dns::start(&mut node, &network);
         let registrations = crate::registrations::start(&mut node).await?;
         crate::project_policies::start(&mut node).await?;
-        node.symptoms.add(&node.catalog, crate::catalog::Catalogs::symptoms);
         node.symptoms.add_async(&node.mesh, |mesh| async move {
             crate::notifications::failures(&mesh).await.unwrap_or_default()
         });
@@ -131,7 +130,7 @@ impl Process {
             shutdown,
             state: Default::default(),
         });
-        crate::catalog_tasks::start(&context, &mut node.tasks, context.consul_url.is_some());
+        crate::catalog_tasks::start(&context, &mut node.tasks, context.consul_url.is_some()).await?;
         crate::operation::controllers::serve(&context).await?;
         crate::operation::controllers::start(&context, &mut node.tasks);
         Ok(Self { context, writer, folder: node.options.mesh.dir, tasks: node.tasks, ended })

@@ -50,7 +50,7 @@ struct Shared {
     /// Wakes the task that runs the checks.
     edited: Notify,
     /// Wakes the task that stores the changes.
-    dirty: Notify,
+    dirty: watch::Sender<()>,
     /// Counts the requests that wait for their change to be stored.
     requests: AtomicU64,
     /// The count of requests at the start of the last attempt to store, and its error.
@@ -70,7 +70,7 @@ pub(crate) async fn start(node: &mut Startup) -> Result<Registrations, p2p::mesh
     }
     let registrations = Registrations::new(registry, node.clock, unreadable);
     node.defer("registered checks", registrations.clone().run_checks());
-    node.defer("registrations", store.follow(registrations.clone()));
+    node.control(store::Upkeep { store, registrations: registrations.clone() });
     node.symptoms.add(&registrations, Registrations::symptoms);
     Ok(registrations)
 }
@@ -87,7 +87,7 @@ impl Registrations {
             registry: Mutex::new(registry),
             clock,
             edited: Notify::new(),
-            dirty: Notify::new(),
+            dirty: watch::Sender::default(),
             requests: AtomicU64::new(0),
             stored: watch::Sender::default(),
             unreadable,
@@ -161,7 +161,7 @@ impl Registrations {
         let mut registry = self.registry();
         let result = update(&mut registry, self.0.clock.now());
         if registry.has_changes() {
-            self.0.dirty.notify_one();
+            self.0.dirty.send_replace(());
         }
         result
     }
@@ -169,7 +169,7 @@ impl Registrations {
     /// Waits until the changes so far are stored.
     async fn stored(&self) -> Result<(), Problem> {
         let request = self.0.requests.fetch_add(1, Ordering::SeqCst) + 1;
-        self.0.dirty.notify_one();
+        self.0.dirty.send_replace(());
         let mut stored = self.0.stored.subscribe();
         let error = match tokio::time::timeout(STORED_WITHIN, stored.wait_for(|(done, _)| *done >= request)).await {
             Ok(Ok(stored)) => stored.1.clone(),

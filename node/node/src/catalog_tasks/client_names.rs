@@ -26,14 +26,6 @@ impl ClientNames {
         self.by_key.values().flatten().cloned().collect()
     }
 
-    /// Waits until a row changes. Cancelling it loses no change.
-    pub(super) async fn changed(&mut self) -> Result<(), Error> {
-        tokio::select! {
-            changed = self.registrations.changed() => changed,
-            changed = self.external.changed() => changed,
-        }
-    }
-
     /// Takes the changed rows, and returns true if the names may differ.
     pub(super) async fn update(&mut self) -> Result<bool, Error> {
         let mut differs = false;

@@ -6,13 +6,17 @@
 use super::client_names::ClientNames;
 use super::replicas::{self, Source};
 use crate::catalog::IGNORED_META;
+use crate::catalog::rows::{EXTERNAL_NODES, REGISTRATIONS};
 use crate::error::brief;
 use crate::host::traits::PlainContainer;
 use crate::operation::Context;
+use crate::routes::edge::State;
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
 use catalog::definition::{CheckDefinition, Definition, Probe};
 use catalog::registration::Service;
 use catalog::registrator::{self, Origin, Port, Settings, Subject};
 use container::Protocol;
+use p2p::mesh::Error;
 use routes::upstream::Endpoint;
 use scheduler::condition::report::Symptom;
 use scheduler::core::Core;
@@ -24,8 +28,6 @@ use tokio::sync::watch;
 
 /// The shortest time between two rounds.
 const PAUSE: Duration = Duration::from_millis(200);
-/// The pause after the engine has failed to list the containers.
-const RETRY: Duration = Duration::from_secs(2);
 /// The most problems that are reported, because the number of a node's findings is limited.
 const PROBLEMS_MAX: usize = 8;
 /// An image must not get a share of the clients of another service.
@@ -45,37 +47,65 @@ struct Wanted {
     services: BTreeSet<String>,
 }
 
-pub(super) async fn run(context: Arc<Context>) {
-    let engine = context.worker.engine();
-    let (sender, mut containers) = watch::channel(());
-    let changed = sender.clone();
-    engine.watch_running(Box::new(move |is_container| !is_container || changed.send(()).is_ok()));
-    containers.mark_changed();
-    let mut versions = context.handle.version.subscribe();
-    let mut routes = context.edge.states();
-    let mut plain = Arc::default();
-    let mut images = BTreeMap::new();
-    let mut applied = None;
-    let Ok(mut names) = ClientNames::follow(&context.mesh).await else { return };
-    loop {
-        versions.mark_unchanged();
-        routes.mark_unchanged();
-        if containers.borrow_and_update().has_changed() {
-            let engine = Arc::clone(&engine);
-            match crate::blocking(move || engine.plain_containers()).await {
-                Ok(listed) => plain = Arc::new(listed),
-                Err(error) => {
-                    tracing::warn!("failed to list the containers for Registrator: {error}");
-                    containers.mark_changed();
-                    tokio::time::sleep(RETRY).await;
-                    continue;
-                }
-            }
+pub(super) struct Registrator {
+    context: Arc<Context>,
+    names: ClientNames,
+    containers: watch::Receiver<()>,
+    versions: watch::Receiver<u64>,
+    routes: watch::Receiver<Option<Arc<State>>>,
+    plain: Arc<Vec<PlainContainer>>,
+    images: BTreeMap<String, Settings>,
+    applied: Option<Wanted>,
+}
+
+impl Registrator {
+    pub(super) async fn new(context: Arc<Context>) -> Result<Self, Error> {
+        let (changed, mut containers) = watch::channel(());
+        context.worker.engine().watch_running(Box::new(move |is_container| !is_container || changed.send(()).is_ok()));
+        containers.mark_changed();
+        let names = ClientNames::follow(&context.mesh).await?;
+        let versions = context.handle.version.subscribe();
+        let routes = context.edge.states();
+        Ok(Self {
+            context,
+            names,
+            containers,
+            versions,
+            routes,
+            plain: Arc::default(),
+            images: BTreeMap::new(),
+            applied: None,
+        })
+    }
+}
+
+impl Controller for Registrator {
+    const NAME: &'static str = "Registrator";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    const NEEDS: Stage = Stage::Starting;
+    const RETRY_MAX: Duration = Duration::from_secs(2);
+
+    fn wakes(&mut self) -> Wakes {
+        let mesh = &self.context.mesh;
+        let wakes = Wakes::default().on_record(mesh, &REGISTRATIONS).on_record(mesh, &EXTERNAL_NODES);
+        wakes.on(self.containers.clone()).on(self.versions.clone()).on(self.routes.clone()).paced(PAUSE, 1)
+    }
+
+    async fn reconcile(&mut self, turn: &Turn) -> Result<Next, Failure> {
+        let Self { context, names, containers, versions, routes, plain, images, applied } = self;
+        let mut is_stale = containers.borrow_and_update().has_changed();
+        if is_stale {
+            let engine = context.worker.engine();
+            let listed = crate::blocking(move || engine.plain_containers()).await;
+            *plain = Arc::new(listed.inspect_err(|_| containers.mark_changed())?);
         }
-        if names.update().await.is_err() {
-            return;
+        is_stale |= versions.borrow_and_update().has_changed();
+        is_stale |= routes.borrow_and_update().has_changed();
+        // Most changes of rows are results of checks, which need no round.
+        if !names.update().await? && !is_stale {
+            return Ok(Next::OnWake);
         }
-        let Some(wanted) = round(&context, &plain, &mut images, names.current()).await else { return };
+        let wanted = round(context, plain, images, names.current()).await.ok_or(Error::Stopped)?;
         if let Some(wanted) = wanted.filter(|wanted| applied.as_ref() != Some(wanted)) {
             context.registrations.set_projects(&context.fleet.identity().directory());
             let refused = context.registrations.set_derived(wanted.definitions.clone()).await.into_iter();
@@ -83,22 +113,10 @@ pub(super) async fn run(context: Arc<Context>) {
             let problems = Vec::from_iter(wanted.problems.iter().cloned().chain(refused));
             let problems = scheduler::fair::take(problems, PROBLEMS_MAX, |(subject, _)| subject.clone()).into_iter();
             let symptom = |(subject, error): (_, String)| Symptom::Registrator { subject, error: brief(&error) };
-            context.catalog.set_symptoms(problems.map(symptom).collect());
-            applied = Some(wanted);
+            turn.report(problems.map(symptom).collect());
+            *applied = Some(wanted);
         }
-        tokio::time::sleep(PAUSE).await;
-        loop {
-            tokio::select! {
-                _ = containers.changed() => containers.mark_changed(),
-                _ = versions.changed() => {}
-                _ = routes.changed() => {}
-                // Most changes are results of checks, which need no round.
-                Ok(()) = names.changed() => if matches!(names.update().await, Ok(false)) {
-                    continue;
-                },
-            }
-            break;
-        }
+        Ok(Next::OnWake)
     }
 }
 

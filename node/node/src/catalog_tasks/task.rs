@@ -1,10 +1,15 @@
-//! The task that keeps the catalog up to date while it is used.
+//! The controller that keeps the catalog up to date while it is used.
 
 use super::replicas::{self, Replica, Source};
 use super::sources::Sources;
 use crate::catalog::rows::{EXTERNAL_NODES, REGISTRATIONS};
 use crate::operation::Context;
+use crate::routes::edge::State;
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn};
+use base::tables::Follower;
+use catalog::registration::{ExternalNode, Registration};
 use catalog::{Builder, Node};
+use p2p::mesh::Error;
 use routes::upstream::Endpoint;
 use scheduler::core::{Core, Cursor};
 use scheduler::presence::Presence;
@@ -12,7 +17,8 @@ use service::{NodeId, NodeLiveness};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::sync::watch;
+use tokio::time::Instant;
 
 /// The task rests after one or two such periods without a reader. Most clients that poll ask more
 /// often.
@@ -22,29 +28,66 @@ const READ_EVERY: Duration = Duration::from_millis(50);
 /// The most services in one query of the scheduler, which does nothing else meanwhile.
 const SERVICES_AT_ONCE: usize = 64;
 
-pub(super) async fn run(context: Arc<Context>) {
-    let mut changes = 0;
-    loop {
-        context.catalog.requested().await;
-        // A restarted node would otherwise report the replicas of its last run.
-        let me = NodeId::new(context.id());
-        let state = move |core: &Core, _| {
-            let name = core.nodes().find(|node| node.id == me).map(|node| node.name().to_owned());
-            (!core.is_trusted(&me), name.filter(|_| core.settled()))
-        };
-        match context.handle.query(state).await {
-            None => return,
-            Some((true, _)) => context.catalog.refuse_as_worker(),
-            Some((false, None)) => sleep(READ_EVERY).await,
-            Some((false, Some(name))) => {
-                let sources = Sources::new(Builder::new(name, changes));
-                let mut task = Task { context: &context, sources, seen: Seen::default(), routed: Arc::default() };
-                if task.follow().await.is_none() {
-                    return;
-                }
-                changes = task.sources.builder.changes();
+/// Publishes catalogs from a request until nobody reads them.
+pub(super) struct Upkeep {
+    context: Arc<Context>,
+    /// Absent while the controller rests.
+    task: Option<Task>,
+    /// The number of changes before the last rest.
+    changes: u64,
+}
+
+impl Upkeep {
+    pub(super) fn new(context: Arc<Context>) -> Self {
+        Self { context, task: None, changes: 0 }
+    }
+}
+
+impl Controller for Upkeep {
+    const NAME: &'static str = "catalog";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    // A worker refuses requests at once.
+    const NEEDS: Stage = Stage::Starting;
+
+    async fn event(&mut self) {
+        let requested = self.context.catalog.requested();
+        let Some(task) = &mut self.task else { return requested.await };
+        tokio::select! {
+            () = requested => {}
+            Ok(()) = task.registrations.changed() => {}
+            Ok(()) = task.external.changed() => {}
+            _ = task.versions.changed(), if !task.is_stale => task.is_stale = true,
+            _ = task.routes.changed(), if !task.is_stale => task.is_stale = true,
+        }
+    }
+
+    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+        let context = &self.context;
+        if self.task.is_none() && context.catalog.is_requested() {
+            // A restarted node would otherwise report the replicas of its last run.
+            let me = NodeId::new(context.id());
+            let state = move |core: &Core, _| {
+                let name = core.nodes().find(|node| node.id == me).map(|node| node.name().to_owned());
+                (!core.is_trusted(&me), name.filter(|_| core.settled()))
+            };
+            match context.handle.query(state).await.ok_or(Error::Stopped)? {
+                (true, _) => context.catalog.refuse_as_worker(),
+                (false, None) => return Ok(Next::After(READ_EVERY)),
+                (false, Some(name)) => self.task = Some(Task::new(context, Builder::new(name, self.changes)).await?),
             }
         }
+        let Some(task) = &mut self.task else { return Ok(Next::OnWake) };
+        if Instant::now() >= task.rest_at {
+            if context.catalog.drop_if_unused() {
+                self.changes = task.sources.builder.changes();
+                self.task = None;
+                return Ok(Next::OnWake);
+            }
+            task.rest_at = Instant::now() + REST_AFTER;
+        }
+        task.publish().await?;
+        let due = if task.is_stale { task.read_at } else { task.rest_at };
+        Ok(Next::Within(due.duration_since(Instant::now())))
     }
 }
 
@@ -77,59 +120,59 @@ impl Seen {
     }
 }
 
-struct Task<'a> {
-    context: &'a Context,
+struct Task {
+    context: Arc<Context>,
     sources: Sources,
     seen: Seen,
     routed: Arc<BTreeSet<Endpoint>>,
+    registrations: Follower<Registration>,
+    external: Follower<ExternalNode>,
+    versions: watch::Receiver<u64>,
+    routes: watch::Receiver<Option<Arc<State>>>,
+    /// True if the scheduler's state must be read again, from `read_at` on.
+    is_stale: bool,
+    read_at: Instant,
+    rest_at: Instant,
 }
 
-impl Task<'_> {
-    /// Publishes catalogs until nobody reads them. Returns `None` if the node is shutting down.
-    async fn follow(&mut self) -> Option<()> {
-        let Context { mesh, handle, edge, catalog, .. } = self.context;
-        let mut registrations = REGISTRATIONS.follow(mesh).await.ok()?;
-        let mut external = EXTERNAL_NODES.follow(mesh).await.ok()?;
-        let mut versions = handle.version.subscribe();
-        let mut routes = edge.states();
-        let mut read_at = Instant::now();
-        let mut rest_at = Instant::now() + REST_AFTER;
-        let mut is_stale = true;
-        loop {
-            let requests = catalog.requests();
-            for (id, row) in registrations.take().await.ok()? {
-                self.sources.set_registration(&id, row);
-                tokio::task::consume_budget().await;
-            }
-            for (id, row) in external.take().await.ok()? {
-                self.sources.set_external(&id, row);
-                tokio::task::consume_budget().await;
-            }
-            if is_stale && Instant::now() >= read_at {
-                versions.mark_unchanged();
-                routes.mark_unchanged();
-                self.read_scheduler().await?;
-                read_at = Instant::now() + READ_EVERY;
-                is_stale = false;
-            }
-            self.read_replicas().await?;
-            let changed = self.sources.commit();
-            catalog.publish(self.sources.builder.catalog(), &changed, requests);
-            tokio::select! {
-                change = registrations.changed() => change.ok()?,
-                change = external.changed() => change.ok()?,
-                _ = versions.changed(), if !is_stale => is_stale = true,
-                _ = routes.changed(), if !is_stale => is_stale = true,
-                () = sleep_until(read_at), if is_stale => {}
-                () = catalog.requested() => {}
-                () = sleep_until(rest_at) => {
-                    if catalog.drop_if_unused() {
-                        return Some(());
-                    }
-                    rest_at = Instant::now() + REST_AFTER;
-                }
-            }
+impl Task {
+    async fn new(context: &Arc<Context>, builder: Builder) -> Result<Self, Error> {
+        Ok(Self {
+            context: Arc::clone(context),
+            sources: Sources::new(builder),
+            seen: Seen::default(),
+            routed: Arc::default(),
+            registrations: REGISTRATIONS.follow(&context.mesh).await?,
+            external: EXTERNAL_NODES.follow(&context.mesh).await?,
+            versions: context.handle.version.subscribe(),
+            routes: context.edge.states(),
+            is_stale: true,
+            read_at: Instant::now(),
+            rest_at: Instant::now() + REST_AFTER,
+        })
+    }
+
+    async fn publish(&mut self) -> Result<(), Error> {
+        let requests = self.context.catalog.requests();
+        for (id, row) in self.registrations.take().await? {
+            self.sources.set_registration(&id, row);
+            tokio::task::consume_budget().await;
         }
+        for (id, row) in self.external.take().await? {
+            self.sources.set_external(&id, row);
+            tokio::task::consume_budget().await;
+        }
+        if self.is_stale && Instant::now() >= self.read_at {
+            self.versions.mark_unchanged();
+            self.routes.mark_unchanged();
+            self.read_scheduler().await.ok_or(Error::Stopped)?;
+            self.read_at = Instant::now() + READ_EVERY;
+            self.is_stale = false;
+        }
+        self.read_replicas().await.ok_or(Error::Stopped)?;
+        let changed = self.sources.commit();
+        self.context.catalog.publish(self.sources.builder.catalog(), &changed, requests);
+        Ok(())
     }
 
     /// Updates the nodes, and finds the services that have changed.

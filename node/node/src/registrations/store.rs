@@ -1,11 +1,12 @@
 //! Keeps the files and the rows of this node's registrations current.
 
 use super::Registrations;
-use catalog::registration::Registration;
+use crate::catalog::rows::REGISTRATIONS;
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::tables::owned_id;
 use catalog::registry::{Change, Registry, Stored};
 use kernel::file::{self, Unsynced};
 use p2p::Mesh;
-use p2p::table::{Body, Key, Table};
 use service::Ms;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -37,8 +38,9 @@ impl Store {
     /// Reads the files, and deletes the rows that have none. Also returns the error of a file that
     /// cannot be used.
     pub(super) async fn load(&self, now: Ms) -> Result<(Registry, Option<String>), p2p::mesh::Error> {
-        let rows = self.mesh.rows_with(Table::REGISTRATION, &format!("{}/", self.mesh.id()), true).await?;
-        let rows = BTreeMap::from_iter(rows.iter().map(|row| (row.key.rest(), Registration::parse(&row.body.0))));
+        // Damaged rows must be deleted too.
+        let rows = self.mesh.rows_with(REGISTRATIONS.table, &format!("{}/", self.mesh.id()), true).await?;
+        let rows = BTreeMap::from_iter(rows.iter().map(|row| (row.key.rest(), REGISTRATIONS.parse(row).ok())));
         let folder = self.folder.clone();
         let mut registry = Registry::default();
         let mut restored = BTreeSet::new();
@@ -58,27 +60,9 @@ impl Store {
             }
         }
         for key in rows.into_keys().filter(|key| !restored.contains(*key)) {
-            drop(self.mesh.begin(self.key(key), None).await?);
+            drop(REGISTRATIONS.delete(&owned_id(self.mesh.id(), key)).begin(&self.mesh).await?);
         }
         Ok((registry, unreadable))
-    }
-
-    /// Stores changes until the node stops.
-    pub(super) async fn follow(self, registrations: Registrations) {
-        loop {
-            let requests = registrations.0.requests.load(Ordering::SeqCst);
-            let changes = registrations.registry().take_changes();
-            let keys: Vec<String> = changes.iter().map(|change| change.key.clone()).collect();
-            let error = if changes.is_empty() { None } else { self.write(changes).await.err() };
-            let has_failed = error.is_some();
-            registrations.0.stored.send_replace((requests, error));
-            if has_failed {
-                keys.into_iter().for_each(|key| registrations.registry().mark(key));
-                tokio::time::sleep(RETRY).await;
-            } else {
-                registrations.0.dirty.notified().await;
-            }
-        }
     }
 
     /// The rows are written even if the disk is full, because peers need the status.
@@ -86,8 +70,8 @@ impl Store {
         let failed = |error: p2p::mesh::Error| format!("failed to publish a registration: {}", chain(&error));
         let mut rows = Vec::new();
         for Change { key, row, file: _ } in &changes {
-            let body = row.as_ref().map(|row| Body::json(row).expect("the value serializes to JSON"));
-            rows.push(self.mesh.begin(self.key(key), body).await.map_err(failed)?);
+            let write = REGISTRATIONS.set(&owned_id(self.mesh.id(), key), row.as_ref());
+            rows.push(write.begin(&self.mesh).await.map_err(failed)?);
         }
         if changes.iter().any(|change| change.row.is_none() || change.file.is_some()) {
             let folder = self.folder.clone();
@@ -97,9 +81,37 @@ impl Store {
         }
         futures::future::try_join_all(rows).await.map(drop).map_err(failed)
     }
+}
 
-    fn key(&self, rest: &str) -> Key {
-        Key::owned(Table::REGISTRATION, self.mesh.id(), rest)
+/// Stores the changes of the registrations.
+pub(super) struct Upkeep {
+    pub(super) store: Store,
+    pub(super) registrations: Registrations,
+}
+
+impl Controller for Upkeep {
+    const NAME: &'static str = "registrations";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    const NEEDS: Stage = Stage::Starting;
+
+    fn wakes(&mut self) -> Wakes {
+        Wakes::default().on(self.registrations.0.dirty.subscribe()).batched(Duration::ZERO)
+    }
+
+    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+        let Self { store, registrations } = self;
+        let requests = registrations.0.requests.load(Ordering::SeqCst);
+        let changes = registrations.registry().take_changes();
+        let keys: Vec<String> = changes.iter().map(|change| change.key.clone()).collect();
+        let error = store.write(changes).await.err();
+        let is_stored = error.is_none();
+        registrations.0.stored.send_replace((requests, error));
+        if is_stored {
+            return Ok(Next::OnWake);
+        }
+        // The error has a condition of its own.
+        keys.into_iter().for_each(|key| registrations.registry().mark(key));
+        Ok(Next::After(RETRY))
     }
 }
 

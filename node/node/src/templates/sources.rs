@@ -5,6 +5,7 @@ use crate::catalog::Catalogs;
 use crate::host::rendered::Stored;
 use crate::locks::{Consistency, Locks};
 use access::Rights;
+use base::tables::shared::KV;
 use catalog::Topic;
 use client::{Problem, ProblemKind};
 use futures::StreamExt as _;
@@ -197,8 +198,8 @@ impl Sources {
     async fn add_mesh_keys(&self, snapshot: &mut Snapshot, reads: &BTreeSet<Read>) -> Result<(), Problem> {
         for read in reads {
             if let Read::MeshKey { path } = read {
-                let row = self.mesh.get(Key::global(Table::KV, path)).await?;
-                snapshot.add_mesh_key(path, row.as_ref().map(|row| &row.body.0[..])).map_err(Problem::refused)?;
+                let row = KV.get(&self.mesh, path).await?;
+                snapshot.add_mesh_key(path, row.as_deref()).map_err(Problem::refused)?;
             }
         }
         Ok(())
