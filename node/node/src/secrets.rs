@@ -17,10 +17,11 @@ use crate::host::file_memory::Charge;
 use crate::host::traits::FileContent;
 use crate::startup::Startup;
 use crate::worker_calls;
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
 use keyring::Keyring;
 use p2p::Mesh;
-use p2p::mesh::{self, Actor, Change, Durability};
-use p2p::table::{Body, Key, Row, Table};
+use p2p::mesh::{self, Actor, Durability};
+use p2p::table::{Key, Row, Table};
 use scheduler::workload::InstanceConfig;
 use serve::limiter::{Limiter, Party};
 use service::stack::FileVersion;
@@ -29,8 +30,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::LazyLock;
 use std::time::Duration;
-use tokio::sync::mpsc::Receiver;
-use tracing::warn;
 
 /// Minimum length of an id prefix that selects a record.
 const PREFIX_MIN: usize = 4;
@@ -129,91 +128,48 @@ impl Secrets {
         Ok(Self { mesh: mesh.clone(), keyring })
     }
 
-    /// Fetches the decryption key of each secret and config as soon as its record arrives, until
-    /// the mesh stops. This node can then decrypt every value even if all other nodes are lost.
-    pub(crate) async fn fetch_keys(self) {
-        // Subscribe to both tables before reading them, so that no change is missed. The loop
-        // subscribes again if a subscription is closed because this task fell behind.
-        while let (Ok(secrets), Ok(configs)) =
-            (self.mesh.watch(Table::SECRET).await, self.mesh.watch(Table::CONFIG).await)
-        {
-            self.fetch_keys_on_changes(secrets, configs).await;
-        }
+    fn key_fetcher(&self) -> KeyFetcher {
+        KeyFetcher { secrets: self.clone(), missing: BTreeSet::new(), delay: RETRY_MIN }
     }
 
-    async fn fetch_keys_on_changes(&self, mut secrets: Receiver<Change>, mut configs: Receiver<Change>) {
-        let mut delay = RETRY_MIN;
-        loop {
-            while secrets.try_recv().is_ok() || configs.try_recv().is_ok() {}
-            let is_incomplete = self.check_access().await.is_ok() && self.lacks_keys().await;
-            if is_incomplete && let Err(error) = self.keyring.fetch().await {
-                warn!("failed to fetch the keys for secrets: {error}");
-            }
-            let change = tokio::select! {
-                change = secrets.recv() => change,
-                change = configs.recv() => change,
-                () = tokio::time::sleep(delay), if is_incomplete => {
-                    delay = (delay * 2).min(RETRY_MAX);
-                    continue;
-                }
-            };
-            if change.is_none() {
-                return;
-            }
-            delay = RETRY_MIN;
-        }
-    }
-
-    async fn lacks_keys(&self) -> bool {
-        let kept = self.keyring.kept().await.unwrap_or_default();
-        let mut lacks_older = kept.iter().any(|id| self.keyring.get(id).is_none());
+    /// Returns the missing keys of the current versions, or else those of the older ones.
+    async fn missing_keys(&self) -> Result<BTreeSet<String>, SecretError> {
+        let is_missing = |id: &String| self.keyring.get(id).is_none();
+        let mut current = BTreeSet::new();
+        let mut named = self.keyring.kept().await?;
         for kind in FileKind::ALL {
-            let records = self.records(kind).await.unwrap_or_default();
-            lacks_older |= records.iter().flat_map(|record| &record.keys).any(|id| self.keyring.get(id).is_none());
-            if records.iter().any(|record| !record.keys.is_empty() && !self.can_decrypt(record)) {
-                return true;
+            for record in rows::records(kind).values(&self.mesh).await? {
+                current.extend(record.keys.first().cloned());
+                named.extend(record.keys);
             }
         }
-        if !lacks_older {
-            return false;
+        current.retain(is_missing);
+        if !current.is_empty() || !named.iter().any(is_missing) {
+            return Ok(current);
         }
         // A record also names the keys of deleted versions, which no member may have any more.
-        let needed = self.keyring.needed().await.unwrap_or_default();
-        needed.iter().flatten().any(|id| self.keyring.get(id).is_none())
+        Ok(self.keyring.needed().await?.into_iter().flatten().filter(is_missing).collect())
     }
 
     /// Returns the users' records of one kind, sorted by name.
     pub(crate) async fn list(&self, kind: FileKind) -> Result<Vec<Record>, SecretError> {
-        let mut records = self.records(kind).await?;
+        let mut records = rows::records(kind).values(&self.mesh).await?;
         records.retain(|record| !internal::is_internal(&record.name));
-        Ok(records)
-    }
-
-    /// Returns all records of one kind, including the internal ones.
-    async fn records(&self, kind: FileKind) -> Result<Vec<Record>, SecretError> {
-        let mut records = Vec::new();
-        for row in self.mesh.rows_with(rows::table(kind), rows::RECORDS, true).await? {
-            match Record::parse(&row) {
-                Some(record) => records.push(record),
-                None => self.mesh.quarantine(row.key, format!("not a {kind} that this version can read")).await?,
-            }
-        }
         Ok(records)
     }
 
     /// Returns the user's record with exactly this name.
     pub(crate) async fn get(&self, kind: FileKind, name: &str) -> Result<Option<Record>, SecretError> {
-        let row = self.mesh.get(rows::record_key(kind, name)).await?;
-        Ok(row.as_ref().and_then(Record::parse).filter(|_| !internal::is_internal(name)))
+        Ok(rows::records(kind).get(&self.mesh, name).await?.filter(|_| !internal::is_internal(name)))
     }
 
     /// Returns the version that `row` names, if it is the record of a user's secret or config.
     /// Fails if that version was deleted.
     pub(crate) async fn version_in(&self, row: &Row) -> Result<Option<FileVersion>, SecretError> {
-        let kind = FileKind::ALL.into_iter().find(|kind| rows::table(*kind) == row.key.table);
+        let kind = FileKind::ALL.into_iter().find(|kind| rows::records(*kind).table == row.key.table);
         let record = Record::parse(row).filter(|record| !row.deleted && !internal::is_internal(&record.name));
         let Some((kind, Record { name, version, .. })) = kind.zip(record) else { return Ok(None) };
-        if self.mesh.get(rows::part_key(kind, &name, &version, 0)).await?.is_none() {
+        if !rows::parts(kind).exists(&self.mesh, &rows::part_id(&name, &version, 0)).await? {
             return Err(SecretError::NoVersion { kind, name, version });
         }
         Ok(Some(FileVersion { kind, name, version }))
@@ -265,7 +221,7 @@ impl Secrets {
 
     /// Returns true if the version that `file` refers to exists.
     pub(crate) async fn has_version(&self, file: &FileRef) -> Result<bool, SecretError> {
-        Ok(self.mesh.get(rows::part_key(file.kind, &file.source, &file.version, 0)).await?.is_some())
+        Ok(rows::parts(file.kind).exists(&self.mesh, &rows::part_id(&file.source, &file.version, 0)).await?)
     }
 
     /// Decrypts one version. If this node lacks the key, it asks other members for it first.
@@ -274,8 +230,9 @@ impl Secrets {
         let missing = || SecretError::NoVersion { kind, name: name.to_owned(), version: version.to_owned() };
         let mut encrypted = Vec::new();
         for index in 0.. {
-            let row = self.mesh.get(rows::part_key(kind, name, version, index)).await?.ok_or_else(missing)?;
-            let (count, bytes) = rows::parse_part(&row.body.0).ok_or_else(damaged)?;
+            let part =
+                rows::parts(kind).get(&self.mesh, &rows::part_id(name, version, index)).await?.ok_or_else(missing)?;
+            let (count, bytes) = rows::parse_part(&part).ok_or_else(damaged)?;
             encrypted.extend_from_slice(bytes);
             if index + 1 >= count {
                 break;
@@ -370,13 +327,13 @@ impl Secrets {
             record.use_key(key.id());
             parts = encrypted_parts(&key, kind, name, &record.version, value);
         }
-        let part_keys: Vec<Key> = parts.iter().map(|(key, _)| key.clone()).collect();
+        let part_ids: Vec<String> = parts.iter().map(|(id, _)| id.clone()).collect();
         let written = self.write_rows(edit, &record, parts, actor).await;
         // If the write was definitely rejected, delete the rows with the encrypted value, because
         // nothing refers to them. Keep them after other errors, such as a disk error, because the
         // record that refers to them may have been stored.
         if matches!(written, Err(mesh::Error::Changed { .. } | mesh::Error::Refused { .. })) {
-            self.delete_parts(part_keys).await;
+            self.delete_parts(kind, part_ids).await;
         }
         Ok((record, written?))
     }
@@ -385,29 +342,29 @@ impl Secrets {
     pub(crate) async fn write_version(&self, file: &FileVersion, value: &[u8]) -> Result<(), SecretError> {
         let key = self.keyring.current().await?;
         for (part, body) in encrypted_parts(&key, file.kind, &file.name, &file.version, value) {
-            self.mesh.put(part, body).await?;
+            rows::parts(file.kind).put(&part, &body).apply(&self.mesh).await?;
         }
         Ok(())
     }
 
     /// Returns the stored versions of a secret or config, except `file` itself.
     pub(crate) async fn other_versions(&self, file: &FileVersion) -> Result<BTreeSet<String>, SecretError> {
-        let parts = self.part_keys(file.kind, &file.name).await?;
-        Ok(parts.iter().filter_map(rows::version_of).filter(|it| *it != file.version).map(str::to_owned).collect())
+        let parts = self.part_ids(file.kind, &file.name).await?;
+        let versions = parts.iter().filter_map(|part| rows::version_of(part));
+        Ok(versions.filter(|it| *it != file.version).map(str::to_owned).collect())
     }
 
     /// Returns the size of all versions of a project's secrets or configs.
     pub(crate) async fn stored_bytes(&self, kind: FileKind, project: &str) -> Result<usize, SecretError> {
-        let parts = self.mesh.rows_with(rows::table(kind), &format!("{}{project}", rows::PARTS), true).await?;
-        let own = parts.iter().filter(|row| access::rights::owns(project, &row.key.id[rows::PARTS.len()..]));
-        Ok(own.map(|row| row.body.0.len()).sum())
+        let parts = rows::parts(kind).list_below(&self.mesh, project).await?;
+        Ok(parts.iter().filter(|(id, _)| access::rights::owns(project, id)).map(|(_, part)| part.len()).sum())
     }
 
     /// Deletes a version that was never selected.
     pub(crate) async fn delete_version(&self, file: &FileVersion) {
-        let mut parts = self.part_keys(file.kind, &file.name).await.unwrap_or_default();
+        let mut parts = self.part_ids(file.kind, &file.name).await.unwrap_or_default();
         parts.retain(|part| rows::version_of(part) == Some(file.version.as_str()));
-        self.delete_parts(parts).await;
+        self.delete_parts(file.kind, parts).await;
     }
 
     /// Makes a stored version the current one. Fails if the record differs from `before`.
@@ -420,8 +377,8 @@ impl Secrets {
     ) -> Result<Record, SecretError> {
         let FileVersion { kind, ref name, ref version } = state.file;
         let missing = || SecretError::NoVersion { kind, name: name.clone(), version: version.clone() };
-        let part = self.mesh.get(rows::part_key(kind, name, version, 0)).await?.ok_or_else(missing)?;
-        let key_id = rows::parse_part(&part.body.0).and_then(|(_, bytes)| cipher::key_id(bytes));
+        let part = rows::parts(kind).get(&self.mesh, &rows::part_id(name, version, 0)).await?.ok_or_else(missing)?;
+        let key_id = rows::parse_part(&part).and_then(|(_, bytes)| cipher::key_id(bytes));
         let labels = state.labels.clone();
         let edit = Edit { kind, name, before, labels, value: None, templated: state.templated, now_ms };
         let mut record = edit.record()?;
@@ -435,20 +392,18 @@ impl Secrets {
         &self,
         edit: &Edit<'_>,
         record: &Record,
-        parts: Vec<(Key, Vec<u8>)>,
+        parts: Vec<(String, Vec<u8>)>,
         actor: &Actor,
     ) -> Result<Durability, mesh::Error> {
         let mut is_replicated = true;
-        for (key, body) in parts {
-            is_replicated &= self.mesh.put(key, body).await?.durability == Durability::Replicated;
+        for (id, body) in parts {
+            let written = rows::parts(edit.kind).put(&id, &body).apply(&self.mesh).await?;
+            is_replicated &= written.durability == Durability::Replicated;
         }
-        let key = rows::record_key(edit.kind, edit.name);
-        let checked = key.clone();
+        let records = rows::records(edit.kind);
         let before = edit.before.cloned();
-        let is_unchanged =
-            move |get: &dyn Fn(&Key) -> Option<Row>| get(&checked).map(|row| Record::parse(&row)) == before.map(Some);
-        let body = Body::json(record).expect("the value serializes to JSON");
-        let written = self.mesh.put_if(Some(actor.clone()), key, body, is_unchanged).await?;
+        let unchanged = records.when(edit.name, move |stored| stored == before);
+        let written = records.put(edit.name, record).only_if(unchanged).by(actor.clone()).apply(&self.mesh).await?;
         Ok(if is_replicated || written.durability == Durability::Remote {
             written.durability
         } else {
@@ -458,17 +413,17 @@ impl Secrets {
 
     /// Deletes a record and all its versions.
     pub(crate) async fn remove(&self, kind: FileKind, name: &str, actor: &Actor) -> Result<Durability, SecretError> {
-        let parts = self.part_keys(kind, name).await?;
-        let written = self.mesh.delete(rows::record_key(kind, name), Some(actor.clone())).await?;
-        self.delete_parts(parts).await;
+        let parts = self.part_ids(kind, name).await?;
+        let written = rows::records(kind).delete(name).by(actor.clone()).apply(&self.mesh).await?;
+        self.delete_parts(kind, parts).await;
         Ok(written.durability)
     }
 
     /// Deletes the old versions of `name` that are not in `needed`.
     pub(crate) async fn prune(&self, kind: FileKind, name: &str, needed: &BTreeSet<String>, now_ms: u64) {
-        let mut parts = self.part_keys(kind, name).await.unwrap_or_default();
+        let mut parts = self.part_ids(kind, name).await.unwrap_or_default();
         parts.retain(|part| rows::is_obsolete(part, needed, now_ms));
-        self.delete_parts(parts).await;
+        self.delete_parts(kind, parts).await;
     }
 
     /// Returns the rows of the users' versions that are neither current nor in `needed`. A name
@@ -476,28 +431,28 @@ impl Secrets {
     pub(crate) async fn unused_parts(&self, needed: &BTreeSet<String>) -> Result<BTreeSet<Key>, SecretError> {
         let mut unused = BTreeSet::new();
         for kind in FileKind::ALL {
-            for Row { key, .. } in self.mesh.rows_with(rows::table(kind), rows::PARTS, true).await? {
-                let Some((name, version)) = key.id.split('/').nth(1).zip(rows::version_of(&key)) else { continue };
+            for (id, _) in rows::parts(kind).list(&self.mesh).await? {
+                let Some((name, version)) = id.split('/').next().zip(rows::version_of(&id)) else { continue };
                 if needed.contains(version) || internal::is_internal(name) {
                     continue;
                 }
-                let record = self.mesh.get(rows::record_key(kind, name)).await?;
-                if record.is_none_or(|row| Record::parse(&row).is_some_and(|record| record.version != version)) {
-                    unused.insert(key);
+                let stored = rows::records(kind).entry(&self.mesh, name).await?.value;
+                if stored.is_ok_and(|record| record.is_none_or(|record| record.version != version)) {
+                    unused.insert(rows::parts(kind).key(&id));
                 }
             }
         }
         Ok(unused)
     }
 
-    async fn part_keys(&self, kind: FileKind, name: &str) -> Result<Vec<Key>, mesh::Error> {
-        let parts = self.mesh.rows_with(rows::table(kind), &rows::parts_prefix(name), true).await?;
-        Ok(parts.into_iter().map(|row| row.key).collect())
+    async fn part_ids(&self, kind: FileKind, name: &str) -> Result<Vec<String>, mesh::Error> {
+        let parts = rows::parts(kind).list_below(&self.mesh, &format!("{name}/")).await?;
+        Ok(parts.into_iter().map(|(id, _)| id).collect())
     }
 
     /// Deletes rows and ignores errors, because a leftover part only takes up space.
-    async fn delete_parts(&self, parts: Vec<Key>) {
-        futures::future::join_all(parts.into_iter().map(|key| self.mesh.delete(key, None))).await;
+    async fn delete_parts(&self, kind: FileKind, parts: Vec<String>) {
+        futures::future::join_all(parts.into_iter().map(|id| rows::parts(kind).delete(&id).apply(&self.mesh))).await;
     }
 
     /// Returns the mesh's keys for a backup, encrypted with `passphrase`. Fails if a backup with
@@ -505,7 +460,9 @@ impl Secrets {
     pub(crate) async fn export_keys(&self, passphrase: String) -> Result<LockedKeys, SecretError> {
         self.keyring.fetch().await?;
         for kind in FileKind::ALL {
-            if let Some(record) = self.records(kind).await?.into_iter().find(|record| !self.can_decrypt(record)) {
+            if let Some(record) =
+                rows::records(kind).values(&self.mesh).await?.into_iter().find(|record| !self.can_decrypt(record))
+            {
                 return Err(SecretError::NoKey { kind, name: record.name });
             }
         }
@@ -522,7 +479,8 @@ impl Secrets {
     ) -> Result<Vec<LockedKeys>, SecretError> {
         self.keyring.fetch().await?;
         for kind in FileKind::ALL {
-            let lost = self.records(kind).await?.into_iter().filter(|record| !self.can_decrypt(record));
+            let lost =
+                rows::records(kind).values(&self.mesh).await?.into_iter().filter(|record| !self.can_decrypt(record));
             gaps.extend(lost.map(|record| format!("the key of {kind} {}", record.name)));
         }
         let keys = self.keyring.all();
@@ -551,10 +509,39 @@ impl Secrets {
     }
 }
 
+/// Fetches the decryption key of each secret and config as soon as its record arrives. This node
+/// can then decrypt every value even if all other nodes are lost.
+struct KeyFetcher {
+    secrets: Secrets,
+    missing: BTreeSet<String>,
+    /// The pause between two attempts. It grows while the same keys are missing.
+    delay: Duration,
+}
+
+impl Controller for KeyFetcher {
+    const NAME: &'static str = "secret keys";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    const NEEDS: Stage = Stage::Starting;
+
+    fn wakes(&mut self) -> Wakes {
+        Wakes::default().on_table(&self.secrets.mesh, Table::SECRET).on_table(&self.secrets.mesh, Table::CONFIG)
+    }
+
+    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+        let before = std::mem::replace(&mut self.missing, self.secrets.missing_keys().await?);
+        if self.missing.is_empty() || self.secrets.check_access().await.is_err() {
+            return Ok(Next::OnWake);
+        }
+        self.secrets.keyring.fetch().await?;
+        self.delay = if self.missing == before { (self.delay * 2).min(RETRY_MAX) } else { RETRY_MIN };
+        Ok(Next::Within(self.delay))
+    }
+}
+
 /// Returns the rows of one version.
-fn encrypted_parts(key: &MeshKey, kind: FileKind, name: &str, version: &str, value: &[u8]) -> Vec<(Key, Vec<u8>)> {
+fn encrypted_parts(key: &MeshKey, kind: FileKind, name: &str, version: &str, value: &[u8]) -> Vec<(String, Vec<u8>)> {
     let bodies = rows::split(&key.encrypt(&rows::context(kind, name, version), value));
-    (0..).map(|index| rows::part_key(kind, name, version, index)).zip(bodies).collect()
+    (0..).map(|index| rows::part_id(name, version, index)).zip(bodies).collect()
 }
 
 #[cfg(test)]
@@ -563,6 +550,6 @@ mod tests;
 /// Loads this node's keys, and starts exchanging keys with the other members.
 pub(crate) async fn start(node: &mut Startup) -> Result<Secrets, SecretError> {
     let secrets = Secrets::start(&node.mesh, &node.options.mesh.dir).await?;
-    node.tasks.spawn("secret keys", secrets.clone().fetch_keys());
+    node.controllers.spawn(&mut node.tasks, secrets.key_fetcher());
     Ok(secrets)
 }

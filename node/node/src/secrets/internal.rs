@@ -18,14 +18,13 @@ pub(super) fn is_internal(name: &str) -> bool {
 impl Secrets {
     /// Returns the internal secrets whose names start with `prefix`, sorted by name.
     pub(crate) async fn list_internal(&self, prefix: &str) -> Result<Vec<Record>, SecretError> {
-        let prefix = format!("{}{prefix}", rows::RECORDS);
-        let rows = self.mesh.rows_with(rows::table(FileKind::Secret), &prefix, true).await?;
-        Ok(rows.iter().filter_map(Record::parse).filter(|record| is_internal(&record.name)).collect())
+        let records = rows::records(FileKind::Secret).list_below(&self.mesh, prefix).await?;
+        Ok(records.into_iter().map(|(_, record)| record).filter(|record| is_internal(&record.name)).collect())
     }
 
     /// Returns the internal secret with exactly this name.
     pub(crate) async fn get_internal(&self, name: &str) -> Result<Option<Record>, SecretError> {
-        Ok(self.mesh.get(rows::record_key(FileKind::Secret, name)).await?.as_ref().and_then(Record::parse))
+        Ok(rows::records(FileKind::Secret).get(&self.mesh, name).await?)
     }
 
     /// Writes an internal secret, and deletes its versions before the one that is replaced.

@@ -8,13 +8,13 @@
 
 use super::cipher::{self, MeshKey};
 use super::error::SecretError;
-use super::rows::{self, Record};
+use super::rows;
 use base::peers::{self, Channel, Handlers};
 use kernel::file::absent;
 use kernel::file::replace_private;
 use p2p::membership::{Liveness, Role};
 use p2p::mesh::{self, Refusal};
-use p2p::table::{Body, Key, Table};
+use p2p::table::Table;
 use p2p::{Mesh, NodeId};
 use rand::seq::SliceRandom;
 use serde::{Deserialize, Serialize};
@@ -119,7 +119,7 @@ impl Keyring {
             // Copy the keys before the check. In the opposite order, the peer could be evicted
             // in between and receive a key that was generated after its eviction.
             let keys = keyring.shared().await?;
-            if keyring.mesh.get(Key::global(Table::REVOKED, peer.to_string())).await?.is_some() {
+            if keyring.mesh.is_revoked(peer).await? {
                 return Err(Refusal::new(format!("node {peer} is no longer a member")));
             }
             Ok(keys)
@@ -152,9 +152,9 @@ impl Keyring {
     async fn keys_of_values(&self) -> Result<Option<BTreeSet<String>>, SecretError> {
         let mut ids = BTreeSet::new();
         for kind in FileKind::ALL {
-            let parts = self.mesh.rows_with(rows::table(kind), rows::PARTS, true).await?;
-            for part in parts.iter().filter(|part| part.key.id.ends_with("/0")) {
-                let Some(id) = rows::parse_part(&part.body.0).and_then(|(_, bytes)| cipher::key_id(bytes)) else {
+            let parts = rows::parts(kind).list(&self.mesh).await?;
+            for (_, part) in parts.iter().filter(|(id, _)| id.ends_with("/0")) {
+                let Some(id) = rows::parse_part(part).and_then(|(_, bytes)| cipher::key_id(bytes)) else {
                     return Ok(None);
                 };
                 ids.insert(id.to_owned());
@@ -172,8 +172,7 @@ impl Keyring {
 
     /// Returns the ids of the keys that a backup without keys needs.
     pub(super) async fn kept(&self) -> Result<BTreeSet<String>, SecretError> {
-        let marks = self.mesh.rows_with(Table::SECRET, rows::KEPT, true).await?;
-        Ok(marks.iter().filter_map(|row| row.key.id.strip_prefix(rows::KEPT)).map(str::to_owned).collect())
+        Ok(rows::KEPT.list(&self.mesh).await?.into_iter().map(|(id, _)| id).collect())
     }
 
     /// Makes all members keep the keys of the stored versions for good. Returns false if no disk
@@ -189,8 +188,7 @@ impl Keyring {
             unconfirmed.clone()
         };
         for id in &pending {
-            let key = Key::global(Table::SECRET, format!("{}{id}", rows::KEPT));
-            writes.push(self.mesh.begin(key, Some(Body(rows::KEPT_BODY.to_vec()))).await?);
+            writes.push(rows::KEPT.put(id, &rows::KEPT_BODY.to_vec()).begin(&self.mesh).await?);
         }
         let written = tokio::time::timeout(MARK_WITHIN, futures::future::try_join_all(writes)).await;
         // A node that was evicted or has a hung disk must still give a backup.
@@ -292,8 +290,7 @@ impl Keyring {
     async fn keys_in_use(&self) -> Result<BTreeSet<String>, SecretError> {
         let mut ids = BTreeSet::new();
         for kind in FileKind::ALL {
-            let rows = self.mesh.rows_with(rows::table(kind), rows::RECORDS, true).await?;
-            ids.extend(rows.iter().filter_map(Record::parse).flat_map(|record| record.keys));
+            ids.extend(rows::records(kind).values(&self.mesh).await?.into_iter().flat_map(|record| record.keys));
         }
         Ok(ids)
     }

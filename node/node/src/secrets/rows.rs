@@ -1,10 +1,11 @@
-//! The rows of the tables `secret` and `config`. The module does no I/O.
+//! The rows of the tables `secret` and `config`.
 //!
 //! The row `name/NAME` holds a [`Record`]. The rows `data/NAME/VERSION/INDEX` hold one encrypted
 //! version, split into parts because a value can be larger than a row. They never change and can be
 //! read without the record, so a version stays usable if its record loses a write conflict.
 
-use p2p::table::{Key, Row, Table};
+use base::tables::{self, Format, Ids, Owner, Table, require};
+use p2p::table::Row;
 use serde::{Deserialize, Serialize};
 use service::FileKind;
 use service::stack::FileVersion;
@@ -12,12 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Format version of records and parts.
 pub(super) const FORMAT: u8 = 1;
-/// The common prefix of the keys of all records.
-pub(super) const RECORDS: &str = "name/";
-/// The common prefix of the keys of all parts.
-pub(super) const PARTS: &str = "data/";
-/// The common prefix of the rows `kept/ID`, each of which marks a key that a backup lacks.
-pub(super) const KEPT: &str = "kept/";
+/// The marks of the keys that a backup lacks, by the id of the key.
+pub(super) static KEPT: tables::Record<Vec<u8>> = bytes_in(Table::SECRET, "kept/");
 pub(super) const KEPT_BODY: &[u8] = br#"{"v":1}"#;
 /// Maximum number of encrypted bytes in one row, well below the table's limit of 256 KiB.
 const PART_BYTES: usize = 192 * 1024;
@@ -77,29 +74,42 @@ impl Record {
     /// Parses a row. Returns `None` if it is malformed or has a newer format, or if the record's
     /// name does not match the row's key.
     pub(crate) fn parse(row: &Row) -> Option<Self> {
-        let record: Self = row.body.parse().ok()?;
-        (record.v == FORMAT && row.key.id.strip_prefix(RECORDS) == Some(&record.name)).then_some(record)
+        FileKind::ALL.into_iter().find_map(|kind| records(kind).parse(row).ok())
     }
 }
 
-pub(super) fn table(kind: FileKind) -> Table {
+const fn records_in(table: Table) -> tables::Record<Record> {
+    tables::Record {
+        table,
+        ids: Ids::Below("name/"),
+        format: Format::JSON,
+        check: |id, record| require(record.v == FORMAT && record.name == id, "it has another version or name"),
+        owner: Owner::User,
+    }
+}
+
+const fn bytes_in(table: Table, prefix: &'static str) -> tables::Record<Vec<u8>> {
+    tables::Record { table, ids: Ids::Below(prefix), format: Format::BYTES, check: |_, _| Ok(()), owner: Owner::Mesh }
+}
+
+/// Returns the records of one kind, by name. They include the internal ones.
+pub(super) fn records(kind: FileKind) -> &'static tables::Record<Record> {
     match kind {
-        FileKind::Secret => Table::SECRET,
-        FileKind::Config => Table::CONFIG,
+        FileKind::Secret => &const { records_in(Table::SECRET) },
+        FileKind::Config => &const { records_in(Table::CONFIG) },
     }
 }
 
-pub(super) fn record_key(kind: FileKind, name: &str) -> Key {
-    Key::global(table(kind), format!("{RECORDS}{name}"))
+/// Returns the parts of one kind, by [`part_id`].
+pub(super) fn parts(kind: FileKind) -> &'static tables::Record<Vec<u8>> {
+    match kind {
+        FileKind::Secret => &const { bytes_in(Table::SECRET, "data/") },
+        FileKind::Config => &const { bytes_in(Table::CONFIG, "data/") },
+    }
 }
 
-/// Returns the common prefix of the keys of all parts of all versions of `name`.
-pub(super) fn parts_prefix(name: &str) -> String {
-    format!("{PARTS}{name}/")
-}
-
-pub(super) fn part_key(kind: FileKind, name: &str, version: &str, index: usize) -> Key {
-    Key::global(table(kind), format!("{}{version}/{index}", parts_prefix(name)))
+pub(super) fn part_id(name: &str, version: &str, index: usize) -> String {
+    format!("{name}/{version}/{index}")
 }
 
 /// Returns the associated data for encryption. It keeps a ciphertext from being accepted under
@@ -128,14 +138,14 @@ pub(super) fn parse_part(body: &[u8]) -> Option<(usize, &[u8])> {
     }
 }
 
-/// Returns the version to which the part with this key belongs.
-pub(super) fn version_of(part: &Key) -> Option<&str> {
-    part.id.split('/').nth(2)
+/// Returns the version to which the part with this id belongs.
+pub(super) fn version_of(part: &str) -> Option<&str> {
+    part.split('/').nth(1)
 }
 
-/// Returns true if the part with this key may be deleted: its version is old enough and not in
+/// Returns true if the part with this id may be deleted: its version is old enough and not in
 /// `needed`.
-pub(super) fn is_obsolete(part: &Key, needed: &BTreeSet<String>, now_ms: u64) -> bool {
+pub(super) fn is_obsolete(part: &str, needed: &BTreeSet<String>, now_ms: u64) -> bool {
     let Some(version) = version_of(part) else { return false };
     let created_ms = version.get(..TIME_DIGITS).and_then(|digits| u64::from_str_radix(digits, 16).ok());
     !needed.contains(version) && created_ms.is_some_and(|created_ms| created_ms + KEEP_MS <= now_ms)
@@ -159,7 +169,7 @@ mod tests {
     #[test]
     fn only_old_versions_that_nothing_needs_are_obsolete() {
         let version = version_id(5_000, 7);
-        let part = part_key(FileKind::Secret, "a", &version, 0);
+        let part = part_id("a", &version, 0);
         assert!(is_obsolete(&part, &BTreeSet::new(), 5_000 + KEEP_MS));
         assert!(!is_obsolete(&part, &BTreeSet::new(), 4_999 + KEEP_MS));
         assert!(!is_obsolete(&part, &BTreeSet::from([version]), u64::MAX));

@@ -18,7 +18,7 @@ impl Node {
         let config =
             Config { dir: folder.path().to_owned(), name: name.to_owned(), listen, intent, ..Config::default() };
         let secrets = Secrets::start(&Mesh::start(config).await.unwrap(), folder.path()).await.unwrap();
-        tokio::spawn(secrets.clone().fetch_keys());
+        tokio::spawn(base::controller::Controllers::default().drive(secrets.key_fetcher()));
         Self { secrets, folder }
     }
 
@@ -125,7 +125,7 @@ async fn pruning_keeps_needed_versions_and_a_stale_write_leaves_no_rows() {
     };
     let (new, _) = node.secrets.write(&edit, &Actor::default()).await.unwrap();
     assert!(node.secrets.write(&edit, &Actor::default()).await.is_err());
-    assert_eq!(node.secrets.part_keys(KIND, "a").await.unwrap().len(), 2);
+    assert_eq!(node.secrets.part_ids(KIND, "a").await.unwrap().len(), 2);
     node.secrets.prune(KIND, "a", &BTreeSet::from([new.version.clone()]), u64::MAX).await;
     assert!(matches!(node.value(&old).await, Err(SecretError::NoVersion { .. })));
     assert_eq!(node.value(&new).await.unwrap(), b"2");
@@ -165,7 +165,7 @@ async fn an_internal_secret_is_hidden_from_users_and_cannot_be_mounted() {
 async fn a_record_whose_version_was_deleted_is_refused() {
     let node = Node::start("n1", Intent::ResumeOrCreate).await;
     let file = node.create("key", b"value").await.state(KIND).file;
-    let row = node.secrets.mesh.get(rows::record_key(KIND, "key")).await.unwrap().unwrap();
+    let row = node.secrets.mesh.get(rows::records(KIND).key("key")).await.unwrap().unwrap();
     assert_eq!(node.secrets.version_in(&row).await.unwrap().as_ref(), Some(&file));
     node.secrets.delete_version(&file).await;
     assert!(matches!(node.secrets.version_in(&row).await, Err(SecretError::NoVersion { .. })));
