@@ -54,9 +54,7 @@ pub(crate) async fn start(
         me: node.me.clone(),
         pushes: Arc::clone(&pushes),
     };
-    node.defer("mirror", mirror::follow(context));
-    node.symptoms
-        .add_async(&node.mesh, |mesh| async move { mirror::health::symptoms(&mesh).await.unwrap_or_default() });
+    node.control(mirror::Runner::new(context));
     Ok(pushes)
 }
 

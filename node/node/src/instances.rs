@@ -38,7 +38,6 @@ pub(crate) async fn start(
     exec::serve(&node.mesh, exec::Service::instances(&worker), &mut node.tasks).await?;
     exec::serve(&node.mesh, exec::Service::terminals(&worker), &mut node.tasks).await?;
     node.tasks.spawn("container watcher", worker.clone().watch());
-    node.defer("image copies", image_copies::copy(node.handle.clone(), worker.clone(), node.me.clone()));
-    node.defer("image protection", image_copies::protect(node.handle.clone(), worker.clone()));
+    image_copies::start(node, &worker);
     Ok(worker)
 }

@@ -3,7 +3,7 @@
 //!
 //! [`scheduler::mirror`] decides when this node should run a policy. The engine copies the images.
 
-pub(super) mod health;
+mod health;
 mod ledger;
 pub(crate) mod logins;
 
@@ -12,17 +12,20 @@ use crate::host::traits::{Images, MirrorRun};
 use crate::journal::{self, Subject};
 use crate::secrets::Secrets;
 use crate::{Clock, Handle, blocking};
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::tables::{Format, Ids, Owner, Record, Table, owned_id, require, split_owned_id};
 use image::remote::config::Loopback;
 use p2p::Mesh;
-use p2p::table::{Body, Key, Table};
+use p2p::mesh::Error;
 use scheduler::core::Core;
-use scheduler::mirror::{Policy, REPORT_INTERVAL_MS, Report, Seen, State, pause, runs_on_push, turn};
+use scheduler::mirror::{Policy, REPORT_INTERVAL_MS, Report, Seen, State, VERSION, pause, runs_on_push, turn};
 use service::{Ms, Node, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
+use tokio::task::AbortHandle;
 
 /// Interval for checking whether any mirror is due to run.
 const POLL_EVERY: Duration = Duration::from_secs(1);
@@ -35,6 +38,25 @@ const PUBLISH_AFTER: Duration = Duration::from_secs(2);
 
 /// Maximum number of repositories with a pending push notification.
 const PUSHES_MAX: usize = 256;
+
+/// The mirror policies, by name.
+pub(crate) static POLICIES: Record<Policy> = Record {
+    table: Table::MIRROR_POLICY,
+    ids: Ids::All,
+    format: Format::JSON,
+    check: |id, policy| {
+        require((1..=VERSION).contains(&policy.v) && policy.name == id, "it has another version or name")
+    },
+    owner: Owner::User,
+};
+/// The status of each node's last run, by `NODE/POLICY-ID`.
+static STATES: Record<State> = Record {
+    table: Table::MIRROR_STATE,
+    ids: Ids::All,
+    format: Format::JSON,
+    check: |_, _| Ok(()),
+    owner: Owner::Node,
+};
 
 /// Push notifications from registries that have not been handled yet.
 #[derive(Debug)]
@@ -63,10 +85,7 @@ impl Pushes {
     }
 }
 
-/// The mirror jobs running on this node, by policy id. Setting a job's flag cancels it.
-type Running = BTreeMap<String, Arc<AtomicBool>>;
-
-/// The node components used by [`follow`], the task that runs image mirrors.
+/// The node components that mirrors use.
 #[derive(Clone)]
 pub(crate) struct Context {
     pub(crate) mesh: Mesh,
@@ -81,128 +100,119 @@ pub(crate) struct Context {
     pub(crate) pushes: Arc<Pushes>,
 }
 
-/// Runs each mirror policy whenever it is this node's turn, until the node stops.
-pub(crate) async fn follow(context: Context) {
-    let Ok(mut changes) = context.mesh.watch(Table::MIRROR_POLICY).await else { return };
-    let mut since: BTreeMap<String, Ms> = BTreeMap::new();
-    let mut seen: BTreeMap<(NodeId, String), Seen> = BTreeMap::new();
-    let running: Arc<Mutex<Running>> = Arc::default();
-    let permits = Arc::new(Semaphore::new(RUNS_MAX));
-    let mut pushed = context.pushes.count.subscribe();
-    // The ids of mirror policies that should run early because an image was pushed to their source
-    // repository.
-    let mut triggered: BTreeSet<String> = BTreeSet::new();
-    loop {
-        pushed.mark_unchanged();
-        let repositories = context.pushes.take();
-        let Some(policies) = policies(&context.mesh).await else { return };
-        context.images.use_mirrors(&context.site, &policies);
-        let now = context.clock.now();
-        since.retain(|id, _| policies.iter().any(|policy| policy.id == *id));
-        let Some(states) = read_states(&context.mesh).await else { return };
-        let news = |policy: &&Policy| repositories.iter().any(|repository| policy.reads(repository));
-        triggered.extend(policies.iter().filter(news).map(|policy| policy.id.clone()));
-        triggered.retain(|id| policies.iter().any(|policy| policy.id == *id));
-        note_changes(&mut seen, states, now);
-        end_unwanted(&policies, &running);
-        forget(&context, &policies, &seen, &running).await;
+/// Runs each mirror policy whenever it is this node's turn. Its maps are keyed by policy id.
+pub(super) struct Runner {
+    context: Context,
+    permits: Arc<Semaphore>,
+    /// The time at which this node learned of each policy.
+    since: BTreeMap<String, Ms>,
+    seen: BTreeMap<(NodeId, String), Seen>,
+    /// The jobs on this node. Setting a job's flag cancels it.
+    running: BTreeMap<String, (AbortHandle, Arc<AtomicBool>)>,
+    /// The policies that should run early, because an image was pushed to their source.
+    triggered: BTreeSet<String>,
+}
+
+impl Controller for Runner {
+    const NAME: &'static str = "mirror";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    const NEEDS: Stage = Stage::Starting;
+
+    fn wakes(&mut self) -> Wakes {
+        Wakes::default().on_record(&self.context.mesh, &POLICIES).on(self.context.pushes.count.subscribe())
+    }
+
+    async fn reconcile(&mut self, turn: &Turn) -> Result<Next, Failure> {
+        // This comes before the read, so that the states include the result of each ended job.
+        self.running.retain(|_, (task, _)| !task.is_finished());
+        let Context { mesh, images, site, clock, pushes, .. } = &self.context;
+        let repositories = pushes.take();
+        let policies = POLICIES.values(mesh).await?;
+        images.use_mirrors(site, &policies);
+        let states = read_states(mesh).await?;
+        turn.report(health::symptoms(mesh, &policies, &states).await?);
+        let now = clock.now();
+        note_changes(&mut self.seen, states, now);
+        self.forget_removed(&policies);
         for policy in &policies {
-            let known = *since.entry(policy.id.clone()).or_insert(now);
-            let mut of_policy: BTreeMap<NodeId, Seen> = seen
-                .iter()
-                .filter(|((_, id), _)| *id == policy.id)
-                .map(|((node, _), seen)| (node.clone(), seen.clone()))
-                .collect();
-            let me = context.me.clone();
-            let of = policy.clone();
-            let is_triggered = triggered.contains(&policy.id);
-            let own = of_policy.get(&context.me).map(|seen| seen.state.clone());
-            let query = move |core: &Core, _| {
-                of_policy.retain(|node, _| core.is_trusted(node));
-                // Compute when this node should run the mirror job. It runs at once if an image was
-                // just pushed and this node is responsible for the job. Otherwise it follows the
-                // schedule. A node whose table may be outdated runs nothing, because the policy
-                // may be gone, or another node may be running the job.
-                let places = |node: &&Node| core.is_trusted(&node.id);
-                if is_triggered && core.is_current() && runs_on_push(&of, &me, core.nodes().filter(places), &of_policy)
-                {
-                    return Some(0);
-                }
-                core.is_current().then(|| turn(&of, &me, core.nodes().filter(places), &of_policy, known)).flatten()
-            };
-            let Some(due) = context.handle.query(query).await else { return };
+            if repositories.iter().any(|repository| policy.reads(repository)) {
+                self.triggered.insert(policy.id.clone());
+            }
+            self.start_if_due(policy, now).await;
+        }
+        // The status of a removed policy must still be deleted.
+        let has_state = self.seen.keys().any(|(node, _)| *node == self.context.me);
+        let is_idle = policies.is_empty() && !has_state && self.running.is_empty();
+        Ok(if is_idle { Next::OnWake } else { Next::Within(POLL_EVERY) })
+    }
+}
+
+impl Runner {
+    pub(super) fn new(context: Context) -> Self {
+        let (since, seen, running, triggered) = Default::default();
+        Self { context, permits: Arc::new(Semaphore::new(RUNS_MAX)), since, seen, running, triggered }
+    }
+
+    async fn start_if_due(&mut self, policy: &Policy, now: Ms) {
+        let known = *self.since.entry(policy.id.clone()).or_insert(now);
+        let states = self.seen.iter().filter(|((_, id), _)| *id == policy.id);
+        let mut of_policy: BTreeMap<NodeId, Seen> =
+            states.map(|((node, _), seen)| (node.clone(), seen.clone())).collect();
+        let me = self.context.me.clone();
+        let of = policy.clone();
+        let is_triggered = self.triggered.contains(&policy.id);
+        let own = of_policy.get(&me).map(|seen| seen.state.clone()).unwrap_or_default();
+        let query = move |core: &Core, _| {
+            of_policy.retain(|node, _| core.is_trusted(node));
+            // Compute when this node should run the mirror job. It runs at once if an image was
+            // just pushed and this node is responsible for the job. Otherwise it follows the
+            // schedule. A node whose table may be outdated runs nothing, because the policy
+            // may be gone, or another node may be running the job.
+            let places = |node: &&Node| core.is_trusted(&node.id);
+            if is_triggered && core.is_current() && runs_on_push(&of, &me, core.nodes().filter(places), &of_policy) {
+                return Some(0);
+            }
+            core.is_current().then(|| turn(&of, &me, core.nodes().filter(places), &of_policy, known)).flatten()
+        };
+        let Some(due) = self.context.handle.query(query).await.flatten() else { return };
+        let starts = due <= now && !self.running.contains_key(&policy.id);
+        // Forget the push notification if the mirror job starts now, or if another node is
+        // responsible for it. Keep it while the job is still running on any node, because that
+        // run may have missed the push, and while this node has no turn, as during its startup.
+        if starts || due != 0 {
+            self.triggered.remove(&policy.id);
+        }
+        if starts {
             let unwanted = Arc::new(AtomicBool::new(false));
-            let free = {
-                let mut running = running.lock().expect("the lock is not poisoned");
-                let free = due.is_some_and(|at| at <= now) && !running.contains_key(&policy.id);
-                if free {
-                    running.insert(policy.id.clone(), Arc::clone(&unwanted));
-                }
-                free
-            };
-            // Forget the push notification if the mirror job starts now, or if another node is
-            // responsible for it. Keep it while the job is still running on any node, because that
-            // run may have missed the push, and while this node has no turn, as during its startup.
-            if free || due.is_some_and(|at| at != 0) {
-                triggered.remove(&policy.id);
-            }
-            if free {
-                let context = context.clone();
-                let policy = policy.clone();
-                let running = Arc::clone(&running);
-                let permits = Arc::clone(&permits);
-                let tasks = context.handle.tasks.clone();
-                tasks.spawn("mirror run", async move {
-                    run(&context, &policy, own.unwrap_or_default(), &permits, &unwanted).await;
-                    running.lock().expect("the lock is not poisoned").remove(&policy.id);
-                });
-            }
+            let job = run(self.context.clone(), policy.clone(), own, Arc::clone(&self.permits), Arc::clone(&unwanted));
+            self.running.insert(policy.id.clone(), (self.context.handle.tasks.spawn("mirror run", job), unwanted));
         }
-        // Stop polling and sleep until a mirror policy is added, but only if there is nothing to
-        // do: no policies, no running jobs, and no status records of removed policies that this
-        // node must delete.
-        let has_state = seen.keys().any(|(node, _)| *node == context.me);
-        if policies.is_empty() && !has_state && running.lock().expect("the lock is not poisoned").is_empty() {
-            if changes.recv().await.is_none() {
-                return;
-            }
-        } else {
-            tokio::select! {
-                change = changes.recv() => if change.is_none() { return },
-                _ = pushed.changed() => {}
-                () = tokio::time::sleep(POLL_EVERY) => {}
+    }
+
+    /// Cancels the jobs of removed policies, and then deletes their status and their ledgers.
+    fn forget_removed(&mut self, policies: &[Policy]) {
+        let exists = |id: &String| policies.iter().any(|policy| policy.id == *id);
+        self.since.retain(|id, _| exists(id));
+        self.triggered.retain(exists);
+        for (_, (_, unwanted)) in self.running.iter().filter(|(id, _)| !exists(id)) {
+            unwanted.store(true, Ordering::Relaxed);
+        }
+        for (node, id) in self.seen.keys() {
+            if *node == self.context.me && !exists(id) && !self.running.contains_key(id) {
+                let mesh = self.context.mesh.clone();
+                let deletion = STATES.delete(&owned_id(node, id));
+                let ledger = ledger::Rows::new(&mesh, id);
+                let forget = async move { drop(futures::join!(deletion.apply(&mesh), ledger.clear())) };
+                self.context.handle.tasks.spawn("mirror state", forget);
             }
         }
     }
 }
 
-/// Reads all valid mirror policies from the replicated table, and flags invalid entries as
-/// quarantined. Returns `None` if the node is shutting down.
-pub(crate) async fn policies(mesh: &Mesh) -> Option<Vec<Policy>> {
-    let mut policies = Vec::new();
-    for row in mesh.rows_with(Table::MIRROR_POLICY, "", true).await.ok()?.into_iter().filter(|row| !row.deleted) {
-        match row.body.parse::<Policy>() {
-            Ok(policy) if (1..=scheduler::mirror::VERSION).contains(&policy.v) && policy.name == row.key.id => {
-                policies.push(policy)
-            }
-            Ok(policy) => {
-                let reason = format!("the row of {} names {} and has version {}", row.key.id, policy.name, policy.v);
-                let _ = mesh.quarantine(row.key, reason).await;
-            }
-            Err(error) => {
-                let _ = mesh.quarantine(row.key, error.to_string()).await;
-            }
-        }
-    }
-    Some(policies)
-}
-
-/// Returns the mirror status records that the nodes have published, or `None` if this node is
-/// shutting down.
-pub(crate) async fn read_states(mesh: &Mesh) -> Option<Vec<(NodeId, State)>> {
-    let rows = mesh.rows_with(Table::MIRROR_STATE, "", true).await.ok()?;
-    let live = rows.into_iter().filter(|row| !row.deleted);
-    Some(live.filter_map(|row| Some((NodeId::new(row.key.owner()?), row.body.parse::<State>().ok()?))).collect())
+/// Returns the mirror status records that the nodes have published.
+pub(crate) async fn read_states(mesh: &Mesh) -> Result<Vec<(NodeId, State)>, Error> {
+    let states = STATES.list(mesh).await?.into_iter();
+    Ok(states.filter_map(|(id, state)| Some((NodeId::new(split_owned_id(&id)?.0), state))).collect())
 }
 
 /// Updates `seen` with the current mirror status records. New and changed records get the local
@@ -219,38 +229,6 @@ fn note_changes(seen: &mut BTreeMap<(NodeId, String), Seen>, states: Vec<(NodeId
     seen.retain(|key, _| present.contains(key));
 }
 
-/// Cancels running mirror jobs whose policy has been removed.
-fn end_unwanted(policies: &[Policy], running: &Mutex<Running>) {
-    for (id, unwanted) in running.lock().expect("the lock is not poisoned").iter() {
-        if !policies.iter().any(|policy| policy.id == *id) {
-            unwanted.store(true, Ordering::Relaxed);
-        }
-    }
-}
-
-/// Deletes this node's status records of policies that no longer exist, and their ledgers.
-async fn forget(
-    context: &Context,
-    policies: &[Policy],
-    seen: &BTreeMap<(NodeId, String), Seen>,
-    running: &Mutex<Running>,
-) {
-    let is_gone = |id: &String| {
-        !policies.iter().any(|policy| policy.id == *id)
-            && !running.lock().expect("the lock is not poisoned").contains_key(id)
-    };
-    let gone: Vec<String> =
-        seen.keys().filter(|(node, id)| *node == context.me && is_gone(id)).map(|(_, id)| id.clone()).collect();
-    for id in gone {
-        let key = Key::owned(Table::MIRROR_STATE, context.me.parse().expect("the mesh's own id"), &id);
-        let mesh = context.mesh.clone();
-        context.handle.tasks.spawn("mirror state", async move {
-            let ledger = ledger::Rows::new(&mesh, &id);
-            let _ = futures::join!(mesh.delete(key, None), ledger.clear());
-        });
-    }
-}
-
 /// Copies the images of a policy, until `unwanted` is set.
 async fn copy(context: &Context, policy: Policy, unwanted: Arc<AtomicBool>) -> Result<Report, HostError> {
     let logins = logins::read(&context.secrets, &policy).await.map_err(HostError::of)?;
@@ -265,7 +243,7 @@ async fn copy(context: &Context, policy: Policy, unwanted: Arc<AtomicBool>) -> R
 }
 
 /// Runs a policy once and publishes the result.
-async fn run(context: &Context, policy: &Policy, before: State, permits: &Semaphore, unwanted: &Arc<AtomicBool>) {
+async fn run(context: Context, policy: Policy, before: State, permits: Arc<Semaphore>, unwanted: Arc<AtomicBool>) {
     let mut pushed = context.pushes.count.subscribe();
     let permit = permits.acquire().await;
     let ended = || unwanted.load(Ordering::Relaxed);
@@ -288,17 +266,17 @@ async fn run(context: &Context, policy: &Policy, before: State, permits: &Semaph
         error: before.error.clone(),
         ..State::default()
     };
-    let mut work = std::pin::pin!(copy(context, policy.clone(), Arc::clone(unwanted)));
+    let mut work = std::pin::pin!(copy(&context, policy.clone(), Arc::clone(&unwanted)));
     let done = tokio::select! {
         done = &mut work => done,
         () = tokio::time::sleep(PUBLISH_AFTER) => {
-            publish(context, &state).await;
+            publish(&context, &state).await;
             work.await
         }
     };
     drop(permit);
     if ended() {
-        let Policy { name, from, to, .. } = policy;
+        let Policy { name, from, to, .. } = &policy;
         journal::note(
             "mirror",
             Subject::Mirror(name),
@@ -328,7 +306,7 @@ async fn run(context: &Context, policy: &Policy, before: State, permits: &Semaph
     }
     let news = has_changed || state.error != before.error || state.report.reasons != before.report.reasons;
     if state.report.copied > 0 {
-        let Policy { from, to, .. } = policy;
+        let Policy { from, to, .. } = &policy;
         let tags = if state.report.copied == 1 { "tag" } else { "tags" };
         let text = format!("{} {tags}, {} bytes from {from} to {to}", state.report.copied, state.report.bytes);
         journal::note("mirror", Subject::Mirror(&policy.name), &text);
@@ -340,28 +318,21 @@ async fn run(context: &Context, policy: &Policy, before: State, permits: &Semaph
     // assume that this node has stopped running the mirror, and take over.
     let old = before.running || before.v == 0 || state.ended_ms.saturating_sub(before.ended_ms) >= REPORT_INTERVAL_MS;
     if news || old || state.ended_ms.saturating_sub(state.began_ms) >= 2_000 {
-        publish(context, &state).await;
+        publish(&context, &state).await;
     }
     // Wait before marking the mirror job as finished. Its next run is scheduled from the last
     // published status. If this run published none, the job would otherwise be due again at once
     // and run in a busy loop.
-    let pause = pause(policy, &state).min(REPORT_INTERVAL_MS);
+    let pause = pause(&policy, &state).min(REPORT_INTERVAL_MS);
     tokio::select! {
         () = tokio::time::sleep(Duration::from_millis(pause)) => {}
         _ = pushed.changed() => {}
     }
 }
 
+/// Queues the write of a status, and does not wait for its replication.
 async fn publish(context: &Context, state: &State) {
-    let key = Key::owned(Table::MIRROR_STATE, context.me.parse().expect("the mesh's own id"), &state.policy_id);
-    let body = Body::json(state).expect("the value serializes to JSON");
-    let mesh = context.mesh.clone();
-    let mut put = Box::pin(async move { mesh.put(key, body).await });
-    // Poll the write of the mirror's status once, so that it is queued now. If it does not finish
-    // at once, let a background task wait for its replication.
-    if futures::poll!(&mut put).is_pending() {
-        context.handle.tasks.spawn("mirror state", async move { drop(put.await) });
-    }
+    drop(STATES.put(&owned_id(&context.me, &state.policy_id), state).begin(&context.mesh).await);
 }
 
 #[cfg(test)]
@@ -369,6 +340,7 @@ mod tests {
     use super::*;
     use crate::Input;
     use crate::host::idle::Idle;
+    use base::controller::Controllers;
     use p2p::supervisor::Spawner;
     use scheduler::core::{Config, Event};
     use service::{NodeFacts, NodeLiveness};
@@ -431,17 +403,15 @@ mod tests {
             every_ms: 3_600_000,
             ..Policy::default()
         };
-        let key = Key::global(Table::MIRROR_POLICY, "web");
-        context.mesh.put(key, Body::json(&policy).unwrap()).await.unwrap();
+        POLICIES.put("web", &policy).apply(&context.mesh).await.unwrap();
         // The status of an earlier run puts the next scheduled run an hour ahead.
         let state = State { v: 1, policy_id: policy.id, ..State::default() };
-        let key = Key::owned(Table::MIRROR_STATE, context.me.parse().unwrap(), &state.policy_id);
-        context.mesh.put(key, Body::json(&state).unwrap()).await.unwrap();
+        publish(&context, &state).await;
         context.pushes.notify("shop/web");
-        tokio::spawn(follow(context.clone()));
+        tokio::spawn(Controllers::default().drive(Runner::new(context.clone())));
         eventually(|| idle.copying.load(Ordering::SeqCst) == 1).await;
         // The runtime cannot shut down until the copy has ended.
-        context.mesh.delete(Key::global(Table::MIRROR_POLICY, "web"), None).await.unwrap();
+        POLICIES.delete("web").apply(&context.mesh).await.unwrap();
         eventually(|| idle.copying.load(Ordering::SeqCst) == 0).await;
     }
 
@@ -450,13 +420,12 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let (context, idle) = starting_node(folder.path()).await;
         let mesh = context.mesh.clone();
-        tokio::spawn(follow(context));
+        tokio::spawn(Controllers::default().drive(Runner::new(context)));
         let policy = Policy { v: 1, id: "p".to_owned(), name: "web".to_owned(), every_ms: 1_000, ..Policy::default() };
-        let key = Key::global(Table::MIRROR_POLICY, "web");
-        mesh.put(key.clone(), Body::json(&policy).unwrap()).await.unwrap();
+        POLICIES.put("web", &policy).apply(&mesh).await.unwrap();
         let copying = || idle.copying.load(Ordering::SeqCst);
         eventually(|| copying() == 1).await;
-        mesh.delete(key, None).await.unwrap();
+        POLICIES.delete("web").apply(&mesh).await.unwrap();
         eventually(|| copying() == 0).await;
     }
 

@@ -2,7 +2,9 @@
 
 use super::worker::Worker;
 use crate::journal::{self, Subject};
+use crate::startup::Startup;
 use crate::{Handle, blocking};
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
 use scheduler::core::Core;
 use serve::limiter::Party;
 use service::NodeId;
@@ -11,8 +13,10 @@ use std::time::{Duration, Instant};
 use tokio::task::AbortHandle;
 use tracing::{debug, info};
 
-/// The interval between two checks.
+/// The shortest interval between two searches, which read all services.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
+/// The delay with which the image of a new service is protected.
+const PROTECT_AFTER: Duration = Duration::from_secs(1);
 /// The delay of the first node, in which the nodes that run the service announce their own copies.
 const FIRST_DELAY: Duration = Duration::from_secs(6);
 /// The time that a node gives each node before it to make the copy.
@@ -20,43 +24,47 @@ const PATIENCE_MS: u64 = 60_000;
 /// The pause between two attempts of one node.
 const RETRY_AFTER: Duration = Duration::from_secs(120);
 
-/// A value that is derived from the scheduler's state, and that state's version.
-#[derive(Default)]
-struct Derived<T> {
-    value: T,
-    version: Option<u64>,
+/// Starts copying and protecting the images of services.
+pub(super) fn start(node: &mut Startup, worker: &Worker) {
+    node.control(Copier {
+        handle: node.handle.clone(),
+        worker: worker.clone(),
+        me: node.me.clone(),
+        waiting_since: BTreeMap::new(),
+        running: BTreeMap::new(),
+    });
+    node.control(Protector { handle: node.handle.clone(), worker: worker.clone(), stored: None });
 }
 
-impl<T: Send + 'static> Derived<T> {
-    /// Derives the value again if the state has changed. Returns `None` if the node stops.
-    async fn update(&mut self, handle: &Handle, derive: fn(&Core) -> T) -> Option<()> {
-        let seen = self.version;
-        let query = move |core: &Core, _| {
-            let version = Some(core.version());
-            (core.ready() && version != seen).then(|| Self { value: derive(core), version })
-        };
-        if let Some(new) = handle.query(query).await? {
-            *self = new;
-        }
-        Some(())
+/// Fetches the images that only one other node has. Each party has one fetch at a time.
+struct Copier {
+    handle: Handle,
+    worker: Worker,
+    me: NodeId,
+    waiting_since: BTreeMap<String, Instant>,
+    running: BTreeMap<Party, (String, AbortHandle)>,
+}
+
+impl Controller for Copier {
+    const NAME: &'static str = "image copies";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    const NEEDS: Stage = Stage::Starting;
+
+    fn wakes(&mut self) -> Wakes {
+        Wakes::default().on(self.handle.version.subscribe()).batched(CHECK_EVERY)
     }
-}
 
-/// Fetches the images that only one other node has, until the node stops. Each party has one
-/// fetch at a time.
-pub(crate) async fn copy(handle: Handle, worker: Worker, me: NodeId) {
-    let mut waiting_since: BTreeMap<String, Instant> = BTreeMap::new();
-    let mut running: BTreeMap<Party, (String, AbortHandle)> = BTreeMap::new();
-    let mut ranks = Derived::default();
-    while ranks.update(&handle, Core::images_to_copy).await.is_some() {
-        let ranks = &ranks.value;
+    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+        let Self { handle, worker, me, waiting_since, running } = self;
+        let ranks = handle.query(|core, _| core.ready().then(|| core.images_to_copy())).await.flatten();
+        let Some(ranks) = ranks else { return Ok(Next::After(CHECK_EVERY)) };
         let now = Instant::now();
         waiting_since.retain(|image, _| ranks.contains_key(image));
         for (image, _) in running.values() {
             waiting_since.insert(image.clone(), now + RETRY_AFTER);
         }
         running.retain(|_, (_, task)| !task.is_finished());
-        for (image, rank) in ranks {
+        for (image, rank) in &ranks {
             let since = *waiting_since.entry(image.clone()).or_insert(now);
             if now >= since + FIRST_DELAY + Duration::from_millis(rank.turn_at(0, PATIENCE_MS)) {
                 let party = worker.party_of_image(image).await;
@@ -66,7 +74,7 @@ pub(crate) async fn copy(handle: Handle, worker: Worker, me: NodeId) {
                 });
             }
         }
-        tokio::time::sleep(CHECK_EVERY).await;
+        Ok(if waiting_since.is_empty() { Next::OnWake } else { Next::After(CHECK_EVERY) })
     }
 }
 
@@ -79,22 +87,35 @@ async fn copy_one(worker: Worker, image: String, me: NodeId) {
     }
 }
 
-/// Gives the engine the list of the services' images whenever it changes, until the node stops.
-pub(crate) async fn protect(handle: Handle, worker: Worker) {
-    let list = |core: &Core| -> Option<BTreeSet<String>> {
-        let images: BTreeSet<&String> = core.services().map(|(row, _)| &row.spec.template.container.image).collect();
-        Some(images.into_iter().cloned().collect())
-    };
-    let mut images = Derived::default();
-    let mut stored = None;
-    while images.update(&handle, list).await.is_some() {
-        if let Some(images) = images.value.as_ref().filter(|images| stored.as_ref() != Some(*images)).cloned() {
-            let engine = worker.engine();
-            match blocking(move || engine.protect_images(&images).map(|()| images)).await {
-                Ok(images) => stored = Some(images),
-                Err(error) => debug!("failed to store the list of the services' images: {error}"),
-            }
+/// Gives the engine the list of the services' images whenever it changes.
+struct Protector {
+    handle: Handle,
+    worker: Worker,
+    stored: Option<BTreeSet<String>>,
+}
+
+impl Controller for Protector {
+    const NAME: &'static str = "image protection";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    const NEEDS: Stage = Stage::Starting;
+
+    fn wakes(&mut self) -> Wakes {
+        Wakes::default().on(self.handle.version.subscribe()).batched(PROTECT_AFTER)
+    }
+
+    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+        let list = |core: &Core, _| -> Option<BTreeSet<String>> {
+            let images: BTreeSet<&String> =
+                core.services().map(|(row, _)| &row.spec.template.container.image).collect();
+            core.ready().then(|| images.into_iter().cloned().collect())
+        };
+        let Some(images) = self.handle.query(list).await.flatten() else { return Ok(Next::After(CHECK_EVERY)) };
+        if self.stored.as_ref() != Some(&images) {
+            let engine = self.worker.engine();
+            let stored = blocking(move || engine.protect_images(&images).map(|()| images)).await;
+            // A failing disk has its own condition.
+            self.stored = stored.inspect_err(|error| debug!("failed to store the services' images: {error}")).ok();
         }
-        tokio::time::sleep(CHECK_EVERY).await;
+        Ok(if self.stored.is_some() { Next::OnWake } else { Next::After(CHECK_EVERY) })
     }
 }

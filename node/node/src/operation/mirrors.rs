@@ -4,11 +4,10 @@
 //! in a second table.
 
 use super::context::{Call, Context, Operation, durability_name};
-use crate::images::mirror::{logins, policies, read_states};
+use crate::images::mirror::{POLICIES, logins, read_states};
 use crate::instances::requests;
 use client::view::{Done, MirrorView};
 use client::{Problem, request};
-use p2p::table::{Body as RowBody, Key, Row, Table};
 use scheduler::core::Core;
 use scheduler::mirror::{Policy, VERSION, chain};
 use service::random::{Rng, mix};
@@ -34,18 +33,14 @@ impl Operation for request::MirrorAdd {
         policy.v = VERSION;
         policy.check().map_err(|reason| Problem::refused(format!("mirror {}: {reason}", policy.name)))?;
         let name = policy.name.clone();
-        let key = Key::global(Table::MIRROR_POLICY, &policy.name);
-        if context.mesh.get(key.clone()).await?.is_some() {
+        if POLICIES.exists(&context.mesh, &name).await? {
             return Err(Problem::conflict(format!("mirror {name} exists; `shoal image mirror rm {name}` removes it")));
         }
         admit(context, &policy).await?;
         let now = context.clock.unix_ms();
         policy.id = Rng::new(now ^ mix(&context.mesh.id().to_string(), &name)).id(now);
         policy.created_ms = now;
-        let body = RowBody::json(&policy).expect("the value serializes to JSON");
-        let wanted = key.clone();
-        let check = move |get: &dyn Fn(&Key) -> Option<Row>| get(&wanted).is_none();
-        let written = context.put_if(call, key, body, check).await?;
+        let written = context.write(call, POLICIES.put(&name, &policy).only_if(POLICIES.absent(&name))).await?;
         let durability = Some(durability_name(written.durability));
         Ok(MirrorView { policy, node_name: None, state: None, durability })
     }
@@ -54,8 +49,7 @@ impl Operation for request::MirrorAdd {
 impl Operation for request::MirrorRemove {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let name = find(context, &self.name).await?.policy.name;
-        let key = Key::global(Table::MIRROR_POLICY, &name);
-        let written = context.delete(call, key).await?;
+        let written = context.write(call, POLICIES.delete(&name)).await?;
         Ok(Done { subject: name, durability: Some(durability_name(written.durability)), count: None })
     }
 }
@@ -87,7 +81,7 @@ impl Operation for request::Pushed {
 async fn admit(context: &Context, policy: &Policy) -> Result<(), Problem> {
     let refused = |reason: String| Problem::refused(format!("mirror {}: {reason}", policy.name));
     logins::read(context.worker.secrets(), policy).await.map_err(|error| refused(error.to_string()))?;
-    let others = policies(&context.mesh).await.ok_or_else(Problem::ending)?;
+    let others = POLICIES.values(&context.mesh).await?;
     match chain::closes_loop(&others, policy) {
         Some(other) => Err(refused(format!(
             "the mirror {other} would copy its images back, and undo pushes and deletions; \
@@ -105,8 +99,8 @@ async fn find(context: &Context, name: &str) -> Result<MirrorView, Problem> {
 /// Returns every mirror policy with the status of its run in progress or, if there is none, of its
 /// most recent run.
 async fn views(context: &Context) -> Result<Vec<MirrorView>, Problem> {
-    let policies = policies(&context.mesh).await.ok_or_else(Problem::ending)?;
-    let states = read_states(&context.mesh).await.ok_or_else(Problem::ending)?;
+    let policies = POLICIES.values(&context.mesh).await?;
+    let states = read_states(&context.mesh).await?;
     let query = |core: &Core, _| -> BTreeMap<NodeId, (String, bool)> {
         core.nodes()
             .map(|node| (node.id.clone(), (node.name().to_owned(), node.liveness == NodeLiveness::Alive)))

@@ -72,8 +72,8 @@ pub(super) async fn gauges(process: &NodeProcess, certificates: &Certificates, n
         is_writer.then(|| (of_scheduler(core, now), project_ids(core)))
     };
     let (mut gauges, owners) = process.handle.query(query).await??;
-    let states = mirror::read_states(&process.mesh).await?;
-    for policy in mirror::policies(&process.mesh).await? {
+    let states = mirror::read_states(&process.mesh).await.ok()?;
+    for policy in mirror::POLICIES.values(&process.mesh).await.ok()? {
         let delay = mirror_delay(&policy, states.iter().map(|(_, state)| state), now.unsigned_abs());
         gauges.push(Gauge::new("shoal_mirror_delay_seconds", &[("mirror", &policy.name)], seconds(delay)));
     }

@@ -1,25 +1,24 @@
 //! Finds the mirrors that fail. The scheduler does not read their rows.
 
-use super::{policies, read_states};
 use crate::error::brief;
 use p2p::Mesh;
 use p2p::membership::Liveness;
+use p2p::mesh::Error;
 use scheduler::condition::report::Symptom;
 use scheduler::mirror::{Policy, State};
 use service::NodeId;
 use std::collections::BTreeSet;
 
-/// Returns the symptoms of all mirrors, or `None` if the node is shutting down.
-pub(crate) async fn symptoms(mesh: &Mesh) -> Option<Vec<Symptom>> {
-    let policies = policies(mesh).await?;
-    if policies.is_empty() {
-        return Some(Vec::new());
-    }
-    let states = read_states(mesh).await?;
-    let members = mesh.members().await.ok()?;
+/// Returns the symptoms of all mirrors.
+pub(super) async fn symptoms(
+    mesh: &Mesh,
+    policies: &[Policy],
+    states: &[(NodeId, State)],
+) -> Result<Vec<Symptom>, Error> {
+    let members = mesh.members().await?;
     let sites = members.iter().filter(|member| member.liveness == Liveness::Alive);
     let sites = sites.map(|member| member.site.as_str()).collect();
-    Some(policies.iter().filter_map(|policy| failing_mirror(policy, &states, &sites)).collect())
+    Ok(policies.iter().filter_map(|policy| failing_mirror(policy, states, &sites)).collect())
 }
 
 /// `sites` holds the sites that have a live node.

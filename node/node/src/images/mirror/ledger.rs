@@ -1,10 +1,19 @@
 //! Keeps a mirror's ledger in the table `mirror-ledger`, so that any node can run the mirror next.
 
+use base::tables::{Format, Ids, Owner, Record, Table};
 use futures::future::BoxFuture;
 use image::mirror::Ledger;
 use p2p::Mesh;
-use p2p::table::{Body, Key, Row, Table};
 use std::io;
+
+/// The mirror parses the rows itself, because it must not run without a damaged one.
+static LEDGERS: Record<Vec<u8>> = Record {
+    table: Table::MIRROR_LEDGER,
+    ids: Ids::All,
+    format: Format::BYTES,
+    check: |_, _| Ok(()),
+    owner: Owner::Mesh,
+};
 
 /// The rows of one policy. Their ids are `POLICY-ID/KEY`.
 pub(super) struct Rows {
@@ -17,15 +26,10 @@ impl Rows {
         Self { mesh: mesh.clone(), prefix: format!("{policy_id}/") }
     }
 
-    async fn rows(&self) -> io::Result<Vec<Row>> {
-        let rows = self.mesh.rows_with(Table::MIRROR_LEDGER, &self.prefix, true).await.map_err(io::Error::other)?;
-        Ok(rows.into_iter().filter(|row| !row.deleted).collect())
-    }
-
     /// Deletes all rows.
-    pub(super) async fn clear(&self) -> io::Result<()> {
-        for row in self.rows().await? {
-            self.mesh.delete(row.key, None).await.map_err(io::Error::other)?;
+    pub(super) async fn clear(&self) -> Result<(), p2p::mesh::Error> {
+        for (id, _) in LEDGERS.list_below(&self.mesh, &self.prefix).await? {
+            LEDGERS.delete(&id).apply(&self.mesh).await?;
         }
         Ok(())
     }
@@ -33,21 +37,14 @@ impl Rows {
 
 impl Ledger for Rows {
     fn load(&self) -> BoxFuture<'_, io::Result<Vec<Vec<u8>>>> {
-        let bytes = |row: Row| {
-            let record = row.body.parse::<serde_json::Value>().map_err(io::Error::other)?;
-            Ok(serde_json::to_vec(&record)?)
-        };
-        Box::pin(async move { self.rows().await?.into_iter().map(bytes).collect() })
+        Box::pin(async move {
+            let rows = LEDGERS.list_below(&self.mesh, &self.prefix).await.map_err(io::Error::other)?;
+            Ok(rows.into_iter().map(|(_, record)| record).collect())
+        })
     }
 
     fn save(&self, key: String, record: Option<Vec<u8>>) -> BoxFuture<'_, io::Result<()>> {
-        let key = Key::global(Table::MIRROR_LEDGER, format!("{}{key}", self.prefix));
-        Box::pin(async move {
-            let Some(record) = record else {
-                return self.mesh.delete(key, None).await.map(drop).map_err(io::Error::other);
-            };
-            let body = Body::json(&serde_json::from_slice::<serde_json::Value>(&record)?).map_err(io::Error::other)?;
-            self.mesh.put(key, body).await.map(drop).map_err(io::Error::other)
-        })
+        let write = LEDGERS.set(&format!("{}{key}", self.prefix), record.as_ref());
+        Box::pin(async move { write.apply(&self.mesh).await.map(drop).map_err(io::Error::other) })
     }
 }
