@@ -24,7 +24,6 @@ use fetches::{Fetches, ImageState};
 use kernel::sync::locked;
 use p2p::Mesh;
 use p2p::supervisor::{Spawner, Supervisor};
-use p2p::table::Table;
 use scheduler::workload::{VolumeOwner, VolumeSeen};
 use serde::{Deserialize, Serialize};
 use serve::Stream;
@@ -346,7 +345,7 @@ fn handlers() -> Handlers<Volumes, VolumeError> {
         .on(|own, _, Mirrors {}| on_thread(move || Ok(own.engine.mirrors())))
         .on(|own, _, InstallMirror { id }| on_thread(move || own.engine.install_mirror(&id)))
         .on(|own, _, DropMirror { id, keep_standby }| {
-            on_thread(move || own.engine.drop_mirror(&id, keep_standby).map(|()| own.dropped.notify_one()))
+            on_thread(move || own.engine.drop_mirror(&id, keep_standby).map(|()| own.dropped.send_replace(())))
         })
 }
 
@@ -398,8 +397,8 @@ pub(crate) struct Volumes {
     pub(crate) fetches: Fetches,
     /// Lets one update at a time write to a mirror, such as a standby's renewal or a move.
     turns: Arc<KeyedLocks<(NodeId, MirrorId)>>,
-    /// Wakes the task that deletes the files of dropped mirrors.
-    dropped: Arc<tokio::sync::Notify>,
+    /// Wakes the controller that deletes the files of dropped mirrors.
+    dropped: tokio::sync::watch::Sender<()>,
     /// The slots of the transfers that this node serves.
     serving: Limiter,
     /// The slots of the copies that this node sends.
@@ -420,8 +419,7 @@ impl Volumes {
         // Refuse to discard the volume if the replicated table says that this node owns it
         // or is about to receive it. A new move to this node may have begun since the
         // discard request was sent.
-        let rows = self.mesh.rows_with(Table::VOLUME_HOME, &format!("{volume}/"), true).await?;
-        if homes::is_named(rows, &volume, &NodeId::new(self.mesh.id())) {
+        if homes::is_named(&self.mesh, &volume, &NodeId::new(self.mesh.id())).await? {
             return Err(VolumeError::Needed { volume });
         }
         on_thread(move || self.engine.discard_arrival(&volume, Some(&copy))).await
@@ -542,7 +540,7 @@ pub(crate) async fn start(node: &mut Startup, fetches: Fetches) -> Result<Volume
         copies: Arc::default(),
         fetches,
         turns: Arc::default(),
-        dropped: Arc::default(),
+        dropped: Default::default(),
         serving: Limiter::new(TALKS_MAX, TALKS_RESERVED),
         sending: Limiter::new(COPIES_MAX, COPIES_RESERVED),
         cuts: tokio::sync::broadcast::Sender::new(TALKS_MAX),
@@ -555,10 +553,9 @@ pub(crate) async fn start(node: &mut Startup, fetches: Fetches) -> Result<Volume
         clock: node.clock,
         me: node.me.clone(),
     };
-    node.defer("mirror sweeper", mirrors::sweep(volumes.clone()));
-    node.defer("volume checker", missing::follow(context.clone()));
-    node.defer("arrival sweeper", moves::sweep_arrivals(context.clone()));
-    node.defer("volume mover", moves::follow(context));
+    node.control(mirrors::Sweeper(volumes.clone()));
+    node.control(missing::Checker(context.clone()));
+    moves::start(node, context);
     Ok(volumes)
 }
 

@@ -7,8 +7,9 @@ use super::context::{Call, Context};
 use crate::host::traits::{Content, VolumeStatus};
 use crate::volumes::VolumeError;
 use crate::volumes::fetches::ImageState;
+use crate::volumes::homes::replace;
+use base::tables::shared::VOLUME_HOMES;
 use client::Problem;
-use p2p::table::{Body, Key, Row, Table};
 use scheduler::core::Core;
 use scheduler::home;
 use scheduler::place::Used;
@@ -205,9 +206,7 @@ pub(super) async fn write(
     plan: Option<&Targets>,
     needs_no_drain: bool,
 ) -> Result<(), Problem> {
-    let rows = context.mesh.rows_with(Table::VOLUME_HOME, "", true).await?;
-    for row in rows.into_iter().filter(|row| !row.deleted) {
-        let Ok(home) = row.body.parse::<VolumeHome>() else { continue };
+    for home in VOLUME_HOMES.values(&context.mesh).await? {
         let to = match plan {
             Some(plan) => plan.get(&home.volume).cloned().or_else(|| home.moving_to.clone()),
             None => None,
@@ -220,12 +219,8 @@ pub(super) async fn write(
             continue;
         }
         let is_copying = if home.moving_to == to { home.is_copying } else { to.is_some() };
-        let body = Body::json(&VolumeHome { moving_to: to, is_copying, needs_no_drain, move_failure: None, ..home })
-            .expect("the value serializes to JSON");
-        let key = row.key.clone();
-        let actor = call.actor.clone();
-        let is_unchanged = move |get: &dyn Fn(&Key) -> Option<Row>| get(&row.key).as_ref() == Some(&row);
-        let _ = context.mesh.put_if(Some(actor), key, body, is_unchanged).await?;
+        let changed = VolumeHome { moving_to: to, is_copying, needs_no_drain, move_failure: None, ..home.clone() };
+        replace(Some(home), &changed).by(call.actor.clone()).apply(&context.mesh).await?;
     }
     Ok(())
 }

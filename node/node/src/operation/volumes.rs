@@ -9,11 +9,11 @@ use crate::host::traits::Content;
 use crate::journal::{self, Subject};
 use crate::volumes::Copy;
 use access::{Message, Rights};
+use base::tables::shared::{SERVICES, VOLUME_HOMES};
 use client::view::{BackupStatus, CopyState, Done, VolumeStandby, VolumeView, VolumesView};
 use client::{Problem, request};
 use container::MountKind;
 use p2p::membership::Liveness;
-use p2p::table::Table;
 use scheduler::workload::VolumeSeen;
 use service::{LossRow, NodeId, ServiceRow, VolumeHome};
 use std::collections::{BTreeMap, VecDeque};
@@ -39,7 +39,7 @@ impl Operation for request::VolumeList {
             }
         };
         let users = users(context).await?;
-        let homes = homes(context).await?;
+        let homes = VOLUME_HOMES.values(&context.mesh).await?;
         let name = |node: &NodeId| names.get(node).cloned().unwrap_or_else(|| node.to_string());
         let mut standbys = context.query(|core, _| standbys(core)).await?;
         standbys.retain(|(home, _), _| self.node.is_none() || selected.contains(home));
@@ -119,24 +119,18 @@ async fn names(context: &Context) -> Result<BTreeMap<NodeId, String>, Problem> {
     context.query(query).await
 }
 
-async fn homes(context: &Context) -> Result<Vec<VolumeHome>, Problem> {
-    let rows = context.mesh.rows_with(Table::VOLUME_HOME, "", true).await?;
-    Ok(rows.iter().filter(|row| !row.deleted).filter_map(|row| row.body.parse().ok()).collect())
-}
-
 /// A service's name and the names of the volumes that it mounts. The list is `None` if this version
 /// of shoal cannot parse the stored service.
 type User = (String, Option<Vec<String>>);
 
 async fn users(context: &Context) -> Result<Vec<User>, Problem> {
-    let rows = context.mesh.rows_with(Table::SERVICE, "", true).await?;
+    let rows = SERVICES.entries_below(&context.mesh, "").await?;
     let sources = |row: ServiceRow| {
         // Count the volumes of earlier revisions as used too, because a rollback would need them.
         let mounts = row.specs().flat_map(|spec| &spec.template.container.mounts);
         mounts.filter(|mount| mount.kind == MountKind::Volume).map(|mount| mount.source.clone()).collect()
     };
-    let read = |row: &p2p::table::Row| (row.key.id.clone(), row.body.parse().ok().map(sources));
-    Ok(rows.iter().filter(|row| !row.deleted).map(read).collect())
+    Ok(rows.into_iter().map(|(name, entry)| (name, entry.value.ok().flatten().map(sources))).collect())
 }
 
 /// Returns the reason why a volume can be removed, or `None` if the volume may still be needed.

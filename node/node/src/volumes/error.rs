@@ -47,7 +47,7 @@ pub(crate) enum VolumeError {
     Home { volume: String, source: mesh::Error },
     /// This version cannot parse the record of a volume's home.
     #[error("failed to read the home of volume {key}: {source}; upgrade this node")]
-    Unreadable { key: String, source: serde_json::Error },
+    Unreadable { key: String, source: base::tables::Damage },
     /// The node could not open a dedicated port for the transfer.
     #[error("failed to open a port for the copy: {cause}")]
     Port { cause: Cause },

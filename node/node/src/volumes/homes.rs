@@ -4,9 +4,10 @@
 use super::VolumeError;
 use crate::host::traits::{self, Content, Integrity};
 use crate::{blocking, worker_calls};
+use base::tables::Write;
+use base::tables::shared::VOLUME_HOMES;
 use p2p::Mesh;
 use p2p::mesh::Error;
-use p2p::table::{Body, Key, Row, Table};
 use scheduler::home::{self, Claim};
 use service::{Ms, NodeId, StandbyOrigin, VolumeHome};
 use std::sync::Arc;
@@ -22,11 +23,9 @@ pub(crate) async fn claim(
     slot: u32,
     now: Ms,
 ) -> Result<bool, VolumeError> {
-    let key = Key::global(Table::VOLUME_HOME, VolumeHome::key(volume, slot));
     let me = NodeId::new(mesh.id());
     let failed = |source| VolumeError::Home { volume: volume.to_owned(), source };
-    let read = |row: Option<Row>| row.and_then(|row| row.body.parse::<VolumeHome>().ok());
-    let before = stored(mesh, key.clone()).await?;
+    let before = stored(mesh, &VolumeHome::key(volume, slot)).await?;
     let row = match home::claim(before.clone(), volume, slot, &me, now) {
         Claim::Refused => return Ok(false),
         Claim::Write(row) => row,
@@ -34,10 +33,7 @@ pub(crate) async fn claim(
         Claim::Held => {
             let Some(row) = before.clone() else { return Ok(false) };
             let Some(node) = gone_to(mesh, engine, volume, row.since_ms).await? else { return Ok(false) };
-            let body = Body::json(&VolumeHome { node, ..row }).expect("the value serializes to JSON");
-            let wanted = key.clone();
-            let written = mesh.put_if(None, key, body, move |get| read(get(&wanted)) == before).await;
-            return written.map(|_| false).map_err(failed);
+            return replace(before, &VolumeHome { node, ..row }).apply(mesh).await.map(|_| false).map_err(failed);
         }
     };
     if before.is_none() {
@@ -45,8 +41,7 @@ pub(crate) async fn claim(
     }
     // The service must not start with stale data.
     set_arrival_aside(mesh, engine, volume, name).await?;
-    let rows = mesh.rows_with(Table::VOLUME_HOME, &format!("{volume}/"), true).await?;
-    let others: Vec<VolumeHome> = homes(rows).map(|(_, home)| home).filter(|home| home.volume == volume).collect();
+    let others = of_volume(mesh, volume).await?;
     let has_data = if others.iter().any(|home| home.home() == Some(&me)) {
         // The replica would create the volume, and so hide that another replica's data is missing.
         if is_data_missing(engine, name).await? {
@@ -67,9 +62,7 @@ pub(crate) async fn claim(
         worker_calls::ask(mesh, &worker_calls::ClaimHome { volume: volume.to_owned(), slot }).await?;
         return Ok(false);
     }
-    let body = Body::json(&row).expect("the value serializes to JSON");
-    let wanted = key.clone();
-    match mesh.claim_if(key, body, now, move |get| read(get(&wanted)) == before).await {
+    match replace(before, &row).claiming(now).apply(mesh).await {
         Ok(_) => Ok(has_data),
         // Another node changed the volume's ownership record first. Return false, so that the
         // caller tries again.
@@ -83,8 +76,8 @@ pub(crate) async fn check_share(mesh: &Mesh, volume: &str) -> Result<(), VolumeE
     let serve::limiter::Party::Project(project) = crate::party::of_name(mesh, Some(volume)).await else {
         return Ok(());
     };
-    let rows = mesh.rows_with(Table::VOLUME_HOME, &project, true).await?;
-    let count = rows.iter().filter(|row| access::rights::owns(&project, &row.key.id)).count();
+    let rows = VOLUME_HOMES.entries_below(mesh, &project).await?;
+    let count = rows.iter().filter(|(id, _)| access::rights::owns(&project, id)).count();
     if count < confinement::REPLICA_VOLUMES_MAX { Ok(()) } else { Err(VolumeError::TooMany { project, count }) }
 }
 
@@ -95,8 +88,7 @@ pub(crate) async fn set_arrival_aside(
     volume: &str,
     name: &str,
 ) -> Result<(), VolumeError> {
-    let rows = mesh.rows_with(Table::VOLUME_HOME, &format!("{volume}/"), true).await?;
-    if !is_named(rows, volume, &NodeId::new(mesh.id())) {
+    if !is_named(mesh, volume, &NodeId::new(mesh.id())).await? {
         let engine = Arc::clone(engine);
         let name = name.to_owned();
         blocking(move || engine.discard_arrival(&name, None)).await?;
@@ -104,11 +96,15 @@ pub(crate) async fn set_arrival_aside(
     Ok(())
 }
 
-/// Returns the record with this key. Fails if it is unreadable, because it may name any node.
-pub(crate) async fn stored(mesh: &Mesh, key: Key) -> Result<Option<VolumeHome>, VolumeError> {
-    let Some(row) = mesh.get(key).await?.filter(|row| !row.deleted) else { return Ok(None) };
-    let home = row.body.parse::<VolumeHome>();
-    home.map(Some).map_err(|source| VolumeError::Unreadable { key: row.key.id.clone(), source })
+/// Returns the record with this id. Fails if it is unreadable, because it may name any node.
+pub(crate) async fn stored(mesh: &Mesh, id: &str) -> Result<Option<VolumeHome>, VolumeError> {
+    VOLUME_HOMES.entry(mesh, id).await?.value.map_err(|source| VolumeError::Unreadable { key: id.to_owned(), source })
+}
+
+/// Returns the write of `home`, which fails unless the stored record is still `before`.
+pub(crate) fn replace(before: Option<VolumeHome>, home: &VolumeHome) -> Write {
+    let id = VolumeHome::key(&home.volume, home.slot);
+    VOLUME_HOMES.put(&id, home).only_if(VOLUME_HOMES.when(&id, move |stored| stored == before))
 }
 
 async fn prepare_new(
@@ -147,20 +143,19 @@ pub(crate) async fn is_older(engine: &Arc<dyn traits::Volumes>, volume: &str, ne
     newest.is_some() && blocking(move || engine.standby_origin(&volume)).await.is_ok_and(|mark| mark < newest)
 }
 
-/// Returns true if any of the ownership records in `rows` says that `volume` is stored on `node` or
-/// is being moved there. An unreadable record of the volume may say so.
-pub(super) fn is_named(rows: Vec<Row>, volume: &str, node: &NodeId) -> bool {
-    let names = |home: &VolumeHome| home.node == *node || home.moving_to.as_ref() == Some(node);
-    let mut of_volume = rows
-        .into_iter()
-        .filter(|row| !row.deleted && row.key.id.rsplit_once('/').is_some_and(|(name, _)| name == volume));
-    of_volume.any(|row| row.body.parse::<VolumeHome>().ok().is_none_or(|home| names(&home)))
+/// Returns true if any ownership record says that `volume` is stored on `node` or is being moved
+/// there. An unreadable record of the volume may say so.
+pub(super) async fn is_named(mesh: &Mesh, volume: &str, node: &NodeId) -> Result<bool, Error> {
+    let names = |home: VolumeHome| home.node == *node || home.moving_to.as_ref() == Some(node);
+    let mut entries = VOLUME_HOMES.entries_below(mesh, &format!("{volume}/")).await?;
+    entries.retain(|(id, _)| id.rsplit_once('/').is_some_and(|(name, _)| name == volume));
+    Ok(entries.into_iter().any(|(_, entry)| entry.value.ok().flatten().is_none_or(names)))
 }
 
-/// Parses table rows into [`VolumeHome`] records, skipping deleted and invalid rows. Returns each
-/// record with its original row.
-pub(super) fn homes(rows: Vec<Row>) -> impl Iterator<Item = (Row, VolumeHome)> {
-    rows.into_iter().filter(|row| !row.deleted).filter_map(|row| row.body.parse().ok().map(|home| (row, home)))
+/// Returns the readable records of a volume.
+async fn of_volume(mesh: &Mesh, volume: &str) -> Result<Vec<VolumeHome>, Error> {
+    let below = VOLUME_HOMES.list_below(mesh, &format!("{volume}/")).await?;
+    Ok(below.into_iter().map(|(_, home)| home).filter(|home| home.volume == volume).collect())
 }
 
 /// Returns the destination node if this host moved the volume away after the time `since`.

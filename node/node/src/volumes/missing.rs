@@ -5,6 +5,7 @@ use crate::host::traits::{DataLoss, Integrity};
 use crate::journal::{self, Subject};
 use crate::volumes::homes::{gone_to, integrity, is_older};
 use crate::volumes::moves::Context;
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn};
 use container::{Mount, MountKind};
 use scheduler::core::Core;
 use scheduler::home;
@@ -29,10 +30,17 @@ struct Used {
     newest: Option<StandbyOrigin>,
 }
 
-/// Keeps `missing_volumes` in this node's facts up to date until the node stops.
-pub(crate) async fn follow(context: Context) {
-    while check(&context).await.is_some() {
-        tokio::time::sleep(CHECK_EVERY).await;
+/// Keeps `missing_volumes` in this node's facts up to date.
+pub(super) struct Checker(pub(super) Context);
+
+impl Controller for Checker {
+    const NAME: &'static str = "volume checker";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    const NEEDS: Stage = Stage::Starting;
+    const RETRY_MAX: Duration = CHECK_EVERY;
+
+    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+        check(&self.0).await.map(|()| Next::After(CHECK_EVERY))
     }
 }
 
@@ -90,18 +98,18 @@ async fn loss(context: &Context, volume: &str, used: &Used, found: Integrity) ->
     (!matches!(moved, Ok(Some(_)))).then_some(loss)
 }
 
-async fn check(context: &Context) -> Option<()> {
+async fn check(context: &Context) -> Result<(), Failure> {
     let me = context.me.clone();
     let query = move |core: &Core, _| {
         (used(core, &me), core.nodes().find(|node| node.id == me).map(|node| node.facts.missing_volumes.clone()))
     };
-    let (volumes, published) = context.handle.query(query).await?;
+    let (volumes, published) = context.handle.query(query).await.ok_or(p2p::mesh::Error::Stopped)?;
     let published = published.unwrap_or_default();
     let engine = &context.volumes.engine;
     let mut missing: Vec<(String, MissingData)> = Vec::new();
     let mut may_be_empty = BTreeSet::new();
     for (volume, used) in volumes {
-        let found = integrity(engine, &volume).await.ok()?;
+        let found = integrity(engine, &volume).await?;
         match loss(context, &volume, &used, found).await {
             Some(loss) => {
                 let since_ms = published.get(&volume).map_or_else(|| context.clock.unix_ms(), |data| data.since_ms);
@@ -125,7 +133,7 @@ async fn check(context: &Context) -> Option<()> {
         // The next check repeats a failed write.
         let _ = facts::change_facts(&context.volumes.mesh, |facts| facts.missing_volumes = missing).await;
     }
-    Some(())
+    Ok(())
 }
 
 #[cfg(test)]

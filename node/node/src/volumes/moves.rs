@@ -11,13 +11,15 @@
 mod transfer;
 
 use super::error::VolumeError;
-use super::homes::{gone_to, homes, is_data_missing, is_named, is_older, set_arrival_aside};
+use super::homes::{gone_to, is_data_missing, is_named, is_older, replace, set_arrival_aside};
 use super::{COPIED_TO, Volumes, hold};
 use crate::cluster::policy;
 use crate::journal::{self, Subject};
+use crate::startup::Startup;
 use crate::{Clock, Handle, blocking};
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::tables::shared::{NODE_POLICIES, VOLUME_HOMES};
 use p2p::membership::Liveness;
-use p2p::table::{Body, Key, Row, Table};
 use scheduler::core::Core;
 use scheduler::relocate;
 use service::{Availability, MoveFailure, NodeId, NodePolicy, VolumeHome};
@@ -27,7 +29,7 @@ use std::time::{Duration, Instant};
 use transfer::{Phase, Route, Transfers};
 
 /// Bounds of the polling interval while volume moves are in progress. It starts short after each
-/// event, because the end of a container must be noticed at once.
+/// step, because the end of a container must be noticed at once.
 const POLL_MIN: Duration = Duration::from_millis(10);
 const POLL_MAX: Duration = Duration::from_millis(500);
 /// Delay before retrying a failed step of a volume move.
@@ -55,94 +57,108 @@ pub(crate) struct Context {
     pub(crate) me: NodeId,
 }
 
-/// The ownership records of one local volume, each as a raw table row and in parsed form. There is
-/// one record per service replica that uses the volume.
-type Homes = Vec<(Row, VolumeHome)>;
+/// The ownership records of one local volume: one per service replica that uses it.
+type Homes = Vec<VolumeHome>;
+/// The target node and the records of each volume that should move off this node.
+type Moving = BTreeMap<String, (NodeId, Homes)>;
 
 /// Returns the id of the copy operation that moves a volume away from the node `source`.
 pub(super) fn copy_id(volume: &str, source: &NodeId) -> String {
     format!("{MOVE}{volume}/{source}")
 }
 
-/// Watches the replicated table for requests to move volumes off this node and carries them out,
-/// until the node stops.
-pub(crate) async fn follow(context: Context) {
+/// Starts moving volumes, and cleaning up after cancelled moves.
+pub(super) fn start(node: &mut Startup, context: Context) {
+    node.control(ArrivalSweeper { context: context.clone(), found: BTreeSet::new() });
+    node.control(Mover { context, moves: Moves::default(), last_change: None, is_clean: false });
+}
+
+/// Carries out the requests to move volumes off this node.
+struct Mover {
+    context: Context,
+    moves: Moves,
+    /// The requests of the last pass, and the time since which they have been so.
+    last_change: Option<(Moving, Instant)>,
+    /// True if no volume is held for a move. An earlier process may have left some.
+    is_clean: bool,
+}
+
+impl Controller for Mover {
+    const NAME: &'static str = "volume mover";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
     // A move may have been cancelled or finished while this node was down.
-    let mut versions = context.handle.version.subscribe();
-    while context.handle.query(|core, _| core.settled()).await == Some(false) && versions.changed().await.is_ok() {}
-    let mesh = &context.volumes.mesh;
-    let Ok(mut changes) = mesh.watch(Table::VOLUME_HOME).await else { return };
-    // Start with `true`, so that the first iteration cleans up any volume move that was interrupted
-    // when the node process last exited.
-    let mut unsettled = true;
-    let mut mover = Mover::default();
-    let mut last_event = Instant::now();
-    loop {
-        let Ok(rows) = mesh.rows_with(Table::VOLUME_HOME, "", true).await else { return };
-        let moving = leaving(rows.clone(), &context.me);
-        discard_given_up(&context, &rows, &moving.keys().collect());
-        mover.advance_all(&context, &moving).await;
-        let held = moving.iter().filter(|(_, (_, homes))| is_held(homes));
-        let is_quiet = !unsettled && moving.is_empty();
-        let is_settled = is_quiet || settle(&context, held.map(|(volume, _)| volume).collect()).await;
-        let pause = if is_settled { (last_event.elapsed() / 20).clamp(POLL_MIN, POLL_MAX) } else { AGAIN_AFTER };
-        unsettled = !moving.is_empty() || !is_settled;
-        tokio::select! {
-            () = tokio::time::sleep(pause), if unsettled => continue,
-            () = mover.transfers.ended.notified() => {}
-            change = changes.recv() => if change.is_none() {
-                // The subscription was closed because this task fell behind.
-                let Ok(again) = mesh.watch(Table::VOLUME_HOME).await else { return };
-                changes = again;
-            }
-        }
-        last_event = Instant::now();
+    const NEEDS: Stage = Stage::Settled;
+
+    fn wakes(&mut self) -> Wakes {
+        let homes = Wakes::default().on_record(&self.context.volumes.mesh, &VOLUME_HOMES);
+        // The replicas are stopped during the last steps of a move.
+        homes.on(self.moves.transfers.ended.subscribe()).batched(Duration::ZERO)
+    }
+
+    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+        let context = &self.context;
+        let moving = leaving(VOLUME_HOMES.values(&context.volumes.mesh).await?, &context.me);
+        discard_given_up(context, &moving);
+        self.moves.advance_all(context, &moving).await;
+        let is_settled = (self.is_clean && moving.is_empty()) || settle(context, &moving).await;
+        self.is_clean = is_settled && moving.is_empty();
+        self.last_change.take_if(|(before, _)| *before != moving);
+        let (_, changed) = self.last_change.get_or_insert_with(|| (moving, Instant::now()));
+        let pause = if is_settled { (changed.elapsed() / 20).clamp(POLL_MIN, POLL_MAX) } else { AGAIN_AFTER };
+        Ok(if self.is_clean { Next::OnWake } else { Next::Within(pause) })
     }
 }
 
 /// Returns true if no container may start with a moving volume.
 fn is_held(homes: &Homes) -> bool {
-    homes.iter().any(|(_, home)| home.is_handing_over())
+    homes.iter().any(VolumeHome::is_handing_over)
 }
 
 /// Asks the targets of cancelled moves to delete the volumes that have already arrived.
-fn discard_given_up(context: &Context, rows: &[Row], moving: &BTreeSet<&String>) {
-    for (id, copy) in context.volumes.copies.given_up(moving) {
-        if !is_named(rows.to_vec(), &copy.volume, &copy.to) {
-            let volumes = context.volumes.clone();
+fn discard_given_up(context: &Context, moving: &Moving) {
+    for (id, copy) in context.volumes.copies.given_up(&moving.keys().collect()) {
+        let volumes = context.volumes.clone();
+        context.volumes.tasks.spawn("volume discard", async move {
             // Ignore errors: at worst, an unused volume remains there.
-            let discard = async move { drop(volumes.discard(&copy.to, copy.volume, id).await) };
-            context.volumes.tasks.spawn("volume discard", discard);
-        }
+            if !is_named(&volumes.mesh, &copy.volume, &copy.to).await.unwrap_or(true) {
+                drop(volumes.discard(&copy.to, copy.volume, id).await);
+            }
+        });
     }
 }
 
-/// Renames the volumes that cancelled moves have left on this node, until the node stops. A source
-/// that has died asks for no deletion. Two searches must find a volume, because it can arrive
-/// before the record of its move.
-pub(super) async fn sweep_arrivals(context: Context) {
-    let Volumes { mesh, engine, .. } = &context.volumes;
-    let mut before = BTreeSet::new();
-    while let Some(mut found) = context.handle.query(|core, _| core.foreign_volumes()).await {
+/// Renames the volumes that cancelled moves have left on this node. A source that has died asks for
+/// no deletion.
+struct ArrivalSweeper {
+    context: Context,
+    /// Two passes must find a volume, because it can arrive before the record of its move.
+    found: BTreeSet<String>,
+}
+
+impl Controller for ArrivalSweeper {
+    const NAME: &'static str = "arrival sweeper";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    const NEEDS: Stage = Stage::Starting;
+
+    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+        let Volumes { mesh, engine, .. } = &self.context.volumes;
+        let before = std::mem::take(&mut self.found);
+        let foreign = self.context.handle.query(|core, _| core.foreign_volumes()).await.unwrap_or_default();
         let host = Arc::clone(engine);
-        let local = crate::spawn_blocking(move || {
-            found.retain(|volume| !volume.starts_with('/') && host.has_volume(volume).unwrap_or(false));
-            found
-        });
-        let local = local.await.unwrap_or_default();
-        for volume in &local & &before {
+        let is_local = move |volume: &String| !volume.starts_with('/') && host.has_volume(volume).unwrap_or(false);
+        self.found = crate::spawn_blocking(move || BTreeSet::from_iter(foreign.into_iter().filter(is_local))).await?;
+        for volume in &self.found & &before {
             if let Err(error) = set_arrival_aside(mesh, engine, &volume, &volume).await {
                 tracing::warn!("failed to rename the unused copy of volume {volume}: {error}");
             }
         }
-        before = local;
-        tokio::time::sleep(SWEEP_EVERY).await;
+        Ok(Next::After(SWEEP_EVERY))
     }
 }
 
 /// The state of the moves that is not in the table.
 #[derive(Default)]
-struct Mover {
+struct Moves {
     transfers: Transfers,
     /// The number of failed attempts of each move, and the time of the last one.
     failures: BTreeMap<Route, (u32, Instant)>,
@@ -150,8 +166,8 @@ struct Mover {
     undrained_since: Option<Instant>,
 }
 
-impl Mover {
-    async fn advance_all(&mut self, context: &Context, moving: &BTreeMap<String, (NodeId, Homes)>) {
+impl Moves {
+    async fn advance_all(&mut self, context: &Context, moving: &Moving) {
         let groups = groups(context, moving).await;
         self.transfers.keep_only(context, &groups.keys().cloned().collect());
         self.failures.retain(|route, _| groups.contains_key(route));
@@ -182,7 +198,7 @@ impl Mover {
     /// Advances the move of volumes that are used together. Their homes change only when all have
     /// arrived, so that a failure does not leave them on two nodes.
     async fn advance(&mut self, context: &Context, route: &Route, group: &[Departure<'_>]) -> Result<(), VolumeError> {
-        let rows = || group.iter().flat_map(|departure| departure.homes).map(|(_, home)| home);
+        let rows = || group.iter().flat_map(|departure| departure.homes);
         let is_stopping = rows().any(VolumeHome::is_handing_over);
         for departure in group {
             if !is_here(context, departure).await? {
@@ -215,17 +231,17 @@ impl Mover {
 /// Returns the volumes that should move off this node, each with its target node and ownership
 /// records. Replicas that share a volume move together, even if only one replica's record has a
 /// target so far.
-fn leaving(rows: Vec<Row>, me: &NodeId) -> BTreeMap<String, (NodeId, Homes)> {
-    let here: Homes = homes(rows).filter(|(_, home)| home.home() == Some(me)).collect();
-    let mut moving: BTreeMap<String, (NodeId, Homes)> = BTreeMap::new();
-    for (_, home) in &here {
+fn leaving(all: Vec<VolumeHome>, me: &NodeId) -> Moving {
+    let here: Homes = all.into_iter().filter(|home| home.home() == Some(me)).collect();
+    let mut moving = Moving::new();
+    for home in &here {
         if let Some(to) = &home.moving_to {
             moving.entry(home.volume.clone()).or_insert_with(|| (to.clone(), Vec::new()));
         }
     }
-    for (row, home) in here {
+    for home in here {
         if let Some((_, homes)) = moving.get_mut(&home.volume) {
-            homes.push((row, home));
+            homes.push(home);
         }
     }
     moving
@@ -234,8 +250,8 @@ fn leaving(rows: Vec<Row>, me: &NodeId) -> BTreeMap<String, (NodeId, Homes)> {
 /// Returns true if the ownership records show that the volume has moved from this node to another.
 /// Returns false if an operator abandoned this node's copy instead, because that data was never
 /// transferred.
-fn has_moved(rows: Vec<Row>, volume: &str, me: &NodeId) -> bool {
-    let of_it: Vec<VolumeHome> = homes(rows).map(|(_, home)| home).filter(|home| home.volume == volume).collect();
+fn has_moved(all: Vec<VolumeHome>, volume: &str, me: &NodeId) -> bool {
+    let of_it: Vec<VolumeHome> = all.into_iter().filter(|home| home.volume == volume).collect();
     let is_here = |home: &VolumeHome| home.node == *me || home.left.contains(me);
     !of_it.iter().any(is_here) && of_it.iter().any(|home| home.home().is_some())
 }
@@ -248,10 +264,7 @@ struct Departure<'a> {
 }
 
 /// Groups the moving volumes that replicas use together.
-async fn groups<'a>(
-    context: &Context,
-    moving: &'a BTreeMap<String, (NodeId, Homes)>,
-) -> BTreeMap<Route, Vec<Departure<'a>>> {
+async fn groups<'a>(context: &Context, moving: &'a Moving) -> BTreeMap<Route, Vec<Departure<'a>>> {
     if moving.is_empty() {
         return BTreeMap::new();
     }
@@ -280,7 +293,7 @@ async fn is_here(context: &Context, departure: &Departure<'_>) -> Result<bool, V
     let Volumes { mesh, engine, .. } = &context.volumes;
     let host = Arc::clone(engine);
     let name = volume.to_owned();
-    let records: Vec<VolumeHome> = homes.iter().map(|(_, home)| home.clone()).collect();
+    let records = homes.clone();
     let newest = move |core: &Core, _| records.iter().filter_map(|home| core.newest_origin(home)).max();
     let newest = context.handle.query(newest).await.flatten();
     if blocking(move || host.has_volume(&name)).await?
@@ -289,7 +302,7 @@ async fn is_here(context: &Context, departure: &Departure<'_>) -> Result<bool, V
     {
         return Ok(true);
     }
-    let since = homes.iter().map(|(_, home)| home.since_ms).max().unwrap_or(0);
+    let since = homes.iter().map(|home| home.since_ms).max().unwrap_or(0);
     let node = gone_to(mesh, engine, volume, since).await?;
     let node = node.ok_or_else(|| VolumeError::Missing { volume: volume.to_owned() })?;
     let now = context.clock.unix_ms();
@@ -351,11 +364,10 @@ async fn name_of(context: &Context, node: &NodeId) -> String {
 /// Ends this node's drain and records the cause, so that the replicas start here again.
 async fn give_up(context: &Context, group: &[Departure<'_>], cause: &VolumeError) -> Result<(), VolumeError> {
     let mesh = &context.volumes.mesh;
-    let key = policy::availability_key(&context.me);
-    let policy = mesh.get(key.clone()).await?.and_then(|row| row.body.parse::<NodePolicy>().ok());
+    let policy = NODE_POLICIES.get(mesh, &context.me).await?;
     if let Some(policy) = policy.filter(|policy| policy.availability == Availability::Drain) {
         let active = NodePolicy { availability: Availability::Active, ..policy };
-        mesh.put(key, Body::json(&active).expect("the value serializes to JSON")).await?;
+        NODE_POLICIES.put(&context.me, &active).apply(mesh).await?;
     }
     for &Departure { volume, to, homes } in group {
         let to = name_of(context, to).await;
@@ -376,11 +388,10 @@ async fn give_up(context: &Context, group: &[Departure<'_>], cause: &VolumeError
 /// does not show the move as complete, unlocks the volume for local containers instead.
 async fn retire(context: &Context, volume: &str, to: &str) -> Result<(), VolumeError> {
     let Volumes { mesh, engine, .. } = &context.volumes;
-    let rows = mesh.rows_with(Table::VOLUME_HOME, "", true).await?;
     let engine = Arc::clone(engine);
     let name = volume.to_owned();
     let to = to.to_owned();
-    if !has_moved(rows, volume, &context.me) {
+    if !has_moved(VOLUME_HOMES.values(mesh).await?, volume, &context.me) {
         return Ok(blocking(move || engine.hold_volume(&name, None)).await.map(drop)?);
     }
     let kept = blocking(move || engine.retire_volume(&name, &to)).await?;
@@ -394,13 +405,9 @@ async fn write(
     homes: &Homes,
     change: impl Fn(&VolumeHome) -> VolumeHome,
 ) -> Result<(), VolumeError> {
-    for (row, home) in homes {
-        let home = change(home);
-        let key = row.key.clone();
-        let before = row.clone();
-        let body = Body::json(&home).expect("the value serializes to JSON");
-        let stands = move |get: &dyn Fn(&Key) -> Option<Row>| get(&before.key).as_ref() == Some(&before);
-        let written = context.volumes.mesh.put_if(None, key, body, stands).await;
+    for before in homes {
+        let home = change(before);
+        let written = replace(Some(before.clone()), &home).apply(&context.volumes.mesh).await;
         written.map_err(|source| VolumeError::Home { volume: home.volume, source })?;
     }
     Ok(())
@@ -418,17 +425,13 @@ fn arrived(home: &VolumeHome, to: Option<&NodeId>, now: u64) -> VolumeHome {
 /// Cleans up volumes that are still locked although no transfer is in progress, for example after a
 /// crash. Each one is unlocked, or renamed if its move had completed. Returns false if any cleanup
 /// failed.
-async fn settle(context: &Context, moving: BTreeSet<&String>) -> bool {
+async fn settle(context: &Context, moving: &Moving) -> bool {
     let Volumes { engine, copies, .. } = &context.volumes;
     let host = Arc::clone(engine);
     let Ok(held) = blocking(move || host.held_volumes()).await else { return false };
-    let held: Vec<_> = held.into_iter().filter(|(volume, _)| !moving.contains(volume)).collect();
-    if held.is_empty() {
-        return true;
-    }
     let mut is_settled = true;
     for (volume, to) in held {
-        if copies.is_read(&volume).await {
+        if moving.get(&volume).is_some_and(|(_, homes)| is_held(homes)) || copies.is_read(&volume).await {
             continue;
         }
         let settled = if to.starts_with(COPIED_TO) {
@@ -457,24 +460,11 @@ async fn settle(context: &Context, moving: BTreeSet<&String>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use p2p::table::Version;
 
-    fn row(volume: &str, slot: u32, node: &str, to: Option<&str>) -> Row {
+    fn row(volume: &str, slot: u32, node: &str, to: Option<&str>) -> VolumeHome {
         let home =
             serde_json::json!({"v": 1, "volume": volume, "slot": slot, "node": node, "moving_to": to, "since_ms": 1});
-        Row {
-            key: Key::global(Table::VOLUME_HOME, VolumeHome::key(volume, slot)),
-            version: Version::Shared {
-                generation: 1,
-                time_ms: 1,
-                writer: p2p::NodeId(1),
-                id: 1,
-                ancestors: vec![],
-                writers: vec![],
-            },
-            deleted: false,
-            body: Body::json(&home).unwrap(),
-        }
+        serde_json::from_value(home).unwrap()
     }
 
     #[test]
@@ -489,32 +479,32 @@ mod tests {
         assert_eq!(moving.keys().collect::<Vec<_>>(), ["data"]);
         let (to, homes) = &moving["data"];
         assert_eq!((to.as_str(), homes.len()), ("n2", 2));
-        let done = arrived(&homes[0].1, Some(to), 9);
+        let done = arrived(&homes[0], Some(to), 9);
         assert_eq!((done.node.as_str(), done.moving_to, done.since_ms), ("n2", None, 9));
-        let stays = arrived(&homes[0].1, None, 9);
+        let stays = arrived(&homes[0], None, 9);
         assert_eq!((stays.node.as_str(), stays.moving_to, stays.since_ms), ("me", None, 1));
     }
 
-    #[test]
-    fn an_unreadable_record_may_name_this_node() {
-        let there = row("data", 0, "n2", None);
-        let unreadable = Row { body: Body::from(b"{}".to_vec()), ..there.clone() };
-        assert_eq!([there, unreadable].map(|row| is_named(vec![row], "data", &"me".into())), [false, true]);
+    #[tokio::test]
+    async fn an_unreadable_record_may_name_this_node() {
+        let folder = tempfile::tempdir().unwrap();
+        let node = crate::process::tests::bare_node(folder.path()).await;
+        replace(None, &row("data", 0, "n2", None)).apply(&node.mesh).await.unwrap();
+        assert!(!is_named(&node.mesh, "data", &node.me).await.unwrap());
+        node.mesh.put(VOLUME_HOMES.key("data/0"), b"{}".to_vec()).await.unwrap();
+        assert!(is_named(&node.mesh, "data", &node.me).await.unwrap());
     }
 
     #[test]
     fn volume_has_moved_when_its_rows_name_only_other_nodes() {
-        let moved = |rows: &[Row]| has_moved(rows.to_vec(), "data", &"me".into());
+        let moved = |rows: &[VolumeHome]| has_moved(rows.to_vec(), "data", &"me".into());
         let there = row("data", 0, "n2", None);
         assert!(moved(std::slice::from_ref(&there)));
         assert!(!moved(&[there, row("data", 1, "me", None)]), "another slot has its data here");
         assert!(moved(&[row("data", 0, "n3", None)]), "the volume moved on to a third node");
         assert!(!moved(&[row("logs", 0, "n2", None)]) && !moved(&[]));
         let mut given_up = row("data", 0, "n3", None);
-        given_up.body = Body::json(
-            &serde_json::json!({"v": 1, "volume": "data", "slot": 0, "node": "n3", "left": ["me"], "since_ms": 1}),
-        )
-        .unwrap();
+        given_up.left.extend([NodeId::from("me")]);
         assert!(!moved(&[given_up]), "it may be the only copy");
     }
 }

@@ -9,7 +9,7 @@ use crate::operation::{Call, Context, losses};
 use crate::volumes::homes::{is_older, stored};
 use futures::StreamExt as _;
 use p2p::mesh::Resolve;
-use p2p::table::{self, Key, Table};
+use p2p::table::{self, Table};
 use scheduler::core::volume_standby::{Confirmation, Superseded, supersedes};
 use scheduler::core::{Core, Event};
 use service::{LIST_MAX, NodeId, StandbyOrigin, VolumeHome};
@@ -89,7 +89,7 @@ pub(super) async fn homes(context: &Context, keys: Vec<String>) -> Result<Vec<Ve
     let _turn = context.state.standbys.lock().await;
     let mut homes = Vec::new();
     for key in keys.into_iter().take(LIST_MAX) {
-        homes.extend(stored(&context.mesh, Key::global(Table::VOLUME_HOME, key)).await.map_err(Declined::of)?);
+        homes.extend(stored(&context.mesh, &key).await.map_err(Declined::of)?);
     }
     let read = move |core: &Core, _| -> Vec<Version> {
         // The scheduler still knows a promotion that the asking node's record has just overwritten.

@@ -13,7 +13,7 @@ use service::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{oneshot, watch};
 use tokio::task::AbortHandle;
 
 /// Maximum number of passes while the replicas run.
@@ -66,8 +66,8 @@ impl Drop for Task {
 #[derive(Default)]
 pub(super) struct Transfers {
     states: BTreeMap<Route, State>,
-    /// Notified when a task ends.
-    pub(super) ended: Arc<Notify>,
+    /// Set when a task ends.
+    pub(super) ended: watch::Sender<()>,
 }
 
 impl Transfers {
@@ -84,7 +84,7 @@ impl Transfers {
             },
             other => {
                 let link = if let State::Ended(_, link) = other { link } else { None };
-                State::Running(phase, start(context.clone(), route.clone(), phase, link, Arc::clone(&self.ended)))
+                State::Running(phase, start(context.clone(), route.clone(), phase, link, self.ended.clone()))
             }
         };
         Ok(matches!(state, State::Ended(..)))
@@ -110,7 +110,7 @@ impl Transfers {
     }
 }
 
-fn start(context: Context, route: Route, phase: Phase, link: Link, ended: Arc<Notify>) -> Task {
+fn start(context: Context, route: Route, phase: Phase, link: Link, ended: watch::Sender<()>) -> Task {
     let (answer, result) = oneshot::channel();
     let handle = context.volumes.tasks.clone().spawn("volume move", async move {
         let result = match phase {
@@ -118,7 +118,7 @@ fn start(context: Context, route: Route, phase: Phase, link: Link, ended: Arc<No
             Phase::Final => finish(&context, &route, link).await.map(|()| None),
         };
         let _ = answer.send(result);
-        ended.notify_one();
+        ended.send_replace(());
     });
     Task { handle, result }
 }
