@@ -69,6 +69,8 @@ pub enum Rule {
     Claimed,
     /// Shared rows change even if no disk can store them.
     NeedsNoDisk,
+    /// A member hands all rows to workers as they are. They must hold only names and addresses.
+    Unfiltered,
 }
 
 /// The way in which a table's rows outlast the loss of the whole mesh. A restore writes the tables
@@ -159,7 +161,7 @@ tables! {
     /// Ingress routes: the names and ports under which services are published.
     ROUTE = 11 "route": Anyone(KeepLosers), Handed, [], RestoredLast;
     /// Policies that select which images to mirror, and where.
-    MIRROR_POLICY = 14 "mirror-policy": Anyone(KeepLosers), Handed, [], RestoredLast;
+    MIRROR_POLICY = 14 "mirror-policy": Anyone(KeepLosers), Handed, [Unfiltered], RestoredLast;
     /// Each node's mirroring progress.
     MIRROR_STATE = 15 "mirror-state": Owner(OwnDisk), Hidden, [], Derived;
     /// Configuration objects.
@@ -178,7 +180,7 @@ tables! {
     CONFLICT = 23 "conflict": Anyone(DropLosers), Hidden, [Internal],
         LeftOut("the writes that lost a conflict, because only the winning versions are saved");
     /// Availability and labels of nodes, set by operators.
-    NODE_POLICY = 25 "node-policy": Anyone(KeepLosers), Handed, [], Translated;
+    NODE_POLICY = 25 "node-policy": Anyone(KeepLosers), Handed, [Unfiltered], Translated;
     /// Checksums of deletion markers (tombstones), one per node and past period. They are
     /// garbage-collected once all nodes have published the same checksum for their period.
     TOMBSTONES = 26 "tombstones": Owner(OwnDisk), SyncedAndWritten, [Internal], Derived;
@@ -189,19 +191,20 @@ tables! {
         LeftOut("the API tokens, which end with their mesh; `shoal mesh token create --api` makes new ones");
     /// Records which node holds the data of each service replica's local volume. The key is the
     /// volume name and the replica number.
-    VOLUME_HOME = 30 "volume-home": Anyone(KeepLosers), Handed, [Claimed], Translated;
+    VOLUME_HOME = 30 "volume-home": Anyone(KeepLosers), Handed, [Claimed, Unfiltered], Translated;
     /// The problems that each node observes on its own host and on its paths to other nodes.
     NODE_REPORT = 31 "node-report": Owner(OwnDisk), Reported, [DescribesProcess], Derived;
     /// Overlay networks, keyed by name. The row `/rotation` asks all nodes for new tunnel keys.
-    NETWORK = 32 "network": Anyone(KeepLosers), Handed, [], RestoredFirst;
+    NETWORK = 32 "network": Anyone(KeepLosers), Handed, [Unfiltered], RestoredFirst;
     /// The containers on overlay networks, keyed by `NODE/CONTAINER`.
-    NETWORK_MEMBER = 33 "network-member": Owner(EveryDiskLater), HandedAndReported, [ShortTombstones], Derived;
+    NETWORK_MEMBER = 33 "network-member": Owner(EveryDiskLater), HandedAndReported, [ShortTombstones, Unfiltered],
+        Derived;
     /// Floating addresses, keyed by address.
     ADDRESS = 34 "address": Anyone(KeepLosers), Hidden, [], Restored;
     /// The quotas of stacks, keyed by stack name.
     QUOTA = 35 "quota": Anyone(KeepLosers), Hidden, [], Restored;
     /// The current replica count of each autoscaled service, keyed by its name.
-    SCALE = 36 "scale": Anyone(DropLosers), Handed, [], RestoredLast;
+    SCALE = 36 "scale": Anyone(DropLosers), Handed, [Unfiltered], RestoredLast;
     /// The releases of stacks, keyed by stack name. Their definitions are at `STACK/ID/PART`.
     STACK = 37 "stack": Anyone(KeepLosers), Hidden, [], RestoredLast;
     /// The latest request to rebalance the mesh.
@@ -381,6 +384,11 @@ mod tests {
         for Schema { table, writer, in_backup, .. } in TABLES {
             assert!(!in_backup.is_saved() || matches!(writer, Writer::Anyone(_)), "{table}");
         }
+    }
+
+    #[test]
+    fn only_handed_tables_are_unfiltered() {
+        assert!(Table::all().filter(|table| table.has(Rule::Unfiltered)).all(Table::is_handed));
     }
 
     #[test]

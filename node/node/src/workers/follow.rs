@@ -1,49 +1,43 @@
-//! The task with which a worker keeps its copies current, and its own rows at the members.
+//! The controller with which a worker keeps its copies current, and its own rows at the members.
 
 use super::copies::{Changes, ReadRows, RowCopy, fingerprint_of, key_fingerprint};
-use crate::journal::{self, Subject};
 use crate::startup::Startup;
 use crate::worker_calls;
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn};
 use base::peers::CallError;
 use p2p::Mesh;
 use p2p::table::{Key, Table};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::Instant;
 
 /// The time for which a starting worker waits for its copies. Without the instances of the other
 /// nodes, it would remove their addresses from its routes.
 const FIRST_WITHIN: Duration = Duration::from_secs(3);
-/// The pause after a failure.
-const RETRY: Duration = Duration::from_millis(250);
-/// The time after which failures are written to the journal.
-const COMPLAIN_AFTER: Duration = Duration::from_secs(15);
 
-/// Starts the task, and waits a moment for its first success.
+/// Starts the controller, and waits a moment for its first success.
 pub(super) async fn start(node: &mut Startup) {
     let (current, mut is_current) = watch::channel(false);
-    node.tasks.spawn("worker copies", follow(node.mesh.clone(), current));
+    node.controllers.spawn(&mut node.tasks, Copies { mesh: node.mesh.clone(), current });
     let _ = tokio::time::timeout(FIRST_WITHIN, is_current.wait_for(|is_current| *is_current)).await;
 }
 
-async fn follow(mesh: Mesh, current: watch::Sender<bool>) {
-    let mut complain_at = Some(Instant::now() + COMPLAIN_AFTER);
-    while !mesh.has_stopped() {
-        let waits = *current.borrow();
-        match update(&mesh, waits).await {
-            Ok(is_complete) => {
-                current.send_replace(is_complete);
-                complain_at = Some(Instant::now() + COMPLAIN_AFTER);
-            }
-            Err(error) => {
-                if complain_at.take_if(|at| *at <= Instant::now()).is_some() {
-                    let text = format!("failed to get the work of this worker from a member: {error}");
-                    journal::fault("worker", Subject::Node(&mesh.id().to_string()), &text);
-                }
-                tokio::time::sleep(RETRY).await;
-            }
-        }
+struct Copies {
+    mesh: Mesh,
+    /// True if no copy is missing. The member then holds its answer back until something changes.
+    current: watch::Sender<bool>,
+}
+
+impl Controller for Copies {
+    const NAME: &'static str = "worker copies";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    const NEEDS: Stage = Stage::Starting;
+    const RETRY_MAX: Duration = Duration::from_millis(250);
+
+    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+        let waits = *self.current.borrow();
+        self.current.send_replace(update(&self.mesh, waits).await?);
+        Ok(Next::After(Duration::ZERO))
     }
 }
 

@@ -4,13 +4,16 @@ use super::copies::{Changes, ReadRows, RowCopy, fingerprint_of};
 use crate::Handle;
 use crate::routes::edge::{Edge, peers, rows};
 use crate::secrets::Secrets;
+use crate::volumes::homes;
 use crate::worker_calls::{ClaimHome, IsUsed, Leave, ReadFile};
 use base::peers::{Bytes, Handlers};
+use base::tables::shared::LOSSES;
 use kernel::sync::locked;
 use p2p::Mesh;
 use p2p::membership::Role;
 use p2p::mesh::{Error, Refusal};
-use p2p::table::{Body, Key, Row, Table};
+use p2p::table::schema::Rule;
+use p2p::table::{Row, Table};
 use scheduler::core::{Core, Handout};
 use scheduler::home::{self, Claim};
 use service::{Assignment, FileRef, NodeId, VolumeHome};
@@ -23,9 +26,6 @@ use std::time::Duration;
 const WAIT_MAX: Duration = Duration::from_secs(3);
 /// The pause before each answer with rows. It gathers changes, and limits the load from one worker.
 const PACE: Duration = Duration::from_millis(50);
-/// The tables that workers get as they are. They hold only names and addresses.
-const UNFILTERED: [Table; 6] =
-    [Table::MIRROR_POLICY, Table::NODE_POLICY, Table::NETWORK, Table::VOLUME_HOME, Table::SCALE, Table::NETWORK_MEMBER];
 
 struct Server {
     mesh: Mesh,
@@ -59,8 +59,7 @@ pub(super) async fn start(mesh: Mesh, handle: Handle, secrets: Secrets, edge: Ed
 impl Server {
     async fn admit(self: Arc<Self>, peer: p2p::NodeId) -> Result<Arc<Self>, Refusal> {
         // An evicted node's connection stays open for a moment.
-        let is_evicted = self.mesh.get(Key::global(Table::REVOKED, peer.to_string())).await?.is_some();
-        if is_evicted || self.mesh.role(peer).await? != Role::Worker {
+        if self.mesh.is_revoked(peer).await? || self.mesh.role(peer).await? != Role::Worker {
             return Err(Refusal::new(format!("node {peer} is no worker of this mesh")));
         }
         Ok(self)
@@ -95,17 +94,14 @@ impl Server {
     async fn home(&self, peer: p2p::NodeId, volume: String, slot: u32) -> Result<(), Refusal> {
         let wanted = volume.clone();
         self.require(peer, move |own| own.slot.volume_number() == Some(slot) && own.volumes.contains(&wanted)).await?;
-        let key = Key::global(Table::VOLUME_HOME, VolumeHome::key(&volume, slot));
-        let before = self.mesh.get(key.clone()).await?;
+        let before = homes::stored(&self.mesh, &VolumeHome::key(&volume, slot)).await?;
         if before.is_none() {
-            crate::volumes::homes::check_share(&self.mesh, &volume).await?;
+            homes::check_share(&self.mesh, &volume).await?;
         }
-        let home = before.as_ref().map(|row| row.body.parse()).transpose()?;
         let now = kernel::time::now_ms();
         // In the other cases, the worker finds the outcome in its copy of the row.
-        if let Claim::Write(row) = home::claim(home, &volume, slot, &NodeId::new(peer), now) {
-            let checked = key.clone();
-            self.mesh.claim_if(key, Body::json(&row)?, now, move |get| get(&checked) == before).await?;
+        if let Claim::Write(row) = home::claim(before.clone(), &volume, slot, &NodeId::new(peer), now) {
+            homes::replace(before, &row).claiming(now).apply(&self.mesh).await?;
         }
         Ok(())
     }
@@ -116,10 +112,9 @@ impl Server {
         let query = move |core: &Core, _| core.unrecorded_losses(&worker, now);
         let losses = self.handle.query(query).await.ok_or_else(|| Refusal::new("the member is stopping"))?;
         for loss in losses {
-            let key = Key::global(Table::LOSS, loss.name.clone());
             // A worker can ask again and again without leaving.
-            if !self.mesh.was_deleted(key.clone()).await? {
-                self.mesh.put(key, Body::json(&loss)?).await?;
+            if !self.mesh.was_deleted(LOSSES.key(&loss.name)).await? {
+                LOSSES.put(&loss.name, &loss).apply(&self.mesh).await?;
             }
         }
         Ok(())
@@ -159,7 +154,7 @@ impl Server {
         let announced = self.handle.query(move |core, _| needed_host(core, &NodeId::new(peer))).await.flatten();
         crate::worker_addresses::record(&self.mesh, peer, announced).await?;
         let mut copies = Vec::new();
-        for table in UNFILTERED {
+        for table in Table::all().filter(|table| table.has(Rule::Unfiltered)) {
             let rows = self.mesh.rows_with(table, "", true).await?.into_iter();
             let is_foreign = |row: &Row| !table.is_owned() || row.key.owner() != Some(peer);
             copies.extend(rows.filter(is_foreign).map(|row| RowCopy::of(row.key, &row.body)));
