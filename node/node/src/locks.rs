@@ -2,22 +2,31 @@
 
 use crate::error::brief;
 use crate::startup::Startup;
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::tables::{self, Follower, Format, Ids, Owner, Table, require};
 use client::{Problem, ProblemKind};
 use consensus::{Host, Lane, Member, NodeId, Record, Trouble};
 use futures::future::BoxFuture;
 use p2p::Mesh;
 use p2p::membership::{Liveness, Role};
-use p2p::mesh::{Change, Handler, Refusal};
-use p2p::table::{Body, Key, Row, Table};
+use p2p::mesh::{Handler, Refusal};
 use scheduler::condition::report::Symptom;
 use std::path::Path;
 use std::sync::Arc;
-use tokio::sync::mpsc;
 
 pub use consensus::{Consistency, Error, Group as Locks};
 
 /// The log's file in the mesh's state directory.
 const FILE: &str = "consensus.redb";
+
+/// The identities and the voters of groups, by [`Record::key`].
+static GROUPS: tables::Record<Record> = tables::Record {
+    table: Table::CONSENSUS,
+    ids: Ids::All,
+    format: Format::JSON,
+    check: |id, record| require(record.is_valid() && record.key() == id, "it does not describe a group for locks"),
+    owner: Owner::Mesh,
+};
 
 /// Starts this node's part in the group. Without a group, it creates no file and sets no timer.
 pub(crate) async fn start(node: &mut Startup) -> Result<Locks, p2p::mesh::Error> {
@@ -30,14 +39,14 @@ pub(crate) async fn start(node: &mut Startup) -> Result<Locks, p2p::mesh::Error>
     if is_worker {
         return Ok(locks);
     }
-    let changes = mesh.watch(Table::CONSENSUS).await?;
-    learn_all(&mesh, &locks).await?;
+    let mut rows = Rows { groups: GROUPS.follow(&mesh).await?, locks: locks.clone() };
+    rows.learn().await?;
     locks.load().await;
     for lane in [Lane::Raft, Lane::Client, Lane::Lease, Lane::Follow, Lane::Ping] {
         mesh.serve(protocol(lane), handler(mesh.clone(), locks.clone())).await?;
     }
     node.tasks.spawn("consensus", locks.clone().run());
-    node.tasks.spawn("consensus rows", follow_rows(mesh, locks.clone(), changes));
+    node.controllers.spawn(&mut node.tasks, rows);
     Ok(locks)
 }
 
@@ -96,28 +105,43 @@ fn handler(mesh: Mesh, locks: Locks) -> Handler {
     })
 }
 
-async fn follow_rows(mesh: Mesh, locks: Locks, mut changes: mpsc::Receiver<Change>) {
-    while let Some(change) = changes.recv().await {
-        match change {
-            Change::Row(row) => learn(&mesh, &locks, row).await,
-            Change::Lagged => drop(learn_all(&mesh, &locks).await),
-            Change::Gone(_) => {}
-        }
+/// Returns the wake-ups of a controller that works only on the group's leader. They come without
+/// a pause while this node leads, so its passes must then return [`Next::After`].
+pub(crate) fn while_leader(locks: &Locks) -> Wakes {
+    Wakes::default().on_stream(futures::stream::unfold(locks.clone(), |locks| async move {
+        // The driver takes all ready wake-ups before each pass.
+        tokio::task::yield_now().await;
+        locks.until_leader().await;
+        Some(((), locks))
+    }))
+}
+
+/// Tells this node's part in the group about the rows of [`GROUPS`].
+struct Rows {
+    groups: Follower<Record>,
+    locks: Locks,
+}
+
+impl Rows {
+    async fn learn(&mut self) -> Result<(), p2p::mesh::Error> {
+        let changed = self.groups.take().await?;
+        changed.into_iter().filter_map(|(_, record)| record).for_each(|record| self.locks.learn(record));
+        Ok(())
     }
 }
 
-async fn learn_all(mesh: &Mesh, locks: &Locks) -> Result<(), p2p::mesh::Error> {
-    for row in mesh.rows_with(Table::CONSENSUS, "", true).await? {
-        learn(mesh, locks, row).await;
-    }
-    Ok(())
-}
+impl Controller for Rows {
+    const NAME: &'static str = "consensus rows";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    const NEEDS: Stage = Stage::Starting;
 
-async fn learn(mesh: &Mesh, locks: &Locks, row: Row) {
-    match row.body.parse::<Record>() {
-        _ if row.deleted => {}
-        Ok(record) if record.is_valid() && record.key() == row.key.id => locks.learn(record),
-        _ => drop(mesh.quarantine(row.key, "it does not describe a group for locks").await),
+    fn wakes(&mut self) -> Wakes {
+        Wakes::default().on(self.groups.signal())
+    }
+
+    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+        self.learn().await?;
+        Ok(Next::OnWake)
     }
 }
 
@@ -160,15 +184,11 @@ impl Host for MeshHost {
 
     fn publish(&self, record: Record) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let key = Key::global(Table::CONSENSUS, record.key());
-            let body = Body::json(&record).expect("the value serializes to JSON");
-            let own_key = key.clone();
-            let is_news = move |rows: &dyn Fn(&Key) -> Option<Row>| {
-                let stored = rows(&own_key).and_then(|row| row.body.parse::<Record>().ok());
-                stored.is_none_or(|stored| !stored.covers(&record))
-            };
+            let id = record.key();
+            let write = GROUPS.put(&id, &record);
+            let is_news = GROUPS.when_readable(&id, move |stored| stored.is_none_or(|stored| !stored.covers(&record)));
             // The leader repeats this in each round, so a failure needs no handling.
-            let _ = self.mesh.put_if(None, key, body, is_news).await;
+            let _ = write.only_if(is_news).apply(&self.mesh).await;
         })
     }
 }

@@ -2,7 +2,7 @@
 
 mod checks;
 
-pub(super) use checks::end_failed_sessions;
+pub(super) use checks::session_checker;
 
 use super::context::{Call, Context, Operation, Principal};
 use crate::locks::{Consistency, problem};

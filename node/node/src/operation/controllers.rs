@@ -29,12 +29,12 @@ pub(crate) fn start(context: &Arc<Context>, tasks: &mut Supervisor) {
     context.controllers.spawn(tasks, super::losses::ForgottenMembers::new(Arc::clone(context)));
     tasks.spawn("network checks", super::network_check::answer_peers(Arc::clone(context)));
     tasks.spawn("leases", super::leases::run(Arc::clone(context)));
-    tasks.spawn("service keys", super::service_keys::run(Arc::clone(context)));
-    tasks.spawn("sessions", super::consistent::end_failed_sessions(Arc::clone(context)));
     context.controllers.spawn(tasks, super::stacks::driver::Releases::new(Arc::clone(context)));
     context.controllers.spawn(tasks, super::stacks::lost_records::LostRecords::new(Arc::clone(context)));
     context.controllers.spawn(tasks, super::stacks::sweep::UnusedKeys(Arc::clone(context)));
     context.controllers.spawn(tasks, super::stacks::sweep::UnusedRows::new(Arc::clone(context)));
+    context.controllers.spawn(tasks, super::service_keys::sweeper(Arc::clone(context)));
+    context.controllers.spawn(tasks, super::consistent::session_checker(Arc::clone(context)));
     super::volume_standby::start(context, tasks);
     super::registry::start(context, tasks);
     context.controllers.spawn(tasks, super::autoscale::Autoscale::new(Arc::clone(context)));

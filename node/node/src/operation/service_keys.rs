@@ -4,7 +4,8 @@
 //! can lose against a change on the other side of a partition.
 
 use super::context::Context;
-use crate::locks::Consistency;
+use crate::locks::{Consistency, while_leader};
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
 use base::tables::shared::SERVICES;
 use locks::{Command, KeyOperation, LockKind, LockName, NODE_KEYS, State, Verb};
 use scheduler::core::Core;
@@ -30,16 +31,33 @@ fn service_of(key: &str) -> Option<&str> {
     (key == Starts::key(name) || key == promotions(name)).then_some(name)
 }
 
-/// Sweeps while this node leads the group.
-pub(super) async fn run(context: Arc<Context>) {
-    loop {
-        context.locks.until_leader().await;
-        let mut unused = Unused::new();
-        while context.locks.is_leader() {
-            // A failure only delays the deletion, and the group reports its own problems.
-            unused = sweep(&context, &unused).await.unwrap_or_default();
-            tokio::time::sleep(SWEEP_EVERY).await;
+/// Returns the controller that sweeps while this node leads the group.
+pub(super) fn sweeper(context: Arc<Context>) -> impl Controller {
+    Sweeper { context, unused: Unused::new() }
+}
+
+struct Sweeper {
+    context: Arc<Context>,
+    unused: Unused,
+}
+
+impl Controller for Sweeper {
+    const NAME: &'static str = "service keys";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    const NEEDS: Stage = Stage::Starting;
+
+    fn wakes(&mut self) -> Wakes {
+        while_leader(&self.context.locks)
+    }
+
+    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+        let before = std::mem::take(&mut self.unused);
+        if !self.context.locks.is_leader() {
+            return Ok(Next::OnWake);
         }
+        // A failure only delays the deletion, and the group reports its own problems.
+        self.unused = sweep(&self.context, &before).await.unwrap_or_default();
+        Ok(Next::After(SWEEP_EVERY))
     }
 }
 

@@ -1,10 +1,11 @@
 //! Ties Consul's sessions to the checks in the catalog.
 
-use crate::locks::Consistency;
+use crate::locks::{Consistency, while_leader};
 use crate::operation::{Context, Principal};
 use ::catalog::{Catalog, Status};
 use ::locks::{Command, SessionConfig, SessionId, State};
 use access::ProjectRole;
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
 use client::Problem;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -72,16 +73,33 @@ impl Judge {
     }
 }
 
-/// While this node leads the group, ends the sessions whose checks fail.
-pub(in crate::operation) async fn end_failed_sessions(context: Arc<Context>) {
-    loop {
-        context.locks.until_leader().await;
-        let mut judge = Judge::default();
-        while context.locks.is_leader() {
-            // A failure is repeated in the next round, and the group reports its own problems.
-            let _ = end_failed(&context, &mut judge).await;
-            tokio::time::sleep(LOOK_EVERY).await;
+/// Returns the controller that ends the sessions whose checks fail, on the leader of the group.
+pub(in crate::operation) fn session_checker(context: Arc<Context>) -> impl Controller {
+    Checker { context, judge: Judge::default() }
+}
+
+struct Checker {
+    context: Arc<Context>,
+    judge: Judge,
+}
+
+impl Controller for Checker {
+    const NAME: &'static str = "sessions";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    const NEEDS: Stage = Stage::Starting;
+
+    fn wakes(&mut self) -> Wakes {
+        while_leader(&self.context.locks)
+    }
+
+    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+        if !self.context.locks.is_leader() {
+            self.judge = Judge::default();
+            return Ok(Next::OnWake);
         }
+        // A failure is repeated in the next pass, and the group reports its own problems.
+        let _ = end_failed(&self.context, &mut self.judge).await;
+        Ok(Next::After(LOOK_EVERY))
     }
 }
 
