@@ -105,17 +105,6 @@ fn handler(mesh: Mesh, locks: Locks) -> Handler {
     })
 }
 
-/// Returns the wake-ups of a controller that works only on the group's leader. They come without
-/// a pause while this node leads, so its passes must then return [`Next::After`].
-pub(crate) fn while_leader(locks: &Locks) -> Wakes {
-    Wakes::default().on_stream(futures::stream::unfold(locks.clone(), |locks| async move {
-        // The driver takes all ready wake-ups before each pass.
-        tokio::task::yield_now().await;
-        locks.until_leader().await;
-        Some(((), locks))
-    }))
-}
-
 /// Tells this node's part in the group about the rows of [`GROUPS`].
 struct Rows {
     groups: Follower<Record>,

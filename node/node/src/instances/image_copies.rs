@@ -15,8 +15,6 @@ use tracing::{debug, info};
 
 /// The shortest interval between two searches, which read all services.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
-/// The delay with which the image of a new service is protected.
-const PROTECT_AFTER: Duration = Duration::from_secs(1);
 /// The delay of the first node, in which the nodes that run the service announce their own copies.
 const FIRST_DELAY: Duration = Duration::from_secs(6);
 /// The time that a node gives each node before it to make the copy.
@@ -51,7 +49,7 @@ impl Controller for Copier {
     const NEEDS: Stage = Stage::Starting;
 
     fn wakes(&mut self) -> Wakes {
-        Wakes::default().on(self.handle.version.subscribe()).batched(CHECK_EVERY)
+        Wakes::default().on(self.handle.version.subscribe()).paced(CHECK_EVERY, 1)
     }
 
     async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
@@ -100,7 +98,7 @@ impl Controller for Protector {
     const NEEDS: Stage = Stage::Starting;
 
     fn wakes(&mut self) -> Wakes {
-        Wakes::default().on(self.handle.version.subscribe()).batched(PROTECT_AFTER)
+        Wakes::default().on(self.handle.version.subscribe()).paced(CHECK_EVERY, 1)
     }
 
     async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {

@@ -4,8 +4,8 @@
 //! can lose against a change on the other side of a partition.
 
 use super::context::Context;
-use crate::locks::{Consistency, while_leader};
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use crate::locks::Consistency;
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn};
 use base::tables::shared::SERVICES;
 use locks::{Command, KeyOperation, LockKind, LockName, NODE_KEYS, State, Verb};
 use scheduler::core::Core;
@@ -46,8 +46,8 @@ impl Controller for Sweeper {
     const RUNS_ON: RunsOn = RunsOn::EveryNode;
     const NEEDS: Stage = Stage::Starting;
 
-    fn wakes(&mut self) -> Wakes {
-        while_leader(&self.context.locks)
+    async fn event(&mut self) {
+        self.context.locks.until_leader().await;
     }
 
     async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {

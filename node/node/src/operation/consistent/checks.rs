@@ -1,11 +1,11 @@
 //! Ties Consul's sessions to the checks in the catalog.
 
-use crate::locks::{Consistency, while_leader};
+use crate::locks::Consistency;
 use crate::operation::{Context, Principal};
 use ::catalog::{Catalog, Status};
 use ::locks::{Command, SessionConfig, SessionId, State};
 use access::ProjectRole;
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn};
 use client::Problem;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -88,8 +88,8 @@ impl Controller for Checker {
     const RUNS_ON: RunsOn = RunsOn::EveryNode;
     const NEEDS: Stage = Stage::Starting;
 
-    fn wakes(&mut self) -> Wakes {
-        while_leader(&self.context.locks)
+    async fn event(&mut self) {
+        self.context.locks.until_leader().await;
     }
 
     async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {

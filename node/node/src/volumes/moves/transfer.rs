@@ -11,7 +11,6 @@ use serve::Stream;
 use serve::limiter::Party;
 use service::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{oneshot, watch};
 use tokio::task::AbortHandle;
