@@ -8,12 +8,14 @@
 //! [`Ranking`], so it runs unchanged on virtual time.
 
 mod driver;
+mod subtasks;
 #[cfg(test)]
 mod tests;
 mod turn;
 mod wakes;
 
 pub use driver::{ControllerStatus, Controllers};
+pub use subtasks::Subtasks;
 pub use turn::{Ranking, Stage, Turn};
 pub use wakes::Wakes;
 

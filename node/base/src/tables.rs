@@ -157,12 +157,17 @@ impl<T: Send + 'static> Record<T> {
 
     /// Like [`Self::list`], for the ids that start with `prefix`.
     pub async fn list_below(&'static self, mesh: &Mesh, prefix: &str) -> Result<Vec<(String, T)>, Error> {
-        self.read(mesh, prefix, true).await
+        self.read(mesh, prefix, true, usize::MAX).await
+    }
+
+    /// Like [`Self::list_below`], but stops parsing after `limit` values.
+    pub async fn list_first(&'static self, mesh: &Mesh, prefix: &str, limit: usize) -> Result<Vec<(String, T)>, Error> {
+        self.read(mesh, prefix, true, limit).await
     }
 
     /// Like [`Self::list`], without the rows of nodes that are down.
     pub async fn list_live(&'static self, mesh: &Mesh) -> Result<Vec<(String, T)>, Error> {
-        self.read(mesh, "", false).await
+        self.read(mesh, "", false, usize::MAX).await
     }
 
     /// Returns the ids that start with `prefix`, also those of damaged rows. Decodes nothing.
@@ -183,21 +188,36 @@ impl<T: Send + 'static> Record<T> {
         mesh.signal(self.table, Box::new(move |key| self.id(key).is_some())).await
     }
 
-    async fn read(&'static self, mesh: &Mesh, prefix: &str, include_down: bool) -> Result<Vec<(String, T)>, Error> {
+    async fn read(
+        &'static self,
+        mesh: &Mesh,
+        prefix: &str,
+        include_down: bool,
+        limit: usize,
+    ) -> Result<Vec<(String, T)>, Error> {
         let rows = mesh.rows_with(self.table, &self.key(prefix).id, include_down).await?;
-        let parsed = self.parse_all(mesh, rows.into_iter().map(Update::Written).collect()).await?;
+        let parsed = self.parse_all(mesh, rows.into_iter().map(Update::Written).collect(), limit).await?;
         Ok(parsed.into_iter().filter_map(|(id, value)| Some((id, value?))).collect())
     }
 
     /// Returns the values after the `updates` of this record, and quarantines the damaged rows.
-    async fn parse_all(&'static self, mesh: &Mesh, updates: Vec<Update>) -> Result<Vec<(String, Option<T>)>, Error> {
+    async fn parse_all(
+        &'static self,
+        mesh: &Mesh,
+        updates: Vec<Update>,
+        limit: usize,
+    ) -> Result<Vec<(String, Option<T>)>, Error> {
         let mut values = Vec::with_capacity(updates.len());
         let needs_thread = self.format.is_slow && !updates.is_empty();
         let lazy = updates.into_iter().filter_map(move |update| match update {
             Update::Written(row) => Some((self.id(&row.key)?.to_owned(), Some((self.parse(&row), row)))),
             Update::Removed(key) => Some((self.id(&key)?.to_owned(), None)),
         });
-        let mut parsed: Items<_> = Box::new(lazy);
+        let mut valid = 0;
+        let mut parsed: Items<_> = Box::new(lazy.take_while(move |(_, outcome)| {
+            valid += usize::from(matches!(outcome, Some((Ok(_), _))));
+            valid <= limit
+        }));
         if needs_thread {
             parsed = on_blocking_thread(parsed).await?;
         }

@@ -89,6 +89,12 @@ impl Controllers {
         Arc::clone(&self.position.borrow().ranking)
     }
 
+    /// Like [`Turn::is_mine`] at this moment, for work that outlasts its pass.
+    #[must_use]
+    pub fn is_mine(&self, subject: &str) -> bool {
+        self.position.borrow().rank(subject) == Some(Rank::FIRST)
+    }
+
     /// Returns the state of each controller, ordered by name.
     #[must_use]
     pub fn statuses(&self) -> Vec<ControllerStatus> {

@@ -88,6 +88,16 @@ impl Wakes {
         Self { pace: Some(Pace { every, burst, used_until: Instant::now() }), ..self }
     }
 
+    /// Wakes without a pause when `signal` changes. Only the earlier sources stay batched.
+    pub fn or_at_once(self, signal: watch::Receiver<()>) -> Self {
+        let urgent = Self::default().batched(Duration::ZERO).first_after(self.first_delay).on(signal);
+        urgent.on_stream(stream::unfold(self, |mut earlier| async move {
+            earlier.wait().await;
+            earlier.clear();
+            Some(((), earlier))
+        }))
+    }
+
     /// Delays the first pass after the start of the node.
     pub fn first_after(self, first_delay: Duration) -> Self {
         Self { first_delay, ..self }

@@ -106,7 +106,7 @@ impl<T: Send + 'static> Follower<T> {
     pub async fn take(&mut self) -> Result<Vec<(String, Option<T>)>, Error> {
         self.signal.mark_unchanged();
         let updates = self.feed.take().await?;
-        self.record.parse_all(&self.feed.mesh, updates).await
+        self.record.parse_all(&self.feed.mesh, updates, usize::MAX).await
     }
 }
 

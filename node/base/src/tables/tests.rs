@@ -45,6 +45,7 @@ async fn a_damaged_row_is_quarantined_and_not_taken_for_absent() {
     assert!(SHELVES.update(&mesh, "invalid", |_| Ok::<_, Error>(1)).await.is_err());
     let repair = SHELVES.put("invalid", &1).only_if(SHELVES.when_readable("invalid", |old| old.is_none()));
     repair.apply(&mesh).await.unwrap();
+    assert_eq!(SHELVES.list_first(&mesh, "", 1).await.unwrap(), [("good".to_owned(), 1)]);
     assert_eq!(mesh.status().await.unwrap().quarantined.len(), 1);
 }
 
