@@ -17,21 +17,18 @@ use crate::Handle;
 use crate::fleet::{self, Fleet};
 use crate::startup::Startup;
 use alerts::{Alert, Fingerprint};
+use base::controller::{Controller, Controllers, Failure, Next, RunsOn, Stage, Turn, Wakes};
 use files::Files;
 use members::Members;
 use observe::logs::{Line, without_sequences};
 use p2p::Mesh;
 use p2p::mesh::Error;
-use p2p::table::Table;
 use scheduler::condition::one_line;
 use scheduler::condition::report::Symptom;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::watch;
 
-/// The changes of a table within this time are read together.
-const SETTLE: Duration = Duration::from_millis(20);
 /// The most log lines in an alert, and the most characters of each.
 const LINES_MAX: usize = 10;
 const LINE_CHARS_MAX: usize = 300;
@@ -49,12 +46,13 @@ pub(crate) struct Alerts {
     members: watch::Sender<Arc<Members>>,
 }
 
-/// The parts of the node that the tasks of this group use.
+/// The parts of the node that the controllers of this group use.
 #[derive(Clone)]
 struct Context {
     mesh: Mesh,
     handle: Handle,
     fleet: Fleet,
+    controllers: Controllers,
     alerts: Alerts,
 }
 
@@ -79,12 +77,12 @@ impl Alerts {
         self.files.subscribe()
     }
 
-    pub(crate) fn members(&self) -> Arc<Members> {
+    fn members(&self) -> Arc<Members> {
         Arc::clone(&self.members.borrow())
     }
 
     /// Returns the rule files that this node cannot read, and its rules that fail.
-    pub(crate) fn symptoms(&self, fleet: &Fleet) -> Vec<Symptom> {
+    fn symptoms(&self, fleet: &Fleet) -> Vec<Symptom> {
         let files = self.files();
         let unreadable = files.values().filter_map(|file| Some((&file.name, file.groups.as_ref().err()?)));
         let evaluations = fleet::rules::own(fleet);
@@ -100,45 +98,73 @@ impl Alerts {
 /// Reads the stored alerts and rules, and starts to follow and evaluate them.
 pub(crate) async fn start(node: &mut Startup, fleet: &Fleet) -> Result<Alerts, Error> {
     let alerts = Alerts::default();
-    let context =
-        Context { mesh: node.mesh.clone(), handle: node.handle.clone(), fleet: fleet.clone(), alerts: alerts.clone() };
-    for (name, table) in [("alert rows", Table::ALERT), ("rule files", Table::ALERT_RULES)] {
-        context.read(table).await?;
-        let context = context.clone();
-        node.defer(name, async move { drop(context.follow(table).await) });
-    }
-    node.defer("condition alerts", conditions::follow(context.clone()));
-    node.defer("rule groups", groups::run(context));
+    let context = Context {
+        mesh: node.mesh.clone(),
+        handle: node.handle.clone(),
+        fleet: fleet.clone(),
+        controllers: node.controllers.clone(),
+        alerts: alerts.clone(),
+    };
+    context.read_alerts().await?;
+    context.read_files().await?;
+    node.control(AlertRows(context.clone()));
+    node.control(RuleFiles(context.clone()));
+    node.control(conditions::ConditionAlerts::new(context.clone()));
+    node.control(groups::Groups::new(context));
     node.symptoms.add(&(alerts.clone(), fleet.clone()), |(alerts, fleet)| alerts.symptoms(fleet));
     Ok(alerts)
 }
 
-impl Context {
-    /// Reads `table` after each change, until the node stops.
-    async fn follow(&self, table: Table) -> Result<(), Error> {
-        loop {
-            let mut changes = self.mesh.watch(table).await?;
-            self.read(table).await?;
-            while changes.recv().await.is_some() {
-                tokio::time::sleep(SETTLE).await;
-                while changes.try_recv().is_ok() {}
-                self.read(table).await?;
-            }
-        }
+/// Keeps [`Alerts::current`] equal to the table.
+struct AlertRows(Context);
+
+impl Controller for AlertRows {
+    const NAME: &'static str = "alert rows";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    const NEEDS: Stage = Stage::Starting;
+
+    fn wakes(&mut self) -> Wakes {
+        Wakes::default().on_record(&self.0.mesh, &rows::ALERTS)
     }
 
-    async fn read(&self, table: Table) -> Result<(), Error> {
-        if table == Table::ALERT {
-            let current = distinct(rows::read(&self.mesh, "").await?.into_iter().map(|(_, record)| record.alert));
-            if current != *self.alerts.current() {
-                self.alerts.current.send_replace(current.into());
-            }
-        } else {
-            let rows = self.mesh.rows_with(table, "", true).await?;
-            let known = self.alerts.files();
-            let files = crate::spawn_blocking(move || files::read(rows, &known)).await.map_err(|_| Error::Stopped)?;
-            self.alerts.files.send_replace(files.into());
+    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+        self.0.read_alerts().await?;
+        Ok(Next::OnWake)
+    }
+}
+
+/// Keeps [`Alerts::files`] equal to the table.
+struct RuleFiles(Context);
+
+impl Controller for RuleFiles {
+    const NAME: &'static str = "rule files";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    const NEEDS: Stage = Stage::Starting;
+
+    fn wakes(&mut self) -> Wakes {
+        Wakes::default().on_record(&self.0.mesh, &files::RULE_FILES)
+    }
+
+    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+        self.0.read_files().await?;
+        Ok(Next::OnWake)
+    }
+}
+
+impl Context {
+    async fn read_alerts(&self) -> Result<(), Error> {
+        let current = distinct(rows::read(&self.mesh, "").await?.into_iter().map(|(_, record)| record.alert));
+        if current != *self.alerts.current() {
+            self.alerts.current.send_replace(current.into());
         }
+        Ok(())
+    }
+
+    async fn read_files(&self) -> Result<(), Error> {
+        let rows = self.mesh.rows_with(files::RULE_FILES.table, "", true).await?;
+        let known = self.alerts.files();
+        let files = crate::spawn_blocking(move || files::read(rows, &known)).await.map_err(|_| Error::Stopped)?;
+        self.alerts.files.send_replace(files.into());
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! The task that follows the members and the health conditions, and writes their alerts.
+//! The controller that follows the members and the health conditions, and writes their alerts.
 //!
 //! It reads only the scheduler's state, so the alert for a dead node waits for no query.
 
@@ -9,16 +9,17 @@ use crate::fleet::{self, now_ms};
 use alerts::Fingerprint;
 use alerts::alert::annotation;
 use alerts::rule::lifecycle::{Record, Records, Round, plan};
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
 use futures::future::join_all;
 use observe::logs::Search;
+use p2p::mesh::Error;
 use promql::series::Millis;
 use scheduler::condition::{Condition, Kind, SubjectType};
 use scheduler::core::Core;
-use service::{InstanceRow, Ms, NodeId, Phase};
+use service::{InstanceRow, Ms, Phase};
 use std::collections::BTreeSet;
 use std::time::Duration;
-use tokio::time::MissedTickBehavior;
-use tracing::warn;
+use tokio::time::Instant;
 
 /// The key of the alerts of all conditions. No rule file can have its first part as a name.
 pub(super) const KEY: &str = "-health/";
@@ -35,35 +36,57 @@ const REFRESH_MS: Millis = 60_000;
 const LOGS_WITHIN: Duration = Duration::from_millis(1_500);
 const LOGS_AT_ONCE: usize = 8;
 
-/// Runs until the node stops.
-pub(super) async fn follow(context: Context) {
-    let mut versions = context.handle.version.subscribe();
-    let mut rounds = tokio::time::interval(ROUND_EVERY);
-    rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut onsets = Onsets::default();
-    loop {
-        let is_due = tokio::select! {
-            _ = rounds.tick() => true,
-            _ = versions.changed() => false,
-        };
-        if round(&context, &mut onsets, is_due).await.is_none() {
-            return;
-        }
-        if !is_due {
-            tokio::time::sleep(SETTLE).await;
-        }
+pub(super) struct ConditionAlerts {
+    context: Context,
+    onsets: Onsets,
+    /// The time of the next round if the members stay as they are.
+    due: Instant,
+    /// True if this node has written the alerts of the last round.
+    was_mine: bool,
+}
+
+impl ConditionAlerts {
+    pub(super) fn new(context: Context) -> Self {
+        Self { context, onsets: Onsets::default(), due: Instant::now(), was_mine: false }
     }
 }
 
-/// Returns `None` if the node is shutting down.
-async fn round(context: &Context, onsets: &mut Onsets, is_due: bool) -> Option<()> {
-    let me = NodeId::new(context.mesh.id());
-    let before = context.alerts.members();
-    let query = move |core: &Core, now| {
-        let members = Members::of(core, me);
-        (is_due || members != *before).then(|| (members, problems(core, now)))
-    };
-    let Some((members, mut problems)) = context.handle.query(query).await? else { return Some(()) };
+impl Controller for ConditionAlerts {
+    const NAME: &'static str = "condition alerts";
+    const RUNS_ON: RunsOn = RunsOn::EveryNodeByRank;
+    const NEEDS: Stage = Stage::Starting;
+    const RETRY_MAX: Duration = ROUND_EVERY;
+
+    fn wakes(&mut self) -> Wakes {
+        Wakes::default().on(self.context.handle.version.subscribe()).batched(SETTLE)
+    }
+
+    async fn reconcile(&mut self, turn: &Turn) -> Result<Next, Failure> {
+        let began = Instant::now();
+        let is_mine = turn.stage() >= Stage::KnowsLiveness && turn.is_mine(KEY);
+        let is_due = began >= self.due || is_mine != self.was_mine;
+        let before = self.context.alerts.members();
+        let query = move |core: &Core, now| {
+            let members = Members::of(core);
+            (is_due || members != *before).then(|| (members, problems(core, now)))
+        };
+        if let Some((members, problems)) = self.context.handle.query(query).await.ok_or(Error::Stopped)? {
+            round(&self.context, &mut self.onsets, members, problems, is_mine).await?;
+            self.due = began + ROUND_EVERY;
+            self.was_mine = is_mine;
+        }
+        Ok(Next::Within(self.due.saturating_duration_since(Instant::now())))
+    }
+}
+
+/// Notes the members and the onsets on every node, and writes the alerts if `is_mine`.
+async fn round(
+    context: &Context,
+    onsets: &mut Onsets,
+    members: Members,
+    mut problems: Vec<Problem>,
+    is_mine: bool,
+) -> Result<(), Error> {
     if members != *context.alerts.members() {
         context.alerts.members.send_replace(members.clone().into());
     }
@@ -75,10 +98,10 @@ async fn round(context: &Context, onsets: &mut Onsets, is_due: bool) -> Option<(
     }
     let now = now_ms();
     onsets.update(&problems, now);
-    if !members.is_mine(KEY) {
-        return Some(());
+    if !is_mine {
+        return Ok(());
     }
-    let stored = rows::of_rule(&context.mesh, KEY).await.ok()?;
+    let stored = rows::of_rule(&context.mesh, KEY).await?;
     let found = onsets.alerts(&problems, &members, &stored, now);
     let mut found = scheduler::fair::take(found, rows::ALERTS_MAX, |(_, alert)| rows::object(&alert.labels).to_owned());
     for (id, alert) in &mut found {
@@ -96,13 +119,16 @@ async fn round(context: &Context, onsets: &mut Onsets, is_due: bool) -> Option<(
         silent: &silent,
         capacity: rows::ALERTS_MAX.saturating_sub(stored.len()),
     };
-    write(context, &problems, &stored, plan(&stored, found, round).changes).await;
-    Some(())
+    write(context, &problems, &stored, plan(&stored, found, round).changes).await
 }
 
-/// Writes the changes. Those that need log lines follow the others. The next round repeats a write
-/// that fails.
-async fn write(context: &Context, problems: &[Problem], stored: &Records, changes: Vec<(Fingerprint, Option<Record>)>) {
+/// Writes the changes. Those that need log lines follow the others.
+async fn write(
+    context: &Context,
+    problems: &[Problem],
+    stored: &Records,
+    changes: Vec<(Fingerprint, Option<Record>)>,
+) -> Result<(), Error> {
     let mut plain = Vec::new();
     let mut fetches = Vec::new();
     for (id, record) in changes {
@@ -118,9 +144,7 @@ async fn write(context: &Context, problems: &[Problem], stored: &Records, change
     }
     let first = rows::write(&context.mesh, KEY, &plain).await;
     let second = rows::write(&context.mesh, KEY, &join_all(fetches).await).await;
-    if let Err(error) = first.and(second) {
-        warn!("failed to store the alerts of health conditions: {error}");
-    }
+    first.and(second)
 }
 
 async fn with_logs(context: &Context, culprit: &Culprit, mut record: Record) -> Record {

@@ -96,7 +96,7 @@ impl Evaluation {
                 .map(|problem| one_line(&problem.detail, ERROR_CHARS_MAX));
             if error.is_none()
                 && unrecorded.omitted.is_empty()
-                && self.context.alerts.members().is_mine(&file.group_key(group))
+                && self.context.controllers.is_mine(&file.group_key(group))
                 && let Err(problem) = self.end_inherited(rule).await
             {
                 debug!("failed to end the old series of {}: {}", rule.name, problem.detail);
@@ -316,9 +316,9 @@ impl Evaluation {
         starting: &[(String, Millis)],
         omitted: &[Omission],
     ) -> Result<(), Problem> {
-        let Context { mesh, alerts, .. } = &self.context;
+        let Context { mesh, alerts, controllers, .. } = &self.context;
         let members = alerts.members();
-        if !members.is_mine(&self.file.group_key(self.group())) {
+        if !controllers.is_mine(&self.file.group_key(self.group())) {
             return Ok(());
         }
         let key = self.file.rule_key(self.group(), rule);

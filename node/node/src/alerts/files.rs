@@ -1,8 +1,9 @@
 //! The rows of the table `alert-rules`. Each holds the text of one rule file.
 
 use alerts::rule::{self, BUILTIN, BUILTIN_NAME, Group, Kind, Rule};
+use base::tables::{Damage, Format, Ids, Owner, Record, Table, require};
 use observe::logs::{Case, Query};
-use p2p::table::{Body, Key, Row, Table};
+use p2p::table::Row;
 use promql::Range;
 use promql::series::Millis;
 use serde::{Deserialize, Serialize};
@@ -19,11 +20,26 @@ const CHAIN_MAX: usize = 5;
 /// The rule files by name, with the built-in one.
 pub(crate) type Files = BTreeMap<String, Arc<File>>;
 
+/// The rule files, by name.
+pub(crate) static RULE_FILES: Record<FileRow> = Record {
+    table: Table::ALERT_RULES,
+    ids: Ids::All,
+    format: Format::JSON,
+    check: |_, row| require(row.v == VERSION, "it has another version"),
+    owner: Owner::User,
+};
+
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct FileRow {
+pub(crate) struct FileRow {
     v: u32,
-    text: String,
+    pub(crate) text: String,
+}
+
+impl FileRow {
+    pub(crate) fn new(text: &str) -> Self {
+        Self { v: VERSION, text: text.to_owned() }
+    }
 }
 
 /// A parsed rule file.
@@ -32,15 +48,15 @@ pub(crate) struct File {
     pub(crate) name: String,
     /// The groups, or the reason why this build cannot read them.
     pub(crate) groups: Result<Vec<Group>, String>,
-    /// The hash of the row, which saves parsing it again.
-    hash: u64,
+    /// The hash of the text, which saves parsing it again.
+    hash: Option<u64>,
 }
 
 impl File {
-    /// Parses the body of a row. This may take a while.
-    pub(crate) fn read(name: &str, body: &Body) -> Self {
-        let groups = text(body).and_then(|text| parse(&text).map_err(|error| error.to_string()));
-        Self { name: name.to_owned(), groups, hash: hash(body) }
+    /// Parses the text of a file. This may take a while.
+    pub(crate) fn read(name: &str, text: &str) -> Self {
+        let groups = parse(text).map_err(|error| error.to_string());
+        Self { name: name.to_owned(), groups, hash: Some(fnv64(text.bytes())) }
     }
 
     /// Returns the groups, of which an unreadable file has none.
@@ -67,31 +83,18 @@ pub fn parse(text: &str) -> Result<Vec<Group>, yaml::Error> {
     rule::parse(text, &|query| Query::parse(query, Case::Smart).map(drop).map_err(|error| error.to_string()))
 }
 
-pub(crate) fn key(name: &str) -> Key {
-    Key::global(Table::ALERT_RULES, name)
-}
-
-pub(crate) fn body(text: &str) -> Body {
-    Body::json(&FileRow { v: VERSION, text: text.to_owned() }).expect("the value serializes to JSON")
-}
-
-/// Returns the text in a row, or the reason why this build cannot read it.
-pub(crate) fn text(body: &Body) -> Result<String, String> {
-    let FileRow { v, text } = body.parse().map_err(|error| error.to_string())?;
-    if v == VERSION { Ok(text) } else { Err(format!("unsupported row version {v}, expected {VERSION}")) }
-}
-
-/// Parses the rows of the table. A file that equals one of `known` is shared with it.
+/// Parses the rows of the table. A file that equals one of `known` is shared with it. A damaged
+/// row becomes an unreadable file, so that its alerts stay.
 pub(super) fn read(rows: Vec<Row>, known: &Files) -> Files {
     let rows = rows.into_iter().filter(|row| service::check_name(&row.key.id).is_ok()).take(FILES_MAX);
-    let mut bodies: BTreeMap<String, Body> = rows.map(|row| (row.key.id, row.body)).collect();
-    bodies.entry(BUILTIN_NAME.to_owned()).or_insert_with(|| body(BUILTIN));
-    let file = |(name, body): (String, Body)| {
-        let same = known.get(&name).filter(|file| file.hash == hash(&body)).cloned();
-        let file = same.unwrap_or_else(|| Arc::new(File::read(&name, &body)));
-        (name, file)
+    let mut rows: BTreeMap<_, _> = rows.map(|row| (row.key.id.clone(), RULE_FILES.parse(&row))).collect();
+    rows.entry(BUILTIN_NAME.to_owned()).or_insert_with(|| Ok(FileRow::new(BUILTIN)));
+    let file = |(name, row): (String, Result<FileRow, Damage>)| match (row, known.get(&name)) {
+        (Ok(row), Some(same)) if same.hash == Some(fnv64(row.text.bytes())) => Arc::clone(same),
+        (Ok(row), _) => Arc::new(File::read(&name, &row.text)),
+        (Err(damage), _) => Arc::new(File { name, groups: Err(damage.to_string()), hash: None }),
     };
-    bodies.into_iter().map(file).collect()
+    rows.into_iter().map(file).map(|file| (file.name.clone(), file)).collect()
 }
 
 /// Returns all rules, each with its group.
@@ -119,10 +122,6 @@ pub(super) fn reach(files: &Files, rule: &Rule, now: Millis) -> Millis {
     reach
 }
 
-fn hash(body: &Body) -> u64 {
-    fnv64(body.0.iter().copied())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -130,7 +129,7 @@ mod tests {
     #[test]
     fn a_rule_reaches_back_through_the_rules_that_it_reads() {
         let text = "groups: [{name: g, rules: [{alert: A, expr: a > 1}, {record: a, expr: 'sum(rate(m[1h]))'}]}]";
-        let files = Files::from([("f".to_owned(), Arc::new(File::read("f", &body(text))))]);
+        let files = Files::from([("f".to_owned(), Arc::new(File::read("f", text)))]);
         assert!(reach(&files, &files["f"].groups()[0].rules[0], 0) > 3_600_000);
     }
 }

@@ -1,18 +1,18 @@
-//! The task that starts the evaluations of this node's groups, and removes the alerts of rules that
-//! no longer exist.
+//! The controller that starts the evaluations of this node's groups, and removes the alerts of
+//! rules that no longer exist.
 
 use super::evaluate::{Evaluation, Recorded};
 use super::files::{File, Files};
 use super::members::Members;
+use super::rows::ALERTS;
 use super::{Context, conditions};
 use crate::fleet::{self, now_ms};
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
-use p2p::table::Table;
+use base::controller::{Controller, Failure, Next, Ranking, RunsOn, Stage, Subtasks, Turn, Wakes};
 use promql::series::Millis;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch;
 
 /// The most groups in evaluation. Each holds the result of one query in memory.
 const GROUPS_AT_ONCE: usize = 4;
@@ -34,78 +34,103 @@ struct Owned {
     recorded: Recorded,
 }
 
-/// Runs until the node stops.
-pub(super) async fn run(context: Context) {
-    let mut files = context.alerts.files.subscribe();
-    let mut members = context.alerts.members.subscribe();
-    let mut owned: BTreeMap<String, Owned> = BTreeMap::new();
-    let mut busy = BTreeSet::new();
-    let mut running = FuturesUnordered::new();
-    let mut swept = now_ms();
-    let mut is_outdated = true;
-    let mut known = context.alerts.members();
-    loop {
-        if std::mem::take(&mut is_outdated) {
-            let before = std::mem::replace(&mut known, context.alerts.members());
-            let mut former = std::mem::take(&mut owned);
-            owned = assign(&context.alerts.files(), &known, &mut former);
+pub(super) struct Groups {
+    context: Context,
+    /// The groups of this node, by key.
+    owned: BTreeMap<String, Owned>,
+    /// The keys of the groups in evaluation.
+    busy: BTreeSet<String>,
+    /// Each evaluation returns the key of its group, and the group as it was evaluated.
+    running: Subtasks<(String, Owned)>,
+    finished: watch::Sender<()>,
+    /// The time of the last [`sweep`].
+    swept: Millis,
+    /// The inputs of the last pass.
+    files: Arc<Files>,
+    members: Arc<Members>,
+    ranking: Ranking,
+}
+
+impl Controller for Groups {
+    const NAME: &'static str = "rule groups";
+    const RUNS_ON: RunsOn = RunsOn::EveryNodeByRank;
+    const NEEDS: Stage = Stage::KnowsLiveness;
+    /// A stalled disk is a condition of its own.
+    const PASS_WITHIN: Duration = Duration::MAX;
+
+    fn wakes(&mut self) -> Wakes {
+        let alerts = &self.context.alerts;
+        Wakes::default().on(alerts.watch_files()).on(alerts.members.subscribe()).or_at_once(self.finished.subscribe())
+    }
+
+    async fn reconcile(&mut self, turn: &Turn) -> Result<Next, Failure> {
+        let files = std::mem::replace(&mut self.files, self.context.alerts.files());
+        let members = std::mem::replace(&mut self.members, self.context.alerts.members());
+        let mut has_new_files = !files.is_empty() && !Arc::ptr_eq(&files, &self.files);
+        if has_new_files {
+            self.owned.values_mut().for_each(|group| group.inherited = now_ms());
+        }
+        for (key, mut done) in self.running.finished()? {
+            self.busy.remove(&key);
+            let group = self.owned.get_mut(&key);
+            // The evaluation of a replaced file may have written alerts after the last sweep.
+            has_new_files |= group.as_ref().is_none_or(|group| !Arc::ptr_eq(&group.file, &done.file));
+            match group {
+                Some(group) => group.recorded = done.recorded,
+                None => done.evaluation(&self.context, now_ms()).end().await,
+            }
+        }
+        if has_new_files || self.ranking != *turn.ranking() {
+            self.ranking.clone_from(turn.ranking());
+            let mut former = std::mem::take(&mut self.owned);
+            self.owned = assign(&self.files, turn, &mut former);
             for mut group in former.into_values() {
-                group.evaluation(&context, now_ms()).end().await;
+                group.evaluation(&self.context, now_ms()).end().await;
             }
-            if known.has_regained(&before) {
-                for group in owned.values_mut() {
-                    group.due = group.due.min(now_ms() + AFTER_RETURN_MS);
-                    group.inherited = now_ms();
-                }
-            }
-            forget_evaluations(&context, &owned);
+            forget_evaluations(&self.context, &self.owned);
         }
-        if !(0..SWEEP_EVERY_MS).contains(&(now_ms() - swept)) {
-            swept = now_ms();
-            if sweep(&context).await.is_err() {
-                return;
+        if self.members.has_regained(&members) {
+            for group in self.owned.values_mut() {
+                group.due = group.due.min(now_ms() + AFTER_RETURN_MS);
+                group.inherited = now_ms();
             }
         }
-        let now = now_ms();
-        let mut wake = swept + SWEEP_EVERY_MS;
-        let mut idle: Vec<(&String, &mut Owned)> = owned.iter_mut().filter(|(key, _)| !busy.contains(*key)).collect();
+        if has_new_files || !(0..SWEEP_EVERY_MS).contains(&(now_ms() - self.swept)) {
+            self.swept = now_ms();
+            sweep(&self.context).await?;
+        }
+        Ok(Next::Within(self.start_due(now_ms())))
+    }
+}
+
+impl Groups {
+    pub(super) fn new(context: Context) -> Self {
+        let (owned, busy, finished, files, members, ranking) = Default::default();
+        let running = Subtasks::new(watch::Sender::clone(&finished));
+        Self { context, owned, busy, running, finished, swept: now_ms(), files, members, ranking }
+    }
+
+    /// Starts the evaluations that are due. Returns the time until the next one, or the next sweep.
+    fn start_due(&mut self, now: Millis) -> Duration {
+        let mut wake = self.swept + SWEEP_EVERY_MS;
+        let mut idle = Vec::from_iter(self.owned.iter_mut().filter(|(key, _)| !self.busy.contains(*key)));
         idle.sort_by_key(|(_, group)| group.due);
         for (key, group) in idle {
-            if busy.len() >= GROUPS_AT_ONCE {
+            if self.busy.len() >= GROUPS_AT_ONCE {
                 break;
             }
-            if let Some(evaluation) = group.start(&context, now) {
-                busy.insert(key.clone());
-                let done = (key.clone(), Arc::clone(&group.file), group.index);
-                let task = context.handle.tasks.run("rule group", evaluation.run());
-                running.push(async move { (done, task.await) });
+            if let Some(evaluation) = group.start(&self.context, now) {
+                let key = key.clone();
+                self.busy.insert(key.clone());
+                let copy = Owned { file: Arc::clone(&group.file), recorded: Recorded::default(), ..*group };
+                // A panic of one group must not stop the others.
+                let task = self.context.handle.tasks.run("rule group", evaluation.run());
+                self.running.spawn(async move { (key, Owned { recorded: task.await.unwrap_or_default(), ..copy }) });
             } else {
                 wake = wake.min(group.due);
             }
         }
-        tokio::select! {
-            () = tokio::time::sleep(Duration::from_millis((wake - now).max(0).unsigned_abs())) => {}
-            _ = members.changed() => is_outdated = true,
-            _ = files.changed() => {
-                (is_outdated, swept) = (true, 0);
-                owned.values_mut().for_each(|group| group.inherited = now_ms());
-            }
-            Some(((key, file, index), recorded)) = running.next() => {
-                busy.remove(&key);
-                let group = owned.get_mut(&key);
-                // The evaluation of a replaced file may have written alerts after the last sweep.
-                if group.as_ref().is_none_or(|group| !Arc::ptr_eq(&group.file, &file)) {
-                    (is_outdated, swept) = (true, 0);
-                }
-                let recorded = recorded.unwrap_or_default();
-                if let Some(group) = group {
-                    group.recorded = recorded;
-                } else {
-                    let time = now_ms();
-                    Evaluation { context: context.clone(), file, index, time, inherited: time, recorded }.end().await;
-                }
-            }
-        }
+        Duration::from_millis((wake - now).max(0).unsigned_abs())
     }
 }
 
@@ -138,12 +163,12 @@ impl Owned {
 
 /// Returns the groups of this node. A group that is new to it, or has changed, is due at once.
 /// The groups that it no longer has stay in `before`.
-fn assign(files: &Files, members: &Members, before: &mut BTreeMap<String, Owned>) -> BTreeMap<String, Owned> {
+fn assign(files: &Files, turn: &Turn, before: &mut BTreeMap<String, Owned>) -> BTreeMap<String, Owned> {
     let mut owned = BTreeMap::new();
     for file in files.values() {
         for (index, group) in file.groups().iter().enumerate() {
             let key = file.group_key(group);
-            if members.is_mine(&key) {
+            if turn.is_mine(&key) {
                 let old = before.remove(&key);
                 let due = old.as_ref().filter(|old| Arc::ptr_eq(&old.file, file)).map_or_else(now_ms, |old| old.due);
                 let inherited = old.as_ref().map_or_else(now_ms, |old| old.inherited);
@@ -169,17 +194,16 @@ fn rule_keys(file: &File, index: usize) -> impl Iterator<Item = String> {
 /// Deletes the alerts whose rule is gone, if this node would evaluate their group. The alerts of a
 /// file that this build cannot read stay.
 async fn sweep(context: &Context) -> Result<(), p2p::mesh::Error> {
-    let rows = context.mesh.rows_with(Table::ALERT, "", true).await?;
+    let rows = context.mesh.rows_with(ALERTS.table, "", true).await?;
     let files = context.alerts.files();
-    let members = context.alerts.members();
     let of_file = |file| (0..File::groups(file).len()).flat_map(move |index| rule_keys(file, index));
     let rules: BTreeSet<String> = files.values().map(Arc::as_ref).flat_map(of_file).collect();
     for row in rows {
         let prefix = |parts| row.key.id.split_inclusive('/').take(parts).collect::<String>();
         let is_unreadable = files.get(prefix(1).trim_end_matches('/')).is_some_and(|file| file.groups.is_err());
         let has_rule = prefix(1) == conditions::KEY || is_unreadable || rules.contains(&prefix(3));
-        if !has_rule && members.is_mine(&prefix(2)) {
-            drop(context.mesh.begin(row.key, None).await?);
+        if !has_rule && context.controllers.is_mine(&prefix(2)) {
+            drop(ALERTS.delete(&row.key.id).begin(&context.mesh).await?);
         }
     }
     Ok(())

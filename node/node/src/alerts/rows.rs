@@ -6,9 +6,9 @@
 
 use alerts::Fingerprint;
 use alerts::rule::lifecycle::{Record, Records};
+use base::tables::{self, Format, Ids, Owner, Table, require};
 use p2p::Mesh;
 use p2p::mesh::Error;
-use p2p::table::{Body, Key, Row, Table};
 use std::time::Duration;
 
 /// The most alerts of rules in the mesh, and also the most alerts of health conditions. Each takes
@@ -20,6 +20,21 @@ const ROW_BYTES_MAX: usize = 80 << 10;
 /// a dead peer must not delay the next evaluation.
 const CONFIRM_WITHIN: Duration = Duration::from_millis(250);
 
+pub(super) static ALERTS: tables::Record<Record> = tables::Record {
+    table: Table::ALERT,
+    ids: Ids::All,
+    format: Format {
+        decode: |bytes| {
+            require(bytes.len() <= ROW_BYTES_MAX, "it is too large")?;
+            Ok(serde_json::from_slice(bytes)?)
+        },
+        is_slow: true,
+        ..Format::JSON
+    },
+    check: |_, record| require(record.is_valid(), "it has another version, or exceeds a limit"),
+    owner: Owner::Mesh,
+};
+
 /// The labels that can tie an alert to a project. The first one that it has counts.
 pub(super) const OBJECT_LABELS: [&str; 5] = ["service", "route", "loss", "volume", "stack"];
 
@@ -30,12 +45,7 @@ pub(super) fn object(labels: &promql::series::Labels) -> &str {
 
 /// Returns the alerts whose keys begin with `prefix`, each with its key.
 pub(crate) async fn read(mesh: &Mesh, prefix: &str) -> Result<Vec<(String, Record)>, Error> {
-    let rows = mesh.rows_with(Table::ALERT, prefix, true).await?;
-    if rows.is_empty() {
-        return Ok(Vec::new());
-    }
-    let parse = move || rows.into_iter().filter_map(record).take(2 * ALERTS_MAX).collect();
-    crate::spawn_blocking(parse).await.map_err(|_| Error::Stopped)
+    ALERTS.list_first(mesh, prefix, 2 * ALERTS_MAX).await
 }
 
 /// Returns the alerts of the rule with this key.
@@ -48,19 +58,13 @@ pub(super) async fn of_rule(mesh: &Mesh, rule: &str) -> Result<Records, Error> {
 /// earlier start wins.
 pub(super) async fn write(mesh: &Mesh, rule: &str, changes: &[(Fingerprint, Option<Record>)]) -> Result<(), Error> {
     let writes = changes.iter().map(|(id, record)| async move {
-        let key = Key::global(Table::ALERT, format!("{rule}{id}"));
-        let Some(record) = record else {
+        let write = ALERTS.set(&format!("{rule}{id}"), record.as_ref());
+        match record {
+            Some(record) => write.claiming(record.alert.active_ms.unsigned_abs()).apply(mesh).await.map(drop),
             // Another node may have deleted the row first.
-            return mesh.begin(key, None).await.map(drop);
-        };
-        let body = Body::json(record).expect("the value serializes to JSON");
-        mesh.claim_if(key, body, record.alert.active_ms.unsigned_abs(), |_| true).await.map(drop)
+            None => write.begin(mesh).await.map(drop),
+        }
     });
     let results = tokio::time::timeout(CONFIRM_WITHIN, futures::future::join_all(writes)).await;
     results.unwrap_or_default().into_iter().collect()
-}
-
-fn record(row: Row) -> Option<(String, Record)> {
-    let record = (row.body.0.len() <= ROW_BYTES_MAX).then(|| row.body.parse::<Record>().ok())?;
-    Some((row.key.id, record.filter(Record::is_valid)?))
 }

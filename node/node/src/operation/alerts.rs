@@ -1,7 +1,7 @@
 //! Operations for current alerts and for rule files.
 
 use super::context::{Call, Context, Operation, durability_name};
-use crate::alerts::files::{self, FILES_MAX, File};
+use crate::alerts::files::{self, FILES_MAX, File, FileRow, RULE_FILES};
 use crate::alerts::rows;
 use crate::fleet;
 use access::directory::Project;
@@ -62,10 +62,9 @@ impl Operation for request::RuleFileList {
 
 impl Operation for request::RuleFileGet {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<RuleFileText, Problem> {
-        let text = match context.mesh.get(files::key(&self.name)).await? {
-            Some(row) => {
-                files::text(&row.body).map_err(|cause| Problem::failed(format!("failed to read it: {cause}")))?
-            }
+        let row = RULE_FILES.entry(&context.mesh, &self.name).await?.value;
+        let text = match row.map_err(|cause| Problem::failed(format!("failed to read it: {cause}")))? {
+            Some(row) => row.text,
             None if self.name == BUILTIN_NAME => BUILTIN.to_owned(),
             None => return Err(no_file(&self.name)),
         };
@@ -98,13 +97,13 @@ impl Operation for request::RuleAdd {
 impl Operation for request::RuleFileRemove {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let Self { name } = self;
-        if context.mesh.get(files::key(&name)).await?.is_none() {
+        if !RULE_FILES.exists(&context.mesh, &name).await? {
             let disable =
                 "the built-in rules cannot be removed; disable them: shoal alert rules load --name builtin /dev/null";
             return Err(if name == BUILTIN_NAME { Problem::refused(disable) } else { no_file(&name) });
         }
         let mut listed = context.alerts.watch_files();
-        let written = context.delete(call, files::key(&name)).await?;
+        let written = context.write(call, RULE_FILES.delete(&name)).await?;
         let _ = tokio::time::timeout(LISTED_WITHIN, listed.changed()).await;
         Ok(Done { subject: name, durability: Some(durability_name(written.durability)), count: None })
     }
@@ -128,11 +127,11 @@ async fn store(
     if known.len() >= FILES_MAX && !known.contains_key(&name) {
         return Err(Problem::refused(format!("the mesh has reached the limit of {FILES_MAX} rule files; join some")));
     }
-    let key = files::key(&name);
-    let body = files::body(text);
-    context.put_if(call, key.clone(), body.clone(), move |row| replaces || row(&key).is_none()).await?;
+    let row = FileRow::new(text);
+    let write = RULE_FILES.put(&name, &row);
+    context.write(call, if replaces { write } else { write.only_if(RULE_FILES.absent(&name)) }).await?;
     let _ = tokio::time::timeout(LISTED_WITHIN, listed.changed()).await;
-    let file = crate::spawn_blocking(move || File::read(&name, &body)).await.map_err(Problem::failed)?;
+    let file = crate::spawn_blocking(move || File::read(&name, &row.text)).await.map_err(Problem::failed)?;
     Ok(file_view(context, &file))
 }
 
@@ -178,12 +177,12 @@ async fn views(context: &Context, files: Vec<Arc<File>>) -> Result<Vec<RuleFileV
 }
 
 fn file_view(context: &Context, file: &File) -> RuleFileView {
-    let members = context.alerts.members();
+    let ranking = context.controllers.ranking();
     let group = |group: &Group| RuleGroupView {
         name: group.name.clone(),
         interval_ms: group.interval_ms,
         limit: group.limit,
-        evaluator: members.evaluator(&file.group_key(group)).cloned(),
+        evaluator: ranking.first(&file.group_key(group)).map(str::to_owned),
         rules: group.rules.iter().map(rule_view).collect(),
     };
     let error = file.groups.as_ref().err().cloned();

@@ -16,9 +16,9 @@ impl Mesh {
     /// Runs a round at `second`, and returns the values of each alert's labels.
     fn round(&mut self, second: Millis, problems: &[Problem], silent: &[(&str, Silence)]) -> Vec<String> {
         let now = second * SECOND;
-        let mut members = Members::default();
-        members.names = ["n1", "n2", "n3"].map(str::to_owned).into();
-        members.silent = silent.iter().map(|(name, silence)| ((*name).to_owned(), *silence)).collect();
+        let names = ["n1", "n2", "n3"].map(str::to_owned).into();
+        let silent = silent.iter().map(|(name, silence)| ((*name).to_owned(), *silence)).collect();
+        let members = Members { names, silent };
         self.onsets.update(problems, now);
         let found = self.onsets.alerts(problems, &members, &self.stored, now);
         let silent: BTreeSet<String> = members.silent.keys().cloned().collect();
