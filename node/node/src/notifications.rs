@@ -9,5 +9,5 @@ mod store;
 mod task;
 
 pub(crate) use deliver::check;
-pub(crate) use store::{Store, failures, inhibition_key, posted_key, row_body, silence_key};
-pub(crate) use task::run;
+pub(crate) use store::{INHIBITIONS, POSTED, SILENCES, Store};
+pub(crate) use task::start;

@@ -89,16 +89,14 @@ impl Process {
         let fleet =
             fleet::start(&mut node, observed, routes.edge.clone(), address, identity, Arc::clone(&journal)).await?;
         crate::recorder::start(&mut node, &fleet, &routes);
-        crate::forward::start(&mut node, &fleet, secrets);
+        crate::forward::start(&mut node, &fleet, secrets.clone());
         let network = network::start(&mut node, facts.clone(), key, routes.edge.clone()).await?;
         crate::intake::start(&mut node, &fleet, routes.edge.clone());
         let alerts = crate::alerts::start(&mut node, &fleet).await?;
+        crate::notifications::start(&mut node, secrets, alerts.watch()).await?;
         crate::consul_dns::start(&mut node, &network);
         let registrations = crate::registrations::start(&mut node).await?;
         crate::project_policies::start(&mut node).await?;
-        node.symptoms.add_async(&node.mesh, |mesh| async move {
-            crate::notifications::failures(&mesh).await.unwrap_or_default()
-        });
         health::start(&mut node).await?;
         let writer = cluster::start(&mut node);
         services::start(&mut node, inputs, &facts, worker.clone(), routes.edge.clone(), network.clone(), &writer)

@@ -1,32 +1,44 @@
 //! The rows of receivers, silences and notifications.
 //!
 //! A receiver is the internal secret `receiver:NAME`. Its value is the [`Access`] and its label
-//! `settings` is the [`Receiver`], so one write replaces both. The table `muting` has the rows
-//! `silence/ID` and `inhibition/NAME`. The table `notification` has `log/RECEIVER/FINGERPRINT`,
-//! `history/RECEIVER` and `posted/FINGERPRINT`. A row that cannot be read is skipped.
+//! `settings` is the [`Receiver`], so one write replaces both.
 
 use crate::Clock;
 use crate::secrets::{Edit, Record, SecretError, Secrets};
 use alerts::Alert;
 use alerts::notify::{Access, Delivery, Entry, History, Inhibition, Notice, Receiver, Silence};
+use base::tables::{self, Format, Ids, Owner, Table, Write};
 use p2p::Mesh;
 use p2p::mesh::{Actor, Durability, Error};
-use p2p::table::{Body, Key, Row, Table};
 use scheduler::condition::report::Symptom;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 use service::{FileKind, Ms};
 use std::collections::BTreeMap;
 
-/// Format version of all rows.
-const FORMAT: u8 = 1;
 pub(super) const RECEIVERS: &str = "receiver:";
-pub(super) const LOG: &str = "log/";
-pub(super) const POSTED: &str = "posted/";
-const HISTORIES: &str = "history/";
-const SILENCES: &str = "silence/";
-const INHIBITIONS: &str = "inhibition/";
 const SETTINGS: &str = "settings";
+
+/// The silences, by id.
+pub(crate) static SILENCES: tables::Record<Silence> = rows(Table::MUTING, "silence/", Owner::User);
+/// The operators' inhibition rules, by name.
+pub(crate) static INHIBITIONS: tables::Record<Inhibition> = rows(Table::MUTING, "inhibition/", Owner::User);
+/// The alerts of other programs, by fingerprint.
+pub(crate) static POSTED: tables::Record<Notice> = rows(Table::NOTIFICATION, "posted/", Owner::Mesh);
+/// The state of the messages about each alert, by `RECEIVER/FINGERPRINT`.
+pub(super) static LOG: tables::Record<Entry> = rows(Table::NOTIFICATION, "log/", Owner::Mesh);
+/// The last attempts, by receiver.
+static HISTORIES: tables::Record<History> = rows(Table::NOTIFICATION, "history/", Owner::Mesh);
+
+const fn rows<T: Serialize + DeserializeOwned>(
+    table: Table,
+    prefix: &'static str,
+    owner: Owner<T>,
+) -> tables::Record<T> {
+    // Parsing a matcher compiles its regular expression, and the other rows can be many.
+    let format = Format { is_slow: true, ..Format::JSON_V1 };
+    tables::Record { table, ids: Ids::Below(prefix), format, check: |_, _| Ok(()), owner }
+}
 
 #[derive(Debug, Clone)]
 pub(crate) struct Store {
@@ -35,18 +47,11 @@ pub(crate) struct Store {
     pub(crate) clock: Clock,
 }
 
-#[derive(Serialize, Deserialize)]
-struct Versioned<T> {
-    v: u8,
-    #[serde(flatten)]
-    value: T,
-}
-
 impl Store {
     /// Returns the receivers, sorted by name.
     pub(crate) async fn receivers(&self) -> Result<Vec<Receiver>, SecretError> {
         let receiver = |record: &Record| {
-            let receiver: Receiver = parse(record.labels.get(SETTINGS)?.as_bytes())?;
+            let receiver = (Format::<Receiver>::JSON_V1.decode)(record.labels.get(SETTINGS)?.as_bytes()).ok()?;
             let is_valid = record.name == secret_name(&receiver.name) && service::check_name(&receiver.name).is_ok();
             (is_valid && receiver.route.check().is_ok()).then_some(receiver)
         };
@@ -57,14 +62,15 @@ impl Store {
     pub(crate) async fn put(&self, receiver: &Receiver, access: &Access, actor: &Actor) -> Result<(), SecretError> {
         let name = &secret_name(&receiver.name);
         let before = self.secrets.get_internal(name).await?;
-        let labels = BTreeMap::from([(SETTINGS.to_owned(), String::from_utf8_lossy(&row_body(receiver).0).into())]);
-        let value = row_body(access).0;
+        let settings = (Format::<Receiver>::JSON_V1.encode)(receiver);
+        let labels = BTreeMap::from([(SETTINGS.to_owned(), String::from_utf8_lossy(&settings).into())]);
+        let value = (Format::<Access>::JSON_V1.encode)(access);
         let value = Some(value.as_slice());
         let now_ms = self.clock.unix_ms();
         let edit =
             Edit { kind: FileKind::Secret, name, before: before.as_ref(), labels, value, templated: false, now_ms };
         self.secrets.write_internal(&edit, actor).await?;
-        Ok(self.write(history_key(&receiver.name), None).await?)
+        Ok(self.write(HISTORIES.delete(&receiver.name)).await?)
     }
 
     /// Deletes a receiver. Returns `None` if there is none of this name.
@@ -79,23 +85,23 @@ impl Store {
     /// Decrypts the URL and the password of a receiver.
     pub(super) async fn access(&self, name: &str) -> Result<Option<Access>, SecretError> {
         let Some(record) = self.secrets.get_internal(&secret_name(name)).await? else { return Ok(None) };
-        Ok(parse(&self.secrets.value(FileKind::Secret, &record.name, &record.version).await?))
+        let value = self.secrets.value(FileKind::Secret, &record.name, &record.version).await?;
+        Ok((Format::<Access>::JSON_V1.decode)(&value).ok())
     }
 
     pub(crate) async fn silences(&self) -> Result<Vec<Silence>, Error> {
-        let rows = read::<Silence>(&self.mesh, Table::MUTING, SILENCES).await?;
-        Ok(rows.into_iter().map(|(id, silence)| Silence { id, ..silence }).collect())
+        Ok(SILENCES.list(&self.mesh).await?.into_iter().map(|(id, silence)| Silence { id, ..silence }).collect())
     }
 
     /// Returns the built-in rules, followed by those of the operators.
     pub(crate) async fn inhibitions(&self) -> Result<Vec<Inhibition>, Error> {
-        let rows = read::<Inhibition>(&self.mesh, Table::MUTING, INHIBITIONS).await?;
-        Ok(Inhibition::built_in().into_iter().chain(rows.into_values()).collect())
+        let rows = INHIBITIONS.values(&self.mesh).await?;
+        Ok(Inhibition::built_in().into_iter().chain(rows).collect())
     }
 
     /// Returns the alerts of other programs by fingerprint, including the expired ones.
     pub(crate) async fn posted(&self) -> Result<BTreeMap<String, Notice>, Error> {
-        read(&self.mesh, Table::NOTIFICATION, POSTED).await
+        POSTED.list(&self.mesh).await.map(BTreeMap::from_iter)
     }
 
     /// Returns the firing alerts among `own` and `posted`, by fingerprint.
@@ -107,23 +113,22 @@ impl Store {
 
     /// Returns the history of each receiver.
     pub(crate) async fn histories(&self) -> Result<BTreeMap<String, History>, Error> {
-        read(&self.mesh, Table::NOTIFICATION, HISTORIES).await
+        HISTORIES.list(&self.mesh).await.map(BTreeMap::from_iter)
     }
 
     /// Adds an attempt to the history of its receiver.
     pub(crate) async fn record(&self, delivery: Delivery) -> Result<(), Error> {
-        let key = history_key(&delivery.receiver);
-        let row = self.mesh.get(key.clone()).await?;
-        let mut history: History = row.and_then(|row| parse(&row.body.0)).unwrap_or_default();
+        let name = delivery.receiver.clone();
+        let mut history = HISTORIES.get(&self.mesh, &name).await?.unwrap_or_default();
         history.record(delivery);
-        self.write(key, Some(row_body(&history))).await
+        self.write(HISTORIES.put(&name, &history)).await
     }
 
     /// Deletes the histories of all receivers except these.
     pub(super) async fn keep_histories(&self, receivers: &[Receiver]) -> Result<(), Error> {
         for name in self.histories().await?.keys() {
             if !receivers.iter().any(|receiver| receiver.name == *name) {
-                self.write(history_key(name), None).await?;
+                self.write(HISTORIES.delete(name)).await?;
             }
         }
         Ok(())
@@ -131,73 +136,20 @@ impl Store {
 
     /// Queues a write or a deletion. Later reads on this node see it. The result is not awaited,
     /// because a message must go out even if the disk is stuck.
-    pub(crate) async fn write(&self, key: Key, body: Option<Body>) -> Result<(), Error> {
-        self.mesh.begin(key, body).await.map(drop)
+    pub(crate) async fn write(&self, write: Write) -> Result<(), Error> {
+        write.begin(&self.mesh).await.map(drop)
     }
 }
 
 /// Returns a symptom for each receiver that fails.
-pub(crate) async fn failures(mesh: &Mesh) -> Option<Vec<Symptom>> {
-    let histories = read::<History>(mesh, Table::NOTIFICATION, HISTORIES).await.ok()?;
+pub(super) async fn failures(mesh: Mesh) -> Vec<Symptom> {
+    let histories = HISTORIES.list(&mesh).await.unwrap_or_default();
     let symptom = |(name, history): (String, History)| {
         let Delivery { partial, answer, .. } = history.failure()?;
         let error = if *partial { answer.clone() } else { format!("it takes no messages: {answer}") };
         Some(Symptom::Receiver { name, error })
     };
-    Some(histories.into_iter().filter_map(symptom).collect())
-}
-
-pub(crate) fn silence_key(id: &str) -> Key {
-    Key::global(Table::MUTING, format!("{SILENCES}{id}"))
-}
-
-pub(crate) fn inhibition_key(name: &str) -> Key {
-    Key::global(Table::MUTING, format!("{INHIBITIONS}{name}"))
-}
-
-pub(crate) fn posted_key(fingerprint: &str) -> Key {
-    Key::global(Table::NOTIFICATION, format!("{POSTED}{fingerprint}"))
-}
-
-pub(super) fn log_key(receiver: &str, fingerprint: &str) -> Key {
-    Key::global(Table::NOTIFICATION, format!("{LOG}{receiver}/{fingerprint}"))
-}
-
-/// Returns the receiver and the fingerprint in the key of a log entry.
-pub(super) fn split_log_key(key: &Key) -> Option<(&str, &str)> {
-    key.id.strip_prefix(LOG)?.split_once('/')
-}
-
-pub(super) fn parse_entry(row: &Row) -> Option<Entry> {
-    parse(&row.body.0)
-}
-
-/// Encodes a value with the format version.
-pub(crate) fn row_body(value: &impl Serialize) -> Body {
-    Body::json(&Versioned { v: FORMAT, value }).expect("the value serializes to JSON")
-}
-
-fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    let Versioned { v, value } = serde_json::from_slice(bytes).ok()?;
-    (v == FORMAT).then_some(value)
-}
-
-/// Returns the rows below `prefix`, by the rest of their keys.
-async fn read<T>(mesh: &Mesh, table: Table, prefix: &'static str) -> Result<BTreeMap<String, T>, Error>
-where
-    T: DeserializeOwned + Send + 'static,
-{
-    let rows = mesh.rows_with(table, prefix, true).await?;
-    if rows.is_empty() {
-        return Ok(BTreeMap::new());
-    }
-    // Parsing a matcher compiles its regular expression.
-    let entry = move |row: &Row| Some((row.key.id.strip_prefix(prefix)?.to_owned(), parse(&row.body.0)?));
-    crate::spawn_blocking(move || rows.iter().filter_map(entry).collect()).await.map_err(|_| Error::Stopped)
-}
-
-fn history_key(receiver: &str) -> Key {
-    Key::global(Table::NOTIFICATION, format!("{HISTORIES}{receiver}"))
+    histories.into_iter().filter_map(symptom).collect()
 }
 
 fn secret_name(receiver: &str) -> String {

@@ -1,26 +1,24 @@
-//! The task that runs the dispatcher while this node is the first in the order of notifiers.
+//! The controller that runs the dispatcher on one member.
 
 use super::deliver::Addressed;
 use super::smtp::Missed;
-use super::store::{self, Store};
-use crate::Handle;
-use crate::alerts::Alerts;
-use crate::secrets::SecretError;
+use super::store::{self, LOG, POSTED, Store};
+use crate::alerts::Current;
+use crate::secrets::{SecretError, Secrets};
+use crate::startup::Startup;
 use alerts::notify::{Action, Delivery, Dispatcher, Facts, Notice, Notification};
-use p2p::mesh::{Change, Error};
-use p2p::table::{Key, Table, Version};
-use scheduler::core::Core;
-use scheduler::steward::Rank;
-use service::{Ms, Node, NodeId, NodeLiveness};
-use std::collections::{BTreeMap, BTreeSet};
+use base::controller::{Controller, Failure, Next, Ranking, RunsOn, Stage, Subtasks, Turn, Wakes};
+use base::tables::{Feed, Update};
+use p2p::mesh::Error;
+use p2p::table::{Row, Table, Version};
+use service::{Ms, NodeId};
+use std::collections::BTreeMap;
 use std::time::Duration;
-use tokio::task::JoinSet;
+use tokio::sync::watch;
 
-/// The subject of the rendezvous hash.
-const SUBJECT: &str = "notifications";
 /// The changes within this time are read together.
 const BATCH: Duration = Duration::from_millis(100);
-/// The longest pause between two looks at the order of notifiers and at the clock.
+/// The longest pause between two looks at the clock.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 /// The time in which a starting node fetches the rows that it has missed. From its old rows, it
 /// would repeat alerts that were resolved long ago.
@@ -30,21 +28,29 @@ const REPEAT_PAUSES_S: [u64; 8] = [2, 15, 60, 120, 180, 600, 900, 1_800];
 /// The most mails that are kept in memory for deferred recipients.
 const REPEATS_MAX: usize = 64;
 
-/// The nodes that can send a message, each with its name. This node comes first.
-type Senders = Vec<(NodeId, String)>;
+struct Notifications {
+    store: Store,
+    alerts: watch::Receiver<Current>,
+    /// Signals the end of a delivery.
+    finished: watch::Sender<()>,
+    first_delay: Duration,
+    notifier: Option<Notifier>,
+}
 
 /// The state of this node while it notifies.
 struct Notifier {
     store: Store,
-    alerts: Alerts,
+    alerts: watch::Receiver<Current>,
+    /// The signals of the receivers, of the table `muting` and of the posted alerts.
+    signals: [watch::Receiver<()>; 3],
+    log: Feed,
     dispatcher: Dispatcher,
     facts: Facts,
     posted: BTreeMap<String, Notice>,
-    stale: BTreeSet<Part>,
     /// At most one for each receiver.
-    deliveries: JoinSet<Attempt>,
+    deliveries: Subtasks<Attempt>,
     /// The mails for deferred recipients. They do not hold up the next messages to the others.
-    repeats: JoinSet<Option<Delivery>>,
+    repeats: Subtasks<Option<Delivery>>,
 }
 
 /// A finished attempt, with everything that is needed to repeat it.
@@ -55,115 +61,105 @@ struct Attempt {
     missed: Missed,
 }
 
-/// A part of the state that must be read again.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Part {
-    Receivers,
-    Muting,
-    Posted,
-    Firing,
-    /// An entry of the log that another node has changed.
-    Entry(Key),
+/// Starts to deliver `alerts`, and to send the messages that other members ask for.
+pub(crate) async fn start(node: &mut Startup, secrets: Secrets, alerts: watch::Receiver<Current>) -> Result<(), Error> {
+    let store = Store { mesh: node.mesh.clone(), secrets, clock: node.clock };
+    store.serve().await?;
+    let first_delay = if store.mesh.members().await?.len() > 1 { CATCH_UP } else { Duration::ZERO };
+    node.symptoms.add_async(&node.mesh, store::failures);
+    node.control(Notifications { store, alerts, finished: watch::Sender::default(), first_delay, notifier: None });
+    Ok(())
 }
 
-/// Runs until the node stops.
-pub(crate) async fn run(store: Store, alerts: Alerts, handle: Handle) {
-    if store.serve().await.is_err() {
-        return;
+impl Controller for Notifications {
+    const NAME: &'static str = "notifications";
+    const RUNS_ON: RunsOn = RunsOn::FirstMember;
+    /// After a restart, this node's table may lack the latest alerts and messages.
+    const NEEDS: Stage = Stage::Settled;
+    const RETRY_MAX: Duration = Duration::from_secs(1);
+
+    fn wakes(&mut self) -> Wakes {
+        let mesh = &self.store.mesh;
+        Wakes::default()
+            .on_table(mesh, Table::SECRET)
+            .on_table(mesh, Table::MUTING)
+            .on_table(mesh, Table::NOTIFICATION)
+            .on(self.alerts.clone())
+            .batched(BATCH)
+            // The log is written at once, which keeps the window for a duplicate small.
+            .or_at_once(self.finished.subscribe())
+            .first_after(self.first_delay)
     }
-    if store.mesh.members().await.is_ok_and(|members| members.len() > 1) {
-        tokio::time::sleep(CATCH_UP).await;
+
+    async fn reconcile(&mut self, turn: &Turn) -> Result<Next, Failure> {
+        // After a failure, the next pass starts again from the table.
+        let mut notifier = match self.notifier.take() {
+            Some(notifier) => notifier,
+            None => self.take_over().await?,
+        };
+        notifier.pass(turn.ranking()).await?;
+        let pause = notifier.timeout().map(|at| Duration::from_millis(at.saturating_sub(self.store.clock.unix_ms())));
+        self.notifier = Some(notifier);
+        Ok(Next::Within(pause.unwrap_or(LOOK_EVERY).min(LOOK_EVERY)))
     }
-    let mut versions = handle.version.subscribe();
-    while !store.mesh.has_stopped() {
-        if senders(&store, &handle).await.is_some() {
-            // An error means that the node is shutting down.
-            let _ = Notifier::new(&store, &alerts).lead(&handle).await;
-        } else {
-            let _ = tokio::time::timeout(LOOK_EVERY, versions.changed()).await;
-        }
-        tokio::time::sleep(BATCH).await;
+
+    fn stand_down(&mut self) {
+        self.notifier = None;
     }
 }
 
-/// Returns the senders if this node is the notifier.
-async fn senders(store: &Store, handle: &Handle) -> Option<Senders> {
-    let me = NodeId::new(store.mesh.id());
-    let query = move |core: &Core, _| {
-        let can_send = |node: &&Node| node.liveness == NodeLiveness::Alive;
-        let nodes = core.trusted().filter(can_send);
-        // After a restart, this node's table may lack the latest alerts and messages.
-        if !core.settled()
-            || scheduler::steward::rank(SUBJECT, &me, core.acting().map(|node| &node.id)) != Some(Rank::FIRST)
-        {
-            return None;
+impl Notifications {
+    async fn take_over(&self) -> Result<Notifier, Error> {
+        let mesh = &self.store.mesh;
+        let mut signals = [
+            mesh.signal(Table::SECRET, Box::new(|key| key.id.contains(store::RECEIVERS))).await?,
+            mesh.signal(Table::MUTING, Box::new(|_| true)).await?,
+            POSTED.signal(mesh).await?,
+        ];
+        signals.iter_mut().for_each(watch::Receiver::mark_changed);
+        let (mut log, _) = Feed::open(mesh, LOG.table).await?;
+        // The list below has these rows too.
+        log.take().await?;
+        let mut dispatcher = Dispatcher::default();
+        for (id, entry) in LOG.list(mesh).await? {
+            if let Some((receiver, fingerprint)) = id.split_once('/') {
+                dispatcher.learn(receiver, fingerprint, Some(entry));
+            }
         }
-        let mut senders: Senders = nodes.map(|node| (node.id.clone(), node.name().to_owned())).collect();
-        senders.sort_by_key(|(id, _)| *id != me);
-        Some(senders)
-    };
-    handle.query(query).await?
+        Ok(Notifier {
+            store: self.store.clone(),
+            alerts: self.alerts.clone(),
+            signals,
+            log,
+            dispatcher,
+            facts: Facts::default(),
+            posted: BTreeMap::new(),
+            deliveries: Subtasks::new(self.finished.clone()),
+            repeats: Subtasks::new(self.finished.clone()),
+        })
+    }
 }
 
 impl Notifier {
-    fn new(store: &Store, alerts: &Alerts) -> Self {
-        Self {
-            store: store.clone(),
-            alerts: alerts.clone(),
-            dispatcher: Dispatcher::default(),
-            facts: Facts::default(),
-            posted: BTreeMap::new(),
-            stale: BTreeSet::from([Part::Receivers, Part::Muting, Part::Posted]),
-            deliveries: JoinSet::new(),
-            repeats: JoinSet::new(),
+    async fn pass(&mut self, ranking: &Ranking) -> Result<(), Failure> {
+        let now = self.store.clock.unix_ms();
+        let mut is_due = self.timeout().is_some_and(|at| at <= now);
+        is_due |= self.read_facts(now).await?;
+        is_due |= self.read_log().await?;
+        let mut ended = Vec::from_iter(self.repeats.finished()?.into_iter().flatten());
+        for attempt in self.deliveries.finished()? {
+            is_due = true;
+            self.dispatcher.finished(now, &attempt.delivery.receiver, attempt.delivery.delivered);
+            ended.push(attempt.delivery.clone());
+            if !attempt.missed.deferred.is_empty() && self.repeats.count() < REPEATS_MAX {
+                self.repeats.spawn(repeat(self.store.clone(), attempt));
+            }
         }
-    }
-
-    /// Notifies until another node takes over.
-    async fn lead(mut self, handle: &Handle) -> Result<(), SecretError> {
-        let mesh = self.store.mesh.clone();
-        let mut secrets = mesh.watch(Table::SECRET).await?;
-        let mut muting = mesh.watch(Table::MUTING).await?;
-        let mut rows = mesh.watch(Table::NOTIFICATION).await?;
-        let mut alerts = self.alerts.watch();
-        let mut versions = handle.version.subscribe();
-        self.read_log().await?;
-        while let Some(senders) = senders(&self.store, handle).await {
-            let now = self.store.clock.unix_ms();
-            if !self.stale.is_empty() || self.timeout().is_some_and(|at| at <= now) {
-                self.step(now, &senders).await?;
-            }
-            let pause = self.timeout().map(|at| Duration::from_millis(at.saturating_sub(now)));
-            tokio::select! {
-                Some(change) = secrets.recv() => self.note(change).await?,
-                Some(change) = muting.recv() => self.note(change).await?,
-                Some(change) = rows.recv() => self.note(change).await?,
-                Ok(()) = alerts.changed() => self.stale.extend([Part::Firing]),
-                Ok(()) = versions.changed() => {}
-                Some(repeated) = self.repeats.join_next() => {
-                    if let Some(delivery) = repeated.map_err(|_| Error::Stopped)? {
-                        self.record(delivery).await?;
-                    }
-                }
-                Some(attempt) = self.deliveries.join_next() => {
-                    let attempt = attempt.map_err(|_| Error::Stopped)?;
-                    let delivery = attempt.delivery.clone();
-                    if !attempt.missed.deferred.is_empty() && self.repeats.len() < REPEATS_MAX {
-                        self.repeats.spawn(repeat(self.store.clone(), attempt));
-                    }
-                    self.dispatcher.finished(self.store.clock.unix_ms(), &delivery.receiver, delivery.delivered);
-                    // The log is written at once, which keeps the window for a duplicate small.
-                    self.step(self.store.clock.unix_ms(), &senders).await?;
-                    self.record(delivery).await?;
-                }
-                () = tokio::time::sleep(pause.unwrap_or(LOOK_EVERY).min(LOOK_EVERY)) => continue,
-            }
-            tokio::time::sleep(BATCH).await;
-            for changes in [&mut secrets, &mut muting, &mut rows] {
-                while let Ok(change) = changes.try_recv() {
-                    self.note(change).await?;
-                }
-            }
+        if is_due {
+            self.step(now, ranking).await?;
+        }
+        for delivery in ended {
+            self.record(delivery).await?;
         }
         Ok(())
     }
@@ -173,73 +169,58 @@ impl Notifier {
         self.posted.values().filter_map(|alert| alert.ends_ms).chain(self.dispatcher.poll_timeout()).min()
     }
 
-    async fn read_log(&mut self) -> Result<(), Error> {
-        for row in self.store.mesh.rows_with(Table::NOTIFICATION, store::LOG, true).await? {
-            if let Some((receiver, fingerprint)) = store::split_log_key(&row.key) {
-                self.dispatcher.learn(receiver, fingerprint, store::parse_entry(&row));
+    /// Reads the entries of the log that other nodes have changed. Returns true if there are any.
+    async fn read_log(&mut self) -> Result<bool, Error> {
+        let me = self.store.mesh.id();
+        let mut has_changed = false;
+        for update in self.log.take().await? {
+            let key = match update {
+                Update::Written(Row { version: Version::Shared { writer, .. }, .. }) if writer == me => continue,
+                Update::Written(Row { key, .. }) | Update::Removed(key) => key,
+            };
+            if let Some(id) = LOG.id(&key)
+                && let Some((receiver, fingerprint)) = id.split_once('/')
+            {
+                // This node may have written the row again since the change.
+                self.dispatcher.learn(receiver, fingerprint, LOG.get(&self.store.mesh, id).await?);
+                has_changed = true;
             }
         }
-        Ok(())
+        Ok(has_changed)
     }
 
-    /// Marks the part of the state that a change of the table concerns.
-    async fn note(&mut self, change: Change) -> Result<(), Error> {
-        let row = match change {
-            Change::Row(row) => row,
-            Change::Gone(_) => return Ok(()),
-            Change::Lagged => {
-                self.stale.extend([Part::Receivers, Part::Muting, Part::Posted]);
-                return self.read_log().await;
-            }
-        };
-        let is_own = matches!(row.version, Version::Shared { writer, .. } if writer == self.store.mesh.id());
-        self.stale.extend(match row.key.table {
-            Table::MUTING => Some(Part::Muting),
-            Table::SECRET => row.key.id.contains(store::RECEIVERS).then_some(Part::Receivers),
-            _ if row.key.id.starts_with(store::POSTED) => Some(Part::Posted),
-            _ => (!is_own && row.key.id.starts_with(store::LOG)).then_some(Part::Entry(row.key)),
-        });
-        Ok(())
-    }
-
-    async fn refresh(&mut self, now: Ms) -> Result<(), SecretError> {
-        while let Some(part) = self.stale.pop_first() {
-            match part {
-                Part::Receivers => {
-                    self.facts.receivers = self.store.receivers().await?;
-                    self.store.keep_histories(&self.facts.receivers).await?;
-                    self.stale.insert(Part::Firing);
-                }
-                Part::Muting => {
-                    self.facts.silences = self.store.silences().await?;
-                    self.facts.inhibitions = self.store.inhibitions().await?;
-                }
-                Part::Posted => {
-                    self.posted = self.store.posted().await?;
-                    self.stale.insert(Part::Firing);
-                }
-                Part::Firing if self.facts.receivers.is_empty() => self.facts.firing.clear(),
-                Part::Firing => self.facts.firing = Store::firing(&self.alerts.current(), &self.posted, now),
-                Part::Entry(key) => {
-                    // This node may have written the row again since the change.
-                    let entry = self.store.mesh.get(key.clone()).await?.as_ref().and_then(store::parse_entry);
-                    if let Some((receiver, fingerprint)) = store::split_log_key(&key) {
-                        self.dispatcher.learn(receiver, fingerprint, entry);
-                    }
-                }
-            }
+    /// Reads the changed facts, and deletes the expired alerts. Returns true if there are any.
+    async fn read_facts(&mut self, now: Ms) -> Result<bool, SecretError> {
+        let [receivers, muting, posted] = self.signals.each_mut().map(take_change);
+        if receivers {
+            self.facts.receivers = self.store.receivers().await?;
+            self.store.keep_histories(&self.facts.receivers).await?;
         }
-        Ok(())
-    }
-
-    async fn step(&mut self, now: Ms, senders: &Senders) -> Result<(), SecretError> {
-        self.refresh(now).await?;
+        if muting {
+            self.facts.silences = self.store.silences().await?;
+            self.facts.inhibitions = self.store.inhibitions().await?;
+        }
+        if posted {
+            self.posted = self.store.posted().await?;
+        }
         let expired: Vec<_> = self.posted.extract_if(.., |_, alert| !alert.fires_at(now)).collect();
-        for (fingerprint, _) in expired {
-            self.store.write(store::posted_key(&fingerprint), None).await?;
-            self.stale.insert(Part::Firing);
+        for (fingerprint, _) in &expired {
+            self.store.write(POSTED.delete(fingerprint)).await?;
         }
-        self.refresh(now).await?;
+        let firing = take_change(&mut self.alerts) || receivers || posted || !expired.is_empty();
+        if self.facts.receivers.is_empty() {
+            self.facts.firing.clear();
+        } else if firing {
+            let own = Current::clone(&self.alerts.borrow());
+            self.facts.firing = Store::firing(&own, &self.posted, now);
+        }
+        Ok(firing || muting)
+    }
+
+    async fn step(&mut self, now: Ms, ranking: &Ranking) -> Result<(), Error> {
+        // This node makes the first attempt. It is a candidate, because it ranks first.
+        let mut senders = Vec::from_iter(ranking.candidates.clone());
+        senders.sort_by_key(|(id, _)| *id != ranking.me);
         // Each alert is compared with each silence and route, which takes a while in a storm.
         let mut dispatcher = std::mem::take(&mut self.dispatcher);
         let facts = std::mem::take(&mut self.facts);
@@ -249,16 +230,12 @@ impl Notifier {
         for action in actions {
             match action {
                 Action::Store { receiver, fingerprint, entry } => {
-                    let body = entry.as_ref().map(store::row_body);
-                    self.store.write(store::log_key(&receiver, &fingerprint), body).await?;
+                    self.store.write(LOG.set(&format!("{receiver}/{fingerprint}"), entry.as_ref())).await?;
                 }
                 Action::Send { notification, detours } => {
                     let sender = senders[detours % senders.len()].clone();
-                    self.deliveries.spawn(deliver(
-                        self.store.clone(),
-                        sender,
-                        Addressed { notification, only: Vec::new() },
-                    ));
+                    let message = Addressed { notification, only: Vec::new() };
+                    self.deliveries.spawn(deliver(self.store.clone(), sender, message));
                 }
             }
         }
@@ -273,6 +250,11 @@ impl Notifier {
         }
         Ok(())
     }
+}
+
+/// Returns true if `signal` was set, and resets it.
+fn take_change<T>(signal: &mut watch::Receiver<T>) -> bool {
+    signal.borrow_and_update().has_changed()
 }
 
 async fn deliver(store: Store, (sender, name): (NodeId, String), message: Addressed) -> Attempt {

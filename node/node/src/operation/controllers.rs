@@ -38,8 +38,6 @@ pub(crate) fn start(context: &Arc<Context>, tasks: &mut Supervisor) {
     super::volume_standby::start(context, tasks);
     super::registry::start(context, tasks);
     context.controllers.spawn(tasks, super::autoscale::Autoscale::new(Arc::clone(context)));
-    let notifier = crate::notifications::run(context.notifications(), context.alerts.clone(), context.handle.clone());
-    tasks.spawn("notifications", notifier);
     context.controllers.spawn(tasks, super::services::promotion::Canaries::new(Arc::clone(context)));
 }
 

@@ -1,7 +1,7 @@
 //! Operations for the receivers of alerts, and for the alerts that other programs post.
 
 use super::context::{Call, Context, Operation, durability_name};
-use crate::notifications::{self, Store, posted_key, row_body};
+use crate::notifications::{self, POSTED, Store};
 use alerts::notify::{Access, Delivery, Facts, Notice, Notification, Receiver};
 use client::view::{Done, FiringView, ReceiverAsk, ReceiverView};
 use client::{Problem, request};
@@ -137,7 +137,7 @@ impl Operation for request::AlertsPost {
             let before = stored.get(&fingerprint);
             if before.map_or_else(|| alert.fires_at(now), |before| alert.supersedes(before, now)) {
                 alert.starts_ms = before.map_or(alert.starts_ms, |before| before.starts_ms);
-                changes.insert(fingerprint.clone(), alert.fires_at(now).then(|| row_body(&alert)));
+                changes.insert(fingerprint.clone(), POSTED.set(&fingerprint, alert.fires_at(now).then_some(&alert)));
                 stored.insert(fingerprint, alert);
             }
         }
@@ -149,8 +149,8 @@ impl Operation for request::AlertsPost {
             context.audit(call, &format!("post {added} new alerts")).await?;
         }
         let count = Some(changes.len());
-        for (fingerprint, body) in changes {
-            store.write(posted_key(&fingerprint), body).await?;
+        for write in changes.into_values() {
+            store.write(write).await?;
         }
         Ok(Done { subject: "alerts".to_owned(), durability: None, count })
     }

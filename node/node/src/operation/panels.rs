@@ -4,18 +4,18 @@
 
 use super::context::{Call, FleetOperation, durability_name};
 use crate::fleet::{Fleet, FleetError, Work};
+use base::tables::{Format, Ids, Owner, Record, Table, require};
 use client::view::{Done, Panel};
 use client::{Problem, request};
 use kernel::file;
 use nix::fcntl::FlockArg;
 use observe::Host;
-use p2p::table::{Body, Key, Row, Table};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
-/// The version of the rows and of the file.
+/// The version of the file.
 const VERSION: u32 = 1;
 /// The name of the file in the directory for metrics and kept logs.
 const FILE: &str = "panels.json";
@@ -26,9 +26,17 @@ const TITLE_BYTES_MAX: usize = 200;
 /// Maximum size of an expression. The page sends it in a URL.
 const QUERY_BYTES_MAX: usize = 4096;
 
+/// The panels of a mesh, by title.
+static PANELS: Record<PanelRow> = Record {
+    table: Table::PANEL,
+    ids: Ids::All,
+    format: Format::JSON_V1,
+    check: |id, row| require(row.panel.title == id && check_sizes(&row.panel).is_ok(), "its title or query is invalid"),
+    owner: Owner::User,
+};
+
 #[derive(Serialize, Deserialize)]
 struct PanelRow {
-    v: u32,
     panel: Panel,
 }
 
@@ -86,19 +94,13 @@ fn check_sizes(panel: &Panel) -> Result<(), Problem> {
 
 async fn stored(fleet: &Fleet) -> Result<Vec<Panel>, Problem> {
     if let Some(process) = fleet.process() {
-        return Ok(process.mesh.rows_with(Table::PANEL, "", true).await?.iter().filter_map(parse_row).collect());
+        return Ok(PANELS.values(&process.mesh).await?.into_iter().map(|row| row.panel).collect());
     }
     let read = |host: &Host| {
         let path = host.engine().observe_folder().join(FILE);
         read_file(&path).map_err(|error| FleetError::failed(format!("failed to read {}: {error}", path.display())))
     };
     Ok(fleet.blocking(Work::Read, read).await?)
-}
-
-/// Returns the panel of a row, unless the row is malformed or has another version.
-fn parse_row(row: &Row) -> Option<Panel> {
-    let PanelRow { v, panel } = row.body.parse().ok()?;
-    (v == VERSION && panel.title == row.key.id && check_sizes(&panel).is_ok()).then_some(panel)
 }
 
 /// Stores `panel` under `title`, or removes the panel with that title.
@@ -115,15 +117,8 @@ async fn write(fleet: &Fleet, call: &Call, title: String, panel: Option<Panel>) 
         fleet.blocking(Work::Action, change).await?;
         return Ok(Done { subject, durability: None, count: None });
     };
-    let key = Key::global(Table::PANEL, title);
-    let actor = Some(call.actor.clone());
-    let written = match panel {
-        Some(panel) => {
-            let body = Body::json(&PanelRow { v: VERSION, panel }).expect("the value serializes to JSON");
-            process.mesh.put_if(actor, key, body, |_| true).await?
-        }
-        None => process.mesh.delete(key, actor).await?,
-    };
+    let row = panel.map(|panel| PanelRow { panel });
+    let written = PANELS.set(&title, row.as_ref()).by(call.actor.clone()).apply(&process.mesh).await?;
     Ok(Done { subject, durability: Some(durability_name(written.durability)), count: None })
 }
 

@@ -1,7 +1,7 @@
 //! Operations for silences and inhibition rules.
 
 use super::context::{Call, Context, Operation, durability_name};
-use crate::notifications::{inhibition_key, row_body, silence_key};
+use crate::notifications::{INHIBITIONS, SILENCES};
 use access::ProjectRole;
 use alerts::notify::{Facts, Inhibition, Matcher, Operator, Silence, SilenceState, all_match};
 use client::view::{Done, InhibitionView, SilenceAsk, SilenceView};
@@ -64,12 +64,12 @@ impl Operation for request::SilenceAdd {
         if silences.iter().filter(|other| other.ends_ms > now && other.id != silence.id).count() >= SILENCES_MAX {
             return Err(Problem::refused(format!("the mesh has reached the limit of {SILENCES_MAX} silences")));
         }
-        context.put_if(call, silence_key(&silence.id), row_body(&silence), |_| true).await?;
+        context.write(call, SILENCES.put(&silence.id, &silence)).await?;
         silences.retain(|other| other.ends_ms <= now);
         silences.sort_by_key(|other| std::cmp::Reverse(other.ends_ms));
         for (index, expired) in silences.iter().enumerate() {
             if index >= SILENCES_MAX || is_old(expired, now) {
-                store.write(silence_key(&expired.id), None).await?;
+                store.write(SILENCES.delete(&expired.id)).await?;
             }
         }
         context.with_routing(move |facts, _, now| view(silence, facts, now)).await
@@ -84,7 +84,7 @@ impl Operation for request::SilenceExpire {
             return Ok(Done { subject: silence.id, durability: None, count: None });
         }
         let silence = Silence { starts_ms: silence.starts_ms.min(now), ends_ms: now, updated_ms: now, ..silence };
-        let written = context.put_if(call, silence_key(&silence.id), row_body(&silence), |_| true).await?;
+        let written = context.write(call, SILENCES.put(&silence.id, &silence)).await?;
         Ok(done(silence.id, &written))
     }
 }
@@ -118,7 +118,7 @@ impl Operation for request::InhibitionAdd {
         if rules.iter().filter(|other| other.name != rule.name).count() >= INHIBITIONS_MAX {
             return Err(Problem::refused(format!("the mesh has reached the limit of {INHIBITIONS_MAX} inhibitions")));
         }
-        let written = context.put_if(call, inhibition_key(&rule.name), row_body(&rule), |_| true).await?;
+        let written = context.write(call, INHIBITIONS.put(&rule.name, &rule)).await?;
         Ok(done(rule.name, &written))
     }
 }
@@ -127,10 +127,10 @@ impl Operation for request::InhibitionRemove {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let Self { name } = self;
         refuse_built_in(&name)?;
-        if context.mesh.get(inhibition_key(&name)).await?.is_none() {
+        if !INHIBITIONS.exists(&context.mesh, &name).await? {
             return Err(Problem::not_found(format!("no inhibition {name}; `shoal alert inhibit ls` lists them")));
         }
-        let written = context.delete(call, inhibition_key(&name)).await?;
+        let written = context.write(call, INHIBITIONS.delete(&name)).await?;
         Ok(done(name, &written))
     }
 }
