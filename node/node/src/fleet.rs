@@ -41,6 +41,7 @@ use p2p::Mesh;
 use p2p::membership::{Liveness, Member};
 use p2p::mesh::Actor;
 use scheduler::condition::report::Symptom;
+use scheduler::steward::sort_key;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serve::limiter::{Limiter, Party, Permit};
@@ -458,9 +459,10 @@ impl Node {
     /// Returns the first `count` of `nodes` in the order in which they keep this node's summaries,
     /// which is by rendezvous hashing.
     fn keepers(&self, nodes: &[Self], count: usize) -> Vec<Self> {
-        let mut others: Vec<&Self> = nodes.iter().filter(|node| node.id != self.id).collect();
-        others.sort_by_key(|node| std::cmp::Reverse(service::random::mix(&self.id, &node.id)));
-        others.into_iter().take(count).cloned().collect()
+        let others = nodes.iter().filter(|node| node.id != self.id);
+        let mut others = Vec::from_iter(others.map(|node| (service::NodeId::from(node.id.as_str()), node)));
+        others.sort_by(|(one, _), (other, _)| sort_key(&self.id, one).cmp(&sort_key(&self.id, other)));
+        others.into_iter().take(count).map(|(_, node)| node.clone()).collect()
     }
 
     /// Returns the node's name, or its id if another of `nodes` has that name too.
@@ -515,14 +517,12 @@ pub(crate) async fn start(
     let process = NodeProcess::new(node.mesh.clone(), node.handle.clone(), edge, journal, api);
     let fleet = Fleet::new(host, Some(process), identity);
     requests::serve(&fleet, &node.mesh, &mut node.tasks).await?;
-    let spawner = node.tasks.spawner();
-    let sampled = fleet.clone();
-    node.defer("summaries", async move {
-        spawner.spawn("metrics backfill", backfill::run(sampled.clone()));
-        summaries::sample(sampled).await;
-    });
     node.symptoms.add(&fleet, symptoms);
-    node.defer("task history", history::record(fleet.clone()));
+    if let Ok(host) = fleet.host() {
+        node.tasks.spawner().spawn("metrics backfill", backfill::run(fleet.clone()));
+        node.control(summaries::Sender::new(fleet.clone()));
+        node.control(history::History::new(node.handle.clone(), host.task_history_folder()));
+    }
     Ok(fleet)
 }
 

@@ -9,68 +9,70 @@ mod sender;
 pub(crate) mod target;
 mod window;
 
-use crate::fleet::{Fleet, FleetError, NodeProcess, Work};
+use crate::fleet::{Fleet, FleetError, Work};
 use crate::secrets::{Record, SecretError, Secrets};
 use crate::startup::Startup;
-use futures::StreamExt;
-use futures::future::{AbortHandle, abortable};
-use futures::stream::FuturesUnordered;
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Subtasks, Turn, Wakes};
 use observe::Host;
+use p2p::Mesh;
 use p2p::table::Table;
 use std::collections::BTreeMap;
+use tokio::sync::watch;
 use tracing::debug;
 
 /// Starts sending to the targets of the mesh.
 pub(crate) fn start(node: &mut Startup, fleet: &Fleet, secrets: Secrets) {
-    let fleet = fleet.clone();
-    node.defer("forwarding", async move {
-        match fleet.process().filter(|_| fleet.host().is_ok()) {
-            Some(process) => follow(&fleet, process, &secrets).await,
-            None => std::future::pending().await,
-        }
-    });
+    if fleet.host().is_ok() {
+        let (running, ended) = Default::default();
+        node.control(Forwarding { mesh: node.mesh.clone(), fleet: fleet.clone(), secrets, running, ended });
+    }
 }
 
-/// Runs one sender for each target, until the mesh stops.
-async fn follow(fleet: &Fleet, process: &NodeProcess, secrets: &Secrets) {
-    let mut senders = FuturesUnordered::new();
-    let mut running: BTreeMap<String, (Record, AbortHandle)> = BTreeMap::new();
-    // The mesh closes the subscription of a task that falls behind.
-    while let Ok(mut changes) = process.mesh.watch(Table::SECRET).await {
-        loop {
-            while changes.try_recv().is_ok() {}
-            let Ok(mut wanted) = target::records(secrets).await else { return };
-            match secrets.check_access().await {
-                Ok(()) => {}
-                Err(SecretError::Worker) => wanted.clear(),
-                // The node is stopping, and its next process needs the cursors.
-                Err(_) => return,
-            }
-            for (name, (record, sender)) in running.extract_if(.., |name, (old, _)| wanted.get(name) != Some(old)) {
-                sender.abort();
-                process.forwarded.forget(&name);
-                if wanted.get(&name).is_none_or(|new| new.id != record.id) {
-                    delete_cursor(fleet, record).await;
-                }
-            }
-            for (name, record) in wanted {
-                running.entry(name).or_insert_with_key(|name| {
-                    let (sender, handle) =
-                        abortable(sender::run(fleet, process, secrets, name.clone(), record.clone()));
-                    senders.push(sender);
-                    (record, handle)
-                });
-            }
-            let change = loop {
-                tokio::select! {
-                    change = changes.recv() => break change,
-                    Some(_) = senders.next() => {}
-                }
-            };
-            if change.is_none() {
-                break;
+/// Runs one sender for each target.
+struct Forwarding {
+    mesh: Mesh,
+    fleet: Fleet,
+    secrets: Secrets,
+    running: BTreeMap<String, (Record, Subtasks<()>)>,
+    /// Signals the end of a sender, which only a panic causes.
+    ended: watch::Sender<()>,
+}
+
+impl Controller for Forwarding {
+    const NAME: &'static str = "forwarding";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    const NEEDS: Stage = Stage::Starting;
+
+    fn wakes(&mut self) -> Wakes {
+        Wakes::default().on_table(&self.mesh, Table::SECRET).on(self.ended.subscribe())
+    }
+
+    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+        let Self { fleet, secrets, running, ended, .. } = self;
+        let Some(process) = fleet.process() else { return Ok(Next::OnWake) };
+        let mut wanted = target::records(secrets).await?;
+        match secrets.check_access().await {
+            Err(SecretError::Worker) => wanted.clear(),
+            // If the node is stopping, its next process needs the cursors.
+            other => other?,
+        }
+        let outdated = Vec::from_iter(running.extract_if(.., |name, (old, _)| wanted.get(name) != Some(old)));
+        for (name, (record, sender)) in outdated {
+            sender.stop().await;
+            process.forwarded.forget(&name);
+            if wanted.get(&name).is_none_or(|new| new.id != record.id) {
+                delete_cursor(fleet, record).await;
             }
         }
+        for (name, record) in wanted {
+            running.entry(name).or_insert_with_key(|name| {
+                let mut task = Subtasks::new(ended.clone());
+                task.spawn(sender::run(fleet.clone(), secrets.clone(), name.clone(), record.clone()));
+                (record, task)
+            });
+        }
+        running.values_mut().try_for_each(|(_, sender)| sender.finished().map(drop))?;
+        Ok(Next::OnWake)
     }
 }
 

@@ -8,6 +8,7 @@ pub(crate) mod disk;
 mod nfs;
 mod served;
 
+use crate::cluster::tables::REPORTS;
 use crate::error::brief;
 use crate::startup::Startup;
 use crate::{Clock, Handle};
@@ -16,7 +17,6 @@ use base::symptoms::Symptoms;
 use p2p::Mesh;
 use p2p::membership::{Liveness, Member};
 use p2p::mesh::Status;
-use p2p::table::{Body, Key, Table};
 use scheduler::condition::report::{Observation, Onsets, Report, Symptom};
 use scheduler::core::{Core, Event};
 use service::{Ms, NodeId, NodeLiveness, Path};
@@ -51,7 +51,7 @@ struct Context {
 pub(crate) async fn start(node: &mut Startup) -> Result<(), p2p::mesh::Error> {
     let folder = node.options.mesh.dir.clone();
     let disk = disk::Monitor::new(&node.mesh, &node.handle, node.clock, &folder, node.engine.roots()).await?;
-    node.defer("disk monitor", disk.run());
+    node.control(disk);
     node.control(connections::Conntrack { engine: node.engine.clone(), census: Default::default() });
     node.control(counts::Counts::default());
     if let Some(roots) = node.engine.roots() {
@@ -109,10 +109,9 @@ impl Context {
 
     /// Writes the report if it differs from the stored one. The next round repeats a failed write.
     async fn publish(&self, report: &Report) -> Option<()> {
-        let key = Key::owned(Table::NODE_REPORT, self.mesh.id(), "");
-        let body = Body::json(report).expect("the value serializes to JSON");
-        if self.mesh.get(key.clone()).await.ok()?.is_none_or(|row| row.body != body) {
-            let _ = tokio::time::timeout(ROUND_EVERY, self.mesh.put(key, body)).await;
+        let id = self.mesh.id().to_string();
+        if REPORTS.get(&self.mesh, &id).await.ok()?.as_ref() != Some(report) {
+            let _ = tokio::time::timeout(ROUND_EVERY, REPORTS.put(&id, report).apply(&self.mesh)).await;
         }
         Some(())
     }

@@ -7,12 +7,15 @@ mod files;
 mod state;
 
 use super::{Caller, ErrorKind, Fleet, FleetError, NodeProcess, Request, Work, now_ms};
+use crate::Handle;
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn};
 use client::view::{Deployment, NodeState, TasksView};
 use observe::series::Millis;
 use scheduler::core::{Core, Cursor};
 use serde::{Deserialize, Serialize};
 use service::{Availability, NodeLiveness};
 use state::{Changes, State};
+use std::path::PathBuf;
 use std::time::Duration;
 use tracing::warn;
 
@@ -21,29 +24,44 @@ const POLL_EVERY: Duration = Duration::from_secs(1);
 /// Number of peers that are asked for a time at which this node recorded nothing.
 const PEERS_QUERIED: usize = 3;
 
-/// Records the history for as long as the node runs.
-pub(crate) async fn record(fleet: Fleet) {
-    let (Ok(host), Some(process)) = (fleet.host(), fleet.process()) else { return std::future::pending().await };
-    let mut writer = files::Writer::new(host.task_history_folder());
-    let mut has_failed = false;
-    let mut state = State::default();
-    let mut cursor = Cursor::default();
-    loop {
+/// Records the history.
+pub(super) struct History {
+    handle: Handle,
+    folder: PathBuf,
+    /// A pass lends these to other threads. If it fails, the next one begins a new file.
+    recorded: Option<(files::Writer, State, Cursor)>,
+    has_failed: bool,
+}
+
+impl History {
+    pub(super) fn new(handle: Handle, folder: PathBuf) -> Self {
+        Self { handle, folder, recorded: None, has_failed: false }
+    }
+}
+
+impl Controller for History {
+    const NAME: &'static str = "task history";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    const NEEDS: Stage = Stage::Starting;
+    /// A stalled disk is a condition of its own.
+    const PASS_WITHIN: Duration = Duration::MAX;
+
+    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+        let empty = || (files::Writer::new(self.folder.clone()), State::default(), Cursor::default());
+        let (mut writer, state, mut cursor) = self.recorded.take().unwrap_or_else(empty);
         let query = move |core: &Core, _| (state.changes(core, &mut cursor), state, cursor);
-        let Some(answer) = process.handle.query(query).await else { return };
-        let changes;
-        (changes, state, cursor) = answer;
+        let (changes, mut state, cursor) = self.handle.query(query).await.ok_or(p2p::mesh::Error::Stopped)?;
         if changes != Changes::default() || writer.is_due(now_ms()) {
             let write = move || (writer.write(now_ms(), &mut state, changes), writer, state);
-            let Ok(written) = crate::spawn_blocking(write).await else { return };
             let result;
-            (result, writer, state) = written;
-            if let Some(error) = result.as_ref().err().filter(|_| !has_failed) {
-                warn!("failed to record the history of tasks in {}: {error}", host.task_history_folder().display());
+            (result, writer, state) = crate::spawn_blocking(write).await?;
+            if let Some(error) = result.as_ref().err().filter(|_| !self.has_failed) {
+                warn!("failed to record the history of tasks in {}: {error}", self.folder.display());
             }
-            has_failed = result.is_err();
+            self.has_failed = result.is_err();
         }
-        tokio::time::sleep(POLL_EVERY).await;
+        self.recorded = Some((writer, state, cursor));
+        Ok(Next::After(POLL_EVERY))
     }
 }
 

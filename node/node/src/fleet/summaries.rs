@@ -4,6 +4,7 @@
 //! has the names and labels of the original series, and the same query reads both.
 
 use super::{Caller, ErrorKind, Fleet, FleetError, Node, Request, Work, now_ms};
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn};
 use kernel::sync::locked;
 use observe::Host;
 use observe::metrics::MESH_WIDE;
@@ -43,20 +44,6 @@ const SAMPLES_PER_MINUTE_MAX: usize = 100_000;
 pub(super) const AGE_MAX_MS: Millis = 24 * 3_600_000;
 const AHEAD_MAX_MS: Millis = 10_000;
 
-/// Takes part in sampling the host and sends summaries, for as long as the node runs.
-pub(crate) async fn sample(fleet: Fleet) {
-    let start = |host: &Host| Ok((host.engine().observe_settings()?, host.sample()?));
-    match fleet.blocking(Work::Read, start).await {
-        Ok((settings, _sampling)) if settings.enabled => {
-            let interval = Millis::try_from(settings.interval_ms).unwrap_or(Millis::MAX).max(1);
-            Sender { fleet, interval, sent: BTreeMap::new() }.run().await;
-        }
-        Err(error) if fleet.host().is_ok() => warn!("failed to start sampling the host: {error}"),
-        Ok(_) | Err(_) => {}
-    }
-    std::future::pending().await
-}
-
 /// The samples of this node's busiest routes that wait for the next summary.
 #[derive(Debug, Default)]
 pub(crate) struct Requests(Mutex<BTreeMap<Labels, Vec<(Millis, f64)>>>);
@@ -78,24 +65,48 @@ impl Requests {
     }
 }
 
-struct Sender {
+/// Takes part in sampling the host, and sends summaries.
+pub(super) struct Sender {
     fleet: Fleet,
+    /// Keeps the sampling alive. `None` before the first pass.
+    sampling: Option<Box<dyn Send + Sync>>,
     interval: Millis,
     /// The time up to which each keeper has the samples, by node id.
     sent: BTreeMap<String, Millis>,
 }
 
-impl Sender {
-    async fn run(mut self) {
-        // Monitors sample at multiples of the interval. They get this long to write their samples.
-        let delay = (self.interval / 2).min(1_000);
-        loop {
-            let pause = self.interval - (now_ms() - delay).rem_euclid(self.interval);
-            tokio::time::sleep(Duration::from_millis(pause.unsigned_abs())).await;
-            if let Err(error) = self.send(now_ms() - delay / 2).await {
-                debug!("failed to send summaries: {error}");
-            }
+impl Controller for Sender {
+    const NAME: &'static str = "summaries";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    const NEEDS: Stage = Stage::Starting;
+
+    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+        if self.sampling.is_none() {
+            let start = |host: &Host| Ok((host.engine().observe_settings()?, host.sample()?));
+            let started = self.fleet.blocking(Work::Read, start).await;
+            let started = started.inspect_err(|error| warn!("failed to start sampling the host: {error}"));
+            let Some((settings, sampling)) = started.ok().filter(|(settings, _)| settings.enabled) else {
+                return Ok(Next::OnWake);
+            };
+            self.interval = Millis::try_from(settings.interval_ms).unwrap_or(Millis::MAX).max(1);
+            self.sampling = Some(Box::new(sampling));
+        } else if let Err(error) = self.send(now_ms() - self.delay() / 2).await {
+            // The queries of clients can cause this, so it is no failure of the controller.
+            debug!("failed to send summaries: {error}");
         }
+        let pause = self.interval - (now_ms() - self.delay()).rem_euclid(self.interval);
+        Ok(Next::After(Duration::from_millis(pause.unsigned_abs())))
+    }
+}
+
+impl Sender {
+    pub(super) fn new(fleet: Fleet) -> Self {
+        Self { fleet, sampling: None, interval: 1, sent: BTreeMap::new() }
+    }
+
+    /// Monitors sample at multiples of the interval. They get this long to write their samples.
+    fn delay(&self) -> Millis {
+        (self.interval / 2).min(1_000)
     }
 
     async fn send(&mut self, until: Millis) -> Result<(), FleetError> {

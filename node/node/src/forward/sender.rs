@@ -174,9 +174,10 @@ struct Sender<'a> {
 }
 
 /// Sends until the future is dropped. After a local failure it starts again from the cursor's file.
-pub(super) async fn run(fleet: &Fleet, process: &NodeProcess, secrets: &Secrets, name: String, record: Record) {
+pub(super) async fn run(fleet: Fleet, secrets: Secrets, name: String, record: Record) {
+    let Some(process) = fleet.process() else { return };
     loop {
-        let Err(error) = attempt(fleet, process, secrets, &name, &record).await;
+        let Err(error) = attempt(&fleet, process, &secrets, &name, &record).await;
         back_off(process, &name, Trouble::new("the node fails to prepare the data", error.message)).await;
     }
 }

@@ -6,21 +6,23 @@ mod probe;
 use crate::cluster::facts;
 use crate::journal::{self, Subject};
 use crate::{Clock, Handle};
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn};
+use base::tables::shared::NODE_FACTS;
 use p2p::Mesh;
 use p2p::mesh::{Error, StoreFault};
-use p2p::table::{Damage, Key, Table};
+use p2p::table::Damage;
 use probe::{CHECK_EVERY, Finding, Probe};
 use scheduler::core::Event;
-use service::{DiskFault, DiskFaultKind, NodeFacts, TableDamage, TableRepair};
+use service::{DiskFault, DiskFaultKind, TableDamage, TableRepair};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
-use tokio::time::{MissedTickBehavior, timeout};
+use tokio::time::timeout;
 
 /// Interval between the checks that wait for the device. The others only reach the page cache.
 const SYNC_EVERY: Duration = Duration::from_secs(10);
 
-/// The task that checks the disk.
+/// The controller that checks the disk.
 pub(crate) struct Monitor {
     mesh: Mesh,
     handle: Handle,
@@ -33,6 +35,23 @@ pub(crate) struct Monitor {
     synced: Instant,
     fault: Option<DiskFault>,
     repair: Option<TableRepair>,
+}
+
+impl Controller for Monitor {
+    const NAME: &'static str = "disk monitor";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    const NEEDS: Stage = Stage::Starting;
+    const RETRY_MAX: Duration = CHECK_EVERY;
+
+    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+        let began = Instant::now();
+        if self.probes.is_empty() {
+            self.probes = self.find_disks().await?;
+        }
+        self.check().await?;
+        // A probe measures the duration of a fault in checks.
+        Ok(Next::After(CHECK_EVERY.saturating_sub(began.elapsed())))
+    }
 }
 
 impl Monitor {
@@ -73,17 +92,6 @@ impl Monitor {
             fault: None,
             repair,
         })
-    }
-
-    /// Runs until the mesh stops.
-    pub(crate) async fn run(mut self) {
-        let mut checks = tokio::time::interval(CHECK_EVERY);
-        checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        checks.tick().await;
-        self.probes = self.find_disks().await.unwrap_or_default();
-        while self.check().await.is_ok() {
-            checks.tick().await;
-        }
     }
 
     async fn check(&mut self) -> Result<(), Error> {
@@ -155,8 +163,7 @@ impl Monitor {
     }
 
     async fn publish(&self) -> Result<(), Error> {
-        let row = self.mesh.get(Key::owned(Table::NODE_FACTS, self.mesh.id(), "")).await?;
-        let facts = row.and_then(|row| row.body.parse::<NodeFacts>().ok());
+        let facts = NODE_FACTS.get(&self.mesh, &self.mesh.id().to_string()).await?;
         if facts.is_some_and(|facts| facts.disk_fault != self.fault || facts.table_repair != self.repair) {
             let change = facts::change_facts(&self.mesh, |facts| {
                 facts.disk_fault.clone_from(&self.fault);

@@ -8,6 +8,7 @@ use crate::fleet::NodeProcess;
 use crate::fleet::scope::project_ids;
 use crate::images::mirror;
 use crate::routes::certificates::Certificates;
+use base::controller::{Stage, Turn};
 use client::view::BackupStatus;
 use observe::metrics::names::PROJECT_ID;
 use observe::metrics::{MESH_WIDE, NODE};
@@ -66,12 +67,15 @@ pub(crate) fn sends_copies(core: &Core) -> bool {
 }
 
 /// Returns the current values, or `None` if other nodes store them.
-pub(super) async fn gauges(process: &NodeProcess, certificates: &Certificates, now: Millis) -> Option<Vec<Gauge>> {
-    let query = |core: &Core, now| {
-        let is_writer = core.knows_liveness() && core.rank_for(SUBJECT).is_some_and(|rank| rank.0 < WRITERS);
-        is_writer.then(|| (of_scheduler(core, now), project_ids(core)))
-    };
-    let (mut gauges, owners) = process.handle.query(query).await??;
+pub(super) async fn gauges(
+    process: &NodeProcess,
+    certificates: &Certificates,
+    turn: &Turn,
+    now: Millis,
+) -> Option<Vec<Gauge>> {
+    turn.rank(SUBJECT).filter(|rank| rank.0 < WRITERS && turn.stage() >= Stage::KnowsLiveness)?;
+    let query = |core: &Core, now| (of_scheduler(core, now), project_ids(core));
+    let (mut gauges, owners) = process.handle.query(query).await?;
     let states = mirror::read_states(&process.mesh).await.ok()?;
     for policy in mirror::POLICIES.values(&process.mesh).await.ok()? {
         let delay = mirror_delay(&policy, states.iter().map(|(_, state)| state), now.unsigned_abs());
