@@ -25,6 +25,7 @@ use crate::startup::Startup;
 use crate::volumes::homes::{is_data_missing, is_older};
 use crate::{Clock, Handle};
 use backup::{Action, Error, ErrorKind, Filter, Forgotten, Key, Outcome, Retention, Saved, SnapshotInfo, Verified};
+use base::controller::Controllers;
 use futures::StreamExt as _;
 use kernel::sync::locked;
 use p2p::Mesh;
@@ -45,6 +46,7 @@ pub(crate) struct Backups {
     mesh: Mesh,
     handle: Handle,
     clock: Clock,
+    controllers: Controllers,
     secrets: Secrets,
     me: NodeId,
     /// The name of this node, which is the host of its snapshots.
@@ -72,8 +74,6 @@ struct Shared {
     writing_status: tokio::sync::Mutex<()>,
     /// The repositories that have all keys of the mesh, each with the number of those keys.
     keyed: Mutex<VecDeque<(String, usize)>>,
-    /// The reason why this node's store, which takes no backups, was not copied to the others.
-    handover_error: Mutex<Option<String>>,
 }
 
 /// The result of a backup that made at least one copy.
@@ -357,6 +357,7 @@ pub(crate) async fn start(node: &mut Startup, secrets: Secrets) -> Result<Backup
         mesh: node.mesh.clone(),
         handle: node.handle.clone(),
         clock: node.clock,
+        controllers: node.controllers.clone(),
         secrets,
         me: node.me.clone(),
         name: node.options.mesh.name.clone(),
@@ -367,7 +368,7 @@ pub(crate) async fn start(node: &mut Startup, secrets: Secrets) -> Result<Backup
     backups.roots.iter().for_each(state::sweep);
     backups.serve(&mut node.tasks).await?;
     backups.serve_delegates(&mut node.tasks).await?;
-    node.defer("backup handover", handover::follow(backups.clone()));
+    node.control(handover::Handover { backups: backups.clone(), copied_to: Vec::new() });
     node.symptoms.add_async(&backups, |backups| async move { backups.symptoms().await.unwrap_or_default() });
     Ok(backups)
 }

@@ -7,7 +7,8 @@ use super::choice::{self, COPIES, Candidate};
 use super::{Backups, Destination, failed, quiet};
 use crate::error::brief;
 use backup::{Action, Error, Filter, SnapshotInfo};
-use kernel::sync::locked;
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use scheduler::condition::report::Symptom;
 use serde::{Deserialize, Serialize};
 use service::{BackupTarget, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -47,25 +48,38 @@ impl Record {
 }
 
 /// Copies this node's store whenever the node takes no backups, and the other stores have changed.
-pub(super) async fn follow(backups: Backups) {
-    let mut versions = backups.handle.version.subscribe();
-    let mut copied_to = Vec::new();
-    while let Ok(nodes) = backups.candidates().await {
-        let is_member = nodes.iter().any(|node| node.id == backups.me);
+pub(super) struct Handover {
+    pub(super) backups: Backups,
+    /// The stores at the time of the last complete copy.
+    pub(super) copied_to: Vec<NodeId>,
+}
+
+impl Controller for Handover {
+    const NAME: &'static str = "backup handover";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    const NEEDS: Stage = Stage::Starting;
+    /// A store can have any size.
+    const PASS_WITHIN: Duration = Duration::MAX;
+
+    fn wakes(&mut self) -> Wakes {
+        Wakes::default().on(self.backups.handle.version.subscribe()).paced(CHECK_EVERY, 1)
+    }
+
+    async fn reconcile(&mut self, turn: &Turn) -> Result<Next, Failure> {
+        let nodes = self.backups.candidates().await?;
+        let is_member = nodes.iter().any(|node| node.id == self.backups.me);
         let stores = choice::stores(nodes);
-        let mut failure = None;
-        if !is_member || stores.contains(&backups.me) {
-            copied_to.clear();
-        } else if stores != copied_to {
-            match backups.copy_store(false).await {
-                Ok(()) => copied_to = stores,
-                Err(error) => failure = Some(brief(&error.to_string())),
+        if !is_member || stores.contains(&self.backups.me) {
+            self.copied_to.clear();
+        } else if stores != self.copied_to {
+            if let Err(error) = self.backups.copy_store(false).await {
+                turn.report(vec![Symptom::StoreNotCopied { error: brief(&error.to_string()) }]);
+                return Ok(Next::After(AGAIN_AFTER));
             }
+            self.copied_to = stores;
         }
-        let pause = if failure.is_some() { AGAIN_AFTER } else { CHECK_EVERY };
-        *locked(&backups.shared.handover_error) = failure;
-        tokio::time::sleep(pause).await;
-        let _ = tokio::time::timeout(AGAIN_AFTER.saturating_sub(pause), versions.changed()).await;
+        turn.report(Vec::new());
+        Ok(Next::Within(AGAIN_AFTER))
     }
 }
 

@@ -8,7 +8,7 @@ use super::{Backups, failed};
 use crate::secrets::{Edit, Record, SecretError};
 use backup::{Error, ErrorKind, Key};
 use p2p::mesh::Actor;
-use scheduler::steward::Rank;
+use scheduler::steward::{Rank, rank};
 use service::FileKind;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -71,9 +71,8 @@ impl Backups {
         let _creating = self.shared.creating_key.lock().await;
         let mut keys = self.known_keys().await?;
         if keys.is_empty() {
-            let nodes = self.candidates().await?;
-            let up = nodes.iter().filter(|node| node.is_up).map(|node| &node.id);
-            let rank = scheduler::steward::rank(PREFIX, &self.me, up).unwrap_or(Rank::FIRST).min(RANK_MAX);
+            let ranking = self.controllers.ranking();
+            let rank = rank(PREFIX, &self.me, ranking.candidates.keys()).unwrap_or(Rank::FIRST).min(RANK_MAX);
             tokio::time::sleep(Duration::from_millis(rank.turn_at(0, PATIENCE_MS))).await;
             keys = self.known_keys().await?;
         }
@@ -92,10 +91,14 @@ impl Backups {
         let Some((record, _)) = self.stored_keys().await?.into_iter().find(|(_, known)| known == key) else {
             return self.add_key(key, &[GIVEN, SHOWN], actor).await;
         };
+        self.mark_shown(&record, actor).await
+    }
+
+    async fn mark_shown(&self, record: &Record, actor: &Actor) -> Result<(), Error> {
         let mut labels = record.labels.clone();
         match labels.insert(SHOWN.to_owned(), String::new()) {
             Some(_) => Ok(()),
-            None => self.write_key(&record.name, Some(&record), labels, None, actor).await,
+            None => self.write_key(&record.name, Some(record), labels, None, actor).await,
         }
     }
 
@@ -131,11 +134,8 @@ impl Backups {
         let keys = self.keys().await?;
         // A key that has arrived meanwhile is not shown.
         for (record, _) in self.stored_keys().await?.into_iter().filter(|(_, key)| keys.contains(key)) {
-            let mut labels = record.labels.clone();
-            if labels.insert(SHOWN.to_owned(), String::new()).is_none() {
-                // After a failure, the key merely still counts as unsaved.
-                let _ = self.write_key(&record.name, Some(&record), labels, None, actor).await;
-            }
+            // After a failure, the key merely still counts as unsaved.
+            let _ = self.mark_shown(&record, actor).await;
         }
         Ok(keys)
     }

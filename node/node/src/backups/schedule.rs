@@ -159,8 +159,6 @@ impl Backups {
     pub(crate) async fn symptoms(&self) -> Option<Vec<Symptom>> {
         let mut symptoms = read(&self.mesh, &self.handle).await?.symptoms();
         symptoms.extend(self.has_unseen_key().await.then(report::unseen_key));
-        let error = kernel::sync::locked(&self.shared.handover_error).clone();
-        symptoms.extend(error.map(|error| Symptom::StoreNotCopied { error }));
         Some(symptoms)
     }
 

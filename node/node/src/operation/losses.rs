@@ -2,10 +2,9 @@
 
 use super::context::{Call, Context, Operation, durability_name};
 use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::tables::shared::{LOSSES, REVOCATIONS};
 use client::view::Done;
 use client::{Problem, request};
-use p2p::admission::Revocation;
-use p2p::table::{Body, Key, Table};
 use service::{LossRow, Ms, NodeId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,10 +13,9 @@ use std::time::Duration;
 /// Makes a loss a condition and an alert. Call this before the step that cannot be repeated after a
 /// crash, so that no loss goes unreported.
 pub(super) async fn record(context: &Context, loss: &LossRow) -> Result<(), Problem> {
-    let body = Body::json(loss).expect("the value serializes to JSON");
-    let key = Key::global(Table::LOSS, loss.name.clone());
+    let write = LOSSES.put(&loss.name, loss);
     let mesh = context.mesh.clone();
-    context.confirm(Box::pin(async move { mesh.put(key, body).await })).await?;
+    context.confirm(Box::pin(async move { write.apply(&mesh).await })).await?;
     context.handle.barrier.pass().await;
     Ok(())
 }
@@ -59,14 +57,13 @@ impl Controller for ForgottenMembers {
     const NEEDS: Stage = Stage::Starting;
 
     fn wakes(&mut self) -> Wakes {
-        Wakes::default().on_table(&self.context.mesh, Table::REVOKED).batched(Duration::ZERO)
+        Wakes::default().on_record(&self.context.mesh, &REVOCATIONS).batched(Duration::ZERO)
     }
 
     async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
         let me = self.context.id();
         let mut forgotten = BTreeSet::new();
-        for row in self.context.mesh.rows_with(Table::REVOKED, "", true).await? {
-            let Ok(revocation) = Revocation::from_bytes(&row.body.0) else { continue };
+        for revocation in REVOCATIONS.values(&self.context.mesh).await? {
             // A command does not mark its eviction as `left`, and a leave is self-signed.
             if revocation.left && revocation.subject != me && p2p::NodeId::of_key(&revocation.issuer) == me {
                 forgotten.insert(revocation.subject);
@@ -91,18 +88,17 @@ pub(super) async fn open_names(context: &Context) -> Result<Vec<String>, Problem
 impl Operation for request::LossAcknowledge {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let name = self.name;
-        let key = Key::global(Table::LOSS, name.clone());
-        let Some(row) = context.mesh.get(key.clone()).await?.filter(|row| !row.deleted) else {
+        let Some(loss) = LOSSES.entry(&context.mesh, &name).await?.value.transpose() else {
             let mut open = open_names(context).await?;
             open.retain(|loss| call.rights.sees(loss));
             let known = if open.is_empty() { "none".to_owned() } else { open.join(", ") };
             return Err(Problem::not_found(format!("no such loss: {name}; open losses that you may see: {known}")));
         };
         // A loss is named after one volume, and keeps the earlier snapshots of all its volumes.
-        if let Ok(loss) = row.body.parse::<LossRow>() {
+        if let Ok(loss) = loss {
             super::confine::check_volumes(call, &loss.volumes)?;
         }
-        let written = context.delete(call, key).await?;
+        let written = context.write(call, LOSSES.delete(&name)).await?;
         context.handle.barrier.pass().await;
         Ok(Done { subject: name, durability: Some(durability_name(written.durability)), count: None })
     }

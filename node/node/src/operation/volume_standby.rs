@@ -1,4 +1,4 @@
-//! The controller of standby copies, and the operation that promotes one.
+//! The controllers of standby copies, and the operation that promotes one.
 //!
 //! [`scheduler::core::volume_standby`] makes the decisions. This node acts in three parts:
 //!
@@ -13,24 +13,25 @@ mod returning;
 
 use super::context::{Call, Context, Operation};
 use crate::host::traits::MirrorId;
+use base::controller::{Controller as _, Next, Wakes};
 use base::peers::{CallError, Channel, Handlers, PeerCall};
+use base::tables::owned_id;
+use base::tables::shared::{VOLUME_HOMES, VOLUME_STANDBYS};
 use client::view::{LostWrites, VolumePromotion};
 use client::{Problem, ProblemKind, request};
 use p2p::membership::Liveness;
 use p2p::mesh::Actor;
 use p2p::supervisor::Supervisor;
-use p2p::table::{Body, Key, Row, Table};
 use scheduler::core::Core;
 use scheduler::core::volume_standby::{Promotion, PromotionError};
 use serde::{Deserialize, Serialize};
 use service::{NodeId, StandbyCopy, StandbyOrigins, StandbyRow, VolumeHome};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 const CHANNEL: Channel = Channel::among_members("volume-standby");
-/// Pause between two rounds of a task that has work, and least pause of one that has none.
+/// Pause between two passes of a controller that has work, and least pause of one that has none.
 const ROUND: Duration = Duration::from_millis(250);
 /// Maximum time that a request to promote waits for the lease and for the verdict on a suspect
 /// node or a stalled disk. Clients give up after 60 s.
@@ -77,17 +78,17 @@ impl Declined {
     }
 }
 
-/// Spawns the tasks of the controller.
+/// Starts the controllers, and answers the calls of other members.
 pub(super) fn start(context: &Arc<Context>, tasks: &mut Supervisor) {
-    tasks.spawn("standby renewals", renewal::run(Arc::clone(context)));
-    tasks.spawn("standby copies", serve_and_hold(Arc::clone(context)));
-    tasks.spawn("standby confirmations", returning::run(Arc::clone(context)));
-}
-
-async fn serve_and_hold(context: Arc<Context>) {
-    if handlers().serve_weakly(&context.mesh, &context).await.is_ok() {
-        holder::run(&context).await;
-    }
+    context.controllers.spawn(tasks, renewal::Renewals::new(context));
+    context.controllers.spawn(tasks, returning::Confirmations::new(context));
+    let copies = context.controllers.drive(holder::Copies::new(context));
+    let context = Arc::clone(context);
+    tasks.spawn(holder::Copies::NAME, async move {
+        if handlers().serve_weakly(&context.mesh, &context).await.is_ok() {
+            copies.await;
+        }
+    });
 }
 
 fn handlers() -> Handlers<Arc<Context>> {
@@ -125,33 +126,30 @@ async fn query<T: Send + 'static>(
     context.handle.query(query).await.ok_or_else(|| Declined::of("the node is shutting down"))
 }
 
-/// Waits for the next round of a task. Without work, that is after the scheduler's next change.
-async fn pause(changes: &mut watch::Receiver<u64>, has_work: bool) {
-    sleep(ROUND).await;
-    if !has_work {
-        let _ = changes.changed().await;
-    }
-    changes.mark_unchanged();
+fn on_changes(context: &Context) -> Wakes {
+    Wakes::default().on(context.handle.version.subscribe()).paced(ROUND, 1)
+}
+
+fn next_pass(has_work: bool) -> Next {
+    if has_work { Next::After(ROUND) } else { Next::OnWake }
 }
 
 fn mirror_id(row: &StandbyRow) -> MirrorId {
     MirrorId::new(row.home.clone(), row.volumes.keys().cloned().collect())
 }
 
-fn row_key(context: &Context, row: &StandbyRow) -> Key {
-    Key::owned(Table::VOLUME_STANDBY, context.id(), &row.key())
+fn row_id(context: &Context, row: &StandbyRow) -> String {
+    owned_id(context.id(), &row.key())
 }
 
 async fn stored_row(context: &Context, row: &StandbyRow) -> Result<Option<StandbyRow>, Declined> {
-    let stored = context.mesh.get(row_key(context, row)).await.map_err(Declined::of)?;
-    Ok(stored.and_then(|stored| stored.body.parse().ok()))
+    VOLUME_STANDBYS.get(&context.mesh, &row_id(context, row)).await.map_err(Declined::of)
 }
 
 /// Writes one of this node's rows, unless it is unchanged.
 async fn publish(context: &Context, row: &StandbyRow) -> Result<(), Declined> {
     if stored_row(context, row).await?.as_ref() != Some(row) {
-        let body = Body::json(row).expect("the value serializes to JSON");
-        context.mesh.put(row_key(context, row), body).await.map_err(Declined::of)?;
+        VOLUME_STANDBYS.put(&row_id(context, row), row).apply(&context.mesh).await.map_err(Declined::of)?;
         let row = row.clone();
         context.wait_until(move |core| core.own_standby_rows().any(|own| *own == row)).await;
     }
@@ -165,14 +163,10 @@ async fn replace_home(
     before: &VolumeHome,
     after: &VolumeHome,
 ) -> Result<(), Declined> {
-    let key = Key::global(Table::VOLUME_HOME, VolumeHome::key(&before.volume, before.slot));
-    let wanted = key.clone();
-    let expected = before.clone();
-    let is_unchanged = move |get: &dyn Fn(&Key) -> Option<Row>| {
-        get(&wanted).and_then(|row| row.body.parse::<VolumeHome>().ok()) == Some(expected)
-    };
-    let body = Body::json(after).expect("the value serializes to JSON");
-    let written = context.mesh.put_if(Some(actor.clone()), key, body, is_unchanged).await;
+    let id = VolumeHome::key(&before.volume, before.slot);
+    let expected = Some(before.clone());
+    let unchanged = VOLUME_HOMES.when(&id, move |home| home == expected);
+    let written = VOLUME_HOMES.put(&id, after).only_if(unchanged).by(actor.clone()).apply(&context.mesh).await;
     written.map_err(|error| Declined::of(format!("failed to write the home of volume {}: {error}", before.volume)))?;
     let volume = after.volume.clone();
     let slot = after.slot;

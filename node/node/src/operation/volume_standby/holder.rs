@@ -5,12 +5,14 @@
 //! deleted last, after the loss is recorded, and the replica does not start before that.
 
 use super::ledger::Ledger;
-use super::{Declined, me, mirror_id, pause, publish, query, replace_home, row_key, stored_row};
+use super::{Declined, me, mirror_id, next_pass, on_changes, publish, query, replace_home, row_id, stored_row};
 use crate::error::brief;
 use crate::journal::{self, Subject};
 use crate::operation::installations::Installations;
 use crate::operation::{Call, Context, losses};
 use crate::volumes::homes::set_arrival_aside;
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::tables::shared::VOLUME_STANDBYS;
 use p2p::mesh::Actor;
 use scheduler::core::Core;
 use scheduler::core::volume_standby::{Promotion, PromotionError, UnfinishedPromotion, promoted};
@@ -102,8 +104,7 @@ struct Work {
 fn work(core: &Core, now: Ms) -> Work {
     // A node that has just started may not know yet that a home is back, or has lost its data.
     let is_current = core.is_current();
-    // Nor may it know the later copies, which show that a promotion has ended.
-    let unfinished = if core.settled() { core.unfinished_promotions() } else { Vec::new() };
+    let unfinished = core.unfinished_promotions();
     let is_held =
         |row: &&StandbyRow| is_current && !row.is_of_home() && unfinished.iter().all(|each| each.row != **row);
     let copies =
@@ -116,13 +117,34 @@ fn work(core: &Core, now: Ms) -> Work {
     }
 }
 
-/// Looks after this node's copies for as long as the node runs.
-pub(super) async fn run(context: &Arc<Context>) {
-    let mut changes = context.handle.version.subscribe();
-    let mut failed: BTreeMap<String, Instant> = BTreeMap::new();
-    loop {
+/// Looks after this node's copies. A failed step holds up only its own copy.
+pub(super) struct Copies {
+    context: Arc<Context>,
+    /// The time of each recent failure, by the key of the copy.
+    failed: BTreeMap<String, Instant>,
+}
+
+impl Copies {
+    pub(super) fn new(context: &Arc<Context>) -> Self {
+        Self { context: Arc::clone(context), failed: BTreeMap::new() }
+    }
+}
+
+impl Controller for Copies {
+    const NAME: &'static str = "standby copies";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    /// A starting node may lack the later copies, which show that a promotion has ended.
+    const NEEDS: Stage = Stage::Settled;
+
+    fn wakes(&mut self) -> Wakes {
+        on_changes(&self.context)
+    }
+
+    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+        let Self { context, failed } = self;
+        let context = &**context;
         let mut turn = context.state.standbys.lock().await;
-        let Some(Work { unfinished, copies, obsolete, has_rows }) = context.handle.query(work).await else { return };
+        let Work { unfinished, copies, obsolete, has_rows } = query(context, work).await?;
         turn.prune(|id| unfinished.iter().any(|each| mirror_id(&each.row) == *id));
         failed.retain(|_, since| since.elapsed() < RETRY);
         let mut results = Vec::new();
@@ -148,7 +170,7 @@ pub(super) async fn run(context: &Arc<Context>) {
                 failed.insert(key, Instant::now());
             }
         }
-        pause(&mut changes, has_rows).await;
+        Ok(next_pass(has_rows))
     }
 }
 
@@ -156,7 +178,7 @@ async fn remove(context: &Context, row: &StandbyRow) -> Result<(), Declined> {
     if !row.is_of_home() {
         context.volumes.drop_mirror(&row.node, &mirror_id(row)).await.map_err(Declined::of)?;
     }
-    context.mesh.delete(row_key(context, row), None).await.map_err(Declined::of)?;
+    VOLUME_STANDBYS.delete(&row_id(context, row)).apply(&context.mesh).await.map_err(Declined::of)?;
     let key = row.key();
     context.wait_until(move |core| core.own_standby_rows().all(|own| own.key() != key)).await;
     Ok(())

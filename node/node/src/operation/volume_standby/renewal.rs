@@ -1,12 +1,14 @@
 //! Renews the standby copies of this node's volumes.
 
-use super::{Begin, Commit, Declined, ask, pause, publish, query};
+use super::{Begin, Commit, Declined, ROUND, ask, publish, query};
 use crate::blocking;
 use crate::error::brief;
 use crate::operation::Context;
 use crate::volumes::VolumeError;
 use crate::volumes::fetches::ImageState;
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
 use futures::StreamExt as _;
+use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use scheduler::core::Core;
 use scheduler::core::volume_standby::{Refusals, Renewal};
@@ -49,17 +51,44 @@ fn due_at(last: Option<&Attempt>, every_ms: Ms) -> Option<Ms> {
     }
 }
 
-/// Starts each renewal when it is due, for as long as the node runs.
-pub(super) async fn run(context: Arc<Context>) {
-    let mut changes = context.handle.version.subscribe();
-    let mut attempts: BTreeMap<String, Attempt> = BTreeMap::new();
-    let mut running = FuturesUnordered::new();
-    let slots = Limiter::new(RENEWALS_MAX, RENEWALS_RESERVED);
-    let wanted = |core: &Core, _| {
-        let is_ready = |renewal: &Renewal| core.settled() && !core.is_in_transit(&renewal.row);
-        core.renewals().into_iter().map(|renewal| (is_ready(&renewal), renewal)).collect::<Vec<_>>()
-    };
-    while let Some(renewals) = context.handle.query(wanted).await {
+/// Starts each renewal when it is due.
+pub(super) struct Renewals {
+    context: Arc<Context>,
+    attempts: BTreeMap<String, Attempt>,
+    slots: Limiter,
+    running: FuturesUnordered<BoxFuture<'static, (String, Attempt)>>,
+}
+
+impl Renewals {
+    pub(super) fn new(context: &Arc<Context>) -> Self {
+        let slots = Limiter::new(RENEWALS_MAX, RENEWALS_RESERVED);
+        Self { context: Arc::clone(context), attempts: BTreeMap::new(), slots, running: FuturesUnordered::new() }
+    }
+}
+
+impl Controller for Renewals {
+    const NAME: &'static str = "standby renewals";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    const NEEDS: Stage = Stage::Settled;
+
+    fn wakes(&mut self) -> Wakes {
+        Wakes::default().on(self.context.handle.version.subscribe()).batched(ROUND)
+    }
+
+    /// Drives the attempts. The end of one frees a slot, for which the next may be waiting.
+    async fn event(&mut self) {
+        match self.running.next().await {
+            Some((key, ended)) => drop(self.attempts.insert(key, ended)),
+            None => std::future::pending().await,
+        }
+    }
+
+    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+        let Self { context, attempts, slots, running } = self;
+        let wanted = |core: &Core, _| -> Vec<(bool, Renewal)> {
+            core.renewals().into_iter().map(|renewal| (!core.is_in_transit(&renewal.row), renewal)).collect()
+        };
+        let renewals = query(context, wanted).await?;
         let has_work = !renewals.is_empty();
         let is_wanted = |key: &String| renewals.iter().any(|(_, renewal)| renewal.row.key() == *key);
         attempts.retain(|key, attempt| matches!(attempt, Attempt::Running { .. }) || is_wanted(key));
@@ -75,30 +104,28 @@ pub(super) async fn run(context: Arc<Context>) {
             let party = project_id.map_or(Party::Operators, Party::Project);
             let Some(slot) = slots.try_acquire(&party) else { continue };
             let volumes = renewal.row.volumes.keys().cloned().collect();
-            attempts.insert(renewal.row.key(), Attempt::Running { volumes });
-            running.push(attempt(&context, renewal, party, slot));
+            let key = renewal.row.key();
+            attempts.insert(key.clone(), Attempt::Running { volumes });
+            let work = attempt(Arc::clone(context), renewal, party, slot);
+            running.push(Box::pin(async move { (key, work.await) }));
         }
-        tokio::select! {
-            Some((key, ended)) = running.next() => drop(attempts.insert(key, ended)),
-            () = pause(&mut changes, has_work) => {}
-        }
+        Ok(if has_work { Next::Within(ROUND) } else { Next::OnWake })
     }
 }
 
 /// Renews one copy, and publishes the result in this node's row.
-async fn attempt(context: &Arc<Context>, mut renewal: Renewal, party: Party, _slot: Permit) -> (String, Attempt) {
+async fn attempt(context: Arc<Context>, mut renewal: Renewal, party: Party, _slot: Permit) -> Attempt {
     let began_ms = context.clock.now();
-    renewal.row.problem = match renew(context, &mut renewal, &party).await {
+    renewal.row.problem = match renew(&context, &mut renewal, &party).await {
         Ok(()) => None,
-        Err(Declined::Early(_)) => return (renewal.row.key(), Attempt::Failed { ended_ms: context.clock.now() }),
+        Err(Declined::Early(_)) => return Attempt::Failed { ended_ms: context.clock.now() },
         Err(error) => Some(brief(&error.to_string())),
     };
-    let is_published = publish(context, &renewal.row).await.is_ok();
-    let ended = match is_published && renewal.row.problem.is_none() {
+    let is_published = publish(&context, &renewal.row).await.is_ok();
+    match is_published && renewal.row.problem.is_none() {
         true => Attempt::Succeeded { began_ms },
         false => Attempt::Failed { ended_ms: context.clock.now() },
-    };
-    (renewal.row.key(), ended)
+    }
 }
 
 async fn renew(context: &Arc<Context>, renewal: &mut Renewal, party: &Party) -> Result<(), Declined> {
@@ -229,7 +256,7 @@ async fn fetch(context: &Context, target: &NodeId, image: &str, deadline_ms: Ms)
             ImageState::Failed(cause) => {
                 return Err(Declined::of(format!("failed to fetch the image {image}: {cause}")));
             }
-            ImageState::Fetching if context.clock.now() < deadline_ms => tokio::time::sleep(super::ROUND).await,
+            ImageState::Fetching if context.clock.now() < deadline_ms => tokio::time::sleep(ROUND).await,
             ImageState::Fetching | ImageState::Present => return Ok(()),
         }
     }

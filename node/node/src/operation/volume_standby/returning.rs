@@ -2,14 +2,16 @@
 //! which it no longer is. Also records the loss if another node's claim has won against its own.
 
 use super::ledger::Ledger;
-use super::{Declined, ReadHomes, ask, pause, query, replace_home, within};
+use super::{Declined, ROUND, ReadHomes, ask, next_pass, on_changes, query, replace_home, within};
 use crate::blocking;
 use crate::journal::{self, Subject};
 use crate::operation::{Call, Context, losses};
-use crate::volumes::homes::{is_older, stored};
+use crate::volumes::homes::is_older;
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::tables::shared::VOLUME_HOMES;
 use futures::StreamExt as _;
 use p2p::mesh::Resolve;
-use p2p::table::{self, Table};
+use p2p::table;
 use scheduler::core::volume_standby::{Confirmation, Superseded, supersedes};
 use scheduler::core::{Core, Event};
 use service::{LIST_MAX, NodeId, StandbyOrigin, VolumeHome};
@@ -25,18 +27,41 @@ const ASKED_MAX: usize = 16;
 /// A node's version of a home record, and the origin of the newest copy that it knows of.
 pub(super) type Version = (VolumeHome, Option<StandbyOrigin>);
 
-/// Does these jobs for as long as the node runs.
-pub(super) async fn run(context: Arc<Context>) {
-    let mut changes = context.handle.version.subscribe();
-    let work = |core: &Core, _| (core.confirmations(), core.superseded_volumes(), core.is_current());
-    let mut done: Vec<Superseded> = Vec::new();
-    while let Some((confirmations, mut superseded, is_current)) = context.handle.query(work).await {
+/// Keeps this node from using the volumes whose home it no longer is.
+pub(super) struct Confirmations {
+    context: Arc<Context>,
+    /// The superseded volumes that this process has dealt with.
+    done: Vec<Superseded>,
+}
+
+impl Confirmations {
+    pub(super) fn new(context: &Arc<Context>) -> Self {
+        Self { context: Arc::clone(context), done: Vec::new() }
+    }
+}
+
+impl Controller for Confirmations {
+    const NAME: &'static str = "standby confirmations";
+    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+    const NEEDS: Stage = Stage::Starting;
+    /// Replicas wait for the next pass.
+    const RETRY_MAX: Duration = ROUND;
+
+    fn wakes(&mut self) -> Wakes {
+        on_changes(&self.context)
+    }
+
+    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+        let context = &self.context;
+        let done = &mut self.done;
+        let work = |core: &Core, _| (core.confirmations(), core.superseded_volumes(), core.is_current());
+        let (confirmations, mut superseded, is_current) = query(context, work).await?;
         done.retain(|volume| superseded.contains(volume));
         superseded.retain(|volume| !done.contains(volume));
-        let has_restored = restore_promotions(&context).await;
-        let has_failed = record_lost_claims(&context).await.is_err();
-        let has_work = has_restored || has_failed || !confirmations.is_empty() || !superseded.is_empty();
-        futures::future::join_all(confirmations.iter().map(|confirmation| confirm(&context, confirmation))).await;
+        let has_restored = restore_promotions(context).await;
+        let recorded = record_lost_claims(context).await;
+        let has_work = has_restored || !confirmations.is_empty() || !superseded.is_empty();
+        futures::future::join_all(confirmations.iter().map(|confirmation| confirm(context, confirmation))).await;
         for volume in superseded.into_iter().filter(|_| is_current) {
             let engine = context.worker.engine();
             let old = volume.clone();
@@ -51,7 +76,7 @@ pub(super) async fn run(context: Arc<Context>) {
                 }
             }
         }
-        pause(&mut changes, has_work).await;
+        recorded.map(|()| next_pass(has_work))
     }
 }
 
@@ -59,20 +84,17 @@ pub(super) async fn run(context: Arc<Context>) {
 async fn restore_promotions(context: &Context) -> bool {
     let records = query(context, |core, _| core.outdated_homes()).await.unwrap_or_default();
     for (outdated, right) in &records {
-        // The next round repeats a failed write.
+        // The next pass repeats a failed write.
         let _ = replace_home(context, &Call::of_controller("standby").actor, outdated, right).await;
     }
     !records.is_empty()
 }
 
 /// Turns each conflict in which a claim that this node wrote has lost into a loss of data.
-async fn record_lost_claims(context: &Context) -> Result<(), client::Problem> {
+async fn record_lost_claims(context: &Context) -> Result<(), Failure> {
     for conflict in context.mesh.conflicts().await? {
         let is_own = matches!(conflict.lost.version, table::Version::Shared { writer, .. } if writer == context.id());
-        if conflict.key.table != Table::VOLUME_HOME || !is_own {
-            continue;
-        }
-        let Ok(lost) = conflict.lost.body.parse::<VolumeHome>() else { continue };
+        let Some(lost) = VOLUME_HOMES.parse(&conflict.lost).ok().filter(|_| is_own) else { continue };
         let now = context.clock.unix_ms();
         if let Some(loss) = context.query(move |core, _| core.lost_claim(&lost, now)).await? {
             losses::record(context, &loss).await?;
@@ -89,7 +111,8 @@ pub(super) async fn homes(context: &Context, keys: Vec<String>) -> Result<Vec<Ve
     let _turn = context.state.standbys.lock().await;
     let mut homes = Vec::new();
     for key in keys.into_iter().take(LIST_MAX) {
-        homes.extend(stored(&context.mesh, &key).await.map_err(Declined::of)?);
+        let entry = VOLUME_HOMES.entry(&context.mesh, &key).await.map_err(Declined::of)?;
+        homes.extend(entry.value.map_err(Declined::of)?);
     }
     let read = move |core: &Core, _| -> Vec<Version> {
         // The scheduler still knows a promotion that the asking node's record has just overwritten.
