@@ -7,7 +7,7 @@ use backup::{Action, Error, ErrorKind, Event, Hook, Outcome, Owner, SnapshotInfo
 use base::peers::{self, CallError, Channel, Handlers, PeerCall};
 use kernel::sync::locked;
 use p2p::supervisor::Supervisor;
-use p2p::table::{Key, Table};
+use p2p::table::Key;
 use serde::{Deserialize, Serialize};
 use service::NodeId;
 use std::collections::BTreeMap;
@@ -32,8 +32,8 @@ base::peer_calls! {
     struct List {} -> Result<BTreeMap<String, Found>, Error>, on CHANNEL;
     /// Returns the number of bytes that new volumes can take.
     struct FreeBytes {} -> Result<u64, Error>, on CHANNEL;
-    /// Returns once the node has these rows, given by table number and id.
-    struct Await { rows: Vec<(u16, String)> } -> Result<(), Error>, on CHANNEL;
+    /// Returns once the node has these rows.
+    struct Await { rows: Vec<Key> } -> Result<(), Error>, on CHANNEL;
     /// Without a repository, the node chooses the stores.
     struct BackUp { to: Destination, repository: Option<Repository>, work: BackupWork }
         -> Result<Stored, Error>, on CHANNEL;
@@ -81,8 +81,8 @@ fn handlers() -> Handlers<Backups, CallError> {
         .on(|own, _, List {}| async move { Ok(own.volumes_here().await) })
         .on(|own, _, FreeBytes {}| async move { Ok(own.free_bytes_here().await) })
         .on(|own, _, Await { rows }| async move {
-            for (table, id) in rows {
-                while own.mesh.get(Key::global(Table(table), &id)).await.is_ok_and(|row| row.is_none()) {
+            for key in rows {
+                while own.mesh.get(key.clone()).await.is_ok_and(|row| row.is_none()) {
                     tokio::time::sleep(ROW_POLL).await;
                 }
             }
@@ -121,7 +121,7 @@ impl Backups {
 
     /// Waits until a node has some version of each of the rows.
     pub(crate) async fn await_rows(&self, node: &NodeId, keys: &[Key]) -> Result<(), Error> {
-        self.ask_briefly(node, Await { rows: keys.iter().map(|key| (key.table.0, key.id.clone())).collect() }).await
+        self.ask_briefly(node, Await { rows: keys.to_vec() }).await
     }
 
     /// Backs up volumes of `node`. A folder is one of this node.

@@ -14,9 +14,9 @@ mod work;
 use super::Backups;
 use crate::Handle;
 use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::tables::{Format, Ids, Owner, Record, Table, owned_id, split_owned_id};
 use futures::future::BoxFuture;
 use p2p::Mesh;
-use p2p::table::{Body, Key, Row, Table};
 use plan::{Chore, Plan, Task};
 use replicas::Facts;
 use scheduler::condition::report::Symptom;
@@ -34,6 +34,16 @@ const ROUND_EVERY: Duration = Duration::from_secs(1);
 const IDLE_MAX: Duration = Duration::from_secs(60);
 /// A task whose outcome could not be stored is still due. It is not repeated within this time.
 const REPEAT_AFTER: Duration = Duration::from_secs(600);
+
+/// The outcomes of each node's tasks, by `NODE/TASK`. An unreadable row counts as one without a
+/// version, which readers ignore and its node can still find and delete.
+static STATUSES: Record<Status> = Record {
+    table: Table::BACKUP_STATUS,
+    ids: Ids::All,
+    format: Format { decode: |bytes| Ok(serde_json::from_slice(bytes).unwrap_or_default()), ..Format::JSON },
+    check: |_, _| Ok(()),
+    owner: Owner::Node,
+};
 
 /// Stores the state of the mesh in a repository if it has changed.
 pub(crate) type StoreState =
@@ -81,13 +91,12 @@ impl Drop for Started {
 /// Reads the plan of the whole mesh. Returns `None` if the node is shutting down.
 pub(crate) async fn read(mesh: &Mesh, handle: &Handle) -> Option<Plan> {
     let facts = handle.query(|core, _| Facts::of(core)).await?;
-    let parse = |row: Row| {
-        let key = row.key.id.split_once('/')?.1.to_owned();
-        Some((NodeId::new(row.key.owner()?), key, row.body.parse().unwrap_or_default()))
+    let split = |(id, status): (String, Status)| {
+        split_owned_id(&id).map(|(node, key)| (NodeId::new(node), key.to_owned(), status))
     };
-    let rows = mesh.rows_with(Table::BACKUP_STATUS, "", true).await.ok()?;
+    let rows = STATUSES.list(mesh).await.ok()?;
     let now = kernel::time::now() / 1_000_000;
-    let statuses = Statuses::new(rows.into_iter().filter_map(parse).collect(), &NodeId::new(mesh.id()), now);
+    let statuses = Statuses::new(rows.into_iter().filter_map(split).collect(), &NodeId::new(mesh.id()), now);
     Some(Plan::new(facts, statuses, now))
 }
 
@@ -173,12 +182,7 @@ impl Backups {
     }
 
     async fn write_status(&self, key: &str, status: Option<&Status>) -> Result<(), p2p::mesh::Error> {
-        let key = Key::owned(Table::BACKUP_STATUS, self.mesh.id(), key);
-        match status {
-            Some(status) => self.mesh.put(key, Body::json(status).expect("the value serializes to JSON")).await,
-            None => self.mesh.delete(key, None).await,
-        }
-        .map(drop)
+        STATUSES.set(&owned_id(self.mesh.id(), key), status).apply(&self.mesh).await.map(drop)
     }
 
     /// Records that a snapshot has replaced `volume` on `node`, so that later backups do not count

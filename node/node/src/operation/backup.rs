@@ -15,11 +15,12 @@ use super::{lock_group, services, stacks};
 use crate::journal::{self, Subject};
 use crate::secrets::{LockedKeys, Record};
 use access::directory::Directory;
+use base::tables::shared::{ROLLOUTS, SERVICES, STACKS, VOLUME_HOMES};
 use client::view::{BACKUP_KEYS, BACKUP_KEYS_MAY_EXPIRE, BackupAsk, Done, Restored};
 use client::{Binary, Problem, request};
 use newer::Present;
 use p2p::backup::Tables;
-use p2p::table::{Body as RowBody, Key, Row, Table};
+use p2p::table::{Key, Row, Table};
 use scheduler::conflict::{LostVersion, settled};
 use scheduler::core::Core;
 use serde::Deserialize;
@@ -75,9 +76,9 @@ pub(super) struct SecretVersions {
 
 impl SecretVersions {
     fn of(rows: &[Row]) -> Self {
-        let of_table = |table: Table| rows.iter().filter(move |row| row.key.table == table);
-        let saved: BTreeSet<String> = of_table(Table::SECRET).filter_map(Record::parse).map(|it| it.version).collect();
-        let stacks: Vec<StackRow> = of_table(Table::STACK).filter_map(|row| row.body.parse().ok()).collect();
+        let secrets = rows.iter().filter(|row| row.key.table == Table::SECRET);
+        let saved: BTreeSet<String> = secrets.filter_map(Record::parse).map(|it| it.version).collect();
+        let stacks: Vec<StackRow> = rows.iter().filter_map(|row| STACKS.parse(row).ok()).collect();
         let mut pending = BTreeSet::new();
         for row in stacks.iter().filter(|row| row.is_running()) {
             pending.extend(row.rotated_since(row.current.number).map(|file| (row.name.clone(), file.version.clone())));
@@ -254,9 +255,7 @@ pub(super) async fn select_rows(
     let lost = left_out.iter().filter(|_| !is_same_mesh);
     let mut warnings: Vec<String> = lost.map(|text| format!("the backup lacks {text}")).collect();
     let current = super::users::current(&context.fleet).await?;
-    let saved = rows.iter().filter(|row| row.key.table == Table::ACCOUNT);
-    let saved: access::directory::Rows =
-        saved.map(|row| (row.key.id.clone(), row.body.parse().unwrap_or_default())).collect();
+    let saved = accounts_in(&rows);
     let earlier = Directory::from_rows(saved.clone());
     wanted.retain(|key| key.table != Table::ACCOUNT);
     if !is_same_mesh || current.is_empty() {
@@ -282,13 +281,9 @@ pub(super) async fn select_rows(
     let results = hold_jobs(context, &rows, &mut wanted, &mut warnings).await?;
     super::quotas::check_restore(context, &rows, &wanted).await?;
     rows.retain(|row| wanted.contains(&row.key));
-    for row in rows.iter_mut().filter(|row| row.key.table == Table::SERVICE) {
+    for row in &mut rows {
         present.keep_versions(row, &staying, &mut secrets);
-    }
-    for row in &rows {
-        if row.key.table == Table::SERVICE
-            && let Ok(saved) = row.body.parse::<ServiceRow>()
-        {
+        if let Ok(saved) = SERVICES.parse(row) {
             warnings.extend(services::admission::check_new_single(context, &saved.spec).await?);
         }
     }
@@ -298,17 +293,20 @@ pub(super) async fn select_rows(
     Ok(Selection { rows, secrets, warnings })
 }
 
+fn accounts_in(rows: &[Row]) -> access::directory::Rows {
+    let accounts = rows.iter().filter(|row| row.key.table == Table::ACCOUNT);
+    accounts.map(|row| (row.key.id.clone(), row.body.parse().unwrap_or_default())).collect()
+}
+
 /// Warns of each service in `rows` whose project is neither in `rows` nor in `current`, or has a
 /// safeguard that the service contradicts.
 fn orphans(rows: &[Row], present: &Present, current: &Directory) -> Vec<String> {
     let mut merged = current.rows().clone();
-    for row in rows.iter().filter(|row| row.key.table == Table::ACCOUNT) {
-        merged.insert(row.key.id.clone(), row.body.parse().unwrap_or_default());
-    }
+    merged.extend(accounts_in(rows));
     let after = Directory::from_rows(merged);
     let warning = |row: &Row| {
-        let mut spec = row.body.parse::<ServiceRow>().ok()?.spec;
-        if let Some(own) = present.rows.get(&row.key).and_then(|own| own.body.parse::<ServiceRow>().ok()) {
+        let mut spec = SERVICES.parse(row).ok()?.spec;
+        if let Some(own) = present.rows.get(&row.key).and_then(|own| SERVICES.parse(own).ok()) {
             spec.take_project(&own.spec);
         }
         accounts::orphan_warning(&spec, &after).or_else(|| {
@@ -316,7 +314,7 @@ fn orphans(rows: &[Row], present: &Present, current: &Directory) -> Vec<String> 
             Some(format!("{refusal}; until then, no replica of its saved spec can start"))
         })
     };
-    rows.iter().filter(|row| row.key.table == Table::SERVICE).filter_map(warning).collect()
+    rows.iter().filter_map(warning).collect()
 }
 
 /// Returns the rows that the mesh has in the tables of `saved`.
@@ -341,9 +339,9 @@ async fn hold_jobs(
     let query = |core: &Core, _| -> Vec<Node> { core.nodes().filter(|it| !core.is_gone(&it.id)).cloned().collect() };
     let nodes = context.query(query).await?;
     let mut results = Vec::new();
-    for row in rows.iter().filter(|row| row.key.table == Table::SERVICE) {
-        let Ok(saved) = row.body.parse::<ServiceRow>() else { continue };
-        let key = Key::global(Table::ROLLOUT, &row.key.id);
+    for row in rows {
+        let Ok(saved) = SERVICES.parse(row) else { continue };
+        let key = ROLLOUTS.key(&row.key.id);
         if saved.spec.is_one_off() {
             wanted.remove(&row.key);
             wanted.remove(&key);
@@ -351,12 +349,12 @@ async fn hold_jobs(
         }
         let Some(job) = saved.accept().ok().filter(|_| saved.spec.runs_once()) else { continue };
         if wanted.contains(&row.key) {
-            let before = rows.iter().find(|row| row.key == key).and_then(|row| row.body.parse().ok());
+            let before = rows.iter().find(|row| row.key == key).and_then(|row| ROLLOUTS.parse(row).ok());
             let (held, warning) = jobs::hold(&(saved, job), before, &nodes, context.clock.unix_ms());
             warnings.extend(warning);
             wanted.remove(&key);
-            results.push(Row { key, body: RowBody::json(&held).expect("the value serializes to JSON"), ..row.clone() });
-        } else if context.mesh.get(key.clone()).await?.is_some() {
+            results.push(Row { key, body: ROLLOUTS.body(&held), ..row.clone() });
+        } else if ROLLOUTS.exists(&context.mesh, &row.key.id).await? {
             // The saved results would let the tasks that have ended since run again.
             wanted.remove(&key);
         }
@@ -391,18 +389,17 @@ pub(super) async fn write_rows(
         if exists && row.key.table == Table::SERVICE {
             updates.push(row.clone());
         } else if row.key.table == Table::SERVICE {
-            supersede(&mut row.body, &lost);
-            mark_as_direct(&mut row.body, &stacks, context.clock.unix_ms());
+            supersede(row, &lost);
+            mark_as_direct(row, &stacks, context.clock.unix_ms());
         } else if row.key.table == Table::STACK {
-            end_release(&mut row.body, context.clock.unix_ms());
+            end_release(row, context.clock.unix_ms());
         }
         !(exists && [Table::SERVICE, Table::SCALE, Table::ROLLOUT].contains(&row.key.table))
     });
     let of_table = |table: Table| rows.iter().filter(move |row| row.key.table == table);
     let with_history: BTreeSet<String> = of_table(Table::STACK).map(|row| row.key.id.clone()).collect();
     let with_quota: BTreeSet<String> = of_table(Table::QUOTA).map(|row| row.key.id.clone()).collect();
-    let mut changed: Vec<ServiceSpec> =
-        of_table(Table::SERVICE).filter_map(|row| Some(row.body.parse::<ServiceRow>().ok()?.spec)).collect();
+    let mut changed: Vec<ServiceSpec> = rows.iter().filter_map(|row| Some(SERVICES.parse(row).ok()?.spec)).collect();
     let mut count = rows.len();
     let mut planned = Vec::new();
     let mut failures = Vec::new();
@@ -424,7 +421,7 @@ pub(super) async fn write_rows(
         let is_exempt = |ServiceRow { spec, .. }| {
             spec.stack().is_some_and(|stack| with_quota.contains(stack)) || context.fleet.owner_id(&spec.name).is_some()
         };
-        let call = if saved.body.parse::<ServiceRow>().is_ok_and(is_exempt) { &exempt } else { call };
+        let call = if SERVICES.parse(saved).is_ok_and(is_exempt) { &exempt } else { call };
         match services::restore(context, call, saved, dry_run).await {
             Ok(None) => {}
             Ok(Some(view)) => {
@@ -492,27 +489,27 @@ fn by_stack(specs: &[ServiceSpec]) -> BTreeMap<String, BTreeSet<String>> {
 
 /// Marks the open conflicts of a saved service as settled, as an update does. Otherwise a version
 /// that lost one of them could replace the restored service.
-fn supersede(saved: &mut RowBody, lost: &[LostVersion]) {
-    let Some(mut row) = saved.parse::<ServiceRow>().ok().filter(|row| row.accept().is_ok()) else { return };
+fn supersede(saved: &mut Row, lost: &[LostVersion]) {
+    let Some(mut row) = SERVICES.parse(saved).ok().filter(|row| row.accept().is_ok()) else { return };
     let edits = settled(lost.iter().filter(|version| version.service == row.spec.name));
     if !edits.is_subset(&row.settled) {
         row.settled = edits;
-        *saved = RowBody::json(&row).expect("the value serializes to JSON");
+        saved.body = SERVICES.body(&row);
     }
 }
 
 /// Ends a release that was running when the backup was made. Otherwise it would run its migration,
 /// prune or roll back while the data is still being restored.
-fn end_release(saved: &mut RowBody, now: Ms) {
-    let Some(mut row) = saved.parse::<StackRow>().ok().filter(|row| row.v == 1 && row.is_running()) else { return };
+fn end_release(saved: &mut Row, now: Ms) {
+    let Some(mut row) = STACKS.parse(saved).ok().filter(StackRow::is_running) else { return };
     row.end(ReleaseState::Failed, "it was restored from a backup that was made before its end".to_owned(), now);
-    *saved = RowBody::json(&row).expect("the value serializes to JSON");
+    saved.body = STACKS.body(&row);
 }
 
 /// Describes the volumes that replicas wait for, once the scheduler has seen the restored rows.
 async fn waiting_volumes(context: &Context) -> Result<Vec<String>, Problem> {
-    let homes = context.mesh.rows_with(Table::VOLUME_HOME, "", true).await?.iter().filter(|row| !row.deleted).count();
-    let specs = context.mesh.rows_with(Table::SERVICE, "", true).await?.iter().filter(|row| !row.deleted).count();
+    let homes = VOLUME_HOMES.list(&context.mesh).await?.len();
+    let specs = SERVICES.list(&context.mesh).await?.len();
     context.wait_until(move |core| core.homes().count() >= homes && core.services().count() >= specs).await;
     let query = |core: &Core, _| -> Vec<String> {
         core.services().flat_map(|(row, _)| core.lost_volumes(&row.spec.name)).map(|wait| wait.to_string()).collect()
@@ -521,26 +518,29 @@ async fn waiting_volumes(context: &Context) -> Result<Vec<String>, Problem> {
 }
 
 /// Counts the return of a saved service as a direct change, if it returns to one of `stacks`.
-fn mark_as_direct(saved: &mut RowBody, stacks: &BTreeSet<String>, now: service::Ms) {
-    let Some(mut row) = saved.parse::<ServiceRow>().ok().filter(|row| row.accept().is_ok()) else { return };
+fn mark_as_direct(saved: &mut Row, stacks: &BTreeSet<String>, now: service::Ms) {
+    let Some(mut row) = SERVICES.parse(saved).ok().filter(|row| row.accept().is_ok()) else { return };
     if row.spec.stack().is_some_and(|stack| stacks.contains(stack)) {
         row.direct_changes.settings_ms = Some(now);
-        *saved = RowBody::json(&row).expect("the value serializes to JSON");
+        saved.body = SERVICES.body(&row);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use p2p::table::{Body, Version};
     use scheduler::conflict::settle;
 
-    fn version(generation: u64, seen_alive: u32) -> RowBody {
+    fn version(generation: u64, seen_alive: u32) -> Row {
         let row = serde_json::json!({
             "v": 1, "id": "sid", "generation": generation, "created_ms": 0, "updated_ms": 0,
             "spec": {"name": "web", "template": {"image": "a"}},
             "seen_alive": seen_alive,
         });
-        RowBody::json(&row).unwrap()
+        let writer = p2p::NodeId(1);
+        let version = Version::Shared { generation, time_ms: 1, writer, id: 1, ancestors: vec![], writers: vec![] };
+        Row { key: SERVICES.key("web"), version, deleted: false, body: Body(row.to_string().into_bytes()) }
     }
 
     #[test]
@@ -564,9 +564,9 @@ mod tests {
 
     #[test]
     fn a_restored_service_does_not_lose_to_an_earlier_conflict() {
-        let row = version(2, 3).parse().ok();
+        let row = SERVICES.parse(&version(2, 3)).ok();
         let lost = [LostVersion { id: "c".into(), service: "web".into(), row, writer: "n".into(), at_ms: 1 }];
-        let loses = |saved: &RowBody| settle(&saved.parse::<ServiceRow>().unwrap(), lost.iter(), 3).is_some();
+        let loses = |saved: &Row| settle(&SERVICES.parse(saved).unwrap(), lost.iter(), 3).is_some();
         let mut saved = version(1, 1);
         assert!(loses(&saved));
         supersede(&mut saved, &lost);

@@ -3,9 +3,10 @@
 
 use super::SecretVersions;
 use crate::secrets::Record;
-use p2p::table::{Body, Key, Row, Table};
-use service::stack::{FileVersion, StackRow};
-use service::{FileKind, ServiceRow};
+use base::tables::shared::{SERVICES, STACKS};
+use p2p::table::{Key, Row, Table};
+use service::FileKind;
+use service::stack::FileVersion;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The mesh that a backup is restored into.
@@ -77,8 +78,8 @@ impl Present {
         staying: &BTreeMap<String, String>,
         secrets: &mut SecretVersions,
     ) {
-        let Some(saved) = row.body.parse::<ServiceRow>().ok().filter(|it| !it.spec.runs_once()) else { return };
-        let own = self.rows.get(&row.key).and_then(|own| own.body.parse::<ServiceRow>().ok());
+        let Some(saved) = SERVICES.parse(row).ok().filter(|it| !it.spec.runs_once()) else { return };
+        let own = self.rows.get(&row.key).and_then(|own| SERVICES.parse(own).ok());
         let used = own.map(|own| own.spec.template.files).unwrap_or_default();
         let mut changed = saved.clone();
         for file in changed.spec.template.files.iter_mut().filter(|file| file.kind == FileKind::Secret) {
@@ -95,16 +96,16 @@ impl Present {
             }
         }
         if changed != saved {
-            row.body = Body::json(&changed).expect("the value serializes to JSON");
+            row.body = SERVICES.body(&changed);
         }
     }
 
     /// Takes the saved releases of the stacks that the mesh has out of `wanted`, unless they
     /// continue those of the mesh.
     pub(super) fn keep_releases(&self, rows: &[Row], wanted: &mut BTreeSet<Key>) {
-        for row in rows.iter().filter(|row| row.key.table == Table::STACK) {
-            let Some(own) = self.rows.get(&row.key).and_then(stack) else { continue };
-            if stack(row).is_some_and(|saved| saved.past.iter().any(|release| release.id == own.current.id)) {
+        for row in rows {
+            let Some(own) = self.rows.get(&row.key).and_then(|own| STACKS.parse(own).ok()) else { continue };
+            if STACKS.parse(row).is_ok_and(|saved| saved.past.iter().any(|release| release.id == own.current.id)) {
                 continue;
             }
             // A damaged table may lack a definition that it refers to.
@@ -116,8 +117,4 @@ impl Present {
             });
         }
     }
-}
-
-fn stack(row: &Row) -> Option<StackRow> {
-    row.body.parse::<StackRow>().ok().filter(|stack| stack.is_valid(&row.key.id))
 }

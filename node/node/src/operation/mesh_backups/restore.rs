@@ -15,14 +15,15 @@ use crate::backups::state::{Extent, SavedNode};
 use crate::operation::backup::{Robots, Saved, SecretVersions, Selection, complete_registry, select_rows, write_rows};
 use crate::operation::losses;
 use backup::{ErrorKind, Filter, SnapshotInfo};
+use base::tables::shared::{SERVICES, VOLUME_HOMES};
 use client::view::{MeshReport, MeshRestoreAsk, NodePatch};
 use client::{Problem, request};
 use futures::StreamExt as _;
 use p2p::table::schema::InBackup;
-use p2p::table::{Body, Key, Row, Table};
+use p2p::table::{Key, Row, Table};
 use scheduler::core::Core;
 use scheduler::home;
-use service::{BackupTarget, LossRow, Ms, Node, ServiceRow, VolumeHome};
+use service::{BackupTarget, LossRow, Ms, Node, VolumeHome};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -99,10 +100,6 @@ fn relabel(
     patches
 }
 
-fn parsed<T: serde::de::DeserializeOwned>(rows: &[Row], table: Table) -> impl Iterator<Item = T> {
-    rows.iter().filter(move |row| row.key.table == table).filter_map(|row| row.body.parse().ok())
-}
-
 fn by_key(homes: impl Iterator<Item = VolumeHome>) -> super::Homes {
     homes.map(|row| ((row.volume.clone(), row.slot), row)).collect()
 }
@@ -110,7 +107,7 @@ fn by_key(homes: impl Iterator<Item = VolumeHome>) -> super::Homes {
 /// Adds the services of a backup and the homes of their volumes to `facts`.
 pub(super) fn read_services(facts: &mut Facts, rows: &[Row]) -> Result<(), Problem> {
     for row in rows.iter().filter(|row| row.key.table == Table::SERVICE) {
-        let service = row.body.parse::<ServiceRow>().ok().and_then(|row| Some((row.accept().ok()?, row)));
+        let service = SERVICES.parse(row).ok().and_then(|row| Some((row.accept().ok()?, row)));
         let (service, row) = service.ok_or_else(|| {
             Problem::refused(format!(
                 "this version of shoal cannot read service {} of the backup; upgrade it",
@@ -119,21 +116,19 @@ pub(super) fn read_services(facts: &mut Facts, rows: &[Row]) -> Result<(), Probl
         })?;
         facts.services.extend((!row.spec.is_one_off()).then_some((row, service)));
     }
-    facts.saved_homes = by_key(parsed(rows, Table::VOLUME_HOME));
+    facts.saved_homes = by_key(rows.iter().filter_map(|row| VOLUME_HOMES.parse(row).ok()));
     Ok(())
 }
 
 fn home_key(row: &VolumeHome) -> Key {
-    Key::global(Table::VOLUME_HOME, VolumeHome::key(&row.volume, row.slot))
+    VOLUME_HOMES.key(&VolumeHome::key(&row.volume, row.slot))
 }
 
 /// Writes the row of a home if the present row is `before`.
 async fn put_home(context: &Context, call: &Call, before: Option<VolumeHome>, row: &VolumeHome) -> Result<(), Problem> {
-    let key = home_key(row);
-    let is_unchanged =
-        move |get: &dyn Fn(&Key) -> Option<Row>| get(&key).and_then(|row| row.body.parse().ok()) == before;
-    let body = Body::json(row).expect("the value serializes to JSON");
-    context.put_if(call, home_key(row), body, is_unchanged).await.map(drop)
+    let id = VolumeHome::key(&row.volume, row.slot);
+    let unchanged = VOLUME_HOMES.when_readable(&id, move |home| home == before);
+    context.write(call, VOLUME_HOMES.put(&id, row).only_if(unchanged)).await.map(drop)
 }
 
 struct Restore<'a> {
@@ -213,8 +208,8 @@ impl Restore<'_> {
         let mut selected = BTreeSet::new();
         let mut differing = Vec::new();
         let placed: BTreeSet<Key> = self.facts.saved_homes.values().map(home_key).collect();
-        let spec = |body: &Body| body.parse::<ServiceRow>().ok().map(|row| row.spec);
-        for Row { key, body, .. } in rows {
+        let spec = |row: &Row| SERVICES.parse(row).ok().map(|row| row.spec);
+        for row @ Row { key, body, .. } in rows {
             let is_withheld = key.table == Table::SERVICE && withheld.contains(&key.id);
             let is_translated = key.table.in_backup() == InBackup::Translated && !placed.contains(key);
             // Accounts have rules of their own.
@@ -223,7 +218,7 @@ impl Restore<'_> {
             }
             match self.context.mesh.get(key.clone()).await? {
                 Some(held) if held.body == *body || key.table == Table::VOLUME_HOME => {}
-                Some(held) if !self.facts.replace && key.table == Table::SERVICE && spec(&held.body) == spec(body) => {}
+                Some(held) if !self.facts.replace && key.table == Table::SERVICE && spec(&held) == spec(row) => {}
                 // The scheduler changes these rows by itself.
                 Some(_) if !self.facts.replace && [Table::SCALE, Table::ROLLOUT, Table::STACK].contains(&key.table) => {
                 }
@@ -262,8 +257,8 @@ impl Restore<'_> {
             self.out.report.failures.extend(complete_registry(context, in_registry).await);
             // A node that saw a service before the home of its volume would start it on a new one,
             // and would repeat a job whose results it lacks.
-            let homes = context.mesh.rows_with(Table::VOLUME_HOME, "", true).await?;
-            let mut needed: Vec<Key> = homes.into_iter().map(|row| row.key).collect();
+            let homes = VOLUME_HOMES.entries_below(&context.mesh, "").await?;
+            let mut needed: Vec<Key> = homes.into_iter().map(|(id, _)| VOLUME_HOMES.key(&id)).collect();
             for key in first {
                 // A service that exists does not get its saved rollout.
                 needed.extend(context.mesh.get(key).await?.map(|row| row.key));
@@ -299,7 +294,7 @@ impl Restore<'_> {
             saved.spec.placement = kept.placement;
             *service = saved.accept().map_err(Problem::refused)?;
         }
-        facts.homes = by_key(parsed(&context.mesh.rows_with(Table::VOLUME_HOME, "", true).await?, Table::VOLUME_HOME));
+        facts.homes = by_key(VOLUME_HOMES.values(&context.mesh).await?.into_iter());
         let query = |core: &Core, _| {
             let standby = |row: &VolumeHome| Some(((row.volume.clone(), row.slot), core.remaining_copy(row)?));
             let running = core.instances().filter(|row| !row.phase.ended());
