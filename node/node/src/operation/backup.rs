@@ -15,7 +15,7 @@ use super::{lock_group, services, stacks};
 use crate::journal::{self, Subject};
 use crate::secrets::{LockedKeys, Record};
 use access::directory::Directory;
-use base::tables::shared::{ROLLOUTS, SERVICES, STACKS, VOLUME_HOMES};
+use base::tables::shared::{ACCOUNTS, ROLLOUTS, SERVICES, STACKS, VOLUME_HOMES};
 use client::view::{BACKUP_KEYS, BACKUP_KEYS_MAY_EXPIRE, BackupAsk, Done, Restored};
 use client::{Binary, Problem, request};
 use newer::Present;
@@ -260,7 +260,7 @@ pub(super) async fn select_rows(
     wanted.retain(|key| key.table != Table::ACCOUNT);
     if !is_same_mesh || current.is_empty() {
         let ids = accounts::select(saved, &current, robots, context.clock.unix_ms(), &mut warnings);
-        wanted.extend(ids.into_iter().map(|id| Key::global(Table::ACCOUNT, id)));
+        wanted.extend(ids.into_iter().map(|id| ACCOUNTS.key(&id)));
     } else if !saved.is_empty() {
         // The backup would undo their revocations.
         warnings
@@ -295,7 +295,7 @@ pub(super) async fn select_rows(
 
 fn accounts_in(rows: &[Row]) -> access::directory::Rows {
     let accounts = rows.iter().filter(|row| row.key.table == Table::ACCOUNT);
-    accounts.map(|row| (row.key.id.clone(), row.body.parse().unwrap_or_default())).collect()
+    accounts.map(|row| (row.key.id.clone(), ACCOUNTS.parse(row).unwrap_or_default())).collect()
 }
 
 /// Warns of each service in `rows` whose project is neither in `rows` nor in `current`, or has a

@@ -13,8 +13,9 @@ use p2p::mesh::Actor;
 use p2p::supervisor::Supervisor;
 use std::sync::Arc;
 
-/// Starts to answer the calls of other nodes about releases and autoscaling.
+/// Starts to answer the calls of other nodes about standbys, releases and autoscaling.
 pub(crate) async fn serve(context: &Arc<Context>) -> Result<(), p2p::mesh::Error> {
+    super::volume_standby::serve(context).await?;
     super::stacks::serve(context).await?;
     super::autoscale::serve(context).await
 }

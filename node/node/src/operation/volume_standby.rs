@@ -13,7 +13,7 @@ mod returning;
 
 use super::context::{Call, Context, Operation};
 use crate::host::traits::MirrorId;
-use base::controller::{Controller as _, Next, Wakes};
+use base::controller::{Next, Wakes};
 use base::peers::{CallError, Channel, Handlers, PeerCall};
 use base::tables::owned_id;
 use base::tables::shared::{VOLUME_HOMES, VOLUME_STANDBYS};
@@ -78,17 +78,16 @@ impl Declined {
     }
 }
 
-/// Starts the controllers, and answers the calls of other members.
+/// Starts the controllers.
 pub(super) fn start(context: &Arc<Context>, tasks: &mut Supervisor) {
     context.controllers.spawn(tasks, renewal::Renewals::new(context));
     context.controllers.spawn(tasks, returning::Confirmations::new(context));
-    let copies = context.controllers.drive(holder::Copies::new(context));
-    let context = Arc::clone(context);
-    tasks.spawn(holder::Copies::NAME, async move {
-        if handlers().serve_weakly(&context.mesh, &context).await.is_ok() {
-            copies.await;
-        }
-    });
+    context.controllers.spawn(tasks, holder::Copies::new(context));
+}
+
+/// Starts answering the calls of other members.
+pub(super) async fn serve(context: &Arc<Context>) -> Result<(), p2p::mesh::Error> {
+    handlers().serve_weakly(&context.mesh, context).await
 }
 
 fn handlers() -> Handlers<Arc<Context>> {
