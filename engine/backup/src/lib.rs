@@ -5,6 +5,7 @@
 //! program's standard input.
 
 mod choice;
+mod chore;
 mod error;
 mod event;
 pub mod host;
@@ -15,6 +16,7 @@ pub mod store;
 mod target;
 
 pub use choice::{choose, choose_removal};
+pub use chore::{Chore, ChoreHistory};
 pub use error::{Error, ErrorKind};
 pub use event::{Event, Forgotten, Message, Outcome, Phase, Restored, Saved, SnapshotInfo, Verified, VolumeInfo};
 pub use identity::Identity;

@@ -2,7 +2,7 @@
 
 use super::status::{Attempts, shortened};
 use super::{Host, Plan, policy_of, read_credentials, volumes_of};
-use crate::{Error, Filter, Owner};
+use crate::{Chore, Error, Filter, Owner};
 use container::HealthStatus;
 use engine::Container;
 use engine::container::record::Status;
@@ -14,10 +14,6 @@ use std::collections::BTreeSet;
 const SLEEP_MS_MAX: u64 = 3_600_000;
 /// Delay of a due backup while the container cannot run the policy's commands.
 const NOT_READY_MS: u64 = 5_000;
-/// Minimum time between two prunes of a repository. A prune reads the listings of all snapshots.
-const PRUNE_EVERY_MS: u64 = 24 * 3_600_000;
-/// Each verification reads one of so many parts of the data.
-const VERIFY_PARTS: u32 = 4;
 
 impl Host {
     /// Makes the due backups of a container, and tells its monitor when to call again.
@@ -78,7 +74,7 @@ impl Host {
             repository.clone()
         });
         let filter = Filter { service: Some(owner(container).service), ..Filter::default() };
-        let prune = now.abs_diff(repository.pruned_ms) >= PRUNE_EVERY_MS;
+        let prune = repository.is_prune_due(now);
         let forgotten = self.thin_out(filter, policy.retention(), prune, target, &mut drop);
         self.update(|status| {
             status.attempts(container, target).retention_error = forgotten.as_ref().err().map(shortened);
@@ -87,7 +83,7 @@ impl Host {
             }
         });
         if repository.is_verification_due(policy, now) {
-            let error = self.check(target, repository.round, VERIFY_PARTS, &mut drop).err();
+            let error = self.check(target, repository.round, Chore::VERIFIED_PARTS, &mut drop).err();
             self.update(|status| status.repository(target, now).verified(now_ms(), error.as_ref()));
         }
     }
@@ -96,8 +92,7 @@ impl Host {
 /// Returns false while the policy's commands cannot run, or would find a program that is starting.
 fn is_ready(container: &Container, policy: &BackupPolicy) -> bool {
     let is_starting = container.state.health.as_ref().is_some_and(|health| health.status == HealthStatus::Starting);
-    let has_commands = !policy.before.is_empty() || !policy.after.is_empty();
-    !has_commands || (container.state.status == Status::Running && !is_starting)
+    !policy.has_hooks() || (container.state.status == Status::Running && !is_starting)
 }
 
 fn owner(container: &Container) -> Owner {

@@ -5,7 +5,7 @@
 //! for a container's last backup fails on an unreadable file.
 
 use super::Host;
-use crate::{Error, ErrorKind};
+use crate::{Chore, ChoreHistory, Error, ErrorKind};
 use engine::Container;
 use kernel::file;
 use serde::{Deserialize, Serialize};
@@ -19,8 +19,6 @@ const REPOSITORIES_MAX: usize = 32;
 const CONTAINERS_MAX: usize = 256;
 /// Maximum length of a recorded error.
 const MESSAGE_BYTES_MAX: usize = 1_000;
-/// A failed verification is repeated after this time, or after its usual interval if shorter.
-const VERIFY_AGAIN_MS: u64 = 3_600_000;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Status {
@@ -57,6 +55,8 @@ pub(super) struct Repository {
     /// Number of successful verifications, which selects the part of the data that the next reads.
     pub(super) round: u64,
     pub(super) verify_error: Option<Error>,
+    /// Number of verifications in a row that have failed.
+    verify_failures: u32,
 }
 
 impl Attempts {
@@ -89,13 +89,23 @@ impl Attempts {
 
 impl Repository {
     pub(super) fn is_verification_due(&self, policy: &BackupPolicy, now: u64) -> bool {
-        let is_stale = |time: u64| now.abs_diff(time) >= VERIFY_AGAIN_MS;
-        let is_repeated =
-            policy.verify_ms != 0 && self.verify_error.is_some() && self.verified_ms.is_some_and(is_stale);
-        is_repeated || policy.is_verification_due(self.verified_ms, now)
+        // A clock that was set back must not postpone a chore.
+        let last = self.verified_ms.filter(|time| *time <= now);
+        let history = match self.verify_error {
+            Some(_) => ChoreHistory { failed: last.map(|time| (time, self.verify_failures)), ..Default::default() },
+            None => ChoreHistory { succeeded_ms: last, ..Default::default() },
+        };
+        Chore::Verify.due_ms(history, now, policy.verify_interval()).is_some_and(|due| due <= now)
+    }
+
+    pub(super) fn is_prune_due(&self, now: u64) -> bool {
+        let succeeded_ms = (self.pruned_ms <= now).then_some(self.pruned_ms);
+        let history = ChoreHistory { succeeded_ms, ..Default::default() };
+        Chore::Prune.due_ms(history, now, None).is_some_and(|due| due <= now)
     }
 
     pub(super) fn verified(&mut self, now: u64, error: Option<&Error>) {
+        self.verify_failures = if error.is_some() { self.verify_failures.saturating_add(1) } else { 0 };
         self.round += u64::from(error.is_none());
         (self.verified_ms, self.verify_error) = (Some(now), error.map(shortened));
     }
@@ -170,6 +180,8 @@ impl Host {
 mod tests {
     use super::*;
 
+    const HOUR_MS: u64 = 3_600_000;
+
     #[test]
     fn a_killed_attempt_is_a_failure_and_a_clock_that_was_set_back_delays_nothing() {
         let mut attempts = Attempts::default();
@@ -187,8 +199,8 @@ mod tests {
         let mut repository = Repository::default();
         assert!(repository.is_verification_due(&policy, 0));
         repository.verified(0, None);
-        assert!(!repository.is_verification_due(&policy, VERIFY_AGAIN_MS));
+        assert!(!repository.is_verification_due(&policy, HOUR_MS));
         repository.verified(0, Some(&Error::new(ErrorKind::Damaged, "a")));
-        assert!(repository.is_verification_due(&policy, VERIFY_AGAIN_MS) && repository.round == 1);
+        assert!(repository.is_verification_due(&policy, HOUR_MS) && repository.round == 1);
     }
 }

@@ -285,10 +285,16 @@ impl BackupPolicy {
         (now > due.saturating_add(period.clamp(GRACE_MS.0, GRACE_MS.1))).then_some(due)
     }
 
-    /// Returns true if a target that was last verified at `verified_ms`, or never, is due again.
+    /// Returns the interval between verifications, unless they are turned off.
     #[must_use]
-    pub fn is_verification_due(&self, verified_ms: Option<Ms>, now: Ms) -> bool {
-        self.verify_ms != 0 && verified_ms.is_none_or(|time| now.abs_diff(time) >= self.verify_ms)
+    pub fn verify_interval(&self) -> Option<Ms> {
+        (self.verify_ms != 0).then_some(self.verify_ms)
+    }
+
+    /// Returns true if a backup runs a command in the container.
+    #[must_use]
+    pub fn has_hooks(&self) -> bool {
+        !self.before.is_empty() || !self.after.is_empty()
     }
 
     /// Checks the policy of a container that has these `mounts`.
@@ -442,6 +448,5 @@ mod tests {
         assert_eq!(every("1h").overdue(&history, 2 * HOUR_MS + 1), Some(HOUR_MS));
         assert_eq!(every("@daily").overdue(&history, 30 * HOUR_MS + 1), Some(24 * HOUR_MS));
         assert_eq!(every("1s").overdue(&history, 30_000), None);
-        assert!(every("1h").is_verification_due(None, 0) && !every("1h").is_verification_due(Some(0), HOUR_MS));
     }
 }

@@ -13,11 +13,12 @@ mod work;
 
 use super::Backups;
 use crate::Handle;
+use backup::Chore;
 use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
 use base::tables::{Format, Ids, Owner, Record, Table, owned_id, split_owned_id};
 use futures::future::BoxFuture;
 use p2p::Mesh;
-use plan::{Chore, Plan, Task};
+use plan::{Plan, Task};
 use replicas::Facts;
 use scheduler::condition::report::Symptom;
 use service::{Ms, NodeId};

@@ -2,22 +2,15 @@
 
 use super::replicas::{Activity, Facts, Replica};
 use super::status::{Place, Restore, Status, Statuses};
-use backup::SnapshotInfo;
+use backup::{Chore, SnapshotInfo};
 use scheduler::steward::sort_key;
 use service::{BackupTarget, Ms, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 const MINUTE_MS: Ms = 60_000;
-const HOUR_MS: Ms = 60 * MINUTE_MS;
 /// The longest time for which a backup with hooks waits for its replica to become ready.
 const READY_MS_MAX: Ms = 5 * MINUTE_MS;
-/// The interval between two looks at the mesh's state: after a backup of volumes, and without one.
-const STATE_MS: (Ms, Ms) = (5 * MINUTE_MS, HOUR_MS);
-/// The longest interval between two prunes. A prune reads all trees, and makes backups wait.
-const PRUNE_MS: Ms = 24 * HOUR_MS;
-/// The longest delay after a failed chore. The first is a minute, and each failure doubles it.
-const RETRY_MS_MAX: Ms = 6 * HOUR_MS;
 /// The volumes of a replica change their home one by one, and its tasks have other keys meanwhile.
 /// The rows of a service therefore stay for this long after a change.
 const SETTLE_MS: Ms = 10 * MINUTE_MS;
@@ -45,14 +38,6 @@ pub(super) struct Used {
     pub(super) verify_ms: Option<Ms>,
     /// The node that does the chores. It has the repository, or writes to the bucket.
     pub(super) keeper: Option<NodeId>,
-}
-
-/// The regular work on a repository, in the order of urgency.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Chore {
-    State,
-    Verify,
-    Prune,
 }
 
 #[derive(Debug, Clone)]
@@ -106,47 +91,6 @@ impl Backup {
             && (home == reader || !matches!(target, BackupTarget::Directory(_)))
             && snapshot.owner.as_ref().is_some_and(|it| it.service == *service && slot.is_some() && it.slot == *slot)
             && volumes.iter().all(|name| snapshot.volumes.contains_key(name))
-    }
-}
-
-impl Chore {
-    const ALL: [Self; 3] = [Self::State, Self::Verify, Self::Prune];
-
-    pub(super) fn key(self, repository: &str) -> String {
-        let word = match self {
-            Self::State => "state",
-            Self::Verify => "verify",
-            Self::Prune => "prune",
-        };
-        format!("{word}/{}", hash(repository))
-    }
-
-    /// Completes "failed to".
-    pub(super) fn step(self) -> &'static str {
-        match self {
-            Self::State => "store the state of the mesh",
-            Self::Verify => "verify the repository",
-            Self::Prune => "free the space of removed snapshots",
-        }
-    }
-
-    fn due_ms(self, used: &Used, status: &Status) -> Option<Ms> {
-        let has_news = status.succeeded_ms().is_none_or(|last| used.place.used_ms > last);
-        let interval = match self {
-            Self::State if has_news => STATE_MS.0,
-            Self::State => STATE_MS.1,
-            Self::Verify => used.verify_ms?,
-            Self::Prune => has_news.then(|| used.verify_ms.unwrap_or(PRUNE_MS).min(PRUNE_MS))?,
-        };
-        Some(match (&status.failure, status.succeeded_ms()) {
-            (Some(failure), _) => {
-                let delay = MINUTE_MS << failure.count.saturating_sub(1).min(10);
-                failure.at_ms.saturating_add(delay.min(RETRY_MS_MAX).min(interval))
-            }
-            (None, Some(last)) => last.saturating_add(interval),
-            (None, None) if self == Self::Prune => status.since_ms.saturating_add(interval),
-            (None, None) => status.since_ms,
-        })
     }
 }
 
@@ -261,8 +205,7 @@ impl Plan {
         if status.failure.is_none() && (self.lost_copy(status).is_some() || self.needs_new_store(backup, status)) {
             return status.succeeded_ms();
         }
-        let has_hooks = !policy.before.is_empty() || !policy.after.is_empty();
-        let waits = has_hooks && matches!(backup.replica.activity, Activity::Starting(_));
+        let waits = policy.has_hooks() && matches!(backup.replica.activity, Activity::Starting(_));
         Some(policy.next_due(&status.history())?.saturating_add(if waits { READY_MS_MAX } else { 0 }))
     }
 
@@ -306,7 +249,7 @@ impl Plan {
             }
             let due_ms = match &task {
                 Task::Backup(backup) => self.due_ms(backup, status),
-                Task::Chore(chore, used) => chore.due_ms(used, status),
+                Task::Chore(chore, used) => chore.due_ms(status.chore_history(), used.place.used_ms, used.verify_ms),
             };
             due.extend(due_ms.filter(|due_ms| *due_ms <= self.now).map(|due_ms| (due_ms, task)));
         }
@@ -331,7 +274,7 @@ fn exists(facts: &Facts, place: &Place) -> bool {
 impl Used {
     fn add(&mut self, place: &Place, replica: &Replica, facts: &Facts) {
         self.place.used_ms = self.place.used_ms.max(place.used_ms);
-        let verify_ms = Some(replica.policy.verify_ms).filter(|interval| *interval != 0);
+        let verify_ms = replica.policy.verify_interval();
         self.verify_ms = self.verify_ms.into_iter().chain(verify_ms).min();
         let node = place.node.as_ref().unwrap_or(&replica.home);
         let is_before = |keeper: &NodeId| sort_key(&place.name, node) < sort_key(&place.name, keeper);

@@ -1,7 +1,8 @@
 //! Turns a [`Plan`] into health findings and the views of the API. The module does no I/O.
 
-use super::plan::{Backup, Chore, Plan, Used};
+use super::plan::{Backup, Plan, Used};
 use super::status::{FailureKind, Status};
+use backup::Chore;
 use client::view::{BackupStatus, without_folder};
 use scheduler::condition::report::Symptom;
 use scheduler::condition::{Kind, SubjectType};

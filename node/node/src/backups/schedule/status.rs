@@ -4,6 +4,7 @@
 //! keeps its history when its volume moves.
 
 use super::replicas::Replica;
+use backup::ChoreHistory;
 use serde::{Deserialize, Serialize};
 use service::{BackupHistory, Ms, NodeId};
 use std::collections::BTreeMap;
@@ -180,6 +181,11 @@ impl Status {
             failures: self.failure.as_ref().map_or(0, |failure| failure.count),
             failed_ms: self.failed_ms().unwrap_or(0),
         }
+    }
+
+    pub(super) fn chore_history(&self) -> ChoreHistory {
+        let failed = self.failure.as_ref().map(|failure| (failure.at_ms, failure.count));
+        ChoreHistory { since_ms: self.since_ms, succeeded_ms: self.succeeded_ms(), failed }
     }
 
     fn is_credible(&self, now: Ms) -> bool {

@@ -1,8 +1,9 @@
 //! Tests the plans and the health conditions of scheduled backups in a simulated mesh.
 
-use super::plan::{Chore, Plan, Task};
+use super::plan::{Plan, Task};
 use super::replicas::{Activity, Facts, Replica};
 use super::status::{Attempt, FailureKind, Place, Status, Statuses, Success};
+use backup::Chore;
 use scheduler::condition::Kind;
 use scheduler::condition::report::Symptom;
 use service::{BackupPolicy, Ms, NodeId};

@@ -1,19 +1,17 @@
 //! Carries out one task, and records its outcome.
 
-use super::plan::{Backup, Chore, Task, Used};
+use super::plan::{Backup, Task, Used};
 use super::status::{Attempt, ERROR_CHARS_MAX, FailureKind, Place, Status, Success};
 use super::{Context, StateOutcome, read};
 use crate::backups::{Backups, Copies, Repository, hide_folders, quiet, unexpected};
 use crate::journal::{self, Subject};
-use backup::{Action, Error, ErrorKind, Filter, Hook, Outcome, Owner, Retention, Saved, SnapshotInfo};
+use backup::{Action, Chore, Error, ErrorKind, Filter, Hook, Outcome, Owner, Retention, Saved, SnapshotInfo};
 use scheduler::condition::one_line;
 use service::{BackupTarget, Ms};
 use std::sync::Arc;
 use std::time::Instant;
 use text::quantity::show_total;
 
-/// A verification reads one of this many parts of the data, and the next one reads the next part.
-const VERIFIED_PARTS: u32 = 4;
 /// The kind of the events.
 const EVENT: &str = "backup";
 
@@ -162,7 +160,7 @@ async fn chore_outcome(
             };
             return Ok(is_new.then(|| "stored the state of the mesh".to_owned()));
         }
-        Chore::Verify => Action::Verify { round, parts: VERIFIED_PARTS },
+        Chore::Verify => Action::Verify { round, parts: Chore::VERIFIED_PARTS },
         Chore::Prune => {
             // No service has an empty name, so this forgets nothing.
             let filter = Filter { service: Some(String::new()), ..Filter::default() };
