@@ -60,6 +60,12 @@ impl Error {
         Self::new(ErrorKind::Other, format!("failed to {step}: {}", text::error::chain(cause)))
     }
 
+    /// Returns the error for an outcome that does not belong to its action.
+    pub fn unexpected() -> Self {
+        let message = "shoal-backup gave an unexpected answer; install it from the same release as shoal";
+        Self::new(ErrorKind::Other, message)
+    }
+
     /// Returns the refusal to back up a volume of `host` that has lost its data.
     pub fn data_lost(volume: &str, host: &str, loss: &DataLoss) -> Self {
         let remedy = remedy_for_loss(volume, loss);

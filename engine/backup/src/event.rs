@@ -43,7 +43,7 @@ pub enum Phase {
     Pruning,
 }
 
-/// The result of a request.
+/// The result of a request. `try_into` returns the content that the caller expects.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
@@ -56,6 +56,20 @@ pub enum Outcome {
     /// The number of snapshots that were copied.
     Copied(usize),
 }
+
+macro_rules! outcomes {
+    ($($variant:ident($content:ty)),*) => {$(
+        impl TryFrom<Outcome> for $content {
+            type Error = Error;
+
+            fn try_from(outcome: Outcome) -> Result<Self, Error> {
+                if let Outcome::$variant(content) = outcome { Ok(content) } else { Err(Error::unexpected()) }
+            }
+        }
+    )*};
+}
+
+outcomes!(Saved(Saved), Snapshots(Vec<SnapshotInfo>), Restored(Restored), Forgotten(Forgotten), Verified(Verified));
 
 /// A snapshot in a repository.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

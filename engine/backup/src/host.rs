@@ -125,25 +125,14 @@ impl Host {
         target: &BackupTarget,
         on_event: OnEvent<'_>,
     ) -> Result<Saved, Error> {
-        let hook = |command: &Vec<String>| match &plan.container {
-            _ if command.is_empty() => Ok(None),
-            Some(container) => Ok(Some(Hook { container: container.clone(), command: command.clone() })),
-            None => Err(Error::new(ErrorKind::Hook, "no running container uses the volumes, so no command can run")),
-        };
-        let before = hook(&plan.before)?;
-        let after = hook(&plan.after)?;
+        let before = Hook::required(&plan.before, plan.container.as_deref())?;
+        let after = Hook::required(&plan.after, plan.container.as_deref())?;
         if self.key.is_none() {
             self.create_key()?;
         }
         let roots = self.engine.roots().into();
-        match self.run(
-            target,
-            Action::BackUp { roots, volumes: plan.volumes.clone(), owner, before, after },
-            on_event,
-        )? {
-            Outcome::Saved(saved) => Ok(saved),
-            other => Err(unexpected(&other)),
-        }
+        self.run(target, Action::BackUp { roots, volumes: plan.volumes.clone(), owner, before, after }, on_event)?
+            .try_into()
     }
 
     /// Deletes the snapshots on demand of this host's `volume` that `keep` does not keep.
@@ -167,10 +156,7 @@ impl Host {
         on_event: OnEvent<'_>,
     ) -> Result<Forgotten, Error> {
         let filter = Filter { host: Some(kernel::machine::hostname()), ..filter };
-        match self.run(target, Action::Forget { filter, keep, prune }, on_event)? {
-            Outcome::Forgotten(forgotten) => Ok(forgotten),
-            other => Err(unexpected(&other)),
-        }
+        self.run(target, Action::Forget { filter, keep, prune }, on_event)?.try_into()
     }
 
     /// Deletes the snapshots with these ids, and frees their space.
@@ -180,10 +166,7 @@ impl Host {
         target: &BackupTarget,
         on_event: OnEvent<'_>,
     ) -> Result<Forgotten, Error> {
-        match self.run(target, Action::Remove { ids }, on_event)? {
-            Outcome::Forgotten(forgotten) => Ok(forgotten),
-            other => Err(unexpected(&other)),
-        }
+        self.run(target, Action::Remove { ids }, on_event)?.try_into()
     }
 
     /// Returns the name of a container whose policy has no later backup than `snapshot`. Fails if
@@ -229,10 +212,8 @@ impl Host {
         on_event: OnEvent<'_>,
     ) -> Result<Vec<SnapshotInfo>, Error> {
         let filter = Filter { volume: volume.map(str::to_owned), ..Filter::default() };
-        match self.run(target, Action::List { filter }, on_event)? {
-            Outcome::Snapshots(all) => Ok(all.into_iter().filter(|snapshot| !snapshot.volumes.is_empty()).collect()),
-            other => Err(unexpected(&other)),
-        }
+        let all: Vec<SnapshotInfo> = self.run(target, Action::List { filter }, on_event)?.try_into()?;
+        Ok(all.into_iter().filter(|snapshot| !snapshot.volumes.is_empty()).collect())
     }
 
     /// Restores `volume` of a snapshot as the volume `name`.
@@ -251,10 +232,7 @@ impl Host {
             labels: None,
             replace,
         };
-        match self.run(target, action, on_event)? {
-            Outcome::Restored(restored) => Ok(restored),
-            other => Err(unexpected(&other)),
-        }
+        self.run(target, action, on_event)?.try_into()
     }
 
     /// Reads and checks all data of a repository, and records the outcome if the host uses it.
@@ -267,10 +245,7 @@ impl Host {
     }
 
     fn check(&self, target: &BackupTarget, round: u64, parts: u32, on_event: OnEvent<'_>) -> Result<Verified, Error> {
-        match self.run(target, Action::Verify { round, parts }, on_event)? {
-            Outcome::Verified(verified) => Ok(verified),
-            other => Err(unexpected(&other)),
-        }
+        self.run(target, Action::Verify { round, parts }, on_event)?.try_into()
     }
 
     fn run(&self, target: &BackupTarget, action: Action, on_event: OnEvent<'_>) -> Result<Outcome, Error> {
@@ -336,8 +311,4 @@ fn policy_of(container: &Container) -> Option<BackupPolicy> {
 
 fn volumes_of<'a>(container: &'a Container, policy: &'a BackupPolicy) -> impl Iterator<Item = String> + 'a {
     policy.mounts(&container.record.config.mounts).map(|mount| mount.source.clone())
-}
-
-fn unexpected(outcome: &Outcome) -> Error {
-    Error::new(ErrorKind::Other, format!("shoal-backup gave an unexpected answer: {outcome:?}"))
 }

@@ -166,6 +166,24 @@ pub struct Hook {
     pub command: Vec<String>,
 }
 
+impl Hook {
+    /// Returns the hook of a policy. There is none without a running container, because the data of
+    /// a stopped program is complete.
+    pub fn of_policy(command: &[String], container: Option<&str>) -> Option<Self> {
+        let container = container.filter(|_| !command.is_empty())?;
+        Some(Self { container: container.to_owned(), command: command.to_vec() })
+    }
+
+    /// Returns the hook for a command that must run, unless it is empty.
+    pub fn required(command: &[String], container: Option<&str>) -> Result<Option<Self>, crate::Error> {
+        if container.is_none() && !command.is_empty() {
+            let message = "failed to run the command: no running container uses the volumes";
+            return Err(crate::Error::new(crate::ErrorKind::Hook, message));
+        }
+        Ok(Self::of_policy(command, container))
+    }
+}
+
 /// A selection of snapshots. The default selects all that shoal made.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]

@@ -24,7 +24,7 @@ use crate::secrets::Secrets;
 use crate::startup::Startup;
 use crate::volumes::homes::{is_data_missing, is_older};
 use crate::{Clock, Handle};
-use backup::{Action, Error, ErrorKind, Filter, Forgotten, Key, Outcome, Retention, Saved, SnapshotInfo, Verified};
+use backup::{Action, Error, ErrorKind, Filter, Key, Outcome, Saved, SnapshotInfo};
 use base::controller::Controllers;
 use futures::StreamExt as _;
 use kernel::sync::locked;
@@ -118,11 +118,6 @@ pub(crate) struct Each<T> {
 
 fn failed(step: impl Display, cause: impl Display) -> Error {
     Error::new(ErrorKind::Other, format!("failed to {step}: {cause}"))
-}
-
-/// Returns the error for an outcome that does not belong to its action.
-pub(crate) fn unexpected() -> Error {
-    Error::new(ErrorKind::Other, "shoal-backup gave an unexpected answer; install it from the same release as shoal")
 }
 
 /// Returns true if another repository may succeed where one failed with `error`.
@@ -244,10 +239,8 @@ impl Backups {
         run: &str,
         on_event: &OnEvent,
     ) -> Result<(Repository, Saved), Error> {
-        match self.run_as(&repository, action, Some(run), on_event).await? {
-            Outcome::Saved(saved) => Ok((repository, saved)),
-            _ => Err(unexpected()),
-        }
+        let saved = self.run_as(&repository, action, Some(run), on_event).await?.try_into()?;
+        Ok((repository, saved))
     }
 
     /// Lists the snapshots in all repositories of the targets. A target without a repository has
@@ -291,11 +284,7 @@ impl Backups {
         filter: Filter,
         on_event: &OnEvent,
     ) -> (Repository, Result<Vec<SnapshotInfo>, Error>) {
-        let list = match self.run(&repository, Action::List { filter }, on_event).await {
-            Ok(Outcome::Snapshots(list)) => Ok(list),
-            Ok(_) => Err(unexpected()),
-            Err(error) => Err(error),
-        };
+        let list = self.run(&repository, Action::List { filter }, on_event).await.and_then(Vec::try_from);
         (repository, list)
     }
 
@@ -309,42 +298,17 @@ impl Backups {
         last.await.unwrap_or(u64::MAX)
     }
 
-    /// Applies a retention to each repository of a target.
-    pub(crate) async fn forget(
-        &self,
-        to: &Destination,
-        filter: Filter,
-        keep: Retention,
-        prune: bool,
-        on_event: &OnEvent,
-    ) -> Result<Each<Forgotten>, Error> {
-        let pick = |outcome| if let Outcome::Forgotten(result) = outcome { Ok(result) } else { Err(unexpected()) };
-        self.on_each(to, Action::Forget { filter, keep, prune }, pick, on_event).await
-    }
-
-    /// Verifies each repository of a target, and reads part `round % parts` of its data.
-    pub(crate) async fn verify(
-        &self,
-        to: &Destination,
-        round: u64,
-        parts: u32,
-        on_event: &OnEvent,
-    ) -> Result<Each<Verified>, Error> {
-        let pick = |outcome| if let Outcome::Verified(result) = outcome { Ok(result) } else { Err(unexpected()) };
-        self.on_each(to, Action::Verify { round, parts }, pick, on_event).await
-    }
-
-    async fn on_each<T>(
+    /// Runs an action on each repository of a target.
+    pub(crate) async fn on_each<T: TryFrom<Outcome, Error = Error>>(
         &self,
         destination: &Destination,
         action: Action,
-        pick: fn(Outcome) -> Result<T, Error>,
         on_event: &OnEvent,
     ) -> Result<Each<T>, Error> {
         let found = self.repositories(destination).await?;
         let mut results = Vec::new();
         for repository in found.repositories {
-            let result = self.run(&repository, action.clone(), on_event).await.and_then(pick);
+            let result = self.run(&repository, action.clone(), on_event).await.and_then(T::try_from);
             results.push((repository, result));
         }
         Ok(Each { results, silent: found.silent })

@@ -2,8 +2,8 @@
 //!
 //! Each call has a stream of its own. Closing it cancels the work.
 
-use super::{Backups, Destination, OnEvent, Repository, failed, unexpected};
-use backup::{Action, Error, ErrorKind, Event, Hook, Outcome, Owner, SnapshotInfo};
+use super::{Backups, Destination, OnEvent, Repository, failed};
+use backup::{Action, Error, ErrorKind, Event, Hook, Owner, Restored, SnapshotInfo};
 use base::peers::{self, CallError, Channel, Handlers, PeerCall};
 use kernel::sync::locked;
 use p2p::supervisor::Supervisor;
@@ -205,7 +205,7 @@ impl Backups {
             None => {
                 let mut copies = self.back_up(to, action, &on_event).await?;
                 locked(&warnings).extend(copies.shortfall());
-                copies.saved.pop().ok_or_else(unexpected)?
+                copies.saved.pop().ok_or_else(Error::unexpected)?
             }
         };
         Ok(Stored { snapshot: saved.snapshot, warnings: std::mem::take(&mut locked(&warnings)) })
@@ -226,10 +226,7 @@ impl Backups {
         let snapshot = Some(snapshot);
         let labels = Some(labels);
         let action = Action::Restore { roots, snapshot, volume, name, labels, replace };
-        match self.run(repository, action, &super::quiet()).await? {
-            Outcome::Restored(restored) => Ok(restored.previous),
-            _ => Err(unexpected()),
-        }
+        Ok(Restored::try_from(self.run(repository, action, &super::quiet()).await?)?.previous)
     }
 
     async fn serve_request(self, peer: p2p::NodeId, stream: peers::PeerStream) {

@@ -4,7 +4,7 @@ use super::choice::{self, Candidate};
 use super::loan::{LoanId, NO_LOAN};
 use super::{Backups, failed, hide_folders};
 use backup::{Action, Cancel, Credentials, Error, ErrorKind, Event, Identity, Key, Outcome, Request, Target};
-use client::view::without_folder;
+use client::view::{Confidential, without_folder};
 use kernel::sync::locked;
 use serde::{Deserialize, Serialize};
 use serve::limiter::Party;
@@ -98,6 +98,21 @@ impl Backups {
             destination.credentials = Some(Credentials::parse(&String::from_utf8_lossy(&value))?);
         }
         Ok(destination)
+    }
+
+    /// Like [`Self::destination`], but a caller's `credentials` and `key` replace the mesh's.
+    pub(crate) async fn destination_with(
+        &self,
+        target: &BackupTarget,
+        secret: Option<&str>,
+        credentials: Option<&Confidential>,
+        key: Option<&Confidential>,
+    ) -> Result<Destination, Error> {
+        let mut destination = self.destination(target, secret.filter(|_| credentials.is_none())).await?;
+        if let (BackupTarget::S3(_), Some(lines)) = (target, credentials) {
+            destination.credentials = Some(Credentials::parse(&lines.0)?);
+        }
+        Ok(Destination { key: key.map(|key| Key::new(&key.0)), ..destination })
     }
 
     /// Returns the members that are not workers.

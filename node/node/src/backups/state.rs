@@ -6,9 +6,9 @@
 //! neither fetched nor read again.
 
 use super::content::Content;
-use super::{Backups, Destination, OnEvent, Repository, failed, unexpected};
+use super::{Backups, Destination, OnEvent, Repository, failed};
 use crate::secrets::{LockedKeys, MeshKey};
-use backup::{Action, Error, ErrorKind, Filter, Key, Outcome, Retention, SnapshotInfo};
+use backup::{Action, Error, ErrorKind, Filter, Key, Restored, Retention, SnapshotInfo};
 use image::store::Layout;
 use oci::{Descriptor, Digest, Platform};
 use serde::{Deserialize, Serialize};
@@ -352,9 +352,7 @@ impl Backups {
             folder: staging.0.join("mesh"),
             is_shallow: extent == Extent::Documents,
         };
-        let Outcome::Restored(_) = self.run(repository, action, &super::quiet()).await? else {
-            return Err(unexpected());
-        };
+        Restored::try_from(self.run(repository, action, &super::quiet()).await?)?;
         let read = crate::spawn_blocking(move || {
             // The restored folder has the mode from the repository, and its parent stays private.
             for name in [TABLES, MANIFEST, IMAGES] {

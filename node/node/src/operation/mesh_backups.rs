@@ -15,7 +15,7 @@ use crate::backups::delegate::{BackupWork, Found};
 use crate::backups::schedule::StateOutcome;
 use crate::backups::state::{Manifest, SavedNode, State};
 use crate::backups::{Destination, OnEvent, Repository, quiet};
-use backup::{Credentials, Error, ErrorKind, Hook, Key, Owner, SnapshotInfo};
+use backup::{Error, ErrorKind, Hook, Owner, SnapshotInfo};
 use client::view::{BACKUP_LACKS_CONSISTENT_KEYS, Confidential, MeshReport, MeshStep};
 use client::{Problem, request};
 use container::MountKind;
@@ -86,12 +86,7 @@ async fn destination(
         let policies = core.services().filter_map(|(row, _)| row.spec.backup.as_ref());
         policies.filter(|policy| policy.to.contains(&wanted)).find_map(|policy| policy.credentials.clone())
     });
-    let secret = secret.await?.filter(|_| credentials.is_none());
-    let mut destination = context.backups.destination(target, secret.as_deref()).await.map_err(problem)?;
-    if let (BackupTarget::S3(_), Some(lines)) = (target, credentials) {
-        destination.credentials = Some(Credentials::parse(&lines.0).map_err(problem)?);
-    }
-    Ok(Destination { key: key.map(|key| Key::new(&key.0)), ..destination })
+    context.backups.destination_with(target, secret.await?.as_deref(), credentials, key).await.map_err(problem)
 }
 
 /// Asks the members for their volumes, and warns of those that do not answer.
@@ -281,14 +276,11 @@ fn some_of(names: &[String]) -> String {
 fn work(core: &Core, row: &ServiceRow, slot: Option<u32>, node: &NodeId, volumes: Vec<String>) -> Work {
     let mut running = core.instances_of(&row.id).filter(|it| it.node == *node && it.phase == Phase::Running);
     let container = running.find(|it| it.slot.volume_number() == slot).and_then(|it| it.container.clone());
-    let hook = |command: &Vec<String>| {
-        Some(Hook { container: container.clone().filter(|_| !command.is_empty())?, command: command.clone() })
-    };
     let service = row.spec.name.clone();
     let policy = row.spec.backup.as_ref();
     let task = slot.map_or_else(|| service.clone(), |slot| format!("{service}.{}", u64::from(slot) + 1));
-    let before = policy.and_then(|it| hook(&it.before));
-    let after = policy.and_then(|it| hook(&it.after));
+    let before = policy.and_then(|it| Hook::of_policy(&it.before, container.as_deref()));
+    let after = policy.and_then(|it| Hook::of_policy(&it.after, container.as_deref()));
     let work = BackupWork { volumes, owner: Owner { service, slot, is_manual: true, project_id: None }, before, after };
     Work { node: node.clone(), node_name: core.name_of(node), task, work }
 }

@@ -14,7 +14,7 @@ use super::context::{Call, Context, Operation, given};
 use super::nodes;
 use crate::backups::state::Rehearsal;
 use crate::backups::{Destination, Listing, Repository};
-use backup::{Credentials, Error, ErrorKind, Filter, Key, SnapshotInfo};
+use backup::{Action, Error, ErrorKind, Filter, Key, SnapshotInfo, Verified};
 use client::view::{BackupJob, Confidential, RecoveryKeys, Repositories, SnapshotView, SnapshotsAsk};
 use client::{Problem, request};
 use jobs::Work;
@@ -185,14 +185,11 @@ async fn destination(
     secret: Option<&str>,
     job: &Job,
 ) -> Result<Destination, Error> {
-    let mut destination =
-        context.backups.destination(target, secret.filter(|_| selection.credentials.is_none())).await?;
-    if let (BackupTarget::S3(_), Some(lines)) = (target, &selection.credentials) {
-        destination.credentials = Some(Credentials::parse(&lines.0)?);
-    }
+    let Repositories { credentials, key, targets: _ } = selection;
+    let mut destination = context.backups.destination_with(target, secret, credentials.as_ref(), key.as_ref()).await?;
     destination.party = job.member().map(|member| serve::limiter::Party::of_projects(member.projects.values()));
     let cancel = Some(job.cancellation().clone());
-    Ok(Destination { cancel, key: selection.key.as_ref().map(|key| Key::new(&key.0)), ..destination })
+    Ok(Destination { cancel, ..destination })
 }
 
 /// Returns the targets that a request reads. A default target that lacks its secret is skipped.
@@ -253,7 +250,8 @@ async fn verify(context: &Context, selection: Repositories, job: &Job) -> Result
     let mut count = 0;
     let mut sound = Vec::new();
     for source in sources(context, &selection, job).await? {
-        let each = context.backups.verify(&source, 0, 1, &job.on_event()).await?;
+        let action = Action::Verify { round: 0, parts: 1 };
+        let each = context.backups.on_each::<Verified>(&source, action, &job.on_event()).await?;
         each.silent
             .iter()
             .for_each(|(node, cause)| job.warn(format!("failed to verify the backups on {node}: {cause}")));

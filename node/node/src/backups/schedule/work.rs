@@ -3,7 +3,7 @@
 use super::plan::{Backup, Task, Used};
 use super::status::{Attempt, ERROR_CHARS_MAX, FailureKind, Place, Status, Success};
 use super::{Context, StateOutcome, read};
-use crate::backups::{Backups, Copies, Repository, hide_folders, quiet, unexpected};
+use crate::backups::{Backups, Copies, Repository, hide_folders, quiet};
 use crate::journal::{self, Subject};
 use backup::{Action, Chore, Error, ErrorKind, Filter, Hook, Outcome, Owner, Retention, Saved, SnapshotInfo};
 use scheduler::condition::one_line;
@@ -58,10 +58,7 @@ async fn back_up(context: &Context, backup: &Backup) -> Attempt {
 }
 
 async fn save(context: &Context, Backup { replica, target, key: _ }: &Backup) -> Result<Copies, Error> {
-    let hook = |command: &Vec<String>| {
-        let container = replica.container().filter(|_| !command.is_empty())?;
-        Some(Hook { container: container.clone(), command: command.clone() })
-    };
+    let hook = |command: &[String]| Hook::of_policy(command, replica.container().map(String::as_str));
     let backups = &context.backups;
     if replica.is_confined {
         let id = replica.project_id.clone().unwrap_or_default();
@@ -173,7 +170,7 @@ async fn chore_outcome(
             Some(bytes) => Ok((bytes > 0).then(|| format!("freed {}", show_total(bytes)))),
             None => Err(Error::new(ErrorKind::Busy, "the repository was in use")),
         },
-        _ => Err(unexpected()),
+        _ => Err(Error::unexpected()),
     }
 }
 

@@ -5,7 +5,7 @@ use super::{Context, destination, known_targets, member, other, view};
 use crate::backups::Destination;
 use crate::journal::{self, Subject};
 use crate::operation::backup_jobs::{Job, Member};
-use backup::{Action, Error, ErrorKind, Filter, Hook, Owner};
+use backup::{Action, Error, Filter, Forgotten, Hook, Owner};
 use client::Problem;
 use client::view::VolumeBackupAsk;
 use container::MountKind;
@@ -65,21 +65,15 @@ fn users(engine: &Engine, volumes: &[String]) -> Result<Users, Error> {
     Ok(users)
 }
 
-/// Returns the hook that the request or the policy asks for. A policy's hook needs no container,
-/// because the data of a stopped program is complete.
+/// Returns the hook that the request or the policy asks for.
 fn hook(
     requested: Option<&[String]>,
     of_policy: Option<&[String]>,
     container: Option<&str>,
 ) -> Result<Option<Hook>, Error> {
-    match (requested.or(of_policy).filter(|command| !command.is_empty()), container) {
-        (Some(command), Some(container)) => {
-            Ok(Some(Hook { container: container.to_owned(), command: command.to_vec() }))
-        }
-        (Some(_), None) if requested.is_some() => {
-            Err(Error::new(ErrorKind::Hook, "failed to run the command: no running container uses the volume"))
-        }
-        _ => Ok(None),
+    match requested {
+        Some(command) => Hook::required(command, container),
+        None => Ok(Hook::of_policy(of_policy.unwrap_or_default(), container)),
     }
 }
 
@@ -216,8 +210,8 @@ async fn write(
         None => Filter { host: Some(snapshot.host.clone()), ..filter },
     };
     // Pruning makes the backups of all projects wait.
-    let prune = job.member().is_none();
-    for (repository, result) in context.backups.forget(to, filter, keep, prune, &job.on_event()).await?.results {
+    let forget = Action::Forget { filter, keep, prune: job.member().is_none() };
+    for (repository, result) in context.backups.on_each::<Forgotten>(to, forget, &job.on_event()).await?.results {
         let name = repository.shown_name();
         match result {
             Ok(done) => job.note(format!("{name}: deleted {} snapshots and kept {}", done.removed.len(), done.kept)),

@@ -1,9 +1,8 @@
 //! Deletes the snapshots that an operator names.
 
 use super::{Context, snapshots};
-use crate::backups::unexpected;
 use crate::operation::backup_jobs::Job;
-use backup::{Action, Error, ErrorKind, Outcome, SnapshotInfo};
+use backup::{Action, Error, ErrorKind, Forgotten, SnapshotInfo};
 use client::view::{BackupStatus, VolumeForgetAsk};
 use std::collections::{BTreeMap, BTreeSet};
 use text::quantity::show_total;
@@ -63,8 +62,9 @@ pub(super) async fn run(context: &Context, ask: VolumeForgetAsk, job: &Job) -> R
     }
     for (name, ids) in chosen {
         let is_last_state = loses_state(&all, name, &ids);
-        match context.backups.run(&repositories[name], Action::Remove { ids }, &job.on_event()).await {
-            Ok(Outcome::Forgotten(done)) => {
+        let removed = context.backups.run(&repositories[name], Action::Remove { ids }, &job.on_event()).await;
+        match removed.and_then(Forgotten::try_from) {
+            Ok(done) => {
                 let freed = show_total(done.freed_bytes.unwrap_or(0));
                 job.note(format!(
                     "{name}: deleted {} snapshots, kept {}, {freed} freed",
@@ -75,7 +75,6 @@ pub(super) async fn run(context: &Context, ask: VolumeForgetAsk, job: &Job) -> R
                     job.warn(format!("{name} has no state of the mesh any more; `shoal mesh backup` stores one"));
                 }
             }
-            Ok(_) => return Err(unexpected()),
             Err(error) => job.fail(error),
         }
     }

@@ -5,12 +5,12 @@
 
 use super::replicas::{self, Replica};
 use super::{Call, Context, member, other, snapshots, view};
-use crate::backups::{Listing, Repository, blames_repository, unexpected};
+use crate::backups::{Listing, Repository, blames_repository};
 use crate::host::traits::Content;
 use crate::journal::{self, Subject};
 use crate::operation::backup_jobs::Job;
 use crate::operation::{homes, losses};
-use backup::{Action, Error, ErrorKind, Outcome, SnapshotInfo};
+use backup::{Action, Error, ErrorKind, Restored, SnapshotInfo};
 use client::view::{BackupStatus, VolumeRestoreAsk, without_folder};
 use client::{Problem, request};
 use service::{LossRow, Ms, NodeId};
@@ -230,9 +230,7 @@ async fn restore(
             labels: step.labels.clone(),
             replace: step.replace || step.is_written,
         };
-        let Outcome::Restored(restored) = context.backups.run(&repository, action, &job.on_event()).await? else {
-            return Err(unexpected());
-        };
+        let restored: Restored = context.backups.run(&repository, action, &job.on_event()).await?.try_into()?;
         if let Some(previous) = restored.previous {
             if step.is_written || content(context, &previous).await? == Content::Empty {
                 discard(context, &previous).await;
