@@ -27,9 +27,8 @@ pub(crate) struct Sources {
 }
 
 fn credentials() -> Option<Confidential> {
-    let variables = aws_variables();
-    let lines = variables.iter().map(|(name, value)| format!("{name}={value}\n")).collect();
-    variables.contains_key("AWS_ACCESS_KEY_ID").then_some(Confidential(lines))
+    let lines = aws_variables();
+    lines.lines().any(|line| line.starts_with("AWS_ACCESS_KEY_ID=")).then_some(Confidential(lines))
 }
 
 fn print_steps(report: MeshReport) {

@@ -8,7 +8,6 @@ use crate::remote::caller;
 use clap::Args;
 use client::Client;
 use service::{BackupPolicy, BackupTarget, Retention};
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 /// Maximum size of a file that holds a recovery key.
@@ -212,9 +211,10 @@ pub(crate) fn given_key(file: Option<&Path>) -> Result<Option<String>, Error> {
     }
 }
 
-/// Returns the user's `AWS_*` variables.
-pub(crate) fn aws_variables() -> BTreeMap<String, String> {
-    caller::variables().into_iter().filter(|(name, _)| name.starts_with("AWS_")).collect()
+/// Returns the user's `AWS_*` variables as `NAME=VALUE` lines.
+pub(crate) fn aws_variables() -> String {
+    let variables = caller::variables().into_iter().filter(|(name, _)| name.starts_with("AWS_"));
+    variables.map(|(name, value)| format!("{name}={value}\n")).collect()
 }
 
 /// Returns a client for this host's node, or `None` if the command acts on this host alone.

@@ -30,8 +30,7 @@ pub(crate) fn run_due(global: &Global, due: &Due) -> Result<(), Error> {
 fn open_host(global: &Global, access: &Access) -> Result<Host, Error> {
     let mut host = Host::new(&open(global)?);
     host.key = access.key()?.as_deref().map(Key::new);
-    let lines: String = aws_variables().iter().map(|(name, value)| format!("{name}={value}\n")).collect();
-    host.credentials = Credentials::parse(&lines).ok();
+    host.credentials = Credentials::parse(&aws_variables()).ok();
     Ok(host)
 }
 
@@ -66,8 +65,8 @@ pub(super) fn backup(global: &Global, args: &Backup) -> Result<ExitCode, Error> 
     let plan = Plan { volumes, targets, container, before, after };
     let mut has_saved = false;
     let code = each(&plan.targets, |target| {
-        let saved = with_progress(target, |show| host.back_up(&plan, target, show));
-        output::saved(&target.to_string(), &saved.map_err(failed)?);
+        let saved = with_progress(target, |show| host.back_up(&plan, target, show)).map_err(failed)?;
+        output::saved(&target.to_string(), &saved.snapshot, Some(saved.frozen_ms));
         has_saved = true;
         let Some((keep, volume)) = args.keep().zip(named.first()) else { return Ok(()) };
         let forgotten = with_progress(target, |show| host.forget(volume, keep, target, show));
@@ -188,7 +187,7 @@ pub(super) fn restore(global: &Global, args: &Restore) -> Result<ExitCode, Error
         };
         failed(error).maybe_hint(hint.map(str::to_owned))
     })?;
-    output::restored(&name, &restored);
+    output::restored_here(&target.to_string(), &name, &restored);
     Ok(ExitCode::SUCCESS)
 }
 

@@ -12,7 +12,6 @@ use kernel::process::Interrupts;
 use service::BackupTarget;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
-use text::quantity::show_total;
 use text::words::printable;
 
 /// The command gives up if the job's node does not answer for this long.
@@ -22,7 +21,7 @@ const ASK_AGAIN: Duration = Duration::from_millis(500);
 
 /// The user's credentials go only to buckets that the user names.
 fn repositories(targets: &[BackupTarget], access: &Access) -> Result<Repositories, Error> {
-    let lines: String = aws_variables().iter().map(|(name, value)| format!("{name}={value}\n")).collect();
+    let lines = aws_variables();
     let has_bucket = targets.iter().any(|target| matches!(target, BackupTarget::S3(_)));
     let credentials = (has_bucket && backup::Credentials::parse(&lines).is_ok()).then_some(Confidential(lines));
     Ok(Repositories { targets: targets.to_vec(), key: access.key()?.map(Confidential), credentials })
@@ -113,14 +112,7 @@ pub(super) fn backup(client: &Client, args: &Backup) -> Result<ExitCode, Error> 
     };
     let job = follow(client, &request::VolumeBackup { body })?;
     for (repository, snapshot) in job.snapshots.iter().map(info) {
-        let size = show_total(snapshot.bytes);
-        // A node does not tell the members of projects by how much a repository grew.
-        let added = match crate::commands::connection::direct_target() {
-            Some(_) => String::new(),
-            None => format!(", {} added", show_total(snapshot.added_bytes)),
-        };
-        eprintln!("backed up {} to {repository}: {size}{added}", output::volumes(&snapshot));
-        println!("{}", snapshot.short_id());
+        output::saved(&repository, &snapshot, None);
     }
     Ok(finish(&job))
 }
@@ -164,13 +156,7 @@ pub(super) fn restore(client: &Client, args: &Restore) -> Result<ExitCode, Error
     };
     let job = follow(client, &request::VolumeRestore { body })?;
     for (repository, snapshot) in job.snapshots.iter().map(info) {
-        let age = crate::output::ago(snapshot.time_ms).to_lowercase();
-        let host = printable(&snapshot.host);
-        eprintln!(
-            "restored snapshot {} of {} ({age}) from {repository}, made on {host}",
-            snapshot.short_id(),
-            output::time(&snapshot)
-        );
+        output::restored(&repository, &snapshot, None);
     }
     job.volumes.iter().for_each(|volume| println!("{}", printable(volume)));
     Ok(finish(&job))

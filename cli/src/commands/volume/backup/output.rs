@@ -3,7 +3,7 @@
 use super::args::Snapshots;
 use crate::error::Error;
 use crate::output::{Column, Format, ago};
-use backup::{Event, Forgotten, Restored, Saved, SnapshotInfo, Verified};
+use backup::{Event, Forgotten, Restored, SnapshotInfo, Verified};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -59,23 +59,26 @@ impl Progress {
     }
 }
 
-pub(super) fn volumes(snapshot: &SnapshotInfo) -> String {
+fn volumes(snapshot: &SnapshotInfo) -> String {
     if snapshot.mesh {
         return "(mesh)".to_owned();
     }
     printable(&snapshot.volumes.keys().map(String::as_str).collect::<Vec<_>>().join(","))
 }
 
-pub(super) fn time(snapshot: &SnapshotInfo) -> String {
+fn time(snapshot: &SnapshotInfo) -> String {
     format!("{:.0}", text::time::timestamp(snapshot.time_ms.saturating_mul(1_000_000)))
 }
 
 /// Prints the id of a new snapshot on stdout, and its description on stderr.
-pub(crate) fn saved(target: &str, saved: &Saved) {
-    let Saved { snapshot, frozen_ms, read_bytes: _ } = saved;
-    let size = show_total(snapshot.bytes);
-    let added = show_total(snapshot.added_bytes);
-    eprintln!("backed up {} to {target}: {size}, {added} added, frozen for {frozen_ms} ms", volumes(snapshot));
+pub(crate) fn saved(target: &str, snapshot: &SnapshotInfo, frozen_ms: Option<u64>) {
+    let mut facts = vec![show_total(snapshot.bytes)];
+    // A node does not tell the members of projects by how much a repository grew.
+    if crate::commands::connection::direct_target().is_none() {
+        facts.push(show_total(snapshot.added_bytes) + " added");
+    }
+    facts.extend(frozen_ms.map(|ms| format!("frozen for {ms} ms")));
+    eprintln!("backed up {} to {target}: {}", volumes(snapshot), facts.join(", "));
     println!("{}", snapshot.short_id());
 }
 
@@ -86,17 +89,18 @@ pub(crate) fn forgotten(target: &str, forgotten: &Forgotten) {
     eprintln!("snapshots in {target}: {kept} kept, {} deleted, {freed}", removed.len());
 }
 
-/// Prints the name of a restored volume on stdout, and the snapshot's description on stderr.
-pub(crate) fn restored(name: &str, restored: &Restored) {
-    let Restored { snapshot, bytes, previous } = restored;
+/// Describes a restored snapshot on stderr.
+pub(crate) fn restored(target: &str, snapshot: &SnapshotInfo, bytes: Option<u64>) {
+    let id = snapshot.short_id();
     let age = ago(snapshot.time_ms).to_lowercase();
     let host = printable(&snapshot.host);
-    eprintln!(
-        "restored {} from snapshot {} of {} ({age}), made on {host}",
-        show_total(*bytes),
-        snapshot.short_id(),
-        time(snapshot)
-    );
+    let size = bytes.map(|bytes| format!(": {}", show_total(bytes))).unwrap_or_default();
+    eprintln!("restored snapshot {id} of {} ({age}) from {target}, made on {host}{size}", time(snapshot));
+}
+
+/// Prints the name of a volume that this host has restored on stdout, and the details on stderr.
+pub(crate) fn restored_here(target: &str, name: &str, Restored { snapshot, bytes, previous }: &Restored) {
+    restored(target, snapshot, Some(*bytes));
     if let Some(previous) = previous {
         eprintln!("the replaced data is now in the volume {previous}; remove it with `shoal volume rm`");
     }
