@@ -1,12 +1,12 @@
 //! Request/response calls between members. Each call uses its own stream, with one frame each way.
 //!
 //! A frame in front names the handler. In a call for a project, a second one names the party whose
-//! share it uses.
+//! share it uses. The peer accepts a raw stream with one byte.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::AsyncWriteExt as _;
+use futures::{AsyncReadExt as _, AsyncWriteExt as _};
 use libp2p::{PeerId, Stream, StreamProtocol};
 use libp2p_stream::OpenStreamError;
 use serve::limiter::{Limiter, Party};
@@ -90,8 +90,21 @@ pub(crate) enum Failure {
     Link(String),
 }
 
-/// Opens a stream to the handler of `protocol`. A peer that has none closes the stream.
-pub(crate) async fn open(
+/// Opens a raw stream, and waits until the peer has accepted it. Otherwise a node that is still
+/// starting would look like a handler that has ended without a word.
+pub(crate) async fn open(control: libp2p_stream::Control, peer: PeerId, protocol: &str) -> Result<Stream, String> {
+    let work = async {
+        let mut stream = begin(control, peer, protocol).await.map_err(|error| error.to_string())?;
+        match stream.read_exact(&mut [0]).await {
+            Ok(()) => Ok(stream),
+            Err(_) => Err("it closed the stream, and may be starting or busy".to_owned()),
+        }
+    };
+    tokio::time::timeout(CALL_TIME, work).await.unwrap_or_else(|_| Err("no answer in time".to_owned()))
+}
+
+/// Begins a stream to the handler of `protocol`. A peer that has none closes the stream.
+pub(super) async fn begin(
     mut control: libp2p_stream::Control,
     peer: PeerId,
     protocol: &str,
@@ -109,7 +122,7 @@ async fn once(
     frames: &[u8],
 ) -> Result<Vec<u8>, Failure> {
     let link = |error: std::io::Error| Failure::Link(error.to_string());
-    let mut stream = open(control, peer, protocol).await.map_err(|error| match error {
+    let mut stream = begin(control, peer, protocol).await.map_err(|error| match error {
         OpenStreamError::Io(error) => link(error),
         other => Failure::Never(other.to_string()),
     })?;
@@ -185,7 +198,7 @@ pub(crate) fn serve(
     // failure. The task exits normally when the receiver of the incoming streams is dropped.
     acceptors.spawn_finite(protocol, async move {
         let slots = Limiter::new(CALLS_MAX, CALLS_RESERVED);
-        while let Some((peer, stream)) = streams.recv().await {
+        while let Some((peer, mut stream)) = streams.recv().await {
             let Some((node, _)) = node_of(&peer) else { continue };
             if let Serve::Streams(sender) = &*serve
                 && sender.is_closed()
@@ -211,7 +224,10 @@ pub(crate) fn serve(
                             let _ = tokio::time::timeout(CALL_TIME * 2, work).await;
                         }
                         Serve::Streams(sender) => {
-                            let _ = sender.send((node, stream)).await;
+                            let accepted = tokio::time::timeout(CALL_TIME, accept(&mut stream)).await;
+                            if matches!(accepted, Ok(Ok(()))) {
+                                let _ = sender.send((node, stream)).await;
+                            }
                         }
                     }
                 }
@@ -220,6 +236,12 @@ pub(crate) fn serve(
         }
     });
     Ok(())
+}
+
+/// Sends the byte for which [`open`] waits.
+async fn accept(stream: &mut Stream) -> std::io::Result<()> {
+    stream.write_all(&[0]).await?;
+    stream.flush().await
 }
 
 async fn answer(mut stream: Stream, node: NodeId, handler: Handler, slots: Option<&Limiter>) -> Result<(), String> {

@@ -198,12 +198,7 @@ impl Task {
                 let admitted = self.admitted.clone();
                 tokio::spawn(async move {
                     let result = match calls::check_callee(&admitted, peer, callee).await {
-                        Ok(()) => {
-                            match tokio::time::timeout(calls::CALL_TIME, calls::open(control, id, &protocol)).await {
-                                Ok(opened) => opened.map_err(|error| error.to_string()),
-                                Err(_) => Err("no answer in time".to_owned()),
-                            }
-                        }
+                        Ok(()) => calls::open(control, id, &protocol).await,
                         Err(reason) => Err(reason),
                     };
                     let _ = answer.send(result.map_err(|reason| failed(&protocol, reason)));

@@ -374,7 +374,7 @@ impl Mesh {
     }
 
     /// Opens a raw stream of `protocol` to `peer`, which must have at least the role `callee`.
-    /// A peer that does not serve the protocol closes the stream.
+    /// It returns once the peer has accepted the stream.
     ///
     /// # Errors
     /// Returns the errors of [`Mesh::call`].
@@ -542,7 +542,10 @@ impl Mesh {
     }
 
     /// Runs `work` in the mesh task and returns its result.
-    async fn query<T: Send + 'static>(&self, work: impl FnOnce(&mut Task) -> T + Send + 'static) -> Result<T, Error> {
+    pub(super) async fn query<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut Task) -> T + Send + 'static,
+    ) -> Result<T, Error> {
         self.request(move |task, answer| drop(answer.send(work(task)))).await
     }
 

@@ -263,8 +263,24 @@ async fn streams_that_arrive_together_are_all_accepted() {
 }
 
 #[tokio::test]
-async fn a_worker_reaches_only_the_protocols_for_workers() {
+async fn a_node_is_unreachable_until_it_accepts_the_streams() {
     use futures::{AsyncReadExt as _, AsyncWriteExt as _};
+    let dir = tempfile::tempdir().unwrap();
+    let [a, b, _c] = three(dir.path()).await;
+    assert!(matches!(b.open(a.id(), Role::Member, "late").await, Err(Error::Call { .. })));
+
+    let mut accepted = a.accept("late").await.unwrap();
+    let mut near = b.open(a.id(), Role::Member, "late").await.unwrap();
+    let (_, mut far) = accepted.recv().await.unwrap();
+    far.write_all(&[7]).await.unwrap();
+    far.flush().await.unwrap();
+    let mut first = [0];
+    near.read_exact(&mut first).await.unwrap();
+    assert_eq!(first, [7]);
+}
+
+#[tokio::test]
+async fn a_worker_reaches_only_the_protocols_for_workers() {
     let dir = tempfile::tempdir().unwrap();
     let a = Mesh::start(config(dir.path(), "a", Intent::ResumeOrCreate)).await.unwrap();
     a.serve_workers_too("/shoal/open/1", Arc::new(|_, bytes| Box::pin(async { Ok(bytes) }))).await.unwrap();
@@ -275,12 +291,7 @@ async fn a_worker_reaches_only_the_protocols_for_workers() {
     assert_eq!(worker.call(a.id(), "/shoal/open/1", vec![7]).await.unwrap(), [7]);
 
     assert!(worker.call(a.id(), "/shoal/echo/1", vec![7]).await.is_err());
-    if let Ok(mut stream) = worker.open(a.id(), Role::Member, "/shoal/stream/1").await {
-        let _ = stream.write_all(&[7]).await;
-        let _ = stream.flush().await;
-        let read = tokio::time::timeout(PATIENCE, stream.read(&mut [0])).await.expect("the stream is closed");
-        assert!(!matches!(read, Ok(1)));
-    }
+    assert!(worker.open(a.id(), Role::Member, "/shoal/stream/1").await.is_err());
     assert!(accepted.try_recv().is_err());
 }
 
@@ -310,13 +321,17 @@ async fn workers_cannot_exhaust_the_call_slots_of_members() {
     let token = a.token_create(token_options(), actor()).await.unwrap();
     let b = Mesh::start(config(dir.path(), "b", Intent::Join(token))).await.unwrap();
     let token = a.token_create(TokenOptions { role: Role::Worker, ..token_options() }, actor()).await.unwrap();
+    let peer: libp2p::PeerId = a.status().await.unwrap().peer.parse().unwrap();
     let mut begun = Vec::new();
     let mut workers = Vec::new();
     for name in ["c", "d"] {
         let worker = Mesh::start(config(dir.path(), name, Intent::Join(token.clone()))).await.unwrap();
+        // The call waits for the connection.
+        worker.call(a.id(), "/shoal/echo/1", vec![7]).await.unwrap();
+        let control = worker.query(|task| task.control.clone()).await.unwrap();
         // Together, the two workers open more requests than the concurrency limit `CALLS_MAX`.
         for _ in 0..super::calls::CALLS_MAX * 5 / 8 {
-            let mut stream = worker.open(a.id(), Role::Member, "/shoal/echo/1").await.unwrap();
+            let mut stream = super::calls::begin(control.clone(), peer, "/shoal/echo/1").await.unwrap();
             // Send a length prefix but never the request.
             stream.write_all(&[2]).await.unwrap();
             stream.flush().await.unwrap();

@@ -86,9 +86,9 @@ impl Transport for Node {
         Box::pin(async move {
             self.reach(channel, peer).await?;
             let (near, far) = tokio::io::duplex(BUFFER_BYTES);
-            if let Some(mut listener) = listener {
-                let _ = listener.try_send((self.id, Box::new(far) as PeerStream));
-            }
+            let closed =
+                || Error::Call { peer, protocol: channel.name.to_owned(), reason: "it closed the stream".to_owned() };
+            listener.ok_or_else(closed)?.try_send((self.id, Box::new(far) as PeerStream)).map_err(|_| closed())?;
             Ok(Box::new(near) as PeerStream)
         })
     }
