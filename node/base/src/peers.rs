@@ -15,7 +15,7 @@ mod transport;
 
 pub use caller::{call, call_all, call_as, send, take_slot};
 pub use declaration::{Bytes, Channel, PeerCall, Reply, encode};
-pub use error::{CallError, SILENCE_HINT, reason};
+pub use error::{CallError, SILENCE_HINT};
 pub use handlers::Handlers;
 pub use streams::{accept, call_on_stream, open, serve_streams};
 pub use transport::{Incoming, PeerStream, Transport};

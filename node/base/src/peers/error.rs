@@ -43,16 +43,9 @@ impl CallError {
     /// Returns the cause for a message that names the node itself.
     pub fn reason(&self) -> String {
         match self {
-            Self::Mesh(error) => reason(error),
+            // The protocol and the node's id tell a user nothing.
+            Self::Mesh(mesh::Error::Call { reason, .. } | mesh::Error::Declined { reason, .. }) => reason.clone(),
             _ => self.to_string(),
         }
-    }
-}
-
-/// Returns the text of `error` without the protocol and the node's id, which tell a user nothing.
-pub fn reason(error: &mesh::Error) -> String {
-    match error {
-        mesh::Error::Call { reason, .. } | mesh::Error::Declined { reason, .. } => reason.clone(),
-        _ => error.to_string(),
     }
 }

@@ -97,6 +97,7 @@ where
     }
 
     /// Calls any node. For this node itself it runs the handler, without a slot or a time limit.
+    /// Even then the call passes through JSON, and so loses the fields that serde skips.
     pub fn call<'a, C: PeerCall>(
         &self,
         peers: &'a dyn Transport,

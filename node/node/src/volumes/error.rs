@@ -2,7 +2,7 @@
 
 use super::COPIES_MAX;
 use crate::error::{Cause, HostError};
-use base::peers::{self, CallError, SILENCE_HINT};
+use base::peers::{CallError, SILENCE_HINT};
 use p2p::mesh;
 use thiserror::Error;
 
@@ -70,18 +70,13 @@ pub(crate) enum VolumeError {
 impl VolumeError {
     /// Returns true if the node with the volume did not answer.
     pub(crate) fn is_silence(&self) -> bool {
-        match self {
-            Self::Call(error) => error.is_silence(),
-            Self::Mesh(error) => matches!(error, mesh::Error::Call { .. }),
-            _ => false,
-        }
+        matches!(self, Self::Call(error) if error.is_silence())
     }
 
     /// Returns the cause for a message that names the node itself.
     pub(crate) fn reason(&self) -> String {
         match self {
             Self::Call(error) => error.reason(),
-            Self::Mesh(error) => peers::reason(error),
             _ => self.to_string(),
         }
     }
@@ -98,14 +93,12 @@ mod tests {
 
     #[test]
     fn a_silent_node_gives_advice_and_no_protocol_or_id() {
-        let silence = || mesh::Error::Call {
+        let silence = mesh::Error::Call {
             peer: "00000000000000ab".parse().unwrap(),
             protocol: "/example/1".to_owned(),
             reason: "it cannot be reached".to_owned(),
         };
-        for error in [VolumeError::Mesh(silence()), VolumeError::Call(silence().into())] {
-            assert_eq!(error.with_hint(), format!("it cannot be reached; {SILENCE_HINT}"));
-        }
+        assert_eq!(VolumeError::Call(silence.into()).with_hint(), format!("it cannot be reached; {SILENCE_HINT}"));
         assert_eq!(VolumeError::Busy.with_hint(), VolumeError::Busy.to_string());
     }
 }
