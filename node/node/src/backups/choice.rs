@@ -4,7 +4,7 @@
 //! earlier snapshots there after a move.
 
 use scheduler::core::Core;
-use scheduler::steward::sort_key;
+use service::random::mix;
 use service::{Availability, Node, NodeId, NodeLiveness};
 
 /// The node label that decides on a store. `false` excludes a node. If any node has `true`, only
@@ -61,8 +61,8 @@ pub(super) fn choose(mut nodes: Vec<Candidate>, home: &NodeId) -> (Vec<Candidate
     let site = nodes.iter().find(|node| node.id == *home).map(|node| node.site.clone());
     let is_explicit = nodes.iter().any(|node| node.label == Some(true));
     nodes.retain(|node| node.id != *home && !node.is_draining && node.label.unwrap_or(!is_explicit));
-    let is_near = |node: &Candidate| Some(&node.site) == site.as_ref();
-    nodes.sort_by(|a, b| (is_near(a), sort_key(LABEL, &a.id)).cmp(&(is_near(b), sort_key(LABEL, &b.id))));
+    // This order must never change: a mesh would move to other stores, and prune the old no more.
+    nodes.sort_by_cached_key(|node| (Some(&node.site) == site.as_ref(), mix(LABEL, &node.id), node.id.clone()));
     let copies = nodes.len().min(COPIES);
     (nodes, copies)
 }
