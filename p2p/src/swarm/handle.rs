@@ -102,8 +102,11 @@ impl Mesh {
         Ok(async move { wait.await.map_err(|_| Error::Stopped)? })
     }
 
-    /// Like [`Mesh::begin`], with the `actor` and the `check` of [`Mesh::put_if`]. For a new body,
-    /// `date_ms` replaces the present time in the decision between concurrent writes.
+    /// Like [`Mesh::begin`], but fails with [`Error::Changed`] unless `check` returns `true`.
+    ///
+    /// The check and the write are atomic on this node. `check` can look up rows and must be fast.
+    /// If `actor` is set, an audit row is written too. For a new body, `date_ms` replaces the
+    /// present time in the decision between concurrent writes.
     pub async fn begin_if(
         &self,
         key: Key,
@@ -143,55 +146,6 @@ impl Mesh {
         self.query(move |task| task.project_of = Box::new(project_of)).await
     }
 
-    /// Like [`Mesh::put`], but writes only if `check` returns `true`.
-    ///
-    /// The check and the write are atomic on this node. `check` can look up rows and must be fast.
-    /// If `actor` is set, an audit row is written too.
-    ///
-    /// # Errors
-    /// Returns [`Error::Changed`] if `check` fails, and otherwise the errors of [`Mesh::put`].
-    pub async fn put_if(
-        &self,
-        actor: Option<Actor>,
-        key: Key,
-        body: impl Into<Body>,
-        check: impl FnOnce(&dyn Fn(&Key) -> Option<Row>) -> bool + Send + 'static,
-    ) -> Result<Written, Error> {
-        let body = body.into();
-        self.write_if(key, Box::new(check), move |task, key, answer| task.put(key, Some(body), actor.as_ref(), answer))
-            .await
-    }
-
-    /// Like [`Mesh::put_if`], but the write loses against concurrent writes and deletions
-    /// regardless of clock skew. Use it for automatic updates to rows that operators also edit.
-    ///
-    /// # Errors
-    /// Returns the errors of [`Mesh::put_if`].
-    pub async fn yield_if(
-        &self,
-        key: Key,
-        body: impl Into<Body>,
-        check: impl FnOnce(&dyn Fn(&Key) -> Option<Row>) -> bool + Send + 'static,
-    ) -> Result<Written, Error> {
-        self.put_dated_if(key, body.into(), 0, Box::new(check)).await
-    }
-
-    /// Like [`Mesh::put_if`], but the earliest write wins instead of the latest. If two nodes call
-    /// this concurrently for the same key, the write with the smaller timestamp `unix_ms` is kept.
-    /// A concurrent ordinary write overrides both.
-    ///
-    /// # Errors
-    /// Returns the errors of [`Mesh::put_if`].
-    pub async fn claim_if(
-        &self,
-        key: Key,
-        body: impl Into<Body>,
-        unix_ms: u64,
-        check: impl FnOnce(&dyn Fn(&Key) -> Option<Row>) -> bool + Send + 'static,
-    ) -> Result<Written, Error> {
-        self.put_dated_if(key, body.into(), crate::table::earlier_first(unix_ms), Box::new(check)).await
-    }
-
     /// Resolves a conflict between concurrent writes to `key` by writing `body`, provided that
     /// `check` returns `true`.
     ///
@@ -203,7 +157,7 @@ impl Mesh {
     /// a new conflict.
     ///
     /// # Errors
-    /// Fails like [`Mesh::put_if`]. Also returns [`Error::Refused`] if the conflict no longer
+    /// Fails like [`Mesh::begin_if`]. Also returns [`Error::Refused`] if the conflict no longer
     /// exists or is already resolved.
     pub async fn settle(
         &self,
@@ -213,8 +167,14 @@ impl Mesh {
         check: impl FnOnce(&dyn Fn(&Key) -> Option<Row>) -> bool + Send + 'static,
     ) -> Result<Written, Error> {
         let body = body.into();
-        self.write_if(key, Box::new(check), move |task, key, answer| task.settle(&key, body, lost.as_deref(), answer))
-            .await
+        self.request(move |task, answer: Reply<Written>| {
+            if check(&|key| task.node.get(key)) {
+                task.settle(&key, body, lost.as_deref(), answer);
+            } else {
+                drop(answer.send(Err(Error::Changed { key: key.to_string() })));
+            }
+        })
+        .await?
     }
 
     /// Deletes a row by replacing it with a tombstone. Returns [`Error::Refused`] if the row does
@@ -466,13 +426,7 @@ impl Mesh {
         self.change(move |task| task.resolve_conflict(&id, how, &actor)).await
     }
 
-    /// Reports a row whose body cannot be parsed, so that `mesh status` lists it.
-    pub async fn quarantine(&self, key: Key, reason: impl Into<String>) -> Result<(), Error> {
-        let reason: String = reason.into();
-        self.enqueue(move |task| task.node.quarantine(task.clock.now(), key, reason)).await
-    }
-
-    /// Like [`Mesh::quarantine`], unless the row is listed already or was replaced meanwhile.
+    /// Lists an unreadable row in `mesh status`, unless it was replaced meanwhile.
     pub async fn quarantine_row(&self, row: &Row, reason: String) -> Result<(), Error> {
         let row = row.clone();
         self.enqueue(move |task| {
@@ -557,26 +511,5 @@ impl Mesh {
         let result = self.query(work).await??;
         self.request(Task::flush).await??;
         Ok(result)
-    }
-
-    /// Runs `check` and `write` in one step of the mesh task, so no row changes between them.
-    async fn write_if(
-        &self,
-        key: Key,
-        check: Check,
-        write: impl FnOnce(&mut Task, Key, Reply<Written>) + Send + 'static,
-    ) -> Result<Written, Error> {
-        self.request(move |task, answer| {
-            if check(&|key| task.node.get(key)) {
-                write(task, key, answer);
-            } else {
-                drop(answer.send(Err(Error::Changed { key: key.to_string() })));
-            }
-        })
-        .await?
-    }
-
-    async fn put_dated_if(&self, key: Key, body: Body, unix_ms: u64, check: Check) -> Result<Written, Error> {
-        self.begin_if(key, Some(body), None, Some(unix_ms), check).await?.await
     }
 }

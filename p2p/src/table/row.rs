@@ -104,8 +104,8 @@ impl Body {
     /// unknown fields with `#[serde(flatten)]`, so that data from newer versions is not lost.
     ///
     /// # Errors
-    /// Fails if the body is not a valid `T`. Call [`crate::Mesh::quarantine`] to list the row in
-    /// `mesh status`.
+    /// Fails if the body is not a valid `T`. Call [`crate::Mesh::quarantine_row`] to list the row
+    /// in `mesh status`.
     pub fn parse<'a, T: Deserialize<'a>>(&'a self) -> Result<T, serde_json::Error> {
         serde_json::from_slice(&self.0)
     }

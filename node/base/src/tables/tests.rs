@@ -3,9 +3,9 @@
 use super::*;
 use std::time::Duration;
 
-static SHELVES: Record<u32> = Record {
+static RACKS: Record<u32> = Record {
     table: Table::KV,
-    ids: Ids::Below("shelf/"),
+    ids: Ids::Below("rack/"),
     format: Format { is_slow: true, ..Format::JSON },
     check: |_, width| require(*width > 0, "it has no width"),
     owner: Owner::User,
@@ -15,7 +15,7 @@ static BOOKS: Record<String> = Record {
     ids: Ids::Below("book/"),
     format: Format::JSON,
     check: |_, _| Ok(()),
-    owner: Owner::Row { is_gone: |_, shelf| SHELVES.when(shelf, |found| found.is_none()), grace: Duration::ZERO },
+    owner: Owner::Row { is_gone: |_, rack| RACKS.when(rack, |found| found.is_none()), grace: Duration::ZERO },
 };
 
 async fn start() -> (tempfile::TempDir, Mesh) {
@@ -32,29 +32,28 @@ async fn start() -> (tempfile::TempDir, Mesh) {
 #[tokio::test]
 async fn a_damaged_row_is_quarantined_and_not_taken_for_absent() {
     let (_folder, mesh) = start().await;
-    SHELVES.put("good", &1).apply(&mesh).await.unwrap();
-    SHELVES.put("invalid", &0).apply(&mesh).await.unwrap();
-    mesh.put(SHELVES.key("garbled"), b"[".to_vec()).await.unwrap();
+    RACKS.put("good", &1).apply(&mesh).await.unwrap();
+    RACKS.put("invalid", &0).apply(&mesh).await.unwrap();
+    mesh.put(RACKS.key("garbled"), b"[".to_vec()).await.unwrap();
     BOOKS.put("other", &String::new()).apply(&mesh).await.unwrap();
-    assert_eq!(SHELVES.list(&mesh).await.unwrap(), [("good".to_owned(), 1)]);
+    assert_eq!(RACKS.list(&mesh).await.unwrap(), [("good".to_owned(), 1)]);
     assert_eq!(mesh.status().await.unwrap().quarantined.len(), 2);
-    let entries = SHELVES.entries_below(&mesh, "g").await.unwrap();
+    let entries = RACKS.entries_below(&mesh, "g").await.unwrap();
     assert_eq!(Vec::from_iter(entries.iter().map(|(_, entry)| entry.value.is_ok())), [false, true]);
-    assert_eq!(SHELVES.ids_below(&mesh, "i").await.unwrap(), ["invalid"]);
-    assert!(SHELVES.exists(&mesh, "invalid").await.unwrap());
-    assert!(SHELVES.update(&mesh, "invalid", |_| Ok::<_, Error>(1)).await.is_err());
-    let repair = SHELVES.put("invalid", &1).only_if(SHELVES.when_readable("invalid", |old| old.is_none()));
+    assert_eq!(RACKS.ids_below(&mesh, "i").await.unwrap(), ["invalid"]);
+    assert!(RACKS.exists(&mesh, "invalid").await.unwrap());
+    assert!(RACKS.put("invalid", &1).only_if(RACKS.when("invalid", |_| true)).apply(&mesh).await.is_err());
+    let repair = RACKS.put("invalid", &1).only_if(RACKS.when_readable("invalid", |old| old.is_none()));
     repair.apply(&mesh).await.unwrap();
-    assert_eq!(SHELVES.list_first(&mesh, "", 1).await.unwrap(), [("good".to_owned(), 1)]);
+    assert_eq!(RACKS.list_first(&mesh, "", 1).await.unwrap(), [("good".to_owned(), 1)]);
     assert_eq!(mesh.status().await.unwrap().quarantined.len(), 1);
 }
 
 #[tokio::test]
 async fn only_the_first_of_two_updates_is_written() {
     let (_folder, mesh) = start().await;
-    let widen = |old: Option<u32>| Ok::<_, Error>(old.unwrap_or(0) + 1);
-    let first = SHELVES.update(&mesh, "a", widen).await.unwrap();
-    let second = SHELVES.update(&mesh, "a", widen).await.unwrap();
+    let first = RACKS.put("a", &1).only_if(RACKS.entry(&mesh, "a").await.unwrap().unchanged);
+    let second = RACKS.put("a", &1).only_if(RACKS.entry(&mesh, "a").await.unwrap().unchanged);
     first.apply(&mesh).await.unwrap();
     assert!(matches!(second.apply(&mesh).await, Err(Error::Changed { .. })));
 }
@@ -62,32 +61,32 @@ async fn only_the_first_of_two_updates_is_written() {
 #[tokio::test]
 async fn a_follower_wakes_only_for_its_rows_and_repairs_lost_changes() {
     let (_folder, mesh) = start().await;
-    SHELVES.put("old", &1).apply(&mesh).await.unwrap();
-    let mut shelves = SHELVES.follow(&mesh).await.unwrap();
-    assert_eq!(shelves.take().await.unwrap(), [("old".to_owned(), Some(1))]);
+    RACKS.put("old", &1).apply(&mesh).await.unwrap();
+    let mut racks = RACKS.follow(&mesh).await.unwrap();
+    assert_eq!(racks.take().await.unwrap(), [("old".to_owned(), Some(1))]);
     for number in 0..p2p::mesh::WATCH_LAG_MAX {
         drop(BOOKS.put("busy", &number.to_string()).begin(&mesh).await.unwrap());
     }
-    assert!(!shelves.signal().has_changed().unwrap());
-    SHELVES.delete("old").apply(&mesh).await.unwrap();
-    SHELVES.put("new", &2).apply(&mesh).await.unwrap();
-    shelves.changed().await.unwrap();
-    assert_eq!(shelves.take().await.unwrap(), [("old".to_owned(), None), ("new".to_owned(), Some(2))]);
-    assert!(shelves.take().await.unwrap().is_empty());
+    assert!(!racks.signal().has_changed().unwrap());
+    RACKS.delete("old").apply(&mesh).await.unwrap();
+    RACKS.put("new", &2).apply(&mesh).await.unwrap();
+    racks.changed().await.unwrap();
+    assert_eq!(racks.take().await.unwrap(), [("old".to_owned(), None), ("new".to_owned(), Some(2))]);
+    assert!(racks.take().await.unwrap().is_empty());
 }
 
 #[tokio::test]
 async fn the_collector_deletes_only_rows_whose_owner_stays_away() {
     let (_folder, mesh) = start().await;
-    SHELVES.put("present", &1).apply(&mesh).await.unwrap();
-    SHELVES.put("damaged", &0).apply(&mesh).await.unwrap();
-    for shelf in ["damaged", "gone", "late", "present"].map(str::to_owned) {
-        BOOKS.put(&shelf, &shelf).apply(&mesh).await.unwrap();
+    RACKS.put("present", &1).apply(&mesh).await.unwrap();
+    RACKS.put("damaged", &0).apply(&mesh).await.unwrap();
+    for rack in ["damaged", "gone", "late", "present"].map(str::to_owned) {
+        BOOKS.put(&rack, &rack).apply(&mesh).await.unwrap();
     }
     let mut collector = Collector::new(mesh.clone(), vec![&BOOKS]);
     collector.sweep().await.unwrap();
     assert_eq!(BOOKS.list(&mesh).await.unwrap().len(), 4);
-    SHELVES.put("late", &1).apply(&mesh).await.unwrap();
+    RACKS.put("late", &1).apply(&mesh).await.unwrap();
     collector.sweep().await.unwrap();
     assert_eq!(BOOKS.values(&mesh).await.unwrap(), ["damaged", "late", "present"]);
 }

@@ -1,6 +1,6 @@
 //! Writes and their conditions, as values that no longer depend on the type of the row.
 
-use super::{Entry, Record};
+use super::Record;
 use p2p::Mesh;
 use p2p::mesh::{Actor, Error, Written};
 use p2p::table::{Body, Key, Row, Scope, Version};
@@ -125,22 +125,6 @@ impl<T: Send + 'static> Record<T> {
     /// Returns [`Self::put`] for a value, and [`Self::delete`] for `None`.
     pub fn set(&self, id: &str, value: Option<&T>) -> Write {
         Write::new(self.key(id), value.map(|value| self.body(value)))
-    }
-
-    /// Returns the write that replaces a value with the result of `change`, unless the row changes
-    /// meanwhile. Refuses a damaged row, because a newer release may have written it.
-    pub async fn update<E: From<Error>>(
-        &self,
-        mesh: &Mesh,
-        id: &str,
-        change: impl FnOnce(Option<T>) -> Result<T, E>,
-    ) -> Result<Write, E> {
-        let Entry { value, unchanged } = self.entry(mesh, id).await?;
-        let old = value.map_err(|damage| Error::Refused {
-            key: self.key(id).to_string(),
-            reason: format!("failed to read the stored row: {damage}; upgrade shoal on this node"),
-        })?;
-        Ok(self.put(id, &change(old)?).only_if(unchanged))
     }
 
     /// Returns the condition that `test` accepts the row's value, which is `None` if there is no

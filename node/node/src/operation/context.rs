@@ -20,7 +20,6 @@ use futures::future::BoxFuture;
 use p2p::Mesh;
 use p2p::mesh::{Actor, Durability, Written};
 use p2p::supervisor::Spawner;
-use p2p::table::{Body, Key, Row};
 use scheduler::core::Core;
 use service::Ms;
 use std::collections::VecDeque;
@@ -375,27 +374,6 @@ impl Context {
     pub(super) async fn apply(&self, write: base::tables::Write) -> Result<Written, Problem> {
         let mesh = self.mesh.clone();
         self.confirm(Box::pin(async move { write.apply(&mesh).await })).await
-    }
-
-    /// Writes a row and its audit entry if `check` accepts the current rows.
-    pub(super) async fn put_if(
-        &self,
-        call: &Call,
-        key: Key,
-        body: Body,
-        check: impl FnOnce(&dyn Fn(&Key) -> Option<Row>) -> bool + Send + 'static,
-    ) -> Result<Written, Problem> {
-        Box::pin(super::deleted_rows::check_new_row(&self.mesh, &call.rights, &key)).await?;
-        let mesh = self.mesh.clone();
-        let actor = call.actor.clone();
-        self.confirm(Box::pin(async move { mesh.put_if(Some(actor), key, body, check).await })).await
-    }
-
-    /// Deletes a row and writes its audit entry.
-    pub(super) async fn delete(&self, call: &Call, key: Key) -> Result<Written, Problem> {
-        let mesh = self.mesh.clone();
-        let actor = call.actor.clone();
-        self.confirm(Box::pin(async move { mesh.delete(key, Some(actor)).await })).await
     }
 
     /// Runs a write in its own task, so that it continues if the client disconnects. Fails if the
