@@ -22,6 +22,7 @@ use crate::id::NodeId;
 use crate::membership::Role;
 use crate::membership::view::{Verdict, View};
 use crate::node::event::Alarm;
+use crate::table::replica::QUARANTINE_MAX;
 use crate::table::schema::SavedOn;
 use crate::table::tombstone::ClosedPeriod;
 use crate::table::{Body, Damage, Key, Position, Replica, Row, Rows, Table, Version, codec, rows};
@@ -397,6 +398,11 @@ impl Node {
 
     /// Marks a row as unparsable and raises an alarm.
     pub fn quarantine(&mut self, now: Now, key: Key, reason: String) {
+        // The list is bounded, and a worker must not push the rows of members out of it.
+        let is_of_worker = key.table.is_owned() && key.owner().is_some_and(|owner| self.is_worker(owner));
+        if is_of_worker && self.replica.quarantined().count() >= QUARANTINE_MAX / 2 {
+            return;
+        }
         self.alarm(
             now,
             "quarantine",

@@ -17,6 +17,7 @@ use base::symptoms::Symptoms;
 use p2p::Mesh;
 use p2p::membership::{Liveness, Member};
 use p2p::mesh::Status;
+use p2p::table::Table;
 use scheduler::condition::report::{Observation, Onsets, Report, Symptom};
 use scheduler::core::{Core, Event};
 use service::{Ms, NodeId, NodeLiveness, Path};
@@ -132,8 +133,17 @@ fn membership(status: &Status, members: &[Member], now: Ms) -> Vec<Symptom> {
         .filter(|member| member.clock_offset_ms.is_some_and(|offset| offset.unsigned_abs() > CLOCK_SKEW_MS_MAX))
         .map(|member| Symptom::ClockSkew { peer: NodeId::new(member.id) });
     let expelled = status.expelled.as_deref().map(|reason| Symptom::Expelled { reason: brief(reason) });
-    let unreadable = (!status.quarantined.is_empty()).then_some(Symptom::RowsUnreadable);
+    let unreadable =
+        status.quarantined.iter().any(|(key, _)| !is_of_worker(key, members)).then_some(Symptom::RowsUnreadable);
     alarms.chain(clocks).chain(expelled).chain(unreadable).collect()
+}
+
+/// Returns true if the row `TABLE[@SITE]/ID` belongs to a worker, which must not be able to raise a
+/// condition about other nodes.
+fn is_of_worker(key: &str, members: &[Member]) -> bool {
+    let table = key.split(['@', '/']).next().and_then(Table::named);
+    let owner = key.split('/').nth(1).and_then(|id| id.parse::<p2p::NodeId>().ok());
+    table.is_some_and(Table::is_owned) && members.iter().any(|node| Some(node.id) == owner && !node.role.is_trusted())
 }
 
 /// Returns the silent peers, and the paths to live peers that are not known to work. A peer without

@@ -328,7 +328,14 @@ impl Task {
             tombstones: rows.tombstones(),
             root: format!("{:016x}{:016x}", global.print, site.print),
             level: self.node.view().level(),
-            quarantined: self.node.replica().quarantined().map(|(key, why)| (key.to_string(), why.clone())).collect(),
+            // The rows of an evicted node vanish without a write that would end their quarantine.
+            quarantined: self
+                .node
+                .replica()
+                .quarantined()
+                .filter(|(key, _)| self.node.get(key).is_some())
+                .map(|(key, why)| (key.to_string(), why.clone()))
+                .collect(),
             alarms,
             expelled: self.expelled.clone(),
             counters,

@@ -60,6 +60,8 @@ pub(super) async fn write(mesh: &Mesh, rule: &str, changes: &[(Fingerprint, Opti
     let writes = changes.iter().map(|(id, record)| async move {
         let write = ALERTS.set(&format!("{rule}{id}"), record.as_ref());
         match record {
+            // Labels can come from a worker's report. Every member would quarantine such a row.
+            Some(record) if !record.is_valid() => Ok(()),
             Some(record) => write.claiming(record.alert.active_ms.unsigned_abs()).apply(mesh).await.map(drop),
             // Another node may have deleted the row first.
             None => write.begin(mesh).await.map(drop),
