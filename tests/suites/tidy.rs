@@ -13,6 +13,8 @@ mod layers;
 mod names;
 #[path = "tidy/references.rs"]
 mod references;
+#[path = "tidy/tables.rs"]
+mod tables;
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs;

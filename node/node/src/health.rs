@@ -118,7 +118,8 @@ impl Context {
     }
 }
 
-fn membership(status: &Status, members: &[Member], now: Ms) -> Vec<Symptom> {
+/// Returns the symptoms in the status of the mesh.
+pub(crate) fn membership(status: &Status, members: &[Member], now: Ms) -> Vec<Symptom> {
     let alarms = status.alarms.iter().filter_map(|alarm| match alarm.kind.as_str() {
         "alone" => Some(Symptom::Alone { text: brief(&alarm.text) }),
         "outdated" if now < alarm.at_ms + OUTDATED_ALARM_MS => {

@@ -71,7 +71,7 @@ impl Collector {
 
     /// Deletes the rows that have been unchanged and without an owner since an earlier sweep, and
     /// for their grace period. Does nothing while this node may lack an owner's row.
-    pub async fn sweep(&mut self) -> Result<(), Error> {
+    pub async fn sweep(&mut self, now: Instant) -> Result<(), Error> {
         let mut before = std::mem::take(&mut self.orphans);
         if !is_informed(&self.mesh).await? {
             return Ok(());
@@ -84,10 +84,10 @@ impl Collector {
                 }
                 let since = before.remove(&row.key).filter(|(version, _)| *version == row.version).map(|(_, at)| at);
                 match (since, record.ownership(&row)) {
-                    (Some(since), Some((is_gone, grace))) if since.elapsed() >= grace => {
+                    (Some(since), Some((is_gone, grace))) if now >= since + grace => {
                         delete(&self.mesh, row, is_gone).await?;
                     }
-                    _ => drop(self.orphans.insert(row.key, (row.version, since.unwrap_or_else(Instant::now)))),
+                    _ => drop(self.orphans.insert(row.key, (row.version, since.unwrap_or(now)))),
                 }
             }
         }
@@ -101,7 +101,7 @@ impl Controller for Collector {
     const NEEDS: Stage = Stage::Current;
 
     async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
-        self.sweep().await?;
+        self.sweep(Instant::now()).await?;
         Ok(Next::After(SWEEP_EVERY))
     }
 

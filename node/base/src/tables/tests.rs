@@ -84,9 +84,9 @@ async fn the_collector_deletes_only_rows_whose_owner_stays_away() {
         BOOKS.put(&rack, &rack).apply(&mesh).await.unwrap();
     }
     let mut collector = Collector::new(mesh.clone(), vec![&BOOKS]);
-    collector.sweep().await.unwrap();
+    collector.sweep(tokio::time::Instant::now()).await.unwrap();
     assert_eq!(BOOKS.list(&mesh).await.unwrap().len(), 4);
     RACKS.put("late", &1).apply(&mesh).await.unwrap();
-    collector.sweep().await.unwrap();
+    collector.sweep(tokio::time::Instant::now()).await.unwrap();
     assert_eq!(BOOKS.values(&mesh).await.unwrap(), ["damaged", "late", "present"]);
 }

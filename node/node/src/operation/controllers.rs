@@ -22,7 +22,7 @@ pub(crate) async fn serve(context: &Arc<Context>) -> Result<(), p2p::mesh::Error
 
 /// Spawns the controllers. The node exits if one of them ends.
 pub(crate) fn start(context: &Arc<Context>, tasks: &mut Supervisor) {
-    context.controllers.spawn(tasks, Collector::new(context.mesh.clone(), vec![&ROLLOUTS, &SCALES]));
+    context.controllers.spawn(tasks, collector(context));
     context.controllers.spawn(tasks, super::one_off::AbandonedTasks(Arc::clone(context)));
     tasks.spawn("backup jobs", super::volume_backups::jobs::serve(Arc::clone(context)));
     context.controllers.spawn(tasks, schedule::Schedule::new(backup_schedule(Arc::clone(context))));
@@ -40,6 +40,11 @@ pub(crate) fn start(context: &Arc<Context>, tasks: &mut Supervisor) {
     super::registry::start(context, tasks);
     context.controllers.spawn(tasks, super::autoscale::Autoscale::new(Arc::clone(context)));
     context.controllers.spawn(tasks, super::services::promotion::Canaries::new(Arc::clone(context)));
+}
+
+/// Returns the collector of all records whose rows belong to another row.
+pub(super) fn collector(context: &Context) -> Collector {
+    Collector::new(context.mesh.clone(), vec![&ROLLOUTS, &SCALES])
 }
 
 fn backup_schedule(context: Arc<Context>) -> schedule::Context {

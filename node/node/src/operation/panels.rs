@@ -27,7 +27,7 @@ const TITLE_BYTES_MAX: usize = 200;
 const QUERY_BYTES_MAX: usize = 4096;
 
 /// The panels of a mesh, by title.
-static PANELS: Record<PanelRow> = Record {
+pub(super) static PANELS: Record<PanelRow> = Record {
     table: Table::PANEL,
     ids: Ids::All,
     format: Format::JSON_V1,
@@ -36,7 +36,7 @@ static PANELS: Record<PanelRow> = Record {
 };
 
 #[derive(Serialize, Deserialize)]
-struct PanelRow {
+pub(super) struct PanelRow {
     panel: Panel,
 }
 

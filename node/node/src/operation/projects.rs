@@ -1,7 +1,7 @@
 //! Operations for projects, their members and their robot accounts.
 
 mod adoption;
-mod audit;
+pub(super) mod audit;
 mod objects;
 mod withdrawal;
 

@@ -8,6 +8,7 @@ mod networks;
 mod projects;
 mod releases;
 mod rollbacks;
+mod tables;
 
 use super::context::{Context, Operation, Principal};
 use super::stream::Event;

@@ -10,12 +10,12 @@ use client::{Problem, request};
 /// Replaces the text of an entry that can name foreign objects.
 const SHARED: &str = "an action that also touches objects outside the project";
 
-static AUDIT_LOG: Record<Stored> =
+pub(in crate::operation) static AUDIT_LOG: Record<Stored> =
     Record { table: Table::AUDIT, ids: Ids::All, format: Format::JSON, check: |_, _| Ok(()), owner: Owner::Mesh };
 
 /// A row of the audit log.
 #[derive(serde::Serialize, serde::Deserialize)]
-struct Stored {
+pub(in crate::operation) struct Stored {
     #[serde(flatten)]
     entry: AuditEntry,
     /// The id of the project of each object. It is empty for an object that no project owns.

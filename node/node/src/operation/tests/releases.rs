@@ -13,7 +13,7 @@ use service::stack::ReleaseState::Succeeded;
 use service::stack::{FileVersion, RELEASES_MAX, ReleaseState, StackRow};
 use service::{FileKind, FileRef};
 
-fn deploy(services: &[(&str, &str, u32)], more: Value) -> request::StackDeploy {
+pub(super) fn deploy(services: &[(&str, &str, u32)], more: Value) -> request::StackDeploy {
     let each =
         |(name, image, replicas): &(&str, &str, u32)| ServiceSpec { name: (*name).into(), ..spec(image, *replicas) };
     let mut body = more;
@@ -39,7 +39,7 @@ impl Bench {
         self.context.mesh.rows(Table::STACK).await.unwrap().len()
     }
 
-    async fn end_releases(&self) {
+    pub(super) async fn end_releases(&self) {
         self.eventually(async || !round(&self.context, "shop").await).await;
     }
 
@@ -55,7 +55,7 @@ impl Bench {
         self.context.mesh.put(ROLLOUTS.key(name), RowBody::json(&results).unwrap()).await.unwrap();
     }
 
-    async fn create_key(&self) {
+    pub(super) async fn create_key(&self) {
         let body = from_value(json!({"name": "key", "data": "YQ=="})).unwrap();
         self.call(request::SecretCreate { dry_run: false, body }).await.unwrap();
     }
