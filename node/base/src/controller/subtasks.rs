@@ -59,26 +59,31 @@ impl<T: Send + 'static> Subtasks<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::controller::Wakes;
+    use crate::controller::{Controllers, Next};
     use std::time::Duration;
     use tokio::time::Instant;
 
     #[tokio::test(start_paused = true)]
     async fn the_end_of_a_task_does_not_wait_for_a_batch() {
         let batch = Duration::from_secs(1);
-        let (ended, urgent) = watch::channel(());
+        let (ended, mut urgent) = watch::channel(());
         let (rows, slow) = watch::channel(());
-        let mut wakes = Wakes::default().on(slow).batched(batch).or_at_once(urgent);
+        let mut controller = Controllers::default().add("test");
+        controller.on(slow).batched(batch).next().await;
         let mut tasks = Subtasks::new(ended);
         let began = Instant::now();
         rows.send_replace(());
         tasks.spawn(async { 7 });
-        wakes.wait().await;
+        controller.done(Ok(Next::OnWake));
+        controller.next_or(urgent.changed()).await;
         assert_eq!(tasks.finished().unwrap(), [7]);
         tasks.spawn(async { panic!("on purpose") });
-        wakes.wait().await;
+        controller.done(Ok(Next::OnWake));
+        controller.next_or(urgent.changed()).await;
         assert!(tasks.finished().is_err() && began.elapsed() < batch);
-        wakes.wait().await;
+        rows.send_replace(());
+        controller.done(Ok(Next::OnWake));
+        controller.next_or(urgent.changed()).await;
         assert!(began.elapsed() >= batch);
     }
 }

@@ -22,17 +22,21 @@ struct Scripted {
     passes: Arc<AtomicUsize>,
 }
 
-impl Controller for Scripted {
-    const NAME: &'static str = "scripted";
-    const RUNS_ON: RunsOn = RunsOn::FirstMember;
-    const NEEDS: Stage = Stage::Current;
+const NAME: &str = "scripted";
 
-    fn wakes(&mut self) -> Wakes {
-        Wakes::default().on(self.outcome.subscribe())
+impl Scripted {
+    async fn run(self, mut controller: Controller) {
+        controller.runs_on(RunsOn::FirstMember).needs(Stage::Current).on(self.outcome.subscribe());
+        loop {
+            while let Some(turn) = controller.next_in_term().await {
+                controller.done(self.pass(&turn).await);
+            }
+            self.passes.store(0, Ordering::Relaxed);
+        }
     }
 
-    async fn reconcile(&mut self, turn: &Turn) -> Result<Next, Failure> {
-        assert!(turn.is_mine(Self::NAME));
+    async fn pass(&self, turn: &Turn) -> Result<Next, Failure> {
+        assert!(turn.is_mine(NAME));
         self.passes.fetch_add(1, Ordering::Relaxed);
         let outcome = *self.outcome.borrow();
         match outcome {
@@ -46,12 +50,6 @@ impl Controller for Scripted {
         }
     }
 
-    fn stand_down(&mut self) {
-        self.passes.store(0, Ordering::Relaxed);
-    }
-}
-
-impl Scripted {
     async fn passes_after(&self, seconds: u64) -> usize {
         tokio::time::sleep(Duration::from_secs(seconds)).await;
         self.passes.load(Ordering::Relaxed)
@@ -67,12 +65,12 @@ fn start(outcome: Outcome) -> (Controllers, Scripted) {
     controllers.set_stage(Stage::Current);
     controllers.set_ranking(only("me"));
     let scripted = Scripted { outcome: watch::Sender::new(outcome), passes: Arc::default() };
-    tokio::spawn(controllers.drive(scripted.clone()));
+    tokio::spawn(scripted.clone().run(controllers.add(NAME)));
     (controllers, scripted)
 }
 
 fn fault(is_overdue: bool) -> Symptom {
-    Symptom::Controller { name: Scripted::NAME.to_owned(), is_overdue }
+    Symptom::Controller { name: NAME.to_owned(), is_overdue }
 }
 
 #[tokio::test(start_paused = true)]
@@ -128,36 +126,26 @@ async fn a_lasting_failure_backs_off_and_is_a_symptom_until_a_pass_succeeds() {
 #[tokio::test(start_paused = true)]
 async fn a_pass_that_hangs_is_a_symptom() {
     let (controllers, scripted) = start(Outcome::Hang);
-    assert_eq!(scripted.passes_after(Scripted::PASS_WITHIN.as_secs() - 1).await, 1);
+    assert_eq!(scripted.passes_after(299).await, 1);
     assert!(controllers.symptoms().is_empty());
     assert_eq!(scripted.passes_after(2).await, 1);
     assert_eq!(controllers.symptoms(), [fault(true)]);
 }
 
 /// Counts its passes, and always has an event.
-struct Eager(Arc<AtomicUsize>);
-
-impl Controller for Eager {
-    const NAME: &'static str = "eager";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
-
-    fn wakes(&mut self) -> Wakes {
-        Wakes::default().paced(Duration::from_secs(10), 3)
-    }
-
-    async fn event(&mut self) {}
-
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
-        self.0.fetch_add(1, Ordering::Relaxed);
-        Ok(Next::OnWake)
+async fn eager(mut controller: Controller, passes: Arc<AtomicUsize>) {
+    controller.paced(Duration::from_secs(10), 3);
+    loop {
+        controller.next_or(async {}).await;
+        passes.fetch_add(1, Ordering::Relaxed);
+        controller.done(Ok(Next::OnWake));
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn events_start_a_burst_of_passes_and_then_keep_the_pace() {
     let passes = Arc::new(AtomicUsize::new(0));
-    tokio::spawn(Controllers::default().drive(Eager(Arc::clone(&passes))));
+    tokio::spawn(eager(Controllers::default().add("eager"), Arc::clone(&passes)));
     for (seconds, expected) in [(5, 3), (20, 5)] {
         tokio::time::sleep(Duration::from_secs(seconds)).await;
         assert_eq!(passes.load(Ordering::Relaxed), expected);

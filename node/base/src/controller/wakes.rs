@@ -1,5 +1,6 @@
 //! The changes that start a pass of a controller.
 
+use super::Controller;
 use crate::tables::Record;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, SelectAll};
@@ -17,13 +18,11 @@ const BATCH: Duration = Duration::from_millis(20);
 const PENDING_MAX: usize = 4_096;
 
 /// The sources of a controller's wake-ups. A change during a pass starts another pass.
-#[must_use]
-#[expect(missing_debug_implementations, reason = "it consists of streams")]
-pub struct Wakes {
+pub(super) struct Wakes {
     sources: SelectAll<BoxStream<'static, ()>>,
     batch: Duration,
     pace: Option<Pace>,
-    pub(super) first_delay: Duration,
+    first_delay: Option<Duration>,
 }
 
 struct Pace {
@@ -35,7 +34,7 @@ struct Pace {
 
 impl Default for Wakes {
     fn default() -> Self {
-        Self { sources: SelectAll::new(), batch: BATCH, pace: None, first_delay: Duration::ZERO }
+        Self { sources: SelectAll::new(), batch: BATCH, pace: None, first_delay: None }
     }
 }
 
@@ -46,25 +45,25 @@ fn changes<T: Send + Sync + 'static>(signal: watch::Receiver<T>) -> impl Stream<
     })
 }
 
-impl Wakes {
+impl Controller {
     /// Wakes when `signal` changes, such as that of a followed table or of the scheduler's state.
-    pub fn on<T: Send + Sync + 'static>(self, signal: watch::Receiver<T>) -> Self {
+    pub fn on<T: Send + Sync + 'static>(&mut self, signal: watch::Receiver<T>) -> &mut Self {
         self.on_stream(changes(signal))
     }
 
     /// Wakes when any row of `table` changes, for a controller that keeps no copy of the rows.
-    pub fn on_table(self, mesh: &Mesh, table: Table) -> Self {
+    pub fn on_table(&mut self, mesh: &Mesh, table: Table) -> &mut Self {
         let mesh = mesh.clone();
         self.on_subscription(Box::pin(async move { mesh.signal(table, Box::new(|_| true)).await }))
     }
 
     /// Wakes when a row of `record` changes.
-    pub fn on_record<T: Send + 'static>(self, mesh: &Mesh, record: &'static Record<T>) -> Self {
+    pub fn on_record<T: Send + 'static>(&mut self, mesh: &Mesh, record: &'static Record<T>) -> &mut Self {
         let mesh = mesh.clone();
         self.on_subscription(Box::pin(async move { record.signal(&mesh).await }))
     }
 
-    fn on_subscription(self, subscribe: BoxFuture<'static, Result<watch::Receiver<()>, Error>>) -> Self {
+    fn on_subscription(&mut self, subscribe: BoxFuture<'static, Result<watch::Receiver<()>, Error>>) -> &mut Self {
         self.on_stream(stream::once(subscribe).flat_map(stream::iter).flat_map(|mut signal| {
             // A new subscription wakes too, because it lacks the earlier changes.
             signal.mark_changed();
@@ -73,36 +72,31 @@ impl Wakes {
     }
 
     /// Wakes for each item of `source`. The driver polls it only between passes.
-    pub fn on_stream(mut self, source: impl Stream<Item = ()> + Send + 'static) -> Self {
-        self.sources.push(source.boxed());
+    fn on_stream(&mut self, source: impl Stream<Item = ()> + Send + 'static) -> &mut Self {
+        self.wakes.sources.push(source.boxed());
         self
     }
 
     /// Sets the pause between a wake-up and its pass.
-    pub fn batched(self, batch: Duration) -> Self {
-        Self { batch, ..self }
+    pub fn batched(&mut self, batch: Duration) -> &mut Self {
+        self.wakes.batch = batch;
+        self
     }
 
     /// Limits the passes to one in each period `every`, once `burst` passes have come faster.
-    pub fn paced(self, every: Duration, burst: u32) -> Self {
-        Self { pace: Some(Pace { every, burst, used_until: Instant::now() }), ..self }
-    }
-
-    /// Wakes without a pause when `signal` changes. Only the earlier sources stay batched.
-    pub fn or_at_once(self, signal: watch::Receiver<()>) -> Self {
-        let urgent = Self::default().batched(Duration::ZERO).first_after(self.first_delay).on(signal);
-        urgent.on_stream(stream::unfold(self, |mut earlier| async move {
-            earlier.wait().await;
-            earlier.clear();
-            Some(((), earlier))
-        }))
+    pub fn paced(&mut self, every: Duration, burst: u32) -> &mut Self {
+        self.wakes.pace = Some(Pace { every, burst, used_until: Instant::now() });
+        self
     }
 
     /// Delays the first pass after the start of the node.
-    pub fn first_after(self, first_delay: Duration) -> Self {
-        Self { first_delay, ..self }
+    pub fn first_after(&mut self, first_delay: Duration) -> &mut Self {
+        self.wakes.first_delay = Some(first_delay);
+        self
     }
+}
 
+impl Wakes {
     /// Waits for a wake-up, and then for the rest of its burst.
     pub(super) async fn wait(&mut self) {
         if self.sources.next().await.is_none() {
@@ -111,8 +105,11 @@ impl Wakes {
         tokio::time::sleep(self.batch).await;
     }
 
-    /// Waits until [`Self::paced`] allows another pass.
+    /// Waits until [`Controller::first_after`] and [`Controller::paced`] allow another pass.
     pub(super) async fn keep_pace(&mut self) {
+        if let Some(delay) = self.first_delay.take() {
+            tokio::time::sleep(delay).await;
+        }
         let Some(pace) = &mut self.pace else { return };
         let now = Instant::now();
         pace.used_until = pace.used_until.max(now) + pace.every;

@@ -4,7 +4,7 @@
 //! a partition can write them again.
 
 use super::{Condition, Record, Write};
-use crate::controller::{Controller, Failure, Next, RunsOn, Stage, Turn};
+use crate::controller::{Controller, Next, RunsOn, Stage};
 use p2p::Mesh;
 use p2p::mesh::Error;
 use p2p::table::{Key, Row, Table, Version};
@@ -93,20 +93,20 @@ impl Collector {
         }
         Ok(())
     }
-}
 
-impl Controller for Collector {
-    const NAME: &'static str = "row collector";
-    const RUNS_ON: RunsOn = RunsOn::FirstMember;
-    const NEEDS: Stage = Stage::Current;
-
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
-        self.sweep(Instant::now()).await?;
-        Ok(Next::After(SWEEP_EVERY))
-    }
-
-    fn stand_down(&mut self) {
-        self.orphans.clear();
+    /// Runs the passes, and never returns.
+    pub async fn run(mut self, mut controller: Controller) {
+        controller.runs_on(RunsOn::FirstMember).needs(Stage::Current);
+        loop {
+            while controller.next_in_term().await.is_some() {
+                let pass = async {
+                    self.sweep(Instant::now()).await?;
+                    Ok(Next::After(SWEEP_EVERY))
+                };
+                controller.done(pass.await);
+            }
+            self.orphans.clear();
+        }
     }
 }
 
