@@ -8,7 +8,7 @@ use crate::error::brief;
 use crate::startup::Startup;
 use access::Role;
 use access::directory::{Directory, KEY_PREFIX, Refusal, Rows, Write};
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::controller::{Controller, Next};
 use base::tables::shared::{ACCOUNTS, REVOCATIONS};
 use base::tables::{Format, Ids, Owner, Record, require};
 use futures::future::BoxFuture;
@@ -217,51 +217,35 @@ async fn delete_exposed_keys(mesh: &Mesh, identity: &Identity) -> Result<(), Sto
 }
 
 /// Ends the sessions after each eviction. Every member does so, because the evicting one can crash.
-struct SessionKeys {
-    mesh: Mesh,
-    identity: Identity,
-}
-
-impl Controller for SessionKeys {
-    const NAME: &'static str = "session keys";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
-    const RETRY_MAX: Duration = WRITE_AGAIN;
-
-    fn wakes(&mut self) -> Wakes {
-        // An eviction refreshes the directory too.
-        Wakes::default().on(self.identity.watch()).batched(Duration::ZERO)
-    }
-
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
-        delete_exposed_keys(&self.mesh, &self.identity).await?;
-        Ok(Next::OnWake)
+async fn protect_sessions(mut controller: Controller, mesh: Mesh, identity: Identity) {
+    controller.retry_max(WRITE_AGAIN);
+    // An eviction refreshes the directory too.
+    controller.on(identity.watch()).batched(Duration::ZERO);
+    loop {
+        controller.next().await;
+        let pass = async {
+            delete_exposed_keys(&mesh, &identity).await?;
+            Ok(Next::OnWake)
+        };
+        controller.done(pass.await);
     }
 }
 
 /// Reloads the directory without a pause, because a client's next request may come to any member.
-struct Reload {
-    mesh: Mesh,
-    identity: Identity,
-}
-
-impl Controller for Reload {
-    const NAME: &'static str = "accounts";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
-
-    fn wakes(&mut self) -> Wakes {
-        let wakes = Wakes::default().on_record(&self.mesh, &ACCOUNTS).batched(Duration::ZERO);
-        // A refresh also makes open streams check their caller.
-        wakes.on_record(&self.mesh, &API_TOKENS).on_record(&self.mesh, &REVOCATIONS)
-    }
-
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
-        let directory = self.identity.refresh().await?;
-        for id in &directory.unreadable {
-            ACCOUNTS.reject(&self.mesh, id, "not an account that this version can read").await?;
-        }
-        Ok(Next::OnWake)
+async fn reload(mut controller: Controller, mesh: Mesh, identity: Identity) {
+    controller.on_record(&mesh, &ACCOUNTS).batched(Duration::ZERO);
+    // A refresh also makes open streams check their caller.
+    controller.on_record(&mesh, &API_TOKENS).on_record(&mesh, &REVOCATIONS);
+    loop {
+        controller.next().await;
+        let pass = async {
+            let directory = identity.refresh().await?;
+            for id in &directory.unreadable {
+                ACCOUNTS.reject(&mesh, id, "not an account that this version can read").await?;
+            }
+            Ok(Next::OnWake)
+        };
+        controller.done(pass.await);
     }
 }
 
@@ -275,13 +259,15 @@ pub(crate) async fn start(node: &mut Startup) -> Result<Identity, p2p::mesh::Err
     if let Some(file) = node.engine.roots().map(|roots| FileStore::new(&roots.data)) {
         let unadopted = adopt(&mesh, &identity, &file).await.err();
         unadopted.iter().for_each(|error| warn!("the mesh does not know the accounts of this host: {error}"));
-        let copy = HostCopy { identity: identity.clone(), file, unadopted, had_accounts: false };
-        node.controllers.spawn(&mut node.tasks, copy);
+        let copy = |controller| keep_host_copy(controller, identity.clone(), file, unadopted);
+        node.controllers.spawn(&mut node.tasks, "copy of the accounts", copy);
     }
     node.symptoms.add(&identity, symptoms);
     node.defer("OIDC issuers", identity.clone().retry_issuers());
-    node.controllers.spawn(&mut node.tasks, SessionKeys { mesh: mesh.clone(), identity: identity.clone() });
-    node.controllers.spawn(&mut node.tasks, Reload { mesh, identity: identity.clone() });
+    node.controllers.spawn(&mut node.tasks, "session keys", |controller| {
+        protect_sessions(controller, mesh.clone(), identity.clone())
+    });
+    node.controllers.spawn(&mut node.tasks, "accounts", |controller| reload(controller, mesh, identity.clone()));
     Ok(identity)
 }
 
@@ -332,34 +318,28 @@ fn update_copy(file: &FileStore, rows: Option<Rows>) -> Result<bool, StoreError>
 }
 
 /// Writes each state of the directory to the host's file.
-struct HostCopy {
+///
+/// `unadopted` is the error of the adoption.
+async fn keep_host_copy(
+    mut controller: Controller,
     identity: Identity,
     file: FileStore,
-    /// The error of the adoption.
     unadopted: Option<StoreError>,
-    had_accounts: bool,
-}
-
-impl Controller for HostCopy {
-    const NAME: &'static str = "copy of the accounts";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
-
-    fn wakes(&mut self) -> Wakes {
-        Wakes::default().on(self.identity.watch()).batched(Duration::ZERO)
-    }
-
-    async fn reconcile(&mut self, turn: &Turn) -> Result<Next, Failure> {
-        let directory = self.identity.directory();
+) {
+    let mut had_accounts = false;
+    controller.on(identity.watch()).batched(Duration::ZERO);
+    loop {
+        let turn = controller.next().await;
+        let directory = identity.directory();
         // Only a removal that this process has seen may empty the copy. Otherwise the table is that
         // of a worker or of another mesh, or has not arrived yet.
-        self.had_accounts |= !directory.is_empty();
-        let rows = self.had_accounts.then(|| directory.rows().clone());
-        let is_apart = self.file.blocking(move |file| update_copy(file, rows)).await;
-        let error = is_apart.as_ref().err().inspect(|error| warn!("{error}")).or(self.unadopted.as_ref());
+        had_accounts |= !directory.is_empty();
+        let rows = had_accounts.then(|| directory.rows().clone());
+        let is_apart = file.blocking(move |file| update_copy(file, rows)).await;
+        let error = is_apart.as_ref().err().inspect(|error| warn!("{error}")).or(unadopted.as_ref());
         let symptom = Symptom::Accounts { error: error.map(|error| brief(&error.to_string())) };
         turn.report(if is_apart == Ok(false) { Vec::new() } else { vec![symptom] });
-        Ok(if is_apart.is_ok() { Next::OnWake } else { Next::After(WRITE_AGAIN) })
+        controller.done(Ok(if is_apart.is_ok() { Next::OnWake } else { Next::After(WRITE_AGAIN) }));
     }
 }
 

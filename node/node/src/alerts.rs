@@ -17,7 +17,7 @@ use crate::Handle;
 use crate::fleet::{self, Fleet};
 use crate::startup::Startup;
 use alerts::{Alert, Fingerprint};
-use base::controller::{Controller, Controllers, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::controller::{Controller, Controllers, Next};
 use files::Files;
 use members::Members;
 use observe::logs::{Line, without_sequences};
@@ -107,47 +107,37 @@ pub(crate) async fn start(node: &mut Startup, fleet: &Fleet) -> Result<Alerts, E
     };
     context.read_alerts().await?;
     context.read_files().await?;
-    node.control(AlertRows(context.clone()));
-    node.control(RuleFiles(context.clone()));
-    node.control(conditions::ConditionAlerts::new(context.clone()));
-    node.control(groups::Groups::new(context));
+    node.control("alert rows", |controller| follow_alerts(controller, context.clone()));
+    node.control("rule files", |controller| follow_files(controller, context.clone()));
+    node.control("condition alerts", |controller| conditions::run(controller, context.clone()));
+    node.control("rule groups", |controller| groups::Groups::new(context).run(controller));
     node.symptoms.add(&(alerts.clone(), fleet.clone()), |(alerts, fleet)| alerts.symptoms(fleet));
     Ok(alerts)
 }
 
 /// Keeps [`Alerts::current`] equal to the table.
-struct AlertRows(Context);
-
-impl Controller for AlertRows {
-    const NAME: &'static str = "alert rows";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
-
-    fn wakes(&mut self) -> Wakes {
-        Wakes::default().on_record(&self.0.mesh, &rows::ALERTS)
-    }
-
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
-        self.0.read_alerts().await?;
-        Ok(Next::OnWake)
+async fn follow_alerts(mut controller: Controller, context: Context) {
+    controller.on_record(&context.mesh, &rows::ALERTS);
+    loop {
+        controller.next().await;
+        let pass = async {
+            context.read_alerts().await?;
+            Ok(Next::OnWake)
+        };
+        controller.done(pass.await);
     }
 }
 
 /// Keeps [`Alerts::files`] equal to the table.
-struct RuleFiles(Context);
-
-impl Controller for RuleFiles {
-    const NAME: &'static str = "rule files";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
-
-    fn wakes(&mut self) -> Wakes {
-        Wakes::default().on_record(&self.0.mesh, &files::RULE_FILES)
-    }
-
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
-        self.0.read_files().await?;
-        Ok(Next::OnWake)
+async fn follow_files(mut controller: Controller, context: Context) {
+    controller.on_record(&context.mesh, &files::RULE_FILES);
+    loop {
+        controller.next().await;
+        let pass = async {
+            context.read_files().await?;
+            Ok(Next::OnWake)
+        };
+        controller.done(pass.await);
     }
 }
 

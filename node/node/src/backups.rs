@@ -332,7 +332,7 @@ pub(crate) async fn start(node: &mut Startup, secrets: Secrets) -> Result<Backup
     backups.roots.iter().for_each(state::sweep);
     backups.serve(&mut node.tasks).await?;
     backups.serve_delegates(&mut node.tasks).await?;
-    node.control(handover::Handover { backups: backups.clone(), copied_to: Vec::new() });
+    node.control("backup handover", |controller| handover::run(controller, backups.clone()));
     node.symptoms.add_async(&backups, |backups| async move { backups.symptoms().await.unwrap_or_default() });
     Ok(backups)
 }

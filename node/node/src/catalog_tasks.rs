@@ -17,9 +17,10 @@ pub(crate) async fn start(
     tasks: &mut Supervisor,
     serves_consul: bool,
 ) -> Result<(), p2p::mesh::Error> {
-    context.controllers.spawn(tasks, task::Upkeep::new(Arc::clone(context)));
+    context.controllers.spawn(tasks, "catalog", |controller| task::run(controller, Arc::clone(context)));
     if serves_consul {
-        context.controllers.spawn(tasks, registrator::Registrator::new(Arc::clone(context)).await?);
+        let registrator = registrator::Registrator::new(Arc::clone(context)).await?;
+        context.controllers.spawn(tasks, "Registrator", |controller| registrator.run(controller));
     } else {
         // An earlier process may have had the flag.
         let registrations = context.registrations.clone();

@@ -16,6 +16,9 @@ use writer::Writer;
 /// Starts feeding the scheduler and publishing free capacity. Returns the queue of table writes.
 pub(crate) fn start(node: &mut Startup) -> Writer {
     node.tasks.spawn("table watcher", tables::follow(node.mesh.clone(), node.handle.clone()));
-    node.control(capacity::Capacity::new(node.mesh.clone(), &node.options.mesh));
+    let config = &node.options.mesh;
+    node.control("capacity", |controller| {
+        capacity::run(controller, node.mesh.clone(), config.site.clone(), config.dir.clone())
+    });
     Writer::start(node.mesh.clone(), &mut node.tasks)
 }

@@ -520,8 +520,10 @@ pub(crate) async fn start(
     node.symptoms.add(&fleet, symptoms);
     if let Ok(host) = fleet.host() {
         node.tasks.spawner().spawn("metrics backfill", backfill::run(fleet.clone()));
-        node.control(summaries::Sender::new(fleet.clone()));
-        node.control(history::History::new(node.handle.clone(), host.task_history_folder()));
+        node.control("summaries", |controller| summaries::Sender::new(fleet.clone()).run(controller));
+        node.control("task history", |controller| {
+            history::run(controller, node.handle.clone(), host.task_history_folder())
+        });
     }
     Ok(fleet)
 }

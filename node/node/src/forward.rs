@@ -12,7 +12,7 @@ mod window;
 use crate::fleet::{Fleet, FleetError, Work};
 use crate::secrets::{Record, SecretError, Secrets};
 use crate::startup::Startup;
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Subtasks, Turn, Wakes};
+use base::controller::{Controller, Next, Subtasks};
 use observe::Host;
 use p2p::Mesh;
 use p2p::table::Table;
@@ -23,56 +23,45 @@ use tracing::debug;
 /// Starts sending to the targets of the mesh.
 pub(crate) fn start(node: &mut Startup, fleet: &Fleet, secrets: Secrets) {
     if fleet.host().is_ok() {
-        let (running, ended) = Default::default();
-        node.control(Forwarding { mesh: node.mesh.clone(), fleet: fleet.clone(), secrets, running, ended });
+        node.control("forwarding", |controller| run(controller, node.mesh.clone(), fleet.clone(), secrets));
     }
 }
 
 /// Runs one sender for each target.
-struct Forwarding {
-    mesh: Mesh,
-    fleet: Fleet,
-    secrets: Secrets,
-    running: BTreeMap<String, (Record, Subtasks<()>)>,
-    /// Signals the end of a sender, which only a panic causes.
-    ended: watch::Sender<()>,
-}
-
-impl Controller for Forwarding {
-    const NAME: &'static str = "forwarding";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
-
-    fn wakes(&mut self) -> Wakes {
-        Wakes::default().on_table(&self.mesh, Table::SECRET).on(self.ended.subscribe())
-    }
-
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
-        let Self { fleet, secrets, running, ended, .. } = self;
-        let Some(process) = fleet.process() else { return Ok(Next::OnWake) };
-        let mut wanted = target::records(secrets).await?;
-        match secrets.check_access().await {
-            Err(SecretError::Worker) => wanted.clear(),
-            // If the node is stopping, its next process needs the cursors.
-            other => other?,
-        }
-        let outdated = Vec::from_iter(running.extract_if(.., |name, (old, _)| wanted.get(name) != Some(old)));
-        for (name, (record, sender)) in outdated {
-            sender.stop().await;
-            process.forwarded.forget(&name);
-            if wanted.get(&name).is_none_or(|new| new.id != record.id) {
-                delete_cursor(fleet, record).await;
+async fn run(mut controller: Controller, mesh: Mesh, fleet: Fleet, secrets: Secrets) {
+    let mut running: BTreeMap<String, (Record, Subtasks<()>)> = BTreeMap::new();
+    // Signals the end of a sender, which only a panic causes.
+    let ended = watch::Sender::new(());
+    controller.on_table(&mesh, Table::SECRET).on(ended.subscribe());
+    loop {
+        controller.next().await;
+        let pass = async {
+            let Some(process) = fleet.process() else { return Ok(Next::OnWake) };
+            let mut wanted = target::records(&secrets).await?;
+            match secrets.check_access().await {
+                Err(SecretError::Worker) => wanted.clear(),
+                // If the node is stopping, its next process needs the cursors.
+                other => other?,
             }
-        }
-        for (name, record) in wanted {
-            running.entry(name).or_insert_with_key(|name| {
-                let mut task = Subtasks::new(ended.clone());
-                task.spawn(sender::run(fleet.clone(), secrets.clone(), name.clone(), record.clone()));
-                (record, task)
-            });
-        }
-        running.values_mut().try_for_each(|(_, sender)| sender.finished().map(drop))?;
-        Ok(Next::OnWake)
+            let outdated = Vec::from_iter(running.extract_if(.., |name, (old, _)| wanted.get(name) != Some(old)));
+            for (name, (record, sender)) in outdated {
+                sender.stop().await;
+                process.forwarded.forget(&name);
+                if wanted.get(&name).is_none_or(|new| new.id != record.id) {
+                    delete_cursor(&fleet, record).await;
+                }
+            }
+            for (name, record) in wanted {
+                running.entry(name).or_insert_with_key(|name| {
+                    let mut task = Subtasks::new(ended.clone());
+                    task.spawn(sender::run(fleet.clone(), secrets.clone(), name.clone(), record.clone()));
+                    (record, task)
+                });
+            }
+            running.values_mut().try_for_each(|(_, sender)| sender.finished().map(drop))?;
+            Ok(Next::OnWake)
+        };
+        controller.done(pass.await);
     }
 }
 

@@ -52,11 +52,11 @@ struct Context {
 pub(crate) async fn start(node: &mut Startup) -> Result<(), p2p::mesh::Error> {
     let folder = node.options.mesh.dir.clone();
     let disk = disk::Monitor::new(&node.mesh, &node.handle, node.clock, &folder, node.engine.roots()).await?;
-    node.control(disk);
-    node.control(connections::Conntrack { engine: node.engine.clone(), census: Default::default() });
-    node.control(counts::Counts::default());
+    node.control("disk monitor", |controller| disk.run(controller));
+    node.control("conntrack table", |controller| connections::run(controller, node.engine.clone()));
+    node.control("kernel counts", |controller| counts::Counts::default().run(controller));
     if let Some(roots) = node.engine.roots() {
-        node.control(nfs::Servers(engine::host::volume::Volumes::new(&roots)));
+        node.control("NFS monitor", |controller| nfs::run(controller, engine::host::volume::Volumes::new(&roots)));
         node.symptoms.add_async(&roots, |roots| async move {
             let read = move || served::symptoms(&observe::exposition::Report::read_all(&roots));
             crate::spawn_blocking(read).await.unwrap_or_default()

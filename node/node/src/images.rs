@@ -54,7 +54,7 @@ pub(crate) async fn start(
         me: node.me.clone(),
         pushes: Arc::clone(&pushes),
     };
-    node.control(mirror::Runner::new(context));
+    node.control("mirror", |controller| mirror::Runner::new(context).run(controller));
     Ok(pushes)
 }
 

@@ -55,7 +55,9 @@ pub(crate) fn start(node: &mut Startup, fleet: &Fleet, edge: Edge) {
     node.symptoms.add(&problems, Problems::symptoms);
     let Ok(host) = fleet.host() else { return };
     if let Some(folder) = edge.folder().map(std::path::Path::to_owned) {
-        node.control(requests::AccessLog::new(fleet.clone(), Arc::clone(host), folder, edge, problems.clone()));
+        node.control("access log", |controller| {
+            requests::run(controller, fleet.clone(), Arc::clone(host), folder, edge, problems.clone())
+        });
     }
     if let Some(address) = node.options.gelf {
         node.defer("GELF", gelf::receive(Arc::clone(host), address, problems.clone()));

@@ -2,7 +2,7 @@
 
 use crate::error::brief;
 use crate::startup::Startup;
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::controller::{Controller, Next};
 use base::tables::{self, Follower, Format, Ids, Owner, Table, require};
 use client::{Problem, ProblemKind};
 use consensus::{Host, Lane, Member, NodeId, Record, Trouble};
@@ -46,7 +46,7 @@ pub(crate) async fn start(node: &mut Startup) -> Result<Locks, p2p::mesh::Error>
         mesh.serve(protocol(lane), handler(mesh.clone(), locks.clone())).await?;
     }
     node.tasks.spawn("consensus", locks.clone().run());
-    node.controllers.spawn(&mut node.tasks, rows);
+    node.controllers.spawn(&mut node.tasks, "consensus rows", |controller| rows.run(controller));
     Ok(locks)
 }
 
@@ -117,20 +117,18 @@ impl Rows {
         changed.into_iter().filter_map(|(_, record)| record).for_each(|record| self.locks.learn(record));
         Ok(())
     }
-}
 
-impl Controller for Rows {
-    const NAME: &'static str = "consensus rows";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
-
-    fn wakes(&mut self) -> Wakes {
-        Wakes::default().on(self.groups.signal())
-    }
-
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
-        self.learn().await?;
-        Ok(Next::OnWake)
+    /// Runs the passes, and never returns.
+    async fn run(mut self, mut controller: Controller) {
+        controller.on(self.groups.signal());
+        loop {
+            controller.next().await;
+            let pass = async {
+                self.learn().await?;
+                Ok(Next::OnWake)
+            };
+            controller.done(pass.await);
+        }
     }
 }
 

@@ -175,7 +175,9 @@ pub(crate) async fn start(
         row_signals,
         keeper: keeper.clone(),
     };
-    node.control(traffic::Upkeep::new(context, carriers::Carriers::new(key, probes), joins, refreshes));
+    node.control("traffic", |controller| {
+        traffic::Upkeep::new(context, carriers::Carriers::new(key, probes), joins, refreshes).run(controller)
+    });
     Ok(Network { stale_rows, refreshes: refreshes_tx, state, keeper })
 }
 

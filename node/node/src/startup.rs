@@ -5,11 +5,14 @@ use crate::{Clock, Handle, Input, Options};
 use base::controller::{Controller, Controllers};
 use base::symptoms::Symptoms;
 use futures::future::BoxFuture;
+use kernel::sync::locked;
 use p2p::Mesh;
 use p2p::supervisor::Supervisor;
 use service::NodeId;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use tokio::sync::mpsc;
+
+type Deferred = (&'static str, BoxFuture<'static, ()>);
 
 /// Capacity of the scheduler's input channel.
 const INPUTS_MAX: usize = 4_096;
@@ -27,7 +30,8 @@ pub(crate) struct Startup {
     pub(crate) symptoms: Symptoms,
     /// The tasks that run already.
     pub(crate) tasks: Supervisor,
-    deferred: Vec<(&'static str, BoxFuture<'static, ()>)>,
+    /// The lock lets the closure for [`Self::control`] borrow the other fields.
+    deferred: Mutex<Vec<Deferred>>,
 }
 
 impl Startup {
@@ -55,25 +59,28 @@ impl Startup {
                 controllers: Controllers::default(),
                 symptoms: Symptoms::default(),
                 tasks,
-                deferred: Vec::new(),
+                deferred: Mutex::default(),
             },
             receiver,
         )
     }
 
     /// Adds a long-lived task that needs the scheduler's state or this node's published facts.
-    pub(crate) fn defer(&mut self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
-        self.deferred.push((name, Box::pin(task)));
+    pub(crate) fn defer(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        locked(&self.deferred).push((name, Box::pin(task)));
     }
 
     /// Adds a controller, which starts with the deferred tasks.
-    pub(crate) fn control<C: Controller>(&mut self, controller: C) {
-        self.deferred.push((C::NAME, self.controllers.drive(controller)));
+    pub(crate) fn control<F>(&self, name: &'static str, run: impl FnOnce(Controller) -> F)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        self.defer(name, run(self.controllers.add(name)));
     }
 
     /// Spawns the deferred tasks. Call it after the node has announced itself.
     pub(crate) fn spawn_deferred(&mut self) {
-        for (name, task) in self.deferred.drain(..) {
+        for (name, task) in locked(&self.deferred).drain(..) {
             self.tasks.spawn(name, task);
         }
     }

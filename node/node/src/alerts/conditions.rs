@@ -9,7 +9,7 @@ use crate::fleet::{self, now_ms};
 use alerts::Fingerprint;
 use alerts::alert::annotation;
 use alerts::rule::lifecycle::{Record, Records, Round, plan};
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::controller::{Controller, Next, RunsOn, Stage};
 use futures::future::join_all;
 use observe::logs::Search;
 use p2p::mesh::Error;
@@ -36,46 +36,33 @@ const REFRESH_MS: Millis = 60_000;
 const LOGS_WITHIN: Duration = Duration::from_millis(1_500);
 const LOGS_AT_ONCE: usize = 8;
 
-pub(super) struct ConditionAlerts {
-    context: Context,
-    onsets: Onsets,
-    /// The time of the next round if the members stay as they are.
-    due: Instant,
-    /// True if this node has written the alerts of the last round.
-    was_mine: bool,
-}
-
-impl ConditionAlerts {
-    pub(super) fn new(context: Context) -> Self {
-        Self { context, onsets: Onsets::default(), due: Instant::now(), was_mine: false }
-    }
-}
-
-impl Controller for ConditionAlerts {
-    const NAME: &'static str = "condition alerts";
-    const RUNS_ON: RunsOn = RunsOn::EveryNodeByRank;
-    const NEEDS: Stage = Stage::Starting;
-    const RETRY_MAX: Duration = ROUND_EVERY;
-
-    fn wakes(&mut self) -> Wakes {
-        Wakes::default().on(self.context.handle.version.subscribe()).batched(SETTLE)
-    }
-
-    async fn reconcile(&mut self, turn: &Turn) -> Result<Next, Failure> {
-        let began = Instant::now();
-        let is_mine = turn.stage() >= Stage::KnowsLiveness && turn.is_mine(KEY);
-        let is_due = began >= self.due || is_mine != self.was_mine;
-        let before = self.context.alerts.members();
-        let query = move |core: &Core, now| {
-            let members = Members::of(core);
-            (is_due || members != *before).then(|| (members, problems(core, now)))
+pub(super) async fn run(mut controller: Controller, context: Context) {
+    let mut onsets = Onsets::default();
+    // The time of the next round if the members stay as they are.
+    let mut due = Instant::now();
+    // True if this node has written the alerts of the last round.
+    let mut was_mine = false;
+    controller.runs_on(RunsOn::EveryNodeByRank).retry_max(ROUND_EVERY);
+    controller.on(context.handle.version.subscribe()).batched(SETTLE);
+    loop {
+        let turn = controller.next().await;
+        let pass = async {
+            let began = Instant::now();
+            let is_mine = turn.stage() >= Stage::KnowsLiveness && turn.is_mine(KEY);
+            let is_due = began >= due || is_mine != was_mine;
+            let before = context.alerts.members();
+            let query = move |core: &Core, now| {
+                let members = Members::of(core);
+                (is_due || members != *before).then(|| (members, problems(core, now)))
+            };
+            if let Some((members, problems)) = context.handle.query(query).await.ok_or(Error::Stopped)? {
+                round(&context, &mut onsets, members, problems, is_mine).await?;
+                due = began + ROUND_EVERY;
+                was_mine = is_mine;
+            }
+            Ok(Next::Within(due.saturating_duration_since(Instant::now())))
         };
-        if let Some((members, problems)) = self.context.handle.query(query).await.ok_or(Error::Stopped)? {
-            round(&self.context, &mut self.onsets, members, problems, is_mine).await?;
-            self.due = began + ROUND_EVERY;
-            self.was_mine = is_mine;
-        }
-        Ok(Next::Within(self.due.saturating_duration_since(Instant::now())))
+        controller.done(pass.await);
     }
 }
 

@@ -7,7 +7,7 @@ use super::members::Members;
 use super::rows::ALERTS;
 use super::{Context, conditions};
 use crate::fleet::{self, now_ms};
-use base::controller::{Controller, Failure, Next, Ranking, RunsOn, Stage, Subtasks, Turn, Wakes};
+use base::controller::{Controller, Failure, Next, Ranking, RunsOn, Stage, Subtasks, Turn};
 use promql::series::Millis;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -51,19 +51,22 @@ pub(super) struct Groups {
     ranking: Ranking,
 }
 
-impl Controller for Groups {
-    const NAME: &'static str = "rule groups";
-    const RUNS_ON: RunsOn = RunsOn::EveryNodeByRank;
-    const NEEDS: Stage = Stage::KnowsLiveness;
-    /// A stalled disk is a condition of its own.
-    const PASS_WITHIN: Duration = Duration::MAX;
-
-    fn wakes(&mut self) -> Wakes {
+impl Groups {
+    /// Runs the passes, and never returns.
+    pub(super) async fn run(mut self, mut controller: Controller) {
+        controller.runs_on(RunsOn::EveryNodeByRank).needs(Stage::KnowsLiveness);
+        // A stalled disk is a condition of its own.
+        controller.pass_within(Duration::MAX);
         let alerts = &self.context.alerts;
-        Wakes::default().on(alerts.watch_files()).on(alerts.members.subscribe()).or_at_once(self.finished.subscribe())
+        controller.on(alerts.watch_files()).on(alerts.members.subscribe());
+        let mut finished = self.finished.subscribe();
+        loop {
+            let turn = controller.next_or(finished.changed()).await;
+            controller.done(self.pass(&turn).await);
+        }
     }
 
-    async fn reconcile(&mut self, turn: &Turn) -> Result<Next, Failure> {
+    async fn pass(&mut self, turn: &Turn) -> Result<Next, Failure> {
         let files = std::mem::replace(&mut self.files, self.context.alerts.files());
         let members = std::mem::replace(&mut self.members, self.context.alerts.members());
         let mut has_new_files = !files.is_empty() && !Arc::ptr_eq(&files, &self.files);
@@ -101,9 +104,7 @@ impl Controller for Groups {
         }
         Ok(Next::Within(self.start_due(now_ms())))
     }
-}
 
-impl Groups {
     pub(super) fn new(context: Context) -> Self {
         let (owned, busy, finished, files, members, ranking) = Default::default();
         let running = Subtasks::new(watch::Sender::clone(&finished));

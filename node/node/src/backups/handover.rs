@@ -7,7 +7,7 @@ use super::choice::{self, COPIES, Candidate};
 use super::{Backups, Destination, failed, quiet};
 use crate::error::brief;
 use backup::{Action, Error, Filter, SnapshotInfo};
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::controller::{Controller, Next};
 use scheduler::condition::report::Symptom;
 use serde::{Deserialize, Serialize};
 use service::{BackupTarget, NodeId};
@@ -48,38 +48,31 @@ impl Record {
 }
 
 /// Copies this node's store whenever the node takes no backups, and the other stores have changed.
-pub(super) struct Handover {
-    pub(super) backups: Backups,
-    /// The stores at the time of the last complete copy.
-    pub(super) copied_to: Vec<NodeId>,
-}
-
-impl Controller for Handover {
-    const NAME: &'static str = "backup handover";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
-    /// A store can have any size.
-    const PASS_WITHIN: Duration = Duration::MAX;
-
-    fn wakes(&mut self) -> Wakes {
-        Wakes::default().on(self.backups.handle.version.subscribe()).paced(CHECK_EVERY, 1)
-    }
-
-    async fn reconcile(&mut self, turn: &Turn) -> Result<Next, Failure> {
-        let nodes = self.backups.candidates().await?;
-        let is_member = nodes.iter().any(|node| node.id == self.backups.me);
-        let stores = choice::stores(nodes);
-        if !is_member || stores.contains(&self.backups.me) {
-            self.copied_to.clear();
-        } else if stores != self.copied_to {
-            if let Err(error) = self.backups.copy_store(false).await {
-                turn.report(vec![Symptom::StoreNotCopied { error: brief(&error.to_string()) }]);
-                return Ok(Next::After(AGAIN_AFTER));
+pub(super) async fn run(mut controller: Controller, backups: Backups) {
+    // The stores at the time of the last complete copy.
+    let mut copied_to: Vec<NodeId> = Vec::new();
+    // A store can have any size.
+    controller.pass_within(Duration::MAX);
+    controller.on(backups.handle.version.subscribe()).paced(CHECK_EVERY, 1);
+    loop {
+        let turn = controller.next().await;
+        let pass = async {
+            let nodes = backups.candidates().await?;
+            let is_member = nodes.iter().any(|node| node.id == backups.me);
+            let stores = choice::stores(nodes);
+            if !is_member || stores.contains(&backups.me) {
+                copied_to.clear();
+            } else if stores != copied_to {
+                if let Err(error) = backups.copy_store(false).await {
+                    turn.report(vec![Symptom::StoreNotCopied { error: brief(&error.to_string()) }]);
+                    return Ok(Next::After(AGAIN_AFTER));
+                }
+                copied_to = stores;
             }
-            self.copied_to = stores;
-        }
-        turn.report(Vec::new());
-        Ok(Next::Within(AGAIN_AFTER))
+            turn.report(Vec::new());
+            Ok(Next::Within(AGAIN_AFTER))
+        };
+        controller.done(pass.await);
     }
 }
 

@@ -14,7 +14,7 @@ mod work;
 use super::Backups;
 use crate::Handle;
 use backup::Chore;
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::controller::{Controller, Next, Stage};
 use base::tables::{Format, Ids, Owner, Record, Table, owned_id, split_owned_id};
 use futures::future::BoxFuture;
 use p2p::Mesh;
@@ -102,33 +102,22 @@ pub(crate) async fn read(mesh: &Mesh, handle: &Handle) -> Option<Plan> {
 }
 
 /// Starts this node's backups and chores when they are due.
-pub(crate) struct Schedule {
-    context: Arc<Context>,
-    started: BTreeMap<String, Started>,
-    turns: Turns,
-}
-
-impl Schedule {
-    pub(crate) fn new(context: Context) -> Self {
-        Self { context: Arc::new(context), started: BTreeMap::new(), turns: Turns::new() }
-    }
-}
-
-impl Controller for Schedule {
-    const NAME: &'static str = "backup schedule";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::KnowsLiveness;
-
-    fn wakes(&mut self) -> Wakes {
-        Wakes::default().on(self.context.backups.handle.version.subscribe()).batched(ROUND_EVERY)
-    }
-
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
-        let Backups { mesh, handle, shared, .. } = &self.context.backups;
-        let _writing = shared.writing_status.lock().await;
-        let plan = read(mesh, handle).await.ok_or(p2p::mesh::Error::Stopped)?;
-        round(&self.context, &plan, &mut self.started, &mut self.turns).await;
-        Ok(if plan.is_idle() { Next::Within(IDLE_MAX) } else { Next::After(ROUND_EVERY) })
+pub(crate) async fn run(mut controller: Controller, context: Context) {
+    let context = Arc::new(context);
+    let mut started: BTreeMap<String, Started> = BTreeMap::new();
+    let mut turns = Turns::new();
+    controller.needs(Stage::KnowsLiveness);
+    controller.on(context.backups.handle.version.subscribe()).batched(ROUND_EVERY);
+    loop {
+        controller.next().await;
+        let pass = async {
+            let Backups { mesh, handle, shared, .. } = &context.backups;
+            let _writing = shared.writing_status.lock().await;
+            let plan = read(mesh, handle).await.ok_or(p2p::mesh::Error::Stopped)?;
+            round(&context, &plan, &mut started, &mut turns).await;
+            Ok(if plan.is_idle() { Next::Within(IDLE_MAX) } else { Next::After(ROUND_EVERY) })
+        };
+        controller.done(pass.await);
     }
 }
 

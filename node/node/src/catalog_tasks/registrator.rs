@@ -11,7 +11,7 @@ use crate::error::brief;
 use crate::host::traits::PlainContainer;
 use crate::operation::Context;
 use crate::routes::edge::State;
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::controller::{Controller, Failure, Next, Turn};
 use catalog::definition::{CheckDefinition, Definition, Probe};
 use catalog::registration::Service;
 use catalog::registrator::{self, Origin, Port, Settings, Subject};
@@ -77,21 +77,20 @@ impl Registrator {
             applied: None,
         })
     }
-}
 
-impl Controller for Registrator {
-    const NAME: &'static str = "Registrator";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
-    const RETRY_MAX: Duration = Duration::from_secs(2);
-
-    fn wakes(&mut self) -> Wakes {
+    /// Runs the passes, and never returns.
+    pub(super) async fn run(mut self, mut controller: Controller) {
+        controller.retry_max(Duration::from_secs(2));
         let mesh = &self.context.mesh;
-        let wakes = Wakes::default().on_record(mesh, &REGISTRATIONS).on_record(mesh, &EXTERNAL_NODES);
-        wakes.on(self.containers.clone()).on(self.versions.clone()).on(self.routes.clone()).paced(PAUSE, 1)
+        controller.on_record(mesh, &REGISTRATIONS).on_record(mesh, &EXTERNAL_NODES);
+        controller.on(self.containers.clone()).on(self.versions.clone()).on(self.routes.clone()).paced(PAUSE, 1);
+        loop {
+            let turn = controller.next().await;
+            controller.done(self.pass(&turn).await);
+        }
     }
 
-    async fn reconcile(&mut self, turn: &Turn) -> Result<Next, Failure> {
+    async fn pass(&mut self, turn: &Turn) -> Result<Next, Failure> {
         let Self { context, names, containers, versions, routes, plain, images, applied } = self;
         let mut is_stale = containers.borrow_and_update().has_changed();
         if is_stale {

@@ -5,7 +5,7 @@ use super::sources::Sources;
 use crate::catalog::rows::{EXTERNAL_NODES, REGISTRATIONS};
 use crate::operation::Context;
 use crate::routes::edge::State;
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn};
+use base::controller::{Controller, Next, Stage};
 use base::tables::Follower;
 use catalog::registration::{ExternalNode, Registration};
 use catalog::{Builder, Node};
@@ -29,65 +29,54 @@ const READ_EVERY: Duration = Duration::from_millis(50);
 const SERVICES_AT_ONCE: usize = 64;
 
 /// Publishes catalogs from a request until nobody reads them.
-pub(super) struct Upkeep {
-    context: Arc<Context>,
-    /// Absent while the controller rests.
-    task: Option<Task>,
-    /// The number of changes before the last rest.
-    changes: u64,
-}
-
-impl Upkeep {
-    pub(super) fn new(context: Arc<Context>) -> Self {
-        Self { context, task: None, changes: 0 }
-    }
-}
-
-impl Controller for Upkeep {
-    const NAME: &'static str = "catalog";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+pub(super) async fn run(mut controller: Controller, context: Arc<Context>) {
+    // Absent while the controller rests.
+    let mut active: Option<Task> = None;
+    // The number of changes before the last rest.
+    let mut changes: u64 = 0;
     // A worker refuses requests at once.
-    const NEEDS: Stage = Stage::Starting;
-
-    async fn event(&mut self) {
-        let requested = self.context.catalog.requested();
-        let Some(task) = &mut self.task else { return requested.await };
-        tokio::select! {
-            () = requested => {}
-            Ok(()) = task.registrations.changed() => {}
-            Ok(()) = task.external.changed() => {}
-            _ = task.versions.changed(), if !task.is_stale => task.is_stale = true,
-            _ = task.routes.changed(), if !task.is_stale => task.is_stale = true,
-        }
-    }
-
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
-        let context = &self.context;
-        if self.task.is_none() && context.catalog.is_requested() {
-            // A restarted node would otherwise report the replicas of its last run.
-            let me = NodeId::new(context.id());
-            let state = move |core: &Core, _| {
-                let name = core.nodes().find(|node| node.id == me).map(|node| node.name().to_owned());
-                (!core.is_trusted(&me), name.filter(|_| core.settled()))
-            };
-            match context.handle.query(state).await.ok_or(Error::Stopped)? {
-                (true, _) => context.catalog.refuse_as_worker(),
-                (false, None) => return Ok(Next::After(READ_EVERY)),
-                (false, Some(name)) => self.task = Some(Task::new(context, Builder::new(name, self.changes)).await?),
+    controller.needs(Stage::Starting);
+    loop {
+        let event = async {
+            let requested = context.catalog.requested();
+            let Some(task) = &mut active else { return requested.await };
+            tokio::select! {
+                () = requested => {}
+                Ok(()) = task.registrations.changed() => {}
+                Ok(()) = task.external.changed() => {}
+                _ = task.versions.changed(), if !task.is_stale => task.is_stale = true,
+                _ = task.routes.changed(), if !task.is_stale => task.is_stale = true,
             }
-        }
-        let Some(task) = &mut self.task else { return Ok(Next::OnWake) };
-        if Instant::now() >= task.rest_at {
-            if context.catalog.drop_if_unused() {
-                self.changes = task.sources.builder.changes();
-                self.task = None;
-                return Ok(Next::OnWake);
+        };
+        controller.next_or(event).await;
+        let pass = async {
+            if active.is_none() && context.catalog.is_requested() {
+                // A restarted node would otherwise report the replicas of its last run.
+                let me = NodeId::new(context.id());
+                let state = move |core: &Core, _| {
+                    let name = core.nodes().find(|node| node.id == me).map(|node| node.name().to_owned());
+                    (!core.is_trusted(&me), name.filter(|_| core.settled()))
+                };
+                match context.handle.query(state).await.ok_or(Error::Stopped)? {
+                    (true, _) => context.catalog.refuse_as_worker(),
+                    (false, None) => return Ok(Next::After(READ_EVERY)),
+                    (false, Some(name)) => active = Some(Task::new(&context, Builder::new(name, changes)).await?),
+                }
             }
-            task.rest_at = Instant::now() + REST_AFTER;
-        }
-        task.publish().await?;
-        let due = if task.is_stale { task.read_at } else { task.rest_at };
-        Ok(Next::Within(due.duration_since(Instant::now())))
+            let Some(task) = &mut active else { return Ok(Next::OnWake) };
+            if Instant::now() >= task.rest_at {
+                if context.catalog.drop_if_unused() {
+                    changes = task.sources.builder.changes();
+                    active = None;
+                    return Ok(Next::OnWake);
+                }
+                task.rest_at = Instant::now() + REST_AFTER;
+            }
+            task.publish().await?;
+            let due = if task.is_stale { task.read_at } else { task.rest_at };
+            Ok(Next::Within(due.duration_since(Instant::now())))
+        };
+        controller.done(pass.await);
     }
 }
 

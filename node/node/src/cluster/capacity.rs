@@ -4,7 +4,7 @@
 //! disk. It is published again only when a value changes by more than a threshold. These figures
 //! show actual usage; the scheduler tracks resource reservations separately.
 
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn};
+use base::controller::{Controller, Next};
 use base::tables::{Format, Ids, Owner, Record, Table, require};
 use client::view::HostCapacity;
 use kernel::machine::meminfo_bytes;
@@ -140,41 +140,30 @@ fn processor_time() -> Duration {
 }
 
 /// Publishes this host's free resources.
-pub(super) struct Capacity {
-    mesh: Mesh,
-    site: String,
-    sampler: Sampler,
-    published: Option<(HostCapacity, Instant)>,
-}
-
-impl Capacity {
-    pub(super) fn new(mesh: Mesh, config: &p2p::mesh::Config) -> Self {
-        Self { mesh, site: config.site.clone(), sampler: Sampler::new(&config.dir), published: None }
-    }
-}
-
-impl Controller for Capacity {
-    const NAME: &'static str = "capacity";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
-
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
-        let mut sampler = self.sampler.clone();
-        let measured = tokio::task::spawn_blocking(move || {
-            let began = processor_time();
-            let means = sampler.sample();
-            (sampler, means, processor_time().saturating_sub(began))
-        });
-        let (sampler, means, cost) = measured.await?;
-        self.sampler = sampler;
-        if self.published.as_ref().is_none_or(|(before, at)| should_publish(&means, before, at.elapsed())) {
-            match CAPACITIES.put(&self.mesh.id().to_string(), &means).in_site(&self.site).apply(&self.mesh).await {
-                Ok(_) => self.published = Some((means, Instant::now())),
-                // A full disk has its own condition. The next pass tries again.
-                Err(error) => debug!(%error, "failed to publish this host's free resources"),
+pub(super) async fn run(mut controller: Controller, mesh: Mesh, site: String, folder: PathBuf) {
+    let mut last = Sampler::new(&folder);
+    let mut published: Option<(HostCapacity, Instant)> = None;
+    loop {
+        controller.next().await;
+        let pass = async {
+            let mut sampler = last.clone();
+            let measured = tokio::task::spawn_blocking(move || {
+                let began = processor_time();
+                let means = sampler.sample();
+                (sampler, means, processor_time().saturating_sub(began))
+            });
+            let (sampler, means, cost) = measured.await?;
+            last = sampler;
+            if published.as_ref().is_none_or(|(before, at)| should_publish(&means, before, at.elapsed())) {
+                match CAPACITIES.put(&mesh.id().to_string(), &means).in_site(&site).apply(&mesh).await {
+                    Ok(_) => published = Some((means, Instant::now())),
+                    // A full disk has its own condition. The next pass tries again.
+                    Err(error) => debug!(%error, "failed to publish this host's free resources"),
+                }
             }
-        }
-        Ok(Next::After(POLL_EVERY.max(cost * COST)))
+            Ok(Next::After(POLL_EVERY.max(cost * COST)))
+        };
+        controller.done(pass.await);
     }
 }
 

@@ -8,7 +8,7 @@ mod state;
 
 use super::{Caller, ErrorKind, Fleet, FleetError, NodeProcess, Request, Work, now_ms};
 use crate::Handle;
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn};
+use base::controller::{Controller, Next};
 use client::view::{Deployment, NodeState, TasksView};
 use observe::series::Millis;
 use scheduler::core::{Core, Cursor};
@@ -25,43 +25,32 @@ const POLL_EVERY: Duration = Duration::from_secs(1);
 const PEERS_QUERIED: usize = 3;
 
 /// Records the history.
-pub(super) struct History {
-    handle: Handle,
-    folder: PathBuf,
-    /// A pass lends these to other threads. If it fails, the next one begins a new file.
-    recorded: Option<(files::Writer, State, Cursor)>,
-    has_failed: bool,
-}
-
-impl History {
-    pub(super) fn new(handle: Handle, folder: PathBuf) -> Self {
-        Self { handle, folder, recorded: None, has_failed: false }
-    }
-}
-
-impl Controller for History {
-    const NAME: &'static str = "task history";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
-    /// A stalled disk is a condition of its own.
-    const PASS_WITHIN: Duration = Duration::MAX;
-
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
-        let empty = || (files::Writer::new(self.folder.clone()), State::default(), Cursor::default());
-        let (mut writer, state, mut cursor) = self.recorded.take().unwrap_or_else(empty);
-        let query = move |core: &Core, _| (state.changes(core, &mut cursor), state, cursor);
-        let (changes, mut state, cursor) = self.handle.query(query).await.ok_or(p2p::mesh::Error::Stopped)?;
-        if changes != Changes::default() || writer.is_due(now_ms()) {
-            let write = move || (writer.write(now_ms(), &mut state, changes), writer, state);
-            let result;
-            (result, writer, state) = crate::spawn_blocking(write).await?;
-            if let Some(error) = result.as_ref().err().filter(|_| !self.has_failed) {
-                warn!("failed to record the history of tasks in {}: {error}", self.folder.display());
+pub(super) async fn run(mut controller: Controller, handle: Handle, folder: PathBuf) {
+    // A pass lends these to other threads. If it fails, the next one begins a new file.
+    let mut recorded: Option<(files::Writer, State, Cursor)> = None;
+    let mut has_failed = false;
+    // A stalled disk is a condition of its own.
+    controller.pass_within(Duration::MAX);
+    loop {
+        controller.next().await;
+        let pass = async {
+            let empty = || (files::Writer::new(folder.clone()), State::default(), Cursor::default());
+            let (mut writer, state, mut cursor) = recorded.take().unwrap_or_else(empty);
+            let query = move |core: &Core, _| (state.changes(core, &mut cursor), state, cursor);
+            let (changes, mut state, cursor) = handle.query(query).await.ok_or(p2p::mesh::Error::Stopped)?;
+            if changes != Changes::default() || writer.is_due(now_ms()) {
+                let write = move || (writer.write(now_ms(), &mut state, changes), writer, state);
+                let result;
+                (result, writer, state) = crate::spawn_blocking(write).await?;
+                if let Some(error) = result.as_ref().err().filter(|_| !has_failed) {
+                    warn!("failed to record the history of tasks in {}: {error}", folder.display());
+                }
+                has_failed = result.is_err();
             }
-            self.has_failed = result.is_err();
-        }
-        self.recorded = Some((writer, state, cursor));
-        Ok(Next::After(POLL_EVERY))
+            recorded = Some((writer, state, cursor));
+            Ok(Next::After(POLL_EVERY))
+        };
+        controller.done(pass.await);
     }
 }
 

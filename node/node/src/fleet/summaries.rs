@@ -4,7 +4,7 @@
 //! has the names and labels of the original series, and the same query reads both.
 
 use super::{Caller, ErrorKind, Fleet, FleetError, Node, Request, Work, now_ms};
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn};
+use base::controller::{Controller, Failure, Next};
 use kernel::sync::locked;
 use observe::Host;
 use observe::metrics::MESH_WIDE;
@@ -75,12 +75,16 @@ pub(super) struct Sender {
     sent: BTreeMap<String, Millis>,
 }
 
-impl Controller for Sender {
-    const NAME: &'static str = "summaries";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
+impl Sender {
+    /// Runs the passes, and never returns.
+    pub(super) async fn run(mut self, mut controller: Controller) {
+        loop {
+            controller.next().await;
+            controller.done(self.pass().await);
+        }
+    }
 
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+    async fn pass(&mut self) -> Result<Next, Failure> {
         if self.sampling.is_none() {
             let start = |host: &Host| Ok((host.engine().observe_settings()?, host.sample()?));
             let started = self.fleet.blocking(Work::Read, start).await;
@@ -97,9 +101,7 @@ impl Controller for Sender {
         let pause = self.interval - (now_ms() - self.delay()).rem_euclid(self.interval);
         Ok(Next::After(Duration::from_millis(pause.unsigned_abs())))
     }
-}
 
-impl Sender {
     pub(super) fn new(fleet: Fleet) -> Self {
         Self { fleet, sampling: None, interval: 1, sent: BTreeMap::new() }
     }

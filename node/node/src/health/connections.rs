@@ -2,34 +2,28 @@
 
 use crate::error::brief;
 use crate::host::traits::{Census, Engine, TableHealth};
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::controller::{Controller, Next};
 use scheduler::condition::report::Symptom;
 use std::sync::Arc;
 
-pub(super) struct Conntrack {
-    pub(super) engine: Arc<dyn Engine>,
-    pub(super) census: Census,
-}
-
-impl Controller for Conntrack {
-    const NAME: &'static str = "conntrack table";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
-
-    fn wakes(&mut self) -> Wakes {
-        Wakes::default().first_after(self.census.interval())
-    }
-
-    async fn reconcile(&mut self, turn: &Turn) -> Result<Next, Failure> {
-        let host = Arc::clone(&self.engine);
-        let mut census = std::mem::take(&mut self.census);
-        let (checked, census) = crate::spawn_blocking(move || (host.check_connections(&mut census), census)).await?;
-        self.census = census;
-        turn.report(match checked {
-            Ok(table) => symptoms(table),
-            Err(error) => vec![Symptom::ConnectionLimits { error: brief(&error.to_string()) }],
-        });
-        Ok(Next::After(self.census.interval()))
+pub(super) async fn run(mut controller: Controller, engine: Arc<dyn Engine>) {
+    let mut last = Census::default();
+    controller.first_after(last.interval());
+    loop {
+        let turn = controller.next().await;
+        let pass = async {
+            let host = Arc::clone(&engine);
+            let mut census = std::mem::take(&mut last);
+            let (checked, census) =
+                crate::spawn_blocking(move || (host.check_connections(&mut census), census)).await?;
+            last = census;
+            turn.report(match checked {
+                Ok(table) => symptoms(table),
+                Err(error) => vec![Symptom::ConnectionLimits { error: brief(&error.to_string()) }],
+            });
+            Ok(Next::After(last.interval()))
+        };
+        controller.done(pass.await);
     }
 }
 

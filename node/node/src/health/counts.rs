@@ -1,6 +1,6 @@
 //! Watches the kernel's host-wide counts that no cgroup divides.
 
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn};
+use base::controller::{Controller, Next};
 use scheduler::condition::report::Symptom;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,18 +15,16 @@ pub(super) struct Counts {
     overflows: BTreeMap<&'static str, (u64, u32)>,
 }
 
-impl Controller for Counts {
-    const NAME: &'static str = "kernel counts";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
-
-    async fn reconcile(&mut self, turn: &Turn) -> Result<Next, Failure> {
-        turn.report(self.check(|path| std::fs::read_to_string(format!("/proc/{path}")).ok()));
-        Ok(Next::After(CHECK_EVERY))
-    }
-}
-
 impl Counts {
+    /// Runs the passes, and never returns.
+    pub(super) async fn run(mut self, mut controller: Controller) {
+        loop {
+            let turn = controller.next().await;
+            turn.report(self.check(|path| std::fs::read_to_string(format!("/proc/{path}")).ok()));
+            controller.done(Ok(Next::After(CHECK_EVERY)));
+        }
+    }
+
     /// `read` returns the text of a file in `/proc`.
     fn check(&mut self, read: impl Fn(&str) -> Option<String>) -> Vec<Symptom> {
         let number = |name: &str| read(&format!("sys/{}", name.replace('.', "/")))?.trim().parse::<u64>().ok();

@@ -6,7 +6,7 @@ mod probe;
 use crate::cluster::facts;
 use crate::journal::{self, Subject};
 use crate::{Clock, Handle};
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn};
+use base::controller::{Controller, Failure, Next};
 use base::tables::shared::NODE_FACTS;
 use p2p::Mesh;
 use p2p::mesh::{Error, StoreFault};
@@ -37,13 +37,17 @@ pub(crate) struct Monitor {
     repair: Option<TableRepair>,
 }
 
-impl Controller for Monitor {
-    const NAME: &'static str = "disk monitor";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
-    const RETRY_MAX: Duration = CHECK_EVERY;
+impl Monitor {
+    /// Runs the passes, and never returns.
+    pub(crate) async fn run(mut self, mut controller: Controller) {
+        controller.retry_max(CHECK_EVERY);
+        loop {
+            controller.next().await;
+            controller.done(self.pass().await);
+        }
+    }
 
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+    async fn pass(&mut self) -> Result<Next, Failure> {
         let began = Instant::now();
         if self.probes.is_empty() {
             self.probes = self.find_disks().await?;
@@ -52,9 +56,7 @@ impl Controller for Monitor {
         // A probe measures the duration of a fault in checks.
         Ok(Next::After(CHECK_EVERY.saturating_sub(began.elapsed())))
     }
-}
 
-impl Monitor {
     /// Creates the monitor, and tells the scheduler if the table is damaged. Call this before the
     /// scheduler gets any row.
     pub(crate) async fn new(

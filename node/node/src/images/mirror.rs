@@ -12,7 +12,7 @@ use crate::host::traits::{Images, MirrorRun};
 use crate::journal::{self, Subject};
 use crate::secrets::Secrets;
 use crate::{Clock, Handle, blocking};
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::controller::{Controller, Failure, Next, Turn};
 use base::tables::{Format, Ids, Owner, Record, Table, owned_id, require, split_owned_id};
 use image::remote::config::Loopback;
 use p2p::Mesh;
@@ -113,16 +113,17 @@ pub(super) struct Runner {
     triggered: BTreeSet<String>,
 }
 
-impl Controller for Runner {
-    const NAME: &'static str = "mirror";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
-
-    fn wakes(&mut self) -> Wakes {
-        Wakes::default().on_record(&self.context.mesh, &POLICIES).on(self.context.pushes.count.subscribe())
+impl Runner {
+    /// Runs the passes, and never returns.
+    pub(super) async fn run(mut self, mut controller: Controller) {
+        controller.on_record(&self.context.mesh, &POLICIES).on(self.context.pushes.count.subscribe());
+        loop {
+            let turn = controller.next().await;
+            controller.done(self.pass(&turn).await);
+        }
     }
 
-    async fn reconcile(&mut self, turn: &Turn) -> Result<Next, Failure> {
+    async fn pass(&mut self, turn: &Turn) -> Result<Next, Failure> {
         // This comes before the read, so that the states include the result of each ended job.
         self.running.retain(|_, (task, _)| !task.is_finished());
         let Context { mesh, images, site, clock, pushes, .. } = &self.context;
@@ -145,9 +146,7 @@ impl Controller for Runner {
         let is_idle = policies.is_empty() && !has_state && self.running.is_empty();
         Ok(if is_idle { Next::OnWake } else { Next::Within(POLL_EVERY) })
     }
-}
 
-impl Runner {
     pub(super) fn new(context: Context) -> Self {
         let (since, seen, running, triggered) = Default::default();
         Self { context, permits: Arc::new(Semaphore::new(RUNS_MAX)), since, seen, running, triggered }
@@ -408,7 +407,7 @@ mod tests {
         let state = State { v: 1, policy_id: policy.id, ..State::default() };
         publish(&context, &state).await;
         context.pushes.notify("shop/web");
-        tokio::spawn(Controllers::default().drive(Runner::new(context.clone())));
+        tokio::spawn(Runner::new(context.clone()).run(Controllers::default().add("mirror")));
         eventually(|| idle.copying.load(Ordering::SeqCst) == 1).await;
         // The runtime cannot shut down until the copy has ended.
         POLICIES.delete("web").apply(&context.mesh).await.unwrap();
@@ -420,7 +419,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let (context, idle) = starting_node(folder.path()).await;
         let mesh = context.mesh.clone();
-        tokio::spawn(Controllers::default().drive(Runner::new(context)));
+        tokio::spawn(Runner::new(context).run(Controllers::default().add("mirror")));
         let policy = Policy { v: 1, id: "p".to_owned(), name: "web".to_owned(), every_ms: 1_000, ..Policy::default() };
         POLICIES.put("web", &policy).apply(&mesh).await.unwrap();
         let copying = || idle.copying.load(Ordering::SeqCst);

@@ -4,7 +4,7 @@ use super::worker::Worker;
 use crate::journal::{self, Subject};
 use crate::startup::Startup;
 use crate::{Handle, blocking};
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::controller::{Controller, Next};
 use scheduler::core::Core;
 use serve::limiter::Party;
 use service::NodeId;
@@ -24,55 +24,41 @@ const RETRY_AFTER: Duration = Duration::from_secs(120);
 
 /// Starts copying and protecting the images of services.
 pub(super) fn start(node: &mut Startup, worker: &Worker) {
-    node.control(Copier {
-        handle: node.handle.clone(),
-        worker: worker.clone(),
-        me: node.me.clone(),
-        waiting_since: BTreeMap::new(),
-        running: BTreeMap::new(),
+    node.control("image copies", |controller| {
+        copy_images(controller, node.handle.clone(), worker.clone(), node.me.clone())
     });
-    node.control(Protector { handle: node.handle.clone(), worker: worker.clone(), stored: None });
+    node.control("image protection", |controller| protect_images(controller, node.handle.clone(), worker.clone()));
 }
 
 /// Fetches the images that only one other node has. Each party has one fetch at a time.
-struct Copier {
-    handle: Handle,
-    worker: Worker,
-    me: NodeId,
-    waiting_since: BTreeMap<String, Instant>,
-    running: BTreeMap<Party, (String, AbortHandle)>,
-}
-
-impl Controller for Copier {
-    const NAME: &'static str = "image copies";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
-
-    fn wakes(&mut self) -> Wakes {
-        Wakes::default().on(self.handle.version.subscribe()).paced(CHECK_EVERY, 1)
-    }
-
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
-        let Self { handle, worker, me, waiting_since, running } = self;
-        let ranks = handle.query(|core, _| core.ready().then(|| core.images_to_copy())).await.flatten();
-        let Some(ranks) = ranks else { return Ok(Next::After(CHECK_EVERY)) };
-        let now = Instant::now();
-        waiting_since.retain(|image, _| ranks.contains_key(image));
-        for (image, _) in running.values() {
-            waiting_since.insert(image.clone(), now + RETRY_AFTER);
-        }
-        running.retain(|_, (_, task)| !task.is_finished());
-        for (image, rank) in &ranks {
-            let since = *waiting_since.entry(image.clone()).or_insert(now);
-            if now >= since + FIRST_DELAY + Duration::from_millis(rank.turn_at(0, PATIENCE_MS)) {
-                let party = worker.party_of_image(image).await;
-                running.entry(party).or_insert_with(|| {
-                    let work = copy_one(worker.clone(), image.clone(), me.clone());
-                    (image.clone(), handle.tasks.spawn("image copy", work))
-                });
+async fn copy_images(mut controller: Controller, handle: Handle, worker: Worker, me: NodeId) {
+    let mut waiting_since: BTreeMap<String, Instant> = BTreeMap::new();
+    let mut running: BTreeMap<Party, (String, AbortHandle)> = BTreeMap::new();
+    controller.on(handle.version.subscribe()).paced(CHECK_EVERY, 1);
+    loop {
+        controller.next().await;
+        let pass = async {
+            let ranks = handle.query(|core, _| core.ready().then(|| core.images_to_copy())).await.flatten();
+            let Some(ranks) = ranks else { return Ok(Next::After(CHECK_EVERY)) };
+            let now = Instant::now();
+            waiting_since.retain(|image, _| ranks.contains_key(image));
+            for (image, _) in running.values() {
+                waiting_since.insert(image.clone(), now + RETRY_AFTER);
             }
-        }
-        Ok(if waiting_since.is_empty() { Next::OnWake } else { Next::After(CHECK_EVERY) })
+            running.retain(|_, (_, task)| !task.is_finished());
+            for (image, rank) in &ranks {
+                let since = *waiting_since.entry(image.clone()).or_insert(now);
+                if now >= since + FIRST_DELAY + Duration::from_millis(rank.turn_at(0, PATIENCE_MS)) {
+                    let party = worker.party_of_image(image).await;
+                    running.entry(party).or_insert_with(|| {
+                        let work = copy_one(worker.clone(), image.clone(), me.clone());
+                        (image.clone(), handle.tasks.spawn("image copy", work))
+                    });
+                }
+            }
+            Ok(if waiting_since.is_empty() { Next::OnWake } else { Next::After(CHECK_EVERY) })
+        };
+        controller.done(pass.await);
     }
 }
 
@@ -86,34 +72,26 @@ async fn copy_one(worker: Worker, image: String, me: NodeId) {
 }
 
 /// Gives the engine the list of the services' images whenever it changes.
-struct Protector {
-    handle: Handle,
-    worker: Worker,
-    stored: Option<BTreeSet<String>>,
-}
-
-impl Controller for Protector {
-    const NAME: &'static str = "image protection";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
-
-    fn wakes(&mut self) -> Wakes {
-        Wakes::default().on(self.handle.version.subscribe()).paced(CHECK_EVERY, 1)
-    }
-
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
-        let list = |core: &Core, _| -> Option<BTreeSet<String>> {
-            let images: BTreeSet<&String> =
-                core.services().map(|(row, _)| &row.spec.template.container.image).collect();
-            core.ready().then(|| images.into_iter().cloned().collect())
+async fn protect_images(mut controller: Controller, handle: Handle, worker: Worker) {
+    let mut protected: Option<BTreeSet<String>> = None;
+    controller.on(handle.version.subscribe()).paced(CHECK_EVERY, 1);
+    loop {
+        controller.next().await;
+        let pass = async {
+            let list = |core: &Core, _| -> Option<BTreeSet<String>> {
+                let images: BTreeSet<&String> =
+                    core.services().map(|(row, _)| &row.spec.template.container.image).collect();
+                core.ready().then(|| images.into_iter().cloned().collect())
+            };
+            let Some(images) = handle.query(list).await.flatten() else { return Ok(Next::After(CHECK_EVERY)) };
+            if protected.as_ref() != Some(&images) {
+                let engine = worker.engine();
+                let stored = blocking(move || engine.protect_images(&images).map(|()| images)).await;
+                // A failing disk has its own condition.
+                protected = stored.inspect_err(|error| debug!("failed to store the services' images: {error}")).ok();
+            }
+            Ok(if protected.is_some() { Next::OnWake } else { Next::After(CHECK_EVERY) })
         };
-        let Some(images) = self.handle.query(list).await.flatten() else { return Ok(Next::After(CHECK_EVERY)) };
-        if self.stored.as_ref() != Some(&images) {
-            let engine = self.worker.engine();
-            let stored = blocking(move || engine.protect_images(&images).map(|()| images)).await;
-            // A failing disk has its own condition.
-            self.stored = stored.inspect_err(|error| debug!("failed to store the services' images: {error}")).ok();
-        }
-        Ok(if self.stored.is_some() { Next::OnWake } else { Next::After(CHECK_EVERY) })
+        controller.done(pass.await);
     }
 }

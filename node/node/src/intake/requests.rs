@@ -7,7 +7,7 @@ use super::{Part, Problems};
 use crate::fleet::Fleet;
 use crate::fleet::scope::ProjectIds;
 use crate::routes::edge::{Edge, access_log};
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn};
+use base::controller::{Controller, Next};
 use engine::log::Stream;
 use kernel::file::Unsynced;
 use kernel::sync::locked;
@@ -41,44 +41,38 @@ struct Request {
     backend: String,
 }
 
-/// Copies the new lines of the file `log`.
-pub(super) struct AccessLog {
+/// Copies the new lines of the access log in `folder`.
+pub(super) async fn run(
+    mut controller: Controller,
     fleet: Fleet,
+    host: Arc<Host>,
+    folder: PathBuf,
     edge: Edge,
-    log: PathBuf,
-    copier: Arc<Mutex<Copier>>,
     problems: Problems,
-}
-
-impl AccessLog {
-    pub(super) fn new(fleet: Fleet, host: Arc<Host>, folder: PathBuf, edge: Edge, problems: Problems) -> Self {
-        let saved = host.engine().roots().run.join(POSITION);
-        let position = std::fs::read_to_string(&saved).unwrap_or_else(|_| "0.0".to_owned());
-        let log = folder.join(routes::control::ACCESS_LOG);
-        let copier = Copier { host, folder, saved, position, writer: Writer::default(), gap: None };
-        Self { fleet, edge, log, copier: Arc::new(Mutex::new(copier)), problems }
-    }
-}
-
-impl Controller for AccessLog {
-    const NAME: &'static str = "access log";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
-    /// A stalled disk is a condition of its own.
-    const PASS_WITHIN: Duration = Duration::MAX;
-
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
-        let end = std::fs::metadata(&self.log).map(|file| format!("{}.{}", file.ino(), file.len()));
-        let has_grown = end.is_ok_and(|end| end != locked(&self.copier).position);
-        if let Some(state) = self.edge.state().filter(|_| has_grown) {
-            let owners = self.fleet.project_ids().await;
-            let copier = Arc::clone(&self.copier);
-            let result = crate::spawn_blocking(move || locked(&copier).round(&state.plan.routes, &owners)).await?;
-            let error = result.err().filter(|error| error.kind() != io::ErrorKind::Unsupported);
-            self.problems.set(Part::Requests, error.map(|error| format!("failed to store the access log: {error}")));
-        }
-        self.problems.set(Part::Overload, locked(&self.copier).overload(Instant::now()));
-        Ok(Next::After(ROUND_EVERY))
+) {
+    let saved = host.engine().roots().run.join(POSITION);
+    let position = std::fs::read_to_string(&saved).unwrap_or_else(|_| "0.0".to_owned());
+    let log = folder.join(routes::control::ACCESS_LOG);
+    let copier = Copier { host, folder, saved, position, writer: Writer::default(), gap: None };
+    let copier = Arc::new(Mutex::new(copier));
+    // A stalled disk is a condition of its own.
+    controller.pass_within(Duration::MAX);
+    loop {
+        controller.next().await;
+        let pass = async {
+            let end = std::fs::metadata(&log).map(|file| format!("{}.{}", file.ino(), file.len()));
+            let has_grown = end.is_ok_and(|end| end != locked(&copier).position);
+            if let Some(state) = edge.state().filter(|_| has_grown) {
+                let owners = fleet.project_ids().await;
+                let copier = Arc::clone(&copier);
+                let result = crate::spawn_blocking(move || locked(&copier).round(&state.plan.routes, &owners)).await?;
+                let error = result.err().filter(|error| error.kind() != io::ErrorKind::Unsupported);
+                problems.set(Part::Requests, error.map(|error| format!("failed to store the access log: {error}")));
+            }
+            problems.set(Part::Overload, locked(&copier).overload(Instant::now()));
+            Ok(Next::After(ROUND_EVERY))
+        };
+        controller.done(pass.await);
     }
 }
 

@@ -22,7 +22,7 @@ use crate::host::traits::Engine;
 use crate::journal::{self, Subject};
 use crate::routes::edge::Edge;
 use crate::{Clock, Handle, Options, blocking};
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::controller::{Controller, Failure, Next, Turn};
 use client::view::TunnelView;
 use container::HostPort;
 use container::overlay::{DEFAULT_RANGE, Overlay, overlap};
@@ -131,21 +131,21 @@ impl Upkeep {
         let published = Arc::new(Mutex::new(Some(context.facts.clone())));
         Self { context, carriers, data_path, published, notices, refreshes, waiting: Vec::new(), polling: None }
     }
-}
 
-impl Controller for Upkeep {
-    const NAME: &'static str = "traffic";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
-
-    fn wakes(&mut self) -> Wakes {
+    /// Runs the passes, and never returns.
+    pub(super) async fn run(mut self, mut controller: Controller) {
         let Context { facts, handle, edge, keeper, row_signals, .. } = &self.context;
-        let wakes = Wakes::default().batched(SETTLE).paced(PACE, BURST);
-        if facts.overlay.is_none() {
-            return wakes;
+        controller.batched(SETTLE).paced(PACE, BURST);
+        if facts.overlay.is_some() {
+            controller.on(handle.version.subscribe()).on(edge.endpoint_changes()).on(keeper.changed.subscribe());
+            for signal in row_signals {
+                controller.on(signal.clone());
+            }
         }
-        let wakes = wakes.on(handle.version.subscribe()).on(edge.endpoint_changes()).on(keeper.changed.subscribe());
-        row_signals.iter().cloned().fold(wakes, Wakes::on)
+        loop {
+            let turn = controller.next_or(self.event()).await;
+            controller.done(self.pass(&turn).await);
+        }
     }
 
     async fn event(&mut self) {
@@ -164,7 +164,7 @@ impl Controller for Upkeep {
         }
     }
 
-    async fn reconcile(&mut self, turn: &Turn) -> Result<Next, Failure> {
+    async fn pass(&mut self, turn: &Turn) -> Result<Next, Failure> {
         let Self { context, carriers, data_path, published, notices, refreshes, waiting, polling: _ } = self;
         data_path.take_poll(context).await;
         std::iter::from_fn(|| notices.try_recv().ok()).for_each(|notice| data_path.notice(notice));

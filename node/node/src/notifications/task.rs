@@ -7,7 +7,7 @@ use crate::alerts::Current;
 use crate::secrets::{SecretError, Secrets};
 use crate::startup::Startup;
 use alerts::notify::{Action, Delivery, Dispatcher, Facts, Notice, Notification};
-use base::controller::{Controller, Failure, Next, Ranking, RunsOn, Stage, Subtasks, Turn, Wakes};
+use base::controller::{Controller, Failure, Next, Ranking, RunsOn, Stage, Subtasks, Turn};
 use base::tables::{Feed, Update};
 use p2p::mesh::Error;
 use p2p::table::{Row, Table, Version};
@@ -67,31 +67,37 @@ pub(crate) async fn start(node: &mut Startup, secrets: Secrets, alerts: watch::R
     store.serve().await?;
     let first_delay = if store.mesh.members().await?.len() > 1 { CATCH_UP } else { Duration::ZERO };
     node.symptoms.add_async(&node.mesh, store::failures);
-    node.control(Notifications { store, alerts, finished: watch::Sender::default(), first_delay, notifier: None });
+    node.control("notifications", |controller| {
+        Notifications { store, alerts, finished: watch::Sender::default(), first_delay, notifier: None }.run(controller)
+    });
     Ok(())
 }
 
-impl Controller for Notifications {
-    const NAME: &'static str = "notifications";
-    const RUNS_ON: RunsOn = RunsOn::FirstMember;
-    /// After a restart, this node's table may lack the latest alerts and messages.
-    const NEEDS: Stage = Stage::Settled;
-    const RETRY_MAX: Duration = Duration::from_secs(1);
-
-    fn wakes(&mut self) -> Wakes {
+impl Notifications {
+    /// Runs the passes, and never returns.
+    async fn run(mut self, mut controller: Controller) {
+        controller.runs_on(RunsOn::FirstMember).retry_max(Duration::from_secs(1));
+        // After a restart, this node's table may lack the latest alerts and messages.
+        controller.needs(Stage::Settled);
         let mesh = &self.store.mesh;
-        Wakes::default()
+        controller
             .on_table(mesh, Table::SECRET)
             .on_table(mesh, Table::MUTING)
             .on_table(mesh, Table::NOTIFICATION)
             .on(self.alerts.clone())
             .batched(BATCH)
-            // The log is written at once, which keeps the window for a duplicate small.
-            .or_at_once(self.finished.subscribe())
-            .first_after(self.first_delay)
+            .first_after(self.first_delay);
+        // The log is written at once, which keeps the window for a duplicate small.
+        let mut finished = self.finished.subscribe();
+        loop {
+            while let Some(turn) = controller.next_in_term_or(finished.changed()).await {
+                controller.done(self.pass(&turn).await);
+            }
+            self.notifier = None;
+        }
     }
 
-    async fn reconcile(&mut self, turn: &Turn) -> Result<Next, Failure> {
+    async fn pass(&mut self, turn: &Turn) -> Result<Next, Failure> {
         // After a failure, the next pass starts again from the table.
         let mut notifier = match self.notifier.take() {
             Some(notifier) => notifier,
@@ -103,12 +109,6 @@ impl Controller for Notifications {
         Ok(Next::Within(pause.unwrap_or(LOOK_EVERY).min(LOOK_EVERY)))
     }
 
-    fn stand_down(&mut self) {
-        self.notifier = None;
-    }
-}
-
-impl Notifications {
     async fn take_over(&self) -> Result<Notifier, Error> {
         let mesh = &self.store.mesh;
         let mut signals = [
