@@ -13,7 +13,7 @@ use crate::startup::Startup;
 use crate::{
     Clock, End, NodeError, Options, fleet, health, host, images, instances, network, secrets, services, volumes,
 };
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn};
+use base::controller::{Controller, Next};
 use client::view::ApiEndpoint;
 use p2p::Mesh;
 use p2p::supervisor::{Exit, Spawner, Supervisor};
@@ -101,7 +101,7 @@ impl Process {
         let writer = cluster::start(&mut node);
         services::start(&mut node, inputs, &facts, worker.clone(), routes.edge.clone(), network.clone(), &writer)
             .await?;
-        node.control(Heap);
+        node.control("heap", release_heap);
         node.spawn_deferred();
         let (shutdown, ended) = mpsc::channel(1);
         let context = Arc::new(Context {
@@ -244,16 +244,11 @@ impl Process {
 }
 
 /// Returns free memory to the kernel.
-struct Heap;
-
-impl Controller for Heap {
-    const NAME: &'static str = "heap";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
-
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+async fn release_heap(mut controller: Controller) {
+    loop {
+        controller.next().await;
         kernel::heap::release_free_pages();
-        Ok(Next::After(RELEASE_EVERY))
+        controller.done(Ok(Next::After(RELEASE_EVERY)));
     }
 }
 

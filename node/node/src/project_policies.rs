@@ -6,7 +6,7 @@ use crate::host::traits::Engine;
 use crate::startup::Startup;
 use access::directory::policy::{ContainerPolicy, Policies};
 use access::directory::{Directory, PortRange};
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::controller::{Controller, Next};
 use base::tables::shared::{ACCOUNTS, PROJECTS};
 use base::tables::{Format, Ids, Owner, Record, Table, require};
 use ipnet::IpNet;
@@ -77,59 +77,57 @@ pub(crate) async fn of_service(mesh: &Mesh, spec: &ServiceSpec) -> Result<Contai
 
 /// Starts enforcing the policies on this host.
 pub(crate) async fn start(node: &mut Startup) -> Result<(), Error> {
-    node.control(DiskGuard(node.engine.clone()));
+    node.control("disk shares", |controller| guard_disk(controller, node.engine.clone()));
     let mesh = node.mesh.clone();
     let changes = [PROJECTS.signal(&mesh).await?, WORKER_POLICIES.signal(&mesh).await?];
-    node.control(Limits { mesh, handle: node.handle.clone(), engine: node.engine.clone(), changes, policies: None });
+    node.control("project limits", |controller| {
+        keep_limits(controller, mesh, node.handle.clone(), node.engine.clone(), changes)
+    });
     Ok(())
 }
 
 /// Keeps the parent cgroups and the lost ports up to date.
-struct Limits {
+async fn keep_limits(
+    mut controller: Controller,
     mesh: Mesh,
     handle: Handle,
     engine: Arc<dyn Engine>,
-    changes: [watch::Receiver<()>; 2],
-    /// The result of the last read, so that a repair wakes neither the mesh nor the scheduler.
-    policies: Option<Policies>,
-}
-
-impl Controller for Limits {
-    const NAME: &'static str = "project limits";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
-
-    fn wakes(&mut self) -> Wakes {
-        self.changes.iter().cloned().fold(Wakes::default(), Wakes::on)
+    mut changes: [watch::Receiver<()>; 2],
+) {
+    // The result of the last read, so that a repair wakes neither the mesh nor the scheduler.
+    let mut policies: Option<Policies> = None;
+    for signal in &changes {
+        controller.on(signal.clone());
     }
-
-    async fn reconcile(&mut self, turn: &Turn) -> Result<Next, Failure> {
-        if self.policies.is_none() || self.changes.iter().any(|signal| signal.has_changed().unwrap_or(true)) {
-            self.changes.iter_mut().for_each(watch::Receiver::mark_unchanged);
-            let row = read(&self.mesh).await?;
-            self.handle.event(Event::FormerPorts(row.former_ports)).await;
-            self.policies = Some(row.projects);
-        }
-        turn.report(apply(Arc::clone(&self.engine), self.policies.clone().unwrap_or_default()).await);
-        Ok(Next::Within(REPAIR_EVERY))
+    loop {
+        let turn = controller.next().await;
+        let pass = async {
+            if policies.is_none() || changes.iter().any(|signal| signal.has_changed().unwrap_or(true)) {
+                changes.iter_mut().for_each(watch::Receiver::mark_unchanged);
+                let row = read(&mesh).await?;
+                handle.event(Event::FormerPorts(row.former_ports)).await;
+                policies = Some(row.projects);
+            }
+            turn.report(apply(Arc::clone(&engine), policies.clone().unwrap_or_default()).await);
+            Ok(Next::Within(REPAIR_EVERY))
+        };
+        controller.done(pass.await);
     }
 }
 
-/// Stops the projects that fill a disk. A measurement can take long, so [`Limits`] does not wait
-/// for it.
-struct DiskGuard(Arc<dyn Engine>);
-
-impl Controller for DiskGuard {
-    const NAME: &'static str = "disk shares";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
-    const RETRY_MAX: Duration = DISK_CHECK_EVERY;
-
-    async fn reconcile(&mut self, turn: &Turn) -> Result<Next, Failure> {
-        let host = Arc::clone(&self.0);
-        let stopped = crate::blocking(move || host.enforce_disk_shares()).await?;
-        turn.report(stopped.into_iter().map(|project_id| Symptom::DiskShare { project_id }).collect());
-        Ok(Next::After(DISK_CHECK_EVERY))
+/// Stops the projects that fill a disk. A measurement can take long, so [`keep_limits`] does not
+/// wait for it.
+async fn guard_disk(mut controller: Controller, engine: Arc<dyn Engine>) {
+    controller.retry_max(DISK_CHECK_EVERY);
+    loop {
+        let turn = controller.next().await;
+        let pass = async {
+            let host = Arc::clone(&engine);
+            let stopped = crate::blocking(move || host.enforce_disk_shares()).await?;
+            turn.report(stopped.into_iter().map(|project_id| Symptom::DiskShare { project_id }).collect());
+            Ok(Next::After(DISK_CHECK_EVERY))
+        };
+        controller.done(pass.await);
     }
 }
 

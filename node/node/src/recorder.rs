@@ -14,7 +14,7 @@ use crate::routes::certificates::Certificates;
 use crate::routes::edge::proxy::{self, ProxyError};
 use crate::routes::edge::{Edge, State};
 use crate::startup::Startup;
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn};
+use base::controller::{Controller, Next, RunsOn};
 use kernel::file::{self, Unsynced};
 use kernel::sync::locked;
 use observe::Host;
@@ -44,50 +44,35 @@ pub(crate) fn start(node: &mut Startup, fleet: &Fleet, routes: &Routes) {
     let settings = fleet.host().ok().and_then(|host| host.engine().observe_settings().ok());
     let Some(settings) = settings.filter(|settings| settings.enabled) else { return };
     let edge = routes.edge.clone();
-    node.control(Recorder {
-        fleet: fleet.clone(),
-        certificates: routes.certificates.clone(),
-        interval: settings.interval_ms.cast_signed().max(1),
-        requests: RequestRecorder { edge, ledger: None, backlog: None, heads: Heads::named("requests") },
-        mesh_heads: Heads::named("mesh"),
-        known: mesh::Known::default(),
-        times: None,
+    node.control("recorder", |controller| {
+        run(controller, fleet.clone(), edge, routes.certificates.clone(), settings.interval_ms.cast_signed().max(1))
     });
 }
 
-struct Recorder {
-    fleet: Fleet,
-    certificates: Certificates,
-    interval: Millis,
-    requests: RequestRecorder,
-    mesh_heads: Heads,
-    known: mesh::Known,
-    /// The times of the previous round and of the next one. `None` before the first pass.
-    times: Option<(Millis, Millis)>,
-}
-
-impl Controller for Recorder {
-    const NAME: &'static str = "recorder";
-    const RUNS_ON: RunsOn = RunsOn::EveryNodeByRank;
-    const NEEDS: Stage = Stage::Starting;
-    /// A stalled disk is a condition of its own.
-    const PASS_WITHIN: Duration = Duration::MAX;
-
-    async fn reconcile(&mut self, turn: &Turn) -> Result<Next, Failure> {
-        let fleet = &self.fleet;
-        if let Some(((previous, now), process)) = self.times.zip(fleet.process()) {
-            self.requests.round(fleet, process, previous.clamp(now - self.interval, now - 1), now).await;
-            if let Some(gauges) = self.known.with_ends(mesh::gauges(process, &self.certificates, turn, now).await) {
-                self.mesh_heads.append(fleet, gauges.into_iter().map(move |gauge| gauge.series(now))).await;
+async fn run(mut controller: Controller, fleet: Fleet, edge: Edge, certificates: Certificates, interval: Millis) {
+    let mut requests = RequestRecorder { edge, ledger: None, backlog: None, heads: Heads::named("requests") };
+    let mut mesh_heads = Heads::named("mesh");
+    let mut known = mesh::Known::default();
+    // The times of the previous round and of the next one. `None` before the first pass.
+    let mut times: Option<(Millis, Millis)> = None;
+    controller.runs_on(RunsOn::EveryNodeByRank);
+    // A stalled disk is a condition of its own.
+    controller.pass_within(Duration::MAX);
+    loop {
+        let turn = controller.next().await;
+        if let Some(((previous, now), process)) = times.zip(fleet.process()) {
+            requests.round(&fleet, process, previous.clamp(now - interval, now - 1), now).await;
+            if let Some(gauges) = known.with_ends(mesh::gauges(process, &certificates, &turn, now).await) {
+                mesh_heads.append(&fleet, gauges.into_iter().map(move |gauge| gauge.series(now))).await;
             }
         } else {
-            self.requests.resume(fleet).await;
+            requests.resume(&fleet).await;
         }
         // Two nodes store the series of the mesh, and their samples should have equal times.
         let ended = now_ms();
-        let pause = self.interval - ended.rem_euclid(self.interval);
-        self.times = Some((self.times.map_or(ended, |(_, now)| now), ended + pause));
-        Ok(Next::After(Duration::from_millis(pause.unsigned_abs())))
+        let pause = interval - ended.rem_euclid(interval);
+        times = Some((times.map_or(ended, |(_, now)| now), ended + pause));
+        controller.done(Ok(Next::After(Duration::from_millis(pause.unsigned_abs()))));
     }
 }
 

@@ -70,7 +70,7 @@ pub(crate) async fn start(node: &mut Startup) -> Result<Registrations, p2p::mesh
     }
     let registrations = Registrations::new(registry, node.clock, unreadable);
     node.defer("registered checks", registrations.clone().run_checks());
-    node.control(store::Upkeep { store, registrations: registrations.clone() });
+    node.control("registrations", |controller| store::run(controller, store, registrations.clone()));
     node.symptoms.add(&registrations, Registrations::symptoms);
     Ok(registrations)
 }

@@ -42,11 +42,11 @@ pub(crate) async fn start(node: &mut Startup) -> Result<MeshRegistry, p2p::mesh:
     let server = base::peers::serve_streams(streams, exclusion::STREAMS_MAX, node.handle.tasks.clone(), grant);
     node.defer("registry locks", server);
     let rows = replica::Rows::new(registry.clone()).await?;
-    node.control(rows);
-    node.control(replica::LoadSettings(registry.clone()));
-    node.control(copies::Repair { registry: registry.clone(), counted: None });
-    node.control(copies::Garbage { registry: registry.clone(), is_due: false });
-    node.control(cache::PullCache { registry: registry.clone(), applied: None });
+    node.control("registry rows", |controller| rows.run(controller));
+    node.control("registry settings", |controller| replica::follow_settings(controller, registry.clone()));
+    node.control("registry copies", |controller| copies::repair(controller, registry.clone()));
+    node.control("registry garbage", |controller| copies::collect_garbage(controller, registry.clone()));
+    node.control("registry cache", |controller| cache::run(controller, registry.clone()));
     node.symptoms.add(&registry, MeshRegistry::symptoms);
     Ok(registry)
 }

@@ -38,8 +38,11 @@ pub(crate) async fn start(node: &mut Startup, secrets: Secrets, identity: Identi
         certificates: certificates.clone(),
         clock: node.clock,
     };
-    node.control(edge::task::Task::new(context).await?);
-    node.control(certificates::Upkeep::new(certificates.clone(), node.handle.clone()));
+    let task = edge::task::Task::new(context).await?;
+    node.control("HTTP routes", |controller| task.run(controller));
+    node.control("certificates", |controller| {
+        certificates::Upkeep::new(certificates.clone(), node.handle.clone()).run(controller)
+    });
     health::report(node, &edge, &certificates);
     Ok(Routes { edge, certificates })
 }

@@ -17,7 +17,7 @@ use crate::host::file_memory::Charge;
 use crate::host::traits::FileContent;
 use crate::startup::Startup;
 use crate::worker_calls;
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::controller::{Controller, Next};
 use keyring::Keyring;
 use p2p::Mesh;
 use p2p::mesh::{self, Actor, Durability};
@@ -126,10 +126,6 @@ impl Secrets {
         let keyring = Keyring::open(mesh.clone(), folder)?;
         keyring.serve().await?;
         Ok(Self { mesh: mesh.clone(), keyring })
-    }
-
-    fn key_fetcher(&self) -> KeyFetcher {
-        KeyFetcher { secrets: self.clone(), missing: BTreeSet::new(), delay: RETRY_MIN }
     }
 
     /// Returns the missing keys of the current versions, or else those of the older ones.
@@ -511,30 +507,23 @@ impl Secrets {
 
 /// Fetches the decryption key of each secret and config as soon as its record arrives. This node
 /// can then decrypt every value even if all other nodes are lost.
-struct KeyFetcher {
-    secrets: Secrets,
-    missing: BTreeSet<String>,
-    /// The pause between two attempts. It grows while the same keys are missing.
-    delay: Duration,
-}
-
-impl Controller for KeyFetcher {
-    const NAME: &'static str = "secret keys";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
-
-    fn wakes(&mut self) -> Wakes {
-        Wakes::default().on_table(&self.secrets.mesh, Table::SECRET).on_table(&self.secrets.mesh, Table::CONFIG)
-    }
-
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
-        let before = std::mem::replace(&mut self.missing, self.secrets.missing_keys().await?);
-        if self.missing.is_empty() || self.secrets.check_access().await.is_err() {
-            return Ok(Next::OnWake);
-        }
-        self.secrets.keyring.fetch().await?;
-        self.delay = if self.missing == before { (self.delay * 2).min(RETRY_MAX) } else { RETRY_MIN };
-        Ok(Next::Within(self.delay))
+async fn fetch_keys(mut controller: Controller, secrets: Secrets) {
+    let mut missing: BTreeSet<String> = BTreeSet::new();
+    // The pause between two attempts. It grows while the same keys are missing.
+    let mut delay = RETRY_MIN;
+    controller.on_table(&secrets.mesh, Table::SECRET).on_table(&secrets.mesh, Table::CONFIG);
+    loop {
+        controller.next().await;
+        let pass = async {
+            let before = std::mem::replace(&mut missing, secrets.missing_keys().await?);
+            if missing.is_empty() || secrets.check_access().await.is_err() {
+                return Ok(Next::OnWake);
+            }
+            secrets.keyring.fetch().await?;
+            delay = if missing == before { (delay * 2).min(RETRY_MAX) } else { RETRY_MIN };
+            Ok(Next::Within(delay))
+        };
+        controller.done(pass.await);
     }
 }
 
@@ -550,6 +539,6 @@ mod tests;
 /// Loads this node's keys, and starts exchanging keys with the other members.
 pub(crate) async fn start(node: &mut Startup) -> Result<Secrets, SecretError> {
     let secrets = Secrets::start(&node.mesh, &node.options.mesh.dir).await?;
-    node.controllers.spawn(&mut node.tasks, secrets.key_fetcher());
+    node.controllers.spawn(&mut node.tasks, "secret keys", |controller| fetch_keys(controller, secrets.clone()));
     Ok(secrets)
 }

@@ -553,8 +553,8 @@ pub(crate) async fn start(node: &mut Startup, fetches: Fetches) -> Result<Volume
         clock: node.clock,
         me: node.me.clone(),
     };
-    node.control(mirrors::Sweeper(volumes.clone()));
-    node.control(missing::Checker(context.clone()));
+    node.control("mirror sweeper", |controller| mirrors::remove_abandoned(controller, volumes.clone()));
+    node.control("volume checker", |controller| missing::run(controller, context.clone()));
     moves::start(node, context);
     Ok(volumes)
 }

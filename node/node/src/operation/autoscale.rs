@@ -10,7 +10,7 @@ pub(super) use admission::{check_change, current_spec};
 pub(super) use measure::serve;
 
 use super::context::Context;
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::controller::{Controller, Failure, Next};
 use base::tables::shared::SCALES;
 use client::Problem;
 use scheduler::autoscale::{Decision, Facts, Round, Scaler};
@@ -62,16 +62,17 @@ pub(super) struct Autoscale {
     is_listening: bool,
 }
 
-impl Controller for Autoscale {
-    const NAME: &'static str = "autoscale";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
-
-    fn wakes(&mut self) -> Wakes {
-        Wakes::default().on(self.context.handle.version.subscribe()).on(self.results.subscribe()).batched(SETTLE)
+impl Autoscale {
+    /// Runs the passes, and never returns.
+    pub(super) async fn run(mut self, mut controller: Controller) {
+        controller.on(self.context.handle.version.subscribe()).on(self.results.subscribe()).batched(SETTLE);
+        loop {
+            controller.next().await;
+            controller.done(self.pass().await);
+        }
     }
 
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+    async fn pass(&mut self) -> Result<Next, Failure> {
         let mut ended = Vec::new();
         // Taking the results must not wake this controller.
         self.results.send_if_modified(|results| {
@@ -91,9 +92,7 @@ impl Controller for Autoscale {
         let pause_ms = waiting.map(|tracked| tracked.due.saturating_sub(self.context.clock.now())).min();
         Ok(pause_ms.map_or(Next::OnWake, |ms| Next::Within(Duration::from_millis(ms))))
     }
-}
 
-impl Autoscale {
     pub(super) fn new(context: Arc<Context>) -> Self {
         Self {
             context,

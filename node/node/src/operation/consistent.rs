@@ -2,7 +2,7 @@
 
 mod checks;
 
-pub(super) use checks::session_checker;
+pub(super) use checks::check_sessions;
 
 use super::context::{Call, Context, Operation, Principal};
 use crate::locks::{Consistency, problem};

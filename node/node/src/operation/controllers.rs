@@ -7,6 +7,7 @@
 use super::context::{Call, Context};
 use crate::backups::{quiet, schedule};
 use access::{Rights, Role};
+use base::controller::Controller;
 use base::tables::Collector;
 use base::tables::shared::{ROLLOUTS, SCALES};
 use p2p::mesh::Actor;
@@ -22,24 +23,28 @@ pub(crate) async fn serve(context: &Arc<Context>) -> Result<(), p2p::mesh::Error
 
 /// Spawns the controllers. The node exits if one of them ends.
 pub(crate) fn start(context: &Arc<Context>, tasks: &mut Supervisor) {
-    context.controllers.spawn(tasks, collector(context));
-    context.controllers.spawn(tasks, super::one_off::AbandonedTasks(Arc::clone(context)));
+    context.controllers.spawn(tasks, "row collector", |controller| collector(context).run(controller));
+    context.control(tasks, "one-off tasks", super::one_off::remove_abandoned);
     tasks.spawn("backup jobs", super::volume_backups::jobs::serve(Arc::clone(context)));
-    context.controllers.spawn(tasks, schedule::Schedule::new(backup_schedule(Arc::clone(context))));
-    context.controllers.spawn(tasks, super::quotas::ProjectQuotas::new(Arc::clone(context)));
-    context.controllers.spawn(tasks, super::losses::ForgottenMembers::new(Arc::clone(context)));
+    context
+        .controllers
+        .spawn(tasks, "backup schedule", |controller| schedule::run(controller, backup_schedule(Arc::clone(context))));
+    context.control(tasks, "project quotas", super::quotas::follow_projects);
+    context.control(tasks, "forgotten members", super::losses::record_forgotten);
     tasks.spawn("network checks", super::network_check::answer_peers(Arc::clone(context)));
     tasks.spawn("leases", super::leases::run(Arc::clone(context)));
-    context.controllers.spawn(tasks, super::stacks::driver::Releases::new(Arc::clone(context)));
-    context.controllers.spawn(tasks, super::stacks::lost_records::LostRecords::new(Arc::clone(context)));
-    context.controllers.spawn(tasks, super::stacks::sweep::UnusedKeys(Arc::clone(context)));
-    context.controllers.spawn(tasks, super::stacks::sweep::UnusedRows::new(Arc::clone(context)));
-    context.controllers.spawn(tasks, super::service_keys::sweeper(Arc::clone(context)));
-    context.controllers.spawn(tasks, super::consistent::session_checker(Arc::clone(context)));
+    context.control(tasks, "releases", super::stacks::driver::run);
+    context.control(tasks, "rotations", super::stacks::lost_records::run);
+    context.control(tasks, "unused keys", super::stacks::sweep::delete_keys);
+    context.control(tasks, "unused rows", super::stacks::sweep::delete_rows);
+    context.control(tasks, "service keys", super::service_keys::delete_unused);
+    context.control(tasks, "sessions", super::consistent::check_sessions);
     super::volume_standby::start(context, tasks);
     super::registry::start(context, tasks);
-    context.controllers.spawn(tasks, super::autoscale::Autoscale::new(Arc::clone(context)));
-    context.controllers.spawn(tasks, super::services::promotion::Canaries::new(Arc::clone(context)));
+    context
+        .controllers
+        .spawn(tasks, "autoscale", |controller| super::autoscale::Autoscale::new(Arc::clone(context)).run(controller));
+    context.control(tasks, "canaries", super::services::promotion::watch_canaries);
 }
 
 /// Returns the collector of all records whose rows belong to another row.
@@ -54,6 +59,20 @@ fn backup_schedule(context: Arc<Context>) -> schedule::Context {
             let context = Arc::clone(&context);
             Box::pin(async move { context.back_up_state(&repository, &quiet()).await })
         }),
+    }
+}
+
+impl Context {
+    /// Starts a controller that needs only the context.
+    pub(super) fn control<F>(
+        self: &Arc<Self>,
+        tasks: &mut Supervisor,
+        name: &'static str,
+        run: fn(Controller, Arc<Self>) -> F,
+    ) where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        self.controllers.spawn(tasks, name, |controller| run(controller, Arc::clone(self)));
     }
 }
 

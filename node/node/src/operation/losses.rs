@@ -1,7 +1,7 @@
 //! Records the events that give up data, and takes their acknowledgements.
 
 use super::context::{Call, Context, Operation, durability_name};
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::controller::{Controller, Next};
 use base::tables::shared::{LOSSES, REVOCATIONS};
 use client::view::Done;
 use client::{Problem, request};
@@ -38,45 +38,32 @@ pub(super) async fn record_all(context: &Context, losses: &[LossRow]) -> Result<
 }
 
 /// Records the volumes that are lost with the members that this node evicts by `--forget-after`.
-pub(super) struct ForgottenMembers {
-    context: Arc<Context>,
-    /// The evictions that need no record. It starts with all those of the first pass, because an
-    /// operator may have acknowledged their losses.
-    handled: Option<BTreeSet<p2p::NodeId>>,
-}
-
-impl ForgottenMembers {
-    pub(super) fn new(context: Arc<Context>) -> Self {
-        Self { context, handled: None }
-    }
-}
-
-impl Controller for ForgottenMembers {
-    const NAME: &'static str = "forgotten members";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
-
-    fn wakes(&mut self) -> Wakes {
-        Wakes::default().on_record(&self.context.mesh, &REVOCATIONS).batched(Duration::ZERO)
-    }
-
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
-        let me = self.context.id();
-        let mut forgotten = BTreeSet::new();
-        for revocation in REVOCATIONS.values(&self.context.mesh).await? {
-            // A command does not mark its eviction as `left`, and a leave is self-signed.
-            if revocation.left && revocation.subject != me && p2p::NodeId::of_key(&revocation.issuer) == me {
-                forgotten.insert(revocation.subject);
+pub(super) async fn record_forgotten(mut controller: Controller, context: Arc<Context>) {
+    // The evictions that need no record. It starts with all those of the first pass, because an
+    // operator may have acknowledged their losses.
+    let mut handled: Option<BTreeSet<p2p::NodeId>> = None;
+    controller.on_record(&context.mesh, &REVOCATIONS).batched(Duration::ZERO);
+    loop {
+        controller.next().await;
+        let pass = async {
+            let me = context.id();
+            let mut forgotten = BTreeSet::new();
+            for revocation in REVOCATIONS.values(&context.mesh).await? {
+                // A command does not mark its eviction as `left`, and a leave is self-signed.
+                if revocation.left && revocation.subject != me && p2p::NodeId::of_key(&revocation.issuer) == me {
+                    forgotten.insert(revocation.subject);
+                }
             }
-        }
-        let handled = self.handled.get_or_insert_with(|| forgotten.clone());
-        forgotten.retain(|member| !handled.contains(member));
-        for member in forgotten {
-            let losses = self.context.query(move |core, now| core.unrecorded_losses(&NodeId::new(member), now)).await?;
-            record_all(&self.context, &losses).await?;
-            handled.insert(member);
-        }
-        Ok(Next::OnWake)
+            let handled = handled.get_or_insert_with(|| forgotten.clone());
+            forgotten.retain(|member| !handled.contains(member));
+            for member in forgotten {
+                let losses = context.query(move |core, now| core.unrecorded_losses(&NodeId::new(member), now)).await?;
+                record_all(&context, &losses).await?;
+                handled.insert(member);
+            }
+            Ok(Next::OnWake)
+        };
+        controller.done(pass.await);
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::context::{Call, Context, Operation};
 use super::services::view::find;
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::controller::{Controller, Next};
 use client::view::{InstanceView, ServiceView, TaskCreate};
 use client::{Problem, request};
 use scheduler::core::Core;
@@ -75,29 +75,24 @@ impl Operation for request::TaskKeep {
 }
 
 /// Removes the one-off tasks whose client has gone.
-pub(super) struct AbandonedTasks(pub(super) Arc<Context>);
-
-impl Controller for AbandonedTasks {
-    const NAME: &'static str = "one-off tasks";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
+pub(super) async fn remove_abandoned(mut controller: Controller, context: Arc<Context>) {
     // A project can abandon many tasks at once.
-    const PASS_WITHIN: Duration = Duration::from_secs(3_600);
-
-    fn wakes(&mut self) -> Wakes {
-        Wakes::default().on(self.0.handle.version.subscribe()).batched(CHECK_EVERY)
-    }
-
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
-        let call = Call::of_controller(Self::NAME);
-        let shared = Arc::clone(&self.0);
-        let query = move |core: &Core, now| leases(&shared).expired(core, &shared.id().to_string(), now);
-        for name in self.0.query(query).await? {
-            if let Err(problem) = (request::ServiceRemove { name: name.clone() }).run(&self.0, &call).await {
-                warn!("failed to remove the one-off task {name}: {}", problem.detail);
+    controller.pass_within(Duration::from_secs(3_600));
+    controller.on(context.handle.version.subscribe()).batched(CHECK_EVERY);
+    loop {
+        controller.next().await;
+        let pass = async {
+            let call = Call::of_controller("one-off tasks");
+            let shared = Arc::clone(&context);
+            let query = move |core: &Core, now| leases(&shared).expired(core, &shared.id().to_string(), now);
+            for name in context.query(query).await? {
+                if let Err(problem) = (request::ServiceRemove { name: name.clone() }).run(&context, &call).await {
+                    warn!("failed to remove the one-off task {name}: {}", problem.detail);
+                }
             }
-        }
-        Ok(if leases(&self.0).is_empty() { Next::OnWake } else { Next::After(CHECK_EVERY) })
+            Ok(if leases(&context).is_empty() { Next::OnWake } else { Next::After(CHECK_EVERY) })
+        };
+        controller.done(pass.await);
     }
 }
 

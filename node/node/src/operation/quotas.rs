@@ -6,7 +6,7 @@
 
 use super::context::{Call, Context, Operation, durability_name};
 use access::directory::Project;
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::controller::{Controller, Next};
 use base::tables::shared::{QUOTAS, SERVICES};
 use client::view::{Done, QuotaView};
 use client::{Problem, request};
@@ -156,42 +156,29 @@ async fn check_project(
 }
 
 /// Tells the scheduler the quotas of projects, for autoscaling and for health conditions.
-pub(super) struct ProjectQuotas {
-    context: Arc<Context>,
-    quotas: BTreeMap<String, Quota>,
-    relaxed: BTreeMap<String, Vec<String>>,
-}
-
-impl ProjectQuotas {
-    pub(super) fn new(context: Arc<Context>) -> Self {
-        Self { context, quotas: BTreeMap::new(), relaxed: BTreeMap::new() }
-    }
-}
-
-impl Controller for ProjectQuotas {
-    const NAME: &'static str = "project quotas";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
-
-    fn wakes(&mut self) -> Wakes {
-        Wakes::default().on(self.context.fleet.identity().watch()).batched(Duration::ZERO)
-    }
-
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
-        let directory = self.context.fleet.identity().directory();
-        let quotas = directory.projects.iter().filter_map(|(name, project)| Some((name.clone(), limits(project)?)));
-        let quotas: BTreeMap<String, Quota> = quotas.collect();
-        if quotas != self.quotas {
-            self.quotas.clone_from(&quotas);
-            self.context.handle.event(Event::ProjectQuotas(quotas)).await;
-        }
-        let relaxing = directory.projects.values().filter(|project| !project.relaxed.is_empty());
-        let relaxed: BTreeMap<_, _> = relaxing.map(|own| (own.id.clone(), own.relaxed.clone())).collect();
-        if relaxed != self.relaxed {
-            self.relaxed.clone_from(&relaxed);
-            self.context.handle.event(Event::RelaxedSafeguards(relaxed)).await;
-        }
-        Ok(Next::OnWake)
+pub(super) async fn follow_projects(mut controller: Controller, context: Arc<Context>) {
+    let mut sent_quotas: BTreeMap<String, Quota> = BTreeMap::new();
+    let mut sent_relaxed: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    controller.on(context.fleet.identity().watch()).batched(Duration::ZERO);
+    loop {
+        controller.next().await;
+        let pass = async {
+            let directory = context.fleet.identity().directory();
+            let quotas = directory.projects.iter().filter_map(|(name, project)| Some((name.clone(), limits(project)?)));
+            let quotas: BTreeMap<String, Quota> = quotas.collect();
+            if quotas != sent_quotas {
+                sent_quotas.clone_from(&quotas);
+                context.handle.event(Event::ProjectQuotas(quotas)).await;
+            }
+            let relaxing = directory.projects.values().filter(|project| !project.relaxed.is_empty());
+            let relaxed: BTreeMap<_, _> = relaxing.map(|own| (own.id.clone(), own.relaxed.clone())).collect();
+            if relaxed != sent_relaxed {
+                sent_relaxed.clone_from(&relaxed);
+                context.handle.event(Event::RelaxedSafeguards(relaxed)).await;
+            }
+            Ok(Next::OnWake)
+        };
+        controller.done(pass.await);
     }
 }
 

@@ -5,7 +5,7 @@
 
 use super::context::Context;
 use crate::locks::Consistency;
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn};
+use base::controller::{Controller, Next};
 use base::tables::shared::SERVICES;
 use locks::{Command, KeyOperation, LockKind, LockName, NODE_KEYS, State, Verb};
 use scheduler::core::Core;
@@ -31,33 +31,21 @@ fn service_of(key: &str) -> Option<&str> {
     (key == Starts::key(name) || key == promotions(name)).then_some(name)
 }
 
-/// Returns the controller that sweeps while this node leads the group.
-pub(super) fn sweeper(context: Arc<Context>) -> impl Controller {
-    Sweeper { context, unused: Unused::new() }
-}
-
-struct Sweeper {
-    context: Arc<Context>,
-    unused: Unused,
-}
-
-impl Controller for Sweeper {
-    const NAME: &'static str = "service keys";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
-
-    async fn event(&mut self) {
-        self.context.locks.until_leader().await;
-    }
-
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
-        let before = std::mem::take(&mut self.unused);
-        if !self.context.locks.is_leader() {
-            return Ok(Next::OnWake);
-        }
-        // A failure only delays the deletion, and the group reports its own problems.
-        self.unused = sweep(&self.context, &before).await.unwrap_or_default();
-        Ok(Next::After(SWEEP_EVERY))
+/// Sweeps while this node leads the group.
+pub(super) async fn delete_unused(mut controller: Controller, context: Arc<Context>) {
+    let mut unused = Unused::new();
+    loop {
+        controller.next_or(context.locks.until_leader()).await;
+        let pass = async {
+            let before = std::mem::take(&mut unused);
+            if !context.locks.is_leader() {
+                return Ok(Next::OnWake);
+            }
+            // A failure only delays the deletion, and the group reports its own problems.
+            unused = sweep(&context, &before).await.unwrap_or_default();
+            Ok(Next::After(SWEEP_EVERY))
+        };
+        controller.done(pass.await);
     }
 }
 

@@ -13,7 +13,7 @@ mod returning;
 
 use super::context::{Call, Context, Operation};
 use crate::host::traits::MirrorId;
-use base::controller::{Next, Wakes};
+use base::controller::Next;
 use base::peers::{CallError, Channel, Handlers, PeerCall};
 use base::tables::owned_id;
 use base::tables::shared::{VOLUME_HOMES, VOLUME_STANDBYS};
@@ -80,9 +80,9 @@ impl Declined {
 
 /// Starts the controllers.
 pub(super) fn start(context: &Arc<Context>, tasks: &mut Supervisor) {
-    context.controllers.spawn(tasks, renewal::Renewals::new(context));
-    context.controllers.spawn(tasks, returning::Confirmations::new(context));
-    context.controllers.spawn(tasks, holder::Copies::new(context));
+    context.controllers.spawn(tasks, "standby renewals", |controller| renewal::Renewals::new(context).run(controller));
+    context.control(tasks, "standby confirmations", returning::run);
+    context.control(tasks, "standby copies", holder::run);
 }
 
 /// Starts answering the calls of other members.
@@ -123,10 +123,6 @@ async fn query<T: Send + 'static>(
     query: impl FnOnce(&Core, service::Ms) -> T + Send + 'static,
 ) -> Result<T, Declined> {
     context.handle.query(query).await.ok_or_else(|| Declined::of("the node is shutting down"))
-}
-
-fn on_changes(context: &Context) -> Wakes {
-    Wakes::default().on(context.handle.version.subscribe()).paced(ROUND, 1)
 }
 
 fn next_pass(has_work: bool) -> Next {

@@ -2,7 +2,7 @@
 
 use super::Registrations;
 use crate::catalog::rows::REGISTRATIONS;
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::controller::{Controller, Next};
 use base::tables::owned_id;
 use catalog::registry::{Change, Registry, Stored};
 use kernel::file::{self, Unsynced};
@@ -84,34 +84,25 @@ impl Store {
 }
 
 /// Stores the changes of the registrations.
-pub(super) struct Upkeep {
-    pub(super) store: Store,
-    pub(super) registrations: Registrations,
-}
-
-impl Controller for Upkeep {
-    const NAME: &'static str = "registrations";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
-
-    fn wakes(&mut self) -> Wakes {
-        Wakes::default().on(self.registrations.0.dirty.subscribe()).batched(Duration::ZERO)
-    }
-
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
-        let Self { store, registrations } = self;
-        let requests = registrations.0.requests.load(Ordering::SeqCst);
-        let changes = registrations.registry().take_changes();
-        let keys: Vec<String> = changes.iter().map(|change| change.key.clone()).collect();
-        let error = store.write(changes).await.err();
-        let is_stored = error.is_none();
-        registrations.0.stored.send_replace((requests, error));
-        if is_stored {
-            return Ok(Next::OnWake);
-        }
-        // The error has a condition of its own.
-        keys.into_iter().for_each(|key| registrations.registry().mark(key));
-        Ok(Next::After(RETRY))
+pub(super) async fn run(mut controller: Controller, store: Store, registrations: Registrations) {
+    controller.on(registrations.0.dirty.subscribe()).batched(Duration::ZERO);
+    loop {
+        controller.next().await;
+        let pass = async {
+            let requests = registrations.0.requests.load(Ordering::SeqCst);
+            let changes = registrations.registry().take_changes();
+            let keys: Vec<String> = changes.iter().map(|change| change.key.clone()).collect();
+            let error = store.write(changes).await.err();
+            let is_stored = error.is_none();
+            registrations.0.stored.send_replace((requests, error));
+            if is_stored {
+                return Ok(Next::OnWake);
+            }
+            // The error has a condition of its own.
+            keys.into_iter().for_each(|key| registrations.registry().mark(key));
+            Ok(Next::After(RETRY))
+        };
+        controller.done(pass.await);
     }
 }
 

@@ -4,7 +4,7 @@
 use super::MeshRegistry;
 use crate::images::hosted::CacheSettings;
 use ::registry::cache::{Cache, Options};
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::controller::{Controller, Next};
 use std::io;
 use std::path::Path;
 use std::time::Duration;
@@ -13,36 +13,29 @@ use std::time::Duration;
 const RETRY_AFTER: Duration = Duration::from_secs(2);
 
 /// Replaces the cache of the request handler whenever its settings change.
-pub(super) struct PullCache {
-    pub(super) registry: MeshRegistry,
-    /// The settings of the last pass, if it has succeeded.
-    pub(super) applied: Option<Option<CacheSettings>>,
-}
-
-impl Controller for PullCache {
-    const NAME: &'static str = "registry cache";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
-
-    fn wakes(&mut self) -> Wakes {
-        let wakes = Wakes::default().on(self.registry.settings.subscribe()).on(self.registry.served.subscribe());
-        wakes.batched(Duration::ZERO)
-    }
-
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
-        let served = self.registry.served.borrow().upgrade();
-        let wanted = self.registry.settings.borrow().as_ref().and_then(|settings| settings.cache.clone());
-        let Some(served) = served.filter(|_| self.applied.as_ref() != Some(&wanted)) else { return Ok(Next::OnWake) };
-        self.applied = None;
-        served.set_cache(None);
-        let folder = self.registry.folder.with_file_name("registry-cache");
-        let own = wanted.clone();
-        let opened = tokio::task::spawn_blocking(move || open(&folder, own)).await?;
-        self.registry.report_error("open its pull-through cache", opened.as_ref().err());
-        let Ok(cache) = opened else { return Ok(Next::After(RETRY_AFTER)) };
-        served.set_cache(cache);
-        self.applied = Some(wanted);
-        Ok(Next::OnWake)
+pub(super) async fn run(mut controller: Controller, registry: MeshRegistry) {
+    // The settings of the last pass, if it has succeeded.
+    let mut applied: Option<Option<CacheSettings>> = None;
+    controller.on(registry.settings.subscribe()).on(registry.served.subscribe());
+    controller.batched(Duration::ZERO);
+    loop {
+        controller.next().await;
+        let pass = async {
+            let served = registry.served.borrow().upgrade();
+            let wanted = registry.settings.borrow().as_ref().and_then(|settings| settings.cache.clone());
+            let Some(served) = served.filter(|_| applied.as_ref() != Some(&wanted)) else { return Ok(Next::OnWake) };
+            applied = None;
+            served.set_cache(None);
+            let folder = registry.folder.with_file_name("registry-cache");
+            let own = wanted.clone();
+            let opened = tokio::task::spawn_blocking(move || open(&folder, own)).await?;
+            registry.report_error("open its pull-through cache", opened.as_ref().err());
+            let Ok(cache) = opened else { return Ok(Next::After(RETRY_AFTER)) };
+            served.set_cache(cache);
+            applied = Some(wanted);
+            Ok(Next::OnWake)
+        };
+        controller.done(pass.await);
     }
 }
 

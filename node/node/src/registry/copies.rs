@@ -7,7 +7,7 @@ use super::content::{self, unheld};
 use super::handle::MeshRegistry;
 use super::placement::{Candidate, Placement};
 use super::protocol::{BATCH_MAX, Keep, Space, WORK_WITHIN};
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::controller::{Controller, Next, RunsOn, Stage, Turn};
 use futures::StreamExt as _;
 use futures::future::join_all;
 use image::repositories::Storage;
@@ -356,69 +356,50 @@ impl MeshRegistry {
 type Roll = Vec<(NodeId, u64, Liveness)>;
 
 /// Restores missing copies.
-pub(super) struct Repair {
-    pub(super) registry: MeshRegistry,
-    /// The members at the last count, and the time of the next one.
-    pub(super) counted: Option<(Roll, Instant)>,
-}
-
-impl Controller for Repair {
-    const NAME: &'static str = "registry copies";
-    const RUNS_ON: RunsOn = RunsOn::FirstMember;
-    const NEEDS: Stage = Stage::Settled;
-    const PASS_WITHIN: Duration = super::LONG_PASS;
-
-    fn wakes(&mut self) -> Wakes {
-        Wakes::default().on(self.registry.settings.subscribe()).batched(TICK)
-    }
-
-    async fn reconcile(&mut self, turn: &Turn) -> Result<Next, Failure> {
-        if !self.registry.is_created() {
-            return Ok(Next::OnWake);
+pub(super) async fn repair(mut controller: Controller, registry: MeshRegistry) {
+    // The members at the last count, and the time of the next one.
+    let mut counted: Option<(Roll, Instant)> = None;
+    controller.runs_on(RunsOn::FirstMember).needs(Stage::Settled).pass_within(super::LONG_PASS);
+    controller.on(registry.settings.subscribe()).batched(TICK);
+    loop {
+        while let Some(turn) = controller.next_in_term().await {
+            let pass = async {
+                if !registry.is_created() {
+                    return Ok(Next::OnWake);
+                }
+                let members = registry.members().await?;
+                let members: Roll = members.iter().map(|member| (member.id, member.epoch, member.liveness)).collect();
+                if counted.as_ref().is_none_or(|(before, due)| *before != members || Instant::now() >= *due) {
+                    let outcome = registry.restore_copies(&turn).await;
+                    registry.report_error(COUNT, outcome.as_ref().err());
+                    let pause = if outcome.unwrap_or(false) { COUNT_EVERY } else { RECOUNT_AFTER };
+                    counted = Some((members, Instant::now() + pause));
+                }
+                Ok(Next::After(TICK))
+            };
+            controller.done(pass.await);
         }
-        let members = self.registry.members().await?;
-        let members: Roll = members.iter().map(|member| (member.id, member.epoch, member.liveness)).collect();
-        if self.counted.as_ref().is_none_or(|(before, due)| *before != members || Instant::now() >= *due) {
-            let outcome = self.registry.restore_copies(turn).await;
-            self.registry.report_error(COUNT, outcome.as_ref().err());
-            let pause = if outcome.unwrap_or(false) { COUNT_EVERY } else { RECOUNT_AFTER };
-            self.counted = Some((members, Instant::now() + pause));
-        }
-        Ok(Next::After(TICK))
-    }
-
-    fn stand_down(&mut self) {
-        self.counted = None;
-        self.registry.report_error(COUNT, None);
+        counted = None;
+        registry.report_error(COUNT, None);
     }
 }
 
 /// Collects this member's garbage.
-pub(super) struct Garbage {
-    pub(super) registry: MeshRegistry,
-    /// False until the first interval begins.
-    pub(super) is_due: bool,
-}
-
-impl Controller for Garbage {
-    const NAME: &'static str = "registry garbage";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
-    const PASS_WITHIN: Duration = super::LONG_PASS;
-
-    fn wakes(&mut self) -> Wakes {
-        Wakes::default().on(self.registry.settings.subscribe())
-    }
-
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
-        if self.is_due {
-            let outcome = self.registry.collect().await;
-            self.registry.report_error("collect garbage", outcome.as_ref().err());
+pub(super) async fn collect_garbage(mut controller: Controller, registry: MeshRegistry) {
+    // False until the first interval begins.
+    let mut is_due = false;
+    controller.pass_within(super::LONG_PASS);
+    controller.on(registry.settings.subscribe());
+    loop {
+        controller.next().await;
+        if is_due {
+            let outcome = registry.collect().await;
+            registry.report_error("collect garbage", outcome.as_ref().err());
             // A cause that lasts is reported again by the next copy.
-            self.registry.report_error(content::COPY, None);
+            registry.report_error(content::COPY, None);
         }
-        self.is_due = self.registry.is_created();
-        Ok(if self.is_due { Next::After(COLLECT_EVERY) } else { Next::OnWake })
+        is_due = registry.is_created();
+        controller.done(Ok(if is_due { Next::After(COLLECT_EVERY) } else { Next::OnWake }));
     }
 }
 

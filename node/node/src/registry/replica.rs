@@ -6,7 +6,7 @@
 use super::content;
 use super::handle::MeshRegistry;
 use crate::images::hosted::{self, ENTRIES, Entry, SETTINGS};
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::controller::{Controller, Failure, Next};
 use base::tables::{Feed, Update};
 use image::repositories::Storage;
 use kernel::sync::locked;
@@ -160,20 +160,15 @@ impl MeshRegistry {
 }
 
 /// Follows the settings. A pass of [`Rows`] can take too long for that.
-pub(super) struct LoadSettings(pub(super) MeshRegistry);
-
-impl Controller for LoadSettings {
-    const NAME: &'static str = "registry settings";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
-
-    fn wakes(&mut self) -> Wakes {
-        Wakes::default().on_record(&self.0.mesh, &SETTINGS).batched(Duration::ZERO)
-    }
-
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
-        self.0.load_settings().await?;
-        Ok(Next::OnWake)
+pub(super) async fn follow_settings(mut controller: Controller, registry: MeshRegistry) {
+    controller.on_record(&registry.mesh, &SETTINGS).batched(Duration::ZERO);
+    loop {
+        controller.next().await;
+        let pass = async {
+            registry.load_settings().await?;
+            Ok(Next::OnWake)
+        };
+        controller.done(pass.await);
     }
 }
 
@@ -194,20 +189,19 @@ impl Rows {
         let (feed, signal) = Feed::open(&registry.mesh, Table::REGISTRY).await?;
         Ok(Self { registry, feed, signal, has_listed: false, failed: BTreeMap::new(), retry_at: Instant::now() })
     }
-}
 
-impl Controller for Rows {
-    const NAME: &'static str = "registry rows";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
-    const PASS_WITHIN: Duration = super::LONG_PASS;
-
-    fn wakes(&mut self) -> Wakes {
-        let wakes = Wakes::default().on(self.signal.clone()).on(self.registry.has_outdated.subscribe());
-        wakes.on(self.registry.settings.subscribe()).batched(Duration::ZERO)
+    /// Runs the passes, and never returns.
+    pub(super) async fn run(mut self, mut controller: Controller) {
+        controller.pass_within(super::LONG_PASS);
+        controller.on(self.signal.clone()).on(self.registry.has_outdated.subscribe());
+        controller.on(self.registry.settings.subscribe()).batched(Duration::ZERO);
+        loop {
+            controller.next().await;
+            controller.done(self.pass().await);
+        }
     }
 
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+    async fn pass(&mut self) -> Result<Next, Failure> {
         let registry = &self.registry;
         if !registry.is_created() {
             return Ok(Next::OnWake);

@@ -18,7 +18,7 @@ impl Node {
         let config =
             Config { dir: folder.path().to_owned(), name: name.to_owned(), listen, intent, ..Config::default() };
         let secrets = Secrets::start(&Mesh::start(config).await.unwrap(), folder.path()).await.unwrap();
-        tokio::spawn(base::controller::Controllers::default().drive(secrets.key_fetcher()));
+        tokio::spawn(super::fetch_keys(base::controller::Controllers::default().add("keys"), secrets.clone()));
         Self { secrets, folder }
     }
 

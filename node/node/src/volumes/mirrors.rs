@@ -6,7 +6,7 @@
 use super::{BETWEEN_BYTES, DropMirror, InstallMirror, Mirrors, VolumeError, Volumes, link, take_local, with_thread};
 use crate::error::HostError;
 use crate::host::traits::{MirrorId, MirrorJob, MirrorPass, MirrorSeen};
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::controller::{Controller, Next};
 use serve::Stream;
 use serve::limiter::Party;
 use service::{Ms, NodeId};
@@ -109,24 +109,16 @@ impl Volumes {
 }
 
 /// Deletes dropped mirrors, and those of unfinished moves and copies.
-pub(super) struct Sweeper(pub(super) Volumes);
-
-impl Controller for Sweeper {
-    const NAME: &'static str = "mirror sweeper";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
-    const PASS_WITHIN: Duration = SWEEP_EVERY;
-
-    fn wakes(&mut self) -> Wakes {
-        Wakes::default().on(self.0.dropped.subscribe())
-    }
-
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
-        let engine = Arc::clone(&self.0.engine);
+pub(super) async fn remove_abandoned(mut controller: Controller, volumes: Volumes) {
+    controller.pass_within(SWEEP_EVERY);
+    controller.on(volumes.dropped.subscribe());
+    loop {
+        controller.next().await;
+        let engine = Arc::clone(&volumes.engine);
         // The files of a project may be the cause, so the pass does not fail.
         if let Err(error) = crate::blocking(move || engine.sweep_mirrors()).await {
             tracing::warn!("failed to remove abandoned mirrors of volumes: {error}");
         }
-        Ok(Next::Within(SWEEP_EVERY))
+        controller.done(Ok(Next::Within(SWEEP_EVERY)));
     }
 }

@@ -5,7 +5,7 @@ use crate::host::traits::{DataLoss, Integrity};
 use crate::journal::{self, Subject};
 use crate::volumes::homes::{gone_to, integrity, is_older};
 use crate::volumes::moves::Context;
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn};
+use base::controller::{Controller, Failure, Next};
 use container::{Mount, MountKind};
 use scheduler::core::Core;
 use scheduler::home;
@@ -31,16 +31,11 @@ struct Used {
 }
 
 /// Keeps `missing_volumes` in this node's facts up to date.
-pub(super) struct Checker(pub(super) Context);
-
-impl Controller for Checker {
-    const NAME: &'static str = "volume checker";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
-    const RETRY_MAX: Duration = CHECK_EVERY;
-
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
-        check(&self.0).await.map(|()| Next::After(CHECK_EVERY))
+pub(super) async fn run(mut controller: Controller, context: Context) {
+    controller.retry_max(CHECK_EVERY);
+    loop {
+        controller.next().await;
+        controller.done(check(&context).await.map(|()| Next::After(CHECK_EVERY)));
     }
 }
 

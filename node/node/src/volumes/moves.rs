@@ -17,7 +17,7 @@ use crate::cluster::policy;
 use crate::journal::{self, Subject};
 use crate::startup::Startup;
 use crate::{Clock, Handle, blocking};
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::controller::{Controller, Next, Stage};
 use base::tables::shared::{NODE_POLICIES, VOLUME_HOMES};
 use p2p::membership::Liveness;
 use scheduler::core::Core;
@@ -69,43 +69,36 @@ pub(super) fn copy_id(volume: &str, source: &NodeId) -> String {
 
 /// Starts moving volumes, and cleaning up after cancelled moves.
 pub(super) fn start(node: &mut Startup, context: Context) {
-    node.control(ArrivalSweeper { context: context.clone(), found: BTreeSet::new() });
-    node.control(Mover { context, moves: Moves::default(), last_change: None, is_clean: false });
+    node.control("arrival sweeper", |controller| sweep_arrivals(controller, context.clone()));
+    node.control("volume mover", |controller| move_volumes(controller, context));
 }
 
 /// Carries out the requests to move volumes off this node.
-struct Mover {
-    context: Context,
-    moves: Moves,
-    /// The requests of the last pass, and the time since which they have been so.
-    last_change: Option<(Moving, Instant)>,
-    /// True if no volume is held for a move. An earlier process may have left some.
-    is_clean: bool,
-}
-
-impl Controller for Mover {
-    const NAME: &'static str = "volume mover";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
+async fn move_volumes(mut controller: Controller, context: Context) {
+    let mut moves = Moves::default();
+    // The requests of the last pass, and the time since which they have been so.
+    let mut last_change: Option<(Moving, Instant)> = None;
+    // True if no volume is held for a move. An earlier process may have left some.
+    let mut is_clean = false;
     // A move may have been cancelled or finished while this node was down.
-    const NEEDS: Stage = Stage::Settled;
-
-    fn wakes(&mut self) -> Wakes {
-        let homes = Wakes::default().on_record(&self.context.volumes.mesh, &VOLUME_HOMES);
-        // The replicas are stopped during the last steps of a move.
-        homes.on(self.moves.transfers.ended.subscribe()).batched(Duration::ZERO)
-    }
-
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
-        let context = &self.context;
-        let moving = leaving(VOLUME_HOMES.values(&context.volumes.mesh).await?, &context.me);
-        discard_given_up(context, &moving);
-        self.moves.advance_all(context, &moving).await;
-        let is_settled = (self.is_clean && moving.is_empty()) || settle(context, &moving).await;
-        self.is_clean = is_settled && moving.is_empty();
-        self.last_change.take_if(|(before, _)| *before != moving);
-        let (_, changed) = self.last_change.get_or_insert_with(|| (moving, Instant::now()));
-        let pause = if is_settled { (changed.elapsed() / 20).clamp(POLL_MIN, POLL_MAX) } else { AGAIN_AFTER };
-        Ok(if self.is_clean { Next::OnWake } else { Next::Within(pause) })
+    controller.needs(Stage::Settled);
+    controller.on_record(&context.volumes.mesh, &VOLUME_HOMES);
+    // The replicas are stopped during the last steps of a move.
+    controller.on(moves.transfers.ended.subscribe()).batched(Duration::ZERO);
+    loop {
+        controller.next().await;
+        let pass = async {
+            let moving = leaving(VOLUME_HOMES.values(&context.volumes.mesh).await?, &context.me);
+            discard_given_up(&context, &moving);
+            moves.advance_all(&context, &moving).await;
+            let is_settled = (is_clean && moving.is_empty()) || settle(&context, &moving).await;
+            is_clean = is_settled && moving.is_empty();
+            last_change.take_if(|(before, _)| *before != moving);
+            let (_, changed) = last_change.get_or_insert_with(|| (moving, Instant::now()));
+            let pause = if is_settled { (changed.elapsed() / 20).clamp(POLL_MIN, POLL_MAX) } else { AGAIN_AFTER };
+            Ok(if is_clean { Next::OnWake } else { Next::Within(pause) })
+        };
+        controller.done(pass.await);
     }
 }
 
@@ -129,30 +122,26 @@ fn discard_given_up(context: &Context, moving: &Moving) {
 
 /// Renames the volumes that cancelled moves have left on this node. A source that has died asks for
 /// no deletion.
-struct ArrivalSweeper {
-    context: Context,
-    /// Two passes must find a volume, because it can arrive before the record of its move.
-    found: BTreeSet<String>,
-}
-
-impl Controller for ArrivalSweeper {
-    const NAME: &'static str = "arrival sweeper";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
-
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
-        let Volumes { mesh, engine, .. } = &self.context.volumes;
-        let before = std::mem::take(&mut self.found);
-        let foreign = self.context.handle.query(|core, _| core.foreign_volumes()).await.unwrap_or_default();
-        let host = Arc::clone(engine);
-        let is_local = move |volume: &String| !volume.starts_with('/') && host.has_volume(volume).unwrap_or(false);
-        self.found = crate::spawn_blocking(move || BTreeSet::from_iter(foreign.into_iter().filter(is_local))).await?;
-        for volume in &self.found & &before {
-            if let Err(error) = set_arrival_aside(mesh, engine, &volume, &volume).await {
-                tracing::warn!("failed to rename the unused copy of volume {volume}: {error}");
+async fn sweep_arrivals(mut controller: Controller, context: Context) {
+    // Two passes must find a volume, because it can arrive before the record of its move.
+    let mut found: BTreeSet<String> = BTreeSet::new();
+    loop {
+        controller.next().await;
+        let pass = async {
+            let Volumes { mesh, engine, .. } = &context.volumes;
+            let before = std::mem::take(&mut found);
+            let foreign = context.handle.query(|core, _| core.foreign_volumes()).await.unwrap_or_default();
+            let host = Arc::clone(engine);
+            let is_local = move |volume: &String| !volume.starts_with('/') && host.has_volume(volume).unwrap_or(false);
+            found = crate::spawn_blocking(move || BTreeSet::from_iter(foreign.into_iter().filter(is_local))).await?;
+            for volume in &found & &before {
+                if let Err(error) = set_arrival_aside(mesh, engine, &volume, &volume).await {
+                    tracing::warn!("failed to rename the unused copy of volume {volume}: {error}");
+                }
             }
-        }
-        Ok(Next::After(SWEEP_EVERY))
+            Ok(Next::After(SWEEP_EVERY))
+        };
+        controller.done(pass.await);
     }
 }
 

@@ -3,7 +3,7 @@
 use super::copies::{Changes, ReadRows, RowCopy, fingerprint_of, key_fingerprint};
 use crate::startup::Startup;
 use crate::worker_calls;
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn};
+use base::controller::{Controller, Next};
 use base::peers::CallError;
 use p2p::Mesh;
 use p2p::table::{Key, Table};
@@ -18,26 +18,24 @@ const FIRST_WITHIN: Duration = Duration::from_secs(3);
 /// Starts the controller, and waits a moment for its first success.
 pub(super) async fn start(node: &mut Startup) {
     let (current, mut is_current) = watch::channel(false);
-    node.controllers.spawn(&mut node.tasks, Copies { mesh: node.mesh.clone(), current });
+    node.controllers
+        .spawn(&mut node.tasks, "worker copies", |controller| keep_copies(controller, node.mesh.clone(), current));
     let _ = tokio::time::timeout(FIRST_WITHIN, is_current.wait_for(|is_current| *is_current)).await;
 }
 
-struct Copies {
-    mesh: Mesh,
-    /// True if no copy is missing. The member then holds its answer back until something changes.
-    current: watch::Sender<bool>,
-}
-
-impl Controller for Copies {
-    const NAME: &'static str = "worker copies";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
-    const RETRY_MAX: Duration = Duration::from_millis(250);
-
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
-        let waits = *self.current.borrow();
-        self.current.send_replace(update(&self.mesh, waits).await?);
-        Ok(Next::After(Duration::ZERO))
+///
+/// `current` is true if no copy is missing. The member then holds its answer back until
+/// something changes.
+async fn keep_copies(mut controller: Controller, mesh: Mesh, current: watch::Sender<bool>) {
+    controller.retry_max(Duration::from_millis(250));
+    loop {
+        controller.next().await;
+        let pass = async {
+            let waits = *current.borrow();
+            current.send_replace(update(&mesh, waits).await?);
+            Ok(Next::After(Duration::ZERO))
+        };
+        controller.done(pass.await);
     }
 }
 

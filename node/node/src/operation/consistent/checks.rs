@@ -5,7 +5,7 @@ use crate::operation::{Context, Principal};
 use ::catalog::{Catalog, Status};
 use ::locks::{Command, SessionConfig, SessionId, State};
 use access::ProjectRole;
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn};
+use base::controller::{Controller, Next};
 use client::Problem;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -73,33 +73,21 @@ impl Judge {
     }
 }
 
-/// Returns the controller that ends the sessions whose checks fail, on the leader of the group.
-pub(in crate::operation) fn session_checker(context: Arc<Context>) -> impl Controller {
-    Checker { context, judge: Judge::default() }
-}
-
-struct Checker {
-    context: Arc<Context>,
-    judge: Judge,
-}
-
-impl Controller for Checker {
-    const NAME: &'static str = "sessions";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
-
-    async fn event(&mut self) {
-        self.context.locks.until_leader().await;
-    }
-
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
-        if !self.context.locks.is_leader() {
-            self.judge = Judge::default();
-            return Ok(Next::OnWake);
-        }
-        // A failure is repeated in the next pass, and the group reports its own problems.
-        let _ = end_failed(&self.context, &mut self.judge).await;
-        Ok(Next::After(LOOK_EVERY))
+/// Ends the sessions whose checks fail, on the leader of the group.
+pub(in crate::operation) async fn check_sessions(mut controller: Controller, context: Arc<Context>) {
+    let mut judge = Judge::default();
+    loop {
+        controller.next_or(context.locks.until_leader()).await;
+        let pass = async {
+            if !context.locks.is_leader() {
+                judge = Judge::default();
+                return Ok(Next::OnWake);
+            }
+            // A failure is repeated in the next pass, and the group reports its own problems.
+            let _ = end_failed(&context, &mut judge).await;
+            Ok(Next::After(LOOK_EVERY))
+        };
+        controller.done(pass.await);
     }
 }
 

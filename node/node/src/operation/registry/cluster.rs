@@ -6,7 +6,7 @@ use crate::operation::context::{Call, Context, Operation as _};
 use crate::registry::{MeshRegistry, server};
 use ::registry::{Accounts as _, Change, Cluster, Event, InUse, ProjectLock, Pusher, Registry};
 use access::registry::EventKind;
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn};
+use base::controller::{Controller, Next, RunsOn, Stage};
 use client::{Problem, request};
 use futures::future::BoxFuture;
 use oci::Digest;
@@ -150,23 +150,17 @@ pub(in crate::operation) fn start(context: &Arc<Context>, tasks: &mut Supervisor
     });
     let own = Arc::clone(context);
     tasks.spawn("registry upkeep", async move { opened(&own).await.maintain().await });
-    context.controllers.spawn(tasks, Retention(Arc::clone(context)));
+    context.control(tasks, "registry retention", assign_retention);
 }
 
 /// Lets one member's request handler run the scheduled retention, which keeps its own times.
-struct Retention(Arc<Context>);
-
-impl Controller for Retention {
-    const NAME: &'static str = "registry retention";
-    const RUNS_ON: RunsOn = RunsOn::FirstMember;
-    const NEEDS: Stage = Stage::Current;
-
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
-        self.0.state.runs_retention.store(true, Ordering::Relaxed);
-        Ok(Next::OnWake)
-    }
-
-    fn stand_down(&mut self) {
-        self.0.state.runs_retention.store(false, Ordering::Relaxed);
+async fn assign_retention(mut controller: Controller, context: Arc<Context>) {
+    controller.runs_on(RunsOn::FirstMember).needs(Stage::Current);
+    loop {
+        while controller.next_in_term().await.is_some() {
+            context.state.runs_retention.store(true, Ordering::Relaxed);
+            controller.done(Ok(Next::OnWake));
+        }
+        context.state.runs_retention.store(false, Ordering::Relaxed);
     }
 }

@@ -3,7 +3,7 @@
 use super::view::lookup;
 use super::{Change, commit};
 use crate::operation::context::{Call, Context, Operation};
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::controller::{Controller, Next};
 use client::view::{NodeStats, ServiceView};
 use client::{Problem, request};
 use routes::route::Kind;
@@ -53,37 +53,23 @@ pub(super) fn warning(before: &ServiceRow, row: &ServiceRow) -> Option<String> {
 
 /// Passes the counters of all proxies to the scheduler, while this node is the steward of a service
 /// with canaries. In a mesh without canaries, it only looks at the services that change.
-pub(in crate::operation) struct Canaries {
-    context: Arc<Context>,
-    trials: Trials,
-}
-
-impl Canaries {
-    pub(in crate::operation) fn new(context: Arc<Context>) -> Self {
-        Self { context, trials: Trials::default() }
-    }
-}
-
-impl Controller for Canaries {
-    const NAME: &'static str = "canaries";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
-    const RETRY_MAX: Duration = READ_EVERY;
-
-    fn wakes(&mut self) -> Wakes {
-        Wakes::default().on(self.context.handle.version.subscribe()).batched(READ_EVERY)
-    }
-
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
-        let context = &self.context;
-        let mut trials = std::mem::take(&mut self.trials);
-        let (own, trials) = context.query(move |core, _| (trials.update(core), trials)).await?;
-        self.trials = trials;
-        if !own.is_empty() {
-            let all = (request::ProxyStats { node: None }).run(context, &Call::of_controller(Self::NAME)).await?;
-            context.handle.event(Event::ProxiesRead(own, http_readings(context, all))).await;
-        }
-        Ok(if self.trials.services.is_empty() { Next::OnWake } else { Next::After(READ_EVERY) })
+pub(in crate::operation) async fn watch_canaries(mut controller: Controller, context: Arc<Context>) {
+    let mut known = Trials::default();
+    controller.retry_max(READ_EVERY);
+    controller.on(context.handle.version.subscribe()).batched(READ_EVERY);
+    loop {
+        controller.next().await;
+        let pass = async {
+            let mut trials = std::mem::take(&mut known);
+            let (own, trials) = context.query(move |core, _| (trials.update(core), trials)).await?;
+            known = trials;
+            if !own.is_empty() {
+                let all = (request::ProxyStats { node: None }).run(&context, &Call::of_controller("canaries")).await?;
+                context.handle.event(Event::ProxiesRead(own, http_readings(&context, all))).await;
+            }
+            Ok(if known.services.is_empty() { Next::OnWake } else { Next::After(READ_EVERY) })
+        };
+        controller.done(pass.await);
     }
 }
 

@@ -10,7 +10,7 @@ use super::{apply, is_in, merge, record, release, repetition, rotation, services
 use crate::operation::context::{Call, Context, Operation};
 use crate::operation::services::ServiceWrite as _;
 use crate::operation::{quotas, secrets};
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::controller::{Controller, Next};
 use base::tables::shared::STACKS;
 use base::tables::{Feed, Table, Update};
 use client::request::{QuotaRemove, ServiceRemove, ServiceRollback};
@@ -43,61 +43,39 @@ const MESSAGE_CHARS_MAX: usize = 1_000;
 const NO_MAJORITY: &str = "this side of the mesh has no majority, and another side may have continued the release";
 
 /// Continues the running releases of all stacks.
-pub(in crate::operation) struct Releases {
-    context: Arc<Context>,
-    stacks: Feed,
-    conflicts: Feed,
-    /// The stacks that need another round.
-    due: BTreeSet<String>,
-    /// The stacks whose round is in `rounds`.
-    running: BTreeSet<String>,
-    rounds: JoinSet<(String, bool)>,
-    slots: Limiter,
-}
-
-impl Releases {
-    pub(in crate::operation) fn new(context: Arc<Context>) -> Self {
-        Self {
-            stacks: Feed::new(&context.mesh, Table::STACK),
-            conflicts: Feed::new(&context.mesh, Table::CONFLICT),
-            due: BTreeSet::new(),
-            running: BTreeSet::new(),
-            rounds: JoinSet::new(),
-            slots: Limiter::new(ROUNDS_MAX, 1).with_share_max(1),
-            context,
-        }
-    }
-}
-
-impl Controller for Releases {
-    const NAME: &'static str = "releases";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
-
-    fn wakes(&mut self) -> Wakes {
-        Wakes::default().on_record(&self.context.mesh, &STACKS).on_table(&self.context.mesh, Table::CONFLICT)
-    }
-
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
-        let Self { context, stacks, conflicts, due, running, rounds, slots } = self;
-        for update in stacks.take().await? {
-            let (Update::Written(Row { key, .. }) | Update::Removed(key)) = update;
-            due.extend(STACKS.id(&key).map(str::to_owned));
-        }
-        for update in conflicts.take().await? {
-            if let Update::Written(row) = update {
-                due.extend(merge::stack_of(&row));
+pub(in crate::operation) async fn run(mut controller: Controller, context: Arc<Context>) {
+    let mut stacks = Feed::new(&context.mesh, Table::STACK);
+    let mut conflicts = Feed::new(&context.mesh, Table::CONFLICT);
+    // The stacks that need another round.
+    let mut due: BTreeSet<String> = BTreeSet::new();
+    // The stacks whose round is in `rounds`.
+    let mut running: BTreeSet<String> = BTreeSet::new();
+    let mut rounds: JoinSet<(String, bool)> = JoinSet::new();
+    let slots = Limiter::new(ROUNDS_MAX, 1).with_share_max(1);
+    controller.on_record(&context.mesh, &STACKS).on_table(&context.mesh, Table::CONFLICT);
+    loop {
+        controller.next().await;
+        let pass = async {
+            for update in stacks.take().await? {
+                let (Update::Written(Row { key, .. }) | Update::Removed(key)) = update;
+                due.extend(STACKS.id(&key).map(str::to_owned));
             }
-        }
-        while let Some(ended) = rounds.try_join_next() {
-            let (stack, is_active) = ended.expect("a round does not panic");
-            running.remove(&stack);
-            due.extend(is_active.then_some(stack));
-        }
-        for stack in due.extract_if(.., |stack| running.insert(stack.clone())) {
-            rounds.spawn(round_in_turn(Arc::clone(context), slots.clone(), stack).in_current_span());
-        }
-        Ok(if running.is_empty() { Next::OnWake } else { Next::After(ROUND_EVERY) })
+            for update in conflicts.take().await? {
+                if let Update::Written(row) = update {
+                    due.extend(merge::stack_of(&row));
+                }
+            }
+            while let Some(ended) = rounds.try_join_next() {
+                let (stack, is_active) = ended.expect("a round does not panic");
+                running.remove(&stack);
+                due.extend(is_active.then_some(stack));
+            }
+            for stack in due.extract_if(.., |stack| running.insert(stack.clone())) {
+                rounds.spawn(round_in_turn(Arc::clone(&context), slots.clone(), stack).in_current_span());
+            }
+            Ok(if running.is_empty() { Next::OnWake } else { Next::After(ROUND_EVERY) })
+        };
+        controller.done(pass.await);
     }
 }
 

@@ -3,7 +3,7 @@
 
 use super::rotation;
 use crate::operation::context::{Call, Context};
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::controller::{Controller, Next, RunsOn, Stage};
 use client::Problem;
 use p2p::table::{Row, Table};
 use scheduler::core::Core;
@@ -21,48 +21,36 @@ const REPETITIONS_MAX: usize = 3;
 const REPEAT_EVERY: Duration = Duration::from_secs(3);
 
 /// Runs [`repeat_rotation`] for each record of a secret or config that has lost a conflict.
-pub(in crate::operation) struct LostRecords {
-    context: Arc<Context>,
-    /// The number of attempts so far, by the id of the conflict.
-    attempts: BTreeMap<String, usize>,
-}
-
-impl LostRecords {
-    pub(in crate::operation) fn new(context: Arc<Context>) -> Self {
-        Self { context, attempts: BTreeMap::new() }
-    }
-}
-
-impl Controller for LostRecords {
-    const NAME: &'static str = "rotations";
-    const RUNS_ON: RunsOn = RunsOn::FirstMember;
-    const NEEDS: Stage = Stage::Current;
+pub(in crate::operation) async fn run(mut controller: Controller, context: Arc<Context>) {
+    // The number of attempts so far, by the id of the conflict.
+    let mut attempts: BTreeMap<String, usize> = BTreeMap::new();
+    controller.runs_on(RunsOn::FirstMember).needs(Stage::Current);
     // A rotation waits for each stack that a command is changing.
-    const PASS_WITHIN: Duration = Duration::from_secs(3_600);
-
-    fn wakes(&mut self) -> Wakes {
-        Wakes::default().on_table(&self.context.mesh, Table::CONFLICT)
-    }
-
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
-        let mut conflicts = self.context.mesh.conflicts().await?;
-        conflicts.retain(|conflict| matches!(conflict.key.table, Table::SECRET | Table::CONFIG));
-        self.attempts.retain(|id, _| conflicts.iter().any(|conflict| conflict.id == *id));
-        conflicts.retain(|conflict| self.attempts.get(&conflict.id) != Some(&REPETITIONS_MAX));
-        if conflicts.is_empty() {
-            return Ok(Next::OnWake);
-        }
-        let has_all_rows = |core: &Core, now| core.majority(now) == Majority::Present && !core.has_open_conflicts();
-        if self.context.query(has_all_rows).await? {
-            for conflict in conflicts {
-                let repeated = Box::pin(repeat_rotation(&self.context, &conflict.lost)).await;
-                if let Some(warnings) = repeated.unwrap_or_else(|problem| Some(vec![problem.detail])) {
-                    warnings.iter().for_each(|warning| warn!(key = %conflict.key, "{warning}"));
-                    *self.attempts.entry(conflict.id).or_default() += 1;
+    controller.pass_within(Duration::from_secs(3_600));
+    controller.on_table(&context.mesh, Table::CONFLICT);
+    loop {
+        controller.next().await;
+        let pass = async {
+            let mut conflicts = context.mesh.conflicts().await?;
+            conflicts.retain(|conflict| matches!(conflict.key.table, Table::SECRET | Table::CONFIG));
+            attempts.retain(|id, _| conflicts.iter().any(|conflict| conflict.id == *id));
+            conflicts.retain(|conflict| attempts.get(&conflict.id) != Some(&REPETITIONS_MAX));
+            if conflicts.is_empty() {
+                return Ok(Next::OnWake);
+            }
+            let has_all_rows = |core: &Core, now| core.majority(now) == Majority::Present && !core.has_open_conflicts();
+            if context.query(has_all_rows).await? {
+                for conflict in conflicts {
+                    let repeated = Box::pin(repeat_rotation(&context, &conflict.lost)).await;
+                    if let Some(warnings) = repeated.unwrap_or_else(|problem| Some(vec![problem.detail])) {
+                        warnings.iter().for_each(|warning| warn!(key = %conflict.key, "{warning}"));
+                        *attempts.entry(conflict.id).or_default() += 1;
+                    }
                 }
             }
-        }
-        Ok(Next::After(REPEAT_EVERY))
+            Ok(Next::After(REPEAT_EVERY))
+        };
+        controller.done(pass.await);
     }
 }
 

@@ -6,7 +6,7 @@
 
 use super::store::PIECES;
 use crate::operation::context::Context;
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::controller::{Controller, Next, RunsOn, Stage};
 use base::tables::shared::{SERVICES, STACKS};
 use client::Problem;
 use p2p::table::Key;
@@ -21,64 +21,45 @@ const SWEEP_EVERY: Duration = Duration::from_secs(600);
 
 /// Deletes this node's unused keys for secrets. Each pass ages them by [`SWEEP_EVERY`], so neither
 /// a failure nor a change of the stage may start one early.
-pub(in crate::operation) struct UnusedKeys(pub(in crate::operation) Arc<Context>);
-
-impl Controller for UnusedKeys {
-    const NAME: &'static str = "unused keys";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
-
-    fn wakes(&mut self) -> Wakes {
-        Wakes::default().first_after(SWEEP_EVERY)
-    }
-
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
-        if is_whole(&self.0).await?
-            && let Err(error) = self.0.worker.secrets().sweep_keys(SWEEP_EVERY).await
-        {
-            warn!("failed to delete the unused keys for secrets: {error}");
-        }
-        Ok(Next::After(SWEEP_EVERY))
+pub(in crate::operation) async fn delete_keys(mut controller: Controller, context: Arc<Context>) {
+    controller.first_after(SWEEP_EVERY);
+    loop {
+        controller.next().await;
+        let pass = async {
+            if is_whole(&context).await?
+                && let Err(error) = context.worker.secrets().sweep_keys(SWEEP_EVERY).await
+            {
+                warn!("failed to delete the unused keys for secrets: {error}");
+            }
+            Ok(Next::After(SWEEP_EVERY))
+        };
+        controller.done(pass.await);
     }
 }
 
 /// Deletes the unused rows.
-pub(in crate::operation) struct UnusedRows {
-    context: Arc<Context>,
-    /// The result of the last sweep.
-    found: BTreeSet<Key>,
-}
-
-impl UnusedRows {
-    pub(in crate::operation) fn new(context: Arc<Context>) -> Self {
-        Self { context, found: BTreeSet::new() }
-    }
-}
-
-impl Controller for UnusedRows {
-    const NAME: &'static str = "unused rows";
-    const RUNS_ON: RunsOn = RunsOn::FirstMember;
-    const NEEDS: Stage = Stage::Current;
-
-    fn wakes(&mut self) -> Wakes {
-        Wakes::default().first_after(SWEEP_EVERY)
-    }
-
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
-        let earlier = std::mem::take(&mut self.found);
-        if is_whole(&self.context).await? {
-            crate::worker_addresses::sweep(&self.context.mesh).await?;
-            match sweep(&self.context, &earlier).await {
-                Ok(unused) => self.found = unused,
-                // An unreadable row has its own condition.
-                Err(problem) => debug!(%problem, "failed to find the unused versions of secrets"),
-            }
+pub(in crate::operation) async fn delete_rows(mut controller: Controller, context: Arc<Context>) {
+    // The result of the last sweep.
+    let mut found: BTreeSet<Key> = BTreeSet::new();
+    controller.runs_on(RunsOn::FirstMember).needs(Stage::Current);
+    controller.first_after(SWEEP_EVERY);
+    loop {
+        while controller.next_in_term().await.is_some() {
+            let pass = async {
+                let earlier = std::mem::take(&mut found);
+                if is_whole(&context).await? {
+                    crate::worker_addresses::sweep(&context.mesh).await?;
+                    match sweep(&context, &earlier).await {
+                        Ok(unused) => found = unused,
+                        // An unreadable row has its own condition.
+                        Err(problem) => debug!(%problem, "failed to find the unused versions of secrets"),
+                    }
+                }
+                Ok(Next::After(SWEEP_EVERY))
+            };
+            controller.done(pass.await);
         }
-        Ok(Next::After(SWEEP_EVERY))
-    }
-
-    fn stand_down(&mut self) {
-        self.found.clear();
+        found.clear();
     }
 }
 

@@ -5,13 +5,13 @@
 //! deleted last, after the loss is recorded, and the replica does not start before that.
 
 use super::ledger::Ledger;
-use super::{Declined, me, mirror_id, next_pass, on_changes, publish, query, replace_home, row_id, stored_row};
+use super::{Declined, ROUND, me, mirror_id, next_pass, publish, query, replace_home, row_id, stored_row};
 use crate::error::brief;
 use crate::journal::{self, Subject};
 use crate::operation::installations::Installations;
 use crate::operation::{Call, Context, losses};
 use crate::volumes::homes::set_arrival_aside;
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::controller::{Controller, Stage};
 use base::tables::shared::VOLUME_STANDBYS;
 use p2p::mesh::Actor;
 use scheduler::core::Core;
@@ -118,59 +118,46 @@ fn work(core: &Core, now: Ms) -> Work {
 }
 
 /// Looks after this node's copies. A failed step holds up only its own copy.
-pub(super) struct Copies {
-    context: Arc<Context>,
-    /// The time of each recent failure, by the key of the copy.
-    failed: BTreeMap<String, Instant>,
-}
-
-impl Copies {
-    pub(super) fn new(context: &Arc<Context>) -> Self {
-        Self { context: Arc::clone(context), failed: BTreeMap::new() }
-    }
-}
-
-impl Controller for Copies {
-    const NAME: &'static str = "standby copies";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    /// A starting node may lack the later copies, which show that a promotion has ended.
-    const NEEDS: Stage = Stage::Settled;
-
-    fn wakes(&mut self) -> Wakes {
-        on_changes(&self.context)
-    }
-
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
-        let Self { context, failed } = self;
-        let context = &**context;
-        let mut turn = context.state.standbys.lock().await;
-        let Work { unfinished, copies, obsolete, has_rows } = query(context, work).await?;
-        turn.prune(|id| unfinished.iter().any(|each| mirror_id(&each.row) == *id));
-        failed.retain(|_, since| since.elapsed() < RETRY);
-        let mut results = Vec::new();
-        for (row, due) in copies {
-            if !failed.contains_key(&row.key()) {
-                results.push((row.key(), promote_if_due(context, row, due).await));
+pub(super) async fn run(mut controller: Controller, context: Arc<Context>) {
+    // The time of each recent failure, by the key of the copy.
+    let mut failed: BTreeMap<String, Instant> = BTreeMap::new();
+    // A starting node may lack the later copies, which show that a promotion has ended.
+    controller.needs(Stage::Settled);
+    controller.on(context.handle.version.subscribe()).paced(ROUND, 1);
+    loop {
+        controller.next().await;
+        let pass = async {
+            let context = &*context;
+            let mut turn = context.state.standbys.lock().await;
+            let Work { unfinished, copies, obsolete, has_rows } = query(context, work).await?;
+            turn.prune(|id| unfinished.iter().any(|each| mirror_id(&each.row) == *id));
+            failed.retain(|_, since| since.elapsed() < RETRY);
+            let mut results = Vec::new();
+            for (row, due) in copies {
+                if !failed.contains_key(&row.key()) {
+                    results.push((row.key(), promote_if_due(context, row, due).await));
+                }
             }
-        }
-        for promotion in unfinished {
-            if !failed.contains_key(&promotion.row.key()) {
-                results.push((promotion.row.key(), finish(context, &mut turn, promotion).await.map(drop)));
+            for promotion in unfinished {
+                if !failed.contains_key(&promotion.row.key()) {
+                    results.push((promotion.row.key(), finish(context, &mut turn, promotion).await.map(drop)));
+                }
             }
-        }
-        for row in obsolete {
-            if !failed.contains_key(&row.key()) && !turn.contains(&mirror_id(&row)) {
-                results.push((row.key(), remove(context, &row).await));
+            for row in obsolete {
+                if !failed.contains_key(&row.key()) && !turn.contains(&mirror_id(&row)) {
+                    results.push((row.key(), remove(context, &row).await));
+                }
             }
-        }
-        drop(turn);
-        for (key, result) in results {
-            if let Err(error) = result {
-                tracing::warn!("failed to update a standby copy: {error}");
-                failed.insert(key, Instant::now());
+            drop(turn);
+            for (key, result) in results {
+                if let Err(error) = result {
+                    tracing::warn!("failed to update a standby copy: {error}");
+                    failed.insert(key, Instant::now());
+                }
             }
-        }
-        Ok(next_pass(has_rows))
+            Ok(next_pass(has_rows))
+        };
+        controller.done(pass.await);
     }
 }
 

@@ -6,7 +6,7 @@ use crate::error::brief;
 use crate::operation::Context;
 use crate::volumes::VolumeError;
 use crate::volumes::fetches::ImageState;
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::controller::{Controller, Failure, Next, Stage};
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
@@ -64,26 +64,26 @@ impl Renewals {
         let slots = Limiter::new(RENEWALS_MAX, RENEWALS_RESERVED);
         Self { context: Arc::clone(context), attempts: BTreeMap::new(), slots, running: FuturesUnordered::new() }
     }
-}
 
-impl Controller for Renewals {
-    const NAME: &'static str = "standby renewals";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Settled;
-
-    fn wakes(&mut self) -> Wakes {
-        Wakes::default().on(self.context.handle.version.subscribe()).batched(ROUND)
+    /// Runs the passes, and never returns.
+    pub(super) async fn run(mut self, mut controller: Controller) {
+        controller.needs(Stage::Settled);
+        controller.on(self.context.handle.version.subscribe()).batched(ROUND);
+        loop {
+            controller.next_or(self.event()).await;
+            controller.done(self.pass().await);
+        }
     }
 
-    /// Drives the attempts. The end of one frees a slot, for which the next may be waiting.
     async fn event(&mut self) {
+        // Drives the attempts. The end of one frees a slot, for which the next may be waiting.
         match self.running.next().await {
             Some((key, ended)) => drop(self.attempts.insert(key, ended)),
             None => std::future::pending().await,
         }
     }
 
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+    async fn pass(&mut self) -> Result<Next, Failure> {
         let Self { context, attempts, slots, running } = self;
         let wanted = |core: &Core, _| -> Vec<(bool, Renewal)> {
             core.renewals().into_iter().map(|renewal| (!core.is_in_transit(&renewal.row), renewal)).collect()

@@ -2,12 +2,12 @@
 //! which it no longer is. Also records the loss if another node's claim has won against its own.
 
 use super::ledger::Ledger;
-use super::{Declined, ROUND, ReadHomes, ask, next_pass, on_changes, query, replace_home, within};
+use super::{Declined, ROUND, ReadHomes, ask, next_pass, query, replace_home, within};
 use crate::blocking;
 use crate::journal::{self, Subject};
 use crate::operation::{Call, Context, losses};
 use crate::volumes::homes::is_older;
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::controller::{Controller, Failure};
 use base::tables::shared::VOLUME_HOMES;
 use futures::StreamExt as _;
 use p2p::mesh::Resolve;
@@ -28,55 +28,40 @@ const ASKED_MAX: usize = 16;
 pub(super) type Version = (VolumeHome, Option<StandbyOrigin>);
 
 /// Keeps this node from using the volumes whose home it no longer is.
-pub(super) struct Confirmations {
-    context: Arc<Context>,
-    /// The superseded volumes that this process has dealt with.
-    done: Vec<Superseded>,
-}
-
-impl Confirmations {
-    pub(super) fn new(context: &Arc<Context>) -> Self {
-        Self { context: Arc::clone(context), done: Vec::new() }
-    }
-}
-
-impl Controller for Confirmations {
-    const NAME: &'static str = "standby confirmations";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    const NEEDS: Stage = Stage::Starting;
-    /// Replicas wait for the next pass.
-    const RETRY_MAX: Duration = ROUND;
-
-    fn wakes(&mut self) -> Wakes {
-        on_changes(&self.context)
-    }
-
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
-        let context = &self.context;
-        let done = &mut self.done;
-        let work = |core: &Core, _| (core.confirmations(), core.superseded_volumes(), core.is_current());
-        let (confirmations, mut superseded, is_current) = query(context, work).await?;
-        done.retain(|volume| superseded.contains(volume));
-        superseded.retain(|volume| !done.contains(volume));
-        let has_restored = restore_promotions(context).await;
-        let recorded = record_lost_claims(context).await;
-        let has_work = has_restored || !confirmations.is_empty() || !superseded.is_empty();
-        futures::future::join_all(confirmations.iter().map(|confirmation| confirm(context, confirmation))).await;
-        for volume in superseded.into_iter().filter(|_| is_current) {
-            let engine = context.worker.engine();
-            let old = volume.clone();
-            match blocking(move || engine.set_aside(&old)).await {
-                Ok(true) => done.push(volume),
-                Ok(false) => {}
-                Err(error) => {
-                    let text = format!("failed to rename the old copy on this node: {error}");
-                    journal::fault("volume", Subject::Volume(&volume.volume), &text);
-                    // The data stays unused under its name. The next node process tries again.
-                    done.push(volume);
+pub(super) async fn run(mut controller: Controller, context: Arc<Context>) {
+    // The superseded volumes that this process has dealt with.
+    let mut done: Vec<Superseded> = Vec::new();
+    // Replicas wait for the next pass.
+    controller.retry_max(ROUND);
+    controller.on(context.handle.version.subscribe()).paced(ROUND, 1);
+    loop {
+        controller.next().await;
+        let pass = async {
+            let work = |core: &Core, _| (core.confirmations(), core.superseded_volumes(), core.is_current());
+            let (confirmations, mut superseded, is_current) = query(&context, work).await?;
+            done.retain(|volume| superseded.contains(volume));
+            superseded.retain(|volume| !done.contains(volume));
+            let has_restored = restore_promotions(&context).await;
+            let recorded = record_lost_claims(&context).await;
+            let has_work = has_restored || !confirmations.is_empty() || !superseded.is_empty();
+            futures::future::join_all(confirmations.iter().map(|confirmation| confirm(&context, confirmation))).await;
+            for volume in superseded.into_iter().filter(|_| is_current) {
+                let engine = context.worker.engine();
+                let old = volume.clone();
+                match blocking(move || engine.set_aside(&old)).await {
+                    Ok(true) => done.push(volume),
+                    Ok(false) => {}
+                    Err(error) => {
+                        let text = format!("failed to rename the old copy on this node: {error}");
+                        journal::fault("volume", Subject::Volume(&volume.volume), &text);
+                        // The data stays unused under its name. The next node process tries again.
+                        done.push(volume);
+                    }
                 }
             }
-        }
-        recorded.map(|()| next_pass(has_work))
+            recorded.map(|()| next_pass(has_work))
+        };
+        controller.done(pass.await);
     }
 }
 

@@ -7,7 +7,7 @@ use super::plan::{Action, Facts, Planner};
 use super::{Certificates, store};
 use crate::Handle;
 use crate::journal::{self, Subject};
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn};
 use client::view::Origin;
 use p2p::membership::{Liveness, Role};
 use service::{Ms, NodeId};
@@ -29,18 +29,21 @@ pub(crate) struct Upkeep {
     order: Option<AbortHandle>,
 }
 
-impl Controller for Upkeep {
-    const NAME: &'static str = "certificates";
-    const RUNS_ON: RunsOn = RunsOn::EveryNodeByRank;
-    // The proxy needs the stored certificates at once.
-    const NEEDS: Stage = Stage::Starting;
-
-    fn wakes(&mut self) -> Wakes {
+impl Upkeep {
+    /// Runs the passes, and never returns.
+    pub(crate) async fn run(mut self, mut controller: Controller) {
+        controller.runs_on(RunsOn::EveryNodeByRank);
+        // The proxy needs the stored certificates at once.
+        controller.needs(Stage::Starting);
         let shared = &self.certificates.0;
-        Wakes::default().on_table(&shared.store.mesh, store::TABLE).on(shared.wanted_changed.subscribe())
+        controller.on_table(&shared.store.mesh, store::TABLE).on(shared.wanted_changed.subscribe());
+        loop {
+            let turn = controller.next().await;
+            controller.done(self.pass(&turn).await);
+        }
     }
 
-    async fn reconcile(&mut self, turn: &Turn) -> Result<Next, Failure> {
+    async fn pass(&mut self, turn: &Turn) -> Result<Next, Failure> {
         // Look at the order before the table, so that a finished order's outcome is in the table.
         let is_ordering = self.order.as_ref().is_some_and(|order| !order.is_finished());
         self.certificates.load().await?;
@@ -62,9 +65,7 @@ impl Controller for Upkeep {
             facts.orders.iter().filter_map(|order| order.next_ms().checked_sub(now)).map(Duration::from_millis);
         Ok(Next::Within(until_due.fold(if is_busy { BUSY_EVERY } else { IDLE_EVERY }, Duration::min)))
     }
-}
 
-impl Upkeep {
     pub(crate) fn new(certificates: Certificates, handle: Handle) -> Self {
         Self { certificates, handle, planner: Planner::default(), order: None }
     }

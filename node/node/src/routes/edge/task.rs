@@ -18,7 +18,7 @@ use crate::network::rows::{MEMBERS, OVERLAYS};
 use crate::routes::certificates::Certificates;
 use crate::{Clock, Handle, blocking};
 use access::directory::Directory;
-use base::controller::{Controller, Failure, Next, RunsOn, Stage, Turn, Wakes};
+use base::controller::{Controller, Failure, Next, Stage};
 use base::tables::{Table, split_owned_id};
 use container::{HostPort, Protocol};
 use identity::Identity;
@@ -141,15 +141,17 @@ pub(crate) struct Task {
     reported: BTreeSet<String>,
 }
 
-impl Controller for Task {
-    const NAME: &'static str = "HTTP routes";
-    const RUNS_ON: RunsOn = RunsOn::EveryNode;
-    // Until the node has its tables and has heard its peers, the proxy keeps its last backends.
-    const NEEDS: Stage = Stage::Settled;
-
-    fn wakes(&mut self) -> Wakes {
+impl Task {
+    /// Runs the passes, and never returns.
+    pub(crate) async fn run(mut self, mut controller: Controller) {
+        // Until the node has its tables and has heard its peers, the proxy keeps its last backends.
+        controller.needs(Stage::Settled);
         self.watch_containers();
-        Wakes::default().on(self.route_changes.clone()).on(self.certificate_changes.clone()).batched(Duration::ZERO)
+        controller.on(self.route_changes.clone()).on(self.certificate_changes.clone()).batched(Duration::ZERO);
+        loop {
+            controller.next_or(self.event()).await;
+            controller.done(self.pass().await);
+        }
     }
 
     async fn event(&mut self) {
@@ -159,7 +161,7 @@ impl Controller for Task {
         }
     }
 
-    async fn reconcile(&mut self, _: &Turn) -> Result<Next, Failure> {
+    async fn pass(&mut self) -> Result<Next, Failure> {
         self.pause = None;
         if std::mem::take(&mut self.has_exited) {
             // Restart from the snapshot on disk at once. The round reports a failure.
@@ -169,9 +171,7 @@ impl Controller for Task {
         self.round().await?;
         Ok(Next::Within(self.due.duration_since(Instant::now())))
     }
-}
 
-impl Task {
     pub(crate) async fn new(context: Context) -> Result<Self, Error> {
         let route_changes = context.mesh.signal(Table::ROUTE, Box::new(|_| true)).await?;
         let overlay_changes = OVERLAYS.signal(&context.mesh).await?;
