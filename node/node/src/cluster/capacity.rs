@@ -4,6 +4,7 @@
 //! disk. It is published again only when a value changes by more than a threshold. These figures
 //! show actual usage; the scheduler tracks resource reservations separately.
 
+use crate::journal::{self, Subject};
 use base::controller::{Controller, Next};
 use base::tables::{Format, Ids, Owner, Record, Table, require};
 use client::view::HostCapacity;
@@ -13,7 +14,6 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::time::Instant;
-use tracing::debug;
 
 /// Minimum interval between two measurements of the host's free resources.
 pub const POLL_EVERY: Duration = Duration::from_secs(2);
@@ -143,6 +143,7 @@ fn processor_time() -> Duration {
 pub(super) async fn run(mut controller: Controller, mesh: Mesh, site: String, folder: PathBuf) {
     let mut last = Sampler::new(&folder);
     let mut published: Option<(HostCapacity, Instant)> = None;
+    let mut last_error = String::new();
     loop {
         controller.next().await;
         let pass = async {
@@ -158,7 +159,13 @@ pub(super) async fn run(mut controller: Controller, mesh: Mesh, site: String, fo
                 match CAPACITIES.put(&mesh.id().to_string(), &means).in_site(&site).apply(&mesh).await {
                     Ok(_) => published = Some((means, Instant::now())),
                     // A full disk has its own condition. The next pass tries again.
-                    Err(error) => debug!(%error, "failed to publish this host's free resources"),
+                    Err(error) => {
+                        let text = format!("failed to publish this host's free resources: {error}");
+                        if text != last_error {
+                            journal::fault("means", Subject::Node(&mesh.id().to_string()), &text);
+                            last_error = text;
+                        }
+                    }
                 }
             }
             Ok(Next::After(POLL_EVERY.max(cost * COST)))

@@ -65,9 +65,10 @@ pub(super) struct Autoscale {
 impl Autoscale {
     /// Runs the passes, and never returns.
     pub(super) async fn run(mut self, mut controller: Controller) {
-        controller.on(self.context.handle.version.subscribe()).on(self.results.subscribe()).batched(SETTLE);
+        controller.on(self.context.handle.version.subscribe()).batched(SETTLE);
+        let mut results = self.results.subscribe();
         loop {
-            controller.next().await;
+            controller.next_or(results.changed()).await;
             controller.done(self.pass().await);
         }
     }

@@ -78,7 +78,7 @@ impl Operation for request::TaskKeep {
 pub(super) async fn remove_abandoned(mut controller: Controller, context: Arc<Context>) {
     // A project can abandon many tasks at once.
     controller.pass_within(Duration::from_secs(3_600));
-    controller.on(context.handle.version.subscribe()).batched(CHECK_EVERY);
+    controller.on(context.handle.version.subscribe()).paced(CHECK_EVERY, 1);
     loop {
         controller.next().await;
         let pass = async {

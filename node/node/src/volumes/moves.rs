@@ -76,7 +76,7 @@ pub(super) fn start(node: &mut Startup, context: Context) {
 /// Carries out the requests to move volumes off this node.
 async fn move_volumes(mut controller: Controller, context: Context) {
     let mut moves = Moves::default();
-    // The requests of the last pass, and the time since which they have been so.
+    // The requests of the last pass, and the time of their last change or finished transfer.
     let mut last_change: Option<(Moving, Instant)> = None;
     // True if no volume is held for a move. An earlier process may have left some.
     let mut is_clean = false;
@@ -84,7 +84,8 @@ async fn move_volumes(mut controller: Controller, context: Context) {
     controller.needs(Stage::Settled);
     controller.on_record(&context.volumes.mesh, &VOLUME_HOMES);
     // The replicas are stopped during the last steps of a move.
-    controller.on(moves.transfers.ended.subscribe()).batched(Duration::ZERO);
+    let mut ended = moves.transfers.ended.subscribe();
+    controller.on(ended.clone()).batched(Duration::ZERO);
     loop {
         controller.next().await;
         let pass = async {
@@ -93,7 +94,8 @@ async fn move_volumes(mut controller: Controller, context: Context) {
             moves.advance_all(&context, &moving).await;
             let is_settled = (is_clean && moving.is_empty()) || settle(&context, &moving).await;
             is_clean = is_settled && moving.is_empty();
-            last_change.take_if(|(before, _)| *before != moving);
+            let has_ended = ended.borrow_and_update().has_changed();
+            last_change.take_if(|(before, _)| has_ended || *before != moving);
             let (_, changed) = last_change.get_or_insert_with(|| (moving, Instant::now()));
             let pause = if is_settled { (changed.elapsed() / 20).clamp(POLL_MIN, POLL_MAX) } else { AGAIN_AFTER };
             Ok(if is_clean { Next::OnWake } else { Next::Within(pause) })

@@ -23,9 +23,8 @@ pub(super) async fn start(node: &mut Startup) {
     let _ = tokio::time::timeout(FIRST_WITHIN, is_current.wait_for(|is_current| *is_current)).await;
 }
 
-///
-/// `current` is true if no copy is missing. The member then holds its answer back until
-/// something changes.
+/// Sets `current` while no copy is missing. The member then holds its answer back until something
+/// changes.
 async fn keep_copies(mut controller: Controller, mesh: Mesh, current: watch::Sender<bool>) {
     controller.retry_max(Duration::from_millis(250));
     loop {

@@ -56,7 +56,7 @@ pub(super) fn warning(before: &ServiceRow, row: &ServiceRow) -> Option<String> {
 pub(in crate::operation) async fn watch_canaries(mut controller: Controller, context: Arc<Context>) {
     let mut known = Trials::default();
     controller.retry_max(READ_EVERY);
-    controller.on(context.handle.version.subscribe()).batched(READ_EVERY);
+    controller.on(context.handle.version.subscribe()).paced(READ_EVERY, 1);
     loop {
         controller.next().await;
         let pass = async {

@@ -48,7 +48,9 @@ pub(in crate::operation) async fn delete_rows(mut controller: Controller, contex
             let pass = async {
                 let earlier = std::mem::take(&mut found);
                 if is_whole(&context).await? {
-                    crate::worker_addresses::sweep(&context.mesh).await?;
+                    if let Err(error) = crate::worker_addresses::sweep(&context.mesh).await {
+                        debug!(%error, "failed to delete the addresses of removed workers");
+                    }
                     match sweep(&context, &earlier).await {
                         Ok(unused) => found = unused,
                         // An unreadable row has its own condition.
