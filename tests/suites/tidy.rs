@@ -15,6 +15,8 @@ mod names;
 mod references;
 #[path = "tidy/tables.rs"]
 mod tables;
+#[path = "tidy/timers.rs"]
+mod timers;
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs;

@@ -350,6 +350,28 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
+    async fn each_controller_is_listed_once_and_supervised() {
+        // The others need a host with files, a flag or the role of a worker.
+        let expected = "HTTP routes, accounts, alert rows, arrival sweeper, autoscale, backup handover, \
+            backup schedule, canaries, capacity, catalog, certificates, condition alerts, \
+            conntrack table, consensus rows, disk monitor, disk shares, forgotten members, heap, \
+            image copies, image protection, kernel counts, mirror, mirror sweeper, node, \
+            notifications, one-off tasks, project limits, project quotas, registrations, \
+            registry cache, registry copies, registry garbage, registry retention, registry rows, \
+            registry settings, releases, rotations, row collector, rule files, rule groups, \
+            secret keys, service keys, session keys, sessions, standby confirmations, standby copies, \
+            standby renewals, traffic, unused keys, unused rows, volume checker, volume mover";
+        let folder = tempfile::tempdir().unwrap();
+        let process = Process::start(options(folder.path()), None, Arc::new(Idle::default()), journal()).await.unwrap();
+        let listed = Vec::from_iter(process.context.controllers.statuses().iter().map(|status| status.name));
+        assert_eq!(listed, Vec::from_iter(expected.split(", ")));
+        for name in listed {
+            assert!(process.tasks.names().any(|task| task == name), "{name}");
+        }
+        process.end(None).await;
+    }
+
+    #[tokio::test]
     async fn host_without_an_overlay_still_publishes_its_images() {
         let folder = tempfile::tempdir().unwrap();
         let idle = Arc::new(Idle::default());
