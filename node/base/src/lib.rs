@@ -1,6 +1,7 @@
 //! The mechanisms that the features of a node share. A feature brings types and decisions, and
 //! this crate follows its tables, runs its controllers and carries its calls to peers.
 
+pub mod collector;
 pub mod controller;
 pub mod peers;
 pub mod request_slots;

@@ -6,7 +6,6 @@
 //! A record is a `static` and not a trait, because the types of most rows belong to pure crates
 //! that know no tables.
 
-mod collector;
 mod follow;
 mod format;
 pub mod shared;
@@ -14,7 +13,6 @@ pub mod shared;
 mod tests;
 mod write;
 
-pub use collector::{AnyRecord, Collector, Owner};
 pub use follow::{Feed, Follower, KnownKeys, Update};
 pub use format::{Damage, Format, require};
 pub use p2p::table::Table;
@@ -23,6 +21,7 @@ pub use write::{Condition, Write};
 use p2p::mesh::Error;
 use p2p::table::{Body, Key, Row};
 use p2p::{Mesh, NodeId};
+use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 
 /// The rows of a table that belong to one [`Record`].
@@ -69,6 +68,24 @@ pub struct Record<T> {
     /// Checks the version of a value, and that it belongs under its id. A peer may lie.
     pub check: fn(&str, &T) -> Result<(), Damage>,
     pub owner: Owner<T>,
+}
+
+/// The object that a row must not outlast.
+#[derive(Debug)]
+pub enum Owner<T> {
+    /// Only a user removes the row. Every row that locates data has this owner.
+    User,
+    /// The node in the row's id. The mesh removes the row when that node leaves.
+    Node,
+    /// The mesh: the row stays, or the controller that writes it also deletes it.
+    Mesh,
+    /// Another row.
+    Row {
+        /// Takes the id and the value of the owned row.
+        is_gone: fn(&str, &T) -> Condition,
+        /// The time for which the row is kept without its owner, which may be written later.
+        grace: Duration,
+    },
 }
 
 /// The state of one row, as the basis of a change.

@@ -3,7 +3,7 @@
 //! A worker can claim any address. The member that it asks for its rows therefore records its own
 //! observations in the table `network`, which no worker can write.
 
-use crate::network::rows::MEMBERS;
+use base::tables::shared::MEMBERS;
 use base::tables::{Format, Ids, Owner, Record, Table, require};
 use container::overlay::Membership;
 use p2p::Mesh;

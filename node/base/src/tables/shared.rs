@@ -1,12 +1,13 @@
 //! The records that the scheduler and several features read. All others live in their feature.
 
 use super::{Damage, Format, Ids, Owner, Record, Table, require, split_owned_id};
+use container::overlay::{NETWORK, Overlay};
 use p2p::admission::Revocation;
 use serde_json::Value;
 use service::stack::StackRow;
 use service::{
-    InstanceRow, LossRow, NodeFacts, NodePolicy, QuotaRow, RebalanceRow, RolloutRow, ScaleRow, ServiceRow, StandbyRow,
-    VolumeHome, VotersRow, WorkerRow,
+    InstanceRow, LossRow, MemberRow, NodeFacts, NodePolicy, QuotaRow, RebalanceRow, RolloutRow, ScaleRow, ServiceRow,
+    StandbyRow, VolumeHome, VotersRow, WorkerRow, check_name,
 };
 use std::time::Duration;
 
@@ -75,6 +76,27 @@ pub static QUOTAS: Record<QuotaRow> =
 /// The values of `shoal kv`, by key.
 pub static KV: Record<Vec<u8>> =
     Record { table: Table::KV, ids: Ids::All, format: Format::BYTES, check: |_, _| Ok(()), owner: Owner::User };
+
+/// The overlay networks apart from `mesh`, by name.
+pub static OVERLAYS: Record<Overlay> = Record {
+    table: Table::NETWORK,
+    ids: Ids::Matching(|id| !id.contains('/')),
+    format: Format::JSON,
+    check: |id, overlay| {
+        require(overlay.name == id && id != NETWORK && check_name(id).is_ok(), "it has a wrong name")?;
+        require(overlay.v == 1 && overlay.check_subnets().is_ok(), "it has another version or invalid subnets")
+    },
+    owner: Owner::User,
+};
+
+/// The containers on overlay networks, by `NODE/CONTAINER`.
+pub static MEMBERS: Record<MemberRow> = Record {
+    table: Table::NETWORK_MEMBER,
+    ids: Ids::All,
+    format: Format::JSON,
+    check: |_, row| require(row.v == 1, "it has another version"),
+    owner: Owner::Node,
+};
 
 /// The descriptions of nodes, by node id.
 pub static NODE_FACTS: Record<NodeFacts> =

@@ -1,7 +1,7 @@
 //! Tests of records on a mesh of one node.
 
 use super::*;
-use std::time::Duration;
+use crate::collector::Collector;
 
 static RACKS: Record<u32> = Record {
     table: Table::KV,

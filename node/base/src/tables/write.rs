@@ -21,11 +21,11 @@ impl fmt::Debug for Condition {
 }
 
 impl Condition {
-    pub(super) fn version_is(key: Key, version: Option<Version>) -> Self {
+    pub(crate) fn version_is(key: Key, version: Option<Version>) -> Self {
         Self { key, test: Box::new(move |row| row.map(|row| row.version) == version) }
     }
 
-    pub(super) async fn holds(self, mesh: &Mesh) -> Result<bool, Error> {
+    pub(crate) async fn holds(self, mesh: &Mesh) -> Result<bool, Error> {
         let row = mesh.get(self.key).await?;
         Ok((self.test)(row))
     }
@@ -49,7 +49,7 @@ pub struct Write {
 }
 
 impl Write {
-    pub(super) fn new(key: Key, body: Option<Body>) -> Self {
+    pub(crate) fn new(key: Key, body: Option<Body>) -> Self {
         Self { key, body, conditions: Vec::new(), actor: None, date_ms: None }
     }
 

@@ -1,10 +1,10 @@
 //! This host's containers on overlay networks: their requests to join, and their published rows.
 
-use super::rows::MEMBERS;
 use crate::error::HostError;
 use crate::host::traits::Engine;
 use crate::{Handle, blocking};
 use base::tables::owned_id;
+use base::tables::shared::MEMBERS;
 use container::overlay::Memberships;
 use futures::FutureExt as _;
 use futures::future::join_all;

@@ -1,14 +1,15 @@
 //! Reads the tables of networks, their members and floating addresses.
 
 use crate::worker_addresses::{self, Confirmed};
+use base::tables::shared::{MEMBERS, OVERLAYS};
 use base::tables::{Format, Ids, Owner, Record, Table, require, split_owned_id};
-use container::overlay::{NETWORK, Overlay, overlap};
+use container::overlay::{Overlay, overlap};
 use ipnet::IpNet;
 use p2p::Mesh;
 use p2p::mesh::Error;
 use scheduler::discovery::topology::Member;
 use serde::{Deserialize, Serialize};
-use service::{FloatingAddress, MemberRow, NodeId, check_name};
+use service::{FloatingAddress, MemberRow, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -18,25 +19,6 @@ pub(crate) const ID_CHARS: usize = 25;
 /// The key of a [`Rotation`] in the table `network`. No network can have this name.
 const ROTATION: &str = "/rotation";
 
-/// The overlay networks apart from `mesh`, by name.
-pub(crate) static OVERLAYS: Record<Overlay> = Record {
-    table: Table::NETWORK,
-    ids: Ids::Matching(|id| !id.contains('/')),
-    format: Format::JSON,
-    check: |id, overlay| {
-        require(overlay.name == id && id != NETWORK && check_name(id).is_ok(), "it has a wrong name")?;
-        require(overlay.v == 1 && overlay.check_subnets().is_ok(), "it has another version or invalid subnets")
-    },
-    owner: Owner::User,
-};
-/// The containers on overlay networks, by `NODE/CONTAINER`.
-pub(crate) static MEMBERS: Record<MemberRow> = Record {
-    table: Table::NETWORK_MEMBER,
-    ids: Ids::All,
-    format: Format::JSON,
-    check: |_, row| require(row.v == 1, "it has another version"),
-    owner: Owner::Node,
-};
 /// The floating addresses, by address.
 pub(crate) static ADDRESSES: Record<FloatingAddress> = Record {
     table: Table::ADDRESS,

@@ -2,7 +2,8 @@
 
 use super::context::{Call, Context, Operation, durability_name};
 use crate::network::addresses::{candidates, holders};
-use crate::network::rows::{ADDRESSES, OVERLAYS};
+use crate::network::rows::ADDRESSES;
+use base::tables::shared::OVERLAYS;
 use client::view::{AddressView, Done};
 use client::{Problem, request};
 use scheduler::core::Core;

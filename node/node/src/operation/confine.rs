@@ -10,11 +10,12 @@ pub(super) use owner::{
 
 use super::context::{Call, Context};
 use super::volume_users::check_new_mounts;
-use crate::network::rows::{ID_CHARS, OVERLAYS};
+use crate::network::rows::ID_CHARS;
 use crate::routes::edge::rows;
 use access::ProjectRole;
 use access::directory::{Project, covers_host};
 use access::rights::owns;
+use base::tables::shared::OVERLAYS;
 use client::Problem;
 use client::view::StackDefinition;
 use confinement::{Allowance, Reference, Refusal, default_network, resolve};

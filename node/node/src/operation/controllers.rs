@@ -7,8 +7,8 @@
 use super::context::{Call, Context};
 use crate::backups::{quiet, schedule};
 use access::{Rights, Role};
+use base::collector::Collector;
 use base::controller::Controller;
-use base::tables::Collector;
 use base::tables::shared::{ROLLOUTS, SCALES};
 use p2p::mesh::Actor;
 use p2p::supervisor::Supervisor;

@@ -1,8 +1,9 @@
 //! Operations that list, create and remove overlay networks.
 
 use super::context::{Call, Context, Operation, durability_name};
-use crate::network::rows::{self, ID_CHARS, OVERLAYS};
+use crate::network::rows::{self, ID_CHARS};
 use access::{Message, Rights};
+use base::tables::shared::OVERLAYS;
 use client::view::{Done, NetworkView, RemovedNetwork};
 use client::{Problem, request};
 use container::overlay::{NETWORK, Overlay, overlap};

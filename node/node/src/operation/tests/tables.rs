@@ -3,6 +3,7 @@
 use super::*;
 use crate::catalog::rows::{EXTERNAL_NODES, REGISTRATIONS};
 use crate::operation::stacks::sweep::sweep;
+use base::tables::shared::{MEMBERS, OVERLAYS};
 use p2p::table::schema::Rule;
 use scheduler::condition::report::Symptom;
 use serde_json::json;
@@ -39,8 +40,8 @@ async fn read_on_demand(bench: &Bench) {
     crate::cluster::capacity::of_all(mesh).await.unwrap();
     crate::images::hosted::Settings::read(mesh).await.unwrap();
     crate::network::rows::ADDRESSES.list(mesh).await.unwrap();
-    crate::network::rows::MEMBERS.list(mesh).await.unwrap();
-    crate::network::rows::OVERLAYS.list(mesh).await.unwrap();
+    MEMBERS.list(mesh).await.unwrap();
+    OVERLAYS.list(mesh).await.unwrap();
     crate::notifications::POSTED.list(mesh).await.unwrap();
     crate::notifications::SILENCES.list(mesh).await.unwrap();
     crate::operation::panels::PANELS.list(mesh).await.unwrap();

@@ -3,8 +3,8 @@
 //! An operation may delete such rows at once, but its node can fail halfway, and the other side of
 //! a partition can write them again.
 
-use super::{Condition, Record, Write};
 use crate::controller::{Controller, Next, RunsOn, Stage};
+use crate::tables::{Condition, Owner, Record, Write};
 use p2p::Mesh;
 use p2p::mesh::Error;
 use p2p::table::{Key, Row, Table, Version};
@@ -15,24 +15,6 @@ use tokio::time::Instant;
 
 /// The pause between two sweeps. A row without an owner only takes space.
 const SWEEP_EVERY: Duration = Duration::from_secs(60);
-
-/// The object that a row must not outlast.
-#[derive(Debug)]
-pub enum Owner<T> {
-    /// Only a user removes the row. Every row that locates data has this owner.
-    User,
-    /// The node in the row's id. The mesh removes the row when that node leaves.
-    Node,
-    /// The mesh: the row stays, or the controller that writes it also deletes it.
-    Mesh,
-    /// Another row.
-    Row {
-        /// Takes the id and the value of the owned row.
-        is_gone: fn(&str, &T) -> Condition,
-        /// The time for which the row is kept without its owner, which may be written later.
-        grace: Duration,
-    },
-}
 
 /// A [`Record`] of any type.
 pub trait AnyRecord: Debug + Sync {
