@@ -51,7 +51,7 @@ pub(crate) fn start(node: &mut Startup, fleet: &Fleet, routes: &Routes) {
 
 async fn run(mut controller: Controller, fleet: Fleet, edge: Edge, certificates: Certificates, interval: Millis) {
     let mut requests = RequestRecorder { edge, ledger: None, backlog: None, heads: Heads::named("requests") };
-    let mut mesh_heads = Heads::named("mesh");
+    let mesh_heads = Heads::named("mesh");
     let mut known = mesh::Known::default();
     // The times of the previous round and of the next one. `None` before the first pass.
     let mut times: Option<(Millis, Millis)> = None;

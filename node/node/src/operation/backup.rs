@@ -565,7 +565,13 @@ mod tests {
     #[test]
     fn a_restored_service_does_not_lose_to_an_earlier_conflict() {
         let row = SERVICES.parse(&version(2, 3)).ok();
-        let lost = [LostVersion { id: "c".into(), service: "web".into(), row, writer: "n".into(), at_ms: 1 }];
+        let lost = [LostVersion {
+            id: "c".into(),
+            service: "web".into(),
+            row: row.map(Box::new),
+            writer: "n".into(),
+            at_ms: 1,
+        }];
         let loses = |saved: &Row| settle(&SERVICES.parse(saved).unwrap(), lost.iter(), 3).is_some();
         let mut saved = version(1, 1);
         assert!(loses(&saved));

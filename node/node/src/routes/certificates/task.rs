@@ -77,7 +77,7 @@ impl Upkeep {
         let local = self.certificates.lock();
         Ok(Facts {
             me: NodeId::new(shared.store.mesh.id()),
-            rank: turn.rank(Self::NAME),
+            rank: turn.rank("certificates"),
             members: members.iter().map(|member| NodeId::new(member.id)).collect(),
             wanted: local.wanted.clone(),
             held: local.stored.values().map(|loaded| loaded.held.clone()).collect(),

@@ -170,7 +170,12 @@ async fn a_repetition_replaces_only_the_changes_that_its_deploy_knew_whatever_th
     let mark = async |name: &str, time| {
         let mut service = bench.shown(name).await.unwrap();
         service.direct_changes.settings_ms = Some(time);
-        bench.context.mesh.put(SERVICES.key(name), RowBody::json(&service).unwrap()).await.unwrap();
+        bench
+            .context
+            .mesh
+            .put(base::tables::shared::SERVICES.key(name), RowBody::json(&service).unwrap())
+            .await
+            .unwrap();
         bench.context.handle.barrier.pass().await;
     };
     bench.call(deploy(&[("api", "a:0", 0)], json!({}))).await.unwrap();
