@@ -298,7 +298,8 @@ pub fn users_of(engine: &Engine, volume: &str) -> Result<Vec<Container>, engine:
     loaded.filter(|user| !matches!(user, Err(engine::EngineError::NoSuchContainer { .. }))).collect()
 }
 
-fn read_credentials(path: &str) -> Result<Credentials, Error> {
+/// Reads the file of credentials that the policy of a container names.
+pub fn read_credentials(path: &str) -> Result<Credentials, Error> {
     let bytes = kernel::file::read(path.as_ref(), SECRET_BYTES_MAX);
     let bytes =
         bytes.map_err(|error| Error { kind: ErrorKind::Denied, ..Error::failed("read the credentials", &error) });

@@ -158,6 +158,13 @@ pub struct Owner {
     pub project_id: Option<String>,
 }
 
+impl Owner {
+    /// Returns a name such as `db.1`, if the replica has a slot.
+    pub fn replica(&self) -> Option<String> {
+        Some(format!("{}.{}", self.service, u64::from(self.slot?) + 1))
+    }
+}
+
 /// A command that runs in a container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hook {

@@ -126,8 +126,7 @@ pub(super) fn snapshots(global: &Global, args: &Snapshots) -> Result<ExitCode, E
 fn newest_of(all: &[(BackupTarget, SnapshotInfo)], target: &BackupTarget, snapshot: &SnapshotInfo) -> Option<String> {
     let replica = |it: &SnapshotInfo| {
         let owner = it.owner.as_ref()?;
-        let slot = owner.slot.map_or_else(|| it.host.clone(), |slot| (u64::from(slot) + 1).to_string());
-        Some(format!("{}.{slot}", owner.service))
+        owner.replica().or_else(|| Some(format!("{}.{}", owner.service, it.host)))
     };
     let own = replica(snapshot)?;
     let now_ms = kernel::time::now_ms();

@@ -131,10 +131,7 @@ pub(crate) fn snapshots(args: &Snapshots, mut found: Vec<(String, SnapshotInfo)>
 }
 
 fn row(target: &str, snapshot: &SnapshotInfo) -> Value {
-    let owner = snapshot.owner.as_ref().map(|owner| match owner.slot {
-        Some(slot) => format!("{}.{}", owner.service, u64::from(slot) + 1),
-        None => owner.service.clone(),
-    });
+    let owner = snapshot.owner.as_ref().map(|owner| owner.replica().unwrap_or_else(|| owner.service.clone()));
     json!({
         "ID": snapshot.short_id(),
         "Time": time(snapshot),

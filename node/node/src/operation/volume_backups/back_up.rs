@@ -145,14 +145,11 @@ async fn open(
     job: &Job,
 ) -> Result<Destination, Error> {
     let own = policy.filter(|policy| policy.to.contains(target)).and_then(|policy| policy.credentials.clone());
-    let Some(file) = own.as_ref().filter(|path| path.starts_with('/') && ask.to.credentials.is_none()) else {
+    let Some(file) = own.clone().filter(|path| path.starts_with('/') && ask.to.credentials.is_none()) else {
         let secret = own.or(known_targets(context).await?.remove(target).flatten());
         return destination(context, &ask.to, target, secret.as_deref(), job).await;
     };
-    let path = file.clone();
-    let lines = crate::spawn_blocking(move || std::fs::read_to_string(path)).await.map_err(other)?;
-    let lines = lines.map_err(|error| other(format!("failed to read {file}: {error}")))?;
-    let credentials = Some(backup::Credentials::parse(&lines)?);
+    let credentials = Some(crate::spawn_blocking(move || backup::host::read_credentials(&file)).await.map_err(other)??);
     Ok(Destination { credentials, ..destination(context, &ask.to, target, None, job).await? })
 }
 

@@ -2,7 +2,7 @@
 
 use super::{Context, snapshots};
 use crate::operation::backup_jobs::Job;
-use backup::{Action, Error, ErrorKind, Forgotten, SnapshotInfo};
+use backup::{Action, Error, ErrorKind, Forgotten, Owner, SnapshotInfo};
 use client::view::{BackupStatus, VolumeForgetAsk};
 use std::collections::{BTreeMap, BTreeSet};
 use text::quantity::show_total;
@@ -14,8 +14,7 @@ fn is_last_backup(status: &BackupStatus, repository: &str, snapshot: &SnapshotIn
     if status.snapshots.contains(&snapshot.id) {
         return true;
     }
-    let owner = snapshot.owner.as_ref();
-    let replica = owner.and_then(|owner| Some(format!("{}.{}", owner.service, u64::from(owner.slot?) + 1)));
+    let replica = snapshot.owner.as_ref().and_then(Owner::replica);
     replica.map_or(status.node == snapshot.host, |replica| replica == status.replica)
         && status.copies.iter().any(|copy| copy == repository)
         && status.last_ms.is_some_and(|last_ms| (last_ms..=now_ms).contains(&snapshot.time_ms))
