@@ -68,8 +68,8 @@ impl Chore {
         };
         Some(match (history.failed, history.succeeded_ms) {
             (Some((failed_ms, count)), _) => {
-                let delay = MINUTE_MS << count.saturating_sub(1).min(10);
-                failed_ms.saturating_add(delay.min(RETRY_MS_MAX).min(interval))
+                let delay = text::backoff::doubled(MINUTE_MS, count.saturating_sub(1), RETRY_MS_MAX);
+                failed_ms.saturating_add(delay.min(interval))
             }
             (None, Some(last)) => last.saturating_add(interval),
             (None, None) if self == Self::Prune => history.since_ms.saturating_add(interval),

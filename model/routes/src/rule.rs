@@ -81,7 +81,7 @@ impl Rule {
         let is_valid = |host: &str| is_host_name(host) || host.parse::<std::net::Ipv6Addr>().is_ok();
         let Some(host) = hosts.into_iter().find(|host| !is_valid(host)) else { return Ok(()) };
         let cause = format!("{host:?} never matches; write a host name without a scheme, a port or a path");
-        Err(RuleError::new(&self.text.replace(char::is_control, " "), cause))
+        Err(RuleError::new(&text::words::printable(&self.text), cause))
     }
 
     /// Returns the rule as it was written.

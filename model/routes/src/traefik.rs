@@ -72,7 +72,7 @@ fn translate_all(workloads: &[Workload], entry_points: &[EntryPoint], is_project
         by_name.entry(router.route.name.clone()).or_default().push(router);
     }
     // Labels are untrusted, and the notes reach terminals.
-    let notes = notes.iter().map(|note| note.replace(char::is_control, " ")).collect();
+    let notes = notes.iter().map(|note| text::words::printable(note)).collect();
     Translation { routes: by_name.into_values().flat_map(merge).collect(), notes }
 }
 

@@ -520,7 +520,7 @@ async fn fetch_keys(mut controller: Controller, secrets: Secrets) {
                 return Ok(Next::OnWake);
             }
             secrets.keyring.fetch().await?;
-            delay = if missing == before { (delay * 2).min(RETRY_MAX) } else { RETRY_MIN };
+            delay = if missing == before { text::backoff::doubled(delay, 1, RETRY_MAX) } else { RETRY_MIN };
             Ok(Next::Within(delay))
         };
         controller.done(pass.await);

@@ -119,7 +119,7 @@ impl Layout {
 /// Makes `text` printable and cuts its middle out to fit `width`. Both ends stay, because the names
 /// of replicas differ at their end.
 fn shortened(text: &str, width: usize) -> String {
-    let letters: Vec<char> = text.replace(char::is_control, " ").chars().collect();
+    let letters: Vec<char> = text::words::printable(text).chars().collect();
     if letters.len() <= width {
         return letters.into_iter().collect();
     }

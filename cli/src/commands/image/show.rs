@@ -75,7 +75,7 @@ pub(crate) fn history(global: &Global, args: &HistoryArgs) -> Result<(), Error> 
         let made = images::parse_created(step.created.as_deref());
         // The texts come from the image, and must not control the terminal.
         let [by, at, comment] = [&step.created_by, &step.created, &step.comment]
-            .map(|text| text.as_deref().unwrap_or_default().replace(char::is_control, " "));
+            .map(|text| text::words::printable(text.as_deref().unwrap_or_default()));
         rows.push(json!({
             "ID": "<missing>",
             "CreatedSince": if args.human { since(made) } else { at.clone() },

@@ -93,6 +93,6 @@ fn describe(node: &CertifiedNode) -> String {
 
 /// Formats a list, or nothing if it is empty. The thief may have chosen the text of the items.
 fn list(heading: &str, items: impl Iterator<Item = String>) -> String {
-    let lines: Vec<String> = items.map(|item| item.replace(char::is_control, " ")).collect();
+    let lines: Vec<String> = items.map(|item| text::words::printable(&item)).collect();
     if lines.is_empty() { String::new() } else { format!("{heading}:\n  {}\n", lines.join("\n  ")) }
 }

@@ -28,7 +28,7 @@ use std::collections::HashMap;
 use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 use token::{Granted, TokenKey};
 use tracing::{debug, warn};
 
@@ -537,7 +537,7 @@ pub(crate) fn is_web_page(html: bool, body: &[u8]) -> bool {
 
 /// Reads `Retry-After`.
 pub fn retry_after_of(headers: &HeaderMap) -> Option<Duration> {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
+    let now = kernel::time::now_ms() / 1_000;
     fetch::retry_after(headers.get(RETRY_AFTER)?.to_str().ok()?, now)
 }
 

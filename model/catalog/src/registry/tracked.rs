@@ -12,7 +12,7 @@ const OUTPUT_BYTES_MAX: usize = 512;
 
 /// Returns the start of an output, with spaces for its control characters.
 pub(crate) fn short_output(output: &str) -> String {
-    output[..output.floor_char_boundary(OUTPUT_BYTES_MAX)].replace(char::is_control, " ")
+    text::words::printable(&output[..output.floor_char_boundary(OUTPUT_BYTES_MAX)])
 }
 
 #[derive(Debug, Clone)]

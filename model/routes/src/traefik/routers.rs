@@ -109,9 +109,7 @@ pub(super) fn guard_unknown_ports(routers: &mut [Router], entry_points: &[EntryP
 /// Makes `route` answer 503. It keeps only the settings that select its requests.
 pub(super) fn refuse(route: &mut Route, fault: &str) {
     // Labels are untrusted, and the text reaches terminals.
-    route
-        .fault
-        .get_or_insert_with(|| String::from_iter(fault.chars().take(FAULT_CHARS_MAX)).replace(char::is_control, " "));
+    route.fault.get_or_insert_with(|| text::words::one_line(fault, FAULT_CHARS_MAX));
     route.middlewares.clear();
     route.targets.clear();
     route.tls.domains.clear();

@@ -271,7 +271,7 @@ impl BackupPolicy {
     pub fn next_due(&self, history: &BackupHistory) -> Option<Ms> {
         let timetable = self.timetable().ok()?;
         let Some(doublings) = history.failures.checked_sub(1) else { return timetable.next(history.since_ms) };
-        let retry = history.failed_ms.saturating_add((RETRY_MS << doublings.min(6)).min(HOUR_MS));
+        let retry = history.failed_ms.saturating_add(text::backoff::doubled(RETRY_MS, doublings, HOUR_MS));
         Some(timetable.next(history.failed_ms).map_or(retry, |regular| regular.min(retry)))
     }
 

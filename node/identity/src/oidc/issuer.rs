@@ -247,7 +247,7 @@ impl Issuers {
         let refused = |reason: &str| OidcError::Refused(reason.to_owned());
         let token = IdToken::parse(token).ok_or_else(|| refused("the token is not an ID token"))?;
         let discovery = self.get(issuer).await?;
-        let now_s = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        let now_s = kernel::time::now_ms() / 1_000;
         token.check_claims(&issuer.url, audience, nonce, now_s).map_err(refused)?;
         // The issuer may have a new key.
         if !token.is_signed_by(&discovery.keys) && !token.is_signed_by(&self.refresh(issuer).await?.keys) {

@@ -22,7 +22,7 @@ pub(crate) fn without_folders(text: &str) -> String {
 pub(crate) fn hide_folders(text: &str) -> String {
     let shown = without_folders(text);
     if shown != text {
-        tracing::warn!("a backup or restore of a project reported: {}", text.replace(char::is_control, " "));
+        tracing::warn!("a backup or restore of a project reported: {}", text::words::printable(text));
     }
     shown
 }

@@ -458,7 +458,7 @@ async fn back_off(process: &NodeProcess, name: &str, trouble: Trouble) {
 }
 
 fn pause_after(failures: u32) -> Duration {
-    PAUSE.saturating_mul(2u32.saturating_pow(failures.saturating_sub(1))).min(RETRY_MAX)
+    text::backoff::doubled(PAUSE, failures.saturating_sub(1), RETRY_MAX)
 }
 
 /// Only an answer that objects to the data drops a request. Others are repeated, so that nothing is

@@ -56,7 +56,7 @@ pub(super) async fn run(
     match code.map_err(HostError::from)? {
         0 => Ok(()),
         code => {
-            let printed = (errors + &output).trim().replace(char::is_control, " ");
+            let printed = text::words::printable((errors + &output).trim());
             tracing::warn!("the check of a rendered config printed: {printed}");
             Err(CheckError::Exit(code))
         }

@@ -11,7 +11,7 @@ use oci::Digest;
 use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 /// Time for which a mirror is skipped after a failure.
 pub(super) const SKIPPED_FOR: Duration = Duration::from_secs(5 * 60);
@@ -115,7 +115,7 @@ fn name(base: &str) -> String {
 }
 
 fn now() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
+    kernel::time::now_ms() / 1_000
 }
 
 fn read(path: &Path, base: &str) -> Option<Failure> {

@@ -72,8 +72,7 @@ impl Run {
                 ended.failures = 0;
             }
             let ms = cause.delay_ms(ended.failures).max(self.retry_after.ms());
-            let error: String =
-                error.to_string().replace(char::is_control, " ").chars().take(ERROR_CHARS_MAX).collect();
+            let error = text::words::one_line(&error.to_string(), ERROR_CHARS_MAX);
             let wait = text::quantity::show_age(Duration::from_millis(ms)).to_lowercase();
             let text = format!("failed to obtain a certificate: {error}; the next attempt is in {wait}");
             journal::fault("certificate", Subject::Certificate(&name), &text);

@@ -63,7 +63,7 @@ impl Info {
         });
         Ok(Self {
             names: names.collect(),
-            issuer: certificate.issuer().to_string().replace(char::is_control, " "),
+            issuer: text::words::printable(&certificate.issuer().to_string()),
             not_before_ms: ms(certificate.validity().not_before),
             not_after_ms: ms(certificate.validity().not_after),
             is_exposed: false,

@@ -55,7 +55,7 @@ impl Engine {
             None => format!("it was killed after {timeout:?}"),
         };
         // The container chooses the output, which ends up on terminals and in alerts.
-        let output = String::from_utf8_lossy(&output).replace(char::is_control, " ");
+        let output = text::words::printable(&String::from_utf8_lossy(&output));
         Err(failed(if output.trim().is_empty() { cause } else { format!("{cause}: {}", output.trim()) }))
     }
 
