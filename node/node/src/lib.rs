@@ -65,10 +65,10 @@ use scheduler::core::{Core, Event};
 use service::{Answer, Ms, NodeFacts, Release, Reserve};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::time::Instant;
 use thiserror::Error;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 use tracing::Span;
 
 /// Options for running a node.
@@ -127,7 +127,7 @@ pub enum NodeError {
 }
 
 /// A monotonic millisecond clock. It starts at the current Unix time and is not affected by later
-/// changes to the system clock.
+/// changes to the system clock. It follows tokio's clock, which a test can pause.
 #[derive(Debug, Clone, Copy)]
 pub struct Clock {
     base_ms: Ms,
