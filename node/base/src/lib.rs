@@ -4,6 +4,7 @@
 pub mod collector;
 pub mod controller;
 pub mod peers;
+pub mod poll;
 pub mod request_slots;
 pub mod symptoms;
 pub mod tables;

@@ -119,7 +119,7 @@ impl Catalogs {
         // The receiver is dropped before this guard.
         let _watcher = Watcher { catalogs: self, topic };
         let mut woken = self.state().watchers.entry(topic.clone()).or_default().subscribe();
-        let mut timeout = std::pin::pin!(tokio::time::sleep(wait));
+        let began = tokio::time::Instant::now();
         loop {
             let catalog = self.current().await?;
             if !catalog.index(topic).matches(known) {
@@ -127,9 +127,8 @@ impl Catalogs {
             }
             // A waiting client must not keep an old catalog in memory.
             drop(catalog);
-            tokio::select! {
-                _ = woken.changed() => {}
-                () = &mut timeout => return self.current().await,
+            if tokio::time::timeout(wait.saturating_sub(began.elapsed()), woken.changed()).await.is_err() {
+                return self.current().await;
             }
         }
     }

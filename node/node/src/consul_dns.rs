@@ -8,6 +8,7 @@ use crate::catalog::{Catalogs, rights_of_container, seen_by};
 use crate::host::traits::Engine;
 use crate::network::Network;
 use crate::startup::Startup;
+use base::poll;
 use container::overlay::NETWORK;
 use kernel::sync::locked;
 use network::dns::records::{Data, Reply};
@@ -129,14 +130,9 @@ async fn bind_for_resolvers(engine: Arc<dyn Engine>) -> Result<(UdpSocket, TcpLi
 }
 
 impl Server {
-    async fn run<F: Future<Output = Result<(UdpSocket, TcpListener), String>>>(self, bind: impl Fn() -> F) {
-        let (udp, tcp) = loop {
-            match bind().await {
-                Ok(sockets) => break sockets,
-                Err(error) => drop(locked(&self.problems.0).insert(self.port, error)),
-            }
-            tokio::time::sleep(LISTEN_PAUSE).await;
-        };
+    async fn run<F: Future<Output = Result<(UdpSocket, TcpListener), String>>>(self, bind: impl Fn() -> F + Sync) {
+        let listen = || async { bind().await.map_err(|error| locked(&self.problems.0).insert(self.port, error)) };
+        let (udp, tcp) = poll::until_ok(LISTEN_PAUSE, listen).await;
         locked(&self.problems.0).remove(&self.port);
         let connection = |mut stream: TcpStream, peer: SocketAddr, slot| {
             let server = self.clone();

@@ -12,7 +12,7 @@ use crate::cluster::tables::REPORTS;
 use crate::error::brief;
 use crate::startup::Startup;
 use crate::{Clock, Handle};
-use base::controller::Controllers;
+use base::controller::{Controller, Controllers, Next};
 use base::symptoms::Symptoms;
 use p2p::Mesh;
 use p2p::membership::{Liveness, Member};
@@ -25,7 +25,6 @@ use std::cell::LazyCell;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
-use tokio::time::MissedTickBehavior;
 
 /// The interval between two rounds of checks.
 const ROUND_EVERY: Duration = Duration::from_secs(2);
@@ -70,20 +69,20 @@ pub(crate) async fn start(node: &mut Startup) -> Result<(), p2p::mesh::Error> {
         symptoms: node.symptoms.clone(),
         folder,
     };
-    node.defer("health", follow(context));
+    node.control("health", |controller| follow(controller, context));
     Ok(())
 }
 
-/// Checks this host until the node stops. This is no controller, because it reports on them.
-async fn follow(context: Context) {
-    let mut rounds = tokio::time::interval(ROUND_EVERY);
-    rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
+/// Checks this host until the node stops.
+async fn follow(mut controller: Controller, context: Context) {
+    controller.paced(ROUND_EVERY, 1);
     let mut onsets = Onsets::default();
     loop {
-        rounds.tick().await;
+        controller.next().await;
         if context.round(&mut onsets).await.is_none() {
             return;
         }
+        controller.done(Ok(Next::After(Duration::ZERO)));
     }
 }
 

@@ -14,6 +14,7 @@ use crate::{
     Clock, End, NodeError, Options, fleet, health, host, images, instances, network, secrets, services, volumes,
 };
 use base::controller::{Controller, Next};
+use base::poll::Attempts;
 use client::view::ApiEndpoint;
 use p2p::Mesh;
 use p2p::supervisor::{Exit, Spawner, Supervisor};
@@ -21,7 +22,7 @@ use service::{AbsenceKind, NodeId};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::mpsc;
 use tracing::warn;
 
@@ -266,10 +267,10 @@ fn clear(engine: &dyn Engine, me: &NodeId) -> Result<(), HostError> {
 /// Checks that a newly joined node's name is unique, because operators refer to nodes by name. If a
 /// live member already has the name, leaves the mesh again and returns an error.
 async fn refuse_double(mesh: &Mesh, name: &str) -> Result<(), NodeError> {
-    let deadline = Instant::now() + NAMES_WITHIN;
+    let mut attempts = Attempts::within(NAMES_WITHIN, Duration::from_millis(20));
     loop {
+        let late = !attempts.next().await;
         let members = mesh.members().await?;
-        let late = Instant::now() > deadline;
         let name_owner = cluster::naming::name_owner(&members);
         // A member with our name was found. Right after joining, even dead members appear alive, so
         // report the clash only once we have a connection to that member or the deadline has
@@ -286,7 +287,6 @@ async fn refuse_double(mesh: &Mesh, name: &str) -> Result<(), NodeError> {
         if late || (name_owner.is_none() && is_complete && others.peek().is_some() && others.all(is_known)) {
             return Ok(());
         }
-        tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 

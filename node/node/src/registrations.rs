@@ -8,6 +8,7 @@ pub(crate) mod store;
 
 use crate::Clock;
 use crate::startup::Startup;
+use base::poll;
 use catalog::Status;
 use catalog::definition::Definition;
 use catalog::registration::{Registration, Service};
@@ -198,12 +199,8 @@ impl Registrations {
     /// A probe ends early if its check changes. Otherwise a client could occupy all places for
     /// probes by redefining one check again and again.
     async fn probe(&self, job: Job, _place: Permit) -> ((Status, String), Job) {
-        let is_awaited = || self.registry().awaits(&job);
-        let outdated = async {
-            while is_awaited() {
-                tokio::time::sleep(Duration::from_millis(ROUND_MS_MIN)).await;
-            }
-        };
+        let outdated =
+            poll::until(Duration::from_millis(ROUND_MS_MIN), || std::future::ready(!self.registry().awaits(&job)));
         let result = tokio::select! {
             result = probe::run(&job) => result,
             () = outdated => (Status::Critical, String::new()),

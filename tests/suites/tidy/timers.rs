@@ -7,29 +7,25 @@ use std::collections::BTreeSet;
 const EXCEPTIONS: &[(&str, &str)] = &[
     ("A blocking thread cannot await a turn.", "adapter/cleanups adapter/network adapter/tracker journal/spool"),
     (
-        "A listener pauses before it binds or reads again.",
-        "consul_dns intake/gelf network/direct network/members operation/autoscale/wake \
-         operation/registry/cluster registry/server",
+        "A listener pauses before it reads again.",
+        "intake/gelf network/members operation/autoscale/wake routes/certificates/hook",
     ),
     ("These feed the scheduler, from which the driver gets the node's stage.", "cluster/tables cluster/writer"),
-    ("This reports the controllers that fail.", "health"),
     ("Each probe has its own deadline.", "instances/checks network/paths registrations"),
     (
-        "A stream to one client or target sets its own pace.",
-        "fleet/logs forward/sender operation/progress workers/serve",
+        "A stream to one client, target or replica sets its own pace.",
+        "fleet/logs forward/sender operation/progress templates/renderer templates/sources workers/serve",
     ),
-    ("A template's task lasts only as long as its replica.", "templates/renderer templates/sources"),
-    ("An event of a controller waits for the rest of its burst.", "routes/edge/task"),
+    ("An event waits for the rest of its burst.", "network/filters routes/edge/task"),
     (
-        "One request or job waits for a result, and then ends.",
-        "adapter/images backups/delegate backups/keys backups/store catalog cluster/absence \
-         fleet/backfill images/blobs images/mirror instances/worker instances/worker/pulls network \
-         network/filters network/subnet network/traffic notifications/task operation/context \
-         operation/disruption/volumes operation/leases operation/mesh operation/recovery \
-         operation/stacks/driver operation/stacks/start operation/volume_standby \
-         operation/volume_standby/renewal process registry/copies registry/handle registry/pull \
-         routes/certificates/acme routes/certificates/challenges routes/certificates/hook \
-         routes/edge/proxy secrets services/draining templates/check volumes/moves/transfer",
+        "A single delay gives another node or process time to act.",
+        "backups/keys network network/traffic operation/context registry/copies routes/certificates/acme \
+         templates/check",
+    ),
+    ("The pauses between the attempts differ.", "fleet/backfill notifications/task registry/pull secrets"),
+    (
+        "The limit of a wait depends on what happens meanwhile.",
+        "instances/worker/pulls registry/handle services/draining",
     ),
 ];
 
@@ -50,6 +46,6 @@ fn only_the_listed_modules_have_timers() {
             found.push(name.clone());
         }
     }
-    none("use a controller, or add the module to EXCEPTIONS", &found);
+    none("use a controller or `base::poll`, or add the module to EXCEPTIONS", &found);
     none("remove these modules from EXCEPTIONS", &Vec::from_iter(listed.into_iter().map(str::to_owned)));
 }

@@ -7,6 +7,7 @@ use crate::error::{HostError, StartError};
 use crate::host::traits::{Images, MirrorRun, ReadPart};
 use crate::journal::{self, Subject};
 use ::engine::host::images::Images as HostImages;
+use base::poll;
 use container::ContainerConfig;
 use image::Store;
 use image::copy::CopyOptions;
@@ -87,11 +88,7 @@ fn report(mirror: &str, outcomes: Outcomes) -> Report {
 
 /// Runs a transfer until it ends, or until `unwanted` returns true.
 fn block_on_unless<T>(unwanted: &(dyn Fn() -> bool + Sync), transfer: impl Future<Output = T>) -> Result<T, HostError> {
-    let ended = async {
-        while !unwanted() {
-            tokio::time::sleep(UNWANTED_POLL).await;
-        }
-    };
+    let ended = poll::until(UNWANTED_POLL, || std::future::ready(unwanted()));
     block_on(async {
         tokio::select! {
             done = transfer => Ok(done),

@@ -5,6 +5,7 @@
 use super::{Backups, Destination, OnEvent, Repository, failed};
 use backup::{Action, Error, ErrorKind, Event, Hook, Owner, Restored, SnapshotInfo};
 use base::peers::{self, CallError, Channel, Handlers, PeerCall};
+use base::poll;
 use kernel::sync::locked;
 use p2p::supervisor::Supervisor;
 use p2p::table::Key;
@@ -82,9 +83,8 @@ fn handlers() -> Handlers<Backups, CallError> {
         .on(|own, _, FreeBytes {}| async move { Ok(own.free_bytes_here().await) })
         .on(|own, _, Await { rows }| async move {
             for key in rows {
-                while own.mesh.get(key.clone()).await.is_ok_and(|row| row.is_none()) {
-                    tokio::time::sleep(ROW_POLL).await;
-                }
+                let has_arrived = || async { !matches!(own.mesh.get(key.clone()).await, Ok(None)) };
+                poll::until(ROW_POLL, has_arrived).await;
             }
             Ok(Ok(()))
         })

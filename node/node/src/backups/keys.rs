@@ -7,6 +7,7 @@
 use super::{Backups, failed};
 use crate::secrets::{Edit, Record, SecretError};
 use backup::{Error, ErrorKind, Key};
+use base::poll::Attempts;
 use p2p::mesh::Actor;
 use scheduler::steward::{Rank, rank};
 use service::FileKind;
@@ -21,7 +22,7 @@ const GIVEN: &str = "given";
 /// Maximum number of keys. restic tries 20 keys of a repository.
 const KEYS_MAX: usize = 16;
 /// The record of a secret can reach this node before its value and the key that decrypts it.
-const ARRIVAL_ATTEMPTS: u32 = 25;
+const ARRIVAL_ATTEMPTS: usize = 25;
 const ARRIVAL_PAUSE: Duration = Duration::from_millis(200);
 /// The first backups of all nodes may be due in the same second. Each node waits this long for each
 /// node before it, so that usually only one creates a key.
@@ -42,7 +43,8 @@ impl Backups {
     /// Returns the keys that this node can decrypt, each with its record.
     async fn stored_keys(&self) -> Result<Vec<(Record, Key)>, Error> {
         self.secrets.check_access().await.map_err(unreadable)?;
-        for _ in 0..ARRIVAL_ATTEMPTS {
+        let mut attempts = Attempts::at_most(ARRIVAL_ATTEMPTS, ARRIVAL_PAUSE);
+        while attempts.next().await {
             let records = self.key_records().await?;
             let mut keys = Vec::new();
             for record in &records {
@@ -56,7 +58,6 @@ impl Backups {
                 keys.sort_by_key(|(_, key)| !key.is_generated());
                 return Ok(keys);
             }
-            tokio::time::sleep(ARRIVAL_PAUSE).await;
         }
         Ok(Vec::new())
     }

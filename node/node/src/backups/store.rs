@@ -10,6 +10,7 @@ use crate::volumes::with_thread;
 use backup::store::{CONNECTIONS_MAX, FORMER_STORE, Kind};
 use backup::{Error, ErrorKind, Identity, Target};
 use base::peers::{self, Channel, Handlers};
+use base::poll;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use p2p::membership::{Liveness, Member};
@@ -295,9 +296,8 @@ impl Backups {
     pub(super) async fn until_down(&self, peer: p2p::NodeId) {
         let is_up =
             |member: &Member| member.id == peer && matches!(member.liveness, Liveness::Alive | Liveness::Suspect);
-        while self.mesh.members().await.is_ok_and(|members| members.iter().any(is_up)) {
-            tokio::time::sleep(CHECK_EVERY).await;
-        }
+        let is_down = || async { !self.mesh.members().await.is_ok_and(|members| members.iter().any(is_up)) };
+        poll::until(CHECK_EVERY, is_down).await;
     }
 }
 

@@ -7,6 +7,7 @@
 
 use super::facts;
 use crate::{Clock, Handle};
+use base::poll;
 use p2p::Mesh;
 use service::{Absence, AbsenceKind, NodeId};
 use std::time::Duration;
@@ -53,16 +54,10 @@ pub(crate) async fn announce(mesh: &Mesh, handle: &Handle, clock: Clock, kind: A
 }
 
 /// Waits until no replica is left on this node.
-async fn empty(handle: &Handle, me: NodeId) {
-    loop {
-        let me = me.clone();
-        let query =
-            move |core: &scheduler::core::Core, _| core.instances().any(|row| row.node == me && !row.phase.ended());
-        if handle.query(query).await != Some(true) {
-            return;
-        }
-        tokio::time::sleep(EMPTY_POLL).await;
-    }
+pub(crate) async fn empty(handle: &Handle, me: NodeId) {
+    let is_busy =
+        move |core: &scheduler::core::Core, _| core.instances().any(|row| row.node == me && !row.phase.ended());
+    poll::until(EMPTY_POLL, || async { handle.query(is_busy.clone()).await != Some(true) }).await;
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use crate::host::traits::Images;
 use crate::request_slots::current_party;
 use crate::{Handle, blocking};
 use base::peers::{self, Bytes, CallError, Channel, Handlers, PeerCall};
+use base::poll::Attempts;
 use futures::future::BoxFuture;
 use image::Store;
 use image::store::Layout;
@@ -289,11 +290,8 @@ pub(crate) async fn locate(
     let checked_for = (!is_trusted).then(Platform::host).map(Box::new);
     let want = FindImage { image: image.to_owned(), checked_for };
     let (mut found, mut silent) = find(mesh, &want, reach).await?;
-    for _ in 1..FIND_ROUNDS {
-        if !found.is_empty() || silent == 0 {
-            break;
-        }
-        tokio::time::sleep(FIND_AGAIN).await;
+    let mut rounds = Attempts::at_most(FIND_ROUNDS, FIND_AGAIN);
+    while found.is_empty() && silent > 0 && rounds.again().await {
         (found, silent) = find(mesh, &want, reach).await?;
     }
     // Peers may have different images under this name. Take the one that the most peers have.

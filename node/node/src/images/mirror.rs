@@ -266,9 +266,9 @@ async fn run(context: Context, policy: Policy, before: State, permits: Arc<Semap
         ..State::default()
     };
     let mut work = std::pin::pin!(copy(&context, policy.clone(), Arc::clone(&unwanted)));
-    let done = tokio::select! {
-        done = &mut work => done,
-        () = tokio::time::sleep(PUBLISH_AFTER) => {
+    let done = match tokio::time::timeout(PUBLISH_AFTER, &mut work).await {
+        Ok(done) => done,
+        Err(_) => {
             publish(&context, &state).await;
             work.await
         }
@@ -323,10 +323,7 @@ async fn run(context: Context, policy: Policy, before: State, permits: Arc<Semap
     // published status. If this run published none, the job would otherwise be due again at once
     // and run in a busy loop.
     let pause = pause(&policy, &state).min(REPORT_INTERVAL_MS);
-    tokio::select! {
-        () = tokio::time::sleep(Duration::from_millis(pause)) => {}
-        _ = pushed.changed() => {}
-    }
+    let _ = tokio::time::timeout(Duration::from_millis(pause), pushed.changed()).await;
 }
 
 /// Queues the write of a status, and does not wait for its replication.

@@ -15,6 +15,7 @@ use crate::templates::Templates;
 use crate::volumes::fetches::{Fetches, ImageState};
 use crate::volumes::{VolumeError, homes};
 use crate::{Handle, blocking};
+use base::poll::Attempts;
 use p2p::Mesh;
 use scheduler::core::{Event, SLOW_START_MS};
 use scheduler::home;
@@ -274,12 +275,8 @@ impl Worker {
         self.handle.tasks.spawn("volume claim", async move {
             // Retry until the ownership of the volumes is stored in the replicated table. The
             // instance keeps running in the meantime.
-            for _ in 0..CLAIMS_MAX {
-                if worker.claim_homes(&request).await.is_ok() {
-                    return;
-                }
-                tokio::time::sleep(CLAIM_AGAIN).await;
-            }
+            let mut attempts = Attempts::at_most(CLAIMS_MAX, CLAIM_AGAIN);
+            while worker.claim_homes(&request).await.is_err() && attempts.again().await {}
         });
     }
 

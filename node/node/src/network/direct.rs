@@ -4,6 +4,7 @@
 //! sender's public key, a nonce, an HMAC, and padding. The answer has the same size. The HMAC
 //! covers the fields and the size, with a key that is derived from both nodes' WireGuard keys.
 
+use base::poll;
 use container::overlay::{Channel, PORT};
 use ring::hmac;
 use rustix::net::sockopt::{Ipv4PathMtuDiscovery, set_ip_mtu_discover};
@@ -111,13 +112,8 @@ impl Probes {
 
     /// Answers the probes of peers and records their answers, until the node stops.
     pub(super) async fn serve(self) {
-        let socket = loop {
-            match open().await {
-                Ok(socket) => break Arc::new(socket),
-                Err(error) => tracing::warn!("failed to listen for probes on port {PORT}/udp: {error}"),
-            }
-            tokio::time::sleep(OPEN_AGAIN).await;
-        };
+        let warn = |error: io::Error| tracing::warn!("failed to listen for probes on port {PORT}/udp: {error}");
+        let socket = Arc::new(poll::until_ok(OPEN_AGAIN, || async { open().await.map_err(warn) }).await);
         self.state().socket = Some(Arc::clone(&socket));
         let mut buffer = [0; PROBE_BYTES_MAX];
         loop {

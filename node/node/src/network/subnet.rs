@@ -5,6 +5,7 @@ use crate::error::HostError;
 use crate::host::traits::Engine;
 use crate::journal::{self, Subject};
 use crate::{Handle, Options, blocking};
+use base::poll::Attempts;
 use base::tables::shared::{ASSIGNMENTS, NODE_FACTS};
 use container::overlay::DEFAULT_RANGE;
 use ipnet::{IpNet, Ipv4Net};
@@ -70,16 +71,15 @@ fn dotted(text: &str) -> Option<Ipv4Addr> {
 /// Returns the claims of the other members. A node that has just joined waits for the first,
 /// because it tells the mesh's range.
 async fn other_claims(mesh: &Mesh) -> Vec<OverlayFacts> {
-    let deadline = Instant::now() + FACTS_WITHIN;
+    let mut attempts = Attempts::within(FACTS_WITHIN, Duration::from_millis(20));
     loop {
         let mut rows = NODE_FACTS.list(mesh).await.unwrap_or_default();
         let mut members = mesh.members().await.unwrap_or_default();
         members.retain(|member| !member.is_self && member.role >= Role::Member);
         rows.retain(|(id, _)| id.parse::<p2p::NodeId>().is_ok_and(|id| members.iter().any(|member| member.id == id)));
-        if !rows.is_empty() || !mesh.joined() || Instant::now() >= deadline {
+        if !rows.is_empty() || !mesh.joined() || !attempts.again().await {
             return rows.iter().filter_map(|(_, facts)| facts.overlay).collect();
         }
-        tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 

@@ -12,6 +12,7 @@ use crate::volumes::Volumes;
 use crate::{Clock, End, Handle};
 use ::registry::Accounts as _;
 use access::{Caller, Credential, ProjectRole, Rights};
+use base::poll::Attempts;
 use client::endpoint::Endpoint;
 use client::permission::{self, Permission};
 use client::view::ApiEndpoint;
@@ -322,13 +323,12 @@ impl Context {
         condition: impl Fn(&Core) -> bool + Clone + Send + 'static,
     ) {
         self.handle.barrier.pass().await;
-        let deadline = tokio::time::Instant::now() + limit;
-        while tokio::time::Instant::now() < deadline {
+        let mut attempts = Attempts::within(limit, VISIBLE_POLL);
+        while attempts.next().await {
             let condition = condition.clone();
             if self.handle.query(move |core, _| condition(core)).await != Some(false) {
                 return;
             }
-            tokio::time::sleep(VISIBLE_POLL).await;
         }
     }
 

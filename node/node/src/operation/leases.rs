@@ -7,6 +7,7 @@ use super::context::Context;
 use crate::blocking;
 use crate::instances::leases::End;
 use crate::locks::{Consistency, Error};
+use base::poll;
 use engine::container::lease::Term;
 use locks::{Claim, Command, Content, KeyOperation, Lease, LockKind, LockName, Outcome, SessionId, State, Verb};
 use scheduler::core::{Core, Event};
@@ -14,7 +15,7 @@ use scheduler::lease::{Effect, Holder, Need, News, RETRY_MS, Reply, Request, Sta
 use service::Ms;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tracing::{Instrument as _, info_span, warn};
 
 /// Starts a task for each lease that the scheduler asks for, for as long as the node runs.
@@ -190,11 +191,7 @@ impl Claimant {
             return warn!("failed to stop the container, so its lease runs out: {error}");
         }
         let release = Command::Release { name: self.name, id: self.claim.id };
-        let released = async {
-            while self.context.locks.apply(release.clone()).await.is_err() {
-                sleep(Duration::from_millis(RETRY_MS)).await;
-            }
-        };
+        let released = poll::until_ok(Duration::from_millis(RETRY_MS), || self.context.locks.apply(release.clone()));
         // After this time the lock is free anyway.
         let _ = timeout(self.claim.ttl, released).await;
     }

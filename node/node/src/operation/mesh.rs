@@ -25,8 +25,6 @@ use std::time::Duration;
 
 /// Maximum time that a leaving node waits for its containers to stop.
 const RETIRE_WITHIN: Duration = Duration::from_secs(20);
-/// Interval at which a leaving node checks whether its containers have stopped.
-const RETIRE_POLL: Duration = Duration::from_millis(50);
 
 /// The join tokens, by id. They are untyped, so that those of a newer version can be listed and
 /// revoked.
@@ -194,19 +192,8 @@ async fn leave_now(context: &Context, plan: &mut Plan, actor: p2p::mesh::Actor) 
     // Wait for this node's containers to stop before leaving, because other nodes start
     // replacements once it has left. Give up at the deadline, so that a stuck container cannot keep
     // the node from leaving.
-    let me = NodeId::new(context.id());
-    let deadline = tokio::time::Instant::now() + RETIRE_WITHIN;
-    while tokio::time::Instant::now() < deadline {
-        let node = me.clone();
-        let busy = context
-            .handle
-            .query(move |core, _| core.instances().any(|row| row.node == node && !row.phase.ended()))
-            .await;
-        if busy != Some(true) {
-            break;
-        }
-        tokio::time::sleep(RETIRE_POLL).await;
-    }
+    let emptied = crate::cluster::absence::empty(&context.handle, NodeId::new(context.id()));
+    let _ = tokio::time::timeout(RETIRE_WITHIN, emptied).await;
     let leave = async {
         plan.check_arrivals(context).await?;
         plan.record_losses(context).await?;

@@ -6,6 +6,7 @@ use super::users::store_problem;
 use super::{losses, member_api, mesh};
 use crate::cluster::naming::is_called;
 use crate::routes::edge::rows::ROUTE_PREFIX;
+use base::poll;
 use base::tables::Table;
 use base::tables::shared::REVOCATIONS;
 use client::view::{CertifiedNode, KeyRotation, Recovery};
@@ -163,16 +164,14 @@ async fn unconfirmed(context: &Context) -> Result<Vec<String>, Problem> {
 }
 
 async fn confirm(context: &Context, member: NodeId, revoked: &[String]) {
-    loop {
+    let knows_all = || async {
         let request = request::Rows { table: Table::REVOKED.to_string(), ..Default::default() };
         let rows = member_api::call(context, member, &request).await.unwrap_or_default();
         let known: BTreeSet<&str> =
             rows.as_array().into_iter().flatten().filter_map(|row| row["id"].as_str()).collect();
-        if revoked.iter().all(|id| known.contains(id.as_str())) {
-            return;
-        }
-        tokio::time::sleep(CONFIRM_AGAIN).await;
-    }
+        revoked.iter().all(|id| known.contains(id.as_str()))
+    };
+    poll::until(CONFIRM_AGAIN, knows_all).await;
 }
 
 async fn rotate(context: &Context, failures: Vec<String>, actor: &Actor) -> Result<KeyRotation, Problem> {

@@ -15,6 +15,7 @@ use super::context::{Call, Context, Operation};
 use crate::host::traits::MirrorId;
 use base::controller::Next;
 use base::peers::{CallError, Channel, Handlers, PeerCall};
+use base::poll::Attempts;
 use base::tables::owned_id;
 use base::tables::shared::{VOLUME_HOMES, VOLUME_STANDBYS};
 use client::view::{LostWrites, VolumePromotion};
@@ -28,7 +29,7 @@ use serde::{Deserialize, Serialize};
 use service::{NodeId, StandbyCopy, StandbyOrigins, StandbyRow, VolumeHome};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
 
 const CHANNEL: Channel = Channel::among_members("volume-standby");
 /// Pause between two passes of a controller that has work, and least pause of one that has none.
@@ -181,13 +182,13 @@ impl Operation for request::VolumePromote {
         let plan = move |core: &Core, now: service::Ms| {
             core.promotion(&wanted, slot, now).map(|plan| (describe(core, &plan), plan))
         };
-        let began = Instant::now();
-        let deadline = began + PROMOTE_WITHIN;
+        let mut attempts = Attempts::within(PROMOTE_WITHIN, ROUND);
+        let mut probes = Attempts::within(PROBES_WITHIN, ROUND);
         let (view, plan) = loop {
             match context.query(plan.clone()).await? {
                 Ok(planned) => break planned,
-                Err(error) if error.is_undecided() && Instant::now() < deadline => sleep(ROUND).await,
-                Err(PromotionError::HostAnswers { .. }) if began.elapsed() < PROBES_WITHIN => sleep(ROUND).await,
+                Err(error) if error.is_undecided() && attempts.again().await => {}
+                Err(PromotionError::HostAnswers { .. }) if probes.again().await => {}
                 Err(PromotionError::AlreadyPromoted { home }) => {
                     return Ok(VolumePromotion { volumes: vec![volume], node: home, gives_up: None });
                 }
@@ -213,7 +214,7 @@ impl Operation for request::VolumePromote {
         loop {
             match ask(context, &plan.holder.node, request.clone()).await {
                 Ok(()) => break,
-                Err(Declined::Early(_) | Declined::Disputed(_)) if Instant::now() < deadline => sleep(ROUND).await,
+                Err(Declined::Early(_) | Declined::Disputed(_)) if attempts.again().await => {}
                 Err(Declined::Early(reason)) => return Err(Problem::new(ProblemKind::TooEarly, "try again", reason)),
                 Err(error) => {
                     let text = format!("failed to promote the standby of volume {volume} on {}: {error}", view.node);

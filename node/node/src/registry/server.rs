@@ -11,6 +11,7 @@ use ::registry::{Account, Registry};
 use access::token::{self, Verifier};
 use access::{Rights, Role};
 use base::peers::{self, Channel};
+use base::poll;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HeaderValue, LOCATION};
@@ -91,18 +92,14 @@ struct Server {
 /// Answers requests until the node stops. `announce` gets the loopback port for the proxy.
 pub(crate) async fn run(registry: MeshRegistry, served: Arc<Registry>, announce: impl FnOnce(u16)) {
     let Ok(members) = peers::accept(&registry.mesh, UPLOADS).await.map(Members) else { return };
-    let listener = loop {
+    let attempt = || async {
         let listener = listen().await.and_then(|listener| Ok((listener.local_addr()?.port(), listener)));
         registry.report_error("listen on a loopback port", listener.as_ref().err());
-        match listener {
-            Ok((port, listener)) => {
-                let _ = registry.loopback.set(Loopback { port, authorization: format!("Bearer {}", token::secret()) });
-                announce(port);
-                break listener;
-            }
-            Err(_) => tokio::time::sleep(RETRY_AFTER).await,
-        }
+        listener
     };
+    let (port, listener) = poll::until_ok(RETRY_AFTER, attempt).await;
+    let _ = registry.loopback.set(Loopback { port, authorization: format!("Bearer {}", token::secret()) });
+    announce(port);
     let limits = Limits { headers_within: Some(IDLE_MAX), ..Limits::new(CONNECTIONS_MAX) };
     let server = Server { registry, served };
     let listener = Counted { listener, open: Arc::default() };

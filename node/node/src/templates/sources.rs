@@ -5,6 +5,7 @@ use crate::catalog::Catalogs;
 use crate::host::rendered::Stored;
 use crate::locks::{Consistency, Locks};
 use access::Rights;
+use base::poll::Attempts;
 use base::tables::shared::KV;
 use catalog::Topic;
 use client::{Problem, ProblemKind};
@@ -174,13 +175,12 @@ impl Sources {
 
     /// A node that lacks rows would take keys and services for missing.
     async fn until_rows_are_current(&self) -> Result<(), Problem> {
-        let deadline = Instant::now() + ROWS_WITHIN;
+        let mut attempts = Attempts::within(ROWS_WITHIN, JOIN_FOR);
         while !self.has_rows().await? {
-            if Instant::now() > deadline {
+            if !attempts.again().await {
                 let detail = "this node has not compared its table with the other nodes yet; see `shoal mesh doctor`";
                 return Err(Problem::new(ProblemKind::Unavailable, "the data is not ready", detail));
             }
-            sleep(JOIN_FOR).await;
         }
         Ok(())
     }

@@ -2,12 +2,13 @@
 
 use crate::operation::context::{Call, Context};
 use crate::operation::drain::{self, Targets};
+use base::poll::Attempts;
 use client::ProblemKind;
 use scheduler::core::Core;
 use service::{NodeId, Phase};
 use std::time::Duration;
 use text::quantity::show_duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 /// Maximum time for a replica to start on its new home.
 const START_WITHIN: Duration = Duration::from_secs(60);
@@ -60,7 +61,7 @@ async fn wait(
     limit: Duration,
     progress: fn(&Core, &NodeId, &Targets) -> Progress,
 ) -> Result<(), String> {
-    let deadline = Instant::now() + limit;
+    let mut attempts = Attempts::within(limit, POLL_EVERY);
     loop {
         let node = node.clone();
         let targets = targets.clone();
@@ -68,10 +69,10 @@ async fn wait(
         match state.map_err(|problem| problem.detail)? {
             Progress::Done => return Ok(()),
             Progress::Failed(cause) => return Err(cause),
-            Progress::Pending(text) if Instant::now() >= deadline => {
+            Progress::Pending(_) if attempts.again().await => {}
+            Progress::Pending(text) => {
                 return Err(format!("{text} within {}", show_duration(Duration::from_secs(limit.as_secs()))));
             }
-            Progress::Pending(_) => sleep(POLL_EVERY).await,
         }
     }
 }

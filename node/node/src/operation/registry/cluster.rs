@@ -7,6 +7,7 @@ use crate::registry::{MeshRegistry, server};
 use ::registry::{Accounts as _, Change, Cluster, Event, InUse, ProjectLock, Pusher, Registry};
 use access::registry::EventKind;
 use base::controller::{Controller, Next, RunsOn, Stage};
+use base::poll;
 use client::{Problem, request};
 use futures::future::BoxFuture;
 use oci::Digest;
@@ -134,12 +135,7 @@ pub(super) async fn served(context: &Arc<Context>) -> Result<Arc<Registry>, Prob
 /// Waits until the mesh has a registry.
 async fn opened(context: &Arc<Context>) -> Arc<Registry> {
     context.registry.created().await;
-    loop {
-        match served(context).await {
-            Ok(served) => return served,
-            Err(_) => tokio::time::sleep(RETRY_AFTER).await,
-        }
-    }
+    poll::until_ok(RETRY_AFTER, || served(context)).await
 }
 
 /// Spawns the tasks that answer clients and do the periodic work.

@@ -11,6 +11,7 @@ use crate::operation::context::{Call, Context, Operation};
 use crate::operation::services::ServiceWrite as _;
 use crate::operation::{quotas, secrets};
 use base::controller::{Controller, Next};
+use base::poll::Attempts;
 use base::tables::shared::STACKS;
 use base::tables::{Feed, Table, Update};
 use client::request::{QuotaRemove, ServiceRemove, ServiceRollback};
@@ -335,13 +336,13 @@ async fn settle(context: &Arc<Context>, call: &Call, row: &StackRow, spec: Servi
         let request = ServiceRollback { name: spec.name.clone(), revision: Some(number), dry_run: false };
         request.apply(context, &call.for_checked_release()).await?;
     }
-    let mut attempts = 1;
+    let mut attempts = Attempts::at_most(ATTEMPTS_MAX, RETRY_AFTER);
     loop {
         let deployed = deployed(context, &row.name, &spec.name).await?;
         let step = plan::step(wanted(row, &spec, deployed.as_ref())?, deployed.as_ref(), terms.force)?;
         let action = step.action();
         match write(context, call, step, false).await {
-            Err(problem) if problem.kind == ProblemKind::Conflict && attempts < ATTEMPTS_MAX => attempts += 1,
+            Err(problem) if problem.kind == ProblemKind::Conflict && attempts.again().await => {}
             Err(problem) => return Err(problem),
             Ok(Some(view)) => {
                 let written_ms = view.written_ms();
@@ -361,7 +362,6 @@ async fn settle(context: &Arc<Context>, call: &Call, row: &StackRow, spec: Servi
                 });
             }
         }
-        tokio::time::sleep(RETRY_AFTER).await;
     }
 }
 

@@ -7,6 +7,7 @@
 use super::store::{self, Stored};
 use crate::operation::context::{Call, Context};
 use base::peers::{self, Channel, Handlers};
+use base::poll;
 use client::{Problem, ProblemKind};
 use p2p::membership::{Liveness, Member};
 use p2p::mesh::Error;
@@ -16,7 +17,7 @@ use service::{Ms, NodeId};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::OwnedMutexGuard;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 /// The time that the members have to confirm a row.
 const CONFIRM_WITHIN: Duration = Duration::from_secs(5);
@@ -44,17 +45,15 @@ pub(in crate::operation) async fn serve(context: &Arc<Context>) -> Result<(), Er
 
 /// Locks `stack` on this node once no other command is changing it, and returns its row.
 pub(super) async fn turn(context: &Context, stack: &str) -> Result<(OwnedMutexGuard<Driver>, Option<Stored>), Problem> {
-    let wait = async {
-        loop {
-            let driver = context.state.releases.of(stack).lock_owned().await;
-            let stored = Stored::read(context, stack).await?;
-            match &stored {
-                Some(stored) if is_changing(context, &stored.row).await? => drop(driver),
-                _ => return Ok::<_, Problem>((driver, stored)),
-            }
-            sleep(POLL_EVERY).await;
+    let attempt = || async {
+        let driver = context.state.releases.of(stack).lock_owned().await;
+        let stored = Stored::read(context, stack).await?;
+        match &stored {
+            Some(stored) if is_changing(context, &stored.row).await? => Ok(None),
+            _ => Ok::<_, Problem>(Some((driver, stored))),
         }
     };
+    let wait = poll::until_ok(POLL_EVERY, || async { attempt().await.transpose().ok_or(()) });
     let busy = format!("another command is still changing stack {stack}; try again when it has ended");
     timeout(TURN_WITHIN, wait).await.map_err(|_| Problem::new(ProblemKind::Unavailable, "busy", busy))?
 }
@@ -82,15 +81,10 @@ pub(super) async fn begin(
     let mut members = context.mesh.members().await?;
     members.retain(is_peer);
     let confirmations: Vec<_> = members.iter().map(|member| confirmation(context, member.id, &question)).collect();
-    let defeat = async {
-        while has_row(context, &question).await.unwrap_or(false) {
-            sleep(POLL_EVERY).await;
-        }
-    };
+    let defeat = poll::until(POLL_EVERY, || async { !has_row(context, &question).await.unwrap_or(false) });
     tokio::select! {
-        _ = futures::future::join_all(confirmations) => {}
+        _ = timeout(CONFIRM_WITHIN, futures::future::join_all(confirmations)) => {}
         () = defeat => {}
-        () = sleep(CONFIRM_WITHIN) => {}
     }
     if !has_row(context, &question).await? {
         return Err(overtaken(&question.stack));
@@ -101,9 +95,7 @@ pub(super) async fn begin(
 
 /// Waits until `peer` answers yes, or fails to answer.
 async fn confirmation(context: &Context, peer: p2p::NodeId, question: &Question) {
-    while !peers::call(&context.mesh, peer, question).await.unwrap_or(true) {
-        sleep(POLL_EVERY).await;
-    }
+    poll::until(POLL_EVERY, || async { peers::call(&context.mesh, peer, question).await.unwrap_or(true) }).await;
 }
 
 async fn has_row(context: &Context, question: &Question) -> Result<bool, Problem> {

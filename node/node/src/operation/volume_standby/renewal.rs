@@ -7,6 +7,7 @@ use crate::operation::Context;
 use crate::volumes::VolumeError;
 use crate::volumes::fetches::ImageState;
 use base::controller::{Controller, Failure, Next, Stage};
+use base::poll::Attempts;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
@@ -16,6 +17,7 @@ use serve::limiter::{Limiter, Party, Permit};
 use service::{Ms, NodeId, Slot, StandbyCopy, StandbyOrigins, StandbyRow};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Maximum number of renewals at a time. Each takes a thread, and one of its holder's transfers.
 const RENEWALS_MAX: usize = 4;
@@ -251,12 +253,13 @@ async fn check_space(context: &Context, row: &StandbyRow, target: &NodeId) -> Re
 
 /// Has `target` fetch an image. Waits for the result until the next renewal is due.
 async fn fetch(context: &Context, target: &NodeId, image: &str, deadline_ms: Ms) -> Result<(), Declined> {
+    let mut attempts = Attempts::within(Duration::from_millis(deadline_ms.saturating_sub(context.clock.now())), ROUND);
     loop {
         match context.volumes.fetch(target, image).await.map_err(Declined::of)? {
             ImageState::Failed(cause) => {
                 return Err(Declined::of(format!("failed to fetch the image {image}: {cause}")));
             }
-            ImageState::Fetching if context.clock.now() < deadline_ms => tokio::time::sleep(ROUND).await,
+            ImageState::Fetching if attempts.again().await => {}
             ImageState::Fetching | ImageState::Present => return Ok(()),
         }
     }

@@ -5,6 +5,7 @@ use super::model::{Challenge, Order, OrderState};
 use super::settings::ChallengeKind;
 use super::x509;
 use base::peers::{self, Channel, Handlers};
+use base::poll;
 use p2p::Mesh;
 use p2p::membership::Liveness;
 use p2p::mesh;
@@ -101,11 +102,8 @@ impl Confirmed {
         members.retain(|member| !member.is_self && member.role.is_trusted() && member.liveness == Liveness::Alive);
         let peers = members.into_iter().map(|member| async move {
             let question = IsServed { key_authorization: key_authorization.to_owned() };
-            let ask = async {
-                while !peers::call(mesh, member.id, &question).await.unwrap_or(false) {
-                    tokio::time::sleep(ASK_AGAIN).await;
-                }
-            };
+            let ask =
+                poll::until(ASK_AGAIN, || async { peers::call(mesh, member.id, &question).await.unwrap_or(false) });
             if tokio::time::timeout(CONFIRM_WITHIN, ask).await.is_err() {
                 warn!(peer = member.name, "the node has not confirmed that its proxy answers an ACME challenge");
             }

@@ -1,5 +1,6 @@
 //! Starts, watches, upgrades and stops the process `shoal-edge`.
 
+use base::poll::Attempts;
 use routes::control::{self, Message, Request, Status};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::de::DeserializeOwned;
@@ -25,7 +26,7 @@ const CHECK_EVERY: Duration = Duration::from_millis(250);
 /// A proxy is frozen after this many checks at which none of its threads wanted to run.
 const BLOCKED_CHECKS_MAX: u32 = 12;
 /// A proxy that runs or waits for a CPU may only be overloaded, so it gets this many checks.
-const CHECKS_MAX: u32 = 40;
+const CHECKS_MAX: usize = 40;
 /// The longest wait for a new process to open its control socket.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(5);
@@ -96,12 +97,9 @@ async fn exchange<T: DeserializeOwned>(folder: &Path, request: Request) -> Resul
 /// Returns when the process `pid` has had enough time to answer.
 async fn patience(pid: i32) {
     let mut blocked = 0;
-    for _ in 0..CHECKS_MAX {
-        tokio::time::sleep(CHECK_EVERY).await;
+    let mut checks = Attempts::at_most(CHECKS_MAX + 1, CHECK_EVERY);
+    while blocked < BLOCKED_CHECKS_MAX && checks.again().await {
         blocked += u32::from(!is_runnable(pid));
-        if blocked >= BLOCKED_CHECKS_MAX {
-            return;
-        }
     }
 }
 
@@ -238,8 +236,8 @@ impl Process {
     }
 
     async fn await_answer(&mut self, child: &mut Child) -> io::Result<()> {
-        let deadline = Instant::now() + ANSWER_WITHIN;
-        while Instant::now() < deadline {
+        let mut attempts = Attempts::within(ANSWER_WITHIN, POLL);
+        while attempts.next().await {
             if let Ok((status, stream)) = exchange::<Status>(&self.folder, Request::Watch).await
                 && status.pid == child.id()
             {
@@ -249,7 +247,6 @@ impl Process {
             if let Some(status) = child.try_wait()? {
                 return Err(io::Error::other(format!("it ended with {status}")));
             }
-            tokio::time::sleep(POLL).await;
         }
         Err(io::Error::other("it does not answer"))
     }

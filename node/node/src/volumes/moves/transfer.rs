@@ -5,6 +5,7 @@ use super::{Context, copy_id};
 use crate::host::traits::{MirrorJob, MirrorPass};
 use crate::volumes::fetches::ImageState;
 use crate::volumes::{DropMirror, VolumeError};
+use base::poll;
 use client::view::CopyState;
 use scheduler::core::Core;
 use serve::Stream;
@@ -189,12 +190,15 @@ async fn fetch_images(context: &Context, route: &Route) -> Result<(), VolumeErro
         users.map(|slot| slot.service.spec.template.container.image.clone()).collect()
     };
     for image in context.handle.query(query).await.unwrap_or_default() {
-        loop {
-            match context.volumes.fetch(&route.to, &image).await? {
-                ImageState::Present => break,
-                ImageState::Fetching => tokio::time::sleep(IMAGES_EVERY).await,
-                ImageState::Failed(cause) => return Err(VolumeError::Image { image, cause }),
+        let fetch = || async {
+            match context.volumes.fetch(&route.to, &image).await {
+                Ok(ImageState::Fetching) => Err(()),
+                ended => Ok(ended),
             }
+        };
+        let state = poll::until_ok(IMAGES_EVERY, fetch).await?;
+        if let ImageState::Failed(cause) = state {
+            return Err(VolumeError::Image { image, cause });
         }
     }
     Ok(())
