@@ -8,12 +8,12 @@ pub(crate) mod disk;
 mod nfs;
 mod served;
 
-use crate::cluster::tables::REPORTS;
 use crate::error::brief;
 use crate::startup::Startup;
 use crate::{Clock, Handle};
 use base::controller::{Controller, Controllers, Next};
 use base::symptoms::Symptoms;
+use base::tables::shared::REPORTS;
 use p2p::Mesh;
 use p2p::membership::{Liveness, Member};
 use p2p::mesh::Status;

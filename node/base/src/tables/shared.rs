@@ -2,7 +2,10 @@
 
 use super::{Damage, Format, Ids, Owner, Record, Table, require, split_owned_id};
 use container::overlay::{NETWORK, Overlay};
+use p2p::Mesh;
 use p2p::admission::Revocation;
+use p2p::mesh::Error;
+use scheduler::condition::report::Report;
 use serde_json::Value;
 use service::stack::StackRow;
 use service::{
@@ -183,4 +186,24 @@ pub static PROJECTS: Record<Value> = Record {
 /// Returns true if `id` has these parts, so that no node publishes a row on behalf of another.
 fn is_owned_as(id: &str, node: &service::NodeId, rest: &str) -> bool {
     split_owned_id(id).is_some_and(|(owner, own)| service::NodeId::new(owner) == *node && own == rest)
+}
+
+/// The problems that each node observes, by node id.
+pub static REPORTS: Record<Report> =
+    Record { table: Table::NODE_REPORT, ids: Ids::All, format: Format::JSON, check: |_, _| Ok(()), owner: Owner::Node };
+
+/// Serializes read-modify-write updates of this node's replicated `NodeFacts` record, so that
+/// concurrent updates do not overwrite each other.
+static FACTS: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+
+/// Applies `change` to the `NodeFacts` record that describes this node to its peers, and waits for
+/// the write to be confirmed (see [`Mesh::put`]). Does nothing if the record does not exist yet.
+pub async fn change_facts(mesh: &Mesh, change: impl FnOnce(&mut NodeFacts)) -> Result<(), Error> {
+    let id = mesh.id().to_string();
+    let turn = FACTS.lock().await;
+    let Some(mut facts) = NODE_FACTS.get(mesh, &id).await? else { return Ok(()) };
+    change(&mut facts);
+    let written = NODE_FACTS.put(&id, &facts).begin(mesh).await?;
+    drop(turn);
+    written.await.map(drop)
 }

@@ -5,9 +5,9 @@
 //! confirm the write. Before a reboot, it also waits until its service replicas have moved or
 //! stopped. The field is cleared when the node starts again.
 
-use super::facts;
 use crate::{Clock, Handle};
 use base::poll;
+use base::tables::shared::change_facts;
 use p2p::Mesh;
 use service::{Absence, AbsenceKind, NodeId};
 use std::time::Duration;
@@ -44,7 +44,7 @@ fn of_state(state: &[u8]) -> AbsenceKind {
 /// time until no service replica runs on this node.
 pub(crate) async fn announce(mesh: &Mesh, handle: &Handle, clock: Clock, kind: AbsenceKind) {
     let absence = Some(Absence { kind, since_ms: clock.unix_ms() });
-    let change = facts::change_facts(mesh, |facts| facts.absence = absence);
+    let change = change_facts(mesh, |facts| facts.absence = absence);
     // Continue shutting down even if the announcement fails. The other nodes then treat this node
     // as failed and replace its replicas.
     let _ = tokio::time::timeout(CONFIRMED_WITHIN, change).await;

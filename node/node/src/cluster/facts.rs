@@ -2,7 +2,7 @@
 
 use crate::Handle;
 use crate::journal::{self, Subject};
-use base::tables::shared::NODE_FACTS;
+use base::tables::shared::{NODE_FACTS, change_facts};
 use p2p::Mesh;
 use p2p::mesh::Error;
 use service::{NodeFacts, NodeId};
@@ -11,22 +11,6 @@ use service::{NodeFacts, NodeId};
 pub(super) async fn announce_again(mesh: &Mesh, name: &str) {
     // Ignore a failed write, because the node publishes its name again the next time it starts.
     let _ = change_facts(mesh, |facts| name.clone_into(&mut facts.name)).await;
-}
-
-/// Serializes read-modify-write updates of this node's replicated `NodeFacts` record, so that
-/// concurrent updates do not overwrite each other.
-static FACTS: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
-
-/// Applies `change` to the `NodeFacts` record that describes this node to its peers, and waits for
-/// the write to be confirmed (see [`Mesh::put`]). Does nothing if the record does not exist yet.
-pub(crate) async fn change_facts(mesh: &Mesh, change: impl FnOnce(&mut NodeFacts)) -> Result<(), Error> {
-    let id = mesh.id().to_string();
-    let turn = FACTS.lock().await;
-    let Some(mut facts) = NODE_FACTS.get(mesh, &id).await? else { return Ok(()) };
-    change(&mut facts);
-    let written = NODE_FACTS.put(&id, &facts).begin(mesh).await?;
-    drop(turn);
-    written.await.map(drop)
 }
 
 /// Publishes this node's description (`NodeFacts`) in the replicated table. The name in `facts` is

@@ -4,15 +4,14 @@ use super::{naming, policy};
 use crate::Handle;
 use crate::journal::{self, Subject};
 use base::tables::shared::{
-    ASSIGNMENTS, INSTANCES, LOSSES, NODE_FACTS, NODE_POLICIES, QUOTAS, REBALANCE, ROLLOUTS, SCALES, SERVICES, STACKS,
-    VOLUME_HOMES, VOLUME_STANDBYS, VOTERS,
+    ASSIGNMENTS, INSTANCES, LOSSES, NODE_FACTS, NODE_POLICIES, QUOTAS, REBALANCE, REPORTS, ROLLOUTS, SCALES, SERVICES,
+    STACKS, VOLUME_HOMES, VOLUME_STANDBYS, VOTERS,
 };
-use base::tables::{Damage, Feed, Format, Ids, Owner, Record, Update};
+use base::tables::{Damage, Feed, Update};
 use p2p::Mesh;
 use p2p::membership::Role;
 use p2p::supervisor::Supervisor;
 use p2p::table::{Key, Row, Table, Version, codec};
-use scheduler::condition::report::Report;
 use scheduler::conflict::LostVersion;
 use scheduler::core::Event;
 use service::{NodeId, NodeLiveness};
@@ -48,10 +47,6 @@ pub const TABLES: [Table; 16] = [
     Table::NODE_REPORT,
     Table::STACK,
 ];
-
-/// The problems that each node observes, by node id.
-pub(crate) static REPORTS: Record<Report> =
-    Record { table: Table::NODE_REPORT, ids: Ids::All, format: Format::JSON, check: |_, _| Ok(()), owner: Owner::Node };
 
 /// The keys of the facts of nodes whose role is not known yet. The scheduler must not get these
 /// facts, because it trusts every node that it does not know as a worker.

@@ -3,11 +3,10 @@
 
 mod probe;
 
-use crate::cluster::facts;
 use crate::journal::{self, Subject};
 use crate::{Clock, Handle};
 use base::controller::{Controller, Failure, Next};
-use base::tables::shared::NODE_FACTS;
+use base::tables::shared::{NODE_FACTS, change_facts};
 use p2p::Mesh;
 use p2p::mesh::{Error, StoreFault};
 use p2p::table::Damage;
@@ -167,7 +166,7 @@ impl Monitor {
     async fn publish(&self) -> Result<(), Error> {
         let facts = NODE_FACTS.get(&self.mesh, &self.mesh.id().to_string()).await?;
         if facts.is_some_and(|facts| facts.disk_fault != self.fault || facts.table_repair != self.repair) {
-            let change = facts::change_facts(&self.mesh, |facts| {
+            let change = change_facts(&self.mesh, |facts| {
                 facts.disk_fault.clone_from(&self.fault);
                 facts.table_repair.clone_from(&self.repair);
             });

@@ -14,7 +14,6 @@ use super::subnet::{apply_inventory, claim, image_uses};
 use super::tunnels;
 pub(crate) use super::wanted::endpoints;
 use super::wanted::{Inputs, Memory, vni};
-use crate::cluster::facts;
 use crate::error::HostError;
 use crate::error::brief;
 use crate::host::listening::{self, Held};
@@ -23,6 +22,7 @@ use crate::journal::{self, Subject};
 use crate::routes::edge::Edge;
 use crate::{Clock, Handle, Options, blocking};
 use base::controller::{Controller, Failure, Next, Turn};
+use base::tables::shared::change_facts;
 use client::view::TunnelView;
 use container::HostPort;
 use container::overlay::{DEFAULT_RANGE, Overlay, overlap};
@@ -805,7 +805,7 @@ fn publish_facts(context: &Context, published: &Arc<Mutex<Option<NodeFacts>>>) {
                 ..current
             };
         };
-        if let Err(error) = facts::change_facts(&mesh, change).await {
+        if let Err(error) = change_facts(&mesh, change).await {
             journal::fault("facts", Subject::Node(&me), &format!("this node's facts were not written: {error}"));
             tokio::time::sleep(POLL_EVERY).await;
             *locked(&published) = None;

@@ -1,11 +1,11 @@
 //! Publishes the volumes of this node's replicas that lack their data.
 
-use crate::cluster::facts;
 use crate::host::traits::{DataLoss, Integrity};
 use crate::journal::{self, Subject};
 use crate::volumes::homes::{gone_to, integrity, is_older};
 use crate::volumes::moves::Context;
 use base::controller::{Controller, Failure, Next};
+use base::tables::shared::change_facts;
 use container::{Mount, MountKind};
 use scheduler::core::Core;
 use scheduler::home;
@@ -126,7 +126,7 @@ async fn check(context: &Context) -> Result<(), Failure> {
             journal::fault("volume", Subject::Volume(volume), &text);
         }
         // The next check repeats a failed write.
-        let _ = facts::change_facts(&context.volumes.mesh, |facts| facts.missing_volumes = missing).await;
+        let _ = change_facts(&context.volumes.mesh, |facts| facts.missing_volumes = missing).await;
     }
     Ok(())
 }

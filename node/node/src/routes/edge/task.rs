@@ -9,7 +9,6 @@ use super::plan::{self, Plan};
 use super::proxy::{self, Launch, Process};
 use super::rows::{self, Stored};
 use super::served::{Served, Stamps, stamps};
-use crate::cluster::facts;
 use crate::host::listening::{self, Held};
 use crate::host::traits::{LocalContainer, Proxy};
 use crate::instances::checks::Checks;
@@ -18,7 +17,7 @@ use crate::routes::certificates::Certificates;
 use crate::{Clock, Handle, blocking};
 use access::directory::Directory;
 use base::controller::{Controller, Failure, Next, Stage};
-use base::tables::shared::{MEMBERS, OVERLAYS};
+use base::tables::shared::{MEMBERS, OVERLAYS, change_facts};
 use base::tables::{Table, split_owned_id};
 use container::{HostPort, Protocol};
 use identity::Identity;
@@ -515,7 +514,7 @@ impl Task {
         handle.tasks.spawn("facts", async move {
             // Write the newest facts, because these tasks may run in any order.
             let newest = || edge.state().map(|state| state.plan.facts.clone()).unwrap_or_default();
-            if let Err(error) = facts::change_facts(&mesh, |own| own.proxy = newest()).await {
+            if let Err(error) = change_facts(&mesh, |own| own.proxy = newest()).await {
                 journal::fault("facts", Subject::Node(&me), &format!("this node's facts were not written: {error}"));
             }
         });
