@@ -13,7 +13,7 @@ pub mod shared;
 mod tests;
 mod write;
 
-pub use follow::{Feed, Follower, KnownKeys, Update};
+pub use follow::{Batch, Changes, Feed, Follower, KnownKeys, Update};
 pub use format::{Damage, Format, require};
 pub use p2p::table::Table;
 pub use write::{Condition, Write};

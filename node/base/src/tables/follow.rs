@@ -14,13 +14,50 @@ pub enum Update {
     Removed(Key),
 }
 
+/// The changes of a whole table, for a reader that repairs a loss itself. Unlike a [`Feed`], it
+/// keeps no copy of the keys.
+#[derive(Debug)]
+pub struct Changes {
+    table: Table,
+    /// `None` if the table must be read again.
+    queue: Option<mpsc::Receiver<Change>>,
+}
+
+/// The result of [`Changes::take`].
+#[derive(Debug)]
+pub enum Batch {
+    /// The changes since the last call, in their order.
+    Updates(Vec<Update>),
+    /// All rows, at first and after a loss. Any other row is gone.
+    All(Vec<Row>),
+}
+
+impl Changes {
+    /// Follows `table` from the first [`Self::take`] on.
+    #[must_use]
+    pub fn new(table: Table) -> Self {
+        Self { table, queue: None }
+    }
+
+    /// Returns the next batch, without waiting for a change. Cancelling it loses no change.
+    pub async fn take(&mut self, mesh: &Mesh) -> Result<Batch, Error> {
+        if let Some(updates) = self.queue.as_mut().and_then(drain) {
+            return Ok(Batch::Updates(updates));
+        }
+        self.queue = None;
+        // The subscription comes first, so no change falls between it and the read.
+        let queue = mesh.watch(self.table).await?;
+        let rows = mesh.rows_with(self.table, "", true).await?;
+        self.queue = Some(queue);
+        Ok(Batch::All(rows))
+    }
+}
+
 /// The changes of a whole table, not parsed. Most readers want a [`Follower`].
 #[derive(Debug)]
 pub struct Feed {
     mesh: Mesh,
-    table: Table,
-    /// `None` if the table must be read again.
-    changes: Option<mpsc::Receiver<Change>>,
+    changes: Changes,
     keys: KnownKeys,
 }
 
@@ -33,28 +70,27 @@ impl Feed {
     /// Returns the feed alone, for a controller that wakes on the table.
     #[must_use]
     pub fn new(mesh: &Mesh, table: Table) -> Self {
-        Self { mesh: mesh.clone(), table, changes: None, keys: KnownKeys::default() }
+        Self { mesh: mesh.clone(), changes: Changes::new(table), keys: KnownKeys::default() }
     }
 
     /// Returns the changes since the last call in their order, without waiting for one. The first
     /// call returns all rows. Cancelling it loses no change.
     pub async fn take(&mut self) -> Result<Vec<Update>, Error> {
-        if let Some(updates) = self.changes.as_mut().and_then(drain) {
-            for update in &updates {
-                match update {
-                    Update::Written(row) => self.keys.saw(row),
-                    Update::Removed(key) => self.keys.gone(key),
+        match self.changes.take(&self.mesh).await? {
+            Batch::Updates(updates) => {
+                for update in &updates {
+                    match update {
+                        Update::Written(row) => self.keys.saw(row),
+                        Update::Removed(key) => self.keys.gone(key),
+                    }
                 }
+                Ok(updates)
             }
-            return Ok(updates);
+            Batch::All(rows) => {
+                let removed = self.keys.missing(self.changes.table, &rows).into_iter().map(Update::Removed);
+                Ok(removed.chain(rows.into_iter().map(Update::Written)).collect())
+            }
         }
-        self.changes = None;
-        // The subscription comes first, so no change falls between it and the read.
-        let changes = self.mesh.watch(self.table).await?;
-        let rows = self.mesh.rows_with(self.table, "", true).await?;
-        self.changes = Some(changes);
-        let removed = self.keys.missing(self.table, &rows).into_iter().map(Update::Removed);
-        Ok(removed.chain(rows.into_iter().map(Update::Written)).collect())
     }
 }
 

@@ -7,7 +7,7 @@ use super::content;
 use super::handle::MeshRegistry;
 use crate::images::hosted::{self, ENTRIES, Entry, SETTINGS};
 use base::controller::{Controller, Failure, Next};
-use base::tables::{Feed, Update};
+use base::tables::{Batch, Changes, Update};
 use image::repositories::Storage;
 use kernel::sync::locked;
 use oci::{Descriptor, Digest};
@@ -175,7 +175,7 @@ pub(super) async fn follow_settings(mut controller: Controller, registry: MeshRe
 /// Applies the rows of the repositories that have changed.
 pub(super) struct Rows {
     registry: MeshRegistry,
-    feed: Feed,
+    changes: Changes,
     signal: watch::Receiver<()>,
     /// True once the repositories on the disk are listed. Their rows may have gone during a stop.
     has_listed: bool,
@@ -186,8 +186,9 @@ pub(super) struct Rows {
 
 impl Rows {
     pub(super) async fn new(registry: MeshRegistry) -> Result<Self, p2p::mesh::Error> {
-        let (feed, signal) = Feed::open(&registry.mesh, Table::REGISTRY).await?;
-        Ok(Self { registry, feed, signal, has_listed: false, failed: BTreeMap::new(), retry_at: Instant::now() })
+        let signal = registry.mesh.signal(Table::REGISTRY, Box::new(|_| true)).await?;
+        let changes = Changes::new(Table::REGISTRY);
+        Ok(Self { registry, changes, signal, has_listed: false, failed: BTreeMap::new(), retry_at: Instant::now() })
     }
 
     /// Runs the passes, and never returns.
@@ -207,7 +208,16 @@ impl Rows {
             return Ok(Next::OnWake);
         }
         let mut outdated = std::mem::take(&mut *locked(&registry.outdated));
-        for Update::Written(Row { key, .. }) | Update::Removed(key) in self.feed.take().await? {
+        let updates = match self.changes.take(&registry.mesh).await? {
+            Batch::Updates(updates) => updates,
+            Batch::All(rows) => {
+                // Any repository may have lost its last row.
+                outdated.extend(locked(&registry.applied).keys().cloned());
+                self.has_listed = false;
+                rows.into_iter().map(Update::Written).collect()
+            }
+        };
+        for Update::Written(Row { key, .. }) | Update::Removed(key) in updates {
             outdated.extend(hosted::repository_in(&key).map(str::to_owned));
         }
         if !self.has_listed
