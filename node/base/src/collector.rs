@@ -5,9 +5,10 @@
 
 use crate::controller::{Controller, Next, RunsOn, Stage};
 use crate::tables::{Condition, Owner, Record, Write};
+use futures::future::BoxFuture;
 use p2p::Mesh;
 use p2p::mesh::Error;
-use p2p::table::{Key, Row, Table, Version};
+use p2p::table::{Key, Row, Version};
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::time::Duration;
@@ -16,26 +17,55 @@ use tokio::time::Instant;
 /// The pause between two sweeps. A row without an owner only takes space.
 const SWEEP_EVERY: Duration = Duration::from_secs(60);
 
+/// A row whose owner is gone.
+#[derive(Debug)]
+pub struct Orphan {
+    row: Row,
+    grace: Duration,
+    /// Tests the owner once more, in one step with the deletion.
+    is_gone: Option<Condition>,
+}
+
 /// A [`Record`] of any type.
 pub trait AnyRecord: Debug + Sync {
-    /// Returns the table of the rows.
-    fn table(&self) -> Table;
-    /// Returns the fields of [`Owner::Row`] for `row`. A damaged row has no known owner.
-    fn ownership(&self, row: &Row) -> Option<(Condition, Duration)>;
+    /// Returns the rows whose owner is gone, unless a damaged row leaves that in doubt.
+    fn orphans<'a>(&'a self, mesh: &'a Mesh) -> BoxFuture<'a, Result<Vec<Orphan>, Error>>;
 }
 
 impl<T: Debug + Send + 'static> AnyRecord for Record<T> {
-    fn table(&self) -> Table {
-        self.table
-    }
-
-    fn ownership(&self, row: &Row) -> Option<(Condition, Duration)> {
-        let Owner::Row { is_gone, grace } = &self.owner else { return None };
-        Some((is_gone(self.id(&row.key)?, &self.parse(row).ok()?), *grace))
+    fn orphans<'a>(&'a self, mesh: &'a Mesh) -> BoxFuture<'a, Result<Vec<Orphan>, Error>> {
+        Box::pin(async move {
+            let mut orphans = Vec::new();
+            match self.owner {
+                Owner::User | Owner::Node | Owner::Mesh => {}
+                Owner::Row { is_gone, grace } => {
+                    for row in mesh.rows(self.table).await? {
+                        let (Some(id), Some(value)) = (self.id(&row.key), self.parse(&row).ok()) else { continue };
+                        let [now, at_deletion] = [is_gone(id, &value), is_gone(id, &value)];
+                        if now.holds(mesh).await? {
+                            orphans.push(Orphan { row, grace, is_gone: Some(at_deletion) });
+                        }
+                    }
+                }
+                Owner::ByPrefix { table, prefix, grace } => {
+                    let rows = mesh.rows(self.table).await?;
+                    let owners = mesh.rows(table).await?;
+                    let Ok(starts) = owners.iter().map(prefix).collect::<Result<Vec<_>, _>>() else {
+                        return Ok(orphans);
+                    };
+                    for row in rows {
+                        if self.id(&row.key).is_some_and(|id| !starts.iter().any(|start| id.starts_with(start))) {
+                            orphans.push(Orphan { row, grace, is_gone: None });
+                        }
+                    }
+                }
+            }
+            Ok(orphans)
+        })
     }
 }
 
-/// Finds and deletes the rows whose [`Owner::Row`] is gone.
+/// Finds and deletes the rows whose [`Owner::Row`] or [`Owner::ByPrefix`] is gone.
 #[derive(Debug)]
 pub struct Collector {
     mesh: Mesh,
@@ -59,17 +89,12 @@ impl Collector {
             return Ok(());
         }
         for record in &self.records {
-            for row in self.mesh.rows(record.table()).await? {
-                let Some((is_gone, _)) = record.ownership(&row) else { continue };
-                if !is_gone.holds(&self.mesh).await? {
-                    continue;
-                }
+            for Orphan { row, grace, is_gone } in record.orphans(&self.mesh).await? {
                 let since = before.remove(&row.key).filter(|(version, _)| *version == row.version).map(|(_, at)| at);
-                match (since, record.ownership(&row)) {
-                    (Some(since), Some((is_gone, grace))) if now >= since + grace => {
-                        delete(&self.mesh, row, is_gone).await?;
-                    }
-                    _ => drop(self.orphans.insert(row.key, (row.version, since.unwrap_or(now)))),
+                if since.is_some_and(|since| now >= since + grace) {
+                    delete(&self.mesh, row, is_gone).await?;
+                } else {
+                    self.orphans.insert(row.key, (row.version, since.unwrap_or(now)));
                 }
             }
         }
@@ -101,9 +126,13 @@ async fn is_informed(mesh: &Mesh) -> Result<bool, Error> {
     Ok(reaches_all && !table.is_incomplete && !table.is_behind)
 }
 
-async fn delete(mesh: &Mesh, row: Row, is_gone: Condition) -> Result<(), Error> {
+async fn delete(mesh: &Mesh, row: Row, is_gone: Option<Condition>) -> Result<(), Error> {
     let unchanged = Condition::version_is(row.key.clone(), Some(row.version));
-    match Write::new(row.key, None).only_if(unchanged).only_if(is_gone).apply(mesh).await {
+    let mut deletion = Write::new(row.key, None).only_if(unchanged);
+    if let Some(is_gone) = is_gone {
+        deletion = deletion.only_if(is_gone);
+    }
+    match deletion.apply(mesh).await {
         Ok(_) | Err(Error::Changed { .. }) => Ok(()),
         Err(error) => Err(error),
     }

@@ -86,6 +86,14 @@ pub enum Owner<T> {
         /// The time for which the row is kept without its owner, which may be written later.
         grace: Duration,
     },
+    /// A row of `table` whose key the owned row does not know.
+    ByPrefix {
+        table: Table,
+        /// Returns the start of the ids that a row of `table` owns.
+        prefix: fn(&Row) -> Result<String, Damage>,
+        /// The time for which the row is kept without its owner.
+        grace: Duration,
+    },
 }
 
 /// The state of one row, as the basis of a change.

@@ -90,3 +90,30 @@ async fn the_collector_deletes_only_rows_whose_owner_stays_away() {
     collector.sweep(tokio::time::Instant::now()).await.unwrap();
     assert_eq!(BOOKS.values(&mesh).await.unwrap(), ["damaged", "late", "present"]);
 }
+
+#[tokio::test]
+async fn a_damaged_owner_may_own_any_prefix() {
+    static LABELS: Record<u32> = Record {
+        table: Table::PANEL,
+        ids: Ids::All,
+        format: Format::JSON,
+        check: |_, _| Ok(()),
+        owner: Owner::ByPrefix {
+            table: Table::KV,
+            prefix: |row| Ok(format!("{}/", RACKS.parse(row)?)),
+            grace: Duration::ZERO,
+        },
+    };
+    let (_folder, mesh) = start().await;
+    for id in ["1/a", "12/a"] {
+        LABELS.put(id, &0).apply(&mesh).await.unwrap();
+    }
+    let mut collector = Collector::new(mesh.clone(), vec![&LABELS]);
+    for (width, left) in [(0, "1/a 12/a"), (1, "1/a")] {
+        RACKS.put("a", &width).apply(&mesh).await.unwrap();
+        for _ in 0..2 {
+            collector.sweep(tokio::time::Instant::now()).await.unwrap();
+        }
+        assert_eq!(LABELS.ids_below(&mesh, "").await.unwrap().join(" "), left);
+    }
+}

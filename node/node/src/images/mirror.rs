@@ -4,7 +4,7 @@
 //! [`scheduler::mirror`] decides when this node should run a policy. The engine copies the images.
 
 mod health;
-mod ledger;
+pub(crate) mod ledger;
 pub(crate) mod logins;
 
 use crate::error::HostError;

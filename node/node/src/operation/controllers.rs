@@ -6,6 +6,7 @@
 
 use super::context::{Call, Context};
 use crate::backups::{quiet, schedule};
+use crate::images::mirror::ledger::LEDGERS;
 use access::{Rights, Role};
 use base::collector::Collector;
 use base::controller::Controller;
@@ -49,7 +50,7 @@ pub(crate) fn start(context: &Arc<Context>, tasks: &mut Supervisor) {
 
 /// Returns the collector of all records whose rows belong to another row.
 pub(super) fn collector(context: &Context) -> Collector {
-    Collector::new(context.mesh.clone(), vec![&ROLLOUTS, &SCALES])
+    Collector::new(context.mesh.clone(), vec![&ROLLOUTS, &SCALES, &LEDGERS])
 }
 
 fn backup_schedule(context: Arc<Context>) -> schedule::Context {

@@ -5,14 +5,22 @@ use futures::future::BoxFuture;
 use image::mirror::Ledger;
 use p2p::Mesh;
 use std::io;
+use std::time::Duration;
+
+/// A restore may write a ledger long before its policy.
+const GRACE: Duration = Duration::from_secs(24 * 3_600);
 
 /// The mirror parses the rows itself, because it must not run without a damaged one.
-static LEDGERS: Record<Vec<u8>> = Record {
+pub(crate) static LEDGERS: Record<Vec<u8>> = Record {
     table: Table::MIRROR_LEDGER,
     ids: Ids::All,
     format: Format::BYTES,
     check: |_, _| Ok(()),
-    owner: Owner::Mesh,
+    owner: Owner::ByPrefix {
+        table: Table::MIRROR_POLICY,
+        prefix: |row| Ok(format!("{}/", super::POLICIES.parse(row)?.id)),
+        grace: GRACE,
+    },
 };
 
 /// The rows of one policy. Their ids are `POLICY-ID/KEY`.

@@ -2,7 +2,10 @@
 
 use super::*;
 use crate::catalog::rows::{EXTERNAL_NODES, REGISTRATIONS};
+use crate::images::mirror::ledger::LEDGERS;
+use crate::operation::service_keys;
 use crate::operation::stacks::sweep::sweep;
+use ::locks::{Command, Content, KeyOperation, State, Verb};
 use base::tables::shared::{MEMBERS, OVERLAYS};
 use p2p::table::schema::Rule;
 use scheduler::condition::report::Symptom;
@@ -99,14 +102,31 @@ async fn an_interrupted_removal_leaves_only_the_rows_that_locate_data() {
     let claim = scheduler::home::claim(None, "data", 0, &service::NodeId::new(mesh.id()), 1);
     let scheduler::home::Claim::Write(home) = claim else { panic!("the volume has no home yet") };
     VOLUME_HOMES.put("data/0", &home).apply(mesh).await.unwrap();
+    let body = serde_json::from_value(json!({"name": "page", "data": "YQ=="})).unwrap();
+    bench.call(request::ConfigCreate { dry_run: false, body }).await.unwrap();
+    // The node that ran this mirror never returns.
+    mesh.put(LEDGERS.key("removed/a"), b"{}".to_vec()).await.unwrap();
+    let group = &bench.context.locks;
+    for key in [scheduler::lease::Starts::key("web"), service_keys::promotions("web")] {
+        group.apply(Command::Key(KeyOperation { key, verb: Verb::Set(Content::default()) })).await.unwrap();
+    }
 
     // A node that fails after the first write of each removal leaves this state.
-    for key in [STACKS.key("shop"), SERVICES.key("web"), Key::global(Table::SECRET, "name/key")] {
+    for key in [
+        STACKS.key("shop"),
+        SERVICES.key("web"),
+        Key::global(Table::SECRET, "name/key"),
+        Key::global(Table::CONFIG, "name/page"),
+    ] {
         mesh.delete(key, None).await.unwrap();
     }
     bench.context.handle.barrier.pass().await;
     let unused = sweep(&bench.context, &BTreeSet::new()).await.unwrap();
     sweep(&bench.context, &unused).await.unwrap();
+    let unused = service_keys::sweep(&bench.context, &Default::default()).await.unwrap();
+    service_keys::sweep(&bench.context, &unused).await.unwrap();
+    let count = |state: &State| state.list("").count();
+    assert_eq!(group.read(crate::locks::Consistency::Linearizable, count).await.unwrap(), 0);
     let mut collector = crate::operation::controllers::collector(&bench.context);
     for days in 0..3 {
         collector.sweep(tokio::time::Instant::now() + Duration::from_secs(days * 24 * 3_600)).await.unwrap();
