@@ -41,7 +41,7 @@ const REPEAT_AFTER: Duration = Duration::from_secs(600);
 static STATUSES: Record<Status> = Record {
     table: Table::BACKUP_STATUS,
     ids: Ids::All,
-    format: Format { decode: |bytes| Ok(serde_json::from_slice(bytes).unwrap_or_default()), ..Format::JSON },
+    format: Format::JSON,
     check: |_, _| Ok(()),
     owner: Owner::Node,
 };
@@ -92,10 +92,11 @@ impl Drop for Started {
 /// Reads the plan of the whole mesh. Returns `None` if the node is shutting down.
 pub(crate) async fn read(mesh: &Mesh, handle: &Handle) -> Option<Plan> {
     let facts = handle.query(|core, _| Facts::of(core)).await?;
-    let split = |(id, status): (String, Status)| {
+    let split = |(id, entry): (String, base::tables::Entry<Status>)| {
+        let status = entry.value.ok().flatten().unwrap_or_default();
         split_owned_id(&id).map(|(node, key)| (NodeId::new(node), key.to_owned(), status))
     };
-    let rows = STATUSES.list(mesh).await.ok()?;
+    let rows = STATUSES.entries_below(mesh, "").await.ok()?;
     let now = kernel::time::now() / 1_000_000;
     let statuses = Statuses::new(rows.into_iter().filter_map(split).collect(), &NodeId::new(mesh.id()), now);
     Some(Plan::new(facts, statuses, now))

@@ -15,10 +15,10 @@ use std::collections::BTreeSet;
 /// Returns the key of a row that has a reader, or `None` if the table has no quarantine.
 fn sample_key(table: Table, me: p2p::NodeId) -> Option<Key> {
     let id = match table {
-        // Any bytes are a value, and the next backup replaces a status.
-        Table::KV | Table::BACKUP_STATUS => return None,
-        // The rule file or the mirror reports the failure as its own.
-        Table::ALERT_RULES | Table::MIRROR_LEDGER => return None,
+        // Any bytes are a value.
+        Table::KV => return None,
+        // The mirror reports the failure as its own.
+        Table::MIRROR_LEDGER => return None,
         _ if table.has(Rule::Internal) => return None,
         _ if table.is_owned() => return Some(Key::owned(table, me, "x")),
         Table::SECRET | Table::CONFIG => "name/x",
@@ -39,6 +39,8 @@ async fn read_on_demand(bench: &Bench) {
     bench.call(request::TokenList).await.unwrap();
     bench.call(request::ApiTokenList).await.unwrap();
     bench.call(request::MirrorList).await.unwrap();
+    let _ = bench.call(request::RuleFileGet { name: "x".to_owned() }).await;
+    crate::backups::schedule::read(mesh, &bench.context.handle).await.unwrap();
     crate::alerts::rows::read(mesh, "").await.unwrap();
     crate::cluster::capacity::of_all(mesh).await.unwrap();
     crate::images::hosted::Settings::read(mesh).await.unwrap();
