@@ -11,6 +11,7 @@
 mod driver;
 mod list;
 mod subtasks;
+pub mod testing;
 #[cfg(test)]
 mod tests;
 mod turn;

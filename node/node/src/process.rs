@@ -372,6 +372,23 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
+    async fn each_controller_that_fails_or_hangs_is_a_symptom() {
+        let folder = tempfile::tempdir().unwrap();
+        let process = Process::start(options(folder.path()), None, Arc::new(Idle::default()), journal()).await.unwrap();
+        let controllers = process.context.controllers.clone();
+        // A controller chooses its settings when its task first runs, which is before this one.
+        tokio::spawn(async {}).await.unwrap();
+        process.end(None).await;
+        let on_paused_clock = move || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
+            runtime.unwrap().block_on(base::controller::testing::fail_and_hang(&controllers))
+        };
+        for name in std::thread::spawn(on_paused_clock).join().unwrap() {
+            assert!(["backup handover", "rule groups"].contains(&name), "{name} hangs unnoticed");
+        }
+    }
+
+    #[tokio::test]
     async fn host_without_an_overlay_still_publishes_its_images() {
         let folder = tempfile::tempdir().unwrap();
         let idle = Arc::new(Idle::default());

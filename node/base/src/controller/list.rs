@@ -29,7 +29,7 @@ pub(super) type SharedEntry = Arc<Mutex<Entry>>;
 #[derive(Debug, Clone, Default)]
 pub struct Controllers {
     position: watch::Sender<Position>,
-    entries: Arc<Mutex<Vec<SharedEntry>>>,
+    pub(super) entries: Arc<Mutex<Vec<SharedEntry>>>,
 }
 
 /// The state of one controller on this node.
@@ -115,7 +115,7 @@ impl Controllers {
 /// The settings of a [`Controller`], and its results.
 #[derive(Debug, Default)]
 pub(super) struct Entry {
-    name: &'static str,
+    pub(super) name: &'static str,
     pub(super) runs_on: RunsOn,
     pub(super) needs: Stage,
     pub(super) pass_within: Duration,

@@ -241,6 +241,24 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_cancelled_job_stops_its_requests_and_reports_their_error() {
+        let jobs = Jobs::default();
+        let job = jobs.add(String::new(), None).unwrap();
+        let cancel = job.cancellation().clone();
+        let spawner = Spawner::default();
+        job.run(&spawner, async move {
+            while !cancel.is_cancelled() {
+                tokio::task::yield_now().await;
+            }
+            Err(backup::Error::new(backup::ErrorKind::Cancelled, "stopped"))
+        });
+        let id = job.state().id;
+        jobs.cancel(&id);
+        let state = jobs.poll(&id).await.unwrap();
+        assert!(state.cancelled && state.ended && state.problems[0].contains("stopped"), "{state:?}");
+    }
+
+    #[tokio::test]
     async fn a_running_job_is_never_forgotten() {
         let jobs = Jobs::default();
         let add = || jobs.add(String::new(), None);
