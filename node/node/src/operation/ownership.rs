@@ -141,12 +141,13 @@ pub(super) async fn first_frame(
     party: &str,
 ) -> Result<Vec<u8>, Problem> {
     let read = async {
-        let kind = stream.read_u8().await.ok()?;
-        let length = stream.read_u32().await.ok().filter(|length| *length as usize <= FRAME_BYTES_MAX)?;
-        let mut body = vec![0; length as usize];
+        let mut head = text::frame::Head::default();
+        stream.read_exact(&mut head).await.ok()?;
+        let (_, length) = text::frame::parse(head, FRAME_BYTES_MAX).ok()?;
+        let mut body = vec![0; length];
         stream.read_exact(&mut body).await.ok()?;
         let mut frames = Frames::default();
-        frames.push(&[&[kind][..], &length.to_be_bytes(), &body].concat());
+        frames.push(&[&head[..], &body].concat());
         frames.next_frame().ok()?
     };
     match tokio::time::timeout(FIRST_FRAME_WITHIN, read).await.ok().flatten() {

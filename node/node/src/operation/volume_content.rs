@@ -19,7 +19,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, DuplexStream};
 /// The total size of a member's labels. They travel with each copy of the volume.
 const LABEL_BYTES_MAX: usize = 4096;
 /// The size of a stream's first message, which holds little more than a name.
-const REQUEST_BYTES_MAX: u32 = 1024;
+const REQUEST_BYTES_MAX: usize = 1024;
 /// The time for that message. The stream already has its slot.
 const REQUEST_WITHIN: Duration = Duration::from_secs(10);
 
@@ -142,16 +142,17 @@ pub(super) async fn pass(
 
 /// Reads the first frame, which must be about `allowed`. Returns its bytes, and true for an import.
 async fn first_frame(stream: &mut (impl AsyncRead + Unpin), allowed: &str) -> Option<(Vec<u8>, bool)> {
-    let kind = stream.read_u8().await.ok().filter(|kind| *kind == 0)?;
-    let length = stream.read_u32().await.ok().filter(|length| *length <= REQUEST_BYTES_MAX)?;
-    let mut body = vec![0; length as usize];
+    let mut head = text::frame::Head::default();
+    stream.read_exact(&mut head).await.ok()?;
+    let (0, length) = text::frame::parse(head, REQUEST_BYTES_MAX).ok()? else { return None };
+    let mut body = vec![0; length];
     stream.read_exact(&mut body).await.ok()?;
     let (volume, is_import) = match serde_json::from_slice::<Control>(&body).ok()? {
         Control::Export { volume } => (volume, false),
         Control::Import { volume, force: _ } => (volume, true),
         _ => return None,
     };
-    (volume == allowed).then(|| ([&[kind][..], &length.to_be_bytes(), &body].concat(), is_import))
+    (volume == allowed).then(|| ([&head[..], &body].concat(), is_import))
 }
 
 #[cfg(test)]
