@@ -1,9 +1,10 @@
 //! The terminal of the web page: a WebSocket to a shell in any container. The module translates
-//! between WebSocket messages and the frames of [`scheduler::exec`].
+//! between WebSocket messages and the frames of [`client::exec`].
 
 use crate::browser::Validity;
 use axum::body::Body;
 use client::Problem;
+use client::exec::{ExecRequest, Frame};
 use futures::{Sink, SinkExt as _, Stream, StreamExt as _};
 use hyper::http::request::Parts;
 use hyper::upgrade::OnUpgrade;
@@ -12,7 +13,6 @@ use hyper_util::rt::TokioIo;
 use node::instances::exec::Incoming;
 use node::operation::Connection;
 use p2p::supervisor::Spawner;
-use scheduler::exec::{ExecRequest, Frame};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, DuplexStream};

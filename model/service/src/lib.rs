@@ -8,6 +8,7 @@ mod instance;
 mod level;
 mod loss;
 mod member;
+pub mod mirror;
 mod node;
 mod node_id;
 mod partition;

@@ -8,6 +8,7 @@
 
 pub mod convergence;
 pub mod endpoint;
+pub mod exec;
 mod local;
 pub mod logs;
 pub mod parameter;

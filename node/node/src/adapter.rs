@@ -29,6 +29,7 @@ use ::network::host::{bindable_addresses, foreign_routes, host_addresses};
 use access::directory::policy::{ContainerPolicy, Policies, USER_NAMESPACE};
 use cgroups::ProjectCgroups;
 use cleanups::Cleanups;
+use client::exec::ExecRequest;
 use container::overlay::{Audience, NETWORK};
 use container::{ContainerConfig, Mount};
 use disk_shares::DiskShares;
@@ -37,7 +38,6 @@ use former_ports::FormerPorts;
 use image::pull::PullOptions;
 use image::remote::Settings;
 use network::NetworkState;
-use scheduler::exec::ExecRequest;
 use scheduler::workload::{InstanceConfig, Inventory, LABEL_LISTEN, LogPart, LogQuery};
 use service::{FailureKind, PortMode, ServiceSpec};
 use std::collections::BTreeSet;
@@ -71,7 +71,7 @@ pub struct Host {
     /// The service ports that HTTP routes use.
     routed: Mutex<BTreeSet<routes::upstream::Endpoint>>,
     /// This node's site, and the mesh's mirror policies.
-    mirrors: Mutex<(String, Vec<scheduler::mirror::Policy>)>,
+    mirrors: Mutex<(String, Vec<service::mirror::Policy>)>,
 }
 
 /// Returns the failure kind if a start failed permanently because the command cannot be executed

@@ -138,7 +138,7 @@ fn print(outcomes: &Outcomes, dry_run: bool) -> Result<(), Error> {
 fn scopes(source: &str, destination: &str) -> Result<(Scope, Scope), Error> {
     let from = scope(source)?;
     let to = scope(destination)?;
-    scheduler::mirror::check_sides(&from, &to).map_err(|error| Error::of(&error).code(2))?;
+    service::mirror::check_sides(&from, &to).map_err(|error| Error::of(&error).code(2))?;
     Ok((from, to))
 }
 

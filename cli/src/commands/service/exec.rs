@@ -3,10 +3,10 @@
 use crate::error::Error;
 use crate::remote::caller;
 use clap::Args;
+use client::exec::{ExecRequest, Frame, Frames};
 use client::view::InstanceView;
 use client::{Client, request};
 use engine::host::terminal::{self, Raw};
-use scheduler::exec::{ExecRequest, Frame, Frames};
 use service::Phase;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;

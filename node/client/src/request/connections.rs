@@ -87,7 +87,7 @@ endpoints! {
     /// privileged, size. Then kind 1 is stdin (empty at end of input), 2 the terminal's rows and
     /// columns, 3 stdout, 4 stderr, 5 the exit code, 6 the error if the process failed to start.
     Exec(id): Developer[?] POST "/v1/instances/{id}/exec" => Stream where
-        protocol: Some(scheduler::exec::UPGRADE),
+        protocol: Some(crate::exec::UPGRADE),
         for_page: false;
 
     /// Run a shoal command on this host, over TLS only: a stream of frames after `Upgrade:

@@ -3,7 +3,7 @@
 use crate::endpoint::{LARGE_BODY_BYTES_MAX, endpoints};
 use crate::payload::Binary;
 use crate::view::{AdoptedVolume, CopyState, Done, KvView, MirrorView, NewVolume, VolumeDetails};
-use scheduler::mirror::Policy;
+use service::mirror::Policy;
 
 endpoints! {
     list storage_endpoints;

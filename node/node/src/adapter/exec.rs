@@ -5,11 +5,11 @@
 use crate::host::traits::Running;
 use ::engine::host::pipe;
 use ::engine::{ExecOptions, Roots};
+use client::exec::ExecRequest;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::pty::{grantpt, posix_openpt, ptsname_r, unlockpt};
 use nix::sys::termios::{SetArg, cfmakeraw, tcgetattr, tcsetattr};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process_group, pidfd_open, pidfd_send_signal};
-use scheduler::exec::ExecRequest;
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::net::Shutdown;

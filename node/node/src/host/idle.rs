@@ -7,14 +7,14 @@ use crate::host::traits::{
     Running, Settings, TableHealth, Term, TunnelConfig, TunnelStatus, VolumeStatus, Volumes,
 };
 use access::directory::policy::{ContainerPolicy, Policies};
+use client::exec::ExecRequest;
 use container::{ContainerConfig, Mount};
 use ipnet::{Ipv4Net, Ipv6Net};
 use oci::Digest;
 use scheduler::discovery::traffic::Traffic;
-use scheduler::exec::ExecRequest;
-use scheduler::mirror::Report;
 use scheduler::workload::{InstanceConfig, Inventory, LogPart, LogQuery, VolumeOwner, VolumeSeen};
 use service::VolumeFacts;
+use service::mirror::Report;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;

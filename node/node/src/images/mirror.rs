@@ -1,11 +1,12 @@
 //! Runs mirror policies, the rules for periodically copying images between repositories, and
 //! publishes their status to the mesh.
 //!
-//! [`scheduler::mirror`] decides when this node should run a policy. The engine copies the images.
+//! [`schedule`] decides when this node should run a policy. The engine copies the images.
 
 mod health;
 pub(crate) mod ledger;
 pub(crate) mod logins;
+mod schedule;
 
 use crate::error::HostError;
 use crate::host::traits::{Images, MirrorRun};
@@ -17,8 +18,9 @@ use base::tables::{Format, Ids, Owner, Record, Table, owned_id, require, split_o
 use image::remote::config::Loopback;
 use p2p::Mesh;
 use p2p::mesh::Error;
+use schedule::{REPORT_INTERVAL_MS, Seen, pause, runs_on_push, turn};
 use scheduler::core::Core;
-use scheduler::mirror::{Policy, REPORT_INTERVAL_MS, Report, Seen, State, VERSION, pause, runs_on_push, turn};
+use service::mirror::{Policy, Report, State, VERSION};
 use service::{Ms, Node, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};

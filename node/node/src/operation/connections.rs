@@ -9,10 +9,10 @@ use crate::instances::exec;
 use crate::journal::{self, Subject};
 use crate::volumes::protocol::{self, Control};
 use access::ProjectRole;
+use client::exec::{ExecRequest, Frame};
 use client::{Problem, ProblemKind, request};
 use futures::future::BoxFuture;
 use scheduler::core::Core;
-use scheduler::exec::{ExecRequest, Frame};
 use service::NodeId;
 use std::ffi::OsString;
 use std::sync::Arc;
@@ -58,7 +58,7 @@ impl Connection {
 }
 
 impl Context {
-    /// Connects to the node of an instance, with the protocol of [`scheduler::exec`].
+    /// Connects to the node of an instance, with the protocol of [`client::exec`].
     pub async fn exec(self: &Arc<Self>, principal: &Principal, request: request::Exec) -> Result<Connection, Problem> {
         let call = principal.authorize(&request)?;
         let id = request.id.clone();

@@ -9,7 +9,7 @@ use crate::instances::requests;
 use client::view::{Done, MirrorView};
 use client::{Problem, request};
 use scheduler::core::Core;
-use scheduler::mirror::{Policy, VERSION, chain};
+use service::mirror::{Policy, VERSION, chain};
 use service::random::{Rng, mix};
 use service::{NodeId, NodeLiveness};
 use std::collections::BTreeMap;

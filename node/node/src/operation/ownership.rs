@@ -8,9 +8,9 @@ use crate::fleet::containers::{self, Located};
 use access::ProjectRole;
 use client::Problem;
 use client::endpoint::Endpoint;
+use client::exec::{FRAME_BYTES_MAX, Frame, Frames};
 use client::view::ContainerView;
 use scheduler::core::Core;
-use scheduler::exec::{FRAME_BYTES_MAX, Frame, Frames};
 use service::FileKind;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -164,7 +164,7 @@ pub(super) async fn first_frame(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use scheduler::exec::ExecRequest;
+    use client::exec::ExecRequest;
 
     #[tokio::test]
     async fn the_first_frame_names_the_checked_instance_without_privileges() {

@@ -15,8 +15,8 @@ use observe::metrics::{MESH_WIDE, NODE};
 use observe::series::{Millis, Series};
 use scheduler::condition::Severity;
 use scheduler::core::Core;
-use scheduler::mirror::{Policy, State};
 use scheduler::reconcile::{NodeEffect, wanted_count};
+use service::mirror::{Policy, State};
 use service::{InstanceRow, Ms, NodeLiveness, Run, RunLog, RunState, Service, ServiceRow};
 use std::collections::BTreeSet;
 

@@ -2,7 +2,7 @@
 
 use crate::error::HostError;
 use crate::host::traits::{Engine, Running};
-use scheduler::exec::ExecRequest;
+use client::exec::ExecRequest;
 use serve::limiter::{Limiter, Party};
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, LazyLock};

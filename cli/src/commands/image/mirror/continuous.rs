@@ -7,7 +7,7 @@ use crate::output::listing::{Entry, Output};
 use clap::{ArgAction, Args};
 use client::view::MirrorView;
 use client::{Client, request};
-use scheduler::mirror::Policy;
+use service::mirror::Policy;
 use text::quantity::parse_duration_ms;
 
 /// Default interval at which a mirror polls its source repository for new images, in milliseconds.

@@ -5,8 +5,8 @@ use p2p::Mesh;
 use p2p::membership::Liveness;
 use p2p::mesh::Error;
 use scheduler::condition::report::Symptom;
-use scheduler::mirror::{Policy, State};
 use service::NodeId;
+use service::mirror::{Policy, State};
 use std::collections::BTreeSet;
 
 /// Returns the symptoms of all mirrors.

@@ -6,8 +6,8 @@ use image::remote::auth::Credentials;
 use image::remote::config::Loopback;
 use oci::Scope;
 use p2p::Mesh;
-use scheduler::mirror::Policy;
 use service::FileKind;
+use service::mirror::Policy;
 use thiserror::Error;
 
 /// An error from reading credentials.
