@@ -5,14 +5,14 @@ pub mod exec;
 pub(crate) mod image_copies;
 pub(crate) mod leases;
 pub mod requests;
-pub mod worker;
+pub mod runner;
 
 use crate::images::mirror::Pushes;
 use crate::secrets::Secrets;
 use crate::startup::Startup;
+use runner::Runner;
 use service::NodeFacts;
 use std::sync::Arc;
-use worker::Worker;
 
 /// Starts watching this node's containers, and serving the requests of other nodes about them.
 pub(crate) async fn start(
@@ -22,9 +22,9 @@ pub(crate) async fn start(
     templates: crate::templates::Templates,
     pushes: &Arc<Pushes>,
     registry: crate::registry::MeshRegistry,
-) -> Result<Worker, p2p::mesh::Error> {
+) -> Result<Runner, p2p::mesh::Error> {
     let engine = Arc::clone(&node.engine);
-    let worker = Worker::new(
+    let runner = Runner::new(
         node.me.clone(),
         facts,
         engine,
@@ -34,10 +34,10 @@ pub(crate) async fn start(
         templates,
         registry,
     );
-    requests::serve(&node.mesh, &node.handle, &worker, pushes).await?;
-    exec::serve(&node.mesh, exec::Service::instances(&worker), &mut node.tasks).await?;
-    exec::serve(&node.mesh, exec::Service::terminals(&worker), &mut node.tasks).await?;
-    node.tasks.spawn("container watcher", worker.clone().watch());
-    image_copies::start(node, &worker);
-    Ok(worker)
+    requests::serve(&node.mesh, &node.handle, &runner, pushes).await?;
+    exec::serve(&node.mesh, exec::Service::instances(&runner), &mut node.tasks).await?;
+    exec::serve(&node.mesh, exec::Service::terminals(&runner), &mut node.tasks).await?;
+    node.tasks.spawn("container watcher", runner.clone().watch());
+    image_copies::start(node, &runner);
+    Ok(runner)
 }

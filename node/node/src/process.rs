@@ -82,9 +82,9 @@ impl Process {
         let pushes = images::start(&mut node, secrets.clone(), Arc::clone(&registry.loopback)).await?;
         let locks = crate::locks::start(&mut node).await?;
         let templates = crate::templates::Templates::start(&node, locks.clone()).await?;
-        let worker =
+        let runner =
             instances::start(&mut node, facts.clone(), secrets.clone(), templates, &pushes, registry.clone()).await?;
-        let volumes = volumes::start(&mut node, worker.fetches()).await?;
+        let volumes = volumes::start(&mut node, runner.fetches()).await?;
         let backups = crate::backups::start(&mut node, secrets.clone()).await?;
         let (address, tls_endpoint) = tls.unzip();
         let fleet =
@@ -100,7 +100,7 @@ impl Process {
         crate::project_policies::start(&mut node).await?;
         health::start(&mut node).await?;
         let writer = cluster::start(&mut node);
-        services::start(&mut node, inputs, &facts, worker.clone(), routes.edge.clone(), network.clone(), &writer)
+        services::start(&mut node, inputs, &facts, runner.clone(), routes.edge.clone(), network.clone(), &writer)
             .await?;
         node.control("heap", release_heap);
         node.spawn_deferred();
@@ -108,7 +108,7 @@ impl Process {
         let context = Arc::new(Context {
             mesh: node.mesh,
             handle: node.handle,
-            worker,
+            runner,
             certificates: routes.certificates,
             journal,
             pushes,
@@ -189,8 +189,8 @@ impl Process {
 
     /// Shuts the node down. `end` is `None` after a fatal error.
     async fn end(mut self, end: Option<End>) {
-        let Context { mesh, handle, clock, worker, socket, state, network, .. } = &*self.context;
-        let engine = worker.engine();
+        let Context { mesh, handle, clock, runner, socket, state, network, .. } = &*self.context;
+        let engine = runner.engine();
         network.hand_over(matches!(end, Some(End::Reboot | End::Shutdown | End::Left))).await;
         match end {
             Some(End::Down) => absence::announce(mesh, handle, *clock, AbsenceKind::Process).await,

@@ -25,7 +25,7 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     ("The pauses between the attempts differ.", "fleet/backfill notifications/task registry/pull secrets"),
     (
         "The limit of a wait depends on what happens meanwhile.",
-        "instances/worker/pulls registry/handle services/draining",
+        "instances/runner/pulls registry/handle services/draining",
     ),
 ];
 

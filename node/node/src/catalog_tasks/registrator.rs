@@ -61,7 +61,7 @@ pub(super) struct Registrator {
 impl Registrator {
     pub(super) async fn new(context: Arc<Context>) -> Result<Self, Error> {
         let (changed, mut containers) = watch::channel(());
-        context.worker.engine().watch_running(Box::new(move |is_container| !is_container || changed.send(()).is_ok()));
+        context.runner.engine().watch_running(Box::new(move |is_container| !is_container || changed.send(()).is_ok()));
         containers.mark_changed();
         let names = ClientNames::follow(&context.mesh).await?;
         let versions = context.handle.version.subscribe();
@@ -94,7 +94,7 @@ impl Registrator {
         let Self { context, names, containers, versions, routes, plain, images, applied } = self;
         let mut is_stale = containers.borrow_and_update().has_changed();
         if is_stale {
-            let engine = context.worker.engine();
+            let engine = context.runner.engine();
             let listed = crate::blocking(move || engine.plain_containers()).await;
             *plain = Arc::new(listed.inspect_err(|_| containers.mark_changed())?);
         }
@@ -133,7 +133,7 @@ async fn round(
     let mut ids = context.handle.query(list).await?;
     images.retain(|id, _| ids.remove(id));
     if !ids.is_empty() {
-        let engine = context.worker.engine();
+        let engine = context.runner.engine();
         // A container that cannot be read is about to end. The next round tries again.
         let read = move || ids.into_iter().filter_map(|id| Some((id.clone(), engine.image_settings(&id)?))).collect();
         images.append(&mut crate::spawn_blocking(read).await.ok()?);

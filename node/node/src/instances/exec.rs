@@ -3,7 +3,7 @@
 //! Runs a process in an instance and relays its input, output and exit code. The process is killed
 //! if the client disconnects.
 
-use super::worker::Worker;
+use super::runner::Runner;
 use crate::blocking;
 use crate::error::HostError;
 use crate::host::traits::Running;
@@ -63,18 +63,18 @@ pub(crate) struct Service {
 
 impl Service {
     /// Runs commands in the instances of services.
-    pub(crate) fn instances(worker: &Worker) -> Self {
-        let worker = worker.clone();
+    pub(crate) fn instances(runner: &Runner) -> Self {
+        let runner = runner.clone();
         let start = move |ask: &ExecRequest| -> Result<Running, ExecError> {
-            let container = worker.container(&ask.instance).ok_or(ExecError::NoContainer)?;
-            Ok(worker.engine().exec(&container, ask)?)
+            let container = runner.container(&ask.instance).ok_or(ExecError::NoContainer)?;
+            Ok(runner.engine().exec(&container, ask)?)
         };
         Self { channel: EXECS, start: Arc::new(start) }
     }
 
     /// Opens terminals in all containers of a node.
-    pub(crate) fn terminals(worker: &Worker) -> Self {
-        let engine = worker.engine();
+    pub(crate) fn terminals(runner: &Runner) -> Self {
+        let engine = runner.engine();
         Self::with_terminals(move |ask| engine.terminal(ask))
     }
 

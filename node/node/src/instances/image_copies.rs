@@ -1,6 +1,6 @@
 //! Keeps the image of each service on two nodes, and protects it from `image prune`.
 
-use super::worker::Worker;
+use super::runner::Runner;
 use crate::journal::{self, Subject};
 use crate::startup::Startup;
 use crate::{Handle, blocking};
@@ -23,15 +23,15 @@ const PATIENCE_MS: u64 = 60_000;
 const RETRY_AFTER: Duration = Duration::from_secs(120);
 
 /// Starts copying and protecting the images of services.
-pub(super) fn start(node: &mut Startup, worker: &Worker) {
+pub(super) fn start(node: &mut Startup, runner: &Runner) {
     node.control("image copies", |controller| {
-        copy_images(controller, node.handle.clone(), worker.clone(), node.me.clone())
+        copy_images(controller, node.handle.clone(), runner.clone(), node.me.clone())
     });
-    node.control("image protection", |controller| protect_images(controller, node.handle.clone(), worker.clone()));
+    node.control("image protection", |controller| protect_images(controller, node.handle.clone(), runner.clone()));
 }
 
 /// Fetches the images that only one other node has. Each party has one fetch at a time.
-async fn copy_images(mut controller: Controller, handle: Handle, worker: Worker, me: NodeId) {
+async fn copy_images(mut controller: Controller, handle: Handle, runner: Runner, me: NodeId) {
     let mut waiting_since: BTreeMap<String, Instant> = BTreeMap::new();
     let mut running: BTreeMap<Party, (String, AbortHandle)> = BTreeMap::new();
     controller.on(handle.version.subscribe()).paced(CHECK_EVERY, 1);
@@ -49,9 +49,9 @@ async fn copy_images(mut controller: Controller, handle: Handle, worker: Worker,
             for (image, rank) in &ranks {
                 let since = *waiting_since.entry(image.clone()).or_insert(now);
                 if now >= since + FIRST_DELAY + Duration::from_millis(rank.turn_at(0, PATIENCE_MS)) {
-                    let party = worker.party_of_image(image).await;
+                    let party = runner.party_of_image(image).await;
                     running.entry(party).or_insert_with(|| {
-                        let work = copy_one(worker.clone(), image.clone(), me.clone());
+                        let work = copy_one(runner.clone(), image.clone(), me.clone());
                         (image.clone(), handle.tasks.spawn("image copy", work))
                     });
                 }
@@ -62,8 +62,8 @@ async fn copy_images(mut controller: Controller, handle: Handle, worker: Worker,
     }
 }
 
-async fn copy_one(worker: Worker, image: String, me: NodeId) {
-    match worker.ensure_image(&image).await {
+async fn copy_one(runner: Runner, image: String, me: NodeId) {
+    match runner.ensure_image(&image).await {
         Ok(()) => info!(image, "this node has a second copy of the image"),
         Err(error) => {
             journal::fault("image", Subject::Node(&me), &format!("failed to make a second copy of {image}: {error}"))
@@ -72,7 +72,7 @@ async fn copy_one(worker: Worker, image: String, me: NodeId) {
 }
 
 /// Gives the engine the list of the services' images whenever it changes.
-async fn protect_images(mut controller: Controller, handle: Handle, worker: Worker) {
+async fn protect_images(mut controller: Controller, handle: Handle, runner: Runner) {
     let mut protected: Option<BTreeSet<String>> = None;
     controller.on(handle.version.subscribe()).paced(CHECK_EVERY, 1);
     loop {
@@ -85,7 +85,7 @@ async fn protect_images(mut controller: Controller, handle: Handle, worker: Work
             };
             let Some(images) = handle.query(list).await.flatten() else { return Ok(Next::After(CHECK_EVERY)) };
             if protected.as_ref() != Some(&images) {
-                let engine = worker.engine();
+                let engine = runner.engine();
                 let stored = blocking(move || engine.protect_images(&images).map(|()| images)).await;
                 // A failing disk has its own condition.
                 protected = stored.inspect_err(|error| debug!("failed to store the services' images: {error}")).ok();

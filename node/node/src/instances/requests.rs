@@ -3,7 +3,7 @@
 
 use crate::host::listening::{self, Held};
 use crate::images::mirror::Pushes;
-use crate::instances::worker::Worker;
+use crate::instances::runner::Runner;
 use crate::{Handle, Input};
 use base::peers::{self, CallError, Channel, Handlers, PeerCall};
 use container::HostPort;
@@ -57,9 +57,9 @@ base::peer_calls! {
 }
 
 /// Registers the handler for scheduler requests from other nodes.
-pub(crate) async fn serve(mesh: &Mesh, handle: &Handle, worker: &Worker, pushes: &Arc<Pushes>) -> Result<(), Error> {
+pub(crate) async fn serve(mesh: &Mesh, handle: &Handle, runner: &Runner, pushes: &Arc<Pushes>) -> Result<(), Error> {
     let is_worker = crate::worker_calls::is_worker(mesh).await?;
-    let handlers = Handlers::<(Handle, Worker, Arc<Pushes>)>::default()
+    let handlers = Handlers::<(Handle, Runner, Arc<Pushes>)>::default()
         .on(move |(handle, ..), _, Run { reserve }| async move {
             if is_worker && !has_rows(&handle, &reserve).await {
                 return Ok(Answer::Refused("the worker has not got the service's rows".to_owned()));
@@ -67,22 +67,22 @@ pub(crate) async fn serve(mesh: &Mesh, handle: &Handle, worker: &Worker, pushes:
             Ok(reserve_here(&handle, reserve).await)
         })
         .on(|(handle, ..), _, Stop { release }| async move { Ok(release_here(&handle, release).await) })
-        .on(|(_, worker, _), _, Logs { id, tail, since, times, after }| async move {
-            Ok(worker.logs(&id, LogQuery { tail, since, times, after }).await?)
+        .on(|(_, runner, _), _, Logs { id, tail, since, times, after }| async move {
+            Ok(runner.logs(&id, LogQuery { tail, since, times, after }).await?)
         })
         .on(|(.., pushes), _, Pushed { repository }| async move {
             pushes.notify(&repository);
             Ok(())
         })
-        .on(|(_, worker, _), _, HeldPorts { mut ports }| async move {
+        .on(|(_, runner, _), _, HeldPorts { mut ports }| async move {
             ports.truncate(LIST_MAX);
-            Ok(held_here(&worker, ports).await)
+            Ok(held_here(&runner, ports).await)
         })
         .on(|_, _, Firewall { mut ports, is_proxy }| async move {
             ports.truncate(LIST_MAX);
             Ok(advice_here(ports, is_proxy).await)
         });
-    handlers.serve(mesh, (handle.clone(), worker.clone(), Arc::clone(pushes))).await
+    handlers.serve(mesh, (handle.clone(), runner.clone(), Arc::clone(pushes))).await
 }
 
 /// Waits until a worker has been handed the rows of a reservation. Returns false if that takes so
@@ -159,12 +159,12 @@ pub(crate) async fn notify_pushed(mesh: &Mesh, to: &NodeId, repository: &str) {
 /// because a member could otherwise skip the check at will.
 pub(crate) async fn ask_held(
     mesh: &Mesh,
-    worker: &Worker,
+    runner: &Runner,
     to: &NodeId,
     ports: &[HostPort],
 ) -> Result<Option<Vec<Held>>, CallError> {
     if *to == NodeId::new(mesh.id()) {
-        return Ok(Some(held_here(worker, ports.to_vec()).await));
+        return Ok(Some(held_here(runner, ports.to_vec()).await));
     }
     ask_about_ports(mesh, to, HeldPorts { ports: ports.to_vec() }).await
 }
@@ -201,8 +201,8 @@ async fn ask_about_ports<C: PeerCall>(mesh: &Mesh, to: &NodeId, call: C) -> Resu
     Ok(reply.ok())
 }
 
-async fn held_here(worker: &Worker, ports: Vec<HostPort>) -> Vec<Held> {
-    let engine = worker.engine();
+async fn held_here(runner: &Runner, ports: Vec<HostPort>) -> Vec<Held> {
+    let engine = runner.engine();
     let find = move || {
         let mut held = listening::unavailable(&ports, &[]);
         for container in

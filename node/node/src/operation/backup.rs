@@ -136,7 +136,7 @@ impl Operation for request::Backup {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Binary, Problem> {
         context.audit(call, "download a backup").await?;
         let document = lock_group::add_to_backup(context, context.mesh.backup().await?).await?;
-        let are_kept = context.worker.secrets().keep_keys().await?;
+        let are_kept = context.runner.secrets().keep_keys().await?;
         crate::spawn_blocking(move || Binary(seal(&document, None, !are_kept))).await.map_err(|_| Problem::ending())
     }
 }
@@ -148,7 +148,7 @@ impl Operation for request::BackupWithKeys {
         // Back up the tables before exporting the encryption keys. In the opposite order, a secret
         // written in between could be in the backup without its key.
         let document = lock_group::add_to_backup(context, context.mesh.backup().await?).await?;
-        let keys = context.worker.secrets().export_keys(passphrase).await?;
+        let keys = context.runner.secrets().export_keys(passphrase).await?;
         let sealed = crate::spawn_blocking(move || seal(&document, Some(keys), false));
         let document = sealed.await.map_err(|_| Problem::ending())?;
         let text = format!("{} made a backup that includes the keys for secrets", call.actor.who);
@@ -161,7 +161,7 @@ impl Operation for request::Restore {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Restored, Problem> {
         let Self { dry_run, replace, all_tags, body } = self;
         let Saved { tables, consistent_keys, secret_keys, passphrase } = Saved::read(body.0).await?;
-        let secrets = context.worker.secrets();
+        let secrets = context.runner.secrets();
         let keys = match secret_keys {
             Some(keys) => secrets.unlock_keys(keys, passphrase).await?,
             None => Vec::new(),
@@ -229,7 +229,7 @@ pub(super) async fn complete_registry(context: &Context, repositories: Vec<Strin
 
 /// Returns a warning if this node cannot decrypt secrets that `secret ls` does not list.
 async fn unreadable_own_secrets(context: &Context) -> Result<Option<String>, Problem> {
-    let secrets = context.worker.secrets();
+    let secrets = context.runner.secrets();
     let records = secrets.list_internal("").await?.into_iter().filter(|record| !secrets.can_decrypt(record));
     let names: Vec<String> = records.map(|record| record.name).collect();
     Ok((!names.is_empty()).then(|| {
@@ -456,7 +456,7 @@ async fn follow_secrets(
     versions: &SecretVersions,
 ) -> Result<Vec<String>, Problem> {
     let mut warnings = Vec::new();
-    for record in context.worker.secrets().list(FileKind::Secret).await? {
+    for record in context.runner.secrets().list(FileKind::Secret).await? {
         let file = record.state(FileKind::Secret).file;
         let name = &file.name;
         let is_due = |spec: &&ServiceSpec| {

@@ -76,7 +76,7 @@ impl Context {
         };
         super::confine::check_exec(self, &call, &request.id).await?;
         journal::note("exec", Subject::Instance(&request.id), &format!("asked for by {}", call.actor.who));
-        Ok(self.connect_exec(call, exec::Service::instances(&self.worker), node, request.id))
+        Ok(self.connect_exec(call, exec::Service::instances(&self.runner), node, request.id))
     }
 
     /// Connects to the node of any container. Also returns the first frame to send.
@@ -99,7 +99,7 @@ impl Context {
         let (process, action) = terminal_process(&request, &owner)?;
         let node = nodes::find(self, given(&request.node).unwrap_or("self")).await?;
         self.audit(&call.about(service), &format!("{action} on {}", node.name)).await?;
-        Ok((self.connect_exec(call, exec::Service::terminals(&self.worker), node.id, request.id), process))
+        Ok((self.connect_exec(call, exec::Service::terminals(&self.runner), node.id, request.id), process))
     }
 
     /// Connects to `node`. A project member can reach only `target` there, and without privileges.

@@ -4,7 +4,7 @@ use super::feed::Feeds;
 use super::turns::Turns;
 use crate::fleet::{Fleet, NodeProcess};
 use crate::images::mirror::Pushes;
-use crate::instances::worker::Worker;
+use crate::instances::runner::Runner;
 use crate::journal::Journal;
 use crate::routes::certificates::Certificates;
 use crate::routes::edge::Edge;
@@ -182,7 +182,7 @@ impl Call {
 pub struct Context {
     pub(crate) mesh: Mesh,
     pub(crate) handle: Handle,
-    pub(crate) worker: Worker,
+    pub(crate) runner: Runner,
     pub(crate) certificates: Certificates,
     pub(crate) journal: Arc<Journal>,
     pub(crate) pushes: Arc<Pushes>,

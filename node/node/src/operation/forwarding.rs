@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 impl Operation for request::ForwardList {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Forwards, Problem> {
-        let secrets = context.worker.secrets();
+        let secrets = context.runner.secrets();
         let records = target::records(secrets).await?;
         let mut nodes = if records.is_empty() { Vec::new() } else { context.fleet.nodes(None).await? };
         nodes.retain(|node| node.peer.as_ref().is_none_or(|member| member.role.is_trusted()));
@@ -44,7 +44,7 @@ impl Operation for request::ForwardAdd {
         let target = crate::spawn_blocking(move || Target::new(ask)).await.map_err(|_| Problem::ending())?;
         let target = target.map_err(|reason| Problem::refused(format!("target {name}: {reason}")))?;
         let value = serde_json::to_vec(&target).expect("the value serializes to JSON");
-        let secrets = context.worker.secrets();
+        let secrets = context.runner.secrets();
         let records = target::records(secrets).await?;
         let before = records.get(&name);
         if before.is_some() && !may_replace {
@@ -70,7 +70,7 @@ impl Operation for request::ForwardAdd {
 impl Operation for request::ForwardRemove {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let name = self.name;
-        let secrets = context.worker.secrets();
+        let secrets = context.runner.secrets();
         let Some(record) = secrets.get_internal(&target::secret_name(&name)).await? else {
             return Err(Problem::not_found(format!("no target {name}; `shoal forward ls` lists them")));
         };

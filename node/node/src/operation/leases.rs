@@ -20,7 +20,7 @@ use tracing::{Instrument as _, info_span, warn};
 
 /// Starts a task for each lease that the scheduler asks for, for as long as the node runs.
 pub(super) async fn run(context: Arc<Context>) {
-    let engine = context.worker.engine();
+    let engine = context.runner.engine();
     let forget_ended = move || {
         let mut names = engine.leases()?;
         names.retain(|name| matches!(engine.extend_lease(name, Duration::ZERO), Ok(false)));
@@ -30,7 +30,7 @@ pub(super) async fn run(context: Arc<Context>) {
         warn!("failed to delete the leases that have ended: {error}");
     }
     loop {
-        for (need, end) in context.worker.leases.requested().await {
+        for (need, end) in context.runner.leases.requested().await {
             let span = info_span!("lease", service = need.service, id = need.instance);
             context.handle.tasks.spawn("lease", hold(Arc::clone(&context), need, end).instrument(span));
         }
@@ -147,7 +147,7 @@ impl Claimant {
 
     /// Passes a deadline to the guard. Returns the news for the scheduler.
     async fn enforce(&mut self, effect: Effect) -> Option<News> {
-        let engine = self.context.worker.engine();
+        let engine = self.context.runner.engine();
         let (is_held, news) = match effect {
             Effect::Wait(reason) => return Some(News::Waiting(reason)),
             Effect::Lose => return Some(News::Lost),
@@ -174,7 +174,7 @@ impl Claimant {
 
     /// Ends the guard's lease, and frees the lock if the container `is_dead`.
     async fn give_up(self, is_dead: bool) {
-        let engine = self.context.worker.engine();
+        let engine = self.context.runner.engine();
         if let Some(name) = self.guard
             && let Err(error) = blocking(move || engine.end_lease(&name)).await
         {
@@ -184,8 +184,8 @@ impl Claimant {
             return;
         }
         // `shoal restart` may have started the container again before the guard's lease ended.
-        let engine = self.context.worker.engine();
-        if let Some(container) = self.context.worker.container(&self.need.instance)
+        let engine = self.context.runner.engine();
+        if let Some(container) = self.context.runner.container(&self.need.instance)
             && let Err(error) = blocking(move || engine.stop(&container, 0)).await
         {
             return warn!("failed to stop the container, so its lease runs out: {error}");

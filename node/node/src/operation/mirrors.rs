@@ -80,7 +80,7 @@ impl Operation for request::Pushed {
 /// Checks a new policy against the secrets and the other policies.
 async fn admit(context: &Context, policy: &Policy) -> Result<(), Problem> {
     let refused = |reason: String| Problem::refused(format!("mirror {}: {reason}", policy.name));
-    logins::read(context.worker.secrets(), policy).await.map_err(|error| refused(error.to_string()))?;
+    logins::read(context.runner.secrets(), policy).await.map_err(|error| refused(error.to_string()))?;
     let others = POLICIES.values(&context.mesh).await?;
     match chain::closes_loop(&others, policy) {
         Some(other) => Err(refused(format!(

@@ -49,7 +49,7 @@ impl Check {
     async fn run_here(&self, context: &Context) -> Result<PathCheck, Problem> {
         let mut report = Report::default();
         report.pass("sender", self.sender.description.clone());
-        let engine = context.worker.engine();
+        let engine = context.runner.engine();
         let container = self.sender.container.clone();
         let to = self.to.clone();
         let listed = crate::blocking(move || engine.extra_host(&container, &to)).await.map_err(Problem::refused)?;
@@ -246,7 +246,7 @@ impl Report {
             .network
             .traffic()
             .ok_or_else(|| Problem::unreachable("this node has not set up its networks yet"))?;
-        let engine = context.worker.engine();
+        let engine = context.runner.engine();
         let container = sender.container.clone();
         let namespace = crate::blocking(move || engine.namespace(&container)).await.map_err(Problem::refused)?;
         let name = to.to_owned();

@@ -27,7 +27,7 @@ const PREDEFINED: [&str; 5] = [NETWORK, "bridge", "default", "host", "none"];
 /// Returns all overlay networks, with `mesh` first.
 pub(super) async fn overlays(context: &Context) -> Result<Vec<Overlay>, Problem> {
     // `mesh` has the id of this host's bridge, which the engine's copy of the networks records.
-    let roots = context.worker.engine().roots();
+    let roots = context.runner.engine().roots();
     let read = move || {
         let roots = roots?;
         network::host::Networks::new(&roots.data, &roots.run, |_| true).overlays().get(NETWORK).cloned()
@@ -46,7 +46,7 @@ pub(super) fn find<'a>(overlays: &'a [Overlay], wanted: &str) -> Option<&'a Over
 
 /// Returns this host's inventory.
 pub(super) async fn inventory(context: &Context) -> Inventory {
-    let engine = context.worker.engine();
+    let engine = context.runner.engine();
     crate::spawn_blocking(move || engine.inventory()).await.unwrap_or_default()
 }
 

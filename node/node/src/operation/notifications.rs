@@ -16,7 +16,7 @@ const POSTED_MAX: usize = 1_000;
 
 impl Context {
     pub(super) fn notifications(&self) -> Store {
-        Store { mesh: self.mesh.clone(), secrets: self.worker.secrets().clone(), clock: self.clock }
+        Store { mesh: self.mesh.clone(), secrets: self.runner.secrets().clone(), clock: self.clock }
     }
 
     /// Runs `inspect` on the facts from which the notifier decides, and on the posted alerts.

@@ -48,7 +48,7 @@ impl Context {
 
     /// Returns the name of the object below the path `kind` that `given` selects.
     async fn name_of(&self, kind: &str, given: &str) -> Result<Option<String>, Problem> {
-        let file = async |kind| self.worker.secrets().find(kind, given).await.ok().map(|record| record.name);
+        let file = async |kind| self.runner.secrets().find(kind, given).await.ok().map(|record| record.name);
         Ok(match kind {
             "/v1/services" | "/v1/jobs" => self.service_name(given).await?,
             "/v1/secrets" => file(FileKind::Secret).await,

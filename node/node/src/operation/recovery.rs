@@ -33,7 +33,7 @@ const REQUESTS_MAX: usize = 64;
 impl Operation for request::EvictCompromised {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Recovery, Problem> {
         let request = self.body;
-        context.worker.secrets().check_access().await?;
+        context.runner.secrets().check_access().await?;
         let roster = Roster::read(context).await?;
         let stolen = roster.find(&self.node)?.clone();
         let mut trusted = BTreeSet::from([context.mesh.id()]);
@@ -73,7 +73,7 @@ impl Operation for request::EvictCompromised {
 
 impl Operation for request::RotateKeys {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<KeyRotation, Problem> {
-        context.worker.secrets().check_access().await?;
+        context.runner.secrets().check_access().await?;
         let failures = unconfirmed(context).await?;
         rotate(context, failures, &call.actor).await
     }
@@ -175,7 +175,7 @@ async fn confirm(context: &Context, member: NodeId, revoked: &[String]) {
 }
 
 async fn rotate(context: &Context, failures: Vec<String>, actor: &Actor) -> Result<KeyRotation, Problem> {
-    let secrets = context.worker.secrets();
+    let secrets = context.runner.secrets();
     context.mesh.audit(actor.clone(), "rotate the keys of the mesh".to_owned()).await?;
     secrets.rotate_key().await?;
     crate::network::rows::request_rotation(&context.mesh).await?;

@@ -243,7 +243,7 @@ impl Context {
         if service.address.parse::<IpAddr>().is_ok() {
             return Ok(());
         }
-        let engine = self.worker.engine();
+        let engine = self.runner.engine();
         let only = [container.to_owned()].into();
         let members = crate::blocking(move || engine.members(Some(&only))).await.map_err(Problem::failed)?;
         let Some(attachment) = members.first().map(|member| &member.attachment) else { return Ok(()) };

@@ -250,7 +250,7 @@ pub(super) async fn remove(
 }
 
 fn store(context: &Context) -> &Secrets {
-    context.worker.secrets()
+    context.runner.secrets()
 }
 
 pub(super) fn decode(data: &str) -> Result<Vec<u8>, Problem> {

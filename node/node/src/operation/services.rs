@@ -133,7 +133,7 @@ impl Operation for request::ImagePin {
         }
         let image = &self.image;
         let busy = context.claim_image(None, image).await;
-        let mut pin = pin_image(&context.mesh, &(context.worker.engine() as Arc<dyn Images>), image, &[], None).await;
+        let mut pin = pin_image(&context.mesh, &(context.runner.engine() as Arc<dyn Images>), image, &[], None).await;
         pin.warning = pin.warning.or(busy);
         Ok(pin)
     }

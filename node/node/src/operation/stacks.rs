@@ -194,7 +194,7 @@ async fn pin_images(
     stack: &mut StackDeploy,
     deployed: &[ServiceRow],
 ) -> Result<Vec<String>, Problem> {
-    let images: Arc<dyn Images> = context.worker.engine();
+    let images: Arc<dyn Images> = context.runner.engine();
     let mut pins = BTreeMap::new();
     let mut busy: Vec<String> = Vec::new();
     for spec in &mut stack.body.services {

@@ -256,7 +256,7 @@ pub(super) async fn check_value_bytes(
     bytes: usize,
 ) -> Result<(), Problem> {
     let Some(project) = charged(&call.rights, name).filter(|_| bytes > 0) else { return Ok(()) };
-    let stored = context.worker.secrets().stored_bytes(kind, project).await?;
+    let stored = context.runner.secrets().stored_bytes(kind, project).await?;
     within(project, &format!("bytes of {kind}s with their earlier versions"), stored + bytes, VERSIONS_BYTES_MAX)
 }
 
@@ -270,7 +270,7 @@ pub(super) async fn check_new_files(
 ) -> Result<(), Problem> {
     let Some(project) = charged(&call.rights, name) else { return Ok(()) };
     check_new_value(context, call, kind, name).await?;
-    let records = context.worker.secrets().list(kind).await?;
+    let records = context.runner.secrets().list(kind).await?;
     let own = records.iter().filter(|record| owns(project, &record.name)).count();
     within(project, &format!("{kind}s"), own + count, FILES_MAX)
 }

@@ -26,7 +26,7 @@ impl Operation for request::TemplateData {
         }
         reads.iter().try_for_each(|read| check_read(call, read))?;
         let wait = Duration::from_millis(wait_ms.min(WAIT_MS_MAX));
-        let sources = &context.worker.templates().for_clients;
+        let sources = &context.runner.templates().for_clients;
         let snapshot =
             sources.changed(&Arc::new(reads), &call.rights, known, wait).await?.map(|(snapshot, _)| snapshot);
         let digest = snapshot.as_ref().map(Snapshot::digest).or(known).unwrap_or_default();
@@ -52,7 +52,7 @@ pub(super) async fn check_service(
     spec: &ServiceSpec,
     given: &[FileDefinition],
 ) -> Result<(), Problem> {
-    let secrets = context.worker.secrets();
+    let secrets = context.runner.secrets();
     for file in spec.template.files.iter().filter(|file| file.rendering.is_some()) {
         let definition = given.iter().find(|definition| file.refers_to(definition.kind, &definition.name));
         let value = match definition.and_then(|definition| definition.data.as_ref()) {

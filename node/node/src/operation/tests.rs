@@ -68,9 +68,9 @@ impl Bench {
         let templates = crate::templates::Templates::start(&node, locks.clone()).await.unwrap();
         let backups = crate::backups::start(&mut node, secrets.clone()).await.unwrap();
         let registry = crate::registry::start(&mut node).await.unwrap();
-        let worker = crate::instances::start(&mut node, facts.clone(), secrets, templates, &pushes, registry.clone());
-        let worker = worker.await.unwrap();
-        let volumes = crate::volumes::start(&mut node, worker.fetches()).await.unwrap();
+        let runner = crate::instances::start(&mut node, facts.clone(), secrets, templates, &pushes, registry.clone());
+        let runner = runner.await.unwrap();
+        let volumes = crate::volumes::start(&mut node, runner.fetches()).await.unwrap();
         let journal = Arc::new(Journal::new(clock));
         let fleet = crate::fleet::start(&mut node, None, routes.edge.clone(), None, identity, Arc::clone(&journal))
             .await
@@ -80,7 +80,7 @@ impl Bench {
             &mut node,
             inputs,
             &facts,
-            worker.clone(),
+            runner.clone(),
             routes.edge.clone(),
             crate::network::Network::detached(),
             &writer,
@@ -107,7 +107,7 @@ impl Bench {
             registrations: crate::registrations::Registrations::new(Default::default(), crate::Clock::start(), None),
             mesh,
             handle: Handle { inputs: outer, tasks: tasks.spawner(), version, barrier },
-            worker,
+            runner,
             certificates: routes.certificates,
             journal,
             pushes,

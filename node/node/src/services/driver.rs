@@ -2,7 +2,7 @@
 
 use crate::cluster::writer::{self, Writer};
 use crate::instances::requests;
-use crate::instances::worker::Worker;
+use crate::instances::runner::Runner;
 use crate::journal::{self, Subject};
 use crate::network::Network;
 use crate::routes::edge::Edge;
@@ -41,7 +41,7 @@ pub(crate) async fn start(
     node: &mut Startup,
     inputs: mpsc::Receiver<Input>,
     facts: &NodeFacts,
-    worker: Worker,
+    runner: Runner,
     edge: Edge,
     network: Network,
     writer: &Writer,
@@ -59,7 +59,7 @@ pub(crate) async fn start(
         handle: node.handle.clone(),
         writer: writer.clone(),
         mesh: node.mesh.clone(),
-        worker,
+        runner,
         calls: HashMap::new(),
         call_serial: 0,
         edge,
@@ -85,7 +85,7 @@ struct Driver {
     handle: Handle,
     writer: Writer,
     mesh: Mesh,
-    worker: Worker,
+    runner: Runner,
     calls: HashMap<u64, oneshot::Sender<Answer>>,
     call_serial: u64,
     /// Woken when the scheduler's state has changed, to update the backends of HTTP routes.
@@ -200,10 +200,10 @@ impl Driver {
         let span = self.span(&id);
         let has_no_wait = |row: &InstanceRow| row.addresses.is_empty() || self.core.hands_over_alone(row);
         if self.core.instance(&id).is_none_or(|row| row.phase.ended() || has_no_wait(row)) {
-            return span.in_scope(|| self.worker.stop(id, grace_ms));
+            return span.in_scope(|| self.runner.stop(id, grace_ms));
         }
         let network = self.network.clone();
-        let worker = self.worker.clone();
+        let runner = self.runner.clone();
         let is_surplus = self.core.instance(&id).and_then(|row| super::draining::limit(&self.core, row)).is_some();
         let proxies = is_surplus.then(|| (self.mesh.clone(), self.edge.clone(), self.handle.clone()));
         self.handle.tasks.spawn("instance stop", async move {
@@ -211,7 +211,7 @@ impl Driver {
             if let Some((mesh, edge, handle)) = proxies {
                 super::draining::wait(&mesh, &edge, &handle, &id).await;
             }
-            span.in_scope(|| worker.stop(id, grace_ms));
+            span.in_scope(|| runner.stop(id, grace_ms));
         });
     }
 
@@ -226,8 +226,8 @@ impl Driver {
             Action::PutRebalance(row) => self.writer.put_rebalance(&row).await,
             Action::PutVoters(row) => self.writer.put_voters(&row).await,
             Action::PutWorkerRow(key, row) => self.writer.put_worker_row(&key, row.as_deref()).await,
-            Action::HoldLease(need) => self.worker.leases.hold(*need),
-            Action::EndLease { id, is_dead } => self.worker.leases.end(&id, is_dead),
+            Action::HoldLease(need) => self.runner.leases.hold(*need),
+            Action::EndLease { id, is_dead } => self.runner.leases.end(&id, is_dead),
             Action::PutService(row) => self.writer.put_service(&row).await,
             Action::Settle(stands, settlement) => {
                 let mesh = self.mesh.clone();
@@ -256,17 +256,17 @@ impl Driver {
                     let _ = sender.send(answer);
                 }
             }
-            // Call the worker inside the instance's tracing span. The worker saves the span and
+            // Call the runner inside the instance's tracing span. The runner saves the span and
             // uses it for all later log lines about this instance.
             Action::Start(row, service) => {
                 let mut of_slot = self.core.instances_of(&row.service_id).filter(|other| other.slot == row.slot);
                 let is_failover = of_slot.any(|other| self.core.standing_of(&service, other) == NodeEffect::Lost);
-                instance_span(&row).in_scope(|| self.worker.start(*row, *service, is_failover));
+                instance_span(&row).in_scope(|| self.runner.start(*row, *service, is_failover));
             }
-            Action::Prepare(row, service) => instance_span(&row).in_scope(|| self.worker.prepare(*row, *service)),
-            Action::Claim(row, service) => instance_span(&row).in_scope(|| self.worker.claim(*row, *service)),
+            Action::Prepare(row, service) => instance_span(&row).in_scope(|| self.runner.prepare(*row, *service)),
+            Action::Claim(row, service) => instance_span(&row).in_scope(|| self.runner.claim(*row, *service)),
             Action::Stop { id, grace_ms } => self.stop(id, grace_ms),
-            Action::Remove(id) => self.span(&id).in_scope(|| self.worker.remove(id)),
+            Action::Remove(id) => self.span(&id).in_scope(|| self.runner.remove(id)),
             Action::Note(note) => self.note(&note),
         }
     }

@@ -127,7 +127,7 @@ async fn containers(context: &Context, node: &NodeId, ids: BTreeSet<String>) -> 
 
 /// Reads the cgroups of local instances. It omits those that it cannot read.
 async fn read(context: &Context, ids: BTreeSet<String>) -> BTreeMap<String, Counters> {
-    let containers: Vec<_> = ids.into_iter().filter_map(|id| Some((context.worker.container(&id)?, id))).collect();
+    let containers: Vec<_> = ids.into_iter().filter_map(|id| Some((context.runner.container(&id)?, id))).collect();
     let work = move |host: &observe::Host| {
         let read = |(container, id): (String, String)| {
             let reading = host.engine().reading(&host.engine().load(&container).ok()?);

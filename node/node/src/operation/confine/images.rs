@@ -69,7 +69,7 @@ fn is_foreign_tag(context: &Context, project: &str, image: &str) -> bool {
 /// Returns the name with its present digest, if `image` is a tag of another project.
 async fn pin_foreign(context: &Context, project: &str, image: &str) -> Result<Option<String>, Problem> {
     let Some(tag) = pin::unpinned(image).filter(|_| is_foreign_tag(context, project, image)) else { return Ok(None) };
-    let images: Arc<dyn Images> = context.worker.engine();
+    let images: Arc<dyn Images> = context.runner.engine();
     if context.claim_image(Some(project), image).await.is_some() {
         return Err(Problem::refused(format!("image: failed to use {image}: the registry is busy; try again")));
     }
@@ -113,7 +113,7 @@ async fn check_image(context: &Context, call: &Call, project: &str, image: &str)
     if is_loopback(reference.registry()) {
         return Err(foreign());
     }
-    let images: Arc<dyn Images> = context.worker.engine();
+    let images: Arc<dyn Images> = context.runner.engine();
     let is_own_build = is_hub && may_pull(name) && pin::held(&context.mesh, &images, image).await.is_some();
     if is_own_build {
         return pin_foreign(context, project, image).await;

@@ -205,7 +205,7 @@ pub(super) async fn state(case: &Case<'_>) -> Result<Option<Effect>, Problem> {
     let context = case.context;
     let mut counts = vec![("services".to_owned(), context.query(|core, _| core.services().count()).await?)];
     for kind in FileKind::ALL {
-        counts.push((format!("{kind}s"), context.worker.secrets().list(kind).await?.len()));
+        counts.push((format!("{kind}s"), context.runner.secrets().list(kind).await?.len()));
     }
     for (what, table, prefix) in STATE {
         counts.push((what.to_owned(), context.mesh.rows_with(table, prefix, false).await?.len()));
@@ -262,7 +262,7 @@ pub(super) async fn secrets(case: &Case<'_>, call: &Call) -> Result<Vec<Effect>,
     }
     for kind in FileKind::ALL {
         let names: Vec<String> =
-            case.context.worker.secrets().list(kind).await?.into_iter().map(|record| record.name).collect();
+            case.context.runner.secrets().list(kind).await?.into_iter().map(|record| record.name).collect();
         for names in names.chunks(NAMES_MAX) {
             let advice = format!("If you do not trust it, replace them afterwards: shoal {kind} update NAME FILE");
             let text = format!("{name} could read these {kind}s: {}. {advice}", names.join(", "));

@@ -176,7 +176,7 @@ async fn gather(context: &Context, store: &Store, target: Descriptor, peers: &[p
 }
 
 async fn select(context: &Context, own: &OwnHosts, store: &Store, image: &str) -> Result<Source, String> {
-    let images: Arc<dyn Images> = context.worker.engine();
+    let images: Arc<dyn Images> = context.runner.engine();
     let reference: Reference = image.parse().map_err(|_| "its name is invalid")?;
     match hosted::find(&context.mesh, image).await.map_err(|error| error.to_string())? {
         Some(hosted) if hosted.target.is_some() => return Ok(Source::OwnRegistry),
@@ -217,7 +217,7 @@ async fn select(context: &Context, own: &OwnHosts, store: &Store, image: &str) -
 
 /// Returns the platforms whose entry in the index `digest` this node or a peer has checked.
 async fn checked_platforms(context: &Context, image: &str, digest: Digest, saved: &[Platform]) -> Vec<Platform> {
-    let images: Arc<dyn Images> = context.worker.engine();
+    let images: Arc<dyn Images> = context.runner.engine();
     let is_held = held(&images, image).await.is_some_and(|own| own.digest == digest);
     let mut checked = Vec::from_iter(is_held.then(Platform::host));
     let candidates = [vec![Platform::host()], saved.to_vec()].concat();
@@ -344,7 +344,7 @@ pub(super) async fn warnings(context: &Context, manifest: &Manifest, nodes: &[No
                 .then(|| format!("the backup has image {image} for no platform of {}", some_of(&others))),
         );
     }
-    let images: Arc<dyn Images> = context.worker.engine();
+    let images: Arc<dyn Images> = context.runner.engine();
     let images = &images;
     let ask = |image: String| async move {
         let reference: Reference = image.parse().ok()?;
@@ -370,7 +370,7 @@ pub(super) async fn restore(
     replace: bool,
     out: &mut Reporter<'_>,
 ) -> Result<(), Problem> {
-    let images: Arc<dyn Images> = context.worker.engine();
+    let images: Arc<dyn Images> = context.runner.engine();
     for (image, target) in &manifest.images {
         let present = held(&images, image).await.map(|own| own.digest);
         // This node may lack some platforms of an index.

@@ -425,7 +425,7 @@ impl Operation for request::MeshRestore {
         if !dry_run {
             let replacing = if ask.replace { ", replacing its data," } else { "" };
             context.audit(call, &format!("restore the mesh{replacing} from {}", ask.from.join(", "))).await?;
-            context.worker.secrets().add_keys(keys).await?;
+            context.runner.secrets().add_keys(keys).await?;
         }
         restore.prepare(patches, &waits).await?;
         let layout = (!dry_run).then(|| staging.images()).transpose().map_err(Problem::failed)?.map(Arc::new);

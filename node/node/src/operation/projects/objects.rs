@@ -59,7 +59,7 @@ impl Objects {
         let stacks = Operation::run(request::StackList, context, call).await?;
         objects.add("stack", stacks.iter().map(|stack| stack.name.as_str()));
         for kind in [FileKind::Secret, FileKind::Config] {
-            let records = context.worker.secrets().list(kind).await?;
+            let records = context.runner.secrets().list(kind).await?;
             objects.add(&kind.to_string(), records.iter().map(|record| record.name.as_str()));
         }
         let keys = request::ConsistentList { prefix: Some(project.to_owned()), stale: true };

@@ -35,7 +35,7 @@ pub(super) fn free_id(core: &Core, mut rng: Rng, now: Ms) -> String {
 
 /// Returns an error for container options that the engine rejects on every node.
 pub(super) fn check_template(context: &Context, spec: &ServiceSpec) -> Result<(), Problem> {
-    let checked = context.worker.engine().check_template(&spec.template.container);
+    let checked = context.runner.engine().check_template(&spec.template.container);
     checked.map_err(Problem::refused)
 }
 
@@ -83,7 +83,7 @@ fn may_run_without_lease(service: &str, node: &str) -> Problem {
 
 /// Pins a service's image to its digest. Returns any warning from resolving the tag.
 pub(super) async fn pinned(context: &Context, spec: &mut ServiceSpec, before: Option<&ServiceRow>) -> Vec<String> {
-    let images: Arc<dyn Images> = context.worker.engine();
+    let images: Arc<dyn Images> = context.runner.engine();
     let rows = before.map_or(&[][..], std::slice::from_ref);
     let busy = context.claim_image(spec.project(), &spec.template.container.image).await;
     let pin = pin_image(&context.mesh, &images, &spec.template.container.image, rows, spec.project()).await;
@@ -182,7 +182,7 @@ pub(super) async fn held_ports(
         if *is_worker {
             return Ok(held_on_worker(context, id, ports).await);
         }
-        let Some(held) = requests::ask_held(&context.mesh, &context.worker, id, ports).await? else { return Ok(None) };
+        let Some(held) = requests::ask_held(&context.mesh, &context.runner, id, ports).await? else { return Ok(None) };
         let held = crate::routes::edge::peers::without_released(&context.mesh, &context.edge, id, held).await;
         Ok::<_, base::peers::CallError>(Some(held))
     });
@@ -219,7 +219,7 @@ pub(super) async fn held_ports(
 /// Asks a worker for its used ports. It could claim all of them to block every service, so its
 /// answer leads only to warnings, at most one for each port.
 async fn held_on_worker(context: &Context, node: &NodeId, ports: &[HostPort]) -> Option<Vec<Held>> {
-    let claimed = requests::ask_held(&context.mesh, &context.worker, node, ports).await.ok()??;
+    let claimed = requests::ask_held(&context.mesh, &context.runner, node, ports).await.ok()??;
     let found = ports.iter().filter_map(|port| claimed.iter().find(|held| held.port == *port));
     Some(
         found
@@ -238,7 +238,7 @@ pub(super) async fn select_versions(
     for file in files {
         let kind = file.kind;
         let name = file.source.clone();
-        let record = context.worker.secrets().get(kind, &name).await?;
+        let record = context.runner.secrets().get(kind, &name).await?;
         file.templated = record.as_ref().map_or(file.templated, |record| record.templated);
         let text = if file.version.is_empty() {
             if let Some(record) = record {
@@ -246,7 +246,7 @@ pub(super) async fn select_versions(
                 continue;
             }
             format!("no {kind} {name}; create it with `shoal {kind} create {name} FILE`")
-        } else if unchanged.contains(file) || context.worker.secrets().has_version(file).await? {
+        } else if unchanged.contains(file) || context.runner.secrets().has_version(file).await? {
             continue;
         } else {
             format!("version {} of {kind} {name} no longer exists", file.version)

@@ -84,7 +84,7 @@ impl Operation for request::ServiceLogs {
                     let state = view.node_liveness.word();
                     Err(format!("its node is {state}, and only that node has the log; `shoal service ps` names it"))
                 } else if view.instance.node == me {
-                    context.worker.logs(&view.instance.id, log_query).await.map_err(|error| error.to_string())
+                    context.runner.logs(&view.instance.id, log_query).await.map_err(|error| error.to_string())
                 } else {
                     let part =
                         requests::ask_logs(&context.mesh, &view.instance.node, &view.instance.id, log_query).await;

@@ -76,7 +76,7 @@ impl Operation for ConflictResolve {
 /// config a rotation.
 async fn take_lost(context: &Arc<Context>, call: &Call, id: &str, conflict: Conflict) -> Result<(), Problem> {
     let Conflict { key, stands, lost, .. } = conflict;
-    let file = context.worker.secrets().version_in(&lost).await.map_err(|error| match error {
+    let file = context.runner.secrets().version_in(&lost).await.map_err(|error| match error {
         SecretError::NoVersion { kind, name, .. } => Problem::refused(format!(
             "the lost value of {kind} {name} was deleted; keep the current one: shoal mesh conflicts resolve {id}"
         )),

@@ -184,7 +184,7 @@ async fn store_objects(
     let mut new = std::mem::take(&mut row.shares);
     for state in &definition.files {
         // A replaced deploy may have selected its value late, which is no rotation.
-        let record = context.worker.secrets().get(state.file.kind, &state.file.name).await?;
+        let record = context.runner.secrets().get(state.file.kind, &state.file.name).await?;
         let is_deployed = record.is_some_and(|record| {
             row.past.iter().any(|release| release.definition.versions.contains(&record.version))
                 && row.rotations.iter().all(|rotation| rotation.file.version != record.version)
@@ -197,7 +197,7 @@ async fn store_objects(
     }
     // A `secret update` since the checks may not have seen that the stack uses the value.
     for found in std::mem::take(&mut row.found) {
-        let Some(record) = context.worker.secrets().get(found.kind, &found.name).await? else { continue };
+        let Some(record) = context.runner.secrets().get(found.kind, &found.name).await? else { continue };
         if record.version != found.version && !row.current.definition.versions.contains(&record.version) {
             *row = Box::pin(rotation::added(context, row, &record.state(found.kind).file)).await?;
         }

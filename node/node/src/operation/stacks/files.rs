@@ -92,7 +92,7 @@ impl Files {
         for spec in specs {
             for reference in &mut spec.template.files {
                 if reference.version.is_empty()
-                    && let Some(record) = context.worker.secrets().get(reference.kind, &reference.source).await?
+                    && let Some(record) = context.runner.secrets().get(reference.kind, &reference.source).await?
                 {
                     reference.version = record.version;
                     reference.templated = record.templated;
@@ -122,7 +122,7 @@ impl Files {
 
     pub(super) async fn store_values(&self, context: &Context) -> Result<(), Problem> {
         for (file, value) in &self.values {
-            context.worker.secrets().write_version(file, value).await?;
+            context.runner.secrets().write_version(file, value).await?;
         }
         Ok(())
     }
@@ -130,7 +130,7 @@ impl Files {
     /// Takes [`Self::store_values`] back.
     pub(super) async fn delete_values(&self, context: &Context) {
         for (file, _) in &self.values {
-            context.worker.secrets().delete_version(file).await;
+            context.runner.secrets().delete_version(file).await;
         }
     }
 }

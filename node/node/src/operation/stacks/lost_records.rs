@@ -60,7 +60,7 @@ pub(in crate::operation) async fn repeat_rotation(
     context: &Arc<Context>,
     lost: &Row,
 ) -> Result<Option<Vec<String>>, Problem> {
-    let secrets = context.worker.secrets();
+    let secrets = context.runner.secrets();
     let Some(lost) = secrets.version_in(lost).await.ok().flatten() else { return Ok(None) };
     let Some(record) = secrets.get(lost.kind, &lost.name).await? else { return Ok(None) };
     let file = record.state(lost.kind).file;

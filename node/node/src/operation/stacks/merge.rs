@@ -65,7 +65,7 @@ pub(in crate::operation) async fn merge(
     }
     for file in &missed {
         let rotated = format!("another side of a partition has rotated {} {}", file.kind, file.name);
-        let current = context.worker.secrets().get(file.kind, &file.name).await?.map(|record| record.version);
+        let current = context.runner.secrets().get(file.kind, &file.name).await?.map(|record| record.version);
         // The id of a version begins with its time.
         let in_transit = Problem::not_found(format!("{rotated}, whose record has not arrived"));
         let is_older = current.as_ref().is_some_and(|version| *version < file.version);

@@ -287,7 +287,7 @@ pub(super) async fn restore(
 ) -> Result<Draft, Problem> {
     for spec in definition.services.iter().filter(|spec| !spec.runs_once()) {
         for file in &spec.template.files {
-            if !context.worker.secrets().has_version(file).await? {
+            if !context.runner.secrets().has_version(file).await? {
                 let text = format!("release {number} needs a value of {} {} that was removed", file.kind, file.source);
                 return Err(Problem::refused(text));
             }

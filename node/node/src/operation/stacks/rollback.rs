@@ -106,7 +106,7 @@ async fn take_values_back(
         }
     }
     for ((kind, name), version) in versions {
-        let Some(record) = context.worker.secrets().get(kind, name).await? else { continue };
+        let Some(record) = context.runner.secrets().get(kind, name).await? else { continue };
         let current = record.state(kind);
         let source = row.releases().find(|release| release.definition.versions.contains(&record.version));
         let is_deployed = current.labels.get(STACK_LABEL) == Some(&row.name)
@@ -117,7 +117,7 @@ async fn take_values_back(
         }
         let file = FileVersion { version: version.clone(), ..current.file.clone() };
         let outside = rotation::users(context, &Call::of_controller("rollback"), &file, Some(&row.name)).await?;
-        let exists = context.worker.secrets().other_versions(&current.file).await?.contains(version);
+        let exists = context.runner.secrets().other_versions(&current.file).await?.contains(version);
         if is_deployed && exists && outside.services.is_empty() && outside.stacks.is_empty() {
             replaced.push(current.file);
             definition.files.push(FileState { file, ..current });

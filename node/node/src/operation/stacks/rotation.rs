@@ -158,7 +158,7 @@ pub(super) async fn users(
     file: &FileVersion,
     skipped: Option<&str>,
 ) -> Result<Users, Problem> {
-    let others = context.worker.secrets().other_versions(file).await?;
+    let others = context.runner.secrets().other_versions(file).await?;
     context.handle.barrier.pass().await;
     let wanted = file.clone();
     let query = move |core: &Core, _| {
@@ -237,7 +237,7 @@ fn job_warning(job: &str) -> String {
 
 /// Returns true if `file` is the current version of its secret or config.
 pub(super) async fn is_current(context: &Context, file: &FileVersion) -> Result<bool, Problem> {
-    Ok(context.worker.secrets().get(file.kind, &file.name).await?.is_some_and(|it| it.version == file.version))
+    Ok(context.runner.secrets().get(file.kind, &file.name).await?.is_some_and(|it| it.version == file.version))
 }
 
 /// Stores the release that gives `file` to the services of `stack`.

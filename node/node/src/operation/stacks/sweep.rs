@@ -27,7 +27,7 @@ pub(in crate::operation) async fn delete_keys(mut controller: Controller, contex
         controller.next().await;
         let pass = async {
             if is_whole(&context).await?
-                && let Err(error) = context.worker.secrets().sweep_keys(SWEEP_EVERY).await
+                && let Err(error) = context.runner.secrets().sweep_keys(SWEEP_EVERY).await
             {
                 warn!("failed to delete the unused keys for secrets: {error}");
             }
@@ -93,7 +93,7 @@ pub(in crate::operation) async fn sweep(context: &Context, earlier: &BTreeSet<Ke
             versions.extend(place.versions.iter().cloned());
         }
     }
-    let mut unused = context.worker.secrets().unused_parts(&versions).await?;
+    let mut unused = context.runner.secrets().unused_parts(&versions).await?;
     unused.extend(pieces);
     for key in Vec::from_iter(unused.intersection(earlier).cloned()) {
         mesh.delete(key, None).await?;

@@ -205,7 +205,7 @@ async fn stored_baseline(context: &Context, row: &StackRow) -> Result<Option<Def
 
 /// Returns the state that the secret or config of `state` has now.
 async fn current_state(context: &Context, state: &FileState) -> Result<Option<FileState>, Problem> {
-    let record = context.worker.secrets().get(state.file.kind, &state.file.name).await?;
+    let record = context.runner.secrets().get(state.file.kind, &state.file.name).await?;
     Ok(record.map(|record| record.state(state.file.kind)))
 }
 

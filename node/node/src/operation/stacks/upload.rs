@@ -26,7 +26,7 @@ impl Operation for StackUpload {
         let turn = context.state.translations.enter(&call.rights).await;
         let waiter = Arc::new(());
         let report = Report::for_upload(Arc::downgrade(&waiter));
-        let engine = context.worker.engine();
+        let engine = context.runner.engine();
         let is_limited = !call.rights.is_operator();
         let thread = crate::spawn_blocking(move || (translate(body, &*engine, report, is_limited), turn).0);
         let translated = tokio::time::timeout(TRANSLATED_WITHIN, thread).await.map_err(|_| {

@@ -74,7 +74,7 @@ async fn a_developer_stores_only_the_share_of_its_project() {
     let call = developer().authorize(&put(0)).unwrap();
     let kind = service::FileKind::Secret;
     let old = service::stack::FileVersion { kind, name: "shop_key".to_owned(), version: "1".to_owned() };
-    bench.context.worker.secrets().write_version(&old, b"a").await.unwrap();
+    bench.context.runner.secrets().write_version(&old, b"a").await.unwrap();
     for (bytes, fits) in [(63 << 20, true), (64 << 20, false)] {
         let checked = store_shares::check_value_bytes(&bench.context, &call, kind, "shop_new", bytes).await;
         assert_eq!(checked.is_ok(), fits, "{bytes}");

@@ -196,7 +196,7 @@ impl Bench {
     }
 
     async fn current_key(&self) -> String {
-        self.context.worker.secrets().get(FileKind::Secret, "key").await.unwrap().unwrap().version
+        self.context.runner.secrets().get(FileKind::Secret, "key").await.unwrap().unwrap().version
     }
 }
 
@@ -528,7 +528,7 @@ async fn a_rotation_fails_if_its_value_is_replaced_meanwhile() {
     bench.create_key().await;
     bench.call(with_key("a:1", json!({}))).await.unwrap();
     let state = async || {
-        let record = bench.context.worker.secrets().get(FileKind::Secret, "key").await;
+        let record = bench.context.runner.secrets().get(FileKind::Secret, "key").await;
         record.unwrap().unwrap().state(FileKind::Secret)
     };
     let first = state().await;
@@ -645,7 +645,7 @@ async fn a_deploy_takes_over_a_value_that_was_rotated_after_its_checks() {
 async fn a_deploy_replaces_a_value_that_an_earlier_deploy_selects_after_its_checks() {
     let bench = Bench::start().await;
     let state = async || {
-        bench.context.worker.secrets().get(FileKind::Secret, "key").await.unwrap().unwrap().state(FileKind::Secret)
+        bench.context.runner.secrets().get(FileKind::Secret, "key").await.unwrap().unwrap().state(FileKind::Secret)
     };
     let mut states = Vec::new();
     for data in ["YQ==", "Yg==", "Yw=="] {
@@ -722,7 +722,7 @@ async fn the_second_sweep_deletes_the_rows_of_a_release_that_never_began() {
     let used = count().await;
     for name in ["key", "new"] {
         let file = FileVersion { kind: FileKind::Secret, name: name.into(), version: "1".into() };
-        context.worker.secrets().write_version(&file, b"value").await.unwrap();
+        context.runner.secrets().write_version(&file, b"value").await.unwrap();
     }
     context.mesh.put(STACKS.key("new/1/0000"), RowBody(vec![0])).await.unwrap();
     let found = sweep(context, &Default::default()).await.unwrap();

@@ -71,7 +71,7 @@ pub(super) async fn check_volume(context: &Context, member: &Member, volume: &st
     let mut call = Call::of_controller(&member.who);
     call.rights = Rights { mesh: None, projects };
     confine::check_data(context, &call, volume).await.map_err(other)?;
-    crate::volumes::refuse_foreign(context.worker.engine(), vec![volume.to_owned()], id).await.map_err(other)
+    crate::volumes::refuse_foreign(context.runner.engine(), vec![volume.to_owned()], id).await.map_err(other)
 }
 
 /// Fails if a container outside the member's project has this node's `volume`, even a stopped one.

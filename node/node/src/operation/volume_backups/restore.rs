@@ -308,7 +308,7 @@ pub(super) async fn run(context: &Arc<Context>, who: &str, ask: VolumeRestoreAsk
     let name = ask.name.as_deref().filter(|name| !name.is_empty()).unwrap_or(&ask.volume);
     if let Some(member) = job.member() {
         member::check_volume(context, member, name).await?;
-        let share = member.id_for(name).map(|id| context.worker.engine().check_disk_share(id));
+        let share = member.id_for(name).map(|id| context.runner.engine().check_disk_share(id));
         share.transpose().map_err(|error| Error::new(ErrorKind::Invalid, error.to_string()))?;
     }
     let mut known = context.backups.statuses().await;

@@ -134,7 +134,7 @@ async fn renew(context: &Arc<Context>, renewal: &mut Renewal, party: &Party) -> 
     let deadline_ms = context.clock.now().saturating_add(renewal.every_ms);
     let own = renewal.row.clone();
     let confined = query(context, move |core, _| volumes_of_projects(core, &own)).await?;
-    crate::volumes::refuse_host_data(context.worker.engine(), confined).await.map_err(Declined::of)?;
+    crate::volumes::refuse_host_data(context.runner.engine(), confined).await.map_err(Declined::of)?;
     let origins = local_origins(context, renewal).await.map_err(Declined::of)?;
     let origins = origins.ok_or_else(|| Declined::Early("the replica has not created its volumes yet".to_owned()))?;
     let row = renewal.row.clone();
@@ -152,7 +152,7 @@ async fn renew(context: &Arc<Context>, renewal: &mut Renewal, party: &Party) -> 
     // The volumes get the new serial first, so that they are never behind their copy.
     copy.origins = origins;
     copy.origins.values_mut().for_each(|origin| origin.serial = origin.serial.saturating_add(1));
-    let engine = context.worker.engine();
+    let engine = context.runner.engine();
     let origins = copy.origins.clone();
     blocking(move || origins.iter().try_for_each(|(volume, origin)| engine.set_standby_origin(volume, *origin)))
         .await
@@ -180,7 +180,7 @@ fn volumes_of_projects(core: &Core, row: &StandbyRow) -> Vec<String> {
 /// Returns the place of each local volume in its history, or `None` if one is still to be created.
 /// Fails if a volume has lost its data.
 async fn local_origins(context: &Context, renewal: &Renewal) -> Result<Option<StandbyOrigins>, VolumeError> {
-    let engine = context.worker.engine();
+    let engine = context.runner.engine();
     let mut origins = renewal.first.clone();
     blocking(move || {
         for (volume, origin) in &mut origins {

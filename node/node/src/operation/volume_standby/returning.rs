@@ -46,7 +46,7 @@ pub(super) async fn run(mut controller: Controller, context: Arc<Context>) {
             let has_work = has_restored || !confirmations.is_empty() || !superseded.is_empty();
             futures::future::join_all(confirmations.iter().map(|confirmation| confirm(&context, confirmation))).await;
             for volume in superseded.into_iter().filter(|_| is_current) {
-                let engine = context.worker.engine();
+                let engine = context.runner.engine();
                 let old = volume.clone();
                 match blocking(move || engine.set_aside(&old)).await {
                     Ok(true) => done.push(volume),

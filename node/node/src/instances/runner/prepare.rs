@@ -1,6 +1,6 @@
 //! Gets what an instance needs while the instance that it replaces still serves.
 
-use super::{Worker, ended};
+use super::{Runner, ended};
 use crate::volumes::VolumeError;
 use scheduler::core::{Core, Event};
 use scheduler::home;
@@ -13,15 +13,15 @@ use tracing::{Instrument as _, info};
 /// The time for which the templates of an instance may wait for their data.
 const RENDER_WITHIN: Duration = Duration::from_secs(15);
 
-impl Worker {
+impl Runner {
     /// Prepares an instance in the background, and reports the result to the scheduler.
     pub(crate) fn prepare(&self, row: InstanceRow, service: Service) {
-        let worker = self.clone();
+        let runner = self.clone();
         let config = Arc::new(InstanceConfig::new(row, service, NodeFacts::clone(&self.facts)));
         let prepare = async move {
             info!("preparing to replace the old instance");
-            let failure = worker.check_start(&config).await.err();
-            worker.handle.event(Event::Prepared { id: config.instance.id.clone(), failure }).await;
+            let failure = runner.check_start(&config).await.err();
+            runner.handle.event(Event::Prepared { id: config.instance.id.clone(), failure }).await;
         };
         self.handle.tasks.spawn("instance preparation", prepare.in_current_span());
     }

@@ -67,7 +67,7 @@ const CLAIM_FAILURES_MAX: usize = 10;
 
 /// A handle to the containers of this node; clones share it.
 #[derive(Clone)]
-pub struct Worker {
+pub struct Runner {
     me: NodeId,
     /// This node's description (such as its name), used to expand template variables in service
     /// specs.
@@ -92,9 +92,9 @@ pub struct Worker {
     pub(crate) leases: Arc<super::leases::Leases>,
 }
 
-impl std::fmt::Debug for Worker {
+impl std::fmt::Debug for Runner {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Worker").field("me", &self.me).finish_non_exhaustive()
+        f.debug_struct("Runner").field("me", &self.me).finish_non_exhaustive()
     }
 }
 
@@ -195,7 +195,7 @@ enum Operation {
     Remove,
 }
 
-impl Worker {
+impl Runner {
     #[expect(clippy::too_many_arguments, reason = "each group that an instance needs is one")]
     pub(crate) fn new(
         me: NodeId,
@@ -244,11 +244,11 @@ impl Worker {
 
     /// Returns a tracker for the images that this node fetches before a volume moves here.
     pub(crate) fn fetches(&self) -> Fetches {
-        let worker = self.clone();
+        let runner = self.clone();
         let fetcher = move |image: String| {
-            let worker = worker.clone();
+            let runner = runner.clone();
             futures::FutureExt::boxed(async move {
-                let fetched = worker.ensure_image(&image).await;
+                let fetched = runner.ensure_image(&image).await;
                 fetched.map_or_else(|error| ImageState::Failed(error.to_string()), |()| ImageState::Present)
             })
         };
@@ -270,13 +270,13 @@ impl Worker {
 
     /// Registers this node as the owner of each volume of a running instance that has no owner yet.
     pub(crate) fn claim(&self, row: InstanceRow, service: Service) {
-        let worker = self.clone();
+        let runner = self.clone();
         let request = Arc::new(InstanceConfig::new(row, service, NodeFacts::clone(&self.facts)));
         self.handle.tasks.spawn("volume claim", async move {
             // Retry until the ownership of the volumes is stored in the replicated table. The
             // instance keeps running in the meantime.
             let mut attempts = Attempts::at_most(CLAIMS_MAX, CLAIM_AGAIN);
-            while worker.claim_homes(&request).await.is_err() && attempts.again().await {}
+            while runner.claim_homes(&request).await.is_err() && attempts.again().await {}
         });
     }
 
@@ -486,11 +486,11 @@ impl Worker {
         let present = crate::spawn_blocking(move || engine.has_image(&image)).await.unwrap_or(false);
         if !present {
             self.send(id, Observed::Preparing).await;
-            let worker = self.clone();
+            let runner = self.clone();
             let config = Arc::clone(&request);
             // A separate task owns the pull's permit. If this start is abandoned, the pull must
             // count against the limit until it has stopped.
-            let fetch = async move { worker.ensure_image_of(&config).await };
+            let fetch = async move { runner.ensure_image_of(&config).await };
             let mut fetched = self.handle.tasks.run("image fetch", fetch.in_current_span());
             let obtained = tokio::select! {
                 obtained = &mut fetched => obtained.unwrap_or(Err(ImageError::Ended)),
@@ -878,19 +878,19 @@ mod tests {
         let templates = Templates::start(&node, locks).await.unwrap();
         let registry = crate::registry::start(&mut node).await.unwrap();
         let facts = NodeFacts::default();
-        let worker = Worker::new(node.me, facts, node.engine, node.handle, node.mesh, secrets, templates, registry);
+        let runner = Runner::new(node.me, facts, node.engine, node.handle, node.mesh, secrets, templates, registry);
         let projects = ["shop", "bank"].map(|name| (name.to_owned(), name.to_owned())).into();
         let found = Listing { projects, ..listing(vec![running("shop"), running("bank")]) };
-        worker.state.lock().unwrap().take(1, found, true);
+        runner.state.lock().unwrap().take(1, found, true);
 
         let shop = Party::named("project:shop");
-        let mut slow: Vec<_> = std::iter::from_fn(|| worker.stops.try_acquire(&shop)).collect();
-        let mut waiting = std::pin::pin!(worker.do_stop("shop", 0));
+        let mut slow: Vec<_> = std::iter::from_fn(|| runner.stops.try_acquire(&shop)).collect();
+        let mut waiting = std::pin::pin!(runner.do_stop("shop", 0));
         assert!(waiting.as_mut().now_or_never().is_none());
         let within = Duration::from_secs(20);
-        tokio::time::timeout(within, worker.do_stop("bank", 0)).await.expect("another project has a slot");
+        tokio::time::timeout(within, runner.do_stop("bank", 0)).await.expect("another project has a slot");
         drop(slow.pop());
-        assert!(worker.stops.try_acquire(&shop).is_none(), "the waiting stop takes the project's free slot");
+        assert!(runner.stops.try_acquire(&shop).is_none(), "the waiting stop takes the project's free slot");
         tokio::time::timeout(within, waiting).await.expect("the stop has its turn");
     }
 }

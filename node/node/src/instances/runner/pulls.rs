@@ -1,7 +1,7 @@
 //! Shares the node's image pulls between projects, cancels the pulls that nothing needs, and makes
 //! space for the others.
 
-use super::{ImageError, Worker, party_of};
+use super::{ImageError, Runner, party_of};
 use crate::error::HostError;
 use crate::images::Availability;
 use futures::StreamExt as _;
@@ -28,7 +28,7 @@ fn user_of(core: &Core, image: &str) -> Option<Party> {
     specs.filter(|spec| spec.template.container.image == image).map(party_of).min()
 }
 
-impl Worker {
+impl Runner {
     /// Refuses a project's replica whose image is a tag that others can move. Schedules, restarts
     /// and automatic rollbacks start a stored spec without a caller whose rights could be checked.
     pub(super) async fn check_pinned(&self, config: &InstanceConfig) -> Result<(), Observed> {
