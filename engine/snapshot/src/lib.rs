@@ -12,7 +12,7 @@
 mod capture;
 mod entry;
 mod error;
-pub mod mirror;
+pub mod shadow;
 mod staging;
 mod tree;
 

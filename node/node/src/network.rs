@@ -56,12 +56,12 @@ impl Network {
     pub(crate) async fn refresh(&self) -> Option<String> {
         self.stale_rows.send_replace(());
         let mut state = self.state.clone();
-        let mirrored = async {
+        let stored = async {
             self.updated().await;
-            let _ = state.wait_for(|state| !state.is_mirroring).await;
+            let _ = state.wait_for(|state| !state.is_storing).await;
         };
-        let is_late = tokio::time::timeout(REFRESHED_WITHIN, mirrored).await.is_err();
-        let error = self.state.borrow().mirror_error.clone();
+        let is_late = tokio::time::timeout(REFRESHED_WITHIN, stored).await.is_err();
+        let error = self.state.borrow().store_error.clone();
         error.or_else(|| is_late.then(|| "the node is busy".to_owned()))
     }
 

@@ -355,11 +355,11 @@ pub(crate) mod tests {
         let expected = "HTTP routes, accounts, alert rows, arrival sweeper, autoscale, backup handover, \
             backup schedule, canaries, capacity, catalog, certificates, condition alerts, \
             conntrack table, consensus rows, disk monitor, disk shares, forgotten members, heap, \
-            image copies, image protection, kernel counts, mirror, mirror sweeper, node, \
+            image copies, image protection, kernel counts, mirror, node, \
             notifications, one-off tasks, project limits, project quotas, registrations, \
             registry cache, registry copies, registry garbage, registry retention, registry rows, \
             registry settings, releases, rotations, row collector, rule files, rule groups, \
-            secret keys, service keys, session keys, sessions, standby confirmations, standby copies, \
+            secret keys, service keys, session keys, sessions, shadow sweeper, standby confirmations, standby copies, \
             standby renewals, traffic, unused keys, unused rows, volume checker, volume mover";
         let folder = tempfile::tempdir().unwrap();
         let process = Process::start(options(folder.path()), None, Arc::new(Idle::default()), journal()).await.unwrap();

@@ -5,16 +5,16 @@ mod error;
 pub(crate) mod fetches;
 pub(crate) mod homes;
 pub(crate) mod link;
-pub(crate) mod mirrors;
 pub(crate) mod missing;
 pub(crate) mod moves;
 pub mod protocol;
+pub(crate) mod shadows;
 
 pub(crate) use error::VolumeError;
 
 use super::blocking;
 use super::error::HostError;
-use crate::host::traits::{self, ContentAdoption, MirrorId, MirrorJob, MirrorPass, VolumeStatus};
+use crate::host::traits::{self, ContentAdoption, ShadowId, ShadowJob, ShadowPass, VolumeStatus};
 use crate::keyed_locks::KeyedLocks;
 use crate::startup::Startup;
 use base::peers::{self, CallError, Channel, Handlers, PeerCall};
@@ -90,10 +90,10 @@ base::peer_calls! {
     struct Give { volume: String, project_id: String } -> (), on CALLS;
     /// Fetches an image in the background.
     struct Fetch { image: String } -> ImageState, on CALLS;
-    struct Mirrors {} -> Vec<traits::MirrorSeen>, on CALLS;
-    /// Turns a mirror into volumes.
-    struct InstallMirror { id: MirrorId } -> (), on CALLS;
-    struct DropMirror { id: MirrorId, keep_standby: bool } -> (), on CALLS;
+    struct Shadows {} -> Vec<traits::ShadowSeen>, on CALLS;
+    /// Turns a shadow into volumes.
+    struct InstallShadow { id: ShadowId } -> (), on CALLS;
+    struct DropShadow { id: ShadowId, keep_standby: bool } -> (), on CALLS;
 }
 
 /// A request to copy a volume.
@@ -111,7 +111,7 @@ pub(crate) struct Copy {
     /// The name of the party whose share the copy uses on both nodes.
     #[serde(default)]
     pub(crate) party: String,
-    /// See [`MirrorId::owners`].
+    /// See [`ShadowId::owners`].
     #[serde(default)]
     pub(crate) owners: Option<Box<[String; 2]>>,
 }
@@ -238,13 +238,13 @@ async fn send(
     copy: &Copy,
     progress: impl Fn(u64, u64) + Send + Sync + 'static,
 ) -> Result<(), VolumeError> {
-    let id = MirrorId {
+    let id = ShadowId {
         copy_as: Some(copy.new.clone()),
         owners: copy.owners.clone(),
-        ..volumes.mirror_id(&[copy.volume.clone()].into())
+        ..volumes.shadow_id(&[copy.volume.clone()].into())
     };
-    let pass = MirrorPass::Final([(copy.volume.clone(), copy.id.clone())].into());
-    volumes.send_mirror(MirrorJob { id, pass }, &copy.to, &Party::named(&copy.party), None, progress).await.map(drop)
+    let pass = ShadowPass::Final([(copy.volume.clone(), copy.id.clone())].into());
+    volumes.send_shadow(ShadowJob { id, pass }, &copy.to, &Party::named(&copy.party), None, progress).await.map(drop)
 }
 
 /// Prefix of the destination text that is stored with a volume while it is locked for a copy:
@@ -342,10 +342,10 @@ fn handlers() -> Handlers<Volumes, VolumeError> {
         .on(|own, _, FindOwner { volume }| on_thread(move || own.engine.volume_owner(&volume)))
         .on(|own, _, Give { volume, project_id }| on_thread(move || own.engine.give_volume(&volume, &project_id)))
         .on(|own, _, Fetch { image }| async move { Ok(own.fetches.poll(&own.tasks, image).await) })
-        .on(|own, _, Mirrors {}| on_thread(move || Ok(own.engine.mirrors())))
-        .on(|own, _, InstallMirror { id }| on_thread(move || own.engine.install_mirror(&id)))
-        .on(|own, _, DropMirror { id, keep_standby }| {
-            on_thread(move || own.engine.drop_mirror(&id, keep_standby).map(|()| own.dropped.send_replace(())))
+        .on(|own, _, Shadows {}| on_thread(move || Ok(own.engine.shadows())))
+        .on(|own, _, InstallShadow { id }| on_thread(move || own.engine.install_shadow(&id)))
+        .on(|own, _, DropShadow { id, keep_standby }| {
+            on_thread(move || own.engine.drop_shadow(&id, keep_standby).map(|()| own.dropped.send_replace(())))
         })
 }
 
@@ -395,9 +395,9 @@ pub(crate) struct Volumes {
     pub(crate) engine: Arc<dyn traits::Volumes>,
     pub(crate) copies: Arc<Copies>,
     pub(crate) fetches: Fetches,
-    /// Lets one update at a time write to a mirror, such as a standby's renewal or a move.
-    turns: Arc<KeyedLocks<(NodeId, MirrorId)>>,
-    /// Wakes the controller that deletes the files of dropped mirrors.
+    /// Lets one update at a time write to a shadow, such as a standby's renewal or a move.
+    turns: Arc<KeyedLocks<(NodeId, ShadowId)>>,
+    /// Wakes the controller that deletes the files of dropped shadows.
     dropped: tokio::sync::watch::Sender<()>,
     /// The slots of the transfers that this node serves.
     serving: Limiter,
@@ -553,7 +553,7 @@ pub(crate) async fn start(node: &mut Startup, fetches: Fetches) -> Result<Volume
         clock: node.clock,
         me: node.me.clone(),
     };
-    node.control("mirror sweeper", |controller| mirrors::remove_abandoned(controller, volumes.clone()));
+    node.control("shadow sweeper", |controller| shadows::remove_abandoned(controller, volumes.clone()));
     node.control("volume checker", |controller| missing::run(controller, context.clone()));
     moves::start(node, context);
     Ok(volumes)

@@ -236,11 +236,11 @@ fn disks(engine: &Engine) -> Vec<Disk> {
     found
 }
 
-/// Lists the containers, volumes and mirrors of each project, by its id.
+/// Lists the containers, volumes and shadows of each project, by its id.
 fn places(engine: &Engine) -> Result<BTreeMap<String, Places>, EngineError> {
     let volumes = engine.volumes();
     let mut places = BTreeMap::<String, Places>::new();
-    for (id, folder) in super::volumes::project_mirrors(&volumes) {
+    for (id, folder) in super::volumes::project_shadows(&volumes) {
         places.entry(id).or_default().folders.push(folder);
     }
     let mut owners = BTreeMap::new();

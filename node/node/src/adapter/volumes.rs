@@ -1,14 +1,14 @@
-//! Implements the node's volume operations. Volumes travel between nodes as [`mirrors`], and to and
+//! Implements the node's volume operations. Volumes travel between nodes as [`shadows`], and to and
 //! from clients as tar archives. A received volume is visible only once it is complete.
 
-mod mirrors;
+mod shadows;
 
-pub(super) use mirrors::project_mirrors;
+pub(super) use shadows::project_shadows;
 
 use super::Host;
 use crate::error::HostError;
 use crate::host::traits::{
-    self, ContentAdoption, Integrity, MirrorId, MirrorJob, MirrorSeen, StandbyVolumes as _, VolumeStatus,
+    self, ContentAdoption, Integrity, ShadowId, ShadowJob, ShadowSeen, StandbyVolumes as _, VolumeStatus,
 };
 use crate::keyed_locks::KeyedLocks;
 use crate::volumes::VOLUMES_MAX;
@@ -23,7 +23,7 @@ use container::{Mount, MountKind};
 use kernel::sync::locked;
 use scheduler::workload::{InstanceConfig, VolumeOwner, VolumeSeen};
 use service::VolumeFacts;
-use snapshot::mirror::{Sent, receivable_bytes};
+use snapshot::shadow::{Sent, receivable_bytes};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, BufWriter, Read, Seek};
@@ -219,7 +219,7 @@ fn hold(engine: &Engine, volume: &str, to: Option<&str>) -> Result<bool, EngineE
 fn labels_to_send(
     volumes: &Volumes,
     volume: &::engine::volume::Volume,
-    id: &MirrorId,
+    id: &ShadowId,
 ) -> Result<BTreeMap<String, String>, Failure> {
     if volumes.is_elsewhere(volume) {
         let name = &volume.name;
@@ -302,12 +302,12 @@ fn answer(
             }
             Ok(talk.say(&Control::Done)?)
         }
-        Control::Mirror(request) => {
+        Control::Shadow(request) => {
             // Moves and standbys go on, because they protect existing data.
             if let Some([_, target]) = request.id.owners.as_deref().filter(|_| request.id.copy_as.is_some()) {
                 shares(target).map_err(|error| error.to_string())?;
             }
-            mirrors::receive(volumes, talk, stream, request)
+            shadows::receive(volumes, talk, stream, request)
         }
         word => Err(format!("protocol error: unexpected first message {word:?}").into()),
     }
@@ -509,24 +509,24 @@ impl traits::Volumes for Host {
         self.engine.volumes().moved_to(volume).map_err(HostError::of)
     }
 
-    fn send_mirror(&self, job: &MirrorJob, stream: UnixStream, progress: &dyn Fn(u64, u64)) -> Result<Sent, HostError> {
-        mirrors::send(&self.engine, job, stream, progress).map_err(flat)
+    fn send_shadow(&self, job: &ShadowJob, stream: UnixStream, progress: &dyn Fn(u64, u64)) -> Result<Sent, HostError> {
+        shadows::send(&self.engine, job, stream, progress).map_err(flat)
     }
 
-    fn mirrors(&self) -> Vec<MirrorSeen> {
-        mirrors::list(&self.engine.volumes())
+    fn shadows(&self) -> Vec<ShadowSeen> {
+        shadows::list(&self.engine.volumes())
     }
 
-    fn install_mirror(&self, id: &MirrorId) -> Result<(), HostError> {
-        mirrors::install_standby(&self.engine, id).map_err(flat)
+    fn install_shadow(&self, id: &ShadowId) -> Result<(), HostError> {
+        shadows::install_standby(&self.engine, id).map_err(flat)
     }
 
-    fn drop_mirror(&self, id: &MirrorId, keep_standby: bool) -> Result<(), HostError> {
-        mirrors::discard(&self.engine.volumes(), id, keep_standby).map_err(flat)
+    fn drop_shadow(&self, id: &ShadowId, keep_standby: bool) -> Result<(), HostError> {
+        shadows::discard(&self.engine.volumes(), id, keep_standby).map_err(flat)
     }
 
-    fn sweep_mirrors(&self) -> Result<(), HostError> {
-        mirrors::sweep(&self.engine.volumes()).map_err(flat)
+    fn sweep_shadows(&self) -> Result<(), HostError> {
+        shadows::sweep(&self.engine.volumes()).map_err(flat)
     }
 
     fn serve_volume(&self, stream: UnixStream) {
@@ -537,7 +537,7 @@ impl traits::Volumes for Host {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host::traits::MirrorPass;
+    use crate::host::traits::ShadowPass;
     use ::engine::Roots;
     use std::io::Write;
 
@@ -564,12 +564,12 @@ mod tests {
     fn a_moved_volume_counts_and_is_protected_once_a_container_has_used_it() {
         let folder = tempfile::tempdir().unwrap();
         let [from, to] = engines(folder.path());
-        let job = MirrorJob {
-            id: MirrorId::new("a".into(), ["data".to_owned()].into()),
-            pass: MirrorPass::Final([("data".to_owned(), "move/data".to_owned())].into()),
+        let job = ShadowJob {
+            id: ShadowId::new("a".into(), ["data".to_owned()].into()),
+            pass: ShadowPass::Final([("data".to_owned(), "move/data".to_owned())].into()),
         };
         give(&from, "data", "1").unwrap();
-        let send = || served(&to, |stream| mirrors::send(&from, &job, stream, &|_, _| {}));
+        let send = || served(&to, |stream| shadows::send(&from, &job, stream, &|_, _| {}));
         from.volumes().set_leaving("data", Some("b")).unwrap();
         send().unwrap();
         let copied = to.volumes().find("data").unwrap();
@@ -599,12 +599,12 @@ mod tests {
         let options = BTreeMap::from(options.map(|(key, value)| (key.to_owned(), value.to_owned())));
         from.volumes().create("bound", &options, &BTreeMap::new()).unwrap();
         for (name, expected) in [("data", false), ("bound", true)] {
-            let job = MirrorJob {
-                id: MirrorId::new("a".into(), [name.to_owned()].into()),
-                pass: MirrorPass::Final([(name.to_owned(), format!("move/{name}"))].into()),
+            let job = ShadowJob {
+                id: ShadowId::new("a".into(), [name.to_owned()].into()),
+                pass: ShadowPass::Final([(name.to_owned(), format!("move/{name}"))].into()),
             };
             from.volumes().set_leaving(name, Some("b")).unwrap();
-            served(&to, |stream| mirrors::send(&from, &job, stream, &|_, _| {})).unwrap();
+            served(&to, |stream| shadows::send(&from, &job, stream, &|_, _| {})).unwrap();
             assert_eq!(is_host_data(&to.volumes().find(name).unwrap()), expected, "{name}");
         }
     }
@@ -683,11 +683,11 @@ mod tests {
         give(&from, "data", "1").unwrap();
         from.volumes().set_leaving("data", Some("b")).unwrap();
         let copies = |name: &str, owners: [&str; 2]| {
-            let mut id = MirrorId::new("a".into(), ["data".to_owned()].into());
+            let mut id = ShadowId::new("a".into(), ["data".to_owned()].into());
             id.copy_as = Some(name.to_owned());
             id.owners = Some(Box::new(owners.map(str::to_owned)));
-            let job = MirrorJob { id, pass: MirrorPass::Final([("data".to_owned(), name.to_owned())].into()) };
-            served(&to, |stream| mirrors::send(&from, &job, stream, &|_, _| {})).is_ok()
+            let job = ShadowJob { id, pass: ShadowPass::Final([("data".to_owned(), name.to_owned())].into()) };
+            served(&to, |stream| shadows::send(&from, &job, stream, &|_, _| {})).is_ok()
         };
         assert!(!copies("stolen", ["2", "2"]) && copies("first", ["1", "2"]));
         let labels = to.volumes().find("first").unwrap().labels;

@@ -6,7 +6,7 @@ use image::Store;
 use image::store::Layout;
 use oci::Digest;
 use p2p::{Mesh, NodeId};
-use snapshot::mirror::receivable_bytes;
+use snapshot::shadow::receivable_bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;

@@ -178,7 +178,7 @@ impl Backups {
         let data = self.roots()?.data.clone();
         let measure = move || rustix::fs::statvfs(data.join("volumes")).or_else(|_| rustix::fs::statvfs(&data));
         let space = crate::spawn_blocking(measure).await.map_err(|error| failed(STEP, error))?;
-        Ok(snapshot::mirror::receivable_bytes(&space.map_err(|error| failed(STEP, error))?))
+        Ok(snapshot::shadow::receivable_bytes(&space.map_err(|error| failed(STEP, error))?))
     }
 
     async fn back_up_here(

@@ -3,8 +3,8 @@
 use crate::error::{HostError, StartError};
 use crate::host::traits::{
     Census, Containers, ContainersChanged, ContentAdoption, Engine, FileContent, Images, Integrity, Listing,
-    LocalContainer, Member, MirrorId, MirrorJob, MirrorSeen, Network, PlainContainer, Proxy, ReadPart, Registrator,
-    Running, Settings, TableHealth, Term, TunnelConfig, TunnelStatus, VolumeStatus, Volumes,
+    LocalContainer, Member, Network, PlainContainer, Proxy, ReadPart, Registrator, Running, Settings, ShadowId,
+    ShadowJob, ShadowSeen, TableHealth, Term, TunnelConfig, TunnelStatus, VolumeStatus, Volumes,
 };
 use access::directory::policy::{ContainerPolicy, Policies};
 use client::exec::ExecRequest;
@@ -258,24 +258,24 @@ impl Volumes for Idle {
     fn volume_moved_to(&self, _: &str) -> Result<Option<(String, u64)>, HostError> {
         Ok(None)
     }
-    fn send_mirror(
+    fn send_shadow(
         &self,
-        _: &MirrorJob,
+        _: &ShadowJob,
         _: UnixStream,
         _: &dyn Fn(u64, u64),
-    ) -> Result<snapshot::mirror::Sent, HostError> {
+    ) -> Result<snapshot::shadow::Sent, HostError> {
         cannot()
     }
-    fn mirrors(&self) -> Vec<MirrorSeen> {
+    fn shadows(&self) -> Vec<ShadowSeen> {
         Vec::new()
     }
-    fn install_mirror(&self, _: &MirrorId) -> Result<(), HostError> {
+    fn install_shadow(&self, _: &ShadowId) -> Result<(), HostError> {
         cannot()
     }
-    fn drop_mirror(&self, _: &MirrorId, _: bool) -> Result<(), HostError> {
+    fn drop_shadow(&self, _: &ShadowId, _: bool) -> Result<(), HostError> {
         Ok(())
     }
-    fn sweep_mirrors(&self) -> Result<(), HostError> {
+    fn sweep_shadows(&self) -> Result<(), HostError> {
         Ok(())
     }
     /// Echoes the stream.

@@ -262,23 +262,23 @@ pub trait Volumes: StandbyVolumes {
     /// If the volume was moved away from this host, returns the name of the destination node and
     /// the time of the move in ms since 1970.
     fn volume_moved_to(&self, volume: &str) -> Result<Option<(String, u64)>, HostError>;
-    /// Updates a mirror of this host's volumes on the node at the other end of `stream`.
+    /// Updates a shadow of this host's volumes on the node at the other end of `stream`.
     /// `progress` gets the bytes that were compared, and the size of all changed files.
-    fn send_mirror(
+    fn send_shadow(
         &self,
-        job: &MirrorJob,
+        job: &ShadowJob,
         stream: UnixStream,
         progress: &dyn Fn(u64, u64),
-    ) -> Result<snapshot::mirror::Sent, HostError>;
-    /// Returns the mirrors that this host stores.
-    fn mirrors(&self) -> Vec<MirrorSeen>;
-    /// Turns a complete mirror into volumes, and renames other volumes of their names.
-    fn install_mirror(&self, id: &MirrorId) -> Result<(), HostError>;
-    /// Removes a mirror, unless it is a standby and `keep_standby` is set. Without that, the call
-    /// is quick and leaves the files to [`Self::sweep_mirrors`].
-    fn drop_mirror(&self, id: &MirrorId, keep_standby: bool) -> Result<(), HostError>;
-    /// Removes the mirrors of moves and copies that were never finished.
-    fn sweep_mirrors(&self) -> Result<(), HostError>;
+    ) -> Result<snapshot::shadow::Sent, HostError>;
+    /// Returns the shadows that this host stores.
+    fn shadows(&self) -> Vec<ShadowSeen>;
+    /// Turns a complete shadow into volumes, and renames other volumes of their names.
+    fn install_shadow(&self, id: &ShadowId) -> Result<(), HostError>;
+    /// Removes a shadow, unless it is a standby and `keep_standby` is set. Without that, the call
+    /// is quick and leaves the files to [`Self::sweep_shadows`].
+    fn drop_shadow(&self, id: &ShadowId, keep_standby: bool) -> Result<(), HostError>;
+    /// Removes the shadows of moves and copies that were never finished.
+    fn sweep_shadows(&self) -> Result<(), HostError>;
     /// Serves one request of the volume protocol on a stream, see
     /// [`protocol`](crate::volumes::protocol).
     fn serve_volume(&self, stream: UnixStream);
@@ -294,9 +294,9 @@ pub struct ContentAdoption {
     pub origin: Option<service::StandbyOrigin>,
 }
 
-/// Identifies a mirror on the node that stores it.
+/// Identifies a shadow on the node that stores it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct MirrorId {
+pub struct ShadowId {
     /// The node that has the volumes.
     pub source: service::NodeId,
     pub volumes: BTreeSet<String>,
@@ -308,39 +308,39 @@ pub struct MirrorId {
     pub owners: Option<Box<[String; 2]>>,
 }
 
-impl MirrorId {
-    /// Returns the id of the mirror that standbys and moves of `volumes` share.
+impl ShadowId {
+    /// Returns the id of the shadow that standbys and moves of `volumes` share.
     #[must_use]
     pub fn new(source: service::NodeId, volumes: BTreeSet<String>) -> Self {
         Self { source, volumes, copy_as: None, owners: None }
     }
 }
 
-/// A mirror that a node stores.
+/// A shadow that a node stores.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MirrorSeen {
-    pub id: MirrorId,
+pub struct ShadowSeen {
+    pub id: ShadowId,
     /// The time of the last complete moment, by the source's clock. `None` if there is none yet.
     pub as_of_ms: Option<service::Ms>,
-    /// False if the mirror only serves a move or a copy.
+    /// False if the shadow only serves a move or a copy.
     pub is_standby: bool,
     /// The size of the files.
     pub bytes: u64,
 }
 
-/// One update of a mirror.
+/// One update of a shadow.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MirrorJob {
-    pub id: MirrorId,
-    pub pass: MirrorPass,
+pub struct ShadowJob {
+    pub id: ShadowId,
+    pub pass: ShadowPass,
 }
 
-/// The purpose of an update of a mirror.
+/// The purpose of an update of a shadow.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum MirrorPass {
+pub enum ShadowPass {
     /// Copies most of the data of a move while containers use the volumes.
     Live,
-    /// Copies one moment of volumes that containers use, and keeps the mirror.
+    /// Copies one moment of volumes that containers use, and keeps the shadow.
     Standby,
     /// Copies held volumes that no container uses, and installs them. Holds the id of each
     /// volume's transfer.

@@ -76,9 +76,9 @@ pub(super) struct State {
     /// The last time at which an instance stopped getting new connections.
     pub(super) withdrawn: Option<Instant>,
     /// True while the engine's list of networks is being written.
-    pub(super) is_mirroring: bool,
+    pub(super) is_storing: bool,
     /// The reason why the engine does not know the current networks.
-    pub(super) mirror_error: Option<String>,
+    pub(super) store_error: Option<String>,
 }
 
 /// The state and node components used by [`Upkeep`].
@@ -185,8 +185,8 @@ impl Upkeep {
             applied: data_path.applied.clone(),
             has_no_subnet: own.is_none(),
             withdrawn: data_path.withdrawn,
-            is_mirroring: data_path.mirroring.is_some(),
-            mirror_error: data_path.mirror_error.clone(),
+            is_storing: data_path.storing.is_some(),
+            store_error: data_path.store_error.clone(),
         });
         for done in waiting.drain(..) {
             let _ = done.send(());
@@ -208,7 +208,7 @@ struct DataPath {
     /// The reason why the DNS resolver does not run, or packet filters are missing.
     resolver_error: Option<String>,
     /// The reason why the engine does not know the current networks.
-    mirror_error: Option<String>,
+    store_error: Option<String>,
     /// The reason why a part of the host's inventory is unknown or out of date.
     inventory_error: Option<String>,
     /// The symptoms that the last update has found in the mesh's state.
@@ -220,9 +220,9 @@ struct DataPath {
     /// The last time at which `rows` were up to date.
     rows_at: Option<Instant>,
     /// The networks that the engine knows.
-    mirrored: Option<Vec<Overlay>>,
+    stored: Option<Vec<Overlay>>,
     /// The unfinished write of those networks. Traffic must follow the mesh while a disk hangs.
-    mirroring: Option<JoinHandle<Result<Vec<Overlay>, HostError>>>,
+    storing: Option<JoinHandle<Result<Vec<Overlay>, HostError>>>,
     memory: Memory,
     /// The time at which all local containers were read, or `None` if that is due.
     reloaded: Option<Instant>,
@@ -289,7 +289,7 @@ impl DataPath {
             // This node switched to a new container subnet, which removed the old network with its
             // routes and published ports. Forget what was applied, so that the next update applies
             // everything again.
-            (self.applied, self.mirrored, self.routed_on) = (None, None, None);
+            (self.applied, self.stored, self.routed_on) = (None, None, None);
         }
     }
 
@@ -297,7 +297,7 @@ impl DataPath {
         let parts = || self.applied.iter().flat_map(|applied| applied.parts.iter()).map(|(_, part)| part);
         let has_replicas = parts().any(|part| !part.standing.is_empty());
         let forwarding = (has_replicas && self.is_forwarding_off).then_some("the kernel does not forward packets");
-        let errors = [&self.apply_error, &self.resolver_error, &self.mirror_error, &carriers.error];
+        let errors = [&self.apply_error, &self.resolver_error, &self.store_error, &carriers.error];
         let errors = errors.into_iter().filter_map(Option::as_deref).chain(forwarding);
         let ports = self.held.iter().map(|held| Symptom::PortHeld {
             text: brief(&held.to_string()),
@@ -340,22 +340,22 @@ impl DataPath {
             self.rows = Arc::new(rows);
             self.routed_on = None;
         }
-        while self.mirrored.as_ref() != Some(&self.rows.overlays) {
-            self.mirrored = None;
-            let limit = if self.mirroring.is_some() { Duration::ZERO } else { STALL_AFTER };
+        while self.stored.as_ref() != Some(&self.rows.overlays) {
+            self.stored = None;
+            let limit = if self.storing.is_some() { Duration::ZERO } else { STALL_AFTER };
             let engine = Arc::clone(&context.engine);
             let rows = Arc::clone(&self.rows);
             let write = move || engine.set_overlays(Some(&rows.overlays)).map(|()| rows.overlays.clone());
-            let running = self.mirroring.get_or_insert_with(|| crate::spawn_blocking(write));
+            let running = self.storing.get_or_insert_with(|| crate::spawn_blocking(write));
             let Ok(ended) = timeout(limit, running).await else {
                 let error = "the disk has not finished writing the list of networks".to_owned();
-                return record_error(context, Some(error), &mut self.mirror_error);
+                return record_error(context, Some(error), &mut self.store_error);
             };
-            self.mirroring = None;
+            self.storing = None;
             let written = ended.unwrap_or_else(|error| Err(error.into()));
-            record_error(context, written.as_ref().err().map(ToString::to_string), &mut self.mirror_error);
+            record_error(context, written.as_ref().err().map(ToString::to_string), &mut self.store_error);
             let Ok(overlays) = written else { return };
-            self.mirrored = Some(overlays);
+            self.stored = Some(overlays);
         }
     }
 

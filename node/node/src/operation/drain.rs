@@ -169,7 +169,7 @@ async fn check_target(
     if status.is_taken {
         return Ok(Some(taken(&step.to_name, &step.volume)));
     }
-    if bytes >= status.free_bytes && bytes - status.free_bytes >= mirrored_bytes(context, source, step).await {
+    if bytes >= status.free_bytes && bytes - status.free_bytes >= shadowed_bytes(context, source, step).await {
         let free = show_total(status.free_bytes);
         return Ok(Some(format!("its disk has space for {free}, not for {}", show_total(bytes))));
     }
@@ -189,9 +189,9 @@ async fn check_target(
 }
 
 /// Returns the bytes that the target already has of a volume and those that are used with it.
-async fn mirrored_bytes(context: &Context, source: &NodeId, step: &Step) -> u64 {
-    let mirrors = context.volumes.mirrors(&step.to).await.unwrap_or_default().into_iter();
-    let own = mirrors.filter(|seen| seen.id.source == *source && seen.id.copy_as.is_none());
+async fn shadowed_bytes(context: &Context, source: &NodeId, step: &Step) -> u64 {
+    let shadows = context.volumes.shadows(&step.to).await.unwrap_or_default().into_iter();
+    let own = shadows.filter(|seen| seen.id.source == *source && seen.id.copy_as.is_none());
     own.filter(|seen| seen.id.volumes.contains(&step.volume)).map(|seen| seen.bytes).max().unwrap_or(0)
 }
 

@@ -1,7 +1,7 @@
 //! The tasks that turn promoted standby copies into volumes, which takes time for each file.
 
 use crate::error::HostError;
-use crate::host::traits::MirrorId;
+use crate::host::traits::ShadowId;
 use crate::volumes::VolumeError;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,22 +12,22 @@ use tokio::time::timeout;
 const INSTALL_WAIT: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Default)]
-pub(super) struct Installations(BTreeMap<MirrorId, JoinHandle<Result<(), VolumeError>>>);
+pub(super) struct Installations(BTreeMap<ShadowId, JoinHandle<Result<(), VolumeError>>>);
 
 impl Installations {
-    pub(super) fn contains(&self, id: &MirrorId) -> bool {
+    pub(super) fn contains(&self, id: &ShadowId) -> bool {
         self.0.contains_key(id)
     }
 
     /// Forgets the results that no promotion awaits.
-    pub(super) fn prune(&mut self, is_awaited: impl Fn(&MirrorId) -> bool) {
+    pub(super) fn prune(&mut self, is_awaited: impl Fn(&ShadowId) -> bool) {
         self.0.retain(|id, task| !task.is_finished() || is_awaited(id));
     }
 
-    /// Starts `install` unless the mirror has an installation. Takes the result at its end.
+    /// Starts `install` unless the shadow has an installation. Takes the result at its end.
     pub(super) async fn outcome(
         &mut self,
-        id: &MirrorId,
+        id: &ShadowId,
         install: impl Future<Output = Result<(), VolumeError>> + Send + 'static,
     ) -> Option<Result<(), VolumeError>> {
         let wait = if self.contains(id) { Duration::ZERO } else { INSTALL_WAIT };
@@ -45,7 +45,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_long_installation_runs_once_and_holds_up_no_other() {
-        let [large, small] = ["large", "small"].map(|name| MirrorId::new("a".into(), [name.to_owned()].into()));
+        let [large, small] = ["large", "small"].map(|name| ShadowId::new("a".into(), [name.to_owned()].into()));
         let mut all = Installations::default();
         assert!(all.outcome(&large, pending()).await.is_none());
         assert!(all.outcome(&large, ready(Ok(()))).await.is_none());

@@ -12,7 +12,7 @@ mod renewal;
 mod returning;
 
 use super::context::{Call, Context, Operation};
-use crate::host::traits::MirrorId;
+use crate::host::traits::ShadowId;
 use base::controller::Next;
 use base::peers::{CallError, Channel, Handlers, PeerCall};
 use base::poll::Attempts;
@@ -130,8 +130,8 @@ fn next_pass(has_work: bool) -> Next {
     if has_work { Next::After(ROUND) } else { Next::OnWake }
 }
 
-fn mirror_id(row: &StandbyRow) -> MirrorId {
-    MirrorId::new(row.home.clone(), row.volumes.keys().cloned().collect())
+fn shadow_id(row: &StandbyRow) -> ShadowId {
+    ShadowId::new(row.home.clone(), row.volumes.keys().cloned().collect())
 }
 
 fn row_id(context: &Context, row: &StandbyRow) -> String {

@@ -1,5 +1,5 @@
 //! The protocol that transfers a volume's content. A client exports or imports a checksummed tar
-//! stream, and a node starts the update of a mirror on another node.
+//! stream, and a node starts the update of a shadow on another node.
 //!
 //! In its frames ([`text::frame`]), kind 0 is a [`Control`] as JSON, and kind 1 is content. The
 //! side that opened the stream sends the first message.
@@ -36,9 +36,9 @@ pub enum Control {
     },
     /// Limits the export or import that follows to an existing volume of the project with this id.
     Owner(String),
-    /// Asks the other node to update a mirror. After the answer [`Control::Ready`], the stream
-    /// carries the protocol of [`snapshot::mirror`]. [`Control::Done`] says that it is installed.
-    Mirror(MirrorRequest),
+    /// Asks the other node to update a shadow. After the answer [`Control::Ready`], the stream
+    /// carries the protocol of [`snapshot::shadow`]. [`Control::Done`] says that it is installed.
+    Shadow(ShadowRequest),
     Ready,
     /// A keep-alive message: the side that sends it is still busy with a long disk operation.
     Busy,
@@ -50,17 +50,17 @@ pub enum Control {
     Failed(String),
 }
 
-/// The start of an update of a mirror.
+/// The start of an update of a shadow.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MirrorRequest {
-    /// The version of the mirror's protocol.
+pub struct ShadowRequest {
+    /// The version of the shadow's protocol.
     pub v: u32,
-    pub id: crate::host::traits::MirrorId,
+    pub id: crate::host::traits::ShadowId,
     /// The labels of each volume.
     pub labels: Vec<BTreeMap<String, String>>,
     /// Estimated size of the volumes on disk, or 0 if it was not measured.
     pub bytes: u64,
-    /// The mark of each volume, if the mirror is to be installed after the update.
+    /// The mark of each volume, if the shadow is to be installed after the update.
     pub install: Option<Vec<Arrival>>,
 }
 

@@ -193,7 +193,7 @@ impl Volumes {
     }
 
     /// Like [`Self::install`], but takes the content by renaming the durable directory `content`,
-    /// which must be below [`Self::mirrors`].
+    /// which must be below [`Self::shadows`].
     pub fn install_folder(
         &self,
         name: &str,
@@ -211,7 +211,7 @@ impl Volumes {
     }
 
     /// Returns the directory for this host's copies of other hosts' volumes.
-    pub fn mirrors(&self) -> std::path::PathBuf {
+    pub fn shadows(&self) -> std::path::PathBuf {
         self.data.join(".mirrors")
     }
 

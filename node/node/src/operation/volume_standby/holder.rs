@@ -5,7 +5,7 @@
 //! deleted last, after the loss is recorded, and the replica does not start before that.
 
 use super::ledger::Ledger;
-use super::{Declined, ROUND, me, mirror_id, next_pass, publish, query, replace_home, row_id, stored_row};
+use super::{Declined, ROUND, me, next_pass, publish, query, replace_home, row_id, shadow_id, stored_row};
 use crate::error::brief;
 use crate::journal::{self, Subject};
 use crate::operation::installations::Installations;
@@ -82,10 +82,10 @@ pub(super) async fn commit(
     copy: StandbyCopy,
 ) -> Result<(), Declined> {
     let _turn = context.state.standbys.lock().await;
-    let id = mirror_id(&StandbyRow { home: peer.clone(), ..sent.clone() });
+    let id = shadow_id(&StandbyRow { home: peer.clone(), ..sent.clone() });
     let is_known = stored_row(context, &StandbyRow { home: peer.clone(), ..sent.clone() }).await?.is_some();
     if !is_known {
-        context.volumes.drop_mirror(&me(context), &id).await.map_err(Declined::of)?;
+        context.volumes.drop_shadow(&me(context), &id).await.map_err(Declined::of)?;
         return Err(Declined::of("the copy was promoted or removed meanwhile"));
     }
     let row = accepted(context, peer, sent, copy.origins.clone()).await?;
@@ -130,7 +130,7 @@ pub(super) async fn run(mut controller: Controller, context: Arc<Context>) {
             let context = &*context;
             let mut turn = context.state.standbys.lock().await;
             let Work { unfinished, copies, obsolete, has_rows } = query(context, work).await?;
-            turn.prune(|id| unfinished.iter().any(|each| mirror_id(&each.row) == *id));
+            turn.prune(|id| unfinished.iter().any(|each| shadow_id(&each.row) == *id));
             failed.retain(|_, since| since.elapsed() < RETRY);
             let mut results = Vec::new();
             for (row, due) in copies {
@@ -144,7 +144,7 @@ pub(super) async fn run(mut controller: Controller, context: Arc<Context>) {
                 }
             }
             for row in obsolete {
-                if !failed.contains_key(&row.key()) && !turn.contains(&mirror_id(&row)) {
+                if !failed.contains_key(&row.key()) && !turn.contains(&shadow_id(&row)) {
                     results.push((row.key(), remove(context, &row).await));
                 }
             }
@@ -163,7 +163,7 @@ pub(super) async fn run(mut controller: Controller, context: Arc<Context>) {
 
 async fn remove(context: &Context, row: &StandbyRow) -> Result<(), Declined> {
     if !row.is_of_home() {
-        context.volumes.drop_mirror(&row.node, &mirror_id(row)).await.map_err(Declined::of)?;
+        context.volumes.drop_shadow(&row.node, &shadow_id(row)).await.map_err(Declined::of)?;
     }
     VOLUME_STANDBYS.delete(&row_id(context, row)).apply(&context.mesh).await.map_err(Declined::of)?;
     let key = row.key();
@@ -226,9 +226,9 @@ pub(super) async fn promote_by_hand(
 /// Makes this node the home of the volumes in `plan`. With `is_bounded`, only within `max_loss`.
 async fn decide(context: &Context, plan: &Promotion, actor: &Actor, is_bounded: bool) -> Result<(), Declined> {
     let node = me(context);
-    let mirrors = context.volumes.mirrors(&node).await.map_err(Declined::of)?;
-    let id = mirror_id(&plan.holder);
-    if plan.holder.node != node || !mirrors.iter().any(|mirror| mirror.id == id && mirror.as_of_ms.is_some()) {
+    let shadows = context.volumes.shadows(&node).await.map_err(Declined::of)?;
+    let id = shadow_id(&plan.holder);
+    if plan.holder.node != node || !shadows.iter().any(|shadow| shadow.id == id && shadow.as_of_ms.is_some()) {
         return Err(Declined::of(
             "the copy is missing or unreadable on its node; if a move has made it a volume there: shoal volume adopt; \
              otherwise use a backup: shoal volume restore",
@@ -305,13 +305,13 @@ async fn finish(
     for row in &older {
         remove(context, row).await?;
     }
-    let id = mirror_id(&row);
+    let id = shadow_id(&row);
     let install = {
         let volumes = context.volumes.clone();
         let row = row.clone();
         async move {
             volumes.cut_off(&row.home);
-            volumes.install_mirror(&row.node, &mirror_id(&row)).await
+            volumes.install_shadow(&row.node, &shadow_id(&row)).await
         }
     };
     let Some(installed) = installations.outcome(&id, install).await else { return Ok(false) };

@@ -158,7 +158,7 @@ async fn renew(context: &Arc<Context>, renewal: &mut Renewal, party: &Party) -> 
         .await
         .map_err(Declined::of)?;
     let volumes = renewal.row.volumes.keys().cloned().collect();
-    context.volumes.update_mirror(&volumes, &target, party).await.map_err(|error| on_target(&error))?;
+    context.volumes.update_shadow(&volumes, &target, party).await.map_err(|error| on_target(&error))?;
     ask(context, &target, Commit { row: renewal.row.clone(), copy }).await.map_err(|error| on_target(&error))?;
     for image in &renewal.images {
         fetch(context, &target, image, deadline_ms).await.map_err(|error| on_target(&error))?;
@@ -236,8 +236,8 @@ async fn begin(
 
 /// Fails if `target` has no space for the part of the volumes that it lacks.
 async fn check_space(context: &Context, row: &StandbyRow, target: &NodeId) -> Result<(), Declined> {
-    let mirrors = context.volumes.mirrors(target).await.map_err(Declined::of)?;
-    let stored = mirrors.iter().find(|mirror| mirror.id == super::mirror_id(row)).map_or(0, |mirror| mirror.bytes);
+    let shadows = context.volumes.shadows(target).await.map_err(Declined::of)?;
+    let stored = shadows.iter().find(|shadow| shadow.id == super::shadow_id(row)).map_or(0, |shadow| shadow.bytes);
     let mut bytes = 0u64;
     for volume in row.volumes.keys() {
         let status = context.volumes.status(&row.home, volume, &row.home).await.map_err(Declined::of)?;

@@ -2,9 +2,9 @@
 //! sends the last difference once they have stopped.
 
 use super::{Context, copy_id};
-use crate::host::traits::{MirrorJob, MirrorPass};
+use crate::host::traits::{ShadowJob, ShadowPass};
 use crate::volumes::fetches::ImageState;
-use crate::volumes::{DropMirror, VolumeError};
+use crate::volumes::{DropShadow, VolumeError};
 use base::poll;
 use client::view::CopyState;
 use scheduler::core::Core;
@@ -99,13 +99,13 @@ impl Transfers {
         }
     }
 
-    /// Cancels the transfers that are not `wanted`, and asks their targets to remove the mirrors.
+    /// Cancels the transfers that are not `wanted`, and asks their targets to remove the shadows.
     pub(super) fn keep_only(&mut self, context: &Context, wanted: &BTreeSet<Route>) {
         for (route, _) in self.states.extract_if(.., |route, _| !wanted.contains(route)) {
             let volumes = context.volumes.clone();
-            let ask = DropMirror { id: volumes.mirror_id(&route.volumes), keep_standby: true };
-            // If this fails, the target removes the mirror after a week.
-            context.volumes.tasks.spawn("mirror discard", async move { drop(volumes.ask(&route.to, ask).await) });
+            let ask = DropShadow { id: volumes.shadow_id(&route.volumes), keep_standby: true };
+            // If this fails, the target removes the shadow after a week.
+            context.volumes.tasks.spawn("shadow discard", async move { drop(volumes.ask(&route.to, ask).await) });
         }
     }
 }
@@ -147,7 +147,7 @@ pub(super) fn show(
     }
 }
 
-/// Fills the target's mirror, and has the target fetch the images meanwhile.
+/// Fills the target's shadow, and has the target fetch the images meanwhile.
 async fn copy(context: &Context, route: &Route) -> Result<Link, VolumeError> {
     let first = async {
         let took = pass(context, route, 1).await?;
@@ -173,10 +173,10 @@ async fn copy(context: &Context, route: &Route) -> Result<Link, VolumeError> {
 /// Runs one pass while the replicas run, and returns its duration.
 async fn pass(context: &Context, route: &Route, number: u32) -> Result<Duration, VolumeError> {
     let began = Instant::now();
-    let job = MirrorJob { id: context.volumes.mirror_id(&route.volumes), pass: MirrorPass::Live };
+    let job = ShadowJob { id: context.volumes.shadow_id(&route.volumes), pass: ShadowPass::Live };
     let sent = context
         .volumes
-        .send_mirror(job, &route.to, &Party::Operators, None, show(context, route, number, None))
+        .send_shadow(job, &route.to, &Party::Operators, None, show(context, route, number, None))
         .await?;
     log_pass(route, number, sent, began);
     Ok(began.elapsed())
@@ -210,14 +210,14 @@ async fn finish(context: &Context, route: &Route, link: Link) -> Result<(), Volu
     let began = Instant::now();
     let ids = route.volumes.iter().map(|volume| (volume.clone(), copy_id(volume, &context.me)));
     let link = link.filter(|(_, opened)| opened.elapsed() < LINK_KEPT).map(|(stream, _)| stream);
-    let job = MirrorJob { id: volumes.mirror_id(&route.volumes), pass: MirrorPass::Final(ids.collect()) };
-    let sent = volumes.send_mirror(job, &route.to, &Party::Operators, link, show(context, route, 0, None)).await?;
+    let job = ShadowJob { id: volumes.shadow_id(&route.volumes), pass: ShadowPass::Final(ids.collect()) };
+    let sent = volumes.send_shadow(job, &route.to, &Party::Operators, link, show(context, route, 0, None)).await?;
     log_pass(route, 0, sent, began);
     Ok(())
 }
 
 /// Logs a pass. The final one has the number 0.
-fn log_pass(route: &Route, pass: u32, sent: snapshot::mirror::Sent, began: Instant) {
+fn log_pass(route: &Route, pass: u32, sent: snapshot::shadow::Sent, began: Instant) {
     let ms = began.elapsed().as_millis();
     tracing::debug!(to = %route.to, pass, ms, sent.read_bytes, sent.sent_bytes, "a pass of a move has ended");
 }

@@ -61,7 +61,7 @@ impl std::fmt::Debug for Source<'_> {
     }
 }
 
-/// Brings the [`super::Mirror`] at the other end of `stream` up to date. `progress` gets the bytes
+/// Brings the [`super::Shadow`] at the other end of `stream` up to date. `progress` gets the bytes
 /// that were compared, and the size of all changed files.
 pub fn send(stream: &UnixStream, source: Source<'_>, pass: Pass, progress: &dyn Fn(u64, u64)) -> Result<Sent, Error> {
     let Source { trees, has_reflinks, capture } = source;
@@ -82,7 +82,7 @@ pub fn send(stream: &UnixStream, source: Source<'_>, pass: Pass, progress: &dyn 
         if pass == Pass::Moment || (pass == Pass::Live && has_moment) {
             match capture(&|root, entry| sender.has(root, entry)) {
                 // The next pass resumes from the blocks that have arrived.
-                Err(error) if pass == Pass::Live => tracing::debug!("the mirror keeps its moment: {error}"),
+                Err(error) if pass == Pass::Live => tracing::debug!("the shadow keeps its moment: {error}"),
                 moment => sender.moment(moment?)?,
             }
         }

@@ -20,7 +20,7 @@ mod wire;
 pub use listing::Summary;
 pub use pending::receivable_bytes;
 pub use send::{Has, Pass, Sent, Source, send};
-pub use store::Mirror;
+pub use store::Shadow;
 
 use std::io;
 use std::path::Path;
@@ -28,7 +28,7 @@ use std::path::Path;
 /// The version of the protocol and of the stored files.
 pub const VERSION: u32 = 1;
 
-/// A failure of a transfer, or of a stored mirror.
+/// A failure of a transfer, or of a stored shadow.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error(transparent)]

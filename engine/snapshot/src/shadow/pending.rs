@@ -1,4 +1,4 @@
-//! The content of a mirror's regular files, and the changes that wait for a commit.
+//! The content of a shadow's regular files, and the changes that wait for a commit.
 //!
 //! `files/ID` holds a file of the listing, and `files/ID.sums` its checksums if it is large. A new
 //! version arrives as `pending/ID`, or as `pending/ID.patch`, which has only the changed blocks.
@@ -54,7 +54,7 @@ fn open(path: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)
 }
 
-/// Returns the files in a folder of the mirror, each with its id.
+/// Returns the files in a folder of the shadow, each with its id.
 fn names(folder: &Path) -> Result<Vec<(FileId, PathBuf)>, Error> {
     let found = fs::read_dir(folder).and_then(Iterator::collect::<io::Result<Vec<_>>>).at("list", folder)?;
     Ok(found.iter().filter_map(|found| Some((FileId::parse(found.file_name().to_str()?)?, found.path()))).collect())
@@ -75,9 +75,9 @@ pub(super) struct Files {
 }
 
 impl Files {
-    pub(super) fn new(mirror: &Path) -> Result<Self, Error> {
-        let files = mirror.join("files");
-        let pending = mirror.join("pending");
+    pub(super) fn new(shadow: &Path) -> Result<Self, Error> {
+        let files = shadow.join("files");
+        let pending = shadow.join("pending");
         [&files, &pending].into_iter().try_for_each(|folder| fs::create_dir_all(folder).at("create", folder))?;
         Ok(Self { files, pending })
     }

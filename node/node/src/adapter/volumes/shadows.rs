@@ -1,46 +1,46 @@
-//! Sends, stores and installs the [mirrors](snapshot::mirror) of volumes.
+//! Sends, stores and installs the [shadows](snapshot::shadow) of volumes.
 
 use super::{Failure, INSPECT_WITHIN, arrival, labels_to_send, reserve, talk};
-use crate::host::traits::{MirrorId, MirrorJob, MirrorPass, MirrorSeen};
+use crate::host::traits::{ShadowId, ShadowJob, ShadowPass, ShadowSeen};
 use crate::journal::{self, Subject};
 use crate::volumes::moves::MOVE;
-use crate::volumes::protocol::{Arrival, Control, MirrorRequest, Sum, Transfer};
+use crate::volumes::protocol::{Arrival, Control, ShadowRequest, Sum, Transfer};
 use ::engine::Engine;
 use ::engine::host::volume::Volumes;
 use ::engine::volume::SERVICE;
 use container::overlay::PROJECT_ID_LABEL;
 use serde::{Deserialize, Serialize};
-use snapshot::mirror::{self, Mirror, Pass, Sent};
+use snapshot::shadow::{self, Pass, Sent, Shadow};
 use std::collections::BTreeMap;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use text::quantity::show_total;
 
-/// Age at which the mirror of an unfinished move or copy is removed.
+/// Age at which the shadow of an unfinished move or copy is removed.
 const ABANDONED_AFTER: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// The description that is stored with a mirror.
+/// The description that is stored with a shadow.
 #[derive(Debug, Serialize, Deserialize)]
 struct About {
-    id: MirrorId,
+    id: ShadowId,
     /// The labels of each volume.
     labels: Vec<BTreeMap<String, String>>,
 }
 
-fn path(volumes: &Volumes, id: &MirrorId) -> PathBuf {
+fn path(volumes: &Volumes, id: &ShadowId) -> PathBuf {
     let hash = blake3::hash(&serde_json::to_vec(id).expect("the value serializes to JSON"));
-    volumes.mirrors().join(&hash.to_hex()[..32])
+    volumes.shadows().join(&hash.to_hex()[..32])
 }
 
-/// Returns the names that the mirror's volumes get when it is installed.
-fn names(id: &MirrorId) -> Vec<&String> {
+/// Returns the names that the shadow's volumes get when it is installed.
+fn names(id: &ShadowId) -> Vec<&String> {
     id.copy_as.as_ref().map_or_else(|| id.volumes.iter().collect(), |name| vec![name])
 }
 
 pub(super) fn send(
     engine: &Engine,
-    job: &MirrorJob,
+    job: &ShadowJob,
     stream: UnixStream,
     progress: &dyn Fn(u64, u64),
 ) -> Result<Sent, Failure> {
@@ -49,35 +49,35 @@ pub(super) fn send(
     let labels = found.iter().map(|volume| labels_to_send(&volumes, volume, &job.id)).collect::<Result<_, _>>()?;
     let held = engine.hold_volumes(&Vec::from_iter(&job.id.volumes))?;
     let (pass, install) = match &job.pass {
-        MirrorPass::Live => (Pass::Live, None),
-        MirrorPass::Standby => (Pass::Moment, None),
-        MirrorPass::Final(ids) => (Pass::Stopped, Some(arrivals(&volumes, ids)?)),
+        ShadowPass::Live => (Pass::Live, None),
+        ShadowPass::Standby => (Pass::Moment, None),
+        ShadowPass::Final(ids) => (Pass::Stopped, Some(arrivals(&volumes, ids)?)),
     };
     // A move has checked the space before, and must not measure while its replica is stopped.
     let is_measured = job.id.copy_as.is_some() || pass == Pass::Moment;
     let deadline = Instant::now() + INSPECT_WITHIN;
     let bytes = found.iter().filter(|_| is_measured).map(|volume| volumes.usage(volume, deadline).bytes).sum();
     let mut talk = talk(stream.try_clone()?)?;
-    talk.say(&Control::Mirror(MirrorRequest { v: mirror::VERSION, id: job.id.clone(), labels, bytes, install }))?;
+    talk.say(&Control::Shadow(ShadowRequest { v: shadow::VERSION, id: job.id.clone(), labels, bytes, install }))?;
     match talk.word()? {
         Control::Ready => {}
         Control::Done => return Ok(Sent::default()),
         word => return Err(format!("protocol error: unexpected answer {word:?}").into()),
     }
     let is_watched = std::cell::Cell::new(false);
-    let capture = &mut |has: &dyn Fn(usize, &snapshot::Entry) -> bool| -> Result<snapshot::Moment, mirror::Error> {
+    let capture = &mut |has: &dyn Fn(usize, &snapshot::Entry) -> bool| -> Result<snapshot::Moment, shadow::Error> {
         let moment = held.capture(has)?;
         is_watched.set(held.keeps_reserve && moment.method == snapshot::Method::Reflink);
         // The first pass can take long, and a volume may have been emptied meanwhile.
         for name in job.id.volumes.iter().filter(|_| pass == Pass::Moment) {
             if let Some(loss) = volumes.check(name).loss() {
-                return Err(mirror::Error::Caller(format!("the data of volume {name} is missing: {loss}").into()));
+                return Err(shadow::Error::Caller(format!("the data of volume {name} is missing: {loss}").into()));
             }
         }
         Ok(moment)
     };
     let source =
-        mirror::Source { trees: &held.trees, has_reflinks: pass != Pass::Stopped && held.has_reflinks(), capture };
+        shadow::Source { trees: &held.trees, has_reflinks: pass != Pass::Stopped && held.has_reflinks(), capture };
     // Staged reflinks take space whenever a container overwrites their blocks.
     let refusal = std::cell::Cell::new(None::<std::io::Error>);
     let watch = |done: u64, total: u64| {
@@ -89,7 +89,7 @@ pub(super) fn send(
         }
         progress(done, total);
     };
-    let sent = mirror::send(&stream, source, pass, &watch);
+    let sent = shadow::send(&stream, source, pass, &watch);
     if let Some(error) = refusal.take() {
         return Err(error.into());
     }
@@ -112,12 +112,12 @@ pub(super) fn receive(
     volumes: &Volumes,
     talk: &mut Transfer<UnixStream>,
     stream: &UnixStream,
-    request: MirrorRequest,
+    request: ShadowRequest,
 ) -> Result<(), Failure> {
-    let MirrorRequest { v, id, labels, bytes, install: marks } = request;
+    let ShadowRequest { v, id, labels, bytes, install: marks } = request;
     let count = names(&id).len();
-    if v != mirror::VERSION {
-        return Err(format!("the target node does not know version {v} of mirrors: upgrade it").into());
+    if v != shadow::VERSION {
+        return Err(format!("the target node does not know version {v} of shadows: upgrade it").into());
     }
     if count == 0 || labels.len() != count || marks.as_ref().is_some_and(|marks| marks.len() != count) {
         return Err("protocol error: the request does not describe each volume".into());
@@ -127,35 +127,35 @@ pub(super) fn receive(
         && missing(volumes, &id, marks)?.is_empty()
     {
         // An earlier attempt succeeded, but the sender missed the confirmation.
-        Mirror::discard(&path)?;
+        Shadow::discard(&path)?;
         return Ok(talk.say(&Control::Done)?);
     }
     if let Some((name, [_, target])) = id.copy_as.as_ref().zip(id.owners.as_deref()) {
         drop(reserve(volumes, name, target)?);
     }
     let share = volumes.memory_share(&labels)?;
-    let mirror = Mirror::create(&path, count, serde_json::to_value(About { id: id.clone(), labels })?)?.within(share);
-    let free = mirror::receivable_bytes(&rustix::fs::statvfs(&path)?);
+    let shadow = Shadow::create(&path, count, serde_json::to_value(About { id: id.clone(), labels })?)?.within(share);
+    let free = shadow::receivable_bytes(&rustix::fs::statvfs(&path)?);
     if bytes > free && bytes - free > kernel::file::folder_bytes(&path) {
         return Err(
             format!("the target's disk has space for {}, not for {}", show_total(free), show_total(bytes)).into()
         );
     }
     talk.say(&Control::Ready)?;
-    let then = |mirror: Mirror| {
-        report_damage(&mirror, &id);
-        marks.map_or(Ok(()), |marks| install(volumes, mirror, &marks).map_err(mirror::Error::Caller))
+    let then = |shadow: Shadow| {
+        report_damage(&shadow, &id);
+        marks.map_or(Ok(()), |marks| install(volumes, shadow, &marks).map_err(shadow::Error::Caller))
     };
-    if let Err(error) = mirror.receive(stream, then) {
+    if let Err(error) = shadow.receive(stream, then) {
         // The sender has got the error, and reports it.
         tracing::debug!("failed to receive volumes: {error}");
     }
     Ok(())
 }
 
-fn report_damage(mirror: &Mirror, id: &MirrorId) {
+fn report_damage(shadow: &Shadow, id: &ShadowId) {
     for (root, name) in id.volumes.iter().enumerate() {
-        let count = mirror.damaged_in(root);
+        let count = shadow.damaged_in(root);
         if count > 0 {
             let text = format!("{count} files of its standby copy were damaged and sent again; check this node's disk");
             journal::fault("volume", Subject::Volume(name), &text);
@@ -165,7 +165,7 @@ fn report_damage(mirror: &Mirror, id: &MirrorId) {
 
 /// Returns the indexes of the volumes that have not arrived with their mark yet. Fails if a volume
 /// that is neither empty nor from an earlier attempt has one of the names.
-fn missing(volumes: &Volumes, id: &MirrorId, marks: &[Arrival]) -> Result<Vec<usize>, Failure> {
+fn missing(volumes: &Volumes, id: &ShadowId, marks: &[Arrival]) -> Result<Vec<usize>, Failure> {
     let mut missing = Vec::new();
     for (index, (name, mark)) in names(id).into_iter().zip(marks).enumerate() {
         if arrival(volumes, name)?.as_ref() != Some(mark) {
@@ -192,10 +192,10 @@ fn expect_replaceable(volumes: &Volumes, name: &str, mark: &Arrival) -> Result<(
     Err(format!("there is a volume {name} already, with content of its own: choose another name").into())
 }
 
-fn install(volumes: &Volumes, mirror: Mirror, marks: &[Arrival]) -> Result<(), Failure> {
-    let About { id, labels } = serde_json::from_value(mirror.summary().about.clone())?;
+fn install(volumes: &Volumes, shadow: Shadow, marks: &[Arrival]) -> Result<(), Failure> {
+    let About { id, labels } = serde_json::from_value(shadow.summary().about.clone())?;
     let names = names(&id);
-    Ok(mirror.install(&missing(volumes, &id, marks)?, |index, tree| {
+    Ok(shadow.install(&missing(volumes, &id, marks)?, |index, tree| {
         let name = names[index];
         let mark = &marks[index];
         let _turn = id.owners.as_deref().map(|[_, target]| reserve(volumes, name, target)).transpose()?;
@@ -210,12 +210,12 @@ fn install(volumes: &Volumes, mirror: Mirror, marks: &[Arrival]) -> Result<(), F
 }
 
 /// Installs a promoted standby. The promotion is decided, so a volume in its way gets another name.
-pub(super) fn install_standby(engine: &Engine, id: &MirrorId) -> Result<(), Failure> {
+pub(super) fn install_standby(engine: &Engine, id: &ShadowId) -> Result<(), Failure> {
     let volumes = &engine.volumes();
     // Like the copy of a move, the volumes count only once their home names this node.
     let copy = format!("{MOVE}standby-of/{}", id.source);
     // A promotion must not fail for lack of a share of memory. The listing has fitted into one.
-    let Some(mirror) = Mirror::open(&path(volumes, id))? else {
+    let Some(shadow) = Shadow::open(&path(volumes, id))? else {
         for name in names(id) {
             let is_installed = match arrival(volumes, name)? {
                 Some(mark) => mark.copy == copy,
@@ -228,7 +228,7 @@ pub(super) fn install_standby(engine: &Engine, id: &MirrorId) -> Result<(), Fail
         }
         return Ok(());
     };
-    let as_of_ms = mirror.summary().as_of_ms.ok_or(mirror::Error::Incomplete)?;
+    let as_of_ms = shadow.summary().as_of_ms.ok_or(shadow::Error::Incomplete)?;
     let mark = Arrival { copy, sum: Sum { bytes: as_of_ms, digest: "moment".to_owned() } };
     for name in names(id) {
         if is_replaceable(volumes, name, &mark)? {
@@ -242,39 +242,39 @@ pub(super) fn install_standby(engine: &Engine, id: &MirrorId) -> Result<(), Fail
         let kept = volumes.supersede(name, "this node")?;
         tracing::warn!("volume {name} is kept as {kept}, because a promoted standby takes its name");
     }
-    install(volumes, mirror, &vec![mark; names(id).len()])
+    install(volumes, shadow, &vec![mark; names(id).len()])
 }
 
-pub(super) fn list(volumes: &Volumes) -> Vec<MirrorSeen> {
-    let seen = |(_, found): (PathBuf, mirror::Summary)| {
+pub(super) fn list(volumes: &Volumes) -> Vec<ShadowSeen> {
+    let seen = |(_, found): (PathBuf, shadow::Summary)| {
         let About { id, .. } = serde_json::from_value(found.about).ok()?;
-        Some(MirrorSeen { id, as_of_ms: found.as_of_ms, is_standby: found.is_kept, bytes: found.bytes })
+        Some(ShadowSeen { id, as_of_ms: found.as_of_ms, is_standby: found.is_kept, bytes: found.bytes })
     };
-    Mirror::list(&volumes.mirrors()).into_iter().filter_map(seen).collect()
+    Shadow::list(&volumes.shadows()).into_iter().filter_map(seen).collect()
 }
 
-/// Lists the folders of the mirrors whose volumes all belong to one project, each with its id.
-pub(crate) fn project_mirrors(volumes: &Volumes) -> Vec<(String, PathBuf)> {
-    let owned = |(path, found): (PathBuf, mirror::Summary)| {
+/// Lists the folders of the shadows whose volumes all belong to one project, each with its id.
+pub(crate) fn project_shadows(volumes: &Volumes) -> Vec<(String, PathBuf)> {
+    let owned = |(path, found): (PathBuf, shadow::Summary)| {
         let About { labels, .. } = serde_json::from_value(found.about).ok()?;
         let id = labels.first()?.get(PROJECT_ID_LABEL)?;
         labels.iter().all(|own| own.get(PROJECT_ID_LABEL) == Some(id)).then(|| (id.clone(), path))
     };
-    Mirror::list_with_remains(&volumes.mirrors()).into_iter().filter_map(owned).collect()
+    Shadow::list_with_remains(&volumes.shadows()).into_iter().filter_map(owned).collect()
 }
 
-pub(super) fn discard(volumes: &Volumes, id: &MirrorId, keep_standby: bool) -> Result<(), Failure> {
+pub(super) fn discard(volumes: &Volumes, id: &ShadowId, keep_standby: bool) -> Result<(), Failure> {
     let path = path(volumes, id);
     if !keep_standby {
-        Mirror::set_aside(&path)?;
-    } else if !Mirror::may_be_kept(&path) {
-        Mirror::discard(&path)?;
+        Shadow::set_aside(&path)?;
+    } else if !Shadow::may_be_kept(&path) {
+        Shadow::discard(&path)?;
     }
     Ok(())
 }
 
 pub(super) fn sweep(volumes: &Volumes) -> Result<(), Failure> {
-    Ok(Mirror::sweep(&volumes.mirrors(), ABANDONED_AFTER)?)
+    Ok(Shadow::sweep(&volumes.shadows(), ABANDONED_AFTER)?)
 }
 
 #[cfg(test)]
@@ -282,31 +282,31 @@ mod tests {
     use super::*;
     use ::engine::Roots;
 
-    fn transfer(from: &Engine, to: &Engine, id: &MirrorId, pass: MirrorPass) -> Result<Sent, String> {
+    fn transfer(from: &Engine, to: &Engine, id: &ShadowId, pass: ShadowPass) -> Result<Sent, String> {
         let (near, far) = UnixStream::pair().unwrap();
         std::thread::scope(|scope| {
             scope.spawn(move || super::super::serve(to, &|_| Ok(None), far));
-            send(from, &MirrorJob { id: id.clone(), pass }, near, &|_, _| {}).map_err(|error| error.to_string())
+            send(from, &ShadowJob { id: id.clone(), pass }, near, &|_, _| {}).map_err(|error| error.to_string())
         })
     }
 
     #[test]
-    fn a_mirror_becomes_volumes_once_and_never_replaces_one_in_use() {
+    fn a_shadow_becomes_volumes_once_and_never_replaces_one_in_use() {
         let folder = tempfile::tempdir().unwrap();
         let [from, to] = ["a", "b"].map(|name| Engine::open(&Roots::below(&folder.path().join(name))).unwrap());
-        let id = MirrorId::new("a".into(), ["data".to_owned(), "logs".to_owned()].into());
+        let id = ShadowId::new("a".into(), ["data".to_owned(), "logs".to_owned()].into());
         let file = |engine: &Engine, name: &str| engine.roots().data.join(format!("volumes/{name}/_data/rows"));
         let read = |name: &str| std::fs::read_to_string(file(&to, name)).unwrap();
         for name in &id.volumes {
             from.volumes().create(name, &BTreeMap::new(), &[("own".to_owned(), name.clone())].into()).unwrap();
             std::fs::write(file(&from, name), name).unwrap();
         }
-        transfer(&from, &to, &id, MirrorPass::Live).unwrap();
+        transfer(&from, &to, &id, ShadowPass::Live).unwrap();
         assert!(install_standby(&to, &id).unwrap_err().to_string().contains("no complete moment"));
         assert!(to.volumes().list().unwrap().is_empty());
 
         let last =
-            |copy: &str| MirrorPass::Final(id.volumes.iter().map(|name| (name.clone(), copy.to_owned())).collect());
+            |copy: &str| ShadowPass::Final(id.volumes.iter().map(|name| (name.clone(), copy.to_owned())).collect());
         let hold = |to| id.volumes.iter().for_each(|name| from.volumes().set_leaving(name, to).unwrap());
         assert!(transfer(&from, &to, &id, last("1")).unwrap_err().contains("released"));
         hold(Some("b"));
@@ -324,9 +324,9 @@ mod tests {
         transfer(&from, &to, &id, last("1")).unwrap();
         assert_eq!(read("data"), "new");
 
-        assert!(transfer(&from, &to, &id, MirrorPass::Standby).unwrap().as_of_ms.is_some());
+        assert!(transfer(&from, &to, &id, ShadowPass::Standby).unwrap().as_of_ms.is_some());
         std::fs::remove_file(file(&from, "data")).unwrap();
-        assert!(transfer(&from, &to, &id, MirrorPass::Standby).unwrap_err().contains("emptied"));
+        assert!(transfer(&from, &to, &id, ShadowPass::Standby).unwrap_err().contains("emptied"));
         discard(&to.volumes(), &id, true).unwrap();
         std::fs::write(file(&to, "data"), "namesake").unwrap();
         for _ in 0..2 {
@@ -337,11 +337,11 @@ mod tests {
 
         let labels = vec![[(PROJECT_ID_LABEL.to_owned(), "shop".to_owned())].into(); 2];
         let about = serde_json::to_value(About { id: id.clone(), labels }).unwrap();
-        drop(Mirror::create(&path(&to.volumes(), &id), 2, about).unwrap());
-        let folders = || std::fs::read_dir(to.volumes().mirrors()).unwrap().count();
+        drop(Shadow::create(&path(&to.volumes(), &id), 2, about).unwrap());
+        let folders = || std::fs::read_dir(to.volumes().shadows()).unwrap().count();
         discard(&to.volumes(), &id, false).unwrap();
         assert_eq!((list(&to.volumes()).len(), folders()), (0, 1), "only the sweep deletes files");
-        assert_eq!(project_mirrors(&to.volumes()).len(), 1, "they count for their project until then");
+        assert_eq!(project_shadows(&to.volumes()).len(), 1, "they count for their project until then");
         sweep(&to.volumes()).unwrap();
         assert_eq!(folders(), 0);
     }

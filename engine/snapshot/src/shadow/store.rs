@@ -1,10 +1,10 @@
-//! The folder in which a receiver keeps a mirror.
+//! The folder in which a receiver keeps a shadow.
 //!
-//! The file `listing` and the [stored files](super::pending) are the mirror. A commit makes the
+//! The file `listing` and the [stored files](super::pending) are the shadow. A commit makes the
 //! pending files durable and writes `next`. It then puts the files in place, and renames `next` to
 //! `listing`. After a crash, these two steps are repeated.
 //!
-//! `trees/` is derived from the listing, so that installing a mirror needs only renames. It is
+//! `trees/` is derived from the listing, so that installing a shadow needs only renames. It is
 //! built anew if the marker `stale` says that an update of it has not ended.
 
 use super::listing::{self, FileId, Node, Summary};
@@ -23,19 +23,19 @@ const LISTING: &str = "listing";
 const NEXT: &str = "next";
 const TREES: &str = "trees";
 const STALE: &str = "stale";
-/// Marks a mirror whose files may belong to volumes already, and so must never change.
+/// Marks a shadow whose files may belong to volumes already, and so must never change.
 const INSTALLING: &str = "installing";
-/// The extension of a mirror that is being removed.
+/// The extension of a shadow that is being removed.
 const GONE: &str = "gone";
-/// The time in which a transfer that was cancelled releases its mirror.
+/// The time in which a transfer that was cancelled releases its shadow.
 const LOCK_WITHIN: Duration = Duration::from_secs(5);
 /// The wait of a caller that holds up other work meanwhile, and tries again later.
 const LOCK_BRIEFLY: Duration = Duration::from_millis(250);
 const LOCK_EVERY: Duration = Duration::from_millis(10);
 
-/// A locked mirror.
+/// A locked shadow.
 #[derive(Debug)]
-pub struct Mirror {
+pub struct Shadow {
     pub(super) path: PathBuf,
     _lock: File,
     pub(super) files: Files,
@@ -46,8 +46,8 @@ pub struct Mirror {
     pub(super) share: MemoryShare,
 }
 
-impl Mirror {
-    /// Opens the mirror at `path` for a transfer of `roots` trees, or creates it. The next commit
+impl Shadow {
+    /// Opens the shadow at `path` for a transfer of `roots` trees, or creates it. The next commit
     /// stores `about` in the summary.
     pub fn create(path: &Path, roots: usize, about: serde_json::Value) -> Result<Self, Error> {
         if exists(&path.join(INSTALLING))? {
@@ -76,13 +76,13 @@ impl Mirror {
         })
     }
 
-    /// Makes the mirror's listings count for `share`.
+    /// Makes the shadow's listings count for `share`.
     #[must_use]
     pub fn within(self, share: MemoryShare) -> Self {
         Self { share, ..self }
     }
 
-    /// Opens the mirror at `path`, if there is one.
+    /// Opens the shadow at `path`, if there is one.
     pub fn open(path: &Path) -> Result<Option<Self>, Error> {
         let Some(lock) = lock(path, LOCK_WITHIN)? else { return Ok(None) };
         let files = Files::new(path)?;
@@ -98,29 +98,29 @@ impl Mirror {
         }))
     }
 
-    /// Reads the summary of the mirror at `path`, also during a transfer.
+    /// Reads the summary of the shadow at `path`, also during a transfer.
     pub fn inspect(path: &Path) -> Result<Summary, Error> {
         let next = absent(listing::load(&path.join(NEXT))).transpose();
-        Ok(next.unwrap_or_else(|| listing::load(&path.join(LISTING))).at("read the mirror", path)?.0)
+        Ok(next.unwrap_or_else(|| listing::load(&path.join(LISTING))).at("read the shadow", path)?.0)
     }
 
-    /// Returns true if the mirror at `path` is kept, or if its listing cannot be read.
+    /// Returns true if the shadow at `path` is kept, or if its listing cannot be read.
     pub fn may_be_kept(path: &Path) -> bool {
         Self::inspect(path).map_or_else(|_| exists(&path.join(LISTING)).unwrap_or(true), |found| found.is_kept)
     }
 
-    /// Returns the paths and summaries of the readable mirrors in `folder`.
+    /// Returns the paths and summaries of the readable shadows in `folder`.
     pub fn list(folder: &Path) -> Vec<(PathBuf, Summary)> {
         Self::list_with_remains(folder).into_iter().filter(|(path, _)| path.extension().is_none()).collect()
     }
 
-    /// Like [`Self::list`], and with the removed mirrors whose files still take space.
+    /// Like [`Self::list`], and with the removed shadows whose files still take space.
     pub fn list_with_remains(folder: &Path) -> Vec<(PathBuf, Summary)> {
         let paths = fs::read_dir(folder).into_iter().flatten().flatten().map(|found| found.path());
         paths.filter_map(|path| Self::inspect(&path).ok().map(|summary| (path, summary))).collect()
     }
 
-    /// Removes the mirror at `path`, if there is one.
+    /// Removes the shadow at `path`, if there is one.
     pub fn discard(path: &Path) -> Result<(), Error> {
         lock(path, LOCK_WITHIN)?.map_or(Ok(()), |_lock| remove(path))
     }
@@ -130,7 +130,7 @@ impl Mirror {
         lock(path, LOCK_BRIEFLY)?.map_or(Ok(()), |_lock| rename_aside(path).map(drop).at("remove", path))
     }
 
-    /// Removes from `folder` the remains of removed mirrors, and the mirrors that are not kept and
+    /// Removes from `folder` the remains of removed shadows, and the shadows that are not kept and
     /// have not changed for `idle`.
     pub fn sweep(folder: &Path, idle: Duration) -> Result<(), Error> {
         let mut result = Ok(());
@@ -216,7 +216,7 @@ impl Mirror {
     }
 
     /// Hands the trees with the indexes `roots` to `place`, which must rename them, and removes the
-    /// mirror. After a failure or a crash, call it again with the trees that are left.
+    /// shadow. After a failure or a crash, call it again with the trees that are left.
     pub fn install(
         mut self,
         roots: &[usize],
@@ -240,7 +240,7 @@ impl Mirror {
     }
 }
 
-/// Locks the folder of a mirror. Returns `None` if it does not exist.
+/// Locks the folder of a shadow. Returns `None` if it does not exist.
 fn lock(path: &Path, within: Duration) -> Result<Option<File>, Error> {
     let began = Instant::now();
     loop {
@@ -256,7 +256,7 @@ fn lock(path: &Path, within: Duration) -> Result<Option<File>, Error> {
     }
 }
 
-/// Removes a locked mirror. The rename ensures that a crash leaves no mirror with missing files.
+/// Removes a locked shadow. The rename ensures that a crash leaves no shadow with missing files.
 fn remove(path: &Path) -> Result<(), Error> {
     rename_aside(path).and_then(|gone| remove_remains(&gone)).at("remove", path)
 }

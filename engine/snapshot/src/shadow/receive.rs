@@ -3,7 +3,7 @@
 use super::blocks::Sum;
 use super::listing::{FileId, Incoming, Node, Summary};
 use super::wire::{self, Frame, Wire, Word};
-use super::{Error, Mirror};
+use super::{Error, Shadow};
 use crate::ENTRIES_MAX;
 use crate::entry::ENTRY_BYTES;
 use std::collections::HashMap;
@@ -16,8 +16,8 @@ const PATIENCE: Duration = Duration::from_secs(6 * 3600);
 /// The files since the last commit, each with its [`Node::sum`].
 type Received = HashMap<FileId, Option<Sum>>;
 
-impl Mirror {
-    /// Serves one call of [`super::send`]. If the transfer succeeds, `then` gets the mirror, and
+impl Shadow {
+    /// Serves one call of [`super::send`]. If the transfer succeeds, `then` gets the shadow, and
     /// the sender waits for its result.
     pub fn receive(mut self, stream: &UnixStream, then: impl FnOnce(Self) -> Result<(), Error>) -> Result<(), Error> {
         wire::run(stream, PATIENCE, |wire| {

@@ -1,4 +1,4 @@
-//! Builds the directory trees of a mirror from its listing, with hard links to the stored files.
+//! Builds the directory trees of a shadow from its listing, with hard links to the stored files.
 //!
 //! No other process can reach the trees, and a checked listing has no path through a symbolic
 //! link, so plain paths are safe here.

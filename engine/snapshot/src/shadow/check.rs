@@ -1,11 +1,11 @@
-//! Reads the stored files of a kept mirror again, to find damage on its disk.
+//! Reads the stored files of a kept shadow again, to find damage on its disk.
 //!
 //! Each part of a file has a fixed time of the week. A transfer first reads the parts whose time
 //! has come since the one in the file `checked`. The sender then sends the damaged files whole.
 
 use super::blocks::{self, BLOCK_BYTES, is_large};
 use super::listing::{FileId, Node};
-use super::{At, Error, Mirror};
+use super::{At, Error, Shadow};
 use std::collections::HashSet;
 use std::fs::{self, File};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -25,7 +25,7 @@ fn is_due(id: FileId, part: u64, times: &Range<u64>) -> bool {
     (time + PERIOD_MS - times.start % PERIOD_MS) % PERIOD_MS < times.end - times.start
 }
 
-impl Mirror {
+impl Shadow {
     /// Returns the number of damaged files that this transfer has found in the tree `root`.
     pub fn damaged_in(&self, root: usize) -> usize {
         self.damaged.iter().filter(|id| id.0 == root).count()

@@ -1,54 +1,54 @@
-//! Keeps *mirrors*: copies of a set of volumes on another node, which receive only the changes.
+//! Keeps *shadows*: copies of a set of volumes on another node, which receive only the changes.
 //!
-//! A mirror is stored apart from the node's volumes, and no container can use it. Moves, copies
-//! and standbys all fill a mirror, and then install it as volumes.
+//! A shadow is stored apart from the node's volumes, and no container can use it. Moves, copies
+//! and standbys all fill a shadow, and then install it as volumes.
 
-use super::{BETWEEN_BYTES, DropMirror, InstallMirror, Mirrors, VolumeError, Volumes, link, take_local, with_thread};
+use super::{BETWEEN_BYTES, DropShadow, InstallShadow, Shadows, VolumeError, Volumes, link, take_local, with_thread};
 use crate::error::HostError;
-use crate::host::traits::{MirrorId, MirrorJob, MirrorPass, MirrorSeen};
+use crate::host::traits::{ShadowId, ShadowJob, ShadowPass, ShadowSeen};
 use base::controller::{Controller, Next};
 use serve::Stream;
 use serve::limiter::Party;
 use service::{Ms, NodeId};
-use snapshot::mirror::Sent;
+use snapshot::shadow::Sent;
 use std::collections::BTreeSet;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Interval between two searches for abandoned mirrors.
+/// Interval between two searches for abandoned shadows.
 const SWEEP_EVERY: Duration = Duration::from_secs(3600);
 
 impl Volumes {
-    /// Brings the mirror of this node's `volumes` on the node `to` to one consistent moment, and
+    /// Brings the shadow of this node's `volumes` on the node `to` to one consistent moment, and
     /// returns that moment by this node's clock. Containers keep running, apart from a short
-    /// freeze. The mirror becomes a standby, which stays until it is installed or dropped.
+    /// freeze. The shadow becomes a standby, which stays until it is installed or dropped.
     ///
-    /// After a failure, or if the future is dropped, the mirror keeps its previous moment.
-    pub(crate) async fn update_mirror(
+    /// After a failure, or if the future is dropped, the shadow keeps its previous moment.
+    pub(crate) async fn update_shadow(
         &self,
         volumes: &BTreeSet<String>,
         to: &NodeId,
         party: &Party,
     ) -> Result<Ms, VolumeError> {
-        let job = MirrorJob { id: self.mirror_id(volumes), pass: MirrorPass::Standby };
-        Ok(self.send_mirror(job, to, party, None, |_, _| {}).await?.as_of_ms.unwrap_or_default())
+        let job = ShadowJob { id: self.shadow_id(volumes), pass: ShadowPass::Standby };
+        Ok(self.send_shadow(job, to, party, None, |_, _| {}).await?.as_of_ms.unwrap_or_default())
     }
 
-    /// Returns the mirrors that `node` stores.
-    pub(crate) async fn mirrors(&self, node: &NodeId) -> Result<Vec<MirrorSeen>, VolumeError> {
-        self.ask(node, Mirrors {}).await
+    /// Returns the shadows that `node` stores.
+    pub(crate) async fn shadows(&self, node: &NodeId) -> Result<Vec<ShadowSeen>, VolumeError> {
+        self.ask(node, Shadows {}).await
     }
 
-    /// Turns the last complete moment of a mirror on `node` into volumes there, and removes the
-    /// mirror. Other volumes of these names are renamed, unless they are in use. The call can be
+    /// Turns the last complete moment of a shadow on `node` into volumes there, and removes the
+    /// shadow. Other volumes of these names are renamed, unless they are in use. The call can be
     /// repeated.
-    pub(crate) async fn install_mirror(&self, node: &NodeId, id: &MirrorId) -> Result<(), VolumeError> {
-        self.ask(node, InstallMirror { id: id.clone() }).await
+    pub(crate) async fn install_shadow(&self, node: &NodeId, id: &ShadowId) -> Result<(), VolumeError> {
+        self.ask(node, InstallShadow { id: id.clone() }).await
     }
 
     /// Ends the transfers that `source` has opened to this node. A transfer from a node that has
-    /// failed would lock its mirror until it times out.
+    /// failed would lock its shadow until it times out.
     pub(crate) fn cut_off(&self, source: &NodeId) {
         let _ = self.cuts.send(source.clone());
     }
@@ -64,21 +64,21 @@ impl Volumes {
         }
     }
 
-    /// Removes a mirror from `node`. Succeeds if it does not exist.
-    pub(crate) async fn drop_mirror(&self, node: &NodeId, id: &MirrorId) -> Result<(), VolumeError> {
-        self.ask(node, DropMirror { id: id.clone(), keep_standby: false }).await
+    /// Removes a shadow from `node`. Succeeds if it does not exist.
+    pub(crate) async fn drop_shadow(&self, node: &NodeId, id: &ShadowId) -> Result<(), VolumeError> {
+        self.ask(node, DropShadow { id: id.clone(), keep_standby: false }).await
     }
 
-    /// Returns the id that mirrors of this node's `volumes` have.
-    pub(crate) fn mirror_id(&self, volumes: &BTreeSet<String>) -> MirrorId {
-        MirrorId::new(NodeId::new(self.mesh.id()), volumes.clone())
+    /// Returns the id that shadows of this node's `volumes` have.
+    pub(crate) fn shadow_id(&self, volumes: &BTreeSet<String>) -> ShadowId {
+        ShadowId::new(NodeId::new(self.mesh.id()), volumes.clone())
     }
 
-    /// Runs one update of a mirror on the node `to`, which may be this node. Uses `link` if
+    /// Runs one update of a shadow on the node `to`, which may be this node. Uses `link` if
     /// that is already open.
-    pub(super) async fn send_mirror(
+    pub(super) async fn send_shadow(
         &self,
-        job: MirrorJob,
+        job: ShadowJob,
         to: &NodeId,
         party: &Party,
         link: Option<Box<dyn Stream>>,
@@ -86,7 +86,7 @@ impl Volumes {
     ) -> Result<Sent, VolumeError> {
         let _turn = self.turns.lock((to.clone(), job.id.clone())).await;
         let engine = Arc::clone(&self.engine);
-        let work = move |stream: UnixStream| engine.send_mirror(&job, stream, &progress);
+        let work = move |stream: UnixStream| engine.send_shadow(&job, stream, &progress);
         if *to == NodeId::new(self.mesh.id()) {
             let (near, far) = tokio::io::duplex(BETWEEN_BYTES);
             let taken = take_local(self, party, far);
@@ -108,7 +108,7 @@ impl Volumes {
     }
 }
 
-/// Deletes dropped mirrors, and those of unfinished moves and copies.
+/// Deletes dropped shadows, and those of unfinished moves and copies.
 pub(super) async fn remove_abandoned(mut controller: Controller, volumes: Volumes) {
     controller.pass_within(SWEEP_EVERY);
     controller.on(volumes.dropped.subscribe());
@@ -116,8 +116,8 @@ pub(super) async fn remove_abandoned(mut controller: Controller, volumes: Volume
         controller.next().await;
         let engine = Arc::clone(&volumes.engine);
         // The files of a project may be the cause, so the pass does not fail.
-        if let Err(error) = crate::blocking(move || engine.sweep_mirrors()).await {
-            tracing::warn!("failed to remove abandoned mirrors of volumes: {error}");
+        if let Err(error) = crate::blocking(move || engine.sweep_shadows()).await {
+            tracing::warn!("failed to remove abandoned shadows of volumes: {error}");
         }
         controller.done(Ok(Next::Within(SWEEP_EVERY)));
     }

@@ -1,4 +1,4 @@
-//! The listing of a mirror. It is stored as lines of JSON: a [`Summary`], then one line per entry.
+//! The listing of a shadow. It is stored as lines of JSON: a [`Summary`], then one line per entry.
 
 use super::blocks::Sum;
 use super::{At, Error, VERSION};
@@ -28,7 +28,7 @@ impl FileId {
     }
 }
 
-/// An entry of one of the trees. Its stamp describes the content that the mirror has.
+/// An entry of one of the trees. Its stamp describes the content that the shadow has.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Node {
     pub(super) root: usize,
@@ -58,18 +58,18 @@ impl Node {
     }
 }
 
-/// The state of a mirror.
+/// The state of a shadow.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Summary {
     pub(super) v: u32,
-    /// The owner's description of the mirror.
+    /// The owner's description of the shadow.
     pub about: serde_json::Value,
     /// The number of trees.
     pub roots: usize,
-    /// The moment that the mirror holds, in Unix milliseconds by the sender's clock. `None` if its
+    /// The moment that the shadow holds, in Unix milliseconds by the sender's clock. `None` if its
     /// files were read at different times.
     pub as_of_ms: Option<u64>,
-    /// True once a sender has asked for the mirror to outlast its transfer.
+    /// True once a sender has asked for the shadow to outlast its transfer.
     pub is_kept: bool,
     /// The size of the files.
     pub bytes: u64,

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 const BLOCK: u64 = blocks::BLOCK_BYTES;
 
-/// Two source trees `a` and `b`, and the mirror `mirrors/m`.
+/// Two source trees `a` and `b`, and the shadow `shadows/m`.
 struct Rig(PathBuf);
 
 impl Drop for Rig {
@@ -24,7 +24,7 @@ impl Drop for Rig {
 impl Rig {
     fn new(script: &str) -> Self {
         // tmpfs never proves that a file is unchanged, so stay next to the test program.
-        let rig = Self(std::env::current_exe().unwrap().with_file_name(format!("mirror-{}", kernel::random::new_id())));
+        let rig = Self(std::env::current_exe().unwrap().with_file_name(format!("shadow-{}", kernel::random::new_id())));
         ["a", "b"].iter().for_each(|name| fs::create_dir_all(rig.0.join(name)).unwrap());
         rig.sh(script);
         rig
@@ -36,8 +36,8 @@ impl Rig {
         );
     }
 
-    fn mirror(&self) -> PathBuf {
-        self.0.join("mirrors/m")
+    fn shadow(&self) -> PathBuf {
+        self.0.join("shadows/m")
     }
 
     /// Runs a transfer whose connection breaks after `limit` bytes from the sender.
@@ -47,10 +47,10 @@ impl Rig {
 
     fn run(&self, pass: Pass, limit: u64, progress: &dyn Fn(u64, u64)) -> Result<Sent, Error> {
         let trees = ["a", "b"].map(|name| Tree::new(&self.0.join(name)).unwrap());
-        let mirror = Mirror::create(&self.mirror(), 2, serde_json::Value::Null)?;
+        let shadow = Shadow::create(&self.shadow(), 2, serde_json::Value::Null)?;
         let ((near, left), (right, far)) = (UnixStream::pair().unwrap(), UnixStream::pair().unwrap());
         std::thread::scope(|scope| {
-            scope.spawn(move || mirror.receive(&far, |_| Ok(())));
+            scope.spawn(move || shadow.receive(&far, |_| Ok(())));
             scope.spawn(|| {
                 let _ = io::copy(&mut &right, &mut &left);
                 left.shutdown(std::net::Shutdown::Both)
@@ -94,13 +94,13 @@ impl Rig {
     }
 
     fn expect_equal(&self) {
-        assert_eq!(self.describe(["mirrors/m/trees/0", "mirrors/m/trees/1"]), self.source());
+        assert_eq!(self.describe(["shadows/m/trees/0", "shadows/m/trees/1"]), self.source());
     }
 
     fn install(&self) -> Vec<String> {
         let place = |root, tree: &Path| Ok(fs::rename(tree, self.0.join(format!("new{root}")))?);
-        Mirror::open(&self.mirror()).unwrap().unwrap().install(&[0, 1], place).unwrap();
-        assert_eq!(fs::read_dir(self.0.join("mirrors")).unwrap().count(), 0);
+        Shadow::open(&self.shadow()).unwrap().unwrap().install(&[0, 1], place).unwrap();
+        assert_eq!(fs::read_dir(self.0.join("shadows")).unwrap().count(), 0);
         self.describe(["new0", "new1"])
     }
 
@@ -159,7 +159,7 @@ fn only_changed_files_are_read_and_only_changed_blocks_are_sent() {
 fn a_broken_transfer_keeps_the_last_moment_and_resumes() {
     let rig = Rig::new("head -c 1M /dev/urandom > a/big; echo 1 > b/small");
     assert!(rig.cut(Pass::Moment, 10 * BLOCK + 5000).is_err());
-    assert_eq!(Mirror::inspect(&rig.mirror()).unwrap().as_of_ms, None);
+    assert_eq!(Shadow::inspect(&rig.shadow()).unwrap().as_of_ms, None);
     assert!(rig.send(Pass::Moment).sent_bytes < 7 * BLOCK);
     let rewrite = "head -c 1M /dev/urandom | dd of=a/big conv=notrunc status=none; echo 2 >> b/small";
     rig.sh(rewrite);
@@ -169,7 +169,7 @@ fn a_broken_transfer_keeps_the_last_moment_and_resumes() {
     let moment = rig.source();
     rig.sh(rewrite);
     assert!(rig.cut(Pass::Moment, 16 * BLOCK + 2000).is_err());
-    assert_eq!(Mirror::inspect(&rig.mirror()).unwrap().as_of_ms, sent.as_of_ms);
+    assert_eq!(Shadow::inspect(&rig.shadow()).unwrap().as_of_ms, sent.as_of_ms);
     assert_eq!(rig.install(), moment);
 }
 
@@ -177,14 +177,14 @@ fn a_broken_transfer_keeps_the_last_moment_and_resumes() {
 fn damaged_files_are_found_and_sent_again() {
     let rig = Rig::new("head -c 1M /dev/urandom > a/big; echo 1 > a/small; echo 1 > b/sound; truncate -s 1M b/holes");
     let damaged = || {
-        let mut mirror = Mirror::open(&rig.mirror()).unwrap().unwrap();
-        mirror.load().unwrap();
-        mirror.find_damage(&(0..check::PERIOD_MS)).len()
+        let mut shadow = Shadow::open(&rig.shadow()).unwrap().unwrap();
+        shadow.load().unwrap();
+        shadow.find_damage(&(0..check::PERIOD_MS)).len()
     };
     rig.send(Pass::Moment);
     assert_eq!(damaged(), 0);
-    rig.write("mirrors/m/trees/0/big", 5 * BLOCK);
-    rig.sh("echo 2 > mirrors/m/trees/0/small; echo 0 > mirrors/m/checked");
+    rig.write("shadows/m/trees/0/big", 5 * BLOCK);
+    rig.sh("echo 2 > shadows/m/trees/0/small; echo 0 > shadows/m/checked");
     assert_eq!(damaged(), 2);
     // Seven transfers catch up with a week, and each damaged file repeats one.
     for _ in 0..9 {
@@ -200,15 +200,15 @@ fn a_commit_is_completed_after_a_crash_and_void_before_it() {
         let rig = Rig::new("head -c 1M /dev/urandom > a/big; echo 1 > b/small; echo 1 > b/gone");
         rig.send(Pass::Moment);
         let before = rig.source();
-        rig.sh("cp -a mirrors/m saved; echo 2 > b/small; echo 3 > b/new; rm b/gone");
+        rig.sh("cp -a shadows/m saved; echo 2 > b/small; echo 3 > b/new; rm b/gone");
         rig.write("a/big", 3 * BLOCK);
         rig.send(Pass::Moment);
         // Rebuild the state in which the pending files are durable and the trees half updated.
         let big = format!("0-0-{}", fs::metadata(rig.0.join("a/big")).unwrap().ino());
         rig.sh(&format!(
-            "mv mirrors/m/files/* saved/pending; mv saved/pending/{big} saved/pending/{big}.patch
-             if {is_committed}; then cp mirrors/m/listing saved/next; fi
-             touch saved/stale; rm -r saved/trees/1 mirrors/m; mv saved mirrors/m"
+            "mv shadows/m/files/* saved/pending; mv saved/pending/{big} saved/pending/{big}.patch
+             if {is_committed}; then cp shadows/m/listing saved/next; fi
+             touch saved/stale; rm -r saved/trees/1 shadows/m; mv saved shadows/m"
         ));
         assert_eq!(rig.install(), if is_committed { rig.source() } else { before });
     }
@@ -221,7 +221,7 @@ fn an_interrupted_install_goes_on_and_no_transfer_changes_its_files() {
         rig.send(Pass::Moment);
         let moment = rig.source();
         let place = |root, tree: &Path| Ok(fs::rename(tree, rig.0.join(format!("new{root}")))?);
-        let open = || Mirror::open(&rig.mirror()).unwrap().unwrap();
+        let open = || Shadow::open(&rig.shadow()).unwrap().unwrap();
         let fails = |root, tree: &Path| {
             if root == 0 {
                 place(root, tree)
@@ -267,7 +267,7 @@ fn a_listing_cannot_leave_its_tree() {
 }
 
 #[test]
-fn invalid_frames_leave_the_mirror_as_it_is() {
+fn invalid_frames_leave_the_shadow_as_it_is() {
     let rig = Rig::new("head -c 200000 /dev/urandom > a/big");
     rig.send(Pass::Moment);
     let frame = |kind: u8, body: &[u8]| [&[kind][..], &u32::try_from(body.len()).unwrap().to_be_bytes(), body].concat();
@@ -288,24 +288,24 @@ fn invalid_frames_leave_the_mirror_as_it_is() {
         let (mut near, far) = UnixStream::pair().unwrap();
         near.write_all(&bytes).unwrap();
         near.shutdown(std::net::Shutdown::Write).unwrap();
-        let error = Mirror::open(&rig.mirror()).unwrap().unwrap().receive(&far, |_| Ok(())).unwrap_err();
+        let error = Shadow::open(&rig.shadow()).unwrap().unwrap().receive(&far, |_| Ok(())).unwrap_err();
         assert!(matches!(error, Error::Protocol(_) | Error::Files(_)), "{error}");
     }
     assert_eq!(rig.install(), rig.source());
 }
 
 #[test]
-fn a_sweep_removes_abandoned_mirrors_but_no_standby() {
+fn a_sweep_removes_abandoned_shadows_but_no_standby() {
     let rig = Rig::new("true");
     for (pass, left) in [(Pass::Live, 0), (Pass::Moment, 1)] {
         rig.send(pass);
-        Mirror::sweep(&rig.0.join("mirrors"), Duration::from_secs(3600)).unwrap();
-        assert!(rig.mirror().exists());
-        Mirror::sweep(&rig.0.join("mirrors"), Duration::ZERO).unwrap();
-        assert_eq!(Mirror::list(&rig.0.join("mirrors")).len(), left);
+        Shadow::sweep(&rig.0.join("shadows"), Duration::from_secs(3600)).unwrap();
+        assert!(rig.shadow().exists());
+        Shadow::sweep(&rig.0.join("shadows"), Duration::ZERO).unwrap();
+        assert_eq!(Shadow::list(&rig.0.join("shadows")).len(), left);
     }
-    rig.sh("echo unreadable > mirrors/m/listing");
-    assert!(Mirror::may_be_kept(&rig.mirror()) && !Mirror::may_be_kept(&rig.0.join("mirrors/none")));
+    rig.sh("echo unreadable > shadows/m/listing");
+    assert!(Shadow::may_be_kept(&rig.shadow()) && !Shadow::may_be_kept(&rig.0.join("shadows/none")));
 }
 
 #[test]
@@ -339,7 +339,7 @@ fn a_final_pass_fails_if_a_file_is_written_meanwhile() {
     let rig = Rig::new("echo 1 > a/first; echo 1 > b/log");
     let error = rig.run(Pass::Stopped, u64::MAX, &|_, _| rig.sh("echo 2 >> b/log")).unwrap_err();
     assert!(error.to_string().contains("is writing it"), "{error}");
-    assert_eq!(Mirror::inspect(&rig.mirror()).unwrap().as_of_ms, None);
+    assert_eq!(Shadow::inspect(&rig.shadow()).unwrap().as_of_ms, None);
 }
 
 #[test]
