@@ -88,7 +88,7 @@ pub(crate) mod tests {
             host_ports: Vec::new(),
             devices: Vec::new(),
             phase,
-            standby: None,
+            succession: None,
             awaits: Vec::new(),
             preempted_by: None,
             health: HealthStatus::None,

@@ -177,7 +177,7 @@ pub enum FailureKind {
 /// The state of an instance that may start only after the instance that it replaces has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-pub enum Standby {
+pub enum Succession {
     /// The node is fetching the image and checking host paths, secrets and configs.
     Preparing,
     /// The node has all that the container needs, so the old instance may stop.
@@ -230,7 +230,7 @@ pub struct InstanceRow {
     pub phase: Phase,
     /// Set until the instance that this one replaces has ended, if the two must not overlap.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub standby: Option<Standby>,
+    pub succession: Option<Succession>,
     /// The ids of the instances on this node whose resources this one takes over. It starts when
     /// they have ended.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -32,7 +32,7 @@ mod worker;
 
 pub use address::FloatingAddress;
 pub use disk::{DiskFault, DiskFaultKind, NodeFitness, TableDamage, TableRepair};
-pub use instance::{FailureKind, InstanceRow, OomKills, Phase, Slot, SlotError, Standby};
+pub use instance::{FailureKind, InstanceRow, OomKills, Phase, Slot, SlotError, Succession};
 pub use level::Level;
 pub use loss::LossRow;
 pub use member::MemberRow;

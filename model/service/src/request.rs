@@ -16,7 +16,7 @@ pub struct Reserve {
     pub attempt: u32,
     /// True if the new instance must wait until the replica's other instances have ended.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub standby: bool,
+    pub is_successor: bool,
     /// True if the instance fits nowhere, so the receiver may stop instances of a lower priority.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub preempt: bool,

@@ -5,7 +5,7 @@
 
 use super::homes::{Affinity, volume_names};
 use super::readiness::{self, NOT_CHECKED};
-use super::{Action, Core, HISTORY_MAX, Known, LocalInstance, standby};
+use super::{Action, Core, HISTORY_MAX, Known, LocalInstance, succession};
 use crate::place::{Used, admit, choose_devices};
 use crate::presence::Presence;
 use crate::reconcile::NodeEffect;
@@ -14,7 +14,7 @@ use crate::workload::{Observed, RunDetails};
 use container::HealthStatus;
 use routes::declared::Readiness;
 use service::{
-    Answer, FailureKind, InstanceRow, Ms, OomKills, Phase, PortMode, Release, Reserve, STOP_GRACE_MS, Slot, Standby,
+    Answer, FailureKind, InstanceRow, Ms, OomKills, Phase, PortMode, Release, Reserve, STOP_GRACE_MS, Slot, Succession,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -91,8 +91,9 @@ impl Core {
             return Err(crate::quota::INSTANCES_EXCEEDED.to_owned());
         }
         let node = self.nodes.get(&self.me).ok_or_else(|| "the node's capacity is not known yet".to_owned())?;
-        let ends_first =
-            |row: &InstanceRow| reserve.standby && row.service_id == reserve.service.id && row.slot == reserve.slot;
+        let ends_first = |row: &InstanceRow| {
+            reserve.is_successor && row.service_id == reserve.service.id && row.slot == reserve.slot
+        };
         let awaits =
             if reserve.preempt { self.local_victims(&service, &reserve.service.id, ends_first) } else { Vec::new() };
         let used = self.used_locally(|row| ends_first(row) || awaits.contains(&row.id));
@@ -148,7 +149,7 @@ impl Core {
             host_ports,
             devices,
             phase: Phase::Reserved,
-            standby: reserve.standby.then_some(Standby::Preparing),
+            succession: reserve.is_successor.then_some(Succession::Preparing),
             awaits,
             preempted_by: None,
             health: HealthStatus::None,
@@ -500,8 +501,8 @@ impl Core {
                     row.message.clear();
                     self.put(row.clone());
                 }
-                if row.standby.is_some() {
-                    return self.drive_standby(row, &known);
+                if row.succession.is_some() {
+                    return self.drive_successor(row, &known);
                 }
                 if !self.may_start_run(&known, &row) || !self.may_start_in_class(&known, &row) {
                     return;
@@ -596,7 +597,7 @@ impl Core {
         if row.revision != known.service.revision && replaced {
             return Some("replaced by an update".to_owned());
         }
-        if standby::is_redundant(row, &others) {
+        if succession::is_redundant(row, &others) {
             return Some("its slot has another instance".to_owned());
         }
         if is_outdated && !row.works() && others.iter().any(|other| other.works() && other.generation < row.generation)

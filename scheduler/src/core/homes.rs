@@ -530,7 +530,7 @@ impl Core {
     /// Records that a local instance's volumes are stored on this node, unless their location is
     /// already recorded. The record can be missing if it was removed while the instance ran.
     pub(super) fn claim_homes(&mut self, row: &InstanceRow) {
-        let began = (row.phase >= Phase::Running && row.standby.is_none()) || row.container.is_some();
+        let began = (row.phase >= Phase::Running && row.succession.is_none()) || row.container.is_some();
         if !began || self.own.get(&row.id).is_none_or(|own| own.claimed) {
             return;
         }

@@ -7,7 +7,7 @@ use super::{Action, Core, Known};
 use crate::lease::{Earlier, Need, News, Task};
 use crate::reconcile::NodeEffect;
 use crate::workload::Observed;
-use service::{InstanceRow, Ms, NodeLiveness, Phase, Slot, Standby};
+use service::{InstanceRow, Ms, NodeLiveness, Phase, Slot, Succession};
 
 /// The message of an instance that stops because its lease could not be renewed.
 const LOST: &str = "its lease has ended";
@@ -152,7 +152,7 @@ impl Core {
         let waits = |other: &InstanceRow| {
             other.revision == known.service.revision
                 && !other.phase.ended()
-                && other.standby != Some(Standby::Preparing)
+                && other.succession != Some(Succession::Preparing)
         };
         row.lease.is_some() != known.service.spec.is_single()
             && row.generation < known.row.generation

@@ -90,7 +90,7 @@ impl Core {
     pub(super) fn leaving(&mut self, row: &InstanceRow, known: &Known, replaced: bool) -> Option<String> {
         let now = self.now;
         let is_leaving = self.standing_of(&known.service, row) == NodeEffect::Leaving && !self.may_lack_labels();
-        if is_leaving && (replaced || row.standby.is_some() || self.stops_unreplaced(known, row, false)) {
+        if is_leaving && (replaced || row.succession.is_some() || self.stops_unreplaced(known, row, false)) {
             return Some(MUST_LEAVE.to_owned());
         }
         let reboots = self.nodes.get(&self.me).is_some_and(|node| node.announces(AbsenceKind::Reboot));

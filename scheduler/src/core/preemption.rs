@@ -43,7 +43,7 @@ impl Core {
         &self,
         known: &Known,
         due: &[(Slot, u32)],
-        standby: bool,
+        is_successor: bool,
         used: &BTreeMap<NodeId, Used>,
         wake: &mut Wake,
     ) -> Option<(Slot, u32, NodeId)> {
@@ -71,8 +71,8 @@ impl Core {
             let cost = |node: &Node| {
                 let used = used.get(&node.id).unwrap_or(&nothing);
                 let mut present = occupants.get(&node.id)?.clone();
-                // `used` already leaves out the predecessors of a standby instance.
-                present.retain(|each| !(standby && each.row.service_id == known.row.id && each.row.slot == *slot));
+                // `used` already leaves out the predecessors of a successor.
+                present.retain(|each| !(is_successor && each.row.service_id == known.row.id && each.row.slot == *slot));
                 let ending = choose_victims(&known.service, &known.row.id, node, used, present)?;
                 let priorities: Vec<Priority> = ending.iter().rev().filter_map(|each| each.priority).collect();
                 let replicas = used.per_service.get(&known.row.id).copied();

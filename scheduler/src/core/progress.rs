@@ -10,7 +10,7 @@ use crate::condition::LAST_LOG;
 use crate::reconcile::{NodeEffect, SlotView};
 use crate::rollout;
 use crate::volume_wait::VolumeCause;
-use service::{FailureKind, InstanceRow, Ms, Phase, RolloutFailure, RolloutState, Slot, Standby};
+use service::{FailureKind, InstanceRow, Ms, Phase, RolloutFailure, RolloutState, Slot, Succession};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use text::quantity::show_duration;
@@ -205,8 +205,8 @@ impl Core {
                 (None, None) => (RolloutFailure::NoFit, "no node accepted it".to_owned()),
             };
         };
-        let cause = match (row.phase, row.standby) {
-            (_, Some(Standby::Prepared)) => "the old instance has not stopped",
+        let cause = match (row.phase, row.succession) {
+            (_, Some(Succession::Prepared)) => "the old instance has not stopped",
             (Phase::Preparing, _) => "the image is still being fetched",
             (Phase::Running, _) if row.unready.is_none() && row.refuses_connections(&known.service.spec) => {
                 "it listens on none of its ports"

@@ -270,8 +270,8 @@ impl Core {
         // An update keeps each old instance until a node has taken the new one, so also check the
         // replicas that still have their old instance.
         self.current_rollout(known).filter(|row| row.state.is_running() || row.state.is_paused())?;
-        if self.instances_of(&known.row.id).any(|row| row.standby.is_some() && !row.phase.ended()) {
-            // A standby instance holds resources a second time, but only briefly.
+        if self.instances_of(&known.row.id).any(|row| row.succession.is_some() && !row.phase.ended()) {
+            // A successor holds resources a second time, but only briefly.
             return None;
         }
         let outdated = |slot: &Slot| {
@@ -496,7 +496,7 @@ impl Core {
     /// Chooses a node for each replica slot in `due`, and asks that node to run an instance.
     /// Returns the slots for which a node was found.
     ///
-    /// With `used_after`, the instance waits on standby until its predecessors have ended. The
+    /// With `used_after`, the instance waits until its predecessors have ended. The
     /// value holds the reservations without those predecessors.
     fn place(
         &mut self,
@@ -519,9 +519,9 @@ impl Core {
             rest_at.into_iter().for_each(|at| wake.at(at));
             return Vec::new();
         }
-        let standby = used_after.is_some();
-        // For a standby instance, `used_after` already leaves out the instances that are replaced.
-        let outgoing = if standby { Vec::new() } else { self.outgoing(known, &due) };
+        let is_successor = used_after.is_some();
+        // For a successor, `used_after` already leaves out the instances that are replaced.
+        let outgoing = if is_successor { Vec::new() } else { self.outgoing(known, &due) };
         let used = used_after.as_ref().unwrap_or(&self.used);
         let shared = self.used_with_grants(known, used);
         let used = shared.as_ref().unwrap_or(used);
@@ -535,7 +535,7 @@ impl Core {
             .after_failures(&self.repeated_failures(known))
             .expecting(self.expected_before(known, forecast));
         let (mut chosen, why) = self.choose(known, due.clone(), placer, used, &avoid);
-        let preemption = if chosen.is_empty() { self.preemption(known, &due, standby, used, wake) } else { None };
+        let preemption = if chosen.is_empty() { self.preemption(known, &due, is_successor, used, wake) } else { None };
         let preempt = preemption.is_some();
         chosen.extend(preemption);
         // If no slot fits, an early retry would only examine the same slots again.
@@ -557,7 +557,7 @@ impl Core {
             self.add_pending(id.clone(), pending, &known.service);
             let mut service = known.row.clone();
             service.history.omit_past();
-            let mut reserve = Box::new(Reserve { id, slot, attempt, standby, preempt, service });
+            let mut reserve = Box::new(Reserve { id, slot, attempt, is_successor, preempt, service });
             self.assign(&node, known, &mut reserve);
             self.actions.push_back(Action::Reserve(node, reserve));
         }

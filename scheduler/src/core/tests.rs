@@ -323,7 +323,7 @@ impl Sim {
             let Some(core) = core else { continue };
             let memory: u64 = core
                 .instances()
-                .filter(|row| row.node == id(n) && !row.phase.ended() && row.standby.is_none())
+                .filter(|row| row.node == id(n) && !row.phase.ended() && row.succession.is_none())
                 .filter(|row| !core.awaits_victims(row))
                 .map(|row| row.reserved.memory_bytes)
                 .sum();

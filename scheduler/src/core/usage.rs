@@ -14,13 +14,13 @@ impl Core {
         !row.phase.ended() && !self.takes_over(row) && !self.awaits_victims(row)
     }
 
-    /// Returns true if an instance on standby was admitted with the resources of one that has not
+    /// Returns true if a waiting successor was admitted with the resources of one that has not
     /// ended. That one keeps them even while it counts as lost or leaving.
     pub(super) fn takes_over(&self, row: &InstanceRow) -> bool {
         let is_predecessor = |other: &InstanceRow| {
-            other.node == row.node && other.slot == row.slot && other.standby.is_none() && !other.phase.ended()
+            other.node == row.node && other.slot == row.slot && other.succession.is_none() && !other.phase.ended()
         };
-        row.standby.is_some() && self.instances_of(&row.service_id).any(is_predecessor)
+        row.succession.is_some() && self.instances_of(&row.service_id).any(is_predecessor)
     }
 
     /// Counts a node's reservations from scratch.

@@ -520,7 +520,7 @@ impl Services {
         }
     }
 
-    /// Checks invariant S6: no node reserves more memory than it has. An instance on standby takes
+    /// Checks invariant S6: no node reserves more memory than it has. A waiting successor takes
     /// over the memory of its slot, so the larger of the two counts while it has no container.
     fn check_capacity(&mut self) {
         for (at, worker) in self.workers.iter().enumerate() {
@@ -530,7 +530,7 @@ impl Services {
             let mut slots: BTreeMap<(&str, &Slot), (u64, u64)> = BTreeMap::new();
             for row in own {
                 let (present, next) = slots.entry((row.service_id.as_str(), &row.slot)).or_default();
-                if row.standby.is_none() || worker.containers.contains_key(&row.id) {
+                if row.succession.is_none() || worker.containers.contains_key(&row.id) {
                     *present += row.reserved.memory_bytes;
                 } else {
                     *next = row.reserved.memory_bytes.max(*next);

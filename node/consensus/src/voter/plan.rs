@@ -34,7 +34,7 @@ pub(crate) struct Plan {
     /// Each prefix is spread over the sites too.
     pub(crate) voters: Vec<NodeId>,
     /// A node that keeps a copy for the recovery from the loss of an only voter.
-    pub(crate) standby: Option<NodeId>,
+    pub(crate) spare: Option<NodeId>,
 }
 
 /// Chooses 1, 3 or 5 voters, spread over the sites. Of equal candidates it takes the earlier.
@@ -55,7 +55,7 @@ pub(crate) fn choose(candidates: &[Candidate<'_>]) -> Plan {
         chosen.extend(best);
     }
     let voters = chosen.iter().take(size).map(|candidate| candidate.id).collect();
-    Plan { voters, standby: chosen.get(size).map(|candidate| candidate.id) }
+    Plan { voters, spare: chosen.get(size).map(|candidate| candidate.id) }
 }
 
 #[cfg(test)]
@@ -68,9 +68,9 @@ mod tests {
             .zip(nodes)
             .map(|(id, (site, fitness))| Candidate { id: NodeId(id), site, fitness: *fitness })
             .collect();
-        let Plan { mut voters, standby } = choose(&candidates);
+        let Plan { mut voters, spare } = choose(&candidates);
         voters.sort();
-        (voters.iter().map(|node| node.0).collect(), standby.map(|node| node.0))
+        (voters.iter().map(|node| node.0).collect(), spare.map(|node| node.0))
     }
 
     #[test]

@@ -111,7 +111,7 @@ impl Voter {
         let candidates = self.candidates(&membership, members);
         let plan = choose(&candidates);
         let mut wanted = Vec::new();
-        for id in plan.voters.iter().chain(&plan.standby) {
+        for id in plan.voters.iter().chain(&plan.spare) {
             let fitness = candidates.iter().find(|candidate| candidate.id == *id)?.fitness;
             match self.seat_of(&membership, *id) {
                 Some(seat) if fitness != Fitness::Spare => wanted.push(seat),

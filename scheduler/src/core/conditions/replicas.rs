@@ -18,7 +18,7 @@ use crate::volume_wait::{VolumeCause, VolumeWait};
 use access::Message;
 use container::HealthStatus;
 use service::history::RevisionOutcome;
-use service::{InstanceRow, Ms, NodeId, NodeLiveness, Phase, RolloutState, Slot, Standby};
+use service::{InstanceRow, Ms, NodeId, NodeLiveness, Phase, RolloutState, Slot, Succession};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A replica that has been starting for longer counts as not ready.
@@ -417,8 +417,8 @@ fn waits_for(known: &Known, row: &InstanceRow) -> String {
         }
         (Phase::Running, None, HealthStatus::Starting) => "does not listen on its ports yet",
         (Phase::Running, ..) => "fails its health check",
-        (Phase::Preparing, ..) if row.standby == Some(Standby::Prepared) => "waits for the old instance to stop",
-        _ if row.lease.is_some() && row.fencing_token().is_none() && row.standby.is_none() => "waits for its lease",
+        (Phase::Preparing, ..) if row.succession == Some(Succession::Prepared) => "waits for the old instance to stop",
+        _ if row.lease.is_some() && row.fencing_token().is_none() && row.succession.is_none() => "waits for its lease",
         _ if !row.message.is_empty() => return row.message.clone(),
         (Phase::Preparing, ..) => return format!("is fetching the image {}", row.image),
         (Phase::Starting, ..) => "is being started",

@@ -47,8 +47,8 @@ impl Diagnosis<'_> {
             "reconnect the nodes; if the standby was not promoted: shoal service update --standby-every 0s {name}"
         );
         let condition = super::services::about(known, Kind::HomeUnconfirmed, &cause);
-        // The predecessor of an instance on standby still serves.
-        let severity = if row.standby.is_some() { Severity::Warning } else { Severity::Critical };
+        // The predecessor of a waiting successor still serves.
+        let severity = if row.succession.is_some() { Severity::Warning } else { Severity::Critical };
         Some(condition.severity(severity).remedy(&remedy).since(since_ms))
     }
 

@@ -286,7 +286,7 @@ fn a_reservation_that_overtakes_its_service_row_is_started() {
             id: "early".to_owned(),
             slot: Slot::Number(slot),
             attempt: 0,
-            standby: false,
+            is_successor: false,
             preempt: false,
             service,
         };

@@ -124,8 +124,14 @@ fn a_node_refuses_a_task_that_has_completed() {
     sim.put_service(job("job:1", 1, 0), 1, None);
     sim.run(5_000);
     let service = sim.core().service("web").unwrap().0.clone();
-    let reserve =
-        Reserve { id: "late".to_owned(), slot: Slot::Number(0), attempt: 0, standby: false, preempt: false, service };
+    let reserve = Reserve {
+        id: "late".to_owned(),
+        slot: Slot::Number(0),
+        attempt: 0,
+        is_successor: false,
+        preempt: false,
+        service,
+    };
     sim.broadcast(|_| Event::Reserve(0, Box::new(reserve.clone())));
     sim.run(5_000);
     assert_eq!(sim.starts, 1);

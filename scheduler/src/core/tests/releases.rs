@@ -398,7 +398,7 @@ fn update_of_a_full_node() -> Sim {
 #[test]
 fn a_successor_waits_for_a_predecessor_on_its_node_that_counts_as_lost() {
     let mut sim = update_of_a_full_node();
-    let waits = |sim: &Sim| observer(sim).instances().any(|row| row.standby == Some(service::Standby::Prepared));
+    let waits = |sim: &Sim| observer(sim).instances().any(|row| row.succession == Some(service::Succession::Prepared));
     assert!((0..1_000).any(|_| {
         sim.run(20);
         waits(&sim)

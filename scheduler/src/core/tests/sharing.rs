@@ -239,7 +239,8 @@ fn the_chosen_node_refuses_a_preemption_that_its_own_state_does_not_allow() {
     deploy(&mut sim, 1, sized("late", 80, 0, 0, 3));
     sim.run(10_000);
     let service = first(&sim).service("late").unwrap().0.clone();
-    let reserve = Reserve { id: "x".into(), slot: Slot::Number(0), attempt: 0, standby: false, preempt: true, service };
+    let reserve =
+        Reserve { id: "x".into(), slot: Slot::Number(0), attempt: 0, is_successor: false, preempt: true, service };
     sim.broadcast(|_| Event::Reserve(0, Box::new(reserve.clone())));
     sim.run(10_000);
     assert!(victims(&sim).is_empty() && first(&sim).instance("x").is_none());

@@ -1,6 +1,6 @@
 //! Replaces an instance that must stop before its successor starts.
 //!
-//! 1. The steward places the successor as if its predecessor had ended, and reserves it on standby.
+//! 1. The steward places the successor as if its predecessor had ended, and reserves it.
 //! 2. The successor's node fetches the image, checks host paths, secrets and configs, and marks the
 //!    instance as prepared. If that fails, the instance fails and the predecessor keeps running.
 //!    The home of a volume with a standby copy first has other nodes confirm that it is the home.
@@ -14,7 +14,7 @@ use crate::place::{Used, eligible};
 use crate::presence::Presence;
 use crate::reconcile::{NodeEffect, SlotView};
 use crate::workload::Observed;
-use service::{InstanceRow, Ms, NodeId, Phase, Release, Slot, Standby};
+use service::{InstanceRow, Ms, NodeId, Phase, Release, Slot, Succession};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ use std::sync::Arc;
 const RETRY_MS: Ms = 1_000;
 
 impl Core {
-    /// Returns the instances that must end before a standby instance of `slot` starts. An instance
+    /// Returns the instances that must end before a successor of `slot` starts. An instance
     /// that only has to leave its node is not among them, unless it writes to the same data. The
     /// same holds for one that leaves a faulty disk, on which a stop may hang.
     pub(super) fn predecessors(&self, known: &Known, slot: &Slot) -> Vec<&InstanceRow> {
@@ -33,7 +33,7 @@ impl Core {
         };
         self.instances_of(&known.row.id)
             .filter(|row| row.slot == *slot && !row.phase.ended())
-            .filter(|row| row.standby.is_none() || row.revision != known.service.revision)
+            .filter(|row| row.succession.is_none() || row.revision != known.service.revision)
             .filter(must_end)
             .collect()
     }
@@ -41,7 +41,7 @@ impl Core {
     /// Returns true if the instance's node has a disk fault and does not hold its successor.
     fn leaves_faulty_disk(&self, row: &InstanceRow) -> bool {
         let is_successor =
-            |other: &&InstanceRow| other.slot == row.slot && other.standby.is_some() && !other.phase.ended();
+            |other: &&InstanceRow| other.slot == row.slot && other.succession.is_some() && !other.phase.ended();
         self.nodes.get(&row.node).is_some_and(|node| node.disk_fault().is_some())
             && self.instances_of(&row.service_id).filter(is_successor).all(|other| other.node != row.node)
     }
@@ -64,8 +64,8 @@ impl Core {
         let others = || self.instances_of(id).filter(|row| row.slot != *slot && !row.phase.ended());
         let requested = self.pending.values().filter(|pending| pending.service_id == *id).map(|pending| &pending.slot);
         let replaced: BTreeSet<&Slot> =
-            others().filter(|row| row.standby.is_some()).map(|row| &row.slot).chain(requested).collect();
-        for row in others().filter(|row| row.standby.is_none() && replaced.contains(&row.slot)) {
+            others().filter(|row| row.succession.is_some()).map(|row| &row.slot).chain(requested).collect();
+        for row in others().filter(|row| row.succession.is_none() && replaced.contains(&row.slot)) {
             if let Some(count) = used.get_mut(&row.node).and_then(|on_node| on_node.per_service.get_mut(id)) {
                 *count = count.saturating_sub(1);
             }
@@ -75,7 +75,9 @@ impl Core {
 
     /// Stops the predecessors of all instances that are prepared.
     pub(super) fn hand_over(&mut self, known: &Known, slots: &BTreeMap<Slot, SlotView<'_>>, wake: &mut Wake) {
-        for row in slots.values().flat_map(|view| &view.current).filter(|row| row.standby == Some(Standby::Prepared)) {
+        for row in
+            slots.values().flat_map(|view| &view.current).filter(|row| row.succession == Some(Succession::Prepared))
+        {
             let host =
                 self.nodes.get(&row.node).map(|node| self.host_for(node, &known.service, &row.service_id, &row.slot));
             let can_start = host.is_some_and(|node| eligible(&known.service, &node).is_ok());
@@ -122,9 +124,9 @@ impl Core {
         self.actions.extend(releases);
     }
 
-    /// Prepares a local standby instance, and ends its standby once its predecessors have ended.
-    pub(super) fn drive_standby(&mut self, mut row: InstanceRow, known: &Known) {
-        if row.standby == Some(Standby::Preparing) {
+    /// Prepares a local successor, and ends its wait once its predecessors have ended.
+    pub(super) fn drive_successor(&mut self, mut row: InstanceRow, known: &Known) {
+        if row.succession == Some(Succession::Preparing) {
             if self.is_home_confirmed(known, &row)
                 && !std::mem::replace(&mut self.own.entry(row.id.clone()).or_default().prepare_sent, true)
             {
@@ -135,7 +137,7 @@ impl Core {
         } else if self.settled() && self.predecessors(known, &row.slot).is_empty() && !self.takes_over(&row) {
             // Only a confirmation under the lease rules out a promotion.
             self.own.entry(row.id.clone()).or_default().home_check = HomeCheck::NotAsked;
-            row.standby = None;
+            row.succession = None;
             self.put_if_changed(row);
         } else {
             // No event marks the moment at which a predecessor on a down node counts as lost.
@@ -145,19 +147,20 @@ impl Core {
 
     /// Records the result of an [`Action::Prepare`].
     pub(super) fn prepared(&mut self, id: &str, failure: Option<Observed>) {
-        let is_preparing = |row: &&InstanceRow| row.standby == Some(Standby::Preparing) && row.phase < Phase::Stopping;
+        let is_preparing =
+            |row: &&InstanceRow| row.succession == Some(Succession::Preparing) && row.phase < Phase::Stopping;
         let Some(row) = self.instance(id).filter(is_preparing).cloned() else { return };
         match failure {
             Some(failure) => self.container_seen(id, failure),
-            None => self.put_if_changed(InstanceRow { standby: Some(Standby::Prepared), ..row }),
+            None => self.put_if_changed(InstanceRow { succession: Some(Succession::Prepared), ..row }),
         }
     }
 }
 
-/// Returns true if `row` is on standby and one of `others`, the other instances of its slot, is
+/// Returns true if `row` is a successor and one of `others`, the other instances of its slot, is
 /// further along. This happens if two nodes act as steward, or if a drain is cancelled.
 pub(super) fn is_redundant(row: &InstanceRow, others: &[InstanceRow]) -> bool {
-    let progress = |row: &InstanceRow| (row.standby.is_none(), row.standby, std::cmp::Reverse(row.id.clone()));
-    row.standby.is_some()
+    let progress = |row: &InstanceRow| (row.succession.is_none(), row.succession, std::cmp::Reverse(row.id.clone()));
+    row.succession.is_some()
         && others.iter().any(|other| other.revision == row.revision && progress(other) > progress(row))
 }
