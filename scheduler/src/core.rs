@@ -10,6 +10,7 @@ mod absence;
 mod brake;
 pub mod causes;
 mod changes;
+mod cluster;
 pub mod conditions;
 mod conflicts;
 mod disruption;
@@ -50,6 +51,7 @@ mod workers;
 
 pub use brake::MassFailure;
 pub use changes::Cursor;
+pub use cluster::Cluster;
 pub use duties::SLOW_START_MS;
 pub use readiness::NOT_CHECKED;
 pub use scale::SCALED_DOWN;
@@ -58,14 +60,13 @@ pub use workers::Handout;
 use crate::condition::report::{Observation, Report};
 use crate::conflict::{LostVersion, Settlement};
 use crate::place::Used;
-use crate::reconcile::{NodeEffect, standing};
 use crate::trial::meter::Readings;
 use crate::workload::Observed;
 use container::{Amount, HealthStatus};
 use service::random::Rng;
 use service::{
-    Answer, InstanceRow, Mode, Ms, Node, NodeFacts, NodeId, NodeLiveness, NodePolicy, Path, Release, Reserve,
-    RolloutRow, Service, ServiceRow, Slot, VolumeHome,
+    Answer, InstanceRow, Ms, Node, NodeFacts, NodeId, NodeLiveness, NodePolicy, Path, Release, Reserve, RolloutRow,
+    Service, ServiceRow, Slot, VolumeHome,
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -429,37 +430,15 @@ struct Watch {
 /// The scheduler state machine of one node. See the module documentation.
 #[derive(Debug, Default)]
 pub struct Core {
-    me: NodeId,
-    now: Ms,
-    begun: Ms,
+    cluster: Cluster,
     rng: Rng,
-    nodes: BTreeMap<NodeId, Node>,
     /// Descriptions and policies received for nodes that are not in the mesh's member list.
     unnamed: nodes::Unnamed,
-    services: BTreeMap<String, Arc<Known>>,
-    /// The published ports of all services, each with its service's name.
-    by_port: BTreeSet<(u16, String)>,
-    /// The rows are boxed, because the tree's nodes are half empty when ids arrive in order.
-    instances: BTreeMap<String, Box<InstanceRow>>,
     /// The resources that `instances` and `pending` reserve on each node.
     used: BTreeMap<NodeId, Used>,
-    by_service: BTreeMap<String, BTreeSet<String>>,
-    /// The name of its service and the id of each instance.
-    by_name: BTreeSet<(String, String)>,
-    changes: changes::Changes,
-    rollouts: BTreeMap<String, RolloutRow>,
-    stacks: BTreeMap<String, service::stack::StackRow>,
-    /// Records which node stores each volume, keyed by volume name and replica slot number.
-    homes: BTreeMap<(String, u32), VolumeHome>,
-    standbys: volume_standby::Standbys,
     own: BTreeMap<String, LocalInstance>,
     watches: BTreeMap<String, Watch>,
     pending: BTreeMap<String, Pending>,
-    /// For each running, healthy instance, the local time at which this node first saw it in that
-    /// state.
-    works_since: BTreeMap<String, Ms>,
-    /// For each exited instance, the local time at which this node learned of the exit.
-    ended_seen: BTreeMap<String, Ms>,
     /// The services that must be reconciled.
     dirty: BTreeSet<String>,
     /// The times at which services become `dirty`.
@@ -472,17 +451,10 @@ pub struct Core {
     own_wakes: timers::Timers,
     /// The earliest time that the current step of [`Self::do_duties`] has asked for.
     own_wake: Option<Ms>,
-    version: u64,
     startup: startup::Startup,
-    repair: repair::Repair,
-    /// Names of services whose stored definition this version of shoal cannot parse or validate.
-    unreadable: BTreeSet<String>,
     /// True after [`Event::Retire`]: this node is leaving the mesh, so it neither runs nor
     /// schedules new instances.
     retired: bool,
-    /// Names of the services that are the target of a route with a check.
-    checked: BTreeSet<String>,
-    workers: workers::Workers,
     /// Nodes that published new `NodeFacts` while this node still considered them down. Publishing
     /// shows that a node has checked its containers, so its instance records are trusted as soon as
     /// it is marked alive again.
@@ -495,30 +467,37 @@ pub struct Core {
     /// Timers for nodes whose shoal process was stopped deliberately while their containers keep
     /// running.
     absences: absence::Absences,
-    /// The counts of autoscaled services, by name.
-    scales: BTreeMap<String, scale::Scale>,
     brake: brake::Brake,
     side: sides::Side,
     schedules: runs::Schedules,
-    priorities: preemption::Priorities,
-    quotas: quotas::Quotas,
     sharing: sharing::Sharing,
     rebalance: rebalance::Rebalance,
     health: conditions::Health,
     actions: VecDeque<Action>,
+    worker_review: workers::Review,
+}
+
+/// There is no `DerefMut`, so each change of the cluster names the field `cluster`.
+impl std::ops::Deref for Core {
+    type Target = Cluster;
+
+    fn deref(&self) -> &Cluster {
+        &self.cluster
+    }
 }
 
 impl Core {
     /// Creates a scheduler with empty state.
     #[must_use]
     pub fn new(config: Config, now: Ms) -> Self {
-        Self { me: config.me, now, begun: now, rng: Rng::new(config.seed), ..Self::default() }
+        let cluster = Cluster { me: config.me, now, begun: now, ..Cluster::default() };
+        Self { cluster, rng: Rng::new(config.seed), ..Self::default() }
     }
 
     /// Applies one event. Evaluation is deferred to [`Self::poll_action`], so a burst of events is
     /// evaluated only once.
     pub fn handle(&mut self, now: Ms, event: Event) {
-        self.now = now.max(self.now);
+        self.cluster.now = now.max(self.now);
         match event {
             Event::Tick => self.tick(),
             Event::Clocks { unix_ms, peers } => self.clocks_read(unix_ms, peers),
@@ -527,8 +506,8 @@ impl Core {
             Event::MemberName { node, name } => {
                 // A worker can change this name at any time, so constraints must not see it.
                 let is_unnamed = |known: &&mut Node| known.facts.name.is_empty() && !known.is_worker;
-                if let Some(known) = self.nodes.get_mut(&node).filter(is_unnamed) {
-                    self.version += u64::from(!name.is_empty());
+                if let Some(known) = self.cluster.nodes.get_mut(&node).filter(is_unnamed) {
+                    self.cluster.version += u64::from(!name.is_empty());
                     known.facts.name = name;
                 }
             }
@@ -541,7 +520,7 @@ impl Core {
             Event::Service(row) => self.service_changed(*row),
             Event::ServiceUnclear(name) => {
                 self.touch(&name);
-                self.unreadable.insert(name);
+                self.cluster.unreadable.insert(name);
             }
             Event::ServiceGone(name) => self.service_gone(&name),
             Event::Conflict(version) => self.conflict_seen(*version),
@@ -554,7 +533,7 @@ impl Core {
             Event::Rollout(name, row) => {
                 if row.runs.is_some() {
                     self.runs_seen(&name, &row);
-                } else if self.services.get(&name).is_some_and(|known| known.service.revision != row.revision) {
+                } else if self.cluster.services.get(&name).is_some_and(|known| known.service.revision != row.revision) {
                     // This rollout record is for a different revision of the service than the one
                     // we have, so a service update is probably on its way. Reset `changed_at` to
                     // make the scheduler wait for that update. Otherwise the scheduler would start
@@ -563,11 +542,11 @@ impl Core {
                 }
                 self.touch(&name);
                 self.row_written(&name);
-                self.rollouts.insert(name.clone(), row);
+                self.cluster.rollouts.insert(name.clone(), row);
                 self.rescale_for_rollout(&name);
             }
             Event::RolloutGone(name) => {
-                self.rollouts.remove(&name);
+                self.cluster.rollouts.remove(&name);
                 self.rescale_for_rollout(&name);
                 self.touch(&name);
             }
@@ -584,7 +563,7 @@ impl Core {
             Event::HomeConfirmed(id) => self.home_confirmed(&id),
             Event::Quota(stack, quota) => self.quota_changed(stack, quota),
             Event::ProjectQuotas(quotas) => self.project_quotas_changed(quotas),
-            Event::RelaxedSafeguards(relaxed) => self.quotas.relaxed = relaxed,
+            Event::RelaxedSafeguards(relaxed) => self.cluster.quotas.relaxed = relaxed,
             Event::FormerPorts(ports) => self.former_ports_changed(ports),
             Event::Reserve(call, reserve) => self.handle_reserve(call, *reserve),
             Event::Release(call, release) => self.handle_release(call, &release),
@@ -594,7 +573,7 @@ impl Core {
             Event::Prepared { id, failure } => self.prepared(&id, failure),
             Event::LastLog { id, line } => self.last_log_read(&id, &line),
             Event::Checked { id, failure } => self.readiness_changed(&id, failure),
-            Event::CheckedServices(services) => self.checked = services,
+            Event::CheckedServices(services) => self.cluster.checked = services,
             Event::ContainersListed => self.containers_listed(),
             Event::TablesRead => self.tables_read(),
             Event::Repairing(is_pending) => self.repair_changed(is_pending),
@@ -631,95 +610,11 @@ impl Core {
             .min()
     }
 
-    /// Returns a number that grows whenever a node, service, instance, rollout or volume changes.
-    #[must_use]
-    pub fn version(&self) -> u64 {
-        self.version
-    }
-
-    /// Returns all known nodes, ordered by id. They include workers, so use [`Self::trusted`] for
-    /// any duty other than running instances.
-    pub fn nodes(&self) -> impl Iterator<Item = &Node> {
-        self.nodes.values()
-    }
-
-    /// Returns the mesh's IPv4 range, which follows from the subnet of any node.
-    #[must_use]
-    pub fn range(&self) -> ipnet::Ipv4Net {
-        let claim = self.nodes.get(&self.me).into_iter().chain(self.nodes()).find_map(|node| node.facts.overlay);
-        claim.map_or(container::overlay::DEFAULT_RANGE, |claim| service::subnets::range(claim.subnet))
-    }
-
     /// Returns the most recent mass failure (many nodes going down at once). Replacement of lost
     /// instances is rate-limited until its `until_ms`.
     #[must_use]
     pub fn mass_failure(&self) -> Option<MassFailure> {
         self.brake.latest()
-    }
-
-    /// Returns the services, ordered by name.
-    pub fn services(&self) -> impl Iterator<Item = (&ServiceRow, &Service)> {
-        self.services.values().map(|known| (&known.row, &known.service))
-    }
-
-    /// Returns the service with this name.
-    #[must_use]
-    pub fn service(&self, name: &str) -> Option<(&ServiceRow, &Service)> {
-        self.services.get(name).map(|known| (&known.row, &known.service))
-    }
-
-    /// Returns an instance by its id.
-    #[must_use]
-    pub fn instance(&self, id: &str) -> Option<&InstanceRow> {
-        self.instances.get(id).map(Box::as_ref)
-    }
-
-    /// Returns every instance, ordered by id.
-    pub fn instances(&self) -> impl Iterator<Item = &InstanceRow> {
-        self.instances.values().map(Box::as_ref)
-    }
-
-    /// Returns the instances of the service with this id, ordered by instance id.
-    pub fn instances_of<'a>(&'a self, service_id: &str) -> impl Iterator<Item = &'a InstanceRow> + use<'a> {
-        self.by_service.get(service_id).into_iter().flatten().filter_map(|id| self.instance(id))
-    }
-
-    /// Returns the state of a service's latest rollout.
-    #[must_use]
-    pub fn rollout(&self, name: &str) -> Option<&RolloutRow> {
-        self.rollouts.get(name)
-    }
-
-    /// Returns how the state of an instance's node affects the instance: it can stay, it must move
-    /// to another node, or it is lost.
-    #[must_use]
-    pub fn standing_of(&self, service: &Service, row: &InstanceRow) -> NodeEffect {
-        match self.nodes.get(&row.node) {
-            // The instance's node is `away`: its shoal process is stopped, but its containers keep
-            // running. That node cannot act on a request to stop the instance. If the instance is
-            // outdated or belongs to a global service, count it as lost, so that the scheduler does
-            // not wait for it to exit.
-            Some(node) if node.away && (row.revision != service.revision || service.spec.mode == Mode::Global) => {
-                NodeEffect::Lost
-            }
-            // Its lease ends without its node, so a later class must not keep its place.
-            Some(node)
-                if row.lease.is_some()
-                    && node.liveness == NodeLiveness::Down
-                    && self.now >= node.silent_since_ms.saturating_add(service.spec.lost_after_ms) =>
-            {
-                NodeEffect::Lost
-            }
-            Some(node) => {
-                let effect = standing(service, &self.host_for(node, service, &row.service_id, &row.slot), self.now);
-                match self.effect_of_failure(service, node, row).map_or(effect, |other| other.max(effect)) {
-                    NodeEffect::Good if row.rebalancing && row.revision == service.revision => NodeEffect::Leaving,
-                    effect => effect,
-                }
-            }
-            None if self.now < self.begun + LISTEN_FIRST_MS => NodeEffect::Good,
-            None => NodeEffect::Lost,
-        }
     }
 
     fn service_changed(&mut self, row: ServiceRow) {
@@ -728,9 +623,9 @@ impl Core {
         self.row_written(&name);
         match row.accept() {
             Ok(service) => {
-                self.unreadable.remove(&name);
+                self.cluster.unreadable.remove(&name);
                 let watch = self.watches.entry(name.clone()).or_default();
-                (watch.progress_at, watch.changed_at) = (self.now, self.now);
+                (watch.progress_at, watch.changed_at) = (self.cluster.now, self.cluster.now);
                 watch.metering.take_if(|_| row.open_trial().is_none());
                 let service = self.scaled(&row, service);
                 self.replace_service(&name, Some(Known { row, service }));
@@ -739,14 +634,14 @@ impl Core {
             Err(error) => {
                 let message = format!("ignoring the service's row and leaving its instances unchanged: {error}");
                 self.note("quarantine", &name, message);
-                self.unreadable.insert(name);
+                self.cluster.unreadable.insert(name);
             }
         }
     }
 
     fn service_gone(&mut self, name: &str) {
-        self.unreadable.remove(name);
-        self.repair.missing.remove(name);
+        self.cluster.unreadable.remove(name);
+        self.cluster.repair.missing.remove(name);
         self.replace_service(name, None);
         self.schedule_changed(name);
         self.watches.remove(name);
@@ -757,33 +652,27 @@ impl Core {
 
     /// Stores or removes a service, and updates the index of ports.
     fn replace_service(&mut self, name: &str, known: Option<Known>) {
-        self.changes.record(name);
-        let old = self.services.get(name).map(|known| &known.row.spec);
+        self.cluster.changes.record(name);
+        let old = self.cluster.services.get(name).map(|known| &known.row.spec);
         let new = known.as_ref().map(|known| &known.row.spec);
         self.side.is_stale |= new.is_some_and(|spec| !spec.partition.is_default());
-        self.priorities.replace_service(old, new);
-        self.quotas.replace_service(old, new);
-        for port in self.services.remove(name).iter().flat_map(|old| &old.row.spec.ports) {
-            self.by_port.remove(&(port.published, name.to_owned()));
+        self.cluster.priorities.replace_service(old, new);
+        self.cluster.quotas.replace_service(old, new);
+        for port in self.cluster.services.remove(name).iter().flat_map(|old| &old.row.spec.ports) {
+            self.cluster.by_port.remove(&(port.published, name.to_owned()));
         }
         let Some(known) = known else { return };
         for port in known.row.spec.ports.iter().filter(|port| port.mode == service::PortMode::Ingress) {
             // The other services may lose the port to this one.
             let rivals: Vec<String> = self.publishers(port.published).map(|row| row.spec.name.clone()).collect();
             self.dirty.extend(rivals);
-            self.by_port.insert((port.published, name.to_owned()));
+            self.cluster.by_port.insert((port.published, name.to_owned()));
         }
-        self.services.insert(name.to_owned(), Arc::new(known));
-    }
-
-    /// Returns the services that publish this port number on every node, ordered by name.
-    fn publishers(&self, port: u16) -> impl Iterator<Item = &ServiceRow> {
-        let entries = self.by_port.range((port, String::new())..).take_while(move |(other, _)| *other == port);
-        entries.filter_map(|(_, name)| Some(&self.services.get(name)?.row))
+        self.cluster.services.insert(name.to_owned(), Arc::new(known));
     }
 
     fn instance_changed(&mut self, row: InstanceRow) {
-        if row.node == self.me && self.instances.contains_key(&row.id) {
+        if row.node == self.me && self.cluster.instances.contains_key(&row.id) {
             // Ignore the update. Only this node writes the records of its own instances, so the
             // replicated table is just echoing an earlier write.
             return;
@@ -801,14 +690,14 @@ impl Core {
         let now = self.now;
         self.remove_pending(&id);
         if row.works() {
-            self.works_since.entry(id.clone()).or_insert(now);
+            self.cluster.works_since.entry(id.clone()).or_insert(now);
         } else {
-            self.works_since.remove(&id);
+            self.cluster.works_since.remove(&id);
         }
         if row.phase.ended() {
-            self.ended_seen.entry(id.clone()).or_insert(now);
+            self.cluster.ended_seen.entry(id.clone()).or_insert(now);
         }
-        self.by_service.entry(row.service_id.clone()).or_default().insert(id.clone());
+        self.cluster.by_service.entry(row.service_id.clone()).or_default().insert(id.clone());
         if let Some(watch) = self.watches.get_mut(&row.service) {
             watch.progress_at = now;
         }
@@ -817,48 +706,48 @@ impl Core {
         }
         let service = row.service.clone();
         if let Some(old) = self.replace_instance(&id, Some(row)).filter(|old| old.service != service) {
-            self.changes.record(&old.service);
+            self.cluster.changes.record(&old.service);
             self.touch(&old.service);
-            self.by_name.remove(&(old.service, id.clone()));
+            self.cluster.by_name.remove(&(old.service, id.clone()));
         }
-        self.changes.record(&service);
+        self.cluster.changes.record(&service);
         self.touch(&service);
-        self.by_name.insert((service, id));
+        self.cluster.by_name.insert((service, id));
     }
 
     fn instance_gone(&mut self, id: &str) {
         let Some(row) = self.replace_instance(id, None) else { return };
-        self.works_since.remove(id);
-        self.ended_seen.remove(id);
+        self.cluster.works_since.remove(id);
+        self.cluster.ended_seen.remove(id);
         self.end_lease(id, None);
         self.own.remove(id);
-        if let Some(ids) = self.by_service.get_mut(&row.service_id) {
+        if let Some(ids) = self.cluster.by_service.get_mut(&row.service_id) {
             ids.remove(id);
             if ids.is_empty() {
-                self.by_service.remove(&row.service_id);
+                self.cluster.by_service.remove(&row.service_id);
             }
         }
-        self.changes.record(&row.service);
+        self.cluster.changes.record(&row.service);
         self.touch(&row.service);
-        self.by_name.remove(&(row.service, row.id));
+        self.cluster.by_name.remove(&(row.service, row.id));
     }
 
     /// Marks a service and its local instances for evaluation.
     fn touch(&mut self, service: &str) {
-        self.version += 1;
+        self.cluster.version += 1;
         self.dirty.insert(service.to_owned());
         self.own_dirty.insert(service.to_owned());
     }
 
     fn all_dirty(&mut self) {
         self.side.is_stale = true;
-        self.dirty.extend(self.services.keys().cloned());
+        self.dirty.extend(self.cluster.services.keys().cloned());
         self.all_own_dirty();
     }
 
     fn all_own_dirty(&mut self) {
-        self.version += 1;
-        let local = self.own.keys().filter_map(|id| self.instances.get(id));
+        self.cluster.version += 1;
+        let local = self.own.keys().filter_map(|id| self.cluster.instances.get(id));
         self.own_dirty.extend(local.map(|row| row.service.clone()));
     }
 
@@ -880,7 +769,7 @@ impl Core {
             return;
         }
         self.settle();
-        if self.repair.paused_until.is_some() {
+        if self.cluster.repair.paused_until.is_some() {
             return;
         }
         self.review_side();
@@ -893,7 +782,7 @@ impl Core {
         let mut dirty = Vec::new();
         for name in std::mem::take(&mut self.dirty) {
             self.update_claim(&name);
-            match self.services.get(&name) {
+            match self.cluster.services.get(&name) {
                 Some(known) => {
                     dirty.push(Arc::clone(known));
                     self.unsettled.insert(name);

@@ -175,7 +175,7 @@ pub(crate) enum Input {
 pub(crate) struct Handle {
     pub(crate) inputs: mpsc::Sender<Input>,
     pub(crate) tasks: Spawner,
-    /// Publishes [`Core::version`], so that a task can wait for the scheduler's state to change.
+    /// Publishes [`scheduler::core::Cluster::version`], so that a task can wait for a change.
     pub(crate) version: watch::Sender<u64>,
     pub(crate) barrier: cluster::tables::Barrier,
 }

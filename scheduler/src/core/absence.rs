@@ -8,7 +8,7 @@
 //! A node that [is only remembered](service::Node::is_remembered) counts as if it had announced its
 //! stop, because nobody who could have heard the announcement is running.
 
-use super::{Core, Known};
+use super::{Cluster, Core, Known};
 use crate::place::eligible;
 use service::{AbsenceKind, Ms, NodeId, NodeLiveness, Path};
 use std::collections::{BTreeMap, BTreeSet};
@@ -53,6 +53,16 @@ impl Absences {
     }
 }
 
+impl Cluster {
+    /// Returns whether this node is about to reboot and no other node is eligible to run the
+    /// service. In that case a local instance can stop immediately, because no replacement will
+    /// come.
+    pub(super) fn reboots_alone(&self, known: &Known) -> bool {
+        let me = self.nodes.get(&self.me).is_some_and(|node| node.announces(AbsenceKind::Reboot));
+        me && !self.nodes().any(|node| node.id != self.me && eligible(&known.service, node).is_ok())
+    }
+}
+
 impl Core {
     /// Recomputes `Node::away` for one node. The flag is true if the node announced that its shoal
     /// process would stop, the node is now suspect or down, and its host still answers network
@@ -62,7 +72,7 @@ impl Core {
         let probes_since = self.settled_since().unwrap_or(now);
         let is_probing = self.settled();
         self.absences.due.remove(id);
-        let Some(node) = self.nodes.get_mut(id) else {
+        let Some(node) = self.cluster.nodes.get_mut(id) else {
             self.absences.returned.remove(id);
             self.absences.awaited.remove(id);
             return;
@@ -123,14 +133,6 @@ impl Core {
                 format!("the node process of {name} stopped as announced: its replicas run on and keep their places");
             self.note("away", id, text);
         }
-    }
-
-    /// Returns whether this node is about to reboot and no other node is eligible to run the
-    /// service. In that case a local instance can stop immediately, because no replacement will
-    /// come.
-    pub(super) fn reboots_alone(&self, known: &Known) -> bool {
-        let me = self.nodes.get(&self.me).is_some_and(|node| node.announces(AbsenceKind::Reboot));
-        me && !self.nodes().any(|node| node.id != self.me && eligible(&known.service, node).is_ok())
     }
 
     /// Recomputes `Node::away` for each node whose timer has expired.

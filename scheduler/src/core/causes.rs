@@ -4,7 +4,7 @@
 //! longer apply are omitted.
 
 use super::slots::BLANK_MAX;
-use super::{Core, HISTORY_MAX, Known};
+use super::{Cluster, Core, HISTORY_MAX, Known};
 use crate::condition::{LAST_LOG, one_line};
 use crate::health::{FORGET_AFTER_MS, Next, after_end};
 use crate::place::{Used, allowed, check_resources, eligible, lacks_network};
@@ -70,6 +70,101 @@ impl fmt::Display for Cause {
     }
 }
 
+impl Cluster {
+    /// Returns a message for each published port of this service that an older service also
+    /// publishes. The older service gets the traffic. Such a clash arises if the services were
+    /// created concurrently or during a network partition.
+    #[must_use]
+    pub fn lost_ports(&self, row: &ServiceRow) -> Vec<Message> {
+        let is_older = |other: &&ServiceRow| (other.created_ms, &other.spec.name) < (row.created_ms, &row.spec.name);
+        let mut lost = Vec::new();
+        for port in row.spec.ports.iter().filter(|port| port.mode == PortMode::Ingress) {
+            let same = |other: &&Port| other.mode == PortMode::Ingress && other.on_host().overlaps(&port.on_host());
+            let is_rival =
+                |other: &&ServiceRow| other.id != row.id && !self.is_former_port(&other.spec.name, port.published);
+            let mut older = self.publishers(port.published).filter(is_rival).filter(is_older);
+            if let Some(other) = older.find(|other| other.spec.ports.iter().any(|port| same(&port))) {
+                let holder = Message::object("service", &other.spec.name);
+                lost.push(Message::from(format!("port {} is taken by ", port.on_host())).and(holder));
+            }
+        }
+        lost
+    }
+
+    /// Returns true if the exit of `last` shows a crash loop. Only the instances that `counts`
+    /// accepts are evidence. A spec with its own limit of attempts or of time has no loop.
+    fn keeps_crashing(&self, known: &Known, last: &InstanceRow, counts: impl Fn(&InstanceRow) -> bool) -> bool {
+        let spec = &known.service.spec;
+        let policy = spec.restart_policy();
+        let Next::After { wait_ms, attempt } = after_end(&policy, last) else { return false };
+        if policy.max_attempts != 0 || spec.update_deadline_ms.is_some() || last.exit_code.is_none() {
+            return false;
+        }
+        if wait_ms >= LOOP_DELAY_MS && attempt >= LOOP_CRASHES_MIN {
+            return counts(last);
+        }
+        // The delay never grows if it is zero, or if the program runs for a while each time.
+        let is_crash = |row: &InstanceRow| {
+            row.phase == Phase::Failed
+                && row.exit_code.is_some()
+                && row.ran_ms < LOOP_RUN_MS
+                && matches!(after_end(&policy, row), Next::After { wait_ms, .. } if wait_ms <= policy.delay_ms)
+                && counts(row)
+        };
+        let alike =
+            self.instances_of(&known.row.id).filter(|row| row.slot == last.slot && row.revision == last.revision);
+        is_crash(last) && alike.filter(|row| is_crash(row)).count() >= LOOP_CRASHES_MIN as usize
+    }
+
+    /// Returns the last time at which the service or its stack changed, another service of the
+    /// stack started an instance, or a job of the stack ran. Retries do not count.
+    fn last_start_around(&self, known: &Known, now: Ms) -> Ms {
+        let mut last_ms = known.row.updated_ms;
+        let Some(stack) = known.row.spec.stack() else { return last_ms };
+        last_ms = last_ms.max(self.stacks.get(stack).map_or(0, |row| row.current.created_ms));
+        for other in self.services.values() {
+            let spec = &other.row.spec;
+            if spec.stack() != Some(stack) || spec.schedule.is_some() || other.row.id == known.row.id {
+                continue;
+            }
+            for row in self.instances_of(&other.row.id).filter(|row| row.attempt == 0) {
+                let is_under_way = row.phase < Phase::Running || (spec.mode.is_job() && row.phase == Phase::Running);
+                last_ms = last_ms.max(if is_under_way { now } else { row.changed_ms });
+            }
+        }
+        last_ms
+    }
+
+    /// Returns the instance that exited most recently in this replica slot, considering only the
+    /// service's current revision.
+    pub(super) fn last_end(&self, known: &Known, slot: &Slot) -> Option<&InstanceRow> {
+        let ended =
+            |row: &&InstanceRow| row.slot == *slot && row.revision == known.service.revision && row.phase.ended();
+        self.instances_of(&known.row.id)
+            .filter(ended)
+            .max_by_key(|row| (self.ended_seen.get(&row.id).copied(), row.id.clone()))
+    }
+
+    /// Returns whether any node could run this replica in principle, that is, if the node were
+    /// reachable and ran nothing else.
+    pub(super) fn can_ever_fit(&self, known: &Known, slot: &Slot) -> bool {
+        let unused = Used::default();
+        let fits = |node: &Node| {
+            // `facts.v` is 0 if the node has not yet published its description, which includes its
+            // capacity. Assume that the replica fits on such a node.
+            node.facts.v == 0
+                || (allowed(&known.service, node).is_ok()
+                    && lacks_network(&known.service.spec.template.container.networks, node).is_none()
+                    && check_resources(&known.service, &known.row.id, node, &unused).is_ok())
+        };
+        let is_choice = |node: &&Node| match slot {
+            Slot::Number(_) | Slot::Run(_) => node.liveness != NodeLiveness::Left,
+            Slot::Node(id) => node.id == *id,
+        };
+        self.nodes().filter(is_choice).any(fits)
+    }
+}
+
 impl Core {
     /// Cuts the arguments out of an error that readers will see. The runtime quotes a program that
     /// it cannot find, which is the whole command line if that was given as one word.
@@ -92,26 +187,6 @@ impl Core {
         if let Some(own) = self.own.get_mut(id) {
             own.last_log = Some(one_line(line.trim(), LOG_CHARS_MAX));
         }
-    }
-
-    /// Returns a message for each published port of this service that an older service also
-    /// publishes. The older service gets the traffic. Such a clash arises if the services were
-    /// created concurrently or during a network partition.
-    #[must_use]
-    pub fn lost_ports(&self, row: &ServiceRow) -> Vec<Message> {
-        let is_older = |other: &&ServiceRow| (other.created_ms, &other.spec.name) < (row.created_ms, &row.spec.name);
-        let mut lost = Vec::new();
-        for port in row.spec.ports.iter().filter(|port| port.mode == PortMode::Ingress) {
-            let same = |other: &&Port| other.mode == PortMode::Ingress && other.on_host().overlaps(&port.on_host());
-            let is_rival =
-                |other: &&ServiceRow| other.id != row.id && !self.is_former_port(&other.spec.name, port.published);
-            let mut older = self.publishers(port.published).filter(is_rival).filter(is_older);
-            if let Some(other) = older.find(|other| other.spec.ports.iter().any(|port| same(&port))) {
-                let holder = Message::object("service", &other.spec.name);
-                lost.push(Message::from(format!("port {} is taken by ", port.on_host())).and(holder));
-            }
-        }
-        lost
     }
 
     /// Returns the reasons why a service does not run as requested. If a replica cannot be
@@ -170,60 +245,6 @@ impl Core {
         unplaced.into_iter().chain(failures).collect()
     }
 
-    /// Returns true if the exit of `last` shows a crash loop. Only the instances that `counts`
-    /// accepts are evidence. A spec with its own limit of attempts or of time has no loop.
-    fn keeps_crashing(&self, known: &Known, last: &InstanceRow, counts: impl Fn(&InstanceRow) -> bool) -> bool {
-        let spec = &known.service.spec;
-        let policy = spec.restart_policy();
-        let Next::After { wait_ms, attempt } = after_end(&policy, last) else { return false };
-        if policy.max_attempts != 0 || spec.update_deadline_ms.is_some() || last.exit_code.is_none() {
-            return false;
-        }
-        if wait_ms >= LOOP_DELAY_MS && attempt >= LOOP_CRASHES_MIN {
-            return counts(last);
-        }
-        // The delay never grows if it is zero, or if the program runs for a while each time.
-        let is_crash = |row: &InstanceRow| {
-            row.phase == Phase::Failed
-                && row.exit_code.is_some()
-                && row.ran_ms < LOOP_RUN_MS
-                && matches!(after_end(&policy, row), Next::After { wait_ms, .. } if wait_ms <= policy.delay_ms)
-                && counts(row)
-        };
-        let alike =
-            self.instances_of(&known.row.id).filter(|row| row.slot == last.slot && row.revision == last.revision);
-        is_crash(last) && alike.filter(|row| is_crash(row)).count() >= LOOP_CRASHES_MIN as usize
-    }
-
-    /// Returns the last time at which the service or its stack changed, another service of the
-    /// stack started an instance, or a job of the stack ran. Retries do not count.
-    fn last_start_around(&self, known: &Known, now: Ms) -> Ms {
-        let mut last_ms = known.row.updated_ms;
-        let Some(stack) = known.row.spec.stack() else { return last_ms };
-        last_ms = last_ms.max(self.stacks.get(stack).map_or(0, |row| row.current.created_ms));
-        for other in self.services.values() {
-            let spec = &other.row.spec;
-            if spec.stack() != Some(stack) || spec.schedule.is_some() || other.row.id == known.row.id {
-                continue;
-            }
-            for row in self.instances_of(&other.row.id).filter(|row| row.attempt == 0) {
-                let is_under_way = row.phase < Phase::Running || (spec.mode.is_job() && row.phase == Phase::Running);
-                last_ms = last_ms.max(if is_under_way { now } else { row.changed_ms });
-            }
-        }
-        last_ms
-    }
-
-    /// Returns the instance that exited most recently in this replica slot, considering only the
-    /// service's current revision.
-    pub(super) fn last_end(&self, known: &Known, slot: &Slot) -> Option<&InstanceRow> {
-        let ended =
-            |row: &&InstanceRow| row.slot == *slot && row.revision == known.service.revision && row.phase.ended();
-        self.instances_of(&known.row.id)
-            .filter(ended)
-            .max_by_key(|row| (self.ended_seen.get(&row.id).copied(), row.id.clone()))
-    }
-
     /// Returns true if the failed instance `ended` has been replaced by a healthy one. If the
     /// replacement is a retry after failures, it must have been healthy for at least
     /// [`FORGET_AFTER_MS`].
@@ -267,25 +288,6 @@ impl Core {
                 ended.phase == Phase::Failed && after_end(&known.service.spec.restart_policy(), ended) == Next::Never
             }
         }
-    }
-
-    /// Returns whether any node could run this replica in principle, that is, if the node were
-    /// reachable and ran nothing else.
-    pub(super) fn can_ever_fit(&self, known: &Known, slot: &Slot) -> bool {
-        let unused = Used::default();
-        let fits = |node: &Node| {
-            // `facts.v` is 0 if the node has not yet published its description, which includes its
-            // capacity. Assume that the replica fits on such a node.
-            node.facts.v == 0
-                || (allowed(&known.service, node).is_ok()
-                    && lacks_network(&known.service.spec.template.container.networks, node).is_none()
-                    && check_resources(&known.service, &known.row.id, node, &unused).is_ok())
-        };
-        let is_choice = |node: &&Node| match slot {
-            Slot::Number(_) | Slot::Run(_) => node.liveness != NodeLiveness::Left,
-            Slot::Node(id) => node.id == *id,
-        };
-        self.nodes().filter(is_choice).any(fits)
     }
 }
 

@@ -1,6 +1,6 @@
 //! Records which services have changed, so that other tasks can update what they derive from them.
 
-use super::Core;
+use super::Cluster;
 use std::collections::{BTreeSet, VecDeque};
 
 /// The number of changes that are remembered. A reader that falls further behind starts over.
@@ -27,7 +27,7 @@ impl Changes {
     }
 }
 
-impl Core {
+impl Cluster {
     /// Returns the names of the services whose row or instances have changed since `cursor`, and
     /// advances it. Returns `None` if any service may have changed. Changes of nodes do not count.
     pub fn changed_services(&self, cursor: &mut Cursor) -> Option<BTreeSet<&str>> {

@@ -132,10 +132,10 @@ impl Core {
     pub(super) fn conditions_of_round(&mut self) -> Vec<Condition> {
         let now = self.now;
         let examines_all = std::mem::take(&mut self.health.has_changed);
-        let mut names = self.unreadable.clone();
+        let mut names = self.cluster.unreadable.clone();
         for (name, watch) in &mut self.watches {
             if examines_all || watch.examine_at.is_some_and(|at| at <= now) || self.dirty.contains(name) {
-                let Some(known) = self.services.get(name) else { continue };
+                let Some(known) = self.cluster.services.get(name) else { continue };
                 // A standby copy becomes late without any change.
                 let has_standby = known.service.spec.standby.is_some();
                 let image_due = Some(services::image_copy_due(known)).filter(|at| *at > now);

@@ -38,7 +38,7 @@ impl Core {
         let writer = self.name_of(&version.writer);
         let what = if version.row.is_some() { "a version" } else { "the removal" };
         let id = version.id.clone();
-        let counts = self.services.get(&name).is_none_or(|known| version.counts(&known.row));
+        let counts = self.cluster.services.get(&name).is_none_or(|known| version.counts(&known.row));
         self.conflicts.lost.insert(id.clone(), version);
         while self.conflicts.lost.len() > LOST_MAX {
             self.conflicts.lost.pop_first();

@@ -1,7 +1,7 @@
 //! Predicts the effects of a disruptive command on replicas, volumes and standby copies.
 
 use super::moves::Move;
-use super::{Core, Known};
+use super::{Cluster, Core, Known};
 use crate::condition::SubjectType;
 use crate::disruption::{Departure, Effect, EffectKind, PRIOR_ADVICE};
 use crate::home;
@@ -33,50 +33,7 @@ fn takes_volumes(node: &Node) -> bool {
         && node.disk_fault().is_none()
 }
 
-impl Core {
-    /// Returns the volumes that move to the nodes of their standby copies before `node` departs.
-    ///
-    /// A node that will return hands over only the replicas that ask for an automatic failover, and
-    /// none that a drain has left on it.
-    #[must_use]
-    pub fn volume_handovers(&self, node: &NodeId, departure: Departure) -> BTreeMap<String, NodeId> {
-        let is_removal = departure == Departure::Removal;
-        let can_send = |home: &&Node| {
-            matches!(home.liveness, NodeLiveness::Alive | NodeLiveness::Suspect)
-                && (is_removal || home.policy.availability != Availability::Drain)
-        };
-        let mut targets = BTreeMap::new();
-        if self.nodes.get(node).filter(can_send).is_none() {
-            return targets;
-        }
-        let is_wanted = |slot: &SlotWithData<'_>| {
-            slot.service.spec.standby.is_some_and(|standby| is_removal || standby.max_loss_ms.is_some())
-        };
-        // After a failed update, the replica would start on the target with the failed revision.
-        let is_stuck = |slot: &SlotWithData<'_>| {
-            let name = &slot.service.spec.name;
-            self.is_paused(name) || self.homes_away(name).any(|home| home.node == *node)
-        };
-        let slots = self.slots_with_data(node);
-        let mut used = self.used.clone();
-        for group in relocate::groups(&slots) {
-            let group: Vec<SlotWithData<'_>> = group.into_iter().cloned().collect();
-            if group.iter().any(is_wanted) && !group.iter().any(is_stuck) {
-                let holder = group.iter().find_map(|slot| self.nodes.get(slot.standby?));
-                targets.extend(relocate::plan(&group, holder.into_iter(), &mut used, |_, _| None).unwrap_or_default());
-            }
-        }
-        // A service that is scaled down keeps its volumes and their standby copies.
-        let is_idle = |home: &&VolumeHome| slots.iter().all(|slot| !slot.volumes.contains(&home.volume));
-        for home in self.homes().filter(|home| is_removal && home.home() == Some(node)).filter(is_idle) {
-            let holder = self.standby_of(home).and_then(|(row, _)| self.nodes.get(&row.node));
-            if let Some(holder) = holder.filter(|holder| takes_volumes(holder) && !self.is_data_lost(home)) {
-                targets.insert(home.volume.clone(), holder.id.clone());
-            }
-        }
-        targets
-    }
-
+impl Cluster {
     /// Returns the reason why the volumes in `targets` cannot leave `node` with all their writes,
     /// if that node has failed during their move.
     #[must_use]
@@ -95,43 +52,6 @@ impl Core {
             (home.node == *node && !can_send)
                 .then(|| format!("failed to move volume {volume}: {name} is down, or its disk hangs"))
         })
-    }
-
-    /// Returns the effects of the departure of `node`, apart from [`Self::volume_losses`].
-    /// `targets` maps the volumes that move first to their new nodes. Nothing counts on the nodes
-    /// in `excluded`, which depart too. They include `node` if it is compromised.
-    #[must_use]
-    pub fn departure_effects(
-        &self,
-        node: &NodeId,
-        departure: Departure,
-        targets: &BTreeMap<String, NodeId>,
-        excluded: &BTreeSet<NodeId>,
-    ) -> Vec<Effect> {
-        let handover = |(volume, to): (&String, &NodeId)| {
-            let text = format!("volume {volume} moves to {}, with all its writes", self.name_of(to));
-            of_volume(EffectKind::Handover, volume, &text)
-        };
-        let mut effects: Vec<Effect> = targets.iter().map(handover).collect();
-        // Without its node process, nothing renews the lease of a `single` instance.
-        let is_affected = |service: &str| {
-            departure != Departure::Stop || self.service(service).is_some_and(|(row, _)| row.spec.is_single())
-        };
-        if self.nodes.get(node).is_some_and(runs_containers)
-            && self.instances().any(|row| row.node == *node && is_affected(&row.service))
-        {
-            let mut moves = self.moves(node, targets, excluded);
-            moves.retain(|step| is_affected(&step.service));
-            effects.extend(moves.iter().map(|step| fate(step, departure)));
-            let services = moves.chunk_by(|one, other| one.service == other.service);
-            effects.extend(services.filter_map(|same| self.unavailability(node, departure, same, excluded)));
-        }
-        effects.extend(self.homes().filter_map(|home| self.loss_of_standby(home, node, departure, excluded)));
-        if departure == Departure::Reboot {
-            effects.extend(self.loss_of_majority(node, excluded));
-        }
-        effects.dedup();
-        effects
     }
 
     /// Returns the outage of the service whose instances on `node` have the outcomes `moves`.
@@ -205,72 +125,6 @@ impl Core {
         Some(of_volume(kind, volume, &format!("volume {volume} {result}")))
     }
 
-    /// Returns the outages of the services that stop without a majority, if that needs `node`.
-    fn loss_of_majority(&self, node: &NodeId, excluded: &BTreeSet<NodeId>) -> Vec<Effect> {
-        let others = self.side.present.saturating_sub(1 + excluded.len());
-        let is_needed = others > 0 && 2 * others <= self.side.voters && 2 * self.side.present > self.side.voters;
-        if !is_needed || !self.is_trusted(node) {
-            return Vec::new();
-        }
-        let stopping = self.services().filter(|(row, _)| row.spec.partition.stop_after_ms.is_some());
-        let outage = |name: &str| {
-            let text = format!("service {name} will be unavailable until the mesh has a majority again");
-            of_service(EffectKind::Outage, name, &text)
-        };
-        stopping.map(|(row, _)| outage(&row.spec.name)).collect()
-    }
-
-    /// Returns the losses of data if `node` is removed. `listed` are the needed volumes that the
-    /// node itself lists, and `targets` the volumes that move first. If the node is compromised,
-    /// `compromised` has it and the nodes that are evicted with it.
-    #[must_use]
-    pub fn volume_losses(
-        &self,
-        node: &NodeId,
-        mut listed: BTreeSet<String>,
-        targets: &BTreeMap<String, NodeId>,
-        compromised: &BTreeSet<NodeId>,
-    ) -> Vec<Effect> {
-        let name = self.name_of(node);
-        let alive = self.nodes.get(node).filter(|it| it.liveness == NodeLiveness::Alive && compromised.is_empty());
-        let slots = self.slots_with_data(node);
-        let others = Vec::from_iter(self.trusted().filter(|it| it.id != *node && it.liveness == NodeLiveness::Alive));
-        let moves = relocate::plan(&slots, others.into_iter(), &mut self.used.clone(), |_, _| None);
-        let advice = |volume: &String| {
-            let Some(alive) = alive else { return String::new() };
-            let export = match volume.starts_with('/') {
-                true => String::new(),
-                false => format!(
-                    "; its host keeps the files, so to save them, run there: shoal volume export -o FILE {volume}"
-                ),
-            };
-            if alive.facts.missing_volumes.contains_key(volume) {
-                format!("; its data is already missing there{PRIOR_ADVICE}see: shoal mesh doctor")
-            } else if moves.as_ref().is_ok_and(|moves| moves.contains_key(volume)) {
-                format!("{export}{PRIOR_ADVICE}you can move it: shoal node drain --move-volumes {name}")
-            } else {
-                export
-            }
-        };
-        let homes = self.homes().filter(|home| home.home() == Some(node));
-        let homes: BTreeMap<String, &VolumeHome> =
-            homes.map(|home| (self.volume_on(&home.volume, node), home)).collect();
-        listed.extend(homes.keys().cloned().chain(self.global_volumes_on(node)));
-        let loss = |volume: &String| {
-            let text = match homes.get(volume).and_then(|home| self.standby_of(home)).map(|(row, _)| &row.node) {
-                Some(holder) if compromised.contains(holder) => {
-                    format!("volume {volume} is lost with {name}, and its standby copy with {}", self.name_of(holder))
-                }
-                Some(holder) => {
-                    format!("volume {volume} loses the data since its standby copy on {}", self.name_of(holder))
-                }
-                None => format!("volume {volume} has its only data on {name}, and is lost to the mesh"),
-            };
-            of_volume(EffectKind::Loss, volume, &(text + &advice(volume)))
-        };
-        listed.iter().filter(|volume| !targets.contains_key(*volume)).map(loss).collect()
-    }
-
     /// Returns the volumes that global services have on a node, without asking it.
     fn global_volumes_on(&self, id: &NodeId) -> Vec<String> {
         let Some(node) = self.nodes.get(id) else { return Vec::new() };
@@ -298,15 +152,6 @@ impl Core {
         effects.iter().filter(|effect| effect.kind == EffectKind::Loss).map(row).collect()
     }
 
-    /// Returns the losses of volumes in a removal of `node` that has no plan, except the open ones.
-    #[must_use]
-    pub fn unrecorded_losses(&self, node: &NodeId, now: Ms) -> Vec<LossRow> {
-        let effects = self.volume_losses(node, BTreeSet::new(), &BTreeMap::new(), &BTreeSet::new());
-        let mut losses = self.removal_losses(node, &effects, now);
-        losses.retain(|loss| self.losses().all(|open| open.name != loss.name));
-        losses
-    }
-
     /// Returns a volume that is on `node` or moves there, and whose loss `effects` do not announce.
     #[must_use]
     pub fn unannounced_volume(&self, node: &NodeId, effects: &[Effect]) -> Option<String> {
@@ -318,27 +163,6 @@ impl Core {
         let arrives = |home: &VolumeHome| home.moving_to.as_ref() == Some(node) && !self.is_data_lost(home);
         let mut homes = self.homes().filter(|home| home.home().is_some_and(|at| at == node || arrives(home)));
         homes.find(|home| !is_announced(&home.volume)).map(|home| home.volume.clone())
-    }
-
-    /// Returns the effects of creating the service `next`, or of changing a service to it. `state`
-    /// is the first state of the change's rollout, if it starts one.
-    #[must_use]
-    pub fn change_effects(&self, next: &Service, state: Option<RolloutState>) -> Vec<Effect> {
-        let name = &next.spec.name;
-        let known = self.services.get(name);
-        let unconfirmed = known.filter(|_| state.is_some() && next.spec.standby.is_some());
-        let texts = [
-            (EffectKind::Warning, self.single_voter_warning(next)),
-            (EffectKind::Wait, unconfirmed.and_then(|known| self.unconfirmed_warning(known))),
-            (EffectKind::Interruption, self.downtime_warning(next, state)),
-        ];
-        let mut effects: Vec<Effect> =
-            texts.into_iter().filter_map(|(kind, text)| Some(of_service(kind, name, &text?))).collect();
-        if let Some(known) = known {
-            effects.extend(ended_copies(&known.service.spec, Some(&next.spec)));
-            effects.extend(self.dropped_volumes(known, &next.spec));
-        }
-        effects
     }
 
     /// Returns the harm if a service that keeps its standby or its backups stops using a volume.
@@ -430,6 +254,184 @@ impl Core {
             effects.push(of_volume(EffectKind::Detail, volume, &text));
         }
         effects.extend(ended_copies(&known.service.spec, None));
+        effects
+    }
+}
+
+impl Core {
+    /// Returns the volumes that move to the nodes of their standby copies before `node` departs.
+    ///
+    /// A node that will return hands over only the replicas that ask for an automatic failover, and
+    /// none that a drain has left on it.
+    #[must_use]
+    pub fn volume_handovers(&self, node: &NodeId, departure: Departure) -> BTreeMap<String, NodeId> {
+        let is_removal = departure == Departure::Removal;
+        let can_send = |home: &&Node| {
+            matches!(home.liveness, NodeLiveness::Alive | NodeLiveness::Suspect)
+                && (is_removal || home.policy.availability != Availability::Drain)
+        };
+        let mut targets = BTreeMap::new();
+        if self.nodes.get(node).filter(can_send).is_none() {
+            return targets;
+        }
+        let is_wanted = |slot: &SlotWithData<'_>| {
+            slot.service.spec.standby.is_some_and(|standby| is_removal || standby.max_loss_ms.is_some())
+        };
+        // After a failed update, the replica would start on the target with the failed revision.
+        let is_stuck = |slot: &SlotWithData<'_>| {
+            let name = &slot.service.spec.name;
+            self.is_paused(name) || self.homes_away(name).any(|home| home.node == *node)
+        };
+        let slots = self.slots_with_data(node);
+        let mut used = self.used.clone();
+        for group in relocate::groups(&slots) {
+            let group: Vec<SlotWithData<'_>> = group.into_iter().cloned().collect();
+            if group.iter().any(is_wanted) && !group.iter().any(is_stuck) {
+                let holder = group.iter().find_map(|slot| self.nodes.get(slot.standby?));
+                targets.extend(relocate::plan(&group, holder.into_iter(), &mut used, |_, _| None).unwrap_or_default());
+            }
+        }
+        // A service that is scaled down keeps its volumes and their standby copies.
+        let is_idle = |home: &&VolumeHome| slots.iter().all(|slot| !slot.volumes.contains(&home.volume));
+        for home in self.homes().filter(|home| is_removal && home.home() == Some(node)).filter(is_idle) {
+            let holder = self.standby_of(home).and_then(|(row, _)| self.nodes.get(&row.node));
+            if let Some(holder) = holder.filter(|holder| takes_volumes(holder) && !self.is_data_lost(home)) {
+                targets.insert(home.volume.clone(), holder.id.clone());
+            }
+        }
+        targets
+    }
+
+    /// Returns the effects of the departure of `node`, apart from [`Self::volume_losses`].
+    /// `targets` maps the volumes that move first to their new nodes. Nothing counts on the nodes
+    /// in `excluded`, which depart too. They include `node` if it is compromised.
+    #[must_use]
+    pub fn departure_effects(
+        &self,
+        node: &NodeId,
+        departure: Departure,
+        targets: &BTreeMap<String, NodeId>,
+        excluded: &BTreeSet<NodeId>,
+    ) -> Vec<Effect> {
+        let handover = |(volume, to): (&String, &NodeId)| {
+            let text = format!("volume {volume} moves to {}, with all its writes", self.name_of(to));
+            of_volume(EffectKind::Handover, volume, &text)
+        };
+        let mut effects: Vec<Effect> = targets.iter().map(handover).collect();
+        // Without its node process, nothing renews the lease of a `single` instance.
+        let is_affected = |service: &str| {
+            departure != Departure::Stop || self.service(service).is_some_and(|(row, _)| row.spec.is_single())
+        };
+        if self.nodes.get(node).is_some_and(runs_containers)
+            && self.instances().any(|row| row.node == *node && is_affected(&row.service))
+        {
+            let mut moves = self.moves(node, targets, excluded);
+            moves.retain(|step| is_affected(&step.service));
+            effects.extend(moves.iter().map(|step| fate(step, departure)));
+            let services = moves.chunk_by(|one, other| one.service == other.service);
+            effects.extend(services.filter_map(|same| self.unavailability(node, departure, same, excluded)));
+        }
+        effects.extend(self.homes().filter_map(|home| self.loss_of_standby(home, node, departure, excluded)));
+        if departure == Departure::Reboot {
+            effects.extend(self.loss_of_majority(node, excluded));
+        }
+        effects.dedup();
+        effects
+    }
+
+    /// Returns the outages of the services that stop without a majority, if that needs `node`.
+    fn loss_of_majority(&self, node: &NodeId, excluded: &BTreeSet<NodeId>) -> Vec<Effect> {
+        let others = self.side.present.saturating_sub(1 + excluded.len());
+        let is_needed = others > 0 && 2 * others <= self.side.voters && 2 * self.side.present > self.side.voters;
+        if !is_needed || !self.is_trusted(node) {
+            return Vec::new();
+        }
+        let stopping = self.services().filter(|(row, _)| row.spec.partition.stop_after_ms.is_some());
+        let outage = |name: &str| {
+            let text = format!("service {name} will be unavailable until the mesh has a majority again");
+            of_service(EffectKind::Outage, name, &text)
+        };
+        stopping.map(|(row, _)| outage(&row.spec.name)).collect()
+    }
+
+    /// Returns the losses of data if `node` is removed. `listed` are the needed volumes that the
+    /// node itself lists, and `targets` the volumes that move first. If the node is compromised,
+    /// `compromised` has it and the nodes that are evicted with it.
+    #[must_use]
+    pub fn volume_losses(
+        &self,
+        node: &NodeId,
+        mut listed: BTreeSet<String>,
+        targets: &BTreeMap<String, NodeId>,
+        compromised: &BTreeSet<NodeId>,
+    ) -> Vec<Effect> {
+        let name = self.name_of(node);
+        let alive = self.nodes.get(node).filter(|it| it.liveness == NodeLiveness::Alive && compromised.is_empty());
+        let slots = self.slots_with_data(node);
+        let others = Vec::from_iter(self.trusted().filter(|it| it.id != *node && it.liveness == NodeLiveness::Alive));
+        let moves = relocate::plan(&slots, others.into_iter(), &mut self.used.clone(), |_, _| None);
+        let advice = |volume: &String| {
+            let Some(alive) = alive else { return String::new() };
+            let export = match volume.starts_with('/') {
+                true => String::new(),
+                false => format!(
+                    "; its host keeps the files, so to save them, run there: shoal volume export -o FILE {volume}"
+                ),
+            };
+            if alive.facts.missing_volumes.contains_key(volume) {
+                format!("; its data is already missing there{PRIOR_ADVICE}see: shoal mesh doctor")
+            } else if moves.as_ref().is_ok_and(|moves| moves.contains_key(volume)) {
+                format!("{export}{PRIOR_ADVICE}you can move it: shoal node drain --move-volumes {name}")
+            } else {
+                export
+            }
+        };
+        let homes = self.homes().filter(|home| home.home() == Some(node));
+        let homes: BTreeMap<String, &VolumeHome> =
+            homes.map(|home| (self.volume_on(&home.volume, node), home)).collect();
+        listed.extend(homes.keys().cloned().chain(self.global_volumes_on(node)));
+        let loss = |volume: &String| {
+            let text = match homes.get(volume).and_then(|home| self.standby_of(home)).map(|(row, _)| &row.node) {
+                Some(holder) if compromised.contains(holder) => {
+                    format!("volume {volume} is lost with {name}, and its standby copy with {}", self.name_of(holder))
+                }
+                Some(holder) => {
+                    format!("volume {volume} loses the data since its standby copy on {}", self.name_of(holder))
+                }
+                None => format!("volume {volume} has its only data on {name}, and is lost to the mesh"),
+            };
+            of_volume(EffectKind::Loss, volume, &(text + &advice(volume)))
+        };
+        listed.iter().filter(|volume| !targets.contains_key(*volume)).map(loss).collect()
+    }
+
+    /// Returns the losses of volumes in a removal of `node` that has no plan, except the open ones.
+    #[must_use]
+    pub fn unrecorded_losses(&self, node: &NodeId, now: Ms) -> Vec<LossRow> {
+        let effects = self.volume_losses(node, BTreeSet::new(), &BTreeMap::new(), &BTreeSet::new());
+        let mut losses = self.removal_losses(node, &effects, now);
+        losses.retain(|loss| self.losses().all(|open| open.name != loss.name));
+        losses
+    }
+
+    /// Returns the effects of creating the service `next`, or of changing a service to it. `state`
+    /// is the first state of the change's rollout, if it starts one.
+    #[must_use]
+    pub fn change_effects(&self, next: &Service, state: Option<RolloutState>) -> Vec<Effect> {
+        let name = &next.spec.name;
+        let known = self.services.get(name);
+        let unconfirmed = known.filter(|_| state.is_some() && next.spec.standby.is_some());
+        let texts = [
+            (EffectKind::Warning, self.single_voter_warning(next)),
+            (EffectKind::Wait, unconfirmed.and_then(|known| self.unconfirmed_warning(known))),
+            (EffectKind::Interruption, self.downtime_warning(next, state)),
+        ];
+        let mut effects: Vec<Effect> =
+            texts.into_iter().filter_map(|(kind, text)| Some(of_service(kind, name, &text?))).collect();
+        if let Some(known) = known {
+            effects.extend(ended_copies(&known.service.spec, Some(&next.spec)));
+            effects.extend(self.dropped_volumes(known, &next.spec));
+        }
         effects
     }
 }

@@ -5,7 +5,7 @@
 
 use super::homes::{Affinity, volume_names};
 use super::readiness::{self, NOT_CHECKED};
-use super::{Action, Core, HISTORY_MAX, Known, LocalInstance, succession};
+use super::{Action, Cluster, Core, HISTORY_MAX, Known, LocalInstance, succession};
 use crate::place::{Used, admit, choose_devices};
 use crate::presence::Presence;
 use crate::reconcile::NodeEffect;
@@ -52,6 +52,27 @@ const SHORT_TEXT_BYTES: usize = 160;
 /// instance could stop it for the newer one, while that stops for the older one.
 const OUTDATED_MAX: usize = 2;
 
+impl Cluster {
+    /// Returns true if the stop request is based on an outdated generation of the service.
+    fn is_outdated_by(&self, row: &InstanceRow, release: &Release) -> bool {
+        let known = self.services.get(&row.service).filter(|known| known.row.id == row.service_id);
+        release.generation != 0 && known.is_some_and(|known| known.row.generation > release.generation)
+    }
+
+    /// Returns the other instances of the same replica that could take over from `row`. They must
+    /// be on a node that receives traffic and that stores the replica's volumes, if it has any.
+    pub(super) fn others(&self, row: &InstanceRow, known: &Known) -> Vec<InstanceRow> {
+        self.instances_of(&row.service_id)
+            .filter(|other| other.id != row.id && other.slot == row.slot && !other.phase.ended())
+            .filter(|other| other.phase != Phase::Stopping)
+            .filter(|other| self.standing_of(&known.service, other) == NodeEffect::Good)
+            .filter(|other| self.nodes.get(&other.node).is_some_and(|node| Presence::of(node) == Presence::Ready))
+            .filter(|other| self.is_at_home(known, other))
+            .cloned()
+            .collect()
+    }
+}
+
 impl Core {
     /// Accepts or refuses a request to run an instance on this node, based on this node's own
     /// state.
@@ -64,7 +85,7 @@ impl Core {
     }
 
     fn admitted(&mut self, reserve: &Reserve) -> Result<(), String> {
-        if self.instances.contains_key(&reserve.id) {
+        if self.cluster.instances.contains_key(&reserve.id) {
             return Ok(());
         }
         if self.retired {
@@ -73,14 +94,14 @@ impl Core {
         if !self.ready() {
             return Err("the node is still starting".to_owned());
         }
-        if self.repair.paused_until.is_some() {
+        if self.cluster.repair.paused_until.is_some() {
             return Err("the node is repairing its table".to_owned());
         }
-        if self.unreadable.contains(&reserve.service.spec.name) {
+        if self.cluster.unreadable.contains(&reserve.service.spec.name) {
             return Err("the node cannot parse the service's row".to_owned());
         }
         let service = reserve.service.accept().map_err(|error| error.to_string())?;
-        if let Some(known) = self.services.get(&service.spec.name)
+        if let Some(known) = self.cluster.services.get(&service.spec.name)
             && known.row.id == reserve.service.id
             && known.row.generation > reserve.service.generation
         {
@@ -90,7 +111,7 @@ impl Core {
         if self.instances_within_quota(&service.spec, false) == 0 {
             return Err(crate::quota::INSTANCES_EXCEEDED.to_owned());
         }
-        let node = self.nodes.get(&self.me).ok_or_else(|| "the node's capacity is not known yet".to_owned())?;
+        let node = self.cluster.nodes.get(&self.me).ok_or_else(|| "the node's capacity is not known yet".to_owned())?;
         let ends_first = |row: &InstanceRow| {
             reserve.is_successor && row.service_id == reserve.service.id && row.slot == reserve.slot
         };
@@ -195,7 +216,7 @@ impl Core {
 
     /// Handles a request to stop a local instance, sent by the node that coordinates the service.
     pub(super) fn handle_release(&mut self, call: u64, release: &Release) {
-        let answer = match self.instances.get(&release.id) {
+        let answer = match self.cluster.instances.get(&release.id) {
             Some(row) if row.node == self.me && self.is_outdated_by(row, release) => {
                 Answer::Refused("the node has a newer generation of the service".to_owned())
             }
@@ -209,12 +230,6 @@ impl Core {
             _ => Answer::Refused("no such instance here".to_owned()),
         };
         self.actions.push_back(Action::Answer(call, answer));
-    }
-
-    /// Returns true if the stop request is based on an outdated generation of the service.
-    fn is_outdated_by(&self, row: &InstanceRow, release: &Release) -> bool {
-        let known = self.services.get(&row.service).filter(|known| known.row.id == row.service_id);
-        release.generation != 0 && known.is_some_and(|known| known.row.generation > release.generation)
     }
 
     /// Updates an instance from the container state that the engine reported.
@@ -295,7 +310,8 @@ impl Core {
                 let health = if is_held { HealthStatus::Starting } else { health };
                 let own = self.own.entry(id.to_owned()).or_default();
                 own.health = Some(health);
-                let is_checked = matches!(row.ready, Some(Readiness::Check(_))) || self.checked.contains(&row.service);
+                let is_checked =
+                    matches!(row.ready, Some(Readiness::Check(_))) || self.cluster.checked.contains(&row.service);
                 if row.phase < Phase::Running && is_checked {
                     row.unready = Some(NOT_CHECKED.to_owned());
                 }
@@ -361,11 +377,11 @@ impl Core {
         let ids: Vec<String> = self
             .own
             .iter()
-            .filter(|(id, own)| !own.seen && self.instances.get(*id).is_some_and(|row| !row.phase.ended()))
+            .filter(|(id, own)| !own.seen && self.cluster.instances.get(*id).is_some_and(|row| !row.phase.ended()))
             .map(|(id, _)| id.clone())
             .collect();
         for id in ids {
-            let Some(row) = self.instances.get(&id) else { continue };
+            let Some(row) = self.cluster.instances.get(&id) else { continue };
             match row.phase {
                 Phase::Reserved | Phase::Preparing | Phase::Starting => {}
                 _ => {
@@ -399,7 +415,7 @@ impl Core {
 
     /// Stops all local instances and refuses new ones.
     pub(super) fn retire(&mut self) {
-        self.version += u64::from(!self.retired);
+        self.cluster.version += u64::from(!self.retired);
         self.retired = true;
         let mine: Vec<String> = self.own.keys().cloned().collect();
         for id in mine {
@@ -474,7 +490,8 @@ impl Core {
                 // If that spec is no longer known, fall back to the service's previous spec, or to
                 // its current spec if it has no previous one.
                 let kept = || {
-                    let service = &self.services.get(&row.service).filter(|known| known.row.id == row.service_id)?.row;
+                    let service =
+                        &self.cluster.services.get(&row.service).filter(|known| known.row.id == row.service_id)?.row;
                     service.previous.as_deref().unwrap_or(&service.spec).template.container.stop_grace_ms
                 };
                 let grace_ms = own.grace_ms.or_else(kept).unwrap_or(STOP_GRACE_MS);
@@ -525,9 +542,9 @@ impl Core {
         if self.is_unreadable(&row.service) {
             return None;
         }
-        let table = self.services.get(&row.service).filter(|known| known.row.id == row.service_id).cloned();
+        let table = self.cluster.services.get(&row.service).filter(|known| known.row.id == row.service_id).cloned();
         let Some(known) = table else {
-            let newer = self.services.contains_key(&row.service);
+            let newer = self.cluster.services.contains_key(&row.service);
             let own = self.own.entry(row.id.clone()).or_default();
             let since = *own.orphan_since.get_or_insert(now);
             // The instance's service is not in the replicated table. It may be new and still in
@@ -625,7 +642,7 @@ impl Core {
         known: &Known,
         successors: impl Iterator<Item = &'a InstanceRow>,
     ) -> bool {
-        let rollout = self.rollouts.get(&known.row.spec.name).filter(|row| row.service_id == known.row.id);
+        let rollout = self.cluster.rollouts.get(&known.row.spec.name).filter(|row| row.service_id == known.row.id);
         let settle_ms = rollout::settle_ms(&known.service, rollout::config(&known.service, rollout));
         let works = successors.filter(|other| other.works());
         let Some(at) = works.filter_map(|other| self.stable_at(other, settle_ms)).min() else { return false };
@@ -633,19 +650,6 @@ impl Core {
             self.wake_own(at);
         }
         at <= self.now
-    }
-
-    /// Returns the other instances of the same replica that could take over from `row`. They must
-    /// be on a node that receives traffic and that stores the replica's volumes, if it has any.
-    pub(super) fn others(&self, row: &InstanceRow, known: &Known) -> Vec<InstanceRow> {
-        self.instances_of(&row.service_id)
-            .filter(|other| other.id != row.id && other.slot == row.slot && !other.phase.ended())
-            .filter(|other| other.phase != Phase::Stopping)
-            .filter(|other| self.standing_of(&known.service, other) == NodeEffect::Good)
-            .filter(|other| self.nodes.get(&other.node).is_some_and(|node| Presence::of(node) == Presence::Ready))
-            .filter(|other| self.is_at_home(known, other))
-            .cloned()
-            .collect()
     }
 
     pub(super) fn duplicate(&mut self, row: &InstanceRow, others: &[InstanceRow]) -> Option<String> {
@@ -678,7 +682,7 @@ impl Core {
         // instance by DNS.
         let routed = row.works() && !self.hands_over_alone(&row);
         let own = self.own.entry(id.to_owned()).or_default();
-        own.stop_at = Some(if routed { self.now + ROUTES_MS } else { self.now });
+        own.stop_at = Some(if routed { self.cluster.now + ROUTES_MS } else { self.cluster.now });
         row.phase = Phase::Stopping;
         row.message = reason.to_owned();
         self.put(row);
@@ -690,7 +694,7 @@ impl Core {
         let mut drop: BTreeSet<String> = BTreeSet::new();
         for id in mine.iter().rev() {
             let Some(row) = self.instance(id).filter(|row| row.phase.ended()) else { continue };
-            let known = self.services.get(&row.service).filter(|known| known.row.id == row.service_id);
+            let known = self.cluster.services.get(&row.service).filter(|known| known.row.id == row.service_id);
             let is_obsolete = match (&row.slot, known.map(|known| known.service.spec.replicas())) {
                 (Slot::Number(number), Some(Some(replicas))) => *number >= replicas,
                 (Slot::Run(run), Some(_)) => self.is_run_forgotten(&row.service, *run),

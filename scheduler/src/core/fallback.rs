@@ -3,11 +3,11 @@
 //! Otherwise each crash or host failure would spread the failed revision to one more replica.
 
 use super::leaving::MUST_LEAVE;
-use super::{Core, Known};
+use super::{Cluster, Known};
 use crate::reconcile::SlotView;
 use service::{InstanceRow, Phase, RolloutState, ServiceRow, ServiceSpec, Slot, UpdateOrder};
 
-impl Core {
+impl Cluster {
     /// Returns the service with its last healthy spec, if its update is paused or not yet promoted.
     pub(super) fn fallback(&self, known: &Known) -> Option<Known> {
         let is_on_trial = known.row.open_trial().is_some();

@@ -3,13 +3,13 @@
 //! Such a node still schedules, and its peers store its rows. But a start or a stop there may never
 //! finish, so no decision here waits for one. Nothing stops unless another node can take over.
 
-use super::{Core, Known};
+use super::{Cluster, Core, Known};
 use crate::place::eligible;
 use crate::reconcile::NodeEffect;
 use crate::workload::Observed;
 use service::{InstanceRow, Mode, Node, NodeFitness, Phase, Service, VolumeHome};
 
-impl Core {
+impl Cluster {
     /// Returns the effect that the failed disk of `node` has on its instance `row`, if any.
     pub(super) fn effect_of_failure(&self, service: &Service, node: &Node, row: &InstanceRow) -> Option<NodeEffect> {
         if !node.fitness().has_failed() || row.phase.ended() {
@@ -34,7 +34,9 @@ impl Core {
         let node = home.home().and_then(|node| self.nodes.get(node));
         node.is_some_and(|node| node.fitness() == NodeFitness::VolumesFailed)
     }
+}
 
+impl Core {
     /// Returns the reason to stop a local instance whose lease keeps its standby from a promotion.
     pub(super) fn yields_to_standby(&self, known: &Known, row: &InstanceRow) -> Option<String> {
         row.lease.as_ref()?;
@@ -46,11 +48,11 @@ impl Core {
 
     /// Does without the reports of the engine that a local instance would await in vain.
     pub(super) fn release_from_failed_disk(&mut self, id: &str) {
-        let has_failed = self.nodes.get(&self.me).is_some_and(|node| node.fitness().has_failed());
+        let has_failed = self.cluster.nodes.get(&self.me).is_some_and(|node| node.fitness().has_failed());
         let Some(row) = self.instance(id).filter(|row| has_failed && !row.phase.ended()) else { return };
         let is_stopping = row.phase == Phase::Stopping;
         // The exit code of a task is its result, which the monitor records when the disk continues.
-        let needs_code = self.services.get(&row.service).is_some_and(|known| known.service.spec.mode.is_job());
+        let needs_code = self.cluster.services.get(&row.service).is_some_and(|known| known.service.spec.mode.is_job());
         if !needs_code && self.own.get(id).is_some_and(|own| own.has_exited) {
             let message = "its process has exited, and the failed disk hides its exit code".to_owned();
             self.container_seen(id, Observed::Ended { code: None, message });

@@ -5,7 +5,7 @@
 //! run on any node, on one node or on none. The result is never cached, so when a volume's home
 //! changes, an instance on the wrong node is stopped.
 
-use super::{Action, Core, Known};
+use super::{Action, Cluster, Core, Known};
 use crate::condition::{TEXT_CHARS_MAX, one_line};
 use crate::home::{self, PersistentMount};
 use crate::place::{Used, allowed, eligible, filter::Obstacle};
@@ -30,7 +30,7 @@ pub(super) enum Affinity {
     Nowhere(Box<VolumeWait>),
 }
 
-impl Core {
+impl Cluster {
     /// Returns the records of which node stores each volume, ordered by volume name and replica
     /// slot.
     pub fn homes(&self) -> impl Iterator<Item = &VolumeHome> {
@@ -123,20 +123,6 @@ impl Core {
             .collect()
     }
 
-    /// Returns the volumes that have a live home elsewhere, and whose records do not name this
-    /// node. A home that is out of reach may have handed its volume over to this node.
-    #[must_use]
-    pub fn foreign_volumes(&self) -> BTreeSet<String> {
-        let is_alive = |id: &NodeId| self.nodes.get(id).is_some_and(|node| node.liveness == NodeLiveness::Alive);
-        let is_foreign = |row: &VolumeHome| {
-            row.home().is_some_and(|home| *home != self.me && is_alive(home))
-                && row.moving_to.as_ref() != Some(&self.me)
-                && !row.left.contains(&self.me)
-        };
-        let rows = self.homes().filter(|row| self.is_current() && self.rows_of(&row.volume).all(is_foreign));
-        rows.map(|row| row.volume.clone()).collect()
-    }
-
     pub(super) fn rows_of<'a>(&'a self, volume: &str) -> impl Iterator<Item = &'a VolumeHome> + use<'a> {
         self.homes.range((volume.to_owned(), 0)..=(volume.to_owned(), u32::MAX)).map(|(_, row)| row)
     }
@@ -173,50 +159,6 @@ impl Core {
             .map(|kept| kept.volume)
             .filter(|volume| self.rows_of(volume).next().is_none())
             .collect()
-    }
-
-    /// Returns the replicas of a service that cannot start because of a volume.
-    #[must_use]
-    pub fn volume_waits(&self, service: &str) -> Vec<VolumeWait> {
-        let has_mounts = |known: &&Arc<Known>| !known.service.spec.template.container.mounts.is_empty();
-        let Some(known) = self.services.get(service).filter(has_mounts) else { return Vec::new() };
-        let is_active = |row: &&InstanceRow| {
-            row.phase < Phase::Stopping && self.nodes.get(&row.node).is_some_and(|node| !is_lost(node))
-        };
-        let mut occupied = self.finished(service);
-        occupied.extend(self.instances_of(&known.row.id).filter(is_active).map(|row| row.slot.clone()));
-        let used = &self.used;
-        let empty = self.open_slots(known).into_iter().filter(|slot| !occupied.contains(slot));
-        empty.filter_map(|slot| self.volume_wait(known, &slot, used, &BTreeSet::new())).collect()
-    }
-
-    pub(super) fn home_changed(&mut self, row: VolumeHome) {
-        let key = (row.volume.clone(), row.slot);
-        if self.rejects_home(&row) || self.homes.get(&key) == Some(&row) {
-            return;
-        }
-        self.mounts_dirty();
-        let is_promoted = row.promotions.is_some();
-        if self.homes.insert(key, row).is_some_and(|before| before.promotions.is_some()) || is_promoted {
-            self.review_superseded();
-        }
-    }
-
-    /// Forgets the location of a removed volume. If a local instance still uses the volume, this
-    /// node will register itself as the volume's owner again.
-    pub(super) fn home_gone(&mut self, key: &str) {
-        let Some((volume, slot)) = key.rsplit_once('/') else { return };
-        let Ok(slot) = slot.parse() else { return };
-        if self.homes.remove(&(volume.to_owned(), slot)).is_some() {
-            self.own.values_mut().for_each(|own| own.claimed = false);
-            self.mounts_dirty();
-        }
-    }
-
-    fn mounts_dirty(&mut self) {
-        let with = self.services.iter().filter(|(_, known)| !known.service.spec.template.container.mounts.is_empty());
-        self.dirty.extend(with.map(|(name, _)| name.clone()));
-        self.all_own_dirty();
     }
 
     fn wait(&self, known: &Known, slot: &Slot, volume: &str, cause: VolumeCause) -> VolumeWait {
@@ -428,32 +370,6 @@ impl Core {
         }
     }
 
-    /// Returns the reason why a local instance must stop because of one of its volumes: the volume
-    /// belongs to another node, is being moved, is missing, or was abandoned by the operator.
-    pub(super) fn away(&self, known: &Known, row: &InstanceRow) -> Option<String> {
-        let number = row.slot.volume_number()?;
-        let made_from = self.known_for(row).or_else(|| self.former(row));
-        let known = made_from.as_deref().unwrap_or(known);
-        let mounts = kept(known, &row.slot);
-        mounts.iter().filter_map(|kept| self.home(&kept.volume, number)).find_map(|home| {
-            let volume = &home.volume;
-            match home.home() {
-                _ if home.is_handing_over() => Some(format!("its volume {volume} is being moved")),
-                Some(node) if *node != self.me => {
-                    Some(format!("the data of its volume {volume} is on node {}", self.name_of(node)))
-                }
-                Some(_) if row.phase < Phase::Running && self.missing_data(home).is_some() => {
-                    Some(format!("the data of its volume {volume} is missing"))
-                }
-                // A new instance may start on the former home. Its claim fails on old data.
-                None if home.left.contains(&self.me) && row.phase >= Phase::Running => {
-                    Some(format!("its volume {volume} was given up"))
-                }
-                _ => None,
-            }
-        })
-    }
-
     /// Returns whether an instance runs on the node that stores its volumes. Volumes without a
     /// recorded location are ignored.
     pub(super) fn is_at_home(&self, known: &Known, row: &InstanceRow) -> bool {
@@ -511,6 +427,123 @@ impl Core {
             .or_else(|| lacks_volume_list(&view).then_some(Obstacle::VolumesUnlisted))
     }
 
+    /// Returns the loss of the writes under the record `lost`, which a concurrent write has
+    /// replaced, if its node has claimed the volume beside the present home and has data.
+    #[must_use]
+    pub fn lost_claim(&self, lost: &VolumeHome, now: Ms) -> Option<LossRow> {
+        // Moves and promotions are corrected by themselves.
+        let node = lost.home().filter(|_| lost.moved_from.is_empty() && !lost.is_promoted())?;
+        let row = self.home(&lost.volume, lost.slot)?;
+        let home = row.home().filter(|home| *home != node)?;
+        let volume = self.volume_on(&lost.volume, node);
+        let has_data = volume.starts_with('/') || has(self.nodes.get(node)?, &volume).is_some();
+        if !has_data || row.left.contains(node) || row.moved_from.contains_key(node) {
+            return None;
+        }
+        let [home, loser] = [home, node].map(|node| self.name_of(node));
+        let cause = format!(
+            "{home} and {loser} have both started a replica on a volume {volume} of their own, and {home} is its \
+             home; {loser} keeps its writes under that name"
+        );
+        let loss = LossRow::new(&volume, &format!("claim {node} {}", lost.since_ms), cause, now.max(lost.since_ms));
+        Some(LossRow { from_ms: Some(lost.since_ms), keeper: Some(node.clone()), volumes: [volume].into(), ..loss })
+    }
+
+    /// Returns the service with the earlier spec that the instance was created from.
+    pub(super) fn former(&self, row: &InstanceRow) -> Option<Arc<Known>> {
+        let known = self.services.get(&row.service).filter(|known| known.row.id == row.service_id)?;
+        let service = known.row.specs().find(|spec| spec.revision() == row.revision)?.clone().accept().ok()?;
+        let spec = service.spec.clone();
+        Some(Arc::new(Known { row: ServiceRow { spec, ..known.row.clone() }, service }))
+    }
+}
+
+impl Core {
+    /// Returns the volumes that have a live home elsewhere, and whose records do not name this
+    /// node. A home that is out of reach may have handed its volume over to this node.
+    #[must_use]
+    pub fn foreign_volumes(&self) -> BTreeSet<String> {
+        let is_alive = |id: &NodeId| self.nodes.get(id).is_some_and(|node| node.liveness == NodeLiveness::Alive);
+        let is_foreign = |row: &VolumeHome| {
+            row.home().is_some_and(|home| *home != self.me && is_alive(home))
+                && row.moving_to.as_ref() != Some(&self.me)
+                && !row.left.contains(&self.me)
+        };
+        let rows = self.homes().filter(|row| self.is_current() && self.rows_of(&row.volume).all(is_foreign));
+        rows.map(|row| row.volume.clone()).collect()
+    }
+
+    /// Returns the replicas of a service that cannot start because of a volume.
+    #[must_use]
+    pub fn volume_waits(&self, service: &str) -> Vec<VolumeWait> {
+        let has_mounts = |known: &&Arc<Known>| !known.service.spec.template.container.mounts.is_empty();
+        let Some(known) = self.services.get(service).filter(has_mounts) else { return Vec::new() };
+        let is_active = |row: &&InstanceRow| {
+            row.phase < Phase::Stopping && self.nodes.get(&row.node).is_some_and(|node| !is_lost(node))
+        };
+        let mut occupied = self.finished(service);
+        occupied.extend(self.instances_of(&known.row.id).filter(is_active).map(|row| row.slot.clone()));
+        let used = &self.used;
+        let empty = self.open_slots(known).into_iter().filter(|slot| !occupied.contains(slot));
+        empty.filter_map(|slot| self.volume_wait(known, &slot, used, &BTreeSet::new())).collect()
+    }
+
+    pub(super) fn home_changed(&mut self, row: VolumeHome) {
+        let key = (row.volume.clone(), row.slot);
+        if self.rejects_home(&row) || self.cluster.homes.get(&key) == Some(&row) {
+            return;
+        }
+        self.mounts_dirty();
+        let is_promoted = row.promotions.is_some();
+        if self.cluster.homes.insert(key, row).is_some_and(|before| before.promotions.is_some()) || is_promoted {
+            self.review_superseded();
+        }
+    }
+
+    /// Forgets the location of a removed volume. If a local instance still uses the volume, this
+    /// node will register itself as the volume's owner again.
+    pub(super) fn home_gone(&mut self, key: &str) {
+        let Some((volume, slot)) = key.rsplit_once('/') else { return };
+        let Ok(slot) = slot.parse() else { return };
+        if self.cluster.homes.remove(&(volume.to_owned(), slot)).is_some() {
+            self.own.values_mut().for_each(|own| own.claimed = false);
+            self.mounts_dirty();
+        }
+    }
+
+    fn mounts_dirty(&mut self) {
+        let with =
+            self.cluster.services.iter().filter(|(_, known)| !known.service.spec.template.container.mounts.is_empty());
+        self.dirty.extend(with.map(|(name, _)| name.clone()));
+        self.all_own_dirty();
+    }
+
+    /// Returns the reason why a local instance must stop because of one of its volumes: the volume
+    /// belongs to another node, is being moved, is missing, or was abandoned by the operator.
+    pub(super) fn away(&self, known: &Known, row: &InstanceRow) -> Option<String> {
+        let number = row.slot.volume_number()?;
+        let made_from = self.known_for(row).or_else(|| self.former(row));
+        let known = made_from.as_deref().unwrap_or(known);
+        let mounts = kept(known, &row.slot);
+        mounts.iter().filter_map(|kept| self.home(&kept.volume, number)).find_map(|home| {
+            let volume = &home.volume;
+            match home.home() {
+                _ if home.is_handing_over() => Some(format!("its volume {volume} is being moved")),
+                Some(node) if *node != self.me => {
+                    Some(format!("the data of its volume {volume} is on node {}", self.name_of(node)))
+                }
+                Some(_) if row.phase < Phase::Running && self.missing_data(home).is_some() => {
+                    Some(format!("the data of its volume {volume} is missing"))
+                }
+                // A new instance may start on the former home. Its claim fails on old data.
+                None if home.left.contains(&self.me) && row.phase >= Phase::Running => {
+                    Some(format!("its volume {volume} was given up"))
+                }
+                _ => None,
+            }
+        })
+    }
+
     /// Returns true if a local instance of a removed service may still use a volume of a replica.
     pub(super) fn has_removed_user(&self, known: &Known, slot: &Slot) -> bool {
         let wanted = volume_names(known, slot);
@@ -541,36 +574,6 @@ impl Core {
         if kept(&known, &row.slot).iter().any(lacks) {
             self.actions.push_back(Action::Claim(Box::new(row.clone()), Box::new(known.service.clone())));
         }
-    }
-
-    /// Returns the loss of the writes under the record `lost`, which a concurrent write has
-    /// replaced, if its node has claimed the volume beside the present home and has data.
-    #[must_use]
-    pub fn lost_claim(&self, lost: &VolumeHome, now: Ms) -> Option<LossRow> {
-        // Moves and promotions are corrected by themselves.
-        let node = lost.home().filter(|_| lost.moved_from.is_empty() && !lost.is_promoted())?;
-        let row = self.home(&lost.volume, lost.slot)?;
-        let home = row.home().filter(|home| *home != node)?;
-        let volume = self.volume_on(&lost.volume, node);
-        let has_data = volume.starts_with('/') || has(self.nodes.get(node)?, &volume).is_some();
-        if !has_data || row.left.contains(node) || row.moved_from.contains_key(node) {
-            return None;
-        }
-        let [home, loser] = [home, node].map(|node| self.name_of(node));
-        let cause = format!(
-            "{home} and {loser} have both started a replica on a volume {volume} of their own, and {home} is its \
-             home; {loser} keeps its writes under that name"
-        );
-        let loss = LossRow::new(&volume, &format!("claim {node} {}", lost.since_ms), cause, now.max(lost.since_ms));
-        Some(LossRow { from_ms: Some(lost.since_ms), keeper: Some(node.clone()), volumes: [volume].into(), ..loss })
-    }
-
-    /// Returns the service with the earlier spec that the instance was created from.
-    pub(super) fn former(&self, row: &InstanceRow) -> Option<Arc<Known>> {
-        let known = self.services.get(&row.service).filter(|known| known.row.id == row.service_id)?;
-        let service = known.row.specs().find(|spec| spec.revision() == row.revision)?.clone().accept().ok()?;
-        let spec = service.spec.clone();
-        Some(Arc::new(Known { row: ServiceRow { spec, ..known.row.clone() }, service }))
     }
 }
 

@@ -1,13 +1,13 @@
 //! Decides which node fetches a second copy of a service's image, so that the service can fail over
 //! without a registry.
 
-use super::Core;
+use super::{Cluster, Core};
 use crate::place::eligible;
 use crate::steward::{Rank, sort_key};
 use service::{Node, NodeLiveness, image_key};
 use std::collections::{BTreeMap, BTreeSet};
 
-impl Core {
+impl Cluster {
     /// Returns the nodes that have `image` and are not down.
     #[must_use]
     pub fn image_holders(&self, image: &str) -> Vec<&Node> {
@@ -15,7 +15,9 @@ impl Core {
         let live = self.trusted().filter(|node| matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Suspect));
         live.filter(|node| node.facts.images.contains(&key)).collect()
     }
+}
 
+impl Core {
     /// Returns the images of services that only one other node has, each with this node's rank
     /// among the nodes that could copy it. Nodes that can run the service come first.
     #[must_use]

@@ -9,7 +9,7 @@
 
 use super::slots::BLANK_MAX;
 use super::stewardship::Wake;
-use super::{Action, Core, Known};
+use super::{Action, Cluster, Core, Known};
 use crate::health::{Next, after_end};
 use crate::reconcile::{SlotView, wanted, wanted_count};
 use crate::steward::{PATIENCE_MS, Rank};
@@ -51,6 +51,15 @@ pub(super) struct Results {
 impl Results {
     fn has(&self, slot: &Slot) -> bool {
         self.completed.contains(slot) || self.failed.contains(slot)
+    }
+}
+
+impl Cluster {
+    /// Returns true if `row` is a task of a job's current run.
+    pub(super) fn is_current_task(&self, row: &InstanceRow) -> bool {
+        self.services.get(&row.service).is_some_and(|known| {
+            known.service.spec.mode.is_job() && known.row.id == row.service_id && known.service.revision == row.revision
+        })
     }
 }
 
@@ -155,7 +164,7 @@ impl Core {
         let watch = self.watches.entry(name.clone()).or_default();
         watch.results = results.clone();
         let turn_at = rank.turn_at(watch.progress_at, PATIENCE_MS);
-        let stored = self.rollouts.get(name).filter(|row| row.service_id == known.row.id);
+        let stored = self.cluster.rollouts.get(name).filter(|row| row.service_id == known.row.id);
         let current = stored.filter(|row| row.revision == known.service.revision);
         // Do not overwrite a rollout record that is newer than our copy of the job. It belongs to
         // an update of the job that this node has not received yet.
@@ -185,15 +194,8 @@ impl Core {
             failed: results.failed,
             runs: None,
         };
-        self.rollouts.insert(name.clone(), row.clone());
+        self.cluster.rollouts.insert(name.clone(), row.clone());
         self.actions.push_back(Action::PutRollout(name.clone(), row));
-    }
-
-    /// Returns true if `row` is a task of a job's current run.
-    pub(super) fn is_current_task(&self, row: &InstanceRow) -> bool {
-        self.services.get(&row.service).is_some_and(|known| {
-            known.service.spec.mode.is_job() && known.row.id == row.service_id && known.service.revision == row.revision
-        })
     }
 
     /// If this node learned of a job late, returns the time by which it should have fetched the

@@ -3,7 +3,7 @@
 //! [`crate::lease`] talks to the consensus group. This module also keeps instances with and without
 //! a lease apart while a service changes its class.
 
-use super::{Action, Core, Known};
+use super::{Action, Cluster, Core, Known};
 use crate::lease::{Earlier, Need, News, Task};
 use crate::reconcile::NodeEffect;
 use crate::workload::Observed;
@@ -26,6 +26,35 @@ pub(super) struct LocalLease {
     grant: Option<(u64, Earlier, Ms)>,
     /// True from the moment at which the engine may have created a container.
     pub(super) may_have_container: bool,
+}
+
+impl Cluster {
+    /// Returns an earlier instance that must end first, because only one of the two has a lease.
+    /// Nothing stops an instance without a lease behind a partition, so it never counts as lost.
+    fn of_other_class(&self, known: &Known, row: &InstanceRow) -> Option<&InstanceRow> {
+        let may_run = |other: &InstanceRow| match other.lease {
+            Some(_) => self.standing_of(&known.service, other) != NodeEffect::Lost,
+            None => self.nodes.get(&other.node).is_some_and(|node| node.liveness != NodeLiveness::Left),
+        };
+        let is_earlier = |other: &InstanceRow| {
+            other.phase >= Phase::Starting || other.service_id != row.service_id || other.generation < row.generation
+        };
+        let mut others =
+            self.instances_named(&row.service).filter(|other| other.lease.is_some() != row.lease.is_some());
+        others.find(|other| !other.phase.ended() && is_earlier(other) && may_run(other))
+    }
+
+    /// Returns true if a local instance of the former class keeps one of the new class waiting.
+    pub(super) fn blocks_new_class(&self, known: &Known, row: &InstanceRow) -> bool {
+        let waits = |other: &InstanceRow| {
+            other.revision == known.service.revision
+                && !other.phase.ended()
+                && other.succession != Some(Succession::Preparing)
+        };
+        row.lease.is_some() != known.service.spec.is_single()
+            && row.generation < known.row.generation
+            && self.instances_of(&row.service_id).any(waits)
+    }
 }
 
 impl Core {
@@ -130,32 +159,5 @@ impl Core {
         if local.is_requested && !std::mem::replace(&mut local.is_given_up, true) {
             self.actions.push_back(Action::EndLease { id: id.to_owned(), is_dead: false });
         }
-    }
-
-    /// Returns an earlier instance that must end first, because only one of the two has a lease.
-    /// Nothing stops an instance without a lease behind a partition, so it never counts as lost.
-    fn of_other_class(&self, known: &Known, row: &InstanceRow) -> Option<&InstanceRow> {
-        let may_run = |other: &InstanceRow| match other.lease {
-            Some(_) => self.standing_of(&known.service, other) != NodeEffect::Lost,
-            None => self.nodes.get(&other.node).is_some_and(|node| node.liveness != NodeLiveness::Left),
-        };
-        let is_earlier = |other: &InstanceRow| {
-            other.phase >= Phase::Starting || other.service_id != row.service_id || other.generation < row.generation
-        };
-        let mut others =
-            self.instances_named(&row.service).filter(|other| other.lease.is_some() != row.lease.is_some());
-        others.find(|other| !other.phase.ended() && is_earlier(other) && may_run(other))
-    }
-
-    /// Returns true if a local instance of the former class keeps one of the new class waiting.
-    pub(super) fn blocks_new_class(&self, known: &Known, row: &InstanceRow) -> bool {
-        let waits = |other: &InstanceRow| {
-            other.revision == known.service.revision
-                && !other.phase.ended()
-                && other.succession != Some(Succession::Preparing)
-        };
-        row.lease.is_some() != known.service.spec.is_single()
-            && row.generation < known.row.generation
-            && self.instances_of(&row.service_id).any(waits)
     }
 }

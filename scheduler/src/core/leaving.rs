@@ -5,7 +5,7 @@
 
 use super::causes::reason;
 use super::homes::Affinity;
-use super::{Core, Known, NOT_CHECKED};
+use super::{Cluster, Core, Known, NOT_CHECKED};
 use crate::presence::Presence;
 use crate::reconcile::NodeEffect;
 use crate::rollout;
@@ -45,6 +45,21 @@ impl DrainWait {
     #[must_use]
     pub fn is_blocked(&self) -> bool {
         *self != Self::Starting
+    }
+}
+
+impl Cluster {
+    /// Returns true if an instance that has to leave its node does not wait for a replacement.
+    pub(super) fn stops_unreplaced(&self, known: &Known, row: &InstanceRow, assume_drain: bool) -> bool {
+        let mode = known.service.spec.mode;
+        let node = self.nodes.get(&row.node);
+        let is_emptied = assume_drain
+            || node.is_some_and(|node| {
+                node.policy.availability == Availability::Drain || node.announces(AbsenceKind::Reboot)
+            });
+        mode.is_job()
+            || mode == Mode::Global
+            || (is_emptied && matches!(self.affinity(known, &row.slot), Affinity::At(..)))
     }
 }
 
@@ -93,7 +108,7 @@ impl Core {
         if is_leaving && (replaced || row.succession.is_some() || self.stops_unreplaced(known, row, false)) {
             return Some(MUST_LEAVE.to_owned());
         }
-        let reboots = self.nodes.get(&self.me).is_some_and(|node| node.announces(AbsenceKind::Reboot));
+        let reboots = self.cluster.nodes.get(&self.me).is_some_and(|node| node.announces(AbsenceKind::Reboot));
         let has_no_wait = reboots && (known.service.spec.excludes_overlap() || self.reboots_alone(known));
         let own = self.own.entry(row.id.clone()).or_default();
         if !is_leaving || (row.works() && !reboots) {
@@ -108,24 +123,11 @@ impl Core {
         None
     }
 
-    /// Returns true if an instance that has to leave its node does not wait for a replacement.
-    pub(super) fn stops_unreplaced(&self, known: &Known, row: &InstanceRow, assume_drain: bool) -> bool {
-        let mode = known.service.spec.mode;
-        let node = self.nodes.get(&row.node);
-        let is_emptied = assume_drain
-            || node.is_some_and(|node| {
-                node.policy.availability == Availability::Drain || node.announces(AbsenceKind::Reboot)
-            });
-        mode.is_job()
-            || mode == Mode::Global
-            || (is_emptied && matches!(self.affinity(known, &row.slot), Affinity::At(..)))
-    }
-
     /// Returns true if a local instance whose replica was scaled away must keep serving, because
     /// an unfinished update has left too few of the remaining replicas ready.
     pub(super) fn covers_for_update(&mut self, row: &InstanceRow, known: &Known) -> bool {
         let Mode::Replicated { replicas } = known.service.spec.mode else { return false };
-        let rollout = self.rollouts.get(&row.service).filter(|rollout| rollout.service_id == row.service_id);
+        let rollout = self.cluster.rollouts.get(&row.service).filter(|rollout| rollout.service_id == row.service_id);
         if !row.works() || !rollout.is_some_and(|rollout| rollout.state.is_running() || rollout.state.is_paused()) {
             return false;
         }
@@ -133,7 +135,9 @@ impl Core {
         let serving: BTreeSet<&Slot> = self
             .instances_of(&row.service_id)
             .filter(|other| other.slot < row.slot && self.stable_at(other, settle_ms).is_some_and(|at| at <= self.now))
-            .filter(|other| self.nodes.get(&other.node).is_some_and(|node| Presence::of(node) == Presence::Ready))
+            .filter(|other| {
+                self.cluster.nodes.get(&other.node).is_some_and(|node| Presence::of(node) == Presence::Ready)
+            })
             .map(|other| &other.slot)
             .collect();
         let is_needed = serving.len() < replicas as usize;

@@ -2,7 +2,7 @@
 
 use super::homes::Affinity;
 use super::leaving::DrainWait;
-use super::{Core, Known};
+use super::{Cluster, Core, Known};
 use crate::home;
 use crate::place::Placer;
 use crate::relocate::SlotWithData;
@@ -28,58 +28,7 @@ pub struct Move {
     pub interrupts_service: bool,
 }
 
-impl Core {
-    /// Simulates draining a node and returns the outcome for each of its instances. `targets` maps
-    /// the volumes that would move to their new nodes. The nodes in `excluded` take no instance.
-    #[must_use]
-    pub fn moves(&self, from: &NodeId, targets: &BTreeMap<String, NodeId>, excluded: &BTreeSet<NodeId>) -> Vec<Move> {
-        let mut nodes: Vec<Node> = self.nodes().cloned().collect();
-        for node in nodes.iter_mut().filter(|node| node.id == *from || excluded.contains(&node.id)) {
-            node.policy.availability = Availability::Drain;
-        }
-        let mut used = self.used.clone();
-        let avoid = BTreeSet::new();
-        let mut destination = |known: &Known, row: &InstanceRow| match self.affinity(known, &row.slot) {
-            _ if matches!(row.slot, Slot::Node(_)) => {
-                Err("its service runs once on each node, and every other node has its own".to_owned())
-            }
-            Affinity::At(_, volume) => targets.get(&volume).cloned().ok_or_else(|| match known.service.spec.standby {
-                Some(_) => format!("its volume {volume} stays on this node, and no standby takes over"),
-                None => format!("its volume {volume} exists only on this node"),
-            }),
-            Affinity::Nowhere(wait) => Err(wait.problem()),
-            Affinity::Free(but) => {
-                let mut placer = Placer::new(&known.service, &known.row.id, nodes.iter(), &used, &avoid);
-                let to = placer.place_but(&but).map_err(|no_fit| no_fit.to_string())?;
-                used.entry(to.clone()).or_default().add(row);
-                Ok(to)
-            }
-        };
-        let runs = |row: &&InstanceRow| row.node == *from && row.phase < Phase::Stopping;
-        let mut rows: Vec<&InstanceRow> = self.instances().filter(runs).collect();
-        rows.sort_by(|a, b| (&a.service, &a.slot).cmp(&(&b.service, &b.slot)));
-        let each = rows.into_iter().map(|row| {
-            let known = self.services.get(&row.service).filter(|known| known.row.id == row.service_id);
-            let wait =
-                self.drain_wait(row).filter(|_| known.is_some_and(|known| !self.stops_unreplaced(known, row, true)));
-            let outcome = match (known, &wait) {
-                (None, _) => Err("its service was removed".to_owned()),
-                (Some(known), None | Some(DrainWait::Starting | DrainWait::NoFit(_))) => destination(known, row),
-                (Some(_), Some(blocked)) => Err(blocked.to_string()),
-            };
-            Move {
-                instance: row.slot.task_name(&row.service),
-                to: outcome.as_ref().ok().map(|to| self.name_of(to)),
-                awaits_replacement: wait.is_some()
-                    && (outcome.is_err() || known.is_some_and(|known| self.overlaps(known, row))),
-                why: outcome.err(),
-                service: row.service.clone(),
-                interrupts_service: row.works() && known.is_some_and(|known| self.is_interrupted(known, from)),
-            }
-        });
-        each.collect()
-    }
-
+impl Cluster {
     /// Returns a service that serves from a volume on `node` and whose update has failed. A move
     /// would replace its instance with one of the failed revision.
     #[must_use]
@@ -162,5 +111,58 @@ impl Core {
             row.works() && node.is_some_and(|node| stays(node) || self.overlaps(known, row))
         };
         !known.service.spec.mode.is_job() && !self.instances_of(&known.row.id).any(keeps_serving)
+    }
+}
+
+impl Core {
+    /// Simulates draining a node and returns the outcome for each of its instances. `targets` maps
+    /// the volumes that would move to their new nodes. The nodes in `excluded` take no instance.
+    #[must_use]
+    pub fn moves(&self, from: &NodeId, targets: &BTreeMap<String, NodeId>, excluded: &BTreeSet<NodeId>) -> Vec<Move> {
+        let mut nodes: Vec<Node> = self.nodes().cloned().collect();
+        for node in nodes.iter_mut().filter(|node| node.id == *from || excluded.contains(&node.id)) {
+            node.policy.availability = Availability::Drain;
+        }
+        let mut used = self.used.clone();
+        let avoid = BTreeSet::new();
+        let mut destination = |known: &Known, row: &InstanceRow| match self.affinity(known, &row.slot) {
+            _ if matches!(row.slot, Slot::Node(_)) => {
+                Err("its service runs once on each node, and every other node has its own".to_owned())
+            }
+            Affinity::At(_, volume) => targets.get(&volume).cloned().ok_or_else(|| match known.service.spec.standby {
+                Some(_) => format!("its volume {volume} stays on this node, and no standby takes over"),
+                None => format!("its volume {volume} exists only on this node"),
+            }),
+            Affinity::Nowhere(wait) => Err(wait.problem()),
+            Affinity::Free(but) => {
+                let mut placer = Placer::new(&known.service, &known.row.id, nodes.iter(), &used, &avoid);
+                let to = placer.place_but(&but).map_err(|no_fit| no_fit.to_string())?;
+                used.entry(to.clone()).or_default().add(row);
+                Ok(to)
+            }
+        };
+        let runs = |row: &&InstanceRow| row.node == *from && row.phase < Phase::Stopping;
+        let mut rows: Vec<&InstanceRow> = self.instances().filter(runs).collect();
+        rows.sort_by(|a, b| (&a.service, &a.slot).cmp(&(&b.service, &b.slot)));
+        let each = rows.into_iter().map(|row| {
+            let known = self.services.get(&row.service).filter(|known| known.row.id == row.service_id);
+            let wait =
+                self.drain_wait(row).filter(|_| known.is_some_and(|known| !self.stops_unreplaced(known, row, true)));
+            let outcome = match (known, &wait) {
+                (None, _) => Err("its service was removed".to_owned()),
+                (Some(known), None | Some(DrainWait::Starting | DrainWait::NoFit(_))) => destination(known, row),
+                (Some(_), Some(blocked)) => Err(blocked.to_string()),
+            };
+            Move {
+                instance: row.slot.task_name(&row.service),
+                to: outcome.as_ref().ok().map(|to| self.name_of(to)),
+                awaits_replacement: wait.is_some()
+                    && (outcome.is_err() || known.is_some_and(|known| self.overlaps(known, row))),
+                why: outcome.err(),
+                service: row.service.clone(),
+                interrupts_service: row.works() && known.is_some_and(|known| self.is_interrupted(known, from)),
+            }
+        });
+        each.collect()
     }
 }

@@ -48,7 +48,7 @@ impl Core {
     /// joins later. The node is not added to the node list, because it has most likely left the
     /// mesh.
     pub(super) fn policy_changed(&mut self, node: NodeId, policy: Option<NodePolicy>) {
-        match (self.nodes.get_mut(&node), policy) {
+        match (self.cluster.nodes.get_mut(&node), policy) {
             (Some(known), policy) => {
                 known.policy = policy.unwrap_or_default();
                 self.all_dirty();
@@ -61,7 +61,7 @@ impl Core {
     pub(super) fn member(&mut self, node: NodeId, liveness: NodeLiveness) {
         let now = self.now;
         self.unnamed.until.remove(&node);
-        let before = self.nodes.get(&node).map(|known| known.liveness);
+        let before = self.cluster.nodes.get(&node).map(|known| known.liveness);
         let has_announced = before != Some(liveness) && self.announced_while_down.remove(&node);
         let known = self.node_mut(&node);
         if before != Some(liveness) {
@@ -80,7 +80,7 @@ impl Core {
             }
             self.review_absence(&node);
             // A remembered node did not fail just now, and must not slow down a cold start.
-            let is_expected = self.nodes.get(&node).is_some_and(|known| known.away || known.is_remembered);
+            let is_expected = self.cluster.nodes.get(&node).is_some_and(|known| known.away || known.is_remembered);
             if liveness == NodeLiveness::Down && before.is_some() && !is_expected {
                 self.count_down(&node);
             }
@@ -103,7 +103,7 @@ impl Core {
             *known = facts;
             return;
         }
-        if node != self.me && !self.nodes.contains_key(&node) {
+        if node != self.me && !self.cluster.nodes.contains_key(&node) {
             // The node is not in the member list, but it may have just joined: its data can arrive
             // before the membership event. Keep the node for a while, and drop it at this deadline
             // if it is still not a member.
@@ -126,7 +126,7 @@ impl Core {
 
     /// Stores the result of probing a node over the overlay network. Ignores unknown nodes.
     pub(super) fn path_changed(&mut self, node: &NodeId, path: Path) {
-        if let Some(known) = self.nodes.get_mut(node).filter(|known| known.path != path) {
+        if let Some(known) = self.cluster.nodes.get_mut(node).filter(|known| known.path != path) {
             known.path = path;
             self.review_absence(node);
             self.all_dirty();
@@ -149,7 +149,7 @@ impl Core {
         self.unnamed.until.remove(&node);
         self.stale_until.remove(&node);
         self.announced_while_down.remove(&node);
-        if let Some(known) = self.nodes.remove(&node) {
+        if let Some(known) = self.cluster.nodes.remove(&node) {
             self.unnamed.keep(known);
         }
         self.review_absence(&node);
@@ -162,7 +162,7 @@ impl Core {
         let now = self.now;
         while let Some(node) = self.stale_until.iter().find(|(_, at)| **at <= now).map(|(node, _)| node.clone()) {
             self.stale_until.remove(&node);
-            if let Some(known) = self.nodes.get_mut(&node) {
+            if let Some(known) = self.cluster.nodes.get_mut(&node) {
                 (known.has_stale_instances, known.doubtful) = (false, false);
             }
             self.all_dirty();
@@ -174,10 +174,10 @@ impl Core {
 
     fn node_mut(&mut self, id: &NodeId) -> &mut Node {
         let now = self.now;
-        let me = &self.me;
+        let me = &self.cluster.me;
         let is_worker = self.is_worker(id);
         let unnamed = &mut self.unnamed;
-        self.nodes.entry(id.clone()).or_insert_with(|| Node {
+        self.cluster.nodes.entry(id.clone()).or_insert_with(|| Node {
             id: id.clone(),
             policy: unnamed.policies.remove(id).unwrap_or_default(),
             facts: unnamed.facts.remove(id).unwrap_or_default(),
@@ -194,7 +194,7 @@ impl Core {
     /// Records that a node went down. Notifies operators if so many nodes have now failed that the
     /// replacement of instances becomes rate-limited.
     pub(super) fn count_down(&mut self, node: &NodeId) {
-        if let Some(failure) = self.brake.count_down(node.clone(), self.now, self.nodes.len()) {
+        if let Some(failure) = self.brake.count_down(node.clone(), self.now, self.cluster.nodes.len()) {
             self.note("brake", "mesh", failure.to_string());
         }
     }

@@ -9,7 +9,7 @@
 use super::homes::Affinity;
 use super::sharing::reserves;
 use super::stewardship::Wake;
-use super::{AVOID_MS, Core, Known};
+use super::{AVOID_MS, Cluster, Core, Known};
 use crate::place::Used;
 use crate::preempt::{Occupant, choose_victims};
 use service::random::mix;
@@ -33,6 +33,30 @@ impl Priorities {
         if let Some(new) = new.filter(|spec| reserves(spec)) {
             *self.0.entry(new.priority).or_default() += 1;
         }
+    }
+}
+
+impl Cluster {
+    /// Returns true if an instance cannot start yet, because its victims have not ended.
+    pub(super) fn awaits_victims(&self, row: &InstanceRow) -> bool {
+        row.phase == Phase::Reserved
+            && row.awaits.iter().filter_map(|id| self.instance(id)).any(|row| !row.phase.ended())
+    }
+
+    /// Returns an instance as an occupant, if a replica of `spec` may take its resources.
+    fn occupant<'a>(&self, row: &'a InstanceRow, spec: &ServiceSpec) -> Option<Occupant<'a>> {
+        if row.phase >= Phase::Stopping {
+            return (row.phase == Phase::Stopping).then_some(Occupant { row, priority: None });
+        }
+        let known = self.services.get(&row.service).filter(|known| known.row.id == row.service_id)?;
+        let own = known.service.spec.priority;
+        // Only an operator can give a project's service more than the default priority.
+        let is_unprivileged = spec.project().is_some() && spec.priority <= Priority::default();
+        if is_unprivileged && known.service.spec.project().is_none() {
+            return None;
+        }
+        (own < spec.priority && !self.unreadable.contains(&row.service))
+            .then_some(Occupant { row, priority: Some(own) })
     }
 }
 
@@ -118,35 +142,15 @@ impl Core {
         // Other texts quote this one, so only `preempted_by` has the name.
         let reason = format!("preempted by a service with priority {}", spec.priority);
         for id in ids {
-            let Some(row) = self.instances.get_mut(id).filter(|row| row.phase < Phase::Stopping) else { continue };
+            let Some(row) = self.cluster.instances.get_mut(id).filter(|row| row.phase < Phase::Stopping) else {
+                continue;
+            };
             row.preempted_by = Some(spec.name.clone());
             let service = row.service.clone();
             let message = format!("{} is {reason}", row.slot.task_name(&service));
             self.note("preempted", &service, message);
             self.stop(id, &reason);
         }
-    }
-
-    /// Returns true if an instance cannot start yet, because its victims have not ended.
-    pub(super) fn awaits_victims(&self, row: &InstanceRow) -> bool {
-        row.phase == Phase::Reserved
-            && row.awaits.iter().filter_map(|id| self.instance(id)).any(|row| !row.phase.ended())
-    }
-
-    /// Returns an instance as an occupant, if a replica of `spec` may take its resources.
-    fn occupant<'a>(&self, row: &'a InstanceRow, spec: &ServiceSpec) -> Option<Occupant<'a>> {
-        if row.phase >= Phase::Stopping {
-            return (row.phase == Phase::Stopping).then_some(Occupant { row, priority: None });
-        }
-        let known = self.services.get(&row.service).filter(|known| known.row.id == row.service_id)?;
-        let own = known.service.spec.priority;
-        // Only an operator can give a project's service more than the default priority.
-        let is_unprivileged = spec.project().is_some() && spec.priority <= Priority::default();
-        if is_unprivileged && known.service.spec.project().is_none() {
-            return None;
-        }
-        (own < spec.priority && !self.unreadable.contains(&row.service))
-            .then_some(Occupant { row, priority: Some(own) })
     }
 }
 

@@ -1,6 +1,6 @@
 //! Keeps the quotas of stacks and projects, and counts the replicas that their services ask for.
 
-use super::{Core, Known};
+use super::{Cluster, Core, Known};
 use crate::presence::Presence;
 use crate::quota::{self, Demand};
 use crate::reconcile::wanted;
@@ -31,23 +31,11 @@ impl Quotas {
     }
 }
 
-impl Core {
+impl Cluster {
     /// Returns true if an operator has taken `port` from the project that owns the name `service`.
     #[must_use]
     pub fn is_former_port(&self, service: &str, port: u16) -> bool {
         self.quotas.former_ports.iter().any(|(project, lost)| owns(project, service) && covers_port(lost, port))
-    }
-
-    pub(super) fn former_ports_changed(&mut self, ports: BTreeMap<String, Vec<PortRange>>) {
-        if ports == self.quotas.former_ports {
-            return;
-        }
-        self.quotas.former_ports = ports;
-        self.version += 1;
-        for (name, _) in self.services.iter().filter(|(_, known)| !known.row.spec.ports.is_empty()) {
-            self.changes.record(name);
-            self.dirty.insert(name.clone());
-        }
     }
 
     /// Returns the quotas, ordered by the name of their stack.
@@ -56,16 +44,36 @@ impl Core {
         &self.quotas.by_stack
     }
 
+    /// Returns the project that owns `name` with its quota, if it has one.
+    pub(super) fn project_quota(&self, name: &str) -> Option<(&String, &Quota)> {
+        self.quotas.by_project.iter().find(|(project, _)| owns(project, name))
+    }
+
+    fn members_of(&self, stack: &str) -> impl Iterator<Item = &Known> + use<'_> {
+        let members =
+            self.quotas.members.range((stack.to_owned(), String::new())..(format!("{stack}\0"), String::new()));
+        members.filter_map(|(_, name)| self.services.get(name)).map(AsRef::as_ref)
+    }
+}
+
+impl Core {
+    pub(super) fn former_ports_changed(&mut self, ports: BTreeMap<String, Vec<PortRange>>) {
+        if ports == self.cluster.quotas.former_ports {
+            return;
+        }
+        self.cluster.quotas.former_ports = ports;
+        self.cluster.version += 1;
+        for (name, _) in self.cluster.services.iter().filter(|(_, known)| !known.row.spec.ports.is_empty()) {
+            self.cluster.changes.record(name);
+            self.dirty.insert(name.clone());
+        }
+    }
+
     /// Returns what the services of a stack ask for. A global service counts once for each node
     /// that should run it, and a job with its unfinished tasks that may run at once.
     #[must_use]
     pub fn demands(&self, stack: &str) -> Vec<Demand<'_>> {
         self.members_of(stack).map(|known| self.demand(&known.service)).collect()
-    }
-
-    /// Returns the project that owns `name` with its quota, if it has one.
-    pub(super) fn project_quota(&self, name: &str) -> Option<(&String, &Quota)> {
-        self.quotas.by_project.iter().find(|(project, _)| owns(project, name))
     }
 
     /// Returns what the services and jobs of a project ask for.
@@ -172,20 +180,15 @@ impl Core {
     pub(super) fn quota_changed(&mut self, stack: String, quota: Option<Quota>) {
         let names: Vec<String> = self.members_of(&stack).map(|known| known.row.spec.name.clone()).collect();
         names.iter().for_each(|name| self.touch(name));
-        self.quotas.by_stack.remove(&stack);
-        self.quotas.by_stack.extend(quota.map(|quota| (stack, quota)));
+        self.cluster.quotas.by_stack.remove(&stack);
+        self.cluster.quotas.by_stack.extend(quota.map(|quota| (stack, quota)));
     }
 
     pub(super) fn project_quotas_changed(&mut self, quotas: BTreeMap<String, Quota>) {
-        let before = std::mem::replace(&mut self.quotas.by_project, quotas);
-        let is_limited = |name: &&String| before.keys().chain(self.quotas.by_project.keys()).any(|own| owns(own, name));
+        let before = std::mem::replace(&mut self.cluster.quotas.by_project, quotas);
+        let is_limited =
+            |name: &&String| before.keys().chain(self.cluster.quotas.by_project.keys()).any(|own| owns(own, name));
         let names: Vec<String> = self.services().map(|(row, _)| &row.spec.name).filter(is_limited).cloned().collect();
         names.iter().for_each(|name| self.touch(name));
-    }
-
-    fn members_of(&self, stack: &str) -> impl Iterator<Item = &Known> + use<'_> {
-        let members =
-            self.quotas.members.range((stack.to_owned(), String::new())..(format!("{stack}\0"), String::new()));
-        members.filter_map(|(_, name)| self.services.get(name)).map(AsRef::as_ref)
     }
 }

@@ -3,7 +3,7 @@
 //! An instance that fails a check counts as starting. Proxies, published ports, DNS answers and
 //! rolling updates all wait for such an instance, and nothing restarts it.
 
-use super::Core;
+use super::{Cluster, Core};
 use container::HealthStatus;
 use service::{InstanceRow, Phase};
 
@@ -12,7 +12,7 @@ pub const NOT_CHECKED: &str = "the check has no result yet";
 /// The start of the message of an instance that listens on only some of its ports.
 const AWAITS_PORT: &str = "does not listen on port ";
 
-impl Core {
+impl Cluster {
     /// Returns true if a new instance refuses connections, although an instance of another revision
     /// has accepted them. Services that never listen on their ports may still become ready.
     pub(super) fn must_listen_first(&self, row: &InstanceRow) -> bool {
@@ -21,7 +21,9 @@ impl Core {
             && self.services.get(&row.service).is_some_and(|known| row.refuses_connections(&known.service.spec))
             && self.instances_of(&row.service_id).any(|other| other.revision != row.revision && has_listened(other))
     }
+}
 
+impl Core {
     /// Records the result of an instance's checks.
     pub(super) fn readiness_changed(&mut self, id: &str, failure: Option<String>) {
         // After a restart of the node, the engine's report may still be missing. The caller repeats

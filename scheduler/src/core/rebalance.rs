@@ -14,7 +14,7 @@ mod plan;
 pub use plan::{MoveState, RebalanceMove, RebalancePlan, Stay};
 
 use super::causes::reason;
-use super::{Action, Core, Known};
+use super::{Action, Cluster, Core, Known};
 use crate::condition::one_line;
 use crate::place::{allowed, eligible};
 use crate::presence::Presence;
@@ -63,6 +63,53 @@ pub(super) struct Rebalance {
     pub(super) wake: Option<Ms>,
 }
 
+impl Cluster {
+    /// Returns the node that must get the replacement of each moving replica of a service.
+    pub(super) fn handover_targets(&self, known: &Known) -> BTreeMap<&Slot, &NodeId> {
+        let may_stay = |row: &&InstanceRow| {
+            self.nodes.get(&row.node).is_some_and(|node| standing(&known.service, node, self.now) == NodeEffect::Good)
+        };
+        let moving = self.instances_of(&known.row.id).filter(|row| row.rebalancing && row.works()).filter(may_stay);
+        let current = moving.filter(|row| row.revision == known.service.revision);
+        current.filter_map(|row| Some((&row.slot, target(row)?))).collect()
+    }
+
+    fn move_failure(&self, known: &Known, row: &InstanceRow, began: Ms) -> Option<String> {
+        let is_successor = |last: &&InstanceRow| last.phase != Phase::Shutdown && self.ended_at(last) > began;
+        if let Some(last) = self.last_end(known, &row.slot).filter(is_successor) {
+            return Some(one_line(&format!("its replacement failed: {}", reason(last)), FAILURE_CHARS_MAX));
+        }
+        let limit_ms = known.service.spec.update_deadline().unwrap_or(MOVE_MS_MAX);
+        (self.now >= began.saturating_add(limit_ms)).then(|| "its replacement was not ready in time".to_owned())
+    }
+
+    /// Returns true if a live node is handing a replica over, or still stops the old instance.
+    fn is_any_moving(&self) -> bool {
+        let is_under_way = |row: &&InstanceRow| match row.phase {
+            Phase::Running => true,
+            Phase::Stopping => self.now < row.changed_ms.saturating_add(MOVE_MS_MAX),
+            _ => false,
+        };
+        self.instances().filter(|row| row.rebalancing).filter(is_under_way).any(|row| self.is_on_live_node(row))
+    }
+
+    /// Returns the time from which a node has been back for long enough, or `None` while it is out.
+    fn end_of_wait(&self, row: &InstanceRow, node: &NodeId) -> Option<Ms> {
+        let Some(node) = self.nodes.get(node).filter(|node| !self.is_gone(&node.id)) else { return Some(0) };
+        let after_ms = self.service_of(row)?.service.spec.rebalance.after_ms;
+        let is_back = !is_out(node) && node.facts.absence.is_none();
+        is_back.then(|| node.since_ms.saturating_add(after_ms))
+    }
+
+    fn service_of(&self, row: &InstanceRow) -> Option<&Arc<Known>> {
+        self.services.get(&row.service).filter(|known| known.row.id == row.service_id)
+    }
+
+    fn is_on_live_node(&self, row: &InstanceRow) -> bool {
+        self.nodes.get(&row.node).is_some_and(|node| Presence::of(node) == Presence::Ready)
+    }
+}
+
 impl Core {
     /// Returns the latest request to rebalance the mesh.
     #[must_use]
@@ -71,7 +118,7 @@ impl Core {
     }
 
     pub(super) fn rebalance_requested(&mut self, request: Option<RebalanceRow>) {
-        self.version += 1;
+        self.cluster.version += 1;
         self.rebalance.request = request;
         self.rebalance.has_changed = true;
         self.rebalance.idle_since = None;
@@ -95,16 +142,6 @@ impl Core {
         nodes.dedup();
         let absent: BTreeSet<NodeId> = nodes.into_iter().take(ABSENT_MAX).cloned().collect();
         (!absent.is_empty()).then(|| Box::new(Handover { absent, ..Handover::default() }))
-    }
-
-    /// Returns the node that must get the replacement of each moving replica of a service.
-    pub(super) fn handover_targets(&self, known: &Known) -> BTreeMap<&Slot, &NodeId> {
-        let may_stay = |row: &&InstanceRow| {
-            self.nodes.get(&row.node).is_some_and(|node| standing(&known.service, node, self.now) == NodeEffect::Good)
-        };
-        let moving = self.instances_of(&known.row.id).filter(|row| row.rebalancing && row.works()).filter(may_stay);
-        let current = moving.filter(|row| row.revision == known.service.revision);
-        current.filter_map(|row| Some((&row.slot, target(row)?))).collect()
     }
 
     /// Returns the reason why an instance failed to move, unless a later request allows a retry.
@@ -155,21 +192,12 @@ impl Core {
         self.note("rebalance", &row.service, format!("{} stays: {why}", row.slot.task_name(&row.service)));
         self.rebalance.moving = None;
         // A target must be back for `after_ms` before an automatic move, so a short pause suffices.
-        let is_target_out = target(&row).and_then(|to| self.nodes.get(to)).is_some_and(is_out);
+        let is_target_out = target(&row).and_then(|to| self.cluster.nodes.get(to)).is_some_and(is_out);
         let waits_for_target = failure.is_none() && is_target_out && !self.is_requested();
         self.rebalance.not_before = now + if waits_for_target { QUIET_MS } else { RETRY_MS };
         row.rebalancing = false;
         row.handover.get_or_insert_default().failure = failure;
         self.put_move(row);
-    }
-
-    fn move_failure(&self, known: &Known, row: &InstanceRow, began: Ms) -> Option<String> {
-        let is_successor = |last: &&InstanceRow| last.phase != Phase::Shutdown && self.ended_at(last) > began;
-        if let Some(last) = self.last_end(known, &row.slot).filter(is_successor) {
-            return Some(one_line(&format!("its replacement failed: {}", reason(last)), FAILURE_CHARS_MAX));
-        }
-        let limit_ms = known.service.spec.update_deadline().unwrap_or(MOVE_MS_MAX);
-        (self.now >= began.saturating_add(limit_ms)).then(|| "its replacement was not ready in time".to_owned())
     }
 
     fn can_go_on(&self, known: &Known, row: &InstanceRow) -> bool {
@@ -220,16 +248,6 @@ impl Core {
         if let Some((row, to)) = own {
             self.begin_move(row, to);
         }
-    }
-
-    /// Returns true if a live node is handing a replica over, or still stops the old instance.
-    fn is_any_moving(&self) -> bool {
-        let is_under_way = |row: &&InstanceRow| match row.phase {
-            Phase::Running => true,
-            Phase::Stopping => self.now < row.changed_ms.saturating_add(MOVE_MS_MAX),
-            _ => false,
-        };
-        self.instances().filter(|row| row.rebalancing).filter(is_under_way).any(|row| self.is_on_live_node(row))
     }
 
     /// Returns true if all replicas of the service have worked for the pause between two moves.
@@ -306,24 +324,8 @@ impl Core {
         })
     }
 
-    /// Returns the time from which a node has been back for long enough, or `None` while it is out.
-    fn end_of_wait(&self, row: &InstanceRow, node: &NodeId) -> Option<Ms> {
-        let Some(node) = self.nodes.get(node).filter(|node| !self.is_gone(&node.id)) else { return Some(0) };
-        let after_ms = self.service_of(row)?.service.spec.rebalance.after_ms;
-        let is_back = !is_out(node) && node.facts.absence.is_none();
-        is_back.then(|| node.since_ms.saturating_add(after_ms))
-    }
-
     fn may_return(&self, row: &InstanceRow, node: &NodeId) -> bool {
         self.awaited(row).any(|awaited| awaited == node) && self.end_of_wait(row, node).is_some_and(|at| at <= self.now)
-    }
-
-    fn service_of(&self, row: &InstanceRow) -> Option<&Arc<Known>> {
-        self.services.get(&row.service).filter(|known| known.row.id == row.service_id)
-    }
-
-    fn is_on_live_node(&self, row: &InstanceRow) -> bool {
-        self.nodes.get(&row.node).is_some_and(|node| Presence::of(node) == Presence::Ready)
     }
 }
 

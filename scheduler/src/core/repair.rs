@@ -3,7 +3,7 @@
 //! A missing row normally means that a service, an instance or a label was removed. During a repair
 //! it means nothing.
 
-use super::Core;
+use super::{Cluster, Core};
 use service::{Availability, InstanceRow, Ms, Node};
 use std::collections::BTreeSet;
 
@@ -23,21 +23,7 @@ pub(super) struct Repair {
     pub(super) missing: BTreeSet<String>,
 }
 
-impl Core {
-    pub(super) fn repair_changed(&mut self, is_pending: bool) {
-        self.repair.is_pending = is_pending;
-        self.repair.paused_until = Some(self.now + if is_pending { REPAIR_MS_MAX } else { AFTER_REPAIR_MS });
-        self.repair.missing.clear();
-        self.all_dirty();
-    }
-
-    /// Remembers the service of a local instance if its row may have been lost.
-    pub(super) fn note_missing_service(&mut self, row: &InstanceRow) {
-        if self.repair.is_pending && row.node == self.me && !self.services.contains_key(&row.service) {
-            self.repair.missing.insert(row.service.clone());
-        }
-    }
-
+impl Cluster {
     /// Returns true if the row of a service is unreadable or lost, so that its instances must stay.
     pub(super) fn is_unreadable(&self, service: &str) -> bool {
         self.unreadable.contains(service)
@@ -49,13 +35,29 @@ impl Core {
         let stays = |node: &Node| node.policy.availability != Availability::Drain && node.facts.absence.is_none();
         self.repair.is_pending && self.nodes.get(&self.me).is_some_and(stays)
     }
+}
+
+impl Core {
+    pub(super) fn repair_changed(&mut self, is_pending: bool) {
+        self.cluster.repair.is_pending = is_pending;
+        self.cluster.repair.paused_until = Some(self.now + if is_pending { REPAIR_MS_MAX } else { AFTER_REPAIR_MS });
+        self.cluster.repair.missing.clear();
+        self.all_dirty();
+    }
+
+    /// Remembers the service of a local instance if its row may have been lost.
+    pub(super) fn note_missing_service(&mut self, row: &InstanceRow) {
+        if self.cluster.repair.is_pending && row.node == self.me && !self.cluster.services.contains_key(&row.service) {
+            self.cluster.repair.missing.insert(row.service.clone());
+        }
+    }
 
     /// Extends or ends the pause, and returns true while it lasts. A container without a row
     /// extends it, because its replacement could write to the same volume.
     pub(super) fn pauses_for_repair(&mut self) -> bool {
-        let Some(until) = self.repair.paused_until else { return false };
+        let Some(until) = self.cluster.repair.paused_until else { return false };
         let until = if self.runs_unknown_containers() { until.max(self.now + AFTER_REPAIR_MS) } else { until };
-        self.repair.paused_until = Some(until).filter(|until| *until > self.now && !self.retired);
-        self.repair.paused_until.is_some()
+        self.cluster.repair.paused_until = Some(until).filter(|until| *until > self.now && !self.retired);
+        self.cluster.repair.paused_until.is_some()
     }
 }

@@ -1,7 +1,7 @@
 //! Judges the current revision of a service, and predicts whether a change will interrupt it.
 
 use super::homes::Affinity;
-use super::{Core, Known};
+use super::{Cluster, Core, Known};
 use crate::health::FORGET_AFTER_MS;
 use crate::place::allowed;
 use crate::reconcile::{NodeEffect, wanted_count};
@@ -14,6 +14,48 @@ use std::collections::BTreeSet;
 
 /// An instance that fails after running this long does not count against its revision.
 const LONG_RUN_MS: Ms = 60_000;
+
+impl Cluster {
+    /// Returns the revision that an operator's rollback restores. Unlike an automatic rollback, it
+    /// may repeat a rollback that is paused.
+    pub fn rollback_target(&self, row: &ServiceRow, number: Option<u64>) -> Result<Revision, RollbackError> {
+        match row.rollback_target(number) {
+            Err(RollbackError::AlreadyRestored { number }) if self.is_paused(&row.spec.name) => {
+                row.rollback_target(Some(number))
+            }
+            target => target,
+        }
+    }
+
+    /// Returns true if the rollout of the service's current revision has failed and is paused.
+    #[must_use]
+    pub fn is_paused(&self, name: &str) -> bool {
+        let rollout = self.services.get(name).and_then(|known| self.current_rollout(known));
+        rollout.is_some_and(|rollout| rollout.state.is_paused())
+    }
+
+    /// Returns the rollout of the service's current revision.
+    pub(super) fn current_rollout(&self, known: &Known) -> Option<&RolloutRow> {
+        let rollout = self.rollouts.get(&known.row.spec.name);
+        rollout.filter(|row| row.service_id == known.row.id && row.revision == known.service.revision)
+    }
+
+    /// Returns the time from which a ready instance may take the place of another one: after
+    /// `settle_ms`, or later if it follows a failure, because a crash loop looks ready at times.
+    pub(super) fn stable_at(&self, row: &InstanceRow, settle_ms: Ms) -> Option<Ms> {
+        let wait_ms = if row.attempt == 0 { settle_ms } else { FORGET_AFTER_MS };
+        self.works_since.get(&row.id).map(|since| since.saturating_add(wait_ms))
+    }
+
+    /// Returns true if the instance is ready and not in a crash loop.
+    pub(super) fn is_stable(&self, row: &InstanceRow) -> bool {
+        self.stable_at(row, 0).is_some_and(|at| at <= self.now)
+    }
+
+    fn is_allowed(&self, service: &Service, row: &InstanceRow) -> bool {
+        self.nodes.get(&row.node).is_none_or(|node| allowed(service, node).is_ok())
+    }
+}
 
 impl Core {
     /// Returns the result so far of the service's current revision.
@@ -61,24 +103,6 @@ impl Core {
             _ if rows.iter().any(|row| row.phase == Phase::Failed) => RevisionOutcome::Failed,
             _ => RevisionOutcome::Unfinished,
         }
-    }
-
-    /// Returns the revision that an operator's rollback restores. Unlike an automatic rollback, it
-    /// may repeat a rollback that is paused.
-    pub fn rollback_target(&self, row: &ServiceRow, number: Option<u64>) -> Result<Revision, RollbackError> {
-        match row.rollback_target(number) {
-            Err(RollbackError::AlreadyRestored { number }) if self.is_paused(&row.spec.name) => {
-                row.rollback_target(Some(number))
-            }
-            target => target,
-        }
-    }
-
-    /// Returns true if the rollout of the service's current revision has failed and is paused.
-    #[must_use]
-    pub fn is_paused(&self, name: &str) -> bool {
-        let rollout = self.services.get(name).and_then(|known| self.current_rollout(known));
-        rollout.is_some_and(|rollout| rollout.state.is_paused())
     }
 
     /// Returns a warning if a change to `next` stops the last serving replica before a replacement
@@ -132,27 +156,5 @@ impl Core {
         let wait =
             if waits { " keeps its version until the node with its data meets its constraints, and then" } else { "" };
         Some(format!("service {name}{wait} will be unavailable {detail}"))
-    }
-
-    /// Returns the rollout of the service's current revision.
-    pub(super) fn current_rollout(&self, known: &Known) -> Option<&RolloutRow> {
-        let rollout = self.rollouts.get(&known.row.spec.name);
-        rollout.filter(|row| row.service_id == known.row.id && row.revision == known.service.revision)
-    }
-
-    /// Returns the time from which a ready instance may take the place of another one: after
-    /// `settle_ms`, or later if it follows a failure, because a crash loop looks ready at times.
-    pub(super) fn stable_at(&self, row: &InstanceRow, settle_ms: Ms) -> Option<Ms> {
-        let wait_ms = if row.attempt == 0 { settle_ms } else { FORGET_AFTER_MS };
-        self.works_since.get(&row.id).map(|since| since.saturating_add(wait_ms))
-    }
-
-    /// Returns true if the instance is ready and not in a crash loop.
-    pub(super) fn is_stable(&self, row: &InstanceRow) -> bool {
-        self.stable_at(row, 0).is_some_and(|at| at <= self.now)
-    }
-
-    fn is_allowed(&self, service: &Service, row: &InstanceRow) -> bool {
-        self.nodes.get(&row.node).is_none_or(|node| allowed(service, node).is_ok())
     }
 }

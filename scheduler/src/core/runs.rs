@@ -12,7 +12,7 @@ mod status;
 pub use status::{RunView, ScheduleStatus};
 
 use super::stewardship::Wake;
-use super::{Action, Core, Known};
+use super::{Action, Cluster, Core, Known};
 use crate::reconcile::NodeEffect;
 use crate::schedule::{Attempt, MeshClock, Outcome, Step, deadline};
 use crate::steward::{PATIENCE_MS, Rank};
@@ -51,6 +51,41 @@ struct Job {
     next: Option<(Ms, Option<Ms>)>,
     /// Time since which the stored row lacks something.
     outdated_since: Option<Ms>,
+}
+
+impl Cluster {
+    /// Returns the number of a job's runs that have an instance, which may still be stopping.
+    pub(super) fn occupied_runs(&self, known: &Known) -> usize {
+        let holders = self.instances_of(&known.row.id).filter(|row| self.holds_run_until(known, row).is_some());
+        holders.map(|row| &row.slot).collect::<BTreeSet<_>>().len()
+    }
+
+    /// Returns the time until which an instance keeps others from taking its run, if it still does.
+    fn holds_run_until(&self, known: &Known, row: &InstanceRow) -> Option<Ms> {
+        if row.phase.ended() {
+            return None;
+        }
+        let until = match self.nodes.get(&row.node) {
+            Some(node) if node.away && row.lease.is_none() => Ms::MAX,
+            Some(node) if node.liveness == NodeLiveness::Down => {
+                node.silent_since_ms.saturating_add(known.service.spec.replace_after_ms().max(SILENCE_MS))
+            }
+            Some(node) if self.effect_of_failure(&known.service, node, row) == Some(NodeEffect::Lost) => 0,
+            Some(node) if node.liveness != NodeLiveness::Left => Ms::MAX,
+            _ if self.standing_of(&known.service, row) == NodeEffect::Lost => 0,
+            _ => self.begun + super::LISTEN_FIRST_MS,
+        };
+        (until > self.now).then_some(until)
+    }
+
+    /// Returns the end of the delay after a run's last instance. It doubles with each failure.
+    fn retry_at(&self, known: &Known, slot: &Slot, failures: u32) -> Option<Ms> {
+        let ended = self.instances_of(&known.row.id).filter(|row| row.slot == *slot && row.phase.ended());
+        let delay_ms = known.service.spec.template.restart.delay_ms;
+        let max_ms = crate::health::BACKOFF_MS_MAX.max(delay_ms);
+        let wait_ms = text::backoff::doubled(delay_ms, failures.saturating_sub(1).min(16), max_ms);
+        Some(ended.map(|row| self.ended_at(row)).max()?.saturating_add(wait_ms))
+    }
 }
 
 impl Core {
@@ -99,12 +134,12 @@ impl Core {
             self.schedules.followers.retain(|(_, follower)| follower != name);
             self.wake_followers(name);
         }
-        let Some(row) = self.services.get(name).map(|known| &known.row) else { return };
+        let Some(row) = self.cluster.services.get(name).map(|known| &known.row) else { return };
         let Some(schedule) = &row.spec.schedule else { return };
         let Ok(timetable) = schedule.timetable(row.created_ms) else { return };
         let kept = before.filter(|job| job.service_id == row.id);
         let mut log = kept.map_or_else(|| RunLog::new(row.created_ms), |job| job.log);
-        let stored = self.rollouts.get(name).filter(|stored| stored.service_id == row.id);
+        let stored = self.cluster.rollouts.get(name).filter(|stored| stored.service_id == row.id);
         stored.iter().flat_map(|stored| &stored.runs).for_each(|stored| log.merge(stored));
         // New triggers apply from the time of the change, so their earlier times are not missed.
         let previous = row.previous.as_ref().and_then(|spec| spec.schedule.as_ref());
@@ -142,7 +177,7 @@ impl Core {
     pub(super) fn advance_runs(&mut self, known: &Known, schedule: &Schedule, rank: Rank, wake: &mut Wake) {
         let name = &known.row.spec.name;
         let Some(log) = self.next_log(known, schedule, wake) else { return };
-        let stored = self.rollouts.get(name).filter(|row| row.service_id == known.row.id);
+        let stored = self.cluster.rollouts.get(name).filter(|row| row.service_id == known.row.id);
         let is_stored = match stored.and_then(|row| row.runs.as_ref()) {
             Some(stored) => *stored == log,
             None => log == RunLog::new(known.row.created_ms),
@@ -152,8 +187,8 @@ impl Core {
             job.outdated_since = None;
             return;
         }
-        let turn_at = rank.turn_at(*job.outdated_since.get_or_insert(self.now), PATIENCE_MS);
-        if self.now < turn_at {
+        let turn_at = rank.turn_at(*job.outdated_since.get_or_insert(self.cluster.now), PATIENCE_MS);
+        if self.cluster.now < turn_at {
             return wake.at(turn_at);
         }
         job.outdated_since = None;
@@ -165,7 +200,7 @@ impl Core {
             }
         }
         let Some(row) = self.run_row(name, log) else { return };
-        self.rollouts.insert(name.clone(), row.clone());
+        self.cluster.rollouts.insert(name.clone(), row.clone());
         self.actions.push_back(Action::PutRollout(name.clone(), row));
         self.wake_followers(name);
         self.touch(name);
@@ -218,12 +253,6 @@ impl Core {
         log.into_iter().flat_map(|log| log.in_state(RunState::Active)).map(Slot::Run).collect()
     }
 
-    /// Returns the number of a job's runs that have an instance, which may still be stopping.
-    pub(super) fn occupied_runs(&self, known: &Known) -> usize {
-        let holders = self.instances_of(&known.row.id).filter(|row| self.holds_run_until(known, row).is_some());
-        holders.map(|row| &row.slot).collect::<BTreeSet<_>>().len()
-    }
-
     /// Returns the active runs that need an instance now, each with its number of failures.
     pub(super) fn vacant_runs(&self, known: &Known, wake: &mut Wake) -> BTreeMap<Slot, u32> {
         let mut vacant = BTreeMap::new();
@@ -253,24 +282,6 @@ impl Core {
         vacant
     }
 
-    /// Returns the time until which an instance keeps others from taking its run, if it still does.
-    fn holds_run_until(&self, known: &Known, row: &InstanceRow) -> Option<Ms> {
-        if row.phase.ended() {
-            return None;
-        }
-        let until = match self.nodes.get(&row.node) {
-            Some(node) if node.away && row.lease.is_none() => Ms::MAX,
-            Some(node) if node.liveness == NodeLiveness::Down => {
-                node.silent_since_ms.saturating_add(known.service.spec.replace_after_ms().max(SILENCE_MS))
-            }
-            Some(node) if self.effect_of_failure(&known.service, node, row) == Some(NodeEffect::Lost) => 0,
-            Some(node) if node.liveness != NodeLiveness::Left => Ms::MAX,
-            _ if self.standing_of(&known.service, row) == NodeEffect::Lost => 0,
-            _ => self.begun + super::LISTEN_FIRST_MS,
-        };
-        (until > self.now).then_some(until)
-    }
-
     /// Returns true if an instance shows that the attempt `number` of a run has had its result.
     fn is_decided(&self, known: &Known, id: RunId, number: u32) -> bool {
         let rows = self.instances_of(&known.row.id).filter(|row| row.slot == Slot::Run(id));
@@ -279,15 +290,6 @@ impl Core {
             Outcome::Succeeded => true,
             Outcome::Failed { .. } => attempt.number >= number,
         })
-    }
-
-    /// Returns the end of the delay after a run's last instance. It doubles with each failure.
-    fn retry_at(&self, known: &Known, slot: &Slot, failures: u32) -> Option<Ms> {
-        let ended = self.instances_of(&known.row.id).filter(|row| row.slot == *slot && row.phase.ended());
-        let delay_ms = known.service.spec.template.restart.delay_ms;
-        let max_ms = crate::health::BACKOFF_MS_MAX.max(delay_ms);
-        let wait_ms = text::backoff::doubled(delay_ms, failures.saturating_sub(1).min(16), max_ms);
-        Some(ended.map(|row| self.ended_at(row)).max()?.saturating_add(wait_ms))
     }
 
     /// Returns true if this node knows that a run must not start again.
@@ -317,7 +319,7 @@ impl Core {
     /// have heard of it, and stops if another instance has the run.
     pub(super) fn may_start_run(&mut self, known: &Known, row: &InstanceRow) -> bool {
         let Slot::Run(id) = row.slot else { return true };
-        let announced = if self.nodes.len() > 1 { self.now + ANNOUNCE_MS } else { 0 };
+        let announced = if self.cluster.nodes.len() > 1 { self.now + ANNOUNCE_MS } else { 0 };
         let announced = *self.own.entry(row.id.clone()).or_default().announced_at.get_or_insert(announced);
         let at = announced.max(self.runs_unsure_until(known).unwrap_or(0));
         if at > self.now {

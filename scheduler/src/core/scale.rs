@@ -3,7 +3,7 @@
 //! The count replaces the one in the accepted spec of a service. The service's row stays as the
 //! user wrote it.
 
-use super::{Core, Known};
+use super::{Cluster, Core, Known};
 use crate::autoscale::{FIRST_COUNT, Facts};
 use crate::reconcile::NodeEffect;
 use crate::steward::Rank;
@@ -24,7 +24,7 @@ pub(super) struct Scale {
     since: Ms,
 }
 
-impl Core {
+impl Cluster {
     /// Returns the latest decision about an autoscaled service.
     #[must_use]
     pub fn scale(&self, name: &str) -> Option<&ScaleRow> {
@@ -32,6 +32,50 @@ impl Core {
         self.scales.get(name).map(|scale| &scale.row).filter(|row| row.service_id == known.row.id)
     }
 
+    /// Returns the names of the nodes whose proxies may get requests. A proxy outlives its node
+    /// process, and a node that seems down to a minority may only be cut off.
+    fn proxy_nodes(&self) -> BTreeMap<NodeId, String> {
+        let members = || self.trusted().filter(|node| node.liveness != NodeLiveness::Left);
+        let is_minority = 2 * members().filter(|node| node.liveness != NodeLiveness::Down).count() < members().count();
+        let may_serve = |node: &&Node| {
+            let is_recent = self.now.saturating_sub(node.silent_since_ms) < FORGET_PROXY_MS;
+            node.liveness != NodeLiveness::Down || node.away || node.answers() || is_recent || is_minority
+        };
+        members().filter(may_serve).map(|node| (node.id.clone(), node.name().to_owned())).collect()
+    }
+
+    /// Returns the accepted spec of `row` with its current count. An unfinished rollout needs one
+    /// replica, because it would otherwise pass without a test of the new revision.
+    pub(super) fn scaled(&self, row: &ServiceRow, mut service: Service) -> Service {
+        if let Some(autoscale) = &service.spec.autoscale {
+            let scale = self.scales.get(&row.spec.name).filter(|scale| scale.row.service_id == row.id);
+            let count = scale.map(|scale| scale.row.replicas).or_else(|| row.spec.replicas());
+            let is_updating = self.rollouts.get(&row.spec.name).is_some_and(|rollout| {
+                let is_current = rollout.service_id == row.id && rollout.revision == service.revision;
+                is_current && (rollout.state.is_running() || rollout.state.is_paused())
+            });
+            let count = count.unwrap_or(1).max(u32::from(is_updating));
+            service.spec.mode = Mode::Replicated { replicas: autoscale.limit(count) };
+        }
+        service
+    }
+
+    /// Returns the node that holds a request for the service, until a replica has been placed. That
+    /// node places the replica itself, so that the request waits for no other node.
+    pub(super) fn waker(&self, known: &Known) -> Option<&NodeId> {
+        let node = self.scale(&known.row.spec.name)?.woken_by.as_ref()?;
+        let is_alive = self.trusted().any(|other| other.id == *node && other.liveness == NodeLiveness::Alive);
+        let is_gone = |row: &InstanceRow| matches!(row.phase, Phase::Stopping | Phase::Shutdown);
+        (is_alive && self.instances_of(&known.row.id).all(is_gone)).then_some(node)
+    }
+
+    /// Returns this node's rank for a service, behind the node that wakes it.
+    pub(super) fn rank_after_waker(&self, known: &Known, rank: Rank) -> Rank {
+        rank.preferring(self.waker(known), &self.me)
+    }
+}
+
+impl Core {
     /// Returns `None` unless the service is autoscaled. `is_routed` tells if a route leads to it.
     #[must_use]
     pub fn scale_facts(&self, name: &str, is_routed: bool) -> Option<Facts> {
@@ -64,18 +108,6 @@ impl Core {
         })
     }
 
-    /// Returns the names of the nodes whose proxies may get requests. A proxy outlives its node
-    /// process, and a node that seems down to a minority may only be cut off.
-    fn proxy_nodes(&self) -> BTreeMap<NodeId, String> {
-        let members = || self.trusted().filter(|node| node.liveness != NodeLiveness::Left);
-        let is_minority = 2 * members().filter(|node| node.liveness != NodeLiveness::Down).count() < members().count();
-        let may_serve = |node: &&Node| {
-            let is_recent = self.now.saturating_sub(node.silent_since_ms) < FORGET_PROXY_MS;
-            node.liveness != NodeLiveness::Down || node.away || node.answers() || is_recent || is_minority
-        };
-        members().filter(may_serve).map(|node| (node.id.clone(), node.name().to_owned())).collect()
-    }
-
     /// Returns the lowest count above the service's current one, up to `wanted`, that the quota of
     /// its stack or its project refuses, and the reason.
     #[must_use]
@@ -98,14 +130,14 @@ impl Core {
     }
 
     pub(super) fn scale_changed(&mut self, name: String, row: Option<ScaleRow>) {
-        let before = self.scales.remove(&name);
+        let before = self.cluster.scales.remove(&name);
         if let Some(row) = row {
             // A row that only records a hindrance has changed no count, so it starts no cooldown.
             let changed_at = if row.reason == FIRST_COUNT { 0 } else { self.now };
             let same = before.filter(|old| old.row.replicas == row.replicas && old.row.service_id == row.service_id);
-            self.scales.insert(name.clone(), Scale { row, since: same.map_or(changed_at, |old| old.since) });
+            self.cluster.scales.insert(name.clone(), Scale { row, since: same.map_or(changed_at, |old| old.since) });
         }
-        if let Some(known) = self.services.get(&name).filter(|known| known.service.spec.autoscale.is_some()) {
+        if let Some(known) = self.cluster.services.get(&name).filter(|known| known.service.spec.autoscale.is_some()) {
             let Known { row, service } = Known::clone(known);
             let service = self.scaled(&row, service);
             self.replace_service(&name, Some(Known { row, service }));
@@ -115,7 +147,7 @@ impl Core {
 
     /// Wakes a sleeping service whose rollout has begun, or ends that wake after the rollout.
     pub(super) fn rescale_for_rollout(&mut self, name: &str) {
-        let Some(known) = self.services.get(name).filter(|known| known.service.spec.autoscale.is_some()) else {
+        let Some(known) = self.cluster.services.get(name).filter(|known| known.service.spec.autoscale.is_some()) else {
             return;
         };
         let service = self.scaled(&known.row, known.service.clone());
@@ -123,36 +155,6 @@ impl Core {
             let row = known.row.clone();
             self.replace_service(name, Some(Known { row, service }));
         }
-    }
-
-    /// Returns the accepted spec of `row` with its current count. An unfinished rollout needs one
-    /// replica, because it would otherwise pass without a test of the new revision.
-    pub(super) fn scaled(&self, row: &ServiceRow, mut service: Service) -> Service {
-        if let Some(autoscale) = &service.spec.autoscale {
-            let scale = self.scales.get(&row.spec.name).filter(|scale| scale.row.service_id == row.id);
-            let count = scale.map(|scale| scale.row.replicas).or_else(|| row.spec.replicas());
-            let is_updating = self.rollouts.get(&row.spec.name).is_some_and(|rollout| {
-                let is_current = rollout.service_id == row.id && rollout.revision == service.revision;
-                is_current && (rollout.state.is_running() || rollout.state.is_paused())
-            });
-            let count = count.unwrap_or(1).max(u32::from(is_updating));
-            service.spec.mode = Mode::Replicated { replicas: autoscale.limit(count) };
-        }
-        service
-    }
-
-    /// Returns the node that holds a request for the service, until a replica has been placed. That
-    /// node places the replica itself, so that the request waits for no other node.
-    pub(super) fn waker(&self, known: &Known) -> Option<&NodeId> {
-        let node = self.scale(&known.row.spec.name)?.woken_by.as_ref()?;
-        let is_alive = self.trusted().any(|other| other.id == *node && other.liveness == NodeLiveness::Alive);
-        let is_gone = |row: &InstanceRow| matches!(row.phase, Phase::Stopping | Phase::Shutdown);
-        (is_alive && self.instances_of(&known.row.id).all(is_gone)).then_some(node)
-    }
-
-    /// Returns this node's rank for a service, behind the node that wakes it.
-    pub(super) fn rank_after_waker(&self, known: &Known, rank: Rank) -> Rank {
-        rank.preferring(self.waker(known), &self.me)
     }
 }
 

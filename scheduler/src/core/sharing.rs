@@ -5,7 +5,7 @@
 //! get the same result, so they need no messages. Services that reserve nothing take no part.
 
 use super::homes::Affinity;
-use super::{Core, Known};
+use super::{Cluster, Core, Known};
 use crate::fairness::{self, Claim, Tenant, add};
 use crate::health::{Next, after_end};
 use crate::place::{Placer, Used, admit, eligible, score};
@@ -63,6 +63,27 @@ fn reservation(spec: &ServiceSpec) -> Amount {
     spec.template.container.resources.reservations
 }
 
+impl Cluster {
+    fn node_for(
+        &self,
+        known: &Known,
+        slot: &Slot,
+        affinity: &Affinity,
+        used: &BTreeMap<NodeId, Used>,
+    ) -> Option<NodeId> {
+        let avoid = BTreeSet::new();
+        match (affinity, slot) {
+            (Affinity::Nowhere(_), _) => None,
+            (Affinity::At(node, _), _) | (Affinity::Free(_), Slot::Node(node)) => {
+                self.obstacle(known, node, used, &avoid).is_none().then(|| node.clone())
+            }
+            (Affinity::Free(but), Slot::Number(_) | Slot::Run(_)) => {
+                Placer::new(&known.service, &known.row.id, self.nodes(), used, &avoid).place_but(but).ok()
+            }
+        }
+    }
+}
+
 impl Core {
     /// Forgets the last round. If capacity was freed, marks the services that wait for it.
     pub(super) fn begin_sharing(&mut self) {
@@ -92,8 +113,8 @@ impl Core {
 
     /// Records the slots of a changed or removed service that wait for capacity.
     pub(super) fn update_claim(&mut self, name: &str) {
-        let known = self.services.get(name).filter(|known| reserves(&known.service.spec));
-        let slots = known.filter(|_| !self.unreadable.contains(name)).map(|known| self.claimed_slots(known));
+        let known = self.cluster.services.get(name).filter(|known| reserves(&known.service.spec));
+        let slots = known.filter(|_| !self.cluster.unreadable.contains(name)).map(|known| self.claimed_slots(known));
         self.sharing.blocked.remove(name);
         // A move of a replica may have computed the round from the earlier claims.
         self.sharing.round.take();
@@ -308,24 +329,5 @@ impl Core {
             .chain(pending.map(|pending| pending.amount))
             .for_each(|each| add(&mut total, each));
         total
-    }
-
-    fn node_for(
-        &self,
-        known: &Known,
-        slot: &Slot,
-        affinity: &Affinity,
-        used: &BTreeMap<NodeId, Used>,
-    ) -> Option<NodeId> {
-        let avoid = BTreeSet::new();
-        match (affinity, slot) {
-            (Affinity::Nowhere(_), _) => None,
-            (Affinity::At(node, _), _) | (Affinity::Free(_), Slot::Node(node)) => {
-                self.obstacle(known, node, used, &avoid).is_none().then(|| node.clone())
-            }
-            (Affinity::Free(but), Slot::Number(_) | Slot::Run(_)) => {
-                Placer::new(&known.service, &known.row.id, self.nodes(), used, &avoid).place_but(but).ok()
-            }
-        }
     }
 }

@@ -3,7 +3,7 @@
 //! The voters are recorded in a row, and only a side with a majority adds nodes to it. A smaller
 //! side therefore gains nothing from nodes that join it. A node that has left is no voter.
 
-use super::{Action, Core, Known};
+use super::{Action, Cluster, Core, Known};
 use crate::release::{Majority, Stage, Standing};
 use service::{FailureAction, Ms, Node, NodeId, NodeLiveness, PartitionClass, VotersRow};
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,6 +34,14 @@ impl Side {
     }
 }
 
+impl Cluster {
+    /// Returns the name of a node that may miss a change, if there is one.
+    #[must_use]
+    pub fn unreachable_node(&self) -> Option<&str> {
+        self.nodes().find(|node| !matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Left)).map(Node::name)
+    }
+}
+
 impl Core {
     pub(super) fn voters_changed(&mut self, row: Option<VotersRow>) {
         self.side.recorded = row.map(|row| row.voters);
@@ -57,7 +65,8 @@ impl Core {
         let down = voters.iter().filter(|node| node.liveness == NodeLiveness::Down && !is_stopped(node)).count();
 
         let is_majority_class = |known: &Known| known.service.spec.partition.class == PartitionClass::Majority;
-        let is_needed = self.side.recorded.is_some() || self.services.values().any(|known| is_majority_class(known));
+        let is_needed =
+            self.side.recorded.is_some() || self.cluster.services.values().any(|known| is_majority_class(known));
         let may_record = is_needed && (is_first_record || 2 * present > count) && self.settled() && !self.retired;
         let next = (may_record && self.is_first_for(VotersRow::KEY)).then(|| {
             let joined = members().filter(|node| node.liveness == NodeLiveness::Alive && !is_recorded(node));
@@ -86,12 +95,6 @@ impl Core {
             None if self.side.is_majority() && now >= self.side.decides_from => Majority::Present,
             None => Majority::Unsure,
         }
-    }
-
-    /// Returns the name of a node that may miss a change, if there is one.
-    #[must_use]
-    pub fn unreachable_node(&self) -> Option<&str> {
-        self.nodes().find(|node| !matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Left)).map(Node::name)
     }
 
     /// Returns true if a majority knows the service's update, and may roll it back without this

@@ -4,7 +4,7 @@
 //! A slot is blank if it has no instance, request, result or volume. Blank slots are alike and are
 //! filled in order, so the first ones stand for the rest.
 
-use super::{Core, Known, PENDING_MAX};
+use super::{Cluster, Core, Known, PENDING_MAX};
 use crate::reconcile::{wanted, wanted_count};
 use service::{Service, Slot};
 use std::collections::BTreeSet;
@@ -12,6 +12,17 @@ use std::collections::BTreeSet;
 /// Maximum number of blank slots that are examined. It exceeds the requests of one round, so the
 /// steward notices that another round must follow.
 pub(super) const BLANK_MAX: usize = PENDING_MAX + 1;
+
+impl Cluster {
+    /// Returns the numbers of the replicas whose volumes may have a home.
+    pub(super) fn numbers_with_homes(&self, service: &Service) -> BTreeSet<u32> {
+        match service.spec.replicas().filter(|_| !service.spec.template.container.mounts.is_empty()) {
+            None => BTreeSet::new(),
+            Some(replicas) if replicas as usize <= self.homes.len() => (0..replicas).collect(),
+            Some(replicas) => self.homes().map(|row| row.slot).filter(|number| *number < replicas).collect(),
+        }
+    }
+}
 
 impl Core {
     /// Returns the wanted slots in order, with only the first [`BLANK_MAX`] blank ones.
@@ -38,14 +49,5 @@ impl Core {
         examined.extend(slots);
         examined.sort();
         examined
-    }
-
-    /// Returns the numbers of the replicas whose volumes may have a home.
-    pub(super) fn numbers_with_homes(&self, service: &Service) -> BTreeSet<u32> {
-        match service.spec.replicas().filter(|_| !service.spec.template.container.mounts.is_empty()) {
-            None => BTreeSet::new(),
-            Some(replicas) if replicas as usize <= self.homes.len() => (0..replicas).collect(),
-            Some(replicas) => self.homes().map(|row| row.slot).filter(|number| *number < replicas).collect(),
-        }
     }
 }

@@ -5,7 +5,7 @@
 //! every suitable node has failed in this way.
 
 use super::homes::Affinity;
-use super::{Core, Known};
+use super::{Cluster, Core, Known};
 use service::{FailureKind, InstanceRow, Node, NodeId, Slot};
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 /// other nodes.
 const NO_SOURCE_MS: u64 = 300_000;
 
-impl Core {
+impl Cluster {
     /// Returns the nodes that recently lacked a host path of the service's current revision.
     pub(super) fn without_source(&self, known: &Known) -> BTreeSet<NodeId> {
         let current = || self.instances_of(&known.row.id).filter(|row| row.revision == known.service.revision);
@@ -25,7 +25,9 @@ impl Core {
         let runs_there = |node: &&NodeId| current().any(|row| row.node == **node && row.works());
         failed.map(|row| &row.node).filter(|node| !runs_there(node)).cloned().collect()
     }
+}
 
+impl Core {
     /// Returns true if every node that could take the replica `slot` lacks a host path.
     pub(super) fn lacks_source_everywhere(&self, known: &Known, slot: &Slot) -> bool {
         let lacking = self.without_source(known);

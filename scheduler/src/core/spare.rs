@@ -1,11 +1,11 @@
 //! Checks that a `start-first` rollout has a place for a new instance beside the old ones.
 
-use super::{Core, Known};
+use super::{Cluster, Core, Known};
 use crate::place::allowed;
 use crate::reconcile::NodeEffect;
 use service::{InstanceRow, Node, NodeLiveness, Phase, RolloutState, Service, ServiceRow, Slot, UpdateOrder};
 
-impl Core {
+impl Cluster {
     /// Returns the cause and the remedy if `max_replicas_per_node` keeps the rollout of `row` from
     /// ever ending. `service` is its accepted spec. Nodes that are down or drained count as places,
     /// because they may return.
@@ -40,20 +40,6 @@ impl Core {
         })
     }
 
-    /// Returns a warning if no node can take the first new instance of the rollout of `row` now.
-    #[must_use]
-    pub fn spare_place_warning(&self, row: &ServiceRow, service: &Service, state: RolloutState) -> Option<String> {
-        let name = &row.spec.name;
-        let next = Known { row: row.clone(), service: self.scaled(row, service.clone()) };
-        let slot = self.overlapping_slot(row, &next.service, state)?;
-        // The surplus replicas free their places.
-        if next.service.spec.replicas() < self.services.get(name)?.service.spec.replicas() {
-            return None;
-        }
-        let cause = self.no_fit_for(&next, &slot, &self.used, None)?;
-        Some(format!("service {name} has no free place for start-first now, so its rollout may have to wait: {cause}"))
-    }
-
     /// Returns a replica whose old instance stays until the new one is ready. An instance in a
     /// crash loop frees its place by itself.
     fn overlapping_slot(&self, row: &ServiceRow, service: &Service, state: RolloutState) -> Option<Slot> {
@@ -70,5 +56,21 @@ impl Core {
                 && self.standing_of(service, old) == NodeEffect::Good
         };
         self.instances_of(&row.id).find(stays).map(|old| old.slot.clone())
+    }
+}
+
+impl Core {
+    /// Returns a warning if no node can take the first new instance of the rollout of `row` now.
+    #[must_use]
+    pub fn spare_place_warning(&self, row: &ServiceRow, service: &Service, state: RolloutState) -> Option<String> {
+        let name = &row.spec.name;
+        let next = Known { row: row.clone(), service: self.scaled(row, service.clone()) };
+        let slot = self.overlapping_slot(row, &next.service, state)?;
+        // The surplus replicas free their places.
+        if next.service.spec.replicas() < self.services.get(name)?.service.spec.replicas() {
+            return None;
+        }
+        let cause = self.no_fit_for(&next, &slot, &self.used, None)?;
+        Some(format!("service {name} has no free place for start-first now, so its rollout may have to wait: {cause}"))
     }
 }

@@ -4,7 +4,7 @@
 //! moment. Each steward therefore repeats the choices of the stewards of older services first.
 
 use super::homes::Affinity;
-use super::{Core, Known};
+use super::{Cluster, Core, Known};
 use crate::health::{Next, after_end};
 use crate::place::{Placer, Used};
 use crate::reconcile::NodeEffect;
@@ -32,6 +32,45 @@ pub(super) struct Forecast {
     expected: BTreeMap<NodeId, Used>,
     /// The number of predictions that are left.
     budget: usize,
+}
+
+impl Cluster {
+    fn used_by_running(&self) -> BTreeMap<NodeId, Used> {
+        let mut used: BTreeMap<NodeId, Used> = BTreeMap::new();
+        for row in self.instances().filter(|row| matches!(row.phase, Phase::Running | Phase::Stopping)) {
+            used.entry(row.node.clone()).or_default().add(row);
+        }
+        used
+    }
+
+    pub(super) fn plan_instance(&self, known: &Known, node: &NodeId, planned: &mut BTreeMap<NodeId, Used>) {
+        if let Some(node) = self.nodes.get(node) {
+            planned.entry(node.id.clone()).or_default().add_planned(&known.service, &known.row.id, node);
+        }
+    }
+
+    fn predict(&self, known: &Known, slot: &Slot, planned: &BTreeMap<NodeId, Used>) -> Option<NodeId> {
+        match self.affinity(known, slot) {
+            Affinity::Free(but) => {
+                Placer::new(&known.service, &known.row.id, self.nodes(), planned, &BTreeSet::new()).place_but(&but).ok()
+            }
+            Affinity::At(node, _) => Some(node),
+            Affinity::Nowhere(_) => None,
+        }
+    }
+
+    /// Returns, for each node, the last time at which a retry of the current revision failed there.
+    pub(super) fn repeated_failures(&self, known: &Known) -> BTreeMap<NodeId, Ms> {
+        let mut failures: BTreeMap<NodeId, Ms> = BTreeMap::new();
+        for row in self.instances_of(&known.row.id).filter(|row| row.phase == Phase::Failed && row.attempt > 0) {
+            let at = self.ended_at(row);
+            if row.revision == known.service.revision && self.now < at + FAILURE_MS {
+                let latest = failures.entry(row.node.clone()).or_default();
+                *latest = at.max(*latest);
+            }
+        }
+        failures
+    }
 }
 
 impl Core {
@@ -67,14 +106,6 @@ impl Core {
         Forecast { ahead, passed: Vec::new(), planned: None, expected: BTreeMap::new(), budget }
     }
 
-    fn used_by_running(&self) -> BTreeMap<NodeId, Used> {
-        let mut used: BTreeMap<NodeId, Used> = BTreeMap::new();
-        for row in self.instances().filter(|row| matches!(row.phase, Phase::Running | Phase::Stopping)) {
-            used.entry(row.node.clone()).or_default().add(row);
-        }
-        used
-    }
-
     /// Returns the node of each instance that was requested or reserved, but does not run yet.
     fn starting<'a>(&'a self, known: &'a Known) -> impl Iterator<Item = &'a NodeId> {
         let starting = self.instances_of(&known.row.id).filter(|row| row.phase < Phase::Running);
@@ -85,22 +116,6 @@ impl Core {
     /// Returns true if no replica of the service waits for a node or for its start.
     pub(super) fn is_placed(&self, known: &Known) -> bool {
         self.starting(known).next().is_none() && self.unplaced(known).next().is_none()
-    }
-
-    pub(super) fn plan_instance(&self, known: &Known, node: &NodeId, planned: &mut BTreeMap<NodeId, Used>) {
-        if let Some(node) = self.nodes.get(node) {
-            planned.entry(node.id.clone()).or_default().add_planned(&known.service, &known.row.id, node);
-        }
-    }
-
-    fn predict(&self, known: &Known, slot: &Slot, planned: &BTreeMap<NodeId, Used>) -> Option<NodeId> {
-        match self.affinity(known, slot) {
-            Affinity::Free(but) => {
-                Placer::new(&known.service, &known.row.id, self.nodes(), planned, &BTreeSet::new()).place_but(&but).ok()
-            }
-            Affinity::At(node, _) => Some(node),
-            Affinity::Nowhere(_) => None,
-        }
     }
 
     /// Returns the numbered slots of a long-running service that wait for a node.
@@ -135,19 +150,6 @@ impl Core {
         replaced.extend(current.iter().map(|row| &row.slot));
         replaced.extend(self.pending.values().filter(|pending| pending.service_id == *id).map(|pending| &pending.slot));
         outdated.into_iter().filter(|row| replaced.contains(&row.slot)).map(|row| &row.node).collect()
-    }
-
-    /// Returns, for each node, the last time at which a retry of the current revision failed there.
-    pub(super) fn repeated_failures(&self, known: &Known) -> BTreeMap<NodeId, Ms> {
-        let mut failures: BTreeMap<NodeId, Ms> = BTreeMap::new();
-        for row in self.instances_of(&known.row.id).filter(|row| row.phase == Phase::Failed && row.attempt > 0) {
-            let at = self.ended_at(row);
-            if row.revision == known.service.revision && self.now < at + FAILURE_MS {
-                let latest = failures.entry(row.node.clone()).or_default();
-                *latest = at.max(*latest);
-            }
-        }
-        failures
     }
 }
 

@@ -1,18 +1,36 @@
 //! Observes the services of a stack for its release. [`crate::release`] makes the decisions.
 
-use super::{Core, Known};
+use super::{Cluster, Core, Known};
 use crate::reconcile::{NodeEffect, wanted_count};
 use crate::release::{Facts, Stage, Standing};
 use service::stack::StackRow;
 use service::{InstanceRow, Ms, NodeLiveness, Phase, RolloutState, Slot};
 use std::collections::{BTreeMap, BTreeSet};
 
-impl Core {
+impl Cluster {
     /// Returns the rows of all stacks that have releases, ordered by name.
     pub fn stacks(&self) -> impl Iterator<Item = &StackRow> {
         self.stacks.values()
     }
 
+    /// Returns true unless the node that carries out the release in `row` is down or gone.
+    #[must_use]
+    pub fn has_live_driver(&self, row: &StackRow) -> bool {
+        let driver = self.nodes.get(&row.driver).filter(|node| !node.away && self.is_trusted(&node.id));
+        driver.is_some_and(|node| matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Suspect))
+    }
+
+    /// Returns a service that was rolled back after its step in the running release of `stack`.
+    #[must_use]
+    pub fn rolled_back_step(&self, stack: &str) -> Option<&String> {
+        let row = self.stacks.get(stack).filter(|row| row.is_running())?;
+        let last_rollback = |name: &str| self.service(name)?.0.history.last_rollback();
+        let mut taken = row.steps.iter().filter(|(_, step)| step.generation.is_some() && !step.is_skipped);
+        taken.find(|(name, step)| last_rollback(name) > step.generation).map(|(name, _)| name)
+    }
+}
+
+impl Core {
     /// Returns the facts from which this node decides the next step of the release in `row`.
     #[must_use]
     pub fn release_facts(&self, row: &StackRow, now: Ms) -> Facts {
@@ -24,13 +42,6 @@ impl Core {
             majority: self.majority(now),
             services: if row.driver == self.me { self.standings(row, now) } else { BTreeMap::new() },
         }
-    }
-
-    /// Returns true unless the node that carries out the release in `row` is down or gone.
-    #[must_use]
-    pub fn has_live_driver(&self, row: &StackRow) -> bool {
-        let driver = self.nodes.get(&row.driver).filter(|node| !node.away && self.is_trusted(&node.id));
-        driver.is_some_and(|node| matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Suspect))
     }
 
     /// Returns the state of each service whose step of the release in `row` is done.
@@ -71,17 +82,8 @@ impl Core {
         own.any(|lost| lost.row.as_ref().is_some_and(|lost| Some(lost.generation) == generation))
     }
 
-    /// Returns a service that was rolled back after its step in the running release of `stack`.
-    #[must_use]
-    pub fn rolled_back_step(&self, stack: &str) -> Option<&String> {
-        let row = self.stacks.get(stack).filter(|row| row.is_running())?;
-        let last_rollback = |name: &str| self.service(name)?.0.history.last_rollback();
-        let mut taken = row.steps.iter().filter(|(_, step)| step.generation.is_some() && !step.is_skipped);
-        taken.find(|(name, step)| last_rollback(name) > step.generation).map(|(name, _)| name)
-    }
-
     pub(super) fn stack_changed(&mut self, name: String, row: Option<Box<StackRow>>) {
-        let before = self.stacks.remove(&name);
+        let before = self.cluster.stacks.remove(&name);
         let Some(row) = row else { return };
         // While its table is behind, a node takes steps only for an operator's command. A step then
         // shows that a job is wanted, even if it leaves the job's row unchanged.
@@ -94,7 +96,7 @@ impl Core {
                 }
             }
         }
-        self.stacks.insert(name, *row);
+        self.cluster.stacks.insert(name, *row);
     }
 
     fn job_standing(&self, known: &Known, now: Ms) -> Standing {

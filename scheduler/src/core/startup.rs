@@ -98,8 +98,8 @@ impl Core {
     pub(super) fn catch_up_changed(&mut self, is_behind: bool, remembered: &BTreeSet<NodeId>) {
         if !self.settled() {
             self.startup.held_until = match is_behind {
-                true => self.begun + ALONE_WAIT_MS,
-                false if self.now < self.begun + SETTLE_MS_MAX => 0,
+                true => self.cluster.begun + ALONE_WAIT_MS,
+                false if self.now < self.cluster.begun + SETTLE_MS_MAX => 0,
                 false => self.startup.held_until.min(self.now + RECONNECT_MS),
             };
         }
@@ -108,7 +108,7 @@ impl Core {
             self.startup.written.clear();
         }
         let mut changed = Vec::new();
-        for node in self.nodes.values_mut().filter(|node| node.is_remembered != remembered.contains(&node.id)) {
+        for node in self.cluster.nodes.values_mut().filter(|node| node.is_remembered != remembered.contains(&node.id)) {
             node.is_remembered = !node.is_remembered;
             node.away &= node.announces(AbsenceKind::Process);
             changed.push(node.id.clone());
@@ -166,7 +166,7 @@ impl Core {
     /// be loaded or replicated. Returns true if the state was deferred.
     pub(super) fn too_early(&mut self, id: &str, seen: &Observed) -> bool {
         let is_grace_over = self.startup.tables_read && self.grace_ends_at(seen).is_some_and(|at| self.now >= at);
-        if is_grace_over || self.instances.contains_key(id) {
+        if is_grace_over || self.cluster.instances.contains_key(id) {
             return false;
         }
         self.startup.early.retain(|(known, _)| known != id);
@@ -192,9 +192,9 @@ impl Core {
         let is_reachable_peer =
             |node: &Node| node.id != self.me && node.liveness == NodeLiveness::Alive && has_reported(node);
         // After a repair, no record can still arrive, even if the node is alone.
-        let mut sources = self.nodes.values().filter(|node| !node.is_worker);
-        let has_source = self.repair.paused_until.is_some() || sources.any(is_reachable_peer);
-        if self.repair.is_pending || !has_source {
+        let mut sources = self.cluster.nodes.values().filter(|node| !node.is_worker);
+        let has_source = self.cluster.repair.paused_until.is_some() || sources.any(is_reachable_peer);
+        if self.cluster.repair.is_pending || !has_source {
             self.startup.peer_reachable_since = None;
         } else if self.startup.peer_reachable_since.is_none() {
             self.startup.peer_reachable_since = Some(self.now);
@@ -207,7 +207,7 @@ impl Core {
         let count = self.startup.early.len();
         if count > 0
             && self.startup.wake.is_none()
-            && self.now >= self.begun + UNKNOWN_CONTAINER_MS
+            && self.now >= self.cluster.begun + UNKNOWN_CONTAINER_MS
             && !self.startup.has_warned
         {
             self.startup.has_warned = true;
@@ -248,6 +248,7 @@ impl Core {
             return;
         }
         let mut others = self
+            .cluster
             .nodes
             .values()
             .filter(|node| node.id != self.me && matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Suspect))
@@ -259,7 +260,7 @@ impl Core {
         } else {
             self.startup.all_facts_since = None;
         }
-        let latest = self.begun + SETTLE_MS_MAX;
+        let latest = self.cluster.begun + SETTLE_MS_MAX;
         let at = self.startup.all_facts_since.map_or(latest, |since| latest.min(since + SETTLE_MS));
         let at = self.startup.held_until.max(if alone { 0 } else { at });
         if self.now < at {

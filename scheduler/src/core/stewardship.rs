@@ -10,8 +10,8 @@ mod update;
 use super::homes::Affinity;
 use super::spread::Forecast;
 use super::{
-    AVOID_MS, Action, Core, Known, LISTEN_FIRST_MS, PENDING_FAILOVER_MAX, PENDING_MAX, PENDING_RESERVED, Pending,
-    RESERVE_MS_MAX,
+    AVOID_MS, Action, Cluster, Core, Known, LISTEN_FIRST_MS, PENDING_FAILOVER_MAX, PENDING_MAX, PENDING_RESERVED,
+    Pending, RESERVE_MS_MAX,
 };
 use crate::condition::one_line;
 use crate::health::{Next, after_end};
@@ -107,13 +107,260 @@ struct Missing {
     falling_back: BTreeSet<Slot>,
 }
 
+impl Cluster {
+    /// Returns the local time at which this node learned that an instance has ended.
+    pub(super) fn ended_at(&self, row: &InstanceRow) -> Ms {
+        self.ended_seen.get(&row.id).copied().unwrap_or(self.now)
+    }
+
+    fn missing_slots(&self, snapshot: &Snapshot<'_>, wake: &mut Wake) -> Missing {
+        let mut missing = Missing::default();
+        for slot in snapshot.wanted.iter().filter(|slot| !self.is_done(snapshot.known, slot)) {
+            let view = &snapshot.slots[slot];
+            let attempt = if let Some(trial) = snapshot.known.row.open_trial() {
+                // The rollout places the candidates.
+                missing.falling_back.insert(slot.clone());
+                let fallback = snapshot.fallback.as_ref().filter(|old| self.may_fall_back(snapshot.known, old, slot));
+                fallback.filter(|_| !snapshot.pending.contains(slot)).and_then(|fallback| {
+                    self.next_attempt(fallback, &self.lacks_old_instance(fallback, trial, slot, view)?, wake)
+                })
+            } else if let Some(fallback) = &snapshot.fallback
+                && let Some(last) = self.lost_fallback(snapshot.known, fallback, slot, view)
+            {
+                missing.falling_back.insert(slot.clone());
+                let old = SlotView { ended: Some(last).filter(|row| row.phase.ended()), ..SlotView::default() };
+                let is_free = view.stopping.is_empty() && !snapshot.pending.contains(slot);
+                self.next_attempt(fallback, &old, wake).filter(|_| is_free)
+            } else {
+                self.needed_attempt(snapshot, slot, wake)
+            };
+            missing.attempts.extend(attempt.map(|attempt| (slot.clone(), attempt)));
+        }
+        missing
+    }
+
+    /// Returns the reason why no node, apart from `drained`, can take a new instance of `slot`.
+    pub(super) fn no_fit_for(
+        &self,
+        known: &Known,
+        slot: &Slot,
+        used: &BTreeMap<NodeId, Used>,
+        drained: Option<&NodeId>,
+    ) -> Option<String> {
+        let avoid = BTreeSet::new();
+        match (self.affinity(known, slot), slot) {
+            (Affinity::Free(_), Slot::Node(node)) => {
+                self.fits(known, node, used, &avoid).err().map(|why| why.to_string())
+            }
+            (Affinity::Free(mut but), Slot::Number(_) | Slot::Run(_)) => {
+                but.extend(drained.map(|node| (node.clone(), Obstacle::Draining)));
+                let placer = Placer::new(&known.service, &known.row.id, self.nodes(), used, &avoid);
+                (placer.open(&but) == 0).then(|| placer.why(&but).to_string())
+            }
+            (Affinity::At(..) | Affinity::Nowhere(_), _) => self.barred(known, slot, used, &avoid),
+        }
+    }
+
+    /// Returns the replica slots that have exited and must not be restarted, as stored in the
+    /// service's rollout record.
+    pub(super) fn done(&self, known: &Known) -> Option<&BTreeSet<Slot>> {
+        let row = self.rollouts.get(&known.row.spec.name)?;
+        (row.service_id == known.row.id && row.revision == known.service.revision).then_some(&row.done)
+    }
+
+    pub(super) fn is_done(&self, known: &Known, slot: &Slot) -> bool {
+        self.done(known).is_some_and(|done| done.contains(slot))
+    }
+
+    /// Schedules a wake-up for the time at which the instances of a down or unknown node are lost.
+    fn wake_for_lost(&self, known: &Known, wake: &mut Wake) {
+        let unknown_at = self.begun + LISTEN_FIRST_MS;
+        if unknown_at > self.now && self.instances_of(&known.row.id).any(|row| !self.nodes.contains_key(&row.node)) {
+            wake.at(unknown_at);
+        }
+        for node in self.nodes.values().filter(|node| node.liveness == NodeLiveness::Down) {
+            let at = node.silent_since_ms.saturating_add(known.service.spec.replace_after_ms());
+            if at > self.now {
+                wake.at(at);
+            }
+        }
+    }
+
+    /// Checks whether a replica slot needs a new instance now. If so, returns the slot's number of
+    /// previous failures, and otherwise `None`.
+    fn needed_attempt(&self, snapshot: &Snapshot<'_>, slot: &Slot, wake: &mut Wake) -> Option<u32> {
+        let Snapshot { known, order, .. } = *snapshot;
+        let view = &snapshot.slots[slot];
+        if !view.current.is_empty() || !view.outdated.is_empty() || snapshot.pending.contains(slot) {
+            return None;
+        }
+        // If the replica uses a local volume, wait until its old instance has exited, so that two
+        // containers never write to the volume at once.
+        let is_pinned = || matches!(self.affinity(known, slot), Affinity::At(..));
+        let is_alone = || known.service.spec.excludes_overlap() || is_pinned();
+        // Other instances that have to leave their node keep running until they have a successor.
+        let leaves_first = !view.leaving.is_empty() && (known.service.spec.mode.is_job() || is_pinned());
+        if order == UpdateOrder::StopFirst && (leaves_first || (!view.stopping.is_empty() && is_alone())) {
+            return None;
+        }
+        // With `stop-first`, the old instance must exit before its replacement starts.
+        let is_outdated = |row: &&InstanceRow| row.revision != known.service.revision;
+        if order == UpdateOrder::StopFirst && view.stopping.iter().any(is_outdated) {
+            return None;
+        }
+        self.next_attempt(known, view, wake)
+    }
+
+    /// Checks whether the restart policy allows a new instance of this replica now. If so, returns
+    /// the number of previous failures. Returns `None` during the restart delay, or if the replica
+    /// must not be restarted.
+    fn next_attempt(&self, known: &Known, view: &SlotView<'_>, wake: &mut Wake) -> Option<u32> {
+        let Some(last) = view.ended else { return Some(0) };
+        match after_end(&known.service.spec.restart_policy(), last) {
+            Next::Never => None,
+            Next::After { wait_ms, attempt } => {
+                // If the last instance was lost because its node went down, the application did not
+                // crash, so reset the restart backoff.
+                let first = (wait_ms.min(known.service.spec.template.restart.delay_ms), 0);
+                let (wait_ms, attempt) = if view.lost_last { first } else { (wait_ms, attempt) };
+                let seen = self.ended_at(last);
+                if seen.saturating_add(wait_ms) <= self.now {
+                    return Some(attempt);
+                }
+                wake.at(seen.saturating_add(wait_ms));
+                None
+            }
+        }
+    }
+
+    /// Returns the slots that fit, each with its node, and the reason for the first that does not.
+    fn choose(
+        &self,
+        known: &Known,
+        due: Vec<(Slot, u32)>,
+        mut placer: Placer<'_>,
+        used: &BTreeMap<NodeId, Used>,
+        avoid: &BTreeSet<NodeId>,
+    ) -> (Vec<(Slot, u32, NodeId)>, Option<String>) {
+        let mut chosen: Vec<(Slot, u32, NodeId)> = Vec::new();
+        let mut why = None;
+        let targets = self.handover_targets(known);
+        for (slot, attempt) in due {
+            if let Some(target) = targets.get(&slot) {
+                match self.fits(known, target, used, avoid) {
+                    Ok(node) => {
+                        placer.count(&node);
+                        chosen.push((slot, attempt, node));
+                    }
+                    Err(no_fit) => drop(why.get_or_insert_with(|| no_fit.to_string())),
+                }
+                continue;
+            }
+            let affinity = self.affinity(known, &slot);
+            // If a replica that no volume or slot ties to particular nodes fits nowhere, the
+            // remaining replicas will not fit either, so the loop can stop early.
+            let is_unrestricted =
+                matches!((&affinity, &slot), (Affinity::Free(but), Slot::Number(_) | Slot::Run(_)) if but.is_empty());
+            let node = match (affinity, &slot) {
+                (Affinity::At(node, volume), _) => {
+                    let mut at_home: BTreeMap<_, _> =
+                        used.get(&node).map(|used| (node.clone(), used.clone())).into_iter().collect();
+                    for (.., earlier) in chosen.iter().filter(|(.., earlier)| *earlier == node) {
+                        self.plan_instance(known, earlier, &mut at_home);
+                    }
+                    match self.obstacle_at_home(known, &slot, &node, &at_home, avoid) {
+                        None => {
+                            placer.count(&node);
+                            Ok(node)
+                        }
+                        Some(obstacle) => Err(self.waits_for(known, &slot, &node, &volume, &obstacle)),
+                    }
+                }
+                (Affinity::Nowhere(why), _) => Err(why.to_string()),
+                (Affinity::Free(_), Slot::Node(node)) => {
+                    self.fits(known, node, used, avoid).map_err(|why| why.to_string())
+                }
+                (Affinity::Free(but), Slot::Number(_) | Slot::Run(_)) => {
+                    placer.place_but(&but).map_err(|why| why.to_string())
+                }
+            };
+            match node {
+                Ok(node) => chosen.push((slot, attempt, node)),
+                Err(no_fit) => {
+                    why.get_or_insert(no_fit);
+                    if is_unrestricted {
+                        break;
+                    }
+                }
+            }
+        }
+        (chosen, why)
+    }
+
+    /// Returns the nodes to avoid because they recently failed to pull the service's image. The
+    /// time for which a node is avoided doubles with each failure.
+    fn without_image(&self, known: &Known, wake: &mut Wake) -> BTreeSet<NodeId> {
+        let failed = |row: &&InstanceRow| row.no_image && row.image == known.service.spec.template.container.image;
+        let mut nodes: BTreeMap<&NodeId, (Ms, u32)> = BTreeMap::new();
+        for row in self.instances_of(&known.row.id).filter(failed) {
+            let seen = self.ended_at(row);
+            let entry = nodes.entry(&row.node).or_default();
+            *entry = (entry.0.max(seen), entry.1 + 1);
+        }
+        let mut out = BTreeSet::new();
+        for (node, (last, times)) in nodes {
+            let until = last + text::backoff::doubled(NO_IMAGE_MS, times, NO_IMAGE_MS << NO_IMAGE_DOUBLINGS);
+            if until > self.now {
+                wake.at(until);
+                out.insert(node.clone());
+            }
+        }
+        out
+    }
+
+    /// Checks that a global service can run on the given node.
+    fn fits(
+        &self,
+        known: &Known,
+        node: &NodeId,
+        used: &BTreeMap<NodeId, Used>,
+        avoid: &BTreeSet<NodeId>,
+    ) -> Result<NodeId, NoFit> {
+        match self.obstacle(known, node, used, avoid) {
+            None => Ok(node.clone()),
+            Some(obstacle) => {
+                let mut no_fit = NoFit::new(&known.row.spec.name);
+                no_fit.total = 1;
+                no_fit.count(obstacle);
+                Err(no_fit)
+            }
+        }
+    }
+
+    /// Returns the reason, if any, why the service cannot run on a node.
+    pub(super) fn obstacle(
+        &self,
+        known: &Known,
+        node: &NodeId,
+        used: &BTreeMap<NodeId, Used>,
+        avoid: &BTreeSet<NodeId>,
+    ) -> Option<Obstacle> {
+        let Some(view) = self.nodes.get(node) else { return Some(Obstacle::Down) };
+        let nothing = Used::default();
+        let used = used.get(node).unwrap_or(&nothing);
+        admit(&known.service, &known.row.id, view, used)
+            .err()
+            .or_else(|| avoid.contains(node).then_some(Obstacle::Refused))
+    }
+}
+
 impl Core {
     /// Reconciles one service: schedules its missing instances and advances its rollout. If another
     /// node is the service's coordinator (steward), this node acts only after a delay, as a
     /// fallback.
     pub(super) fn steward(&mut self, known: &Known, forecast: &mut Option<Forecast>) {
         let name = &known.row.spec.name;
-        if self.retired || self.unreadable.contains(name) || self.waits_for_table(known) {
+        if self.retired || self.cluster.unreadable.contains(name) || self.waits_for_table(known) {
             return;
         }
         if self.must_not_update(known) {
@@ -185,37 +432,6 @@ impl Core {
             order: rollout::order(&known.service, rollout),
             fallback: self.fallback(known),
         })
-    }
-
-    /// Returns the local time at which this node learned that an instance has ended.
-    pub(super) fn ended_at(&self, row: &InstanceRow) -> Ms {
-        self.ended_seen.get(&row.id).copied().unwrap_or(self.now)
-    }
-
-    fn missing_slots(&self, snapshot: &Snapshot<'_>, wake: &mut Wake) -> Missing {
-        let mut missing = Missing::default();
-        for slot in snapshot.wanted.iter().filter(|slot| !self.is_done(snapshot.known, slot)) {
-            let view = &snapshot.slots[slot];
-            let attempt = if let Some(trial) = snapshot.known.row.open_trial() {
-                // The rollout places the candidates.
-                missing.falling_back.insert(slot.clone());
-                let fallback = snapshot.fallback.as_ref().filter(|old| self.may_fall_back(snapshot.known, old, slot));
-                fallback.filter(|_| !snapshot.pending.contains(slot)).and_then(|fallback| {
-                    self.next_attempt(fallback, &self.lacks_old_instance(fallback, trial, slot, view)?, wake)
-                })
-            } else if let Some(fallback) = &snapshot.fallback
-                && let Some(last) = self.lost_fallback(snapshot.known, fallback, slot, view)
-            {
-                missing.falling_back.insert(slot.clone());
-                let old = SlotView { ended: Some(last).filter(|row| row.phase.ended()), ..SlotView::default() };
-                let is_free = view.stopping.is_empty() && !snapshot.pending.contains(slot);
-                self.next_attempt(fallback, &old, wake).filter(|_| is_free)
-            } else {
-                self.needed_attempt(snapshot, slot, wake)
-            };
-            missing.attempts.extend(attempt.map(|attempt| (slot.clone(), attempt)));
-        }
-        missing
     }
 
     /// Places instances of the current revision. Returns the slots for which a node was found.
@@ -293,39 +509,6 @@ impl Core {
         self.no_fit_for(known, slot, used, None)
     }
 
-    /// Returns the reason why no node, apart from `drained`, can take a new instance of `slot`.
-    pub(super) fn no_fit_for(
-        &self,
-        known: &Known,
-        slot: &Slot,
-        used: &BTreeMap<NodeId, Used>,
-        drained: Option<&NodeId>,
-    ) -> Option<String> {
-        let avoid = BTreeSet::new();
-        match (self.affinity(known, slot), slot) {
-            (Affinity::Free(_), Slot::Node(node)) => {
-                self.fits(known, node, used, &avoid).err().map(|why| why.to_string())
-            }
-            (Affinity::Free(mut but), Slot::Number(_) | Slot::Run(_)) => {
-                but.extend(drained.map(|node| (node.clone(), Obstacle::Draining)));
-                let placer = Placer::new(&known.service, &known.row.id, self.nodes(), used, &avoid);
-                (placer.open(&but) == 0).then(|| placer.why(&but).to_string())
-            }
-            (Affinity::At(..) | Affinity::Nowhere(_), _) => self.barred(known, slot, used, &avoid),
-        }
-    }
-
-    /// Returns the replica slots that have exited and must not be restarted, as stored in the
-    /// service's rollout record.
-    pub(super) fn done(&self, known: &Known) -> Option<&BTreeSet<Slot>> {
-        let row = self.rollouts.get(&known.row.spec.name)?;
-        (row.service_id == known.row.id && row.revision == known.service.revision).then_some(&row.done)
-    }
-
-    pub(super) fn is_done(&self, known: &Known, slot: &Slot) -> bool {
-        self.done(known).is_some_and(|done| done.contains(slot))
-    }
-
     /// Records in the service's rollout record that the replica slots in `ended` have finished and
     /// must not be restarted.
     ///
@@ -333,7 +516,7 @@ impl Core {
     /// Without this separate record, a finished task would then run again.
     fn remember_done(&mut self, known: &Known, ended: BTreeSet<Slot>) {
         let name = &known.row.spec.name;
-        let mut row = match self.rollouts.get(name).filter(|row| row.service_id == known.row.id) {
+        let mut row = match self.cluster.rollouts.get(name).filter(|row| row.service_id == known.row.id) {
             Some(row) if row.revision == known.service.revision => row.clone(),
             // The stored rollout is for another revision of the service. Do not update it, because
             // a new rollout is about to overwrite it.
@@ -357,7 +540,7 @@ impl Core {
             return;
         }
         row.done.extend(ended);
-        self.rollouts.insert(name.clone(), row.clone());
+        self.cluster.rollouts.insert(name.clone(), row.clone());
         self.actions.push_back(Action::PutRollout(name.clone(), row));
     }
 
@@ -384,67 +567,6 @@ impl Core {
         let wanted = self.examined_slots(known);
         finished.retain(|slot| wanted.contains(slot));
         finished
-    }
-
-    /// Schedules a wake-up for the time at which the instances of a down or unknown node are lost.
-    fn wake_for_lost(&self, known: &Known, wake: &mut Wake) {
-        let unknown_at = self.begun + LISTEN_FIRST_MS;
-        if unknown_at > self.now && self.instances_of(&known.row.id).any(|row| !self.nodes.contains_key(&row.node)) {
-            wake.at(unknown_at);
-        }
-        for node in self.nodes.values().filter(|node| node.liveness == NodeLiveness::Down) {
-            let at = node.silent_since_ms.saturating_add(known.service.spec.replace_after_ms());
-            if at > self.now {
-                wake.at(at);
-            }
-        }
-    }
-
-    /// Checks whether a replica slot needs a new instance now. If so, returns the slot's number of
-    /// previous failures, and otherwise `None`.
-    fn needed_attempt(&self, snapshot: &Snapshot<'_>, slot: &Slot, wake: &mut Wake) -> Option<u32> {
-        let Snapshot { known, order, .. } = *snapshot;
-        let view = &snapshot.slots[slot];
-        if !view.current.is_empty() || !view.outdated.is_empty() || snapshot.pending.contains(slot) {
-            return None;
-        }
-        // If the replica uses a local volume, wait until its old instance has exited, so that two
-        // containers never write to the volume at once.
-        let is_pinned = || matches!(self.affinity(known, slot), Affinity::At(..));
-        let is_alone = || known.service.spec.excludes_overlap() || is_pinned();
-        // Other instances that have to leave their node keep running until they have a successor.
-        let leaves_first = !view.leaving.is_empty() && (known.service.spec.mode.is_job() || is_pinned());
-        if order == UpdateOrder::StopFirst && (leaves_first || (!view.stopping.is_empty() && is_alone())) {
-            return None;
-        }
-        // With `stop-first`, the old instance must exit before its replacement starts.
-        let is_outdated = |row: &&InstanceRow| row.revision != known.service.revision;
-        if order == UpdateOrder::StopFirst && view.stopping.iter().any(is_outdated) {
-            return None;
-        }
-        self.next_attempt(known, view, wake)
-    }
-
-    /// Checks whether the restart policy allows a new instance of this replica now. If so, returns
-    /// the number of previous failures. Returns `None` during the restart delay, or if the replica
-    /// must not be restarted.
-    fn next_attempt(&self, known: &Known, view: &SlotView<'_>, wake: &mut Wake) -> Option<u32> {
-        let Some(last) = view.ended else { return Some(0) };
-        match after_end(&known.service.spec.restart_policy(), last) {
-            Next::Never => None,
-            Next::After { wait_ms, attempt } => {
-                // If the last instance was lost because its node went down, the application did not
-                // crash, so reset the restart backoff.
-                let first = (wait_ms.min(known.service.spec.template.restart.delay_ms), 0);
-                let (wait_ms, attempt) = if view.lost_last { first } else { (wait_ms, attempt) };
-                let seen = self.ended_at(last);
-                if seen.saturating_add(wait_ms) <= self.now {
-                    return Some(attempt);
-                }
-                wake.at(seen.saturating_add(wait_ms));
-                None
-            }
-        }
     }
 
     fn track_missing(&mut self, name: &str, missing: &BTreeMap<Slot, u32>) {
@@ -587,133 +709,13 @@ impl Core {
         });
     }
 
-    /// Returns the slots that fit, each with its node, and the reason for the first that does not.
-    fn choose(
-        &self,
-        known: &Known,
-        due: Vec<(Slot, u32)>,
-        mut placer: Placer<'_>,
-        used: &BTreeMap<NodeId, Used>,
-        avoid: &BTreeSet<NodeId>,
-    ) -> (Vec<(Slot, u32, NodeId)>, Option<String>) {
-        let mut chosen: Vec<(Slot, u32, NodeId)> = Vec::new();
-        let mut why = None;
-        let targets = self.handover_targets(known);
-        for (slot, attempt) in due {
-            if let Some(target) = targets.get(&slot) {
-                match self.fits(known, target, used, avoid) {
-                    Ok(node) => {
-                        placer.count(&node);
-                        chosen.push((slot, attempt, node));
-                    }
-                    Err(no_fit) => drop(why.get_or_insert_with(|| no_fit.to_string())),
-                }
-                continue;
-            }
-            let affinity = self.affinity(known, &slot);
-            // If a replica that no volume or slot ties to particular nodes fits nowhere, the
-            // remaining replicas will not fit either, so the loop can stop early.
-            let is_unrestricted =
-                matches!((&affinity, &slot), (Affinity::Free(but), Slot::Number(_) | Slot::Run(_)) if but.is_empty());
-            let node = match (affinity, &slot) {
-                (Affinity::At(node, volume), _) => {
-                    let mut at_home: BTreeMap<_, _> =
-                        used.get(&node).map(|used| (node.clone(), used.clone())).into_iter().collect();
-                    for (.., earlier) in chosen.iter().filter(|(.., earlier)| *earlier == node) {
-                        self.plan_instance(known, earlier, &mut at_home);
-                    }
-                    match self.obstacle_at_home(known, &slot, &node, &at_home, avoid) {
-                        None => {
-                            placer.count(&node);
-                            Ok(node)
-                        }
-                        Some(obstacle) => Err(self.waits_for(known, &slot, &node, &volume, &obstacle)),
-                    }
-                }
-                (Affinity::Nowhere(why), _) => Err(why.to_string()),
-                (Affinity::Free(_), Slot::Node(node)) => {
-                    self.fits(known, node, used, avoid).map_err(|why| why.to_string())
-                }
-                (Affinity::Free(but), Slot::Number(_) | Slot::Run(_)) => {
-                    placer.place_but(&but).map_err(|why| why.to_string())
-                }
-            };
-            match node {
-                Ok(node) => chosen.push((slot, attempt, node)),
-                Err(no_fit) => {
-                    why.get_or_insert(no_fit);
-                    if is_unrestricted {
-                        break;
-                    }
-                }
-            }
-        }
-        (chosen, why)
-    }
-
-    /// Returns the nodes to avoid because they recently failed to pull the service's image. The
-    /// time for which a node is avoided doubles with each failure.
-    fn without_image(&self, known: &Known, wake: &mut Wake) -> BTreeSet<NodeId> {
-        let failed = |row: &&InstanceRow| row.no_image && row.image == known.service.spec.template.container.image;
-        let mut nodes: BTreeMap<&NodeId, (Ms, u32)> = BTreeMap::new();
-        for row in self.instances_of(&known.row.id).filter(failed) {
-            let seen = self.ended_at(row);
-            let entry = nodes.entry(&row.node).or_default();
-            *entry = (entry.0.max(seen), entry.1 + 1);
-        }
-        let mut out = BTreeSet::new();
-        for (node, (last, times)) in nodes {
-            let until = last + text::backoff::doubled(NO_IMAGE_MS, times, NO_IMAGE_MS << NO_IMAGE_DOUBLINGS);
-            if until > self.now {
-                wake.at(until);
-                out.insert(node.clone());
-            }
-        }
-        out
-    }
-
-    /// Checks that a global service can run on the given node.
-    fn fits(
-        &self,
-        known: &Known,
-        node: &NodeId,
-        used: &BTreeMap<NodeId, Used>,
-        avoid: &BTreeSet<NodeId>,
-    ) -> Result<NodeId, NoFit> {
-        match self.obstacle(known, node, used, avoid) {
-            None => Ok(node.clone()),
-            Some(obstacle) => {
-                let mut no_fit = NoFit::new(&known.row.spec.name);
-                no_fit.total = 1;
-                no_fit.count(obstacle);
-                Err(no_fit)
-            }
-        }
-    }
-
-    /// Returns the reason, if any, why the service cannot run on a node.
-    pub(super) fn obstacle(
-        &self,
-        known: &Known,
-        node: &NodeId,
-        used: &BTreeMap<NodeId, Used>,
-        avoid: &BTreeSet<NodeId>,
-    ) -> Option<Obstacle> {
-        let Some(view) = self.nodes.get(node) else { return Some(Obstacle::Down) };
-        let nothing = Used::default();
-        let used = used.get(node).unwrap_or(&nothing);
-        admit(&known.service, &known.row.id, view, used)
-            .err()
-            .or_else(|| avoid.contains(node).then_some(Obstacle::Refused))
-    }
-
     fn report_no_fit(&mut self, name: &str, text: Option<String>, wake: &mut Wake) {
         let watch = self.watches.entry(name.to_owned()).or_default();
         if text.is_some() {
             // A node that refused an instance is not asked again for a while. Retry when the first
             // such pause ends, or after the normal retry delay if that is sooner.
             let retry_at = watch.avoid.values().copied().min().unwrap_or(Ms::MAX);
-            wake.at(retry_at.min(self.now + NO_FIT_RETRY_MS));
+            wake.at(retry_at.min(self.cluster.now + NO_FIT_RETRY_MS));
         }
         if watch.no_fit == text {
             return;
@@ -749,14 +751,14 @@ impl Core {
         match answer {
             // Keep the request pending until the instance appears in the replicated table.
             // Otherwise the replica would look missing and be scheduled twice.
-            Answer::Accepted => pending.deadline = self.now + RESERVE_MS_MAX,
+            Answer::Accepted => pending.deadline = self.cluster.now + RESERVE_MS_MAX,
             Answer::Refused(reason) => {
                 let pending = self.remove_pending(id).expect("the entry was found above");
                 let refusal =
                     format!("{} refused it: {}", self.name_of(&pending.node), one_line(&reason, REASON_CHARS_MAX));
                 if let Some(watch) = self.watches.get_mut(&pending.service) {
-                    watch.avoid.insert(pending.node.clone(), self.now + AVOID_MS);
-                    watch.refusal = Some((self.now, refusal));
+                    watch.avoid.insert(pending.node.clone(), self.cluster.now + AVOID_MS);
+                    watch.refusal = Some((self.cluster.now, refusal));
                 }
                 let slot = pending.slot.task_name(&pending.service);
                 self.note("refused", &pending.service, format!("{} refused {slot}: {reason}", pending.node));

@@ -9,7 +9,7 @@
 
 use super::stewardship::Wake;
 use super::volume_standby::HomeCheck;
-use super::{Action, Core, Known};
+use super::{Action, Cluster, Core, Known};
 use crate::place::{Used, eligible};
 use crate::presence::Presence;
 use crate::reconcile::{NodeEffect, SlotView};
@@ -21,7 +21,7 @@ use std::sync::Arc;
 /// Interval at which a request to stop a predecessor is repeated, and its end is checked.
 const RETRY_MS: Ms = 1_000;
 
-impl Core {
+impl Cluster {
     /// Returns the instances that must end before a successor of `slot` starts. An instance
     /// that only has to leave its node is not among them, unless it writes to the same data. The
     /// same holds for one that leaves a faulty disk, on which a stop may hang.
@@ -54,7 +54,9 @@ impl Core {
             && self.nodes.get(&row.node).is_some_and(|node| node.disk_fault().is_some())
             && self.services.get(&row.service).map(Arc::as_ref).is_some_and(may_stay)
     }
+}
 
+impl Core {
     /// Returns the resources that are reserved once the instances of `slot` have ended.
     pub(super) fn used_after(&self, known: &Known, slot: &Slot) -> BTreeMap<NodeId, Used> {
         let id = &known.row.id;
@@ -78,8 +80,11 @@ impl Core {
         for row in
             slots.values().flat_map(|view| &view.current).filter(|row| row.succession == Some(Succession::Prepared))
         {
-            let host =
-                self.nodes.get(&row.node).map(|node| self.host_for(node, &known.service, &row.service_id, &row.slot));
+            let host = self
+                .cluster
+                .nodes
+                .get(&row.node)
+                .map(|node| self.host_for(node, &known.service, &row.service_id, &row.slot));
             let can_start = host.is_some_and(|node| eligible(&known.service, &node).is_ok());
             if can_start && !self.is_last_survivor(known, &row.slot) {
                 self.release_predecessors(known, &row.slot, wake);

@@ -1,6 +1,7 @@
 //! Simulation tests: several schedulers with a fake table, fake containers and virtual time.
 
 use super::*;
+use crate::reconcile::NodeEffect;
 use service::{Availability, FailureAction, Mode, Phase, RolloutState, ServiceSpec, UpdateOrder};
 use std::collections::BTreeSet;
 

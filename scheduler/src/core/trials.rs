@@ -4,7 +4,7 @@
 
 use super::leaving::MUST_LEAVE;
 use super::stewardship::Wake;
-use super::{Core, Known};
+use super::{Cluster, Core, Known};
 use crate::reconcile::{NodeEffect, SlotView};
 use crate::trial::has_candidate;
 use crate::trial::meter::{Canary, Meter, Readings, Verdict};
@@ -22,7 +22,7 @@ pub(super) struct Metering {
     meter: Meter,
 }
 
-impl Core {
+impl Cluster {
     /// Returns true if the candidates of the service's update are ready and not yet promoted.
     #[must_use]
     pub fn awaits_promotion(&self, name: &str) -> bool {
@@ -38,8 +38,29 @@ impl Core {
             .is_some_and(|(row, _)| row.open_trial().is_some() && row.spec.rollout.error_limit().is_some())
     }
 
+    /// Returns the state of `slot` for the restart policy, if the slot needs an old instance now.
+    pub(super) fn lacks_old_instance<'a>(
+        &'a self,
+        fallback: &Known,
+        trial: &Trial,
+        slot: &Slot,
+        view: &SlotView<'_>,
+    ) -> Option<SlotView<'a>> {
+        let is_old = |row: &&InstanceRow| !trial.is_candidate(row);
+        let has_old = |rows: &[&InstanceRow]| rows.iter().any(is_old);
+        let must_wait = fallback.service.spec.excludes_overlap() && (has_old(&view.leaving) || has_old(&view.stopping));
+        if has_old(&view.current) || has_old(&view.outdated) || must_wait {
+            return None;
+        }
+        let ended = self.instances_of(&fallback.row.id).filter(|row| row.slot == *slot && row.phase.ended());
+        let last = ended.filter(|row| row.revision == trial.stable).max_by_key(|row| (self.ended_at(row), &row.id));
+        Some(SlotView { ended: last, ..SlotView::default() })
+    }
+}
+
+impl Core {
     pub(super) fn proxies_read(&mut self, name: &str, readings: &Readings) {
-        let Some(known) = self.services.get(name) else { return };
+        let Some(known) = self.cluster.services.get(name) else { return };
         let Some((trial, limit)) = known.row.open_trial().zip(known.row.spec.rollout.error_limit()) else { return };
         let subject = (trial.first_generation, known.service.revision.clone());
         let Some(watch) = self.watches.get_mut(name) else { return };
@@ -47,7 +68,9 @@ impl Core {
         let canaries: Vec<Canary<'_>> = self
             .instances_of(&known.row.id)
             .filter(|row| row.revision == known.service.revision && row.phase == Phase::Running)
-            .filter_map(|row| Some(Canary { node: self.nodes.get(&row.node)?.name(), addresses: &row.addresses }))
+            .filter_map(|row| {
+                Some(Canary { node: self.cluster.nodes.get(&row.node)?.name(), addresses: &row.addresses })
+            })
             .collect();
         meter.record(self.now, readings, &canaries, limit);
         self.watches.entry(name.to_owned()).or_default().metering = Some(Metering { subject, meter });
@@ -72,25 +95,6 @@ impl Core {
             wake.at(due_at);
         }
         self.now - since
-    }
-
-    /// Returns the state of `slot` for the restart policy, if the slot needs an old instance now.
-    pub(super) fn lacks_old_instance<'a>(
-        &'a self,
-        fallback: &Known,
-        trial: &Trial,
-        slot: &Slot,
-        view: &SlotView<'_>,
-    ) -> Option<SlotView<'a>> {
-        let is_old = |row: &&InstanceRow| !trial.is_candidate(row);
-        let has_old = |rows: &[&InstanceRow]| rows.iter().any(is_old);
-        let must_wait = fallback.service.spec.excludes_overlap() && (has_old(&view.leaving) || has_old(&view.stopping));
-        if has_old(&view.current) || has_old(&view.outdated) || must_wait {
-            return None;
-        }
-        let ended = self.instances_of(&fallback.row.id).filter(|row| row.slot == *slot && row.phase.ended());
-        let last = ended.filter(|row| row.revision == trial.stable).max_by_key(|row| (self.ended_at(row), &row.id));
-        Some(SlotView { ended: last, ..SlotView::default() })
     }
 
     /// Returns the reason to stop a local instance while the trial is open. A candidate never

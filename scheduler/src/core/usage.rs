@@ -1,12 +1,12 @@
 //! Keeps the resources that instances and outstanding requests reserve on each node.
 
-use super::{Core, Pending};
+use super::{Cluster, Core, Pending};
 use crate::place::Used;
 use container::Amount;
 use service::{InstanceRow, NodeId};
 use std::collections::BTreeMap;
 
-impl Core {
+impl Cluster {
     /// Returns true if an instance has resources of its own. One that takes them over from a victim
     /// or a predecessor on its node has none until that one has ended.
     #[must_use]
@@ -22,7 +22,9 @@ impl Core {
         };
         row.succession.is_some() && self.instances_of(&row.service_id).any(is_predecessor)
     }
+}
 
+impl Core {
     /// Counts a node's reservations from scratch.
     pub(super) fn count_used(&self, node: &NodeId) -> Used {
         self.count_used_except(node, |_| false)
@@ -45,7 +47,7 @@ impl Core {
     /// Stores or removes an instance's record, and returns the previous one.
     pub(super) fn replace_instance(&mut self, id: &str, row: Option<InstanceRow>) -> Option<Box<InstanceRow>> {
         let is_same = self.instance(id).and_then(reservation) == row.as_ref().and_then(reservation);
-        let old = self.instances.remove(id);
+        let old = self.cluster.instances.remove(id);
         if let Some(old) = old.as_ref().filter(|old| !is_same && !old.phase.ended()) {
             self.release(&old.node, &old.service_id, old.reserved, !old.host_ports.is_empty());
             self.sharing.has_freed = true;
@@ -57,7 +59,7 @@ impl Core {
         // The row may hold a device that was planned for a request, which then needs another one.
         let shifts_devices =
             (!is_same && !row.devices.is_empty() && !self.pending.is_empty()).then(|| row.node.clone());
-        self.instances.insert(id.to_owned(), Box::new(row));
+        self.cluster.instances.insert(id.to_owned(), Box::new(row));
         if let Some(node) = shifts_devices {
             self.used.insert(node.clone(), self.count_used(&node));
         }
@@ -67,7 +69,7 @@ impl Core {
     pub(super) fn add_pending(&mut self, id: String, pending: Pending, service: &service::Service) {
         let used = self.used.entry(pending.node.clone()).or_default();
         used.add_instance(&pending.service, &pending.service_id, pending.amount);
-        if let Some(node) = self.nodes.get(&pending.node) {
+        if let Some(node) = self.cluster.nodes.get(&pending.node) {
             used.reserve_devices(service, node);
         }
         self.pending.insert(id, pending);

@@ -12,7 +12,7 @@ pub use renewal::{Refusals, Renewal, RenewalError, TargetError};
 pub(super) use returning::HomeCheck;
 pub use returning::{Confirmation, Superseded, supersedes};
 
-use super::{Core, Known};
+use super::{Cluster, Core, Known};
 use crate::home;
 use crate::relocate::{self, SlotWithData};
 use service::{InstanceRow, Ms, NodeId, NodeLiveness, Slot, StandbyCopy, StandbyOrigin, StandbyRow, VolumeHome};
@@ -42,19 +42,7 @@ impl Group<'_> {
     }
 }
 
-impl Core {
-    pub(super) fn volume_standby_changed(&mut self, node: NodeId, key: String, row: Option<StandbyRow>) {
-        self.version += 1;
-        if node == self.me && row.is_none() {
-            // An instance may no longer need a confirmation.
-            self.all_own_dirty();
-        }
-        match row {
-            Some(row) => drop(self.standbys.rows.insert((node, key), row)),
-            None => drop(self.standbys.rows.remove(&(node, key))),
-        }
-    }
-
+impl Cluster {
     /// Returns the rows of all homes and holders.
     pub fn standby_rows(&self) -> impl Iterator<Item = &StandbyRow> {
         self.standbys.rows.values()
@@ -72,15 +60,6 @@ impl Core {
         let node = home.home()?;
         let copies = self.copies_of(home).filter(|(row, _)| row.node != *node);
         copies.max_by_key(|(row, copy)| (self.is_alive(&row.node), is_current(row, copy, home), origin(copy, home)))
-    }
-
-    /// Returns the node name and the time of the standby copy of a volume that has lost its data.
-    /// The time is unknown if the home may still renew the copy on the other side of a partition.
-    #[must_use]
-    pub fn remaining_copy(&self, home: &VolumeHome) -> Option<(String, Option<Ms>)> {
-        let (row, copy) = self.standby_of(home).filter(|_| self.is_data_lost(home))?;
-        let is_known = self.is_alive(&row.node) || self.side.is_majority();
-        Some((self.name_of(&row.node), is_known.then_some(copy.as_of_ms)))
     }
 
     /// Returns the origin of the newest copy that the present home has sent.
@@ -147,6 +126,29 @@ impl Core {
     /// Returns true if the volume's home is alive and does not miss the data.
     fn is_intact(&self, home: &VolumeHome) -> bool {
         home.home().is_some_and(|node| self.is_alive(node)) && !self.is_data_lost(home)
+    }
+}
+
+impl Core {
+    pub(super) fn volume_standby_changed(&mut self, node: NodeId, key: String, row: Option<StandbyRow>) {
+        self.cluster.version += 1;
+        if node == self.me && row.is_none() {
+            // An instance may no longer need a confirmation.
+            self.all_own_dirty();
+        }
+        match row {
+            Some(row) => drop(self.cluster.standbys.rows.insert((node, key), row)),
+            None => drop(self.cluster.standbys.rows.remove(&(node, key))),
+        }
+    }
+
+    /// Returns the node name and the time of the standby copy of a volume that has lost its data.
+    /// The time is unknown if the home may still renew the copy on the other side of a partition.
+    #[must_use]
+    pub fn remaining_copy(&self, home: &VolumeHome) -> Option<(String, Option<Ms>)> {
+        let (row, copy) = self.standby_of(home).filter(|_| self.is_data_lost(home))?;
+        let is_known = self.is_alive(&row.node) || self.side.is_majority();
+        Some((self.name_of(&row.node), is_known.then_some(copy.as_of_ms)))
     }
 }
 

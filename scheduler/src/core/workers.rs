@@ -8,7 +8,7 @@ mod review;
 
 pub use handout::Handout;
 
-use super::{Action, Core, Known};
+use super::{Action, Cluster, Core, Known};
 use crate::home;
 use crate::steward::{Rank, rank};
 use service::{
@@ -17,10 +17,9 @@ use service::{
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-/// The workers of the mesh.
+/// Decides when this node next reviews the rows of workers.
 #[derive(Debug, Default)]
-pub(super) struct Workers {
-    by_id: BTreeMap<NodeId, Worker>,
+pub(super) struct Review {
     /// True if a worker has published new facts since the last review.
     has_news: bool,
     review_at: Ms,
@@ -28,7 +27,7 @@ pub(super) struct Workers {
 
 /// The rows that members have written about one worker, and those that it has written itself.
 #[derive(Debug, Default)]
-struct Worker {
+pub(super) struct Worker {
     enrolment: Option<Enrolment>,
     assignments: BTreeMap<String, Assignment>,
     claimed_facts: Option<NodeFacts>,
@@ -39,11 +38,11 @@ struct Worker {
     unneeded_since: BTreeMap<String, Ms>,
 }
 
-impl Core {
+impl Cluster {
     /// Returns true if the node has the role `worker`.
     #[must_use]
     pub fn is_worker(&self, node: &NodeId) -> bool {
-        self.workers.by_id.contains_key(node)
+        self.workers.contains_key(node)
     }
 
     /// Returns true if the node is not a worker.
@@ -54,14 +53,14 @@ impl Core {
 
     /// Returns the addresses that a worker lists for its host. They may only close a filter.
     pub fn claimed_addresses<'a>(&'a self, node: &NodeId) -> impl Iterator<Item = IpAddr> + use<'a> {
-        let facts = self.workers.by_id.get(node).and_then(|worker| worker.claimed_facts.as_ref());
+        let facts = self.workers.get(node).and_then(|worker| worker.claimed_facts.as_ref());
         facts.into_iter().flat_map(|facts| facts.host_addresses.iter().copied())
     }
 
     /// Returns the subnets that a worker lists for its host. They may only cause a warning.
     #[must_use]
     pub fn claimed_lans(&self, node: &NodeId) -> Option<&BTreeSet<ipnet::IpNet>> {
-        Some(&self.workers.by_id.get(node)?.claimed_facts.as_ref()?.lans)
+        Some(&self.workers.get(node)?.claimed_facts.as_ref()?.lans)
     }
 
     /// Returns the nodes that may decide, vote and keep data for the mesh.
@@ -86,14 +85,14 @@ impl Core {
     /// Returns the assignments of a worker whose instances have not ended.
     pub fn open_assignments<'a>(&'a self, node: &NodeId) -> impl Iterator<Item = &'a Assignment> + use<'a> {
         let open = |worker: &'a Worker| worker.assignments.iter().filter(|(id, _)| !worker.ended.contains(*id));
-        let all = self.workers.by_id.get(node).into_iter().flat_map(open);
+        let all = self.workers.get(node).into_iter().flat_map(open);
         all.filter(|(id, _)| self.instance(id).is_none_or(|row| !row.phase.ended())).map(|(_, assignment)| assignment)
     }
 
     /// Returns false if this node is a worker that has not been handed the rows for `reserve` yet.
     #[must_use]
     pub fn has_rows_for(&self, reserve: &Reserve) -> bool {
-        let Some(own) = self.workers.by_id.get(&self.me) else { return true };
+        let Some(own) = self.workers.get(&self.me) else { return true };
         let known = self.services.get(&reserve.service.spec.name).filter(|known| known.row.id == reserve.service.id);
         let Some((assignment, known)) = own.assignments.get(&reserve.id).zip(known) else { return false };
         let is_whole =
@@ -101,6 +100,22 @@ impl Core {
         known.row.generation >= assignment.generation && known.row.specs().any(is_whole)
     }
 
+    /// Returns the instances of workers that move or may move by themselves, if this node directs
+    /// their moves.
+    pub(super) fn directed_on_workers(&self) -> impl Iterator<Item = &InstanceRow> {
+        let is_reviewer = self.reviews_workers();
+        let assignments = self.workers.values().filter(move |_| is_reviewer).flat_map(|it| &it.assignments);
+        let rows = assignments.filter(|(_, own)| own.handover.is_some()).filter_map(|(id, _)| self.instance(id));
+        rows.filter(|row| !row.phase.ended())
+    }
+
+    /// Returns the assignment of an instance on a worker.
+    pub(super) fn assignment_of(&self, row: &InstanceRow) -> Option<&Assignment> {
+        self.workers.get(&row.node)?.assignments.get(&row.id)
+    }
+}
+
+impl Core {
     /// Records a node's role, and checks the rows that arrived before it was known.
     pub(super) fn worker_seen(&mut self, node: &NodeId) {
         if self.is_worker(node) {
@@ -108,14 +123,14 @@ impl Core {
         }
         let others = self.instances().filter(|row| row.node == *node && *node != self.me);
         let claimed_instances = others.map(|row| (row.id.clone(), row.clone())).collect();
-        let known = self.nodes.get_mut(node).map(|known| {
+        let known = self.cluster.nodes.get_mut(node).map(|known| {
             known.is_worker = true;
             known.facts.clone()
         });
         // The facts may have arrived long before the certificate that lists the node as a member.
         let known = known.or_else(|| self.unnamed.facts_of(node).cloned());
         let claimed_facts = known.filter(|facts| facts.v != 0);
-        self.workers.by_id.insert(node.clone(), Worker { claimed_facts, claimed_instances, ..Worker::default() });
+        self.cluster.workers.insert(node.clone(), Worker { claimed_facts, claimed_instances, ..Worker::default() });
         self.check_claims(node);
         self.all_dirty();
     }
@@ -126,12 +141,12 @@ impl Core {
         if row.is_some() {
             self.worker_seen(&node);
         }
-        let Some(worker) = self.workers.by_id.get_mut(&node) else { return };
+        let Some(worker) = self.cluster.workers.get_mut(&node) else { return };
         match (id, row) {
             (None, Some(WorkerRow::Enrolment(enrolment))) => worker.enrolment = Some(enrolment),
             (None, _) => worker.enrolment = None,
             (Some(id), Some(WorkerRow::Assignment(assignment))) => {
-                if node == self.me && assignment.rebalancing {
+                if node == self.cluster.me && assignment.rebalancing {
                     self.own_dirty.insert(assignment.service.clone());
                 }
                 worker.assignments.insert(id.to_owned(), assignment);
@@ -141,7 +156,7 @@ impl Core {
                 worker.ended.remove(id);
             }
         }
-        self.version += 1;
+        self.cluster.version += 1;
         match id {
             Some(id) => self.check_instance(&node, id),
             None => self.check_claims(&node),
@@ -150,12 +165,12 @@ impl Core {
 
     /// Takes the facts that a node has published.
     pub(super) fn facts_claimed(&mut self, node: NodeId, facts: NodeFacts) {
-        let Some(worker) = self.workers.by_id.get_mut(&node) else { return self.facts_arrived(node, facts) };
+        let Some(worker) = self.cluster.workers.get_mut(&node) else { return self.facts_arrived(node, facts) };
         if worker.claimed_facts.as_ref().is_none_or(|old| old.host_addresses != facts.host_addresses) {
-            self.version += 1;
+            self.cluster.version += 1;
         }
         worker.claimed_facts = Some(facts);
-        self.workers.has_news = true;
+        self.worker_review.has_news = true;
         self.check_facts(&node);
     }
 
@@ -163,7 +178,7 @@ impl Core {
     /// checked them.
     pub(super) fn instance_claimed(&mut self, row: InstanceRow) {
         let is_checked = self.is_worker(&self.me);
-        let Some(worker) = self.workers.by_id.get_mut(&row.node).filter(|_| !is_checked) else {
+        let Some(worker) = self.cluster.workers.get_mut(&row.node).filter(|_| !is_checked) else {
             return self.instance_changed(row);
         };
         let node = row.node.clone();
@@ -179,7 +194,7 @@ impl Core {
     }
 
     pub(super) fn instance_deleted(&mut self, node: &NodeId, id: &str) {
-        if let Some(worker) = self.workers.by_id.get_mut(node) {
+        if let Some(worker) = self.cluster.workers.get_mut(node) {
             worker.claimed_instances.remove(id);
         }
         if self.instance(id).is_some_and(|row| row.node == *node) {
@@ -189,12 +204,12 @@ impl Core {
 
     fn check_claims(&mut self, node: &NodeId) {
         self.check_facts(node);
-        let ids: Vec<String> = self.workers.by_id[node].claimed_instances.keys().cloned().collect();
+        let ids: Vec<String> = self.cluster.workers[node].claimed_instances.keys().cloned().collect();
         ids.iter().for_each(|id| self.check_instance(node, id));
     }
 
     fn check_facts(&mut self, node: &NodeId) {
-        let Worker { enrolment, claimed_facts: Some(claimed), .. } = &self.workers.by_id[node] else { return };
+        let Worker { enrolment, claimed_facts: Some(claimed), .. } = &self.cluster.workers[node] else { return };
         let facts = match enrolment {
             Some(enrolment) if *node == self.me => enrolment.identify(node, claimed.clone()),
             Some(enrolment) => enrolment.believe(node, claimed),
@@ -205,7 +220,7 @@ impl Core {
     }
 
     fn check_instance(&mut self, node: &NodeId, id: &str) {
-        let worker = &self.workers.by_id[node];
+        let worker = &self.cluster.workers[node];
         let Some(claimed) = worker.claimed_instances.get(id).filter(|_| !self.is_worker(&self.me)) else { return };
         let subnet = worker.enrolment.as_ref().and_then(|enrolment| Some(enrolment.subnet?.0));
         match worker.assignments.get(id).map(|assignment| assignment.believe(claimed, subnet)) {
@@ -237,24 +252,10 @@ impl Core {
             rebalancing: false,
             handover: self.handover_of_new(known, &reserve.slot, &reserve.id, node),
         };
-        let earlier = self.workers.by_id[node].assignments.values().filter(|own| own.service_id == known.row.id);
+        let earlier = self.cluster.workers[node].assignments.values().filter(|own| own.service_id == known.row.id);
         let given: BTreeSet<&str> = earlier.chain([&assignment]).map(|own| own.revision.as_str()).collect();
         reserve.service.withhold(|revision| given.contains(revision));
         self.put_worker_row(format!("{node}/{}", reserve.id), Some(WorkerRow::Assignment(assignment)));
-    }
-
-    /// Returns the instances of workers that move or may move by themselves, if this node directs
-    /// their moves.
-    pub(super) fn directed_on_workers(&self) -> impl Iterator<Item = &InstanceRow> {
-        let is_reviewer = self.reviews_workers();
-        let assignments = self.workers.by_id.values().filter(move |_| is_reviewer).flat_map(|it| &it.assignments);
-        let rows = assignments.filter(|(_, own)| own.handover.is_some()).filter_map(|(id, _)| self.instance(id));
-        rows.filter(|row| !row.phase.ended())
-    }
-
-    /// Returns the assignment of an instance on a worker.
-    pub(super) fn assignment_of(&self, row: &InstanceRow) -> Option<&Assignment> {
-        self.workers.by_id.get(&row.node)?.assignments.get(&row.id)
     }
 
     /// Stores the state of an instance's move: in its assignment, or else in its own row.

@@ -245,7 +245,7 @@ struct DataPath {
 /// The inputs of the traffic rules, except for the local containers.
 #[derive(PartialEq)]
 struct Basis {
-    /// The scheduler's [`Core::version`].
+    /// The scheduler's [`scheduler::core::Cluster::version`].
     version: u64,
     ways: Arc<Ways>,
     routed: BTreeSet<routes::upstream::Endpoint>,

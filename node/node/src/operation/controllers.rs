@@ -1,7 +1,7 @@
 //! Starts the controllers: the tasks that run operations without a caller.
 //!
 //! Every node runs every controller. A pure state machine in the crate `scheduler` makes the
-//! decisions, and [`Core::rank_for`](scheduler::core::Core::rank_for) tells it which node acts
+//! decisions, and [`rank_for`](scheduler::core::Cluster::rank_for) tells it which node acts
 //! first.
 
 use super::context::{Call, Context};

@@ -62,7 +62,7 @@ impl Core {
     }
 
     pub(in crate::core) fn loss_changed(&mut self, name: String, row: Option<Box<LossRow>>) {
-        self.version += 1;
+        self.cluster.version += 1;
         match row {
             Some(row) => drop(self.health.losses.insert(name, *row)),
             None => drop(self.health.losses.remove(&name)),

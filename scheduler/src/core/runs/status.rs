@@ -1,6 +1,6 @@
 //! Describes a scheduled job: its next times, and the reason for the state of each run.
 
-use super::{Core, Job, Known};
+use super::{Cluster, Core, Job, Known};
 use crate::condition::{LAST_LOG, TEXT_CHARS_MAX, one_line};
 use crate::core::causes::reason;
 use crate::schedule::{ON_TIME_MS, OPEN_MAX, next_success};
@@ -43,6 +43,19 @@ pub struct RunView {
     pub node_name: Option<String>,
     /// One line that explains the state. Empty for a run that has succeeded.
     pub reason: String,
+}
+
+impl Cluster {
+    fn attempt_progress(&self, row: &InstanceRow) -> String {
+        let is_silent = self.nodes.get(&row.node).is_none_or(|node| node.liveness != NodeLiveness::Alive);
+        let text = match row.phase {
+            _ if is_silent => "its node is silent; the run starts elsewhere unless that node returns",
+            Phase::Running => "running",
+            Phase::Stopping => return format!("stopping: {}", row.message),
+            _ => "starting",
+        };
+        text.to_owned()
+    }
 }
 
 impl Core {
@@ -151,16 +164,5 @@ impl Core {
             RunState::Failed => failure(),
             RunState::Succeeded => String::new(),
         }
-    }
-
-    fn attempt_progress(&self, row: &InstanceRow) -> String {
-        let is_silent = self.nodes.get(&row.node).is_none_or(|node| node.liveness != NodeLiveness::Alive);
-        let text = match row.phase {
-            _ if is_silent => "its node is silent; the run starts elsewhere unless that node returns",
-            Phase::Running => "running",
-            Phase::Stopping => return format!("stopping: {}", row.message),
-            _ => "starting",
-        };
-        text.to_owned()
     }
 }

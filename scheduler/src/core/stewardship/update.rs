@@ -1,7 +1,7 @@
 //! Gathers the facts for the next step of a rolling update, and records that step.
 
 use super::{Snapshot, Wake};
-use crate::core::{Action, Core, Known};
+use crate::core::{Action, Cluster, Core, Known};
 use crate::release::Majority;
 use crate::rollout::{self, Step};
 use crate::steward::Rank;
@@ -27,6 +27,13 @@ const RETURN_MS: u64 = 3_000;
 const HOPELESS_MS: u64 = 2_000;
 /// Delay before a failure is judged again, while this node cannot tell whether it has a majority.
 const UNSURE_MS: u64 = 500;
+
+impl Cluster {
+    /// Returns true if the slot must not get another instance.
+    fn is_over(&self, snapshot: &Snapshot<'_>, slot: &Slot) -> bool {
+        self.is_done(snapshot.known, slot) || snapshot.never_restarts(slot)
+    }
+}
 
 impl Core {
     /// Advances the service's rollout if it is this node's turn, but not before `conflict_until`.
@@ -61,7 +68,7 @@ impl Core {
         let rollout = snapshot.rollout.as_ref();
         let now = self.now;
         let config = *rollout::config(&known.service, rollout);
-        let since = |row: &&InstanceRow| self.works_since.get(&row.id).copied();
+        let since = |row: &&InstanceRow| self.cluster.works_since.get(&row.id).copied();
         let current: Vec<Option<Ms>> = slots.values().flat_map(|view| &view.current).map(since).collect();
         let settle_ms = rollout::settle_ms(&known.service, &config);
         let settled: BTreeSet<String> = slots
@@ -222,11 +229,6 @@ impl Core {
         at <= self.now
     }
 
-    /// Returns true if the slot must not get another instance.
-    fn is_over(&self, snapshot: &Snapshot<'_>, slot: &Slot) -> bool {
-        self.is_done(snapshot.known, slot) || snapshot.never_restarts(slot)
-    }
-
     fn apply(
         &mut self,
         known: &Known,
@@ -276,7 +278,7 @@ impl Core {
                 runs: None,
             };
             self.note("rollout", &name, format!("{state:?} {message}").trim_end().to_owned());
-            self.rollouts.insert(name.clone(), row.clone());
+            self.cluster.rollouts.insert(name.clone(), row.clone());
             self.actions.push_back(Action::PutRollout(name.clone(), row));
             if step.roll_back || step.promote {
                 self.actions.push_back(Action::PutService(Box::new(service.clone())));

@@ -299,7 +299,7 @@ fn update_until(sim: &mut Sim, replicas: u32, is_reached: fn(&InstanceRow) -> bo
     sim.put_service(spec("a:2", replicas), 2, Some(spec("a:1", replicas)));
     let step = |_| {
         sim.run(5);
-        let mut rows = sim.cores.iter().flatten().flat_map(Core::instances);
+        let mut rows = sim.cores.iter().flatten().flat_map(|core| core.instances());
         rows.find(|row| row.image == "a:2" && is_reached(row)).cloned()
     };
     (0..2_000).find_map(step).unwrap()
@@ -367,7 +367,7 @@ fn a_node_that_has_just_started_knows_that_a_restarted_replica_is_healthy() {
     sim.run(30_000);
     let core = sim.cores[0].as_mut().unwrap();
     core.handle(sim.now, Event::Tick);
-    core.works_since.values_mut().for_each(|since| *since = sim.now);
+    core.cluster.works_since.values_mut().for_each(|since| *since = sim.now);
     assert_eq!(core.outcome("web"), RevisionOutcome::Healthy);
 }
 
@@ -404,7 +404,7 @@ fn a_successor_waits_for_a_predecessor_on_its_node_that_counts_as_lost() {
         waits(&sim)
     }));
     sim.hung = Some(0);
-    sim.cores[0].as_mut().unwrap().nodes.get_mut(&id(0)).unwrap().away = true;
+    sim.cores[0].as_mut().unwrap().cluster.nodes.get_mut(&id(0)).unwrap().away = true;
     sim.run(3_000);
     assert!(waits(&sim));
 }

@@ -89,7 +89,7 @@ fn a_full_pass_finds_nothing_after_random_events() {
             sim.run([30, 200, 1_100, 6_000, 40_000][below(5)]);
             let context = format!("seed {seed}, step {step}");
             for core in sim.cores.iter_mut().flatten() {
-                core.now = sim.now;
+                core.cluster.now = sim.now;
                 assert_eq!(core.conditions_of_round(), core.conditions(sim.now).0, "{context}");
             }
             if below(3) == 0 {
@@ -104,7 +104,7 @@ fn a_full_pass_finds_nothing_after_random_events() {
 fn the_full_pass_notices_a_change_that_marks_no_service() {
     let mut sim = Sim::new(1, 1);
     sim.deploy_many(0..1, Some(5_000));
-    sim.cores[0].as_mut().unwrap().services.clear();
+    sim.cores[0].as_mut().unwrap().cluster.services.clear();
     sim.check_full_pass("");
 }
 

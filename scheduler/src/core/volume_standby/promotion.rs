@@ -1,7 +1,7 @@
 //! Decides whether a standby copy can, or may automatically, replace the data of its home.
 
 use super::{is_current, origin};
-use crate::core::Core;
+use crate::core::{Cluster, Core};
 use crate::home;
 use crate::place::eligible;
 use service::{LossRow, Ms, NodeId, NodeLiveness, Phase, StandbyCopy, StandbyRow, VolumeHome};
@@ -141,6 +141,88 @@ fn last_replaced(home: &VolumeHome) -> Option<&NodeId> {
     home.promotions.as_ref()?.replaced.iter().max_by_key(|(_, since_ms)| **since_ms).map(|(node, _)| node)
 }
 
+impl Cluster {
+    fn check_not_suspect(&self, node: &NodeId) -> Result<(), PromotionError> {
+        match self.nodes.get(node).is_some_and(|node| node.liveness == NodeLiveness::Suspect) {
+            true => Err(PromotionError::Suspect { node: self.name_of(node) }),
+            false => Ok(()),
+        }
+    }
+
+    fn is_down(&self, node: &NodeId) -> bool {
+        self.nodes.get(node).is_none_or(|node| matches!(node.liveness, NodeLiveness::Down | NodeLiveness::Left))
+    }
+
+    fn is_stalled(&self, node: &NodeId) -> bool {
+        self.nodes.get(node).is_some_and(service::Node::is_stalled)
+    }
+
+    /// Returns true if this node is the new home of a volume, but has not installed its copy yet.
+    #[must_use]
+    pub fn is_being_promoted(&self, home: &VolumeHome) -> bool {
+        self.own_standby_rows().any(|row| self.is_promoted_from(row, home))
+    }
+
+    /// Returns the reason why the new home of a volume has failed to install its copy.
+    pub(in crate::core) fn installation_problem(&self, home: &VolumeHome) -> Option<&str> {
+        self.standby_rows().filter(|row| self.is_promoted_from(row, home)).find_map(|row| row.problem.as_deref())
+    }
+
+    fn is_promoted_from(&self, row: &StandbyRow, home: &VolumeHome) -> bool {
+        let fits = home.node == row.node && home.is_promoted() && row.copy.is_some() && self.is_about(row, home);
+        // A home sends no copy before it has installed its own. A disk image can bring `row` back.
+        fits && self.newest_origin(home).is_none()
+    }
+
+    /// Describes the writes that were given up when the copy in `row` became the home `done`.
+    fn loss_of(&self, row: &StandbyRow, done: &VolumeHome) -> Option<LossRow> {
+        let from_ms = row.copy.as_ref()?.as_of_ms;
+        let keeper = last_replaced(done)?;
+        let former = self.name_of(keeper);
+        let kept: Vec<String> = row.volumes.keys().map(|volume| format!("{volume}.superseded-DATE")).collect();
+        let cause = format!(
+            "the standby on {} was promoted; {former} keeps what it has of the old data and all its later \
+             writes as {}, once it knows of that (see `shoal volume ls`)",
+            self.name_of(&row.node),
+            kept.join(", ")
+        );
+        let loss =
+            LossRow::new(row.volumes.keys().next()?, &format!("{keeper} {from_ms}"), cause, done.since_ms.max(from_ms));
+        Some(LossRow {
+            from_ms: Some(from_ms),
+            keeper: Some(keeper.clone()),
+            volumes: row.volumes.keys().cloned().collect(),
+            ..loss
+        })
+    }
+
+    /// Returns this node's copies that must become volumes, because they were promoted.
+    #[must_use]
+    pub fn unfinished_promotions(&self) -> Vec<UnfinishedPromotion> {
+        let unfinished = |row: &StandbyRow| {
+            let done = self.homes_in(row).find(|home| self.is_promoted_from(row, home))?;
+            let mut older: Vec<StandbyRow> =
+                self.own_standby_rows().filter(|own| self.is_promoted_from(own, done)).cloned().collect();
+            older.sort_by_key(|own| own.copy.as_ref().map(|copy| origin(copy, done)));
+            older.pop().filter(|newest| newest == row)?;
+            // The copy may be from an earlier home than the one that it has replaced.
+            let former = last_replaced(done)?;
+            // Of two interrupted promotions, the earlier must not take a volume back.
+            let is_later = |home: &VolumeHome| home.is_promoted() && home.since_ms > done.since_ms;
+            let is_unchanged = |home: &&VolumeHome| {
+                home.home() == Some(former) && row.volumes.contains_key(&home.volume) && !is_later(home)
+            };
+            Some(UnfinishedPromotion {
+                row: row.clone(),
+                older,
+                unchanged: self.homes().filter(is_unchanged).cloned().collect(),
+                loss: self.loss_of(row, done)?,
+            })
+        };
+        self.own_standby_rows().filter_map(unfinished).collect()
+    }
+}
+
 impl Core {
     /// Plans the promotion of a volume's standby copy. `slot` selects one of several replicas.
     ///
@@ -167,21 +249,6 @@ impl Core {
             }
             (None, None) => Err(PromotionError::NoCopy { volume }),
         }
-    }
-
-    fn check_not_suspect(&self, node: &NodeId) -> Result<(), PromotionError> {
-        match self.nodes.get(node).is_some_and(|node| node.liveness == NodeLiveness::Suspect) {
-            true => Err(PromotionError::Suspect { node: self.name_of(node) }),
-            false => Ok(()),
-        }
-    }
-
-    fn is_down(&self, node: &NodeId) -> bool {
-        self.nodes.get(node).is_none_or(|node| matches!(node.liveness, NodeLiveness::Down | NodeLiveness::Left))
-    }
-
-    fn is_stalled(&self, node: &NodeId) -> bool {
-        self.nodes.get(node).is_some_and(service::Node::is_stalled)
     }
 
     pub(in crate::core) fn promotion_of(&self, home: &VolumeHome, now: Ms) -> Result<Promotion, PromotionError> {
@@ -254,70 +321,5 @@ impl Core {
         }
         self.group_of(home)?.slots.iter().find_map(|slot| slot.service.spec.standby?.max_loss_ms)?;
         (self.standby_of(home)?.0 == row).then(|| self.promotion_of(home, now))
-    }
-
-    /// Returns true if this node is the new home of a volume, but has not installed its copy yet.
-    #[must_use]
-    pub fn is_being_promoted(&self, home: &VolumeHome) -> bool {
-        self.own_standby_rows().any(|row| self.is_promoted_from(row, home))
-    }
-
-    /// Returns the reason why the new home of a volume has failed to install its copy.
-    pub(in crate::core) fn installation_problem(&self, home: &VolumeHome) -> Option<&str> {
-        self.standby_rows().filter(|row| self.is_promoted_from(row, home)).find_map(|row| row.problem.as_deref())
-    }
-
-    fn is_promoted_from(&self, row: &StandbyRow, home: &VolumeHome) -> bool {
-        let fits = home.node == row.node && home.is_promoted() && row.copy.is_some() && self.is_about(row, home);
-        // A home sends no copy before it has installed its own. A disk image can bring `row` back.
-        fits && self.newest_origin(home).is_none()
-    }
-
-    /// Describes the writes that were given up when the copy in `row` became the home `done`.
-    fn loss_of(&self, row: &StandbyRow, done: &VolumeHome) -> Option<LossRow> {
-        let from_ms = row.copy.as_ref()?.as_of_ms;
-        let keeper = last_replaced(done)?;
-        let former = self.name_of(keeper);
-        let kept: Vec<String> = row.volumes.keys().map(|volume| format!("{volume}.superseded-DATE")).collect();
-        let cause = format!(
-            "the standby on {} was promoted; {former} keeps what it has of the old data and all its later \
-             writes as {}, once it knows of that (see `shoal volume ls`)",
-            self.name_of(&row.node),
-            kept.join(", ")
-        );
-        let loss =
-            LossRow::new(row.volumes.keys().next()?, &format!("{keeper} {from_ms}"), cause, done.since_ms.max(from_ms));
-        Some(LossRow {
-            from_ms: Some(from_ms),
-            keeper: Some(keeper.clone()),
-            volumes: row.volumes.keys().cloned().collect(),
-            ..loss
-        })
-    }
-
-    /// Returns this node's copies that must become volumes, because they were promoted.
-    #[must_use]
-    pub fn unfinished_promotions(&self) -> Vec<UnfinishedPromotion> {
-        let unfinished = |row: &StandbyRow| {
-            let done = self.homes_in(row).find(|home| self.is_promoted_from(row, home))?;
-            let mut older: Vec<StandbyRow> =
-                self.own_standby_rows().filter(|own| self.is_promoted_from(own, done)).cloned().collect();
-            older.sort_by_key(|own| own.copy.as_ref().map(|copy| origin(copy, done)));
-            older.pop().filter(|newest| newest == row)?;
-            // The copy may be from an earlier home than the one that it has replaced.
-            let former = last_replaced(done)?;
-            // Of two interrupted promotions, the earlier must not take a volume back.
-            let is_later = |home: &VolumeHome| home.is_promoted() && home.since_ms > done.since_ms;
-            let is_unchanged = |home: &&VolumeHome| {
-                home.home() == Some(former) && row.volumes.contains_key(&home.volume) && !is_later(home)
-            };
-            Some(UnfinishedPromotion {
-                row: row.clone(),
-                older,
-                unchanged: self.homes().filter(is_unchanged).cloned().collect(),
-                loss: self.loss_of(row, done)?,
-            })
-        };
-        self.own_standby_rows().filter_map(unfinished).collect()
     }
 }

@@ -1,7 +1,7 @@
 //! Chooses the holder of a standby copy, and decides which copies may be replaced or removed.
 
 use super::{Group, is_current, origin};
-use crate::core::Core;
+use crate::core::{Cluster, Core};
 use crate::home;
 use crate::place::allowed;
 use crate::relocate;
@@ -55,7 +55,7 @@ pub enum RenewalError {
     Older { sender: String, volume: String, holder: String },
 }
 
-impl Core {
+impl Cluster {
     /// Returns the groups of local volumes that need a standby copy.
     #[must_use]
     pub fn renewals(&self) -> Vec<Renewal> {
@@ -82,48 +82,6 @@ impl Core {
     #[must_use]
     pub fn is_in_transit(&self, row: &StandbyRow) -> bool {
         self.homes_in(row).any(|home| home.moving_to.is_some() || self.is_being_promoted(home))
-    }
-
-    /// Chooses the node for the next copy of the volumes in this node's `row`. The last target
-    /// stays while it qualifies. A new one is at another site if possible.
-    ///
-    /// # Errors
-    /// The reason why no node can take the copy now.
-    pub fn standby_target(&self, row: &StandbyRow, refusals: &Refusals, now: Ms) -> Result<NodeId, TargetError> {
-        let homes: Vec<&VolumeHome> = self.homes_in(row).collect();
-        let group = homes.first().and_then(|home| self.group_of(home)).ok_or(TargetError::NoReplica)?;
-        let refusal = |node: &Node| refusals.get(&node.id).cloned().or_else(|| self.has_namesake(row, node));
-        let holder = homes.first().and_then(|home| self.standby_of(home)).map(|(holder, _)| &holder.node);
-        let keeps_place = |node: &&Node| {
-            let is_back_soon = node.liveness != NodeLiveness::Left && now < node.silent_since_ms + HOLDER_DOWN_MS;
-            (node.liveness == NodeLiveness::Alive || is_back_soon)
-                && node.policy.availability != Availability::Drain
-                && !node.fitness().has_failed()
-                && group.slots.iter().all(|slot| allowed(slot.service, node).is_ok())
-                && refusal(node).is_none()
-        };
-        match row.target.as_ref().or(holder).and_then(|id| self.nodes.get(id)).filter(keeps_place) {
-            Some(node) if node.liveness == NodeLiveness::Alive => return Ok(node.id.clone()),
-            Some(node) => return Err(TargetError::HolderSilent { holder: node.name().to_owned() }),
-            None => {}
-        }
-        let mut slots = group.slots.clone();
-        for slot in &mut slots {
-            slot.volumes.retain(|volume| row.volumes.contains_key(volume));
-        }
-        let site = self.nodes.get(&self.me).map(|node| &node.facts.site);
-        let choose = |is_elsewhere: bool| {
-            let fits = |node: &&Node| node.id != self.me && (!is_elsewhere || Some(&node.facts.site) != site);
-            let nodes: Vec<&Node> = self.trusted().filter(fits).collect();
-            relocate::plan(&slots, nodes.iter().copied(), &mut self.used.clone(), |node, _| refusal(node))
-        };
-        match choose(true).or_else(|_| choose(false)) {
-            Ok(plan) => plan.into_values().next().ok_or(TargetError::NoVolume),
-            Err(error) if error.source.total == 0 => Err(TargetError::NoOtherNode),
-            Err(error) => {
-                Err(TargetError::NoneFits { reasons: [vec![error.source.to_string()], error.refusals].concat() })
-            }
-        }
     }
 
     /// Returns the reason why `node` could not turn a copy of the volumes in `row` into volumes.
@@ -205,5 +163,49 @@ impl Core {
         };
         self.services().any(|(row, _)| row.spec.standby.is_some() && mounts(row))
             || self.group_of(home).is_some_and(|group| group.every_ms().is_some())
+    }
+}
+
+impl Core {
+    /// Chooses the node for the next copy of the volumes in this node's `row`. The last target
+    /// stays while it qualifies. A new one is at another site if possible.
+    ///
+    /// # Errors
+    /// The reason why no node can take the copy now.
+    pub fn standby_target(&self, row: &StandbyRow, refusals: &Refusals, now: Ms) -> Result<NodeId, TargetError> {
+        let homes: Vec<&VolumeHome> = self.homes_in(row).collect();
+        let group = homes.first().and_then(|home| self.group_of(home)).ok_or(TargetError::NoReplica)?;
+        let refusal = |node: &Node| refusals.get(&node.id).cloned().or_else(|| self.has_namesake(row, node));
+        let holder = homes.first().and_then(|home| self.standby_of(home)).map(|(holder, _)| &holder.node);
+        let keeps_place = |node: &&Node| {
+            let is_back_soon = node.liveness != NodeLiveness::Left && now < node.silent_since_ms + HOLDER_DOWN_MS;
+            (node.liveness == NodeLiveness::Alive || is_back_soon)
+                && node.policy.availability != Availability::Drain
+                && !node.fitness().has_failed()
+                && group.slots.iter().all(|slot| allowed(slot.service, node).is_ok())
+                && refusal(node).is_none()
+        };
+        match row.target.as_ref().or(holder).and_then(|id| self.nodes.get(id)).filter(keeps_place) {
+            Some(node) if node.liveness == NodeLiveness::Alive => return Ok(node.id.clone()),
+            Some(node) => return Err(TargetError::HolderSilent { holder: node.name().to_owned() }),
+            None => {}
+        }
+        let mut slots = group.slots.clone();
+        for slot in &mut slots {
+            slot.volumes.retain(|volume| row.volumes.contains_key(volume));
+        }
+        let site = self.nodes.get(&self.me).map(|node| &node.facts.site);
+        let choose = |is_elsewhere: bool| {
+            let fits = |node: &&Node| node.id != self.me && (!is_elsewhere || Some(&node.facts.site) != site);
+            let nodes: Vec<&Node> = self.trusted().filter(fits).collect();
+            relocate::plan(&slots, nodes.iter().copied(), &mut self.used.clone(), |node, _| refusal(node))
+        };
+        match choose(true).or_else(|_| choose(false)) {
+            Ok(plan) => plan.into_values().next().ok_or(TargetError::NoVolume),
+            Err(error) if error.source.total == 0 => Err(TargetError::NoOtherNode),
+            Err(error) => {
+                Err(TargetError::NoneFits { reasons: [vec![error.source.to_string()], error.refusals].concat() })
+            }
+        }
     }
 }

@@ -7,7 +7,7 @@
 //! - The former home renames its volume, and keeps it. So does the source of a move that could not
 //!   do that at once, because its disk was read-only.
 
-use crate::core::{Core, Known};
+use crate::core::{Cluster, Core, Known};
 use service::{InstanceRow, Ms, NodeFitness, NodeId, Phase, VolumeHome};
 use std::collections::BTreeSet;
 
@@ -79,6 +79,61 @@ pub fn supersedes(later: &VolumeHome, mine: &VolumeHome) -> bool {
         && homes.any(|(node, since_ms)| later.replaced(node) == Some(*since_ms))
 }
 
+impl Cluster {
+    fn local_homes(&self, known: &Known, row: &InstanceRow) -> Vec<&VolumeHome> {
+        let mut homes = self.homes_of_slot(known, &row.slot);
+        homes.retain(|home| home.home() == Some(&self.me));
+        homes
+    }
+
+    fn runs_on_superseded(&self, row: &InstanceRow) -> bool {
+        let is_superseded = |home: &&VolumeHome| home.node != row.node && home.replaced(&row.node).is_some();
+        let known = self.services.get(&row.service).filter(|_| row.node != self.me && row.phase == Phase::Running);
+        known.is_some_and(|known| self.homes_of_slot(known, &row.slot).iter().any(is_superseded))
+    }
+
+    /// Returns the records of the table that would undo a promotion, each with the right one.
+    #[must_use]
+    pub fn outdated_homes(&self) -> Vec<(VolumeHome, VolumeHome)> {
+        let pair = |row: &VolumeHome| Some((row.clone(), self.home(&row.volume, row.slot)?.clone()));
+        self.standbys.outdated.values().filter_map(pair).collect()
+    }
+
+    /// Returns the local volumes that must be renamed. Until the new home has the data, they keep
+    /// their names, so that `volume adopt` can put them to use again.
+    #[must_use]
+    pub fn superseded_volumes(&self) -> Vec<Superseded> {
+        let me = self.nodes.get(&self.me);
+        let listed = me.and_then(|node| node.facts.volumes.as_ref());
+        // A copy that an operator has given up keeps its name too.
+        let needs_name = |home: &VolumeHome| {
+            home.home() == Some(&self.me)
+                || home.moving_to.as_ref() == Some(&self.me)
+                || (home.left.contains(&self.me) && home.replaced(&self.me).is_none())
+        };
+        let superseded = |home: &VolumeHome| {
+            // A node that has been the home again since its replacement is no longer in `left`.
+            let is_replaced = home.left.contains(&self.me);
+            let had = if is_replaced { home.replaced(&self.me) } else { home.moved_from.get(&self.me).copied() };
+            let is_listed = listed.is_some_and(|volumes| volumes.contains_key(&home.volume));
+            // A promotion forgets the moves before it.
+            let may_be_old = had.is_some() || (is_listed && home.promotions.is_some());
+            let is_due = may_be_old && self.is_intact(home) && !self.rows_of(&home.volume).any(needs_name);
+            is_due.then(|| Superseded {
+                volume: home.volume.clone(),
+                by: self.name_of(&home.node),
+                since_ms: home.since_ms,
+                left_ms: had.map_or(0, |since_ms| end_of(home, since_ms)),
+                has_moved: had.is_some() && !is_replaced,
+                is_listed,
+            })
+        };
+        // The rename is tried only once.
+        let can_rename = me.is_none_or(|node| node.fitness() == NodeFitness::Fit);
+        self.homes().filter(|_| can_rename).filter_map(superseded).collect()
+    }
+}
+
 impl Core {
     /// Returns false while a local instance waits for [`Event::HomeConfirmed`](crate::core::Event).
     pub(in crate::core) fn is_home_confirmed(&mut self, known: &Known, row: &InstanceRow) -> bool {
@@ -92,19 +147,13 @@ impl Core {
         let check = &mut self.own.entry(row.id.clone()).or_default().home_check;
         if *check == HomeCheck::NotAsked {
             *check = HomeCheck::Awaited { since_ms: self.now };
-            self.version += 1;
+            self.cluster.version += 1;
         }
         *check == HomeCheck::Confirmed
     }
 
-    fn local_homes(&self, known: &Known, row: &InstanceRow) -> Vec<&VolumeHome> {
-        let mut homes = self.homes_of_slot(known, &row.slot);
-        homes.retain(|home| home.home() == Some(&self.me));
-        homes
-    }
-
     pub(in crate::core) fn home_confirmed(&mut self, id: &str) {
-        if let (Some(own), Some(row)) = (self.own.get_mut(id), self.instances.get(id)) {
+        if let (Some(own), Some(row)) = (self.own.get_mut(id), self.cluster.instances.get(id)) {
             own.home_check = HomeCheck::Confirmed;
             self.own_dirty.insert(row.service.clone());
         }
@@ -152,26 +201,21 @@ impl Core {
     /// Returns the row of another node's instance as this node treats it. An instance on a
     /// superseded home counts as stopping, which takes it out of all routes, before its node knows.
     pub(in crate::core) fn withhold_if_superseded(&mut self, row: InstanceRow) -> InstanceRow {
-        self.standbys.withheld.remove(&row.id);
+        self.cluster.standbys.withheld.remove(&row.id);
         if !self.runs_on_superseded(&row) {
             return row;
         }
         let shown =
             InstanceRow { phase: Phase::Stopping, message: "its standby was promoted".to_owned(), ..row.clone() };
-        self.standbys.withheld.retain(|id, _| self.instances.contains_key(id));
-        self.standbys.withheld.insert(row.id.clone(), row);
+        self.cluster.standbys.withheld.retain(|id, _| self.cluster.instances.contains_key(id));
+        self.cluster.standbys.withheld.insert(row.id.clone(), row);
         shown
-    }
-
-    fn runs_on_superseded(&self, row: &InstanceRow) -> bool {
-        let is_superseded = |home: &&VolumeHome| home.node != row.node && home.replaced(&row.node).is_some();
-        let known = self.services.get(&row.service).filter(|_| row.node != self.me && row.phase == Phase::Running);
-        known.is_some_and(|known| self.homes_of_slot(known, &row.slot).iter().any(is_superseded))
     }
 
     /// Applies [`Self::withhold_if_superseded`] again after a promotion has appeared or vanished.
     pub(in crate::core) fn review_superseded(&mut self) {
-        let withheld = self.standbys.withheld.values().filter(|row| self.instances.contains_key(&row.id));
+        let withheld =
+            self.cluster.standbys.withheld.values().filter(|row| self.cluster.instances.contains_key(&row.id));
         let rows: Vec<InstanceRow> =
             self.instances().filter(|row| self.runs_on_superseded(row)).chain(withheld).cloned().collect();
         rows.into_iter().for_each(|row| self.instance_changed(row));
@@ -188,52 +232,11 @@ impl Core {
         let is_outdated =
             self.home(&row.volume, row.slot).is_some_and(|known| supersedes(known, row) || is_unaware(known));
         if is_outdated {
-            self.standbys.outdated.insert(key, row.clone());
-            self.version += 1;
+            self.cluster.standbys.outdated.insert(key, row.clone());
+            self.cluster.version += 1;
         } else {
-            self.standbys.outdated.remove(&key);
+            self.cluster.standbys.outdated.remove(&key);
         }
         is_outdated
-    }
-
-    /// Returns the records of the table that would undo a promotion, each with the right one.
-    #[must_use]
-    pub fn outdated_homes(&self) -> Vec<(VolumeHome, VolumeHome)> {
-        let pair = |row: &VolumeHome| Some((row.clone(), self.home(&row.volume, row.slot)?.clone()));
-        self.standbys.outdated.values().filter_map(pair).collect()
-    }
-
-    /// Returns the local volumes that must be renamed. Until the new home has the data, they keep
-    /// their names, so that `volume adopt` can put them to use again.
-    #[must_use]
-    pub fn superseded_volumes(&self) -> Vec<Superseded> {
-        let me = self.nodes.get(&self.me);
-        let listed = me.and_then(|node| node.facts.volumes.as_ref());
-        // A copy that an operator has given up keeps its name too.
-        let needs_name = |home: &VolumeHome| {
-            home.home() == Some(&self.me)
-                || home.moving_to.as_ref() == Some(&self.me)
-                || (home.left.contains(&self.me) && home.replaced(&self.me).is_none())
-        };
-        let superseded = |home: &VolumeHome| {
-            // A node that has been the home again since its replacement is no longer in `left`.
-            let is_replaced = home.left.contains(&self.me);
-            let had = if is_replaced { home.replaced(&self.me) } else { home.moved_from.get(&self.me).copied() };
-            let is_listed = listed.is_some_and(|volumes| volumes.contains_key(&home.volume));
-            // A promotion forgets the moves before it.
-            let may_be_old = had.is_some() || (is_listed && home.promotions.is_some());
-            let is_due = may_be_old && self.is_intact(home) && !self.rows_of(&home.volume).any(needs_name);
-            is_due.then(|| Superseded {
-                volume: home.volume.clone(),
-                by: self.name_of(&home.node),
-                since_ms: home.since_ms,
-                left_ms: had.map_or(0, |since_ms| end_of(home, since_ms)),
-                has_moved: had.is_some() && !is_replaced,
-                is_listed,
-            })
-        };
-        // The rename is tried only once.
-        let can_rename = me.is_none_or(|node| node.fitness() == NodeFitness::Fit);
-        self.homes().filter(|_| can_rename).filter_map(superseded).collect()
     }
 }

@@ -45,7 +45,7 @@ impl Core {
     /// Returns true if this node's table is behind, and the worker `node` runs an instance that the
     /// table lacks or has yet to report its instances. The table would stop such an instance.
     pub(in crate::core) fn may_be_older_than(&self, node: &NodeId) -> bool {
-        let Some(worker) = self.workers.by_id.get(node).filter(|_| self.startup.is_behind) else { return false };
+        let Some(worker) = self.workers.get(node).filter(|_| self.startup.is_behind) else { return false };
         // A worker sends its instances before its facts.
         let has_reported = worker.claimed_facts.is_some() && self.nodes.get(node).is_some_and(|it| !it.is_remembered);
         let is_unknown = |row: &InstanceRow| !row.phase.ended() && !worker.assignments.contains_key(&row.id);
@@ -56,12 +56,12 @@ impl Core {
     #[must_use]
     pub fn handout(&self, node: &NodeId) -> Option<Handout> {
         let has_rows = self.is_trusted(&self.me) && self.settled() && !self.repair.is_pending;
-        let worker = self.workers.by_id.get(node).filter(|_| has_rows && !self.may_be_older_than(node))?;
+        let worker = self.workers.get(node).filter(|_| has_rows && !self.may_be_older_than(node))?;
         let mut revisions: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         for Assignment { service_id, revision, .. } in worker.assignments.values() {
             revisions.entry(service_id.clone()).or_default().insert(revision.clone());
         }
-        let present = self.workers.by_id.iter().filter(|(id, _)| !self.is_gone(id));
+        let present = self.workers.iter().filter(|(id, _)| !self.is_gone(id));
         let enrolments =
             present.filter_map(|(id, other)| Some((id.to_string(), WorkerRow::Enrolment(other.enrolment.clone()?))));
         let assignments =
