@@ -3,7 +3,7 @@
 //! The client renews a lease in the memory of one node, the task's keeper. The other nodes remove
 //! the job only if the keeper stays down.
 
-use crate::core::{Core, Cursor};
+use crate::core::{Cluster, Cursor};
 use crate::steward::{PATIENCE_MS, Rank};
 use service::{Ms, NodeLiveness, ONE_OFF_LABEL};
 use std::collections::BTreeMap;
@@ -32,10 +32,10 @@ impl Leases {
     }
 
     /// Returns the jobs that the node `me` must remove now.
-    pub fn expired(&mut self, core: &Core, me: &str, now: Ms) -> Vec<String> {
-        let keeper_of = |name: &str| core.service(name)?.0.spec.labels.get(ONE_OFF_LABEL);
-        let changed = core.changed_services(&mut self.cursor);
-        let changed = changed.unwrap_or_else(|| core.services().map(|(row, _)| row.spec.name.as_str()).collect());
+    pub fn expired(&mut self, cluster: &Cluster, me: &str, now: Ms) -> Vec<String> {
+        let keeper_of = |name: &str| cluster.service(name)?.0.spec.labels.get(ONE_OFF_LABEL);
+        let changed = cluster.changed_services(&mut self.cursor);
+        let changed = changed.unwrap_or_else(|| cluster.services().map(|(row, _)| row.spec.name.as_str()).collect());
         for name in changed.into_iter().filter(|name| keeper_of(name).is_some()) {
             self.renewed.entry(name.to_owned()).or_insert(now);
         }
@@ -43,10 +43,11 @@ impl Leases {
         self.renewed.retain(|name, renewed| {
             let Some(keeper) = keeper_of(name) else { return false };
             let is_own = keeper == me;
-            if !is_own && core.nodes().any(|node| node.id.as_str() == keeper && node.liveness == NodeLiveness::Alive) {
+            if !is_own && cluster.nodes().any(|node| node.id.as_str() == keeper && node.liveness == NodeLiveness::Alive)
+            {
                 *renewed = now;
             }
-            let rank = if is_own { Some(Rank::FIRST) } else { core.rank_for(name) };
+            let rank = if is_own { Some(Rank::FIRST) } else { cluster.rank_for(name) };
             if rank.is_some_and(|rank| now >= rank.turn_at(*renewed + LEASE_MS, PATIENCE_MS)) {
                 expired.push(name.clone());
                 *renewed = now;
@@ -60,7 +61,7 @@ impl Leases {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::{Config, Event};
+    use crate::core::{Config, Core, Event};
     use service::ServiceSpec;
 
     #[test]

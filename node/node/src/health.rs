@@ -19,7 +19,7 @@ use p2p::membership::{Liveness, Member};
 use p2p::mesh::Status;
 use p2p::table::Table;
 use scheduler::condition::report::{Observation, Onsets, Report, Symptom};
-use scheduler::core::{Core, Event};
+use scheduler::core::{Cluster, Event};
 use service::{Ms, NodeId, NodeLiveness, Path};
 use std::cell::LazyCell;
 use std::collections::BTreeSet;
@@ -148,11 +148,12 @@ fn is_of_worker(key: &str, members: &[Member]) -> bool {
 
 /// Returns the silent peers, and the paths to live peers that are not known to work. A peer without
 /// replicas is pinged rarely, so a missing result counts only for the others.
-fn paths(core: &Core, me: &NodeId) -> Vec<Symptom> {
+fn paths(cluster: &Cluster, me: &NodeId) -> Vec<Symptom> {
     let serving: LazyCell<BTreeSet<&NodeId>, _> =
-        LazyCell::new(|| core.instances().filter(|row| row.works()).map(|row| &row.node).collect());
-    let silent = core.nodes().filter(|node| !matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Left));
-    core.nodes()
+        LazyCell::new(|| cluster.instances().filter(|row| row.works()).map(|row| &row.node).collect());
+    let silent = cluster.nodes().filter(|node| !matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Left));
+    cluster
+        .nodes()
         .filter(|node| node.id != *me && node.liveness == NodeLiveness::Alive)
         .filter(|node| node.path.trouble().is_some() || (node.path == Path::Unknown && serving.contains(&node.id)))
         .map(|node| Symptom::Path { peer: node.id.clone(), path: node.path })

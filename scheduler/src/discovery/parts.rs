@@ -5,7 +5,7 @@
 //! if they claim the same port, address or name. The owners that such claims connect form a group,
 //! and one [`Part`] is computed for each group. No two parts have an entry in common.
 
-use crate::core::{Core, Cursor};
+use crate::core::{Cluster, Core, Cursor};
 use crate::discovery::endpoint::{self, Endpoint};
 use crate::discovery::topology::{Member, Sources, Stacks, Topology};
 use crate::discovery::{names, table};
@@ -181,14 +181,14 @@ impl Planner {
     }
 
     /// Stores the new inputs, and returns the owners whose inputs have changed.
-    fn changed_owners(&mut self, core: &Core, inputs: Inputs<'_>) -> BTreeSet<Owner> {
+    fn changed_owners(&mut self, cluster: &Cluster, inputs: Inputs<'_>) -> BTreeSet<Owner> {
         let service = |name: &str| Owner::Service(name.to_owned());
-        let services = || core.services().map(|(row, _)| row);
-        let names = core.changed_services(&mut self.cursor);
+        let services = || cluster.services().map(|(row, _)| row);
+        let names = cluster.changed_services(&mut self.cursor);
         let mut changed: BTreeSet<Owner> = names.iter().flatten().copied().map(service).collect();
 
         let is_moved =
-            |owner: &Owner| self.claimants.get(&hash(owner)).map(|own| own.stack) != Some(stack(core, owner));
+            |owner: &Owner| self.claimants.get(&hash(owner)).map(|own| own.stack) != Some(stack(cluster, owner));
         if names.is_none() || changed.iter().any(is_moved) {
             let before = std::mem::replace(&mut self.stacks, Stacks::of(services()));
             let differs = |(stack, _)| before.contains(stack) != self.stacks.contains(stack);
@@ -198,7 +198,7 @@ impl Planner {
 
         let mut members: BTreeMap<Owner, Vec<Arc<Member>>> = BTreeMap::new();
         for member in inputs.members {
-            let instance = member.row.instance.as_deref().and_then(|id| core.instance(id));
+            let instance = member.row.instance.as_deref().and_then(|id| cluster.instance(id));
             let alone = || Owner::Container(member.node.clone(), member.container.clone());
             members
                 .entry(instance.map_or_else(alone, |row| service(&row.service)))
@@ -226,7 +226,8 @@ impl Planner {
         if !self.nodes.values().eq(inputs.nodes.values().copied()) {
             let known: BTreeMap<NodeId, &Node> = self.nodes.iter().map(|(id, node)| (id.clone(), node)).collect();
             let nodes: BTreeSet<NodeId> = differing(&known, inputs.nodes).cloned().collect();
-            changed.extend(core.instances().filter(|row| nodes.contains(&row.node)).map(|row| service(&row.service)));
+            changed
+                .extend(cluster.instances().filter(|row| nodes.contains(&row.node)).map(|row| service(&row.service)));
             let hosted = self.members.iter().filter(|(_, all)| all.iter().any(|own| nodes.contains(&own.node)));
             changed.extend(hosted.map(|(owner, _)| owner.clone()));
             self.nodes.retain(|id, _| !nodes.contains(id));
@@ -242,7 +243,7 @@ impl Planner {
             self.common = common;
             changed.extend(self.claimants.values().map(|own| own.owner.clone()));
             changed.extend(services().map(|row| service(&row.spec.name)));
-            changed.extend(core.instances().map(|row| service(&row.service)));
+            changed.extend(cluster.instances().map(|row| service(&row.service)));
         }
         changed
     }
@@ -297,7 +298,7 @@ impl Planner {
     /// Returns the rows of `owners`, each kind in an order that does not depend on the others.
     fn rows<'a>(
         &'a self,
-        core: &'a Core,
+        cluster: &'a Cluster,
         owners: &[&Owner],
     ) -> (Vec<&'a ServiceRow>, Vec<&'a InstanceRow>, Vec<&'a Member>) {
         let mut owners = owners.to_vec();
@@ -306,8 +307,8 @@ impl Planner {
             || owners.iter().filter_map(|owner| if let Owner::Service(name) = owner { Some(name) } else { None });
         let members = owners.iter().filter_map(|owner| self.members.get(*owner)).flatten().map(|member| &**member);
         (
-            names().filter_map(|name| Some(core.service(name)?.0)).collect(),
-            names().flat_map(|name| core.instances_named(name)).collect(),
+            names().filter_map(|name| Some(cluster.service(name)?.0)).collect(),
+            names().flat_map(|name| cluster.instances_named(name)).collect(),
             members.collect(),
         )
     }
@@ -369,9 +370,9 @@ fn open_ports<'a>(
 }
 
 /// Hashes the stack and the networks of a service.
-fn stack(core: &Core, owner: &Owner) -> u64 {
+fn stack(cluster: &Cluster, owner: &Owner) -> u64 {
     let Owner::Service(name) = owner else { return 0 };
-    let spec = core.service(name).map(|(row, _)| &row.spec);
+    let spec = cluster.service(name).map(|(row, _)| &row.spec);
     hash(&spec.map(|spec| (spec.labels.get(STACK_LABEL), Vec::from_iter(spec.template.overlays.keys()))))
 }
 

@@ -3,7 +3,7 @@
 //! All nodes rank the stores alike, so a few repositories hold everything, and a volume finds its
 //! earlier snapshots there after a move.
 
-use scheduler::core::Core;
+use scheduler::core::Cluster;
 use service::random::mix;
 use service::{Availability, Node, NodeId, NodeLiveness};
 
@@ -46,8 +46,8 @@ impl Candidate {
 }
 
 /// Returns the members that are not workers.
-pub(super) fn candidates(core: &Core) -> Vec<Candidate> {
-    core.nodes().filter(|node| core.is_trusted(&node.id)).filter_map(Candidate::of).collect()
+pub(super) fn candidates(cluster: &Cluster) -> Vec<Candidate> {
+    cluster.nodes().filter(|node| cluster.is_trusted(&node.id)).filter_map(Candidate::of).collect()
 }
 
 /// Returns the nodes that are neither drained nor excluded.

@@ -19,7 +19,7 @@ use container::Protocol;
 use p2p::mesh::Error;
 use routes::upstream::Endpoint;
 use scheduler::condition::report::Symptom;
-use scheduler::core::Core;
+use scheduler::core::{Cluster, Core};
 use service::{InstanceRow, Node, NodeId, Phase};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -157,8 +157,8 @@ async fn round(
 }
 
 /// Returns the running replicas of a node, each with the id of its container.
-fn running<'a>(core: &'a Core, node: &'a NodeId) -> impl Iterator<Item = (&'a String, &'a InstanceRow)> {
-    let rows = core.instances().filter(move |row| row.phase == Phase::Running && row.node == *node);
+fn running<'a>(cluster: &'a Cluster, node: &'a NodeId) -> impl Iterator<Item = (&'a String, &'a InstanceRow)> {
+    let rows = cluster.instances().filter(move |row| row.phase == Phase::Running && row.node == *node);
     rows.filter_map(|row| Some((row.container.as_ref()?, row)))
 }
 
@@ -189,13 +189,14 @@ impl Wanted {
 
     fn add_replica(
         &mut self,
-        core: &Core,
+        cluster: &Cluster,
         routed: &BTreeSet<Endpoint>,
         node: &Node,
         (container, row): (&str, &InstanceRow),
         image: &Settings,
     ) {
-        let Some((known, service)) = core.service(&row.service).filter(|(known, _)| known.id == row.service_id) else {
+        let Some((known, service)) = cluster.service(&row.service).filter(|(known, _)| known.id == row.service_id)
+        else {
             return;
         };
         let source = Source { row: known, revision: &service.revision, routed };

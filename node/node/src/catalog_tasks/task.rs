@@ -11,7 +11,7 @@ use catalog::registration::{ExternalNode, Registration};
 use catalog::{Builder, Node};
 use p2p::mesh::Error;
 use routes::upstream::Endpoint;
-use scheduler::core::{Core, Cursor};
+use scheduler::core::{Cluster, Core, Cursor};
 use scheduler::presence::Presence;
 use service::{NodeId, NodeLiveness};
 use std::collections::{BTreeMap, BTreeSet};
@@ -91,12 +91,12 @@ struct Seen {
 
 impl Seen {
     /// Returns the services that may have changed since the last call, and the nodes if any has.
-    fn advance(&mut self, core: &Core) -> (BTreeSet<String>, Option<Vec<Node>>) {
-        let mut services: BTreeSet<String> = match core.changed_services(&mut self.cursor) {
+    fn advance(&mut self, cluster: &Cluster) -> (BTreeSet<String>, Option<Vec<Node>>) {
+        let mut services: BTreeSet<String> = match cluster.changed_services(&mut self.cursor) {
             Some(names) => names.into_iter().map(str::to_owned).collect(),
-            None => core.services().map(|(row, _)| &row.spec.name).chain(&self.services).cloned().collect(),
+            None => cluster.services().map(|(row, _)| &row.spec.name).chain(&self.services).cloned().collect(),
         };
-        let members = core.nodes().filter(|node| node.liveness != NodeLiveness::Left && node.facts.v > 0);
+        let members = cluster.nodes().filter(|node| node.liveness != NodeLiveness::Left && node.facts.v > 0);
         let nodes = members.map(|node| (node.id.clone(), (replicas::node(node), Presence::of(node)))).collect();
         let before = std::mem::replace(&mut self.nodes, nodes);
         if before == self.nodes {
@@ -104,7 +104,7 @@ impl Seen {
         }
         let ids = before.keys().chain(self.nodes.keys());
         let changed: BTreeSet<&NodeId> = ids.filter(|id| before.get(*id) != self.nodes.get(*id)).collect();
-        services.extend(core.instances().filter(|row| changed.contains(&row.node)).map(|row| row.service.clone()));
+        services.extend(cluster.instances().filter(|row| changed.contains(&row.node)).map(|row| row.service.clone()));
         (services, Some(self.nodes.values().map(|(node, _)| node.clone()).collect()))
     }
 }
@@ -203,10 +203,10 @@ impl Task {
     }
 }
 
-fn replicas_of(core: &Core, name: &str, routed: &BTreeSet<Endpoint>) -> Vec<Replica> {
-    let Some((row, service)) = core.service(name) else { return Vec::new() };
-    let rows: Vec<_> = core.instances_of(&row.id).collect();
+fn replicas_of(cluster: &Cluster, name: &str, routed: &BTreeSet<Endpoint>) -> Vec<Replica> {
+    let Some((row, service)) = cluster.service(name) else { return Vec::new() };
+    let rows: Vec<_> = cluster.instances_of(&row.id).collect();
     let ids: BTreeSet<&NodeId> = rows.iter().map(|row| &row.node).collect();
-    let nodes = core.nodes().filter(|node| ids.contains(&node.id)).map(|node| (node.id.clone(), node)).collect();
+    let nodes = cluster.nodes().filter(|node| ids.contains(&node.id)).map(|node| (node.id.clone(), node)).collect();
     Source { row, revision: &service.revision, routed }.replicas(&rows, &nodes)
 }

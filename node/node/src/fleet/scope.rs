@@ -11,15 +11,15 @@ use observe::logs::Search;
 use observe::metrics::names::PROJECT_ID;
 use promql::Selection;
 use promql::selector::{Operator, Selector};
-use scheduler::core::Core;
+use scheduler::core::{Cluster, Core};
 use serve::limiter::Party;
 use std::collections::BTreeMap;
 
 /// The id of the project of each service that has one, by the service's name.
 pub(crate) type ProjectIds = BTreeMap<String, String>;
 
-pub(crate) fn project_ids(core: &Core) -> ProjectIds {
-    core.services().filter_map(|(row, _)| Some((row.spec.name.clone(), row.spec.project_id()?.to_owned()))).collect()
+pub(crate) fn project_ids(cluster: &Cluster) -> ProjectIds {
+    cluster.services().filter_map(|(row, _)| Some((row.spec.name.clone(), row.spec.project_id()?.to_owned()))).collect()
 }
 
 impl Fleet {

@@ -18,7 +18,7 @@ use routes::declared::Readiness;
 use routes::middleware::Middleware;
 use routes::route::{Source, TlsMode};
 use routes::upstream::{Check, Protocol};
-use scheduler::core::{Core, Event, NOT_CHECKED};
+use scheduler::core::{Cluster, Event, NOT_CHECKED};
 use serve::limiter::{Limiter, Party, Permit};
 use service::{NodeId, Phase};
 use std::collections::{BTreeMap, BTreeSet};
@@ -392,13 +392,13 @@ fn failure(runs: &[Run]) -> Option<&str> {
 
 /// Returns the running instances of the node `me` that have a check or a failure, each with the
 /// failure in its row.
-fn running(core: &Core, me: &NodeId, state: &State) -> Vec<(Subject, Option<String>)> {
-    let rows = core.instances().filter(|row| row.node == *me && row.phase == Phase::Running);
+fn running(cluster: &Cluster, me: &NodeId, state: &State) -> Vec<(Subject, Option<String>)> {
+    let rows = cluster.instances().filter(|row| row.node == *me && row.phase == Phase::Running);
     let is_routed = |service| state.of_routes.as_ref().is_some_and(|plans| plans.contains_key(service));
     let rows = rows.filter(|row| row.ready.is_some() || row.unready.is_some() || is_routed(&row.service));
     // The check of a replica without a network must not go to the programs of its host.
     let is_cut_off = |name: &str| {
-        core.service(name).is_some_and(|(row, _)| {
+        cluster.service(name).is_some_and(|(row, _)| {
             let networks = &row.spec.template.container.networks;
             networks.contains(&NetworkRef::None)
                 || (row.spec.project().is_some() && !networks.contains(&NetworkRef::Host))
@@ -409,7 +409,7 @@ fn running(core: &Core, me: &NodeId, state: &State) -> Vec<(Subject, Option<Stri
         // Any other instance without an address uses the host's network.
         let address = row.addresses.iter().copied().min().unwrap_or_else(|| Ipv4Addr::LOCALHOST.into());
         let ready = row.ready.as_ref().and_then(Readiness::check).cloned();
-        let project = core.service(&row.service).and_then(|(row, _)| row.spec.project());
+        let project = cluster.service(&row.service).and_then(|(row, _)| row.spec.project());
         let party = project.map_or(Party::Operators, |project| Party::Project(project.to_owned()));
         (Subject { id: row.id.clone(), names: vec![row.service.clone()], address, ready, party }, row.unready.clone())
     })

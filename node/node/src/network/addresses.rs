@@ -5,7 +5,7 @@ use crate::error::brief;
 use floating::{Address, Fitness, State};
 use kernel::sync::locked;
 use scheduler::condition::report::Symptom;
-use scheduler::core::Core;
+use scheduler::core::{Cluster, Core};
 use scheduler::release::Majority;
 use service::random::mix;
 use service::{Availability, FloatingAddress, Ms, Node, NodeId, NodeLiveness};
@@ -24,9 +24,9 @@ fn rank(address: &FloatingAddress, node: &Node) -> u64 {
     mix(&address.ip.to_string(), &node.id)
 }
 
-fn fitness(core: &Core, address: &FloatingAddress, node: &Node) -> Fitness {
+fn fitness(cluster: &Cluster, address: &FloatingAddress, node: &Node) -> Fitness {
     let serves = |name: &String| {
-        let mut instances = core.service(name).into_iter().flat_map(|(row, _)| core.instances_of(&row.id));
+        let mut instances = cluster.service(name).into_iter().flat_map(|(row, _)| cluster.instances_of(&row.id));
         instances.any(|row| row.node == node.id && row.works())
     };
     let can_serve = node.policy.availability != Availability::Drain && !node.fitness().has_failed();
@@ -35,19 +35,20 @@ fn fitness(core: &Core, address: &FloatingAddress, node: &Node) -> Fitness {
 
 /// Returns the nodes that compete for an address, the best first. Nodes that are down fill the
 /// list, because their silence tells a node that it may be cut off.
-pub(crate) fn candidates<'a>(core: &'a Core, address: &FloatingAddress) -> Vec<&'a Node> {
+pub(crate) fn candidates<'a>(cluster: &'a Cluster, address: &FloatingAddress) -> Vec<&'a Node> {
     let mut nodes: Vec<&Node> =
-        core.trusted().filter(|node| node.liveness != NodeLiveness::Left && address.allows(node)).collect();
-    let order = |node: &&Node| (node.liveness != NodeLiveness::Down, fitness(core, address, node), rank(address, node));
+        cluster.trusted().filter(|node| node.liveness != NodeLiveness::Left && address.allows(node)).collect();
+    let order =
+        |node: &&Node| (node.liveness != NodeLiveness::Down, fitness(cluster, address, node), rank(address, node));
     nodes.sort_by_cached_key(|node| std::cmp::Reverse(order(node)));
     nodes.truncate(CANDIDATES_MAX);
     nodes
 }
 
 /// Returns the running nodes that say that they hold an address.
-pub(crate) fn holders(core: &Core, ip: IpAddr) -> impl Iterator<Item = &Node> {
+pub(crate) fn holders(cluster: &Cluster, ip: IpAddr) -> impl Iterator<Item = &Node> {
     let runs = |node: &&Node| node.liveness == NodeLiveness::Alive && node.facts.absence.is_none();
-    core.trusted().filter(runs).filter(move |node| node.facts.floating.contains(&ip))
+    cluster.trusted().filter(runs).filter(move |node| node.facts.floating.contains(&ip))
 }
 
 /// Returns the address to which a node's heartbeats for `ip` are sent.
@@ -104,11 +105,11 @@ pub(super) fn plan(core: &Core, me: &NodeId, addresses: &[FloatingAddress], now:
 }
 
 /// Returns a symptom for each address that does not have exactly one holder.
-pub(super) fn symptoms(core: &Core, addresses: &[FloatingAddress]) -> Vec<Symptom> {
+pub(super) fn symptoms(cluster: &Cluster, addresses: &[FloatingAddress]) -> Vec<Symptom> {
     let symptom = |address: &FloatingAddress| {
-        let cause = match &holders(core, address.ip).map(Node::name).collect::<Vec<_>>()[..] {
+        let cause = match &holders(cluster, address.ip).map(Node::name).collect::<Vec<_>>()[..] {
             [_] => return None,
-            [] if candidates(core, address).is_empty() => match address.parsed_constraints() {
+            [] if candidates(cluster, address).is_empty() => match address.parsed_constraints() {
                 Ok(_) => "no node is on its LAN and satisfies its constraints".to_owned(),
                 Err(error) => format!("remove and add it again, because a constraint is invalid: {error}"),
             },

@@ -14,7 +14,7 @@ use rustix::io::Errno;
 use rustix::net::{
     AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, bind, ipproto, recv, sendto, socket_with,
 };
-use scheduler::core::{Core, Event};
+use scheduler::core::{Cluster, Event};
 use scheduler::discovery::probe::{Probe, Prober, Target, Watch};
 use scheduler::discovery::topology::Member;
 use service::{Ms, NodeId, NodeLiveness, Path};
@@ -50,10 +50,10 @@ pub(crate) struct Targets {
 }
 
 /// Returns the peers that this host has an overlay route to, with the addresses to ping on each.
-pub(super) fn targets(core: &Core, own: Ipv4Net, ways: &Ways, members: &[std::sync::Arc<Member>]) -> Targets {
+pub(super) fn targets(cluster: &Cluster, own: Ipv4Net, ways: &Ways, members: &[std::sync::Arc<Member>]) -> Targets {
     let mut containers: BTreeMap<&NodeId, Option<Ipv4Addr>> = members.iter().map(|own| (&own.node, None)).collect();
     let mut lacking = ways.peers.len();
-    for row in core.instances().filter(|row| row.works() && ways.peers.contains_key(&row.node)) {
+    for row in cluster.instances().filter(|row| row.works() && ways.peers.contains_key(&row.node)) {
         let address = row.addresses.iter().find_map(|address| match address {
             IpAddr::V4(address) => Some(*address),
             IpAddr::V6(_) => None,
@@ -65,7 +65,7 @@ pub(super) fn targets(core: &Core, own: Ipv4Net, ways: &Ways, members: &[std::sy
             break;
         }
     }
-    let nodes = core.nodes().filter_map(|node| {
+    let nodes = cluster.nodes().filter_map(|node| {
         let way = ways.peers.get(&node.id)?;
         let subnet = way.subnet;
         let container = containers.get(&node.id);

@@ -6,7 +6,7 @@
 
 use container::overlay::Slot;
 use ipnet::Ipv4Net;
-use scheduler::core::Core;
+use scheduler::core::Cluster;
 use service::subnets::{range, virtual_range};
 use service::{Ms, Node, NodeId, NodeLiveness, OverlayFacts, Path};
 use std::collections::{BTreeMap, BTreeSet};
@@ -82,10 +82,10 @@ pub(super) fn is_host(address: Ipv4Addr, range: Ipv4Net) -> bool {
 /// Returns the peers that hold a subnet and a key. If several nodes claim a subnet or a key, the
 /// oldest claim wins, and then the lowest node id. Workers come last. `may_be_plain` is true if
 /// this node trusts its LAN.
-pub(super) fn seen(core: &Core, me: &NodeId, own: OverlayFacts, may_be_plain: bool) -> BTreeMap<NodeId, Seen> {
-    let site = core.nodes().find(|node| node.id == *me).map(|node| &node.facts.site);
-    let others = core.nodes().filter(|node| node.id != *me && node.liveness != NodeLiveness::Left);
-    holders(others, own, |node| may_be_plain && !core.is_worker(me) && Some(&node.facts.site) == site)
+pub(super) fn seen(cluster: &Cluster, me: &NodeId, own: OverlayFacts, may_be_plain: bool) -> BTreeMap<NodeId, Seen> {
+    let site = cluster.nodes().find(|node| node.id == *me).map(|node| &node.facts.site);
+    let others = cluster.nodes().filter(|node| node.id != *me && node.liveness != NodeLiveness::Left);
+    holders(others, own, |node| may_be_plain && !cluster.is_worker(me) && Some(&node.facts.site) == site)
 }
 
 fn holders<'a>(

@@ -7,7 +7,7 @@ use super::subnet::ADDRESSES_MAX;
 use super::tunnels::is_host;
 use container::overlay::{Egress, Isolation, Memberships};
 use ipnet::{IpNet, Ipv4Net};
-use scheduler::core::Core;
+use scheduler::core::{Cluster, Core};
 use scheduler::discovery::addresses::Refusal;
 use scheduler::discovery::endpoint::{self, Endpoint};
 use scheduler::discovery::parts::{self, Planner};
@@ -49,10 +49,10 @@ pub(super) struct Memory {
 
 impl Inputs {
     /// Returns the nodes whose containers this host can reach.
-    fn nodes<'a>(&self, core: &'a Core) -> BTreeMap<NodeId, &'a Node> {
+    fn nodes<'a>(&self, cluster: &'a Cluster) -> BTreeMap<NodeId, &'a Node> {
         let is_reached =
             |node: &&Node| node.id == self.me || node.facts.overlay.is_none() || self.ways.peers.contains_key(&node.id);
-        core.nodes().filter(is_reached).map(|node| (node.id.clone(), node)).collect()
+        cluster.nodes().filter(is_reached).map(|node| (node.id.clone(), node)).collect()
     }
 
     /// Returns the containers of all nodes. Those of this host are more recent than their rows.

@@ -6,7 +6,7 @@ use crate::network::rows::ADDRESSES;
 use base::tables::shared::OVERLAYS;
 use client::view::{AddressView, Done};
 use client::{Problem, request};
-use scheduler::core::Core;
+use scheduler::core::{Cluster, Core};
 use service::subnets::Ranges;
 use service::{FloatingAddress, LIST_MAX, Node, NodeId};
 use std::net::IpAddr;
@@ -18,11 +18,11 @@ const ADDRESSES_MAX: usize = 256;
 /// The longest wait for a new subnet of this host to reach its facts, which follow every 2 s.
 const NOTICED_WITHIN: Duration = Duration::from_secs(15);
 
-fn view(core: &Core, address: FloatingAddress) -> AddressView {
+fn view(cluster: &Cluster, address: FloatingAddress) -> AddressView {
     let name = |node: &Node| node.name().to_owned();
     AddressView {
-        holders: holders(core, address.ip).map(name).collect(),
-        candidates: candidates(core, &address).into_iter().map(name).collect(),
+        holders: holders(cluster, address.ip).map(name).collect(),
+        candidates: candidates(cluster, &address).into_iter().map(name).collect(),
         address: FloatingAddress { token: String::new(), ..address },
     }
 }

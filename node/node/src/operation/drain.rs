@@ -10,7 +10,7 @@ use crate::volumes::fetches::ImageState;
 use crate::volumes::homes::replace;
 use base::tables::shared::VOLUME_HOMES;
 use client::Problem;
-use scheduler::core::Core;
+use scheduler::core::{Cluster, Core};
 use scheduler::home;
 use scheduler::place::Used;
 use scheduler::relocate::{self, RelocateError};
@@ -28,17 +28,18 @@ pub(super) type LocalData = BTreeMap<String, Vec<String>>;
 
 /// Returns, for each node, the service volumes and bind-mounted directories that are stored only on
 /// that node. Volumes of removed services are included.
-pub(super) fn kept(core: &Core) -> BTreeMap<NodeId, LocalData> {
+pub(super) fn kept(cluster: &Cluster) -> BTreeMap<NodeId, LocalData> {
     let mut nodes: BTreeMap<NodeId, LocalData> = BTreeMap::new();
-    for row in core.homes() {
+    for row in cluster.homes() {
         if let Some(node) = row.home() {
             nodes.entry(node.clone()).or_default().entry(row.volume.clone()).or_default();
         }
     }
-    for (row, service) in core.services().filter(|(row, _)| !row.spec.template.container.mounts.is_empty()) {
+    for (row, service) in cluster.services().filter(|(row, _)| !row.spec.template.container.mounts.is_empty()) {
         for number in 0..service.spec.replicas().unwrap_or(0) {
             let slot = Slot::Number(number);
-            for home in home::kept(&row.spec, &row.id, &slot).iter().filter_map(|kept| core.home(&kept.volume, number))
+            for home in
+                home::kept(&row.spec, &row.id, &slot).iter().filter_map(|kept| cluster.home(&kept.volume, number))
             {
                 if let Some(tasks) = home.home().and_then(|node| nodes.get_mut(node)?.get_mut(&home.volume)) {
                     tasks.push(slot.task_name(&service.spec.name));
@@ -95,26 +96,30 @@ fn refused(reason: &str) -> Problem {
 }
 
 /// Chooses targets from the replicated state. Skips volumes that already move to a living node.
-fn choose(core: &Core, source: &NodeId, refusals: &Refusals) -> Result<Vec<Step>, RelocateError> {
+fn choose(cluster: &Cluster, source: &NodeId, refusals: &Refusals) -> Result<Vec<Step>, RelocateError> {
     let lives = |id: &NodeId| {
-        core.nodes().any(|node| node.id == *id && matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Suspect))
+        cluster
+            .nodes()
+            .any(|node| node.id == *id && matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Suspect))
     };
-    let mut slots = core.slots_with_data(source);
-    for row in core.homes().filter(|row| row.node == *source && row.moving_to.as_ref().is_some_and(lives)) {
+    let mut slots = cluster.slots_with_data(source);
+    for row in cluster.homes().filter(|row| row.node == *source && row.moving_to.as_ref().is_some_and(lives)) {
         slots.iter_mut().for_each(|slot| slot.volumes.retain(|volume| *volume != row.volume));
     }
     slots.retain(|slot| !slot.volumes.is_empty());
     let mut used: BTreeMap<NodeId, Used> = BTreeMap::new();
-    for row in core.instances().filter(|row| !row.phase.ended()) {
+    for row in cluster.instances().filter(|row| !row.phase.ended()) {
         used.entry(row.node.clone()).or_default().add(row);
     }
-    let others: Vec<&Node> = core.nodes().filter(|node| node.id != *source).collect();
+    let others: Vec<&Node> = cluster.nodes().filter(|node| node.id != *source).collect();
     let refusal = |node: &Node, volume: &str| {
         let names = |home: &VolumeHome| home.node == node.id || home.moving_to.as_ref() == Some(&node.id);
         match &node.facts.volumes {
-            _ if node.is_worker || core.is_worker(source) => Some("volumes do not move to or from workers".to_owned()),
+            _ if node.is_worker || cluster.is_worker(source) => {
+                Some("volumes do not move to or from workers".to_owned())
+            }
             None => Some("it has not listed its volumes".to_owned()),
-            Some(_) if core.homes().any(|home| home.volume == volume && names(home)) => {
+            Some(_) if cluster.homes().any(|home| home.volume == volume && names(home)) => {
                 Some(format!("another replica has its volume {volume} there"))
             }
             Some(volumes) if volumes.contains_key(volume) => Some(taken(node.name(), volume)),
@@ -125,7 +130,7 @@ fn choose(core: &Core, source: &NodeId, refusals: &Refusals) -> Result<Vec<Step>
     let step = |(volume, to): (String, NodeId)| {
         let users = slots.iter().filter(|slot| slot.volumes.contains(&volume));
         let images = users.map(|slot| slot.service.spec.template.container.image.clone()).collect();
-        Step { to_name: core.name_of(&to), volume, to, images }
+        Step { to_name: cluster.name_of(&to), volume, to, images }
     };
     Ok(targets.into_iter().map(step).collect())
 }

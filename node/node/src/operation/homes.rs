@@ -12,7 +12,7 @@ use base::tables::Write;
 use base::tables::shared::VOLUME_HOMES;
 use client::view::{AdoptedVolume, Done, ServiceView};
 use client::{Problem, request};
-use scheduler::core::Core;
+use scheduler::core::{Cluster, Core};
 use scheduler::home;
 use scheduler::place::eligible;
 use service::{LossRow, Ms, NodeId, ServiceChange, Slot, StandbyOrigin, VolumeHome};
@@ -94,18 +94,18 @@ impl Operation for request::ServiceNewVolumes {
     }
 }
 
-fn new_volume_warning(core: &Core, service: &str, row: &VolumeHome) -> String {
+fn new_volume_warning(cluster: &Cluster, service: &str, row: &VolumeHome) -> String {
     let volume = &row.volume;
     let mut parts = vec![format!(
         "{service}.{} starts with a new, empty volume {volume}; the one on node {} is not used any more",
         u64::from(row.slot) + 1,
-        core.name_of(&row.node)
+        cluster.name_of(&row.node)
     )];
-    let copies = core.unused_copies(volume);
+    let copies = cluster.unused_copies(volume);
     parts.extend(
         copies.iter().map(|copy| format!("the copy on {copy} is not used either, so the replica avoids that node")),
     );
-    let standby = core.standby_of(row).map(|(holder, _)| core.name_of(&holder.node));
+    let standby = cluster.standby_of(row).map(|(holder, _)| cluster.name_of(&holder.node));
     parts.extend(
         standby.map(|node| {
             format!("the new volume replaces the standby on {node}, which `shoal volume failover` would use")
@@ -215,12 +215,12 @@ pub(super) async fn adopt(
 }
 
 /// Describes the replicas that use the volumes of `rows`, and cannot run on their new home `id`.
-fn excluded_replicas(core: &Core, rows: &[VolumeHome], id: &NodeId, rights: &Rights) -> Vec<String> {
-    let Some(node) = core.nodes().find(|node| node.id == *id) else { return Vec::new() };
+fn excluded_replicas(cluster: &Cluster, rows: &[VolumeHome], id: &NodeId, rights: &Rights) -> Vec<String> {
+    let Some(node) = cluster.nodes().find(|node| node.id == *id) else { return Vec::new() };
     let mut warnings = Vec::new();
     for row in rows {
         let slot = Slot::Number(row.slot);
-        for (user, service) in core.services().filter(|(user, _)| rights.sees(&user.spec.name)) {
+        for (user, service) in cluster.services().filter(|(user, _)| rights.sees(&user.spec.name)) {
             let is_user = user.spec.replicas().is_some_and(|count| row.slot < count.max(1))
                 && home::kept(&user.spec, &user.id, &slot).iter().any(|kept| kept.volume == row.volume);
             if is_user && let Err(obstacle) = eligible(service, node) {

@@ -5,8 +5,8 @@ use super::services::view::lookup;
 use base::tables::shared::ROLLOUTS;
 use client::view::{Done, JobView};
 use client::{Problem, request};
-use scheduler::core::Core;
 use scheduler::core::runs::RunView;
+use scheduler::core::{Cluster, Core};
 use scheduler::schedule::{request_run, set_paused};
 use service::{Ms, RunLog, Schedule, ServiceRow};
 use std::sync::Arc;
@@ -102,8 +102,8 @@ async fn change_log<T: Send + 'static>(
     Ok((Done { subject, durability: Some(durability_name(written.durability)), count: None }, result))
 }
 
-fn find<'a>(core: &'a Core, wanted: &str) -> Result<(&'a ServiceRow, &'a Schedule), Problem> {
-    let (row, _) = lookup(core, wanted).map_err(|_| no_job(wanted))?;
+fn find<'a>(cluster: &'a Cluster, wanted: &str) -> Result<(&'a ServiceRow, &'a Schedule), Problem> {
+    let (row, _) = lookup(cluster, wanted).map_err(|_| no_job(wanted))?;
     Ok((row, row.spec.schedule.as_ref().ok_or_else(|| no_job(wanted))?))
 }
 

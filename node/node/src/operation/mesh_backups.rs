@@ -22,7 +22,7 @@ use container::MountKind;
 use futures::StreamExt as _;
 use p2p::table::Table;
 use replicas::Homes;
-use scheduler::core::Core;
+use scheduler::core::Cluster;
 use scheduler::home::{global_volumes, name_on};
 use service::{BackupTarget, Node, NodeId, NodeLiveness, Phase, ServiceRow};
 use std::collections::{BTreeMap, BTreeSet};
@@ -65,13 +65,13 @@ fn problem(error: Error) -> Problem {
 }
 
 /// Returns the members and the workers.
-fn all_nodes(core: &Core) -> Vec<Node> {
-    core.nodes().filter(|node| !core.is_gone(&node.id)).cloned().collect()
+fn all_nodes(cluster: &Cluster) -> Vec<Node> {
+    cluster.nodes().filter(|node| !cluster.is_gone(&node.id)).cloned().collect()
 }
 
 /// Returns the members that are not workers.
-fn members(core: &Core) -> Vec<Node> {
-    all_nodes(core).into_iter().filter(|node| core.is_trusted(&node.id)).collect()
+fn members(cluster: &Cluster) -> Vec<Node> {
+    all_nodes(cluster).into_iter().filter(|node| cluster.is_trusted(&node.id)).collect()
 }
 
 /// Returns a target with the caller's credentials, or else with those of a policy that names it.
@@ -195,26 +195,26 @@ struct Work {
 }
 
 /// Lists the backups to make. Adds all data that they leave out to `report`.
-fn works(core: &Core, found: &Volumes, report: &mut MeshReport) -> Vec<Work> {
-    let lasting = core.services().filter(|(row, _)| !row.spec.is_one_off());
+fn works(cluster: &Cluster, found: &Volumes, report: &mut MeshReport) -> Vec<Work> {
+    let lasting = cluster.services().filter(|(row, _)| !row.spec.is_one_off());
     let services: Vec<_> = lasting.map(|(row, service)| (row.clone(), service.clone())).collect();
-    let homes: Homes = core.homes().map(|row| ((row.volume.clone(), row.slot), row.clone())).collect();
-    let nodes: BTreeMap<&NodeId, &Node> = core.nodes().map(|node| (&node.id, node)).collect();
+    let homes: Homes = cluster.homes().map(|row| ((row.volume.clone(), row.slot), row.clone())).collect();
+    let nodes: BTreeMap<&NodeId, &Node> = cluster.nodes().map(|node| (&node.id, node)).collect();
     let name = |volume: &str, id: &NodeId| nodes.get(id).map_or_else(|| volume.to_owned(), |it| name_on(volume, it));
     let mut wanted: BTreeMap<(usize, Option<u32>, &NodeId), Vec<String>> = BTreeMap::new();
     let has = |node: &NodeId, volume: &str| found.get(node).is_some_and(|volumes| volumes.contains_key(volume));
     let mut fail = |node: &NodeId, volume: &str, task: &str| {
         let cause = match found.contains_key(node) {
             true => "the volume is missing",
-            false if core.is_trusted(node) => "its node does not answer",
+            false if cluster.is_trusted(node) => "its node does not answer",
             false => "its node is a worker; move the replica to a member",
         };
-        report.failures.push(format!("failed to back up {}:{volume} of {task}: {cause}", core.name_of(node)));
+        report.failures.push(format!("failed to back up {}:{volume} of {task}: {cause}", cluster.name_of(node)));
     };
     for replica in replicas::all(&services, &homes) {
         let task = format!("{}.{}", services[replica.service].0.spec.name, u64::from(replica.slot) + 1);
         for volume in replica.volumes.iter().filter(|volume| !volume.starts_with('/')) {
-            let Some(node) = core.home(volume, replica.slot).and_then(|row| row.home()) else { continue };
+            let Some(node) = cluster.home(volume, replica.slot).and_then(|row| row.home()) else { continue };
             let volume = name(volume, node);
             if has(node, &volume) {
                 wanted.entry((replica.service, Some(replica.slot), node)).or_default().push(volume);
@@ -225,11 +225,11 @@ fn works(core: &Core, found: &Volumes, report: &mut MeshReport) -> Vec<Work> {
     }
     for (at, (row, _)) in services.iter().enumerate() {
         for volume in global_volumes(&row.spec, &row.id) {
-            for node in nodes.keys().copied().filter(|node| !core.is_gone(node)) {
+            for node in nodes.keys().copied().filter(|node| !cluster.is_gone(node)) {
                 let volume = name(&volume, node);
                 if has(node, &volume) {
                     wanted.entry((at, None, node)).or_default().push(volume);
-                } else if !found.contains_key(node) && core.instances_of(&row.id).any(|it| it.node == *node) {
+                } else if !found.contains_key(node) && cluster.instances_of(&row.id).any(|it| it.node == *node) {
                     fail(node, &volume, &row.spec.name);
                 }
             }
@@ -241,11 +241,11 @@ fn works(core: &Core, found: &Volumes, report: &mut MeshReport) -> Vec<Work> {
             .extend(folders.map(|it| format!("the host folder {} of {} is not backed up", it.source, row.spec.name)));
     }
     let covered = wanted.iter().flat_map(|((_, _, node), volumes)| volumes.iter().map(move |volume| (*node, volume)));
-    report.warnings.extend(left_out(found, &covered.collect(), |node| core.name_of(node)));
+    report.warnings.extend(left_out(found, &covered.collect(), |node| cluster.name_of(node)));
     // Replicas of a service that share all their volumes need one snapshot.
     let mut seen = BTreeSet::new();
     wanted.retain(|(at, _, node), volumes| seen.insert((*at, *node, volumes.clone())));
-    wanted.into_iter().map(|((at, slot, node), volumes)| work(core, &services[at].0, slot, node, volumes)).collect()
+    wanted.into_iter().map(|((at, slot, node), volumes)| work(cluster, &services[at].0, slot, node, volumes)).collect()
 }
 
 /// Returns a warning about the volumes that have data and are not `covered`.
@@ -273,8 +273,8 @@ fn some_of(names: &[String]) -> String {
     named.join(", ") + &more
 }
 
-fn work(core: &Core, row: &ServiceRow, slot: Option<u32>, node: &NodeId, volumes: Vec<String>) -> Work {
-    let mut running = core.instances_of(&row.id).filter(|it| it.node == *node && it.phase == Phase::Running);
+fn work(cluster: &Cluster, row: &ServiceRow, slot: Option<u32>, node: &NodeId, volumes: Vec<String>) -> Work {
+    let mut running = cluster.instances_of(&row.id).filter(|it| it.node == *node && it.phase == Phase::Running);
     let container = running.find(|it| it.slot.volume_number() == slot).and_then(|it| it.container.clone());
     let service = row.spec.name.clone();
     let policy = row.spec.backup.as_ref();
@@ -282,7 +282,7 @@ fn work(core: &Core, row: &ServiceRow, slot: Option<u32>, node: &NodeId, volumes
     let before = policy.and_then(|it| Hook::of_policy(&it.before, container.as_deref()));
     let after = policy.and_then(|it| Hook::of_policy(&it.after, container.as_deref()));
     let work = BackupWork { volumes, owner: Owner { service, slot, is_manual: true, project_id: None }, before, after };
-    Work { node: node.clone(), node_name: core.name_of(node), task, work }
+    Work { node: node.clone(), node_name: cluster.name_of(node), task, work }
 }
 
 async fn back_up_volumes(context: &Context, to: &Destination, out: &mut Reporter<'_>) -> Result<(), Problem> {

@@ -14,7 +14,7 @@ use container::overlay::{Egress, NETWORK};
 use network::dns::{self, kind};
 use p2p::mesh::Refusal;
 use scheduler::condition::one_line;
-use scheduler::core::Core;
+use scheduler::core::{Cluster, Core};
 use scheduler::discovery::names::domain;
 use scheduler::discovery::parts::Part;
 use scheduler::discovery::topology::Member;
@@ -106,18 +106,24 @@ impl Owner {
 
 /// Finds a running container of `name` on a live node, preferably on `me`. With `project_id`, only
 /// the confined replicas of that project count.
-fn find_sender(core: &Core, members: &[Member], name: &str, me: &NodeId, project_id: Option<&str>) -> Option<Sender> {
+fn find_sender(
+    cluster: &Cluster,
+    members: &[Member],
+    name: &str,
+    me: &NodeId,
+    project_id: Option<&str>,
+) -> Option<Sender> {
     let is_for_member = project_id.is_some();
-    let describe = |name: &str, node: &NodeId| format!("{name} on {}", core.name_of(node));
-    let replicas = core.instances().filter(|row| row.phase == Phase::Running).filter_map(|row| {
+    let describe = |name: &str, node: &NodeId| format!("{name} on {}", cluster.name_of(node));
+    let replicas = cluster.instances().filter(|row| row.phase == Phase::Running).filter_map(|row| {
         let task = row.slot.task_name(&row.service);
         let label = task
             .strip_prefix(&row.service)?
             .trim_start_matches('.')
-            .replace(row.node.as_str(), &core.name_of(&row.node));
+            .replace(row.node.as_str(), &cluster.name_of(&row.node));
         let names =
             [format!("{label}.{}", row.service), format!("{}.{label}", row.service), task.clone(), row.service.clone()];
-        let (stored, _) = core.service(&row.service).filter(|_| names.iter().any(|own| own == name))?;
+        let (stored, _) = cluster.service(&row.service).filter(|_| names.iter().any(|own| own == name))?;
         let spec = &stored.spec;
         let running = stored.specs().find(|spec| stored.id == row.service_id && spec.revision() == row.revision);
         if is_for_member && running?.project_id() != project_id {
@@ -151,7 +157,7 @@ fn find_sender(core: &Core, members: &[Member], name: &str, me: &NodeId, project
         is_for_member,
     });
     let is_alive =
-        |sender: &Sender| core.nodes().any(|node| node.id == sender.node && node.liveness == NodeLiveness::Alive);
+        |sender: &Sender| cluster.nodes().any(|node| node.id == sender.node && node.liveness == NodeLiveness::Alive);
     replicas.chain(containers).filter(is_alive).min_by_key(|sender| sender.node != *me)
 }
 

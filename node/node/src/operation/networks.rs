@@ -8,7 +8,7 @@ use client::view::{Done, NetworkView, RemovedNetwork};
 use client::{Problem, request};
 use container::overlay::{NETWORK, Overlay, overlap};
 use ipnet::IpNet;
-use scheduler::core::Core;
+use scheduler::core::{Cluster, Core};
 use scheduler::discovery::topology::Member;
 use scheduler::workload::Inventory;
 use service::NodeLiveness;
@@ -51,9 +51,9 @@ pub(super) async fn inventory(context: &Context) -> Inventory {
 }
 
 /// Returns `NAME on NODE` for a container outside services, unless its node has left.
-pub(super) fn standalone_name(core: &Core, member: &Member) -> Option<String> {
+pub(super) fn standalone_name(cluster: &Cluster, member: &Member) -> Option<String> {
     member.row.instance.is_none().then_some(())?;
-    let node = core.nodes().find(|node| node.id == member.node && node.liveness != NodeLiveness::Left)?;
+    let node = cluster.nodes().find(|node| node.id == member.node && node.liveness != NodeLiveness::Left)?;
     Some(format!("{} on {}", member.row.name, node.name()))
 }
 
@@ -159,10 +159,10 @@ pub(super) async fn check_new(
 
 /// Warns of the workers that use the name or a subnet of `network`. A refusal would let a worker
 /// block every network.
-fn clashes_on_workers(core: &Core, network: &Overlay) -> Vec<String> {
+fn clashes_on_workers(cluster: &Cluster, network: &Overlay) -> Vec<String> {
     let name = &network.name;
     let mut warnings = Vec::new();
-    for node in core.nodes().filter(|node| node.is_worker && node.liveness != NodeLiveness::Left) {
+    for node in cluster.nodes().filter(|node| node.is_worker && node.liveness != NodeLiveness::Left) {
         let worker = node.name();
         if node.facts.networks.iter().any(|own| own.contains(name)) {
             warnings.push(format!(
@@ -171,7 +171,7 @@ fn clashes_on_workers(core: &Core, network: &Overlay) -> Vec<String> {
             ));
         }
         let is_used =
-            |subnet: &IpNet| core.claimed_lans(&node.id).into_iter().flatten().any(|lan| overlap(lan, subnet));
+            |subnet: &IpNet| cluster.claimed_lans(&node.id).into_iter().flatten().any(|lan| overlap(lan, subnet));
         if let Some(subnet) = network.subnets.iter().map(|own| own.subnet).find(is_used) {
             warnings.push(format!(
                 "subnet {subnet} overlaps one that the worker {worker} uses; create network {name} with another subnet"

@@ -11,7 +11,7 @@ use client::{Problem, request};
 use container::Amount;
 use p2p::table::Key;
 use scheduler::condition::SubjectType;
-use scheduler::core::Core;
+use scheduler::core::{Cluster, Core};
 use scheduler::disruption::{Departure, DisruptionPlan, Effect, EffectKind};
 use service::{Availability, Node, NodeId, NodePolicy};
 use std::collections::{BTreeMap, BTreeSet};
@@ -200,11 +200,11 @@ async fn views(context: &Context) -> Result<Vec<NodeView>, Problem> {
     context.query(query).await
 }
 
-fn view(core: &Core, node: &Node, me: &str, addresses: Vec<String>) -> NodeView {
+fn view(cluster: &Cluster, node: &Node, me: &str, addresses: Vec<String>) -> NodeView {
     let mut reserved = Amount::default();
     let mut instances = 0;
-    for row in core.instances().filter(|row| row.node == node.id && !row.phase.ended()) {
-        if core.holds_resources(row) {
+    for row in cluster.instances().filter(|row| row.node == node.id && !row.phase.ended()) {
+        if cluster.holds_resources(row) {
             reserved.cpu_nanos = reserved.cpu_nanos.saturating_add(row.reserved.cpu_nanos);
             reserved.memory_bytes = reserved.memory_bytes.saturating_add(row.reserved.memory_bytes);
         }

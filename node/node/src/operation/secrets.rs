@@ -7,7 +7,7 @@ use base64::Engine as _;
 use client::request::{self, SecretUpdate};
 use client::view::{Done, FileChange, FileCreate, FileUpdate, FileView};
 use client::{Binary, Problem};
-use scheduler::core::Core;
+use scheduler::core::{Cluster, Core};
 use service::stack::FileVersion;
 use service::{FileKind, FileRef, Ms, RolloutState, ServiceRow, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
@@ -297,8 +297,8 @@ fn versions_in_specs(consumers: &[Consumer]) -> BTreeSet<String> {
 }
 
 /// Returns the versions that stacks are about to use or can be rolled back to.
-fn versions_in_releases(core: &Core) -> BTreeSet<String> {
-    core.stacks().flat_map(|stack| stack.definitions()).flat_map(|place| place.versions.iter().cloned()).collect()
+fn versions_in_releases(cluster: &Cluster) -> BTreeSet<String> {
+    cluster.stacks().flat_map(|stack| stack.definitions()).flat_map(|place| place.versions.iter().cloned()).collect()
 }
 
 async fn consumers(context: &Context) -> Result<Vec<Consumer>, Problem> {

@@ -23,8 +23,8 @@ use client::{Problem, ProblemKind, request};
 use p2p::membership::Liveness;
 use p2p::mesh::Actor;
 use p2p::supervisor::Supervisor;
-use scheduler::core::Core;
 use scheduler::core::volume_standby::{Promotion, PromotionError};
+use scheduler::core::{Cluster, Core};
 use serde::{Deserialize, Serialize};
 use service::{NodeId, StandbyCopy, StandbyOrigins, StandbyRow, VolumeHome};
 use std::sync::Arc;
@@ -247,12 +247,12 @@ fn has_majority(voters: &[Liveness]) -> bool {
     2 * voters.iter().filter(|voter| matches!(voter, Liveness::Alive | Liveness::Suspect)).count() > voters.len()
 }
 
-fn describe(core: &Core, plan: &Promotion) -> VolumePromotion {
+fn describe(cluster: &Cluster, plan: &Promotion) -> VolumePromotion {
     VolumePromotion {
         volumes: plan.holder.volumes.keys().cloned().collect(),
-        node: core.name_of(&plan.holder.node),
+        node: cluster.name_of(&plan.holder.node),
         gives_up: Some(LostWrites {
-            home: plan.homes.first().map(|home| core.name_of(&home.node)).unwrap_or_default(),
+            home: plan.homes.first().map(|home| cluster.name_of(&home.node)).unwrap_or_default(),
             from_ms: plan.copy.as_of_ms,
             until_ms: plan.last_run_ms,
             overrun_ms: plan.lease.as_ref().map(|(_, lease_ms)| *lease_ms),

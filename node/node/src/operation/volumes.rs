@@ -99,18 +99,18 @@ fn is_of_project(fleet: &Fleet, volume: &VolumeSeen) -> bool {
 }
 
 /// Returns the newest standby copy of each volume, by its home and name.
-fn standbys(core: &scheduler::core::Core) -> BTreeMap<(NodeId, String), VolumeStandby> {
+fn standbys(cluster: &scheduler::core::Cluster) -> BTreeMap<(NodeId, String), VolumeStandby> {
     let of_home = |row: &VolumeHome| {
-        let (holder, copy) = core.standby_of(row)?;
+        let (holder, copy) = cluster.standby_of(row)?;
         let standby = VolumeStandby {
             volume: row.volume.clone(),
-            home: core.name_of(&row.node),
-            node: core.name_of(&holder.node),
+            home: cluster.name_of(&row.node),
+            node: cluster.name_of(&holder.node),
             as_of_ms: copy.as_of_ms,
         };
         Some(((row.node.clone(), row.volume.clone()), standby))
     };
-    core.homes().filter_map(of_home).collect()
+    cluster.homes().filter_map(of_home).collect()
 }
 
 async fn names(context: &Context) -> Result<BTreeMap<NodeId, String>, Problem> {

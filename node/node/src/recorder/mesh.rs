@@ -14,7 +14,7 @@ use observe::metrics::names::PROJECT_ID;
 use observe::metrics::{MESH_WIDE, NODE};
 use observe::series::{Millis, Series};
 use scheduler::condition::Severity;
-use scheduler::core::Core;
+use scheduler::core::{Cluster, Core};
 use scheduler::reconcile::{NodeEffect, wanted_count};
 use service::mirror::{Policy, State};
 use service::{InstanceRow, Ms, NodeLiveness, Run, RunLog, RunState, Service, ServiceRow};
@@ -62,8 +62,8 @@ impl Known {
 }
 
 /// Returns true on the one node that forwards these series to other systems.
-pub(crate) fn sends_copies(core: &Core) -> bool {
-    core.is_first_for(SUBJECT)
+pub(crate) fn sends_copies(cluster: &Cluster) -> bool {
+    cluster.is_first_for(SUBJECT)
 }
 
 /// Returns the current values, or `None` if other nodes store them.

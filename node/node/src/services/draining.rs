@@ -4,7 +4,7 @@ use crate::Handle;
 use crate::routes::edge::{Edge, peers};
 use crate::worker_calls::IsUsed;
 use p2p::Mesh;
-use scheduler::core::{Core, SCALED_DOWN};
+use scheduler::core::{Cluster, Core, SCALED_DOWN};
 use service::{InstanceRow, NodeId, NodeLiveness};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -50,8 +50,8 @@ pub(super) async fn wait(mesh: &Mesh, edge: &Edge, handle: &Handle, id: &str) ->
 }
 
 /// Returns the nodes to ask. A node that stalls is suspect, and its proxy keeps its requests.
-fn proxy_nodes(core: &Core) -> Vec<NodeId> {
-    let up = core.trusted().filter(|node| matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Suspect));
+fn proxy_nodes(cluster: &Cluster) -> Vec<NodeId> {
+    let up = cluster.trusted().filter(|node| matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Suspect));
     up.map(|node| node.id.clone()).collect()
 }
 

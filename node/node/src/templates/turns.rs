@@ -7,7 +7,7 @@ use base::peers::{self, Channel, Handlers};
 use kernel::sync::locked;
 use p2p::Mesh;
 use p2p::mesh::Error;
-use scheduler::core::Core;
+use scheduler::core::{Cluster, Core};
 use scheduler::presence::Presence;
 use scheduler::reconcile::{NodeEffect, wanted_count};
 use service::random::mix;
@@ -78,20 +78,20 @@ impl Holders {
     }
 }
 
-fn steward(core: &Core, instance: &str) -> Option<p2p::NodeId> {
-    let service = &core.instance(instance)?.service_id;
-    let ready = core.trusted().filter(|node| Presence::of(node) == Presence::Ready);
+fn steward(cluster: &Cluster, instance: &str) -> Option<p2p::NodeId> {
+    let service = &cluster.instance(instance)?.service_id;
+    let ready = cluster.trusted().filter(|node| Presence::of(node) == Presence::Ready);
     ready.max_by_key(|node| mix(service, &node.id))?.id.parse().ok()
 }
 
 /// Returns the sorted ids of an instance and its siblings, if none is missing and all work.
-pub(super) fn working_replicas(core: &Core, instance: &str) -> Option<Vec<String>> {
-    let (row, service) = core.service(&core.instance(instance)?.service)?;
-    let counts = |other: &&InstanceRow| !other.phase.ended() && core.standing_of(service, other) != NodeEffect::Lost;
-    let working = core.instances_of(&row.id).filter(counts).map(|other| other.works().then(|| other.id.clone()));
+pub(super) fn working_replicas(cluster: &Cluster, instance: &str) -> Option<Vec<String>> {
+    let (row, service) = cluster.service(&cluster.instance(instance)?.service)?;
+    let counts = |other: &&InstanceRow| !other.phase.ended() && cluster.standing_of(service, other) != NodeEffect::Lost;
+    let working = cluster.instances_of(&row.id).filter(counts).map(|other| other.works().then(|| other.id.clone()));
     let mut ids: Vec<String> = working.collect::<Option<_>>()?;
     ids.sort();
-    (service.spec.mode.is_job() || ids.len() >= wanted_count(service, core.nodes())).then_some(ids)
+    (service.spec.mode.is_job() || ids.len() >= wanted_count(service, cluster.nodes())).then_some(ids)
 }
 
 #[cfg(test)]

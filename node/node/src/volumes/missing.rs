@@ -7,7 +7,7 @@ use crate::volumes::moves::Context;
 use base::controller::{Controller, Failure, Next};
 use base::tables::shared::change_facts;
 use container::{Mount, MountKind};
-use scheduler::core::Core;
+use scheduler::core::{Cluster, Core};
 use scheduler::home;
 use scheduler::placeholder::fill_for_slot;
 use service::{MissingData, Ms, NodeId, ServiceSpec, Slot, StandbyOrigin};
@@ -40,29 +40,30 @@ pub(super) async fn run(mut controller: Controller, context: Context) {
 }
 
 /// Returns the volumes to check, by their names on this node.
-fn used(core: &Core, me: &NodeId) -> BTreeMap<String, Used> {
-    let homes: Vec<_> = core.homes().filter(|row| row.home() == Some(me) && !core.is_being_promoted(row)).collect();
+fn used(cluster: &Cluster, me: &NodeId) -> BTreeMap<String, Used> {
+    let homes: Vec<_> =
+        cluster.homes().filter(|row| row.home() == Some(me) && !cluster.is_being_promoted(row)).collect();
     let numbers: BTreeSet<u32> = homes.iter().map(|row| row.slot).collect();
     let mut used: BTreeMap<String, Used> = BTreeMap::new();
     for row in homes {
-        let volume = used.entry(core.volume_on(&row.volume, me)).or_default();
+        let volume = used.entry(cluster.volume_on(&row.volume, me)).or_default();
         volume.since_ms = Some(row.since_ms);
-        volume.newest = volume.newest.max(core.newest_origin(row));
+        volume.newest = volume.newest.max(cluster.newest_origin(row));
     }
-    for (row, _) in core.services() {
+    for (row, _) in cluster.services() {
         for volume in home::global_volumes(&row.spec, &row.id) {
-            if core.instances_of(&row.id).any(|instance| instance.node == *me) {
-                used.entry(core.volume_on(&volume, me)).or_default();
+            if cluster.instances_of(&row.id).any(|instance| instance.node == *me) {
+                used.entry(cluster.volume_on(&volume, me)).or_default();
             }
         }
     }
-    for (row, _) in core.services().filter(|(row, _)| row.spec.standby.is_some() || row.spec.backup.is_some()) {
+    for (row, _) in cluster.services().filter(|(row, _)| row.spec.standby.is_some() || row.spec.backup.is_some()) {
         let slots: Vec<Slot> = match row.spec.replicas() {
             Some(_) => numbers.iter().copied().map(Slot::Number).collect(),
             None => vec![Slot::Node(me.clone())],
         };
         for name in slots.iter().flat_map(|slot| copied(&row.spec, &row.id, slot)) {
-            used.entry(core.volume_on(&name, me)).and_modify(|volume| volume.is_protected = true);
+            used.entry(cluster.volume_on(&name, me)).and_modify(|volume| volume.is_protected = true);
         }
     }
     used

@@ -14,7 +14,7 @@ use p2p::membership::Role;
 use p2p::mesh::{Error, Refusal};
 use p2p::table::schema::Rule;
 use p2p::table::{Row, Table};
-use scheduler::core::{Core, Handout};
+use scheduler::core::{Cluster, Core, Handout};
 use scheduler::home::{self, Claim};
 use service::{Assignment, FileRef, NodeId, VolumeHome};
 use std::collections::BTreeSet;
@@ -174,10 +174,10 @@ impl Server {
 }
 
 /// Returns the address that a worker announces, if it has a replica on the host's network.
-fn needed_host(core: &Core, worker: &NodeId) -> Option<IpAddr> {
-    let mut services = core.open_assignments(worker).filter_map(|own| core.service(&own.service));
+fn needed_host(cluster: &Cluster, worker: &NodeId) -> Option<IpAddr> {
+    let mut services = cluster.open_assignments(worker).filter_map(|own| cluster.service(&own.service));
     services.find(|(row, _)| row.spec.template.container.networks.contains(&container::NetworkRef::Host))?;
-    Some(core.nodes().find(|node| node.id == *worker)?.facts.overlay?.underlay.into())
+    Some(cluster.nodes().find(|node| node.id == *worker)?.facts.overlay?.underlay.into())
 }
 
 fn filtered(handout: &Handout) -> impl Iterator<Item = RowCopy> {

@@ -7,7 +7,7 @@
 
 use super::target;
 use crate::core::homes::Affinity;
-use crate::core::{Core, Known};
+use crate::core::{Cluster, Core, Known};
 use crate::place::filter::Obstacle;
 use crate::place::{Used, admit};
 use crate::reconcile::{NodeEffect, standing};
@@ -241,11 +241,11 @@ impl<'a> Layout<'a> {
 
 impl<'a> Replicas<'a> {
     /// Collects the instances that run or start. A moving replica counts once, on its target.
-    fn of(core: &'a Core, known: &'a Known) -> Self {
+    fn of(cluster: &'a Cluster, known: &'a Known) -> Self {
         let is_active = |row: &&InstanceRow| {
-            row.phase < Phase::Stopping && core.standing_of(&known.service, row) != NodeEffect::Lost
+            row.phase < Phase::Stopping && cluster.standing_of(&known.service, row) != NodeEffect::Lost
         };
-        let active = || core.instances_of(&known.row.id).filter(is_active);
+        let active = || cluster.instances_of(&known.row.id).filter(is_active);
         let moving: BTreeSet<&Slot> = active().filter(|row| row.rebalancing).map(|row| &row.slot).collect();
         let counted = active().filter(|row| row.rebalancing || !moving.contains(&row.slot));
         let placed = counted.map(|row| (row, target(row).filter(|_| row.rebalancing).unwrap_or(&row.node))).collect();

@@ -2,7 +2,7 @@
 
 use crate::backups::choice;
 use container::{Mount, MountKind};
-use scheduler::core::Core;
+use scheduler::core::{Cluster, Core};
 use scheduler::placeholder::fill_for_slot;
 use service::{BackupPolicy, InstanceRow, Ms, NodeId, NodeLiveness, Phase, ServiceRow, Slot};
 use std::collections::{BTreeMap, BTreeSet};
@@ -122,14 +122,15 @@ impl Facts {
     }
 
     /// Adds the replica in `slot`, once for each node that has some of its volumes.
-    fn add(&mut self, core: &Core, row: &ServiceRow, policy: &Arc<BackupPolicy>, slot: &Slot, is_spare: bool) {
+    fn add(&mut self, cluster: &Cluster, row: &ServiceRow, policy: &Arc<BackupPolicy>, slot: &Slot, is_spare: bool) {
         let number = slot.volume_number();
         let is_in_slot =
             |it: &&InstanceRow| it.slot == *slot || (number.is_some() && it.slot.volume_number() == number);
-        let instances: Vec<_> = core.instances_of(&row.id).filter(is_in_slot).filter(|it| !it.phase.ended()).collect();
+        let instances: Vec<_> =
+            cluster.instances_of(&row.id).filter(is_in_slot).filter(|it| !it.phase.ended()).collect();
         let mut homes: BTreeMap<NodeId, Replica> = BTreeMap::new();
         for mount in policy.mounts(&row.spec.template.container.mounts) {
-            let Some(found) = locate(core, row, mount, slot) else {
+            let Some(found) = locate(cluster, row, mount, slot) else {
                 let is_mounted = |it: &&InstanceRow| it.works() && it.created_ms >= row.updated_ms;
                 if instances.iter().any(is_mounted) || is_shared(mount) {
                     self.leave_out(row, format!("the volume {}, which has no home on a node", mount.source));
@@ -142,16 +143,16 @@ impl Facts {
                 policy: Arc::clone(policy),
                 slot: number,
                 home: found.node.clone(),
-                home_name: core.name_of(&found.node),
+                home_name: cluster.name_of(&found.node),
                 volumes: BTreeSet::new(),
                 changed_ms: row.updated_ms,
                 replaced_ms: 0,
-                activity: activity(core, row, instances.iter().copied().filter(|it| it.node == found.node)),
+                activity: activity(cluster, row, instances.iter().copied().filter(|it| it.node == found.node)),
                 is_spare,
                 is_confined: row.spec.project().is_some(),
                 project_id: row.spec.project_id().map(str::to_owned),
             });
-            replica.volumes.insert(core.volume_on(&found.volume, &found.node));
+            replica.volumes.insert(cluster.volume_on(&found.volume, &found.node));
             replica.replaced_ms = replica.replaced_ms.max(found.replaced_ms.unwrap_or_default());
             replica.changed_ms = replica.changed_ms.max(found.since_ms);
             if found.is_moving {
@@ -170,16 +171,16 @@ struct Location {
     is_moving: bool,
 }
 
-fn locate(core: &Core, row: &ServiceRow, mount: &Mount, slot: &Slot) -> Option<Location> {
+fn locate(cluster: &Cluster, row: &ServiceRow, mount: &Mount, slot: &Slot) -> Option<Location> {
     let volume = fill_for_slot(&mount.source, &row.spec, &row.id, slot)?;
     if let Slot::Node(node) = slot {
         // The volumes of a global service have no record of their home.
         let has_run = |it: &&InstanceRow| it.slot == *slot && it.container.is_some();
-        let since_ms = core.instances_of(&row.id).filter(has_run).map(|it| it.created_ms).min()?;
+        let since_ms = cluster.instances_of(&row.id).filter(has_run).map(|it| it.created_ms).min()?;
         let location = Location { volume, node: node.clone(), since_ms, replaced_ms: None, is_moving: false };
-        return (!is_shared(mount) && !core.is_gone(node)).then_some(location);
+        return (!is_shared(mount) && !cluster.is_gone(node)).then_some(location);
     }
-    let home = core.home(&volume, slot.volume_number()?)?;
+    let home = cluster.home(&volume, slot.volume_number()?)?;
     Some(Location {
         node: home.home()?.clone(),
         since_ms: home.since_ms,
@@ -210,9 +211,9 @@ fn is_shared(mount: &Mount) -> bool {
     mount.driver_options.iter().any(|option| ["type=nfs", "type=nfs4", "type=cifs"].contains(&option.as_str()))
 }
 
-fn activity<'a>(core: &Core, row: &ServiceRow, instances: impl Iterator<Item = &'a InstanceRow>) -> Activity {
+fn activity<'a>(cluster: &Cluster, row: &ServiceRow, instances: impl Iterator<Item = &'a InstanceRow>) -> Activity {
     let is_of_project = |it: &InstanceRow| {
-        core.service(&it.service).is_some_and(|(_, current)| current.revision == it.revision)
+        cluster.service(&it.service).is_some_and(|(_, current)| current.revision == it.revision)
             || row.specs().any(|spec| spec.project_id() == row.spec.project_id() && spec.revision() == it.revision)
     };
     match instances.max_by_key(|it| (it.works(), it.phase == Phase::Running)) {

@@ -1,7 +1,7 @@
 //! The recorded state of a mesh, and the difference between two states. This module does no I/O.
 
 use client::view::{Deployment, NodeState, Task};
-use scheduler::core::{Core, Cursor};
+use scheduler::core::{Cluster, Core, Cursor};
 use serde::{Deserialize, Serialize};
 use service::{InstanceRow, Node, NodeLiveness, Service, ServiceRow};
 use std::collections::{BTreeMap, BTreeSet};
@@ -111,8 +111,8 @@ pub(super) fn deployment((row, service): (&ServiceRow, &Service)) -> Deployment 
     }
 }
 
-fn nodes(core: &Core) -> BTreeMap<String, NodeState> {
-    let nodes = core.nodes().filter(|node| node.liveness != NodeLiveness::Left);
+fn nodes(cluster: &Cluster) -> BTreeMap<String, NodeState> {
+    let nodes = cluster.nodes().filter(|node| node.liveness != NodeLiveness::Left);
     nodes.map(|node| (node.id.to_string(), node_state(node))).collect()
 }
 

@@ -7,7 +7,7 @@ use crate::images::Availability;
 use futures::StreamExt as _;
 use image::pull::PullError;
 use image::store::reserve;
-use scheduler::core::Core;
+use scheduler::core::{Cluster, Core};
 use scheduler::workload::{InstanceConfig, Observed};
 use serve::limiter::Party;
 use std::collections::BTreeSet;
@@ -23,8 +23,8 @@ const CONFIRM_WITHIN: Duration = Duration::from_secs(5);
 const CONFIRMATIONS_MAX: usize = 4;
 
 /// Returns the party of a service that has `image`. Operators come first.
-fn user_of(core: &Core, image: &str) -> Option<Party> {
-    let specs = core.services().flat_map(|(row, _)| row.specs());
+fn user_of(cluster: &Cluster, image: &str) -> Option<Party> {
+    let specs = cluster.services().flat_map(|(row, _)| row.specs());
     specs.filter(|spec| spec.template.container.image == image).map(party_of).min()
 }
 

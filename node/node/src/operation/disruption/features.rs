@@ -9,7 +9,7 @@ use client::Problem;
 use client::view::DepartingNode;
 use p2p::table::Table;
 use scheduler::condition::SubjectType;
-use scheduler::core::Core;
+use scheduler::core::Cluster;
 use scheduler::disruption::{Departure, Effect, EffectKind, PRIOR_ADVICE};
 use service::{BackupTarget, FileKind, FloatingAddress, Node, NodeId, NodeLiveness, ServiceSpec};
 use std::collections::BTreeSet;
@@ -274,7 +274,7 @@ pub(super) async fn secrets(case: &Case<'_>, call: &Call) -> Result<Vec<Effect>,
 
 /// Returns the effect on a floating address, if `node` holds it.
 pub(super) fn address(
-    core: &Core,
+    cluster: &Cluster,
     address: &FloatingAddress,
     node: &NodeId,
     departure: Departure,
@@ -284,11 +284,11 @@ pub(super) fn address(
     let runs = |each: &Node| {
         each.liveness == NodeLiveness::Alive && each.facts.absence.is_none() && !excluded.contains(&each.id)
     };
-    let holder = core.trusted().find(|each| each.id == *node && each.facts.floating.contains(&ip))?;
+    let holder = cluster.trusted().find(|each| each.id == *node && each.facts.floating.contains(&ip))?;
     if holder.liveness == NodeLiveness::Down {
         return None;
     }
-    let has_heir = candidates(core, address).into_iter().any(|other| other.id != *node && runs(other));
+    let has_heir = candidates(cluster, address).into_iter().any(|other| other.id != *node && runs(other));
     let (kind, result) = match departure {
         _ if has_heir => (EffectKind::Detail, "moves to another node"),
         Departure::Drain => (EffectKind::Detail, "stays, because no other node can take it"),

@@ -14,7 +14,7 @@ use image::Store;
 use image::store::Layout;
 use oci::manifest::{MANIFEST_BYTES_MAX, media};
 use oci::{Descriptor, Digest, Platform, Reference};
-use scheduler::core::Core;
+use scheduler::core::Cluster;
 use service::{Node, Phase};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -100,12 +100,12 @@ fn host_of(image: &Reference) -> String {
 
 /// Returns the image of each service, and those that its replicas still run, as during a canary.
 /// Each has the architectures on which it runs.
-fn used(core: &Core) -> BTreeMap<String, BTreeSet<String>> {
-    let architectures: BTreeMap<_, _> = core.nodes().map(|node| (&node.id, &node.facts.arch)).collect();
+fn used(cluster: &Cluster) -> BTreeMap<String, BTreeSet<String>> {
+    let architectures: BTreeMap<_, _> = cluster.nodes().map(|node| (&node.id, &node.facts.arch)).collect();
     let mut used: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    for (row, _) in core.services().filter(|(row, _)| !row.spec.is_one_off()) {
+    for (row, _) in cluster.services().filter(|(row, _)| !row.spec.is_one_off()) {
         used.entry(row.spec.template.container.image.clone()).or_default();
-        for instance in core.instances_of(&row.id).filter(|instance| instance.phase == Phase::Running) {
+        for instance in cluster.instances_of(&row.id).filter(|instance| instance.phase == Phase::Running) {
             let architecture = architectures.get(&instance.node).map(|arch| String::clone(arch));
             used.entry(instance.image.clone()).or_default().extend(architecture);
         }

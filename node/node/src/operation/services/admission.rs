@@ -9,7 +9,7 @@ use access::Message;
 use base::tables::shared::SERVICES;
 use client::Problem;
 use container::HostPort;
-use scheduler::core::Core;
+use scheduler::core::{Cluster, Core};
 use scheduler::discovery::endpoint;
 use service::random::{Rng, mix};
 use service::{FileRef, GIVEN_PORTS, Ms, Node, NodeId, NodeLiveness, Port, PortMode, Service, ServiceRow, ServiceSpec};
@@ -27,8 +27,8 @@ const IDS_MAX: usize = 32;
 
 /// Generates an id for a new service. The id determines the service's virtual IP address, so this
 /// tries up to [`IDS_MAX`] ids to find an unused address. If all are in use, returns the first id.
-pub(super) fn free_id(core: &Core, mut rng: Rng, now: Ms) -> String {
-    let is_free = |id: &String| endpoint::is_free(id, core.services().map(|(row, _)| row), core.range());
+pub(super) fn free_id(cluster: &Cluster, mut rng: Rng, now: Ms) -> String {
+    let is_free = |id: &String| endpoint::is_free(id, cluster.services().map(|(row, _)| row), cluster.range());
     let first = rng.id(now);
     std::iter::once(first.clone()).chain((1..IDS_MAX).map(|_| rng.id(now))).find(is_free).unwrap_or(first)
 }
@@ -118,16 +118,16 @@ pub(super) async fn settle_ports(context: &Context, spec: &mut ServiceSpec) -> R
 }
 
 fn settled_ports(
-    core: &Core,
+    cluster: &Cluster,
     name: &str,
     mut ports: Vec<Port>,
     ranges: &[RangeInclusive<u16>],
 ) -> Result<Vec<Port>, Problem> {
-    let others = core.services().filter(|(row, _)| row.spec.name != name);
+    let others = cluster.services().filter(|(row, _)| row.spec.name != name);
     let published = others
         .flat_map(|(row, _)| row.spec.ports.iter().map(|port| (port, row.spec.name.as_str())))
         .filter(|(port, _)| port.mode == PortMode::Ingress && port.published != 0)
-        .filter(|(port, name)| !core.is_former_port(name, port.published))
+        .filter(|(port, name)| !cluster.is_former_port(name, port.published))
         .map(|(port, name)| (port.on_host(), name));
     // The scheduler waits meanwhile, so each candidate is compared only with ports of its number.
     let mut taken: BTreeMap<u16, Vec<(HostPort, &str)>> = BTreeMap::new();

@@ -7,7 +7,7 @@ use crate::operation::nodes;
 use client::view::{InstanceView, LogView, RouteView, RoutesView};
 use client::{Problem, request};
 use container::HostPort;
-use scheduler::core::Core;
+use scheduler::core::{Cluster, Core};
 use scheduler::workload::{LogPart, LogQuery};
 use service::{InstanceRow, Ms, NodeId, NodeLiveness, Phase};
 use std::collections::BTreeMap;
@@ -142,8 +142,8 @@ impl Operation for request::Routes {
     }
 }
 
-fn instance_view(core: &Core, row: &InstanceRow, now: Ms) -> InstanceView {
-    let node = core.nodes().find(|node| node.id == row.node);
+fn instance_view(cluster: &Cluster, row: &InstanceRow, now: Ms) -> InstanceView {
+    let node = cluster.nodes().find(|node| node.id == row.node);
     let liveness = node.map_or(NodeLiveness::Down, |node| node.liveness);
     let node_away = node.is_some_and(|node| node.away);
     let lost = matches!(liveness, NodeLiveness::Down | NodeLiveness::Left) && !node_away;

@@ -7,7 +7,7 @@ use base::controller::{Controller, Next};
 use client::view::{NodeStats, ServiceView};
 use client::{Problem, request};
 use routes::route::Kind;
-use scheduler::core::{Core, Cursor, Event};
+use scheduler::core::{Cluster, Core, Cursor, Event};
 use scheduler::trial::meter::Readings;
 use service::{ServiceRow, TrialStage};
 use std::collections::BTreeSet;
@@ -97,12 +97,12 @@ struct Trials {
 
 impl Trials {
     /// Catches up with the scheduler. Returns the services of which this node is the steward.
-    fn update(&mut self, core: &Core) -> Vec<String> {
-        let all = || core.services().map(|(row, _)| row.spec.name.as_str()).collect();
-        let changed = core.changed_services(&mut self.cursor).unwrap_or_else(all);
-        self.services.extend(changed.into_iter().filter(|name| core.has_metered_canaries(name)).map(str::to_owned));
-        self.services.retain(|name| core.has_metered_canaries(name));
-        let is_own = |name: &&String| core.service(name).is_some_and(|(row, _)| core.is_first_for(&row.id));
+    fn update(&mut self, cluster: &Cluster) -> Vec<String> {
+        let all = || cluster.services().map(|(row, _)| row.spec.name.as_str()).collect();
+        let changed = cluster.changed_services(&mut self.cursor).unwrap_or_else(all);
+        self.services.extend(changed.into_iter().filter(|name| cluster.has_metered_canaries(name)).map(str::to_owned));
+        self.services.retain(|name| cluster.has_metered_canaries(name));
+        let is_own = |name: &&String| cluster.service(name).is_some_and(|(row, _)| cluster.is_first_for(&row.id));
         self.services.iter().filter(is_own).cloned().collect()
     }
 }

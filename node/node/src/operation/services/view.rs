@@ -5,8 +5,8 @@ use crate::operation::context::Context;
 use client::Problem;
 use client::view::{ServiceConflict, ServiceView};
 use scheduler::conflict::LostVersion;
-use scheduler::core::Core;
 use scheduler::core::runs::ScheduleStatus;
+use scheduler::core::{Cluster, Core};
 use scheduler::discovery::endpoint::{self, Endpoint};
 use scheduler::discovery::table::{self, RouteTable};
 use scheduler::reconcile::{NodeEffect, wanted_count};
@@ -32,11 +32,14 @@ fn guarantee(spec: &service::ServiceSpec) -> String {
 }
 
 /// Finds a service by name, id or id prefix.
-pub(in crate::operation) fn lookup<'a>(core: &'a Core, wanted: &str) -> Result<(&'a ServiceRow, &'a Service), Problem> {
-    if let Some(found) = core.service(wanted) {
+pub(in crate::operation) fn lookup<'a>(
+    cluster: &'a Cluster,
+    wanted: &str,
+) -> Result<(&'a ServiceRow, &'a Service), Problem> {
+    if let Some(found) = cluster.service(wanted) {
         return Ok(found);
     }
-    let by_id: Vec<_> = core.services().filter(|(row, _)| wanted.len() >= 4 && is_id(&row.id, wanted)).collect();
+    let by_id: Vec<_> = cluster.services().filter(|(row, _)| wanted.len() >= 4 && is_id(&row.id, wanted)).collect();
     match by_id[..] {
         [found] => Ok(found),
         [] => Err(Problem::not_found(format!("no service {wanted}; `shoal service ls` lists them"))),
@@ -111,8 +114,8 @@ pub(super) fn view(core: &Core, row: &ServiceRow, service: &Service, now: Ms) ->
     }
 }
 
-fn conflict(core: &Core, version: &LostVersion, stands: &ServiceRow) -> ServiceConflict {
-    let writer = core.nodes().find(|node| node.id == version.writer);
+fn conflict(cluster: &Cluster, version: &LostVersion, stands: &ServiceRow) -> ServiceConflict {
+    let writer = cluster.nodes().find(|node| node.id == version.writer);
     ServiceConflict {
         id: version.id.clone(),
         writer: writer.map_or_else(|| version.writer.to_string(), |node| node.name().to_owned()),
@@ -141,10 +144,10 @@ fn endpoint_of(core: &Core, row: &ServiceRow, cluster: &str) -> Option<Endpoint>
     endpoint::all(rivals, &table, Ranges::new(range, cluster)).remove(&row.spec.name)
 }
 
-pub(super) fn route_table(core: &Core) -> RouteTable {
-    let nodes = core.nodes().map(|node| (node.id.clone(), node)).collect();
-    let is_closed = |service: &str, port: u16| core.is_former_port(service, port);
-    table::build_without(core.services().map(|(row, _)| row), core.instances(), &nodes, is_closed)
+pub(super) fn route_table(cluster: &Cluster) -> RouteTable {
+    let nodes = cluster.nodes().map(|node| (node.id.clone(), node)).collect();
+    let is_closed = |service: &str, port: u16| cluster.is_former_port(service, port);
+    table::build_without(cluster.services().map(|(row, _)| row), cluster.instances(), &nodes, is_closed)
 }
 
 #[cfg(test)]

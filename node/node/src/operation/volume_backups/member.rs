@@ -10,7 +10,7 @@ use access::{ProjectRole, Rights};
 use backup::{Error, ErrorKind};
 use client::Problem;
 use client::view::Repositories;
-use scheduler::core::Core;
+use scheduler::core::{Cluster, Core};
 use service::{BackupTarget, InstanceRow};
 
 /// Returns the caller with the projects in which it is a developer, or `None` for an operator.
@@ -104,8 +104,8 @@ pub(super) async fn check_containers(context: &Context, member: &Member, ids: Ve
     if context.query(query).await.map_err(other)? { Ok(()) } else { Err(shared()) }
 }
 
-fn is_confined(core: &Core, member: &Member, instance: &InstanceRow) -> bool {
-    let service = core.service(&instance.service).filter(|(row, _)| row.id == instance.service_id);
+fn is_confined(cluster: &Cluster, member: &Member, instance: &InstanceRow) -> bool {
+    let service = cluster.service(&instance.service).filter(|(row, _)| row.id == instance.service_id);
     let spec = service.and_then(|(row, _)| row.specs().find(|spec| spec.revision() == instance.revision));
     spec.is_some_and(|spec| spec.project_id().is_some() && spec.project_id() == member.id_for(&spec.name))
 }

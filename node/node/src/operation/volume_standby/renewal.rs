@@ -11,8 +11,8 @@ use base::poll::Attempts;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use scheduler::core::Core;
 use scheduler::core::volume_standby::{Refusals, Renewal};
+use scheduler::core::{Cluster, Core};
 use serve::limiter::{Limiter, Party, Permit};
 use service::{Ms, NodeId, Slot, StandbyCopy, StandbyOrigins, StandbyRow};
 use std::collections::{BTreeMap, BTreeSet};
@@ -167,9 +167,9 @@ async fn renew(context: &Arc<Context>, renewal: &mut Renewal, party: &Party) -> 
 }
 
 /// Returns the volumes in `row` that only the services of projects mount.
-fn volumes_of_projects(core: &Core, row: &StandbyRow) -> Vec<String> {
+fn volumes_of_projects(cluster: &Cluster, row: &StandbyRow) -> Vec<String> {
     let mut volumes = row.volumes.clone();
-    for (user, _) in core.services().filter(|(user, _)| user.spec.project().is_none()) {
+    for (user, _) in cluster.services().filter(|(user, _)| user.spec.project().is_none()) {
         volumes.retain(|volume, slot| {
             scheduler::home::kept(&user.spec, &user.id, &Slot::Number(*slot)).iter().all(|kept| kept.volume != *volume)
         });

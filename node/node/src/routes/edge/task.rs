@@ -27,7 +27,7 @@ use p2p::mesh::Error;
 use routes::Snapshot;
 use routes::control::{Request, Status};
 use routes::snapshot::EntryPoint;
-use scheduler::core::Core;
+use scheduler::core::Cluster;
 use service::{MemberRow, NodeId, ProxyFacts};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -62,12 +62,12 @@ pub(crate) struct Context {
 }
 
 /// Returns [`Snapshot::owners`]. It leaves out the replicas of unknown services.
-fn owners(core: &Core, mut containers: Vec<(NodeId, MemberRow)>) -> BTreeMap<IpAddr, Option<String>> {
+fn owners(cluster: &Cluster, mut containers: Vec<(NodeId, MemberRow)>) -> BTreeMap<IpAddr, Option<String>> {
     let mut owners = BTreeMap::new();
     // The last claim to an address wins: a member's over a worker's, and then the oldest.
-    containers.sort_by_cached_key(|(node, row)| (core.is_trusted(node), std::cmp::Reverse(row.since_ms)));
+    containers.sort_by_cached_key(|(node, row)| (cluster.is_trusted(node), std::cmp::Reverse(row.since_ms)));
     for (_, row) in containers {
-        let project = match row.instance.as_deref().map(|id| core.service(&core.instance(id)?.service)) {
+        let project = match row.instance.as_deref().map(|id| cluster.service(&cluster.instance(id)?.service)) {
             Some(Some((service, _))) => service.spec.project(),
             Some(None) => continue,
             None => None,
