@@ -5,6 +5,9 @@
 //! level-triggered: an event only marks services for re-evaluation, and decisions depend on the
 //! current contents of the replicated tables. Lost, duplicated or late events therefore do not
 //! affect the final state.
+//!
+//! [`Cluster`] holds the rows. The other fields of [`Core`] are mostly deciders, whose methods get
+//! `&Cluster` and change only their own state. `Core` has the steps that involve several of them.
 
 mod absence;
 mod brake;
@@ -427,34 +430,43 @@ struct Watch {
     results: jobs::Results,
 }
 
-/// The scheduler state machine of one node. See the module documentation.
+/// The state with which this node places and updates the replicas of services.
 #[derive(Debug, Default)]
-pub struct Core {
-    cluster: Cluster,
+struct Steward {
     rng: Rng,
-    /// Descriptions and policies received for nodes that are not in the mesh's member list.
-    unnamed: nodes::Unnamed,
-    /// The resources that `instances` and `pending` reserve on each node.
-    used: BTreeMap<NodeId, Used>,
-    own: BTreeMap<String, LocalInstance>,
     watches: BTreeMap<String, Watch>,
-    pending: BTreeMap<String, Pending>,
     /// The services that must be reconciled.
     dirty: BTreeSet<String>,
     /// The times at which services become `dirty`.
     wakes: timers::Timers,
     /// The services with a replica that waits for a node or has not started.
     unsettled: BTreeSet<String>,
+    brake: brake::Brake,
+}
+
+/// The state with which this node starts and stops its own instances.
+#[derive(Debug, Default)]
+struct Duties {
+    own: BTreeMap<String, LocalInstance>,
     /// The services whose local instances must be examined.
-    own_dirty: BTreeSet<String>,
-    /// The times at which services become `own_dirty`.
-    own_wakes: timers::Timers,
-    /// The earliest time that the current step of [`Self::do_duties`] has asked for.
-    own_wake: Option<Ms>,
-    startup: startup::Startup,
-    /// True after [`Event::Retire`]: this node is leaving the mesh, so it neither runs nor
-    /// schedules new instances.
-    retired: bool,
+    dirty: BTreeSet<String>,
+    /// The times at which services become `dirty`.
+    wakes: timers::Timers,
+    /// The earliest time that the current step of [`Core::do_duties`] has asked for.
+    wake: Option<Ms>,
+}
+
+/// The reserved resources of all nodes, and this node's outstanding requests.
+#[derive(Debug, Default)]
+struct Usage {
+    /// The resources that instances and `pending` reserve on each node.
+    used: BTreeMap<NodeId, Used>,
+    pending: BTreeMap<String, Pending>,
+}
+
+/// Tracks the nodes that return after being down, until their instance records are trusted.
+#[derive(Debug, Default)]
+struct Returns {
     /// Nodes that published new `NodeFacts` while this node still considered them down. Publishing
     /// shows that a node has checked its containers, so its instance records are trusted as soon as
     /// it is marked alive again.
@@ -462,12 +474,27 @@ pub struct Core {
     /// Nodes that came back after being down, each with a deadline. Their instances get no traffic
     /// until the node publishes new `NodeFacts` or the deadline passes.
     stale_until: BTreeMap<NodeId, Ms>,
+}
+
+/// The scheduler state machine of one node. See the module documentation.
+#[derive(Debug, Default)]
+pub struct Core {
+    cluster: Cluster,
+    steward: Steward,
+    duties: Duties,
+    usage: Usage,
+    returns: Returns,
+    /// Descriptions and policies received for nodes that are not in the mesh's member list.
+    unnamed: nodes::Unnamed,
+    startup: startup::Startup,
+    /// True after [`Event::Retire`]: this node is leaving the mesh, so it neither runs nor
+    /// schedules new instances.
+    retired: bool,
     /// Versions of services that lost a conflict with a concurrent edit.
     conflicts: conflicts::Conflicts,
     /// Timers for nodes whose shoal process was stopped deliberately while their containers keep
     /// running.
     absences: absence::Absences,
-    brake: brake::Brake,
     side: sides::Side,
     schedules: runs::Schedules,
     sharing: sharing::Sharing,
@@ -491,7 +518,8 @@ impl Core {
     #[must_use]
     pub fn new(config: Config, now: Ms) -> Self {
         let cluster = Cluster { me: config.me, now, begun: now, ..Cluster::default() };
-        Self { cluster, rng: Rng::new(config.seed), ..Self::default() }
+        let steward = Steward { rng: Rng::new(config.seed), ..Steward::default() };
+        Self { cluster, steward, ..Self::default() }
     }
 
     /// Applies one event. Evaluation is deferred to [`Self::poll_action`], so a burst of events is
@@ -538,7 +566,7 @@ impl Core {
                     // we have, so a service update is probably on its way. Reset `changed_at` to
                     // make the scheduler wait for that update. Otherwise the scheduler would start
                     // a needless rollout of the old revision.
-                    self.watches.entry(name.clone()).or_default().changed_at = self.now;
+                    self.steward.watches.entry(name.clone()).or_default().changed_at = self.now;
                 }
                 self.touch(&name);
                 self.row_written(&name);
@@ -598,13 +626,13 @@ impl Core {
     /// Returns the deadline for the next [`Event::Tick`], or `None` if no timer is set.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Ms> {
-        let duties = self.own_wakes.next().into_iter().chain(self.rebalance.wake).min();
-        let pending = self.pending.values().map(|pending| pending.deadline);
+        let duties = self.duties.wakes.next().into_iter().chain(self.rebalance.wake).min();
+        let pending = self.usage.pending.values().map(|pending| pending.deadline);
         pending
-            .chain(self.wakes.next())
+            .chain(self.steward.wakes.next())
             .chain(self.repair.paused_until.filter(|_| self.ready()).or(duties))
             .chain(self.startup.wake)
-            .chain(self.stale_until.values().copied())
+            .chain(self.returns.stale_until.values().copied())
             .chain(self.unnamed.wake())
             .chain(self.absences.wake())
             .min()
@@ -614,7 +642,7 @@ impl Core {
     /// instances is rate-limited until its `until_ms`.
     #[must_use]
     pub fn mass_failure(&self) -> Option<MassFailure> {
-        self.brake.latest()
+        self.steward.brake.latest()
     }
 
     fn service_changed(&mut self, row: ServiceRow) {
@@ -624,7 +652,7 @@ impl Core {
         match row.accept() {
             Ok(service) => {
                 self.cluster.unreadable.remove(&name);
-                let watch = self.watches.entry(name.clone()).or_default();
+                let watch = self.steward.watches.entry(name.clone()).or_default();
                 (watch.progress_at, watch.changed_at) = (self.cluster.now, self.cluster.now);
                 watch.metering.take_if(|_| row.open_trial().is_none());
                 let service = self.scaled(&row, service);
@@ -644,8 +672,8 @@ impl Core {
         self.cluster.repair.missing.remove(name);
         self.replace_service(name, None);
         self.schedule_changed(name);
-        self.watches.remove(name);
-        self.wakes.set(name, None);
+        self.steward.watches.remove(name);
+        self.steward.wakes.set(name, None);
         self.conflicts.open.remove(name);
         self.touch(name);
     }
@@ -665,7 +693,7 @@ impl Core {
         for port in known.row.spec.ports.iter().filter(|port| port.mode == service::PortMode::Ingress) {
             // The other services may lose the port to this one.
             let rivals: Vec<String> = self.publishers(port.published).map(|row| row.spec.name.clone()).collect();
-            self.dirty.extend(rivals);
+            self.steward.dirty.extend(rivals);
             self.cluster.by_port.insert((port.published, name.to_owned()));
         }
         self.cluster.services.insert(name.to_owned(), Arc::new(known));
@@ -698,11 +726,11 @@ impl Core {
             self.cluster.ended_seen.entry(id.clone()).or_insert(now);
         }
         self.cluster.by_service.entry(row.service_id.clone()).or_default().insert(id.clone());
-        if let Some(watch) = self.watches.get_mut(&row.service) {
+        if let Some(watch) = self.steward.watches.get_mut(&row.service) {
             watch.progress_at = now;
         }
         if row.node == self.me {
-            self.own.entry(id.clone()).or_default();
+            self.duties.own.entry(id.clone()).or_default();
         }
         let service = row.service.clone();
         if let Some(old) = self.replace_instance(&id, Some(row)).filter(|old| old.service != service) {
@@ -720,7 +748,7 @@ impl Core {
         self.cluster.works_since.remove(id);
         self.cluster.ended_seen.remove(id);
         self.end_lease(id, None);
-        self.own.remove(id);
+        self.duties.own.remove(id);
         if let Some(ids) = self.cluster.by_service.get_mut(&row.service_id) {
             ids.remove(id);
             if ids.is_empty() {
@@ -735,30 +763,35 @@ impl Core {
     /// Marks a service and its local instances for evaluation.
     fn touch(&mut self, service: &str) {
         self.cluster.version += 1;
-        self.dirty.insert(service.to_owned());
-        self.own_dirty.insert(service.to_owned());
+        self.steward.dirty.insert(service.to_owned());
+        self.duties.dirty.insert(service.to_owned());
     }
 
     fn all_dirty(&mut self) {
         self.side.is_stale = true;
-        self.dirty.extend(self.cluster.services.keys().cloned());
+        self.steward.dirty.extend(self.cluster.services.keys().cloned());
         self.all_own_dirty();
     }
 
     fn all_own_dirty(&mut self) {
         self.cluster.version += 1;
-        let local = self.own.keys().filter_map(|id| self.cluster.instances.get(id));
-        self.own_dirty.extend(local.map(|row| row.service.clone()));
+        let local = self.duties.own.keys().filter_map(|id| self.cluster.instances.get(id));
+        self.duties.dirty.extend(local.map(|row| row.service.clone()));
     }
 
     fn tick(&mut self) {
         let now = self.now;
-        self.dirty.extend(self.wakes.expire(now));
-        self.own_dirty.extend(self.own_wakes.expire(now));
+        self.steward.dirty.extend(self.steward.wakes.expire(now));
+        self.duties.dirty.extend(self.duties.wakes.expire(now));
         self.tick_nodes();
         self.tick_absences();
-        let late: Vec<String> =
-            self.pending.iter().filter(|(_, pending)| pending.deadline <= now).map(|(id, _)| id.clone()).collect();
+        let late: Vec<String> = self
+            .usage
+            .pending
+            .iter()
+            .filter(|(_, pending)| pending.deadline <= now)
+            .map(|(id, _)| id.clone())
+            .collect();
         for id in late {
             self.reserve_answered(&id, Answer::Refused("the request timed out".to_owned()));
         }
@@ -780,14 +813,14 @@ impl Core {
         }
         self.review_workers();
         let mut dirty = Vec::new();
-        for name in std::mem::take(&mut self.dirty) {
+        for name in std::mem::take(&mut self.steward.dirty) {
             self.update_claim(&name);
             match self.cluster.services.get(&name) {
                 Some(known) => {
                     dirty.push(Arc::clone(known));
-                    self.unsettled.insert(name);
+                    self.steward.unsettled.insert(name);
                 }
-                None => drop(self.unsettled.remove(&name)),
+                None => drop(self.steward.unsettled.remove(&name)),
             }
         }
         // The forecast passes each service once, from the oldest to the youngest.
@@ -796,9 +829,9 @@ impl Core {
         for known in dirty {
             let name = &known.row.spec.name;
             self.steward(&known, &mut forecast);
-            self.watches.entry(name.clone()).or_default().examine_at = Some(0);
+            self.steward.watches.entry(name.clone()).or_default().examine_at = Some(0);
             if self.is_placed(&known) {
-                self.unsettled.remove(name);
+                self.steward.unsettled.remove(name);
             }
         }
     }

@@ -184,7 +184,7 @@ impl Core {
 
     /// Keeps the last line of a local container's output until its exit is reported.
     pub(super) fn last_log_read(&mut self, id: &str, line: &str) {
-        if let Some(own) = self.own.get_mut(id) {
+        if let Some(own) = self.duties.own.get_mut(id) {
             own.last_log = Some(one_line(line.trim(), LOG_CHARS_MAX));
         }
     }

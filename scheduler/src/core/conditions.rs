@@ -103,7 +103,7 @@ impl Core {
     /// round or have changed since. It costs little while the mesh is healthy.
     #[must_use]
     pub fn recent_conditions(&self, now: Ms) -> Conditions {
-        let due = self.watches.iter().filter(|(_, watch)| watch.examine_at.is_some_and(|at| at <= now));
+        let due = self.steward.watches.iter().filter(|(_, watch)| watch.examine_at.is_some_and(|at| at <= now));
         let names = due.map(|(name, _)| name).filter(|name| self.services.contains_key(*name));
         Conditions(Diagnosis::run(self, names.chain(&self.unreadable).map(String::as_str).collect(), now))
     }
@@ -133,8 +133,8 @@ impl Core {
         let now = self.now;
         let examines_all = std::mem::take(&mut self.health.has_changed);
         let mut names = self.cluster.unreadable.clone();
-        for (name, watch) in &mut self.watches {
-            if examines_all || watch.examine_at.is_some_and(|at| at <= now) || self.dirty.contains(name) {
+        for (name, watch) in &mut self.steward.watches {
+            if examines_all || watch.examine_at.is_some_and(|at| at <= now) || self.steward.dirty.contains(name) {
                 let Some(known) = self.cluster.services.get(name) else { continue };
                 // A standby copy becomes late without any change.
                 let has_standby = known.service.spec.standby.is_some();
@@ -145,7 +145,7 @@ impl Core {
         }
         let conditions = Diagnosis::run(self, names.iter().map(String::as_str).collect(), now);
         for name in conditions.iter().flat_map(|condition| &condition.affects) {
-            if let Some(watch) = self.watches.get_mut(name) {
+            if let Some(watch) = self.steward.watches.get_mut(name) {
                 watch.examine_at = Some(now);
             }
         }

@@ -283,7 +283,7 @@ impl Core {
             self.is_paused(name) || self.homes_away(name).any(|home| home.node == *node)
         };
         let slots = self.slots_with_data(node);
-        let mut used = self.used.clone();
+        let mut used = self.usage.used.clone();
         for group in relocate::groups(&slots) {
             let group: Vec<SlotWithData<'_>> = group.into_iter().cloned().collect();
             if group.iter().any(is_wanted) && !group.iter().any(is_stuck) {
@@ -369,7 +369,7 @@ impl Core {
         let alive = self.nodes.get(node).filter(|it| it.liveness == NodeLiveness::Alive && compromised.is_empty());
         let slots = self.slots_with_data(node);
         let others = Vec::from_iter(self.trusted().filter(|it| it.id != *node && it.liveness == NodeLiveness::Alive));
-        let moves = relocate::plan(&slots, others.into_iter(), &mut self.used.clone(), |_, _| None);
+        let moves = relocate::plan(&slots, others.into_iter(), &mut self.usage.used.clone(), |_, _| None);
         let advice = |volume: &String| {
             let Some(alive) = alive else { return String::new() };
             let export = match volume.starts_with('/') {

@@ -200,7 +200,8 @@ impl Core {
             return Err("its readiness check, ports and devices are too large for a worker's report".to_owned());
         }
         self.stop_victims(&row.awaits, &service.spec);
-        self.own
+        self.duties
+            .own
             .insert(row.id.clone(), LocalInstance { reserved_with: Some(Arc::new(known)), ..LocalInstance::default() });
         self.put(row);
         Ok(())
@@ -244,7 +245,7 @@ impl Core {
             return;
         };
         let now = self.now;
-        let own = self.own.entry(id.to_owned()).or_default();
+        let own = self.duties.own.entry(id.to_owned()).or_default();
         own.seen = true;
         if row.phase.ended() {
             if matches!(seen, Observed::Running { .. }) {
@@ -296,7 +297,7 @@ impl Core {
                 own.start_sent = true;
                 own.running_since.get_or_insert(now);
                 own.has_exited = has_exited;
-                self.own_dirty.extend(has_exited.then(|| row.service.clone()));
+                self.duties.dirty.extend(has_exited.then(|| row.service.clone()));
                 if own.stop_sent && row.phase == Phase::Stopping {
                     return;
                 }
@@ -308,7 +309,7 @@ impl Core {
                 let health = if has_lost_link { HealthStatus::Unhealthy } else { health };
                 let is_held = health != HealthStatus::Unhealthy && (paused || self.must_listen_first(&row));
                 let health = if is_held { HealthStatus::Starting } else { health };
-                let own = self.own.entry(id.to_owned()).or_default();
+                let own = self.duties.own.entry(id.to_owned()).or_default();
                 own.health = Some(health);
                 let is_checked =
                     matches!(row.ready, Some(Readiness::Check(_))) || self.cluster.checked.contains(&row.service);
@@ -340,7 +341,7 @@ impl Core {
                 self.end_lease(id, code);
                 let message = self.without_arguments(&row, message);
                 let is_task = self.is_current_task(&row);
-                let own = self.own.entry(id.to_owned()).or_default();
+                let own = self.duties.own.entry(id.to_owned()).or_default();
                 row.ran_ms = own.running_since.map_or(row.ran_ms, |since| now - since);
                 row.exit_code = code;
                 // A job's task may exit with code 0 after it was marked for stopping, but before
@@ -375,6 +376,7 @@ impl Core {
     /// are started later, and the others are marked as ended.
     pub(super) fn missing_containers(&mut self) {
         let ids: Vec<String> = self
+            .duties
             .own
             .iter()
             .filter(|(id, own)| !own.seen && self.cluster.instances.get(*id).is_some_and(|row| !row.phase.ended()))
@@ -406,10 +408,10 @@ impl Core {
         let Some(row) = self.instance(id).filter(|row| row.node == self.me && !row.phase.ended()) else { return };
         let service = row.service.clone();
         let task = row.slot.task_name(&row.service);
-        let own = self.own.entry(id.to_owned()).or_default();
+        let own = self.duties.own.entry(id.to_owned()).or_default();
         own.stop_sent = false;
         own.stop_at = Some(now + STOP_AGAIN_MS);
-        self.own_dirty.insert(service.clone());
+        self.duties.dirty.insert(service.clone());
         self.note("stop", &service, format!("failed to stop {task}, will retry: {message}"));
     }
 
@@ -417,7 +419,7 @@ impl Core {
     pub(super) fn retire(&mut self) {
         self.cluster.version += u64::from(!self.retired);
         self.retired = true;
-        let mine: Vec<String> = self.own.keys().cloned().collect();
+        let mine: Vec<String> = self.duties.own.keys().cloned().collect();
         for id in mine {
             self.stop(&id, "the node leaves the mesh");
         }
@@ -425,12 +427,12 @@ impl Core {
 
     /// Reconciles the local instances of the services that have changed.
     pub(super) fn do_duties(&mut self) {
-        for service in std::mem::take(&mut self.own_dirty) {
+        for service in std::mem::take(&mut self.duties.dirty) {
             let local = self.instances_named(&service).filter(|row| row.node == self.me);
             let mine: Vec<String> = local.map(|row| row.id.clone()).collect();
             self.rebalance.has_changed |= !mine.is_empty();
             self.reconcile_local(&mine);
-            self.own_wakes.set(&service, self.own_wake.take());
+            self.duties.wakes.set(&service, self.duties.wake.take());
         }
         self.rebalance();
     }
@@ -469,7 +471,7 @@ impl Core {
         let may_be_former =
             row.phase == Phase::Stopping || (row.phase < Phase::Running && self.is_reserved_during_rollout(&row));
         let known = self.known_for(&row).or_else(|| may_be_former.then(|| self.former(&row))?);
-        let own = self.own.entry(id.to_owned()).or_default();
+        let own = self.duties.own.entry(id.to_owned()).or_default();
         let grace_ms = known.as_ref().and_then(|known| known.service.spec.template.container.stop_grace_ms);
         own.grace_ms = grace_ms.or(own.grace_ms);
         if own.volumes.is_none() {
@@ -527,7 +529,7 @@ impl Core {
                 if !self.is_home_confirmed(&known, &row) {
                     return;
                 }
-                let own = self.own.entry(id.to_owned()).or_default();
+                let own = self.duties.own.entry(id.to_owned()).or_default();
                 (own.start_sent, own.claimed) = (true, true);
                 self.actions.push_back(Action::Start(Box::new(row), Box::new(known.service.clone())));
             }
@@ -545,7 +547,7 @@ impl Core {
         let table = self.cluster.services.get(&row.service).filter(|known| known.row.id == row.service_id).cloned();
         let Some(known) = table else {
             let newer = self.cluster.services.contains_key(&row.service);
-            let own = self.own.entry(row.id.clone()).or_default();
+            let own = self.duties.own.entry(row.id.clone()).or_default();
             let since = *own.orphan_since.get_or_insert(now);
             // The instance's service is not in the replicated table. It may be new and still in
             // transit, so wait before stopping the instance. Do not wait if the table has a service
@@ -558,7 +560,7 @@ impl Core {
             self.wake_own(since + wait);
             return None;
         };
-        let own = self.own.entry(row.id.clone()).or_default();
+        let own = self.duties.own.entry(row.id.clone()).or_default();
         // A request to run an instance can arrive before the update of the service that caused it.
         // Wait for the update, because the older spec would declare the instance unwanted.
         let is_early = known.row.generation < row.generation || super::scale::may_precede_scale(&known, row);
@@ -655,7 +657,7 @@ impl Core {
     pub(super) fn duplicate(&mut self, row: &InstanceRow, others: &[InstanceRow]) -> Option<String> {
         let now = self.now;
         let beaten = others.iter().any(|other| other.revision == row.revision && other.works() && other.beats(row));
-        let own = self.own.entry(row.id.clone()).or_default();
+        let own = self.duties.own.entry(row.id.clone()).or_default();
         if !beaten {
             own.beaten_since = None;
             return None;
@@ -681,7 +683,7 @@ impl Core {
         // traffic first. This applies even without a published port, because clients can find the
         // instance by DNS.
         let routed = row.works() && !self.hands_over_alone(&row);
-        let own = self.own.entry(id.to_owned()).or_default();
+        let own = self.duties.own.entry(id.to_owned()).or_default();
         own.stop_at = Some(if routed { self.cluster.now + ROUTES_MS } else { self.cluster.now });
         row.phase = Phase::Stopping;
         row.message = reason.to_owned();
@@ -724,12 +726,12 @@ impl Core {
             .services
             .get(&row.service)
             .filter(|known| known.row.id == row.service_id && known.service.revision == row.revision);
-        let carried = || self.own.get(&row.id).and_then(|own| own.reserved_with.as_ref());
+        let carried = || self.duties.own.get(&row.id).and_then(|own| own.reserved_with.as_ref());
         table.or_else(carried).cloned()
     }
 
     pub(super) fn wake_own(&mut self, at: Ms) {
-        self.own_wake = Some(self.own_wake.map_or(at, |before| before.min(at)));
+        self.duties.wake = Some(self.duties.wake.map_or(at, |before| before.min(at)));
     }
 
     pub(super) fn put_if_changed(&mut self, row: InstanceRow) {

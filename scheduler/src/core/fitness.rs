@@ -53,7 +53,7 @@ impl Core {
         let is_stopping = row.phase == Phase::Stopping;
         // The exit code of a task is its result, which the monitor records when the disk continues.
         let needs_code = self.cluster.services.get(&row.service).is_some_and(|known| known.service.spec.mode.is_job());
-        if !needs_code && self.own.get(id).is_some_and(|own| own.has_exited) {
+        if !needs_code && self.duties.own.get(id).is_some_and(|own| own.has_exited) {
             let message = "its process has exited, and the failed disk hides its exit code".to_owned();
             self.container_seen(id, Observed::Ended { code: None, message });
         } else if is_stopping {

@@ -483,7 +483,7 @@ impl Core {
         };
         let mut occupied = self.finished(service);
         occupied.extend(self.instances_of(&known.row.id).filter(is_active).map(|row| row.slot.clone()));
-        let used = &self.used;
+        let used = &self.usage.used;
         let empty = self.open_slots(known).into_iter().filter(|slot| !occupied.contains(slot));
         empty.filter_map(|slot| self.volume_wait(known, &slot, used, &BTreeSet::new())).collect()
     }
@@ -506,7 +506,7 @@ impl Core {
         let Some((volume, slot)) = key.rsplit_once('/') else { return };
         let Ok(slot) = slot.parse() else { return };
         if self.cluster.homes.remove(&(volume.to_owned(), slot)).is_some() {
-            self.own.values_mut().for_each(|own| own.claimed = false);
+            self.duties.own.values_mut().for_each(|own| own.claimed = false);
             self.mounts_dirty();
         }
     }
@@ -514,7 +514,7 @@ impl Core {
     fn mounts_dirty(&mut self) {
         let with =
             self.cluster.services.iter().filter(|(_, known)| !known.service.spec.template.container.mounts.is_empty());
-        self.dirty.extend(with.map(|(name, _)| name.clone()));
+        self.steward.dirty.extend(with.map(|(name, _)| name.clone()));
         self.all_own_dirty();
     }
 
@@ -552,7 +552,7 @@ impl Core {
             !is_listed && row.service_id != known.row.id && !self.is_unreadable(&row.service)
         };
         !wanted.is_empty()
-            && self.own.iter().any(|(id, own)| {
+            && self.duties.own.iter().any(|(id, own)| {
                 // The service of an instance that has just been reserved may be on its way.
                 own.reserved_with.is_none()
                     && own.volumes.as_ref().is_none_or(|volumes| !volumes.is_disjoint(&wanted))
@@ -564,11 +564,11 @@ impl Core {
     /// already recorded. The record can be missing if it was removed while the instance ran.
     pub(super) fn claim_homes(&mut self, row: &InstanceRow) {
         let began = (row.phase >= Phase::Running && row.succession.is_none()) || row.container.is_some();
-        if !began || self.own.get(&row.id).is_none_or(|own| own.claimed) {
+        if !began || self.duties.own.get(&row.id).is_none_or(|own| own.claimed) {
             return;
         }
         let Some(known) = self.known_for(row).or_else(|| self.former(row)) else { return };
-        self.own.entry(row.id.clone()).or_default().claimed = true;
+        self.duties.own.entry(row.id.clone()).or_default().claimed = true;
         let Some(number) = row.slot.volume_number() else { return };
         let lacks = |kept: &PersistentMount<'_>| self.home(&kept.volume, number).is_none();
         if kept(&known, &row.slot).iter().any(lacks) {

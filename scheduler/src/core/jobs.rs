@@ -161,7 +161,7 @@ impl Core {
     pub(super) fn record_results(&mut self, known: &Known, rank: Rank, wake: &mut Wake) {
         let name = &known.row.spec.name;
         let results = self.results(known);
-        let watch = self.watches.entry(name.clone()).or_default();
+        let watch = self.steward.watches.entry(name.clone()).or_default();
         watch.results = results.clone();
         let turn_at = rank.turn_at(watch.progress_at, PATIENCE_MS);
         let stored = self.cluster.rollouts.get(name).filter(|row| row.service_id == known.row.id);
@@ -201,7 +201,7 @@ impl Core {
     /// If this node learned of a job late, returns the time by which it should have fetched the
     /// job's earlier task results. Returns `None` if it has followed the job from the start.
     pub(super) fn caught_up_at(&self, known: &Known) -> Option<Ms> {
-        let learned_at = self.watches.get(&known.row.spec.name)?.changed_at;
+        let learned_at = self.steward.watches.get(&known.row.spec.name)?.changed_at;
         let is_late = known.row.updated_ms < self.begun || learned_at > known.row.updated_ms.saturating_add(LATE_MS);
         is_late.then(|| learned_at.max(self.settled_since().unwrap_or(self.now)).saturating_add(CATCH_UP_MS))
     }
@@ -220,7 +220,7 @@ impl Core {
         let name = &known.row.spec.name;
         let id = &known.row.id;
         let revision = &known.service.revision;
-        let seen = self.watches.get(name).map(|watch| &watch.results);
+        let seen = self.steward.watches.get(name).map(|watch| &watch.results);
         let seen = seen.filter(|seen| seen.service_id == *id && seen.revision == *revision);
         let empty = || Results { service_id: id.clone(), revision: revision.clone(), ..Results::default() };
         let Results { service_id, revision, mut completed, mut failed } = seen.cloned().unwrap_or_else(empty);

@@ -93,7 +93,7 @@ impl Core {
 
     fn request_lease(&mut self, row: &InstanceRow, task: Option<Task>) {
         let Some(lease) = &row.lease else { return };
-        let local = &mut self.own.entry(row.id.clone()).or_default().lease;
+        let local = &mut self.duties.own.entry(row.id.clone()).or_default().lease;
         if std::mem::replace(&mut local.is_requested, true) {
             return;
         }
@@ -105,7 +105,9 @@ impl Core {
 
     /// Writes a granted token to the instance's row, unless its task may already have run.
     fn use_grant(&mut self, known: &Known, id: &str) {
-        let Some((token, earlier, since)) = self.own.get(id).and_then(|own| own.lease.grant.clone()) else { return };
+        let Some((token, earlier, since)) = self.duties.own.get(id).and_then(|own| own.lease.grant.clone()) else {
+            return;
+        };
         let Some(mut row) = self.instance(id).cloned() else { return };
         let has_ended = |other: &String| self.instance(other).is_some_and(|other| other.phase.ended());
         if self.has_result(known, &row.slot) {
@@ -135,8 +137,8 @@ impl Core {
                 self.put_if_changed(row);
             }
             News::Granted { token, earlier } => {
-                self.own.entry(row.id).or_default().lease.grant = Some((token, earlier, self.now));
-                self.own_dirty.insert(row.service);
+                self.duties.own.entry(row.id).or_default().lease.grant = Some((token, earlier, self.now));
+                self.duties.dirty.insert(row.service);
             }
             News::Lost => self.stop(id, LOST),
         }
@@ -145,7 +147,7 @@ impl Core {
     /// Gives up the lease of a local instance that has ended. Without an exit code its container
     /// may still run, so the lease must then run out.
     pub(super) fn end_lease(&mut self, id: &str, exit_code: Option<i32>) {
-        let Some(local) = self.own.get_mut(id).map(|own| std::mem::take(&mut own.lease)) else { return };
+        let Some(local) = self.duties.own.get_mut(id).map(|own| std::mem::take(&mut own.lease)) else { return };
         if local.is_requested {
             let is_dead = exit_code.is_some() || !local.may_have_container;
             self.actions.push_back(Action::EndLease { id: id.to_owned(), is_dead });
@@ -155,7 +157,7 @@ impl Core {
     /// Stops renewing the lease of a local instance that may never end. The guard then kills its
     /// container before the lease runs out.
     pub(super) fn give_up_lease(&mut self, id: &str) {
-        let Some(local) = self.own.get_mut(id).map(|own| &mut own.lease) else { return };
+        let Some(local) = self.duties.own.get_mut(id).map(|own| &mut own.lease) else { return };
         if local.is_requested && !std::mem::replace(&mut local.is_given_up, true) {
             self.actions.push_back(Action::EndLease { id: id.to_owned(), is_dead: false });
         }

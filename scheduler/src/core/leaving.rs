@@ -91,7 +91,7 @@ impl Core {
             return Some(DrainWait::NotReady(cause));
         }
         if successors.is_empty()
-            && let Some(cause) = self.no_fit_for(known, &row.slot, &self.used, Some(&row.node))
+            && let Some(cause) = self.no_fit_for(known, &row.slot, &self.usage.used, Some(&row.node))
         {
             return Some(DrainWait::NoFit(cause));
         }
@@ -110,7 +110,7 @@ impl Core {
         }
         let reboots = self.cluster.nodes.get(&self.me).is_some_and(|node| node.announces(AbsenceKind::Reboot));
         let has_no_wait = reboots && (known.service.spec.excludes_overlap() || self.reboots_alone(known));
-        let own = self.own.entry(row.id.clone()).or_default();
+        let own = self.duties.own.entry(row.id.clone()).or_default();
         if !is_leaving || (row.works() && !reboots) {
             own.leaving_since = None;
             return None;

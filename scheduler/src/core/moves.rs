@@ -123,7 +123,7 @@ impl Core {
         for node in nodes.iter_mut().filter(|node| node.id == *from || excluded.contains(&node.id)) {
             node.policy.availability = Availability::Drain;
         }
-        let mut used = self.used.clone();
+        let mut used = self.usage.used.clone();
         let avoid = BTreeSet::new();
         let mut destination = |known: &Known, row: &InstanceRow| match self.affinity(known, &row.slot) {
             _ if matches!(row.slot, Slot::Node(_)) => {

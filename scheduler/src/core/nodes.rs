@@ -62,7 +62,7 @@ impl Core {
         let now = self.now;
         self.unnamed.until.remove(&node);
         let before = self.cluster.nodes.get(&node).map(|known| known.liveness);
-        let has_announced = before != Some(liveness) && self.announced_while_down.remove(&node);
+        let has_announced = before != Some(liveness) && self.returns.announced_while_down.remove(&node);
         let known = self.node_mut(&node);
         if before != Some(liveness) {
             if matches!(before, None | Some(NodeLiveness::Alive)) || liveness == NodeLiveness::Alive {
@@ -76,7 +76,7 @@ impl Core {
                 // lost its containers. Send no traffic to its instances until it publishes new
                 // `NodeFacts` or the timeout expires.
                 known.doubtful = true;
-                self.stale_until.insert(node.clone(), now + STALE_MS_MAX);
+                self.returns.stale_until.insert(node.clone(), now + STALE_MS_MAX);
             }
             self.review_absence(&node);
             // A remembered node did not fail just now, and must not slow down a cold start.
@@ -114,10 +114,10 @@ impl Core {
         known.facts = facts;
         (known.has_stale_instances, known.doubtful) = (false, false);
         let is_back = known.liveness == NodeLiveness::Down && known.facts.absence.is_none();
-        self.stale_until.remove(&node);
+        self.returns.stale_until.remove(&node);
         self.review_absence(&node);
         if is_back {
-            self.announced_while_down.insert(node);
+            self.returns.announced_while_down.insert(node);
         }
         if has_changed {
             self.all_dirty();
@@ -140,15 +140,15 @@ impl Core {
         // process was stopped, and its containers kept running.
         if (known.liveness == NodeLiveness::Down && !known.away) || known.doubtful {
             known.has_stale_instances = true;
-            self.stale_until.insert(node, self.now + STALE_MS_MAX);
+            self.returns.stale_until.insert(node, self.now + STALE_MS_MAX);
         }
         self.all_dirty();
     }
 
     pub(super) fn member_gone(&mut self, node: NodeId) {
         self.unnamed.until.remove(&node);
-        self.stale_until.remove(&node);
-        self.announced_while_down.remove(&node);
+        self.returns.stale_until.remove(&node);
+        self.returns.announced_while_down.remove(&node);
         if let Some(known) = self.cluster.nodes.remove(&node) {
             self.unnamed.keep(known);
         }
@@ -160,8 +160,9 @@ impl Core {
     /// nodes that were never confirmed as mesh members.
     pub(super) fn tick_nodes(&mut self) {
         let now = self.now;
-        while let Some(node) = self.stale_until.iter().find(|(_, at)| **at <= now).map(|(node, _)| node.clone()) {
-            self.stale_until.remove(&node);
+        while let Some(node) = self.returns.stale_until.iter().find(|(_, at)| **at <= now).map(|(node, _)| node.clone())
+        {
+            self.returns.stale_until.remove(&node);
             if let Some(known) = self.cluster.nodes.get_mut(&node) {
                 (known.has_stale_instances, known.doubtful) = (false, false);
             }
@@ -194,7 +195,7 @@ impl Core {
     /// Records that a node went down. Notifies operators if so many nodes have now failed that the
     /// replacement of instances becomes rate-limited.
     pub(super) fn count_down(&mut self, node: &NodeId) {
-        if let Some(failure) = self.brake.count_down(node.clone(), self.now, self.cluster.nodes.len()) {
+        if let Some(failure) = self.steward.brake.count_down(node.clone(), self.now, self.cluster.nodes.len()) {
             self.note("brake", "mesh", failure.to_string());
         }
     }

@@ -73,10 +73,10 @@ impl Core {
     ) -> Option<(Slot, u32, NodeId)> {
         let spec = &known.service.spec;
         self.priorities.0.range(..spec.priority).next().filter(|_| reserves(spec))?;
-        if self.pending.values().any(|pending| pending.service_id == known.row.id) {
+        if self.usage.pending.values().any(|pending| pending.service_id == known.row.id) {
             return None;
         }
-        let avoid = &self.watches.get(&spec.name)?.avoid;
+        let avoid = &self.steward.watches.get(&spec.name)?.avoid;
         let resumes_at = avoid.values().max().map_or(0, |until| until - AVOID_MS + AFTER_REFUSAL_MS);
         if resumes_at > self.now {
             wake.at(resumes_at);

@@ -59,7 +59,7 @@ impl Core {
         let is_live =
             |row: &InstanceRow| !row.phase.ended() && self.standing_of(&known.service, row) != NodeEffect::Lost;
         let name = &known.row.spec.name;
-        let was_refused = self.watches.get(name).is_some_and(|watch| watch.no_fit.is_some());
+        let was_refused = self.steward.watches.get(name).is_some_and(|watch| watch.no_fit.is_some());
         !self.instances_of(&known.row.id).any(is_live) && (was_refused || self.no_fit(name).is_some())
     }
 
@@ -71,7 +71,7 @@ impl Core {
         let generation = rollout.map(|rollout| rollout.generation);
         let is_awaiting = rollout.is_some_and(|rollout| rollout.state == RolloutState::AwaitingPromotion);
         let lacks_place = rollout.is_some() && known.row.open_trial().is_none() && self.waits_for_place(known);
-        let watch = self.watches.entry(known.row.spec.name.clone()).or_default();
+        let watch = self.steward.watches.entry(known.row.spec.name.clone()).or_default();
         watch.progress.take_if(|progress| Some(progress.generation) != generation);
         let Some(generation) = generation else { return };
         let progress = watch.progress.get_or_insert_with(|| Progress { generation, since: now, ..Progress::default() });
@@ -96,7 +96,7 @@ impl Core {
 
     /// Records the replicas for whose new instance a rollout has just found no node.
     pub(super) fn track_unplaced(&mut self, known: &Known, slots: impl Iterator<Item = Slot>, wake: &mut Wake) {
-        let watch = self.watches.get_mut(&known.row.spec.name);
+        let watch = self.steward.watches.get_mut(&known.row.spec.name);
         let Some(progress) = watch.and_then(|watch| watch.progress.as_mut()) else { return };
         for slot in slots {
             if progress.unplaced.insert(slot, self.now).is_none() {
@@ -119,7 +119,9 @@ impl Core {
     ) {
         let spec = &known.service.spec;
         let Some(deadline_ms) = spec.update_deadline() else { return };
-        let Some(progress) = self.watches.get_mut(&spec.name).and_then(|watch| watch.progress.as_mut()) else { return };
+        let Some(progress) = self.steward.watches.get_mut(&spec.name).and_then(|watch| watch.progress.as_mut()) else {
+            return;
+        };
         let is_stopping = slots.values().any(|view| !view.stopping.is_empty());
         let grace_ms = known.row.specs().filter_map(|spec| spec.template.container.stop_grace_ms).max();
         let grace_ms = grace_ms.filter(|_| is_stopping).unwrap_or_default();
@@ -146,7 +148,7 @@ impl Core {
     /// Returns the replicas whose new instance failed or missed the deadline of a running rollout.
     pub(super) fn failures(&self, known: &Known, slots: &BTreeMap<Slot, SlotView<'_>>) -> Failures {
         let name = &known.row.spec.name;
-        let Some(progress) = self.watches.get(name).and_then(|watch| watch.progress.as_ref()) else {
+        let Some(progress) = self.steward.watches.get(name).and_then(|watch| watch.progress.as_ref()) else {
             return Failures::default();
         };
         let failed: Vec<&InstanceRow> = self

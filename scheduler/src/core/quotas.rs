@@ -65,7 +65,7 @@ impl Core {
         self.cluster.version += 1;
         for (name, _) in self.cluster.services.iter().filter(|(_, known)| !known.row.spec.ports.is_empty()) {
             self.cluster.changes.record(name);
-            self.dirty.insert(name.clone());
+            self.steward.dirty.insert(name.clone());
         }
     }
 
@@ -101,7 +101,7 @@ impl Core {
         let is_ready = |node| self.nodes.get(node).map(Presence::of) == Some(Presence::Ready);
         let rows =
             self.instances().filter(|row| !row.phase.ended() && owns(project, &row.service) && is_ready(&row.node));
-        let requests = self.pending.values().filter(|own| counts_requests && owns(project, &own.service));
+        let requests = self.usage.pending.values().filter(|own| counts_requests && owns(project, &own.service));
         let held = rows.map(|row| row.reserved).chain(requests.map(|own| own.amount));
         quota::instances_within(limits, held, spec.template.container.resources.reservations)
     }

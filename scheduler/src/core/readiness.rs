@@ -28,7 +28,7 @@ impl Core {
     pub(super) fn readiness_changed(&mut self, id: &str, failure: Option<String>) {
         // After a restart of the node, the engine's report may still be missing. The caller repeats
         // the result until the row has it.
-        let Some(of_engine) = self.own.get(id).and_then(|own| own.health) else { return };
+        let Some(of_engine) = self.duties.own.get(id).and_then(|own| own.health) else { return };
         let Some(mut row) = self.instance(id).filter(|row| row.phase == Phase::Running).cloned() else { return };
         let task = row.slot.task_name(&row.service);
         match (row.unready.as_deref(), &failure) {

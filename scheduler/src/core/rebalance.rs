@@ -151,7 +151,7 @@ impl Core {
     }
 
     pub(super) fn active_local_instances(&self) -> impl Iterator<Item = &InstanceRow> {
-        self.own.keys().filter_map(|id| self.instance(id)).filter(|row| !row.phase.ended())
+        self.duties.own.keys().filter_map(|id| self.instance(id)).filter(|row| !row.phase.ended())
     }
 
     /// Returns the instances whose moves this node watches.
@@ -174,7 +174,7 @@ impl Core {
                 self.look_for_move();
             }
         }
-        self.rebalance.wake = self.own_wake.take();
+        self.rebalance.wake = self.duties.wake.take();
     }
 
     /// Gives up the move of an instance if it is no longer wanted or cannot succeed.
@@ -204,12 +204,16 @@ impl Core {
         let Some(to) = target(row).and_then(|to| self.nodes.get(to)) else { return false };
         let is_wanted = self.is_requested() || self.awaited(row).any(|node| *node == to.id);
         let is_reserved = self.others(row, known).iter().any(|other| other.revision == row.revision)
-            || self.pending.values().any(|pending| pending.service_id == row.service_id && pending.slot == row.slot);
+            || self
+                .usage
+                .pending
+                .values()
+                .any(|pending| pending.service_id == row.service_id && pending.slot == row.slot);
         let fits = match is_reserved {
             true => eligible(&known.service, to).is_ok(),
             false => {
-                let shared = self.used_with_grants(known, &self.used);
-                self.obstacle(known, &to.id, shared.as_ref().unwrap_or(&self.used), &BTreeSet::new()).is_none()
+                let shared = self.used_with_grants(known, &self.usage.used);
+                self.obstacle(known, &to.id, shared.as_ref().unwrap_or(&self.usage.used), &BTreeSet::new()).is_none()
             }
         };
         is_wanted && fits && row.revision == known.service.revision && layout::pinned(&known.service.spec).is_none()

@@ -123,7 +123,7 @@ impl Core {
 
     pub(super) fn clocks_read(&mut self, unix_ms: Ms, peers: Vec<i64>) {
         if self.schedules.clock.read(self.now, unix_ms, peers) {
-            self.dirty.extend(self.schedules.jobs.keys().cloned());
+            self.steward.dirty.extend(self.schedules.jobs.keys().cloned());
         }
     }
 
@@ -163,7 +163,7 @@ impl Core {
 
     fn wake_followers(&mut self, name: &str) {
         let pairs = self.schedules.followers.range((name.to_owned(), String::new())..);
-        self.dirty.extend(pairs.take_while(|(other, _)| other == name).map(|(_, follower)| follower.clone()));
+        self.steward.dirty.extend(pairs.take_while(|(other, _)| other == name).map(|(_, follower)| follower.clone()));
     }
 
     /// Returns the time until which this node's log of a job may lack runs, if that lies ahead.
@@ -264,7 +264,7 @@ impl Core {
                 Some(until).filter(|until| *until < Ms::MAX).into_iter().for_each(|until| wake.at(until));
             }
         }
-        taken.extend(self.pending.values().filter(|each| each.service_id == known.row.id).map(|each| &each.slot));
+        taken.extend(self.usage.pending.values().filter(|each| each.service_id == known.row.id).map(|each| &each.slot));
         // The instance of a run that has timed out counts until it has stopped.
         let at_once = self.runs_within_quotas(&known.service.spec);
         let may_start = |vacant: &BTreeMap<Slot, u32>| taken.len() + vacant.len() < at_once;
@@ -320,7 +320,7 @@ impl Core {
     pub(super) fn may_start_run(&mut self, known: &Known, row: &InstanceRow) -> bool {
         let Slot::Run(id) = row.slot else { return true };
         let announced = if self.cluster.nodes.len() > 1 { self.now + ANNOUNCE_MS } else { 0 };
-        let announced = *self.own.entry(row.id.clone()).or_default().announced_at.get_or_insert(announced);
+        let announced = *self.duties.own.entry(row.id.clone()).or_default().announced_at.get_or_insert(announced);
         let at = announced.max(self.runs_unsure_until(known).unwrap_or(0));
         if at > self.now {
             self.wake_own(at);

@@ -89,8 +89,8 @@ impl Core {
     pub(super) fn begin_sharing(&mut self) {
         self.sharing.round.take();
         if std::mem::take(&mut self.sharing.has_freed) {
-            self.dirty.append(&mut self.sharing.blocked);
-            self.own_dirty.append(&mut self.sharing.awaiting);
+            self.steward.dirty.append(&mut self.sharing.blocked);
+            self.duties.dirty.append(&mut self.sharing.awaiting);
         }
     }
 
@@ -104,7 +104,7 @@ impl Core {
             self.services.get(name).zip(slots.first()).is_some_and(|(known, slot)| {
                 known.service.spec.priority >= own.service.spec.priority
                     && eligible(&known.service, node).is_ok()
-                    && self.no_fit_for(known, slot, &self.used, None).is_some()
+                    && self.no_fit_for(known, slot, &self.usage.used, None).is_some()
             })
         };
         self.active_local_instances().any(|other| other.awaits.contains(&row.id))
@@ -135,7 +135,7 @@ impl Core {
             (_, effect) => effect == NodeEffect::Good || (effect == NodeEffect::Leaving && row.rebalancing),
         };
         let rows = || self.instances_of(&known.row.id).filter(fills_slot);
-        let pending = self.pending.values().filter(|pending| pending.service_id == known.row.id);
+        let pending = self.usage.pending.values().filter(|pending| pending.service_id == known.row.id);
         let mut filled: BTreeSet<&Slot> = rows().filter(|row| is_current(row)).map(|row| &row.slot).collect();
         filled.extend(pending.map(|pending| &pending.slot));
         let outdated: BTreeSet<&Slot> = rows().map(|row| &row.slot).filter(|slot| !filled.contains(slot)).collect();
@@ -195,14 +195,14 @@ impl Core {
 
     /// Returns the reason why a slot waits although a node has capacity for it.
     pub(super) fn held_back(&self, known: &Known, slot: &Slot) -> Option<String> {
-        self.no_fit_for(known, slot, &self.used_with_grants(known, &self.used)?, None)?;
+        self.no_fit_for(known, slot, &self.used_with_grants(known, &self.usage.used)?, None)?;
         let name = &known.row.spec.name;
         Some(format!("{name} waits its turn: the free capacity goes first to a higher priority or a smaller share"))
     }
 
     /// Names the services that get free capacity before `known`, as the end of a sentence.
     pub(super) fn rivals(&self, known: &Known) -> Message {
-        let ahead = self.ahead_of(known, &self.used);
+        let ahead = self.ahead_of(known, &self.usage.used);
         if ahead.is_empty() {
             return Message::default();
         }
@@ -261,8 +261,8 @@ impl Core {
         let claims = claims.collect();
         // The capacity of stopping instances is handed out too. Otherwise small replicas would take
         // each piece as it becomes free, and a large one would never get its turn.
-        let mut used_now = self.used.clone();
-        let mut used_soon = self.used.clone();
+        let mut used_now = self.usage.used.clone();
+        let mut used_soon = self.usage.used.clone();
         for row in self.instances().filter(|row| row.phase == Phase::Stopping) {
             let on_node = used_soon.entry(row.node.clone()).or_default();
             on_node.remove_instance(&row.service_id, row.reserved);
@@ -300,7 +300,7 @@ impl Core {
         let cpu_nanos = amounts().map(|amount| amount.cpu_nanos).max().unwrap_or(0);
         let memory_bytes = amounts().map(|amount| amount.memory_bytes).max().unwrap_or(0);
         let places_on = |node: &Node| {
-            let used = self.used.get(&node.id).map(|used| used.amount).unwrap_or_default();
+            let used = self.usage.used.get(&node.id).map(|used| used.amount).unwrap_or_default();
             let free = score::free(&node.facts.capacity, &used);
             let counts = [free.cpu_nanos.checked_div(cpu_nanos), free.memory_bytes.checked_div(memory_bytes)];
             counts.into_iter().flatten().fold(needed, u64::min)
@@ -323,7 +323,7 @@ impl Core {
     fn held_by(&self, known: &Known) -> Amount {
         let live = self.instances_of(&known.row.id).filter(|row| row.phase < Phase::Stopping);
         let live = live.filter(|row| self.standing_of(&known.service, row) != NodeEffect::Lost);
-        let pending = self.pending.values().filter(|pending| pending.service_id == known.row.id);
+        let pending = self.usage.pending.values().filter(|pending| pending.service_id == known.row.id);
         let mut total = Amount::default();
         live.map(|row| row.reserved)
             .chain(pending.map(|pending| pending.amount))

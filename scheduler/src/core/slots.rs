@@ -40,7 +40,7 @@ impl Core {
         let mut slots = if service.spec.mode.is_job() { self.ended_tasks(known) } else { BTreeSet::new() };
         slots.extend(self.done(known).into_iter().flatten().cloned());
         slots.extend(self.instances_of(&known.row.id).map(|row| row.slot.clone()));
-        let pending = self.pending.values().filter(|pending| pending.service_id == known.row.id);
+        let pending = self.usage.pending.values().filter(|pending| pending.service_id == known.row.id);
         slots.extend(pending.map(|pending| pending.slot.clone()));
         slots.extend(self.numbers_with_homes(service).into_iter().map(Slot::Number));
         slots.retain(|slot| slot.belongs_to(service.spec.mode));

@@ -41,7 +41,7 @@ impl Core {
             self.instances_of(&known.row.id).any(|row| row.slot == *slot && row.node == node.id && !row.phase.ended())
         };
         let could_run = |node: &&Node| {
-            let fits = self.obstacle(known, &node.id, &self.used, &BTreeSet::new()).is_none();
+            let fits = self.obstacle(known, &node.id, &self.usage.used, &BTreeSet::new()).is_none();
             is_trying(node) || (fits && !but.contains_key(&node.id))
         };
         self.nodes().filter(could_run).all(|node| lacking.contains(&node.id))

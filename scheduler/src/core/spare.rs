@@ -70,7 +70,7 @@ impl Core {
         if next.service.spec.replicas() < self.services.get(name)?.service.spec.replicas() {
             return None;
         }
-        let cause = self.no_fit_for(&next, &slot, &self.used, None)?;
+        let cause = self.no_fit_for(&next, &slot, &self.usage.used, None)?;
         Some(format!("service {name} has no free place for start-first now, so its rollout may have to wait: {cause}"))
     }
 }

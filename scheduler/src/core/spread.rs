@@ -100,7 +100,8 @@ impl Core {
     }
 
     fn forecast(&self) -> Forecast {
-        let mut ahead: Vec<_> = self.unsettled.iter().filter_map(|name| self.services.get(name)).cloned().collect();
+        let mut ahead: Vec<_> =
+            self.steward.unsettled.iter().filter_map(|name| self.services.get(name)).cloned().collect();
         ahead.sort_by(|a, b| age(b).cmp(&age(a)));
         let budget = EXAMINED_MAX / self.nodes.len().max(1);
         Forecast { ahead, passed: Vec::new(), planned: None, expected: BTreeMap::new(), budget }
@@ -109,7 +110,7 @@ impl Core {
     /// Returns the node of each instance that was requested or reserved, but does not run yet.
     fn starting<'a>(&'a self, known: &'a Known) -> impl Iterator<Item = &'a NodeId> {
         let starting = self.instances_of(&known.row.id).filter(|row| row.phase < Phase::Running);
-        let pending = self.pending.values().filter(|pending| pending.service_id == known.row.id);
+        let pending = self.usage.pending.values().filter(|pending| pending.service_id == known.row.id);
         starting.map(|row| &row.node).chain(pending.map(|pending| &pending.node))
     }
 
@@ -134,7 +135,11 @@ impl Core {
         let mut filled: BTreeSet<&Slot> =
             self.instances_of(&known.row.id).filter(fills_slot).map(|row| &row.slot).collect();
         filled.extend(
-            self.pending.values().filter(|pending| pending.service_id == known.row.id).map(|pending| &pending.slot),
+            self.usage
+                .pending
+                .values()
+                .filter(|pending| pending.service_id == known.row.id)
+                .map(|pending| &pending.slot),
         );
         let replicas = spec.replicas().filter(|_| !spec.mode.is_job()).unwrap_or(0);
         (0..replicas).map(Slot::Number).filter(move |slot| !filled.contains(slot))
@@ -148,7 +153,9 @@ impl Core {
         let (current, outdated): (Vec<_>, Vec<_>) = live.partition(|row| row.revision == known.service.revision);
         let mut replaced: BTreeSet<&Slot> = due.iter().map(|(slot, _)| slot).collect();
         replaced.extend(current.iter().map(|row| &row.slot));
-        replaced.extend(self.pending.values().filter(|pending| pending.service_id == *id).map(|pending| &pending.slot));
+        replaced.extend(
+            self.usage.pending.values().filter(|pending| pending.service_id == *id).map(|pending| &pending.slot),
+        );
         outdated.into_iter().filter(|row| replaced.contains(&row.slot)).map(|row| &row.node).collect()
     }
 }

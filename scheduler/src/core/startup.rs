@@ -230,7 +230,7 @@ impl Core {
             return;
         }
         let had_one = matches!(row.phase, Phase::Running | Phase::Stopping);
-        if self.ready() && row.node == self.me && had_one && !self.own.get(&row.id).is_some_and(|own| own.seen) {
+        if self.ready() && row.node == self.me && had_one && !self.duties.own.get(&row.id).is_some_and(|own| own.seen) {
             let message = "its container is gone".to_owned();
             let seen = Observed::Ended { code: None, message };
             self.handle(self.now, Event::Container { id: row.id.clone(), seen });

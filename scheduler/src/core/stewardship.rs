@@ -365,7 +365,7 @@ impl Core {
         }
         if self.must_not_update(known) {
             // The deadline of an update begins again when the majority is back.
-            self.watches.entry(name.clone()).or_default().progress = None;
+            self.steward.watches.entry(name.clone()).or_default().progress = None;
         }
         if self.must_not_start(known) {
             return;
@@ -405,7 +405,7 @@ impl Core {
         }
         let placed = self.place_current(&snapshot, due, forecast, &mut wake);
         self.track_unplaced(known, replacements.into_iter().filter(|slot| !placed.contains(slot)), &mut wake);
-        self.wakes.set(name, wake.0);
+        self.steward.wakes.set(name, wake.0);
     }
 
     /// Classifies a service's instances. Returns `None` if this node may not schedule.
@@ -420,7 +420,7 @@ impl Core {
             |row| self.standing_of(&known.service, row),
             |row| self.ended_at(row),
         );
-        let pending = self.pending.values().filter(|pending| pending.service_id == known.row.id);
+        let pending = self.usage.pending.values().filter(|pending| pending.service_id == known.row.id);
         let rollout = self.rollouts.get(&known.row.spec.name).filter(|row| row.service_id == known.row.id);
         Some(Snapshot {
             known,
@@ -460,7 +460,7 @@ impl Core {
         let known = self.services.get(name)?;
         let mut wanted = self.open_slots(known);
         wanted.retain(|slot| !self.is_done(known, slot));
-        let used = &self.used;
+        let used = &self.usage.used;
         let avoid = BTreeSet::new();
         let has_one = |slot: &Slot| {
             let counts = |row: &InstanceRow| self.standing_of(&known.service, row) != NodeEffect::Lost;
@@ -504,7 +504,7 @@ impl Core {
     pub(super) fn no_fit_for_successor(&self, known: &Known, slot: &Slot) -> Option<String> {
         let used = match rollout::order(&known.service, self.current_rollout(known)) {
             UpdateOrder::StopFirst => &self.used_after(known, slot),
-            UpdateOrder::StartFirst => &self.used,
+            UpdateOrder::StartFirst => &self.usage.used,
         };
         self.no_fit_for(known, slot, used, None)
     }
@@ -571,7 +571,7 @@ impl Core {
 
     fn track_missing(&mut self, name: &str, missing: &BTreeMap<Slot, u32>) {
         let now = self.now;
-        let watch = self.watches.entry(name.to_owned()).or_default();
+        let watch = self.steward.watches.entry(name.to_owned()).or_default();
         watch.missing_since.retain(|slot, _| missing.contains_key(slot));
         for slot in missing.keys() {
             watch.missing_since.entry(slot.clone()).or_insert(now);
@@ -598,14 +598,15 @@ impl Core {
         let now = self.now;
         let mut due = Vec::new();
         for (slot, attempt) in missing {
-            let since = self.watches.get(name).and_then(|watch| watch.missing_since.get(slot)).copied().unwrap_or(now);
+            let since =
+                self.steward.watches.get(name).and_then(|watch| watch.missing_since.get(slot)).copied().unwrap_or(now);
             let turn_at = rank.turn_at(since, PATIENCE_MS);
             if turn_at > now {
                 wake.at(turn_at);
                 continue;
             }
             if slots[slot].lost
-                && let Err(at) = self.brake.take_turn(now)
+                && let Err(at) = self.steward.brake.take_turn(now)
             {
                 wake.at(at);
                 continue;
@@ -644,12 +645,12 @@ impl Core {
         let is_successor = used_after.is_some();
         // For a successor, `used_after` already leaves out the instances that are replaced.
         let outgoing = if is_successor { Vec::new() } else { self.outgoing(known, &due) };
-        let used = used_after.as_ref().unwrap_or(&self.used);
+        let used = used_after.as_ref().unwrap_or(&self.usage.used);
         let shared = self.used_with_grants(known, used);
         let used = shared.as_ref().unwrap_or(used);
         let name = &known.row.spec.name;
         let avoid: BTreeSet<NodeId> =
-            self.watches.get(name).map(|watch| watch.avoid.keys().cloned().collect()).unwrap_or_default();
+            self.steward.watches.get(name).map(|watch| watch.avoid.keys().cloned().collect()).unwrap_or_default();
         let placer = Placer::new(&known.service, &known.row.id, self.nodes(), used, &avoid)
             .replacing(outgoing.into_iter())
             .without(&self.without_image(known, wake) | &self.without_source(known))
@@ -666,7 +667,7 @@ impl Core {
         self.track_claim(known, &placed, why.is_some());
         self.report_no_fit(name, why.filter(|_| !preempt), wake);
         for (slot, attempt, node) in chosen {
-            let id = self.rng.id(self.now);
+            let id = self.steward.rng.id(self.now);
             let pending = Pending {
                 service: name.clone(),
                 project: known.service.spec.project().map(str::to_owned),
@@ -689,15 +690,15 @@ impl Core {
     /// Drops the slots that must wait because this node has too many unanswered requests. A project
     /// gets another request only while it has fewer than remain unreserved.
     fn limit_requests(&self, known: &Known, due: &mut Vec<(Slot, u32)>) {
-        if 2 * (self.pending.len() + due.len()) <= PENDING_MAX - PENDING_RESERVED {
+        if 2 * (self.usage.pending.len() + due.len()) <= PENDING_MAX - PENDING_RESERVED {
             return;
         }
         let is_lost =
             |row: &&InstanceRow| !row.phase.ended() && self.standing_of(&known.service, row) == NodeEffect::Lost;
         let lost: BTreeSet<&Slot> = self.instances_of(&known.row.id).filter(is_lost).map(|row| &row.slot).collect();
-        let mut requests = self.pending.len();
+        let mut requests = self.usage.pending.len();
         let project = known.service.spec.project();
-        let mut own = self.pending.values().filter(|pending| pending.project.as_deref() == project).count();
+        let mut own = self.usage.pending.values().filter(|pending| pending.project.as_deref() == project).count();
         due.retain(|(slot, _)| {
             let limit = if lost.contains(slot) { PENDING_FAILOVER_MAX } else { PENDING_MAX };
             let is_allowed = requests + project.map_or(0, |_| own + PENDING_RESERVED) < limit;
@@ -710,7 +711,7 @@ impl Core {
     }
 
     fn report_no_fit(&mut self, name: &str, text: Option<String>, wake: &mut Wake) {
-        let watch = self.watches.entry(name.to_owned()).or_default();
+        let watch = self.steward.watches.entry(name.to_owned()).or_default();
         if text.is_some() {
             // A node that refused an instance is not asked again for a while. Retry when the first
             // such pause ends, or after the normal retry delay if that is sooner.
@@ -737,17 +738,17 @@ impl Core {
             return Some(format!("{} {wait}", self.name_of(&self.me)));
         }
         // A refusal counts until the next request has had its time.
-        let refusal = self.watches.get(&known.row.spec.name)?.refusal.as_ref();
+        let refusal = self.steward.watches.get(&known.row.spec.name)?.refusal.as_ref();
         let refusal = refusal.filter(|(at, _)| self.now <= at + AVOID_MS + RESERVE_MS_MAX);
         refusal.map(|(_, text)| text.clone()).or_else(|| {
-            let pending = self.pending.values().find(|pending| pending.service_id == known.row.id)?;
+            let pending = self.usage.pending.values().find(|pending| pending.service_id == known.row.id)?;
             Some(format!("{} has yet to take it", self.name_of(&pending.node)))
         })
     }
 
     /// Handles a node's answer to a request to run the instance `id`.
     pub(super) fn reserve_answered(&mut self, id: &str, answer: Answer) {
-        let Some(pending) = self.pending.get_mut(id) else { return };
+        let Some(pending) = self.usage.pending.get_mut(id) else { return };
         match answer {
             // Keep the request pending until the instance appears in the replicated table.
             // Otherwise the replica would look missing and be scheduled twice.
@@ -756,13 +757,13 @@ impl Core {
                 let pending = self.remove_pending(id).expect("the entry was found above");
                 let refusal =
                     format!("{} refused it: {}", self.name_of(&pending.node), one_line(&reason, REASON_CHARS_MAX));
-                if let Some(watch) = self.watches.get_mut(&pending.service) {
+                if let Some(watch) = self.steward.watches.get_mut(&pending.service) {
                     watch.avoid.insert(pending.node.clone(), self.cluster.now + AVOID_MS);
                     watch.refusal = Some((self.cluster.now, refusal));
                 }
                 let slot = pending.slot.task_name(&pending.service);
                 self.note("refused", &pending.service, format!("{} refused {slot}: {reason}", pending.node));
-                self.dirty.insert(pending.service);
+                self.steward.dirty.insert(pending.service);
             }
         }
     }

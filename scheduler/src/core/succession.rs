@@ -64,7 +64,8 @@ impl Core {
         let mut used = self.used_except(&ending);
         // For spreading, each other replica that is being replaced counts only on its new node.
         let others = || self.instances_of(id).filter(|row| row.slot != *slot && !row.phase.ended());
-        let requested = self.pending.values().filter(|pending| pending.service_id == *id).map(|pending| &pending.slot);
+        let requested =
+            self.usage.pending.values().filter(|pending| pending.service_id == *id).map(|pending| &pending.slot);
         let replaced: BTreeSet<&Slot> =
             others().filter(|row| row.succession.is_some()).map(|row| &row.slot).chain(requested).collect();
         for row in others().filter(|row| row.succession.is_none() && replaced.contains(&row.slot)) {
@@ -133,7 +134,7 @@ impl Core {
     pub(super) fn drive_successor(&mut self, mut row: InstanceRow, known: &Known) {
         if row.succession == Some(Succession::Preparing) {
             if self.is_home_confirmed(known, &row)
-                && !std::mem::replace(&mut self.own.entry(row.id.clone()).or_default().prepare_sent, true)
+                && !std::mem::replace(&mut self.duties.own.entry(row.id.clone()).or_default().prepare_sent, true)
             {
                 row.phase = Phase::Preparing;
                 self.put_if_changed(row.clone());
@@ -141,7 +142,7 @@ impl Core {
             }
         } else if self.settled() && self.predecessors(known, &row.slot).is_empty() && !self.takes_over(&row) {
             // Only a confirmation under the lease rules out a promotion.
-            self.own.entry(row.id.clone()).or_default().home_check = HomeCheck::NotAsked;
+            self.duties.own.entry(row.id.clone()).or_default().home_check = HomeCheck::NotAsked;
             row.succession = None;
             self.put_if_changed(row);
         } else {

@@ -63,7 +63,7 @@ impl Core {
         let Some(known) = self.cluster.services.get(name) else { return };
         let Some((trial, limit)) = known.row.open_trial().zip(known.row.spec.rollout.error_limit()) else { return };
         let subject = (trial.first_generation, known.service.revision.clone());
-        let Some(watch) = self.watches.get_mut(name) else { return };
+        let Some(watch) = self.steward.watches.get_mut(name) else { return };
         let mut meter = watch.metering.take().filter(|own| own.subject == subject).unwrap_or_default().meter;
         let canaries: Vec<Canary<'_>> = self
             .instances_of(&known.row.id)
@@ -73,22 +73,22 @@ impl Core {
             })
             .collect();
         meter.record(self.now, readings, &canaries, limit);
-        self.watches.entry(name.to_owned()).or_default().metering = Some(Metering { subject, meter });
-        self.dirty.insert(name.to_owned());
+        self.steward.watches.entry(name.to_owned()).or_default().metering = Some(Metering { subject, meter });
+        self.steward.dirty.insert(name.to_owned());
     }
 
     /// Judges the canaries of an open trial.
     pub(super) fn verdict(&self, known: &Known, trial: &Trial) -> Verdict {
         let Some(limit) = known.row.spec.rollout.error_limit() else { return Verdict::Passing };
         let subject = (trial.first_generation, known.service.revision.clone());
-        let metering = self.watches.get(&known.row.spec.name).and_then(|watch| watch.metering.as_ref());
+        let metering = self.steward.watches.get(&known.row.spec.name).and_then(|watch| watch.metering.as_ref());
         let unread = Meter::default();
         metering.filter(|own| own.subject == subject).map_or(&unread, |own| &own.meter).verdict(self.now, limit)
     }
 
     /// Returns the time for which this node has seen the update await its promotion.
     pub(super) fn waited_ms(&self, known: &Known, wake: &mut Wake) -> Ms {
-        let progress = self.watches.get(&known.row.spec.name).and_then(|watch| watch.progress.as_ref());
+        let progress = self.steward.watches.get(&known.row.spec.name).and_then(|watch| watch.progress.as_ref());
         let Some(since) = progress.and_then(|progress| progress.awaiting_since) else { return 0 };
         let due_at = since.saturating_add(known.row.spec.rollout.auto_promote_ms.unwrap_or_default());
         if due_at > self.now {
@@ -141,7 +141,7 @@ impl Core {
         if !is_promoted || known.row.spec.rollout.strategy != RolloutStrategy::BlueGreen {
             return false;
         }
-        let until = self.watches.get(&known.row.spec.name).map_or(0, |watch| watch.changed_at + SWITCH_MS);
+        let until = self.steward.watches.get(&known.row.spec.name).map_or(0, |watch| watch.changed_at + SWITCH_MS);
         if until > self.now {
             self.wake_own(until);
         }

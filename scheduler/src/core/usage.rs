@@ -35,7 +35,7 @@ impl Core {
         let mut used = Used::default();
         let live = self.instances().filter(|row| row.node == *node && !row.phase.ended());
         live.filter(|row| !is_ignored(row)).for_each(|row| used.add(row));
-        for pending in self.pending.values().filter(|pending| pending.node == *node) {
+        for pending in self.usage.pending.values().filter(|pending| pending.node == *node) {
             used.add_instance(&pending.service, &pending.service_id, pending.amount);
             if let (Some(known), Some(node)) = (self.services.get(&pending.service), self.nodes.get(node)) {
                 used.reserve_devices(&known.service, node);
@@ -54,36 +54,36 @@ impl Core {
         }
         let Some(row) = row else { return old };
         if !is_same && !row.phase.ended() {
-            self.used.entry(row.node.clone()).or_default().add(&row);
+            self.usage.used.entry(row.node.clone()).or_default().add(&row);
         }
         // The row may hold a device that was planned for a request, which then needs another one.
         let shifts_devices =
-            (!is_same && !row.devices.is_empty() && !self.pending.is_empty()).then(|| row.node.clone());
+            (!is_same && !row.devices.is_empty() && !self.usage.pending.is_empty()).then(|| row.node.clone());
         self.cluster.instances.insert(id.to_owned(), Box::new(row));
         if let Some(node) = shifts_devices {
-            self.used.insert(node.clone(), self.count_used(&node));
+            self.usage.used.insert(node.clone(), self.count_used(&node));
         }
         old
     }
 
     pub(super) fn add_pending(&mut self, id: String, pending: Pending, service: &service::Service) {
-        let used = self.used.entry(pending.node.clone()).or_default();
+        let used = self.usage.used.entry(pending.node.clone()).or_default();
         used.add_instance(&pending.service, &pending.service_id, pending.amount);
         if let Some(node) = self.cluster.nodes.get(&pending.node) {
             used.reserve_devices(service, node);
         }
-        self.pending.insert(id, pending);
+        self.usage.pending.insert(id, pending);
     }
 
     pub(super) fn remove_pending(&mut self, id: &str) -> Option<Pending> {
-        let pending = self.pending.remove(id)?;
+        let pending = self.usage.pending.remove(id)?;
         self.release(&pending.node, &pending.service_id, pending.amount, false);
         Some(pending)
     }
 
     /// Takes a removed instance or request out of its node's totals.
     fn release(&mut self, node: &NodeId, service_id: &str, amount: Amount, had_ports: bool) {
-        let Some(mut used) = self.used.remove(node) else { return };
+        let Some(mut used) = self.usage.used.remove(node) else { return };
         // Subtraction cannot undo a union of sets or a saturated sum.
         let is_saturated = used.amount.cpu_nanos.max(used.amount.memory_bytes) == u64::MAX;
         if is_saturated || had_ports || !used.devices.is_empty() {
@@ -92,13 +92,13 @@ impl Core {
             used.remove_instance(service_id, amount);
         }
         if used != Used::default() {
-            self.used.insert(node.clone(), used);
+            self.usage.used.insert(node.clone(), used);
         }
     }
 
     /// Returns the reservations on all nodes, without those of the instances in `ignored`.
     pub(super) fn used_except(&self, ignored: &[&InstanceRow]) -> BTreeMap<NodeId, Used> {
-        let mut used = self.used.clone();
+        let mut used = self.usage.used.clone();
         for InstanceRow { node, .. } in ignored {
             used.insert(
                 node.clone(),

@@ -147,7 +147,7 @@ impl Core {
             (None, _) => worker.enrolment = None,
             (Some(id), Some(WorkerRow::Assignment(assignment))) => {
                 if node == self.cluster.me && assignment.rebalancing {
-                    self.own_dirty.insert(assignment.service.clone());
+                    self.duties.dirty.insert(assignment.service.clone());
                 }
                 worker.assignments.insert(id.to_owned(), assignment);
             }

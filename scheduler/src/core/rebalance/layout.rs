@@ -121,7 +121,7 @@ impl<'a> Layout<'a> {
         }
         // An instance id begins with a time, so a service that has just moved comes last.
         movable.sort_by_cached_key(|replicas| replicas.placed.iter().map(|&(row, _)| &row.id).max());
-        Self { core, movable: movable.into(), stays, totals, used: core.used.clone(), work: 0 }
+        Self { core, movable: movable.into(), stays, totals, used: core.usage.used.clone(), work: 0 }
     }
 
     /// Returns the next of the moves that `is_allowed` accepts, and applies it.

@@ -9,7 +9,7 @@ impl Core {
         let name = &known.row.spec.name;
         let Some(rank) = self.rank_for(&known.row.id) else { return };
         if let Some(until) = self.runs_unsure_until(known) {
-            return self.wakes.set(name, Some(until));
+            return self.steward.wakes.set(name, Some(until));
         }
         let mut wake = Wake::default();
         self.settle_conflict(known, rank).into_iter().for_each(|at| wake.at(at));
@@ -19,6 +19,6 @@ impl Core {
         let slots = vacant.keys().map(|slot| (slot.clone(), SlotView::default())).collect();
         let due = self.due(name, &vacant, &slots, rank, &mut wake);
         self.place(known, due, None, forecast, &mut wake);
-        self.wakes.set(name, wake.0);
+        self.steward.wakes.set(name, wake.0);
     }
 }

@@ -45,7 +45,7 @@ impl Core {
         wake: &mut Wake,
     ) -> Vec<Slot> {
         let known = snapshot.known;
-        let progress_at = self.watches.get(&known.row.spec.name).map_or(self.now, |watch| watch.progress_at);
+        let progress_at = self.steward.watches.get(&known.row.spec.name).map_or(self.now, |watch| watch.progress_at);
         let turn_at = snapshot.rank.turn_at(progress_at, ROLLOUT_PATIENCE_MS);
         let turn_at = turn_at.max(conflict_until.unwrap_or_default());
         if self.now < turn_at {
@@ -80,7 +80,7 @@ impl Core {
         let last = current.iter().flatten().max().copied();
         let monitored_at = last.map_or(0, |at| at.saturating_add(config.monitor_ms));
         let delay_at = last.map_or(0, |at| at.saturating_add(config.delay_ms));
-        let changed_at = self.watches.get(&known.row.spec.name).map_or(now, |watch| watch.changed_at);
+        let changed_at = self.steward.watches.get(&known.row.spec.name).map_or(now, |watch| watch.changed_at);
         let misses_nodes = self.nodes().any(|node| matches!(node.liveness, NodeLiveness::Suspect | NodeLiveness::Down));
         let delay_at = if misses_nodes { delay_at.max(changed_at + RETURN_MS) } else { delay_at };
         let hopeless =
@@ -90,7 +90,7 @@ impl Core {
         let live = || slots.values().flat_map(|view| view.current.iter().chain(&view.outdated).chain(&view.leaving));
         let is_serving = |row: &InstanceRow| self.stable_at(row, settle_ms).is_some_and(|at| now >= at);
         let serving = live().filter(|row| is_serving(row)).map(|row| row.slot.clone()).collect();
-        let progress = self.watches.get(&known.row.spec.name).and_then(|watch| watch.progress.as_ref());
+        let progress = self.steward.watches.get(&known.row.spec.name).and_then(|watch| watch.progress.as_ref());
         let unplaced = progress.map(|progress| progress.unplaced.clone()).unwrap_or_default();
         // Find the replicas whose new instance failed while the old one is still running. The
         // rollout must wait for their restart delay before it tries them again.
@@ -220,7 +220,7 @@ impl Core {
         if self.is_over(snapshot, slot) {
             return true;
         }
-        let watch = self.watches.get(&snapshot.known.row.spec.name).filter(|watch| watch.no_fit.is_some());
+        let watch = self.steward.watches.get(&snapshot.known.row.spec.name).filter(|watch| watch.no_fit.is_some());
         let Some(since) = watch.and_then(|watch| watch.missing_since.get(slot)) else { return false };
         let at = since + HOPELESS_MS;
         if at > self.now {

@@ -26,12 +26,12 @@ impl Sim {
             core.handle(self.now, Event::Tick);
             core.all_dirty();
             // Some waits poll once a second, or every five if no node fits.
-            core.dirty.retain(|name| core.watches.get(name).is_none_or(|watch| watch.no_fit.is_none()));
+            core.steward.dirty.retain(|name| core.steward.watches.get(name).is_none_or(|watch| watch.no_fit.is_none()));
             // A service with an open request is evaluated again when that request ends.
-            core.dirty.retain(|name| core.pending.values().all(|pending| pending.service != *name));
-            let state = (core.watches.clone(), core.rollouts.clone(), core.instances.clone());
-            if core.own_wakes.next().is_some_and(|at| at <= self.now + 1_000) {
-                core.own_dirty.clear();
+            core.steward.dirty.retain(|name| core.usage.pending.values().all(|pending| pending.service != *name));
+            let state = (core.steward.watches.clone(), core.rollouts.clone(), core.instances.clone());
+            if core.duties.wakes.next().is_some_and(|at| at <= self.now + 1_000) {
+                core.duties.dirty.clear();
             }
             for action in std::iter::from_fn(|| core.poll_action()).collect::<Vec<_>>() {
                 let is_repeated = matches!(action, Action::Release(..));
@@ -46,7 +46,7 @@ impl Sim {
 pub(super) fn check_totals(core: &Core) {
     let mut counted: BTreeMap<_, _> = core.nodes.keys().map(|node| (node.clone(), core.count_used(node))).collect();
     counted.retain(|_, used| *used != Used::default());
-    let kept = core.used.iter().filter(|(node, _)| core.nodes.contains_key(*node));
+    let kept = core.usage.used.iter().filter(|(node, _)| core.nodes.contains_key(*node));
     assert_eq!(kept.map(|(node, used)| (node.clone(), used.clone())).collect::<BTreeMap<_, _>>(), counted);
 }
 
@@ -187,11 +187,11 @@ fn a_large_deploy_does_not_delay_a_failover() {
     deploy.spec = ServiceSpec { name: "large".to_owned(), ..spec("a:1", 1_000) };
     core.handle(sim.now, Event::Service(Box::new(deploy)));
     while core.poll_action().is_some() {}
-    assert_eq!(core.pending.len(), PENDING_MAX);
+    assert_eq!(core.usage.pending.len(), PENDING_MAX);
     core.handle(sim.now + 200, Event::Tick);
     while core.poll_action().is_some() {}
-    assert_eq!(core.pending.values().filter(|pending| pending.service == "web").count(), 1);
-    assert_eq!(core.pending.len(), PENDING_MAX + 1);
+    assert_eq!(core.usage.pending.values().filter(|pending| pending.service == "web").count(), 1);
+    assert_eq!(core.usage.pending.len(), PENDING_MAX + 1);
 }
 
 #[test]
@@ -208,6 +208,6 @@ fn a_project_leaves_requests_to_other_projects_and_to_operators() {
         deploy.spec.template.container.labels.insert(service::PROJECT_LABEL.to_owned(), project.to_owned());
         core.handle(sim.now, Event::Service(Box::new(deploy)));
         while core.poll_action().is_some() {}
-        assert_eq!(core.pending.values().filter(|pending| pending.service == name).count(), requests, "{name}");
+        assert_eq!(core.usage.pending.values().filter(|pending| pending.service == name).count(), requests, "{name}");
     }
 }

@@ -303,7 +303,7 @@ fn many_replicas_that_fit_nowhere_let_the_scheduler_rest() {
     let mut wakes = std::collections::BTreeSet::new();
     for _ in 0..20 {
         sim.run(100);
-        wakes.insert(first(&sim).wakes.next().expect("the steward tries again"));
+        wakes.insert(first(&sim).steward.wakes.next().expect("the steward tries again"));
     }
     assert!(wakes.len() <= 2, "{wakes:?}");
 }
@@ -316,7 +316,7 @@ fn the_examined_slots_do_not_grow_with_the_replicas_that_fit_nowhere() {
         deploy(&mut sim, 0, ServiceSpec { mode, ..sized("huge", 50, 1, 1, 0) });
         sim.run(10_000);
         let core = first(&sim);
-        assert_eq!(core.watches["huge"].missing_since.len(), crate::core::slots::BLANK_MAX);
+        assert_eq!(core.steward.watches["huge"].missing_since.len(), crate::core::slots::BLANK_MAX);
         assert_eq!(core.causes("huge", core.now)[0].count, waiting);
         assert_eq!(core.job_status("huge").map(|job| job.total), mode.is_job().then_some(10_000));
     }

@@ -198,7 +198,7 @@ impl Core {
         let choose = |is_elsewhere: bool| {
             let fits = |node: &&Node| node.id != self.me && (!is_elsewhere || Some(&node.facts.site) != site);
             let nodes: Vec<&Node> = self.trusted().filter(fits).collect();
-            relocate::plan(&slots, nodes.iter().copied(), &mut self.used.clone(), |node, _| refusal(node))
+            relocate::plan(&slots, nodes.iter().copied(), &mut self.usage.used.clone(), |node, _| refusal(node))
         };
         match choose(true).or_else(|_| choose(false)) {
             Ok(plan) => plan.into_values().next().ok_or(TargetError::NoVolume),

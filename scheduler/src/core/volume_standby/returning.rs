@@ -141,10 +141,10 @@ impl Core {
             known.service.spec.standby.is_some() || self.renewal_of(home).is_some() || self.is_being_promoted(home)
         };
         if !self.local_homes(known, row).iter().any(has_standby) {
-            self.own.entry(row.id.clone()).or_default().home_check = HomeCheck::NotAsked;
+            self.duties.own.entry(row.id.clone()).or_default().home_check = HomeCheck::NotAsked;
             return true;
         }
-        let check = &mut self.own.entry(row.id.clone()).or_default().home_check;
+        let check = &mut self.duties.own.entry(row.id.clone()).or_default().home_check;
         if *check == HomeCheck::NotAsked {
             *check = HomeCheck::Awaited { since_ms: self.now };
             self.cluster.version += 1;
@@ -153,15 +153,15 @@ impl Core {
     }
 
     pub(in crate::core) fn home_confirmed(&mut self, id: &str) {
-        if let (Some(own), Some(row)) = (self.own.get_mut(id), self.cluster.instances.get(id)) {
+        if let (Some(own), Some(row)) = (self.duties.own.get_mut(id), self.cluster.instances.get(id)) {
             own.home_check = HomeCheck::Confirmed;
-            self.own_dirty.insert(row.service.clone());
+            self.duties.dirty.insert(row.service.clone());
         }
     }
 
     /// Returns the local instances that wait for a confirmation, each with the start of its wait.
     pub(in crate::core) fn unconfirmed(&self) -> impl Iterator<Item = (&InstanceRow, Ms)> {
-        self.own.iter().filter_map(|(id, own)| match own.home_check {
+        self.duties.own.iter().filter_map(|(id, own)| match own.home_check {
             HomeCheck::Awaited { since_ms } => {
                 Some((self.instance(id).filter(|row| row.phase < Phase::Running)?, since_ms))
             }
