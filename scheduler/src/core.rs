@@ -542,7 +542,7 @@ impl Core {
             Event::MemberGone(node) => self.member_gone(node),
             Event::Facts(node, facts) => self.facts_claimed(node, facts),
             Event::Path(node, path) => self.path_changed(&node, path),
-            Event::Report(node, report) => self.report_changed(node, report),
+            Event::Report(node, report) => self.health.report_changed(node, report),
             Event::Observation(observation) => self.observed(observation),
             Event::Policy(node, policy) => self.policy_changed(node, policy),
             Event::Service(row) => self.service_changed(*row),
@@ -569,7 +569,7 @@ impl Core {
                     self.steward.watches.entry(name.clone()).or_default().changed_at = self.now;
                 }
                 self.touch(&name);
-                self.row_written(&name);
+                self.startup.row_written(&name);
                 self.cluster.rollouts.insert(name.clone(), row);
                 self.rescale_for_rollout(&name);
             }
@@ -583,12 +583,14 @@ impl Core {
             Event::Voters(row) => self.voters_changed(row),
             Event::Lease(id, news) => self.lease_changed(&id, news),
             Event::Scale(name, row) => self.scale_changed(name, row),
-            Event::ProxiesRead(names, readings) => names.iter().for_each(|name| self.proxies_read(name, &readings)),
+            Event::ProxiesRead(names, readings) => {
+                names.iter().for_each(|name| self.steward.proxies_read(&self.cluster, name, &readings))
+            }
             Event::Home(row) => self.home_changed(*row),
             Event::HomeGone(key) => self.home_gone(&key),
             Event::Loss(name, row) => self.loss_changed(name, row),
             Event::VolumeStandby(node, key, row) => self.volume_standby_changed(node, key, row.map(|row| *row)),
-            Event::HomeConfirmed(id) => self.home_confirmed(&id),
+            Event::HomeConfirmed(id) => self.duties.home_confirmed(&self.cluster, &id),
             Event::Quota(stack, quota) => self.quota_changed(stack, quota),
             Event::ProjectQuotas(quotas) => self.project_quotas_changed(quotas),
             Event::RelaxedSafeguards(relaxed) => self.cluster.quotas.relaxed = relaxed,
@@ -599,7 +601,7 @@ impl Core {
             Event::Container { id, seen } => self.container_seen(&id, seen),
             Event::StartWaits { id, awaited } => self.start_waits(&id, awaited),
             Event::Prepared { id, failure } => self.prepared(&id, failure),
-            Event::LastLog { id, line } => self.last_log_read(&id, &line),
+            Event::LastLog { id, line } => self.duties.last_log_read(&id, &line),
             Event::Checked { id, failure } => self.readiness_changed(&id, failure),
             Event::CheckedServices(services) => self.cluster.checked = services,
             Event::ContainersListed => self.containers_listed(),
@@ -648,7 +650,7 @@ impl Core {
     fn service_changed(&mut self, row: ServiceRow) {
         let name = row.spec.name.clone();
         self.touch(&name);
-        self.row_written(&name);
+        self.startup.row_written(&name);
         match row.accept() {
             Ok(service) => {
                 self.cluster.unreadable.remove(&name);
@@ -716,7 +718,7 @@ impl Core {
     fn index(&mut self, row: InstanceRow) {
         let id = row.id.clone();
         let now = self.now;
-        self.remove_pending(&id);
+        self.usage.remove_pending(&self.cluster, &id);
         if row.works() {
             self.cluster.works_since.entry(id.clone()).or_insert(now);
         } else {

@@ -69,7 +69,7 @@ impl Core {
     /// probes.
     pub(super) fn review_absence(&mut self, id: &NodeId) {
         let now = self.now;
-        let probes_since = self.settled_since().unwrap_or(now);
+        let probes_since = self.startup.settled_since().unwrap_or(now);
         let is_probing = self.settled();
         self.absences.due.remove(id);
         let Some(node) = self.cluster.nodes.get_mut(id) else {

@@ -4,7 +4,7 @@
 //! longer apply are omitted.
 
 use super::slots::BLANK_MAX;
-use super::{Cluster, Core, HISTORY_MAX, Known};
+use super::{Cluster, Core, Duties, HISTORY_MAX, Known};
 use crate::condition::{LAST_LOG, one_line};
 use crate::health::{FORGET_AFTER_MS, Next, after_end};
 use crate::place::{Used, allowed, check_resources, eligible, lacks_network};
@@ -165,11 +165,20 @@ impl Cluster {
     }
 }
 
+impl Duties {
+    /// Keeps the last line of a local container's output until its exit is reported.
+    pub(super) fn last_log_read(&mut self, id: &str, line: &str) {
+        if let Some(own) = self.own.get_mut(id) {
+            own.last_log = Some(one_line(line.trim(), LOG_CHARS_MAX));
+        }
+    }
+}
+
 impl Core {
     /// Cuts the arguments out of an error that readers will see. The runtime quotes a program that
     /// it cannot find, which is the whole command line if that was given as one word.
     pub(super) fn without_arguments(&self, row: &InstanceRow, mut message: String) -> String {
-        let reserved = self.known_for(row);
+        let reserved = self.duties.known_for(&self.cluster, row);
         let known = self.services.get(&row.service).into_iter().chain(&reserved);
         for container in known.flat_map(|known| known.row.specs()).map(|spec| &spec.template.container) {
             for word in container.entrypoint.iter().flatten().take(1).chain(container.args.first()) {
@@ -180,13 +189,6 @@ impl Core {
             }
         }
         message
-    }
-
-    /// Keeps the last line of a local container's output until its exit is reported.
-    pub(super) fn last_log_read(&mut self, id: &str, line: &str) {
-        if let Some(own) = self.duties.own.get_mut(id) {
-            own.last_log = Some(one_line(line.trim(), LOG_CHARS_MAX));
-        }
     }
 
     /// Returns the reasons why a service does not run as requested. If a replica cannot be
@@ -252,7 +254,7 @@ impl Core {
         // A node that has just started sees old instances for the first time, so it believes their
         // rows. Otherwise each failure of the past would be a problem again.
         let began = |row: &InstanceRow, seen: Ms| {
-            let is_early = self.settled_since().is_none_or(|at| seen <= at + FORGET_AFTER_MS);
+            let is_early = self.startup.settled_since().is_none_or(|at| seen <= at + FORGET_AFTER_MS);
             if is_early { seen.min(row.changed_ms) } else { seen }
         };
         let works = |row: &InstanceRow| {

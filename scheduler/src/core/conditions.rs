@@ -79,6 +79,18 @@ impl Conditions {
     }
 }
 
+impl Health {
+    pub(super) fn report_changed(&mut self, node: NodeId, report: Option<Report>) {
+        let before = self.reports.remove(&node);
+        let report = report.map(|mut report| {
+            report.findings.truncate(FINDINGS_MAX);
+            report
+        });
+        self.has_changed |= report != before;
+        self.reports.extend(report.map(|report| (node, report)));
+    }
+}
+
 impl Core {
     /// Returns the members that can act for a controller: those that are alive, unless they
     /// report that their start does not finish.
@@ -115,16 +127,6 @@ impl Core {
         let mut conditions = Diagnosis::run(self, BTreeSet::from([name]), now);
         conditions.retain(|condition| condition.affects.contains(name));
         conditions
-    }
-
-    pub(super) fn report_changed(&mut self, node: NodeId, report: Option<Report>) {
-        let before = self.health.reports.remove(&node);
-        let report = report.map(|mut report| {
-            report.findings.truncate(FINDINGS_MAX);
-            report
-        });
-        self.health.has_changed |= report != before;
-        self.health.reports.extend(report.map(|report| (node, report)));
     }
 
     /// Computes the conditions of the whole mesh, but skips each service that had none in the last

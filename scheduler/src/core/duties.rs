@@ -5,7 +5,7 @@
 
 use super::homes::{Affinity, volume_names};
 use super::readiness::{self, NOT_CHECKED};
-use super::{Action, Cluster, Core, HISTORY_MAX, Known, LocalInstance, succession};
+use super::{Action, Cluster, Core, Duties, HISTORY_MAX, Known, LocalInstance, succession};
 use crate::place::{Used, admit, choose_devices};
 use crate::presence::Presence;
 use crate::reconcile::NodeEffect;
@@ -70,6 +70,23 @@ impl Cluster {
             .filter(|other| self.is_at_home(known, other))
             .cloned()
             .collect()
+    }
+}
+
+impl Duties {
+    /// Returns the service definition that an instance was created from. Looks in the replicated
+    /// table first, then falls back to the copy that came with the request to run the instance.
+    pub(super) fn known_for(&self, cluster: &Cluster, row: &InstanceRow) -> Option<Arc<Known>> {
+        let table = cluster
+            .services
+            .get(&row.service)
+            .filter(|known| known.row.id == row.service_id && known.service.revision == row.revision);
+        let carried = || self.own.get(&row.id).and_then(|own| own.reserved_with.as_ref());
+        table.or_else(carried).cloned()
+    }
+
+    pub(super) fn wake_own(&mut self, at: Ms) {
+        self.wake = Some(self.wake.map_or(at, |before| before.min(at)));
     }
 }
 
@@ -146,7 +163,7 @@ impl Core {
         if has_former && service.spec.excludes_overlap() {
             return Err("the slot's last instance has not ended yet".to_owned());
         }
-        if self.has_removed_user(&known, &reserve.slot) {
+        if self.duties.has_removed_user(&self.cluster, &known, &reserve.slot) {
             return Err("an instance of a removed service still uses the volume".to_owned());
         }
         let host_ports = service
@@ -211,7 +228,7 @@ impl Core {
     /// Requests do not count, because this node decides which of them become instances.
     pub(super) fn used_locally(&self, ends_first: impl Fn(&InstanceRow) -> bool) -> Used {
         let mut used = Used::default();
-        self.active_local_instances().filter(|row| !ends_first(row)).for_each(|row| used.add(row));
+        self.duties.active_local_instances(&self.cluster).filter(|row| !ends_first(row)).for_each(|row| used.add(row));
         used
     }
 
@@ -235,7 +252,7 @@ impl Core {
 
     /// Updates an instance from the container state that the engine reported.
     pub(super) fn container_seen(&mut self, id: &str, seen: Observed) {
-        if self.too_early(id, &seen) {
+        if self.startup.too_early(&self.cluster, id, &seen) {
             return;
         }
         let Some(mut row) = self.instance(id).filter(|row| row.node == self.me).cloned() else {
@@ -470,7 +487,7 @@ impl Core {
         let unreadable = self.is_unreadable(&row.service);
         let may_be_former =
             row.phase == Phase::Stopping || (row.phase < Phase::Running && self.is_reserved_during_rollout(&row));
-        let known = self.known_for(&row).or_else(|| may_be_former.then(|| self.former(&row))?);
+        let known = self.duties.known_for(&self.cluster, &row).or_else(|| may_be_former.then(|| self.former(&row))?);
         let own = self.duties.own.entry(id.to_owned()).or_default();
         let grace_ms = known.as_ref().and_then(|known| known.service.spec.template.container.stop_grace_ms);
         own.grace_ms = grace_ms.or(own.grace_ms);
@@ -484,7 +501,7 @@ impl Core {
                     return;
                 }
                 if at > now {
-                    self.wake_own(at);
+                    self.duties.wake_own(at);
                     return;
                 }
                 own.stop_sent = true;
@@ -509,9 +526,9 @@ impl Core {
                     self.stop(id, "its service was changed before it started");
                     return;
                 };
-                if self.waits_for_table(&known) {
+                if self.startup.waits_for_table(&self.cluster, &known) {
                     match row.created_ms + SLOW_START_MS {
-                        at if at > now => self.wake_own(at),
+                        at if at > now => self.duties.wake_own(at),
                         _ => self.start_waits(id, TABLE_WAIT),
                     }
                     return;
@@ -557,7 +574,7 @@ impl Core {
             if now >= since + wait {
                 return Some("its service was removed".to_owned());
             }
-            self.wake_own(since + wait);
+            self.duties.wake_own(since + wait);
             return None;
         };
         let own = self.duties.own.entry(row.id.clone()).or_default();
@@ -567,7 +584,7 @@ impl Core {
         if own.reserved_with.is_some() && is_early {
             let until = *own.orphan_since.get_or_insert(now) + ORPHAN_MS;
             if now < until {
-                self.wake_own(until);
+                self.duties.wake_own(until);
                 return None;
             }
         }
@@ -580,7 +597,9 @@ impl Core {
             // A run keeps its template when the job changes.
             let others = self.others(row, &known);
             let reason = self.run_is_over(&known, *id).or_else(|| self.away(&known, row));
-            return reason.or_else(|| self.leaving(row, &known, false)).or_else(|| self.duplicate(row, &others));
+            return reason
+                .or_else(|| self.duties.leaving(&self.cluster, row, &known, false))
+                .or_else(|| self.duplicate(row, &others));
         }
         let wanted = match (&row.slot, known.service.spec.replicas()) {
             (Slot::Number(number), Some(replicas)) => *number < replicas,
@@ -629,7 +648,7 @@ impl Core {
         if is_outdated && better.count() >= OUTDATED_MAX {
             return Some("its update was abandoned".to_owned());
         }
-        self.leaving(row, &known, replaced).or_else(|| self.duplicate(row, &others))
+        self.duties.leaving(&self.cluster, row, &known, replaced).or_else(|| self.duplicate(row, &others))
     }
 
     /// Returns true if a replacement is ready: one of `others` runs the service's current revision
@@ -649,7 +668,7 @@ impl Core {
         let works = successors.filter(|other| other.works());
         let Some(at) = works.filter_map(|other| self.stable_at(other, settle_ms)).min() else { return false };
         if at > self.now {
-            self.wake_own(at);
+            self.duties.wake_own(at);
         }
         at <= self.now
     }
@@ -668,7 +687,7 @@ impl Core {
             self.note("duplicate", &row.service, format!("{task} runs twice: the one on this node stops"));
             return Some("another instance of its slot works".to_owned());
         }
-        self.wake_own(since + DUPLICATE_GRACE_MS);
+        self.duties.wake_own(since + DUPLICATE_GRACE_MS);
         None
     }
 
@@ -717,21 +736,6 @@ impl Core {
             self.actions.push_back(Action::DropInstance(id.clone()));
             self.instance_gone(&id);
         }
-    }
-
-    /// Returns the service definition that an instance was created from. Looks in the replicated
-    /// table first, then falls back to the copy that came with the request to run the instance.
-    pub(super) fn known_for(&self, row: &InstanceRow) -> Option<Arc<Known>> {
-        let table = self
-            .services
-            .get(&row.service)
-            .filter(|known| known.row.id == row.service_id && known.service.revision == row.revision);
-        let carried = || self.duties.own.get(&row.id).and_then(|own| own.reserved_with.as_ref());
-        table.or_else(carried).cloned()
-    }
-
-    pub(super) fn wake_own(&mut self, at: Ms) {
-        self.duties.wake = Some(self.duties.wake.map_or(at, |before| before.min(at)));
     }
 
     pub(super) fn put_if_changed(&mut self, row: InstanceRow) {

@@ -5,7 +5,7 @@
 //! run on any node, on one node or on none. The result is never cached, so when a volume's home
 //! changes, an instance on the wrong node is stopped.
 
-use super::{Action, Cluster, Core, Known};
+use super::{Action, Cluster, Core, Duties, Known};
 use crate::condition::{TEXT_CHARS_MAX, one_line};
 use crate::home::{self, PersistentMount};
 use crate::place::{Used, allowed, eligible, filter::Obstacle};
@@ -458,6 +458,24 @@ impl Cluster {
     }
 }
 
+impl Duties {
+    /// Returns true if a local instance of a removed service may still use a volume of a replica.
+    pub(super) fn has_removed_user(&self, cluster: &Cluster, known: &Known, slot: &Slot) -> bool {
+        let wanted = volume_names(known, slot);
+        let is_removed = |row: &InstanceRow| {
+            let is_listed = cluster.services.get(&row.service).is_some_and(|now| now.row.id == row.service_id);
+            !is_listed && row.service_id != known.row.id && !cluster.is_unreadable(&row.service)
+        };
+        !wanted.is_empty()
+            && self.own.iter().any(|(id, own)| {
+                // The service of an instance that has just been reserved may be on its way.
+                own.reserved_with.is_none()
+                    && own.volumes.as_ref().is_none_or(|volumes| !volumes.is_disjoint(&wanted))
+                    && cluster.instance(id).is_some_and(|row| !row.phase.ended() && is_removed(row))
+            })
+    }
+}
+
 impl Core {
     /// Returns the volumes that have a live home elsewhere, and whose records do not name this
     /// node. A home that is out of reach may have handed its volume over to this node.
@@ -522,7 +540,7 @@ impl Core {
     /// belongs to another node, is being moved, is missing, or was abandoned by the operator.
     pub(super) fn away(&self, known: &Known, row: &InstanceRow) -> Option<String> {
         let number = row.slot.volume_number()?;
-        let made_from = self.known_for(row).or_else(|| self.former(row));
+        let made_from = self.duties.known_for(&self.cluster, row).or_else(|| self.former(row));
         let known = made_from.as_deref().unwrap_or(known);
         let mounts = kept(known, &row.slot);
         mounts.iter().filter_map(|kept| self.home(&kept.volume, number)).find_map(|home| {
@@ -544,22 +562,6 @@ impl Core {
         })
     }
 
-    /// Returns true if a local instance of a removed service may still use a volume of a replica.
-    pub(super) fn has_removed_user(&self, known: &Known, slot: &Slot) -> bool {
-        let wanted = volume_names(known, slot);
-        let is_removed = |row: &InstanceRow| {
-            let is_listed = self.services.get(&row.service).is_some_and(|now| now.row.id == row.service_id);
-            !is_listed && row.service_id != known.row.id && !self.is_unreadable(&row.service)
-        };
-        !wanted.is_empty()
-            && self.duties.own.iter().any(|(id, own)| {
-                // The service of an instance that has just been reserved may be on its way.
-                own.reserved_with.is_none()
-                    && own.volumes.as_ref().is_none_or(|volumes| !volumes.is_disjoint(&wanted))
-                    && self.instance(id).is_some_and(|row| !row.phase.ended() && is_removed(row))
-            })
-    }
-
     /// Records that a local instance's volumes are stored on this node, unless their location is
     /// already recorded. The record can be missing if it was removed while the instance ran.
     pub(super) fn claim_homes(&mut self, row: &InstanceRow) {
@@ -567,7 +569,7 @@ impl Core {
         if !began || self.duties.own.get(&row.id).is_none_or(|own| own.claimed) {
             return;
         }
-        let Some(known) = self.known_for(row).or_else(|| self.former(row)) else { return };
+        let Some(known) = self.duties.known_for(&self.cluster, row).or_else(|| self.former(row)) else { return };
         self.duties.own.entry(row.id.clone()).or_default().claimed = true;
         let Some(number) = row.slot.volume_number() else { return };
         let lacks = |kept: &PersistentMount<'_>| self.home(&kept.volume, number).is_none();

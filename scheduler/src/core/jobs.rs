@@ -9,7 +9,7 @@
 
 use super::slots::BLANK_MAX;
 use super::stewardship::Wake;
-use super::{Action, Cluster, Core, Known};
+use super::{Action, Cluster, Core, Known, Steward};
 use crate::health::{Next, after_end};
 use crate::reconcile::{SlotView, wanted, wanted_count};
 use crate::steward::{PATIENCE_MS, Rank};
@@ -63,12 +63,49 @@ impl Cluster {
     }
 }
 
+impl Steward {
+    /// Merges the results of a job's current run from all sources.
+    fn results(&self, cluster: &Cluster, known: &Known) -> Results {
+        let name = &known.row.spec.name;
+        let id = &known.row.id;
+        let revision = &known.service.revision;
+        let seen = self.watches.get(name).map(|watch| &watch.results);
+        let seen = seen.filter(|seen| seen.service_id == *id && seen.revision == *revision);
+        let empty = || Results { service_id: id.clone(), revision: revision.clone(), ..Results::default() };
+        let Results { service_id, revision, mut completed, mut failed } = seen.cloned().unwrap_or_else(empty);
+        if let Some(row) = cluster.rollouts.get(name).filter(|row| row.service_id == *id && row.revision == revision) {
+            completed.extend(row.done.iter().cloned());
+            failed.extend(row.failed.iter().cloned());
+        }
+        let policy = known.service.spec.restart_policy();
+        for row in cluster.instances_of(id).filter(|row| row.revision == revision) {
+            match row.phase {
+                Phase::Complete => drop(completed.insert(row.slot.clone())),
+                Phase::Failed if after_end(&policy, row) == Next::Never => drop(failed.insert(row.slot.clone())),
+                Phase::Shutdown if row.container.is_some() && known.row.spec.is_one_off() => {
+                    failed.insert(row.slot.clone());
+                }
+                _ => {}
+            }
+        }
+        // A task can run twice, for example on both sides of a network partition. If one attempt
+        // succeeded and another failed, count the task as completed.
+        failed.retain(|slot| !completed.contains(slot));
+        if completed.len() + failed.len() > NODE_RESULTS_MAX {
+            let is_kept = |slot: &Slot| !matches!(slot, Slot::Node(node) if !cluster.nodes.contains_key(node));
+            completed.retain(is_kept);
+            failed.retain(is_kept);
+        }
+        Results { service_id, revision, completed, failed }
+    }
+}
+
 impl Core {
     /// Returns the progress of a job, or `None` if the service is not a job.
     #[must_use]
     pub fn job_status(&self, name: &str) -> Option<JobStatus> {
         let known = self.services.get(name).filter(|known| known.service.spec.mode.is_job())?;
-        let Results { completed, failed, .. } = self.results(known);
+        let Results { completed, failed, .. } = self.steward.results(&self.cluster, known);
         let mut tasks: BTreeSet<Slot> = self.job_slots(known, BLANK_MAX).into_iter().collect();
         // A global job has one task per node. Also count the finished tasks of nodes that are no
         // longer eligible or have left the mesh.
@@ -95,7 +132,7 @@ impl Core {
         if !known.service.spec.mode.is_job() {
             return self.wanted_slots(known, blank_max);
         }
-        let results = self.results(known);
+        let results = self.steward.results(&self.cluster, known);
         let mut open = Vec::new();
         let mut ended = 0;
         for (index, slot) in self.job_slots(known, blank_max).into_iter().enumerate() {
@@ -112,12 +149,12 @@ impl Core {
 
     /// Returns the tasks of a job that exited with code 0.
     pub(super) fn completed_tasks(&self, known: &Known) -> BTreeSet<Slot> {
-        self.results(known).completed
+        self.steward.results(&self.cluster, known).completed
     }
 
     /// Returns the tasks of a job that must not be started again.
     pub(super) fn ended_tasks(&self, known: &Known) -> BTreeSet<Slot> {
-        let Results { completed, failed, .. } = self.results(known);
+        let Results { completed, failed, .. } = self.steward.results(&self.cluster, known);
         &completed | &failed
     }
 
@@ -125,7 +162,7 @@ impl Core {
     pub(super) fn has_result(&self, known: &Known, slot: &Slot) -> bool {
         match slot {
             Slot::Run(id) => self.has_run_ended(known, *id),
-            _ => known.service.spec.mode.is_job() && self.results(known).has(slot),
+            _ => known.service.spec.mode.is_job() && self.steward.results(&self.cluster, known).has(slot),
         }
     }
 
@@ -160,7 +197,7 @@ impl Core {
     /// node writes.
     pub(super) fn record_results(&mut self, known: &Known, rank: Rank, wake: &mut Wake) {
         let name = &known.row.spec.name;
-        let results = self.results(known);
+        let results = self.steward.results(&self.cluster, known);
         let watch = self.steward.watches.entry(name.clone()).or_default();
         watch.results = results.clone();
         let turn_at = rank.turn_at(watch.progress_at, PATIENCE_MS);
@@ -203,7 +240,7 @@ impl Core {
     pub(super) fn caught_up_at(&self, known: &Known) -> Option<Ms> {
         let learned_at = self.steward.watches.get(&known.row.spec.name)?.changed_at;
         let is_late = known.row.updated_ms < self.begun || learned_at > known.row.updated_ms.saturating_add(LATE_MS);
-        is_late.then(|| learned_at.max(self.settled_since().unwrap_or(self.now)).saturating_add(CATCH_UP_MS))
+        is_late.then(|| learned_at.max(self.startup.settled_since().unwrap_or(self.now)).saturating_add(CATCH_UP_MS))
     }
 
     /// Returns the examined slots of a job. A global job does not wait for a paused node.
@@ -213,41 +250,6 @@ impl Core {
         }
         let is_active = |node: &&Node| node.policy.availability == Availability::Active;
         wanted(&known.service, self.nodes().filter(is_active))
-    }
-
-    /// Merges the results of a job's current run from all sources.
-    fn results(&self, known: &Known) -> Results {
-        let name = &known.row.spec.name;
-        let id = &known.row.id;
-        let revision = &known.service.revision;
-        let seen = self.steward.watches.get(name).map(|watch| &watch.results);
-        let seen = seen.filter(|seen| seen.service_id == *id && seen.revision == *revision);
-        let empty = || Results { service_id: id.clone(), revision: revision.clone(), ..Results::default() };
-        let Results { service_id, revision, mut completed, mut failed } = seen.cloned().unwrap_or_else(empty);
-        if let Some(row) = self.rollouts.get(name).filter(|row| row.service_id == *id && row.revision == revision) {
-            completed.extend(row.done.iter().cloned());
-            failed.extend(row.failed.iter().cloned());
-        }
-        let policy = known.service.spec.restart_policy();
-        for row in self.instances_of(id).filter(|row| row.revision == revision) {
-            match row.phase {
-                Phase::Complete => drop(completed.insert(row.slot.clone())),
-                Phase::Failed if after_end(&policy, row) == Next::Never => drop(failed.insert(row.slot.clone())),
-                Phase::Shutdown if row.container.is_some() && known.row.spec.is_one_off() => {
-                    failed.insert(row.slot.clone());
-                }
-                _ => {}
-            }
-        }
-        // A task can run twice, for example on both sides of a network partition. If one attempt
-        // succeeded and another failed, count the task as completed.
-        failed.retain(|slot| !completed.contains(slot));
-        if completed.len() + failed.len() > NODE_RESULTS_MAX {
-            let is_kept = |slot: &Slot| !matches!(slot, Slot::Node(node) if !self.nodes.contains_key(node));
-            completed.retain(is_kept);
-            failed.retain(is_kept);
-        }
-        Results { service_id, revision, completed, failed }
     }
 }
 

@@ -60,14 +60,14 @@ impl Cluster {
 impl Core {
     /// Decides whether the partition class lets a local instance start now.
     pub(super) fn may_start_in_class(&mut self, known: &Known, row: &InstanceRow) -> bool {
-        if self.must_not_start(known) {
+        if self.side.must_not_start(known) {
             return false;
         }
         if let Some(other) = self.of_other_class(known, row) {
             let node = self.name_of(&other.node);
             let reason = format!("{} on {node} has no lease and may still run", other.slot.task_name(&other.service));
             self.lease_changed(&row.id, News::Waiting(reason));
-            self.wake_own(self.now + RECHECK_MS);
+            self.duties.wake_own(self.now + RECHECK_MS);
             return false;
         }
         if row.lease.is_none() || row.fencing_token().is_some() {
@@ -119,7 +119,7 @@ impl Core {
             }
             self.put_if_changed(row);
         } else if self.now < since + EARLIER_ROW_MS {
-            self.wake_own(since + EARLIER_ROW_MS);
+            self.duties.wake_own(since + EARLIER_ROW_MS);
         } else {
             let message = "not started: another instance has begun this attempt, and its result is unknown".to_owned();
             self.container_seen(id, Observed::Ended { code: None, message });

@@ -5,7 +5,7 @@
 
 use super::causes::reason;
 use super::homes::Affinity;
-use super::{Cluster, Core, Known, NOT_CHECKED};
+use super::{Cluster, Core, Duties, Known, NOT_CHECKED};
 use crate::presence::Presence;
 use crate::reconcile::NodeEffect;
 use crate::rollout;
@@ -63,6 +63,37 @@ impl Cluster {
     }
 }
 
+impl Duties {
+    /// Returns the reason to stop a local instance now, if it has to leave this node. `replaced` is
+    /// true if its replacement is ready.
+    pub(super) fn leaving(
+        &mut self,
+        cluster: &Cluster,
+        row: &InstanceRow,
+        known: &Known,
+        replaced: bool,
+    ) -> Option<String> {
+        let now = cluster.now;
+        let is_leaving = cluster.standing_of(&known.service, row) == NodeEffect::Leaving && !cluster.may_lack_labels();
+        if is_leaving && (replaced || row.succession.is_some() || cluster.stops_unreplaced(known, row, false)) {
+            return Some(MUST_LEAVE.to_owned());
+        }
+        let reboots = cluster.nodes.get(&cluster.me).is_some_and(|node| node.announces(AbsenceKind::Reboot));
+        let has_no_wait = reboots && (known.service.spec.excludes_overlap() || cluster.reboots_alone(known));
+        let own = self.own.entry(row.id.clone()).or_default();
+        if !is_leaving || (row.works() && !reboots) {
+            own.leaving_since = None;
+            return None;
+        }
+        let until = *own.leaving_since.get_or_insert(now) + WAIT_MS_MAX;
+        if has_no_wait || now >= until {
+            return Some(MUST_LEAVE.to_owned());
+        }
+        self.wake_own(until);
+        None
+    }
+}
+
 impl Core {
     /// Returns the reason why an instance stays on a node that it has to leave, or would stay if
     /// the node were drained. Returns `None` if it does not serve or stops without a replacement.
@@ -100,29 +131,6 @@ impl Core {
         Some(failed.map_or(DrainWait::Starting, |last| DrainWait::Failing(reason(last))))
     }
 
-    /// Returns the reason to stop a local instance now, if it has to leave this node. `replaced` is
-    /// true if its replacement is ready.
-    pub(super) fn leaving(&mut self, row: &InstanceRow, known: &Known, replaced: bool) -> Option<String> {
-        let now = self.now;
-        let is_leaving = self.standing_of(&known.service, row) == NodeEffect::Leaving && !self.may_lack_labels();
-        if is_leaving && (replaced || row.succession.is_some() || self.stops_unreplaced(known, row, false)) {
-            return Some(MUST_LEAVE.to_owned());
-        }
-        let reboots = self.cluster.nodes.get(&self.me).is_some_and(|node| node.announces(AbsenceKind::Reboot));
-        let has_no_wait = reboots && (known.service.spec.excludes_overlap() || self.reboots_alone(known));
-        let own = self.duties.own.entry(row.id.clone()).or_default();
-        if !is_leaving || (row.works() && !reboots) {
-            own.leaving_since = None;
-            return None;
-        }
-        let until = *own.leaving_since.get_or_insert(now) + WAIT_MS_MAX;
-        if has_no_wait || now >= until {
-            return Some(MUST_LEAVE.to_owned());
-        }
-        self.wake_own(until);
-        None
-    }
-
     /// Returns true if a local instance whose replica was scaled away must keep serving, because
     /// an unfinished update has left too few of the remaining replicas ready.
     pub(super) fn covers_for_update(&mut self, row: &InstanceRow, known: &Known) -> bool {
@@ -142,7 +150,7 @@ impl Core {
             .collect();
         let is_needed = serving.len() < replicas as usize;
         if is_needed {
-            self.wake_own(self.now + RECHECK_MS);
+            self.duties.wake_own(self.now + RECHECK_MS);
         }
         is_needed
     }

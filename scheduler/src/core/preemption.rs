@@ -129,7 +129,7 @@ impl Core {
         ends_first: impl Fn(&InstanceRow) -> bool,
     ) -> Vec<String> {
         let Some(node) = self.nodes.get(&self.me) else { return Vec::new() };
-        let present = self.active_local_instances().filter(|row| !ends_first(row));
+        let present = self.duties.active_local_instances(&self.cluster).filter(|row| !ends_first(row));
         // The request can arrive before the change of the service that raised its priority.
         let others = present.filter(|row| row.service_id != service_id || row.phase == Phase::Stopping);
         let occupants = others.filter_map(|row| self.occupant(row, &service.spec)).collect();

@@ -5,7 +5,7 @@
 use super::causes::reason;
 use super::homes::Affinity;
 use super::stewardship::Wake;
-use super::{Core, Known};
+use super::{Cluster, Core, Known, Steward};
 use crate::condition::LAST_LOG;
 use crate::reconcile::{NodeEffect, SlotView};
 use crate::rollout;
@@ -53,6 +53,66 @@ pub(super) struct Failures {
     pub(super) cause: String,
 }
 
+impl Steward {
+    /// Records the replicas for whose new instance a rollout has just found no node.
+    pub(super) fn track_unplaced(
+        &mut self,
+        cluster: &Cluster,
+        known: &Known,
+        slots: impl Iterator<Item = Slot>,
+        wake: &mut Wake,
+    ) {
+        let watch = self.watches.get_mut(&known.row.spec.name);
+        let Some(progress) = watch.and_then(|watch| watch.progress.as_mut()) else { return };
+        for slot in slots {
+            if progress.unplaced.insert(slot, cluster.now).is_none() {
+                wake.at(cluster.now + NEXT_SLOT_MS);
+            }
+            let fails_at = progress.since.saturating_add(MISSING_DATA_MS);
+            if fails_at > cluster.now {
+                wake.at(fails_at);
+            }
+        }
+    }
+
+    /// Marks the replicas that the rollout waits for as overdue, if its deadline has passed.
+    pub(super) fn check_deadline<'a>(
+        &mut self,
+        cluster: &Cluster,
+        known: &Known,
+        slots: &BTreeMap<Slot, SlotView<'_>>,
+        expected: impl Iterator<Item = &'a Slot>,
+        wake: &mut Wake,
+    ) {
+        let spec = &known.service.spec;
+        let Some(deadline_ms) = spec.update_deadline() else { return };
+        let Some(progress) = self.watches.get_mut(&spec.name).and_then(|watch| watch.progress.as_mut()) else {
+            return;
+        };
+        let is_stopping = slots.values().any(|view| !view.stopping.is_empty());
+        let grace_ms = known.row.specs().filter_map(|spec| spec.template.container.stop_grace_ms).max();
+        let grace_ms = grace_ms.filter(|_| is_stopping).unwrap_or_default();
+        let due_at = progress.since.saturating_add(deadline_ms).saturating_add(grace_ms);
+        if due_at > cluster.now {
+            return wake.at(due_at);
+        }
+        for slot in expected {
+            let view = &slots[slot];
+            let was_tried = progress.unplaced.contains_key(slot)
+                || view.ended.is_some_and(|row| row.generation >= progress.generation);
+            let is_queued = view.current.is_empty() && !view.outdated.is_empty() && !was_tried;
+            if !is_queued
+                && !view.is_updated()
+                && !view.is_moving(&known.service)
+                && progress.overdue.insert(slot.clone())
+            {
+                progress.since = cluster.now;
+                wake.at(cluster.now.saturating_add(deadline_ms));
+            }
+        }
+    }
+}
+
 impl Core {
     /// Returns true if the service has no instance, and no node can or will take one.
     pub(super) fn waits_for_place(&self, known: &Known) -> bool {
@@ -92,57 +152,6 @@ impl Core {
         progress.steps = if watch.changed_at == now { steps } else { steps.max(progress.steps) };
         progress.overdue.retain(|slot| slots.get(slot).is_some_and(|view| !view.is_updated()));
         progress.unplaced.retain(|slot, _| slots.get(slot).is_some_and(|view| view.current.is_empty()));
-    }
-
-    /// Records the replicas for whose new instance a rollout has just found no node.
-    pub(super) fn track_unplaced(&mut self, known: &Known, slots: impl Iterator<Item = Slot>, wake: &mut Wake) {
-        let watch = self.steward.watches.get_mut(&known.row.spec.name);
-        let Some(progress) = watch.and_then(|watch| watch.progress.as_mut()) else { return };
-        for slot in slots {
-            if progress.unplaced.insert(slot, self.now).is_none() {
-                wake.at(self.now + NEXT_SLOT_MS);
-            }
-            let fails_at = progress.since.saturating_add(MISSING_DATA_MS);
-            if fails_at > self.now {
-                wake.at(fails_at);
-            }
-        }
-    }
-
-    /// Marks the replicas that the rollout waits for as overdue, if its deadline has passed.
-    pub(super) fn check_deadline<'a>(
-        &mut self,
-        known: &Known,
-        slots: &BTreeMap<Slot, SlotView<'_>>,
-        expected: impl Iterator<Item = &'a Slot>,
-        wake: &mut Wake,
-    ) {
-        let spec = &known.service.spec;
-        let Some(deadline_ms) = spec.update_deadline() else { return };
-        let Some(progress) = self.steward.watches.get_mut(&spec.name).and_then(|watch| watch.progress.as_mut()) else {
-            return;
-        };
-        let is_stopping = slots.values().any(|view| !view.stopping.is_empty());
-        let grace_ms = known.row.specs().filter_map(|spec| spec.template.container.stop_grace_ms).max();
-        let grace_ms = grace_ms.filter(|_| is_stopping).unwrap_or_default();
-        let due_at = progress.since.saturating_add(deadline_ms).saturating_add(grace_ms);
-        if due_at > self.now {
-            return wake.at(due_at);
-        }
-        for slot in expected {
-            let view = &slots[slot];
-            let was_tried = progress.unplaced.contains_key(slot)
-                || view.ended.is_some_and(|row| row.generation >= progress.generation);
-            let is_queued = view.current.is_empty() && !view.outdated.is_empty() && !was_tried;
-            if !is_queued
-                && !view.is_updated()
-                && !view.is_moving(&known.service)
-                && progress.overdue.insert(slot.clone())
-            {
-                progress.since = self.now;
-                wake.at(self.now.saturating_add(deadline_ms));
-            }
-        }
     }
 
     /// Returns the replicas whose new instance failed or missed the deadline of a running rollout.
@@ -201,7 +210,7 @@ impl Core {
 
     fn delay_cause(&self, known: &Known, slot: &Slot, view: &SlotView<'_>) -> (RolloutFailure, String) {
         let Some(row) = view.current.first() else {
-            return match (self.no_fit_for_successor(known, slot), view.ended) {
+            return match (self.usage.no_fit_for_successor(&self.cluster, known, slot), view.ended) {
                 (Some(cause), _) => (RolloutFailure::NoFit, cause),
                 (None, Some(last)) => (RolloutFailure::InstanceFailed, reason(last)),
                 (None, None) => (RolloutFailure::NoFit, "no node accepted it".to_owned()),

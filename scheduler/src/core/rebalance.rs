@@ -14,7 +14,7 @@ mod plan;
 pub use plan::{MoveState, RebalanceMove, RebalancePlan, Stay};
 
 use super::causes::reason;
-use super::{Action, Cluster, Core, Known};
+use super::{Action, Cluster, Core, Duties, Known};
 use crate::condition::one_line;
 use crate::place::{allowed, eligible};
 use crate::presence::Presence;
@@ -110,6 +110,41 @@ impl Cluster {
     }
 }
 
+impl Duties {
+    pub(super) fn active_local_instances<'a>(&'a self, cluster: &'a Cluster) -> impl Iterator<Item = &'a InstanceRow> {
+        self.own.keys().filter_map(|id| cluster.instance(id)).filter(|row| !row.phase.ended())
+    }
+}
+
+impl Rebalance {
+    /// Returns true if all replicas of the service have worked for the pause between two moves.
+    fn may_begin(&self, cluster: &Cluster, row: &InstanceRow) -> bool {
+        let Some(known) = cluster.service_of(row) else { return false };
+        let pause_ms = 60_000 / Ms::from(known.service.spec.rebalance.max_moves_per_min.max(1));
+        let mut ready_since = cluster.instances_of(&row.service_id).filter_map(|other| cluster.stable_at(other, 0));
+        self.not_before <= cluster.now && ready_since.all(|at| at.saturating_add(pause_ms) <= cluster.now)
+    }
+
+    fn is_requested(&self) -> bool {
+        self.request.is_some_and(|request| request.state == RebalanceState::Running)
+    }
+
+    fn request_ms(&self) -> Ms {
+        self.request.map_or(0, |request| request.started_ms)
+    }
+
+    /// Returns the nodes to which an instance may move without a request.
+    fn awaited<'a>(&self, cluster: &Cluster, row: &'a InstanceRow) -> impl Iterator<Item = &'a NodeId> + use<'a> {
+        let stops =
+            |request: RebalanceRow| request.state == RebalanceState::Stopped && row.created_ms <= request.changed_ms;
+        let handover = row.handover.as_ref().filter(|_| {
+            let is_automatic = cluster.service_of(row).is_some_and(|known| known.service.spec.rebalance.auto);
+            is_automatic && !self.request.is_some_and(stops)
+        });
+        handover.into_iter().flat_map(|handover| &handover.absent).take(ABSENT_MAX)
+    }
+}
+
 impl Core {
     /// Returns the latest request to rebalance the mesh.
     #[must_use]
@@ -136,7 +171,7 @@ impl Core {
         let out = self.nodes().filter(|node| is_out(node)).filter(is_usable).map(|node| &node.id);
         // A replica that moves to the first node that is back may still move on to the next one.
         let former = self.instances_of(&known.row.id).filter(|row| row.rebalancing && row.slot == *slot);
-        let inherited = former.filter(|row| row.works()).flat_map(|row| self.awaited(row));
+        let inherited = former.filter(|row| row.works()).flat_map(|row| self.rebalance.awaited(&self.cluster, row));
         let mut nodes: Vec<&NodeId> = out.chain(inherited).filter(|node| *node != host).collect();
         nodes.sort_by_cached_key(|node| mix(id, node));
         nodes.dedup();
@@ -146,17 +181,13 @@ impl Core {
 
     /// Returns the reason why an instance failed to move, unless a later request allows a retry.
     pub(super) fn handover_failure<'a>(&self, row: &'a InstanceRow) -> Option<&'a str> {
-        let handover = row.handover.as_ref().filter(|handover| handover.request_ms == self.request_ms())?;
+        let handover = row.handover.as_ref().filter(|handover| handover.request_ms == self.rebalance.request_ms())?;
         handover.failure.as_deref().filter(|_| row.phase == Phase::Running)
-    }
-
-    pub(super) fn active_local_instances(&self) -> impl Iterator<Item = &InstanceRow> {
-        self.duties.own.keys().filter_map(|id| self.instance(id)).filter(|row| !row.phase.ended())
     }
 
     /// Returns the instances whose moves this node watches.
     fn directed(&self) -> impl Iterator<Item = &InstanceRow> {
-        self.active_local_instances().chain(self.directed_on_workers())
+        self.duties.active_local_instances(&self.cluster).chain(self.directed_on_workers())
     }
 
     /// Takes this node's next step, if one is due.
@@ -182,7 +213,7 @@ impl Core {
         let now = self.now;
         self.rebalance.moving.take_if(|(id, _)| *id != row.id);
         let began = self.rebalance.moving.get_or_insert_with(|| (row.id.clone(), now)).1;
-        self.wake_own(now + POLL_MS);
+        self.duties.wake_own(now + POLL_MS);
         let Some(known) = self.service_of(&row).cloned() else { return };
         let failure = self.move_failure(&known, &row, began);
         if failure.is_none() && self.can_go_on(&known, &row) {
@@ -193,7 +224,7 @@ impl Core {
         self.rebalance.moving = None;
         // A target must be back for `after_ms` before an automatic move, so a short pause suffices.
         let is_target_out = target(&row).and_then(|to| self.cluster.nodes.get(to)).is_some_and(is_out);
-        let waits_for_target = failure.is_none() && is_target_out && !self.is_requested();
+        let waits_for_target = failure.is_none() && is_target_out && !self.rebalance.is_requested();
         self.rebalance.not_before = now + if waits_for_target { QUIET_MS } else { RETRY_MS };
         row.rebalancing = false;
         row.handover.get_or_insert_default().failure = failure;
@@ -202,7 +233,8 @@ impl Core {
 
     fn can_go_on(&self, known: &Known, row: &InstanceRow) -> bool {
         let Some(to) = target(row).and_then(|to| self.nodes.get(to)) else { return false };
-        let is_wanted = self.is_requested() || self.awaited(row).any(|node| *node == to.id);
+        let is_wanted =
+            self.rebalance.is_requested() || self.rebalance.awaited(&self.cluster, row).any(|node| *node == to.id);
         let is_reserved = self.others(row, known).iter().any(|other| other.revision == row.revision)
             || self
                 .usage
@@ -223,21 +255,21 @@ impl Core {
     fn look_for_move(&mut self) {
         let now = self.now;
         let returns: Vec<Ms> = self.directed().flat_map(|row| self.ends_of_waits(row)).collect();
-        returns.iter().filter(|at| **at > now).for_each(|at| self.wake_own(*at));
-        if !self.is_requested() && returns.iter().all(|at| *at > now) {
+        returns.iter().filter(|at| **at > now).for_each(|at| self.duties.wake_own(*at));
+        if !self.rebalance.is_requested() && returns.iter().all(|at| *at > now) {
             return;
         }
         if now < self.rebalance.next_poll {
-            return self.wake_own(self.rebalance.next_poll);
+            return self.duties.wake_own(self.rebalance.next_poll);
         }
         self.rebalance.next_poll = now + POLL_MS;
         if self.is_any_moving() {
             self.rebalance.not_before = self.rebalance.not_before.max(now + QUIET_MS);
             self.rebalance.idle_since = None;
-            return self.wake_own(now + POLL_MS);
+            return self.duties.wake_own(now + POLL_MS);
         }
         let is_overdue = |request: RebalanceRow| now >= request.started_ms.saturating_add(REQUEST_MS_MAX);
-        let is_requested = self.is_requested() && !self.rebalance.request.is_some_and(is_overdue);
+        let is_requested = self.rebalance.is_requested() && !self.rebalance.request.is_some_and(is_overdue);
         let mut layout = Layout::of(self);
         let next = layout.step(|row, node| is_requested || self.may_return(row, node));
         let Some(Step { row, to, .. }) = next else {
@@ -246,28 +278,21 @@ impl Core {
             return self.complete_request();
         };
         let is_directed = row.node == self.me || (self.assignment_of(row).is_some() && self.reviews_workers());
-        let own = (is_directed && self.may_begin(row)).then(|| (row.clone(), to.clone()));
+        let own = (is_directed && self.rebalance.may_begin(&self.cluster, row)).then(|| (row.clone(), to.clone()));
         self.rebalance.idle_since = None;
-        self.wake_own(now + POLL_MS);
+        self.duties.wake_own(now + POLL_MS);
         if let Some((row, to)) = own {
             self.begin_move(row, to);
         }
-    }
-
-    /// Returns true if all replicas of the service have worked for the pause between two moves.
-    fn may_begin(&self, row: &InstanceRow) -> bool {
-        let Some(known) = self.service_of(row) else { return false };
-        let pause_ms = 60_000 / Ms::from(known.service.spec.rebalance.max_moves_per_min.max(1));
-        let mut ready_since = self.instances_of(&row.service_id).filter_map(|other| self.stable_at(other, 0));
-        self.rebalance.not_before <= self.now && ready_since.all(|at| at.saturating_add(pause_ms) <= self.now)
     }
 
     fn begin_move(&mut self, mut row: InstanceRow, to: NodeId) {
         let message = format!("{} moves to {}", row.slot.task_name(&row.service), self.name_of(&to));
         self.note("rebalance", &row.service, message);
         self.rebalance.moving = Some((row.id.clone(), self.now));
-        let absent = self.awaited(&row).cloned().collect();
-        row.handover = Some(Box::new(Handover { absent, to: Some(to), request_ms: self.request_ms(), failure: None }));
+        let absent = self.rebalance.awaited(&self.cluster, &row).cloned().collect();
+        row.handover =
+            Some(Box::new(Handover { absent, to: Some(to), request_ms: self.rebalance.request_ms(), failure: None }));
         row.rebalancing = true;
         self.put_move(row);
     }
@@ -278,7 +303,7 @@ impl Core {
         let waiting = self.directed().filter(|row| row.handover.is_some() && !unsettled.contains(&row.service));
         for mut row in waiting.cloned().collect::<Vec<_>>() {
             let is_open = |node: &&NodeId| self.end_of_wait(&row, node).is_none_or(|at| at > self.now);
-            let absent = self.awaited(&row).filter(is_open).cloned().collect();
+            let absent = self.rebalance.awaited(&self.cluster, &row).filter(is_open).cloned().collect();
             row.handover.get_or_insert_default().absent = absent;
             row.handover.take_if(|handover| **handover == Handover::default());
             self.put_move(row);
@@ -288,11 +313,11 @@ impl Core {
     /// Marks the running request as completed, once it is this node's turn.
     fn complete_request(&mut self) {
         let now = self.now;
-        let Some(request) = self.rebalance.request.filter(|_| self.is_requested()) else { return };
+        let Some(request) = self.rebalance.request.filter(|_| self.rebalance.is_requested()) else { return };
         let Some(rank) = self.rank_for("rebalance") else { return };
         let turn_at = rank.turn_at(*self.rebalance.idle_since.get_or_insert(now) + QUIET_MS, PATIENCE_MS);
         if now < turn_at {
-            return self.wake_own(now + POLL_MS);
+            return self.duties.wake_own(now + POLL_MS);
         }
         let completed = RebalanceRow { state: RebalanceState::Completed, changed_ms: now, ..request };
         self.rebalance_requested(Some(completed));
@@ -300,36 +325,18 @@ impl Core {
         self.note("rebalance", "mesh", "completed".to_owned());
     }
 
-    fn is_requested(&self) -> bool {
-        self.rebalance.request.is_some_and(|request| request.state == RebalanceState::Running)
-    }
-
-    fn request_ms(&self) -> Ms {
-        self.rebalance.request.map_or(0, |request| request.started_ms)
-    }
-
-    /// Returns the nodes to which an instance may move without a request.
-    fn awaited<'a>(&self, row: &'a InstanceRow) -> impl Iterator<Item = &'a NodeId> + use<'a> {
-        let stops =
-            |request: RebalanceRow| request.state == RebalanceState::Stopped && row.created_ms <= request.changed_ms;
-        let handover = row.handover.as_ref().filter(|_| {
-            let is_automatic = self.service_of(row).is_some_and(|known| known.service.spec.rebalance.auto);
-            is_automatic && !self.rebalance.request.is_some_and(stops)
-        });
-        handover.into_iter().flat_map(|handover| &handover.absent).take(ABSENT_MAX)
-    }
-
     /// Returns the time at which each of an instance's waits ends, if that is known.
     fn ends_of_waits<'a>(&'a self, row: &'a InstanceRow) -> impl Iterator<Item = Ms> {
         let recorded = row.handover.iter().flat_map(|handover| &handover.absent);
-        recorded.filter_map(|node| match self.awaited(row).any(|awaited| awaited == node) {
+        recorded.filter_map(|node| match self.rebalance.awaited(&self.cluster, row).any(|awaited| awaited == node) {
             true => self.end_of_wait(row, node),
             false => Some(0),
         })
     }
 
     fn may_return(&self, row: &InstanceRow, node: &NodeId) -> bool {
-        self.awaited(row).any(|awaited| awaited == node) && self.end_of_wait(row, node).is_some_and(|at| at <= self.now)
+        self.rebalance.awaited(&self.cluster, row).any(|awaited| awaited == node)
+            && self.end_of_wait(row, node).is_some_and(|at| at <= self.now)
     }
 }
 

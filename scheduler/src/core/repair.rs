@@ -56,7 +56,7 @@ impl Core {
     /// extends it, because its replacement could write to the same volume.
     pub(super) fn pauses_for_repair(&mut self) -> bool {
         let Some(until) = self.cluster.repair.paused_until else { return false };
-        let until = if self.runs_unknown_containers() { until.max(self.now + AFTER_REPAIR_MS) } else { until };
+        let until = if self.startup.runs_unknown_containers() { until.max(self.now + AFTER_REPAIR_MS) } else { until };
         self.cluster.repair.paused_until = Some(until).filter(|until| *until > self.now && !self.retired);
         self.cluster.repair.paused_until.is_some()
     }

@@ -168,7 +168,7 @@ impl Core {
 
     /// Returns the time until which this node's log of a job may lack runs, if that lies ahead.
     pub(super) fn runs_unsure_until(&self, known: &Known) -> Option<Ms> {
-        let started = self.settled_since().unwrap_or(self.now) + START_WAIT_MS;
+        let started = self.startup.settled_since().unwrap_or(self.now) + START_WAIT_MS;
         let until = self.caught_up_at(known).unwrap_or(0).max(started);
         (self.nodes.len() > 1 && until > self.now).then_some(until)
     }
@@ -323,7 +323,7 @@ impl Core {
         let announced = *self.duties.own.entry(row.id.clone()).or_default().announced_at.get_or_insert(announced);
         let at = announced.max(self.runs_unsure_until(known).unwrap_or(0));
         if at > self.now {
-            self.wake_own(at);
+            self.duties.wake_own(at);
             return false;
         }
         let goes_first =

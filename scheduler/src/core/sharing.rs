@@ -84,6 +84,24 @@ impl Cluster {
     }
 }
 
+impl Sharing {
+    /// Records the result of an attempt to place replicas of a service.
+    pub(super) fn track_claim(&mut self, cluster: &Cluster, known: &Known, placed: &[Slot], lacks_capacity: bool) {
+        let name = &known.row.spec.name;
+        if lacks_capacity && reserves(&known.service.spec) && cluster.is_first_for(&known.row.id) {
+            // The other nodes keep their timers, so that they do not all act at the same moment.
+            self.blocked.insert(name.clone());
+        }
+        let Self { claims, round, .. } = self;
+        if let Some(slots) = claims.get_mut(name) {
+            slots.retain(|slot| !placed.contains(slot));
+        }
+        if let Some(grants) = round.get_mut().and_then(|round| round.grants.get_mut(name)) {
+            grants.retain(|slot, _| !placed.contains(slot));
+        }
+    }
+}
+
 impl Core {
     /// Forgets the last round. If capacity was freed, marks the services that wait for it.
     pub(super) fn begin_sharing(&mut self) {
@@ -107,7 +125,7 @@ impl Core {
                     && self.no_fit_for(known, slot, &self.usage.used, None).is_some()
             })
         };
-        self.active_local_instances().any(|other| other.awaits.contains(&row.id))
+        self.duties.active_local_instances(&self.cluster).any(|other| other.awaits.contains(&row.id))
             || self.sharing.claims.iter().any(waits)
     }
 
@@ -155,22 +173,6 @@ impl Core {
             slots.clear();
         }
         slots
-    }
-
-    /// Records the result of an attempt to place replicas of a service.
-    pub(super) fn track_claim(&mut self, known: &Known, placed: &[Slot], lacks_capacity: bool) {
-        let name = &known.row.spec.name;
-        if lacks_capacity && reserves(&known.service.spec) && self.is_first_for(&known.row.id) {
-            // The other nodes keep their timers, so that they do not all act at the same moment.
-            self.sharing.blocked.insert(name.clone());
-        }
-        let Sharing { claims, round, .. } = &mut self.sharing;
-        if let Some(slots) = claims.get_mut(name) {
-            slots.retain(|slot| !placed.contains(slot));
-        }
-        if let Some(grants) = round.get_mut().and_then(|round| round.grants.get_mut(name)) {
-            grants.retain(|slot, _| !placed.contains(slot));
-        }
     }
 
     /// Returns `used` plus the capacity that goes to other services before `known`, if there is

@@ -32,6 +32,25 @@ impl Side {
     pub(super) fn is_majority(&self) -> bool {
         2 * self.present > self.voters
     }
+
+    /// Returns true if a majority knows the service's update, and may roll it back without this
+    /// side. This side must then not report its success.
+    pub(super) fn may_be_overruled(&self, known: &Known) -> bool {
+        known.row.spec.update.failure_action == FailureAction::Rollback
+            && 2 * self.present < self.voters
+            && 2 * known.row.seen_alive as usize > self.voters
+    }
+
+    /// Returns true if this side must start no instance of the service.
+    pub(super) fn must_not_start(&self, known: &Known) -> bool {
+        known.service.spec.partition.class == PartitionClass::Majority && !self.is_majority()
+    }
+
+    /// Returns true if this side must neither advance nor fail an update of the service.
+    pub(super) fn must_not_update(&self, known: &Known) -> bool {
+        let class = known.service.spec.partition.class;
+        matches!(class, PartitionClass::Majority | PartitionClass::Single) && !self.is_majority()
+    }
 }
 
 impl Cluster {
@@ -97,37 +116,18 @@ impl Core {
         }
     }
 
-    /// Returns true if a majority knows the service's update, and may roll it back without this
-    /// side. This side must then not report its success.
-    pub(super) fn may_be_overruled(&self, known: &Known) -> bool {
-        known.row.spec.update.failure_action == FailureAction::Rollback
-            && 2 * self.side.present < self.side.voters
-            && 2 * known.row.seen_alive as usize > self.side.voters
-    }
-
-    /// Returns true if this side must start no instance of the service.
-    pub(super) fn must_not_start(&self, known: &Known) -> bool {
-        known.service.spec.partition.class == PartitionClass::Majority && !self.side.is_majority()
-    }
-
-    /// Returns true if this side must neither advance nor fail an update of the service.
-    pub(super) fn must_not_update(&self, known: &Known) -> bool {
-        let class = known.service.spec.partition.class;
-        matches!(class, PartitionClass::Majority | PartitionClass::Single) && !self.side.is_majority()
-    }
-
     /// Returns the reason to stop a local instance, once its service's `stop_after` has passed.
     pub(super) fn outvoted(&mut self, known: &Known) -> Option<String> {
         let at = self.side.minority_since?.saturating_add(known.service.spec.partition.stop_after_ms?);
         if at > self.now {
-            self.wake_own(at);
+            self.duties.wake_own(at);
         }
         (at <= self.now).then(|| "its side of the mesh has no majority".to_owned())
     }
 
     /// Keeps a release from failing on a side that must not update one of its services.
     pub(super) fn suspend_failures(&self, standings: &mut BTreeMap<String, Standing>) {
-        if !standings.keys().filter_map(|name| self.services.get(name)).any(|known| self.must_not_update(known)) {
+        if !standings.keys().filter_map(|name| self.services.get(name)).any(|known| self.side.must_not_update(known)) {
             return;
         }
         for standing in standings.values_mut().filter(|standing| standing.stage != Stage::Ready) {

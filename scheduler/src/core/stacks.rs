@@ -91,7 +91,7 @@ impl Core {
             let earlier = before.filter(|it| it.current.id == row.current.id).map(|it| it.steps).unwrap_or_default();
             for (service, step) in row.steps.iter().filter(|(_, step)| step.generation.is_some()) {
                 if !step.is_skipped && earlier.get(service).is_none_or(|it| it.generation.is_none()) {
-                    self.row_written(service);
+                    self.startup.row_written(service);
                     self.touch(service);
                 }
             }
@@ -115,7 +115,7 @@ impl Core {
                 && self.standing_of(&known.service, row) != NodeEffect::Lost
         };
         let is_running = self.instances_of(&known.row.id).any(runs);
-        let is_held = !is_running && self.waits_for_table(known);
+        let is_held = !is_running && self.startup.waits_for_table(&self.cluster, known);
         let stage = if is_running || (job.completed > 0 && !is_held) { Stage::Started } else { Stage::Pending };
         match self.troubled(known, stage, now) {
             Some(trouble) if job.failed > 0 => standing(Stage::Failed, trouble.detail),

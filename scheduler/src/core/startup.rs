@@ -9,7 +9,7 @@
 //! - [`Core::is_current`] for work that cannot be taken back, such as a deletion. It needs another
 //!   member, and so do jobs.
 
-use super::{Core, Event, Known};
+use super::{Cluster, Core, Event, Known};
 use crate::workload::Observed;
 use service::{AbsenceKind, InstanceRow, Ms, Node, NodeId, NodeLiveness, Phase};
 use std::collections::BTreeSet;
@@ -66,6 +66,54 @@ pub(super) struct Startup {
     pub(super) wake: Option<Ms>,
 }
 
+impl Startup {
+    /// Records that a row of a service has changed. While the table is behind, this node writes no
+    /// row of a job by itself, so the change shows that somebody still wants the job.
+    pub(super) fn row_written(&mut self, service: &str) {
+        if self.is_behind && self.tables_read {
+            self.written.insert(service.to_owned());
+        }
+    }
+
+    /// Returns true if no instance of the service may start, because it may have been removed.
+    pub(super) fn waits_for_table(&self, cluster: &Cluster, known: &Known) -> bool {
+        let spec = &known.service.spec;
+        let is_job = spec.mode.is_job() || spec.schedule.is_some();
+        cluster.now < self.held_until || (is_job && self.is_behind && !self.written.contains(&spec.name))
+    }
+
+    /// Returns the time at which this node finished starting up and began to schedule instances and
+    /// route traffic.
+    pub(super) fn settled_since(&self) -> Option<Ms> {
+        self.settled_since
+    }
+
+    /// Defers the handling of a container's state if its instance record is missing but may still
+    /// be loaded or replicated. Returns true if the state was deferred.
+    pub(super) fn too_early(&mut self, cluster: &Cluster, id: &str, seen: &Observed) -> bool {
+        let is_grace_over = self.tables_read && self.grace_ends_at(cluster, seen).is_some_and(|at| cluster.now >= at);
+        if is_grace_over || cluster.instances.contains_key(id) {
+            return false;
+        }
+        self.early.retain(|(known, _)| known != id);
+        self.early.push((id.to_owned(), seen.clone()));
+        true
+    }
+
+    /// Returns the time at which a container without an instance record counts as orphaned. Returns
+    /// `None` for a running container while no other node is reachable, because another node may
+    /// still have the record.
+    fn grace_ends_at(&self, cluster: &Cluster, seen: &Observed) -> Option<Ms> {
+        let since = if runs(seen) { self.peer_reachable_since } else { Some(cluster.begun) };
+        since.filter(|_| !cluster.repair.is_pending).map(|since| since + UNKNOWN_CONTAINER_MS)
+    }
+
+    /// Returns true if a running container has no instance record.
+    pub(super) fn runs_unknown_containers(&self) -> bool {
+        self.early.iter().any(|(_, seen)| runs(seen))
+    }
+}
+
 impl Core {
     /// Returns true once this node has loaded the replicated tables from disk and listed its
     /// containers. The scheduler makes no decisions before that.
@@ -117,28 +165,6 @@ impl Core {
         self.all_dirty();
     }
 
-    /// Records that a row of a service has changed. While the table is behind, this node writes no
-    /// row of a job by itself, so the change shows that somebody still wants the job.
-    pub(super) fn row_written(&mut self, service: &str) {
-        if self.startup.is_behind && self.startup.tables_read {
-            self.startup.written.insert(service.to_owned());
-        }
-    }
-
-    /// Returns true if no instance of the service may start, because it may have been removed.
-    pub(super) fn waits_for_table(&self, known: &Known) -> bool {
-        let spec = &known.service.spec;
-        let is_job = spec.mode.is_job() || spec.schedule.is_some();
-        self.now < self.startup.held_until
-            || (is_job && self.startup.is_behind && !self.startup.written.contains(&spec.name))
-    }
-
-    /// Returns the time at which this node finished starting up and began to schedule instances and
-    /// route traffic.
-    pub(super) fn settled_since(&self) -> Option<Ms> {
-        self.startup.settled_since
-    }
-
     pub(super) fn containers_listed(&mut self) {
         self.startup.listed = true;
         if self.ready() {
@@ -162,31 +188,6 @@ impl Core {
         }
     }
 
-    /// Defers the handling of a container's state if its instance record is missing but may still
-    /// be loaded or replicated. Returns true if the state was deferred.
-    pub(super) fn too_early(&mut self, id: &str, seen: &Observed) -> bool {
-        let is_grace_over = self.startup.tables_read && self.grace_ends_at(seen).is_some_and(|at| self.now >= at);
-        if is_grace_over || self.cluster.instances.contains_key(id) {
-            return false;
-        }
-        self.startup.early.retain(|(known, _)| known != id);
-        self.startup.early.push((id.to_owned(), seen.clone()));
-        true
-    }
-
-    /// Returns the time at which a container without an instance record counts as orphaned. Returns
-    /// `None` for a running container while no other node is reachable, because another node may
-    /// still have the record.
-    fn grace_ends_at(&self, seen: &Observed) -> Option<Ms> {
-        let since = if runs(seen) { self.startup.peer_reachable_since } else { Some(self.begun) };
-        since.filter(|_| !self.repair.is_pending).map(|since| since + UNKNOWN_CONTAINER_MS)
-    }
-
-    /// Returns true if a running container has no instance record.
-    pub(super) fn runs_unknown_containers(&self) -> bool {
-        self.startup.early.iter().any(|(_, seen)| runs(seen))
-    }
-
     /// Removes the containers that still have no instance record at the end of their grace period.
     fn check_unknown_containers(&mut self) {
         let is_reachable_peer =
@@ -199,7 +200,9 @@ impl Core {
         } else if self.startup.peer_reachable_since.is_none() {
             self.startup.peer_reachable_since = Some(self.now);
         }
-        let next = |core: &Self| core.startup.early.iter().filter_map(|(_, seen)| core.grace_ends_at(seen)).min();
+        let next = |core: &Self| {
+            core.startup.early.iter().filter_map(|(_, seen)| core.startup.grace_ends_at(&core.cluster, seen)).min()
+        };
         if next(self).is_some_and(|at| self.now >= at) {
             self.judge_early();
         }

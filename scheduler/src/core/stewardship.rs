@@ -11,7 +11,7 @@ use super::homes::Affinity;
 use super::spread::Forecast;
 use super::{
     AVOID_MS, Action, Cluster, Core, Known, LISTEN_FIRST_MS, PENDING_FAILOVER_MAX, PENDING_MAX, PENDING_RESERVED,
-    Pending, RESERVE_MS_MAX,
+    Pending, RESERVE_MS_MAX, Steward, Usage,
 };
 use crate::condition::one_line;
 use crate::health::{Next, after_end};
@@ -354,20 +354,104 @@ impl Cluster {
     }
 }
 
+impl Usage {
+    /// Returns the reason why no node can take the instance that a rollout needs for `slot`.
+    pub(super) fn no_fit_for_successor(&self, cluster: &Cluster, known: &Known, slot: &Slot) -> Option<String> {
+        let used = match rollout::order(&known.service, cluster.current_rollout(known)) {
+            UpdateOrder::StopFirst => &self.used_after(cluster, known, slot),
+            UpdateOrder::StartFirst => &self.used,
+        };
+        cluster.no_fit_for(known, slot, used, None)
+    }
+
+    /// Drops the slots that must wait because this node has too many unanswered requests. A project
+    /// gets another request only while it has fewer than remain unreserved.
+    fn limit_requests(&self, cluster: &Cluster, known: &Known, due: &mut Vec<(Slot, u32)>) {
+        if 2 * (self.pending.len() + due.len()) <= PENDING_MAX - PENDING_RESERVED {
+            return;
+        }
+        let is_lost =
+            |row: &&InstanceRow| !row.phase.ended() && cluster.standing_of(&known.service, row) == NodeEffect::Lost;
+        let lost: BTreeSet<&Slot> = cluster.instances_of(&known.row.id).filter(is_lost).map(|row| &row.slot).collect();
+        let mut requests = self.pending.len();
+        let project = known.service.spec.project();
+        let mut own = self.pending.values().filter(|pending| pending.project.as_deref() == project).count();
+        due.retain(|(slot, _)| {
+            let limit = if lost.contains(slot) { PENDING_FAILOVER_MAX } else { PENDING_MAX };
+            let is_allowed = requests + project.map_or(0, |_| own + PENDING_RESERVED) < limit;
+            if is_allowed {
+                requests += 1;
+                own += 1;
+            }
+            is_allowed
+        });
+    }
+}
+
+impl Steward {
+    fn track_missing(&mut self, cluster: &Cluster, name: &str, missing: &BTreeMap<Slot, u32>) {
+        let now = cluster.now;
+        let watch = self.watches.entry(name.to_owned()).or_default();
+        watch.missing_since.retain(|slot, _| missing.contains_key(slot));
+        for slot in missing.keys() {
+            watch.missing_since.entry(slot.clone()).or_insert(now);
+        }
+        if missing.is_empty() && watch.progress.as_ref().is_none_or(|progress| progress.unplaced.is_empty()) {
+            watch.no_fit = None;
+        }
+        watch.avoid.retain(|_, until| *until > now);
+    }
+
+    /// Returns the replica slots among `missing` for which this node may schedule an instance now.
+    ///
+    /// `rank` is this node's position in the service's failover order. The node with rank 0 acts at
+    /// once, and the others wait in proportion to their rank. After many nodes have failed at once,
+    /// replacements are also rate-limited.
+    fn due(
+        &mut self,
+        cluster: &Cluster,
+        name: &str,
+        missing: &BTreeMap<Slot, u32>,
+        slots: &BTreeMap<Slot, SlotView<'_>>,
+        rank: Rank,
+        wake: &mut Wake,
+    ) -> Vec<(Slot, u32)> {
+        let now = cluster.now;
+        let mut due = Vec::new();
+        for (slot, attempt) in missing {
+            let since = self.watches.get(name).and_then(|watch| watch.missing_since.get(slot)).copied().unwrap_or(now);
+            let turn_at = rank.turn_at(since, PATIENCE_MS);
+            if turn_at > now {
+                wake.at(turn_at);
+                continue;
+            }
+            if slots[slot].lost
+                && let Err(at) = self.brake.take_turn(now)
+            {
+                wake.at(at);
+                continue;
+            }
+            due.push((slot.clone(), *attempt));
+        }
+        due
+    }
+}
+
 impl Core {
     /// Reconciles one service: schedules its missing instances and advances its rollout. If another
     /// node is the service's coordinator (steward), this node acts only after a delay, as a
     /// fallback.
     pub(super) fn steward(&mut self, known: &Known, forecast: &mut Option<Forecast>) {
         let name = &known.row.spec.name;
-        if self.retired || self.cluster.unreadable.contains(name) || self.waits_for_table(known) {
+        if self.retired || self.cluster.unreadable.contains(name) || self.startup.waits_for_table(&self.cluster, known)
+        {
             return;
         }
-        if self.must_not_update(known) {
+        if self.side.must_not_update(known) {
             // The deadline of an update begins again when the majority is back.
             self.steward.watches.entry(name.clone()).or_default().progress = None;
         }
-        if self.must_not_start(known) {
+        if self.side.must_not_start(known) {
             return;
         }
         if let Some(schedule) = &known.service.spec.schedule {
@@ -386,15 +470,15 @@ impl Core {
             self.hold_back_tasks(known, &snapshot.slots, &snapshot.pending, &mut missing.attempts, &mut wake);
             self.record_results(known, snapshot.rank, &mut wake);
             Vec::new()
-        } else if self.must_not_update(known) {
+        } else if self.side.must_not_update(known) {
             Vec::new()
         } else {
             self.drive_rollout(&snapshot, conflict_until, &mut wake)
         };
-        self.track_missing(name, &missing.attempts);
+        self.steward.track_missing(&self.cluster, name, &missing.attempts);
 
         let rank = self.rank_after_waker(known, snapshot.rank);
-        let mut due = self.due(name, &missing.attempts, &snapshot.slots, rank, &mut wake);
+        let mut due = self.steward.due(&self.cluster, name, &missing.attempts, &snapshot.slots, rank, &mut wake);
         if let Some(fallback) = &snapshot.fallback {
             let old = due.extract_if(.., |(slot, _)| missing.falling_back.contains(slot)).collect();
             self.place(fallback, old, None, forecast, &mut wake);
@@ -404,7 +488,12 @@ impl Core {
             due.push((slot.clone(), attempt.unwrap_or_default()));
         }
         let placed = self.place_current(&snapshot, due, forecast, &mut wake);
-        self.track_unplaced(known, replacements.into_iter().filter(|slot| !placed.contains(slot)), &mut wake);
+        self.steward.track_unplaced(
+            &self.cluster,
+            known,
+            replacements.into_iter().filter(|slot| !placed.contains(slot)),
+            &mut wake,
+        );
         self.steward.wakes.set(name, wake.0);
     }
 
@@ -446,7 +535,7 @@ impl Core {
         let mut placed = BTreeSet::new();
         for (slot, attempt) in successors.into_iter().take(PENDING_MAX) {
             // A successor may use the resources that its predecessor will release.
-            let used_after = self.used_after(snapshot.known, &slot);
+            let used_after = self.usage.used_after(&self.cluster, snapshot.known, &slot);
             placed.extend(self.place(snapshot.known, vec![(slot, attempt)], Some(used_after), forecast, wake));
         }
         placed.extend(self.place(snapshot.known, others, None, forecast, wake));
@@ -497,16 +586,7 @@ impl Core {
         let outdated =
             |slot: &Slot| outdated(slot) && (known.row.open_trial().is_none() || has_candidate(&known.service, slot));
         let slot = wanted.iter().find(|slot| outdated(slot) && !waits(slot))?;
-        self.quota_wait(known).or_else(|| self.no_fit_for_successor(known, slot))
-    }
-
-    /// Returns the reason why no node can take the instance that a rollout needs for `slot`.
-    pub(super) fn no_fit_for_successor(&self, known: &Known, slot: &Slot) -> Option<String> {
-        let used = match rollout::order(&known.service, self.current_rollout(known)) {
-            UpdateOrder::StopFirst => &self.used_after(known, slot),
-            UpdateOrder::StartFirst => &self.usage.used,
-        };
-        self.no_fit_for(known, slot, used, None)
+        self.quota_wait(known).or_else(|| self.usage.no_fit_for_successor(&self.cluster, known, slot))
     }
 
     /// Records in the service's rollout record that the replica slots in `ended` have finished and
@@ -569,53 +649,6 @@ impl Core {
         finished
     }
 
-    fn track_missing(&mut self, name: &str, missing: &BTreeMap<Slot, u32>) {
-        let now = self.now;
-        let watch = self.steward.watches.entry(name.to_owned()).or_default();
-        watch.missing_since.retain(|slot, _| missing.contains_key(slot));
-        for slot in missing.keys() {
-            watch.missing_since.entry(slot.clone()).or_insert(now);
-        }
-        if missing.is_empty() && watch.progress.as_ref().is_none_or(|progress| progress.unplaced.is_empty()) {
-            watch.no_fit = None;
-        }
-        watch.avoid.retain(|_, until| *until > now);
-    }
-
-    /// Returns the replica slots among `missing` for which this node may schedule an instance now.
-    ///
-    /// `rank` is this node's position in the service's failover order. The node with rank 0 acts at
-    /// once, and the others wait in proportion to their rank. After many nodes have failed at once,
-    /// replacements are also rate-limited.
-    fn due(
-        &mut self,
-        name: &str,
-        missing: &BTreeMap<Slot, u32>,
-        slots: &BTreeMap<Slot, SlotView<'_>>,
-        rank: Rank,
-        wake: &mut Wake,
-    ) -> Vec<(Slot, u32)> {
-        let now = self.now;
-        let mut due = Vec::new();
-        for (slot, attempt) in missing {
-            let since =
-                self.steward.watches.get(name).and_then(|watch| watch.missing_since.get(slot)).copied().unwrap_or(now);
-            let turn_at = rank.turn_at(since, PATIENCE_MS);
-            if turn_at > now {
-                wake.at(turn_at);
-                continue;
-            }
-            if slots[slot].lost
-                && let Err(at) = self.steward.brake.take_turn(now)
-            {
-                wake.at(at);
-                continue;
-            }
-            due.push((slot.clone(), *attempt));
-        }
-        due
-    }
-
     /// Chooses a node for each replica slot in `due`, and asks that node to run an instance.
     /// Returns the slots for which a node was found.
     ///
@@ -635,7 +668,7 @@ impl Core {
             wake.at(self.now + NO_FIT_RETRY_MS);
         }
         let wanted_count = due.len();
-        self.limit_requests(known, &mut due);
+        self.usage.limit_requests(&self.cluster, known, &mut due);
         // An answer triggers an evaluation only of its own service, so the rest needs a timer.
         let rest_at = (due.len() < wanted_count).then_some(self.now + CROWDED_MS);
         if due.is_empty() {
@@ -644,7 +677,7 @@ impl Core {
         }
         let is_successor = used_after.is_some();
         // For a successor, `used_after` already leaves out the instances that are replaced.
-        let outgoing = if is_successor { Vec::new() } else { self.outgoing(known, &due) };
+        let outgoing = if is_successor { Vec::new() } else { self.usage.outgoing(&self.cluster, known, &due) };
         let used = used_after.as_ref().unwrap_or(&self.usage.used);
         let shared = self.used_with_grants(known, used);
         let used = shared.as_ref().unwrap_or(used);
@@ -664,7 +697,7 @@ impl Core {
         // If no slot fits, an early retry would only examine the same slots again.
         rest_at.filter(|_| !chosen.is_empty()).into_iter().for_each(|at| wake.at(at));
         let placed: Vec<Slot> = chosen.iter().map(|(slot, ..)| slot.clone()).collect();
-        self.track_claim(known, &placed, why.is_some());
+        self.sharing.track_claim(&self.cluster, known, &placed, why.is_some());
         self.report_no_fit(name, why.filter(|_| !preempt), wake);
         for (slot, attempt, node) in chosen {
             let id = self.steward.rng.id(self.now);
@@ -677,7 +710,7 @@ impl Core {
                 amount: known.service.spec.template.container.resources.reservations,
                 deadline: self.now + RESERVE_MS_MAX,
             };
-            self.add_pending(id.clone(), pending, &known.service);
+            self.usage.add_pending(&self.cluster, id.clone(), pending, &known.service);
             let mut service = known.row.clone();
             service.history.omit_past();
             let mut reserve = Box::new(Reserve { id, slot, attempt, is_successor, preempt, service });
@@ -685,29 +718,6 @@ impl Core {
             self.actions.push_back(Action::Reserve(node, reserve));
         }
         placed
-    }
-
-    /// Drops the slots that must wait because this node has too many unanswered requests. A project
-    /// gets another request only while it has fewer than remain unreserved.
-    fn limit_requests(&self, known: &Known, due: &mut Vec<(Slot, u32)>) {
-        if 2 * (self.usage.pending.len() + due.len()) <= PENDING_MAX - PENDING_RESERVED {
-            return;
-        }
-        let is_lost =
-            |row: &&InstanceRow| !row.phase.ended() && self.standing_of(&known.service, row) == NodeEffect::Lost;
-        let lost: BTreeSet<&Slot> = self.instances_of(&known.row.id).filter(is_lost).map(|row| &row.slot).collect();
-        let mut requests = self.usage.pending.len();
-        let project = known.service.spec.project();
-        let mut own = self.usage.pending.values().filter(|pending| pending.project.as_deref() == project).count();
-        due.retain(|(slot, _)| {
-            let limit = if lost.contains(slot) { PENDING_FAILOVER_MAX } else { PENDING_MAX };
-            let is_allowed = requests + project.map_or(0, |_| own + PENDING_RESERVED) < limit;
-            if is_allowed {
-                requests += 1;
-                own += 1;
-            }
-            is_allowed
-        });
     }
 
     fn report_no_fit(&mut self, name: &str, text: Option<String>, wake: &mut Wake) {
@@ -754,7 +764,7 @@ impl Core {
             // Otherwise the replica would look missing and be scheduled twice.
             Answer::Accepted => pending.deadline = self.cluster.now + RESERVE_MS_MAX,
             Answer::Refused(reason) => {
-                let pending = self.remove_pending(id).expect("the entry was found above");
+                let pending = self.usage.remove_pending(&self.cluster, id).expect("the entry was found above");
                 let refusal =
                     format!("{} refused it: {}", self.name_of(&pending.node), one_line(&reason, REASON_CHARS_MAX));
                 if let Some(watch) = self.steward.watches.get_mut(&pending.service) {

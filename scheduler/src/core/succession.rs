@@ -9,7 +9,7 @@
 
 use super::stewardship::Wake;
 use super::volume_standby::HomeCheck;
-use super::{Action, Cluster, Core, Known};
+use super::{Action, Cluster, Core, Known, Usage};
 use crate::place::{Used, eligible};
 use crate::presence::Presence;
 use crate::reconcile::{NodeEffect, SlotView};
@@ -56,16 +56,15 @@ impl Cluster {
     }
 }
 
-impl Core {
+impl Usage {
     /// Returns the resources that are reserved once the instances of `slot` have ended.
-    pub(super) fn used_after(&self, known: &Known, slot: &Slot) -> BTreeMap<NodeId, Used> {
+    pub(super) fn used_after(&self, cluster: &Cluster, known: &Known, slot: &Slot) -> BTreeMap<NodeId, Used> {
         let id = &known.row.id;
-        let ending: Vec<_> = self.instances_of(id).filter(|row| row.slot == *slot && !row.phase.ended()).collect();
-        let mut used = self.used_except(&ending);
+        let ending: Vec<_> = cluster.instances_of(id).filter(|row| row.slot == *slot && !row.phase.ended()).collect();
+        let mut used = self.used_except(cluster, &ending);
         // For spreading, each other replica that is being replaced counts only on its new node.
-        let others = || self.instances_of(id).filter(|row| row.slot != *slot && !row.phase.ended());
-        let requested =
-            self.usage.pending.values().filter(|pending| pending.service_id == *id).map(|pending| &pending.slot);
+        let others = || cluster.instances_of(id).filter(|row| row.slot != *slot && !row.phase.ended());
+        let requested = self.pending.values().filter(|pending| pending.service_id == *id).map(|pending| &pending.slot);
         let replaced: BTreeSet<&Slot> =
             others().filter(|row| row.succession.is_some()).map(|row| &row.slot).chain(requested).collect();
         for row in others().filter(|row| row.succession.is_none() && replaced.contains(&row.slot)) {
@@ -75,7 +74,9 @@ impl Core {
         }
         used
     }
+}
 
+impl Core {
     /// Stops the predecessors of all instances that are prepared.
     pub(super) fn hand_over(&mut self, known: &Known, slots: &BTreeMap<Slot, SlotView<'_>>, wake: &mut Wake) {
         for row in
@@ -147,7 +148,7 @@ impl Core {
             self.put_if_changed(row);
         } else {
             // No event marks the moment at which a predecessor on a down node counts as lost.
-            self.wake_own(self.now + RETRY_MS);
+            self.duties.wake_own(self.now + RETRY_MS);
         }
     }
 

@@ -4,7 +4,7 @@
 
 use super::leaving::MUST_LEAVE;
 use super::stewardship::Wake;
-use super::{Cluster, Core, Known};
+use super::{Cluster, Core, Known, Steward};
 use crate::reconcile::{NodeEffect, SlotView};
 use crate::trial::has_candidate;
 use crate::trial::meter::{Canary, Meter, Readings, Verdict};
@@ -58,45 +58,45 @@ impl Cluster {
     }
 }
 
-impl Core {
-    pub(super) fn proxies_read(&mut self, name: &str, readings: &Readings) {
-        let Some(known) = self.cluster.services.get(name) else { return };
+impl Steward {
+    pub(super) fn proxies_read(&mut self, cluster: &Cluster, name: &str, readings: &Readings) {
+        let Some(known) = cluster.services.get(name) else { return };
         let Some((trial, limit)) = known.row.open_trial().zip(known.row.spec.rollout.error_limit()) else { return };
         let subject = (trial.first_generation, known.service.revision.clone());
-        let Some(watch) = self.steward.watches.get_mut(name) else { return };
+        let Some(watch) = self.watches.get_mut(name) else { return };
         let mut meter = watch.metering.take().filter(|own| own.subject == subject).unwrap_or_default().meter;
-        let canaries: Vec<Canary<'_>> = self
+        let canaries: Vec<Canary<'_>> = cluster
             .instances_of(&known.row.id)
             .filter(|row| row.revision == known.service.revision && row.phase == Phase::Running)
-            .filter_map(|row| {
-                Some(Canary { node: self.cluster.nodes.get(&row.node)?.name(), addresses: &row.addresses })
-            })
+            .filter_map(|row| Some(Canary { node: cluster.nodes.get(&row.node)?.name(), addresses: &row.addresses }))
             .collect();
-        meter.record(self.now, readings, &canaries, limit);
-        self.steward.watches.entry(name.to_owned()).or_default().metering = Some(Metering { subject, meter });
-        self.steward.dirty.insert(name.to_owned());
+        meter.record(cluster.now, readings, &canaries, limit);
+        self.watches.entry(name.to_owned()).or_default().metering = Some(Metering { subject, meter });
+        self.dirty.insert(name.to_owned());
     }
 
     /// Judges the canaries of an open trial.
-    pub(super) fn verdict(&self, known: &Known, trial: &Trial) -> Verdict {
+    pub(super) fn verdict(&self, cluster: &Cluster, known: &Known, trial: &Trial) -> Verdict {
         let Some(limit) = known.row.spec.rollout.error_limit() else { return Verdict::Passing };
         let subject = (trial.first_generation, known.service.revision.clone());
-        let metering = self.steward.watches.get(&known.row.spec.name).and_then(|watch| watch.metering.as_ref());
+        let metering = self.watches.get(&known.row.spec.name).and_then(|watch| watch.metering.as_ref());
         let unread = Meter::default();
-        metering.filter(|own| own.subject == subject).map_or(&unread, |own| &own.meter).verdict(self.now, limit)
+        metering.filter(|own| own.subject == subject).map_or(&unread, |own| &own.meter).verdict(cluster.now, limit)
     }
 
     /// Returns the time for which this node has seen the update await its promotion.
-    pub(super) fn waited_ms(&self, known: &Known, wake: &mut Wake) -> Ms {
-        let progress = self.steward.watches.get(&known.row.spec.name).and_then(|watch| watch.progress.as_ref());
+    pub(super) fn waited_ms(&self, cluster: &Cluster, known: &Known, wake: &mut Wake) -> Ms {
+        let progress = self.watches.get(&known.row.spec.name).and_then(|watch| watch.progress.as_ref());
         let Some(since) = progress.and_then(|progress| progress.awaiting_since) else { return 0 };
         let due_at = since.saturating_add(known.row.spec.rollout.auto_promote_ms.unwrap_or_default());
-        if due_at > self.now {
+        if due_at > cluster.now {
             wake.at(due_at);
         }
-        self.now - since
+        cluster.now - since
     }
+}
 
+impl Core {
     /// Returns the reason to stop a local instance while the trial is open. A candidate never
     /// replaces an old instance. `others` are the other instances of its replica.
     pub(super) fn superfluous_in_trial(
@@ -126,7 +126,7 @@ impl Core {
             return Some(MUST_LEAVE.to_owned());
         }
         let replaced = self.has_stable_successor(known, others.iter());
-        self.leaving(row, known, replaced).or_else(|| self.duplicate(row, &others))
+        self.duties.leaving(&self.cluster, row, known, replaced).or_else(|| self.duplicate(row, &others))
     }
 
     /// Returns true if the instance is a candidate of an aborted trial.
@@ -143,7 +143,7 @@ impl Core {
         }
         let until = self.steward.watches.get(&known.row.spec.name).map_or(0, |watch| watch.changed_at + SWITCH_MS);
         if until > self.now {
-            self.wake_own(until);
+            self.duties.wake_own(until);
         }
         until > self.now
     }

@@ -1,6 +1,6 @@
 //! Keeps the resources that instances and outstanding requests reserve on each node.
 
-use super::{Cluster, Core, Pending};
+use super::{Cluster, Core, Pending, Usage};
 use crate::place::Used;
 use container::Amount;
 use service::{InstanceRow, NodeId};
@@ -24,32 +24,81 @@ impl Cluster {
     }
 }
 
-impl Core {
+impl Usage {
     /// Counts a node's reservations from scratch.
-    pub(super) fn count_used(&self, node: &NodeId) -> Used {
-        self.count_used_except(node, |_| false)
+    pub(super) fn count_used(&self, cluster: &Cluster, node: &NodeId) -> Used {
+        self.count_used_except(cluster, node, |_| false)
     }
 
     /// Like [`Self::count_used`], but leaves out some instances.
-    pub(super) fn count_used_except(&self, node: &NodeId, is_ignored: impl Fn(&InstanceRow) -> bool) -> Used {
+    pub(super) fn count_used_except(
+        &self,
+        cluster: &Cluster,
+        node: &NodeId,
+        is_ignored: impl Fn(&InstanceRow) -> bool,
+    ) -> Used {
         let mut used = Used::default();
-        let live = self.instances().filter(|row| row.node == *node && !row.phase.ended());
+        let live = cluster.instances().filter(|row| row.node == *node && !row.phase.ended());
         live.filter(|row| !is_ignored(row)).for_each(|row| used.add(row));
-        for pending in self.usage.pending.values().filter(|pending| pending.node == *node) {
+        for pending in self.pending.values().filter(|pending| pending.node == *node) {
             used.add_instance(&pending.service, &pending.service_id, pending.amount);
-            if let (Some(known), Some(node)) = (self.services.get(&pending.service), self.nodes.get(node)) {
+            if let (Some(known), Some(node)) = (cluster.services.get(&pending.service), cluster.nodes.get(node)) {
                 used.reserve_devices(&known.service, node);
             }
         }
         used
     }
 
+    pub(super) fn add_pending(&mut self, cluster: &Cluster, id: String, pending: Pending, service: &service::Service) {
+        let used = self.used.entry(pending.node.clone()).or_default();
+        used.add_instance(&pending.service, &pending.service_id, pending.amount);
+        if let Some(node) = cluster.nodes.get(&pending.node) {
+            used.reserve_devices(service, node);
+        }
+        self.pending.insert(id, pending);
+    }
+
+    pub(super) fn remove_pending(&mut self, cluster: &Cluster, id: &str) -> Option<Pending> {
+        let pending = self.pending.remove(id)?;
+        self.release(cluster, &pending.node, &pending.service_id, pending.amount, false);
+        Some(pending)
+    }
+
+    /// Takes a removed instance or request out of its node's totals.
+    fn release(&mut self, cluster: &Cluster, node: &NodeId, service_id: &str, amount: Amount, had_ports: bool) {
+        let Some(mut used) = self.used.remove(node) else { return };
+        // Subtraction cannot undo a union of sets or a saturated sum.
+        let is_saturated = used.amount.cpu_nanos.max(used.amount.memory_bytes) == u64::MAX;
+        if is_saturated || had_ports || !used.devices.is_empty() {
+            used = self.count_used(cluster, node);
+        } else {
+            used.remove_instance(service_id, amount);
+        }
+        if used != Used::default() {
+            self.used.insert(node.clone(), used);
+        }
+    }
+
+    /// Returns the reservations on all nodes, without those of the instances in `ignored`.
+    pub(super) fn used_except(&self, cluster: &Cluster, ignored: &[&InstanceRow]) -> BTreeMap<NodeId, Used> {
+        let mut used = self.used.clone();
+        for InstanceRow { node, .. } in ignored {
+            used.insert(
+                node.clone(),
+                self.count_used_except(cluster, node, |row| ignored.iter().any(|other| other.id == row.id)),
+            );
+        }
+        used
+    }
+}
+
+impl Core {
     /// Stores or removes an instance's record, and returns the previous one.
     pub(super) fn replace_instance(&mut self, id: &str, row: Option<InstanceRow>) -> Option<Box<InstanceRow>> {
         let is_same = self.instance(id).and_then(reservation) == row.as_ref().and_then(reservation);
         let old = self.cluster.instances.remove(id);
         if let Some(old) = old.as_ref().filter(|old| !is_same && !old.phase.ended()) {
-            self.release(&old.node, &old.service_id, old.reserved, !old.host_ports.is_empty());
+            self.usage.release(&self.cluster, &old.node, &old.service_id, old.reserved, !old.host_ports.is_empty());
             self.sharing.has_freed = true;
         }
         let Some(row) = row else { return old };
@@ -61,51 +110,9 @@ impl Core {
             (!is_same && !row.devices.is_empty() && !self.usage.pending.is_empty()).then(|| row.node.clone());
         self.cluster.instances.insert(id.to_owned(), Box::new(row));
         if let Some(node) = shifts_devices {
-            self.usage.used.insert(node.clone(), self.count_used(&node));
+            self.usage.used.insert(node.clone(), self.usage.count_used(&self.cluster, &node));
         }
         old
-    }
-
-    pub(super) fn add_pending(&mut self, id: String, pending: Pending, service: &service::Service) {
-        let used = self.usage.used.entry(pending.node.clone()).or_default();
-        used.add_instance(&pending.service, &pending.service_id, pending.amount);
-        if let Some(node) = self.cluster.nodes.get(&pending.node) {
-            used.reserve_devices(service, node);
-        }
-        self.usage.pending.insert(id, pending);
-    }
-
-    pub(super) fn remove_pending(&mut self, id: &str) -> Option<Pending> {
-        let pending = self.usage.pending.remove(id)?;
-        self.release(&pending.node, &pending.service_id, pending.amount, false);
-        Some(pending)
-    }
-
-    /// Takes a removed instance or request out of its node's totals.
-    fn release(&mut self, node: &NodeId, service_id: &str, amount: Amount, had_ports: bool) {
-        let Some(mut used) = self.usage.used.remove(node) else { return };
-        // Subtraction cannot undo a union of sets or a saturated sum.
-        let is_saturated = used.amount.cpu_nanos.max(used.amount.memory_bytes) == u64::MAX;
-        if is_saturated || had_ports || !used.devices.is_empty() {
-            used = self.count_used(node);
-        } else {
-            used.remove_instance(service_id, amount);
-        }
-        if used != Used::default() {
-            self.usage.used.insert(node.clone(), used);
-        }
-    }
-
-    /// Returns the reservations on all nodes, without those of the instances in `ignored`.
-    pub(super) fn used_except(&self, ignored: &[&InstanceRow]) -> BTreeMap<NodeId, Used> {
-        let mut used = self.usage.used.clone();
-        for InstanceRow { node, .. } in ignored {
-            used.insert(
-                node.clone(),
-                self.count_used_except(node, |row| ignored.iter().any(|other| other.id == row.id)),
-            );
-        }
-        used
     }
 }
 

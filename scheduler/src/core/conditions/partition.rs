@@ -23,7 +23,7 @@ impl Diagnosis<'_> {
         };
         let awaits_majority = || {
             self.core.current_rollout(known).filter(|rollout| rollout.state.is_running())?;
-            self.outvoted(known).filter(|_| self.core.may_be_overruled(known))
+            self.outvoted(known).filter(|_| self.core.side.may_be_overruled(known))
         };
         let Some(mut condition) = condition.or_else(awaits_majority) else { return };
         let kinds = [Kind::ReplicaMissing, Kind::ReplicaStarting, Kind::ReplicaNotReady];

@@ -37,7 +37,8 @@ impl Diagnosis<'_> {
 
     fn unconfirmed(&self, known: &Known) -> Option<Condition> {
         let name = &known.row.spec.name;
-        let mut waiting = self.core.unconfirmed().filter(|(row, _)| row.service_id == known.row.id);
+        let mut waiting =
+            self.core.duties.unconfirmed(&self.core.cluster).filter(|(row, _)| row.service_id == known.row.id);
         let (row, since_ms) = waiting.find(|(_, since_ms)| self.now >= since_ms + CONFIRMATION_MS)?;
         let cause = format!(
             "{} waits until its standby's node, or a majority, confirms that it has the current data",

@@ -100,7 +100,7 @@ impl Core {
         if row.rebalancing && row.phase == Phase::Running {
             return self.is_on_live_node(row).then_some(MoveState::Moving);
         }
-        let has_moved = row.message == MOVED && handover.request_ms == self.request_ms();
+        let has_moved = row.message == MOVED && handover.request_ms == self.rebalance.request_ms();
         has_moved.then_some(MoveState::Moved).or_else(|| self.handover_failure(row).map(|_| MoveState::Failed))
     }
 

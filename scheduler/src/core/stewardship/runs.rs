@@ -15,9 +15,9 @@ impl Core {
         self.settle_conflict(known, rank).into_iter().for_each(|at| wake.at(at));
         self.advance_runs(known, schedule, rank, &mut wake);
         let vacant = self.vacant_runs(known, &mut wake);
-        self.track_missing(name, &vacant);
+        self.steward.track_missing(&self.cluster, name, &vacant);
         let slots = vacant.keys().map(|slot| (slot.clone(), SlotView::default())).collect();
-        let due = self.due(name, &vacant, &slots, rank, &mut wake);
+        let due = self.steward.due(&self.cluster, name, &vacant, &slots, rank, &mut wake);
         self.place(known, due, None, forecast, &mut wake);
         self.steward.wakes.set(name, wake.0);
     }

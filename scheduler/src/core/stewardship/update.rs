@@ -1,7 +1,7 @@
 //! Gathers the facts for the next step of a rolling update, and records that step.
 
 use super::{Snapshot, Wake};
-use crate::core::{Action, Cluster, Core, Known};
+use crate::core::{Action, Cluster, Core, Known, Steward};
 use crate::release::Majority;
 use crate::rollout::{self, Step};
 use crate::steward::Rank;
@@ -32,6 +32,26 @@ impl Cluster {
     /// Returns true if the slot must not get another instance.
     fn is_over(&self, snapshot: &Snapshot<'_>, slot: &Slot) -> bool {
         self.is_done(snapshot.known, slot) || snapshot.never_restarts(slot)
+    }
+}
+
+impl Steward {
+    /// Returns true if a rolling update should skip a slot without an instance, either because it
+    /// must not be restarted or because no node can run it.
+    fn should_skip(&self, cluster: &Cluster, snapshot: &Snapshot<'_>, slot: &Slot, wake: &mut Wake) -> bool {
+        if !snapshot.is_vacant(slot) {
+            return false;
+        }
+        if cluster.is_over(snapshot, slot) {
+            return true;
+        }
+        let watch = self.watches.get(&snapshot.known.row.spec.name).filter(|watch| watch.no_fit.is_some());
+        let Some(since) = watch.and_then(|watch| watch.missing_since.get(slot)) else { return false };
+        let at = since + HOPELESS_MS;
+        if at > cluster.now {
+            wake.at(at);
+        }
+        at <= cluster.now
     }
 }
 
@@ -83,9 +103,18 @@ impl Core {
         let changed_at = self.steward.watches.get(&known.row.spec.name).map_or(now, |watch| watch.changed_at);
         let misses_nodes = self.nodes().any(|node| matches!(node.liveness, NodeLiveness::Suspect | NodeLiveness::Down));
         let delay_at = if misses_nodes { delay_at.max(changed_at + RETURN_MS) } else { delay_at };
-        let hopeless =
-            wanted.iter().filter(|slot| self.should_skip(snapshot, slot, wake)).cloned().collect::<BTreeSet<_>>();
-        self.check_deadline(known, slots, wanted.iter().filter(|slot| !hopeless.contains(slot)), wake);
+        let hopeless = wanted
+            .iter()
+            .filter(|slot| self.steward.should_skip(&self.cluster, snapshot, slot, wake))
+            .cloned()
+            .collect::<BTreeSet<_>>();
+        self.steward.check_deadline(
+            &self.cluster,
+            known,
+            slots,
+            wanted.iter().filter(|slot| !hopeless.contains(slot)),
+            wake,
+        );
         let failures = self.failures(known, slots);
         let live = || slots.values().flat_map(|view| view.current.iter().chain(&view.outdated).chain(&view.leaving));
         let is_serving = |row: &InstanceRow| self.stable_at(row, settle_ms).is_some_and(|at| now >= at);
@@ -120,8 +149,12 @@ impl Core {
             can_roll_back: failures.kind.is_some() && rollout::automatic_target(&known.row).is_some(),
             rolled_back: known.row.rolled_back,
         };
-        let verdict = open_trial.filter(|_| snapshot.rank == Rank::FIRST).map(|trial| self.verdict(known, trial));
-        let review = verdict.as_ref().map(|verdict| Review { verdict, waited_ms: self.waited_ms(known, wake) });
+        let verdict = open_trial
+            .filter(|_| snapshot.rank == Rank::FIRST)
+            .map(|trial| self.steward.verdict(&self.cluster, known, trial));
+        let review = verdict
+            .as_ref()
+            .map(|verdict| Review { verdict, waited_ms: self.steward.waited_ms(&self.cluster, known, wake) });
         let mut step = match open_trial {
             Some(_) => trial::step(&known.row, &facts, review.as_ref()),
             None => rollout::step(&facts),
@@ -171,7 +204,7 @@ impl Core {
             return enter(RolloutState::Completed, String::new());
         }
         let Some((state, message)) = step.state.clone() else { return step };
-        if state == RolloutState::Completed && self.may_be_overruled(known) {
+        if state == RolloutState::Completed && self.side.may_be_overruled(known) {
             return Step::default();
         }
         if (step.roll_back || state == RolloutState::Paused) && self.majority(self.now) == Majority::Unsure {
@@ -209,24 +242,6 @@ impl Core {
             .project_quota(&spec.name)
             .and_then(|(project, limits)| self.check_project_quota((project.as_str(), limits), &earlier, &[]).err());
         of_stack.or(of_project).map(|error| error.reason)
-    }
-
-    /// Returns true if a rolling update should skip a slot without an instance, either because it
-    /// must not be restarted or because no node can run it.
-    fn should_skip(&self, snapshot: &Snapshot<'_>, slot: &Slot, wake: &mut Wake) -> bool {
-        if !snapshot.is_vacant(slot) {
-            return false;
-        }
-        if self.is_over(snapshot, slot) {
-            return true;
-        }
-        let watch = self.steward.watches.get(&snapshot.known.row.spec.name).filter(|watch| watch.no_fit.is_some());
-        let Some(since) = watch.and_then(|watch| watch.missing_since.get(slot)) else { return false };
-        let at = since + HOPELESS_MS;
-        if at > self.now {
-            wake.at(at);
-        }
-        at <= self.now
     }
 
     fn apply(

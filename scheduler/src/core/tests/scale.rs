@@ -44,7 +44,8 @@ impl Sim {
 
 /// Asserts that the totals equal those of a count from scratch.
 pub(super) fn check_totals(core: &Core) {
-    let mut counted: BTreeMap<_, _> = core.nodes.keys().map(|node| (node.clone(), core.count_used(node))).collect();
+    let mut counted: BTreeMap<_, _> =
+        core.nodes.keys().map(|node| (node.clone(), core.usage.count_used(&core.cluster, node))).collect();
     counted.retain(|_, used| *used != Used::default());
     let kept = core.usage.used.iter().filter(|(node, _)| core.nodes.contains_key(*node));
     assert_eq!(kept.map(|(node, used)| (node.clone(), used.clone())).collect::<BTreeMap<_, _>>(), counted);

@@ -7,7 +7,7 @@
 //! - The former home renames its volume, and keeps it. So does the source of a move that could not
 //!   do that at once, because its disk was read-only.
 
-use crate::core::{Cluster, Core, Known};
+use crate::core::{Cluster, Core, Duties, Known};
 use service::{InstanceRow, Ms, NodeFitness, NodeId, Phase, VolumeHome};
 use std::collections::BTreeSet;
 
@@ -134,6 +134,28 @@ impl Cluster {
     }
 }
 
+impl Duties {
+    pub(in crate::core) fn home_confirmed(&mut self, cluster: &Cluster, id: &str) {
+        if let (Some(own), Some(row)) = (self.own.get_mut(id), cluster.instances.get(id)) {
+            own.home_check = HomeCheck::Confirmed;
+            self.dirty.insert(row.service.clone());
+        }
+    }
+
+    /// Returns the local instances that wait for a confirmation, each with the start of its wait.
+    pub(in crate::core) fn unconfirmed<'a>(
+        &'a self,
+        cluster: &'a Cluster,
+    ) -> impl Iterator<Item = (&'a InstanceRow, Ms)> {
+        self.own.iter().filter_map(|(id, own)| match own.home_check {
+            HomeCheck::Awaited { since_ms } => {
+                Some((cluster.instance(id).filter(|row| row.phase < Phase::Running)?, since_ms))
+            }
+            HomeCheck::NotAsked | HomeCheck::Confirmed => None,
+        })
+    }
+}
+
 impl Core {
     /// Returns false while a local instance waits for [`Event::HomeConfirmed`](crate::core::Event).
     pub(in crate::core) fn is_home_confirmed(&mut self, known: &Known, row: &InstanceRow) -> bool {
@@ -146,34 +168,17 @@ impl Core {
         }
         let check = &mut self.duties.own.entry(row.id.clone()).or_default().home_check;
         if *check == HomeCheck::NotAsked {
-            *check = HomeCheck::Awaited { since_ms: self.now };
+            *check = HomeCheck::Awaited { since_ms: self.cluster.now };
             self.cluster.version += 1;
         }
         *check == HomeCheck::Confirmed
-    }
-
-    pub(in crate::core) fn home_confirmed(&mut self, id: &str) {
-        if let (Some(own), Some(row)) = (self.duties.own.get_mut(id), self.cluster.instances.get(id)) {
-            own.home_check = HomeCheck::Confirmed;
-            self.duties.dirty.insert(row.service.clone());
-        }
-    }
-
-    /// Returns the local instances that wait for a confirmation, each with the start of its wait.
-    pub(in crate::core) fn unconfirmed(&self) -> impl Iterator<Item = (&InstanceRow, Ms)> {
-        self.duties.own.iter().filter_map(|(id, own)| match own.home_check {
-            HomeCheck::Awaited { since_ms } => {
-                Some((self.instance(id).filter(|row| row.phase < Phase::Running)?, since_ms))
-            }
-            HomeCheck::NotAsked | HomeCheck::Confirmed => None,
-        })
     }
 
     /// Returns the confirmations that local instances wait for.
     #[must_use]
     pub fn confirmations(&self) -> Vec<Confirmation> {
         let confirmation = |(row, _): (&InstanceRow, Ms)| {
-            let known = self.known_for(row).or_else(|| self.former(row))?;
+            let known = self.duties.known_for(&self.cluster, row).or_else(|| self.former(row))?;
             let homes = self.local_homes(&known, row);
             if homes.is_empty() || homes.iter().any(|home| self.is_being_promoted(home)) {
                 return None;
@@ -195,7 +200,7 @@ impl Core {
                 members: members.len(),
             })
         };
-        self.unconfirmed().filter_map(confirmation).collect()
+        self.duties.unconfirmed(&self.cluster).filter_map(confirmation).collect()
     }
 
     /// Returns the row of another node's instance as this node treats it. An instance on a
