@@ -9,7 +9,7 @@
 
 pub mod spool;
 
-use super::Clock;
+use super::clock::Clock;
 use access::directory::Directory;
 use serde_json::{Map, Value};
 use spool::{BoundedFile, Spool};
@@ -31,7 +31,7 @@ const ENTRIES_MAX: usize = 4_096;
 const FILE_BYTES_MAX: u64 = 2 << 20;
 /// Maximum length of a journal message. Longer messages are truncated, because engine errors can
 /// include arbitrarily long program output.
-pub(crate) const MESSAGE_BYTES_MAX: usize = 4 << 10;
+pub const MESSAGE_BYTES_MAX: usize = 4 << 10;
 /// Name of the journal file in the node's data directory.
 const FILE: &str = "journal.jsonl";
 /// Format version of a line in the file.
@@ -42,7 +42,7 @@ const TARGET: &str = "node::event";
 /// The object that a journal event is about. The variant determines the name of the log field: for
 /// example, `Service` is logged as `service=web`.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Subject<'a> {
+pub enum Subject<'a> {
     /// A service, by its name and, if known, the hash of its current container template.
     Service(&'a str, Option<&'a str>),
     /// An instance of a service, by its id.
@@ -87,12 +87,12 @@ macro_rules! write_event {
 }
 
 /// Records an informational event.
-pub(crate) fn note(kind: &str, subject: Subject<'_>, message: &str) {
+pub fn note(kind: &str, subject: Subject<'_>, message: &str) {
     write_event!(tracing::Level::INFO, kind, subject, message);
 }
 
 /// Records a failure that an operator should know of.
-pub(crate) fn fault(kind: &str, subject: Subject<'_>, message: &str) {
+pub fn fault(kind: &str, subject: Subject<'_>, message: &str) {
     write_event!(tracing::Level::WARN, kind, subject, message);
 }
 
@@ -114,7 +114,7 @@ pub struct Entry {
 
 impl Entry {
     /// Returns true if the entry is of one of the projects with these ids. `None` admits any entry.
-    pub(crate) fn is_visible_in(&self, projects: Option<&[String]>) -> bool {
+    pub fn is_visible_in(&self, projects: Option<&[String]>) -> bool {
         projects.is_none_or(|own| self.project_id.as_ref().is_some_and(|id| own.contains(id)))
     }
 }
@@ -186,7 +186,7 @@ impl Journal {
     }
 
     /// Makes all later entries store the id of their project.
-    pub(crate) fn attribute_with(&self, directory: watch::Receiver<Arc<Directory>>) {
+    pub fn attribute_with(&self, directory: watch::Receiver<Arc<Directory>>) {
         self.directory.get_or_init(|| directory);
     }
 
@@ -277,7 +277,7 @@ impl Journal {
     }
 
     /// Returns the available entries from `serial` onwards.
-    pub(crate) fn stored(&self, serial: u64) -> Vec<Entry> {
+    pub fn stored(&self, serial: u64) -> Vec<Entry> {
         let state = self.state.lock().expect("the lock is not poisoned");
         state.entries.iter().filter(|entry| entry.serial >= serial).cloned().collect()
     }

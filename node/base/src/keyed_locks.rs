@@ -9,7 +9,7 @@ type Lock = tokio::sync::Mutex<()>;
 
 /// Keeps only the locks that are held or awaited.
 #[derive(Debug)]
-pub(crate) struct KeyedLocks<K>(Mutex<BTreeMap<K, Weak<Lock>>>);
+pub struct KeyedLocks<K>(Mutex<BTreeMap<K, Weak<Lock>>>);
 
 impl<K> Default for KeyedLocks<K> {
     fn default() -> Self {
@@ -18,12 +18,12 @@ impl<K> Default for KeyedLocks<K> {
 }
 
 impl<K: Ord> KeyedLocks<K> {
-    pub(crate) async fn lock(&self, key: K) -> OwnedMutexGuard<()> {
+    pub async fn lock(&self, key: K) -> OwnedMutexGuard<()> {
         self.of(key).lock_owned().await
     }
 
     /// Like [`Self::lock`], for a thread that may block. Panics in an async task.
-    pub(crate) fn blocking_lock(&self, key: K) -> OwnedMutexGuard<()> {
+    pub fn blocking_lock(&self, key: K) -> OwnedMutexGuard<()> {
         self.of(key).blocking_lock_owned()
     }
 

@@ -21,14 +21,14 @@ pub fn party(rights: &Rights) -> Party {
 }
 
 /// Returns the party of an object of which at most the name is known.
-pub(crate) async fn of_name(mesh: &Mesh, name: Option<&str>) -> Party {
+pub async fn of_name(mesh: &Mesh, name: Option<&str>) -> Party {
     let Ok(projects) = PROJECTS.ids_below(mesh, "").await else { return Party::Unknown };
     let Some(name) = name else { return if projects.is_empty() { Party::Operators } else { Party::Unknown } };
     projects.into_iter().find(|project| access::rights::owns(project, name)).map_or(Party::Operators, Party::Project)
 }
 
 /// Tells another node whose work a stream carries: the version, two bytes of length, and a name.
-pub(crate) async fn send(stream: &mut (impl AsyncWrite + Unpin), party: &Party) -> io::Result<()> {
+pub async fn send(stream: &mut (impl AsyncWrite + Unpin), party: &Party) -> io::Result<()> {
     let name = party.name();
     let length = u16::try_from(name.len()).map_err(io::Error::other)?;
     let bytes = [&[STREAM_VERSION][..], &length.to_be_bytes()[..], name.as_bytes()].concat();
@@ -37,7 +37,7 @@ pub(crate) async fn send(stream: &mut (impl AsyncWrite + Unpin), party: &Party) 
 }
 
 /// Reverses [`send`].
-pub(crate) async fn receive(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Party> {
+pub async fn receive(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Party> {
     if stream.read_u8().await? != STREAM_VERSION {
         return Err(io::Error::other("the nodes use different versions of this stream; run the same build on both"));
     }

@@ -10,12 +10,12 @@ use tokio::io::unix::AsyncFd;
 
 /// Registers a non-blocking descriptor with tokio for readiness events.
 #[expect(deprecated, reason = "the AsyncFd owns the file and never replaces it, as the new API requires")]
-pub(crate) fn watched(stream: OwnedFd) -> io::Result<AsyncFd<File>> {
+pub fn watched(stream: OwnedFd) -> io::Result<AsyncFd<File>> {
     AsyncFd::new(File::from(stream))
 }
 
 /// Starts this program again and returns a socket that is connected to its stdin and stdout.
-pub(crate) fn start_shoal(arguments: &[OsString]) -> io::Result<tokio::net::UnixStream> {
+pub fn start_shoal(arguments: &[OsString]) -> io::Result<tokio::net::UnixStream> {
     let (ours, theirs) = UnixStream::pair()?;
     let mut child = Command::new("/proc/self/exe")
         .args(arguments)
