@@ -14,7 +14,7 @@ use tokio::task::JoinError;
 const TEXT_CHARS_MAX: usize = 400;
 
 /// Shortens an error for a finding.
-pub(crate) fn brief(text: &str) -> String {
+pub fn brief(text: &str) -> String {
     one_line(text, TEXT_CHARS_MAX)
 }
 

@@ -17,7 +17,7 @@ const FILE_BYTES: usize = 4 << 10;
 /// The file in an instance's folder that holds the name of its project.
 const OWNER_FILE: &str = "project";
 /// The only subfolder of an instance's folder.
-pub(super) const COPIES_FOLDER: &str = "rendered";
+pub(crate) const COPIES_FOLDER: &str = "rendered";
 
 static SHARE: LazyLock<usize> =
     LazyLock::new(|| usize::try_from(kernel::machine::usable_memory_bytes() / PARTS).unwrap_or(usize::MAX));
@@ -29,36 +29,36 @@ static FOLDERS: Mutex<BTreeMap<PathBuf, Charge>> = Mutex::new(BTreeMap::new());
 /// A file exceeds the share of its project.
 #[derive(Debug, thiserror::Error)]
 #[error("the project's share of this node's memory for secrets and configs is used up; put large files into a volume")]
-pub(crate) struct ShareUsed;
+pub struct ShareUsed;
 
 /// A part of a project's share, until it is dropped. Without a project, it has no limit.
 #[derive(Debug)]
-pub(crate) struct Charge {
+pub struct Charge {
     project: Option<String>,
     bytes: usize,
 }
 
 impl Charge {
     /// Counts memory that was admitted earlier, even above the share.
-    pub(crate) fn admitted(project: Option<&str>, bytes: usize) -> Self {
+    pub fn admitted(project: Option<&str>, bytes: usize) -> Self {
         if let Some(project) = project {
             *locked(&USED).entry(project.to_owned()).or_default() += bytes;
         }
         Self { project: project.map(str::to_owned), bytes }
     }
 
-    pub(crate) fn for_file(project: Option<&str>, bytes: usize) -> Result<Self, ShareUsed> {
+    pub fn for_file(project: Option<&str>, bytes: usize) -> Result<Self, ShareUsed> {
         let mut charge = Self::admitted(project, 0);
         charge.resize(FILE_BYTES + bytes)?;
         Ok(charge)
     }
 
-    pub(crate) fn grow(&mut self, bytes: usize) -> Result<(), ShareUsed> {
+    pub fn grow(&mut self, bytes: usize) -> Result<(), ShareUsed> {
         self.resize(self.bytes + bytes)
     }
 
     /// Sets the amount. Only growth can fail.
-    pub(crate) fn resize(&mut self, bytes: usize) -> Result<(), ShareUsed> {
+    pub fn resize(&mut self, bytes: usize) -> Result<(), ShareUsed> {
         let Some(project) = &self.project else { return Ok(()) };
         let mut used = locked(&USED);
         let own = used.get(project).copied().unwrap_or(0) - self.bytes + bytes;
@@ -83,14 +83,14 @@ impl Drop for Charge {
 }
 
 /// Charges an instance's folder to `project`, also for later node processes.
-pub(crate) fn assign(folder: &Path, project: &str) -> io::Result<()> {
+pub fn assign(folder: &Path, project: &str) -> io::Result<()> {
     fs::write(folder.join(OWNER_FILE), project)?;
     recount(folder);
     Ok(())
 }
 
 /// Updates the charge of an instance's folder after a change or its removal.
-pub(crate) fn recount(folder: &Path) {
+pub fn recount(folder: &Path) {
     let mut folders = locked(&FOLDERS);
     let Ok(project) = fs::read_to_string(folder.join(OWNER_FILE)) else {
         folders.remove(folder);

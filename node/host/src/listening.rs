@@ -35,13 +35,13 @@ const SOCKETS_MAX: usize = 4096;
 const TABLE_BYTES_MAX: u64 = 64 << 10;
 
 /// Returns all listening TCP ports of this host.
-pub(crate) fn tcp_ports() -> BTreeSet<u16> {
+pub fn tcp_ports() -> BTreeSet<u16> {
     sockets(None, Protocol::Tcp).unwrap_or_default().iter().map(|socket| socket.port).collect()
 }
 
 /// Returns the open ports in the network namespace of process `pid`, except those on loopback.
 /// Fails if the namespace has too many sockets to read them quickly.
-pub(crate) fn reachable_ports(pid: i32, protocol: Protocol) -> io::Result<BTreeSet<u16>> {
+pub fn reachable_ports(pid: i32, protocol: Protocol) -> io::Result<BTreeSet<u16>> {
     let sockets = sockets(Some(pid), protocol)?;
     Ok(sockets.iter().filter(|socket| !socket.address.is_loopback()).map(|socket| socket.port).collect())
 }
@@ -103,7 +103,7 @@ fn with_programs(found: BTreeMap<HostPort, u64>, known: &[Held]) -> Vec<Held> {
 
 /// Returns the `ports` that a service cannot get, because a host process or a container has them.
 /// A port that the firewall already forwards to a service stays with that service.
-pub(crate) fn unavailable(ports: &[HostPort], known: &[Held]) -> Vec<Held> {
+pub fn unavailable(ports: &[HostPort], known: &[Held]) -> Vec<Held> {
     let published = container_ports();
     let (mut taken, rest): (Vec<_>, Vec<_>) =
         ports.iter().partition(|port| published.iter().any(|other| other.overlaps(port)));
@@ -204,7 +204,7 @@ fn too_many() -> io::Error {
 }
 
 /// Returns the user whose socket has an open connection from `client` to `port` of 127.0.0.1.
-pub(crate) fn user_of_client(client: SocketAddr, port: u16) -> Option<u32> {
+pub fn user_of_client(client: SocketAddr, port: u16) -> Option<u32> {
     let IpAddr::V4(address) = client.ip() else { return None };
     let mut request = [0_u8; REQUEST_BYTES];
     request[..2].copy_from_slice(&[INET, Protocol::Tcp.number()]);

@@ -26,7 +26,7 @@ const ANSWER_BYTES_MAX: usize = 1_024;
 const USER_AGENT: &str = "shoal-check";
 
 /// Connects from this host, or from the network namespace `netns`.
-pub(crate) async fn connect(address: SocketAddr, netns: Option<&Path>) -> io::Result<TcpStream> {
+pub async fn connect(address: SocketAddr, netns: Option<&Path>) -> io::Result<TcpStream> {
     let open = if address.is_ipv4() { TcpSocket::new_v4 } else { TcpSocket::new_v6 };
     let socket = match netns {
         Some(netns) => inside(netns, open).await?,
@@ -38,13 +38,13 @@ pub(crate) async fn connect(address: SocketAddr, netns: Option<&Path>) -> io::Re
 }
 
 /// Opens a socket in a network namespace.
-pub(crate) async fn inside<T: Send + 'static>(netns: &Path, open: fn() -> io::Result<T>) -> io::Result<T> {
+pub async fn inside<T: Send + 'static>(netns: &Path, open: fn() -> io::Result<T>) -> io::Result<T> {
     let netns = netns.to_owned();
-    crate::spawn_blocking(move || kernel::netlink::in_namespace(&netns, open)?).await?
+    crate::threads::spawn_blocking(move || kernel::netlink::in_namespace(&netns, open)?).await?
 }
 
 /// Returns a TLS client that offers `protocols`, and trusts the system's roots or every server.
-pub(crate) async fn connector(skips_verify: bool, protocols: &[&str]) -> Result<TlsConnector, Cause> {
+pub async fn connector(skips_verify: bool, protocols: &[&str]) -> Result<TlsConnector, Cause> {
     let verifier = if skips_verify { serve::tls::any_certificate() } else { system_roots().await? };
     let mut config = serve::tls::client_config(verifier)?;
     config.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
@@ -54,14 +54,15 @@ pub(crate) async fn connector(skips_verify: bool, protocols: &[&str]) -> Result<
 async fn system_roots() -> Result<Arc<dyn ServerCertVerifier>, Cause> {
     static ROOTS: OnceCell<Arc<dyn ServerCertVerifier>> = OnceCell::const_new();
     let load = async || {
-        let verifier = crate::spawn_blocking(|| rustls_platform_verifier::Verifier::new(default_provider().into()));
+        let verifier =
+            crate::threads::spawn_blocking(|| rustls_platform_verifier::Verifier::new(default_provider().into()));
         Ok::<Arc<dyn ServerCertVerifier>, Cause>(Arc::new(verifier.await??))
     };
     ROOTS.get_or_try_init(load).await.cloned()
 }
 
 /// Sends a request, and returns the status and the headers of its response.
-pub(crate) async fn send(
+pub async fn send(
     stream: impl Stream + 'static,
     request: Request<()>,
     body: &str,
@@ -77,7 +78,7 @@ pub(crate) async fn send(
 }
 
 /// Builds a request for [`send`]. `origin` is the scheme and the host of a URL.
-pub(crate) fn http_request(
+pub fn http_request(
     method: &str,
     origin: &str,
     path: &str,
@@ -121,7 +122,7 @@ where
 }
 
 /// Polls `connection` until `exchange` ends. If the connection fails, the exchange reports that.
-pub(crate) async fn drive<T>(connection: impl Future, exchange: impl Future<Output = T>) -> T {
+pub async fn drive<T>(connection: impl Future, exchange: impl Future<Output = T>) -> T {
     let connection = async {
         connection.await;
         std::future::pending().await
@@ -134,7 +135,7 @@ pub(crate) async fn drive<T>(connection: impl Future, exchange: impl Future<Outp
 
 /// Calls `grpc.health.v1.Health/Check`
 /// (<https://github.com/grpc/grpc/blob/master/doc/health-checking.md>).
-pub(crate) async fn grpc(
+pub async fn grpc(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     origin: &str,
     service: &str,

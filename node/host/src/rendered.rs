@@ -23,32 +23,32 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// The subdirectory of the run directory that holds one mount point per instance.
-pub(crate) const INSTANCES_FOLDER: &str = "secrets";
+pub const INSTANCES_FOLDER: &str = "secrets";
 /// The format version of [`Stored`].
-pub(crate) const FORMAT: u32 = 1;
+pub const FORMAT: u32 = 1;
 /// A new content exists in the node, in the mounted file and in that file's copy.
-pub(crate) const COPIES: usize = 3;
+pub const COPIES: usize = 3;
 /// A parsed template of short actions takes up to this many times the size of its text.
 const PARSED_FACTOR: usize = 128;
 
 /// A template with its surroundings. It has no `Debug`, because variables may hold passwords.
 #[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct Stored {
-    pub(crate) v: u32,
-    pub(crate) service: String,
+pub struct Stored {
+    pub v: u32,
+    pub service: String,
     /// The project whose services the template sees, unless it sees all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) project: Option<String>,
+    pub project: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) project_id: Option<String>,
-    pub(crate) file: FileRef,
-    pub(crate) text: String,
-    pub(crate) variables: BTreeMap<String, String>,
+    pub project_id: Option<String>,
+    pub file: FileRef,
+    pub text: String,
+    pub variables: BTreeMap<String, String>,
 }
 
 impl Stored {
     /// Estimates the memory of the parsed template and of its copies.
-    pub(crate) fn memory_bytes(&self) -> usize {
+    pub fn memory_bytes(&self) -> usize {
         let variables: usize = self.variables.iter().map(|(name, value)| name.len() + value.len()).sum();
         self.text.len() * PARSED_FACTOR + variables * COPIES
     }
@@ -56,30 +56,30 @@ impl Stored {
 
 /// One rendered config of one instance. Its methods block.
 #[derive(Debug, Clone)]
-pub(crate) struct RenderedFile {
+pub struct RenderedFile {
     /// The file that is mounted at the config's target.
     path: PathBuf,
 }
 
 /// Returns the folder of an instance that its container sees as [`RENDERED_FOLDER`].
-pub(crate) fn copies(instance_folder: &Path) -> PathBuf {
+pub fn copies(instance_folder: &Path) -> PathBuf {
     instance_folder.join(super::file_memory::COPIES_FOLDER)
 }
 
 /// Returns true if a config of an instance has yet to pass its first check.
-pub(crate) fn has_unchecked(instance_folder: &Path) -> bool {
+pub fn has_unchecked(instance_folder: &Path) -> bool {
     let mut entries = fs::read_dir(instance_folder).into_iter().flatten().flatten();
     entries.any(|entry| entry.path().extension().is_some_and(|ending| ending == "unchecked"))
 }
 
 /// Returns the path at which the container sees a draft.
-pub(crate) fn path_in_container(draft: &Draft) -> String {
+pub fn path_in_container(draft: &Draft) -> String {
     format!("{RENDERED_FOLDER}/{}", draft.path().file_name().unwrap_or_default().to_string_lossy())
 }
 
 impl RenderedFile {
     /// Adds the template and the copy to the new config at `path`.
-    pub(crate) fn create(path: &Path, stored: &Stored, bytes: &[u8], rendered_ms: u64) -> io::Result<()> {
+    pub fn create(path: &Path, stored: &Stored, bytes: &[u8], rendered_ms: u64) -> io::Result<()> {
         let this = Self { path: path.to_owned() };
         fs::create_dir_all(this.copies())?;
         fs::set_permissions(this.copies(), Permissions::from_mode(0o755))?;
@@ -95,7 +95,7 @@ impl RenderedFile {
     }
 
     /// Returns the rendered configs in the folder of an instance.
-    pub(crate) fn all(instance_folder: &Path) -> Vec<(Self, Stored)> {
+    pub fn all(instance_folder: &Path) -> Vec<(Self, Stored)> {
         let paths = fs::read_dir(instance_folder).into_iter().flatten().flatten().map(|entry| entry.path());
         let load = |path: PathBuf| {
             let stored: Stored = serde_json::from_slice(&fs::read(&path).ok()?).ok()?;
@@ -105,18 +105,18 @@ impl RenderedFile {
     }
 
     /// Returns false once the instance's container is removed.
-    pub(crate) fn exists(&self) -> bool {
+    pub fn exists(&self) -> bool {
         self.path.exists()
     }
 
     /// Returns the content, and the time in ms at which it was rendered.
-    pub(crate) fn current(&self) -> io::Result<(Vec<u8>, u64)> {
+    pub fn current(&self) -> io::Result<(Vec<u8>, u64)> {
         let age = fs::metadata(&self.path)?.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
         Ok((fs::read(&self.path)?, u64::try_from(age.as_millis()).unwrap_or(0)))
     }
 
     /// Writes a new content to a temporary file that the container can read.
-    pub(crate) fn draft(&self, file: &FileRef, bytes: &[u8]) -> io::Result<Draft> {
+    pub fn draft(&self, file: &FileRef, bytes: &[u8]) -> io::Result<Draft> {
         let mut draft = Draft::private(&self.copies().join(&file.source))?;
         draft.file.write_all(bytes)?;
         fchown(&draft.file, Some(file.uid), Some(file.gid))?;
@@ -126,7 +126,7 @@ impl RenderedFile {
 
     /// Replaces the copy with `draft`, and overwrites the mounted file. A rename would not reach
     /// the container, whose bind mount holds the old inode.
-    pub(crate) fn place(&self, draft: Draft, bytes: &[u8], rendered_ms: u64) -> io::Result<()> {
+    pub fn place(&self, draft: Draft, bytes: &[u8], rendered_ms: u64) -> io::Result<()> {
         let rendered = UNIX_EPOCH + Duration::from_millis(rendered_ms);
         let mounted = self.reserve(bytes.len())?;
         draft.file.set_modified(rendered)?;
@@ -138,7 +138,7 @@ impl RenderedFile {
 
     /// Overwrites the mounted file with its copy, which is complete even if the node was killed in
     /// the middle of [`Self::place`].
-    pub(crate) fn repair(&self, file: &FileRef) -> io::Result<()> {
+    pub fn repair(&self, file: &FileRef) -> io::Result<()> {
         let copy = self.copies().join(&file.source);
         let bytes = fs::read(&copy)?;
         overwrite(&self.reserve(bytes.len())?, &bytes, fs::metadata(&copy)?.modified()?)
@@ -152,21 +152,21 @@ impl RenderedFile {
     }
 
     /// Returns true if the container may not know of the last change.
-    pub(crate) fn is_pending(&self) -> bool {
+    pub fn is_pending(&self) -> bool {
         self.path.with_extension("pending").exists()
     }
 
-    pub(crate) fn set_pending(&self, is_pending: bool) -> io::Result<()> {
+    pub fn set_pending(&self, is_pending: bool) -> io::Result<()> {
         let marker = self.path.with_extension("pending");
         if is_pending { File::create(marker).map(drop) } else { kernel::file::remove(&marker) }
     }
 
     /// Returns true if the config has a check that has accepted no content yet.
-    pub(crate) fn is_unchecked(&self) -> bool {
+    pub fn is_unchecked(&self) -> bool {
         self.path.with_extension("unchecked").exists()
     }
 
-    pub(crate) fn set_checked(&self) -> io::Result<()> {
+    pub fn set_checked(&self) -> io::Result<()> {
         kernel::file::remove(&self.path.with_extension("unchecked"))
     }
 

@@ -280,7 +280,7 @@ pub trait Volumes: StandbyVolumes {
     /// Removes the shadows of moves and copies that were never finished.
     fn sweep_shadows(&self) -> Result<(), HostError>;
     /// Serves one request of the volume protocol on a stream, see
-    /// [`protocol`](crate::volumes::protocol).
+    /// [`protocol`](storage::volumes::protocol).
     fn serve_volume(&self, stream: UnixStream);
 }
 
@@ -493,12 +493,12 @@ const SERVICE_LABEL: &str = "com.docker.compose.service";
 const ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";
 
 /// Returns true if `compose run` created the container. Its labels then define no routes.
-pub(crate) fn is_one_off(container: &LocalContainer) -> bool {
+pub fn is_one_off(container: &LocalContainer) -> bool {
     container.labels.get(ONE_OFF_LABEL).is_some_and(|value| value == "True")
 }
 
 /// Returns the project and the service of a container of `compose up`.
-pub(crate) fn compose_service(container: &LocalContainer) -> Option<(&str, &str)> {
+pub fn compose_service(container: &LocalContainer) -> Option<(&str, &str)> {
     let label = |key| container.labels.get(key).map(String::as_str).filter(|_| !is_one_off(container));
     label(PROJECT_LABEL).zip(label(SERVICE_LABEL))
 }
@@ -512,8 +512,8 @@ pub struct FileContent {
     pub file: FileRef,
     pub bytes: Vec<u8>,
     /// The template from which `bytes` were rendered, and the time of that in ms since 1970.
-    pub(crate) template: Option<(super::rendered::Stored, u64)>,
-    pub(crate) charge: super::file_memory::Charge,
+    pub template: Option<(super::rendered::Stored, u64)>,
+    pub charge: super::file_memory::Charge,
 }
 
 impl fmt::Debug for FileContent {
