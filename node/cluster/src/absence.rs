@@ -5,9 +5,9 @@
 //! confirm the write. Before a reboot, it also waits until its service replicas have moved or
 //! stopped. The field is cleared when the node starts again.
 
-use crate::{Clock, Handle};
-use base::poll;
+use crate::handle::Handle;
 use base::tables::shared::change_facts;
+use base::{Clock, poll};
 use p2p::Mesh;
 use service::{Absence, AbsenceKind, NodeId};
 use std::time::Duration;
@@ -25,7 +25,7 @@ const SYSTEMD_WITHIN: Duration = Duration::from_secs(2);
 
 /// Determines why this process received a stop signal. Returns `Reboot` if systemd is shutting down
 /// the host, and `Process` if only this process is being stopped.
-pub(crate) async fn of_signal() -> AbsenceKind {
+pub async fn of_signal() -> AbsenceKind {
     let ask =
         || std::process::Command::new("systemctl").arg("is-system-running").stdin(std::process::Stdio::null()).output();
     let answer = tokio::time::timeout(SYSTEMD_WITHIN, tokio::task::spawn_blocking(ask)).await;
@@ -42,7 +42,7 @@ fn of_state(state: &[u8]) -> AbsenceKind {
 
 /// Tells the other nodes that this node is about to stop. Before a reboot, also waits for a limited
 /// time until no service replica runs on this node.
-pub(crate) async fn announce(mesh: &Mesh, handle: &Handle, clock: Clock, kind: AbsenceKind) {
+pub async fn announce(mesh: &Mesh, handle: &Handle, clock: Clock, kind: AbsenceKind) {
     let absence = Some(Absence { kind, since_ms: clock.unix_ms() });
     let change = change_facts(mesh, |facts| facts.absence = absence);
     // Continue shutting down even if the announcement fails. The other nodes then treat this node
@@ -54,7 +54,7 @@ pub(crate) async fn announce(mesh: &Mesh, handle: &Handle, clock: Clock, kind: A
 }
 
 /// Waits until no replica is left on this node.
-pub(crate) async fn empty(handle: &Handle, me: NodeId) {
+pub async fn empty(handle: &Handle, me: NodeId) {
     let is_busy =
         move |core: &scheduler::core::Core, _| core.instances().any(|row| row.node == me && !row.phase.ended());
     poll::until(EMPTY_POLL, || async { handle.query(is_busy.clone()).await != Some(true) }).await;

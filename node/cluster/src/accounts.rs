@@ -4,7 +4,6 @@
 //! and every member keeps a copy of the rows for the host's other processes. A registry without
 //! accounts is open to all, so a change of mesh removes only the credentials from that copy.
 
-use crate::error::brief;
 use crate::startup::Startup;
 use access::Role;
 use access::directory::{Directory, KEY_PREFIX, Refusal, Rows, Write};
@@ -12,6 +11,7 @@ use base::controller::{Controller, Next};
 use base::tables::shared::{ACCOUNTS, REVOCATIONS};
 use base::tables::{Format, Ids, Owner, Record, require};
 use futures::future::BoxFuture;
+use host::error::brief;
 use identity::file::{Contents, FileStore, drop_credentials};
 use identity::{ApiGrant, Identity, Store, StoreError};
 use p2p::Mesh;
@@ -32,7 +32,7 @@ const ROBOT_NOTICE_MS: u64 = 14 * 86_400_000;
 const EVICTED: &str = "evicted";
 
 /// The API tokens, by id.
-pub(crate) static API_TOKENS: Record<ApiTokenRow> = Record {
+pub static API_TOKENS: Record<ApiTokenRow> = Record {
     table: Table::API_TOKEN,
     ids: Ids::All,
     format: Format::JSON,
@@ -42,29 +42,29 @@ pub(crate) static API_TOKENS: Record<ApiTokenRow> = Record {
 
 /// An API token as stored in the replicated `api-token` table (format version 1).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ApiTokenRow {
+pub struct ApiTokenRow {
     /// Format version.
-    pub(crate) v: u32,
-    pub(crate) role: Role,
+    pub v: u32,
+    pub role: Role,
     /// Expiry time in ms since 1970, or 0 for no expiry.
-    pub(crate) expires_ms: u64,
+    pub expires_ms: u64,
     /// Hash of the secret, as hex.
-    pub(crate) verifier: String,
-    pub(crate) created_ms: u64,
+    pub verifier: String,
+    pub created_ms: u64,
     /// The caller that created the token.
-    pub(crate) issuer: String,
+    pub issuer: String,
     /// The node that issued this API token. If that node is evicted, the token becomes invalid.
     /// That node's role is also the highest role that the token's holder may grant to new nodes.
     #[serde(default)]
-    pub(crate) node: String,
+    pub node: String,
     /// Unknown fields written by a newer version, preserved unchanged.
     #[serde(flatten)]
-    pub(crate) other: serde_json::Map<String, serde_json::Value>,
+    pub other: serde_json::Map<String, serde_json::Value>,
 }
 
 impl ApiTokenRow {
     /// Returns the token `id`, unless it has expired or the node that issued it was evicted.
-    pub(crate) async fn find(mesh: &Mesh, id: &str) -> Option<Self> {
+    pub async fn find(mesh: &Mesh, id: &str) -> Option<Self> {
         let row = API_TOKENS.get(mesh, id).await.ok()??;
         let is_expired = row.expires_ms != 0 && kernel::time::now_ms() >= row.expires_ms;
         let revocation = REVOCATIONS.entry(mesh, &row.node).await.ok()?.value.ok()?;
@@ -132,15 +132,15 @@ impl Store for MeshStore {
 }
 
 /// The message of a node for which [`has_accounts`] is false.
-pub(crate) const NO_ACCOUNTS: &str = "this node is a worker, and knows no accounts; ask a member";
+pub const NO_ACCOUNTS: &str = "this node is a worker, and knows no accounts; ask a member";
 
 /// Returns true if this node's role lets it have the table `account`.
-pub(crate) async fn has_accounts(mesh: &Mesh) -> bool {
+pub async fn has_accounts(mesh: &Mesh) -> bool {
     mesh.role(mesh.id()).await.is_ok_and(|role| role >= MeshRole::Member)
 }
 
 /// Deletes the keys that sign sessions, which ends all sessions.
-pub(crate) async fn end_sessions(identity: &Identity) -> Result<Arc<Directory>, StoreError> {
+pub async fn end_sessions(identity: &Identity) -> Result<Arc<Directory>, StoreError> {
     let delete = |id: &String| Write::delete(format!("{KEY_PREFIX}{id}"));
     identity.change(|directory| Ok(directory.session_keys().keys().map(delete).collect())).await
 }
@@ -250,7 +250,7 @@ async fn reload(mut controller: Controller, mesh: Mesh, identity: Identity) {
 }
 
 /// Loads the accounts, and starts following their changes.
-pub(crate) async fn start(node: &mut Startup) -> Result<Identity, p2p::mesh::Error> {
+pub async fn start(node: &mut Startup) -> Result<Identity, p2p::mesh::Error> {
     let mesh = node.mesh.clone();
     let identity = Identity::new(MeshStore(mesh.clone()));
     let directory = identity.watch();
@@ -345,7 +345,7 @@ async fn keep_host_copy(
 
 /// Ends the credentials of an earlier mesh before the host enters a new one, whose membership would
 /// make them valid again. A founder adopts the users and projects that remain.
-pub(crate) fn prepare(config: &p2p::mesh::Config, data: &Path) -> Result<(), StoreError> {
+pub fn prepare(config: &p2p::mesh::Config, data: &Path) -> Result<(), StoreError> {
     if !matches!(config.dir.join("cluster.json").try_exists(), Ok(false)) {
         return Ok(());
     }
@@ -364,7 +364,7 @@ fn inherit(data: &Path) -> Result<(), StoreError> {
 }
 
 /// Removes the credentials from the copy. The rest stays until the host has other accounts.
-pub(crate) fn forget(data: &Path) -> Result<(), StoreError> {
+pub fn forget(data: &Path) -> Result<(), StoreError> {
     update_copy(&FileStore::new(data), None).map(drop)
 }
 

@@ -4,9 +4,6 @@
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
-/// The directory of Let's Encrypt's production service.
-pub const DEFAULT_DIRECTORY: &str = instant_acme::LetsEncrypt::Production.url();
-
 /// The settings with which a node orders certificates. By giving them, the operator accepts the
 /// authority's terms of service.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,12 +25,12 @@ pub struct Acme {
 
 impl Acme {
     /// Returns the challenge with which this node proves control of `name`.
-    pub(super) fn challenge_for(&self, name: &str) -> ChallengeKind {
+    pub fn challenge_for(&self, name: &str) -> ChallengeKind {
         if name.starts_with("*.") { ChallengeKind::Dns } else { self.challenge }
     }
 
     /// Returns a short id of the directory, for the keys of rows.
-    pub(super) fn directory_id(&self) -> String {
+    pub fn directory_id(&self) -> String {
         hex::encode(&blake3::hash(self.directory.as_bytes()).as_bytes()[..8])
     }
 }

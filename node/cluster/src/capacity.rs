@@ -4,8 +4,8 @@
 //! disk. It is published again only when a value changes by more than a threshold. These figures
 //! show actual usage; the scheduler tracks resource reservations separately.
 
-use crate::journal::{self, Subject};
 use base::controller::{Controller, Next};
+use base::journal::{self, Subject};
 use base::tables::{Format, Ids, Owner, Record, Table, require};
 use client::view::HostCapacity;
 use kernel::machine::meminfo_bytes;
@@ -107,14 +107,14 @@ impl Sampler {
         let cpu_busy = self.busy(ticks(&read("/proc/stat")));
         HostCapacity {
             v: 1,
-            arch: crate::host::architecture().to_owned(),
+            arch: host::architecture().to_owned(),
             cpus: u32::try_from(cpus).unwrap_or(u32::MAX),
             cpu_busy,
             memory_bytes,
             memory_free_bytes,
             disk_bytes: disk.0,
             disk_free_bytes: disk.1,
-            ports: crate::host::listening::tcp_ports().into_iter().take(PORTS_MAX).collect(),
+            ports: host::listening::tcp_ports().into_iter().take(PORTS_MAX).collect(),
             extra: BTreeMap::new(),
         }
     }
@@ -140,7 +140,7 @@ fn processor_time() -> Duration {
 }
 
 /// Publishes this host's free resources.
-pub(super) async fn run(mut controller: Controller, mesh: Mesh, site: String, folder: PathBuf) {
+pub(crate) async fn run(mut controller: Controller, mesh: Mesh, site: String, folder: PathBuf) {
     let mut last = Sampler::new(&folder);
     let mut published: Option<(HostCapacity, Instant)> = None;
     let mut last_error = String::new();
@@ -175,7 +175,7 @@ pub(super) async fn run(mut controller: Controller, mesh: Mesh, site: String, fo
 }
 
 /// Returns the published resources of the nodes in this site, by node id.
-pub(crate) async fn of_all(mesh: &Mesh) -> Result<BTreeMap<String, HostCapacity>, p2p::mesh::Error> {
+pub async fn of_all(mesh: &Mesh) -> Result<BTreeMap<String, HostCapacity>, p2p::mesh::Error> {
     Ok(CAPACITIES.list_live(mesh).await?.into_iter().collect())
 }
 

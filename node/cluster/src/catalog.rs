@@ -3,7 +3,7 @@
 //! The task in `catalog_tasks` starts to derive it at the first query, and rests again when nobody
 //! has asked for some minutes.
 
-pub(crate) mod rows;
+pub mod rows;
 
 use access::{ProjectRole, Rights, Role};
 use catalog::{Catalog, Topic};
@@ -16,10 +16,10 @@ use tokio::sync::{Notify, watch};
 
 /// The keys of meta that hold a replica's id and the name of its service. A registration with them
 /// replaces the entries that are derived from the service's spec.
-pub(crate) const REPLICA_META: &str = "shoal-replica";
-pub(crate) const SERVICE_META: &str = "shoal-service";
+pub const REPLICA_META: &str = "shoal-replica";
+pub const SERVICE_META: &str = "shoal-service";
 /// The key of meta in a registration that only hides a replica, whose image has `SERVICE_IGNORE`.
-pub(crate) const IGNORED_META: &str = "shoal-ignored";
+pub const IGNORED_META: &str = "shoal-ignored";
 /// The longest wait for the task. It normally needs milliseconds.
 const DERIVED_WITHIN: Duration = Duration::from_secs(10);
 
@@ -144,24 +144,24 @@ impl Catalogs {
     }
 
     /// Returns the number of requests for a fresh catalog so far.
-    pub(crate) fn requests(&self) -> u64 {
+    pub fn requests(&self) -> u64 {
         self.state().requests
     }
 
     /// Returns true if a request has no answer yet.
-    pub(crate) fn is_requested(&self) -> bool {
+    pub fn is_requested(&self) -> bool {
         self.requests() != *self.0.answered.borrow()
     }
 
     /// Returns once a request has no answer yet.
-    pub(crate) async fn requested(&self) {
+    pub async fn requested(&self) {
         while !self.is_requested() {
             self.0.requested.notified().await;
         }
     }
 
     /// Wakes the watchers of the `changed` topics, and answers the first `requests`.
-    pub(crate) fn publish(&self, catalog: &Catalog, changed: &[Topic], requests: u64) {
+    pub fn publish(&self, catalog: &Catalog, changed: &[Topic], requests: u64) {
         if !changed.is_empty() {
             let catalog = Arc::new(catalog.clone());
             let mut state = self.state();
@@ -175,13 +175,13 @@ impl Catalogs {
     }
 
     /// Makes all requests so far fail, because this node lacks the rows.
-    pub(crate) fn refuse_as_worker(&self) {
+    pub fn refuse_as_worker(&self) {
         self.state().is_worker = true;
         self.0.answered.send_replace(self.requests());
     }
 
     /// Drops the catalog and returns true, if nobody has used it since the last call.
-    pub(crate) fn drop_if_unused(&self) -> bool {
+    pub fn drop_if_unused(&self) -> bool {
         let mut state = self.state();
         let is_unused = !std::mem::take(&mut state.is_used) && state.watchers.is_empty();
         state.catalog.take_if(|_| is_unused);

@@ -1,21 +1,21 @@
 //! Publishes the row that describes this node to its peers.
 
-use crate::Handle;
-use crate::journal::{self, Subject};
+use crate::handle::Handle;
+use base::journal::{self, Subject};
 use base::tables::shared::{NODE_FACTS, change_facts};
 use p2p::Mesh;
 use p2p::mesh::Error;
 use service::{NodeFacts, NodeId};
 
 /// Updates the node name in this node's replicated `NodeFacts` record.
-pub(super) async fn announce_again(mesh: &Mesh, name: &str) {
+pub(crate) async fn announce_again(mesh: &Mesh, name: &str) {
     // Ignore a failed write, because the node publishes its name again the next time it starts.
     let _ = change_facts(mesh, |facts| name.clone_into(&mut facts.name)).await;
 }
 
 /// Publishes this node's description (`NodeFacts`) in the replicated table. The name in `facts` is
 /// replaced with the node's current name in the mesh.
-pub(crate) async fn announce(mesh: &Mesh, handle: &Handle, me: &NodeId, facts: &NodeFacts) -> Result<(), Error> {
+pub async fn announce(mesh: &Mesh, handle: &Handle, me: &NodeId, facts: &NodeFacts) -> Result<(), Error> {
     // Keep the facts about standalone containers until they are listed again. Otherwise the other
     // nodes would briefly serve Traefik's labels although Traefik runs here.
     let stored = NODE_FACTS.get(mesh, me).await?;

@@ -8,12 +8,13 @@ pub(crate) mod disk;
 mod nfs;
 mod served;
 
-use crate::error::brief;
+use crate::handle::Handle;
 use crate::startup::Startup;
-use crate::{Clock, Handle};
+use base::Clock;
 use base::controller::{Controller, Controllers, Next};
 use base::symptoms::Symptoms;
 use base::tables::shared::REPORTS;
+use host::error::brief;
 use p2p::Mesh;
 use p2p::membership::{Liveness, Member};
 use p2p::mesh::Status;
@@ -48,7 +49,7 @@ struct Context {
 }
 
 /// Starts checking this host and its disk, and collecting the symptoms of all features.
-pub(crate) async fn start(node: &mut Startup) -> Result<(), p2p::mesh::Error> {
+pub async fn start(node: &mut Startup) -> Result<(), p2p::mesh::Error> {
     let folder = node.options.mesh.dir.clone();
     let disk = disk::Monitor::new(&node.mesh, &node.handle, node.clock, &folder, node.engine.roots()).await?;
     node.control("disk monitor", |controller| disk.run(controller));
@@ -58,7 +59,7 @@ pub(crate) async fn start(node: &mut Startup) -> Result<(), p2p::mesh::Error> {
         node.control("NFS monitor", |controller| nfs::run(controller, engine::host::volume::Volumes::new(&roots)));
         node.symptoms.add_async(&roots, |roots| async move {
             let read = move || served::symptoms(&observe::exposition::Report::read_all(&roots));
-            crate::spawn_blocking(read).await.unwrap_or_default()
+            host::spawn_blocking(read).await.unwrap_or_default()
         });
     }
     node.symptoms.add(&node.controllers, Controllers::symptoms);
@@ -98,7 +99,7 @@ impl Context {
         symptoms.extend(self.handle.query(|core, _| (!core.settled()).then_some(Symptom::Unsettled)).await?);
         symptoms.extend(membership(&status, &members, self.clock.unix_ms()));
         symptoms.extend(self.handle.query(move |core, _| paths(core, &me)).await?);
-        symptoms.extend(crate::spawn_blocking(move || disk(&folder)).await.ok()?);
+        symptoms.extend(host::spawn_blocking(move || disk(&folder)).await.ok()?);
 
         let findings = onsets.update(symptoms, self.clock.now());
         let published = findings.iter().filter(|finding| finding.symptom.is_published()).cloned().collect();
@@ -118,7 +119,7 @@ impl Context {
 }
 
 /// Returns the symptoms in the status of the mesh.
-pub(crate) fn membership(status: &Status, members: &[Member], now: Ms) -> Vec<Symptom> {
+pub fn membership(status: &Status, members: &[Member], now: Ms) -> Vec<Symptom> {
     let alarms = status.alarms.iter().filter_map(|alarm| match alarm.kind.as_str() {
         "alone" => Some(Symptom::Alone { text: brief(&alarm.text) }),
         "outdated" if now < alarm.at_ms + OUTDATED_ALARM_MS => {

@@ -13,11 +13,11 @@ use std::collections::BTreeSet;
 use text::time::Nanos;
 
 /// The version of all rows of the table.
-pub(crate) const VERSION: u32 = 1;
+pub const VERSION: u32 = 1;
 /// The id of the only row of [`SETTINGS`].
-pub(crate) const SETTINGS_ID: &str = "settings";
+pub const SETTINGS_ID: &str = "settings";
 
-pub(crate) static SETTINGS: Record<Settings> = Record {
+pub static SETTINGS: Record<Settings> = Record {
     table: Table::REGISTRY,
     ids: Ids::Matching(|id| id == SETTINGS_ID),
     format: Format::JSON,
@@ -26,7 +26,7 @@ pub(crate) static SETTINGS: Record<Settings> = Record {
 };
 
 /// The tags and manifests, by [`tag_id`] and [`manifest_id`].
-pub(crate) static ENTRIES: Record<Entry> = Record {
+pub static ENTRIES: Record<Entry> = Record {
     table: Table::REGISTRY,
     ids: Ids::Matching(|id| id.contains(':')),
     format: Format::JSON,
@@ -36,38 +36,38 @@ pub(crate) static ENTRIES: Record<Entry> = Record {
 
 /// The settings of the registry. They outlast `registry disable`, because its images do.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Settings {
-    pub(crate) v: u32,
-    pub(crate) host: String,
+pub struct Settings {
+    pub v: u32,
+    pub host: String,
     /// The earlier host names, which services may still have in the names of their images.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub(crate) former_hosts: BTreeSet<String>,
-    pub(crate) is_enabled: bool,
+    pub former_hosts: BTreeSet<String>,
+    pub is_enabled: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) cache: Option<CacheSettings>,
+    pub cache: Option<CacheSettings>,
 }
 
 /// The settings of each member's pull-through cache.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct CacheSettings {
-    pub(crate) origins: Vec<String>,
-    pub(crate) bytes: u64,
+pub struct CacheSettings {
+    pub origins: Vec<String>,
+    pub bytes: u64,
 }
 
 impl Settings {
     /// Returns the settings, or `None` if the registry was never enabled.
-    pub(crate) async fn read(mesh: &Mesh) -> Result<Option<Self>, Error> {
+    pub async fn read(mesh: &Mesh) -> Result<Option<Self>, Error> {
         SETTINGS.get(mesh, SETTINGS_ID).await
     }
 
     /// Returns the repository of an image that has a present or former host name of the registry.
-    pub(crate) fn repository_of(&self, image: &Reference) -> Option<String> {
+    pub fn repository_of(&self, image: &Reference) -> Option<String> {
         let mut hosts = self.former_hosts.iter().chain([&self.host]);
         hosts.any(|host| names_host(image.registry(), host)).then(|| image.repository().to_owned())
     }
 
     /// Returns true if `registry`, as `HOST[:PORT]`, is this one.
-    pub(crate) fn is_host(&self, registry: &str) -> bool {
+    pub fn is_host(&self, registry: &str) -> bool {
         names_host(registry, &self.host)
     }
 }
@@ -79,45 +79,45 @@ fn names_host(registry: &str, host: &str) -> bool {
 /// A manifest of a repository. The row of a tag lists its manifest too, so that a tag survives a
 /// concurrent deletion of the manifest's own row.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Entry {
-    pub(crate) v: u32,
-    pub(crate) digest: Digest,
-    pub(crate) media_type: String,
-    pub(crate) size: u64,
+pub struct Entry {
+    pub v: u32,
+    pub digest: Digest,
+    pub media_type: String,
+    pub size: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) subject: Option<Digest>,
-    pub(crate) pushed: Nanos,
+    pub subject: Option<Digest>,
+    pub pushed: Nanos,
 }
 
 impl Entry {
-    pub(crate) fn descriptor(&self) -> Descriptor {
+    pub fn descriptor(&self) -> Descriptor {
         Descriptor::new(self.media_type.clone(), self.digest, self.size)
     }
 }
 
-pub(crate) fn tag_id(repository: &str, tag: &str) -> String {
+pub fn tag_id(repository: &str, tag: &str) -> String {
     format!("{repository}:{tag}")
 }
 
-pub(crate) fn manifest_id(repository: &str, digest: &Digest) -> String {
+pub fn manifest_id(repository: &str, digest: &Digest) -> String {
     tag_id(repository, &format!("@{digest}"))
 }
 
 /// Returns the repository that a row belongs to.
-pub(crate) fn repository_in(key: &Key) -> Option<&str> {
+pub fn repository_in(key: &Key) -> Option<&str> {
     ENTRIES.id(key)?.split_once(':').map(|(repository, _)| repository)
 }
 
 /// The place of an image whose name has the registry's host name.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Hosted {
-    pub(crate) repository: String,
+pub struct Hosted {
+    pub repository: String,
     /// The manifest, unless the repository lacks the tag or digest.
-    pub(crate) target: Option<Descriptor>,
+    pub target: Option<Descriptor>,
 }
 
 /// Looks an image up in this node's rows. Returns `None` if it belongs to another registry.
-pub(crate) async fn find(mesh: &Mesh, image: &str) -> Result<Option<Hosted>, Error> {
+pub async fn find(mesh: &Mesh, image: &str) -> Result<Option<Hosted>, Error> {
     let Ok(image) = image.parse::<Reference>() else { return Ok(None) };
     let repository = Settings::read(mesh).await?.and_then(|settings| settings.repository_of(&image));
     let Some(repository) = repository else { return Ok(None) };

@@ -2,19 +2,32 @@
 //!
 //! Changes to the replicated tables become scheduler events. Scheduler actions become table writes.
 
-pub(crate) mod absence;
+pub mod absence;
+pub mod accounts;
+pub mod acme;
 pub mod capacity;
-pub(crate) mod facts;
+pub mod catalog;
+pub mod facts;
+mod handle;
+pub mod health;
+pub mod hosted;
+pub mod locks;
 pub mod naming;
-pub(crate) mod policy;
+pub mod options;
+pub mod policy;
+pub mod project_policies;
+pub mod requests;
+mod startup;
 pub mod tables;
-pub(crate) mod writer;
+pub mod worker_addresses;
+pub mod worker_calls;
+pub mod writer;
 
 use crate::startup::Startup;
 use writer::Writer;
 
 /// Starts feeding the scheduler and publishing free capacity. Returns the queue of table writes.
-pub(crate) fn start(node: &mut Startup) -> Writer {
+pub fn start(node: &mut Startup) -> Writer {
     node.tasks.spawn("table watcher", tables::follow(node.mesh.clone(), node.handle.clone()));
     let config = &node.options.mesh;
     node.control("capacity", |controller| {

@@ -1,12 +1,12 @@
 //! Connects the consensus group to the mesh: its calls, its row, and its file.
 
-use crate::error::brief;
 use crate::startup::Startup;
 use base::controller::{Controller, Next};
 use base::tables::{self, Follower, Format, Ids, Owner, Table, require};
 use client::{Problem, ProblemKind};
 use consensus::{Host, Lane, Member, NodeId, Record, Trouble};
 use futures::future::BoxFuture;
+use host::error::brief;
 use p2p::Mesh;
 use p2p::membership::{Liveness, Role};
 use p2p::mesh::{Handler, Refusal};
@@ -29,7 +29,7 @@ static GROUPS: tables::Record<Record> = tables::Record {
 };
 
 /// Starts this node's part in the group. Without a group, it creates no file and sets no timer.
-pub(crate) async fn start(node: &mut Startup) -> Result<Locks, p2p::mesh::Error> {
+pub async fn start(node: &mut Startup) -> Result<Locks, p2p::mesh::Error> {
     let mesh = node.mesh.clone();
     let is_worker = mesh.role(mesh.id()).await? < Role::Member;
     let host = Arc::new(MeshHost { mesh: mesh.clone(), is_worker });
@@ -51,7 +51,7 @@ pub(crate) async fn start(node: &mut Startup) -> Result<Locks, p2p::mesh::Error>
 }
 
 /// Deletes the log after this node has left the mesh.
-pub(crate) fn forget(folder: &Path) -> std::io::Result<()> {
+pub fn forget(folder: &Path) -> std::io::Result<()> {
     kernel::file::remove(&folder.join(FILE))
 }
 
@@ -140,7 +140,7 @@ struct MeshHost {
 
 impl Host for MeshHost {
     fn call(&self, node: NodeId, lane: Lane, request: Vec<u8>) -> BoxFuture<'_, Option<Vec<u8>>> {
-        let party = crate::request_slots::current_party();
+        let party = base::request_slots::current_party();
         Box::pin(async move {
             self.mesh.call_for(party, p2p::NodeId(node.0), Role::Member, protocol(lane), request).await.ok()
         })

@@ -2,7 +2,7 @@
 //! exactly one of them is renamed.
 
 use super::facts::announce_again;
-use crate::journal::{self, Subject};
+use base::journal::{self, Subject};
 use p2p::Mesh;
 use p2p::membership::{Liveness, Member, Role};
 use p2p::table::Table;
@@ -14,7 +14,7 @@ const KEPT: usize = 58;
 /// Returns the live member, if any, that has the same name as this node and is entitled to keep it.
 /// A member that already had the name wins over one that has just adopted it. Otherwise the member
 /// that joined first wins.
-pub(crate) fn name_owner(members: &[Member]) -> Option<&Member> {
+pub fn name_owner(members: &[Member]) -> Option<&Member> {
     let me = members.iter().find(|member| member.is_self)?;
     members.iter().find(|other| {
         // No node gives way to a worker, which can say what it likes about its name.
@@ -28,7 +28,7 @@ pub(crate) fn name_owner(members: &[Member]) -> Option<&Member> {
 
 /// Returns the id of the live member that keeps `name`, while its namesakes are about to rename
 /// themselves. A namesake that has been down does not, so the name stays ambiguous.
-pub(crate) fn keeper(members: &[Member], name: &str) -> Option<String> {
+pub fn keeper(members: &[Member], name: &str) -> Option<String> {
     let named = || members.iter().filter(|member| member.name == name && member.liveness != Liveness::Left);
     let first = named().min_by_key(|member| claim(member)).filter(|member| member.liveness == Liveness::Alive)?;
     if first.role == Role::Worker && named().count() > 1 {
@@ -81,13 +81,13 @@ pub async fn follow_renames(mesh: Mesh, mut name: String, on_rename: impl Fn(Str
 }
 
 /// Returns true if `wanted` is a node's name, its id, or at least four leading digits of its id.
-pub(crate) fn is_called(id: &str, name: &str, wanted: &str) -> bool {
+pub fn is_called(id: &str, name: &str, wanted: &str) -> bool {
     name == wanted || (wanted.len() >= 4 && id.starts_with(wanted))
 }
 
 /// Keeps only the node that `is_meant` for certain, if there is one. A worker can take another
 /// node's id as its name, and must not make that id ambiguous.
-pub(crate) fn prefer<T>(found: &mut Vec<T>, is_meant: impl Fn(&T) -> bool) {
+pub fn prefer<T>(found: &mut Vec<T>, is_meant: impl Fn(&T) -> bool) {
     if found.iter().any(&is_meant) {
         found.retain(is_meant);
     }

@@ -7,24 +7,25 @@
 use base::tables::shared::NODE_POLICIES;
 use p2p::Mesh;
 use p2p::table::{Body, Key};
-use service::{Availability, NodeId, NodePolicy};
+use service::{Availability, NodeFacts, NodeId, NodePolicy};
+use std::collections::BTreeMap;
 
 /// Suffix appended to a node id to form the table key under which the node's labels are stored.
 const LABELS: &str = "/labels";
 
 /// Returns the table key under which a node's availability (active, pause or drain) is stored.
-pub(crate) fn availability_key(node: &str) -> Key {
+pub fn availability_key(node: &str) -> Key {
     NODE_POLICIES.key(node)
 }
 
 /// Returns the table key under which the labels that operators set on a node are stored.
-pub(crate) fn labels_key(node: &str) -> Key {
+pub fn labels_key(node: &str) -> Key {
     NODE_POLICIES.key(&format!("{node}{LABELS}"))
 }
 
 /// Parses a table key of the form `NODE` or `NODE/labels`. Returns the node id, and true if the key
 /// has the `/labels` suffix.
-pub(crate) fn subject(id: &str) -> (&str, bool) {
+pub fn subject(id: &str) -> (&str, bool) {
     id.strip_suffix(LABELS).map_or((id, false), |node| (node, true))
 }
 
@@ -46,7 +47,7 @@ pub(crate) fn joined(availability: Option<NodePolicy>, labels: Option<NodePolicy
 
 /// Reads a node's availability and labels from the replicated table and combines them. `id` may be
 /// `NODE` or `NODE/labels`. A row that cannot be parsed is quarantined.
-pub(crate) async fn read(mesh: &Mesh, id: &str) -> (NodeId, Option<NodePolicy>) {
+pub async fn read(mesh: &Mesh, id: &str) -> (NodeId, Option<NodePolicy>) {
     let node = subject(id).0;
     let mut stored = [None, None];
     for (key, stored) in [availability_key(node), labels_key(node)].into_iter().zip(&mut stored) {
@@ -69,6 +70,15 @@ fn stand_in(body: &Body) -> NodePolicy {
         serde_json::from_slice::<serde_json::Value>(&body.0).is_ok_and(|row| row["availability"] == "drain");
     let availability = if is_drained { Availability::Drain } else { Availability::Pause };
     NodePolicy { v: 1, availability, is_unreadable: true, ..NodePolicy::default() }
+}
+
+/// Returns a node's own labels with the operators' additions and removals applied.
+#[must_use]
+pub fn merged_labels(facts: &NodeFacts, policy: &service::NodePolicy) -> BTreeMap<String, String> {
+    let mut labels = facts.labels.clone();
+    labels.retain(|key, _| !policy.hidden_labels.contains(key));
+    labels.extend(policy.labels.clone());
+    labels
 }
 
 #[cfg(test)]

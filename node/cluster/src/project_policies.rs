@@ -1,14 +1,14 @@
 //! Brings the safeguards and limits of projects to this node's containers.
 
-use crate::Handle;
-use crate::error::brief;
-use crate::host::traits::Engine;
+use crate::handle::Handle;
 use crate::startup::Startup;
 use access::directory::policy::{ContainerPolicy, Policies};
 use access::directory::{Directory, PortRange};
 use base::controller::{Controller, Next};
 use base::tables::shared::{ACCOUNTS, PROJECTS};
 use base::tables::{Format, Ids, Owner, Record, Table, require};
+use host::error::brief;
+use host::traits::Engine;
 use ipnet::IpNet;
 use p2p::Mesh;
 use p2p::mesh::Error;
@@ -22,7 +22,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 /// The key of [`PolicyRow`] in a worker's copy of the table `network`.
-pub(crate) const KEY: &str = "/policies";
+pub const KEY: &str = "/policies";
 /// Interval at which unused cgroups are removed, and limits that were changed by hand are restored.
 const REPAIR_EVERY: Duration = Duration::from_secs(3);
 /// Interval at which the free space is read. A project can exceed its share for this long.
@@ -37,18 +37,18 @@ static WORKER_POLICIES: Record<PolicyRow> = Record {
 };
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct PolicyRow {
+pub struct PolicyRow {
     v: u32,
-    pub(crate) projects: Policies,
+    pub projects: Policies,
     /// The address ranges that operators have opened, by the id of the project.
-    pub(crate) egress: BTreeMap<String, BTreeSet<IpNet>>,
+    pub egress: BTreeMap<String, BTreeSet<IpNet>>,
     /// The lost ports by the name of the project, because a worker has the labels of few services.
     #[serde(default)]
-    pub(crate) former_ports: BTreeMap<String, Vec<PortRange>>,
+    pub former_ports: BTreeMap<String, Vec<PortRange>>,
 }
 
 /// Reads the policies from the projects, or on a worker from the row that a member has sent.
-pub(crate) async fn read(mesh: &Mesh) -> Result<PolicyRow, Error> {
+pub async fn read(mesh: &Mesh) -> Result<PolicyRow, Error> {
     if mesh.role(mesh.id()).await? == p2p::membership::Role::Worker {
         return Ok(WORKER_POLICIES.get(mesh, KEY).await?.unwrap_or_default());
     }
@@ -62,7 +62,7 @@ pub(crate) async fn read(mesh: &Mesh) -> Result<PolicyRow, Error> {
 }
 
 /// Returns true if the project `name` still has this id. Its containers can outlast it.
-pub(crate) async fn is_current(mesh: &Mesh, name: &str, id: &str) -> Result<bool, Error> {
+pub async fn is_current(mesh: &Mesh, name: &str, id: &str) -> Result<bool, Error> {
     if mesh.role(mesh.id()).await? == p2p::membership::Role::Worker {
         return Ok(read(mesh).await?.projects.contains_key(id));
     }
@@ -70,13 +70,13 @@ pub(crate) async fn is_current(mesh: &Mesh, name: &str, id: &str) -> Result<bool
 }
 
 /// Returns the policy of a service's project. An unknown project has all safeguards.
-pub(crate) async fn of_service(mesh: &Mesh, spec: &ServiceSpec) -> Result<ContainerPolicy, Error> {
+pub async fn of_service(mesh: &Mesh, spec: &ServiceSpec) -> Result<ContainerPolicy, Error> {
     let Some(id) = spec.project_id() else { return Ok(ContainerPolicy::default()) };
     Ok(read(mesh).await?.projects.remove(id).unwrap_or_default())
 }
 
 /// Starts enforcing the policies on this host.
-pub(crate) async fn start(node: &mut Startup) -> Result<(), Error> {
+pub async fn start(node: &mut Startup) -> Result<(), Error> {
     node.control("disk shares", |controller| guard_disk(controller, node.engine.clone()));
     let mesh = node.mesh.clone();
     let changes = [PROJECTS.signal(&mesh).await?, WORKER_POLICIES.signal(&mesh).await?];
@@ -123,7 +123,7 @@ async fn guard_disk(mut controller: Controller, engine: Arc<dyn Engine>) {
         let turn = controller.next().await;
         let pass = async {
             let host = Arc::clone(&engine);
-            let stopped = crate::blocking(move || host.enforce_disk_shares()).await?;
+            let stopped = host::blocking(move || host.enforce_disk_shares()).await?;
             turn.report(stopped.into_iter().map(|project_id| Symptom::DiskShare { project_id }).collect());
             Ok(Next::After(DISK_CHECK_EVERY))
         };
@@ -134,7 +134,7 @@ async fn guard_disk(mut controller: Controller, engine: Arc<dyn Engine>) {
 async fn apply(engine: Arc<dyn Engine>, policies: Policies) -> Vec<Symptom> {
     let host = Arc::clone(&engine);
     let reason = tokio::task::spawn_blocking(move || host.missing_user_namespace()).await.unwrap_or_default();
-    let applied = crate::blocking(move || engine.limit_projects(&policies)).await;
+    let applied = host::blocking(move || engine.limit_projects(&policies)).await;
     let limits = applied.err().map(|error| Symptom::ProjectLimits { error: brief(&error.to_string()) });
     let users = reason.map(|reason| Symptom::UserNamespace { reason: brief(&reason) });
     limits.into_iter().chain(users).collect()

@@ -1,19 +1,15 @@
 //! The requests between the schedulers of two nodes: run or stop an instance, read its log, and
 //! report used ports.
 
-use crate::host::listening::{self, Held};
-use crate::images::mirror::Pushes;
-use crate::instances::runner::Runner;
-use crate::{Handle, Input};
-use base::peers::{self, CallError, Channel, Handlers, PeerCall};
+use crate::handle::{Handle, Input};
+use base::peers::{self, CallError, Channel, PeerCall};
 use container::HostPort;
+use host::listening::Held;
 use p2p::Mesh;
-use p2p::mesh::Error;
 use scheduler::core::RESERVE_MS_MAX;
-use scheduler::workload::{LABEL_INSTANCE, LogPart, LogQuery};
+use scheduler::workload::{LogPart, LogQuery};
 use serve::limiter::Party;
-use service::{Answer, LIST_MAX, NodeId, Release, Reserve};
-use std::sync::Arc;
+use service::{Answer, NodeId, Release, Reserve};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
@@ -23,9 +19,6 @@ const CHANNEL: Channel = Channel::among_members("scheduler").also_to_workers();
 const HELD_WITHIN: Duration = Duration::from_secs(3);
 /// The longest wait for the caller's share before that question. Other admissions wait meanwhile.
 const HELD_SLOT_WITHIN: Duration = Duration::from_secs(1);
-
-/// The time for which a worker waits for the rows of a reservation.
-const HANDED_WITHIN: Duration = Duration::from_millis(RESERVE_MS_MAX - 1_000);
 
 base::peer_calls! {
     /// Runs an instance. The call ends when the scheduler gives up on it and picks another node.
@@ -56,59 +49,13 @@ base::peer_calls! {
         -> Vec<network::Advice>, on CHANNEL.within(HELD_WITHIN);
 }
 
-/// Registers the handler for scheduler requests from other nodes.
-pub(crate) async fn serve(mesh: &Mesh, handle: &Handle, runner: &Runner, pushes: &Arc<Pushes>) -> Result<(), Error> {
-    let is_worker = crate::worker_calls::is_worker(mesh).await?;
-    let handlers = Handlers::<(Handle, Runner, Arc<Pushes>)>::default()
-        .on(move |(handle, ..), _, Run { reserve }| async move {
-            if is_worker && !has_rows(&handle, &reserve).await {
-                return Ok(Answer::Refused("the worker has not got the service's rows".to_owned()));
-            }
-            Ok(reserve_here(&handle, reserve).await)
-        })
-        .on(|(handle, ..), _, Stop { release }| async move { Ok(release_here(&handle, release).await) })
-        .on(|(_, runner, _), _, Logs { id, tail, since, times, after }| async move {
-            Ok(runner.logs(&id, LogQuery { tail, since, times, after }).await?)
-        })
-        .on(|(.., pushes), _, Pushed { repository }| async move {
-            pushes.notify(&repository);
-            Ok(())
-        })
-        .on(|(_, runner, _), _, HeldPorts { mut ports }| async move {
-            ports.truncate(LIST_MAX);
-            Ok(held_here(&runner, ports).await)
-        })
-        .on(|_, _, Firewall { mut ports, is_proxy }| async move {
-            ports.truncate(LIST_MAX);
-            Ok(advice_here(ports, is_proxy).await)
-        });
-    handlers.serve(mesh, (handle.clone(), runner.clone(), Arc::clone(pushes))).await
-}
-
-/// Waits until a worker has been handed the rows of a reservation. Returns false if that takes so
-/// long that the steward is about to give up.
-async fn has_rows(handle: &Handle, reserve: &Reserve) -> bool {
-    let reserve = Arc::new(reserve.clone());
-    let mut versions = handle.version.subscribe();
-    let arrived = async {
-        loop {
-            let reserve = Arc::clone(&reserve);
-            if handle.query(move |core, _| core.has_rows_for(&reserve)).await != Some(false) {
-                return;
-            }
-            let _ = versions.changed().await;
-        }
-    };
-    tokio::time::timeout(HANDED_WITHIN, arrived).await.is_ok()
-}
-
-async fn reserve_here(handle: &Handle, reserve: Box<Reserve>) -> Answer {
+pub async fn reserve_here(handle: &Handle, reserve: Box<Reserve>) -> Answer {
     let (sender, receiver) = oneshot::channel();
     let _ = handle.inputs.send(Input::Reserve(reserve, sender)).await;
     receiver.await.unwrap_or_else(|_| Answer::Refused("the node is shutting down".to_owned()))
 }
 
-async fn release_here(handle: &Handle, release: Release) -> Answer {
+pub async fn release_here(handle: &Handle, release: Release) -> Answer {
     let (sender, receiver) = oneshot::channel();
     let _ = handle.inputs.send(Input::Release(release, sender)).await;
     receiver.await.unwrap_or_else(|_| Answer::Refused("the node is shutting down".to_owned()))
@@ -116,13 +63,7 @@ async fn release_here(handle: &Handle, release: Release) -> Answer {
 
 /// Asks a node, possibly this one, to run an instance. If the request fails, returns
 /// `Answer::Refused` with the error message.
-pub(crate) async fn ask_reserve(
-    mesh: &Mesh,
-    handle: &Handle,
-    me: &NodeId,
-    to: &NodeId,
-    reserve: Box<Reserve>,
-) -> Answer {
+pub async fn ask_reserve(mesh: &Mesh, handle: &Handle, me: &NodeId, to: &NodeId, reserve: Box<Reserve>) -> Answer {
     if to == me {
         return reserve_here(handle, reserve).await;
     }
@@ -130,7 +71,7 @@ pub(crate) async fn ask_reserve(
 }
 
 /// Asks a node, or this one, to stop an instance.
-pub(crate) async fn ask_release(mesh: &Mesh, handle: &Handle, me: &NodeId, to: &NodeId, release: Release) -> Answer {
+pub async fn ask_release(mesh: &Mesh, handle: &Handle, me: &NodeId, to: &NodeId, release: Release) -> Answer {
     if to == me {
         return release_here(handle, release).await;
     }
@@ -143,34 +84,19 @@ fn refused(error: CallError) -> Answer {
 }
 
 /// Fetches an instance's log from its node.
-pub(crate) async fn ask_logs(mesh: &Mesh, to: &NodeId, id: &str, log_query: LogQuery) -> Result<LogPart, CallError> {
+pub async fn ask_logs(mesh: &Mesh, to: &NodeId, id: &str, log_query: LogQuery) -> Result<LogPart, CallError> {
     let LogQuery { tail, since, times, after } = log_query;
     call(mesh, to, &Logs { id: id.to_owned(), tail, since, times, after }).await
 }
 
 /// Notifies a node that an image was pushed to a registry. Errors are ignored, because the node's
 /// mirrors also check the registry periodically.
-pub(crate) async fn notify_pushed(mesh: &Mesh, to: &NodeId, repository: &str) {
+pub async fn notify_pushed(mesh: &Mesh, to: &NodeId, repository: &str) {
     let _ = call(mesh, to, &Pushed { repository: repository.to_owned() }).await;
 }
 
-/// Asks a node, possibly this one, which of `ports` are already in use by processes on its host.
-/// Returns `None` if the node does not answer. Fails if the caller's share of the calls is in use,
-/// because a member could otherwise skip the check at will.
-pub(crate) async fn ask_held(
-    mesh: &Mesh,
-    runner: &Runner,
-    to: &NodeId,
-    ports: &[HostPort],
-) -> Result<Option<Vec<Held>>, CallError> {
-    if *to == NodeId::new(mesh.id()) {
-        return Ok(Some(held_here(runner, ports.to_vec()).await));
-    }
-    ask_about_ports(mesh, to, HeldPorts { ports: ports.to_vec() }).await
-}
-
 /// Asks a node how its host's firewall treats `ports`. Returns `None` if it does not answer.
-pub(crate) async fn ask_firewall(
+pub async fn ask_firewall(
     mesh: &Mesh,
     to: &NodeId,
     ports: Vec<HostPort>,
@@ -182,14 +108,14 @@ pub(crate) async fn ask_firewall(
     ask_about_ports(mesh, to, Firewall { ports, is_proxy }).await.ok().flatten()
 }
 
-async fn advice_here(ports: Vec<HostPort>, is_proxy: bool) -> Vec<network::Advice> {
+pub async fn advice_here(ports: Vec<HostPort>, is_proxy: bool) -> Vec<network::Advice> {
     let delivery = if is_proxy { network::host::Delivery::Local } else { network::host::Delivery::Forwarded };
     let ports = Vec::from_iter(ports.into_iter().map(|port| (port, delivery)));
     let find = move || Vec::from_iter(network::host::port_advice(ports));
-    crate::spawn_blocking(find).await.unwrap_or_default()
+    host::spawn_blocking(find).await.unwrap_or_default()
 }
 
-async fn ask_about_ports<C: PeerCall>(mesh: &Mesh, to: &NodeId, call: C) -> Result<Option<C::Reply>, CallError> {
+pub async fn ask_about_ports<C: PeerCall>(mesh: &Mesh, to: &NodeId, call: C) -> Result<Option<C::Reply>, CallError> {
     let peer = to.parse::<p2p::NodeId>()?;
     let slot = tokio::time::timeout(HELD_SLOT_WITHIN, peers::take_slot(CHANNEL, peer)).await;
     let slot = slot.map_err(|_| CallError::Busy)??;
@@ -199,23 +125,6 @@ async fn ask_about_ports<C: PeerCall>(mesh: &Mesh, to: &NodeId, call: C) -> Resu
         slot.release();
     }
     Ok(reply.ok())
-}
-
-async fn held_here(runner: &Runner, ports: Vec<HostPort>) -> Vec<Held> {
-    let engine = runner.engine();
-    let find = move || {
-        let mut held = listening::unavailable(&ports, &[]);
-        for container in
-            engine.running().unwrap_or_default().iter().filter(|own| !own.labels.contains_key(LABEL_INSTANCE))
-        {
-            for port in ports.iter().filter(|port| container.published.iter().any(|own| own.overlaps(port))) {
-                held.retain(|other| other.port != *port);
-                held.push(Held { port: *port, program: format!("container {}", container.name), is_published: true });
-            }
-        }
-        held
-    };
-    crate::spawn_blocking(find).await.unwrap_or_default()
 }
 
 async fn call<C: PeerCall>(mesh: &Mesh, to: &NodeId, call: &C) -> Result<C::Reply, CallError> {

@@ -1,10 +1,12 @@
 //! The parts of a starting node that the `start` function of each group takes.
 
-use crate::host::traits::Engine;
-use crate::{Clock, Handle, Input, Options};
+use crate::handle::{Handle, Input};
+use crate::options::Options;
+use base::Clock;
 use base::controller::{Controller, Controllers};
 use base::symptoms::Symptoms;
 use futures::future::BoxFuture;
+use host::traits::Engine;
 use kernel::sync::locked;
 use p2p::Mesh;
 use p2p::supervisor::Supervisor;
@@ -18,30 +20,25 @@ type Deferred = (&'static str, BoxFuture<'static, ()>);
 const INPUTS_MAX: usize = 4_096;
 
 /// A node that has joined its mesh, and has not yet announced itself to the other schedulers.
-pub(crate) struct Startup {
-    pub(crate) options: Options,
-    pub(crate) mesh: Mesh,
-    pub(crate) me: NodeId,
-    pub(crate) clock: Clock,
-    pub(crate) engine: Arc<dyn Engine>,
-    pub(crate) handle: Handle,
-    pub(crate) catalog: crate::catalog::Catalogs,
-    pub(crate) controllers: Controllers,
-    pub(crate) symptoms: Symptoms,
+pub struct Startup {
+    pub options: Options,
+    pub mesh: Mesh,
+    pub me: NodeId,
+    pub clock: Clock,
+    pub engine: Arc<dyn Engine>,
+    pub handle: Handle,
+    pub catalog: crate::catalog::Catalogs,
+    pub controllers: Controllers,
+    pub symptoms: Symptoms,
     /// The tasks that run already.
-    pub(crate) tasks: Supervisor,
+    pub tasks: Supervisor,
     /// The lock lets the closure for [`Self::control`] borrow the other fields.
     deferred: Mutex<Vec<Deferred>>,
 }
 
 impl Startup {
     /// Also returns the receiver of the messages that [`Self::handle`] sends to the scheduler.
-    pub(crate) fn new(
-        options: Options,
-        mesh: Mesh,
-        engine: Arc<dyn Engine>,
-        clock: Clock,
-    ) -> (Self, mpsc::Receiver<Input>) {
+    pub fn new(options: Options, mesh: Mesh, engine: Arc<dyn Engine>, clock: Clock) -> (Self, mpsc::Receiver<Input>) {
         let (inputs, receiver) = mpsc::channel(INPUTS_MAX);
         let tasks = Supervisor::default();
         let handle =
@@ -66,12 +63,12 @@ impl Startup {
     }
 
     /// Adds a long-lived task that needs the scheduler's state or this node's published facts.
-    pub(crate) fn defer(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+    pub fn defer(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
         locked(&self.deferred).push((name, Box::pin(task)));
     }
 
     /// Adds a controller, which starts with the deferred tasks.
-    pub(crate) fn control<F>(&self, name: &'static str, run: impl FnOnce(Controller) -> F)
+    pub fn control<F>(&self, name: &'static str, run: impl FnOnce(Controller) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
     {
@@ -79,7 +76,7 @@ impl Startup {
     }
 
     /// Spawns the deferred tasks. Call it after the node has announced itself.
-    pub(crate) fn spawn_deferred(&mut self) {
+    pub fn spawn_deferred(&mut self) {
         for (name, task) in locked(&self.deferred).drain(..) {
             self.tasks.spawn(name, task);
         }

@@ -1,8 +1,8 @@
 //! Turns changes of the replicated tables and of the membership into scheduler events.
 
 use super::{naming, policy};
-use crate::Handle;
-use crate::journal::{self, Subject};
+use crate::handle::Handle;
+use base::journal::{self, Subject};
 use base::tables::shared::{
     ASSIGNMENTS, INSTANCES, LOSSES, NODE_FACTS, NODE_POLICIES, QUOTAS, REBALANCE, REPORTS, ROLLOUTS, SCALES, SERVICES,
     STACKS, VOLUME_HOMES, VOLUME_STANDBYS, VOTERS,
@@ -55,7 +55,7 @@ type HeldFacts = BTreeMap<NodeId, Key>;
 /// Lets a task wait until the table changes so far are in the scheduler's queue. A later query then
 /// sees them.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Barrier {
+pub struct Barrier {
     /// The serial number of the latest request.
     requested: watch::Sender<u64>,
     /// The latest request that the changes of all tables have reached.
@@ -65,7 +65,7 @@ pub(crate) struct Barrier {
 impl Barrier {
     /// Waits for the changes that the mesh has announced so far. Returns at once if [`follow`] does
     /// not run.
-    pub(crate) async fn pass(&self) {
+    pub async fn pass(&self) {
         let mut serial = 0;
         self.requested.send_modify(|requested| {
             *requested += 1;
@@ -405,7 +405,7 @@ pub fn liveness(liveness: p2p::membership::Liveness) -> NodeLiveness {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::Input;
+    use crate::handle::Input;
 
     /// Checks [`HeldFacts`] on the mesh of a running member, which another test has started.
     pub(crate) async fn assert_facts_wait_for_the_role(mesh: &Mesh) {

@@ -29,17 +29,17 @@ static CONFIRMED: Record<Confirmed> = Record {
 
 /// The confirmed addresses of one worker.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Confirmed {
+pub struct Confirmed {
     v: u32,
     /// The address of its connection to a member, if it has had replicas on the host's network.
-    pub(crate) host: Option<IpAddr>,
+    pub host: Option<IpAddr>,
     /// Its addresses in the subnets of networks, each with a time at which only it claimed them.
     addresses: BTreeMap<IpAddr, Ms>,
 }
 
 impl Confirmed {
     /// Returns the time of the oldest confirmation for a container, unless an address has none.
-    pub(crate) fn time_of(&self, row: &MemberRow) -> Option<Ms> {
+    pub fn time_of(&self, row: &MemberRow) -> Option<Ms> {
         row.networks.values().flat_map(Membership::addresses).map(|ip| self.addresses.get(&ip).copied()).min()?
     }
 
@@ -54,13 +54,13 @@ impl Confirmed {
 }
 
 /// Returns the rows of all workers.
-pub(crate) async fn read(mesh: &Mesh) -> Result<BTreeMap<NodeId, Confirmed>, Error> {
+pub async fn read(mesh: &Mesh) -> Result<BTreeMap<NodeId, Confirmed>, Error> {
     Ok(CONFIRMED.list(mesh).await?.into_iter().map(|(worker, row)| (NodeId::new(worker), row)).collect())
 }
 
 /// Updates the row of a worker that has called this member. `announced` is the address that it
 /// gives for its host, if one of its replicas needs that.
-pub(crate) async fn record(mesh: &Mesh, worker: p2p::NodeId, announced: Option<IpAddr>) -> Result<(), Error> {
+pub async fn record(mesh: &Mesh, worker: p2p::NodeId, announced: Option<IpAddr>) -> Result<(), Error> {
     let id = worker.to_string();
     let before = CONFIRMED.get(mesh, &id).await?.unwrap_or_default();
     let mut next = before.clone();
@@ -81,7 +81,7 @@ pub(crate) async fn record(mesh: &Mesh, worker: p2p::NodeId, announced: Option<I
 }
 
 /// Deletes the rows of workers that were removed, or that a backup of another mesh has brought.
-pub(crate) async fn sweep(mesh: &Mesh) -> Result<(), Error> {
+pub async fn sweep(mesh: &Mesh) -> Result<(), Error> {
     // Damaged rows must go too.
     for row in mesh.rows_with(Table::NETWORK, PREFIX, true).await? {
         let Ok(worker) = row.key.id.trim_start_matches(PREFIX).parse::<p2p::NodeId>() else { continue };
@@ -113,7 +113,7 @@ mod tests {
     #[tokio::test]
     async fn the_row_of_a_node_that_is_no_worker_is_deleted() {
         let folder = tempfile::tempdir().unwrap();
-        let mesh = Mesh::start(crate::process::tests::options(folder.path()).mesh).await.unwrap();
+        let mesh = Mesh::start(testnode::options(folder.path()).mesh).await.unwrap();
         let row = Confirmed { v: VERSION, ..Confirmed::default() };
         CONFIRMED.put(&mesh.id().to_string(), &row).apply(&mesh).await.unwrap();
         assert_eq!(read(&mesh).await.unwrap().len(), 1);

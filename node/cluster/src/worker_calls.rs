@@ -1,4 +1,4 @@
-//! The requests with which a worker gets its work from a member. See [`crate::workers`].
+//! The requests with which a worker gets its work from a member. See [`members::workers`].
 
 use base::peers::{self, Bytes, CallError, Channel, PeerCall};
 use p2p::Mesh;
@@ -8,7 +8,7 @@ use serve::limiter::Party;
 use service::FileRef;
 use std::time::Duration;
 
-pub(crate) const CHANNEL: Channel = Channel::among_members("worker").also_from_workers();
+pub const CHANNEL: Channel = Channel::among_members("worker").also_from_workers();
 /// The longest wait for the proxy of one member, so that a dead one does not hold up the others.
 const USED_WITHIN: Duration = Duration::from_secs(5);
 /// The number of members that get one request, one after the other.
@@ -16,17 +16,17 @@ const MEMBERS_MAX: usize = 3;
 
 base::peer_calls! {
     /// Returns the value of a secret or config of an assigned instance.
-    pub(crate) struct ReadFile { file: FileRef } -> Bytes, on CHANNEL;
+    pub struct ReadFile { file: FileRef } -> Bytes, on CHANNEL;
     /// Records the worker as the home of a volume of an assigned instance.
-    pub(crate) struct ClaimHome { volume: String, slot: u32 } -> (), on CHANNEL;
+    pub struct ClaimHome { volume: String, slot: u32 } -> (), on CHANNEL;
     /// Returns whether the member's proxy still sends requests to an instance of the worker.
-    pub(crate) struct IsUsed { instance: String } -> bool, on CHANNEL.within(USED_WITHIN);
+    pub struct IsUsed { instance: String } -> bool, on CHANNEL.within(USED_WITHIN);
     /// Records the loss of the worker's volumes, because it is about to leave.
-    pub(crate) struct Leave {} -> (), on CHANNEL;
+    pub struct Leave {} -> (), on CHANNEL;
 }
 
 /// Returns true if this node is a worker.
-pub(crate) async fn is_worker(mesh: &Mesh) -> Result<bool, Error> {
+pub async fn is_worker(mesh: &Mesh) -> Result<bool, Error> {
     Ok(mesh.role(mesh.id()).await? == Role::Worker)
 }
 
@@ -40,7 +40,7 @@ pub(crate) async fn members(mesh: &Mesh) -> Result<Vec<p2p::NodeId>, Error> {
 }
 
 /// Returns the answer of the first member that grants the request, or the last failure.
-pub(crate) async fn ask<C: PeerCall>(mesh: &Mesh, call: &C) -> Result<C::Reply, CallError> {
+pub async fn ask<C: PeerCall>(mesh: &Mesh, call: &C) -> Result<C::Reply, CallError> {
     let mut failure = CallError::NoMember;
     for member in members(mesh).await? {
         match peers::call_as(mesh, Party::Operators, member, call).await {

@@ -20,7 +20,7 @@ const WRITE_AGAIN: Duration = Duration::from_secs(2);
 /// Stores the scheduler's resolution of two concurrent updates to a service. `stands` is the
 /// version of the service on which the resolution is based. Nothing is written if the service has
 /// changed since.
-pub(crate) async fn settle(mesh: &Mesh, stands: &ServiceRow, settlement: Settlement) {
+pub async fn settle(mesh: &Mesh, stands: &ServiceRow, settlement: Settlement) {
     let key = SERVICES.key(&stands.spec.name);
     let known = stands.clone();
     let unchanged = SERVICES.when(&stands.spec.name, move |row| row == Some(known));
@@ -32,7 +32,7 @@ pub(crate) async fn settle(mesh: &Mesh, stands: &ServiceRow, settlement: Settlem
 /// A queue that applies the scheduler's writes to the replicated tables in order, without waiting
 /// for each write to reach other nodes.
 #[derive(Debug, Clone)]
-pub(crate) struct Writer {
+pub struct Writer {
     writes: mpsc::Sender<Write>,
 }
 
@@ -163,40 +163,40 @@ impl Writer {
     }
 
     /// Waits until all queued writes are in the local table.
-    pub(crate) async fn settled(&self) {
+    pub async fn settled(&self) {
         let (done, mark) = oneshot::channel();
         let _ = self.writes.send(Write::Mark(done)).await;
         let _ = mark.await;
     }
 
-    pub(crate) async fn put_instance(&self, row: &InstanceRow) {
+    pub async fn put_instance(&self, row: &InstanceRow) {
         self.put(&INSTANCES, &owned_id(&row.node, &row.id), row).await;
     }
 
-    pub(crate) async fn drop_instance(&self, me: &NodeId, id: &str) {
+    pub async fn drop_instance(&self, me: &NodeId, id: &str) {
         let _ = self.writes.send(Write::Delete(INSTANCES.key(&owned_id(me, id)))).await;
     }
 
-    pub(crate) async fn put_rollout(&self, name: &str, row: &RolloutRow) {
+    pub async fn put_rollout(&self, name: &str, row: &RolloutRow) {
         self.put(&ROLLOUTS, name, row).await;
     }
 
-    pub(crate) async fn put_rebalance(&self, row: &service::RebalanceRow) {
+    pub async fn put_rebalance(&self, row: &service::RebalanceRow) {
         self.put(&REBALANCE, service::RebalanceRow::KEY, row).await;
     }
 
-    pub(crate) async fn put_voters(&self, row: &service::VotersRow) {
+    pub async fn put_voters(&self, row: &service::VotersRow) {
         self.put(&VOTERS, service::VotersRow::KEY, row).await;
     }
 
-    pub(crate) async fn put_worker_row(&self, id: &str, row: Option<&service::WorkerRow>) {
+    pub async fn put_worker_row(&self, id: &str, row: Option<&service::WorkerRow>) {
         match row {
             Some(row) => self.put(&ASSIGNMENTS, id, row).await,
             None => drop(self.writes.send(Write::Delete(ASSIGNMENTS.key(id))).await),
         }
     }
 
-    pub(crate) async fn put_service(&self, row: &ServiceRow) {
+    pub async fn put_service(&self, row: &ServiceRow) {
         let name = &row.spec.name;
         let write = SERVICES.put(name, row).only_if(precedes(name, row.id.clone(), row.generation)).yielding();
         let _ = self.writes.send(Write::Service(write)).await;

@@ -6,7 +6,7 @@ use catalog::registration::{ExternalNode, Registration};
 const INVALID: &str = "it is too large, has another version, or holds an invalid value";
 
 /// The registered services and checks, by `NODE/service/ID` or `NODE/check/ID`.
-pub(crate) static REGISTRATIONS: Record<Registration> = Record {
+pub static REGISTRATIONS: Record<Registration> = Record {
     table: Table::REGISTRATION,
     ids: Ids::All,
     format: Format { decode: |bytes| Registration::parse(bytes).ok_or(Damage::Invalid(INVALID)), ..Format::JSON },
@@ -15,7 +15,7 @@ pub(crate) static REGISTRATIONS: Record<Registration> = Record {
 };
 
 /// The hosts without shoal, by name in lower case.
-pub(crate) static EXTERNAL_NODES: Record<ExternalNode> = Record {
+pub static EXTERNAL_NODES: Record<ExternalNode> = Record {
     table: Table::EXTERNAL_NODE,
     ids: Ids::All,
     format: Format { decode: |bytes| ExternalNode::parse(bytes).ok_or(Damage::Invalid(INVALID)), ..Format::JSON },

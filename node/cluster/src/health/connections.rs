@@ -1,8 +1,8 @@
 //! Keeps projects within their shares of the conntrack table, and reports the table's problems.
 
-use crate::error::brief;
-use crate::host::traits::{Census, Engine, TableHealth};
 use base::controller::{Controller, Next};
+use host::error::brief;
+use host::traits::{Census, Engine, TableHealth};
 use scheduler::condition::report::Symptom;
 use std::sync::Arc;
 
@@ -14,8 +14,7 @@ pub(super) async fn run(mut controller: Controller, engine: Arc<dyn Engine>) {
         let pass = async {
             let host = Arc::clone(&engine);
             let mut census = std::mem::take(&mut last);
-            let (checked, census) =
-                crate::spawn_blocking(move || (host.check_connections(&mut census), census)).await?;
+            let (checked, census) = host::spawn_blocking(move || (host.check_connections(&mut census), census)).await?;
             last = census;
             turn.report(match checked {
                 Ok(table) => symptoms(table),

@@ -3,9 +3,10 @@
 
 mod probe;
 
-use crate::journal::{self, Subject};
-use crate::{Clock, Handle};
+use crate::handle::Handle;
+use base::Clock;
 use base::controller::{Controller, Failure, Next};
+use base::journal::{self, Subject};
 use base::tables::shared::{NODE_FACTS, change_facts};
 use p2p::Mesh;
 use p2p::mesh::{Error, StoreFault};
@@ -120,7 +121,7 @@ impl Monitor {
     fn find_disks(&self) -> JoinHandle<Vec<Probe>> {
         let folder = self.folder.clone();
         let data = self.data.clone();
-        crate::spawn_blocking(move || Probe::all(&folder, data.as_deref()))
+        host::spawn_blocking(move || Probe::all(&folder, data.as_deref()))
     }
 
     /// Checks all file systems, and returns the worst fault.

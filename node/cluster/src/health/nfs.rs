@@ -1,8 +1,8 @@
 //! Watches the servers of the NFS volumes that are mounted on this host.
 
-use super::brief;
 use base::controller::{Controller, Next};
 use engine::host::volume::Volumes;
+use host::error::brief;
 use scheduler::condition::report::Symptom;
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ pub(super) async fn run(mut controller: Controller, volumes: Volumes) {
         let turn = controller.next().await;
         let pass = async {
             let volumes = volumes.clone();
-            let absent = crate::spawn_blocking(move || volumes.absent_servers()).await?.into_iter();
+            let absent = host::spawn_blocking(move || volumes.absent_servers()).await?.into_iter();
             let symptoms =
                 absent.map(|(server, names)| Symptom::VolumeServer { server, volumes: brief(&names.join(", ")) });
             turn.report(symptoms.collect());

@@ -110,7 +110,7 @@ impl Probe {
         let folder = self.folder.clone();
         let was_faulty = self.finding.is_some();
         let work = move || write_to(&folder, was_faulty, syncs || was_faulty);
-        let running = self.running.get_or_insert_with(|| crate::spawn_blocking(work));
+        let running = self.running.get_or_insert_with(|| host::spawn_blocking(work));
         let outcome = match timeout(CHECK_EVERY, running).await {
             Ok(ended) => {
                 self.running = None;
