@@ -28,14 +28,14 @@ const BACKUP_CONTEXT: &str = "shoal backup keys";
 /// A symmetric key that encrypts secrets and configs. It is serialized as hex.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub(crate) struct MeshKey([u8; 32]);
+pub struct MeshKey([u8; 32]);
 
 /// The mesh's keys in a backup, encrypted with a passphrase.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct LockedKeys {
+pub struct LockedKeys {
     v: u32,
     /// The ids of the keys. A mesh that already has these keys needs no passphrase.
-    pub(super) ids: Vec<String>,
+    pub(crate) ids: Vec<String>,
     iterations: u32,
     salt: String,
     /// The nonce, the encrypted keys and the authentication tag, as hex.
@@ -44,25 +44,25 @@ pub(crate) struct LockedKeys {
 
 impl MeshKey {
     /// Creates a key from a cryptographically secure random generator.
-    pub(super) fn generate() -> Self {
+    pub(crate) fn generate() -> Self {
         Self(rand::random())
     }
 
     /// Returns the key's public id, a one-way hash of the key.
-    pub(super) fn id(&self) -> String {
+    pub fn id(&self) -> String {
         hex::encode(&blake3::derive_key("shoal 2026 id of a key for secrets", &self.0)[..KEY_ID_LEN / 2])
     }
 
     /// Pads and encrypts a value. The result starts with the key's id, and decrypts only with the
     /// same `context`.
-    pub(super) fn encrypt(&self, context: &str, value: &[u8]) -> Vec<u8> {
+    pub(crate) fn encrypt(&self, context: &str, value: &[u8]) -> Vec<u8> {
         let mut padded = [value, &[END_OF_VALUE]].concat();
         padded.resize(padded.len().next_multiple_of(PADDING), 0);
         [self.id().into_bytes(), self.seal(context, padded)].concat()
     }
 
     /// Reverses [`Self::encrypt`]. Returns `None` if the key, the context or any byte differs.
-    pub(super) fn decrypt(&self, context: &str, encrypted: &[u8]) -> Option<Vec<u8>> {
+    pub fn decrypt(&self, context: &str, encrypted: &[u8]) -> Option<Vec<u8>> {
         let mut value = self.open(context, encrypted.get(KEY_ID_LEN..)?)?;
         value.truncate(value.iter().rposition(|byte| *byte == END_OF_VALUE)?);
         Some(value)
@@ -96,18 +96,18 @@ impl MeshKey {
 }
 
 /// Returns the id of the key that encrypted a value.
-pub(super) fn key_id(encrypted: &[u8]) -> Option<&str> {
+pub(crate) fn key_id(encrypted: &[u8]) -> Option<&str> {
     std::str::from_utf8(encrypted.get(..KEY_ID_LEN)?).ok()
 }
 
 impl LockedKeys {
     /// Encrypts `keys` with a passphrase. This is slow by design.
-    pub(super) fn lock(keys: &[MeshKey], passphrase: &str) -> Result<Self, SecretError> {
+    pub(crate) fn lock(keys: &[MeshKey], passphrase: &str) -> Result<Self, SecretError> {
         Self::lock_with(keys, passphrase, NonZeroU32::new(ITERATIONS).expect("the constant is not zero"))
     }
 
     /// Encrypts `keys` with a recovery key. A generated one is too long to guess at any speed.
-    pub(super) fn lock_for_recovery(keys: &[MeshKey], key: &backup::Key) -> Result<Self, SecretError> {
+    pub(crate) fn lock_for_recovery(keys: &[MeshKey], key: &backup::Key) -> Result<Self, SecretError> {
         if key.is_generated() {
             Self::lock_with(keys, key.expose(), NonZeroU32::MIN)
         } else {
@@ -128,7 +128,7 @@ impl LockedKeys {
     }
 
     /// Decrypts the keys. This is slow by design.
-    pub(crate) fn unlock(&self, passphrase: &str) -> Result<Vec<MeshKey>, SecretError> {
+    pub fn unlock(&self, passphrase: &str) -> Result<Vec<MeshKey>, SecretError> {
         let is_known = self.v == LOCKED_FORMAT && self.iterations <= ITERATIONS_MAX;
         let iterations = NonZeroU32::new(self.iterations).filter(|_| is_known).ok_or(SecretError::BackupFormat)?;
         let encrypted = hex::decode(&self.encrypted).map_err(|_| SecretError::BackupFormat)?;

@@ -1,5 +1,7 @@
 //! Errors from storing and reading secrets and configs. No message contains a value or a key.
 
+use crate::SecretError;
+use client::{Problem, ProblemKind};
 use service::{FileError, FileKind};
 use std::path::PathBuf;
 use thiserror::Error;
@@ -33,11 +35,11 @@ pub enum SecretError {
     #[error("failed to decrypt {kind} {name}: its rows are damaged, or a newer version of shoal wrote them")]
     Damaged { kind: FileKind, name: String },
     #[error("failed to get {kind} {name} from a member: {cause}")]
-    NotHanded { kind: FileKind, name: String, cause: crate::error::Cause },
+    NotHanded { kind: FileKind, name: String, cause: host::error::Cause },
     #[error("the secrets and configs of the replica exceed {mebibytes} MiB; put large files into a volume")]
     TotalTooLarge { mebibytes: usize },
     #[error("failed to load {kind} {name}: {cause}")]
-    OverShare { kind: FileKind, name: String, cause: crate::error::Cause },
+    OverShare { kind: FileKind, name: String, cause: host::error::Cause },
     #[error("this node is a worker, so it has no access to the values of secrets and configs; use a member")]
     Worker,
     #[error("the mesh has reached the limit of {limit} keys for secrets")]
@@ -56,4 +58,31 @@ pub enum SecretError {
     BackupFormat,
     #[error(transparent)]
     Mesh(#[from] p2p::mesh::Error),
+}
+
+impl From<SecretError> for Problem {
+    fn from(error: SecretError) -> Self {
+        let detail = error.to_string();
+        match error {
+            SecretError::Mesh(error) => error.into(),
+            SecretError::NotFound { .. } => Self::not_found(detail),
+            SecretError::Exists { .. } | SecretError::Ambiguous { .. } => Self::conflict(detail),
+            SecretError::Worker => Self::forbidden(detail),
+            SecretError::NoPassphrase => Self::new(ProblemKind::NeedsPassphrase, "passphrase required", detail),
+            SecretError::ReadKeys { .. } | SecretError::WriteKeys { .. } => Self::failed(detail),
+            SecretError::Name(_)
+            | SecretError::Render(_)
+            | SecretError::TooLarge { .. }
+            | SecretError::TotalTooLarge { .. }
+            | SecretError::OverShare { .. }
+            | SecretError::NoVersion { .. }
+            | SecretError::NoKey { .. }
+            | SecretError::NotHanded { .. }
+            | SecretError::Damaged { .. }
+            | SecretError::TooManyKeys { .. }
+            | SecretError::EmptyPassphrase
+            | SecretError::WrongPassphrase
+            | SecretError::BackupFormat => Self::refused(detail),
+        }
+    }
 }

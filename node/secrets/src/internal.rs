@@ -11,24 +11,24 @@ use service::FileKind;
 use std::collections::BTreeSet;
 
 /// Returns true if `name` is the name of an internal secret.
-pub(super) fn is_internal(name: &str) -> bool {
+pub(crate) fn is_internal(name: &str) -> bool {
     name.contains(':')
 }
 
 impl Secrets {
     /// Returns the internal secrets whose names start with `prefix`, sorted by name.
-    pub(crate) async fn list_internal(&self, prefix: &str) -> Result<Vec<Record>, SecretError> {
+    pub async fn list_internal(&self, prefix: &str) -> Result<Vec<Record>, SecretError> {
         let records = rows::records(FileKind::Secret).list_below(&self.mesh, prefix).await?;
         Ok(records.into_iter().map(|(_, record)| record).filter(|record| is_internal(&record.name)).collect())
     }
 
     /// Returns the internal secret with exactly this name.
-    pub(crate) async fn get_internal(&self, name: &str) -> Result<Option<Record>, SecretError> {
+    pub async fn get_internal(&self, name: &str) -> Result<Option<Record>, SecretError> {
         Ok(rows::records(FileKind::Secret).get(&self.mesh, name).await?)
     }
 
     /// Writes an internal secret, and deletes its versions before the one that is replaced.
-    pub(crate) async fn write_internal(&self, edit: &Edit<'_>, actor: &Actor) -> Result<Durability, SecretError> {
+    pub async fn write_internal(&self, edit: &Edit<'_>, actor: &Actor) -> Result<Durability, SecretError> {
         assert!(is_internal(edit.name));
         let (record, durability) = self.store(edit, edit.unchecked_record(), actor).await?;
         let mut needed = BTreeSet::from([record.version]);

@@ -27,7 +27,7 @@ use std::time::Duration;
 
 base::peer_calls! {
     /// Offers keys. The reply has the keys of the called node, apart from the unused ones.
-    pub(super) struct ExchangeKeys { offered: Vec<MeshKey> }
+    pub(crate) struct ExchangeKeys { offered: Vec<MeshKey> }
         -> Vec<MeshKey>, on Channel::among_members("secret-keys").within(EXCHANGE_WITHIN);
 }
 
@@ -36,9 +36,9 @@ const FILE: &str = "secret-keys.json";
 /// Format version of the key file. Version 1 lacks `unused`, and is written while that is empty.
 const FORMAT: u32 = 2;
 /// The time for which an unused key stays. Only sweeps count it, so no jump of a clock shortens it.
-pub(super) const UNUSED_MS: u64 = 30 * 24 * 60 * 60 * 1000;
+pub(crate) const UNUSED_MS: u64 = 30 * 24 * 60 * 60 * 1000;
 /// Maximum number of keys. A response with this many stays below 1 MB.
-pub(super) const KEYS_MAX: usize = 10_000;
+pub(crate) const KEYS_MAX: usize = 10_000;
 /// Number of members that are sent a new key at once. The others fetch it when they see a record
 /// that needs it.
 const OFFERS_MAX: usize = 16;
@@ -53,7 +53,7 @@ const MARK_WITHIN: Duration = Duration::from_secs(3);
 
 /// A handle to this node's keys; clones share them.
 #[derive(Debug, Clone)]
-pub(super) struct Keyring {
+pub(crate) struct Keyring {
     mesh: Mesh,
     path: PathBuf,
     keys: Arc<Mutex<Keys>>,
@@ -96,7 +96,7 @@ struct KeyFile {
 ///
 /// # Errors
 /// [`SecretError::WriteKeys`] if the file exists and cannot be deleted.
-pub(crate) fn forget_keys(folder: &Path) -> Result<(), SecretError> {
+pub fn forget_keys(folder: &Path) -> Result<(), SecretError> {
     let path = folder.join(FILE);
     absent(std::fs::remove_file(&path).and_then(|()| kernel::file::sync_folder(folder)))
         .map(drop)
@@ -105,14 +105,14 @@ pub(crate) fn forget_keys(folder: &Path) -> Result<(), SecretError> {
 
 impl Keyring {
     /// Reads the key file in `folder`, if there is one.
-    pub(super) fn open(mesh: Mesh, folder: &Path) -> Result<Self, SecretError> {
+    pub(crate) fn open(mesh: Mesh, folder: &Path) -> Result<Self, SecretError> {
         let path = folder.join(FILE);
         let keys = read(&path).map_err(|cause| SecretError::ReadKeys { path: path.clone(), cause })?;
         Ok(Self { mesh, path, keys: Arc::new(Mutex::new(keys)), saving: Arc::default(), unconfirmed: Arc::default() })
     }
 
     /// Registers the handler for key exchanges. It refuses workers.
-    pub(super) async fn serve(&self) -> Result<(), mesh::Error> {
+    pub(crate) async fn serve(&self) -> Result<(), mesh::Error> {
         let handlers = Handlers::<Self>::default().on(|keyring, peer, ExchangeKeys { offered }| async move {
             keyring.add(offered, None).await?;
             // An evicted node's connection stays open for a moment, so check for eviction here.
@@ -128,12 +128,12 @@ impl Keyring {
     }
 
     /// Returns the key with this id, if this node has it.
-    pub(super) fn get(&self, id: &str) -> Option<MeshKey> {
+    pub(crate) fn get(&self, id: &str) -> Option<MeshKey> {
         self.lock().by_id.get(id).cloned()
     }
 
     /// Returns all keys of this node.
-    pub(super) fn all(&self) -> Vec<MeshKey> {
+    pub(crate) fn all(&self) -> Vec<MeshKey> {
         self.lock().by_id.values().cloned().collect()
     }
 
@@ -164,20 +164,20 @@ impl Keyring {
     }
 
     /// Returns the ids of the keys that stored versions or backups need, or `None` if unknown.
-    pub(super) async fn needed(&self) -> Result<Option<BTreeSet<String>>, SecretError> {
+    pub(crate) async fn needed(&self) -> Result<Option<BTreeSet<String>>, SecretError> {
         let Some(mut ids) = self.keys_of_values().await? else { return Ok(None) };
         ids.extend(self.kept().await?);
         Ok(Some(ids))
     }
 
     /// Returns the ids of the keys that a backup without keys needs.
-    pub(super) async fn kept(&self) -> Result<BTreeSet<String>, SecretError> {
+    pub(crate) async fn kept(&self) -> Result<BTreeSet<String>, SecretError> {
         Ok(rows::KEPT.list(&self.mesh).await?.into_iter().map(|(id, _)| id).collect())
     }
 
     /// Makes all members keep the keys of the stored versions for good. Returns false if no disk
     /// has confirmed that.
-    pub(super) async fn keep(&self) -> Result<bool, SecretError> {
+    pub(crate) async fn keep(&self) -> Result<bool, SecretError> {
         let all = || -> BTreeSet<String> { self.lock().by_id.keys().cloned().collect() };
         let ids = self.keys_of_values().await?.unwrap_or_else(all);
         let kept = self.kept().await?;
@@ -200,10 +200,10 @@ impl Keyring {
     }
 
     /// Adds `passed_ms` to the age of each unused key, and deletes it at [`UNUSED_MS`].
-    pub(super) async fn sweep(&self, passed_ms: u64) -> Result<(), SecretError> {
+    pub(crate) async fn sweep(&self, passed_ms: u64) -> Result<(), SecretError> {
         let Some(needed) = self.needed().await? else { return Ok(()) };
         let keyring = self.clone();
-        crate::spawn_blocking(move || keyring.expire(&needed, passed_ms)).await.map_err(|_| mesh::Error::Stopped)?
+        host::spawn_blocking(move || keyring.expire(&needed, passed_ms)).await.map_err(|_| mesh::Error::Stopped)?
     }
 
     fn expire(&self, needed: &BTreeSet<String>, passed_ms: u64) -> Result<(), SecretError> {
@@ -222,7 +222,7 @@ impl Keyring {
 
     /// Returns the key for encrypting a new value. If there is none yet, or a departed node may
     /// know it, generates a new key and sends it to other members.
-    pub(super) async fn current(&self) -> Result<MeshKey, SecretError> {
+    pub(crate) async fn current(&self) -> Result<MeshKey, SecretError> {
         let node = self.mesh.id();
         let departed = self.mesh.rows(Table::REVOKED).await?.len();
         let own = self.lock().own.clone().filter(|own| (own.node, own.departed) == (node, departed));
@@ -241,23 +241,23 @@ impl Keyring {
     }
 
     /// Replaces the key for encrypting new values.
-    pub(super) async fn rotate(&self) -> Result<(), SecretError> {
+    pub(crate) async fn rotate(&self) -> Result<(), SecretError> {
         self.generate(self.mesh.rows(Table::REVOKED).await?.len()).await.map(drop)
     }
 
     /// Stores the keys of a backup and sends them to other members.
-    pub(super) async fn import(&self, keys: Vec<MeshKey>) -> Result<(), SecretError> {
+    pub(crate) async fn import(&self, keys: Vec<MeshKey>) -> Result<(), SecretError> {
         self.add(keys.clone(), None).await?;
         self.exchange(&keys, OFFERS_MAX).await
     }
 
     /// Asks a few random members for their keys and stores them.
-    pub(super) async fn fetch(&self) -> Result<(), SecretError> {
+    pub(crate) async fn fetch(&self) -> Result<(), SecretError> {
         self.exchange(&[], REQUESTS_MAX).await
     }
 
     /// Fails if this node is a worker, which gets no keys for secrets and configs.
-    pub(super) async fn check_access(&self) -> Result<(), SecretError> {
+    pub(crate) async fn check_access(&self) -> Result<(), SecretError> {
         if self.mesh.role(self.mesh.id()).await? < Role::Member { Err(SecretError::Worker) } else { Ok(()) }
     }
 
@@ -278,7 +278,7 @@ impl Keyring {
     async fn add(&self, new: Vec<MeshKey>, own: Option<OwnKey>) -> Result<(), SecretError> {
         let keyring = self.clone();
         let in_use = self.keys_in_use().await?;
-        let saving = crate::spawn_blocking(move || keyring.save(new, own, &in_use));
+        let saving = host::spawn_blocking(move || keyring.save(new, own, &in_use));
         let Ok(saved) = tokio::time::timeout(SAVE_WITHIN, saving).await else {
             let cause = io::Error::new(io::ErrorKind::TimedOut, "the disk hangs; run the command on another node");
             return Err(SecretError::WriteKeys { path: self.path.clone(), cause });

@@ -8,16 +8,17 @@ mod internal;
 mod keyring;
 mod rows;
 
-pub(crate) use cipher::{LockedKeys, MeshKey};
+pub use cipher::LockedKeys;
+pub use cipher::MeshKey;
 pub use error::SecretError;
-pub(crate) use keyring::forget_keys;
-pub(crate) use rows::{FileState, Record};
+pub use keyring::forget_keys;
+pub use rows::FileState;
+pub use rows::Record;
 
-use crate::host::file_memory::Charge;
-use crate::host::traits::FileContent;
-use crate::startup::Startup;
-use crate::worker_calls;
 use base::controller::{Controller, Next};
+use cluster::{Startup, worker_calls};
+use host::file_memory::Charge;
+use host::traits::FileContent;
 use keyring::Keyring;
 use p2p::Mesh;
 use p2p::mesh::{self, Actor, Durability};
@@ -47,7 +48,7 @@ const RENDERINGS_MAX: usize = 3;
 static RENDERINGS: LazyLock<Limiter> = LazyLock::new(|| Limiter::new(RENDERINGS_MAX, 1));
 
 /// Fails if `spec` belongs to a project, and the files of one replica have too many `bytes`.
-pub(crate) fn check_total(spec: &ServiceSpec, bytes: usize) -> Result<(), SecretError> {
+pub fn check_total(spec: &ServiceSpec, bytes: usize) -> Result<(), SecretError> {
     if bytes > REPLICA_BYTES_MAX && spec.project().is_some() {
         return Err(SecretError::TotalTooLarge { mebibytes: REPLICA_BYTES_MAX >> 20 });
     }
@@ -65,28 +66,28 @@ fn charged(spec: &ServiceSpec, file: &FileRef, bytes: Vec<u8>) -> Result<FileCon
 
 /// A handle to the secrets and configs of the mesh; clones share it.
 #[derive(Debug, Clone)]
-pub(crate) struct Secrets {
+pub struct Secrets {
     mesh: Mesh,
     keyring: Keyring,
 }
 
 /// A change to one secret or config. It has no `Debug`, because it holds a value.
-pub(crate) struct Edit<'a> {
-    pub(crate) kind: FileKind,
-    pub(crate) name: &'a str,
+pub struct Edit<'a> {
+    pub kind: FileKind,
+    pub name: &'a str,
     /// The record that the change is based on, or `None` to create one.
-    pub(crate) before: Option<&'a Record>,
-    pub(crate) labels: BTreeMap<String, String>,
+    pub before: Option<&'a Record>,
+    pub labels: BTreeMap<String, String>,
     /// The value of a new version, or `None` to keep the current version.
-    pub(crate) value: Option<&'a [u8]>,
+    pub value: Option<&'a [u8]>,
     /// True if a new record is for a Go template. An existing record keeps its setting.
-    pub(crate) templated: bool,
-    pub(crate) now_ms: u64,
+    pub templated: bool,
+    pub now_ms: u64,
 }
 
 impl Edit<'_> {
     /// Validates the change and returns the resulting record, without the key of a new version.
-    pub(crate) fn record(&self) -> Result<Record, SecretError> {
+    pub fn record(&self) -> Result<Record, SecretError> {
         let Self { kind, name, value, .. } = *self;
         kind.check_name(name)?;
         if let Some(value) = value.filter(|value| value.len() > kind.bytes_max()) {
@@ -122,7 +123,7 @@ impl Edit<'_> {
 
 impl Secrets {
     /// Loads this node's keys from the mesh's directory `folder`, and serves them to other members.
-    pub(crate) async fn start(mesh: &Mesh, folder: &Path) -> Result<Self, SecretError> {
+    pub async fn start(mesh: &Mesh, folder: &Path) -> Result<Self, SecretError> {
         let keyring = Keyring::open(mesh.clone(), folder)?;
         keyring.serve().await?;
         Ok(Self { mesh: mesh.clone(), keyring })
@@ -148,20 +149,20 @@ impl Secrets {
     }
 
     /// Returns the users' records of one kind, sorted by name.
-    pub(crate) async fn list(&self, kind: FileKind) -> Result<Vec<Record>, SecretError> {
+    pub async fn list(&self, kind: FileKind) -> Result<Vec<Record>, SecretError> {
         let mut records = rows::records(kind).values(&self.mesh).await?;
         records.retain(|record| !internal::is_internal(&record.name));
         Ok(records)
     }
 
     /// Returns the user's record with exactly this name.
-    pub(crate) async fn get(&self, kind: FileKind, name: &str) -> Result<Option<Record>, SecretError> {
+    pub async fn get(&self, kind: FileKind, name: &str) -> Result<Option<Record>, SecretError> {
         Ok(rows::records(kind).get(&self.mesh, name).await?.filter(|_| !internal::is_internal(name)))
     }
 
     /// Returns the version that `row` names, if it is the record of a user's secret or config.
     /// Fails if that version was deleted.
-    pub(crate) async fn version_in(&self, row: &Row) -> Result<Option<FileVersion>, SecretError> {
+    pub async fn version_in(&self, row: &Row) -> Result<Option<FileVersion>, SecretError> {
         let kind = FileKind::ALL.into_iter().find(|kind| rows::records(*kind).table == row.key.table);
         let record = Record::parse(row).filter(|record| !row.deleted && !internal::is_internal(&record.name));
         let Some((kind, Record { name, version, .. })) = kind.zip(record) else { return Ok(None) };
@@ -172,7 +173,7 @@ impl Secrets {
     }
 
     /// Finds a record by name, id or id prefix.
-    pub(crate) async fn find(&self, kind: FileKind, wanted: &str) -> Result<Record, SecretError> {
+    pub async fn find(&self, kind: FileKind, wanted: &str) -> Result<Record, SecretError> {
         if let Some(record) = self.get(kind, wanted).await? {
             return Ok(record);
         }
@@ -186,22 +187,22 @@ impl Secrets {
     }
 
     /// Returns true if this node has the key of the record's current version.
-    pub(crate) fn can_decrypt(&self, record: &Record) -> bool {
+    pub fn can_decrypt(&self, record: &Record) -> bool {
         record.keys.first().is_some_and(|id| self.keyring.get(id).is_some())
     }
 
     /// Fails if this node is a worker, which gets no keys for secrets and configs.
-    pub(crate) async fn check_access(&self) -> Result<(), SecretError> {
+    pub async fn check_access(&self) -> Result<(), SecretError> {
         self.keyring.check_access().await
     }
 
     /// Replaces the key with which this node encrypts new values.
-    pub(crate) async fn rotate_key(&self) -> Result<(), SecretError> {
+    pub async fn rotate_key(&self) -> Result<(), SecretError> {
         self.keyring.rotate().await
     }
 
     /// Ages this node's unused keys by `passed`, and deletes old ones. Its table must be current.
-    pub(crate) async fn sweep_keys(&self, passed: Duration) -> Result<(), SecretError> {
+    pub async fn sweep_keys(&self, passed: Duration) -> Result<(), SecretError> {
         // The losing row of a conflict can still be taken, and lost rows can return.
         if !self.mesh.conflicts().await?.is_empty() || self.mesh.store_status().await?.is_incomplete {
             return Ok(());
@@ -211,17 +212,17 @@ impl Secrets {
 
     /// Protects the keys of all stored versions from sweeps, for a backup that lacks them.
     /// Returns false if no disk has confirmed that.
-    pub(crate) async fn keep_keys(&self) -> Result<bool, SecretError> {
+    pub async fn keep_keys(&self) -> Result<bool, SecretError> {
         self.keyring.keep().await
     }
 
     /// Returns true if the version that `file` refers to exists.
-    pub(crate) async fn has_version(&self, file: &FileRef) -> Result<bool, SecretError> {
+    pub async fn has_version(&self, file: &FileRef) -> Result<bool, SecretError> {
         Ok(rows::parts(file.kind).exists(&self.mesh, &rows::part_id(&file.source, &file.version, 0)).await?)
     }
 
     /// Decrypts one version. If this node lacks the key, it asks other members for it first.
-    pub(crate) async fn value(&self, kind: FileKind, name: &str, version: &str) -> Result<Vec<u8>, SecretError> {
+    pub async fn value(&self, kind: FileKind, name: &str, version: &str) -> Result<Vec<u8>, SecretError> {
         let damaged = || SecretError::Damaged { kind, name: name.to_owned() };
         let missing = || SecretError::NoVersion { kind, name: name.to_owned(), version: version.to_owned() };
         let mut encrypted = Vec::new();
@@ -243,7 +244,7 @@ impl Secrets {
     }
 
     /// Returns the secrets and configs of an instance, with their templates rendered.
-    pub(crate) async fn rendered(&self, instance: &InstanceConfig) -> Result<Vec<FileContent>, SecretError> {
+    pub async fn rendered(&self, instance: &InstanceConfig) -> Result<Vec<FileContent>, SecretError> {
         let stored = self.contents(&instance.service.spec).await?;
         if !stored.iter().any(|content| content.file.templated) {
             return Ok(stored);
@@ -263,7 +264,7 @@ impl Secrets {
             }
             Ok(contents)
         };
-        crate::spawn_blocking(render).await.map_err(|_| mesh::Error::Stopped)?
+        host::spawn_blocking(render).await.map_err(|_| mesh::Error::Stopped)?
     }
 
     /// Decrypts the secrets and configs of an instance. Waits for missing rows and keys, because
@@ -305,7 +306,7 @@ impl Secrets {
 
     /// Writes a change: first the parts of a new version, then the record. Fails if the record has
     /// changed since `edit.before` was read.
-    pub(crate) async fn write(&self, edit: &Edit<'_>, actor: &Actor) -> Result<(Record, Durability), SecretError> {
+    pub async fn write(&self, edit: &Edit<'_>, actor: &Actor) -> Result<(Record, Durability), SecretError> {
         self.store(edit, edit.record()?, actor).await
     }
 
@@ -335,7 +336,7 @@ impl Secrets {
     }
 
     /// Writes a version that a release names. It has no effect until [`Self::select`].
-    pub(crate) async fn write_version(&self, file: &FileVersion, value: &[u8]) -> Result<(), SecretError> {
+    pub async fn write_version(&self, file: &FileVersion, value: &[u8]) -> Result<(), SecretError> {
         let key = self.keyring.current().await?;
         for (part, body) in encrypted_parts(&key, file.kind, &file.name, &file.version, value) {
             rows::parts(file.kind).put(&part, &body).apply(&self.mesh).await?;
@@ -344,27 +345,27 @@ impl Secrets {
     }
 
     /// Returns the stored versions of a secret or config, except `file` itself.
-    pub(crate) async fn other_versions(&self, file: &FileVersion) -> Result<BTreeSet<String>, SecretError> {
+    pub async fn other_versions(&self, file: &FileVersion) -> Result<BTreeSet<String>, SecretError> {
         let parts = self.part_ids(file.kind, &file.name).await?;
         let versions = parts.iter().filter_map(|part| rows::version_of(part));
         Ok(versions.filter(|it| *it != file.version).map(str::to_owned).collect())
     }
 
     /// Returns the size of all versions of a project's secrets or configs.
-    pub(crate) async fn stored_bytes(&self, kind: FileKind, project: &str) -> Result<usize, SecretError> {
+    pub async fn stored_bytes(&self, kind: FileKind, project: &str) -> Result<usize, SecretError> {
         let parts = rows::parts(kind).list_below(&self.mesh, project).await?;
         Ok(parts.iter().filter(|(id, _)| access::rights::owns(project, id)).map(|(_, part)| part.len()).sum())
     }
 
     /// Deletes a version that was never selected.
-    pub(crate) async fn delete_version(&self, file: &FileVersion) {
+    pub async fn delete_version(&self, file: &FileVersion) {
         let mut parts = self.part_ids(file.kind, &file.name).await.unwrap_or_default();
         parts.retain(|part| rows::version_of(part) == Some(file.version.as_str()));
         self.delete_parts(file.kind, parts).await;
     }
 
     /// Makes a stored version the current one. Fails if the record differs from `before`.
-    pub(crate) async fn select(
+    pub async fn select(
         &self,
         state: &FileState,
         before: Option<&Record>,
@@ -408,7 +409,7 @@ impl Secrets {
     }
 
     /// Deletes a record and all its versions.
-    pub(crate) async fn remove(&self, kind: FileKind, name: &str, actor: &Actor) -> Result<Durability, SecretError> {
+    pub async fn remove(&self, kind: FileKind, name: &str, actor: &Actor) -> Result<Durability, SecretError> {
         let parts = self.part_ids(kind, name).await?;
         let written = rows::records(kind).delete(name).by(actor.clone()).apply(&self.mesh).await?;
         self.delete_parts(kind, parts).await;
@@ -416,7 +417,7 @@ impl Secrets {
     }
 
     /// Deletes the old versions of `name` that are not in `needed`.
-    pub(crate) async fn prune(&self, kind: FileKind, name: &str, needed: &BTreeSet<String>, now_ms: u64) {
+    pub async fn prune(&self, kind: FileKind, name: &str, needed: &BTreeSet<String>, now_ms: u64) {
         let mut parts = self.part_ids(kind, name).await.unwrap_or_default();
         parts.retain(|part| rows::is_obsolete(part, needed, now_ms));
         self.delete_parts(kind, parts).await;
@@ -424,7 +425,7 @@ impl Secrets {
 
     /// Returns the rows of the users' versions that are neither current nor in `needed`. A name
     /// whose record is unreadable keeps all its versions.
-    pub(crate) async fn unused_parts(&self, needed: &BTreeSet<String>) -> Result<BTreeSet<Key>, SecretError> {
+    pub async fn unused_parts(&self, needed: &BTreeSet<String>) -> Result<BTreeSet<Key>, SecretError> {
         let mut unused = BTreeSet::new();
         for kind in FileKind::ALL {
             for (id, _) in rows::parts(kind).list(&self.mesh).await? {
@@ -453,7 +454,7 @@ impl Secrets {
 
     /// Returns the mesh's keys for a backup, encrypted with `passphrase`. Fails if a backup with
     /// these keys could not restore every secret and config.
-    pub(crate) async fn export_keys(&self, passphrase: String) -> Result<LockedKeys, SecretError> {
+    pub async fn export_keys(&self, passphrase: String) -> Result<LockedKeys, SecretError> {
         self.keyring.fetch().await?;
         for kind in FileKind::ALL {
             if let Some(record) =
@@ -463,12 +464,12 @@ impl Secrets {
             }
         }
         let keys = self.keyring.all();
-        crate::spawn_blocking(move || LockedKeys::lock(&keys, &passphrase)).await.map_err(|_| mesh::Error::Stopped)?
+        host::spawn_blocking(move || LockedKeys::lock(&keys, &passphrase)).await.map_err(|_| mesh::Error::Stopped)?
     }
 
     /// Returns the mesh's keys, encrypted once with each recovery key. Adds the secrets and configs
     /// that they do not decrypt to `gaps`.
-    pub(crate) async fn export_for_recovery(
+    pub async fn export_for_recovery(
         &self,
         recovery: Vec<backup::Key>,
         gaps: &mut Vec<String>,
@@ -481,17 +482,17 @@ impl Secrets {
         }
         let keys = self.keyring.all();
         let lock = move || recovery.iter().map(|key| LockedKeys::lock_for_recovery(&keys, key)).collect();
-        crate::spawn_blocking(lock).await.map_err(|_| mesh::Error::Stopped)?
+        host::spawn_blocking(lock).await.map_err(|_| mesh::Error::Stopped)?
     }
 
     /// Adds decrypted keys of a backup to the mesh.
-    pub(crate) async fn add_keys(&self, keys: Vec<MeshKey>) -> Result<(), SecretError> {
+    pub async fn add_keys(&self, keys: Vec<MeshKey>) -> Result<(), SecretError> {
         self.keyring.import(keys).await
     }
 
     /// Decrypts the keys of a backup. The passphrase may be missing if this node already has all of
     /// them, and the result is then empty.
-    pub(crate) async fn unlock_keys(
+    pub async fn unlock_keys(
         &self,
         locked: LockedKeys,
         passphrase: Option<String>,
@@ -501,7 +502,7 @@ impl Secrets {
             let has_all = locked.ids.iter().all(|id| self.keyring.get(id).is_some());
             return if has_all { Ok(Vec::new()) } else { Err(SecretError::NoPassphrase) };
         };
-        crate::spawn_blocking(move || locked.unlock(&passphrase)).await.map_err(|_| mesh::Error::Stopped)?
+        host::spawn_blocking(move || locked.unlock(&passphrase)).await.map_err(|_| mesh::Error::Stopped)?
     }
 }
 
@@ -537,7 +538,7 @@ fn encrypted_parts(key: &MeshKey, kind: FileKind, name: &str, version: &str, val
 mod tests;
 
 /// Loads this node's keys, and starts exchanging keys with the other members.
-pub(crate) async fn start(node: &mut Startup) -> Result<Secrets, SecretError> {
+pub async fn start(node: &mut Startup) -> Result<Secrets, SecretError> {
     let secrets = Secrets::start(&node.mesh, &node.options.mesh.dir).await?;
     node.controllers.spawn(&mut node.tasks, "secret keys", |controller| fetch_keys(controller, secrets.clone()));
     Ok(secrets)

@@ -12,10 +12,10 @@ use service::stack::FileVersion;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Format version of records and parts.
-pub(super) const FORMAT: u8 = 1;
+pub(crate) const FORMAT: u8 = 1;
 /// The marks of the keys that a backup lacks, by the id of the key.
-pub(super) static KEPT: tables::Record<Vec<u8>> = bytes_in(Table::SECRET, "kept/");
-pub(super) const KEPT_BODY: &[u8] = br#"{"v":1}"#;
+pub(crate) static KEPT: tables::Record<Vec<u8>> = bytes_in(Table::SECRET, "kept/");
+pub(crate) const KEPT_BODY: &[u8] = br#"{"v":1}"#;
 /// Maximum number of encrypted bytes in one row, well below the table's limit of 256 KiB.
 const PART_BYTES: usize = 192 * 1024;
 /// Number of hex digits at the start of a version id that hold its creation time.
@@ -28,44 +28,44 @@ const RECORD_KEYS_MAX: usize = 8;
 
 /// The description of a secret or config. It contains nothing that is derived from the value.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Record {
-    pub(crate) v: u8,
+pub struct Record {
+    pub v: u8,
     /// A random id, which changes if the name is removed and created again.
-    pub(crate) id: String,
-    pub(crate) name: String,
-    pub(crate) labels: BTreeMap<String, String>,
+    pub id: String,
+    pub name: String,
+    pub labels: BTreeMap<String, String>,
     /// Incremented on every change of the value or the labels.
-    pub(crate) generation: u64,
+    pub generation: u64,
     /// The id of the current version.
-    pub(crate) version: String,
+    pub version: String,
     /// The ids of the keys that encrypt the latest versions, starting with the current one.
-    pub(crate) keys: Vec<String>,
+    pub keys: Vec<String>,
     /// True if the value is a Go template, which is rendered for each instance.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) templated: bool,
-    pub(crate) created_ms: u64,
-    pub(crate) updated_ms: u64,
+    pub templated: bool,
+    pub created_ms: u64,
+    pub updated_ms: u64,
     /// Unknown fields written by a newer version, preserved unchanged.
     #[serde(flatten)]
-    pub(crate) extra: BTreeMap<String, serde_json::Value>,
+    pub extra: BTreeMap<String, serde_json::Value>,
 }
 
 /// The parts of a [`Record`] that a release of its stack sets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct FileState {
-    pub(crate) file: FileVersion,
-    pub(crate) labels: BTreeMap<String, String>,
-    pub(crate) templated: bool,
+pub struct FileState {
+    pub file: FileVersion,
+    pub labels: BTreeMap<String, String>,
+    pub templated: bool,
 }
 
 impl Record {
-    pub(crate) fn state(&self, kind: FileKind) -> FileState {
+    pub fn state(&self, kind: FileKind) -> FileState {
         let file = FileVersion { kind, name: self.name.clone(), version: self.version.clone() };
         FileState { file, labels: self.labels.clone(), templated: self.templated }
     }
 
     /// Names the key that encrypts the current version.
-    pub(super) fn use_key(&mut self, id: String) {
+    pub(crate) fn use_key(&mut self, id: String) {
         self.keys.retain(|other| *other != id);
         self.keys.insert(0, id);
         self.keys.truncate(RECORD_KEYS_MAX);
@@ -73,7 +73,7 @@ impl Record {
 
     /// Parses a row. Returns `None` if it is malformed or has a newer format, or if the record's
     /// name does not match the row's key.
-    pub(crate) fn parse(row: &Row) -> Option<Self> {
+    pub fn parse(row: &Row) -> Option<Self> {
         FileKind::ALL.into_iter().find_map(|kind| records(kind).parse(row).ok())
     }
 }
@@ -93,7 +93,7 @@ const fn bytes_in(table: Table, prefix: &'static str) -> tables::Record<Vec<u8>>
 }
 
 /// Returns the records of one kind, by name. They include the internal ones.
-pub(super) fn records(kind: FileKind) -> &'static tables::Record<Record> {
+pub(crate) fn records(kind: FileKind) -> &'static tables::Record<Record> {
     match kind {
         FileKind::Secret => &const { records_in(Table::SECRET) },
         FileKind::Config => &const { records_in(Table::CONFIG) },
@@ -101,37 +101,37 @@ pub(super) fn records(kind: FileKind) -> &'static tables::Record<Record> {
 }
 
 /// Returns the parts of one kind, by [`part_id`].
-pub(super) fn parts(kind: FileKind) -> &'static tables::Record<Vec<u8>> {
+pub(crate) fn parts(kind: FileKind) -> &'static tables::Record<Vec<u8>> {
     match kind {
         FileKind::Secret => &const { bytes_in(Table::SECRET, "data/") },
         FileKind::Config => &const { bytes_in(Table::CONFIG, "data/") },
     }
 }
 
-pub(super) fn part_id(name: &str, version: &str, index: usize) -> String {
+pub(crate) fn part_id(name: &str, version: &str, index: usize) -> String {
     format!("{name}/{version}/{index}")
 }
 
 /// Returns the associated data for encryption. It keeps a ciphertext from being accepted under
 /// another name, or a secret from being read as a config.
-pub(super) fn context(kind: FileKind, name: &str, version: &str) -> String {
+pub(crate) fn context(kind: FileKind, name: &str, version: &str) -> String {
     format!("{kind}/{name}/{version}")
 }
 
 /// Returns the id of a new version: the time, followed by a random number.
-pub(super) fn version_id(now_ms: u64, random: u32) -> String {
+pub(crate) fn version_id(now_ms: u64, random: u32) -> String {
     format!("{now_ms:0TIME_DIGITS$x}{random:08x}")
 }
 
 /// Splits an encrypted value into row bodies. Each starts with the format and the number of parts.
-pub(super) fn split(encrypted: &[u8]) -> Vec<Vec<u8>> {
+pub(crate) fn split(encrypted: &[u8]) -> Vec<Vec<u8>> {
     let parts = encrypted.chunks(PART_BYTES);
     let count = u8::try_from(parts.len()).expect("the size of a value was checked");
     parts.map(|part| [&[FORMAT, count], part].concat()).collect()
 }
 
 /// Parses a row body into the number of parts of its version and its encrypted bytes.
-pub(super) fn parse_part(body: &[u8]) -> Option<(usize, &[u8])> {
+pub(crate) fn parse_part(body: &[u8]) -> Option<(usize, &[u8])> {
     match body {
         [FORMAT, count, bytes @ ..] => Some((usize::from(*count), bytes)),
         _ => None,
@@ -139,13 +139,13 @@ pub(super) fn parse_part(body: &[u8]) -> Option<(usize, &[u8])> {
 }
 
 /// Returns the version to which the part with this id belongs.
-pub(super) fn version_of(part: &str) -> Option<&str> {
+pub(crate) fn version_of(part: &str) -> Option<&str> {
     part.split('/').nth(1)
 }
 
 /// Returns true if the part with this id may be deleted: its version is old enough and not in
 /// `needed`.
-pub(super) fn is_obsolete(part: &str, needed: &BTreeSet<String>, now_ms: u64) -> bool {
+pub(crate) fn is_obsolete(part: &str, needed: &BTreeSet<String>, now_ms: u64) -> bool {
     let Some(version) = version_of(part) else { return false };
     let created_ms = version.get(..TIME_DIGITS).and_then(|digits| u64::from_str_radix(digits, 16).ok());
     !needed.contains(version) && created_ms.is_some_and(|created_ms| created_ms + KEEP_MS <= now_ms)
