@@ -25,8 +25,8 @@ const DELAYS: [u64; 5] = [1, 4, 15, 60, 240];
 const SAVE_WITHIN: Duration = Duration::from_secs(10);
 
 /// Moves the samples in the rings to the disk.
-pub(crate) async fn save(roots: engine::Roots) {
-    let saving = crate::spawn_blocking(move || {
+pub async fn save(roots: engine::Roots) {
+    let saving = host::spawn_blocking(move || {
         let host = Host::open_existing(&roots);
         host.lock_compaction()?.map_or(Ok(()), |_lock| host.compact_metrics(now_ms()))
     });

@@ -26,17 +26,17 @@ const EXITS_MAX: usize = 20;
 const ID_DIGITS: usize = 64;
 const SHORT_ID_DIGITS: usize = 12;
 /// The status of a container that only its metrics and logs remain of.
-pub(crate) const REMOVED: &str = "removed";
+pub const REMOVED: &str = "removed";
 
 /// Asks for a node's containers.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct List {
+pub struct List {
     /// Selects the containers of this service.
-    pub(crate) service: Option<String>,
+    pub service: Option<String>,
     /// Selects the containers with this name or id prefix.
-    pub(crate) container: Option<String>,
+    pub container: Option<String>,
     /// Includes removed containers.
-    pub(crate) removed: bool,
+    pub removed: bool,
 }
 
 /// The answer to [`List`].
@@ -80,7 +80,7 @@ impl List {
 }
 
 /// Returns the containers of `nodes`, newest first, and warnings.
-pub(crate) async fn list(fleet: &Fleet, nodes: Vec<Node>, request: &List) -> Result<ContainersView, FleetError> {
+pub async fn list(fleet: &Fleet, nodes: Vec<Node>, request: &List) -> Result<ContainersView, FleetError> {
     let all = fleet.ask_all(nodes, request).await?;
     let mut containers = Vec::new();
     let mut warnings = all.warnings();
@@ -109,16 +109,16 @@ impl Request for Lookup {
 
 /// The best match for a name or id prefix among the nodes that answered.
 #[derive(Debug)]
-pub(crate) struct Located {
-    pub(crate) node: Node,
-    pub(crate) container: ContainerView,
+pub struct Located {
+    pub node: Node,
+    pub container: ContainerView,
     /// Names the nodes that gave no answer, if one of them could have a match that is as good.
-    pub(crate) doubt: Option<String>,
+    pub doubt: Option<String>,
 }
 
 impl Located {
     /// Returns the match for an action. Fails if the caller may have meant another container.
-    pub(crate) fn certain(self) -> Result<(Node, ContainerView), FleetError> {
+    pub fn certain(self) -> Result<(Node, ContainerView), FleetError> {
         match self.doubt {
             Some(doubt) => Err(FleetError::new(ErrorKind::Silent, doubt)),
             None => Ok((self.node, self.container)),
@@ -129,7 +129,7 @@ impl Located {
 /// Finds the container with the name or id prefix `wanted`, on all nodes or on the node `on`. A
 /// removed container is found only if no existing one matches. Containers that `shows` rejects are
 /// ignored.
-pub(crate) async fn locate(
+pub async fn locate(
     fleet: &Fleet,
     wanted: &str,
     on: Option<&str>,
@@ -200,7 +200,7 @@ fn checked(views: Vec<ContainerView>, node: &Node) -> impl Iterator<Item = Conta
 }
 
 /// Describes the container with the full id `id` on `node`.
-pub(crate) async fn inspect(fleet: &Fleet, node: &Node, id: &str) -> Result<ContainerDetails, FleetError> {
+pub async fn inspect(fleet: &Fleet, node: &Node, id: &str) -> Result<ContainerDetails, FleetError> {
     let mut details = fleet.ask(node, &Inspect { id: id.to_owned() }).await?;
     if details.container.id != id {
         return Err(FleetError::failed("it described another container than the requested one"));
@@ -241,7 +241,7 @@ impl Request for Inspect {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum_macros::Display)]
 #[serde(rename_all = "lowercase")]
 #[strum(serialize_all = "lowercase")]
-pub(crate) enum Verb {
+pub enum Verb {
     Start,
     Stop,
     Restart,
@@ -249,9 +249,9 @@ pub(crate) enum Verb {
 
 /// Asks a node to start, stop or restart the container with this full id.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Change {
-    pub(crate) id: String,
-    pub(crate) verb: Verb,
+pub struct Change {
+    pub id: String,
+    pub verb: Verb,
 }
 
 impl Request for Change {

@@ -1,5 +1,7 @@
 //! The error of a request to a node. It travels in the peer protocol.
 
+use crate::{ErrorKind, FleetError};
+use client::{Problem, ProblemKind};
 use engine::EngineError;
 use serde::{Deserialize, Serialize};
 use std::fmt::Display;
@@ -7,15 +9,15 @@ use std::fmt::Display;
 /// The reason why a node gave no answer to a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{message}")]
-pub(crate) struct FleetError {
-    pub(crate) kind: ErrorKind,
-    pub(crate) message: String,
+pub struct FleetError {
+    pub kind: ErrorKind,
+    pub message: String,
 }
 
 /// The class of a [`FleetError`], which decides the HTTP status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum ErrorKind {
+pub enum ErrorKind {
     /// The request is malformed or exceeds a limit.
     Invalid,
     NotFound,
@@ -31,20 +33,20 @@ pub(crate) enum ErrorKind {
 }
 
 impl FleetError {
-    pub(crate) fn new(kind: ErrorKind, message: impl Display) -> Self {
+    pub fn new(kind: ErrorKind, message: impl Display) -> Self {
         Self { kind, message: message.to_string() }
     }
 
-    pub(crate) fn failed(message: impl Display) -> Self {
+    pub fn failed(message: impl Display) -> Self {
         Self::new(ErrorKind::Failed, message)
     }
 
-    pub(crate) fn invalid(message: impl Display) -> Self {
+    pub fn invalid(message: impl Display) -> Self {
         Self::new(ErrorKind::Invalid, message)
     }
 
     /// Returns the error with a message that names the node.
-    pub(crate) fn on(&self, node: &str) -> Self {
+    pub fn on(&self, node: &str) -> Self {
         let message = match (self.kind, self.message.as_str()) {
             (ErrorKind::Silent, "") => format!("{node} did not answer"),
             (ErrorKind::Silent, reason) => format!("{node} did not answer: {reason}"),
@@ -69,5 +71,18 @@ impl From<EngineError> for FleetError {
             _ => ErrorKind::Failed,
         };
         Self::new(kind, error)
+    }
+}
+
+impl From<FleetError> for Problem {
+    fn from(FleetError { kind, message }: FleetError) -> Self {
+        match kind {
+            ErrorKind::Invalid => Self::bad_request(message),
+            ErrorKind::NotFound => Self::not_found(message),
+            ErrorKind::Conflict => Self::conflict(message),
+            ErrorKind::Failed => Self::failed(message),
+            ErrorKind::Silent => Self::unreachable(message),
+            ErrorKind::Busy => Self::new(ProblemKind::Unavailable, "busy", message),
+        }
     }
 }

@@ -1,7 +1,7 @@
 //! Reads and merges the journals of all nodes.
 
 use super::{Caller, Fleet, FleetError, Request, Work, now_ms, plain};
-use crate::journal::{Entry, MESSAGE_BYTES_MAX};
+use base::journal::{Entry, MESSAGE_BYTES_MAX};
 use client::view::{EventView, EventsView};
 use scheduler::condition::one_line;
 use serde::{Deserialize, Serialize};
@@ -12,11 +12,11 @@ const EVENTS_MAX: usize = 2_000;
 
 /// Asks for a node's latest events in a period.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct List {
-    pub(crate) since_ms: u64,
-    pub(crate) until_ms: u64,
+pub struct List {
+    pub since_ms: u64,
+    pub until_ms: u64,
     /// The ids of the only projects whose events the client may see.
-    pub(crate) projects: Option<Vec<String>>,
+    pub projects: Option<Vec<String>>,
 }
 
 impl Request for List {
@@ -46,7 +46,7 @@ impl List {
 }
 
 /// Returns the latest events of all nodes, or of the node `wanted`.
-pub(crate) async fn list(fleet: &Fleet, wanted: Option<&str>, request: &List) -> Result<EventsView, FleetError> {
+pub async fn list(fleet: &Fleet, wanted: Option<&str>, request: &List) -> Result<EventsView, FleetError> {
     let now_ms = now_ms().unsigned_abs();
     let nodes = fleet.nodes(None).await?;
     let all = fleet.ask_all(fleet.nodes(wanted).await?, request).await?;

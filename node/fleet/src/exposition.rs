@@ -1,7 +1,6 @@
 //! The pages of metrics that Prometheus scrapes: of one node, and of all nodes.
 
 use super::{Caller, Fleet, FleetError, NodeProcess, Request, Work};
-use crate::routes::edge::peers::{self, ReadStats};
 use observe::Host;
 use p2p::membership::Member;
 use scheduler::condition::Severity;
@@ -11,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use text::prometheus::{Exposition, label_name};
+use traffic::routes::edge::peers::{self, ReadStats};
 
 /// Asks for the text of a node's `/metrics`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -26,7 +26,7 @@ impl Request for Expose {
 }
 
 /// Returns the metrics of this host, and those of its node if one runs.
-pub(crate) async fn of_this_node(fleet: &Fleet) -> Result<String, FleetError> {
+pub async fn of_this_node(fleet: &Fleet) -> Result<String, FleetError> {
     let of_node = match fleet.process() {
         Some(process) => of_mesh(process).await?.to_string(),
         None => String::new(),
@@ -40,14 +40,14 @@ pub(crate) async fn of_this_node(fleet: &Fleet) -> Result<String, FleetError> {
 }
 
 /// Returns the metrics of all nodes. Each sample has its node's name as `node` and as `instance`.
-pub(crate) async fn of_all_nodes(fleet: &Fleet) -> Result<String, FleetError> {
+pub async fn of_all_nodes(fleet: &Fleet) -> Result<String, FleetError> {
     let nodes = fleet.nodes(None).await?;
     let all = fleet.ask_all(nodes.clone(), &Expose {}).await?;
     let warnings = all.warnings();
     let answers = all.answers.into_iter().map(|(node, text)| (node, Some(text)));
     let pages = answers.chain(all.failures.into_iter().map(|(node, _)| (node, None)));
     let pages = pages.map(|(node, text)| (node.unique_name(&nodes), text)).collect();
-    crate::spawn_blocking(move || merge(pages, &warnings)).await.map_err(FleetError::failed)
+    host::spawn_blocking(move || merge(pages, &warnings)).await.map_err(FleetError::failed)
 }
 
 fn merge(pages: Vec<(String, Option<String>)>, warnings: &[String]) -> String {
@@ -62,7 +62,7 @@ fn merge(pages: Vec<(String, Option<String>)>, warnings: &[String]) -> String {
 }
 
 /// Returns the metrics of the mesh as this node sees it, and those of its API and its HTTP proxy.
-pub(crate) async fn of_mesh(process: &NodeProcess) -> Result<Exposition, FleetError> {
+pub async fn of_mesh(process: &NodeProcess) -> Result<Exposition, FleetError> {
     let status = process.mesh.status().await?;
     let query = |core: &Core, _| {
         let works = core.instances().filter(|row| row.works()).count();

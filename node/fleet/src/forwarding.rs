@@ -16,17 +16,17 @@ const LOSS_LASTS_MS: Millis = 300_000;
 
 /// The progress with each target, by its name.
 #[derive(Debug, Default)]
-pub(crate) struct Forwarded(Mutex<BTreeMap<String, Progress>>);
+pub struct Forwarded(Mutex<BTreeMap<String, Progress>>);
 
 /// This node's progress with one target.
 #[derive(Debug, Default)]
-pub(crate) struct Progress {
+pub struct Progress {
     /// The target has all data up to this time.
-    pub(crate) sent_until: Option<Millis>,
+    pub sent_until: Option<Millis>,
     /// True once the target has accepted a request.
-    pub(crate) has_delivered: bool,
+    pub has_delivered: bool,
     /// The reason why a part of the data is far behind the rest.
-    pub(crate) backlog: Option<String>,
+    pub backlog: Option<String>,
     failures: u32,
     failure: Option<Trouble>,
     losses: u64,
@@ -35,23 +35,23 @@ pub(crate) struct Progress {
 
 /// The reason why data did not arrive.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Trouble {
+pub struct Trouble {
     /// A text that readers may see, and that stays equal while the trouble lasts.
-    pub(crate) cause: String,
+    pub cause: String,
     /// The target's own words, or an empty text.
-    pub(crate) detail: String,
+    pub detail: String,
 }
 
 impl Forwarded {
-    pub(crate) fn update(&self, name: &str, change: impl FnOnce(&mut Progress)) {
+    pub fn update(&self, name: &str, change: impl FnOnce(&mut Progress)) {
         change(locked(&self.0).entry(name.to_owned()).or_default());
     }
 
-    pub(crate) fn forget(&self, name: &str) {
+    pub fn forget(&self, name: &str) {
         locked(&self.0).remove(name);
     }
 
-    pub(crate) fn symptoms(&self, now: Millis) -> Vec<Symptom> {
+    pub fn symptoms(&self, now: Millis) -> Vec<Symptom> {
         let symptom = |(name, progress): (&String, &Progress)| {
             Some(Symptom::Forward { name: name.clone(), error: progress.problem(now)? })
         };
@@ -61,19 +61,19 @@ impl Forwarded {
 
 impl Progress {
     /// Records a failed attempt, and returns the number of failures in a row.
-    pub(crate) fn fail(&mut self, trouble: Trouble) -> u32 {
+    pub fn fail(&mut self, trouble: Trouble) -> u32 {
         self.failure = Some(trouble);
         self.failures = self.failures.saturating_add(1);
         self.failures
     }
 
-    pub(crate) fn recover(&mut self) {
+    pub fn recover(&mut self) {
         self.failure = None;
         self.failures = 0;
     }
 
     /// Records data that will never arrive.
-    pub(crate) fn lose(&mut self, trouble: Trouble, now: Millis) {
+    pub fn lose(&mut self, trouble: Trouble, now: Millis) {
         self.losses += 1;
         self.loss = Some((now, trouble));
     }
@@ -99,7 +99,7 @@ impl Progress {
 }
 
 impl Trouble {
-    pub(crate) fn new(cause: &str, detail: impl ToString) -> Self {
+    pub fn new(cause: &str, detail: impl ToString) -> Self {
         Self { cause: cause.to_owned(), detail: super::plain(detail.to_string().trim()) }
     }
 
@@ -110,7 +110,7 @@ impl Trouble {
 
 /// Asks for a node's progress with each target, by its name.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Report {}
+pub struct Report {}
 
 impl Request for Report {
     const KIND: &'static str = "forwarding";

@@ -7,9 +7,9 @@ mod files;
 mod state;
 
 use super::{Caller, ErrorKind, Fleet, FleetError, NodeProcess, Request, Work, now_ms};
-use crate::Handle;
 use base::controller::{Controller, Next};
 use client::view::{Deployment, NodeState, TasksView};
+use cluster::Handle;
 use observe::series::Millis;
 use scheduler::core::{Core, Cursor};
 use serde::{Deserialize, Serialize};
@@ -25,7 +25,7 @@ const POLL_EVERY: Duration = Duration::from_secs(1);
 const PEERS_QUERIED: usize = 3;
 
 /// Records the history.
-pub(super) async fn run(mut controller: Controller, handle: Handle, folder: PathBuf) {
+pub(crate) async fn run(mut controller: Controller, handle: Handle, folder: PathBuf) {
     // A pass lends these to other threads. If it fails, the next one begins a new file.
     let mut recorded: Option<(files::Writer, State, Cursor)> = None;
     let mut has_failed = false;
@@ -41,7 +41,7 @@ pub(super) async fn run(mut controller: Controller, handle: Handle, folder: Path
             if changes != Changes::default() || writer.is_due(now_ms()) {
                 let write = move || (writer.write(now_ms(), &mut state, changes), writer, state);
                 let result;
-                (result, writer, state) = crate::spawn_blocking(write).await?;
+                (result, writer, state) = host::spawn_blocking(write).await?;
                 if let Some(error) = result.as_ref().err().filter(|_| !has_failed) {
                     warn!("failed to record the history of tasks in {}: {error}", folder.display());
                 }
@@ -80,7 +80,7 @@ impl Request for MapAt {
 }
 
 /// Returns the nodes and their tasks, now or at the time `at`.
-pub(crate) async fn tasks(fleet: &Fleet, at: Option<Millis>) -> Result<TasksView, FleetError> {
+pub async fn tasks(fleet: &Fleet, at: Option<Millis>) -> Result<TasksView, FleetError> {
     let me = fleet.me().await?;
     let now = now_ms();
     let at = at.filter(|at| *at < now);
@@ -126,7 +126,7 @@ async fn recorded(fleet: &Fleet, request: MapAt, warnings: &mut Vec<String>) -> 
 }
 
 /// Returns the versions of the service with the id `service` that this node has seen, oldest first.
-pub(crate) async fn deployments(fleet: &Fleet, service: String) -> Result<Vec<Deployment>, FleetError> {
+pub async fn deployments(fleet: &Fleet, service: String) -> Result<Vec<Deployment>, FleetError> {
     let Some(process) = fleet.process() else { return Ok(Vec::new()) };
     let id = service.clone();
     let latest =

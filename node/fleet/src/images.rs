@@ -12,7 +12,7 @@ use tracing::warn;
 
 /// Asks for a node's images.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct List {}
+pub struct List {}
 
 impl Request for List {
     const KIND: &'static str = "images";
@@ -54,7 +54,7 @@ fn read(host: &Host) -> Result<Vec<ImageView>, FleetError> {
 }
 
 /// Combines the images of several nodes into one entry for each image, newest first.
-pub(crate) fn merge(answers: Vec<(Node, Vec<ImageView>)>) -> Vec<ImageView> {
+pub fn merge(answers: Vec<(Node, Vec<ImageView>)>) -> Vec<ImageView> {
     let mut merged: BTreeMap<(String, String), ImageView> = BTreeMap::new();
     for (node, views) in answers {
         for mut view in views {
@@ -74,10 +74,10 @@ pub(crate) fn merge(answers: Vec<(Node, Vec<ImageView>)>) -> Vec<ImageView> {
 
 /// Asks a node to remove a tag or an image, as `shoal rmi` does.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Remove {
+pub struct Remove {
     /// A name or an id.
-    pub(crate) image: String,
-    pub(crate) force: bool,
+    pub image: String,
+    pub force: bool,
 }
 
 impl Request for Remove {

@@ -5,34 +5,34 @@
 //! the answers and names the nodes that gave none. The module `requests` lists the questions that
 //! a node accepts from its peers.
 
-pub(crate) mod backfill;
-pub(crate) mod containers;
+pub mod backfill;
+pub mod containers;
 mod error;
-pub(crate) mod events;
-pub(crate) mod exposition;
-pub(crate) mod forwarding;
-pub(crate) mod history;
-pub(crate) mod images;
+pub mod events;
+pub mod exposition;
+pub mod forwarding;
+pub mod history;
+pub mod images;
 mod link;
-pub(crate) mod logs;
-pub(crate) mod metrics;
-pub(crate) mod networks;
+pub mod logs;
+pub mod metrics;
+pub mod networks;
 pub mod promql;
-pub(crate) mod registry;
+pub mod registry;
 pub(crate) mod requests;
-pub(crate) mod rules;
-pub(crate) mod scope;
-pub(crate) mod summaries;
+pub mod rules;
+pub mod scope;
+pub mod summaries;
 pub mod targets;
 
-pub use crate::party::party;
-pub(crate) use error::{ErrorKind, FleetError};
+use base::journal::Journal;
+use base::party::party;
+use cluster::naming::is_called;
+use cluster::{Handle, Startup};
+pub use error::ErrorKind;
+pub use error::FleetError;
+use traffic::routes::edge::Edge;
 
-use crate::Handle;
-use crate::cluster::naming::is_called;
-use crate::journal::Journal;
-use crate::routes::edge::Edge;
-use crate::startup::Startup;
 use futures::StreamExt;
 use identity::Identity;
 use observe::Host;
@@ -76,7 +76,7 @@ const WARNINGS_MAX: usize = 10;
 const TEXT_CHARS_MAX: usize = 500;
 
 /// A question that each node answers for its own host.
-pub(crate) trait Request: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
+pub trait Request: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
     /// The name of the request in the peer protocol.
     const KIND: &'static str;
     /// True if the request changes the host. The node then gets more time to complete it.
@@ -97,17 +97,17 @@ pub(crate) trait Request: Clone + Serialize + DeserializeOwned + Send + Sync + '
 
 /// The node that sent a request.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Caller {
+pub struct Caller {
     /// The node's id, or `None` for this process.
-    pub(crate) peer: Option<p2p::NodeId>,
+    pub peer: Option<p2p::NodeId>,
     /// This host's clock minus the caller's clock.
-    pub(crate) offset_ms: Millis,
+    pub offset_ms: Millis,
 }
 
 /// A class of blocking work. Each class has its own few threads, so that long searches delay
 /// neither graphs nor the scheduler.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Work {
+pub enum Work {
     /// Reads that take milliseconds.
     Read,
     /// Scans that can take many seconds.
@@ -157,24 +157,24 @@ struct Shared {
 
 /// The parts of a running node that requests use.
 #[derive(Debug)]
-pub(crate) struct NodeProcess {
-    pub(crate) mesh: Mesh,
-    pub(crate) handle: Handle,
-    pub(crate) edge: Edge,
+pub struct NodeProcess {
+    pub mesh: Mesh,
+    pub handle: Handle,
+    pub edge: Edge,
     journal: Arc<Journal>,
     /// The address of the API's TLS listener, if there is one.
     api: Option<SocketAddr>,
     /// The last address that each member gave for its API, by node id.
     known_apis: Mutex<BTreeMap<String, SocketAddr>>,
-    pub(crate) api_requests: AtomicU64,
-    pub(crate) api_failures: AtomicU64,
-    pub(crate) requests: summaries::Requests,
-    pub(crate) forwarded: forwarding::Forwarded,
+    pub api_requests: AtomicU64,
+    pub api_failures: AtomicU64,
+    pub requests: summaries::Requests,
+    pub forwarded: forwarding::Forwarded,
     /// The error of each listener of Consul's API that has failed.
-    pub(crate) consul_errors: Mutex<BTreeMap<String, String>>,
+    pub consul_errors: Mutex<BTreeMap<String, String>>,
     /// The request handler of the mesh's registry, once the mesh has one.
-    pub(crate) registry: tokio::sync::OnceCell<Arc<::registry::Registry>>,
-    pub(crate) claims: registry::Claims,
+    pub registry: tokio::sync::OnceCell<Arc<::registry::Registry>>,
+    pub claims: registry::Claims,
 }
 
 impl NodeProcess {
@@ -200,26 +200,26 @@ impl NodeProcess {
 
 /// A node that can be asked.
 #[derive(Debug, Clone)]
-pub(crate) struct Node {
+pub struct Node {
     /// The node's id. Without a mesh, this is the host name.
-    pub(crate) id: String,
-    pub(crate) name: String,
+    pub id: String,
+    pub name: String,
     /// The mesh's entry for the node, or `None` for this host.
-    pub(crate) peer: Option<Member>,
+    pub peer: Option<Member>,
 }
 
 /// The answers of several nodes to one request.
 #[derive(Debug)]
-pub(crate) struct Answers<T> {
+pub struct Answers<T> {
     /// The answers, ordered by node name.
-    pub(crate) answers: Vec<(Node, T)>,
+    pub answers: Vec<(Node, T)>,
     /// The nodes that gave no answer, ordered by name.
-    pub(crate) failures: Vec<(Node, FleetError)>,
+    pub failures: Vec<(Node, FleetError)>,
 }
 
 impl<T> Answers<T> {
     /// Returns a message for each node that gave no answer.
-    pub(crate) fn warnings(&self) -> Vec<String> {
+    pub fn warnings(&self) -> Vec<String> {
         let named = self.failures.iter().take(NAMED_MAX).map(|(node, error)| error.on(&node.name).message);
         let more = self.failures.len().saturating_sub(NAMED_MAX);
         named.chain((more > 0).then(|| format!("{more} more nodes did not answer"))).collect()
@@ -270,7 +270,7 @@ impl Fleet {
     }
 
     /// Returns a handle that works for `party`.
-    pub(crate) fn for_party(&self, party: Party) -> Self {
+    pub fn for_party(&self, party: Party) -> Self {
         Self(Arc::clone(&self.0), self.charged(party))
     }
 
@@ -288,22 +288,22 @@ impl Fleet {
     }
 
     /// Waits for a client's turn to search logs.
-    pub(crate) async fn search_permit(&self, party: &Party) -> Result<Permit, FleetError> {
+    pub async fn search_permit(&self, party: &Party) -> Result<Permit, FleetError> {
         in_time(self.0.searches.acquire(party)).await
     }
 
     /// Returns this host. Its methods block, so call them through [`Self::blocking`].
-    pub(crate) fn host(&self) -> Result<&Arc<Host>, FleetError> {
+    pub fn host(&self) -> Result<&Arc<Host>, FleetError> {
         self.0.host.as_ref().ok_or_else(|| FleetError::failed("this node has no container engine"))
     }
 
     /// Returns the running node, or `None` for a standalone host.
-    pub(crate) fn process(&self) -> Option<&NodeProcess> {
+    pub fn process(&self) -> Option<&NodeProcess> {
         self.0.process.as_ref()
     }
 
     /// Runs `work` on one of the threads of its class.
-    pub(crate) async fn blocking<T: Send + 'static>(
+    pub async fn blocking<T: Send + 'static>(
         &self,
         class: Work,
         work: impl FnOnce(&Host) -> Result<T, FleetError> + Send + 'static,
@@ -313,14 +313,14 @@ impl Fleet {
     }
 
     /// Like [`Self::blocking`], for work that does not need the host.
-    pub(crate) async fn compute<T: Send + 'static>(
+    pub async fn compute<T: Send + 'static>(
         &self,
         class: Work,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, FleetError> {
         let permit = in_time(self.0.threads[class as usize].acquire(&self.1)).await?;
         // The thread holds the permit, because it goes on if the client disconnects.
-        crate::spawn_blocking(move || (work(), permit).0).await.map_err(FleetError::failed)
+        host::spawn_blocking(move || (work(), permit).0).await.map_err(FleetError::failed)
     }
 
     /// Runs short `work` of an API, such as compiling patterns, on a thread of `party`'s share.
@@ -333,13 +333,13 @@ impl Fleet {
     }
 
     /// Returns this host as a node.
-    pub(crate) async fn me(&self) -> Result<Node, FleetError> {
+    pub async fn me(&self) -> Result<Node, FleetError> {
         Ok(self.nodes(Some("self")).await?.remove(0))
     }
 
     /// Returns all nodes ordered by name, or the one node that `wanted` names. Nodes that are down
     /// are included.
-    pub(crate) async fn nodes(&self, wanted: Option<&str>) -> Result<Vec<Node>, FleetError> {
+    pub async fn nodes(&self, wanted: Option<&str>) -> Result<Vec<Node>, FleetError> {
         let mut nodes = match self.process() {
             Some(process) => {
                 let members = process.mesh.members().await?.into_iter();
@@ -353,9 +353,9 @@ impl Fleet {
         nodes.retain(
             |node| if wanted == "self" { node.peer.is_none() } else { is_called(&node.id, &node.name, wanted) },
         );
-        crate::cluster::naming::prefer(&mut nodes, |node| node.id == wanted);
+        cluster::naming::prefer(&mut nodes, |node| node.id == wanted);
         if let Some(process) = self.process().filter(|_| nodes.len() > 1)
-            && let Some(id) = crate::cluster::naming::keeper(&process.mesh.members().await?, wanted)
+            && let Some(id) = cluster::naming::keeper(&process.mesh.members().await?, wanted)
         {
             nodes.retain(|node| node.name != wanted || node.id == id);
         }
@@ -369,17 +369,13 @@ impl Fleet {
     }
 
     /// Asks one node, possibly this one. [`FleetError::on`] adds the node's name to an error.
-    pub(crate) async fn ask<R: Request>(&self, node: &Node, request: &R) -> Result<R::Answer, FleetError> {
+    pub async fn ask<R: Request>(&self, node: &Node, request: &R) -> Result<R::Answer, FleetError> {
         self.ask_within(node, request, &link::Budget::default()).await
     }
 
     /// Asks several nodes at once. A silent node delays the result by a few seconds at most, or by
     /// ten if the request is essential.
-    pub(crate) async fn ask_all<R: Request>(
-        &self,
-        nodes: Vec<Node>,
-        request: &R,
-    ) -> Result<Answers<R::Answer>, FleetError> {
+    pub async fn ask_all<R: Request>(&self, nodes: Vec<Node>, request: &R) -> Result<Answers<R::Answer>, FleetError> {
         self.ask_each(nodes.into_iter().map(|node| (node, request.clone())).collect()).await
     }
 
@@ -422,12 +418,12 @@ impl Fleet {
 
     /// Records an action before it is carried out: in the mesh's audit log or, without a node, in
     /// the engine's events.
-    pub(crate) async fn audit(&self, actor: &Actor, what: String) -> Result<(), FleetError> {
+    pub async fn audit(&self, actor: &Actor, what: String) -> Result<(), FleetError> {
         self.audit_about(actor, what, &[]).await
     }
 
     /// Like [`Self::audit`]. The entry belongs to the projects that own the names `objects` now.
-    pub(crate) async fn audit_about(&self, actor: &Actor, what: String, objects: &[String]) -> Result<(), FleetError> {
+    pub async fn audit_about(&self, actor: &Actor, what: String, objects: &[String]) -> Result<(), FleetError> {
         let what = plain(&what);
         if let Some(process) = self.process() {
             let directory = self.identity().directory();
@@ -447,12 +443,12 @@ impl Fleet {
 }
 
 impl Node {
-    pub(crate) fn is_down(&self) -> bool {
+    pub fn is_down(&self) -> bool {
         self.peer.as_ref().is_some_and(|member| member.liveness == Liveness::Down)
     }
 
     /// Returns the warnings that this node sent, bounded and with its name.
-    pub(crate) fn warnings(&self, sent: Vec<String>) -> Vec<String> {
+    pub fn warnings(&self, sent: Vec<String>) -> Vec<String> {
         sent.iter().take(WARNINGS_MAX).map(|warning| format!("{}: {}", self.name, plain(warning))).collect()
     }
 
@@ -478,7 +474,7 @@ impl Node {
     }
 
     fn standalone() -> Self {
-        let name = crate::host::name();
+        let name = host::name();
         Self { id: name.clone(), name, peer: None }
     }
 }
@@ -489,12 +485,12 @@ fn plain(text: &str) -> String {
 }
 
 /// Returns the system time.
-pub(crate) fn now_ms() -> Millis {
+pub fn now_ms() -> Millis {
     millis(kernel::time::now())
 }
 
 /// Converts a time of the engine.
-pub(crate) fn millis(time: text::time::Nanos) -> Millis {
+pub fn millis(time: text::time::Nanos) -> Millis {
     Millis::try_from(time / 1_000_000).unwrap_or(Millis::MAX)
 }
 
@@ -506,7 +502,7 @@ async fn in_time<T>(permit: impl Future<Output = T>) -> Result<T, FleetError> {
 
 /// Starts answering other nodes, and recording samples and history. `api` is the address of the
 /// API's TLS listener.
-pub(crate) async fn start(
+pub async fn start(
     node: &mut Startup,
     host: Option<Host>,
     edge: Edge,

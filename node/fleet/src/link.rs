@@ -18,7 +18,7 @@ use text::frame;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 
-pub(super) const CHANNEL: Channel = Channel::among_members("observe").also_to_workers();
+pub(crate) const CHANNEL: Channel = Channel::among_members("observe").also_to_workers();
 
 /// The kinds of frames.
 const HEAD: u8 = 0;
@@ -35,7 +35,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(10);
 /// Interval between the frames that show that a node is still working.
 const WORKING_EVERY: Duration = Duration::from_millis(200);
 /// Maximum duration of a request, so that a peer cannot keep it open forever.
-pub(super) const REQUEST_WITHIN: Duration = Duration::from_secs(120);
+pub(crate) const REQUEST_WITHIN: Duration = Duration::from_secs(120);
 /// Maximum size of a request. The largest is a batch of summary series.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
 /// Maximum size of one node's answer.
@@ -52,11 +52,11 @@ const DELAY_MAX_MS: Millis = 2_000;
 
 /// The first frame of a request.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Head {
-    pub(super) kind: String,
+pub(crate) struct Head {
+    pub(crate) kind: String,
     /// The name of the party for which the caller asks.
     #[serde(default)]
-    pub(super) party: String,
+    pub(crate) party: String,
     /// The caller's clock.
     sent_ms: Millis,
     /// The receiver's clock minus the caller's clock, as the caller's mesh measured it.
@@ -68,7 +68,7 @@ impl Head {
     ///
     /// The mesh's measurement is the more exact one, but it is wrong for a while after a clock has
     /// jumped or a node was frozen. It counts only if the time in the request confirms it.
-    pub(super) fn offset_ms(&self, now: Millis) -> Millis {
+    pub(crate) fn offset_ms(&self, now: Millis) -> Millis {
         let seen = now.saturating_sub(self.sent_ms);
         let fits = |offset: &Millis| (-OFFSET_STEP_MS / 2..=DELAY_MAX_MS).contains(&seen.saturating_sub(*offset));
         let offset = self.offset_ms.filter(fits).or_else(|| Some(0).filter(fits)).unwrap_or(seen);
@@ -79,7 +79,7 @@ impl Head {
 
 /// The number of bytes that the answers to one question may still take.
 #[derive(Debug)]
-pub(super) struct Budget(AtomicUsize);
+pub(crate) struct Budget(AtomicUsize);
 
 impl Default for Budget {
     fn default() -> Self {
@@ -102,7 +102,7 @@ impl Budget {
 }
 
 /// Sends a request to a peer and waits for its answer.
-pub(super) async fn ask<R: super::Request>(
+pub(crate) async fn ask<R: super::Request>(
     mesh: &Mesh,
     peer: &Member,
     party: &Party,
@@ -129,7 +129,7 @@ pub(super) async fn ask<R: super::Request>(
     let late = || FleetError::failed(format!("the request took more than {} s", deadline.as_secs()));
     let bytes = timeout(deadline, exchange).await.map_err(|_| late())??;
     // Parsing megabytes on a thread of the runtime would delay the heartbeats of the mesh.
-    crate::spawn_blocking(move || decode(&bytes)).await.unwrap_or_else(|error| Err(FleetError::failed(error)))
+    host::spawn_blocking(move || decode(&bytes)).await.unwrap_or_else(|error| Err(FleetError::failed(error)))
 }
 
 async fn read_answer(
@@ -154,7 +154,7 @@ async fn read_answer(
 }
 
 /// Reads the head and the body of a request.
-pub(super) async fn read_request(stream: &mut (impl AsyncRead + Unpin)) -> Result<(Head, Vec<u8>), FleetError> {
+pub(crate) async fn read_request(stream: &mut (impl AsyncRead + Unpin)) -> Result<(Head, Vec<u8>), FleetError> {
     let fits = |_, length| length <= REQUEST_BYTES_MAX;
     let mut frame = async |wanted: u8| match read(stream, SILENCE_MAX, fits).await? {
         (kind, bytes) if kind == wanted => Ok(bytes),
@@ -164,7 +164,7 @@ pub(super) async fn read_request(stream: &mut (impl AsyncRead + Unpin)) -> Resul
 }
 
 /// Sends signs of life until `answer` is ready, and then sends it. Gives up if the caller is gone.
-pub(super) async fn respond(
+pub(crate) async fn respond(
     stream: &mut (impl AsyncWrite + Unpin),
     answer: impl Future<Output = Result<Vec<u8>, FleetError>>,
 ) -> Result<(), FleetError> {
@@ -218,11 +218,11 @@ async fn fill(stream: &mut (impl AsyncRead + Unpin), silence: Duration, mut rest
     Ok(())
 }
 
-pub(super) fn encode(value: &impl Serialize) -> Vec<u8> {
+pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(value).expect("the value serializes to JSON")
 }
 
-pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, FleetError> {
+pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, FleetError> {
     // The parser's message can quote the peer's text, so only its position is kept.
     let invalid = |error: serde_json::Error| format!("failed to parse a message at byte {}", error.column());
     serde_json::from_slice(bytes).map_err(|error| FleetError::failed(invalid(error)))

@@ -102,12 +102,12 @@ fn by_callers_clock(lines: &mut [Line], caller: Caller) {
 }
 
 /// Searches the logs of all nodes or of the node `on`. The cursors of the answer are by node id.
-pub(crate) async fn search(fleet: &Fleet, search: &Search, on: Option<&str>) -> Result<Answer, FleetError> {
+pub async fn search(fleet: &Fleet, search: &Search, on: Option<&str>) -> Result<Answer, FleetError> {
     Ok(search_naming_silent(fleet, search, on).await?.0)
 }
 
 /// Like [`search`], and also returns the names of the nodes that gave no answer.
-pub(crate) async fn search_naming_silent(
+pub async fn search_naming_silent(
     fleet: &Fleet,
     search: &Search,
     on: Option<&str>,
@@ -161,7 +161,7 @@ fn attribute(node: &Node, lines: &mut [Line], warnings: &mut Vec<String>, cursor
 
 /// One client that follows the logs.
 #[derive(Debug)]
-pub(crate) struct Follower {
+pub struct Follower {
     fleet: Fleet,
     search: Search,
     on: Option<String>,
@@ -174,7 +174,7 @@ pub(crate) struct Follower {
 
 impl Follower {
     /// Searches the past, and returns the answer with a follower that continues after it.
-    pub(crate) async fn start(
+    pub async fn start(
         fleet: &Fleet,
         party: &Party,
         wanted: Search,
@@ -194,7 +194,7 @@ impl Follower {
     }
 
     /// Pauses, and then returns the new lines. The warnings name the nodes that did not answer.
-    pub(crate) async fn next(&mut self) -> Result<Batch, FleetError> {
+    pub async fn next(&mut self) -> Result<Batch, FleetError> {
         let nodes = self.fleet.nodes(self.on.as_deref()).await?;
         let pause = PAUSE_PER_NODE.saturating_mul(u32::try_from(nodes.len()).unwrap_or(u32::MAX));
         tokio::time::sleep(FOLLOW_INTERVAL.max(pause)).await;

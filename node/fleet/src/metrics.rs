@@ -8,9 +8,9 @@ use std::time::Duration;
 
 /// Number of living peers that are asked for the summaries of a silent node. It exceeds the number
 /// that keep them, because nodes may have joined since.
-pub(super) const KEEPERS_QUERIED: usize = 4;
+pub(crate) const KEEPERS_QUERIED: usize = 4;
 /// Maximum number of silent nodes whose summaries one query reads.
-pub(super) const SILENT_MAX: usize = 16;
+pub(crate) const SILENT_MAX: usize = 16;
 
 /// Asks for one node's part of a query.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -47,7 +47,7 @@ impl From<QueryError> for FleetError {
 }
 
 /// Answers `query` for all nodes or for the node `on`. Summaries stand in for silent nodes.
-pub(crate) async fn query(
+pub async fn query(
     fleet: &Fleet,
     party: &Party,
     query: &MetricsQuery,

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 /// Asks for a node's bridge and macvlan networks.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct List {}
+pub struct List {}
 
 impl Request for List {
     const KIND: &'static str = "networks";

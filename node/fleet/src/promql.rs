@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 pub const TIMEOUT: &str = "query timed out";
 /// Maximum number of clients' queries that wait for other nodes or for a thread. Each holds its
 /// regular expressions and the packed answers. They leave enough of the fleet's questions to rules.
-pub(super) const CLIENTS_MAX: usize = 12;
+pub(crate) const CLIENTS_MAX: usize = 12;
 /// Maximum number of samples that one query loads. They take 80 MB, and are enough for one metric
 /// of 100 containers over 100 days.
 const SAMPLES_MAX: usize = 5_000_000;
@@ -65,9 +65,9 @@ pub struct Omission {
 }
 
 /// Evaluates a query over the given series of each of its selections.
-pub(crate) type Run<'a> = &'a dyn Fn(&[Vec<Input>]) -> Result<Answer, Problem>;
+pub type Run<'a> = &'a dyn Fn(&[Vec<Input>]) -> Result<Answer, Problem>;
 /// An answer, and the projects that were left out to get it.
-pub(crate) type Chosen = Result<(Answer, Vec<Omission>), Problem>;
+pub type Chosen = Result<(Answer, Vec<Omission>), Problem>;
 
 /// The series to read, and the caller's place in the queues.
 #[derive(Debug)]
@@ -92,12 +92,12 @@ struct Data<'a> {
 
 impl Fleet {
     /// Evaluates a query of the node itself over the series in `scope`. It never waits for clients.
-    pub(crate) async fn promql(&self, scope: &Scope, query: &Query, range: Range) -> Result<Outcome, Problem> {
+    pub async fn promql(&self, scope: &Scope, query: &Query, range: Range) -> Result<Outcome, Problem> {
         self.promql_with(scope, query, range, with_all).await
     }
 
     /// Like [`Self::promql`], but `choose` runs the evaluation, and may leave out projects.
-    pub(crate) async fn promql_with(
+    pub async fn promql_with(
         &self,
         scope: &Scope,
         query: &Query,
@@ -112,7 +112,7 @@ impl Fleet {
 
     /// Evaluates a client's query. `encode` runs on the query's thread, because an answer may have
     /// many megabytes.
-    pub(crate) async fn promql_for_client<T: Send + 'static>(
+    pub async fn promql_for_client<T: Send + 'static>(
         &self,
         scope: &Scope,
         text: String,
@@ -131,7 +131,7 @@ impl Fleet {
     }
 
     /// Passes the sorted labels of the selected series, and the warnings, to `encode`.
-    pub(crate) async fn labels_for_client<T: Send + 'static>(
+    pub async fn labels_for_client<T: Send + 'static>(
         &self,
         scope: &Scope,
         selectors: Vec<(String, Millis, Millis)>,
@@ -164,7 +164,7 @@ impl Fleet {
         let permit = tokio::time::timeout(timeout, self.0.queries.acquire(&scope.party)).await;
         let permit = permit.map_err(|_| problem(Error::Timeout))?;
         // The thread holds the permit, because it goes on if the client disconnects.
-        let (parsed, permit) = crate::spawn_blocking(move || (parse(), permit)).await.map_err(Problem::failed)?;
+        let (parsed, permit) = host::spawn_blocking(move || (parse(), permit)).await.map_err(Problem::failed)?;
         Ok((parsed?, deadline, permit))
     }
 

@@ -1,8 +1,8 @@
 //! The questions of a registry to each node.
 
 use super::{Caller, Fleet, FleetError, Request, Work};
-use crate::images::hosted::Settings;
 use base::tables::shared::SERVICES;
+use cluster::hosted::Settings;
 use engine::Engine;
 use kernel::sync::locked;
 use observe::Host;
@@ -19,7 +19,7 @@ const CLAIMS_MAX: usize = 1_024;
 
 /// Returns true if `project`'s reference keeps `image` from retention. Admission checks the right
 /// to read another's repository only under the host names of the mesh's `registry`.
-pub(crate) fn may_keep(registry: Option<&Settings>, project: Option<&str>, image: &str) -> bool {
+pub fn may_keep(registry: Option<&Settings>, project: Option<&str>, image: &str) -> bool {
     let Some(project) = project.filter(|name| !name.is_empty()) else { return true };
     let Ok(image) = image.parse::<oci::Reference>() else { return false };
     access::rights::owns(project, image.repository()) || registry.is_some_and(|own| own.repository_of(&image).is_some())
@@ -27,7 +27,7 @@ pub(crate) fn may_keep(registry: Option<&Settings>, project: Option<&str>, image
 
 /// The images of the deployments at this node that have no row yet, by project.
 #[derive(Debug, Default)]
-pub(crate) struct Claims(Mutex<BTreeMap<String, VecDeque<Claim>>>);
+pub struct Claims(Mutex<BTreeMap<String, VecDeque<Claim>>>);
 
 #[derive(Debug)]
 struct Claim {
@@ -36,7 +36,7 @@ struct Claim {
 }
 
 impl Claims {
-    pub(crate) fn add(&self, project: Option<&str>, image: oci::Reference) {
+    pub fn add(&self, project: Option<&str>, image: oci::Reference) {
         self.retain(|claim| claim.made.elapsed() < CLAIMED_FOR);
         let mut claims = locked(&self.0);
         let own = claims.entry(project.unwrap_or_default().to_owned()).or_default();
@@ -45,7 +45,7 @@ impl Claims {
     }
 
     /// Ends a project's claims on an image that the row of its service now protects.
-    pub(crate) fn settle(&self, project: Option<&str>, image: &str) {
+    pub fn settle(&self, project: Option<&str>, image: &str) {
         let Ok(image) = image.parse::<oci::Reference>() else { return };
         let tag = image.tag().map(|_| image.without_digest());
         if let Some(own) = locked(&self.0).get_mut(project.unwrap_or_default()) {
@@ -69,7 +69,7 @@ impl Claims {
 /// Asks for the images of a node's deployments, of the services that it knows, and of its
 /// containers. Its newest rows may not have reached the caller yet.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct UsedImages {}
+pub struct UsedImages {}
 
 impl Request for UsedImages {
     const KIND: &'static str = "used-images";
@@ -105,7 +105,7 @@ impl Request for UsedImages {
 
 /// Tells a member that another one has refused a push because of its quota.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct RefusedPush(pub(crate) ::registry::Pusher);
+pub struct RefusedPush(pub(crate) ::registry::Pusher);
 
 impl Request for RefusedPush {
     const KIND: &'static str = "refused-push";
@@ -120,7 +120,7 @@ impl Request for RefusedPush {
 }
 
 /// Returns the images of a host's containers, by their names and by the digests that they have now.
-pub(crate) fn container_images(engine: &Engine) -> io::Result<BTreeSet<String>> {
+pub fn container_images(engine: &Engine) -> io::Result<BTreeSet<String>> {
     let containers = engine.all_or_fail().map_err(io::Error::other)?;
     let store = engine.images().map_err(io::Error::other)?;
     let manifests = image::rootfs::used_manifests(&store).map_err(io::Error::other)?;

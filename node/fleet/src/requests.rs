@@ -8,7 +8,7 @@ use p2p::supervisor::Supervisor;
 use serve::limiter::Party;
 
 /// Maximum number of requests from members in progress.
-pub(super) const REQUESTS_MAX: usize = 64;
+pub(crate) const REQUESTS_MAX: usize = 64;
 /// Maximum number of streams, including those that have yet to name their party.
 const STREAMS_MAX: usize = 2 * REQUESTS_MAX;
 
@@ -43,7 +43,7 @@ async fn answer(fleet: &Fleet, caller: Caller, kind: &str, body: &[u8]) -> Resul
 
 async fn run<R: Request>(fleet: &Fleet, caller: Caller, body: &[u8]) -> Result<Vec<u8>, FleetError> {
     let answer = link::decode::<R>(body)?.answer(fleet, caller).await?;
-    crate::spawn_blocking(move || link::encode(&answer)).await.map_err(FleetError::failed)
+    host::spawn_blocking(move || link::encode(&answer)).await.map_err(FleetError::failed)
 }
 
 /// Starts the task that accepts the requests of other nodes.
@@ -82,7 +82,7 @@ mod tests {
     async fn a_project_leaves_requests_and_threads_to_others() {
         let fleet = Fleet::new(None, None, identity::Identity::of_host("/nonexistent".as_ref()));
         let [test, prod] = ["test", "prod"].map(|name| fleet.for_party(Party::Project(name.to_owned())));
-        let class = crate::fleet::Work::Search;
+        let class = crate::Work::Search;
         let _taken = [&fleet.0.requests, &fleet.0.threads[class as usize]]
             .map(|limiter| Vec::from_iter(std::iter::from_fn(|| limiter.try_acquire(&test.1))));
         for (fleet, kind) in [(&test, ErrorKind::Busy), (&prod, ErrorKind::Failed)] {
@@ -95,7 +95,7 @@ mod tests {
     async fn without_projects_readers_get_all_threads() {
         let fleet =
             Fleet::new(None, None, identity::Identity::of_host("/nonexistent".as_ref())).for_party(Party::Readers);
-        let threads = &fleet.0.threads[crate::fleet::Work::Queries as usize];
+        let threads = &fleet.0.threads[crate::Work::Queries as usize];
         let _taken = Vec::from_iter(std::iter::from_fn(|| threads.try_acquire(&fleet.1)));
         assert!(threads.try_acquire(&Party::Operators).is_none());
     }

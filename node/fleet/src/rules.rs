@@ -7,13 +7,13 @@ use std::collections::BTreeMap;
 use std::sync::MutexGuard;
 
 /// The last evaluation of each rule that a node evaluates, by the key of the rule.
-pub(crate) type Evaluations = BTreeMap<String, Evaluated>;
+pub type Evaluations = BTreeMap<String, Evaluated>;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Evaluated {
+pub struct Evaluated {
     /// The file and the rule, as `FILE/RULE`.
-    pub(crate) name: String,
-    pub(crate) evaluation: RuleEvaluation,
+    pub name: String,
+    pub evaluation: RuleEvaluation,
 }
 
 /// Asks a node for its [`Evaluations`].
@@ -30,13 +30,13 @@ impl Request for List {
 }
 
 /// Locks the evaluations of this node.
-pub(crate) fn own(fleet: &Fleet) -> MutexGuard<'_, Evaluations> {
+pub fn own(fleet: &Fleet) -> MutexGuard<'_, Evaluations> {
     fleet.0.evaluations.lock().expect("the lock is not poisoned")
 }
 
 /// Asks the node that `evaluators` names for each group, by the prefix of its rules' keys. The
 /// rules of a node that does not answer are missing from the result.
-pub(crate) async fn ask(
+pub async fn ask(
     fleet: &Fleet,
     evaluators: &BTreeMap<String, String>,
 ) -> Result<BTreeMap<String, RuleEvaluation>, FleetError> {

@@ -16,15 +16,15 @@ use serve::limiter::Party;
 use std::collections::BTreeMap;
 
 /// The id of the project of each service that has one, by the service's name.
-pub(crate) type ProjectIds = BTreeMap<String, String>;
+pub type ProjectIds = BTreeMap<String, String>;
 
-pub(crate) fn project_ids(cluster: &Cluster) -> ProjectIds {
+pub fn project_ids(cluster: &Cluster) -> ProjectIds {
     cluster.services().filter_map(|(row, _)| Some((row.spec.name.clone(), row.spec.project_id()?.to_owned()))).collect()
 }
 
 impl Fleet {
     /// Returns the scope of a caller, whose roles are in the projects that now have their names.
-    pub(crate) fn scope(&self, rights: &Rights) -> Result<Scope, Problem> {
+    pub fn scope(&self, rights: &Rights) -> Result<Scope, Problem> {
         let directory = self.identity().directory();
         let projects = rights.projects.keys().filter_map(|name| directory.projects.get(name));
         Scope::of(rights, projects.map(|project| project.id.clone()).collect())
@@ -32,7 +32,7 @@ impl Fleet {
 
     /// Returns a warning if a member's queries omit some services of the member's projects.
     /// Unless `patterns` is empty, only the services that it can select count.
-    pub(crate) async fn omission(&self, rights: &Rights, patterns: Vec<String>) -> Option<String> {
+    pub async fn omission(&self, rights: &Rights, patterns: Vec<String>) -> Option<String> {
         let process = self.process().filter(|_| rights.mesh.is_none())?;
         let rights = rights.clone();
         let query = move |core: &Core, _| {
@@ -45,7 +45,7 @@ impl Fleet {
     }
 
     /// Returns the owners of the services. A node that is stopping knows none.
-    pub(crate) async fn project_ids(&self) -> ProjectIds {
+    pub async fn project_ids(&self) -> ProjectIds {
         let Some(process) = self.process() else { return ProjectIds::new() };
         process.handle.query(|core: &Core, _| project_ids(core)).await.unwrap_or_default()
     }
@@ -53,31 +53,31 @@ impl Fleet {
 
 /// The services whose logs and metrics a caller may read.
 #[derive(Debug, Clone)]
-pub(crate) struct Scope {
+pub struct Scope {
     /// `None` for a caller with a role in the whole mesh.
     projects: Option<Vec<String>>,
     /// The ids of `projects`.
     ids: Vec<String>,
-    pub(super) party: Party,
+    pub party: Party,
 }
 
 impl Scope {
-    pub(crate) const ALL: Self = Self { projects: None, ids: Vec::new(), party: Party::Operators };
+    pub const ALL: Self = Self { projects: None, ids: Vec::new(), party: Party::Operators };
 
     /// Fails for a caller without any role, because an empty filter would select everything.
-    pub(crate) fn of(rights: &Rights, ids: Vec<String>) -> Result<Self, Problem> {
+    pub fn of(rights: &Rights, ids: Vec<String>) -> Result<Self, Problem> {
         if rights.mesh.is_none() && (rights.projects.is_empty() || ids.is_empty()) {
             return Err(Problem::forbidden("you are in no project; ask the administrator of one to add you"));
         }
         Ok(Self {
             projects: rights.mesh.is_none().then(|| rights.projects.keys().cloned().collect()),
             ids,
-            party: super::party(rights),
+            party: base::party::party(rights),
         })
     }
 
     /// Adds the conditions that exclude the series of hosts and of other projects.
-    pub(crate) fn selector(&self, selector: Selector) -> Result<Selector, Problem> {
+    pub fn selector(&self, selector: Selector) -> Result<Selector, Problem> {
         if self.projects.is_none() {
             return Ok(selector);
         }
@@ -86,12 +86,12 @@ impl Scope {
     }
 
     /// Applies [`Self::selector`] to each selection of a query.
-    pub(crate) fn selections(&self, all: Vec<Selection>) -> Result<Vec<Selection>, Problem> {
+    pub fn selections(&self, all: Vec<Selection>) -> Result<Vec<Selection>, Problem> {
         all.into_iter().map(|one| Ok(Selection { selector: self.selector(one.selector)?, ..one })).collect()
     }
 
     /// Limits a search to the projects' services.
-    pub(crate) fn search(&self, mut search: Search) -> Result<Search, Problem> {
+    pub fn search(&self, mut search: Search) -> Result<Search, Problem> {
         let Some(projects) = &self.projects else { return Ok(search) };
         let is_own = |pattern: &&String| projects.iter().any(|project| access::rights::owns(project, pattern));
         if let Some(other) = search.services.iter().find(|pattern| !is_own(pattern)) {

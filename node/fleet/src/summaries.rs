@@ -28,7 +28,7 @@ static SELECTORS: LazyLock<[Selector; 2]> = LazyLock::new(|| {
 /// Maximum number of sampled series in a summary. It is enough for the host and 100 containers.
 const SERIES_MAX: usize = 450;
 /// Number of routes whose requests a summary has too.
-pub(crate) const SUMMARY_ROUTES: usize = 20;
+pub const SUMMARY_ROUTES: usize = 20;
 /// Maximum number of series of these routes.
 const ROUTE_SERIES_MAX: usize = 24 * SUMMARY_ROUTES;
 /// Maximum number of waiting samples of one such series.
@@ -41,15 +41,15 @@ const INTERVALS_MAX: Millis = 30;
 /// fill the store quickly.
 const SAMPLES_PER_MINUTE_MAX: usize = 100_000;
 /// Samples are accepted only if their time is this close to the present.
-pub(super) const AGE_MAX_MS: Millis = 24 * 3_600_000;
+pub(crate) const AGE_MAX_MS: Millis = 24 * 3_600_000;
 const AHEAD_MAX_MS: Millis = 10_000;
 
 /// The samples of this node's busiest routes that wait for the next summary.
 #[derive(Debug, Default)]
-pub(crate) struct Requests(Mutex<BTreeMap<Labels, Vec<(Millis, f64)>>>);
+pub struct Requests(Mutex<BTreeMap<Labels, Vec<(Millis, f64)>>>);
 
 impl Requests {
-    pub(crate) fn add(&self, series: impl Iterator<Item = Series>) {
+    pub fn add(&self, series: impl Iterator<Item = Series>) {
         let mut waiting = locked(&self.0);
         for Series { labels, samples } in series {
             if waiting.len() < ROUTE_SERIES_MAX || waiting.contains_key(&labels) {
@@ -66,7 +66,7 @@ impl Requests {
 }
 
 /// Takes part in sampling the host, and sends summaries.
-pub(super) struct Sender {
+pub(crate) struct Sender {
     fleet: Fleet,
     /// Keeps the sampling alive. `None` before the first pass.
     sampling: Option<Box<dyn Send + Sync>>,
@@ -77,7 +77,7 @@ pub(super) struct Sender {
 
 impl Sender {
     /// Runs the passes, and never returns.
-    pub(super) async fn run(mut self, mut controller: Controller) {
+    pub(crate) async fn run(mut self, mut controller: Controller) {
         loop {
             controller.next().await;
             controller.done(self.pass().await);
@@ -102,7 +102,7 @@ impl Sender {
         Ok(Next::After(Duration::from_millis(pause.unsigned_abs())))
     }
 
-    pub(super) fn new(fleet: Fleet) -> Self {
+    pub(crate) fn new(fleet: Fleet) -> Self {
         Self { fleet, sampling: None, interval: 1, sent: BTreeMap::new() }
     }
 
@@ -141,7 +141,7 @@ impl Sender {
 }
 
 /// Returns the summary that this host keeps of `node`.
-pub(super) fn read(host: &Host, node: &str, since: Millis, until: Millis) -> Result<Vec<Series>, FleetError> {
+pub(crate) fn read(host: &Host, node: &str, since: Millis, until: Millis) -> Result<Vec<Series>, FleetError> {
     let of = Some(node);
     let [own, services] = &*SELECTORS;
     // A host with hundreds of containers exceeds the limit of a query. Its own series still count.
@@ -203,7 +203,7 @@ impl Request for Keep {
 }
 
 /// Returns the valid part of a peer's summary, with times by this host's clock.
-pub(super) fn accepted(series: Vec<Series>, offset_ms: Millis, now: Millis) -> Vec<Series> {
+pub(crate) fn accepted(series: Vec<Series>, offset_ms: Millis, now: Millis) -> Vec<Series> {
     let checked = |mut series: Series| {
         series.samples.iter_mut().for_each(|(time, _)| *time = time.saturating_add(offset_ms));
         series.samples.retain(|(time, _)| (now - AGE_MAX_MS..=now + AHEAD_MAX_MS).contains(time));
@@ -222,7 +222,7 @@ pub(super) fn accepted(series: Vec<Series>, offset_ms: Millis, now: Millis) -> V
 
 /// The number of samples that each peer has sent in the current minute.
 #[derive(Debug, Default)]
-pub(super) struct Quota {
+pub(crate) struct Quota {
     minute: Millis,
     used: BTreeMap<String, usize>,
 }

@@ -13,7 +13,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use text::prometheus::label_name;
 
 /// The label that holds the path of a target.
-pub(crate) const PATH_LABEL: &str = "__metrics_path__";
+pub const PATH_LABEL: &str = "__metrics_path__";
 /// The label that holds the id of a target's node.
 const NODE_ID_LABEL: &str = "__meta_shoal_node_id";
 
@@ -56,7 +56,7 @@ impl Request for Discover {
 /// address, so that Prometheus reports it as down.
 ///
 /// Without a node, the only target is `own`, the address by which the client reached this process.
-pub(crate) async fn nodes(fleet: &Fleet, own: Option<&str>) -> Result<Vec<TargetGroup>, FleetError> {
+pub async fn nodes(fleet: &Fleet, own: Option<&str>) -> Result<Vec<TargetGroup>, FleetError> {
     let nodes = fleet.nodes(None).await?;
     let Some(process) = fleet.process() else {
         return Ok(own.zip(nodes.first()).map(|(own, node)| group(own.to_owned(), node, &nodes)).into_iter().collect());
@@ -86,7 +86,7 @@ pub fn set_own(groups: &mut Vec<TargetGroup>, own: &str, id: String, name: Strin
 }
 
 /// Returns the programs with the label `prometheus.io/scrape=true` on all nodes that answer.
-pub(crate) async fn programs(fleet: &Fleet) -> Result<Vec<TargetGroup>, FleetError> {
+pub async fn programs(fleet: &Fleet) -> Result<Vec<TargetGroup>, FleetError> {
     let nodes = fleet.nodes(None).await?;
     let mut groups = Vec::new();
     for (node, found) in fleet.ask_all(nodes.clone(), &Discover { programs: true }).await?.answers {

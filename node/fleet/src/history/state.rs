@@ -151,7 +151,7 @@ mod tests {
         for seed in 0..40 {
             let mut state = State::default();
             let mut cursor = Cursor::default();
-            crate::routes::edge::churn::run(seed, |core| {
+            testnode::churn::run(seed, |core| {
                 let changes = state.changes(core, &mut cursor);
                 assert_eq!(changes, State::of(core).since(&state), "seed {seed}");
                 state.apply(changes);

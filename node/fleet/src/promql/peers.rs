@@ -1,8 +1,8 @@
 //! Fetches series from the other nodes, and the summaries of those that are silent.
 
 use super::{Job, Omission, SAMPLES_MAX};
-use crate::fleet::metrics::{KEEPERS_QUERIED, SILENT_MAX};
-use crate::fleet::{Caller, ErrorKind, Fleet, FleetError, Node, Request, Work, now_ms, plain};
+use crate::metrics::{KEEPERS_QUERIED, SILENT_MAX};
+use crate::{Caller, ErrorKind, Fleet, FleetError, Node, Request, Work, now_ms, plain};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use observe::metrics::{NODE, QueryError, SampleBudget};
@@ -322,7 +322,7 @@ mod tests {
     #[test]
     fn a_worker_cannot_claim_a_fresh_start_for_ever() {
         let since = now_ms().unsigned_abs() - 3_600_000;
-        assert!(credible_uptime(Duration::ZERO, Some(since)) > crate::fleet::promql::WARM_UP);
+        assert!(credible_uptime(Duration::ZERO, Some(since)) > crate::promql::WARM_UP);
         assert_eq!(credible_uptime(Duration::ZERO, None), Duration::ZERO);
     }
 
