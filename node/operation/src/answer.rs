@@ -5,11 +5,11 @@
 
 use super::context::{Context, FleetOperation, Operation, Principal};
 use super::erased::{AnyRequest, AnyResponse};
-use crate::fleet::Fleet;
 use client::endpoint::Endpoint;
 use client::payload::Payload;
 use client::redact::Filter;
 use client::{Problem, Request};
+use fleet::Fleet;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _};
 use std::pin::Pin;
@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::task::Poll;
 
 /// A stream of events. It ends when the node stops or the caller's token becomes invalid.
-pub(super) type Events = BoxStream<'static, Event>;
+pub type Events = BoxStream<'static, Event>;
 
 /// An item of a stream.
 #[derive(Debug)]
@@ -76,16 +76,16 @@ impl Fleet {
 
 impl Principal {
     /// Wraps a response that holds only the objects that this caller may see.
-    pub(super) fn answer<R: Request>(&self, response: R::Response) -> Answer<R::Response> {
+    pub fn answer<R: Request>(&self, response: R::Response) -> Answer<R::Response> {
         Answer { response: Box::new(response), filter: Filter::new(R::ENDPOINT, &self.rights) }
     }
 
     /// Wraps events that concern only the objects that this caller may see.
-    pub(super) fn stream<R: Request>(&self, events: Events) -> AnswerStream {
+    pub fn stream<R: Request>(&self, events: Events) -> AnswerStream {
         self.stream_of(R::ENDPOINT, events)
     }
 
-    pub(super) fn stream_of(&self, endpoint: &'static Endpoint, events: Events) -> AnswerStream {
+    pub(crate) fn stream_of(&self, endpoint: &'static Endpoint, events: Events) -> AnswerStream {
         let Some(filter) = Filter::new(endpoint, &self.rights) else { return AnswerStream(events) };
         let reduce = move |event: Event| match event {
             Event::Data { id, kind, json } => Event::Data { id, kind, json: filter.event(&json) },
@@ -140,7 +140,7 @@ pub struct AnswerStream(Events);
 
 impl AnswerStream {
     /// Ends the stream when the caller's token becomes invalid.
-    pub(super) fn while_valid(self, principal: &Principal, context: &Context) -> Self {
+    pub fn while_valid(self, principal: &Principal, context: &Context) -> Self {
         Self(super::tokens::while_valid(principal.ended(context), self.0))
     }
 }

@@ -2,25 +2,23 @@
 
 use super::feed::Feeds;
 use super::turns::Turns;
-use crate::fleet::{Fleet, NodeProcess};
-use crate::images::mirror::Pushes;
-use crate::instances::runner::Runner;
-use crate::journal::Journal;
-use crate::routes::certificates::Certificates;
-use crate::routes::edge::Edge;
-use crate::volumes::Volumes;
-use crate::{Clock, End, Handle};
 use ::registry::Accounts as _;
-use access::{Caller, Credential, ProjectRole, Rights};
+use access::{Caller, Credential, ProjectRole, Rights, Role};
+use base::Clock;
+use base::journal::Journal;
 use base::poll::Attempts;
 use client::endpoint::Endpoint;
 use client::permission::{self, Permission};
 use client::view::ApiEndpoint;
 use client::{Problem, ProblemKind, Request};
+use cluster::{End, Handle};
+use fleet::{Fleet, NodeProcess};
 use futures::future::BoxFuture;
+use images::mirror::Pushes;
 use p2p::Mesh;
 use p2p::mesh::{Actor, Durability, Written};
 use p2p::supervisor::Spawner;
+use replicas::instances::runner::Runner;
 use scheduler::core::Core;
 use service::Ms;
 use std::collections::VecDeque;
@@ -28,7 +26,10 @@ use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use storage::volumes::Volumes;
 use tokio::sync::mpsc;
+use traffic::routes::certificates::Certificates;
+use traffic::routes::edge::Edge;
 
 /// Maximum time that an API write waits for the local disk. After that, the client is told that the
 /// outcome is unknown.
@@ -70,17 +71,17 @@ pub struct Principal {
 /// The proof that a caller was authorized. An operation cannot run without one.
 #[derive(Debug, Clone)]
 pub struct Call {
-    pub(super) actor: Actor,
-    pub(super) rights: Rights,
-    pub(super) credential: Option<Credential>,
+    pub actor: Actor,
+    pub rights: Rights,
+    pub credential: Option<Credential>,
     /// Takes the kind and the JSON of each report, if the caller follows the operation's progress.
-    pub(super) progress: Option<mpsc::Sender<(&'static str, String)>>,
+    pub progress: Option<mpsc::Sender<(&'static str, String)>>,
     /// True for the steps of a release whose result was checked for its quota and its schedules.
-    pub(super) is_checked_release: bool,
+    pub is_checked_release: bool,
     /// True for the services that a restore brings back whatever their quotas are now.
-    pub(super) ignores_quotas: bool,
+    pub ignores_quotas: bool,
     /// The names whose projects get the call's audit entries. They begin as those of the request.
-    pub(super) objects: Vec<String>,
+    pub objects: Vec<String>,
 }
 
 impl Principal {
@@ -128,18 +129,18 @@ impl Principal {
         Err(Problem::forbidden(format!("{method} {path} needs {needed}")))
     }
 
-    pub(super) fn authorize<R: Request>(&self, request: &R) -> Result<Call, Problem> {
+    pub fn authorize<R: Request>(&self, request: &R) -> Result<Call, Problem> {
         self.authorize_names(R::ENDPOINT, &request.names())
     }
 
-    pub(super) fn authorize_names(&self, endpoint: &Endpoint, names: &[Option<&str>]) -> Result<Call, Problem> {
+    pub(crate) fn authorize_names(&self, endpoint: &Endpoint, names: &[Option<&str>]) -> Result<Call, Problem> {
         let call = self.admit(endpoint)?;
         endpoint.permission.check_names(&self.rights, names)?;
         Ok(call.about(names.iter().flatten()))
     }
 
     /// Does the first half of [`Self::authorize`]. The caller must check the request's names.
-    pub(super) fn admit(&self, endpoint: &Endpoint) -> Result<Call, Problem> {
+    pub fn admit(&self, endpoint: &Endpoint) -> Result<Call, Problem> {
         self.check(endpoint)?;
         let Self { actor, rights, credential, is_page: _ } = self.clone();
         Ok(Call {
@@ -156,17 +157,17 @@ impl Principal {
 
 impl Call {
     /// Returns the call for an action on the objects `names`, if its request does not declare them.
-    pub(super) fn about(&self, names: impl IntoIterator<Item = impl ToString>) -> Self {
+    pub fn about(&self, names: impl IntoIterator<Item = impl ToString>) -> Self {
         Self { objects: names.into_iter().map(|name| name.to_string()).collect(), ..self.clone() }
     }
 
     /// Fails unless the caller has `role` for the object `name`.
-    pub(super) fn require(&self, role: ProjectRole, name: &str) -> Result<(), Problem> {
+    pub fn require(&self, role: ProjectRole, name: &str) -> Result<(), Problem> {
         permission::require(&self.rights, role, name)
     }
 
     /// Reduces the result of an operation to the objects that the caller may see.
-    pub(super) fn restrict<R: Request>(&self, result: Result<R::Response, Problem>) -> Result<R::Response, Problem> {
+    pub fn restrict<R: Request>(&self, result: Result<R::Response, Problem>) -> Result<R::Response, Problem> {
         let mut response = result.map_err(|problem| problem.reveal(&self.rights))?;
         match R::ENDPOINT.permission.filter(&self.rights) {
             Some(rights) if !R::restrict(&mut response, &rights) => {
@@ -180,71 +181,71 @@ impl Call {
 /// The handles of a running node.
 #[derive(Debug)]
 pub struct Context {
-    pub(crate) mesh: Mesh,
-    pub(crate) handle: Handle,
-    pub(crate) runner: Runner,
-    pub(crate) certificates: Certificates,
-    pub(crate) journal: Arc<Journal>,
-    pub(crate) pushes: Arc<Pushes>,
-    pub(crate) registry: crate::registry::MeshRegistry,
-    pub(crate) volumes: Volumes,
-    pub(crate) backups: crate::backups::Backups,
-    pub(crate) edge: Edge,
-    pub(crate) network: crate::network::Network,
-    pub(crate) controllers: base::controller::Controllers,
-    pub(crate) alerts: crate::alerts::Alerts,
+    pub mesh: Mesh,
+    pub handle: Handle,
+    pub runner: Runner,
+    pub certificates: Certificates,
+    pub journal: Arc<Journal>,
+    pub pushes: Arc<Pushes>,
+    pub registry: images::registry::MeshRegistry,
+    pub volumes: Volumes,
+    pub backups: data::backups::Backups,
+    pub edge: Edge,
+    pub network: traffic::network::Network,
+    pub controllers: base::controller::Controllers,
+    pub alerts: monitoring::alerts::Alerts,
     /// The nodes and service instances, in Consul's terms.
-    pub catalog: crate::catalog::Catalogs,
-    pub(crate) registrations: crate::registrations::Registrations,
+    pub catalog: cluster::catalog::Catalogs,
+    pub registrations: discovery::registrations::Registrations,
     /// The consensus group, which holds sessions, locks and compare-and-set keys.
-    pub locks: crate::locks::Locks,
+    pub locks: cluster::locks::Locks,
     /// Runs the operations that also work without a node.
     pub fleet: Fleet,
-    pub(crate) clock: Clock,
-    pub(crate) socket: PathBuf,
+    pub clock: Clock,
+    pub socket: PathBuf,
     /// The API's TLS listener, if there is one.
-    pub(crate) tls_endpoint: Option<ApiEndpoint>,
+    pub tls_endpoint: Option<ApiEndpoint>,
     /// The URL of `--consul`.
-    pub(crate) consul_url: Option<String>,
+    pub consul_url: Option<String>,
     /// Asks the process to shut down.
     pub(crate) shutdown: mpsc::Sender<End>,
-    pub(crate) state: State,
+    pub state: State,
 }
 
 /// The state that operations keep between calls.
 #[derive(Debug, Default)]
-pub(crate) struct State {
-    pub(super) feeds: Feeds,
-    pub(super) backup_jobs: super::backup_jobs::Jobs,
-    pub(super) routine_audit: super::routine_audit::RoutineAudit,
-    pub(super) releases: super::release_drivers::Drivers,
+pub struct State {
+    pub feeds: Feeds,
+    pub backup_jobs: data::operations::backup_jobs::Jobs,
+    pub routine_audit: discovery::operations::routine_audit::RoutineAudit,
+    pub releases: services::operations::release_drivers::Drivers,
     /// The stops and removals that this node carries out. Each lasts while its plan is held.
-    pub(super) departing: Mutex<Vec<std::sync::Weak<client::view::DepartingNode>>>,
+    pub departing: Mutex<Vec<std::sync::Weak<client::view::DepartingNode>>>,
     /// True while this node runs the scheduled retention of the registry.
-    pub(super) runs_retention: std::sync::atomic::AtomicBool,
+    pub runs_retention: std::sync::atomic::AtomicBool,
     /// The time at which each one-off task is removed, by the name of its job.
-    pub(super) one_offs: Mutex<scheduler::one_off::Leases>,
-    pub(super) transfers: super::transfer_slots::Transfers,
+    pub one_offs: Mutex<scheduler::one_off::Leases>,
+    pub transfers: storage::operations::transfer_slots::Transfers,
     /// The actor and the description of the latest volume copies.
-    pub(super) copies: Mutex<VecDeque<(String, String)>>,
+    pub copies: Mutex<VecDeque<(String, String)>>,
     /// Prevents two concurrent requests from assigning the same published port, address or subnet,
     /// and a network from being removed while a service joins it. Services are looked up in the
     /// scheduler's state, so a request holds this lock until its service has appeared there.
-    pub(super) admission: Turns,
+    pub admission: Turns,
     /// Held from the check of a stack's quota until the service has appeared in the scheduler's
     /// state. It is taken after `admission`.
-    pub(super) quota: Turns,
+    pub quota: Turns,
     /// Held while this node changes or promotes the standby copies that it stores.
-    pub(super) standbys: tokio::sync::Mutex<super::installations::Installations>,
+    pub standbys: tokio::sync::Mutex<data::operations::installations::Installations>,
     /// Held during a restore from repositories, so that a repeated request finds its work.
-    pub(super) mesh_restore: tokio::sync::Mutex<()>,
+    pub mesh_restore: tokio::sync::Mutex<()>,
     /// Held while a compose project is translated, because one can expand to 200 MiB. A project
     /// gets one slot.
-    pub(super) translations: Turns<3, 1>,
+    pub translations: Turns<3, 1>,
     /// Held until an upload is deployed, because its stack can be far larger than the request.
-    pub(super) uploads: Turns<8, 2>,
+    pub uploads: Turns<8, 2>,
     /// Read-locked by each remote command that stops this node, until its client has the result.
-    pub(crate) stopping_commands: Arc<tokio::sync::RwLock<()>>,
+    pub stopping_commands: Arc<tokio::sync::RwLock<()>>,
 }
 
 impl Context {
@@ -286,15 +287,15 @@ impl Context {
     pub fn report_consul_listener(&self, listener: &str, error: Option<&str>) {
         let mut errors = kernel::sync::locked(&self.process().consul_errors);
         errors.remove(listener);
-        errors.extend(error.map(|error| (listener.to_owned(), crate::error::brief(error))));
+        errors.extend(error.map(|error| (listener.to_owned(), host::error::brief(error))));
     }
 
-    pub(super) fn process(&self) -> &NodeProcess {
+    pub fn process(&self) -> &NodeProcess {
         self.fleet.process().expect("the fleet of a node has its process")
     }
 
     /// Shuts the node down after a short delay, so that the current response can be sent.
-    pub(super) fn end(&self, end: End) {
+    pub fn end(&self, end: End) {
         let Ok(permit) = self.shutdown.clone().try_reserve_owned() else { return };
         self.tasks().spawn("end", async move {
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -303,7 +304,7 @@ impl Context {
     }
 
     /// Runs a closure on the scheduler's state.
-    pub(super) async fn query<T: Send + 'static>(
+    pub async fn query<T: Send + 'static>(
         &self,
         query: impl FnOnce(&Core, Ms) -> T + Send + 'static,
     ) -> Result<T, Problem> {
@@ -312,16 +313,12 @@ impl Context {
 
     /// Waits until the scheduler has this node's writes so far, and then up to [`VISIBLE_WITHIN`]
     /// until `condition` holds for its state.
-    pub(super) async fn wait_until(&self, condition: impl Fn(&Core) -> bool + Clone + Send + 'static) {
+    pub async fn wait_until(&self, condition: impl Fn(&Core) -> bool + Clone + Send + 'static) {
         self.wait_within(VISIBLE_WITHIN, condition).await;
     }
 
     /// Waits until the scheduler has this node's writes, then up to `limit` for `condition`.
-    pub(super) async fn wait_within(
-        &self,
-        limit: Duration,
-        condition: impl Fn(&Core) -> bool + Clone + Send + 'static,
-    ) {
+    pub async fn wait_within(&self, limit: Duration, condition: impl Fn(&Core) -> bool + Clone + Send + 'static) {
         self.handle.barrier.pass().await;
         let mut attempts = Attempts::within(limit, VISIBLE_POLL);
         while attempts.next().await {
@@ -333,15 +330,15 @@ impl Context {
     }
 
     /// Fails if a member has a level below `needed`, and would misread `subject`.
-    pub(super) async fn require_level(&self, needed: service::Level, subject: &str) -> Result<(), Problem> {
+    pub async fn require_level(&self, needed: service::Level, subject: &str) -> Result<(), Problem> {
         let checked = p2p::membership::check_level(&self.mesh.members().await?, needed.0);
         checked.map_err(|error| Problem::refused(format!("{subject}: {error}")))
     }
 
     /// Protects an image from retention while `project` deploys it. Call it before the tag is
     /// resolved: it waits for a retention that has missed the claim. Warns if it gives up.
-    pub(super) async fn claim_image(&self, project: Option<&str>, image: &str) -> Option<String> {
-        let is_own = crate::fleet::registry::may_keep(None, project, image);
+    pub async fn claim_image(&self, project: Option<&str>, image: &str) -> Option<String> {
+        let is_own = fleet::registry::may_keep(None, project, image);
         let reference = image.parse::<oci::Reference>().ok()?;
         let repository = self.registry.repository_of(&reference);
         if !is_own && repository.is_none() {
@@ -358,12 +355,12 @@ impl Context {
     }
 
     /// Records an action that writes no row in the audit log.
-    pub(super) async fn audit(&self, call: &Call, action: &str) -> Result<(), Problem> {
+    pub async fn audit(&self, call: &Call, action: &str) -> Result<(), Problem> {
         Ok(self.fleet.audit_about(&call.actor, action.to_owned(), &call.objects).await?)
     }
 
     /// Applies a caller's write or deletion, with its audit entry.
-    pub(super) async fn write(&self, call: &Call, write: base::tables::Write) -> Result<Written, Problem> {
+    pub async fn write(&self, call: &Call, write: base::tables::Write) -> Result<Written, Problem> {
         if !write.is_deletion() {
             Box::pin(super::deleted_rows::check_new_row(&self.mesh, &call.rights, write.key())).await?;
         }
@@ -371,14 +368,14 @@ impl Context {
     }
 
     /// Applies a write through [`Self::confirm`], and adds no audit entry.
-    pub(super) async fn apply(&self, write: base::tables::Write) -> Result<Written, Problem> {
+    pub async fn apply(&self, write: base::tables::Write) -> Result<Written, Problem> {
         let mesh = self.mesh.clone();
         self.confirm(Box::pin(async move { write.apply(&mesh).await })).await
     }
 
     /// Runs a write in its own task, so that it continues if the client disconnects. Fails if the
     /// local disk does not confirm it in time.
-    pub(super) async fn confirm(
+    pub async fn confirm(
         &self,
         write: BoxFuture<'static, Result<Written, p2p::mesh::Error>>,
     ) -> Result<Written, Problem> {
@@ -395,16 +392,40 @@ impl Context {
 }
 
 /// Returns an optional argument, unless it is empty.
-pub(super) fn given(text: &Option<String>) -> Option<&str> {
+pub fn given(text: &Option<String>) -> Option<&str> {
     text.as_deref().filter(|text| !text.is_empty())
 }
 
 /// Returns the API name of a durability level.
-pub(super) fn durability_name(durability: Durability) -> String {
+pub fn durability_name(durability: Durability) -> String {
     match durability {
         Durability::Replicated => "replicated",
         Durability::Local => "local",
         Durability::Remote => "remote",
     }
     .to_owned()
+}
+
+impl Call {
+    /// Returns the same authorization for the steps of a release that [`check_release`] has passed.
+    /// They may exceed the quota, because one service may grow before another shrinks.
+    pub fn for_checked_release(&self) -> Self {
+        Self { is_checked_release: true, ..self.clone() }
+    }
+}
+
+impl Call {
+    /// Returns the call of the controller `name`, which the audit log shows as the user.
+    pub fn of_controller(name: &str) -> Self {
+        let actor = Actor { who: name.to_owned(), from: "node".to_owned() };
+        Self {
+            actor,
+            rights: Rights::of(Role::Operator),
+            credential: None,
+            progress: None,
+            is_checked_release: false,
+            ignores_quotas: false,
+            objects: Vec::new(),
+        }
+    }
 }

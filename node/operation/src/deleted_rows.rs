@@ -10,12 +10,12 @@ use p2p::table::{Key, Table};
 const DELETED_MAX: usize = if cfg!(test) { 200 } else { 20_000 };
 
 /// Returns the project whose share a write of `name` uses. The writes of operators use none.
-pub(super) fn charged<'a>(rights: &'a Rights, name: &str) -> Option<&'a str> {
+pub fn charged<'a>(rights: &'a Rights, name: &str) -> Option<&'a str> {
     rights.project_of(name).filter(|_| !rights.is_operator())
 }
 
 /// Fails for a member if the project that owns `name` has too many deleted rows in `table`.
-pub(super) async fn check_deleted(mesh: &Mesh, rights: &Rights, table: Table, name: &str) -> Result<(), Problem> {
+pub async fn check_deleted(mesh: &Mesh, rights: &Rights, table: Table, name: &str) -> Result<(), Problem> {
     let Some(project) = charged(rights, name) else { return Ok(()) };
     let owner = project.to_owned();
     let is_own = move |id: &str| owns(&owner, name_in(table, id));
@@ -39,7 +39,7 @@ fn name_in(table: Table, id: &str) -> &str {
 }
 
 /// Applies [`check_deleted`] to a row that is neither present nor deleted.
-pub(super) async fn check_new_row(mesh: &Mesh, rights: &Rights, key: &Key) -> Result<(), Problem> {
+pub(crate) async fn check_new_row(mesh: &Mesh, rights: &Rights, key: &Key) -> Result<(), Problem> {
     let name = name_in(key.table, &key.id);
     if charged(rights, name).is_none()
         || mesh.get(key.clone()).await?.is_some()
@@ -68,7 +68,7 @@ mod tests {
     #[tokio::test]
     async fn many_deleted_rows_stop_only_new_names_of_their_project() {
         let folder = tempfile::tempdir().unwrap();
-        let mesh = Mesh::start(crate::process::tests::options(folder.path()).mesh).await.unwrap();
+        let mesh = Mesh::start(testnode::options(folder.path()).mesh).await.unwrap();
         let mut writes = Vec::new();
         for number in 0..DELETED_MAX {
             for body in [Some(p2p::table::Body(vec![b'1'])), None] {

@@ -4,15 +4,15 @@
 //! caller are compiled once for all of them.
 
 use super::context::{Call, Context, FleetOperation, Operation, Principal};
-use crate::fleet::Fleet;
 use client::Problem;
 use client::endpoint::Endpoint;
 use client::payload::Payload;
+use fleet::Fleet;
 use futures::future::BoxFuture;
 use std::any::Any;
 use std::sync::Arc;
 
-type Outcome = Result<Box<dyn AnyResponse>, Problem>;
+pub type Outcome = Result<Box<dyn AnyResponse>, Problem>;
 
 /// The response of any operation.
 pub trait AnyResponse: Any + Send {
@@ -36,7 +36,7 @@ impl<T: Payload> AnyResponse for T {
 /// The request of any operation that runs on `On`: a node's context, or a fleet.
 #[expect(missing_debug_implementations, reason = "a body may contain secrets")]
 pub struct AnyRequest<On> {
-    pub(super) endpoint: &'static Endpoint,
+    pub endpoint: &'static Endpoint,
     operation: Box<dyn Runs<On>>,
 }
 
@@ -77,26 +77,26 @@ fn restore<T: Payload>(response: Box<dyn AnyResponse>) -> T {
 
 impl<On> AnyRequest<On> {
     /// Runs the operation, and reduces its result to the objects that the caller may see.
-    pub(super) fn run<'a>(self, on: &'a On, call: &'a Call) -> BoxFuture<'a, Outcome> {
+    pub fn run<'a>(self, on: &'a On, call: &'a Call) -> BoxFuture<'a, Outcome> {
         self.operation.start(on, call)
     }
 }
 
 impl AnyRequest<Arc<Context>> {
-    pub(super) fn for_node<R: Operation>(request: R) -> Self {
+    pub(crate) fn for_node<R: Operation>(request: R) -> Self {
         Self { endpoint: R::ENDPOINT, operation: Box::new(request) }
     }
 }
 
 impl AnyRequest<Fleet> {
-    pub(super) fn for_fleet<R: FleetOperation>(request: R) -> Self {
+    pub(crate) fn for_fleet<R: FleetOperation>(request: R) -> Self {
         Self { endpoint: R::ENDPOINT, operation: Box::new(request) }
     }
 }
 
 impl Context {
     /// Like [`Self::answer`], but the result still has the parts that are not public.
-    pub(super) async fn call<R: Operation>(
+    pub async fn call<R: Operation>(
         self: &Arc<Self>,
         principal: &Principal,
         request: R,
@@ -104,13 +104,13 @@ impl Context {
         self.call_any(principal, AnyRequest::for_node(request)).await.map(restore)
     }
 
-    pub(super) async fn call_any(self: &Arc<Self>, principal: &Principal, request: AnyRequest<Arc<Self>>) -> Outcome {
+    pub(crate) async fn call_any(self: &Arc<Self>, principal: &Principal, request: AnyRequest<Arc<Self>>) -> Outcome {
         let call = self.admit_request(principal, &request).await?;
         request.run(self, &call).await
     }
 
     /// Fails unless the caller may make the request, and this node can answer it.
-    pub(super) async fn admit_request(
+    pub(crate) async fn admit_request(
         &self,
         principal: &Principal,
         request: &AnyRequest<Arc<Self>>,
@@ -123,7 +123,7 @@ impl Context {
 
 impl Fleet {
     /// Like [`Self::answer`], but the result still has the parts that are not public.
-    pub(super) async fn call<R: FleetOperation>(
+    pub(crate) async fn call<R: FleetOperation>(
         &self,
         principal: &Principal,
         request: R,
@@ -131,9 +131,9 @@ impl Fleet {
         self.call_any(principal, AnyRequest::for_fleet(request)).await.map(restore)
     }
 
-    pub(super) async fn call_any(&self, principal: &Principal, request: AnyRequest<Self>) -> Outcome {
+    pub(crate) async fn call_any(&self, principal: &Principal, request: AnyRequest<Self>) -> Outcome {
         let call = principal.authorize_names(request.endpoint, &request.operation.objects())?;
-        let fleet = self.for_party(crate::fleet::party(&call.rights));
+        let fleet = self.for_party(base::party::party(&call.rights));
         request.run(&fleet, &call).await
     }
 }

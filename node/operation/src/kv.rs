@@ -15,7 +15,7 @@ use std::sync::Arc;
 /// succeed only if the key does not exist yet.
 const ABSENT: &str = "none";
 
-impl Operation for request::Rows {
+impl Operation<Context> for request::Rows {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<RowView>, Problem> {
         let table = table(&self.table)?;
         let prefix = self.prefix.unwrap_or_default();
@@ -26,7 +26,7 @@ impl Operation for request::Rows {
 }
 
 /// Converts a row for display. The body is included if it is JSON or UTF-8 text.
-pub(super) fn shown(row: &Row) -> RowView {
+pub fn shown(row: &Row) -> RowView {
     let text = || std::str::from_utf8(&row.body.0).ok().map(Value::from);
     let mut body = if row.deleted { None } else { serde_json::from_slice::<Value>(&row.body.0).ok().or_else(text) };
     if row.key.table == Table::API_TOKEN {
@@ -46,7 +46,7 @@ pub(super) fn shown(row: &Row) -> RowView {
     }
 }
 
-impl Operation for request::KvList {
+impl Operation<Context> for request::KvList {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<KvView>, Problem> {
         let prefix = self.prefix.unwrap_or_default();
 
@@ -55,14 +55,14 @@ impl Operation for request::KvList {
     }
 }
 
-impl Operation for request::KvGet {
+impl Operation<Context> for request::KvGet {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Binary, Problem> {
         let value = KV.get(&context.mesh, &self.key).await?;
         value.map(Binary).ok_or_else(|| Problem::not_found(format!("there is no key {}", self.key)))
     }
 }
 
-impl Operation for request::KvPut {
+impl Operation<Context> for request::KvPut {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<KvView, Problem> {
         if let Err(problem) = super::confine::check_new_key(context, call, &self.key)
             && !KV.exists(&context.mesh, &self.key).await?
@@ -79,7 +79,7 @@ impl Operation for request::KvPut {
     }
 }
 
-impl Operation for request::KvDelete {
+impl Operation<Context> for request::KvDelete {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         if !KV.exists(&context.mesh, &self.key).await? {
             return Err(Problem::not_found(format!("there is no key {}", self.key)));

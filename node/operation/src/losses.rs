@@ -12,7 +12,7 @@ use std::time::Duration;
 
 /// Makes a loss a condition and an alert. Call this before the step that cannot be repeated after a
 /// crash, so that no loss goes unreported.
-pub(super) async fn record(context: &Context, loss: &LossRow) -> Result<(), Problem> {
+pub async fn record(context: &Context, loss: &LossRow) -> Result<(), Problem> {
     let write = LOSSES.put(&loss.name, loss);
     let mesh = context.mesh.clone();
     context.confirm(Box::pin(async move { write.apply(&mesh).await })).await?;
@@ -22,7 +22,7 @@ pub(super) async fn record(context: &Context, loss: &LossRow) -> Result<(), Prob
 
 /// Describes the writes that a snapshot from `from_ms` has replaced in a volume of `node`. The
 /// volume `previous` still has them.
-pub(super) fn of_replacement(node: &NodeId, volume: &str, previous: &str, from_ms: Ms, now: Ms) -> LossRow {
+pub fn of_replacement(node: &NodeId, volume: &str, previous: &str, from_ms: Ms, now: Ms) -> LossRow {
     let cause =
         format!("a backup has replaced the volume; its former data is kept as {previous} (see `shoal volume ls`)");
     let loss = LossRow::new(volume, &format!("{node} {now}"), cause, now.max(from_ms));
@@ -30,7 +30,7 @@ pub(super) fn of_replacement(node: &NodeId, volume: &str, previous: &str, from_m
 }
 
 /// Calls [`record`] for each loss.
-pub(super) async fn record_all(context: &Context, losses: &[LossRow]) -> Result<(), Problem> {
+pub async fn record_all(context: &Context, losses: &[LossRow]) -> Result<(), Problem> {
     for loss in losses {
         record(context, loss).await?;
     }
@@ -38,7 +38,7 @@ pub(super) async fn record_all(context: &Context, losses: &[LossRow]) -> Result<
 }
 
 /// Records the volumes that are lost with the members that this node evicts by `--forget-after`.
-pub(super) async fn record_forgotten(mut controller: Controller, context: Arc<Context>) {
+pub async fn record_forgotten(mut controller: Controller, context: Arc<Context>) {
     // The evictions that need no record. It starts with all those of the first pass, because an
     // operator may have acknowledged their losses.
     let mut handled: Option<BTreeSet<p2p::NodeId>> = None;
@@ -68,11 +68,11 @@ pub(super) async fn record_forgotten(mut controller: Controller, context: Arc<Co
 }
 
 /// Returns the names of the losses that nobody has acknowledged, in all projects.
-pub(super) async fn open_names(context: &Context) -> Result<Vec<String>, Problem> {
+pub async fn open_names(context: &Context) -> Result<Vec<String>, Problem> {
     context.query(|core, _| core.losses().map(|loss| loss.name.clone()).collect::<Vec<String>>()).await
 }
 
-impl Operation for request::LossAcknowledge {
+impl Operation<Context> for request::LossAcknowledge {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let name = self.name;
         let Some(loss) = LOSSES.entry(&context.mesh, &name).await?.value.transpose() else {

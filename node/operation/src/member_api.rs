@@ -1,10 +1,10 @@
 //! The streams on which members call each other's API, with the rights of a reader's token.
 
 use super::context::{Context, Principal};
-use crate::error::Cause;
 use access::{Rights, Role};
 use base::peers::{self, Channel};
 use futures::StreamExt as _;
+use host::error::Cause;
 use http_body_util::{BodyExt as _, Full, Limited};
 use p2p::NodeId;
 use p2p::mesh::Actor;
@@ -36,7 +36,7 @@ pub async fn listen(context: &Context) -> Result<impl serve::Listener<Peer = Pri
 }
 
 /// Sends a request to the API of another member, and reads the answer as JSON.
-pub(super) async fn call(context: &Context, node: NodeId, request: &impl client::Request) -> Result<Value, Cause> {
+pub async fn call(context: &Context, node: NodeId, request: &impl client::Request) -> Result<Value, Cause> {
     let request = request.to_http()?.map(Full::from);
     let stream = peers::open(&context.mesh, CHANNEL, node).await?;
     let body = serve::client::send(stream, request).await?.into_body();

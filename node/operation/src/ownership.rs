@@ -1,17 +1,16 @@
 //! Finds the project of an object that a request does not call by its name: an id or a container.
 
 use super::context::{Call, Context, Principal};
-use super::networks;
-use super::services::view::lookup;
-use crate::fleet::Fleet;
-use crate::fleet::containers::{self, Located};
 use access::ProjectRole;
 use client::Problem;
 use client::endpoint::Endpoint;
 use client::exec::{FRAME_BYTES_MAX, Frame, Frames};
 use client::view::ContainerView;
-use scheduler::core::Core;
-use service::FileKind;
+use fleet::Fleet;
+use fleet::containers::{self, Located};
+use scheduler::core::{Cluster, Core};
+use service::random::is_id;
+use service::{FileKind, Service, ServiceRow};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
@@ -22,7 +21,7 @@ const FIRST_FRAME_WITHIN: Duration = Duration::from_secs(10);
 impl Context {
     /// Checks a request as [`Principal::authorize`] does. Services, secrets, configs and networks
     /// can also be selected by a prefix of their id, so the check uses the name that it selects.
-    pub(super) async fn authorize(
+    pub async fn authorize(
         &self,
         principal: &Principal,
         endpoint: &Endpoint,
@@ -48,12 +47,14 @@ impl Context {
 
     /// Returns the name of the object below the path `kind` that `given` selects.
     async fn name_of(&self, kind: &str, given: &str) -> Result<Option<String>, Problem> {
-        let file = async |kind| self.runner.secrets().find(kind, given).await.ok().map(|record| record.name);
+        let file = async |kind| self.secrets().find(kind, given).await.ok().map(|record| record.name);
         Ok(match kind {
             "/v1/services" | "/v1/jobs" => self.service_name(given).await?,
             "/v1/secrets" => file(FileKind::Secret).await,
             "/v1/configs" => file(FileKind::Config).await,
-            "/v1/networks" => networks::find(&networks::overlays(self).await?, given).map(|found| found.name.clone()),
+            "/v1/networks" => {
+                crate::networks::find(&crate::networks::overlays(self).await?, given).map(|found| found.name.clone())
+            }
             _ => None,
         })
     }
@@ -64,7 +65,7 @@ impl Context {
     }
 
     /// Fails unless the caller sees the service that `given` selects.
-    pub(super) async fn check_sees_service(&self, call: &Call, given: &str) -> Result<(), Problem> {
+    pub async fn check_sees_service(&self, call: &Call, given: &str) -> Result<(), Problem> {
         if call.rights.mesh.is_some() {
             return Ok(());
         }
@@ -77,11 +78,11 @@ impl Context {
 
 /// The containers that the scheduler knows as replicas. The labels of a container prove nothing.
 #[derive(Debug, Default)]
-pub(super) struct Replicas(BTreeMap<(String, String), String>);
+pub struct Replicas(BTreeMap<(String, String), String>);
 
 impl Replicas {
     /// Reads the replicas, unless the caller is in no project and so has no use for them.
-    pub(super) async fn read(fleet: &Fleet, call: &Call) -> Result<Self, Problem> {
+    pub async fn read(fleet: &Fleet, call: &Call) -> Result<Self, Problem> {
         let needs_them = !call.rights.projects.is_empty() && !call.rights.is_operator();
         let Some(process) = fleet.process().filter(|_| needs_them) else { return Ok(Self::default()) };
         let query = |core: &Core, _| {
@@ -94,17 +95,17 @@ impl Replicas {
     }
 
     /// Returns the service whose replica `container` is.
-    pub(super) fn service(&self, container: &ContainerView) -> Option<&str> {
+    pub fn service(&self, container: &ContainerView) -> Option<&str> {
         self.0.get(&(container.node_id.clone(), container.id.clone())).map(String::as_str)
     }
 
     /// Returns true if the caller may learn of `container`.
-    pub(super) fn shows(&self, call: &Call, container: &ContainerView) -> bool {
+    pub fn shows(&self, call: &Call, container: &ContainerView) -> bool {
         call.rights.mesh.is_some() || self.service(container).is_some_and(|service| call.rights.sees(service))
     }
 
     /// Finds a container among those that the caller sees, and checks that it has `role` for it.
-    pub(super) async fn locate(
+    pub async fn locate(
         &self,
         fleet: &Fleet,
         call: &Call,
@@ -122,7 +123,7 @@ impl Replicas {
 }
 
 /// Returns the name of the service, if `container` is the id or the name of a replica.
-pub(super) async fn service_of(fleet: &Fleet, container: &str) -> Option<String> {
+pub async fn service_of(fleet: &Fleet, container: &str) -> Option<String> {
     let process = fleet.process()?;
     let wanted = container.to_owned();
     let query = move |core: &Core, _| {
@@ -135,7 +136,7 @@ pub(super) async fn service_of(fleet: &Fleet, container: &str) -> Option<String>
 
 /// Reads the first frame of an exec stream, and returns its bytes. The frame names an instance once
 /// more and can ask for all capabilities, so this fails unless it stays within the checked request.
-pub(super) async fn first_frame(
+pub async fn first_frame(
     stream: &mut (impl AsyncRead + Unpin),
     instance: &str,
     party: &str,
@@ -158,6 +159,19 @@ pub(super) async fn first_frame(
         }
         Some(Frame::Request(_)) => Err(Problem::forbidden("the request names another instance than its path")),
         _ => Err(Problem::bad_request("no exec request was received")),
+    }
+}
+
+/// Finds a service by name, id or id prefix.
+pub fn lookup<'a>(cluster: &'a Cluster, wanted: &str) -> Result<(&'a ServiceRow, &'a Service), Problem> {
+    if let Some(found) = cluster.service(wanted) {
+        return Ok(found);
+    }
+    let by_id: Vec<_> = cluster.services().filter(|(row, _)| wanted.len() >= 4 && is_id(&row.id, wanted)).collect();
+    match by_id[..] {
+        [found] => Ok(found),
+        [] => Err(Problem::not_found(format!("no service {wanted}; `shoal service ls` lists them"))),
+        _ => Err(Problem::conflict(format!("{} services have an id that begins with {wanted}", by_id.len()))),
     }
 }
 

@@ -4,7 +4,7 @@ use super::answer::AnswerStream;
 use super::context::{Call, Context, Principal};
 use super::erased::AnyRequest;
 use super::stream::{Event, KEEP_ALIVE};
-use crate::request_slots::RequestSlots;
+use base::request_slots::RequestSlots;
 use client::Problem;
 use futures::StreamExt as _;
 use serde::Serialize;
@@ -62,13 +62,13 @@ impl Context {
 impl Call {
     /// Sends a part of the response to a caller who follows the progress. Fails if that caller has
     /// disconnected, which ends the operation.
-    pub(super) async fn report(&self, part: &(impl Serialize + Sync)) -> Result<(), Problem> {
+    pub async fn report(&self, part: &(impl Serialize + Sync)) -> Result<(), Problem> {
         let Some(progress) = &self.progress else { return Ok(()) };
         progress.send(event("progress", part)).await.map_err(|_| Problem::failed("the caller has disconnected"))
     }
 
     /// Runs a long step, and cancels it if the caller who follows the progress disconnects.
-    pub(super) async fn while_connected<T>(&self, step: impl Future<Output = T>) -> Result<T, Problem> {
+    pub async fn while_connected<T>(&self, step: impl Future<Output = T>) -> Result<T, Problem> {
         let Some(progress) = &self.progress else { return Ok(step.await) };
         tokio::select! {
             result = step => Ok(result),

@@ -5,9 +5,9 @@
 
 use super::context::{Context, FleetOperation, Operation};
 use super::erased::AnyRequest;
-use crate::fleet::Fleet;
 use client::endpoint::{Endpoint, Input};
 use client::{Problem, request};
+use fleet::Fleet;
 use std::sync::Arc;
 
 /// A function that parses the request of one operation.

@@ -4,11 +4,11 @@
 
 use super::context::{Call, Context};
 use super::deleted_rows::{charged, check_deleted};
-use crate::locks::{Consistency, problem};
 use ::locks::limits::{MAX_BYTES, MAX_KEYS, MAX_SESSIONS};
 use ::locks::{Command, KeyOperation, State};
 use access::rights::owns;
 use client::Problem;
+use cluster::locks::{Consistency, problem};
 use p2p::table::Table;
 use scheduler::core::Core;
 use serve::limiter::{Limiter, Party, Permit};
@@ -42,11 +42,11 @@ static WRITES: LazyLock<Limiter> = LazyLock::new(|| Limiter::new(WRITES_MAX, 0))
 static RENEWALS: LazyLock<Limiter> = LazyLock::new(|| Limiter::new(RENEWALS_MAX, 0));
 
 /// Waits until the caller may renew a lock or a session.
-pub(super) async fn renewal_turn(call: &Call) -> Option<Permit> {
+pub async fn renewal_turn(call: &Call) -> Option<Permit> {
     if call.rights.is_operator() {
         return None;
     }
-    Some(RENEWALS.acquire(&crate::fleet::party(&call.rights)).await)
+    Some(RENEWALS.acquire(&base::party::party(&call.rights)).await)
 }
 
 fn within(project: &str, kind: &str, amount: usize, limit: usize) -> Result<(), Problem> {
@@ -57,7 +57,7 @@ fn within(project: &str, kind: &str, amount: usize, limit: usize) -> Result<(), 
 }
 
 /// Fails if `count` objects reach into the last part of `total`, which operators keep.
-pub(super) fn check_reserve(kind: &str, count: usize, total: usize) -> Result<(), Problem> {
+pub fn check_reserve(kind: &str, count: usize, total: usize) -> Result<(), Problem> {
     if count > total - total / PARTS {
         return Err(Problem::refused(format!("the mesh cannot store more {kind} of projects; remove some first")));
     }
@@ -119,11 +119,11 @@ fn check_command(state: &State, project: &str, command: &Command) -> Result<(), 
 }
 
 /// Fails if a member's command exceeds a share. Keep the permit until the command is committed.
-pub(super) async fn admit(context: &Context, call: &Call, command: &Command) -> Result<Option<Permit>, Problem> {
+pub async fn admit(context: &Context, call: &Call, command: &Command) -> Result<Option<Permit>, Problem> {
     if call.rights.is_operator() {
         return Ok(None);
     }
-    let permit = WRITES.acquire(&crate::fleet::party(&call.rights)).await;
+    let permit = WRITES.acquire(&base::party::party(&call.rights)).await;
     let check =
         |state: &State| call.rights.projects.keys().try_for_each(|project| check_command(state, project, command));
     // This node's copy may be missing, or may lack a recent removal.
@@ -135,7 +135,7 @@ pub(super) async fn admit(context: &Context, call: &Call, command: &Command) -> 
 }
 
 /// Fails if a member's value of this size would make a project's keys grow beyond their share.
-pub(super) async fn check_table_key(context: &Context, call: &Call, key: &str, bytes: usize) -> Result<(), Problem> {
+pub(crate) async fn check_table_key(context: &Context, call: &Call, key: &str, bytes: usize) -> Result<(), Problem> {
     let Some(project) = charged(&call.rights, key) else { return Ok(()) };
     let mut rows = context.mesh.rows_with(Table::KV, project, true).await?;
     if rows.iter().any(|row| row.key.id == key && row.body.0.len() >= bytes) {
@@ -148,7 +148,7 @@ pub(super) async fn check_table_key(context: &Context, call: &Call, key: &str, b
 
 /// Fails if a service or stack of this size would exceed the share of `project`. A stack
 /// passes `None`, because its release is not yet packed.
-pub(super) async fn check_object(
+pub async fn check_object(
     context: &Context,
     project: Option<&str>,
     table: Table,
@@ -172,7 +172,7 @@ pub(super) async fn check_object(
 }
 
 /// Fails if writing `specs`, in any order, takes `project` beyond one of [`confinement::SHARES`].
-pub(super) async fn check_costs(context: &Context, project: &str, specs: &[&ServiceSpec]) -> Result<(), Problem> {
+pub async fn check_costs(context: &Context, project: &str, specs: &[&ServiceSpec]) -> Result<(), Problem> {
     let costs = |spec: &ServiceSpec| confinement::SHARES.map(|share| (share.cost)(spec));
     let written = Vec::from_iter(specs.iter().map(|spec| (spec.name.clone(), costs(spec))));
     let owner = project.to_owned();
@@ -193,7 +193,7 @@ pub(super) async fn check_costs(context: &Context, project: &str, specs: &[&Serv
 
 /// Fails if a release that writes `specs` would stop halfway at a share of their project. The
 /// services that it removes still count, because they go last.
-pub(super) async fn check_release(context: &Context, specs: &[&ServiceSpec]) -> Result<(), Problem> {
+pub async fn check_release(context: &Context, specs: &[&ServiceSpec]) -> Result<(), Problem> {
     let Some(project) = specs.iter().find_map(|spec| spec.project()) else { return Ok(()) };
     let specs = Vec::from_iter(specs.iter().copied().filter(|spec| spec.project() == Some(project)));
     let rows = context.mesh.rows_with(Table::SERVICE, project, true).await?;
@@ -217,10 +217,10 @@ type Additions = BTreeMap<(u64, Party, String), usize>;
 
 /// Counts a new object, and fails above the caller's share of the day. Each kind has its own count,
 /// so that a viewer cannot use up that of others. The tokens of each user are a kind.
-pub(super) fn count_addition(call: &Call, kind: &str) -> Result<(), Problem> {
+pub fn count_addition(call: &Call, kind: &str) -> Result<(), Problem> {
     static COUNTS: Mutex<Additions> = Mutex::new(BTreeMap::new());
     let today = kernel::time::now_ms() / 86_400_000;
-    count_in(&mut kernel::sync::locked(&COUNTS), today, crate::fleet::party(&call.rights), kind)
+    count_in(&mut kernel::sync::locked(&COUNTS), today, base::party::party(&call.rights), kind)
 }
 
 fn count_in(counts: &mut Additions, today: u64, party: Party, kind: &str) -> Result<(), Problem> {
@@ -239,7 +239,7 @@ fn count_in(counts: &mut Additions, today: u64, party: Party, kind: &str) -> Res
 }
 
 /// Applies [`check_deleted`] to a new value of a secret or config, which always adds rows.
-pub(super) async fn check_new_value(context: &Context, call: &Call, kind: FileKind, name: &str) -> Result<(), Problem> {
+pub async fn check_new_value(context: &Context, call: &Call, kind: FileKind, name: &str) -> Result<(), Problem> {
     let table = match kind {
         FileKind::Secret => Table::SECRET,
         FileKind::Config => Table::CONFIG,
@@ -248,7 +248,7 @@ pub(super) async fn check_new_value(context: &Context, call: &Call, kind: FileKi
 }
 
 /// Fails unless a member may store `bytes` of new values in the project that owns `name`.
-pub(super) async fn check_value_bytes(
+pub async fn check_value_bytes(
     context: &Context,
     call: &Call,
     kind: FileKind,
@@ -256,12 +256,12 @@ pub(super) async fn check_value_bytes(
     bytes: usize,
 ) -> Result<(), Problem> {
     let Some(project) = charged(&call.rights, name).filter(|_| bytes > 0) else { return Ok(()) };
-    let stored = context.runner.secrets().stored_bytes(kind, project).await?;
+    let stored = context.secrets().stored_bytes(kind, project).await?;
     within(project, &format!("bytes of {kind}s with their earlier versions"), stored + bytes, VERSIONS_BYTES_MAX)
 }
 
 /// Fails unless a member may add `count` secrets or configs to the project that owns `name`.
-pub(super) async fn check_new_files(
+pub async fn check_new_files(
     context: &Context,
     call: &Call,
     kind: FileKind,
@@ -270,7 +270,7 @@ pub(super) async fn check_new_files(
 ) -> Result<(), Problem> {
     let Some(project) = charged(&call.rights, name) else { return Ok(()) };
     check_new_value(context, call, kind, name).await?;
-    let records = context.runner.secrets().list(kind).await?;
+    let records = context.secrets().list(kind).await?;
     let own = records.iter().filter(|record| owns(project, &record.name)).count();
     within(project, &format!("{kind}s"), own + count, FILES_MAX)
 }

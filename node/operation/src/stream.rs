@@ -3,18 +3,18 @@
 //! A client resumes with `Last-Event-ID` after losing its connection. If that id is too old, it
 //! gets a `reset` event followed by everything available.
 
-pub(super) use super::answer::Event;
+pub(crate) use super::answer::Event;
 use super::answer::{AnswerStream, Events};
 use super::context::{Call, Context, FleetOperation, Principal};
 use super::feed::Feed;
 use super::tokens;
-use crate::fleet::{Fleet, events};
-use crate::journal::Journal;
 use access::Rights;
+use base::journal::Journal;
 use base::tables::KnownKeys;
 use client::view::EventsView;
 use client::visible::sees_row;
 use client::{Problem, Request as _, request};
+use fleet::{Fleet, events};
 use futures::StreamExt as _;
 use futures::stream;
 use p2p::Mesh;
@@ -27,7 +27,7 @@ use std::time::Duration;
 use tokio::sync::broadcast::error::RecvError;
 
 /// Interval between keep-alive comments, which detect dead connections.
-pub(super) const KEEP_ALIVE: Duration = Duration::from_secs(15);
+pub const KEEP_ALIVE: Duration = Duration::from_secs(15);
 
 impl Event {
     /// Returns the event that tells a client that it has missed entries.
@@ -61,7 +61,7 @@ impl Context {
     }
 }
 
-impl FleetOperation for request::EventList {
+impl FleetOperation<Context> for request::EventList {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<EventsView, Problem> {
         let query = events::List {
             since_ms: self.since_ms.unwrap_or(0),
@@ -105,7 +105,7 @@ async fn read_journal(journal: Arc<Journal>, mut next: u64, own: Option<Vec<Stri
 /// A client that resumes with `Last-Event-ID` gets only the changes that it missed. If the id is
 /// too old, it gets a `reset` event and the whole table. An event carries an id only if a client
 /// can resume from it.
-pub(super) async fn table(
+pub(crate) async fn table(
     context: &Arc<Context>,
     call: Call,
     table: Table,

@@ -4,12 +4,12 @@
 //! work on every node. Only a hash of the secret is stored, and the token itself is shown once.
 
 use super::context::{Call, Context, Operation, Principal, durability_name};
-use crate::accounts::{API_TOKENS, ApiTokenRow, NO_ACCOUNTS, has_accounts};
 use access::token::ApiToken;
 use access::{Caller, Credential, Rights, Subject};
 use base::tables::{Format, Ids, Owner, Record, Table};
 use client::view::{Done, TokenMade};
 use client::{Problem, ProblemKind, request};
+use cluster::accounts::{API_TOKENS, ApiTokenRow, NO_ACCOUNTS, has_accounts};
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
@@ -41,7 +41,7 @@ pub async fn authenticate(context: &Context, credentials: Credentials<'_>, addre
 /// Returns the highest role that the caller may put in a join token. For a caller with an API
 /// token, this is the role of the node that issued the API token. Other callers are not restricted
 /// here.
-pub(super) async fn admits(context: &Context, call: &Call) -> Result<MeshRole, Problem> {
+pub async fn admits(context: &Context, call: &Call) -> Result<MeshRole, Problem> {
     let Some(Subject::ApiToken { id }) = call.credential.as_ref().map(|it| &it.subject) else {
         return Ok(MeshRole::Operator);
     };
@@ -81,19 +81,19 @@ impl Principal {
 
 impl Call {
     /// Like [`Principal::ended`].
-    pub(super) fn ended(&self, context: &Context) -> BoxFuture<'static, ()> {
+    pub fn ended(&self, context: &Context) -> BoxFuture<'static, ()> {
         ended(context, self.credential.clone(), self.rights.clone())
     }
 
     /// Fails unless the caller may create a credential that can outlast its own.
-    pub(super) fn check_may_issue(&self) -> Result<(), Problem> {
+    pub fn check_may_issue(&self) -> Result<(), Problem> {
         let may_issue = |it: &Credential| it.api_token().is_some() || it.logged_in_user().is_some();
         let detail = "a personal token or a program cannot create credentials; log in with `shoal context login`";
         self.credential.iter().all(may_issue).then_some(()).ok_or_else(|| Problem::forbidden(detail))
     }
 }
 
-impl Operation for request::ApiTokenCreate {
+impl Operation<Context> for request::ApiTokenCreate {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<TokenMade, Problem> {
         call.check_may_issue()?;
         let options = self.body;
@@ -118,7 +118,7 @@ impl Operation for request::ApiTokenCreate {
     }
 }
 
-impl Operation for request::ApiTokenList {
+impl Operation<Context> for request::ApiTokenList {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<Value>, Problem> {
         let shown = ANY_TOKENS.list(&context.mesh).await?.into_iter().filter_map(|(id, row)| {
             let mut value = without_secrets(row)?;
@@ -129,7 +129,7 @@ impl Operation for request::ApiTokenList {
     }
 }
 
-impl Operation for request::ApiTokenRevoke {
+impl Operation<Context> for request::ApiTokenRevoke {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let id = self.id;
         if !API_TOKENS.exists(&context.mesh, &id).await? {
@@ -141,13 +141,13 @@ impl Operation for request::ApiTokenRevoke {
 }
 
 /// Removes the hash of the secret from an API token's row.
-pub(super) fn without_secrets(mut row: Value) -> Option<Value> {
+pub(crate) fn without_secrets(mut row: Value) -> Option<Value> {
     row.as_object_mut()?.remove("verifier");
     Some(row)
 }
 
 /// Ends a stream when `ended` resolves; see [`Principal::ended`].
-pub(super) fn while_valid<T: 'static>(
+pub(crate) fn while_valid<T: 'static>(
     ended: BoxFuture<'static, ()>,
     stream: BoxStream<'static, T>,
 ) -> BoxStream<'static, T> {
