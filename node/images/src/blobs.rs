@@ -4,13 +4,14 @@
 //! by the local store. A peer that fails is not asked again during that fetch, unless it is the
 //! last one and only slow.
 
-use crate::error::{HolderError, HostError};
-use crate::host::traits::Images;
-use crate::request_slots::current_party;
-use crate::{Handle, blocking};
 use base::peers::{self, Bytes, CallError, Channel, Handlers, PeerCall};
 use base::poll::Attempts;
+use base::request_slots::current_party;
+use cluster::Handle;
 use futures::future::BoxFuture;
+use host::blocking;
+use host::error::{HolderError, HostError};
+use host::traits::Images;
 use image::Store;
 use image::store::Layout;
 use oci::{Digest, Platform};
@@ -27,7 +28,7 @@ use thiserror::Error;
 use tracing::debug;
 
 /// The channel of image transfers. A worker gets only the images of its work.
-pub(crate) const CHANNEL: Channel = Channel::among_members("blobs").also_from_workers();
+pub const CHANNEL: Channel = Channel::among_members("blobs").also_from_workers();
 /// Timeout for a peer to answer whether it has an image.
 const FIND_WITHIN: Duration = Duration::from_secs(2);
 /// Maximum number of times to ask the peers whether they have an image. The query is repeated if no
@@ -37,7 +38,7 @@ const FIND_ROUNDS: usize = 4;
 const FIND_AGAIN: Duration = Duration::from_millis(500);
 /// Maximum number of blob bytes fetched in one request. This is well below the message size limit
 /// for requests between nodes.
-pub(crate) const PART_BYTES: u64 = 1 << 20;
+pub const PART_BYTES: u64 = 1 << 20;
 /// Timeout for downloading one chunk of a blob when other peers also have the image. A peer that
 /// exceeds it is not used for the rest of the download.
 const OTHERS_WITHIN: Duration = Duration::from_secs(3);
@@ -69,7 +70,7 @@ pub(crate) async fn serve(mesh: &Mesh, handle: Handle, images: Arc<dyn Images>) 
                 Some(platform) => own.images.holds_for(&image, &platform).unwrap_or_default(),
                 None => own.images.holds(&image).unwrap_or_default(),
             };
-            Ok(crate::spawn_blocking(find).await?)
+            Ok(host::spawn_blocking(find).await?)
         })
         .on(|own, peer, FindTag { image }| async move {
             own.check_image(peer, &image).await?;
@@ -112,7 +113,7 @@ impl Server {
             given.push((name, is_trusted));
         }
         let images = Arc::clone(&self.images);
-        let has_blob = crate::spawn_blocking(move || super::entitled::has_blob(&*images, &given, &digest));
+        let has_blob = host::spawn_blocking(move || super::entitled::has_blob(&*images, &given, &digest));
         if has_blob.await.unwrap_or(false) { Ok(()) } else { Err(not_given(peer)) }
     }
 }
@@ -129,7 +130,7 @@ pub(crate) async fn assigned_images(handle: &Handle, worker: p2p::NodeId) -> BTr
 }
 
 /// The peers that have a given image. Download requests go to them in round-robin order.
-pub(crate) struct Holders {
+pub struct Holders {
     mesh: Mesh,
     channel: Channel,
     party: Party,
@@ -139,7 +140,7 @@ pub(crate) struct Holders {
 
 impl Holders {
     /// Uses `peers`, which answer [`ReadPart`] on `channel`, for the party of the current task.
-    pub(crate) fn new(mesh: &Mesh, channel: Channel, peers: Vec<p2p::NodeId>) -> Self {
+    pub fn new(mesh: &Mesh, channel: Channel, peers: Vec<p2p::NodeId>) -> Self {
         Self {
             mesh: mesh.clone(),
             channel,
@@ -150,7 +151,7 @@ impl Holders {
     }
 
     /// Charges the requests to `party`.
-    pub(crate) fn for_party(self, party: Party) -> Self {
+    pub fn for_party(self, party: Party) -> Self {
         Self { party, ..self }
     }
 
@@ -177,7 +178,7 @@ impl Holders {
 
     /// Downloads up to [`PART_BYTES`] of a blob from the start of `range`. If a peer fails, removes
     /// it from the list and tries the next one.
-    pub(crate) async fn read(&self, digest: Digest, range: Range<u64>) -> Result<Vec<u8>, HolderError> {
+    pub async fn read(&self, digest: Digest, range: Range<u64>) -> Result<Vec<u8>, HolderError> {
         let requested = (range.end - range.start).min(PART_BYTES);
         let want = peers::encode(&ReadPart { digest: digest.to_string(), offset: range.start, bytes: requested });
         let mut failed = HolderError::NoneLeft;
@@ -206,7 +207,7 @@ impl Holders {
 
 /// Failure to get an image from other nodes.
 #[derive(Debug, Error)]
-pub(crate) enum FetchError {
+pub enum FetchError {
     /// Every other node said that it lacks the image.
     #[error("no peer holds it")]
     NotHeld,
@@ -226,7 +227,7 @@ pub(crate) enum FetchError {
 
 /// The peers that are asked for an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Reach {
+pub enum Reach {
     /// Those at this node's site.
     Site,
     Mesh,
@@ -263,7 +264,7 @@ async fn find<C: PeerCall<Reply = String>>(
 }
 
 /// The digest of an image name, and the time at which it was set.
-pub(crate) type Tagged = (Digest, u64);
+pub type Tagged = (Digest, u64);
 
 /// Returns the digests that the live peers have for an image name, with the most common one last,
 /// and the number of peers that did not answer.
@@ -275,13 +276,13 @@ pub(crate) async fn tagged(mesh: &Mesh, image: &str) -> Result<(Vec<Tagged>, usi
 }
 
 /// Returns true if the mesh has a member at another site than this node.
-pub(crate) async fn has_other_sites(mesh: &Mesh) -> bool {
+pub async fn has_other_sites(mesh: &Mesh) -> bool {
     mesh.members().await.is_ok_and(|members| members.windows(2).any(|pair| pair[0].site != pair[1].site))
 }
 
 /// Returns the descriptor of an image as JSON, and the peers that hold it. Unless the image
 /// `is_trusted`, only those count that have checked the manifest for this host's platform.
-pub(crate) async fn locate(
+pub async fn locate(
     mesh: &Mesh,
     image: &str,
     reach: Reach,
@@ -300,14 +301,14 @@ pub(crate) async fn locate(
 }
 
 /// Returns true if a peer has checked the entry for `platform` in the index `digest` of `image`.
-pub(crate) async fn is_checked(mesh: &Mesh, image: &str, digest: Digest, platform: Platform) -> bool {
+pub async fn is_checked(mesh: &Mesh, image: &str, digest: Digest, platform: Platform) -> bool {
     let want = FindImage { image: image.to_owned(), checked_for: Some(Box::new(platform)) };
     let Ok((found, _)) = find(mesh, &want, Reach::Mesh).await else { return false };
     found.keys().any(|target| serde_json::from_str::<oci::Descriptor>(target).is_ok_and(|own| own.digest == digest))
 }
 
 /// Copies a blob of a backup into a store, and protects it for as long as that handle lives.
-pub(crate) fn import(store: &Store, from: &Layout, digest: &Digest) -> std::io::Result<()> {
+pub fn import(store: &Store, from: &Layout, digest: &Digest) -> std::io::Result<()> {
     store.hold(digest).map_err(std::io::Error::other)?;
     if !store.has(digest).map_err(std::io::Error::other)? {
         let mut ingest = store.ingest(Some(*digest), None).map_err(std::io::Error::other)?;
@@ -318,7 +319,7 @@ pub(crate) fn import(store: &Store, from: &Layout, digest: &Digest) -> std::io::
 }
 
 /// Fetches an image from the peers that hold it.
-pub(crate) async fn fetch(
+pub async fn fetch(
     mesh: &Mesh,
     images: &Arc<dyn Images>,
     image: &str,

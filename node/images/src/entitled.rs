@@ -1,6 +1,6 @@
 //! Decides which images and blobs a worker may fetch: those of the instances that it was given.
 
-use crate::host::traits::Images;
+use host::traits::Images;
 use oci::Platform;
 use oci::manifest::ImageIndex;
 use serde_json::Value;
@@ -12,7 +12,7 @@ const MANIFESTS_MAX: usize = 256;
 
 /// Returns true if the blob `digest` is a part of one of the stored images `names`. Each name
 /// comes with true if all entries of its index count.
-pub(super) fn has_blob(images: &dyn Images, names: &[(String, bool)], digest: &str) -> bool {
+pub(crate) fn has_blob(images: &dyn Images, names: &[(String, bool)], digest: &str) -> bool {
     let read = |digest: &str| serde_json::from_slice::<Value>(&images.blob(digest, 0, MANIFEST_BYTES_MAX).ok()?).ok();
     names.iter().any(|(name, is_trusted)| {
         let target = images.holds(name).and_then(|text| serde_json::from_str::<Value>(&text).ok()).unwrap_or_default();

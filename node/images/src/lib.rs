@@ -2,16 +2,17 @@
 
 pub mod blobs;
 mod entitled;
-pub(crate) mod hosted;
-pub(crate) mod mirror;
-pub(crate) mod pin;
+pub mod mirror;
+mod operations;
+pub mod pin;
+pub mod registry;
 
-use crate::host::traits::{Engine, Images};
-use crate::secrets::Secrets;
-use crate::startup::Startup;
+use cluster::Startup;
+use host::traits::{Engine, Images};
 use image::remote::config::Loopback;
 use mirror::Pushes;
 use oci::Reference;
+use secrets::Secrets;
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
@@ -22,7 +23,7 @@ const NO_REGISTRY: &str = "localhost";
 /// The answer of a registry about an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Availability {
+pub enum Availability {
     Stored,
     Deleted,
     /// The registry did not answer, or cannot serve all of the image now.
@@ -30,12 +31,12 @@ pub(crate) enum Availability {
 }
 
 /// Returns true for `localhost/` images, which can only come from the mesh.
-pub(crate) fn names_no_registry(image: &str) -> bool {
+pub fn names_no_registry(image: &str) -> bool {
     image.parse::<Reference>().is_ok_and(|reference| reference.registry() == NO_REGISTRY)
 }
 
 /// Starts serving images and running mirrors. Returns the handle that wakes mirrors.
-pub(crate) async fn start(
+pub async fn start(
     node: &mut Startup,
     secrets: Secrets,
     loopback: Arc<OnceLock<Loopback>>,
@@ -59,7 +60,7 @@ pub(crate) async fn start(
 }
 
 /// Returns the name by which a project can own an image that was built or loaded on a host.
-pub(crate) fn local_repository(image: &Reference) -> Option<&str> {
+pub fn local_repository(image: &Reference) -> Option<&str> {
     let path = image.repository();
     match image.registry() {
         "docker.io" => Some(path.strip_prefix("library/").unwrap_or(path)),
@@ -67,7 +68,7 @@ pub(crate) fn local_repository(image: &Reference) -> Option<&str> {
     }
 }
 
-pub(crate) fn is_loopback(registry: &str) -> bool {
+pub fn is_loopback(registry: &str) -> bool {
     let has_port = |(_, port): &(&str, &str)| port.parse::<u16>().is_ok();
     let host = registry.rsplit_once(':').filter(has_port).map_or(registry, |(host, _)| host);
     host == "localhost" || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
@@ -75,12 +76,12 @@ pub(crate) fn is_loopback(registry: &str) -> bool {
 
 /// Returns true if an operator has chosen or built `image`. Of any other index, a node has checked
 /// only its own entry.
-pub(crate) async fn trusts_all_entries(handle: &crate::Handle, image: &str) -> bool {
+pub async fn trusts_all_entries(handle: &cluster::Handle, image: &str) -> bool {
     names_no_registry(image) || is_trusted(handle, image).await
 }
 
 /// Returns true if a service outside all projects has `image`, so that an operator has chosen it.
-pub(crate) async fn is_trusted(handle: &crate::Handle, image: &str) -> bool {
+pub async fn is_trusted(handle: &cluster::Handle, image: &str) -> bool {
     let image = image.to_owned();
     let query = handle.query(move |core, _| {
         let mut specs = core.services().flat_map(|(row, _)| row.specs());

@@ -4,22 +4,24 @@
 //! [`schedule`] decides when this node should run a policy. The engine copies the images.
 
 mod health;
-pub(crate) mod ledger;
+pub mod ledger;
 pub(crate) mod logins;
 mod schedule;
 
-use crate::error::HostError;
-use crate::host::traits::{Images, MirrorRun};
-use crate::journal::{self, Subject};
-use crate::secrets::Secrets;
-use crate::{Clock, Handle, blocking};
+use base::Clock;
 use base::controller::{Controller, Failure, Next, Turn};
+use base::journal::{self, Subject};
 use base::tables::{Format, Ids, Owner, Record, Table, owned_id, require, split_owned_id};
+use cluster::Handle;
+use host::blocking;
+use host::error::HostError;
+use host::traits::{Images, MirrorRun};
 use image::remote::config::Loopback;
 use p2p::Mesh;
 use p2p::mesh::Error;
 use schedule::{REPORT_INTERVAL_MS, Seen, pause, runs_on_push, turn};
 use scheduler::core::Core;
+use secrets::Secrets;
 use service::mirror::{Policy, Report, State, VERSION};
 use service::{Ms, Node, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,7 +44,7 @@ const PUBLISH_AFTER: Duration = Duration::from_secs(2);
 const PUSHES_MAX: usize = 256;
 
 /// The mirror policies, by name.
-pub(crate) static POLICIES: Record<Policy> = Record {
+pub static POLICIES: Record<Policy> = Record {
     table: Table::MIRROR_POLICY,
     ids: Ids::All,
     format: Format::JSON,
@@ -62,7 +64,7 @@ static STATES: Record<State> = Record {
 
 /// Push notifications from registries that have not been handled yet.
 #[derive(Debug)]
-pub(crate) struct Pushes {
+pub struct Pushes {
     repositories: Mutex<BTreeSet<String>>,
     count: watch::Sender<u64>,
 }
@@ -73,7 +75,7 @@ impl Pushes {
     }
 
     /// Records a push to a repository and wakes the mirror tasks.
-    pub(crate) fn notify(&self, repository: &str) {
+    pub fn notify(&self, repository: &str) {
         let mut repositories = self.repositories.lock().expect("the lock is not poisoned");
         if repositories.len() < PUSHES_MAX {
             repositories.insert(repository.to_owned());
@@ -103,7 +105,7 @@ pub(crate) struct Context {
 }
 
 /// Runs each mirror policy whenever it is this node's turn. Its maps are keyed by policy id.
-pub(super) struct Runner {
+pub(crate) struct Runner {
     context: Context,
     permits: Arc<Semaphore>,
     /// The time at which this node learned of each policy.
@@ -117,7 +119,7 @@ pub(super) struct Runner {
 
 impl Runner {
     /// Runs the passes, and never returns.
-    pub(super) async fn run(mut self, mut controller: Controller) {
+    pub(crate) async fn run(mut self, mut controller: Controller) {
         controller.on_record(&self.context.mesh, &POLICIES).on(self.context.pushes.count.subscribe());
         loop {
             let turn = controller.next().await;
@@ -149,7 +151,7 @@ impl Runner {
         Ok(if is_idle { Next::OnWake } else { Next::Within(POLL_EVERY) })
     }
 
-    pub(super) fn new(context: Context) -> Self {
+    pub(crate) fn new(context: Context) -> Self {
         let (since, seen, running, triggered) = Default::default();
         Self { context, permits: Arc::new(Semaphore::new(RUNS_MAX)), since, seen, running, triggered }
     }
@@ -211,7 +213,7 @@ impl Runner {
 }
 
 /// Returns the mirror status records that the nodes have published.
-pub(crate) async fn read_states(mesh: &Mesh) -> Result<Vec<(NodeId, State)>, Error> {
+pub async fn read_states(mesh: &Mesh) -> Result<Vec<(NodeId, State)>, Error> {
     let states = STATES.list(mesh).await?.into_iter();
     Ok(states.filter_map(|(id, state)| Some((NodeId::new(split_owned_id(&id)?.0), state))).collect())
 }
@@ -336,12 +338,12 @@ async fn publish(context: &Context, state: &State) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Input;
-    use crate::host::idle::Idle;
     use base::controller::Controllers;
+    use cluster::Input;
     use p2p::supervisor::Spawner;
     use scheduler::core::{Config, Event};
     use service::{NodeFacts, NodeLiveness};
+    use testnode::idle::Idle;
 
     async fn eventually(what: impl Fn() -> bool) {
         let wait = async {

@@ -3,11 +3,12 @@
 //! The registry decides. If it fails, a service keeps its deployed digest, unless a node has set
 //! the tag since. A node's older tag would be a downgrade. No layers are fetched.
 
-use super::{NO_REGISTRY, blobs, hosted};
-use crate::blocking;
-use crate::error::HostError;
-use crate::host::traits::Images;
+use super::{NO_REGISTRY, blobs};
 use client::view::PinView;
+use cluster::hosted;
+use host::blocking;
+use host::error::HostError;
+use host::traits::Images;
 use oci::{Digest, Reference};
 use p2p::Mesh;
 use serve::limiter::{Limiter, Party};
@@ -25,7 +26,7 @@ const LOOKUPS_MAX: usize = 24;
 static LOOKUPS: LazyLock<Limiter> = LazyLock::new(|| Limiter::new(LOOKUPS_MAX, 0));
 
 /// Runs a blocking `question` to a registry, within the share of `project` if there is one.
-pub(crate) async fn look_up<T: Send + 'static>(
+pub async fn look_up<T: Send + 'static>(
     project: Option<&str>,
     question: impl FnOnce() -> Result<T, HostError> + Send + 'static,
 ) -> Result<T, HostError> {
@@ -43,13 +44,13 @@ pub(crate) async fn look_up<T: Send + 'static>(
 
 /// The digest that a tag stands for.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Resolved {
+pub struct Resolved {
     /// `NAME:TAG@DIGEST`.
-    pub(crate) image: String,
+    pub image: String,
     /// True if this is a deployed digest, because no newer one is known.
-    pub(crate) is_kept: bool,
+    pub is_kept: bool,
     /// Names the digest that was taken in place of the registry's answer.
-    pub(crate) warning: Option<String>,
+    pub warning: Option<String>,
 }
 
 /// The digests that are known for a tag whose registry has failed.
@@ -67,7 +68,7 @@ struct Known {
 
 /// Pins an image name to its digest, or returns it unchanged with a warning. `rows` are the
 /// services that will get it.
-pub(crate) async fn pin(
+pub async fn pin(
     mesh: &Mesh,
     images: &Arc<dyn Images>,
     image: &str,
@@ -82,7 +83,7 @@ pub(crate) async fn pin(
 
 /// Returns an image name with its digest. A name that is invalid or already pinned is returned
 /// unchanged. Fails with the registry's error if neither `rows` nor a node has the image.
-pub(crate) async fn resolve(
+pub async fn resolve(
     mesh: &Mesh,
     images: &Arc<dyn Images>,
     image: &str,
@@ -142,7 +143,7 @@ fn substitute(tag: &Reference, known: Known, why: &TagError) -> Option<Resolved>
 }
 
 /// Parses the name of an image, unless it has a digest.
-pub(crate) fn unpinned(image: &str) -> Option<Reference> {
+pub fn unpinned(image: &str) -> Option<Reference> {
     image.parse::<Reference>().ok().filter(|reference| reference.digest().is_none())
 }
 
@@ -160,7 +161,7 @@ fn warning(image: &str, why: &TagError) -> String {
 
 /// An error from resolving a tag at its registry.
 #[derive(Debug, Error)]
-pub(crate) enum TagError {
+pub enum TagError {
     /// The image name starts with `localhost/`, so there is no registry to ask.
     #[error("{registry}/ names no registry", registry = NO_REGISTRY)]
     NoRegistry,
@@ -175,7 +176,7 @@ pub(crate) enum TagError {
     Late,
 }
 
-pub(crate) async fn registry(
+pub async fn registry(
     images: &Arc<dyn Images>,
     reference: &Reference,
     image: &str,
@@ -202,7 +203,7 @@ async fn nearby(images: &Arc<dyn Images>, image: &str, project: Option<&str>) ->
 
 /// Returns the digest of a name in this node's store if it was set after `since`, and otherwise the
 /// one that any node has set last. The second value is the number of peers that did not answer.
-pub(crate) async fn newest(
+pub async fn newest(
     mesh: &Mesh,
     images: &Arc<dyn Images>,
     image: &str,
@@ -219,7 +220,7 @@ pub(crate) async fn newest(
 }
 
 /// Returns the digest that this node or its peers are known to have for an image.
-pub(crate) async fn held(mesh: &Mesh, images: &Arc<dyn Images>, image: &str) -> Option<Digest> {
+pub async fn held(mesh: &Mesh, images: &Arc<dyn Images>, image: &str) -> Option<Digest> {
     newest(mesh, images, image, 0).await.ok()?.0.map(|(digest, _)| digest)
 }
 

@@ -8,7 +8,7 @@
 mod cache;
 pub(crate) mod commit;
 pub(crate) mod content;
-pub(crate) mod copies;
+pub mod copies;
 mod exclusion;
 mod handle;
 pub(crate) mod peers;
@@ -16,14 +16,13 @@ mod placement;
 mod protocol;
 pub(crate) mod pull;
 pub(crate) mod replica;
-pub(crate) mod saved;
-pub(crate) mod server;
+pub mod saved;
+pub mod server;
 
-pub(crate) use handle::MeshRegistry;
-pub(crate) use protocol::READS;
+pub use handle::MeshRegistry;
+pub use protocol::READS;
 
-use crate::images::hosted;
-use crate::startup::Startup;
+use cluster::{Startup, hosted};
 use std::time::Duration;
 
 /// The time after which a pass over the repositories counts as stuck. Projects decide their size.
@@ -31,7 +30,7 @@ const LONG_PASS: Duration = Duration::from_secs(24 * 3_600);
 
 /// Starts answering other nodes, and following the rows. Nothing is stored before the registry is
 /// first enabled.
-pub(crate) async fn start(node: &mut Startup) -> Result<MeshRegistry, p2p::mesh::Error> {
+pub async fn start(node: &mut Startup) -> Result<MeshRegistry, p2p::mesh::Error> {
     let folder = node.options.mesh.dir.with_file_name("registry");
     let settings = hosted::Settings::read(&node.mesh).await?;
     let registry = MeshRegistry::new(node.mesh.clone(), node.handle.clone(), folder, settings);

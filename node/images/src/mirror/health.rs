@@ -1,6 +1,6 @@
 //! Finds the mirrors that fail. The scheduler does not read their rows.
 
-use crate::error::brief;
+use host::error::brief;
 use p2p::Mesh;
 use p2p::membership::Liveness;
 use p2p::mesh::Error;

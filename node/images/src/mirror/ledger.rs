@@ -11,7 +11,7 @@ use std::time::Duration;
 const GRACE: Duration = Duration::from_secs(24 * 3_600);
 
 /// The mirror parses the rows itself, because it must not run without a damaged one.
-pub(crate) static LEDGERS: Record<Vec<u8>> = Record {
+pub static LEDGERS: Record<Vec<u8>> = Record {
     table: Table::MIRROR_LEDGER,
     ids: Ids::All,
     format: Format::BYTES,

@@ -1,11 +1,11 @@
 //! Reads the credentials of a mirror policy from its secrets. The mesh's registry needs none.
 
-use crate::images::hosted::Settings;
-use crate::secrets::{SecretError, Secrets};
+use cluster::hosted::Settings;
 use image::remote::auth::Credentials;
 use image::remote::config::Loopback;
 use oci::Scope;
 use p2p::Mesh;
+use secrets::{SecretError, Secrets};
 use service::FileKind;
 use service::mirror::Policy;
 use thiserror::Error;

@@ -3,11 +3,13 @@
 //! The policies are stored in a replicated table. The node that runs a policy reports its progress
 //! in a second table.
 
-use super::context::{Call, Context, Operation, durability_name};
-use crate::images::mirror::{POLICIES, logins, read_states};
-use crate::instances::requests;
+use crate::Context;
+use crate::mirror::{POLICIES, logins, read_states};
 use client::view::{Done, MirrorView};
 use client::{Problem, request};
+use cluster::requests;
+use operation::context::durability_name;
+use operation::{Call, Operation};
 use scheduler::core::Core;
 use service::mirror::{Policy, VERSION, chain};
 use service::random::{Rng, mix};
@@ -15,19 +17,19 @@ use service::{NodeId, NodeLiveness};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-impl Operation for request::MirrorList {
+impl Operation<Context> for request::MirrorList {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<MirrorView>, Problem> {
         views(context).await
     }
 }
 
-impl Operation for request::MirrorGet {
+impl Operation<Context> for request::MirrorGet {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<MirrorView, Problem> {
         find(context, &self.name).await
     }
 }
 
-impl Operation for request::MirrorAdd {
+impl Operation<Context> for request::MirrorAdd {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<MirrorView, Problem> {
         let mut policy = self.body;
         policy.v = VERSION;
@@ -46,7 +48,7 @@ impl Operation for request::MirrorAdd {
     }
 }
 
-impl Operation for request::MirrorRemove {
+impl Operation<Context> for request::MirrorRemove {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let name = find(context, &self.name).await?.policy.name;
         let written = context.write(call, POLICIES.delete(&name)).await?;
@@ -56,7 +58,7 @@ impl Operation for request::MirrorRemove {
 
 /// Notifies all live nodes that an image was pushed to a repository. A node that mirrors this
 /// repository then starts copying immediately.
-impl Operation for request::Pushed {
+impl Operation<Context> for request::Pushed {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Done, Problem> {
         if self.repository.is_empty() {
             return Err(Problem::bad_request("missing query parameter `repository`"));
@@ -80,7 +82,7 @@ impl Operation for request::Pushed {
 /// Checks a new policy against the secrets and the other policies.
 async fn admit(context: &Context, policy: &Policy) -> Result<(), Problem> {
     let refused = |reason: String| Problem::refused(format!("mirror {}: {reason}", policy.name));
-    logins::read(context.runner.secrets(), policy).await.map_err(|error| refused(error.to_string()))?;
+    logins::read(context.secrets(), policy).await.map_err(|error| refused(error.to_string()))?;
     let others = POLICIES.values(&context.mesh).await?;
     match chain::closes_loop(&others, policy) {
         Some(other) => Err(refused(format!(

@@ -2,9 +2,9 @@
 //! cache of its own.
 
 use super::MeshRegistry;
-use crate::images::hosted::CacheSettings;
 use ::registry::cache::{Cache, Options};
 use base::controller::{Controller, Next};
+use cluster::hosted::CacheSettings;
 use std::io;
 use std::path::Path;
 use std::time::Duration;

@@ -7,9 +7,9 @@ use super::content;
 use super::copies::{self, Census};
 use super::handle::MeshRegistry;
 use super::protocol::{Apply, BATCH_MAX, WORK_WITHIN};
-use crate::images::hosted::{self, ENTRIES, Entry};
 use ::registry::Change;
 use base::peers;
+use cluster::hosted::{self, ENTRIES, Entry};
 use futures::future::join_all;
 use image::repositories::Storage;
 use kernel::sync::locked;
@@ -60,7 +60,7 @@ impl Drop for Outdate<'_> {
 impl MeshRegistry {
     /// Replicates changes of one repository of `project`. `is_immutable` tells which tags must not
     /// move.
-    pub(crate) async fn commit(
+    pub async fn commit(
         &self,
         changes: &[Change],
         project: Option<&str>,

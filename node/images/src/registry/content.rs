@@ -2,11 +2,11 @@
 
 use super::handle::MeshRegistry;
 use super::protocol::{READS, Sizes};
-use crate::error::HostError;
-use crate::images::blobs::{Holders, PART_BYTES};
+use crate::blobs::{Holders, PART_BYTES};
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
+use host::error::HostError;
 use image::repositories::Storage;
 use kernel::sync::locked;
 use oci::manifest::{MANIFEST_BYTES_MAX, Manifest};
@@ -64,7 +64,7 @@ impl MeshRegistry {
     }
 
     /// Returns the first other member that has `digest` in `repository`, and the size.
-    pub(crate) async fn locate(&self, repository: &str, digest: Digest) -> io::Result<Option<(NodeId, u64)>> {
+    pub async fn locate(&self, repository: &str, digest: Digest) -> io::Result<Option<(NodeId, u64)>> {
         let others = self.live_members().await?.into_iter().filter(|member| *member != self.mesh.id());
         let ask =
             |member| async move { Some((member, self.sizes(member, repository, &[digest], true).await.ok()?.pop()??)) };
@@ -78,7 +78,7 @@ impl MeshRegistry {
     }
 
     /// Copies content of `repository` from another member into this node's store.
-    pub(crate) async fn fetch(&self, repository: &str, digest: Digest) -> io::Result<()> {
+    pub async fn fetch(&self, repository: &str, digest: Digest) -> io::Result<()> {
         let mut outcome = Ok(());
         for _ in 0..ATTEMPTS {
             let (holder, size) = self.locate(repository, digest).await?.ok_or_else(|| unheld(&digest))?;
@@ -99,7 +99,7 @@ impl MeshRegistry {
         size: u64,
         holders: Vec<NodeId>,
     ) -> io::Result<()> {
-        let party = crate::party::of_name(&self.mesh, repository).await;
+        let party = base::party::of_name(&self.mesh, repository).await;
         let mut result = self.join_download(party, digest, size, holders)?;
         if result.wait_for(Option::is_some).await.is_ok_and(|result| *result == Some(true)) {
             return Ok(());
@@ -129,7 +129,7 @@ impl MeshRegistry {
         self.handle.tasks.spawn("registry download", async move {
             let _permits = (queued, registry.transfers.acquire(&party).await);
             let transfer = registry.transfer(Descriptor::new("", digest, size), holders, party != Party::Operators);
-            let outcome = crate::request_slots::RequestSlots::of(&party).hold(transfer).await;
+            let outcome = base::request_slots::RequestSlots::of(&party).hold(transfer).await;
             if let Err(error) = &outcome {
                 tracing::warn!(%digest, "failed to copy a blob of the registry: {error}");
             }
@@ -153,9 +153,9 @@ impl MeshRegistry {
                 Box::pin(async move { Ok(part.await?) })
             };
             let store = disk.store.clone().keeping_reserve(keeps_reserve);
-            crate::block_on(image::peers::fetch_one(&store, &blob, &read))?
+            host::block_on(image::peers::fetch_one(&store, &blob, &read))?
         };
-        crate::blocking::<(), HostError>(transfer).await.map_err(io::Error::other)
+        host::blocking::<(), HostError>(transfer).await.map_err(io::Error::other)
     }
 }
 
@@ -174,7 +174,7 @@ mod tests {
     #[tokio::test]
     async fn slow_copies_of_a_project_delay_only_its_own() {
         let folder = tempfile::tempdir().unwrap();
-        let mut node = crate::process::tests::bare_node(folder.path()).await;
+        let mut node = testnode::bare_node(folder.path()).await;
         for name in ["shop", "bank"] {
             PROJECTS.put(name, &serde_json::json!({"v": 1})).apply(&node.mesh).await.unwrap();
         }

@@ -44,15 +44,15 @@ const COUNT: &str = "count the copies of blobs";
 
 /// A blob with the live members that hold it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Held {
-    pub(crate) size: u64,
-    pub(crate) holders: Vec<NodeId>,
+pub struct Held {
+    pub size: u64,
+    pub holders: Vec<NodeId>,
     /// True if its image works without it, as with a layer that has a URL.
     is_optional: bool,
 }
 
 /// Blobs by their digests.
-pub(crate) type Census = BTreeMap<Digest, Held>;
+pub type Census = BTreeMap<Digest, Held>;
 
 /// Adds the blobs of a manifest to `census`, without holders.
 pub(super) fn add_needs(census: &mut Census, storage: &Storage, repository: &str, of: &Manifest) -> io::Result<()> {
@@ -90,14 +90,14 @@ fn check_lacks(answer: io::Result<Vec<Option<u64>>>) -> io::Result<()> {
 }
 
 /// Counts the blobs with fewer than `wanted` copies, and those without any.
-pub(crate) fn shortage(census: &Census, wanted: usize) -> (usize, usize) {
+pub fn shortage(census: &Census, wanted: usize) -> (usize, usize) {
     let lost = census.values().filter(|held| held.holders.is_empty()).count();
     (census.values().filter(|held| held.holders.len() < wanted).count() - lost, lost)
 }
 
 impl MeshRegistry {
     /// Returns the number of copies that each blob needs in this mesh.
-    pub(crate) async fn copies(&self) -> io::Result<usize> {
+    pub async fn copies(&self) -> io::Result<usize> {
         Ok(self.members().await?.len().clamp(1, COPIES))
     }
 
@@ -134,7 +134,7 @@ impl MeshRegistry {
     }
 
     /// Counts the copies in all repositories. A blob appears with its fewest holders.
-    pub(crate) async fn survey_all(&self) -> io::Result<Census> {
+    pub async fn survey_all(&self) -> io::Result<Census> {
         let mut all = Census::new();
         for repository in self.repositories().await? {
             for (digest, held) in self.survey(&repository).await? {
@@ -245,7 +245,7 @@ impl MeshRegistry {
 
     /// Copies the blobs of `member` until enough of the other members hold them. Fails if one of
     /// them stays on that member alone.
-    pub(crate) async fn hand_over(&self, member: NodeId) -> io::Result<()> {
+    pub async fn hand_over(&self, member: NodeId) -> io::Result<()> {
         for repository in self.repositories().await? {
             let mut others = self.candidates().await?;
             others.retain(|other| other.id != member);

@@ -31,11 +31,11 @@ const HELD_MAX: Duration = Duration::from_secs(600);
 const CHECK_EVERY: Duration = Duration::from_millis(500);
 
 /// A lock, which is held until the value is dropped.
-pub(crate) struct Exclusion(Vec<Box<dyn Send>>);
+pub struct Exclusion(Vec<Box<dyn Send>>);
 
 impl MeshRegistry {
     /// Takes the lock of a project. That of the operators protects the removal of surplus copies.
-    pub(crate) async fn exclude(&self, party: &Party) -> io::Result<Exclusion> {
+    pub async fn exclude(&self, party: &Party) -> io::Result<Exclusion> {
         let late = "other pushes or deletions have taken too long; try again";
         tokio::time::timeout(GRANTED_WITHIN, self.collect_grants(party)).await.map_err(|_| io::Error::other(late))?
     }
@@ -70,7 +70,7 @@ impl MeshRegistry {
             held.0.push(Box::new(grant));
         } else {
             let mut stream = peers::open(&self.mesh, LOCKS, member).await.map_err(io::Error::other)?;
-            crate::party::send(&mut stream, party).await?;
+            base::party::send(&mut stream, party).await?;
             stream.read_u8().await?;
             held.0.push(Box::new(stream));
         }
@@ -86,7 +86,7 @@ impl MeshRegistry {
     }
 
     async fn grant(&self, mut stream: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<u8> {
-        let party = crate::party::receive(&mut stream).await?;
+        let party = base::party::receive(&mut stream).await?;
         let _grant = self.grants.lock(party.name()).await;
         stream.write_u8(1).await?;
         stream.flush().await?;

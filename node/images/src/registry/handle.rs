@@ -1,9 +1,9 @@
 //! The state that the tasks of the mesh's registry share.
 
-use crate::Handle;
-use crate::error::brief;
-use crate::images::hosted::Settings;
-use crate::keyed_locks::KeyedLocks;
+use base::keyed_locks::KeyedLocks;
+use cluster::Handle;
+use cluster::hosted::Settings;
+use host::error::brief;
 use image::Store;
 use image::remote::config::Loopback;
 use image::repositories::Storage;
@@ -30,7 +30,7 @@ const RESERVED_ONE_IN: usize = 8;
 
 /// A handle to this node's part of the registry.
 #[derive(Debug, Clone)]
-pub(crate) struct MeshRegistry(Arc<Shared>);
+pub struct MeshRegistry(Arc<Shared>);
 
 /// The content of a [`MeshRegistry`].
 #[derive(Debug)]
@@ -69,9 +69,9 @@ pub(crate) struct Shared {
 
 /// The registry's files on this node.
 #[derive(Debug, Clone)]
-pub(crate) struct Disk {
+pub struct Disk {
     pub(super) store: Store,
-    pub(crate) storage: Storage,
+    pub storage: Storage,
 }
 
 impl Deref for MeshRegistry {
@@ -109,12 +109,12 @@ impl MeshRegistry {
 
     /// Returns the repository that `image` names in the mesh's registry, or `None` if it belongs to
     /// another registry.
-    pub(crate) fn repository_of(&self, image: &Reference) -> Option<String> {
+    pub fn repository_of(&self, image: &Reference) -> Option<String> {
         self.settings.borrow().as_ref()?.repository_of(image)
     }
 
     /// Reads the settings from the table. Returns `None` if the registry was never enabled.
-    pub(crate) async fn load_settings(&self) -> Result<Option<Settings>, p2p::mesh::Error> {
+    pub async fn load_settings(&self) -> Result<Option<Settings>, p2p::mesh::Error> {
         let settings = Settings::read(&self.mesh).await?;
         self.settings.send_replace(settings.clone());
         Ok(settings)
@@ -126,12 +126,12 @@ impl MeshRegistry {
     }
 
     /// Waits until the registry has been enabled once. Workers never get that row.
-    pub(crate) async fn created(&self) {
+    pub async fn created(&self) {
         drop(self.settings.subscribe().wait_for(Option::is_some).await);
     }
 
     /// Returns the registry's files, and creates their folder at the first call.
-    pub(crate) async fn disk(&self) -> io::Result<&Disk> {
+    pub async fn disk(&self) -> io::Result<&Disk> {
         let open = async || {
             let folder = self.folder.clone();
             let open = move || -> io::Result<Disk> {
@@ -139,7 +139,7 @@ impl MeshRegistry {
                 let storage = Storage::open(&folder.join("registry"), Arc::new(store.clone()))?;
                 Ok(Disk { store, storage })
             };
-            crate::spawn_blocking(open).await?
+            host::spawn_blocking(open).await?
         };
         self.disk.get_or_try_init(open).await
     }
@@ -150,11 +150,11 @@ impl MeshRegistry {
         work: impl FnOnce(&Storage) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         let storage = self.disk().await?.storage.clone();
-        crate::spawn_blocking(move || work(&storage)).await?
+        host::spawn_blocking(move || work(&storage)).await?
     }
 
     /// Returns the members that may hold blobs, also those that are down.
-    pub(crate) async fn members(&self) -> io::Result<Vec<Member>> {
+    pub async fn members(&self) -> io::Result<Vec<Member>> {
         let mut members = self.mesh.members().await?;
         members.retain(|member| member.role.is_trusted() && member.liveness != Liveness::Left);
         Ok(members)
@@ -181,7 +181,7 @@ impl MeshRegistry {
     }
 
     /// Sets or clears the error of `action`, such as "open its folder".
-    pub(crate) fn report_error(&self, action: &'static str, error: Option<&io::Error>) {
+    pub fn report_error(&self, action: &'static str, error: Option<&io::Error>) {
         let symptom = |error| Symptom::Registry { error: brief(&format!("failed to {action}: {error}")) };
         let mut symptoms = locked(&self.symptoms);
         symptoms.remove(action);

@@ -5,10 +5,10 @@ use super::handle::MeshRegistry;
 use super::protocol::{
     Apply, BATCH_MAX, Collect, IsPrivate, IsStored, Keep, ReadPart, Resolve, Sizes, Space, WORK_WITHIN,
 };
-use crate::images::Availability;
-use crate::images::blobs::assigned_images;
-use crate::images::hosted;
+use crate::Availability;
+use crate::blobs::assigned_images;
 use base::peers::{Bytes, Handlers};
+use cluster::hosted;
 use futures::future::join_all;
 use image::repositories::Storage;
 use oci::Digest;
@@ -159,7 +159,7 @@ impl MeshRegistry {
     }
 
     /// Has every member collect its garbage. Returns each one's name with its result.
-    pub(crate) async fn collect_everywhere(&self) -> io::Result<Vec<(String, io::Result<Option<(usize, u64)>>)>> {
+    pub async fn collect_everywhere(&self) -> io::Result<Vec<(String, io::Result<Option<(usize, u64)>>)>> {
         let collect = |member: p2p::membership::Member| async move {
             let outcome = match member.is_self {
                 true => self.begin_collection().await,
@@ -173,8 +173,8 @@ impl MeshRegistry {
 
 #[cfg(test)]
 mod tests {
-    use super::super::commit::tests::{index, storage};
     use super::*;
+    use crate::registry::commit::tests::{index, storage};
 
     #[test]
     fn a_blob_that_looks_like_a_manifest_leads_nowhere() {

@@ -2,16 +2,16 @@
 //! bytes of a blob.
 
 use super::handle::MeshRegistry;
-use crate::images::Availability;
-use crate::images::hosted::{Entry, Hosted};
+use crate::Availability;
 use base::peers::{self, Bytes, Channel, PeerCall};
+use cluster::hosted::{Entry, Hosted};
 use oci::Digest;
 use p2p::NodeId;
 use std::io;
 use std::time::Duration;
 
 /// The channel of the questions of a member, or of a worker about the images of its work.
-pub(crate) const READS: Channel = Channel::among_members("registry-read").also_from_workers();
+pub const READS: Channel = Channel::among_members("registry-read").also_from_workers();
 const QUESTIONS: Channel = READS.within(ANSWER_WITHIN);
 /// The channel of the requests that change a member's files. They wait for reads, so the two must
 /// not share a limit.
@@ -24,7 +24,7 @@ pub(super) const WORK_WITHIN: Duration = Duration::from_secs(2);
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
 base::peer_calls! {
-    /// Asks for the result of [`crate::images::hosted::find`].
+    /// Asks for the result of [`cluster::hosted::find`].
     pub(super) struct Resolve { image: String } -> Option<Hosted>, on QUESTIONS;
     /// Asks for the result of [`MeshRegistry::is_private_name`].
     pub(super) struct IsPrivate { image: String } -> bool, on QUESTIONS;
@@ -36,7 +36,7 @@ base::peer_calls! {
         -> Vec<Option<u64>>, on QUESTIONS;
     /// Asks for the result of [`MeshRegistry::spare_bytes`].
     pub(super) struct Space {} -> u64, on Channel::among_members(READS.name).within(ANSWER_WITHIN);
-    /// Asks for bytes, with the name and in the form of [`crate::images::blobs::ReadPart`].
+    /// Asks for bytes, with the name and in the form of [`crate::blobs::ReadPart`].
     pub(super) struct ReadPart { digest: Digest, offset: u64, bytes: u64 } -> Bytes, on READS;
     /// Asks to fetch content, and to list it as a blob of `repository` if one is given. The answer
     /// is `true` once it is on the disk. After `false`, the caller asks again.

@@ -4,13 +4,13 @@
 use super::content::{ATTEMPTS, unheld};
 use super::handle::MeshRegistry;
 use super::protocol::{IsPrivate, IsStored, READS, Resolve};
-use crate::error::HostError;
-use crate::host::traits::Images;
-use crate::images::blobs::Holders;
-use crate::images::hosted::{self, Hosted};
-use crate::images::{Availability, local_repository};
+use crate::blobs::Holders;
+use crate::{Availability, local_repository};
 use base::peers::PeerCall;
+use cluster::hosted::{self, Hosted};
 use futures::future::BoxFuture;
+use host::error::HostError;
+use host::traits::Images;
 use kernel::sync::locked;
 use oci::{Digest, Reference};
 use p2p::NodeId;
@@ -71,7 +71,7 @@ impl Source {
 
 impl MeshRegistry {
     /// Fetches `image` into the host's store. Returns `None` if it belongs to another registry.
-    pub(crate) async fn pull(
+    pub async fn pull(
         &self,
         images: &Arc<dyn Images>,
         image: &str,
@@ -86,7 +86,7 @@ impl MeshRegistry {
             let cause = format!("the mesh's registry has no image {image}; see: shoal registry tags {repository}");
             return Some(Err(HostError::of(io::Error::other(cause))));
         };
-        let party = crate::request_slots::current_party();
+        let party = base::request_slots::current_party();
         let source = Source { registry: self.clone(), repository, is_member, party, holders: Mutex::default() };
         let images = Arc::clone(images);
         let image = image.to_owned();
@@ -103,11 +103,11 @@ impl MeshRegistry {
             }
             outcome
         };
-        Some(crate::blocking(fetch).await)
+        Some(host::blocking(fetch).await)
     }
 
     /// Returns whether the members can serve `image`, or `None` if it belongs to another registry.
-    pub(crate) async fn serves(&self, image: &str) -> Option<Availability> {
+    pub async fn serves(&self, image: &str) -> Option<Availability> {
         let answer = match self.mesh.role(self.mesh.id()).await {
             Ok(role) if role.is_trusted() => self.availability(image).await.ok(),
             _ => self.ask_a_member(IsStored { image: image.to_owned() }).await,
@@ -117,8 +117,8 @@ impl MeshRegistry {
 
     /// Returns whether `image` has no digest, and is in a repository of the mesh outside `project`.
     /// Returns `None` on a worker that gets no answer.
-    pub(crate) async fn is_foreign_tag(&self, project: &str, image: &str) -> Option<bool> {
-        let Some(tag) = crate::images::pin::unpinned(image) else { return Some(false) };
+    pub async fn is_foreign_tag(&self, project: &str, image: &str) -> Option<bool> {
+        let Some(tag) = crate::pin::unpinned(image) else { return Some(false) };
         let path = tag.repository();
         if access::rights::owns(project, local_repository(&tag).unwrap_or(path)) {
             return Some(false);
@@ -137,7 +137,7 @@ impl MeshRegistry {
             return true;
         }
         let name = local_repository(&image);
-        name.is_some() && crate::party::of_name(&self.mesh, name).await != Party::Operators
+        name.is_some() && base::party::of_name(&self.mesh, name).await != Party::Operators
     }
 
     /// Sends `read` to a member, because a worker has no rows of the registry.

@@ -5,9 +5,9 @@
 
 use super::content;
 use super::handle::MeshRegistry;
-use crate::images::hosted::{self, ENTRIES, Entry, SETTINGS};
 use base::controller::{Controller, Failure, Next};
 use base::tables::{Batch, Changes, Update};
+use cluster::hosted::{self, ENTRIES, Entry, SETTINGS};
 use image::repositories::Storage;
 use kernel::sync::locked;
 use oci::{Descriptor, Digest};
@@ -102,7 +102,7 @@ fn record(storage: &Storage, repository: &str, entry: &Entry, tags: &[String]) -
 
 impl MeshRegistry {
     /// Applies a repository's rows to its files, unless they have not changed since the last time.
-    pub(crate) async fn refresh(&self, repository: &str) -> io::Result<()> {
+    pub async fn refresh(&self, repository: &str) -> io::Result<()> {
         let name = ::registry::route::name(repository).map_err(io::Error::other)?;
         let _turn = self.turns.lock(repository.to_owned()).await;
         let rows = self.mesh.rows_with(Table::REGISTRY, &format!("{name}:"), true).await?;

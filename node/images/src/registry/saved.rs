@@ -3,8 +3,8 @@
 use super::content;
 use super::copies::{Census, Held, add_needs};
 use super::handle::MeshRegistry;
-use crate::images::blobs;
-use crate::images::hosted::{self, ENTRIES};
+use crate::blobs;
+use cluster::hosted::{self, ENTRIES};
 use image::Store;
 use image::repositories::Storage;
 use image::store::Layout;
@@ -15,10 +15,10 @@ use std::io;
 use std::sync::Arc;
 
 /// The manifests of one repository.
-pub(crate) type Manifests = BTreeMap<Digest, Descriptor>;
+pub type Manifests = BTreeMap<Digest, Descriptor>;
 
 /// Returns the manifests that the rows of a backup name, by repository.
-pub(crate) fn manifests(rows: &[Row]) -> BTreeMap<String, Manifests> {
+pub fn manifests(rows: &[Row]) -> BTreeMap<String, Manifests> {
     let mut all: BTreeMap<String, Manifests> = BTreeMap::new();
     for row in rows {
         if let Some(repository) = hosted::repository_in(&row.key) {
@@ -31,7 +31,7 @@ pub(crate) fn manifests(rows: &[Row]) -> BTreeMap<String, Manifests> {
 }
 
 /// Removes the rows that name one of the manifests `digests` in `repository`.
-pub(crate) fn remove_images(rows: &mut Vec<Row>, repository: &str, digests: &BTreeSet<Digest>) {
+pub fn remove_images(rows: &mut Vec<Row>, repository: &str, digests: &BTreeSet<Digest>) {
     rows.retain(|row| {
         let is_own = hosted::repository_in(&row.key) == Some(repository);
         !(is_own && ENTRIES.parse(row).is_ok_and(|entry| digests.contains(&entry.digest)))
@@ -40,13 +40,13 @@ pub(crate) fn remove_images(rows: &mut Vec<Row>, repository: &str, digests: &BTr
 
 impl MeshRegistry {
     /// Returns a handle to this member's store. Garbage collection spares the blobs that it holds.
-    pub(crate) async fn leased_store(&self) -> io::Result<Store> {
+    pub async fn leased_store(&self) -> io::Result<Store> {
         Ok(self.disk().await?.store.leased())
     }
 
     /// Returns the blobs of `manifests` with their holders, and the manifests that no live member
     /// has. The others are in this member's store afterwards.
-    pub(crate) async fn inventory(&self, repository: &str, manifests: Manifests) -> io::Result<(Census, Vec<Digest>)> {
+    pub async fn inventory(&self, repository: &str, manifests: Manifests) -> io::Result<(Census, Vec<Digest>)> {
         let name = ::registry::route::name(repository).map_err(io::Error::other)?;
         self.refresh(repository).await?;
         let needs = move |storage: &Storage| -> io::Result<(Census, Vec<Digest>)> {
@@ -66,7 +66,7 @@ impl MeshRegistry {
 
     /// Returns those of the `manifests` that no live member has. With `needs_blobs`, also returns
     /// those that lack a blob.
-    pub(crate) async fn absent(
+    pub async fn absent(
         &self,
         repository: &str,
         manifests: Manifests,
@@ -94,7 +94,7 @@ impl MeshRegistry {
 
     /// Copies the `manifests` of a backup into `store`, and those `listed` blobs that no live
     /// member has. Keep `store` until the rows are written.
-    pub(crate) async fn import(
+    pub async fn import(
         &self,
         store: &Store,
         from: &Arc<Layout>,
@@ -120,7 +120,7 @@ impl MeshRegistry {
 
     /// Applies the restored rows of a repository, and makes the second copy of its blobs. Fails if
     /// no live member has one of them.
-    pub(crate) async fn complete(&self, repository: &str) -> io::Result<()> {
+    pub async fn complete(&self, repository: &str) -> io::Result<()> {
         self.refresh(repository).await?;
         let census = self.survey(repository).await?;
         self.spread_all(repository, census).await?.pop().map_or(Ok(()), Err)

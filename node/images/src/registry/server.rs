@@ -3,7 +3,6 @@
 //! The address of an upload names that member in its query, which clients send back unchanged.
 
 use super::handle::MeshRegistry;
-use crate::host::listening::user_of_client;
 use ::registry::api::{Answer, Authenticated, Client};
 use ::registry::error::{Code, Refusal};
 use ::registry::route::{self, Route};
@@ -12,6 +11,7 @@ use access::token::{self, Verifier};
 use access::{Rights, Role};
 use base::peers::{self, Channel};
 use base::poll;
+use host::listening::user_of_client;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HeaderValue, LOCATION};
@@ -90,7 +90,7 @@ struct Server {
 }
 
 /// Answers requests until the node stops. `announce` gets the loopback port for the proxy.
-pub(crate) async fn run(registry: MeshRegistry, served: Arc<Registry>, announce: impl FnOnce(u16)) {
+pub async fn run(registry: MeshRegistry, served: Arc<Registry>, announce: impl FnOnce(u16)) {
     let Ok(members) = peers::accept(&registry.mesh, UPLOADS).await.map(Members) else { return };
     let attempt = || async {
         let listener = listen().await.and_then(|listener| Ok((listener.local_addr()?.port(), listener)));
