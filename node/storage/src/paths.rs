@@ -7,7 +7,7 @@ const BOUNDS: [char; 8] = [' ', ':', '=', '"', '\'', '`', '(', '['];
 
 /// Shortens each absolute path to `.../NAME`. A folder's name can contain spaces and quotes, so a
 /// path reaches to the last slash before the next cause or line of the message.
-pub(crate) fn without_folders(text: &str) -> String {
+pub fn without_folders(text: &str) -> String {
     let shorten = |part: &str| {
         // Two slashes follow the scheme of a URL.
         let is_start = |at: &usize| (*at == 0 || part[..*at].ends_with(BOUNDS)) && !part[*at..].starts_with("//");
@@ -19,7 +19,7 @@ pub(crate) fn without_folders(text: &str) -> String {
 }
 
 /// Like [`without_folders`], and the node's log gets the original for operators.
-pub(crate) fn hide_folders(text: &str) -> String {
+pub fn hide_folders(text: &str) -> String {
     let shown = without_folders(text);
     if shown != text {
         tracing::warn!("a backup or restore of a project reported: {}", text::words::printable(text));

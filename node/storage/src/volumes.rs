@@ -2,25 +2,25 @@
 //! volume becomes visible on the target node only once it is complete.
 
 mod error;
-pub(crate) mod fetches;
-pub(crate) mod homes;
-pub(crate) mod link;
+pub mod fetches;
+pub mod homes;
+pub mod link;
 pub(crate) mod missing;
-pub(crate) mod moves;
+pub mod moves;
 pub mod protocol;
 pub(crate) mod shadows;
 
-pub(crate) use error::VolumeError;
+pub use error::VolumeError;
 
-use super::blocking;
-use super::error::HostError;
-use crate::host::traits::{self, ContentAdoption, ShadowId, ShadowJob, ShadowPass, VolumeStatus};
-use crate::keyed_locks::KeyedLocks;
-use crate::startup::Startup;
+use base::keyed_locks::KeyedLocks;
 use base::peers::{self, CallError, Channel, Handlers, PeerCall};
 use base::tasks::{Admission, Task, Tasks};
 use client::view::{CopyState, VolumeDetails};
+use cluster::Startup;
 use fetches::{Fetches, ImageState};
+use host::blocking;
+use host::error::HostError;
+use host::traits::{self, ContentAdoption, ShadowId, ShadowJob, ShadowPass, VolumeStatus};
 use kernel::sync::locked;
 use p2p::Mesh;
 use p2p::supervisor::{Spawner, Supervisor};
@@ -43,7 +43,7 @@ const TRANSFERS: Channel = Channel::among_members("volume-content").also_to_work
 const STREAMS_MAX: usize = 16_384;
 /// The number of a project's volumes on one node from which its members create no more by hand.
 /// Every list of volumes measures each of them.
-pub(crate) const VOLUMES_MAX: usize = 256;
+pub const VOLUMES_MAX: usize = 256;
 /// Maximum number of volume transfers that this node serves at once. The limit is low, because each
 /// transfer needs a thread and heavy disk I/O.
 const TALKS_MAX: usize = 12;
@@ -117,7 +117,7 @@ pub(crate) struct Copy {
 }
 
 /// Tracks this node's outgoing volume copies.
-pub(crate) struct Copies {
+pub struct Copies {
     tasks: Tasks<CopyState>,
     /// For each source volume, the number of copy operations that are reading it. Containers cannot
     /// start with the volume until the count drops to zero.
@@ -262,7 +262,7 @@ async fn hold(engine: &Arc<dyn traits::Volumes>, volume: &str, to: Option<&str>)
 }
 
 /// Resolves a project's reference to the volume `name`, whose `owner` is `None` if it is absent.
-pub(crate) fn check_owner(name: &str, owner: Option<VolumeOwner>, project_id: &str) -> Result<(), HostError> {
+pub fn check_owner(name: &str, owner: Option<VolumeOwner>, project_id: &str) -> Result<(), HostError> {
     match owner {
         Some(VolumeOwner::Host) => Err(HostError::HostVolume { name: name.to_owned() }),
         Some(owner) if !owner.admits(project_id) => Err(HostError::ForeignVolume { name: name.to_owned() }),
@@ -271,7 +271,7 @@ pub(crate) fn check_owner(name: &str, owner: Option<VolumeOwner>, project_id: &s
 }
 
 /// Applies [`check_owner`] to `volumes` of this node.
-pub(crate) async fn refuse_foreign(
+pub async fn refuse_foreign(
     engine: Arc<dyn traits::Engine>,
     volumes: Vec<String>,
     project_id: String,
@@ -281,7 +281,7 @@ pub(crate) async fn refuse_foreign(
 }
 
 /// Fails if one of this node's `volumes` is a folder or a device of a host.
-pub(crate) async fn refuse_host_data(engine: Arc<dyn traits::Engine>, volumes: Vec<String>) -> Result<(), HostError> {
+pub async fn refuse_host_data(engine: Arc<dyn traits::Engine>, volumes: Vec<String>) -> Result<(), HostError> {
     blocking(move || {
         for name in volumes {
             if engine.volume_owner(&name)? == Some(VolumeOwner::Host) {
@@ -294,7 +294,7 @@ pub(crate) async fn refuse_host_data(engine: Arc<dyn traits::Engine>, volumes: V
 }
 
 /// Runs blocking `work` on a thread, with a socket whose data is copied to and from `stream`.
-pub(crate) async fn with_thread<T: Send + 'static>(
+pub async fn with_thread<T: Send + 'static>(
     mut stream: impl Stream + 'static,
     work: impl FnOnce(UnixStream) -> T + Send + 'static,
 ) -> Result<T, HostError> {
@@ -357,7 +357,7 @@ async fn on_thread<T: Send + 'static>(
 
 /// Serves one transfer of a volume's content for another node, which first names the party.
 async fn take(volumes: Volumes, mut stream: impl Stream + 'static) {
-    let named = tokio::time::timeout(protocol::SILENCE_MAX, crate::party::receive(&mut stream)).await;
+    let named = tokio::time::timeout(protocol::SILENCE_MAX, base::party::receive(&mut stream)).await;
     let party = match named {
         Ok(Ok(party)) => party,
         Ok(Err(error)) => return drop(protocol::refuse(&mut stream, error.to_string()).await),
@@ -390,10 +390,10 @@ async fn admit(slots: &Limiter, party: &Party, stream: &mut impl Stream) -> Opti
 
 /// A handle to the volumes of this node and of other nodes.
 #[derive(Clone)]
-pub(crate) struct Volumes {
-    pub(crate) mesh: Mesh,
-    pub(crate) engine: Arc<dyn traits::Volumes>,
-    pub(crate) copies: Arc<Copies>,
+pub struct Volumes {
+    pub mesh: Mesh,
+    pub engine: Arc<dyn traits::Volumes>,
+    pub copies: Arc<Copies>,
     pub(crate) fetches: Fetches,
     /// Lets one update at a time write to a shadow, such as a standby's renewal or a move.
     turns: Arc<KeyedLocks<(NodeId, ShadowId)>>,
@@ -405,7 +405,7 @@ pub(crate) struct Volumes {
     sending: Limiter,
     /// Names the nodes whose incoming transfers must end.
     cuts: tokio::sync::broadcast::Sender<NodeId>,
-    pub(crate) tasks: Spawner,
+    pub tasks: Spawner,
 }
 
 impl std::fmt::Debug for Volumes {
@@ -433,14 +433,14 @@ impl Volumes {
 
     /// Returns the peer to ask about another node's volumes. Fails on a worker, which none answers.
     async fn peer(&self, node: &NodeId) -> Result<p2p::NodeId, VolumeError> {
-        if crate::worker_calls::is_worker(&self.mesh).await? {
+        if cluster::worker_calls::is_worker(&self.mesh).await? {
             return Err(VolumeError::Worker);
         }
         Ok(node.parse::<p2p::NodeId>().map_err(CallError::from)?)
     }
 
     /// Connects an API client's stream to the node that has the volume.
-    pub(crate) async fn pass(&self, mut client: impl Stream + 'static, node: &NodeId, party: &Party) {
+    pub async fn pass(&self, mut client: impl Stream + 'static, node: &NodeId, party: &Party) {
         if *node == NodeId::new(self.mesh.id()) {
             return take_local(self, party, client).await;
         }
@@ -455,7 +455,7 @@ impl Volumes {
     }
 
     /// Returns the volumes of each node, or an error for a node that does not answer in time.
-    pub(crate) async fn list(&self, nodes: Vec<NodeId>) -> BTreeMap<NodeId, Result<Vec<VolumeSeen>, VolumeError>> {
+    pub async fn list(&self, nodes: Vec<NodeId>) -> BTreeMap<NodeId, Result<Vec<VolumeSeen>, VolumeError>> {
         let each = nodes.into_iter().map(|node| async move {
             let answer = tokio::time::timeout(LIST_WITHIN, self.ask(&node, List {})).await;
             let answer = answer.unwrap_or_else(|_| Err(CallError::Late.into()));
@@ -465,37 +465,32 @@ impl Volumes {
     }
 
     /// Describes a volume of `node` that may move there from the node `source`.
-    pub(crate) async fn status(
-        &self,
-        node: &NodeId,
-        volume: &str,
-        source: &NodeId,
-    ) -> Result<VolumeStatus, VolumeError> {
+    pub async fn status(&self, node: &NodeId, volume: &str, source: &NodeId) -> Result<VolumeStatus, VolumeError> {
         self.ask(node, Status { volume: volume.to_owned(), copy: moves::copy_id(volume, source) }).await
     }
 
     /// Returns the owner of a volume of `node`, if the volume exists.
-    pub(crate) async fn owner(&self, node: &NodeId, volume: &str) -> Result<Option<VolumeOwner>, VolumeError> {
+    pub async fn owner(&self, node: &NodeId, volume: &str) -> Result<Option<VolumeOwner>, VolumeError> {
         self.ask(node, FindOwner { volume: volume.to_owned() }).await
     }
 
     /// Gives a volume of `node` to a project.
-    pub(crate) async fn give(&self, node: &NodeId, volume: &str, project_id: &str) -> Result<(), VolumeError> {
+    pub async fn give(&self, node: &NodeId, volume: &str, project_id: &str) -> Result<(), VolumeError> {
         self.ask(node, Give { volume: volume.to_owned(), project_id: project_id.to_owned() }).await
     }
 
     /// Asks a node to fetch an image. Repeat the request to get the result.
-    pub(crate) async fn fetch(&self, node: &NodeId, image: &str) -> Result<ImageState, VolumeError> {
+    pub async fn fetch(&self, node: &NodeId, image: &str) -> Result<ImageState, VolumeError> {
         self.ask(node, Fetch { image: image.to_owned() }).await
     }
 
     /// Has a node take the present content of a volume for its data. Returns true for a change.
-    pub(crate) async fn adopt(&self, node: &NodeId, adoption: ContentAdoption) -> Result<bool, VolumeError> {
+    pub async fn adopt(&self, node: &NodeId, adoption: ContentAdoption) -> Result<bool, VolumeError> {
         self.ask(node, Adopt { adoption }).await
     }
 
     /// Creates a volume on a node, unless it exists.
-    pub(crate) async fn create(
+    pub async fn create(
         &self,
         node: &NodeId,
         volume: &str,
@@ -510,7 +505,7 @@ impl Volumes {
     }
 
     /// Removes a volume of a node.
-    pub(crate) async fn remove(&self, node: &NodeId, volume: &str) -> Result<(), VolumeError> {
+    pub async fn remove(&self, node: &NodeId, volume: &str) -> Result<(), VolumeError> {
         self.ask(node, Remove { volume: volume.to_owned() }).await
     }
 
@@ -526,13 +521,13 @@ impl Volumes {
     }
 
     /// Returns the progress of a node's outgoing volume copies.
-    pub(crate) async fn copies(&self, node: &NodeId) -> Result<Vec<CopyState>, VolumeError> {
+    pub async fn copies(&self, node: &NodeId) -> Result<Vec<CopyState>, VolumeError> {
         self.ask(node, ListCopies {}).await
     }
 }
 
 /// Starts serving, checking and moving this node's volumes.
-pub(crate) async fn start(node: &mut Startup, fetches: Fetches) -> Result<Volumes, p2p::mesh::Error> {
+pub async fn start(node: &mut Startup, fetches: Fetches) -> Result<Volumes, p2p::mesh::Error> {
     let engine = Arc::clone(&node.engine);
     let volumes = Volumes {
         mesh: node.mesh.clone(),

@@ -3,52 +3,26 @@
 //! This module chooses a target node for each volume, checks it, and writes it into the volume's
 //! [`VolumeHome`]. The home then copies the data.
 
-use super::context::{Call, Context};
-use crate::host::traits::{Content, VolumeStatus};
+use crate::Context;
 use crate::volumes::VolumeError;
 use crate::volumes::fetches::ImageState;
 use crate::volumes::homes::replace;
 use base::tables::shared::VOLUME_HOMES;
 use client::Problem;
+use host::traits::{Content, VolumeStatus};
+use operation::Call;
 use scheduler::core::{Cluster, Core};
 use scheduler::home;
 use scheduler::place::Used;
 use scheduler::relocate::{self, RelocateError};
-use service::{Node, NodeId, NodeLiveness, Slot, VolumeHome};
+use service::{Node, NodeId, NodeLiveness, VolumeHome};
 use std::collections::{BTreeMap, BTreeSet};
 use text::quantity::show_total;
 
 /// The target node of each volume.
-pub(super) type Targets = BTreeMap<String, NodeId>;
+pub type Targets = BTreeMap<String, NodeId>;
 /// The reason why a node cannot take a volume, by node and volume.
 type Refusals = BTreeMap<(NodeId, String), String>;
-
-/// Maps each volume name or writable bind-mount path to the service replicas that use it.
-pub(super) type LocalData = BTreeMap<String, Vec<String>>;
-
-/// Returns, for each node, the service volumes and bind-mounted directories that are stored only on
-/// that node. Volumes of removed services are included.
-pub(super) fn kept(cluster: &Cluster) -> BTreeMap<NodeId, LocalData> {
-    let mut nodes: BTreeMap<NodeId, LocalData> = BTreeMap::new();
-    for row in cluster.homes() {
-        if let Some(node) = row.home() {
-            nodes.entry(node.clone()).or_default().entry(row.volume.clone()).or_default();
-        }
-    }
-    for (row, service) in cluster.services().filter(|(row, _)| !row.spec.template.container.mounts.is_empty()) {
-        for number in 0..service.spec.replicas().unwrap_or(0) {
-            let slot = Slot::Number(number);
-            for home in
-                home::kept(&row.spec, &row.id, &slot).iter().filter_map(|kept| cluster.home(&kept.volume, number))
-            {
-                if let Some(tasks) = home.home().and_then(|node| nodes.get_mut(node)?.get_mut(&home.volume)) {
-                    tasks.push(slot.task_name(&service.spec.name));
-                }
-            }
-        }
-    }
-    nodes
-}
 
 /// The planned move of one volume.
 struct Step {
@@ -61,7 +35,7 @@ struct Step {
 
 /// Chooses and checks targets for the service volumes on `node`, and changes nothing in the table.
 /// With `fetch`, also has the targets start to fetch the images.
-pub(super) async fn plan(context: &Context, node: &NodeId, fetch: bool) -> Result<Targets, Problem> {
+pub async fn plan(context: &Context, node: &NodeId, fetch: bool) -> Result<Targets, Problem> {
     let source = node.clone();
     if let Some(name) =
         context.handle.query(move |core, _| core.unmovable_service(&source).map(str::to_owned)).await.flatten()
@@ -204,7 +178,7 @@ async fn shadowed_bytes(context: &Context, source: &NodeId, step: &Step) -> u64 
 /// record. `node` sees the change and transfers the data. If `plan` is `None`, cancels all moves
 /// away from `node`. Always clears the failures of earlier moves. Only with `needs_no_drain` do
 /// the moves in `plan` happen on a node that is not drained.
-pub(super) async fn write(
+pub async fn write(
     context: &Context,
     call: &Call,
     node: &NodeId,

@@ -2,20 +2,21 @@
 //! ([`VolumeHome`]). They abandon lost volumes, adopt another copy, or record that a volume was
 //! removed.
 
-use super::context::{Call, Context, Operation, durability_name, given};
-use super::services::view;
-use super::{confine, losses, nodes};
-use crate::host::traits::{Content, ContentAdoption};
-use crate::journal::{self, Subject};
+use crate::Context;
 use access::Rights;
+use base::journal::{self, Subject};
 use base::tables::Write;
 use base::tables::shared::VOLUME_HOMES;
 use client::view::{AdoptedVolume, Done, ServiceView};
 use client::{Problem, request};
+use host::traits::{Content, ContentAdoption};
+use operation::context::{durability_name, given};
+use operation::{Call, Operation, losses};
 use scheduler::core::{Cluster, Core};
 use scheduler::home;
 use scheduler::place::eligible;
 use service::{LossRow, Ms, NodeId, ServiceChange, Slot, StandbyOrigin, VolumeHome};
+use services::operations::services::view;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -49,10 +50,10 @@ async fn record_loss(context: &Context, row: &VolumeHome, event: String, from_ms
 
 /// Abandons a service's volumes whose home is down, is gone or lacks the data, so that the
 /// affected replicas can start with new volumes.
-impl Operation for request::ServiceNewVolumes {
+impl Operation<Context> for request::ServiceNewVolumes {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<ServiceView, Problem> {
         let mut view = view::find(context, &self.name).await?;
-        confine::check_confined(call, &view.service.spec)?;
+        operation::confine::check_confined(call, &view.service.spec)?;
         let name = view.service.spec.name.clone();
         let wanted = name.clone();
         let query = move |core: &Core, _| -> Vec<(VolumeHome, String)> {
@@ -72,7 +73,7 @@ impl Operation for request::ServiceNewVolumes {
             return Err(Problem::conflict(text));
         }
         for (row, _) in &away {
-            confine::check_data(context, call, &row.volume).await?;
+            operation::confine::check_data(context, call, &row.volume).await?;
         }
         for (row, warning) in away {
             view.warnings.push(warning.clone());
@@ -116,9 +117,9 @@ fn new_volume_warning(cluster: &Cluster, service: &str, row: &VolumeHome) -> Str
 
 /// Makes a node's copy of a volume the data of the replicas that need it. The count is 0 if none
 /// does.
-impl Operation for request::HomeAdopt {
+impl Operation<Context> for request::HomeAdopt {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<AdoptedVolume, Problem> {
-        confine::check_data(context, call, &self.volume).await?;
+        operation::confine::check_data(context, call, &self.volume).await?;
         adopt(context, call, self, None).await
     }
 }
@@ -140,14 +141,14 @@ pub(super) async fn check_mountable(
 }
 
 /// Carries out an adoption. `as_of_ms` is the time of the backup that the copy was restored from.
-pub(super) async fn adopt(
+pub async fn adopt(
     context: &Context,
     call: &Call,
     request: request::HomeAdopt,
     as_of_ms: Option<Ms>,
 ) -> Result<AdoptedVolume, Problem> {
     let volume = request.volume.as_str();
-    let node = nodes::find(context, given(&request.node).unwrap_or("self")).await?;
+    let node = operation::nodes::find(context, given(&request.node).unwrap_or("self")).await?;
     let wanted = request.clone();
     let id = node.id.clone();
     let Adoption { is_known, own, is_missing, lost, standby } =
@@ -237,7 +238,7 @@ fn excluded_replicas(cluster: &Cluster, rows: &[VolumeHome], id: &NodeId, rights
 }
 
 /// Keeps a volume that was just restored on its home from counting as older than its standby.
-pub(super) async fn count_as_current(context: &Context, row: VolumeHome) -> Result<(), Problem> {
+pub async fn count_as_current(context: &Context, row: VolumeHome) -> Result<(), Problem> {
     let node = row.node.clone();
     let volume = row.volume.clone();
     let (origin, name) = context.query(move |core, _| (core.newest_origin(&row), core.name_of(&row.node))).await?;
@@ -309,12 +310,12 @@ fn adoption(core: &Core, request: &request::HomeAdopt, node: &NodeId) -> Result<
 }
 
 /// Records in the replicated table that a volume no longer exists on the given node.
-impl Operation for request::HomeForget {
+impl Operation<Context> for request::HomeForget {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let volume = self.volume;
-        confine::check_data(context, call, &volume).await?;
+        operation::confine::check_data(context, call, &volume).await?;
         let node = self.node.as_ref().ok_or_else(|| Problem::bad_request("missing query parameter `node`"))?;
-        let node = match nodes::find(context, node).await {
+        let node = match operation::nodes::find(context, node).await {
             // Accept a well-formed node id even if the lookup fails, because an evicted node is no
             // longer listed.
             Err(_) if node.parse::<p2p::NodeId>().is_ok() => NodeId::new(node),

@@ -20,11 +20,11 @@ impl Default for Transfers {
 impl Transfers {
     pub(super) fn enter(&self, rights: &Rights) -> Result<Permit, Problem> {
         let busy = || Problem::conflict("your share of this node's exports and imports is taken; try again later");
-        self.0.try_acquire(&crate::fleet::party(rights)).ok_or_else(busy)
+        self.0.try_acquire(&base::party::party(rights)).ok_or_else(busy)
     }
 }
 
 /// Returns the party whose share a caller's transfer of the volume `name` uses: its project, by id.
-pub(super) fn party(fleet: &crate::fleet::Fleet, rights: &Rights, name: &str) -> Party {
+pub fn party(fleet: &fleet::Fleet, rights: &Rights, name: &str) -> Party {
     if rights.is_operator() { Party::Operators } else { fleet.owner_id(name).map_or(Party::Unknown, Party::Project) }
 }

@@ -1,13 +1,14 @@
 //! Creates and describes volumes, and confines a developer's exports and imports.
 
-use super::context::{Call, Context, Operation};
+use super::homes;
 use super::volume_users::{NAME_BYTES_MAX, check_users};
-use super::{confine, homes, nodes};
+use crate::Context;
 use crate::volumes::protocol::{Control, SILENCE_MAX, Transfer};
 use crate::volumes::{VOLUMES_MAX, Volumes, with_thread};
 use access::rights::owns;
 use client::view::{Done, VolumeDetails};
 use client::{Problem, request};
+use operation::{Call, Operation};
 use serve::limiter::Party;
 use service::{NodeId, PROJECT_ID_LABEL};
 use std::collections::BTreeMap;
@@ -23,13 +24,13 @@ const REQUEST_BYTES_MAX: usize = 1024;
 /// The time for that message. The stream already has its slot.
 const REQUEST_WITHIN: Duration = Duration::from_secs(10);
 
-impl Operation for request::VolumeCreate {
+impl Operation<Context> for request::VolumeCreate {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let Self { node, volume, body } = self;
         if !call.rights.is_operator() {
             check_labels(&body.labels)?;
         }
-        let node = nodes::find(context, &node).await?;
+        let node = operation::nodes::find(context, &node).await?;
         let mut labels = body.labels;
         labels.extend(admit(context, call, (&node.id, node.name.as_str()), &volume).await?);
         context.audit(call, &format!("create volume {volume} on {}", node.name)).await?;
@@ -38,11 +39,11 @@ impl Operation for request::VolumeCreate {
     }
 }
 
-impl Operation for request::VolumeGet {
+impl Operation<Context> for request::VolumeGet {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<VolumeDetails, Problem> {
         let Self { node, volume } = self;
         check_name(&volume)?;
-        let node = nodes::find(context, &node).await?;
+        let node = operation::nodes::find(context, &node).await?;
         if call.rights.mesh.is_none() {
             homes::check_mountable(context, call, (&node.id, node.name.as_str()), &volume).await?;
         }
@@ -72,14 +73,14 @@ fn check_labels(labels: &BTreeMap<String, String>) -> Result<(), Problem> {
 
 /// Fails unless the caller may read, change or create `volume` on the node with this id and name.
 /// Returns the labels that store the owner of a new volume.
-pub(super) async fn admit(
+pub async fn admit(
     context: &Context,
     call: &Call,
     (id, name): (&NodeId, &str),
     volume: &str,
 ) -> Result<BTreeMap<String, String>, Problem> {
     check_name(volume)?;
-    confine::check_data(context, call, volume).await?;
+    operation::confine::check_data(context, call, volume).await?;
     homes::check_mountable(context, call, (id, name), volume).await?;
     let Some(project) = call.rights.project_of(volume).filter(|_| !call.rights.is_operator()) else {
         return Ok(BTreeMap::new());
@@ -111,7 +112,7 @@ pub(super) async fn check_count(
 
 /// Connects a member's stream to `node`, if it asks for an export or an import of `volume`. A node
 /// serves only the first request of a stream. An import first creates the volume with `labels`.
-pub(super) async fn pass(
+pub async fn pass(
     volumes: &Volumes,
     mut stream: DuplexStream,
     node: &NodeId,

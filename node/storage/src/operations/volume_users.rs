@@ -3,7 +3,7 @@
 //! The owner of a volume is not enough. On a node that lacks the volume, a member could be the
 //! first to create it, and the service would start with the member's files.
 
-use super::context::Context;
+use crate::Context;
 use access::rights::owns;
 use client::Problem;
 use container::MountKind;
@@ -30,13 +30,13 @@ pub(super) async fn check_users(context: &Context, project_id: &str, volume: &st
 }
 
 /// Returns true if a service outside the project with this id mounts `volume`.
-pub(super) async fn is_shared(context: &Context, project_id: &str, volume: &str) -> Result<bool, Problem> {
+pub async fn is_shared(context: &Context, project_id: &str, volume: &str) -> Result<bool, Problem> {
     let (taken, _) = foreign(context, project_id, volume).await?;
     Ok(taken.iter().any(|name| overlap(name, volume)))
 }
 
 /// Fails if a member's `spec` adds to `before` a volume that a service of another owner mounts.
-pub(super) async fn check_new_mounts(
+pub async fn check_new_mounts(
     context: &Context,
     spec: &ServiceSpec,
     before: Option<&ServiceSpec>,

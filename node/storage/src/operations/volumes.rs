@@ -1,18 +1,20 @@
 //! Operations that list, remove and copy the volumes of any node.
 
-use super::confine::may_name;
-use super::context::{Call, Context, FleetOperation, Operation, given};
+use super::homes;
 use super::volume_users::check_users;
-use super::{homes, nodes};
-use crate::fleet::{ErrorKind, Fleet, FleetError, Work};
-use crate::host::traits::Content;
-use crate::journal::{self, Subject};
+use crate::Context;
 use crate::volumes::Copy;
 use access::{Message, Rights};
+use base::journal::{self, Subject};
 use base::tables::shared::{SERVICES, VOLUME_HOMES};
 use client::view::{BackupStatus, CopyState, Done, VolumeStandby, VolumeView, VolumesView};
 use client::{Problem, request};
 use container::MountKind;
+use fleet::{ErrorKind, Fleet, FleetError, Work};
+use host::traits::Content;
+use operation::confine::may_name;
+use operation::context::given;
+use operation::{Call, FleetOperation, Operation};
 use p2p::membership::Liveness;
 use scheduler::workload::VolumeSeen;
 use service::{LossRow, NodeId, ServiceRow, VolumeHome};
@@ -22,12 +24,12 @@ use std::sync::{Arc, Mutex};
 /// Number of volume copies that are remembered, so that polling for progress is recorded once.
 const COPIES_MAX: usize = 64;
 
-impl Operation for request::VolumeList {
+impl Operation<Context> for request::VolumeList {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<VolumesView, Problem> {
         let names = names(context).await?;
         let mut view = VolumesView::default();
         let selected = match self.node.as_ref() {
-            Some(node) => vec![nodes::find(context, node).await?.id],
+            Some(node) => vec![operation::nodes::find(context, node).await?.id],
             None => {
                 let members = context.mesh.members().await?;
                 let down = members.iter().filter(|it| !it.is_self && it.liveness == Liveness::Down);
@@ -74,10 +76,10 @@ impl Operation for request::VolumeList {
 }
 
 /// Lists the volumes of a host on which no node runs.
-impl FleetOperation for request::VolumeList {
+impl FleetOperation<Context> for request::VolumeList {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<VolumesView, Problem> {
         let node = fleet.nodes(Some(given(&self.node).unwrap_or("self"))).await?.remove(0);
-        let mut seen = fleet.blocking(Work::Search, |host| Ok(crate::adapter::volumes::seen(host.engine())?)).await?;
+        let mut seen = fleet.blocking(Work::Search, |host| Ok(crate::usage::seen(host.engine())?)).await?;
         seen.retain(|volume| call.rights.mesh.is_some() || is_of_project(fleet, volume));
         let view = |volume| VolumeView {
             node: node.id.clone(),
@@ -149,15 +151,15 @@ fn unneeded(volume: &VolumeSeen, users: &[User], names: &BTreeMap<NodeId, String
     gone.then(|| format!("service {} no longer exists", volume.service))
 }
 
-impl Operation for request::VolumeRemove {
+impl Operation<Context> for request::VolumeRemove {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let volume = self.volume.as_str();
-        super::confine::check_data(context, call, volume).await?;
+        operation::confine::check_data(context, call, volume).await?;
         if let Some(problem) = still_mounted(context, call, &self.node, volume).await {
             return Err(problem);
         }
         context.audit(call, &format!("remove volume {volume} on {}", self.node)).await?;
-        let node = nodes::find(context, &self.node).await?;
+        let node = operation::nodes::find(context, &self.node).await?;
         homes::check_mountable(context, call, (&node.id, node.name.as_str()), volume).await?;
         let before = context.volumes.status(&node.id, volume, &node.id).await;
         context.volumes.remove(&node.id, volume).await.map_err(|error| {
@@ -189,7 +191,7 @@ async fn still_mounted(context: &Context, call: &Call, node: &str, volume: &str)
     if call.rights.is_operator() {
         return None;
     }
-    let node = nodes::find(context, node).await.ok()?.id;
+    let node = operation::nodes::find(context, node).await.ok()?.id;
     let listed = context.volumes.list(vec![node.clone()]).await.remove(&node)?.ok()?;
     let service = listed.into_iter().find(|seen| seen.name == volume && seen.containers > 0)?.service;
     call.rights.sees(&service).then(|| {
@@ -201,13 +203,13 @@ async fn still_mounted(context: &Context, call: &Call, node: &str, volume: &str)
 }
 
 /// Removes a volume of a host on which no node runs.
-impl FleetOperation for request::VolumeRemove {
+impl FleetOperation<Context> for request::VolumeRemove {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<Done, Problem> {
         let Self { node, volume } = self;
         let node = fleet.nodes(Some(&node)).await?.remove(0);
         let subject = format!("{}:{volume}", node.name);
         if !call.rights.is_operator() {
-            let seen = fleet.blocking(Work::Search, |host| Ok(crate::adapter::volumes::seen(host.engine())?)).await?;
+            let seen = fleet.blocking(Work::Search, |host| Ok(crate::usage::seen(host.engine())?)).await?;
             let owner = seen.into_iter().find(|it| it.name == volume).map(|it| it.owner);
             crate::volumes::check_owner(&volume, owner, &fleet.owner_id(&volume).unwrap_or_default())
                 .map_err(|error| Problem::forbidden(error.to_string()))?;
@@ -227,16 +229,16 @@ fn refusal(error: engine::volume::Error) -> FleetError {
     FleetError::new(kind, error)
 }
 
-impl Operation for request::VolumeCopies {
+impl Operation<Context> for request::VolumeCopies {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Vec<CopyState>, Problem> {
-        let node = nodes::find(context, &self.node).await?;
+        let node = operation::nodes::find(context, &self.node).await?;
         let copies = context.volumes.copies(&node.id).await;
         let copies = copies.map_err(|error| error.on(&node.name))?;
         Ok(copies.into_iter().map(|copy| shown_copy(&call.rights, copy)).collect())
     }
 }
 
-impl Operation for request::VolumeCopy {
+impl Operation<Context> for request::VolumeCopy {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<CopyState, Problem> {
         let Self { node, volume, id, to, name } = self;
         let action = format!("copy volume {volume} on {node} to {name} on {to} ({id})");
@@ -244,7 +246,7 @@ impl Operation for request::VolumeCopy {
         if let Some(project) = call.rights.project_of(&name).filter(|_| !call.rights.is_operator() && !to.is_empty())
             && !is_known_copy(&context.state.copies, &call.actor.who, &action)
         {
-            let target = nodes::find(context, &to).await?;
+            let target = operation::nodes::find(context, &to).await?;
             super::volume_content::check_count(context, project, (&target.id, target.name.as_str()), &name).await?;
         }
         if is_new_copy(&context.state.copies, &call.actor.who, &action) {
@@ -260,8 +262,8 @@ impl Operation for request::VolumeCopy {
                 return Err(Problem::bad_request(format!("{parameter}= is missing")));
             }
         }
-        let from = nodes::find(context, &node).await?;
-        let to = nodes::find(context, &to).await?;
+        let from = operation::nodes::find(context, &node).await?;
+        let to = operation::nodes::find(context, &to).await?;
         homes::check_mountable(context, call, (&from.id, from.name.as_str()), &volume).await?;
         homes::check_mountable(context, call, (&to.id, to.name.as_str()), &name).await?;
         // A developer of two projects may copy from one to the other.
@@ -283,7 +285,7 @@ fn shown_copy(rights: &Rights, mut copy: CopyState) -> CopyState {
 
 /// Hides the folders of hosts from the members of projects.
 fn shown(rights: &Rights, text: &str) -> String {
-    if rights.mesh.is_some() { text.to_owned() } else { crate::backups::without_folders(text) }
+    if rights.mesh.is_some() { text.to_owned() } else { crate::paths::without_folders(text) }
 }
 
 fn is_known_copy(copies: &Mutex<VecDeque<(String, String)>>, who: &str, action: &str) -> bool {

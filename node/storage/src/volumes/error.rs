@@ -1,14 +1,16 @@
 //! Errors of requests about volumes.
 
 use super::COPIES_MAX;
-use crate::error::{Cause, HostError};
+use crate::volumes::VolumeError;
 use base::peers::{CallError, SILENCE_HINT};
+use client::Problem;
+use host::error::{Cause, HostError};
 use p2p::mesh;
 use thiserror::Error;
 
 /// Failure of a request about volumes, on this node or another one.
 #[derive(Debug, Error)]
-pub(crate) enum VolumeError {
+pub enum VolumeError {
     #[error("project {project} has {count} volumes in all replicas; remove unused ones with `shoal volume rm`")]
     TooMany { project: String, count: usize },
     /// The node has reached its limit of concurrent copies.
@@ -69,12 +71,12 @@ pub(crate) enum VolumeError {
 
 impl VolumeError {
     /// Returns true if the node with the volume did not answer.
-    pub(crate) fn is_silence(&self) -> bool {
+    pub fn is_silence(&self) -> bool {
         matches!(self, Self::Call(error) if error.is_silence())
     }
 
     /// Returns the cause for a message that names the node itself.
-    pub(crate) fn reason(&self) -> String {
+    pub fn reason(&self) -> String {
         match self {
             Self::Call(error) => error.reason(),
             _ => self.to_string(),
@@ -84,6 +86,14 @@ impl VolumeError {
     /// Like [`Self::reason`], with advice if the node did not answer.
     pub(crate) fn with_hint(&self) -> String {
         if self.is_silence() { format!("{}; {SILENCE_HINT}", self.reason()) } else { self.reason() }
+    }
+}
+
+impl VolumeError {
+    /// Converts the error of a volume operation on `node`.
+    pub fn on(&self, node: &str) -> Problem {
+        let detail = format!("{node}: {}", self.with_hint());
+        if self.is_silence() { Problem::unreachable(detail) } else { Problem::refused(detail) }
     }
 }
 

@@ -1,9 +1,9 @@
 //! Fetches the images of replicas that are about to move to this node with their volumes. A fetch
 //! can outlast a call between nodes, so the caller polls.
 
-use crate::host::traits::Images;
 use base::tasks::{Admission, Task, Tasks};
 use futures::future::BoxFuture;
+use host::traits::Images;
 use p2p::supervisor::Spawner;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -19,25 +19,25 @@ const RESULT_KEPT: Duration = Duration::from_secs(10);
 /// The state of an image on the target of a move.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum ImageState {
+pub enum ImageState {
     Present,
     Fetching,
     Failed(String),
 }
 
 /// A function that fetches an image unless this host has it.
-type Fetcher = Arc<dyn Fn(String) -> BoxFuture<'static, ImageState> + Send + Sync>;
+pub type Fetcher = Arc<dyn Fn(String) -> BoxFuture<'static, ImageState> + Send + Sync>;
 
 /// The running and recently finished fetches, by image.
 #[derive(Clone)]
-pub(crate) struct Fetches {
+pub struct Fetches {
     images: Arc<dyn Images>,
     fetcher: Fetcher,
     fetches: Arc<Tasks<ImageState>>,
 }
 
 impl Fetches {
-    pub(crate) fn new(images: Arc<dyn Images>, fetcher: Fetcher) -> Self {
+    pub fn new(images: Arc<dyn Images>, fetcher: Fetcher) -> Self {
         Self { images, fetcher, fetches: Arc::new(Tasks::new(FETCHES_MAX, RESULT_KEPT)) }
     }
 
@@ -45,7 +45,7 @@ impl Fetches {
     pub(super) async fn poll(&self, tasks: &Spawner, image: String) -> ImageState {
         let images = Arc::clone(&self.images);
         let name = image.clone();
-        if crate::spawn_blocking(move || images.has_image(&name)).await.unwrap_or(false) {
+        if host::spawn_blocking(move || images.has_image(&name)).await.unwrap_or(false) {
             return ImageState::Present;
         }
         // The image of an earlier fetch may have been removed since.

@@ -2,10 +2,11 @@
 //! each service volume.
 
 use super::VolumeError;
-use crate::host::traits::{self, Content, Integrity};
-use crate::{blocking, worker_calls};
 use base::tables::Write;
 use base::tables::shared::VOLUME_HOMES;
+use cluster::worker_calls;
+use host::blocking;
+use host::traits::{self, Content, Integrity};
 use p2p::Mesh;
 use p2p::mesh::Error;
 use scheduler::home::{self, Claim};
@@ -15,7 +16,7 @@ use std::sync::Arc;
 /// Registers this node as the owner of `volume` for replica number `slot`, unless the volume
 /// already has an owner. Returns true if this node is the owner, that fact is stored on its disk,
 /// and the volume has not lost its data. `name` is `volume` without the variables of the node.
-pub(crate) async fn claim(
+pub async fn claim(
     mesh: &Mesh,
     engine: &Arc<dyn traits::Volumes>,
     volume: &str,
@@ -72,8 +73,8 @@ pub(crate) async fn claim(
 }
 
 /// Fails if the project that owns `volume` may have no further home. Homes outlast their services.
-pub(crate) async fn check_share(mesh: &Mesh, volume: &str) -> Result<(), VolumeError> {
-    let serve::limiter::Party::Project(project) = crate::party::of_name(mesh, Some(volume)).await else {
+pub async fn check_share(mesh: &Mesh, volume: &str) -> Result<(), VolumeError> {
+    let serve::limiter::Party::Project(project) = base::party::of_name(mesh, Some(volume)).await else {
         return Ok(());
     };
     let rows = VOLUME_HOMES.entries_below(mesh, &project).await?;
@@ -82,7 +83,7 @@ pub(crate) async fn check_share(mesh: &Mesh, volume: &str) -> Result<(), VolumeE
 }
 
 /// Renames the copy of `volume` that a cancelled move has left on this node as `name`.
-pub(crate) async fn set_arrival_aside(
+pub async fn set_arrival_aside(
     mesh: &Mesh,
     engine: &Arc<dyn traits::Volumes>,
     volume: &str,
@@ -97,12 +98,12 @@ pub(crate) async fn set_arrival_aside(
 }
 
 /// Returns the record with this id. Fails if it is unreadable, because it may name any node.
-pub(crate) async fn stored(mesh: &Mesh, id: &str) -> Result<Option<VolumeHome>, VolumeError> {
+pub async fn stored(mesh: &Mesh, id: &str) -> Result<Option<VolumeHome>, VolumeError> {
     VOLUME_HOMES.entry(mesh, id).await?.value.map_err(|source| VolumeError::Unreadable { key: id.to_owned(), source })
 }
 
 /// Returns the write of `home`, which fails unless the stored record is still `before`.
-pub(crate) fn replace(before: Option<VolumeHome>, home: &VolumeHome) -> Write {
+pub fn replace(before: Option<VolumeHome>, home: &VolumeHome) -> Write {
     let id = VolumeHome::key(&home.volume, home.slot);
     VOLUME_HOMES.put(&id, home).only_if(VOLUME_HOMES.when(&id, move |stored| stored == before))
 }
@@ -123,12 +124,12 @@ async fn prepare_new(
 }
 
 /// Returns true if a volume that has its home on this node has lost its data.
-pub(crate) async fn is_data_missing(engine: &Arc<dyn traits::Volumes>, volume: &str) -> Result<bool, VolumeError> {
+pub async fn is_data_missing(engine: &Arc<dyn traits::Volumes>, volume: &str) -> Result<bool, VolumeError> {
     Ok(integrity(engine, volume).await?.loss().is_some())
 }
 
 /// Returns whether a volume of this node still has its data.
-pub(crate) async fn integrity(engine: &Arc<dyn traits::Volumes>, volume: &str) -> Result<Integrity, VolumeError> {
+pub async fn integrity(engine: &Arc<dyn traits::Volumes>, volume: &str) -> Result<Integrity, VolumeError> {
     let engine = Arc::clone(engine);
     let volume = volume.to_owned();
     blocking(move || Ok(engine.integrity(&volume))).await
@@ -136,7 +137,7 @@ pub(crate) async fn integrity(engine: &Arc<dyn traits::Volumes>, volume: &str) -
 
 /// Returns true if a volume of this node lacks writes that the standby copy from `newest` has. A
 /// volume gets its mark before each copy, so the caller must learn of the copy first.
-pub(crate) async fn is_older(engine: &Arc<dyn traits::Volumes>, volume: &str, newest: Option<StandbyOrigin>) -> bool {
+pub async fn is_older(engine: &Arc<dyn traits::Volumes>, volume: &str, newest: Option<StandbyOrigin>) -> bool {
     let engine = Arc::clone(engine);
     let volume = volume.to_owned();
     // An unreadable mark proves nothing. It stops the renewals, which report it.

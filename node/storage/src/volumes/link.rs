@@ -8,8 +8,8 @@
 //! If a firewall or NAT blocks the port, the transfer falls back to the mesh connection.
 
 use super::{Listen, TRANSFERS, VolumeError};
-use crate::error::Cause;
 use base::peers;
+use host::error::Cause;
 use p2p::Mesh;
 use p2p::supervisor::Spawner;
 use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256};
@@ -40,7 +40,7 @@ const KEY_BYTES: usize = 32;
 
 /// The details for connecting to a node's single-use transfer port. Sent as JSON.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct TransferPort {
+pub struct TransferPort {
     /// The TCP port.
     port: u16,
     /// The node's certificate for this port, as DER in hexadecimal digits.
@@ -51,7 +51,7 @@ pub(crate) struct TransferPort {
 
 /// Listens on a temporary port and returns the details for connecting to it, including a one-time
 /// secret. Calls `serve` with the first connection that presents the secret, and closes the port.
-pub(crate) async fn listen<F>(
+pub async fn listen<F>(
     tasks: &Spawner,
     serve: impl FnOnce(Box<dyn Stream>) -> F + Send + 'static,
 ) -> Result<TransferPort, VolumeError>
@@ -138,7 +138,7 @@ async fn connect_to_port(
 }
 
 /// Connects to the port that a peer has opened. Returns `None` if the port cannot be reached.
-pub(crate) async fn connect(mesh: &Mesh, peer: p2p::NodeId, port: &TransferPort) -> Option<Box<dyn Stream>> {
+pub async fn connect(mesh: &Mesh, peer: p2p::NodeId, port: &TransferPort) -> Option<Box<dyn Stream>> {
     let member = mesh.members().await.ok()?.into_iter().find(|member| member.id == peer)?;
     let mut addresses = p2p::mesh::sockets(&member.addresses).await;
     addresses.dedup_by_key(|address| address.ip());

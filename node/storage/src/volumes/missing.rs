@@ -1,12 +1,12 @@
 //! Publishes the volumes of this node's replicas that lack their data.
 
-use crate::host::traits::{DataLoss, Integrity};
-use crate::journal::{self, Subject};
 use crate::volumes::homes::{gone_to, integrity, is_older};
 use crate::volumes::moves::Context;
 use base::controller::{Controller, Failure, Next};
+use base::journal::{self, Subject};
 use base::tables::shared::change_facts;
 use container::{Mount, MountKind};
+use host::traits::{DataLoss, Integrity};
 use scheduler::core::{Cluster, Core};
 use scheduler::home;
 use scheduler::placeholder::fill_for_slot;

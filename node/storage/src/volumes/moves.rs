@@ -13,12 +13,12 @@ mod transfer;
 use super::error::VolumeError;
 use super::homes::{gone_to, is_data_missing, is_named, is_older, replace, set_arrival_aside};
 use super::{COPIED_TO, Volumes, hold};
-use crate::cluster::policy;
-use crate::journal::{self, Subject};
-use crate::startup::Startup;
-use crate::{Clock, Handle, blocking};
+use base::Clock;
 use base::controller::{Controller, Next, Stage};
+use base::journal::{self, Subject};
 use base::tables::shared::{NODE_POLICIES, VOLUME_HOMES};
+use cluster::{Handle, Startup, policy};
+use host::blocking;
 use p2p::membership::Liveness;
 use scheduler::core::Core;
 use scheduler::relocate;
@@ -46,7 +46,7 @@ const SWEEP_EVERY: Duration = Duration::from_secs(10);
 /// another node, as in `data.moved-2026-12-20`.
 const RETIRED: &str = ".moved-";
 /// Prefix of a copy operation's id if the copy is part of a volume move.
-pub(crate) const MOVE: &str = "move/";
+pub const MOVE: &str = "move/";
 
 /// The node components used by the tasks that move and check volumes.
 #[derive(Clone)]
@@ -135,7 +135,7 @@ async fn sweep_arrivals(mut controller: Controller, context: Context) {
             let foreign = context.handle.query(|core, _| core.foreign_volumes()).await.unwrap_or_default();
             let host = Arc::clone(engine);
             let is_local = move |volume: &String| !volume.starts_with('/') && host.has_volume(volume).unwrap_or(false);
-            found = crate::spawn_blocking(move || BTreeSet::from_iter(foreign.into_iter().filter(is_local))).await?;
+            found = host::spawn_blocking(move || BTreeSet::from_iter(foreign.into_iter().filter(is_local))).await?;
             for volume in &found & &before {
                 if let Err(error) = set_arrival_aside(mesh, engine, &volume, &volume).await {
                     tracing::warn!("failed to rename the unused copy of volume {volume}: {error}");
@@ -479,7 +479,7 @@ mod tests {
     #[tokio::test]
     async fn an_unreadable_record_may_name_this_node() {
         let folder = tempfile::tempdir().unwrap();
-        let node = crate::process::tests::bare_node(folder.path()).await;
+        let node = testnode::bare_node(folder.path()).await;
         replace(None, &row("data", 0, "n2", None)).apply(&node.mesh).await.unwrap();
         assert!(!is_named(&node.mesh, "data", &node.me).await.unwrap());
         node.mesh.put(VOLUME_HOMES.key("data/0"), b"{}".to_vec()).await.unwrap();

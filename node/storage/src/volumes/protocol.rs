@@ -55,7 +55,7 @@ pub enum Control {
 pub struct ShadowRequest {
     /// The version of the shadow's protocol.
     pub v: u32,
-    pub id: crate::host::traits::ShadowId,
+    pub id: host::traits::ShadowId,
     /// The labels of each volume.
     pub labels: Vec<BTreeMap<String, String>>,
     /// Estimated size of the volumes on disk, or 0 if it was not measured.
@@ -122,9 +122,7 @@ fn bad(reason: impl ToString) -> io::Error {
 }
 
 /// Reads the control message with which a stream begins, if it does. Also returns the bytes read.
-pub(crate) async fn first_control(
-    stream: &mut (impl tokio::io::AsyncRead + Unpin),
-) -> io::Result<(Vec<u8>, Option<Control>)> {
+pub async fn first_control(stream: &mut (impl tokio::io::AsyncRead + Unpin)) -> io::Result<(Vec<u8>, Option<Control>)> {
     use tokio::io::AsyncReadExt as _;
     loop {
         let kind = stream.read_u8().await?;

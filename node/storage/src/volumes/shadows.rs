@@ -4,9 +4,9 @@
 //! and standbys all fill a shadow, and then install it as volumes.
 
 use super::{BETWEEN_BYTES, DropShadow, InstallShadow, Shadows, VolumeError, Volumes, link, take_local, with_thread};
-use crate::error::HostError;
-use crate::host::traits::{ShadowId, ShadowJob, ShadowPass, ShadowSeen};
 use base::controller::{Controller, Next};
+use host::error::HostError;
+use host::traits::{ShadowId, ShadowJob, ShadowPass, ShadowSeen};
 use serve::Stream;
 use serve::limiter::Party;
 use service::{Ms, NodeId};
@@ -25,7 +25,7 @@ impl Volumes {
     /// freeze. The shadow becomes a standby, which stays until it is installed or dropped.
     ///
     /// After a failure, or if the future is dropped, the shadow keeps its previous moment.
-    pub(crate) async fn update_shadow(
+    pub async fn update_shadow(
         &self,
         volumes: &BTreeSet<String>,
         to: &NodeId,
@@ -36,20 +36,20 @@ impl Volumes {
     }
 
     /// Returns the shadows that `node` stores.
-    pub(crate) async fn shadows(&self, node: &NodeId) -> Result<Vec<ShadowSeen>, VolumeError> {
+    pub async fn shadows(&self, node: &NodeId) -> Result<Vec<ShadowSeen>, VolumeError> {
         self.ask(node, Shadows {}).await
     }
 
     /// Turns the last complete moment of a shadow on `node` into volumes there, and removes the
     /// shadow. Other volumes of these names are renamed, unless they are in use. The call can be
     /// repeated.
-    pub(crate) async fn install_shadow(&self, node: &NodeId, id: &ShadowId) -> Result<(), VolumeError> {
+    pub async fn install_shadow(&self, node: &NodeId, id: &ShadowId) -> Result<(), VolumeError> {
         self.ask(node, InstallShadow { id: id.clone() }).await
     }
 
     /// Ends the transfers that `source` has opened to this node. A transfer from a node that has
     /// failed would lock its shadow until it times out.
-    pub(crate) fn cut_off(&self, source: &NodeId) {
+    pub fn cut_off(&self, source: &NodeId) {
         let _ = self.cuts.send(source.clone());
     }
 
@@ -65,7 +65,7 @@ impl Volumes {
     }
 
     /// Removes a shadow from `node`. Succeeds if it does not exist.
-    pub(crate) async fn drop_shadow(&self, node: &NodeId, id: &ShadowId) -> Result<(), VolumeError> {
+    pub async fn drop_shadow(&self, node: &NodeId, id: &ShadowId) -> Result<(), VolumeError> {
         self.ask(node, DropShadow { id: id.clone(), keep_standby: false }).await
     }
 
@@ -103,7 +103,7 @@ impl Volumes {
     pub(super) async fn link(&self, to: &NodeId, party: &Party) -> Result<Box<dyn Stream>, VolumeError> {
         let peer = self.peer(to).await?;
         let mut stream = link::open(&self.mesh, peer).await?;
-        crate::party::send(&mut stream, party).await.map_err(HostError::of)?;
+        base::party::send(&mut stream, party).await.map_err(HostError::of)?;
         Ok(stream)
     }
 }
@@ -116,7 +116,7 @@ pub(super) async fn remove_abandoned(mut controller: Controller, volumes: Volume
         controller.next().await;
         let engine = Arc::clone(&volumes.engine);
         // The files of a project may be the cause, so the pass does not fail.
-        if let Err(error) = crate::blocking(move || engine.sweep_shadows()).await {
+        if let Err(error) = host::blocking(move || engine.sweep_shadows()).await {
             tracing::warn!("failed to remove abandoned shadows of volumes: {error}");
         }
         controller.done(Ok(Next::Within(SWEEP_EVERY)));

@@ -2,11 +2,11 @@
 //! sends the last difference once they have stopped.
 
 use super::{Context, copy_id};
-use crate::host::traits::{ShadowJob, ShadowPass};
 use crate::volumes::fetches::ImageState;
 use crate::volumes::{DropShadow, VolumeError};
 use base::poll;
 use client::view::CopyState;
+use host::traits::{ShadowJob, ShadowPass};
 use scheduler::core::Core;
 use serve::Stream;
 use serve::limiter::Party;

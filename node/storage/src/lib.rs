@@ -1,0 +1,6 @@
+//! The volumes of a mesh: their homes, copies and moves.
+
+pub mod operations;
+pub mod paths;
+pub mod usage;
+pub mod volumes;
