@@ -7,7 +7,7 @@
 
 mod probe;
 
-use crate::Handle;
+use cluster::Handle;
 use container::NetworkRef;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;

@@ -2,7 +2,7 @@
 //!
 //! One controller, [`traffic::Upkeep`], owns all state. The other modules are its parts.
 
-pub(crate) mod addresses;
+pub mod addresses;
 mod carriers;
 mod direct;
 mod filters;
@@ -11,17 +11,17 @@ mod link;
 mod members;
 pub(crate) mod paths;
 mod polling;
-pub(crate) mod rows;
+pub mod rows;
 mod subnet;
-pub(crate) mod traffic;
+pub mod traffic;
 mod tunnels;
 mod wanted;
 
-use crate::error::HostError;
-use crate::host::traits::Engine;
 use crate::routes::edge::Edge;
-use crate::startup::Startup;
 use client::view::TunnelView;
+use cluster::Startup;
+use host::error::HostError;
+use host::traits::Engine;
 use key::Key;
 use scheduler::discovery::traffic::Traffic;
 use service::{Node, NodeFacts, NodeId, NodeLiveness};
@@ -43,7 +43,7 @@ const REFRESHED_WITHIN: Duration = Duration::from_secs(20);
 
 /// A handle to the task that maintains the networks.
 #[derive(Debug, Clone)]
-pub(crate) struct Network {
+pub struct Network {
     stale_rows: watch::Sender<()>,
     refreshes: mpsc::Sender<oneshot::Sender<()>>,
     state: watch::Receiver<State>,
@@ -53,7 +53,7 @@ pub(crate) struct Network {
 impl Network {
     /// Waits until the engine knows the networks that are in the table now. Otherwise returns the
     /// reason why it does not.
-    pub(crate) async fn refresh(&self) -> Option<String> {
+    pub async fn refresh(&self) -> Option<String> {
         self.stale_rows.send_replace(());
         let mut state = self.state.clone();
         let stored = async {
@@ -66,12 +66,12 @@ impl Network {
     }
 
     /// Returns once this host's containers may publish the ports that services have given up.
-    pub(crate) async fn ports_released(&self) {
+    pub async fn ports_released(&self) {
         let _ = tokio::time::timeout(DRAINED_WITHIN, self.refresh()).await;
     }
 
     /// Returns once the instances that are stopping now get no new connections.
-    pub(crate) async fn drained(&self) {
+    pub async fn drained(&self) {
         let _ = tokio::time::timeout(DRAINED_WITHIN, self.updated()).await;
         let withdrawn = self.state.borrow().withdrawn;
         if let Some(at) = withdrawn {
@@ -87,32 +87,32 @@ impl Network {
     }
 
     /// Returns the way to a peer's containers, if there is one.
-    pub(crate) fn tunnel(&self, peer: &NodeId) -> Option<TunnelView> {
+    pub fn tunnel(&self, peer: &NodeId) -> Option<TunnelView> {
         self.state.borrow().tunnels.get(peer).cloned()
     }
 
     /// Returns the configuration that is in effect.
-    pub(crate) fn traffic(&self) -> Option<Arc<Traffic>> {
+    pub fn traffic(&self) -> Option<Arc<Traffic>> {
         self.state.borrow().applied.clone()
     }
 
     /// Returns true if the node may have containers on overlay networks that it does not know yet.
-    pub(crate) fn may_have_unknown_containers(&self) -> bool {
+    pub fn may_have_unknown_containers(&self) -> bool {
         let state = self.state.borrow();
         state.applied.is_none() && !state.has_no_subnet
     }
 
     /// Gives the floating addresses to other nodes. With `for_good`, none stays if nobody takes it.
-    pub(crate) async fn hand_over(&self, for_good: bool) {
+    pub async fn hand_over(&self, for_good: bool) {
         let keeper = self.keeper.clone();
-        let _ = crate::spawn_blocking(move || keeper.stop(for_good)).await;
+        let _ = host::spawn_blocking(move || keeper.stop(for_good)).await;
     }
 }
 
 #[cfg(test)]
 impl Network {
     /// Returns a handle without a task.
-    pub(crate) fn detached() -> Self {
+    pub fn detached() -> Self {
         let keeper = addresses::Keeper::default();
         Self {
             stale_rows: watch::Sender::default(),
@@ -124,7 +124,7 @@ impl Network {
 }
 
 /// Claims this node's subnet, loads its key, and records both in `facts`.
-pub(crate) async fn prepare(node: &Startup, facts: &mut NodeFacts) -> Key {
+pub async fn prepare(node: &Startup, facts: &mut NodeFacts) -> Key {
     subnet::claim(&node.mesh, &node.options, &node.engine, &node.me, facts).await;
     // Peers refuse the key of this host's former node, which may have left while it was stopped.
     if let Some(Err(error)) = node.engine.roots().filter(|_| node.mesh.joined()).as_ref().map(Key::forget) {
@@ -138,12 +138,7 @@ pub(crate) async fn prepare(node: &Startup, facts: &mut NodeFacts) -> Key {
 }
 
 /// Starts maintaining and probing the networks.
-pub(crate) async fn start(
-    node: &mut Startup,
-    facts: NodeFacts,
-    key: Key,
-    edge: Edge,
-) -> Result<Network, p2p::mesh::Error> {
+pub async fn start(node: &mut Startup, facts: NodeFacts, key: Key, edge: Edge) -> Result<Network, p2p::mesh::Error> {
     let (targets_tx, targets) = watch::channel(paths::Targets::default());
     let (state_tx, state) = watch::channel(State::default());
     let (refreshes_tx, refreshes) = mpsc::channel(REQUESTS_MAX);
@@ -183,7 +178,7 @@ pub(crate) async fn start(
 
 /// Returns true if the tunnel of `node` runs without its node process, and so learns no new key.
 /// A worker never counts, because it could keep the whole mesh from replacing its keys.
-pub(crate) fn is_unattended(node: &Node) -> bool {
+pub fn is_unattended(node: &Node) -> bool {
     !node.is_worker
         && !matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Left)
         && node.facts.tunnel.is_some()
@@ -191,7 +186,7 @@ pub(crate) fn is_unattended(node: &Node) -> bool {
 }
 
 /// Removes the tunnel, its key and the mesh's network from a host that has left.
-pub(crate) fn remove(engine: &dyn Engine) -> Result<(), HostError> {
+pub fn remove(engine: &dyn Engine) -> Result<(), HostError> {
     let stopped = engine
         .roots()
         .map_or(Ok(()), |roots| engine.tunnel(None).and_then(|_| Key::forget(&roots).map_err(HostError::of)));

@@ -4,24 +4,24 @@ pub mod certificates;
 pub mod edge;
 mod health;
 
-use crate::NodeError;
-use crate::host::traits::Engine;
-use crate::instances::checks::Checks;
-use crate::secrets::Secrets;
-use crate::startup::Startup;
+use crate::checks::Checks;
 use certificates::Certificates;
+use cluster::Startup;
 use edge::Edge;
+use host::traits::Engine;
 use identity::Identity;
+use node::NodeError;
+use secrets::Secrets;
 use std::sync::Arc;
 
 /// A handle to this node's proxy and certificates.
-pub(crate) struct Routes {
-    pub(crate) edge: Edge,
-    pub(crate) certificates: Certificates,
+pub struct Routes {
+    pub edge: Edge,
+    pub certificates: Certificates,
 }
 
 /// Starts the tasks that check backends, keep the proxy current and order certificates.
-pub(crate) async fn start(node: &mut Startup, secrets: Secrets, identity: Identity) -> Result<Routes, NodeError> {
+pub async fn start(node: &mut Startup, secrets: Secrets, identity: Identity) -> Result<Routes, NodeError> {
     let certificates = Certificates::start(&node.mesh, secrets, node.clock, node.options.acme.clone()).await?;
     let edge = Edge::new(node.engine.proxy_folder());
     edge::peers::serve(&node.mesh, &edge).await?;

@@ -1,7 +1,7 @@
 //! One attempt of an active check, by TCP, HTTP or gRPC. Each attempt has its own connection.
 
-use crate::error::Cause;
-use crate::probe::{self, grpc, http_request};
+use host::error::Cause;
+use host::probe::{self, grpc, http_request};
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use routes::upstream::{Check, Probe, Protocol, ProxyProtocol};
 use serve::Stream;
@@ -90,7 +90,7 @@ async fn ask(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::probe::drive;
+    use host::probe::drive;
     use std::sync::Arc;
     use tokio::io::AsyncReadExt as _;
     use tokio::net::TcpListener;

@@ -1,8 +1,8 @@
 //! Chooses the candidates for each floating address, and tells the keeper this node's part.
 
 use super::tunnels::dotted;
-use crate::error::brief;
 use floating::{Address, Fitness, State};
+use host::error::brief;
 use kernel::sync::locked;
 use scheduler::condition::report::Symptom;
 use scheduler::core::{Cluster, Core};
@@ -35,7 +35,7 @@ fn fitness(cluster: &Cluster, address: &FloatingAddress, node: &Node) -> Fitness
 
 /// Returns the nodes that compete for an address, the best first. Nodes that are down fill the
 /// list, because their silence tells a node that it may be cut off.
-pub(crate) fn candidates<'a>(cluster: &'a Cluster, address: &FloatingAddress) -> Vec<&'a Node> {
+pub fn candidates<'a>(cluster: &'a Cluster, address: &FloatingAddress) -> Vec<&'a Node> {
     let mut nodes: Vec<&Node> =
         cluster.trusted().filter(|node| node.liveness != NodeLiveness::Left && address.allows(node)).collect();
     let order =

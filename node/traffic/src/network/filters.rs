@@ -1,7 +1,7 @@
 //! Restores the packet filters as soon as the kernel reports a change by another program.
 
-use crate::blocking;
-use crate::host::traits::Engine;
+use host::blocking;
+use host::traits::Engine;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
@@ -14,8 +14,8 @@ pub(super) async fn keep_for(engine: &Arc<dyn Engine>, span: Duration) -> Option
     let end = Instant::now() + span;
     loop {
         let host = Arc::clone(engine);
-        let changes = crate::spawn_blocking(move || host.filter_changes()).await.ok().flatten();
-        match changes.and_then(|fd| crate::streams::watched(fd).ok()) {
+        let changes = host::spawn_blocking(move || host.filter_changes()).await.ok().flatten();
+        match changes.and_then(|fd| base::streams::watched(fd).ok()) {
             Some(changes) => {
                 let _ = timeout_at(end, changes.readable()).await;
             }
@@ -33,7 +33,7 @@ pub(super) async fn keep_for(engine: &Arc<dyn Engine>, span: Duration) -> Option
 /// Repairs the rest of the host's network. That can take long, so the filters are kept meanwhile.
 pub(super) async fn keep_network(engine: &Arc<dyn Engine>) -> Vec<network::Advice> {
     let host = Arc::clone(engine);
-    let mut repair = crate::spawn_blocking(move || host.keep_network());
+    let mut repair = host::spawn_blocking(move || host.keep_network());
     loop {
         tokio::select! {
             conflicts = &mut repair => return conflicts.unwrap_or_default(),

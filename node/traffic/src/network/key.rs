@@ -1,8 +1,8 @@
 //! This node's WireGuard key. It is kept in the run directory, so it survives a restart of the node
 //! process but never reaches a disk.
 
-use crate::host::traits::TUNNEL_FOLDER;
 use engine::Roots;
+use host::traits::TUNNEL_FOLDER;
 use kernel::file::{self, Unsynced};
 use serde::{Deserialize, Serialize};
 use service::{Ms, TunnelFacts};
@@ -18,7 +18,7 @@ const AGE_MS_MAX: Ms = 30 * 24 * 3_600_000;
 
 /// The contents of `key.json`.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Key {
+pub struct Key {
     version: u32,
     pub(super) secret: SecretKey,
     created_ms: Ms,

@@ -1,13 +1,14 @@
 //! This host's containers on overlay networks: their requests to join, and their published rows.
 
-use crate::error::HostError;
-use crate::host::traits::Engine;
-use crate::{Handle, blocking};
 use base::tables::owned_id;
 use base::tables::shared::MEMBERS;
+use cluster::Handle;
 use container::overlay::Memberships;
 use futures::FutureExt as _;
 use futures::future::join_all;
+use host::blocking;
+use host::error::HostError;
+use host::traits::Engine;
 use network::host::Reply;
 use p2p::Mesh;
 use p2p::mesh::{Durability, Written};
@@ -59,7 +60,7 @@ pub(super) enum Notice {
 
 /// Passes on the messages of the engine.
 pub(super) async fn serve(engine: Arc<dyn Engine>, tasks: Spawner, joins: mpsc::Sender<Notice>) {
-    let open = || -> Result<_, crate::error::Cause> {
+    let open = || -> Result<_, host::error::Cause> {
         let listener = engine.listen_for_joins()?;
         listener.set_nonblocking(true)?;
         Ok(UnixListener::from_std(listener)?)

@@ -6,9 +6,10 @@
 //! socket I/O.
 
 use super::carriers::Ways;
-use crate::journal::{self, Subject};
-use crate::streams::watched;
-use crate::{Clock, Handle};
+use base::Clock;
+use base::journal::{self, Subject};
+use base::streams::watched;
+use cluster::Handle;
 use ipnet::Ipv4Net;
 use rustix::io::Errno;
 use rustix::net::{

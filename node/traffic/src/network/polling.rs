@@ -1,8 +1,9 @@
 //! Polls the parts of the host's state that have no change notifications.
 
 use super::subnet::{inventory, underlay};
-use crate::host::traits::Engine;
-use crate::{Options, blocking};
+use cluster::Options;
+use host::blocking;
+use host::traits::Engine;
 use ipnet::Ipv4Net;
 use network::Advice;
 use p2p::Mesh;

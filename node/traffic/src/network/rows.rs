@@ -1,8 +1,8 @@
 //! Reads the tables of networks, their members and floating addresses.
 
-use crate::worker_addresses::{self, Confirmed};
 use base::tables::shared::{MEMBERS, OVERLAYS};
 use base::tables::{Format, Ids, Owner, Record, Table, require, split_owned_id};
+use cluster::worker_addresses::{self, Confirmed};
 use container::overlay::{Overlay, overlap};
 use ipnet::IpNet;
 use p2p::Mesh;
@@ -15,12 +15,12 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 /// The length of a network's id, as in Docker Swarm.
-pub(crate) const ID_CHARS: usize = 25;
+pub const ID_CHARS: usize = 25;
 /// The key of a [`Rotation`] in the table `network`. No network can have this name.
 const ROTATION: &str = "/rotation";
 
 /// The floating addresses, by address.
-pub(crate) static ADDRESSES: Record<FloatingAddress> = Record {
+pub static ADDRESSES: Record<FloatingAddress> = Record {
     table: Table::ADDRESS,
     ids: Ids::All,
     format: Format::JSON,
@@ -43,12 +43,12 @@ struct Rotation {
 }
 
 /// Asks all nodes to replace their WireGuard keys.
-pub(crate) async fn request_rotation(mesh: &Mesh) -> Result<(), Error> {
+pub async fn request_rotation(mesh: &Mesh) -> Result<(), Error> {
     ROTATIONS.put(ROTATION, &Rotation { v: 1, id: kernel::random::new_id() }).apply(mesh).await.map(drop)
 }
 
 /// Returns the published containers of all nodes, apart from those started by hand on workers.
-pub(crate) async fn members(mesh: &Mesh) -> Result<Vec<Member>, Error> {
+pub async fn members(mesh: &Mesh) -> Result<Vec<Member>, Error> {
     let member = |(id, row): (String, MemberRow)| {
         let (node, container) = split_owned_id(&id)?;
         Some(Member {
@@ -68,7 +68,7 @@ pub(crate) async fn members(mesh: &Mesh) -> Result<Vec<Member>, Error> {
 }
 
 /// Returns the floating addresses.
-pub(crate) async fn addresses(mesh: &Mesh) -> Result<Vec<FloatingAddress>, Error> {
+pub async fn addresses(mesh: &Mesh) -> Result<Vec<FloatingAddress>, Error> {
     ADDRESSES.values(mesh).await
 }
 
@@ -123,7 +123,7 @@ impl Rows {
             members: members(mesh).await?.into_iter().map(Arc::new).collect(),
             confirmed: worker_addresses::read(mesh).await?,
             addresses: addresses(mesh).await?,
-            allowed: crate::project_policies::read(mesh).await?.egress,
+            allowed: cluster::project_policies::read(mesh).await?.egress,
             rotation: rotation.map(|rotation| rotation.id).unwrap_or_default(),
         })
     }

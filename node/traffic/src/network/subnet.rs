@@ -1,13 +1,14 @@
 //! Claims this node's subnet, and describes the host's addresses and contents to its peers.
 
 use super::tunnels::{is_host, is_local, toward};
-use crate::error::HostError;
-use crate::host::traits::Engine;
-use crate::journal::{self, Subject};
-use crate::{Handle, Options, blocking};
+use base::journal::{self, Subject};
 use base::poll::Attempts;
 use base::tables::shared::{ASSIGNMENTS, NODE_FACTS};
+use cluster::{Handle, Options};
 use container::overlay::DEFAULT_RANGE;
+use host::blocking;
+use host::error::HostError;
+use host::traits::Engine;
 use ipnet::{IpNet, Ipv4Net};
 use p2p::Mesh;
 use p2p::membership::Role;
@@ -182,7 +183,7 @@ const BINDABLE_MAX: usize = 256;
 /// Returns the engine's list of images, networks, volumes and addresses of this host.
 pub(super) async fn inventory(engine: &Arc<dyn Engine>) -> Inventory {
     let engine = Arc::clone(engine);
-    let listed = crate::spawn_blocking(move || engine.inventory()).await;
+    let listed = host::spawn_blocking(move || engine.inventory()).await;
     listed
         .unwrap_or_else(|error| Inventory { errors: vec![HostError::from(error).to_string()], ..Inventory::default() })
 }

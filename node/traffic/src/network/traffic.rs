@@ -1,7 +1,7 @@
 //! The controller that maintains this node's container networking.
 //!
 //! It derives the desired configuration from the scheduler's state and the tables, and calls
-//! [`Network::route`](crate::host::traits::Network::route) when the configuration changes. The
+//! [`Network::route`](host::traits::Network::route) when the configuration changes. The
 //! kernel keeps the configuration after the node process exits, so traffic keeps flowing.
 
 use super::addresses::{self, Keeper};
@@ -12,22 +12,23 @@ use super::polling::{HostState, POLL_EVERY, poll_host, tend};
 use super::rows::Rows;
 use super::subnet::{apply_inventory, claim, image_uses};
 use super::tunnels;
-pub(crate) use super::wanted::endpoints;
+pub use super::wanted::endpoints;
 use super::wanted::{Inputs, Memory, vni};
-use crate::error::HostError;
-use crate::error::brief;
-use crate::host::listening::{self, Held};
-use crate::host::traits::Engine;
-use crate::journal::{self, Subject};
 use crate::routes::edge::Edge;
-use crate::{Clock, Handle, Options, blocking};
+use base::Clock;
 use base::controller::{Controller, Failure, Next, Turn};
+use base::journal::{self, Subject};
 use base::tables::shared::change_facts;
 use client::view::TunnelView;
+use cluster::{Handle, Options};
 use container::HostPort;
 use container::overlay::{DEFAULT_RANGE, Overlay, overlap};
 use floating::Fitness;
 use futures::future::BoxFuture;
+use host::blocking;
+use host::error::{HostError, brief};
+use host::listening::{self, Held};
+use host::traits::Engine;
 use ipnet::{IpNet, Ipv4Net};
 use kernel::sync::locked;
 use network::Advice;
@@ -346,7 +347,7 @@ impl DataPath {
             let engine = Arc::clone(&context.engine);
             let rows = Arc::clone(&self.rows);
             let write = move || engine.set_overlays(Some(&rows.overlays)).map(|()| rows.overlays.clone());
-            let running = self.storing.get_or_insert_with(|| crate::spawn_blocking(write));
+            let running = self.storing.get_or_insert_with(|| host::spawn_blocking(write));
             let Ok(ended) = timeout(limit, running).await else {
                 let error = "the disk has not finished writing the list of networks".to_owned();
                 return record_error(context, Some(error), &mut self.store_error);
@@ -627,9 +628,7 @@ impl DataPath {
         let known = self.held.clone();
         let found = match unchecked.is_empty() {
             true => Vec::new(),
-            false => {
-                crate::spawn_blocking(move || listening::unavailable(&unchecked, &known)).await.unwrap_or_default()
-            }
+            false => host::spawn_blocking(move || listening::unavailable(&unchecked, &known)).await.unwrap_or_default(),
         };
         for port in found.iter().filter(|port| !self.held.contains(port)) {
             let text = format!("{port} on this host, so this node does not forward it to the service");

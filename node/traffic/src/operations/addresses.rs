@@ -1,11 +1,13 @@
 //! Operations for floating addresses.
 
-use super::context::{Call, Context, Operation, durability_name};
+use crate::Context;
 use crate::network::addresses::{candidates, holders};
 use crate::network::rows::ADDRESSES;
 use base::tables::shared::OVERLAYS;
 use client::view::{AddressView, Done};
 use client::{Problem, request};
+use operation::context::durability_name;
+use operation::{Call, Operation};
 use scheduler::core::{Cluster, Core};
 use service::subnets::Ranges;
 use service::{FloatingAddress, LIST_MAX, Node, NodeId};
@@ -27,7 +29,7 @@ fn view(cluster: &Cluster, address: FloatingAddress) -> AddressView {
     }
 }
 
-impl Operation for request::AddressList {
+impl Operation<Context> for request::AddressList {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<AddressView>, Problem> {
         let mut addresses = ADDRESSES.values(&context.mesh).await?;
         addresses.sort_by_key(|address| address.ip);
@@ -94,7 +96,7 @@ async fn await_lan(context: &Context, ip: IpAddr) {
     }
 }
 
-impl Operation for request::AddressAdd {
+impl Operation<Context> for request::AddressAdd {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<AddressView, Problem> {
         let token = hex::encode(kernel::random::bytes::<16>());
         let mut address = FloatingAddress { v: 1, token, created_ms: context.clock.unix_ms(), ..self.body };
@@ -121,7 +123,7 @@ impl Operation for request::AddressAdd {
         let query = move |core: &Core, _| place(core, &me, &cluster, &mut address).map(|()| address);
         let address = context.query(query).await?.map_err(Problem::refused)?;
         if address.hook.is_none() {
-            let owner = crate::spawn_blocking(move || floating::find_owner(ip)).await.map_err(|_| Problem::ending())?;
+            let owner = host::spawn_blocking(move || floating::find_owner(ip)).await.map_err(|_| Problem::ending())?;
             if let Some(mac) =
                 owner.map_err(|error| Problem::refused(format!("failed to ask the LAN for {ip}: {error}")))?
             {
@@ -137,7 +139,7 @@ impl Operation for request::AddressAdd {
     }
 }
 
-impl Operation for request::AddressRemove {
+impl Operation<Context> for request::AddressRemove {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let ip = self.ip.parse::<IpAddr>().map_or(self.ip, |ip| ip.to_string());
         if !ADDRESSES.exists(&context.mesh, &ip).await? {

@@ -1,11 +1,12 @@
 //! Warns of the ports that the firewalls of the nodes' hosts block or cannot protect.
 
-use super::context::{Call, Context};
-use crate::instances::requests;
+use crate::Context;
 use access::Message;
 use client::view::is_standard;
+use cluster::requests;
 use container::{HostPort, Protocol};
 use network::Advice;
+use operation::Call;
 use routes::Route;
 use scheduler::core::Core;
 use service::{NodeId, NodeLiveness, ServiceSpec};
@@ -22,7 +23,7 @@ fn lines(answer: Option<Vec<Advice>>, is_trusted: bool) -> Vec<String> {
 }
 
 /// Asks `nodes`, each given with its name, about published `ports` or about those of the proxy.
-pub(super) async fn warnings(
+pub async fn warnings(
     context: &Context,
     call: &Call,
     nodes: &[(NodeId, String)],
@@ -39,7 +40,7 @@ pub(super) async fn warnings(
     let trusted = trusted.unwrap_or_default();
     for ((id, name), answer) in nodes.iter().zip(answers) {
         for text in lines(answer, trusted.contains(id)) {
-            names.entry(crate::error::brief(&text)).or_default().push(name);
+            names.entry(host::error::brief(&text)).or_default().push(name);
         }
     }
     let otherwise = "the hosts' firewalls may block a port, or leave it open to everybody; ask an operator";
@@ -50,7 +51,7 @@ pub(super) async fn warnings(
 }
 
 /// Checks the ports that the proxies will open for the routes of a service.
-pub(super) async fn for_service(context: &Context, call: &Call, spec: &ServiceSpec) -> Vec<String> {
+pub async fn for_service(context: &Context, call: &Call, spec: &ServiceSpec) -> Vec<String> {
     if spec.routes.is_empty() && spec.traefik_workload().is_none() {
         return Vec::new();
     }

@@ -3,7 +3,7 @@
 //! The node of the sender asks DNS and connects from inside the sender's network namespace. The
 //! caller's node chooses the sender, because a worker has no accounts.
 
-use super::context::{Call, Context, Operation};
+use crate::Context;
 use crate::network::rows;
 use access::rights::owns;
 use base::peers::{self, Channel, Handlers};
@@ -12,6 +12,7 @@ use client::{Problem, request};
 use container::overlay::directory::Target;
 use container::overlay::{Egress, NETWORK};
 use network::dns::{self, kind};
+use operation::{Call, Operation};
 use p2p::mesh::Refusal;
 use scheduler::condition::one_line;
 use scheduler::core::{Cluster, Core};
@@ -49,10 +50,10 @@ impl Check {
     async fn run_here(&self, context: &Context) -> Result<PathCheck, Problem> {
         let mut report = Report::default();
         report.pass("sender", self.sender.description.clone());
-        let engine = context.runner.engine();
+        let engine = context.engine();
         let container = self.sender.container.clone();
         let to = self.to.clone();
-        let listed = crate::blocking(move || engine.extra_host(&container, &to)).await.map_err(Problem::refused)?;
+        let listed = host::blocking(move || engine.extra_host(&container, &to)).await.map_err(Problem::refused)?;
         let listed = listed.map(|address| address.to_string());
         if let Some(address) = &listed {
             report.pass("hosts", format!("{} is {address} in the sender's /etc/hosts", self.to));
@@ -161,7 +162,7 @@ fn find_sender(
     replicas.chain(containers).filter(is_alive).min_by_key(|sender| sender.node != *me)
 }
 
-impl Operation for request::NetworkCheck {
+impl Operation<Context> for request::NetworkCheck {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<PathCheck, Problem> {
         let project = match call.rights.mesh {
             Some(_) => self.project.clone(),
@@ -191,7 +192,7 @@ impl Operation for request::NetworkCheck {
             report.fail("sender", finding, &format!("a job can be the sender only while it runs; {remedy}"));
             return Ok(report.0);
         };
-        let party = crate::party::party(&call.rights).name();
+        let party = base::party::party(&call.rights).name();
         let check = Check { sender, to: self.to.to_ascii_lowercase(), port, party };
         let sender = &check.sender;
         if sender.node == NodeId::new(context.id()) {
@@ -252,9 +253,9 @@ impl Report {
             .network
             .traffic()
             .ok_or_else(|| Problem::unreachable("this node has not set up its networks yet"))?;
-        let engine = context.runner.engine();
+        let engine = context.engine();
         let container = sender.container.clone();
-        let namespace = crate::blocking(move || engine.namespace(&container)).await.map_err(Problem::refused)?;
+        let namespace = host::blocking(move || engine.namespace(&container)).await.map_err(Problem::refused)?;
         let name = to.to_owned();
         let resolved = match to.parse() {
             Ok(address) => Some(address),
@@ -425,7 +426,7 @@ async fn inside<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     let namespace = PathBuf::from(namespace);
-    crate::spawn_blocking(move || kernel::netlink::in_namespace(&namespace, work)?).await?
+    host::spawn_blocking(move || kernel::netlink::in_namespace(&namespace, work)?).await?
 }
 
 /// Asks the container's resolver for an IPv4 address.

@@ -1,6 +1,6 @@
 //! Operations that list, create and remove overlay networks.
 
-use super::context::{Call, Context, Operation, durability_name};
+use crate::Context;
 use crate::network::rows::{self, ID_CHARS};
 use access::{Message, Rights};
 use base::tables::shared::OVERLAYS;
@@ -8,6 +8,9 @@ use client::view::{Done, NetworkView, RemovedNetwork};
 use client::{Problem, request};
 use container::overlay::{NETWORK, Overlay, overlap};
 use ipnet::IpNet;
+use operation::context::durability_name;
+use operation::networks::{find, overlays};
+use operation::{Call, Operation};
 use scheduler::core::{Cluster, Core};
 use scheduler::discovery::topology::Member;
 use scheduler::workload::Inventory;
@@ -16,54 +19,32 @@ use service::subnets::mesh6;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The shortest prefix that selects a network by its id. A name such as `db` must not.
-const ID_PREFIX_MIN: usize = 4;
 /// The most networks of a mesh, and the largest one as JSON. Every start of a container reads all.
 const NETWORKS_MAX: usize = 1_024;
 const NETWORK_BYTES_MAX: usize = 16 << 10;
 /// The names that `--network` understands on every host.
 const PREDEFINED: [&str; 5] = [NETWORK, "bridge", "default", "host", "none"];
 
-/// Returns all overlay networks, with `mesh` first.
-pub(super) async fn overlays(context: &Context) -> Result<Vec<Overlay>, Problem> {
-    // `mesh` has the id of this host's bridge, which the engine's copy of the networks records.
-    let roots = context.runner.engine().roots();
-    let read = move || {
-        let roots = roots?;
-        network::host::Networks::new(&roots.data, &roots.run, |_| true).overlays().get(NETWORK).cloned()
-    };
-    let mesh = crate::spawn_blocking(read).await.ok().flatten().unwrap_or_else(|| Overlay::mesh(NETWORK, 0));
-    Ok(std::iter::once(mesh).chain(OVERLAYS.values(&context.mesh).await?).collect())
-}
-
-/// Finds a network by its name, or else by a prefix of its id that no other id has.
-pub(super) fn find<'a>(overlays: &'a [Overlay], wanted: &str) -> Option<&'a Overlay> {
-    overlays.iter().find(|overlay| overlay.name == wanted).or_else(|| {
-        let mut fits = overlays.iter().filter(|own| wanted.len() >= ID_PREFIX_MIN && own.id.starts_with(wanted));
-        fits.next().filter(|_| fits.next().is_none())
-    })
-}
-
 /// Returns this host's inventory.
-pub(super) async fn inventory(context: &Context) -> Inventory {
-    let engine = context.runner.engine();
-    crate::spawn_blocking(move || engine.inventory()).await.unwrap_or_default()
+pub async fn inventory(context: &Context) -> Inventory {
+    let engine = context.engine();
+    host::spawn_blocking(move || engine.inventory()).await.unwrap_or_default()
 }
 
 /// Returns `NAME on NODE` for a container outside services, unless its node has left.
-pub(super) fn standalone_name(cluster: &Cluster, member: &Member) -> Option<String> {
+pub fn standalone_name(cluster: &Cluster, member: &Member) -> Option<String> {
     member.row.instance.is_none().then_some(())?;
     let node = cluster.nodes().find(|node| node.id == member.node && node.liveness != NodeLiveness::Left)?;
     Some(format!("{} on {}", member.row.name, node.name()))
 }
 
-impl Operation for request::NetworkList {
+impl Operation<Context> for request::NetworkList {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<NetworkView>, Problem> {
         list(context).await
     }
 }
 
-pub(super) async fn list(context: &Context) -> Result<Vec<NetworkView>, Problem> {
+pub async fn list(context: &Context) -> Result<Vec<NetworkView>, Problem> {
     let overlays = overlays(context).await?;
     let members = rows::members(&context.mesh).await?;
     let query = move |core: &Core, _| {
@@ -87,12 +68,12 @@ pub(super) async fn list(context: &Context) -> Result<Vec<NetworkView>, Problem>
     context.query(query).await
 }
 
-impl Operation for request::NetworkCreate {
+impl Operation<Context> for request::NetworkCreate {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<NetworkView, Problem> {
         let id = kernel::random::new_id()[..ID_CHARS].to_owned();
         let network = Overlay { v: 1, id, created_ms: context.clock.unix_ms(), ..self.body };
         let inventory = inventory(context).await;
-        let admission = context.state.admission.enter(&call.rights).await;
+        let admission = context.admission.enter(&call.rights).await;
         super::confine::check_network(context, call, &network).await?;
         let mut warnings = check_new(context, &network, &overlays(context).await?, &inventory).await?;
         context.write(call, OVERLAYS.put(&network.name, &network).only_if(OVERLAYS.absent(&network.name))).await?;
@@ -105,7 +86,7 @@ impl Operation for request::NetworkCreate {
 }
 
 /// Fails if `network` cannot be created beside `others`. Otherwise returns the warnings about it.
-pub(super) async fn check_new(
+pub async fn check_new(
     context: &Context,
     network: &Overlay,
     others: &[Overlay],
@@ -130,7 +111,7 @@ pub(super) async fn check_new(
         return Err(Problem::conflict(format!("network with name {name} already exists on the host {node}")));
     }
     if context.fleet.identity().directory().owner(name).is_some() {
-        super::store_shares::check_reserve("networks", others.len() + 1, NETWORKS_MAX)?;
+        operation::store_shares::check_reserve("networks", others.len() + 1, NETWORKS_MAX)?;
     }
     if others.len() >= NETWORKS_MAX {
         let reason = format!("a mesh can have {NETWORKS_MAX} networks; remove some with `shoal network prune`");
@@ -204,9 +185,9 @@ async fn used_subnets(
     Ok(used)
 }
 
-impl Operation for request::NetworkRemove {
+impl Operation<Context> for request::NetworkRemove {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<RemovedNetwork, Problem> {
-        let admission = context.state.admission.enter(&call.rights).await;
+        let admission = context.admission.enter(&call.rights).await;
         let views = list(context).await?;
         let overlays: Vec<Overlay> = views.iter().map(|view| view.network.clone()).collect();
         let missing = || Problem::not_found(format!("network {} not found; `shoal network ls` lists them", self.name));
@@ -243,7 +224,7 @@ fn host_warning(effect: &str, reason: &str, rights: &Rights) -> String {
 }
 
 /// Names one service or container that is on the network.
-pub(super) fn user(view: &NetworkView) -> Option<Message> {
+pub fn user(view: &NetworkView) -> Option<Message> {
     let service = view.services.first().map(|name| Message::object("service", name));
     service
         .or_else(|| view.containers.first().map(|name| Message::about_host(format!("container {name}"), "a container")))

@@ -2,8 +2,7 @@
 
 mod view;
 
-use super::context::{Call, Context, Operation, durability_name};
-use super::nodes;
+use crate::Context;
 use crate::routes::edge::peers::{self, ReadLog, ReadStats};
 use crate::routes::edge::rows::{self, Origin, ROUTES, SETTINGS, SETTINGS_ID};
 use crate::routes::edge::{State, proxy};
@@ -14,6 +13,8 @@ use client::view::{
     CertificateState, CertificateView, Done, NodeLog, NodeStats, ProxySettings, RouteChange, RouteDetails, RouteList,
 };
 use client::{Problem, ProblemKind, request};
+use operation::context::durability_name;
+use operation::{Call, Operation};
 use routes::Route;
 use routes::control::Request;
 use routes::explain::Explanation;
@@ -28,7 +29,7 @@ const ROUTES_MAX: usize = 10_000;
 /// The number of log lines of each node if the request names none.
 const TAIL_DEFAULT: usize = 100;
 
-impl Operation for request::HttpRouteList {
+impl Operation<Context> for request::HttpRouteList {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<RouteList, Problem> {
         let mut list = view::list(&*fresh(context).await?);
         let missing = missing_certificates(context, call);
@@ -39,7 +40,7 @@ impl Operation for request::HttpRouteList {
     }
 }
 
-impl Operation for request::HttpRouteGet {
+impl Operation<Context> for request::HttpRouteGet {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<RouteDetails, Problem> {
         let state = fresh(context).await?;
         let name = &self.name;
@@ -51,7 +52,7 @@ impl Operation for request::HttpRouteGet {
     }
 }
 
-impl Operation for request::HttpRoutePut {
+impl Operation<Context> for request::HttpRoutePut {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<RouteChange, Problem> {
         let mut route = self.body;
         super::confine::admit_route(context, call, &mut route).await?;
@@ -61,7 +62,7 @@ impl Operation for request::HttpRoutePut {
             let name = &route.name;
             return Err(Problem::conflict(format!("route {name} exists; `shoal route rm {name}` removes it")));
         }
-        let given = super::confine::new_route_warning(context, call, &route.name).filter(|_| created);
+        let given = operation::confine::new_route_warning(context, call, &route.name).filter(|_| created);
         if self.dry_run {
             return Ok(RouteChange { route, created, durability: None, warnings: Vec::from_iter(given) });
         }
@@ -137,7 +138,7 @@ async fn bind(context: &Context, route: &Route) -> Result<(BTreeSet<String>, Vec
     context.query(query).await
 }
 
-impl Operation for request::HttpRouteRemove {
+impl Operation<Context> for request::HttpRouteRemove {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let name = &self.name;
         if !ROUTES.exists(&context.mesh, name).await? {
@@ -149,7 +150,7 @@ impl Operation for request::HttpRouteRemove {
     }
 }
 
-impl Operation for request::ProxyExplain {
+impl Operation<Context> for request::ProxyExplain {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Explanation, Problem> {
         let question = self.body;
         let state = fresh(context).await?;
@@ -190,7 +191,7 @@ fn for_member(explanation: Explanation, state: &State, call: &Call) -> Explanati
     Explanation { route: Some(chosen), others, middlewares, path, backends: Vec::new(), backend: None, status, reason }
 }
 
-impl Operation for request::ProxyStats {
+impl Operation<Context> for request::ProxyStats {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Vec<NodeStats>, Problem> {
         let each = async |(id, node): (NodeId, String)| match peers::ask(
             &context.mesh,
@@ -226,7 +227,7 @@ async fn own_routes(context: &Context, call: &Call) -> Result<BTreeSet<String>, 
     Ok(state.plan.routes.iter().filter(is_own).map(|route| route.name.clone()).collect())
 }
 
-impl Operation for request::ProxyLog {
+impl Operation<Context> for request::ProxyLog {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<NodeLog>, Problem> {
         let tail = self.tail.unwrap_or(TAIL_DEFAULT);
         let positions = self.after.as_deref().unwrap_or_default();
@@ -243,13 +244,13 @@ impl Operation for request::ProxyLog {
     }
 }
 
-impl Operation for request::ProxySettingsGet {
+impl Operation<Context> for request::ProxySettingsGet {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<ProxySettings, Problem> {
         rows::read_settings(&context.mesh).await
     }
 }
 
-impl Operation for request::ProxySettingsPut {
+impl Operation<Context> for request::ProxySettingsPut {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let settings = self.body;
         settings.check().map_err(Problem::refused)?;
@@ -283,7 +284,7 @@ async fn check(context: &Context, route: &Route, name: &str, is_new: bool) -> Re
         Ok(other) if other.source != Source::Command => Err(defined_elsewhere(other)),
         _ if state.plan.routes.len() >= ROUTES_MAX => refused(format!("a mesh can have at most {ROUTES_MAX} routes")),
         _ if context.fleet.identity().directory().owner(name).is_some() => {
-            super::store_shares::check_reserve("routes", state.plan.routes.len() + 1, ROUTES_MAX)
+            operation::store_shares::check_reserve("routes", state.plan.routes.len() + 1, ROUTES_MAX)
         }
         _ => Ok(()),
     }
@@ -320,7 +321,7 @@ async fn fresh(context: &Context) -> Result<Arc<State>, Problem> {
 /// Returns the id and name of the node that the request names, or of every live member.
 async fn proxy_nodes(context: &Context, node: Option<&str>) -> Result<Vec<(NodeId, String)>, Problem> {
     if let Some(wanted) = node {
-        return nodes::find(context, wanted).await.map(|node| vec![(node.id, node.name)]);
+        return operation::nodes::find(context, wanted).await.map(|node| vec![(node.id, node.name)]);
     }
     let query = |core: &Core, _| {
         let live = core.nodes().filter(|node| matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Suspect));

@@ -13,7 +13,6 @@ mod model;
 mod names;
 mod plan;
 mod rotation;
-mod settings;
 mod store;
 mod task;
 mod transport;
@@ -21,28 +20,27 @@ mod x509;
 
 pub(crate) use error::CertificateError;
 
-pub use settings::{Acme, ChallengeKind, DEFAULT_DIRECTORY};
-pub(crate) use task::Upkeep;
-
-use crate::Clock;
-use crate::journal::{self, Subject};
-use crate::secrets::Secrets;
+use base::Clock;
+use base::journal::{self, Subject};
 use challenges::Confirmed;
 use client::view::{AuthorityView, CertificateAdd, CertificateState, CertificateView, Origin};
+use cluster::acme::{Acme, ChallengeKind};
 use local::{Loaded, Local, Stored};
 use model::{Cause, Delay, Held, Order};
 use p2p::Mesh;
 use p2p::mesh::{self, Actor, Durability};
 use routes::route::Route;
 use routes::snapshot::{Certificate, Challenges};
+use secrets::Secrets;
 use std::sync::{Arc, Mutex, MutexGuard};
 use store::{Entry, Store};
+pub(crate) use task::Upkeep;
 use tokio::sync::watch;
 use x509::Info;
 
 /// A handle to the certificates of the mesh; clones share it.
 #[derive(Debug, Clone)]
-pub(crate) struct Certificates(Arc<Shared>);
+pub struct Certificates(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
@@ -95,29 +93,29 @@ impl Certificates {
     }
 
     /// Returns a receiver that is signalled when [`Self::for_routes`] has a new result.
-    pub(crate) fn changes(&self) -> watch::Receiver<()> {
+    pub fn changes(&self) -> watch::Receiver<()> {
         self.0.changed.subscribe()
     }
 
     /// Reports that this node's proxy answers `challenges`, or that this node needs no proxy. The
     /// authority is asked to validate a challenge only after all nodes have reported it.
-    pub(crate) fn confirm(&self, challenges: &Challenges) {
+    pub fn confirm(&self, challenges: &Challenges) {
         self.0.confirmed.set(self.lock().answers.among(challenges));
     }
 
     /// Describes every certificate, and every name of this node's routes that still lacks one.
-    pub(crate) async fn list(&self) -> Result<Vec<CertificateView>, CertificateError> {
+    pub async fn list(&self) -> Result<Vec<CertificateView>, CertificateError> {
         self.load().await?;
         Ok(self.loaded())
     }
 
     /// Returns the certificates as this node last read them from the table.
-    pub(crate) fn loaded(&self) -> Vec<CertificateView> {
+    pub fn loaded(&self) -> Vec<CertificateView> {
         self.lock().views(self.0.acme.as_ref(), self.0.store.clock.unix_ms())
     }
 
     /// Checks and stores a user's certificate.
-    pub(crate) async fn add(&self, add: CertificateAdd, actor: &Actor) -> Result<CertificateView, CertificateError> {
+    pub async fn add(&self, add: CertificateAdd, actor: &Actor) -> Result<CertificateView, CertificateError> {
         let CertificateAdd { name, chain, key } = add;
         let (chain, info) = x509::check(&chain, &key, self.0.store.clock.unix_ms())?;
         let name = name.unwrap_or_else(|| info.names[0].clone());
@@ -136,7 +134,7 @@ impl Certificates {
 
     /// Deletes a stored certificate. Of two with this name, the user's own is deleted. The name's
     /// past orders go too, so that a new one can start at once.
-    pub(crate) async fn remove(&self, name: &str, actor: &Actor) -> Result<Durability, CertificateError> {
+    pub async fn remove(&self, name: &str, actor: &Actor) -> Result<Durability, CertificateError> {
         let entries = self.0.store.certificates().await?;
         let origin = entries.iter().filter(|entry| entry.name == name).map(|entry| entry.origin).min();
         let mut durability = None;
@@ -248,3 +246,6 @@ impl Certificates {
         self.0.local.lock().expect("the lock is not poisoned")
     }
 }
+
+/// The directory of Let's Encrypt's production service.
+pub const DEFAULT_DIRECTORY: &str = instant_acme::LetsEncrypt::Production.url();

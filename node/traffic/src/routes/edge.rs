@@ -6,22 +6,22 @@
 //! [`Edge`].
 
 mod absent;
-pub(crate) mod access_log;
-#[cfg(test)]
-pub(crate) mod churn;
+pub mod access_log;
 mod cluster;
 mod entry_points;
 mod handle;
 mod names;
-pub(crate) mod peers;
+pub mod peers;
 mod plan;
-pub(crate) mod proxy;
-pub(crate) mod rows;
+pub mod proxy;
+pub mod rows;
 mod served;
 pub(crate) mod task;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use handle::{Edge, State};
-pub(crate) use names::{REGISTRY, host_and_port};
+pub use handle::Edge;
+pub use handle::State;
+pub use names::REGISTRY;
+pub(crate) use names::host_and_port;
 pub use proxy::stop as stop_proxy;

@@ -1,11 +1,10 @@
 //! Checks this node's HTTP proxy, the backends of its routes, and the statuses that clients get.
 
-use crate::error::brief;
 use crate::routes::certificates::Certificates;
-use crate::routes::edge::proxy;
-use crate::routes::edge::{Edge, State};
-use crate::startup::Startup;
+use crate::routes::edge::{Edge, State, proxy};
 use client::view::{CertificateState, CertificateView};
+use cluster::Startup;
+use host::error::brief;
 use routes::Route;
 use routes::control::{Answers, Request};
 use scheduler::condition::report::Symptom;

@@ -3,13 +3,13 @@
 use super::challenges::Confirmed;
 use super::error::CertificateError;
 use super::model::{Cause, Challenge, Delay, ORDER_WITHIN_MS, Order, OrderState};
-use super::settings::{Acme, ChallengeKind};
 use super::store::{self, Store};
 use super::transport::{self, RetryAfter};
 use super::{hook, names, x509};
-use crate::journal::{self, Subject};
+use base::journal::{self, Subject};
 use base64::Engine as _;
 use client::view::Origin;
+use cluster::acme::{Acme, ChallengeKind};
 use instant_acme::{
     Account, AccountBuilder, AuthorizationStatus, ChallengeStatus, ChallengeType, ExternalAccountKey, Identifier,
     NewAccount, NewOrder, OrderStatus, RetryPolicy, RevocationRequest,

@@ -2,10 +2,10 @@
 
 use super::error::CertificateError;
 use super::model::{Challenge, Order, OrderState};
-use super::settings::ChallengeKind;
 use super::x509;
 use base::peers::{self, Channel, Handlers};
 use base::poll;
+use cluster::acme::ChallengeKind;
 use p2p::Mesh;
 use p2p::membership::Liveness;
 use p2p::mesh;

@@ -1,12 +1,14 @@
 //! Errors from checking, storing and obtaining certificates. No message contains a private key.
 
-use crate::secrets::SecretError;
+use crate::routes::certificates::CertificateError;
+use client::Problem;
+use secrets::SecretError;
 use std::path::PathBuf;
 use thiserror::Error;
 
 /// Failure of an operation on a certificate.
 #[derive(Debug, Error)]
-pub(crate) enum CertificateError {
+pub enum CertificateError {
     #[error("the chain has no readable certificate; expected PEM, starting with -----BEGIN CERTIFICATE-----")]
     NoCertificate,
     #[error("the chain or the key has more than {limit} bytes")]
@@ -61,5 +63,15 @@ pub(crate) enum CertificateError {
 impl From<p2p::mesh::Error> for CertificateError {
     fn from(error: p2p::mesh::Error) -> Self {
         Self::Secret(error.into())
+    }
+}
+
+impl From<CertificateError> for Problem {
+    fn from(error: CertificateError) -> Self {
+        match error {
+            CertificateError::Secret(error) => error.into(),
+            CertificateError::NotFound(_) => Self::not_found(error),
+            _ => Self::refused(error),
+        }
     }
 }

@@ -3,9 +3,9 @@
 use super::challenges::Answers;
 use super::model::{self, Held, Index, Order, OrderState};
 use super::names;
-use super::settings::Acme;
 use super::x509::{self, Info};
 use client::view::{CertificateState, CertificateView, Origin};
+use cluster::acme::Acme;
 use routes::snapshot::Certificate;
 use service::Ms;
 use std::collections::{BTreeMap, BTreeSet};

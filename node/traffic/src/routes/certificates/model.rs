@@ -1,9 +1,9 @@
 //! The stored certificates and orders as plain values, and the times at which an order may follow.
 
 use super::names;
-use super::settings::ChallengeKind;
 use super::x509::{HOUR_MS, Info, LEAF_MS};
 use client::view::Origin;
+use cluster::acme::ChallengeKind;
 use serde::{Deserialize, Serialize};
 use service::{Ms, NodeId};
 use std::cmp::Reverse;

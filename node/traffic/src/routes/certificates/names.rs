@@ -1,6 +1,6 @@
 //! Decides which names need a certificate, and which authority can issue it. The module is pure.
 
-use super::settings::{Acme, ChallengeKind};
+use cluster::acme::{Acme, ChallengeKind};
 use routes::route::{Route, Source, Tls, TlsMode};
 use std::collections::BTreeSet;
 

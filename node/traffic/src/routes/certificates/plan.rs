@@ -7,9 +7,9 @@
 
 use super::model::{self, Held, Index, Order, OrderState};
 use super::names;
-use super::settings::Acme;
 use super::x509::{DAY_MS, HOUR_MS};
 use client::view::Origin;
+use cluster::acme::Acme;
 use scheduler::steward::Rank;
 use service::{Ms, NodeId};
 use std::collections::{BTreeMap, BTreeSet};

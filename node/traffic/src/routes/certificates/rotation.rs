@@ -3,11 +3,11 @@
 
 use super::store::{ACCOUNTS, EXPOSED, Entry};
 use super::{CertificateError, Certificates, transport};
-use crate::error::Cause;
-use crate::secrets::Record;
 use client::view::{KeyRotation, Origin};
 use futures::FutureExt as _;
+use host::error::Cause;
 use p2p::mesh::Actor;
+use secrets::Record;
 use service::FileKind;
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
@@ -17,7 +17,7 @@ const DEACTIVATE_WITHIN: Duration = Duration::from_secs(10);
 
 impl Certificates {
     /// Replaces the internal authority and the ACME accounts, and makes ACME certificates due.
-    pub(crate) async fn rotate(&self, actor: &Actor) -> Result<KeyRotation, CertificateError> {
+    pub async fn rotate(&self, actor: &Actor) -> Result<KeyRotation, CertificateError> {
         let store = &self.0.store;
         let mut rotated = KeyRotation { failures: self.remove_accounts(actor).await?, ..KeyRotation::default() };
         // An earlier order would delay the next one for its name.

@@ -8,12 +8,12 @@
 use super::error::CertificateError;
 use super::model::{self, Delay, Order};
 use super::names;
-use crate::Clock;
-use crate::secrets::{Edit, Record, Secrets};
+use base::Clock;
 use base::tables::{self, Format, Ids, Owner, Table, Write, require};
 use client::view::Origin;
 use p2p::Mesh;
 use p2p::mesh::{Actor, Durability};
+use secrets::{Edit, Record, Secrets};
 use service::FileKind;
 use std::collections::BTreeMap;
 

@@ -4,8 +4,8 @@
 
 use super::cluster::Follower;
 use super::plan::Plan;
-use crate::host::traits::Proxy;
 use futures::FutureExt as _;
+use host::traits::Proxy;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -43,7 +43,7 @@ impl Reservations {
             let absent = self.written.insert(follower.absent.clone()).clone();
             let recent: BTreeSet<IpAddr> = self.recent.keys().copied().collect();
             let engine = Arc::clone(engine);
-            self.writing = Some(crate::spawn_blocking(move || engine.hold_backends(&absent, &recent).is_ok()));
+            self.writing = Some(host::spawn_blocking(move || engine.hold_backends(&absent, &recent).is_ok()));
         }
     }
 }

@@ -11,17 +11,17 @@ const BYTES_MAX: u64 = 1 << 20;
 
 /// Some lines of the log.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Part {
-    pub(crate) lines: Vec<String>,
+pub struct Part {
+    pub lines: Vec<String>,
     /// The position after the lines, as `INODE.OFFSET`.
-    pub(crate) next: String,
+    pub next: String,
     /// True if rotation has deleted the file of the given position.
     #[serde(skip)]
-    pub(crate) is_after_gap: bool,
+    pub is_after_gap: bool,
 }
 
 /// Returns the lines after the position `after`, or without a position the last `tail` lines.
-pub(crate) fn read(folder: &Path, tail: usize, after: Option<&str>) -> io::Result<Part> {
+pub fn read(folder: &Path, tail: usize, after: Option<&str>) -> io::Result<Part> {
     let position = after.and_then(|after| {
         let (inode, offset) = after.split_once('.')?;
         Some((inode.parse::<u64>().ok()?, offset.parse::<u64>().ok()?))

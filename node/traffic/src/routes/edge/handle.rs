@@ -24,7 +24,7 @@ const ADDRESSES_MAX: usize = 4_096;
 
 /// A handle to the task of HTTP routes.
 #[derive(Debug, Clone)]
-pub(crate) struct Edge(Arc<Shared>);
+pub struct Edge(Arc<Shared>);
 
 #[derive(Debug, Default)]
 struct Shared {
@@ -54,16 +54,16 @@ struct Signals {
 
 /// The result of one round of the task.
 #[derive(Debug)]
-pub(crate) struct State {
-    pub(crate) plan: Arc<Plan>,
+pub struct State {
+    pub plan: Arc<Plan>,
     /// The routes and backends that the proxy was given.
-    pub(crate) served: Served,
+    pub served: Served,
     /// The process id of the proxy, if it runs.
-    pub(crate) pid: Option<u32>,
+    pub pid: Option<u32>,
     /// The reason why the proxy does not serve the snapshot.
-    pub(crate) error: Option<String>,
+    pub error: Option<String>,
     /// The ports that routes need and that are not open, each with the reason.
-    pub(crate) closed: BTreeMap<u16, String>,
+    pub closed: BTreeMap<u16, String>,
     /// The value of [`Edge::invalidations`] at the start of the round.
     pub(super) invalidations: u64,
 }
@@ -75,12 +75,12 @@ impl Edge {
     }
 
     /// Returns the proxy's directory.
-    pub(crate) fn folder(&self) -> Option<&Path> {
+    pub fn folder(&self) -> Option<&Path> {
         self.0.folder.as_deref()
     }
 
     /// Gives the route of the mesh's registry its backend: this loopback port.
-    pub(crate) fn set_registry_port(&self, port: u16) {
+    pub fn set_registry_port(&self, port: u16) {
         let _ = self.0.registry_port.set(port);
         self.invalidate();
     }
@@ -103,17 +103,17 @@ impl Edge {
     }
 
     /// Starts a round soon.
-    pub(crate) fn wake(&self) {
+    pub fn wake(&self) {
         self.0.wake.notify_one();
     }
 
     /// Returns the latest state, or `None` until the node has loaded its tables.
-    pub(crate) fn state(&self) -> Option<Arc<State>> {
+    pub fn state(&self) -> Option<Arc<State>> {
         self.0.state.borrow().clone()
     }
 
     /// Returns a receiver that wakes after each round.
-    pub(crate) fn states(&self) -> watch::Receiver<Option<Arc<State>>> {
+    pub fn states(&self) -> watch::Receiver<Option<Arc<State>>> {
         self.0.state.subscribe()
     }
 
@@ -124,7 +124,7 @@ impl Edge {
 
     /// Waits for a round that begins after this call, and returns its state. The proxy then serves
     /// all earlier changes, unless the state has an error. Returns `None` if no round ends in time.
-    pub(crate) async fn refresh(&self) -> Option<Arc<State>> {
+    pub async fn refresh(&self) -> Option<Arc<State>> {
         let wanted = self.invalidate();
         let mut states = self.0.state.subscribe();
         self.0.hurry.notify_one();
@@ -133,12 +133,12 @@ impl Edge {
     }
 
     /// Records that this node process has begun to read signals.
-    pub(crate) fn set_listening(&self) {
+    pub fn set_listening(&self) {
         self.0.listening.get_or_init(Instant::now);
     }
 
     /// Records a signal of a proxy process, so that the next [`Demand`] includes it.
-    pub(crate) fn signalled(&self, signal: &Signal) {
+    pub fn signalled(&self, signal: &Signal) {
         let mut signals = locked(&self.0.signals);
         let latest = Instant::now();
         let (sum, mut addresses) =

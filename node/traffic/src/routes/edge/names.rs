@@ -1,9 +1,9 @@
 //! Resolves the names in routes to services and local containers.
 
 use super::cluster::{Cluster, Service};
-use crate::host::traits::{LocalContainer, compose_service};
 use access::directory::{Directory, Project};
 use access::rights::owns;
+use host::traits::{LocalContainer, compose_service};
 use routes::Route;
 use routes::middleware::{ErrorPage, ForwardAuth, Middleware, Page};
 use routes::route::Source;
@@ -14,7 +14,7 @@ use service::DOMAIN;
 pub(super) const LOCAL: &str = ".local";
 
 /// The target of the route to the mesh's registry. No service or container can have this name.
-pub(crate) const REGISTRY: &str = "registry@shoal";
+pub const REGISTRY: &str = "registry@shoal";
 
 /// Returns the containers that are no instances of services.
 pub(super) fn standalone(containers: &[LocalContainer]) -> impl Iterator<Item = &LocalContainer> {

@@ -2,8 +2,8 @@
 
 use super::handle::Edge;
 use super::{access_log, entry_points, proxy};
-use crate::host::listening::Held;
 use base::peers::{Channel, Handlers, PeerCall};
+use host::listening::Held;
 use p2p::Mesh;
 use p2p::mesh::{Error, Refusal};
 use routes::control::Request;
@@ -24,7 +24,7 @@ base::peer_calls! {
     pub(crate) struct ReadStats {} -> Option<routes::stats::Stats>, on CHANNEL;
     /// Returns the TCP ports that the proxy does not give up for a service, once they are known.
     struct KeptPorts {} -> Option<Vec<u16>>, on CHANNEL;
-    pub(crate) struct ReadDemand { services: BTreeSet<String> } -> Demand, on CHANNEL;
+    pub struct ReadDemand { services: BTreeSet<String> } -> Demand, on CHANNEL;
     pub(crate) struct ReadLog { tail: usize, after: Option<String> } -> Part, on CHANNEL;
 }
 
@@ -34,13 +34,13 @@ pub(crate) async fn serve(mesh: &Mesh, edge: &Edge) -> Result<(), Error> {
 }
 
 /// Asks a node, possibly this one. The error is a message for the user.
-pub(crate) async fn ask<C: PeerCall>(mesh: &Mesh, edge: &Edge, node: &str, call: C) -> Result<C::Reply, String> {
+pub async fn ask<C: PeerCall>(mesh: &Mesh, edge: &Edge, node: &str, call: C) -> Result<C::Reply, String> {
     let peer = node.parse::<p2p::NodeId>().map_err(|error| error.to_string())?;
     handlers().call(mesh, edge, peer, &call).await.map_err(|refusal| refusal.reason)
 }
 
 /// Returns true if the proxy of `node` sends requests to the instance, or does not say so.
-pub(crate) async fn is_used(mesh: &Mesh, edge: &Edge, node: &str, row: &InstanceRow) -> bool {
+pub async fn is_used(mesh: &Mesh, edge: &Edge, node: &str, row: &InstanceRow) -> bool {
     let question = ReadDemand { services: [row.service.clone()].into() };
     let Ok(demand) = ask(mesh, edge, node, question).await else {
         return edge.folder().is_some();
@@ -50,7 +50,7 @@ pub(crate) async fn is_used(mesh: &Mesh, edge: &Edge, node: &str, row: &Instance
 }
 
 /// Removes the ports from `held` that the proxy of `node` gives up once a service publishes them.
-pub(crate) async fn without_released(mesh: &Mesh, edge: &Edge, node: &str, mut held: Vec<Held>) -> Vec<Held> {
+pub async fn without_released(mesh: &Mesh, edge: &Edge, node: &str, mut held: Vec<Held>) -> Vec<Held> {
     let is_proxy = |held: &Held| held.program.starts_with("shoal-edge (");
     if held.iter().any(is_proxy)
         && let Ok(Some(kept)) = ask(mesh, edge, node, KeptPorts {}).await
@@ -91,7 +91,7 @@ fn handlers() -> Handlers<Edge> {
         })
         .on(|edge, _, ReadLog { tail, after }| async move {
             let folder = folder(&edge)?;
-            let read = crate::spawn_blocking(move || access_log::read(&folder, tail, after.as_deref())).await;
+            let read = host::spawn_blocking(move || access_log::read(&folder, tail, after.as_deref())).await;
             let part = read.unwrap_or_else(|error| Err(error.into()));
             part.map_err(|error| Refusal::new(format!("failed to read the access log: {error}")))
         })

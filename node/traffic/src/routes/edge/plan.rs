@@ -3,10 +3,10 @@
 use super::cluster::{Cluster, Instance};
 use super::names::{LOCAL, Names, REGISTRY, host_and_port};
 use super::rows;
-use crate::host::traits::{LocalContainer, is_one_off};
-use crate::instances::checks::Subject;
+use crate::checks::Subject;
 use access::directory::{Project, covers_host, covers_port};
 use container::HostPort;
+use host::traits::{LocalContainer, is_one_off};
 use ipnet::IpNet;
 use p2p::table::row::{BODY_MAX, KEY_ID_MAX};
 use routes::declared::{self, Declared};
@@ -29,23 +29,23 @@ const PORTS_PER_ROW: usize = 256;
 
 /// The routes of one node, and their consequences for the rest of the node.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct Plan {
+pub struct Plan {
     /// The name of this node.
-    pub(crate) node: String,
+    pub node: String,
     /// Each has a name of its own.
-    pub(crate) routes: Vec<Route>,
+    pub routes: Vec<Route>,
     /// The endpoints that each route uses, by the route's name.
-    pub(crate) endpoints: BTreeMap<String, BTreeSet<Endpoint>>,
+    pub endpoints: BTreeMap<String, BTreeSet<Endpoint>>,
     /// The endpoints whose name means no service and no running container.
-    pub(crate) unknown: BTreeSet<Endpoint>,
+    pub unknown: BTreeSet<Endpoint>,
     /// The service ports that the proxy of any node connects to.
-    pub(crate) open_endpoints: BTreeSet<Endpoint>,
+    pub open_endpoints: BTreeSet<Endpoint>,
     /// The Traefik because of which labels are not served, described for the user.
-    pub(crate) traefik: Option<String>,
+    pub traefik: Option<String>,
     /// Sentences for the user about labels that have no effect.
-    pub(crate) notes: Vec<String>,
+    pub notes: Vec<String>,
     /// The names of all entry points.
-    pub(crate) entry_points: BTreeSet<String>,
+    pub entry_points: BTreeSet<String>,
     /// The facts that this node announces to the others.
     pub(super) facts: ProxyFacts,
     /// The ranges of the mesh's containers.
@@ -65,7 +65,7 @@ impl Plan {
     }
 
     /// Returns a warning for each route whose allow list a new project would narrow.
-    pub(crate) fn narrowed_by_new_project(&self) -> Vec<String> {
+    pub fn narrowed_by_new_project(&self) -> Vec<String> {
         let warning = |route: &Route| {
             let range = self.implied_range(route).filter(|_| !self.has_projects)?;
             Some(format!(
@@ -89,14 +89,14 @@ impl Plan {
     }
 
     /// Returns the routes that send requests to `service`.
-    pub(crate) fn routes_to<'a>(&'a self, service: &'a str) -> impl Iterator<Item = &'a Route> {
+    pub fn routes_to<'a>(&'a self, service: &'a str) -> impl Iterator<Item = &'a Route> {
         let leads_there = move |target: &Target| target.weight > 0 && target.endpoint.service == service;
         self.routes.iter().filter(move |route| route.targets.iter().any(leads_there))
     }
 
     /// Returns stand-ins for the routes to `services`, from which a worker opens their ports to the
     /// proxies and runs their checks. They have no credentials of the proxy and no other targets.
-    pub(crate) fn for_worker(&self, services: &BTreeSet<String>) -> Vec<Route> {
+    pub fn for_worker(&self, services: &BTreeSet<String>) -> Vec<Route> {
         let is_given = |endpoint: &Endpoint| services.contains(&endpoint.service);
         let is_checked = |route: &&Route| route.fault.is_none() && route.upstream.check.is_some();
         let checked = self.routes.iter().filter(is_checked).map(|route| check_for_worker(route, is_given));

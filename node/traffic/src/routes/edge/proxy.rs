@@ -37,7 +37,7 @@ const UPGRADE_AGAIN_AFTER: Duration = Duration::from_secs(30);
 
 /// A failure to run the proxy or to talk to it.
 #[derive(Debug, Error)]
-pub(crate) enum ProxyError {
+pub enum ProxyError {
     #[error("failed to connect to shoal-edge: {0}")]
     Connect(io::Error),
     #[error("failed to get an answer from shoal-edge: {0}")]
@@ -55,7 +55,7 @@ pub(crate) enum ProxyError {
 }
 
 /// Sends one request to the proxy in `folder` and returns its answer.
-pub(crate) async fn ask<T: DeserializeOwned>(folder: &Path, request: Request) -> Result<T, ProxyError> {
+pub async fn ask<T: DeserializeOwned>(folder: &Path, request: Request) -> Result<T, ProxyError> {
     exchange(folder, request).await.map(|(answer, _)| answer)
 }
 

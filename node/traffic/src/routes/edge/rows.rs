@@ -18,12 +18,12 @@ use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
 const VERSION: u32 = 1;
-pub(crate) const ROUTE_PREFIX: &str = "route/";
+pub const ROUTE_PREFIX: &str = "route/";
 pub(crate) const SETTINGS_ID: &str = "settings";
 const PRIORITY_MAX: i64 = i64::MAX;
 
 /// The routes, by name. Use [`read`] for routes that are served: it trusts no name in a body.
-pub(crate) static ROUTES: Record<(Route, Origin)> = Record {
+pub static ROUTES: Record<(Route, Origin)> = Record {
     table: Table::ROUTE,
     ids: Ids::Below(ROUTE_PREFIX),
     format: Format { decode: decode_route, encode: encode_route, is_slow: false },
@@ -57,11 +57,11 @@ struct RouteRow {
 
 /// The circumstances in which a route was stored.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct Origin {
+pub struct Origin {
     /// The [`server_names`] that meant no service.
-    pub(crate) unbound: BTreeSet<String>,
+    pub unbound: BTreeSet<String>,
     /// True if a member stored it, so that it must stay within its project.
-    pub(crate) is_confined: bool,
+    pub is_confined: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -79,12 +79,12 @@ impl From<ProxySettings> for SettingsRow {
 
 /// The content of the table.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Stored {
-    pub(crate) routes: Vec<Route>,
+pub struct Stored {
+    pub routes: Vec<Route>,
     /// The origins by the names of their routes.
-    pub(crate) origins: BTreeMap<String, Origin>,
+    pub origins: BTreeMap<String, Origin>,
     /// The settings, or the reason why this build cannot read them.
-    pub(crate) settings: Result<ProxySettings, String>,
+    pub settings: Result<ProxySettings, String>,
 }
 
 impl Default for Stored {
@@ -93,7 +93,7 @@ impl Default for Stored {
     }
 }
 
-pub(crate) fn route_key(name: &str) -> Key {
+pub fn route_key(name: &str) -> Key {
     ROUTES.key(name)
 }
 
@@ -107,12 +107,12 @@ pub(crate) fn server_names(route: &Route) -> BTreeSet<String> {
     names.chain(hosts).filter(|name| service::check_new_name(name).is_ok()).collect()
 }
 
-pub(crate) fn route_body(route: &Route) -> Body {
+pub fn route_body(route: &Route) -> Body {
     ROUTES.body(&(route.clone(), Origin::default()))
 }
 
 /// Reads the table.
-pub(crate) async fn read(mesh: &Mesh) -> Result<Stored, p2p::mesh::Error> {
+pub async fn read(mesh: &Mesh) -> Result<Stored, p2p::mesh::Error> {
     let mut stored = Stored { settings: settings(mesh).await?, ..Stored::default() };
     for (name, (route, origin)) in ROUTES.list(mesh).await? {
         stored.origins.insert(name.clone(), origin);
@@ -122,7 +122,7 @@ pub(crate) async fn read(mesh: &Mesh) -> Result<Stored, p2p::mesh::Error> {
 }
 
 /// Reads only the settings. Fails if this build cannot read them.
-pub(crate) async fn read_settings(mesh: &Mesh) -> Result<ProxySettings, Problem> {
+pub async fn read_settings(mesh: &Mesh) -> Result<ProxySettings, Problem> {
     settings(mesh).await?.map_err(|cause| {
         Problem::failed(format!("failed to read the stored settings of the proxy: {cause}; upgrade shoal on this node"))
     })

@@ -17,9 +17,9 @@ const PATCH_POOLS_MAX: usize = 64;
 
 /// A snapshot, and the pools that have changed since.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Served {
+pub struct Served {
     /// Its pools are sorted, and may be outdated: use [`Self::pool`].
-    pub(crate) snapshot: Arc<Snapshot>,
+    pub snapshot: Arc<Snapshot>,
     patch: Arc<BTreeMap<Endpoint, Pool>>,
 }
 
@@ -73,7 +73,7 @@ impl Served {
     }
 
     /// Returns the current pool of `endpoint`, if a route uses it.
-    pub(crate) fn pool(&self, endpoint: &Endpoint) -> Option<&Pool> {
+    pub fn pool(&self, endpoint: &Endpoint) -> Option<&Pool> {
         let pools = &self.snapshot.pools;
         self.patch.get(endpoint).or_else(|| pools.get(pools.binary_search_by(|pool| pool.endpoint.cmp(endpoint)).ok()?))
     }

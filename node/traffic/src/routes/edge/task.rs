@@ -9,17 +9,19 @@ use super::plan::{self, Plan};
 use super::proxy::{self, Launch, Process};
 use super::rows::{self, Stored};
 use super::served::{Served, Stamps, stamps};
-use crate::host::listening::{self, Held};
-use crate::host::traits::{LocalContainer, Proxy};
-use crate::instances::checks::Checks;
-use crate::journal::{self, Subject};
+use crate::checks::Checks;
 use crate::routes::certificates::Certificates;
-use crate::{Clock, Handle, blocking};
 use access::directory::Directory;
+use base::Clock;
 use base::controller::{Controller, Failure, Next, Stage};
+use base::journal::{self, Subject};
 use base::tables::shared::{MEMBERS, OVERLAYS, change_facts};
 use base::tables::{Table, split_owned_id};
+use cluster::Handle;
 use container::{HostPort, Protocol};
+use host::blocking;
+use host::listening::{self, Held};
+use host::traits::{LocalContainer, Proxy};
 use identity::Identity;
 use ipnet::IpNet;
 use p2p::Mesh;
@@ -306,7 +308,7 @@ impl Task {
     async fn follow_cluster(&mut self, all: &[EntryPoint]) -> Result<Changes, Error> {
         let me = self.me.clone();
         let ports = ports(all).collect();
-        let confirmed = crate::worker_addresses::read(&self.context.mesh).await?;
+        let confirmed = cluster::worker_addresses::read(&self.context.mesh).await?;
         self.follower.confirmed = confirmed.into_iter().filter_map(|(node, own)| Some((node, own.host?))).collect();
         self.follower.direct.clear();
         if !self.follower.confirmed.is_empty() {
@@ -488,7 +490,7 @@ impl Task {
             failed.clone().map(|(port, _)| HostPort { port, protocol: Protocol::Tcp, address: any }).collect();
         let known = std::mem::take(&mut self.held);
         if !to_check.is_empty() {
-            self.held = crate::spawn_blocking(move || listening::held(&to_check, &known)).await.unwrap_or_default();
+            self.held = host::spawn_blocking(move || listening::held(&to_check, &known)).await.unwrap_or_default();
         }
         let own = format!("({})", status.pid);
         let reason = |(port, error): (u16, &String)| {

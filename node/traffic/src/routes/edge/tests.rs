@@ -5,10 +5,10 @@ use super::entry_points::{Holders, Users, choose};
 use super::names::Names;
 use super::plan::{self, Plan};
 use super::served::Served;
-use super::{access_log, churn, rows};
-use crate::host::traits::LocalContainer;
+use super::{access_log, rows};
 use client::view::{Listen, ProxySettings, SettingsError};
 use container::{HostPort, Protocol};
+use host::traits::LocalContainer;
 use p2p::table::Body;
 use routes::route::Source;
 use routes::{Route, Snapshot};
@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 use service::{STACK_LABEL, ServiceSpec};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
+use testnode::churn;
 
 const RULE: (&str, &str) = ("traefik.http.routers.shop.rule", "Host(`shop.test`)");
 

@@ -1,8 +1,8 @@
 //! Tests the decisions with a simulated clock.
 
 use super::*;
-use crate::routes::certificates::settings::ChallengeKind;
 use crate::routes::certificates::x509::Info;
+use cluster::acme::ChallengeKind;
 
 const START: Ms = 20_000 * DAY_MS;
 const NAME: &str = "shop.org";
