@@ -1,27 +1,26 @@
 //! The instances of services on this node: their containers, checks and exec streams.
 
-pub(crate) mod checks;
 pub mod exec;
 pub(crate) mod image_copies;
 pub(crate) mod leases;
 pub mod requests;
 pub mod runner;
 
-use crate::images::mirror::Pushes;
-use crate::secrets::Secrets;
-use crate::startup::Startup;
+use cluster::Startup;
+use images::mirror::Pushes;
 use runner::Runner;
+use secrets::Secrets;
 use service::NodeFacts;
 use std::sync::Arc;
 
 /// Starts watching this node's containers, and serving the requests of other nodes about them.
-pub(crate) async fn start(
+pub async fn start(
     node: &mut Startup,
     facts: NodeFacts,
     secrets: Secrets,
     templates: crate::templates::Templates,
     pushes: &Arc<Pushes>,
-    registry: crate::registry::MeshRegistry,
+    registry: images::registry::MeshRegistry,
 ) -> Result<Runner, p2p::mesh::Error> {
     let engine = Arc::clone(&node.engine);
     let runner = Runner::new(

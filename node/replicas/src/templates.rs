@@ -8,13 +8,12 @@ mod renderer;
 mod sources;
 mod turns;
 
-use crate::Handle;
-use crate::host::file_memory::{Charge, ShareUsed};
-use crate::host::rendered::{self, RenderedFile, Stored};
-use crate::host::traits::{Engine, FileContent};
-use crate::locks::Locks;
-use crate::startup::Startup;
+use cluster::locks::Locks;
+use cluster::{Handle, Startup};
 use follower::Follower;
+use host::file_memory::{Charge, ShareUsed};
+use host::rendered::{self, RenderedFile, Stored};
+use host::traits::{Engine, FileContent};
 use kernel::sync::locked;
 use renderer::{RenderError, Renderer, Reports};
 use scheduler::condition::report::Symptom;
@@ -32,7 +31,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(5);
 
 /// A handle to the rendered configs of this node; clones share it.
 #[derive(Clone)]
-pub(crate) struct Templates {
+pub struct Templates {
     sources: Sources,
     /// Has permits of its own, so that clients of the API cannot delay the configs of replicas.
     pub(crate) for_clients: Sources,
@@ -46,7 +45,7 @@ pub(crate) struct Templates {
 
 impl Templates {
     /// Goes on with the configs of the replicas that an earlier node process has started.
-    pub(crate) async fn start(node: &Startup, locks: Locks) -> Result<Self, p2p::mesh::Error> {
+    pub async fn start(node: &Startup, locks: Locks) -> Result<Self, p2p::mesh::Error> {
         let turns = Turns::start(node.mesh.clone(), node.handle.clone()).await?;
         let sources = || Sources::new(node.catalog.clone(), locks.clone(), node.mesh.clone(), node.handle.clone());
         let templates = Self {
@@ -65,7 +64,7 @@ impl Templates {
 
     /// Renders the templates among the files of a starting instance. Waits for missing keys and for
     /// the repair of an error, without `patience` for ever.
-    pub(crate) async fn render(
+    pub async fn render(
         &self,
         instance: &InstanceConfig,
         files: &mut [FileContent],
@@ -83,7 +82,7 @@ impl Templates {
                 match renderer.next(LOOK_EVERY, &report).await {
                     Some((Outcome::Changed(text), rendered_ms)) => {
                         total += text.len();
-                        crate::secrets::check_total(&instance.service.spec, total)
+                        secrets::check_total(&instance.service.spec, total)
                             .map_err(|error| RenderError(error.to_string()))?;
                         drop(renderer);
                         content.charge.grow(text.len() * rendered::COPIES).map_err(refuse)?;
@@ -106,15 +105,15 @@ impl Templates {
             let with_templates = entries.filter(|entry| rendered::copies(&entry.path()).exists());
             with_templates.filter_map(|entry| entry.file_name().into_string().ok()).collect()
         };
-        for instance in crate::spawn_blocking(list).await.unwrap_or_default() {
+        for instance in host::spawn_blocking(list).await.unwrap_or_default() {
             self.follow(&instance).await;
         }
     }
 
     /// Starts a task for each rendered config of an instance that has none.
-    pub(crate) async fn follow(&self, instance: &str) {
+    pub async fn follow(&self, instance: &str) {
         let Some(folder) = self.folder().map(|folder| folder.join(instance)) else { return };
-        for (file, stored) in crate::spawn_blocking(move || RenderedFile::all(&folder)).await.unwrap_or_default() {
+        for (file, stored) in host::spawn_blocking(move || RenderedFile::all(&folder)).await.unwrap_or_default() {
             let key = (instance.to_owned(), stored.file.source.clone());
             let report = self.reports.open(&stored);
             let charge = Charge::admitted(stored.project.as_deref(), stored.memory_bytes());
@@ -140,7 +139,7 @@ impl Templates {
     }
 
     /// Returns the problems of the templates.
-    pub(crate) fn symptoms(&self) -> Vec<Symptom> {
+    pub fn symptoms(&self) -> Vec<Symptom> {
         self.reports.all().into_iter().map(|(service, error)| Symptom::Template { service, error }).collect()
     }
 

@@ -1,9 +1,9 @@
 //! Keeps one parent cgroup for each project that has containers on this host.
 
-use crate::error::HostError;
 use ::engine::host::cgroup::parent;
 use ::engine::{Engine, EngineError, Roots};
 use access::directory::policy::{ContainerPolicy, Policies};
+use host::error::HostError;
 use kernel::sync::locked;
 use service::ServiceSpec;
 use std::collections::BTreeMap;

@@ -4,11 +4,11 @@
 mod deleted;
 mod gauge;
 
-use crate::error::HostError;
 use ::engine::{Engine, EngineError};
 use access::directory::policy::Policies;
 use container::overlay::{PROJECT_ID_LABEL, owner_id};
 use gauge::{Amounts, Gauge, Supply, UNCOUNTED};
+use host::error::HostError;
 use kernel::file::Unsynced;
 use kernel::sync::locked;
 use serde::{Deserialize, Serialize};
@@ -100,7 +100,7 @@ impl DiskShares {
         *locked(&self.quotas) = policies.iter().filter_map(|(id, own)| Some((id.clone(), own.disk_bytes?))).collect();
     }
 
-    /// See [`crate::host::traits::Containers::enforce_disk_shares`].
+    /// See [`host::traits::Containers::enforce_disk_shares`].
     pub(super) fn enforce(&self, engine: &Engine) -> Result<BTreeSet<String>, EngineError> {
         let mut measurements = locked(&self.measurements);
         let quotas = locked(&self.quotas).clone();

@@ -2,10 +2,10 @@
 //! pipes or a pseudo-terminal. The child reads the request from a file. A command line would
 //! complete it from this node's environment and `config.toml`, and show it to the host's users.
 
-use crate::host::traits::Running;
 use ::engine::host::pipe;
 use ::engine::{ExecOptions, Roots};
 use client::exec::ExecRequest;
+use host::traits::Running;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::pty::{grantpt, posix_openpt, ptsname_r, unlockpt};
 use nix::sys::termios::{SetArg, cfmakeraw, tcgetattr, tcsetattr};

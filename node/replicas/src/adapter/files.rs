@@ -4,10 +4,10 @@
 //! into the container. The tmpfs exists until the container is removed, so it outlives the node
 //! process and restarts of the container.
 
-use crate::host::file_memory;
-use crate::host::rendered::{self, INSTANCES_FOLDER, RenderedFile};
-use crate::host::traits::FileContent;
 use container::{Mount, MountKind};
+use host::file_memory;
+use host::rendered::{self, INSTANCES_FOLDER, RenderedFile};
+use host::traits::FileContent;
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use std::collections::BTreeSet;

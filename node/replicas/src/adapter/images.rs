@@ -2,13 +2,13 @@
 //! mirroring.
 
 use super::Host;
-use crate::block_on;
-use crate::error::{HostError, StartError};
-use crate::host::traits::{Images, MirrorRun, ReadPart};
-use crate::journal::{self, Subject};
 use ::engine::host::images::Images as HostImages;
+use base::journal::{self, Subject};
 use base::poll;
 use container::ContainerConfig;
+use host::block_on;
+use host::error::{HostError, StartError};
+use host::traits::{Images, MirrorRun, ReadPart};
 use image::Store;
 use image::copy::CopyOptions;
 use image::mirror::{MirrorOptions, Outcome, Outcomes, Rules};
@@ -117,7 +117,7 @@ impl Host {
             }
         }
         // A member chooses the tag and the digest, and others run the tags of shared repositories.
-        let repository = crate::images::local_repository(reference).unwrap_or_else(|| reference.repository());
+        let repository = images::local_repository(reference).unwrap_or_else(|| reference.repository());
         if project.is_some_and(|project| !access::rights::owns(project, repository)) {
             return Ok(());
         }

@@ -1,14 +1,14 @@
 //! Reads the state of containers, and decides which of them must be read again without an event.
 
 use super::Host;
-use crate::error::HostError;
-use crate::host::listening::reachable_ports;
-use crate::host::traits::Listing;
 use ::engine::container::lease;
 use ::engine::container::record::{State, Status};
 use ::engine::{Container, EngineError};
 use container::overlay::PROJECT_LABEL;
 use container::{HealthStatus, Protocol};
+use host::error::HostError;
+use host::listening::reachable_ports;
+use host::traits::Listing;
 use scheduler::workload::{LABEL_INSTANCE, LABEL_LISTEN, LABEL_NODE, Observed, RunDetails};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -217,8 +217,8 @@ impl Ports {
 #[cfg(test)]
 mod tests {
     use super::Host;
-    use crate::host::rendered::INSTANCES_FOLDER;
     use ::engine::Roots;
+    use host::rendered::INSTANCES_FOLDER;
     use std::fs;
 
     #[test]

@@ -1,10 +1,10 @@
 //! Implements this host's part of the overlay network between the mesh's containers.
 
 use super::Host;
-use crate::error::HostError;
-use crate::host::traits;
 use container::overlay::{self, NETWORK};
 use engine::Engine;
+use host::error::HostError;
+use host::traits;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use network::host::reserve::ServiceSockets;
 use network::host::{HostWatch, Networks, Overlay, Prober};

@@ -1,11 +1,11 @@
 //! Shows the HTTP proxy's task the containers and ports of this host.
 
 use super::Host;
-use crate::error::HostError;
-use crate::host::traits::{self, LocalContainer, compose_service};
 use ::engine::container::record::Status;
 use ::engine::{Container, Filter};
 use container::{HealthStatus, HostPort, Protocol};
+use host::error::HostError;
+use host::traits::{self, LocalContainer, compose_service};
 use network::host::ProxyPorts;
 use network::{Attachment, Driver, Mode};
 use routes::upstream::Endpoint;
@@ -21,7 +21,7 @@ const RESERVED_LABELS: [&str; 3] = ["com.docker.compose.", "shoal.", "traefik."]
 
 impl traits::Proxy for Host {
     fn proxy_folder(&self) -> Option<PathBuf> {
-        Some(self.engine.roots().run.join(crate::host::traits::PROXY_FOLDER))
+        Some(self.engine.roots().run.join(host::traits::PROXY_FOLDER))
     }
 
     fn proxy_program(&self) -> Result<PathBuf, HostError> {

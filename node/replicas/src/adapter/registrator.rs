@@ -1,12 +1,12 @@
 //! Reads the facts about containers that Registrator needs. No other variable leaves this module.
 
 use super::Host;
-use crate::error::HostError;
-use crate::host::traits::{self, PlainContainer};
 use ::engine::Container;
 use ::engine::container::record::{Record, Status};
 use catalog::registrator::Settings;
 use container::{HealthStatus, NetworkRef};
+use host::error::HostError;
+use host::traits::{self, PlainContainer};
 use network::PublishedPort;
 use scheduler::workload::LABEL_INSTANCE;
 

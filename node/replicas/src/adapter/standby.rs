@@ -1,11 +1,11 @@
 //! Implements the operations on local volumes that have a standby copy.
 
 use super::Host;
-use crate::error::HostError;
-use crate::host::traits;
-use crate::journal::{self, Subject};
 use ::engine::volume::{Error, SERVICE};
 use ::engine::{Engine, EngineError};
+use base::journal::{self, Subject};
+use host::error::HostError;
+use host::traits;
 use scheduler::core::volume_standby::Superseded;
 use service::StandbyOrigin;
 

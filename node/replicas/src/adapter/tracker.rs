@@ -6,11 +6,11 @@
 
 use super::listing::PAUSE_MAX;
 use super::proxy::matters_to_proxy;
-use crate::host::traits::ContainersChanged;
 use ::engine::Container;
 use ::engine::container::record::Status;
 use ::engine::event::Event;
 use ::engine::host::events::{self, Follower, Watcher};
+use host::traits::ContainersChanged;
 use kernel::process::ProcessId;
 use kernel::sync::locked;
 use network::Advice;
@@ -42,7 +42,7 @@ pub(super) struct Tracker {
     containers: Mutex<HashMap<String, Tracked>>,
     /// The replicas whose loss of a link has lasted, each with whether the thread has named it.
     unlinked: Mutex<HashMap<String, bool>>,
-    /// The callbacks of [`crate::host::traits::Proxy::watch_running`].
+    /// The callbacks of [`host::traits::Proxy::watch_running`].
     proxy: Mutex<Vec<ProxyChanged>>,
 }
 

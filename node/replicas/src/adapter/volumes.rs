@@ -6,20 +6,17 @@ mod shadows;
 pub(super) use shadows::project_shadows;
 
 use super::Host;
-use crate::error::HostError;
-use crate::host::traits::{
-    self, ContentAdoption, Integrity, ShadowId, ShadowJob, ShadowSeen, StandbyVolumes as _, VolumeStatus,
-};
-use crate::keyed_locks::KeyedLocks;
-use crate::volumes::VOLUMES_MAX;
-use crate::volumes::moves::MOVE;
-use crate::volumes::protocol::{Arrival, Control, SILENCE_MAX, Transfer};
 use ::engine::host::volume::{ReserveGuard, Volumes};
 use ::engine::volume::{ANONYMOUS, MOVED, MOVED_AT, SERVICE};
 use ::engine::{Engine, EngineError};
+use base::keyed_locks::KeyedLocks;
 use client::view::VolumeDetails;
 use container::overlay::{PROJECT_ID_LABEL, PROJECT_LABEL, owner_id};
 use container::{Mount, MountKind};
+use host::error::HostError;
+use host::traits::{
+    self, ContentAdoption, Integrity, ShadowId, ShadowJob, ShadowSeen, StandbyVolumes as _, VolumeStatus,
+};
 use kernel::sync::locked;
 use scheduler::workload::{InstanceConfig, VolumeOwner, VolumeSeen};
 use service::VolumeFacts;
@@ -29,15 +26,15 @@ use std::fs::File;
 use std::io::{self, BufWriter, Read, Seek};
 use std::os::unix::net::UnixStream;
 use std::sync::LazyLock;
-use std::time::{Duration, Instant};
+use std::time::Instant;
+use storage::usage::{HOST_DATA, INSPECT_EACH, is_host_data, owner_of, seen};
+use storage::volumes::VOLUMES_MAX;
+use storage::volumes::moves::MOVE;
+use storage::volumes::protocol::{Arrival, Control, SILENCE_MAX, Transfer};
 use tokio::sync::OwnedMutexGuard;
 
 /// The container label that lets an unconfined service mount a project's volume of each node.
 const SHARES_LABEL: &str = "shoal.shares-volumes";
-/// Maximum total time spent measuring the sizes of volumes for one request.
-const INSPECT_WITHIN: Duration = Duration::from_secs(3);
-/// Maximum time spent measuring the size of one volume.
-const INSPECT_EACH: Duration = Duration::from_millis(500);
 /// Size of one read or write, in bytes.
 const BLOCK_BYTES: usize = 256 * 1024;
 /// While a received volume archive is unpacked, the part already read is deallocated
@@ -55,9 +52,6 @@ type Shares<'a> = dyn Fn(&str) -> Result<Option<u64>, HostError> + Sync + 'a;
 /// volume that this host received in a move that was then cancelled.
 const GIVEN_UP: &str = "another node";
 
-/// The label of a volume that a move or a standby copy has made from a folder of a host.
-const HOST_DATA: &str = "shoal.host-data";
-
 fn arrival(volumes: &Volumes, name: &str) -> Result<Option<Arrival>, ::engine::volume::Error> {
     Ok(volumes.arrived(name)?.and_then(|mark| serde_json::from_str(&mark).ok()))
 }
@@ -70,7 +64,7 @@ pub(super) fn check_confined(engine: &Engine, mount: &Mount, project_id: &str) -
     }
     match find_owner(engine, &mount.source)? {
         Some(VolumeOwner::Offered) => give(engine, &mount.source, project_id),
-        owner => crate::volumes::check_owner(&mount.source, owner, project_id),
+        owner => storage::volumes::check_owner(&mount.source, owner, project_id),
     }
 }
 
@@ -100,7 +94,7 @@ fn check_unclaimed(engine: &Engine, source: &str, name: &str) -> Result<(), Host
 }
 
 /// See [`traits::Volumes::give_volume`].
-pub(crate) fn give(engine: &Engine, name: &str, project_id: &str) -> Result<(), HostError> {
+pub fn give(engine: &Engine, name: &str, project_id: &str) -> Result<(), HostError> {
     let volumes = engine.volumes();
     if is_host_data(&volumes.find(name).map_err(HostError::of)?) {
         return Err(HostError::HostVolume { name: name.to_owned() });
@@ -126,24 +120,6 @@ fn find_owner(engine: &Engine, name: &str) -> Result<Option<VolumeOwner>, HostEr
         Err(::engine::volume::Error::NotFound { .. }) => Ok(None),
         found => Ok(Some(owner_of(&found.map_err(HostError::of)?))),
     }
-}
-
-fn owner_of(volume: &::engine::volume::Volume) -> VolumeOwner {
-    match (volume.labels.get(PROJECT_ID_LABEL), volume.labels.get(PROJECT_LABEL)) {
-        _ if is_host_data(volume) => VolumeOwner::Host,
-        (Some(id), _) => VolumeOwner::Project(id.clone()),
-        (None, Some(project)) if access::rights::owns(project, &volume.name) => VolumeOwner::Offered,
-        (None, _) => VolumeOwner::Operators,
-    }
-}
-
-/// See [`VolumeOwner::Host`].
-fn is_host_data(volume: &::engine::volume::Volume) -> bool {
-    let options = &volume.options;
-    let is_remote = options.get("type").is_some_and(|kind| ["nfs", "nfs4", "cifs", "tmpfs"].contains(&kind.as_str()));
-    let binds = options.get("o").is_some_and(|list| list.contains("bind"));
-    let is_plain = options.is_empty() || (is_remote && !binds);
-    !is_plain || volume.labels.contains_key(HOST_DATA)
 }
 
 /// Lists the volumes that have data on this host.
@@ -177,35 +153,6 @@ fn discard_arrival(engine: &Engine, volume: &str, copy: Option<&str>) -> Result<
     Ok(())
 }
 
-/// Returns the volumes of this host.
-pub(crate) fn seen(engine: &Engine) -> Result<Vec<VolumeSeen>, EngineError> {
-    let volumes = engine.volumes();
-    let end = Instant::now() + INSPECT_WITHIN;
-    let mut all = Vec::new();
-    for volume in volumes.list()? {
-        let usage = volumes.usage(&volume, end.min(Instant::now() + INSPECT_EACH));
-        let users = volumes.users(&volume.name)?;
-        let containers: Vec<_> = users.iter().filter_map(|id| engine.load(id).ok()).collect();
-        let running = containers.iter().any(|container| container.state.status.is_active());
-        let ended = containers.iter().map(|container| container.state.finished.max(container.state.started)).max();
-        let used = if running { kernel::time::now() } else { ended.unwrap_or(0).max(usage.changed) };
-        all.push(VolumeSeen {
-            owner: owner_of(&volume),
-            service: volume.labels.get(SERVICE).cloned().unwrap_or_default(),
-            superseded_by: volume.labels.get(::engine::volume::SUPERSEDED).cloned(),
-            moved_to: volume.labels.get(MOVED).cloned(),
-            name: volume.name,
-            running,
-            containers: containers.len(),
-            bytes: usage.bytes,
-            whole: usage.whole,
-            changed_ms: usage.changed / 1_000_000,
-            used_ms: used / 1_000_000,
-        });
-    }
-    Ok(all)
-}
-
 /// Marks a volume as moving to node `to`, so that no new container can start with it. If `to` is
 /// `None`, clears the mark. Returns true if a running container or an import still uses the marked
 /// volume.
@@ -232,7 +179,7 @@ fn labels_to_send(
         ![MOVED, MOVED_AT, ANONYMOUS, HOST_DATA, ::engine::volume::SUPERSEDED].contains(&key.as_str())
     });
     if let Some([source, target]) = id.owners.as_deref() {
-        crate::volumes::check_owner(&volume.name, Some(owner_of(volume)), source)?;
+        storage::volumes::check_owner(&volume.name, Some(owner_of(volume)), source)?;
         labels.insert(PROJECT_ID_LABEL.to_owned(), target.clone());
     }
     // With `volume copy`, an operator makes a plain volume on purpose.
@@ -263,7 +210,7 @@ fn answer(
     let find_own = |name: &str| -> Result<Option<::engine::volume::Volume>, Failure> {
         let Some(id) = &project_id else { return Ok(None) };
         let found = volumes.find(name)?;
-        crate::volumes::check_owner(name, Some(owner_of(&found)), id).map_err(|error| error.to_string())?;
+        storage::volumes::check_owner(name, Some(owner_of(&found)), id).map_err(|error| error.to_string())?;
         Ok(Some(found))
     };
     let admit = || project_id.iter().try_for_each(|id| shares(id).map(drop)).map_err(io::Error::other);
@@ -537,8 +484,8 @@ impl traits::Volumes for Host {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host::traits::ShadowPass;
     use ::engine::Roots;
+    use host::traits::ShadowPass;
     use std::io::Write;
 
     /// Opens the engines `a` and `b` below `folder`. The first has the volume `data` of a service.

@@ -4,12 +4,12 @@
 //! if the client disconnects.
 
 use super::runner::Runner;
-use crate::blocking;
-use crate::error::HostError;
-use crate::host::traits::Running;
-use crate::streams::watched;
 use base::peers::{self, Channel};
+use base::streams::watched;
 use client::exec::{ExecRequest, Frame, Frames};
+use host::blocking;
+use host::error::HostError;
+use host::traits::Running;
 use p2p::Mesh;
 use p2p::supervisor::Supervisor;
 use serve::limiter::{Limiter, Party, Permit};

@@ -1,10 +1,10 @@
 //! Keeps the image of each service on two nodes, and protects it from `image prune`.
 
 use super::runner::Runner;
-use crate::journal::{self, Subject};
-use crate::startup::Startup;
-use crate::{Handle, blocking};
 use base::controller::{Controller, Next};
+use base::journal::{self, Subject};
+use cluster::{Handle, Startup};
+use host::blocking;
 use scheduler::core::Core;
 use serve::limiter::Party;
 use service::NodeId;

@@ -10,7 +10,7 @@ pub(crate) type End = oneshot::Receiver<bool>;
 
 /// The leases of the local instances, of which each has at most one.
 #[derive(Debug, Default)]
-pub(crate) struct Leases {
+pub struct Leases {
     state: Mutex<State>,
     added: Notify,
 }
@@ -23,7 +23,7 @@ struct State {
 }
 
 impl Leases {
-    pub(crate) fn hold(&self, need: Need) {
+    pub fn hold(&self, need: Need) {
         let (sender, end) = oneshot::channel();
         let mut state = self.state();
         state.ends.insert(need.instance.clone(), sender);
@@ -31,7 +31,7 @@ impl Leases {
         self.added.notify_one();
     }
 
-    pub(crate) fn end(&self, instance: &str, is_dead: bool) {
+    pub fn end(&self, instance: &str, is_dead: bool) {
         if let Some(sender) = self.state().ends.remove(instance) {
             let _ = sender.send(is_dead);
         }

@@ -6,26 +6,27 @@
 mod prepare;
 mod pulls;
 
-use crate::error::{HostError, StartError};
-use crate::host::traits::{DataLoss, Engine, Images, Listing, Volumes};
-use crate::images::blobs::{self, FetchError};
-use crate::registry::MeshRegistry;
-use crate::secrets::Secrets;
 use crate::templates::Templates;
-use crate::volumes::fetches::{Fetches, ImageState};
-use crate::volumes::{VolumeError, homes};
-use crate::{Handle, blocking};
 use base::poll::Attempts;
+use cluster::Handle;
+use host::blocking;
+use host::error::{HostError, StartError};
+use host::traits::{DataLoss, Engine, Images, Listing, Volumes};
+use images::blobs::{self, FetchError};
+use images::registry::MeshRegistry;
 use p2p::Mesh;
 use scheduler::core::{Event, SLOW_START_MS};
 use scheduler::home;
 use scheduler::workload::{InstanceConfig, LogPart, LogQuery, Observed};
+use secrets::Secrets;
 use serve::limiter::{Limiter, Party};
 use service::{FailureKind, InstanceRow, NodeFacts, NodeId, Service, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
+use storage::volumes::fetches::{Fetches, ImageState};
+use storage::volumes::{VolumeError, homes};
 use thiserror::Error;
 use tokio::sync::{Notify, mpsc};
 use tracing::{Instrument as _, Span, info, warn};
@@ -89,7 +90,7 @@ pub struct Runner {
     mesh: Mesh,
     secrets: Secrets,
     templates: Templates,
-    pub(crate) leases: Arc<super::leases::Leases>,
+    pub leases: Arc<super::leases::Leases>,
 }
 
 impl std::fmt::Debug for Runner {
@@ -228,7 +229,7 @@ impl Runner {
     }
 
     /// Returns the mesh's secrets and configs.
-    pub(crate) fn secrets(&self) -> &Secrets {
+    pub fn secrets(&self) -> &Secrets {
         &self.secrets
     }
 
@@ -238,12 +239,12 @@ impl Runner {
     }
 
     /// Returns the engine.
-    pub(crate) fn engine(&self) -> Arc<dyn Engine> {
+    pub fn engine(&self) -> Arc<dyn Engine> {
         Arc::clone(&self.engine)
     }
 
     /// Returns a tracker for the images that this node fetches before a volume moves here.
-    pub(crate) fn fetches(&self) -> Fetches {
+    pub fn fetches(&self) -> Fetches {
         let runner = self.clone();
         let fetcher = move |image: String| {
             let runner = runner.clone();
@@ -256,12 +257,12 @@ impl Runner {
     }
 
     /// Returns the container of an instance.
-    pub(crate) fn container(&self, id: &str) -> Option<String> {
+    pub fn container(&self, id: &str) -> Option<String> {
         self.state.lock().expect("the lock is not poisoned").containers.get(id).cloned()
     }
 
     /// Queues a start, which fetches the image and then creates and starts the container.
-    pub(crate) fn start(&self, row: InstanceRow, service: Service, is_failover: bool) {
+    pub fn start(&self, row: InstanceRow, service: Service, is_failover: bool) {
         let id = row.id.clone();
         self.state.lock().expect("the lock is not poisoned").parties.insert(id.clone(), party_of(&service.spec));
         let config = Box::new(InstanceConfig::new(row, service, NodeFacts::clone(&self.facts)));
@@ -269,7 +270,7 @@ impl Runner {
     }
 
     /// Registers this node as the owner of each volume of a running instance that has no owner yet.
-    pub(crate) fn claim(&self, row: InstanceRow, service: Service) {
+    pub fn claim(&self, row: InstanceRow, service: Service) {
         let runner = self.clone();
         let request = Arc::new(InstanceConfig::new(row, service, NodeFacts::clone(&self.facts)));
         self.handle.tasks.spawn("volume claim", async move {
@@ -325,17 +326,17 @@ impl Runner {
     }
 
     /// Stops a container.
-    pub(crate) fn stop(&self, id: String, grace_ms: u64) {
+    pub fn stop(&self, id: String, grace_ms: u64) {
         self.queue(&id, Operation::Stop(grace_ms));
     }
 
     /// Removes a container.
-    pub(crate) fn remove(&self, id: String) {
+    pub fn remove(&self, id: String) {
         self.queue(&id, Operation::Remove);
     }
 
     /// Returns a section of an instance's log.
-    pub(crate) async fn logs(&self, id: &str, request: LogQuery) -> Result<LogPart, HostError> {
+    pub async fn logs(&self, id: &str, request: LogQuery) -> Result<LogPart, HostError> {
         // An instance without a container has no log.
         let Some(container) = self.container(id) else { return Ok(LogPart::default()) };
         let engine = Arc::clone(&self.engine);
@@ -343,7 +344,7 @@ impl Runner {
     }
 
     /// Reads the containers that change for as long as the node runs, and reports the changes.
-    pub(crate) async fn watch(self) {
+    pub async fn watch(self) {
         let watcher = self.watch_engine().await;
         let mut first = true;
         let mut listed = Instant::now();
@@ -478,12 +479,12 @@ impl Runner {
         // replica to this node, where it cannot run.
         let engine = Arc::clone(&self.engine);
         let wanted = Arc::clone(&request);
-        if let Ok(Some(path)) = crate::spawn_blocking(move || engine.missing_source(&wanted)).await {
+        if let Ok(Some(path)) = host::spawn_blocking(move || engine.missing_source(&wanted)).await {
             return Err(Observed::NoSource { path });
         }
         let engine = Arc::clone(&self.engine);
         let image = request.instance.image.clone();
-        let present = crate::spawn_blocking(move || engine.has_image(&image)).await.unwrap_or(false);
+        let present = host::spawn_blocking(move || engine.has_image(&image)).await.unwrap_or(false);
         if !present {
             self.send(id, Observed::Preparing).await;
             let runner = self.clone();
@@ -533,7 +534,7 @@ impl Runner {
         }
         let party = party_of(&request.service.spec);
         let permit = self.announced(id, "other starts on its node", permits.acquire(&party)).await;
-        let policy = crate::project_policies::of_service(&self.mesh, &request.service.spec).await.map_err(ended)?;
+        let policy = cluster::project_policies::of_service(&self.mesh, &request.service.spec).await.map_err(ended)?;
         self.send(id, Observed::Starting).await;
         let engine = Arc::clone(&self.engine);
         let config = Arc::clone(&request);
@@ -642,7 +643,7 @@ impl Runner {
     /// Setting `unwanted` cancels a pull from a registry outside the mesh.
     async fn obtain(&self, image: &str, party: &Party, unwanted: &Arc<AtomicBool>) -> Result<(), ImageError> {
         let images: Arc<dyn Images> = self.engine();
-        let is_trusted = crate::images::is_trusted(&self.handle, image).await;
+        let is_trusted = images::is_trusted(&self.handle, image).await;
         let project = (!is_trusted).then_some(match party {
             Party::Project(name) => name.as_str(),
             Party::Operators | Party::Readers | Party::Unknown => UNKNOWN_PROJECT,
@@ -674,7 +675,7 @@ impl Runner {
         if matches!(pulled, Some(Ok(()))) {
             return Ok(());
         }
-        let is_local = crate::images::names_no_registry(image);
+        let is_local = images::names_no_registry(image);
         let Err(peers) = blobs::fetch(&self.mesh, &images, image, blobs::Reach::Mesh, project).await else {
             info!(image, "the image came from another node");
             return Ok(());
@@ -872,11 +873,11 @@ mod tests {
     #[tokio::test]
     async fn slow_stops_of_a_project_delay_only_its_own() {
         let folder = tempfile::tempdir().unwrap();
-        let mut node = crate::process::tests::bare_node(folder.path()).await;
-        let secrets = crate::secrets::start(&mut node).await.unwrap();
-        let locks = crate::locks::start(&mut node).await.unwrap();
+        let mut node = testnode::bare_node(folder.path()).await;
+        let secrets = secrets::start(&mut node).await.unwrap();
+        let locks = cluster::locks::start(&mut node).await.unwrap();
         let templates = Templates::start(&node, locks).await.unwrap();
-        let registry = crate::registry::start(&mut node).await.unwrap();
+        let registry = images::registry::start(&mut node).await.unwrap();
         let facts = NodeFacts::default();
         let runner = Runner::new(node.me, facts, node.engine, node.handle, node.mesh, secrets, templates, registry);
         let projects = ["shop", "bank"].map(|name| (name.to_owned(), name.to_owned())).into();

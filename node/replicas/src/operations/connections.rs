@@ -1,61 +1,30 @@
 //! Operations that connect the caller to a process or a protocol on some node.
 
-use super::context::{Call, Context, Principal, given};
-use super::ownership::{Replicas, first_frame, service_of};
-use super::{nodes, tokens, volume_content};
-use crate::error::HostError;
-use crate::fleet::Fleet;
+use crate::Context;
 use crate::instances::exec;
-use crate::journal::{self, Subject};
-use crate::volumes::protocol::{self, Control};
 use access::ProjectRole;
+use base::journal::{self, Subject};
 use client::exec::{ExecRequest, Frame};
 use client::{Problem, ProblemKind, request};
-use futures::future::BoxFuture;
+use fleet::Fleet;
+use host::error::HostError;
+use operation::confine::needs_operator;
+use operation::connections::is_command_name;
+use operation::context::given;
+use operation::ownership::{Replicas, first_frame, service_of};
+use operation::{Call, Connection, Principal, tokens};
 use scheduler::core::Core;
-use service::NodeId;
+use service::{InstanceRow, NodeId};
 use std::ffi::OsString;
 use std::sync::Arc;
+use storage::operations::volume_content;
+use storage::volumes::protocol::{self, Control};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 
-/// Size of the buffer between the caller and the process, per direction.
-const BUFFER_BYTES: usize = 64 * 1024;
-/// Maximum length of a command's name, such as `mesh token create`.
-const NAME_BYTES_MAX: usize = 64;
 /// Maximum length of a container's name, a command or a user. They go into the audit log.
 const WORD_BYTES_MAX: usize = 256;
 /// The script that starts the default shell.
 const SHELL: &str = "command -v bash >/dev/null && exec bash; exec sh";
-
-/// An authorized and audited byte stream.
-#[expect(missing_debug_implementations, reason = "it consists of futures")]
-pub struct Connection {
-    /// The caller's end. Dropping it ends the process at the other end.
-    pub stream: DuplexStream,
-    /// Serves the other end. Spawn it once the caller is ready.
-    pub server: BoxFuture<'static, ()>,
-    /// Resolves when the caller's token is no longer valid. The stream must then be dropped.
-    pub revoked: BoxFuture<'static, ()>,
-}
-
-impl Connection {
-    fn new<F: Future<Output = ()> + Send + 'static>(serve: impl FnOnce(DuplexStream) -> F) -> Self {
-        let (stream, far) = tokio::io::duplex(BUFFER_BYTES);
-        Self { stream, server: Box::pin(serve(far)), revoked: Box::pin(std::future::pending()) }
-    }
-
-    fn while_valid(self, context: &Arc<Context>, call: Call) -> Self {
-        let context = Arc::clone(context);
-        let revoked = Box::pin(async move {
-            call.ended(&context).await;
-            // After `mesh leave`, no token can be checked. The node's exit ends the stream.
-            if context.mesh.has_stopped() {
-                std::future::pending::<()>().await;
-            }
-        });
-        Self { revoked, ..self }
-    }
-}
 
 impl Context {
     /// Connects to the node of an instance, with the protocol of [`client::exec`].
@@ -74,7 +43,7 @@ impl Context {
         let Some((node, _)) = found else {
             return Err(Problem::not_found("there is no such instance; `shoal service ps` lists them"));
         };
-        super::confine::check_exec(self, &call, &request.id).await?;
+        check_exec(self, &call, &request.id).await?;
         journal::note("exec", Subject::Instance(&request.id), &format!("asked for by {}", call.actor.who));
         Ok(self.connect_exec(call, exec::Service::instances(&self.runner), node, request.id))
     }
@@ -87,17 +56,17 @@ impl Context {
     ) -> Result<(Connection, ExecRequest), Problem> {
         let call = principal.authorize(&request)?;
         if !call.rights.is_operator() {
-            let fleet = self.fleet.for_party(crate::fleet::party(&call.rights));
+            let fleet = self.fleet.for_party(base::party::party(&call.rights));
             let replicas = Replicas::read(&fleet, &call).await?;
             let wanted = (request.id.as_str(), given(&request.node));
             let (node, found) = replicas.locate(&fleet, &call, ProjectRole::Developer, wanted).await?.certain()?;
-            super::confine::check_exec(self, &call, &found.id).await?;
+            check_exec(self, &call, &found.id).await?;
             (request.id, request.node) = (found.id, Some(node.id));
         }
         let service = service_of(&self.fleet, &request.id).await;
         let owner = service.as_ref().map(|name| format!(" of service {name}")).unwrap_or_default();
         let (process, action) = terminal_process(&request, &owner)?;
-        let node = nodes::find(self, given(&request.node).unwrap_or("self")).await?;
+        let node = operation::nodes::find(self, given(&request.node).unwrap_or("self")).await?;
         self.audit(&call.about(service), &format!("{action} on {}", node.name)).await?;
         Ok((self.connect_exec(call, exec::Service::terminals(&self.runner), node.id, request.id), process))
     }
@@ -106,7 +75,7 @@ impl Context {
     fn connect_exec(self: &Arc<Self>, call: Call, service: exec::Service, node: NodeId, target: String) -> Connection {
         let mesh = self.mesh.clone();
         let is_operator = call.rights.is_operator();
-        let party = crate::fleet::party(&call.rights).name();
+        let party = base::party::party(&call.rights).name();
         let serve = move |far: DuplexStream| async move {
             let (mut input, mut output) = tokio::io::split(far);
             match if is_operator { Ok(Vec::new()) } else { first_frame(&mut input, &target, &party).await } {
@@ -130,11 +99,11 @@ impl Context {
         if !call.rights.is_operator() {
             let volume = request.volume.unwrap_or_default();
             let permit = self.state.transfers.enter(&call.rights)?;
-            let node = nodes::find(self, &request.node).await?;
+            let node = operation::nodes::find(self, &request.node).await?;
             let labels = volume_content::admit(self, &call, (&node.id, node.name.as_str()), &volume).await?;
             self.audit(&call, &format!("export or import volume {volume} on {}", node.name)).await?;
             let volumes = self.volumes.clone();
-            let party = super::transfer_slots::party(&self.fleet, &call.rights, &volume);
+            let party = storage::operations::transfer_slots::party(&self.fleet, &call.rights, &volume);
             let connection = Connection::new(|far| async move {
                 volume_content::pass(&volumes, far, &node.id, &party, &volume, labels).await;
                 drop(permit);
@@ -142,7 +111,7 @@ impl Context {
             return Ok(connection.while_valid(self, call));
         }
         self.audit(&call, &format!("export or import volumes on {}", request.node)).await?;
-        let node = nodes::find(self, &request.node).await?;
+        let node = operation::nodes::find(self, &request.node).await?;
         journal::note("volume", Subject::Node(&node.name), &format!("content asked for by {}", call.actor.who));
         let context = Arc::clone(self);
         let caller = call.clone();
@@ -162,7 +131,7 @@ impl Context {
                 }
             }
             let stream = tokio::io::join(std::io::Cursor::new(first).chain(input), output);
-            context.volumes.pass(stream, &node.id, &serve::limiter::Party::Operators).await;
+            context.storage.volumes.pass(stream, &node.id, &serve::limiter::Party::Operators).await;
         };
         Ok(Connection::new(serve).while_valid(self, call))
     }
@@ -187,7 +156,7 @@ impl Context {
             return Err(Problem::forbidden(detail));
         }
         self.mesh.audit(call.actor.clone(), format!("run shoal {name}")).await?;
-        let mut process = crate::streams::start_shoal(&[arguments, &[name.into()]].concat()).map_err(|error| {
+        let mut process = base::streams::start_shoal(&[arguments, &[name.into()]].concat()).map_err(|error| {
             Problem::new(ProblemKind::Unavailable, "cannot run commands", format!("failed to start shoal: {error}"))
         })?;
         let stops_node = name == "mesh down" || name == "mesh leave";
@@ -252,10 +221,24 @@ fn word(name: &str, text: &str) -> Result<String, Problem> {
     Err(Problem::bad_request(format!("{name} must be one word of at most {WORD_BYTES_MAX} ASCII characters")))
 }
 
-fn is_command_name(name: &str) -> bool {
-    name.len() <= NAME_BYTES_MAX
-        && name.starts_with(|letter: char| letter.is_ascii_lowercase())
-        && name.bytes().all(|byte| byte.is_ascii_lowercase() || b" -".contains(&byte))
+/// Fails unless the caller may run commands in the instance with this id or container id. The
+/// instance may still have an earlier spec than its service.
+pub(crate) async fn check_exec(context: &Context, call: &Call, id: &str) -> Result<(), Problem> {
+    if call.rights.is_operator() {
+        return Ok(());
+    }
+    let id = id.to_owned();
+    let query = move |core: &Core, _| {
+        let in_container = |row: &&InstanceRow| row.container.as_ref() == Some(&id);
+        let instance = core.instance(&id).or_else(|| core.instances().find(in_container))?;
+        let (row, _) = core.service(&instance.service).filter(|(row, _)| row.id == instance.service_id)?;
+        row.specs().find(|spec| spec.revision() == instance.revision).cloned()
+    };
+    let unknown = || Problem::forbidden("this needs an operator, because the spec of the instance is no longer known");
+    let spec = context.query(query).await?.ok_or_else(unknown)?;
+    let Some(project) = call.project_for(&spec.name)? else { return Ok(()) };
+    operation::confine::check_current(context, &spec)?;
+    confinement::check_replica(project, &spec).map_err(needs_operator(project, &spec))
 }
 
 #[cfg(test)]

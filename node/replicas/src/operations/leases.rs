@@ -3,12 +3,12 @@
 //! [`Holder`] makes the decisions. Each instance has a task that sends its requests to the
 //! consensus group, and passes the deadlines to the engine's guard.
 
-use super::context::Context;
-use crate::blocking;
+use crate::Context;
 use crate::instances::leases::End;
-use crate::locks::{Consistency, Error};
 use base::poll;
+use cluster::locks::{Consistency, Error};
 use engine::container::lease::Term;
+use host::blocking;
 use locks::{Claim, Command, Content, KeyOperation, Lease, LockKind, LockName, Outcome, SessionId, State, Verb};
 use scheduler::core::{Core, Event};
 use scheduler::lease::{Effect, Holder, Need, News, RETRY_MS, Reply, Request, Starts, guard_name};
@@ -20,7 +20,7 @@ use tracing::{Instrument as _, info_span, warn};
 
 /// Starts a task for each lease that the scheduler asks for, for as long as the node runs.
 pub(super) async fn run(context: Arc<Context>) {
-    let engine = context.runner.engine();
+    let engine = context.engine();
     let forget_ended = move || {
         let mut names = engine.leases()?;
         names.retain(|name| matches!(engine.extend_lease(name, Duration::ZERO), Ok(false)));
@@ -147,7 +147,7 @@ impl Claimant {
 
     /// Passes a deadline to the guard. Returns the news for the scheduler.
     async fn enforce(&mut self, effect: Effect) -> Option<News> {
-        let engine = self.context.runner.engine();
+        let engine = self.context.engine();
         let (is_held, news) = match effect {
             Effect::Wait(reason) => return Some(News::Waiting(reason)),
             Effect::Lose => return Some(News::Lost),
@@ -174,7 +174,7 @@ impl Claimant {
 
     /// Ends the guard's lease, and frees the lock if the container `is_dead`.
     async fn give_up(self, is_dead: bool) {
-        let engine = self.context.runner.engine();
+        let engine = self.context.engine();
         if let Some(name) = self.guard
             && let Err(error) = blocking(move || engine.end_lease(&name)).await
         {
@@ -184,7 +184,7 @@ impl Claimant {
             return;
         }
         // `shoal restart` may have started the container again before the guard's lease ended.
-        let engine = self.context.runner.engine();
+        let engine = self.context.engine();
         if let Some(container) = self.context.runner.container(&self.need.instance)
             && let Err(error) = blocking(move || engine.stop(&container, 0)).await
         {

@@ -1,10 +1,11 @@
 //! Answers the queries of `shoal template`, and checks the templates of services.
 
-use super::context::{Call, Context, Operation};
+use crate::Context;
 use access::ProjectRole;
 use base64::Engine as _;
 use client::view::{FileDefinition, TemplateAnswers, TemplateQuery};
 use client::{Problem, request};
+use operation::{Call, Operation};
 use serve::limiter::{Limiter, Party};
 use service::{FileRef, ServiceSpec};
 use std::sync::{Arc, LazyLock};
@@ -18,7 +19,7 @@ const CHECKS_MAX: usize = 3;
 
 static CHECKS: LazyLock<Limiter> = LazyLock::new(|| Limiter::new(CHECKS_MAX, 1));
 
-impl Operation for request::TemplateData {
+impl Operation<Context> for request::TemplateData {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<TemplateAnswers, Problem> {
         let TemplateQuery { reads, known, wait_ms } = self.body;
         if reads.len() > READS_MAX {
@@ -47,12 +48,8 @@ fn check_read(call: &Call, read: &Read) -> Result<(), Problem> {
 }
 
 /// Fails if a template of a service is invalid. The values in `given` replace stored ones.
-pub(super) async fn check_service(
-    context: &Context,
-    spec: &ServiceSpec,
-    given: &[FileDefinition],
-) -> Result<(), Problem> {
-    let secrets = context.runner.secrets();
+pub async fn check_service(context: &Context, spec: &ServiceSpec, given: &[FileDefinition]) -> Result<(), Problem> {
+    let secrets = context.secrets();
     for file in spec.template.files.iter().filter(|file| file.rendering.is_some()) {
         let definition = given.iter().find(|definition| file.refers_to(definition.kind, &definition.name));
         let value = match definition.and_then(|definition| definition.data.as_ref()) {
@@ -72,7 +69,7 @@ pub(super) async fn check_service(
 }
 
 /// Fails if `file` is a template, and `value` is not valid for it.
-pub(super) async fn check(spec: &ServiceSpec, file: &FileRef, value: &[u8]) -> Result<(), Problem> {
+pub async fn check(spec: &ServiceSpec, file: &FileRef, value: &[u8]) -> Result<(), Problem> {
     let Some(rendering) = file.rendering.clone() else { return Ok(()) };
     let name = &file.source;
     let text =
@@ -82,7 +79,7 @@ pub(super) async fn check(spec: &ServiceSpec, file: &FileRef, value: &[u8]) -> R
     let party = spec.project().map_or(Party::Operators, |project| Party::Project(project.to_owned()));
     let permit = CHECKS.acquire(&party).await;
     // The thread holds the permit, because it goes on if the client disconnects.
-    let checked = crate::spawn_blocking(move || {
+    let checked = host::spawn_blocking(move || {
         let _permit = permit;
         templates::check_for_service(&text, &owner, &rendering)
     })

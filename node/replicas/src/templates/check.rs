@@ -1,8 +1,8 @@
 //! Runs the check of a new config inside its container.
 
-use crate::error::HostError;
-use crate::host::traits::{Engine, Running};
 use client::exec::ExecRequest;
+use host::error::HostError;
+use host::traits::{Engine, Running};
 use serve::limiter::{Limiter, Party};
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, LazyLock};
@@ -44,8 +44,8 @@ pub(super) async fn run(
     let permit = RUNNING.acquire(&project.map_or(Party::Operators, Party::Project)).await;
     let request =
         ExecRequest { args, env: vec![format!("{}={path}", templates::FILE_VARIABLE)], ..ExecRequest::default() };
-    let Running { output, errors, wait, kill, .. } = crate::blocking(move || engine.exec(&container, &request)).await?;
-    let exit = crate::spawn_blocking(move || (wait(), permit).0);
+    let Running { output, errors, wait, kill, .. } = host::blocking(move || engine.exec(&container, &request)).await?;
+    let exit = host::spawn_blocking(move || (wait(), permit).0);
     let ended = async { tokio::join!(exit, beginning(output), beginning(errors)) };
     let Ok((code, output, errors)) = tokio::time::timeout(CHECK_WITHIN, ended).await else {
         kill();

@@ -3,10 +3,11 @@
 use super::check::{self, CheckError};
 use super::renderer::{Renderer, Report};
 use super::turns::{Turns, working_replicas};
-use crate::error::HostError;
-use crate::host::rendered::{self, RenderedFile};
-use crate::host::traits::Engine;
-use crate::{Clock, Handle, Input};
+use base::Clock;
+use cluster::{Handle, Input};
+use host::error::HostError;
+use host::rendered::{self, RenderedFile};
+use host::traits::Engine;
 use scheduler::core::Core;
 use service::{Ms, OnChange, Phase, Release};
 use std::io;
@@ -258,7 +259,7 @@ impl Follower {
             }
             OnChange::Signal(signal) => {
                 let engine = Arc::clone(&self.engine);
-                if !crate::blocking(move || engine.signal(&container, signal)).await? {
+                if !host::blocking(move || engine.signal(&container, signal)).await? {
                     // The content that has failed the first check is gone.
                     if let Some(first) = &self.first {
                         first.report.clear();
@@ -305,5 +306,5 @@ impl Follower {
 }
 
 async fn on_thread<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
-    crate::spawn_blocking(work).await?
+    host::spawn_blocking(work).await?
 }

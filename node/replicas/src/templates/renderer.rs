@@ -1,9 +1,9 @@
 //! Renders one template of a service whenever its data changes, and reports its problems.
 
 use super::sources::Sources;
-use crate::host::file_memory::Charge;
-use crate::host::rendered::{COPIES, RenderedFile, Stored};
 use client::{Problem, ProblemKind};
+use host::file_memory::Charge;
+use host::rendered::{COPIES, RenderedFile, Stored};
 use kernel::sync::locked;
 use scheduler::condition::one_line;
 use service::Rendering;
@@ -25,7 +25,7 @@ const TEXT_CHARS_MAX: usize = 400;
 /// A template that gives no file. The text names the config and the cause.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct RenderError(pub(super) String);
+pub struct RenderError(pub(super) String);
 
 /// The current problem of each template, with the name of its service, by a random number.
 #[derive(Clone, Default)]
@@ -146,7 +146,8 @@ impl Renderer {
     }
 
     async fn render(&mut self, wait: Duration) -> Result<Option<(Outcome, u64)>, Problem> {
-        let rights = &crate::catalog::rights_of_container(self.subject.stored.project.as_deref(), access::Role::Reader);
+        let rights =
+            &cluster::catalog::rights_of_container(self.subject.stored.project.as_deref(), access::Role::Reader);
         let mut next = self.sources.changed(&self.reads, rights, self.known, wait).await?;
         for _ in 0..PASSES_MAX {
             let Some((snapshot, permit)) = next else { return Ok(None) };

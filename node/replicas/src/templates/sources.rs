@@ -1,16 +1,16 @@
 //! Takes snapshots of the catalog and the keys for templates, and waits for their changes.
 
-use crate::Handle;
-use crate::catalog::Catalogs;
-use crate::host::rendered::Stored;
-use crate::locks::{Consistency, Locks};
 use access::Rights;
 use base::poll::Attempts;
 use base::tables::shared::KV;
 use catalog::Topic;
 use client::{Problem, ProblemKind};
+use cluster::Handle;
+use cluster::catalog::Catalogs;
+use cluster::locks::{Consistency, Locks};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use host::rendered::Stored;
 use p2p::Mesh;
 use p2p::table::{Key, Table};
 use serve::limiter::{Limiter, Party, Permit};
@@ -111,7 +111,7 @@ impl Sources {
     /// Fails if the names in a template no longer mean the data of its project.
     pub(super) async fn check_project(&self, stored: &Stored) -> Result<(), Problem> {
         let (Some(name), Some(id)) = (&stored.project, &stored.project_id) else { return Ok(()) };
-        if crate::project_policies::is_current(&self.mesh, name, id).await? {
+        if cluster::project_policies::is_current(&self.mesh, name, id).await? {
             return Ok(());
         }
         Err(Problem::forbidden(format!("the service belongs to an earlier project {name}; create it anew")))
@@ -137,7 +137,7 @@ impl Sources {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Problem> {
         let permit = self.permits.acquire(&party(rights)).await;
-        crate::spawn_blocking(move || (work(), permit).0).await.map_err(|_| Problem::ending())
+        host::spawn_blocking(move || (work(), permit).0).await.map_err(|_| Problem::ending())
     }
 
     async fn snapshot(
@@ -154,7 +154,7 @@ impl Sources {
         if sources.contains(&Source::Keys) {
             let add = |state: &locks::State| snapshot.add_keys(reads, state).map(|()| keys_version(reads, state));
             let read = self.locks.read(Consistency::Stale, add).await;
-            versions.keys = read.map_err(crate::locks::problem)?.map_err(Problem::refused)?;
+            versions.keys = read.map_err(cluster::locks::problem)?.map_err(Problem::refused)?;
         }
         if sources.contains(&Source::Table) {
             self.add_mesh_keys(&mut snapshot, reads).await?;
@@ -168,7 +168,7 @@ impl Sources {
         let catalog = self.catalogs.current().await?;
         versions.topics = topics.into_iter().map(|topic| (topic.clone(), catalog.index(topic).number())).collect();
         let reads = Arc::clone(reads);
-        let catalog = crate::catalog::seen_by(catalog, rights);
+        let catalog = cluster::catalog::seen_by(catalog, rights);
         let complete = self.compute(rights, move || snapshot.add_catalog(&reads, &catalog).map(|()| snapshot)).await?;
         Ok((complete.map_err(Problem::refused)?, versions))
     }
@@ -208,7 +208,7 @@ impl Sources {
 
 /// The services of operators render with the rights of a reader.
 fn party(rights: &Rights) -> Party {
-    if rights.mesh.is_some() { Party::Operators } else { crate::party::party(rights) }
+    if rights.mesh.is_some() { Party::Operators } else { base::party::party(rights) }
 }
 
 #[cfg(test)]
@@ -219,8 +219,8 @@ mod tests {
     #[tokio::test]
     async fn slow_templates_of_a_project_leave_a_thread_to_others() {
         let folder = tempfile::tempdir().unwrap();
-        let mut node = crate::process::tests::bare_node(folder.path()).await;
-        let locks = crate::locks::start(&mut node).await.unwrap();
+        let mut node = testnode::bare_node(folder.path()).await;
+        let locks = cluster::locks::start(&mut node).await.unwrap();
         let sources = Sources::new(node.catalog, locks, node.mesh, node.handle);
         let member =
             |name: &str| Rights { mesh: None, projects: [(name.to_owned(), access::ProjectRole::Developer)].into() };

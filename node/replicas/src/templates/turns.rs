@@ -2,8 +2,8 @@
 //!
 //! The service's steward keeps the lock in its memory, so it needs no majority.
 
-use crate::Handle;
 use base::peers::{self, Channel, Handlers};
+use cluster::Handle;
 use kernel::sync::locked;
 use p2p::Mesh;
 use p2p::mesh::Error;

@@ -1,20 +1,21 @@
 //! Sends, stores and installs the [shadows](snapshot::shadow) of volumes.
 
-use super::{Failure, INSPECT_WITHIN, arrival, labels_to_send, reserve, talk};
-use crate::host::traits::{ShadowId, ShadowJob, ShadowPass, ShadowSeen};
-use crate::journal::{self, Subject};
-use crate::volumes::moves::MOVE;
-use crate::volumes::protocol::{Arrival, Control, ShadowRequest, Sum, Transfer};
+use super::{Failure, arrival, labels_to_send, reserve, talk};
 use ::engine::Engine;
 use ::engine::host::volume::Volumes;
 use ::engine::volume::SERVICE;
+use base::journal::{self, Subject};
 use container::overlay::PROJECT_ID_LABEL;
+use host::traits::{ShadowId, ShadowJob, ShadowPass, ShadowSeen};
 use serde::{Deserialize, Serialize};
 use snapshot::shadow::{self, Pass, Sent, Shadow};
 use std::collections::BTreeMap;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
+use storage::usage::INSPECT_WITHIN;
+use storage::volumes::moves::MOVE;
+use storage::volumes::protocol::{Arrival, Control, ShadowRequest, Sum, Transfer};
 use text::quantity::show_total;
 
 /// Age at which the shadow of an unfinished move or copy is removed.
@@ -285,7 +286,7 @@ mod tests {
     fn transfer(from: &Engine, to: &Engine, id: &ShadowId, pass: ShadowPass) -> Result<Sent, String> {
         let (near, far) = UnixStream::pair().unwrap();
         std::thread::scope(|scope| {
-            scope.spawn(move || super::super::serve(to, &|_| Ok(None), far));
+            scope.spawn(move || crate::adapter::volumes::serve(to, &|_| Ok(None), far));
             send(from, &ShadowJob { id: id.clone(), pass }, near, &|_, _| {}).map_err(|error| error.to_string())
         })
     }

@@ -1,13 +1,13 @@
 //! Gets what an instance needs while the instance that it replaces still serves.
 
 use super::{Runner, ended};
-use crate::volumes::VolumeError;
 use scheduler::core::{Core, Event};
 use scheduler::home;
 use scheduler::workload::{InstanceConfig, Observed};
 use service::{InstanceRow, NodeFacts, Service};
 use std::sync::Arc;
 use std::time::Duration;
+use storage::volumes::VolumeError;
 use tracing::{Instrument as _, info};
 
 /// The time for which the templates of an instance may wait for their data.
@@ -15,7 +15,7 @@ const RENDER_WITHIN: Duration = Duration::from_secs(15);
 
 impl Runner {
     /// Prepares an instance in the background, and reports the result to the scheduler.
-    pub(crate) fn prepare(&self, row: InstanceRow, service: Service) {
+    pub fn prepare(&self, row: InstanceRow, service: Service) {
         let runner = self.clone();
         let config = Arc::new(InstanceConfig::new(row, service, NodeFacts::clone(&self.facts)));
         let prepare = async move {
@@ -41,14 +41,14 @@ impl Runner {
         };
         let volumes = self.handle.query(at_home).await?;
         let engine = self.engine();
-        crate::spawn_blocking(move || volumes.into_iter().find(|volume| engine.is_data_missing(volume))).await.ok()?
+        host::spawn_blocking(move || volumes.into_iter().find(|volume| engine.is_data_missing(volume))).await.ok()?
     }
 
     /// Checks the host paths and volumes, fetches the image, and renders the secrets and configs.
     async fn check_start(&self, config: &Arc<InstanceConfig>) -> Result<(), Observed> {
         let engine = self.engine();
         let shared = Arc::clone(config);
-        if let Ok(Some(path)) = crate::spawn_blocking(move || engine.missing_source(&shared)).await {
+        if let Ok(Some(path)) = host::spawn_blocking(move || engine.missing_source(&shared)).await {
             return Err(Observed::NoSource { path });
         }
         if let Some(volume) = self.missing_volume(config).await {

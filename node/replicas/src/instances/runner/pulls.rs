@@ -2,11 +2,11 @@
 //! space for the others.
 
 use super::{ImageError, Runner, party_of};
-use crate::error::HostError;
-use crate::images::Availability;
 use futures::StreamExt as _;
+use host::error::HostError;
 use image::pull::PullError;
 use image::store::reserve;
+use images::Availability;
 use scheduler::core::{Cluster, Core};
 use scheduler::workload::{InstanceConfig, Observed};
 use serve::limiter::Party;
@@ -76,7 +76,7 @@ impl Runner {
     ) -> Result<(), ImageError> {
         let engine = self.engine();
         let name = image.to_owned();
-        if crate::spawn_blocking(move || engine.has_image(&name)).await.unwrap_or(false) {
+        if host::spawn_blocking(move || engine.has_image(&name)).await.unwrap_or(false) {
             return Ok(());
         }
         let mut abandoned = std::pin::pin!(async {
@@ -93,7 +93,7 @@ impl Runner {
             () = &mut abandoned => return Err(ImageError::Ended),
         };
         let unwanted = Arc::new(AtomicBool::new(false));
-        let mut obtained = std::pin::pin!(crate::request_slots::RequestSlots::of(party).until(&unwanted).hold(async {
+        let mut obtained = std::pin::pin!(base::request_slots::RequestSlots::of(party).until(&unwanted).hold(async {
             let refusals = reserve::refusals();
             let outcome = self.obtain(image, party, &unwanted).await;
             if outcome.is_ok() || !self.evict_images(refusals, party).await {
@@ -124,11 +124,11 @@ impl Runner {
         }
         let evict = async {
             let engine = self.engine();
-            let unused = crate::blocking(move || engine.evictable_images()).await?;
+            let unused = host::blocking(move || engine.evictable_images()).await?;
             let answers = unused.into_iter().map(|(project, images)| self.confirmed(project, images, party));
             let confirmed: BTreeSet<String> = futures::future::join_all(answers).await.into_iter().flatten().collect();
             let engine = self.engine();
-            crate::blocking(move || engine.evict_images(&confirmed)).await
+            host::blocking(move || engine.evict_images(&confirmed)).await
         };
         evict.await.inspect_err(|error| tracing::warn!("failed to remove unused images: {error}")).is_ok()
     }
@@ -150,7 +150,7 @@ impl Runner {
             None => {
                 let engine = self.engine();
                 let name = image.clone();
-                availability(&crate::images::pin::look_up(Some(project), move || engine.resolve(&name)).await)
+                availability(&images::pin::look_up(Some(project), move || engine.resolve(&name)).await)
             }
         };
         (availability == Availability::Stored || (may_be_last && availability == Availability::Deleted))

@@ -1,0 +1,6 @@
+//! The replicas on this node: their containers, files, leases and exec streams.
+
+pub mod adapter;
+pub mod instances;
+pub mod operations;
+pub mod templates;

@@ -1,0 +1,5 @@
+//! The operations of this crate.
+
+mod connections;
+mod leases;
+pub mod templates;
