@@ -6,19 +6,18 @@
 
 mod conditions;
 mod evaluate;
-pub(crate) mod files;
+pub mod files;
 mod flood;
 mod groups;
 mod members;
 mod problems;
 pub(crate) mod rows;
 
-use crate::Handle;
-use crate::fleet::{self, Fleet};
-use crate::startup::Startup;
 use alerts::{Alert, Fingerprint};
 use base::controller::{Controller, Controllers, Next};
+use cluster::{Handle, Startup};
 use files::Files;
+use fleet::Fleet;
 use members::Members;
 use observe::logs::{Line, without_sequences};
 use p2p::Mesh;
@@ -36,11 +35,11 @@ const LINE_CHARS_MAX: usize = 300;
 const SYMPTOMS_MAX: usize = 10;
 
 /// The pending and firing alerts of the mesh, ordered by fingerprint. No fingerprint occurs twice.
-pub(crate) type Current = Arc<Vec<Alert>>;
+pub type Current = Arc<Vec<Alert>>;
 
 /// A handle to the alerts and the rules of the mesh.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Alerts {
+pub struct Alerts {
     current: watch::Sender<Current>,
     files: watch::Sender<Arc<Files>>,
     members: watch::Sender<Arc<Members>>,
@@ -59,12 +58,12 @@ struct Context {
 impl Alerts {
     /// Returns the current alerts. They come from this node's copy of the table, which may be out
     /// of date until the node has [`settled`](scheduler::core::Core::settled).
-    pub(crate) fn current(&self) -> Current {
+    pub fn current(&self) -> Current {
         Arc::clone(&self.current.borrow())
     }
 
     /// Returns a receiver that wakes when an alert begins, changes or resolves.
-    pub(crate) fn watch(&self) -> watch::Receiver<Current> {
+    pub fn watch(&self) -> watch::Receiver<Current> {
         self.current.subscribe()
     }
 
@@ -96,7 +95,7 @@ impl Alerts {
 }
 
 /// Reads the stored alerts and rules, and starts to follow and evaluate them.
-pub(crate) async fn start(node: &mut Startup, fleet: &Fleet) -> Result<Alerts, Error> {
+pub async fn start(node: &mut Startup, fleet: &Fleet) -> Result<Alerts, Error> {
     let alerts = Alerts::default();
     let context = Context {
         mesh: node.mesh.clone(),
@@ -153,7 +152,7 @@ impl Context {
     async fn read_files(&self) -> Result<(), Error> {
         let rows = self.mesh.rows_with(files::RULE_FILES.table, "", true).await?;
         let known = self.alerts.files();
-        let files = crate::spawn_blocking(move || files::read(rows, &known)).await.map_err(|_| Error::Stopped)?;
+        let files = host::spawn_blocking(move || files::read(rows, &known)).await.map_err(|_| Error::Stopped)?;
         self.alerts.files.send_replace(files.into());
         Ok(())
     }

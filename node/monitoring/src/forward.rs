@@ -9,19 +9,19 @@ mod sender;
 pub(crate) mod target;
 mod window;
 
-use crate::fleet::{Fleet, FleetError, Work};
-use crate::secrets::{Record, SecretError, Secrets};
-use crate::startup::Startup;
 use base::controller::{Controller, Next, Subtasks};
+use cluster::Startup;
+use fleet::{Fleet, FleetError, Work};
 use observe::Host;
 use p2p::Mesh;
 use p2p::table::Table;
+use secrets::{Record, SecretError, Secrets};
 use std::collections::BTreeMap;
 use tokio::sync::watch;
 use tracing::debug;
 
 /// Starts sending to the targets of the mesh.
-pub(crate) fn start(node: &mut Startup, fleet: &Fleet, secrets: Secrets) {
+pub fn start(node: &mut Startup, fleet: &Fleet, secrets: Secrets) {
     if fleet.host().is_ok() {
         node.control("forwarding", |controller| run(controller, node.mesh.clone(), fleet.clone(), secrets));
     }

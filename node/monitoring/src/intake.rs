@@ -4,14 +4,14 @@
 mod gelf;
 mod requests;
 
-use crate::fleet::Fleet;
-use crate::routes::edge::Edge;
-use crate::startup::Startup;
+use cluster::Startup;
+use fleet::Fleet;
 use kernel::sync::locked;
 use scheduler::condition::one_line;
 use scheduler::condition::report::Symptom;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
+use traffic::routes::edge::Edge;
 
 /// Maximum length of an error, which keeps the published row small.
 const ERROR_CHARS_MAX: usize = 400;
@@ -50,7 +50,7 @@ impl Problems {
 }
 
 /// Starts the tasks, unless the node has no container engine and thus no logs.
-pub(crate) fn start(node: &mut Startup, fleet: &Fleet, edge: Edge) {
+pub fn start(node: &mut Startup, fleet: &Fleet, edge: Edge) {
     let problems = Problems::default();
     node.symptoms.add(&problems, Problems::symptoms);
     let Ok(host) = fleet.host() else { return };

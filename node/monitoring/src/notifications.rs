@@ -10,4 +10,4 @@ mod task;
 
 pub(crate) use deliver::check;
 pub(crate) use store::{INHIBITIONS, POSTED, SILENCES, Store};
-pub(crate) use task::start;
+pub use task::start;

@@ -49,7 +49,7 @@ impl<'a> Client<'a> {
         let tls = target.ca.as_deref().map(trusting).transpose()?;
         let builder = egress::Policy::OneServer.builder_for(target.url.as_str(), tls).connect_timeout(CONNECT_WITHIN);
         // This reads the roots of the system.
-        Ok(Self { http: crate::spawn_blocking(move || builder.build()).await??, target })
+        Ok(Self { http: host::spawn_blocking(move || builder.build()).await??, target })
     }
 
     /// Returns the status of the response and the start of its body. The caller limits the time.

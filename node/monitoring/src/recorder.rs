@@ -7,14 +7,10 @@ mod requests;
 
 pub(crate) use mesh::sends_copies;
 
-use crate::fleet::summaries::SUMMARY_ROUTES;
-use crate::fleet::{Fleet, FleetError, NodeProcess, Work, now_ms};
-use crate::routes::Routes;
-use crate::routes::certificates::Certificates;
-use crate::routes::edge::proxy::{self, ProxyError};
-use crate::routes::edge::{Edge, State};
-use crate::startup::Startup;
 use base::controller::{Controller, Next, RunsOn};
+use cluster::Startup;
+use fleet::summaries::SUMMARY_ROUTES;
+use fleet::{Fleet, FleetError, NodeProcess, Work, now_ms};
 use kernel::file::{self, Unsynced};
 use kernel::sync::locked;
 use observe::Host;
@@ -29,6 +25,10 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tracing::debug;
+use traffic::routes::Routes;
+use traffic::routes::certificates::Certificates;
+use traffic::routes::edge::proxy::{self, ProxyError};
+use traffic::routes::edge::{Edge, State};
 
 /// The file in the run directory with the readings of the last round.
 const READINGS: &str = "route-readings.json";
@@ -40,7 +40,7 @@ const NAMED_ROUTES_MAX: usize = 500;
 const HEAD_SERIES: usize = 4_000;
 
 /// Starts recording, unless the host's settings turn sampling off.
-pub(crate) fn start(node: &mut Startup, fleet: &Fleet, routes: &Routes) {
+pub fn start(node: &mut Startup, fleet: &Fleet, routes: &Routes) {
     let settings = fleet.host().ok().and_then(|host| host.engine().observe_settings().ok());
     let Some(settings) = settings.filter(|settings| settings.enabled) else { return };
     let edge = routes.edge.clone();

@@ -5,11 +5,11 @@
 use super::members::Members;
 use super::problems::{Culprit, Onsets, Problem, outages};
 use super::{Context, log_lines, rows};
-use crate::fleet::{self, now_ms};
 use alerts::Fingerprint;
 use alerts::alert::annotation;
 use alerts::rule::lifecycle::{Record, Records, Round, plan};
 use base::controller::{Controller, Next, RunsOn, Stage};
+use fleet::now_ms;
 use futures::future::join_all;
 use observe::logs::Search;
 use p2p::mesh::Error;

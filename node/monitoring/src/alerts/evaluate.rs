@@ -3,10 +3,6 @@
 use super::files::{self, File};
 use super::flood::{self, SERIES_MAX};
 use super::{Context, LINES_MAX, log_lines, rows};
-use crate::fleet::promql::{Omission, Run};
-use crate::fleet::rules::Evaluated;
-use crate::fleet::scope::Scope;
-use crate::fleet::{self, FleetError, Work, now_ms};
 use access::directory::Directory;
 use alerts::alert::{ALERTNAME, NODE, annotation};
 use alerts::rule::lifecycle::{Round, plan};
@@ -14,6 +10,10 @@ use alerts::rule::{self, Expanded, Group, Kind, Queries, Rule, Sample};
 use alerts::{Alert, Fingerprint};
 use client::Problem;
 use client::view::RuleEvaluation;
+use fleet::promql::{Omission, Run};
+use fleet::rules::Evaluated;
+use fleet::scope::Scope;
+use fleet::{FleetError, Work, now_ms};
 use observe::logs::Search;
 use observe::metrics::MESH_WIDE;
 use observe::metrics::names::PROJECT_ID;
@@ -294,7 +294,7 @@ impl Evaluation {
                 (rule.alerts(samples, *time, &queries), queries)
             };
             let alerts;
-            (alerts, queries) = crate::spawn_blocking(expand).await.map_err(Problem::failed)?;
+            (alerts, queries) = host::spawn_blocking(expand).await.map_err(Problem::failed)?;
             let wanted = queries.take_wanted();
             if wanted.is_empty() {
                 return Ok((alerts, omitted));

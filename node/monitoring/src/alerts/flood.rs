@@ -1,10 +1,10 @@
 //! Keeps a rule working for all others while the series of one project would make it fail.
 
 use super::rows::OBJECT_LABELS;
-use crate::fleet::promql::{Chosen, Omission, Run, TIMEOUT};
 use access::directory::Directory;
 use alerts::rule::Sample;
 use client::Problem;
+use fleet::promql::{Chosen, Omission, Run, TIMEOUT};
 use observe::metrics::NODE;
 use observe::metrics::names::PROJECT_ID;
 use promql::{Answer, Input, LabelSet, Value};

@@ -1,12 +1,12 @@
 //! A target of forwarding, which is stored as the value of the internal secret `forward:NAME`.
 
 use crate::outbound;
-use crate::secrets::{Record, SecretError, Secrets};
 use alerts::notify::Access;
 use client::view::{ForwardAsk, ForwardProtocol};
 use hyper::header::HeaderValue;
 use observe::logs::Search;
 use observe::selector::Selector;
+use secrets::{Record, SecretError, Secrets};
 use serde::{Deserialize, Serialize};
 use service::FileKind;
 use std::collections::BTreeMap;

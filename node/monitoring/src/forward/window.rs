@@ -1,7 +1,7 @@
 //! Reads the samples of a span of time, and encodes them as requests for remote write.
 
 use super::remote_write::Requests;
-use crate::fleet::now_ms;
+use fleet::now_ms;
 use observe::Host;
 use observe::metrics::{NODE, QueryError, SampleBudget};
 use observe::select::{self, Origin, Read, Want};

@@ -178,7 +178,7 @@ async fn store(host: Arc<Host>, mut queued: mpsc::Receiver<Input>, rates: Arc<Mu
     loop {
         let mut inputs = Vec::new();
         queued.recv_many(&mut inputs, QUEUE_MAX).await;
-        let Ok((result, returned)) = crate::spawn_blocking(move || (store.all(inputs), store)).await else { return };
+        let Ok((result, returned)) = host::spawn_blocking(move || (store.all(inputs), store)).await else { return };
         store = returned;
         if let Some(result) = result {
             problems.set(Part::Messages, result.err().map(|error| format!("failed to store messages: {error}")));

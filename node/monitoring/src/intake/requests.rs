@@ -4,11 +4,10 @@
 //! archive's age limit and budget apply to it.
 
 use super::{Part, Problems};
-use crate::fleet::Fleet;
-use crate::fleet::scope::ProjectIds;
-use crate::routes::edge::{Edge, access_log};
 use base::controller::{Controller, Next};
 use engine::log::Stream;
+use fleet::Fleet;
+use fleet::scope::ProjectIds;
 use kernel::file::Unsynced;
 use kernel::sync::locked;
 use observe::Host;
@@ -22,6 +21,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use text::time::Nanos;
+use traffic::routes::edge::{Edge, access_log};
 
 /// The pause between two rounds. A round copies up to 1 MiB, about 3,000 requests, so that a flood
 /// of requests cannot occupy the disk and the CPU.
@@ -65,7 +65,7 @@ pub(super) async fn run(
             if let Some(state) = edge.state().filter(|_| has_grown) {
                 let owners = fleet.project_ids().await;
                 let copier = Arc::clone(&copier);
-                let result = crate::spawn_blocking(move || locked(&copier).round(&state.plan.routes, &owners)).await?;
+                let result = host::spawn_blocking(move || locked(&copier).round(&state.plan.routes, &owners)).await?;
                 let error = result.err().filter(|error| error.kind() != io::ErrorKind::Unsupported);
                 problems.set(Part::Requests, error.map(|error| format!("failed to store the access log: {error}")));
             }

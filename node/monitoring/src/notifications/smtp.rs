@@ -113,7 +113,7 @@ async fn connect(target: &Target, mail: &Mail) -> Result<AsyncSmtpConnection, Ma
 
 /// Reads the roots of the system, if `builder` uses them.
 async fn build(builder: TlsParametersBuilder) -> Result<TlsParameters, MailError> {
-    Ok(crate::spawn_blocking(move || builder.build()).await??)
+    Ok(host::spawn_blocking(move || builder.build()).await??)
 }
 
 fn verify(connection: &AsyncSmtpConnection, host: &str, pem: &str) -> Result<(), Box<dyn std::error::Error>> {

@@ -3,14 +3,14 @@
 //! A receiver is the internal secret `receiver:NAME`. Its value is the [`Access`] and its label
 //! `settings` is the [`Receiver`], so one write replaces both.
 
-use crate::Clock;
-use crate::secrets::{Edit, Record, SecretError, Secrets};
 use alerts::Alert;
 use alerts::notify::{Access, Delivery, Entry, History, Inhibition, Notice, Receiver, Silence};
+use base::Clock;
 use base::tables::{self, Format, Ids, Owner, Table, Write};
 use p2p::Mesh;
 use p2p::mesh::{Actor, Durability, Error};
 use scheduler::condition::report::Symptom;
+use secrets::{Edit, Record, SecretError, Secrets};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use service::{FileKind, Ms};

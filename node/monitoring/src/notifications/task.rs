@@ -4,13 +4,13 @@ use super::deliver::Addressed;
 use super::smtp::Missed;
 use super::store::{self, LOG, POSTED, Store};
 use crate::alerts::Current;
-use crate::secrets::{SecretError, Secrets};
-use crate::startup::Startup;
 use alerts::notify::{Action, Delivery, Dispatcher, Facts, Notice, Notification};
 use base::controller::{Controller, Failure, Next, Ranking, RunsOn, Stage, Subtasks, Turn};
 use base::tables::{Feed, Update};
+use cluster::Startup;
 use p2p::mesh::Error;
 use p2p::table::{Row, Table, Version};
+use secrets::{SecretError, Secrets};
 use service::{Ms, NodeId};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -62,7 +62,7 @@ struct Attempt {
 }
 
 /// Starts to deliver `alerts`, and to send the messages that other members ask for.
-pub(crate) async fn start(node: &mut Startup, secrets: Secrets, alerts: watch::Receiver<Current>) -> Result<(), Error> {
+pub async fn start(node: &mut Startup, secrets: Secrets, alerts: watch::Receiver<Current>) -> Result<(), Error> {
     let store = Store { mesh: node.mesh.clone(), secrets, clock: node.clock };
     store.serve().await?;
     let first_delay = if store.mesh.members().await?.len() > 1 { CATCH_UP } else { Duration::ZERO };
@@ -224,7 +224,7 @@ impl Notifier {
         // Each alert is compared with each silence and route, which takes a while in a storm.
         let mut dispatcher = std::mem::take(&mut self.dispatcher);
         let facts = std::mem::take(&mut self.facts);
-        let decide = crate::spawn_blocking(move || (dispatcher.step(now, &facts), dispatcher, facts));
+        let decide = host::spawn_blocking(move || (dispatcher.step(now, &facts), dispatcher, facts));
         let actions;
         (actions, self.dispatcher, self.facts) = decide.await.map_err(|_| Error::Stopped)?;
         for action in actions {

@@ -1,15 +1,16 @@
 //! Operations for current alerts and for rule files.
 
-use super::context::{Call, Context, Operation, durability_name};
+use crate::Context;
 use crate::alerts::files::{self, FILES_MAX, File, FileRow, RULE_FILES};
 use crate::alerts::rows;
-use crate::fleet;
 use access::directory::Project;
 use alerts::Alert;
 use alerts::rule::{BUILTIN, BUILTIN_NAME, Group, Kind, Rule};
 use client::view::{AlertView, Done, NewRule, RuleFileText, RuleFileView, RuleGroupView, RuleKind, RuleView};
 use client::{Problem, request};
 use observe::metrics::names::PROJECT_ID;
+use operation::context::durability_name;
+use operation::{Call, Operation};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use std::time::Duration;
 /// Maximum time that an operation waits until this node lists the change of a rule file.
 const LISTED_WITHIN: Duration = Duration::from_secs(1);
 
-impl Operation for request::AlertList {
+impl Operation<Context> for request::AlertList {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Vec<AlertView>, Problem> {
         let current = context.alerts.current();
         let list = context.with_routing(move |facts, posted, now| {
@@ -54,13 +55,13 @@ fn is_about(alert: &Alert, project: &Project) -> bool {
     alert.labels.get(PROJECT_ID) == Some(&project.id)
 }
 
-impl Operation for request::RuleFileList {
+impl Operation<Context> for request::RuleFileList {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<RuleFileView>, Problem> {
         views(context, context.alerts.files().values().cloned().collect()).await
     }
 }
 
-impl Operation for request::RuleFileGet {
+impl Operation<Context> for request::RuleFileGet {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<RuleFileText, Problem> {
         let row = RULE_FILES.entry(&context.mesh, &self.name).await?.value;
         let text = match row.map_err(|cause| Problem::failed(format!("failed to read it: {cause}")))? {
@@ -72,7 +73,7 @@ impl Operation for request::RuleFileGet {
     }
 }
 
-impl Operation for request::RuleFileLoad {
+impl Operation<Context> for request::RuleFileLoad {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<RuleFileView, Problem> {
         let Self { name, body: RuleFileText { text } } = self;
         check(&text).await?.map_err(|error| Problem::refused(format!("{error}; the old rules stay")))?;
@@ -80,7 +81,7 @@ impl Operation for request::RuleFileLoad {
     }
 }
 
-impl Operation for request::RuleAdd {
+impl Operation<Context> for request::RuleAdd {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<RuleFileView, Problem> {
         let name = self.body.name.clone();
         let text = file_text(self.body)?;
@@ -94,7 +95,7 @@ impl Operation for request::RuleAdd {
     }
 }
 
-impl Operation for request::RuleFileRemove {
+impl Operation<Context> for request::RuleFileRemove {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let Self { name } = self;
         if !RULE_FILES.exists(&context.mesh, &name).await? {
@@ -111,7 +112,7 @@ impl Operation for request::RuleFileRemove {
 
 async fn check(text: &str) -> Result<Result<(), yaml::Error>, Problem> {
     let text = text.to_owned();
-    crate::spawn_blocking(move || files::parse(&text).map(drop)).await.map_err(Problem::failed)
+    host::spawn_blocking(move || files::parse(&text).map(drop)).await.map_err(Problem::failed)
 }
 
 async fn store(
@@ -131,7 +132,7 @@ async fn store(
     let write = RULE_FILES.put(&name, &row);
     context.write(call, if replaces { write } else { write.only_if(RULE_FILES.absent(&name)) }).await?;
     let _ = tokio::time::timeout(LISTED_WITHIN, listed.changed()).await;
-    let file = crate::spawn_blocking(move || File::read(&name, &row.text)).await.map_err(Problem::failed)?;
+    let file = host::spawn_blocking(move || File::read(&name, &row.text)).await.map_err(Problem::failed)?;
     Ok(file_view(context, &file))
 }
 

@@ -1,18 +1,20 @@
 //! Operations for the targets of forwarding. None of them returns a credential.
 
-use super::context::{Call, Context, Operation, durability_name};
-use crate::fleet::forwarding::Report;
+use crate::Context;
 use crate::forward::target::{self, TARGETS_MAX, Target};
-use crate::secrets::Edit;
 use client::view::{Done, ForwardProgress, ForwardView, Forwards};
 use client::{Problem, request};
+use fleet::forwarding::Report;
+use operation::context::durability_name;
+use operation::{Call, Operation};
+use secrets::Edit;
 use service::FileKind;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-impl Operation for request::ForwardList {
+impl Operation<Context> for request::ForwardList {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Forwards, Problem> {
-        let secrets = context.runner.secrets();
+        let secrets = context.secrets();
         let records = target::records(secrets).await?;
         let mut nodes = if records.is_empty() { Vec::new() } else { context.fleet.nodes(None).await? };
         nodes.retain(|node| node.peer.as_ref().is_none_or(|member| member.role.is_trusted()));
@@ -35,16 +37,16 @@ impl Operation for request::ForwardList {
     }
 }
 
-impl Operation for request::ForwardAdd {
+impl Operation<Context> for request::ForwardAdd {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let ask = self.body;
         let name = ask.name.clone();
         let may_replace = ask.replace;
         service::check_name(&name).map_err(Problem::refused)?;
-        let target = crate::spawn_blocking(move || Target::new(ask)).await.map_err(|_| Problem::ending())?;
+        let target = host::spawn_blocking(move || Target::new(ask)).await.map_err(|_| Problem::ending())?;
         let target = target.map_err(|reason| Problem::refused(format!("target {name}: {reason}")))?;
         let value = serde_json::to_vec(&target).expect("the value serializes to JSON");
-        let secrets = context.runner.secrets();
+        let secrets = context.secrets();
         let records = target::records(secrets).await?;
         let before = records.get(&name);
         if before.is_some() && !may_replace {
@@ -67,10 +69,10 @@ impl Operation for request::ForwardAdd {
     }
 }
 
-impl Operation for request::ForwardRemove {
+impl Operation<Context> for request::ForwardRemove {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let name = self.name;
-        let secrets = context.runner.secrets();
+        let secrets = context.secrets();
         let Some(record) = secrets.get_internal(&target::secret_name(&name)).await? else {
             return Err(Problem::not_found(format!("no target {name}; `shoal forward ls` lists them")));
         };

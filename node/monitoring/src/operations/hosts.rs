@@ -1,18 +1,20 @@
 //! Operations for the containers, images and local networks of all nodes.
 
-use super::context::{Call, FleetOperation, given};
-use super::ownership::Replicas;
-use crate::fleet::containers::{self, Change, List, Located, REMOVED, Verb};
-use crate::fleet::images::{self, Remove};
-use crate::fleet::{ErrorKind, Fleet, networks};
+use crate::Context;
 use access::ProjectRole;
 use client::view::{
     ContainerChange, ContainerDetails, ContainersView, HostNetwork, HostNetworksView, ImageRemoval, ImagesView,
     SessionView, Via,
 };
 use client::{Problem, request};
+use fleet::containers::{self, Change, List, Located, REMOVED, Verb};
+use fleet::images::{self, Remove};
+use fleet::{ErrorKind, Fleet, networks};
+use operation::context::given;
+use operation::ownership::Replicas;
+use operation::{Call, FleetOperation};
 
-impl FleetOperation for request::ContainerList {
+impl FleetOperation<Context> for request::ContainerList {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<ContainersView, Problem> {
         let service = given(&self.service).map(str::to_owned);
         let request = List { service, container: None, removed: self.removed != Some(false) };
@@ -27,7 +29,7 @@ impl FleetOperation for request::ContainerList {
     }
 }
 
-impl FleetOperation for request::ContainerGet {
+impl FleetOperation<Context> for request::ContainerGet {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<ContainerDetails, Problem> {
         let replicas = Replicas::read(fleet, call).await?;
         let Located { node, container: found, doubt } =
@@ -43,19 +45,19 @@ impl FleetOperation for request::ContainerGet {
     }
 }
 
-impl FleetOperation for request::ContainerStart {
+impl FleetOperation<Context> for request::ContainerStart {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<ContainerChange, Problem> {
         change(fleet, call, &self.id, given(&self.node), Verb::Start).await
     }
 }
 
-impl FleetOperation for request::ContainerStop {
+impl FleetOperation<Context> for request::ContainerStop {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<ContainerChange, Problem> {
         change(fleet, call, &self.id, given(&self.node), Verb::Stop).await
     }
 }
 
-impl FleetOperation for request::ContainerRestart {
+impl FleetOperation<Context> for request::ContainerRestart {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<ContainerChange, Problem> {
         change(fleet, call, &self.id, given(&self.node), Verb::Restart).await
     }
@@ -74,7 +76,7 @@ async fn change(
         return Err(Problem::conflict(format!("the container {} has been removed", found.name)));
     }
     let short_id = found.id.get(..12).unwrap_or_default();
-    let service = super::ownership::service_of(fleet, &found.id).await;
+    let service = operation::ownership::service_of(fleet, &found.id).await;
     let owner = service.as_ref().map(|name| format!(" of service {name}")).unwrap_or_default();
     let action = format!("{verb} container {} ({short_id}){owner} on {}", found.name, node.name);
     fleet.audit_about(&call.actor, action, service.as_slice()).await?;
@@ -83,7 +85,7 @@ async fn change(
     Ok(ContainerChange { id: found.id, node: node.name, ..changed })
 }
 
-impl FleetOperation for request::ImageList {
+impl FleetOperation<Context> for request::ImageList {
     async fn run(self, fleet: &Fleet, _: &Call) -> Result<ImagesView, Problem> {
         let all = fleet.ask_all(fleet.nodes(given(&self.node)).await?, &images::List {}).await?;
         let warnings = all.warnings();
@@ -93,7 +95,7 @@ impl FleetOperation for request::ImageList {
 }
 
 /// Removes an image from the nodes that have it. Fails only if no node removed it.
-impl FleetOperation for request::ImageRemove {
+impl FleetOperation<Context> for request::ImageRemove {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<ImageRemoval, Problem> {
         if self.image.is_empty() {
             return Err(Problem::bad_request("image= is missing"));
@@ -110,13 +112,13 @@ impl FleetOperation for request::ImageRemove {
             _ if !all.answers.is_empty() => {
                 Ok(ImageRemoval { nodes: all.answers.into_iter().map(|(node, ())| node.name).collect(), warnings })
             }
-            Some((_, error)) => Err(crate::fleet::FleetError::new(error.kind, warnings.join("; ")).into()),
+            Some((_, error)) => Err(fleet::FleetError::new(error.kind, warnings.join("; ")).into()),
             None => Err(Problem::not_found(format!("no such image: {image}"))),
         }
     }
 }
 
-impl FleetOperation for request::HostNetworkList {
+impl FleetOperation<Context> for request::HostNetworkList {
     async fn run(self, fleet: &Fleet, _: &Call) -> Result<HostNetworksView, Problem> {
         let all = fleet.ask_all(fleet.nodes(None).await?, &networks::List {}).await?;
         let warnings = all.warnings();
@@ -128,7 +130,7 @@ impl FleetOperation for request::HostNetworkList {
     }
 }
 
-impl FleetOperation for request::Session {
+impl FleetOperation<Context> for request::Session {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<SessionView, Problem> {
         let mesh = fleet.process().map(|process| &process.mesh);
         let expires_ms =

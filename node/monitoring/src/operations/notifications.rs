@@ -1,10 +1,12 @@
 //! Operations for the receivers of alerts, and for the alerts that other programs post.
 
-use super::context::{Call, Context, Operation, durability_name};
+use crate::Context;
 use crate::notifications::{self, POSTED, Store};
 use alerts::notify::{Access, Delivery, Facts, Notice, Notification, Receiver};
 use client::view::{Done, FiringView, ReceiverAsk, ReceiverView};
 use client::{Problem, request};
+use operation::context::durability_name;
+use operation::{Call, Operation};
 use service::{FileKind, NodeId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +18,7 @@ const POSTED_MAX: usize = 1_000;
 
 impl Context {
     pub(super) fn notifications(&self) -> Store {
-        Store { mesh: self.mesh.clone(), secrets: self.runner.secrets().clone(), clock: self.clock }
+        Store { mesh: self.mesh.clone(), secrets: self.secrets().clone(), clock: self.clock }
     }
 
     /// Runs `inspect` on the facts from which the notifier decides, and on the posted alerts.
@@ -35,11 +37,11 @@ impl Context {
             let firing = Store::firing(&own, &posted, now);
             inspect(&Facts { receivers, firing, silences, inhibitions }, &posted, now)
         };
-        crate::spawn_blocking(work).await.map_err(|_| Problem::ending())
+        host::spawn_blocking(work).await.map_err(|_| Problem::ending())
     }
 }
 
-impl Operation for request::ReceiverList {
+impl Operation<Context> for request::ReceiverList {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<ReceiverView>, Problem> {
         let store = context.notifications();
         let mut histories = store.histories().await?;
@@ -51,7 +53,7 @@ impl Operation for request::ReceiverList {
     }
 }
 
-impl Operation for request::ReceiverAdd {
+impl Operation<Context> for request::ReceiverAdd {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<ReceiverView, Problem> {
         let ReceiverAsk { name, url, url_secret, password, ca, allow_plaintext, route } = self.body;
         // The message does not quote the name, which may be a URL in the wrong place.
@@ -81,7 +83,7 @@ impl Operation for request::ReceiverAdd {
     }
 }
 
-impl Operation for request::ReceiverRemove {
+impl Operation<Context> for request::ReceiverRemove {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let durability = context.notifications().remove(&self.name, &call.actor).await?;
         let durability = durability.ok_or_else(|| no_receiver(&self.name))?;
@@ -89,7 +91,7 @@ impl Operation for request::ReceiverRemove {
     }
 }
 
-impl Operation for request::ReceiverTest {
+impl Operation<Context> for request::ReceiverTest {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Delivery, Problem> {
         let Self { name } = self;
         let store = context.notifications();
@@ -108,7 +110,7 @@ impl Operation for request::ReceiverTest {
     }
 }
 
-impl Operation for request::NotificationList {
+impl Operation<Context> for request::NotificationList {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<Delivery>, Problem> {
         let histories = context.notifications().histories().await?;
         let mut deliveries: Vec<_> = histories.into_values().flat_map(|history| history.deliveries).collect();
@@ -117,13 +119,13 @@ impl Operation for request::NotificationList {
     }
 }
 
-impl Operation for request::FiringList {
+impl Operation<Context> for request::FiringList {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<FiringView>, Problem> {
         context.with_routing(firing_views).await
     }
 }
 
-impl Operation for request::AlertsPost {
+impl Operation<Context> for request::AlertsPost {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let store = context.notifications();
         let now = context.clock.unix_ms();

@@ -1,19 +1,20 @@
 //! Operations for metrics, logs and the history of tasks.
 
-use super::answer::{Answer, AnswerStream};
-use super::context::{Call, Context, FleetOperation, Principal, given};
-use super::stream::{Event, KEEP_ALIVE};
-use crate::fleet::logs::Follower;
-use crate::fleet::targets::{self, PATH_LABEL};
-use crate::fleet::{self, Fleet, Work, exposition, millis};
+use crate::Context;
 use client::parameter::Parameters;
 use client::view::{LogsView, MetricsView, TargetGroup, TargetKind, TasksView};
 use client::{Problem, Text, request};
+use fleet::logs::Follower;
+use fleet::targets::{self, PATH_LABEL};
+use fleet::{Fleet, Work, exposition, millis};
 use futures::StreamExt;
 use observe::logs::{Batch, Case, LineId, Search};
 use observe::metrics::MetricsQuery;
 use observe::selector::Selector;
 use observe::series::Millis;
+use operation::context::given;
+use operation::stream::KEEP_ALIVE;
+use operation::{Answer, AnswerStream, Call, Event, FleetOperation, Principal};
 use serde::Serialize;
 use std::fmt::Display;
 use std::str::FromStr;
@@ -25,7 +26,7 @@ use text::time::Nanos;
 /// The time range of a graph if the request names no start.
 const RANGE_DEFAULT_MS: Millis = 3_600_000;
 
-impl FleetOperation for request::ObserveMetrics {
+impl FleetOperation<Context> for request::ObserveMetrics {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<MetricsView, Problem> {
         let missing = || Problem::bad_request("match= is missing; give a selector such as `node_load1`");
         let text = Some(self.r#match).filter(|text| !text.is_empty());
@@ -41,34 +42,35 @@ impl FleetOperation for request::ObserveMetrics {
             aggregate: parsed("aggregate", given(&self.aggregate))?,
             by: list(given(&self.by)),
         };
-        let mut answer = fleet::metrics::query(fleet, &fleet::party(&call.rights), &query, given(&self.node)).await?;
+        let mut answer =
+            fleet::metrics::query(fleet, &base::party::party(&call.rights), &query, given(&self.node)).await?;
         answer.warnings.extend(fleet.omission(&call.rights, Vec::new()).await);
         Ok(MetricsView { answer, answered_by: fleet.me().await?.name })
     }
 }
 
-impl FleetOperation for request::ObserveTasks {
+impl FleetOperation<Context> for request::ObserveTasks {
     async fn run(self, fleet: &Fleet, _: &Call) -> Result<TasksView, Problem> {
         Ok(fleet::history::tasks(fleet, time("at", given(&self.at))?.map(millis)).await?)
     }
 }
 
-impl FleetOperation for request::ObserveLogs {
+impl FleetOperation<Context> for request::ObserveLogs {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<LogsView, Problem> {
-        let _permit = fleet.search_permit(&fleet::party(&call.rights)).await?;
+        let _permit = fleet.search_permit(&base::party::party(&call.rights)).await?;
         let mut answer = fleet::logs::search(fleet, &search(fleet, &self, call)?, given(&self.node)).await?;
         answer.warnings.extend(fleet.omission(&call.rights, list(given(&self.service))).await);
         Ok(LogsView { answer, answered_by: fleet.me().await?.name })
     }
 }
 
-impl FleetOperation for request::NodeMetrics {
+impl FleetOperation<Context> for request::NodeMetrics {
     async fn run(self, fleet: &Fleet, _: &Call) -> Result<Text, Problem> {
         Ok(Text(exposition::of_this_node(fleet).await?))
     }
 }
 
-impl FleetOperation for request::ClusterMetrics {
+impl FleetOperation<Context> for request::ClusterMetrics {
     async fn run(self, fleet: &Fleet, _: &Call) -> Result<Text, Problem> {
         Ok(Text(exposition::of_all_nodes(fleet).await?))
     }
@@ -123,7 +125,7 @@ impl Fleet {
         let began = present();
         let resumed = search.after;
         let (mut answer, follower) =
-            Follower::start(self, &fleet::party(&principal.rights), search, given(&request.node)).await?;
+            Follower::start(self, &base::party::party(&principal.rights), search, given(&request.node)).await?;
         let last = answer.lines.first().map(|line| line.id).or(resumed).unwrap_or(began).min(present());
         let stream = LogStream { follower, last, warnings: answer.warnings.clone() };
         answer.warnings.extend(self.omission(&principal.rights, list(given(&request.service))).await);
@@ -188,7 +190,7 @@ impl LogStream {
                 self.last = batch.lines.last().map_or(self.last, |line| line.id.max(self.last)).min(present());
                 self.warnings.clone_from(&batch.warnings);
                 let last = self.last;
-                return Some((crate::spawn_blocking(move || event("lines", last, &batch)).await.ok()?, self));
+                return Some((host::spawn_blocking(move || event("lines", last, &batch)).await.ok()?, self));
             }
         }
         Some((Event::KeepAlive, self))

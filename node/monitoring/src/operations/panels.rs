@@ -2,14 +2,16 @@
 //!
 //! A mesh keeps one row for each panel. A host without a node keeps its own panels in one file.
 
-use super::context::{Call, FleetOperation, durability_name};
-use crate::fleet::{Fleet, FleetError, Work};
+use crate::Context;
 use base::tables::{Format, Ids, Owner, Record, Table, require};
 use client::view::{Done, Panel};
 use client::{Problem, request};
+use fleet::{Fleet, FleetError, Work};
 use kernel::file;
 use nix::fcntl::FlockArg;
 use observe::Host;
+use operation::context::durability_name;
+use operation::{Call, FleetOperation};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -46,7 +48,7 @@ struct PanelFile {
     panels: Vec<Panel>,
 }
 
-impl FleetOperation for request::PanelList {
+impl FleetOperation<Context> for request::PanelList {
     async fn run(self, fleet: &Fleet, _: &Call) -> Result<Vec<Panel>, Problem> {
         let mut panels = stored(fleet).await?;
         panels.sort_by(|one, other| one.title.cmp(&other.title));
@@ -56,7 +58,7 @@ impl FleetOperation for request::PanelList {
     }
 }
 
-impl FleetOperation for request::PanelSave {
+impl FleetOperation<Context> for request::PanelSave {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<Done, Problem> {
         let panel = self.body;
         check_sizes(&panel)?;
@@ -71,7 +73,7 @@ impl FleetOperation for request::PanelSave {
     }
 }
 
-impl FleetOperation for request::PanelRemove {
+impl FleetOperation<Context> for request::PanelRemove {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<Done, Problem> {
         let Self { title } = self;
         if stored(fleet).await?.iter().all(|panel| panel.title != title) {
@@ -143,8 +145,8 @@ fn change_file(folder: &Path, title: &str, panel: Option<Panel>) -> io::Result<(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::operation::Principal;
     use client::view::PanelUnit;
+    use operation::Principal;
 
     fn panel(title: &str, query: &str) -> Panel {
         Panel { title: title.to_owned(), query: query.to_owned(), unit: PanelUnit::Bytes }

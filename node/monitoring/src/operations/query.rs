@@ -1,14 +1,16 @@
 //! Operations for PromQL.
 
-use super::context::{Call, FleetOperation, Principal, given};
 use super::observe::{duration, time};
-use crate::fleet::promql::problem;
-use crate::fleet::{self, Fleet, millis};
+use crate::Context;
 use client::view::{QueryKind, QuerySeries, QueryView};
 use client::{Problem, Request as _, request};
+use fleet::promql::problem;
+use fleet::{Fleet, millis};
 use observe::metrics::default_step;
 use observe::select::Want;
 use observe::series::{Labels, Millis};
+use operation::context::given;
+use operation::{Call, FleetOperation, Principal};
 use promql::{Answer, LabelSet, Number, Range, Value};
 use std::time::Duration;
 
@@ -22,7 +24,7 @@ const POINTS_MAX: usize = 200_000;
 /// This many bytes of labels count as one point.
 const LABEL_BYTES_PER_POINT: usize = 32;
 
-impl FleetOperation for request::ObserveQuery {
+impl FleetOperation<Context> for request::ObserveQuery {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<QueryView, Problem> {
         let until = time("until", given(&self.until))?.map_or_else(fleet::now_ms, millis);
         let since = time("since", given(&self.since))?.map(millis);

@@ -1,12 +1,14 @@
 //! Operations for silences and inhibition rules.
 
-use super::context::{Call, Context, Operation, durability_name};
+use crate::Context;
 use crate::notifications::{INHIBITIONS, SILENCES};
 use access::ProjectRole;
 use alerts::notify::{Facts, Inhibition, Matcher, Operator, Silence, SilenceState, all_match};
 use client::view::{Done, InhibitionView, SilenceAsk, SilenceView};
 use client::{Problem, request};
 use observe::metrics::names::PROJECT_ID;
+use operation::context::durability_name;
+use operation::{Call, Operation};
 use p2p::mesh::Written;
 use service::Ms;
 use std::sync::Arc;
@@ -22,7 +24,7 @@ const KEEP_MS: Ms = 86_400_000;
 /// The most inhibition rules. Each is compared with each alert.
 const INHIBITIONS_MAX: usize = 100;
 
-impl Operation for request::SilenceList {
+impl Operation<Context> for request::SilenceList {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Vec<SilenceView>, Problem> {
         let list = context.with_routing(|facts, _, now| {
             let recent = facts.silences.iter().filter(|silence| !is_old(silence, now));
@@ -35,7 +37,7 @@ impl Operation for request::SilenceList {
     }
 }
 
-impl Operation for request::SilenceAdd {
+impl Operation<Context> for request::SilenceAdd {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<SilenceView, Problem> {
         let SilenceAsk { id, mut matchers, starts_ms, ends_ms, duration_ms, created_by, comment } = self.body;
         let project_id = confine(context, call, &mut matchers)?;
@@ -58,7 +60,7 @@ impl Operation for request::SilenceAdd {
         if silence.project_id.is_some() {
             check_share(&silence, &silences, now)?;
             if before.is_none() {
-                super::store_shares::count_addition(call, "silences")?;
+                operation::store_shares::count_addition(call, "silences")?;
             }
         }
         if silences.iter().filter(|other| other.ends_ms > now && other.id != silence.id).count() >= SILENCES_MAX {
@@ -76,7 +78,7 @@ impl Operation for request::SilenceAdd {
     }
 }
 
-impl Operation for request::SilenceExpire {
+impl Operation<Context> for request::SilenceExpire {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let now = context.clock.unix_ms();
         let silence = find(context, call, &context.notifications().silences().await?, &self.id)?.clone();
@@ -90,7 +92,7 @@ impl Operation for request::SilenceExpire {
 }
 
 /// Ends the silences that the members of a project have made.
-pub(super) async fn end_of_project(context: &Arc<Context>, call: &Call, project_id: &str) -> Result<(), Problem> {
+pub async fn end_of_project(context: &Arc<Context>, call: &Call, project_id: &str) -> Result<(), Problem> {
     let now = context.clock.unix_ms();
     let mut silences = context.notifications().silences().await?;
     silences.retain(|silence| silence.ends_ms > now && silence.project_id.as_deref() == Some(project_id));
@@ -100,7 +102,7 @@ pub(super) async fn end_of_project(context: &Arc<Context>, call: &Call, project_
     Ok(())
 }
 
-impl Operation for request::InhibitionList {
+impl Operation<Context> for request::InhibitionList {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<InhibitionView>, Problem> {
         let built_in = Inhibition::built_in();
         let rules = context.notifications().inhibitions().await?;
@@ -108,7 +110,7 @@ impl Operation for request::InhibitionList {
     }
 }
 
-impl Operation for request::InhibitionAdd {
+impl Operation<Context> for request::InhibitionAdd {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let rule = self.body;
         service::check_name(&rule.name).map_err(Problem::refused)?;
@@ -123,7 +125,7 @@ impl Operation for request::InhibitionAdd {
     }
 }
 
-impl Operation for request::InhibitionRemove {
+impl Operation<Context> for request::InhibitionRemove {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let Self { name } = self;
         refuse_built_in(&name)?;

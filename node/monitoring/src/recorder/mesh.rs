@@ -4,12 +4,11 @@
 //! copies by the label [`MESH_WIDE`]. All are gauges, because two copies of a counter would differ.
 
 use super::labels;
-use crate::fleet::NodeProcess;
-use crate::fleet::scope::project_ids;
-use crate::images::mirror;
-use crate::routes::certificates::Certificates;
 use base::controller::{Stage, Turn};
 use client::view::BackupStatus;
+use fleet::NodeProcess;
+use fleet::scope::project_ids;
+use images::mirror;
 use observe::metrics::names::PROJECT_ID;
 use observe::metrics::{MESH_WIDE, NODE};
 use observe::series::{Millis, Series};
@@ -19,6 +18,7 @@ use scheduler::reconcile::{NodeEffect, wanted_count};
 use service::mirror::{Policy, State};
 use service::{InstanceRow, Ms, NodeLiveness, Run, RunLog, RunState, Service, ServiceRow};
 use std::collections::BTreeSet;
+use traffic::routes::certificates::Certificates;
 
 /// The subject by which the nodes are ranked.
 const SUBJECT: &str = "mesh series";
@@ -81,7 +81,7 @@ pub(super) async fn gauges(
         let delay = mirror_delay(&policy, states.iter().map(|(_, state)| state), now.unsigned_abs());
         gauges.push(Gauge::new("shoal_mirror_delay_seconds", &[("mirror", &policy.name)], seconds(delay)));
     }
-    let backups = crate::backups::schedule::read(&process.mesh, &process.handle).await?.views();
+    let backups = data::backups::schedule::read(&process.mesh, &process.handle).await?.views();
     gauges.extend(backups.iter().flat_map(of_backup));
     for gauge in &mut gauges {
         let service = gauge.labels.iter().find(|(label, _)| *label == "service");

@@ -4,7 +4,7 @@
 //! a while. They add up the differences between readings, so they continue when the proxy restarts.
 
 use super::labels;
-use crate::fleet::scope::ProjectIds;
+use fleet::scope::ProjectIds;
 use observe::metrics::names::PROJECT_ID;
 use observe::series::{Millis, Series};
 use routes::control::Answers;
