@@ -7,12 +7,12 @@ mod replicas;
 mod sources;
 mod task;
 
-use crate::operation::Context;
+use crate::Context;
 use p2p::supervisor::Supervisor;
 use std::sync::Arc;
 
 /// Spawns the catalog's task, and Registrator if the node serves Consul's API.
-pub(crate) async fn start(
+pub async fn start(
     context: &Arc<Context>,
     tasks: &mut Supervisor,
     serves_consul: bool,

@@ -3,13 +3,11 @@
 
 mod zone;
 
-use crate::Handle;
-use crate::catalog::{Catalogs, rights_of_container, seen_by};
-use crate::host::traits::Engine;
-use crate::network::Network;
-use crate::startup::Startup;
 use base::poll;
+use cluster::catalog::{Catalogs, rights_of_container, seen_by};
+use cluster::{Handle, Startup};
 use container::overlay::NETWORK;
+use host::traits::Engine;
 use kernel::sync::locked;
 use network::dns::records::{Data, Reply};
 use network::dns::{self, Code};
@@ -28,6 +26,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use traffic::network::Network;
 use zone::{View, ZONE};
 
 /// The number of records for a client without EDNS, as in Consul. They always fit.
@@ -75,7 +74,7 @@ struct Server {
 }
 
 /// Starts the servers that the node's options ask for.
-pub(crate) fn start(node: &mut Startup, network: &Network) {
+pub fn start(node: &mut Startup, network: &Network) {
     let catalog = node.catalog.clone();
     let problems = Problems::default();
     node.symptoms.add(&problems, Problems::symptoms);
@@ -124,7 +123,7 @@ async fn bind_for_resolvers(engine: Arc<dyn Engine>) -> Result<(UdpSocket, TcpLi
     // Only the host's root may exceed the system's limit.
     rustix::net::sockopt::set_socket_recv_buffer_size_force(&sockets.0, QUEUE_BYTES).ok();
     let port = sockets.0.local_addr().map_err(|error| error.to_string())?.port();
-    let delegated = crate::spawn_blocking(move || delegate(&*engine, Some(port))).await;
+    let delegated = host::spawn_blocking(move || delegate(&*engine, Some(port))).await;
     delegated.map_err(|error| error.to_string())?.map_err(|error| text::error::chain(&error))?;
     Ok(sockets)
 }
@@ -241,7 +240,7 @@ impl Server {
             row.spec.project().map(str::to_owned)
         };
         if let Some(name) = self.handle.query(query).await?
-            && crate::project_policies::is_current(&self.mesh, &name, &id).await.ok()?
+            && cluster::project_policies::is_current(&self.mesh, &name, &id).await.ok()?
         {
             return Some(rights_of_container(Some(name.as_str()), access::Role::Reader));
         }
@@ -338,7 +337,7 @@ mod tests {
             Handle { inputs, tasks: Default::default(), version: Default::default(), barrier: Default::default() };
         let catalog = Catalogs::default();
         let folder = tempfile::tempdir().unwrap();
-        let mesh = p2p::Mesh::start(crate::process::tests::options(folder.path()).mesh).await.unwrap();
+        let mesh = p2p::Mesh::start(testnode::options(folder.path()).mesh).await.unwrap();
         let server = Server { port: Port::Hosts, catalog, network, handle, mesh, problems: Problems::default() };
         for (name, flags) in [("web.service.consul", [0x87, 0]), ("example.org", [0x81, 5])] {
             let query = dns::query(7, name, dns::kind::ANY);
@@ -352,17 +351,17 @@ mod tests {
         let catalog = Catalogs::default();
         catalog.publish(catalog::Builder::new("n1".to_owned(), 1).catalog(), &[catalog::Topic::All], 0);
         let folder = tempfile::tempdir().unwrap();
-        let mesh = p2p::Mesh::start(crate::process::tests::options(folder.path()).mesh).await.unwrap();
+        let mesh = p2p::Mesh::start(testnode::options(folder.path()).mesh).await.unwrap();
         for (port, project, is_shown) in
             [(Port::Resolvers, None, true), (Port::Hosts, Some("web"), true), (Port::Resolvers, Some("web"), false)]
         {
             let mut core = Core::new(Config { me: "n1".into(), seed: 0 }, 0);
-            core.handle(0, Event::Service(Box::new(crate::samples::service_row("a:1", project))));
+            core.handle(0, Event::Service(Box::new(testnode::samples::service_row("a:1", project))));
             let (inputs, mut received) = tokio::sync::mpsc::channel(1);
             let handle =
                 Handle { inputs, tasks: Default::default(), version: Default::default(), barrier: Default::default() };
             tokio::spawn(async move {
-                while let Some(crate::Input::Query(query)) = received.recv().await {
+                while let Some(cluster::Input::Query(query)) = received.recv().await {
                     query(&core, 0);
                 }
             });

@@ -4,16 +4,15 @@
 //! in a private file, and each status in a row. Neither has a timer while nothing is registered.
 
 pub(crate) mod probe;
-pub(crate) mod store;
+pub mod store;
 
-use crate::Clock;
-use crate::startup::Startup;
-use base::poll;
+use base::{Clock, poll};
 use catalog::Status;
 use catalog::definition::Definition;
 use catalog::registration::{Registration, Service};
 use catalog::registry::{Job, Refusal, Registry};
 use client::{Problem, ProblemKind};
+use cluster::Startup;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use kernel::sync::locked;
@@ -42,7 +41,7 @@ const ERROR_CHARS_MAX: usize = 400;
 
 /// The handle of this node's registrations.
 #[derive(Debug, Clone)]
-pub(crate) struct Registrations(Arc<Shared>);
+pub struct Registrations(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
@@ -63,7 +62,7 @@ struct Shared {
 }
 
 /// Loads the registrations from before a restart, and starts their checks.
-pub(crate) async fn start(node: &mut Startup) -> Result<Registrations, p2p::mesh::Error> {
+pub async fn start(node: &mut Startup) -> Result<Registrations, p2p::mesh::Error> {
     let store = store::Store::new(node.mesh.clone(), &node.options.mesh.dir);
     let (mut registry, unreadable) = store.load(node.clock.now()).await?;
     if node.options.consul_url.is_none() {
@@ -112,7 +111,7 @@ impl Registrations {
     }
 
     /// Makes a change, and returns once it is on the disk. Returns false if nothing was to be done.
-    pub(crate) async fn change(
+    pub async fn change(
         &self,
         change: impl FnOnce(&mut Registry, Ms) -> Result<bool, Refusal>,
     ) -> Result<bool, Problem> {
@@ -128,11 +127,11 @@ impl Registrations {
     }
 
     /// Returns all registrations, with the latest output of each check.
-    pub(crate) fn rows(&self) -> Vec<Registration> {
+    pub fn rows(&self) -> Vec<Registration> {
         self.registry().rows()
     }
 
-    pub(crate) fn service(&self, id: &str) -> Option<Service> {
+    pub fn service(&self, id: &str) -> Option<Service> {
         self.registry().service(id).cloned()
     }
 
@@ -187,7 +186,7 @@ impl Registrations {
         if count == 0 {
             return false;
         }
-        let gone = crate::spawn_blocking(move || {
+        let gone = host::spawn_blocking(move || {
             namespaces.retain(|netns| matches!(netns.try_exists(), Ok(false)));
             namespaces
         });

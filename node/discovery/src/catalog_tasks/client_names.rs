@@ -1,8 +1,8 @@
 //! Follows the names of the services that clients have registered, which no image may choose.
 
-use crate::catalog::rows::{EXTERNAL_NODES, REGISTRATIONS};
 use base::tables::Follower;
 use catalog::registration::{ExternalNode, Registration};
+use cluster::catalog::rows::{EXTERNAL_NODES, REGISTRATIONS};
 use p2p::Mesh;
 use p2p::mesh::Error;
 use p2p::table::Key;

@@ -5,17 +5,16 @@
 
 use super::client_names::ClientNames;
 use super::replicas::{self, Source};
-use crate::catalog::IGNORED_META;
-use crate::catalog::rows::{EXTERNAL_NODES, REGISTRATIONS};
-use crate::error::brief;
-use crate::host::traits::PlainContainer;
-use crate::operation::Context;
-use crate::routes::edge::State;
+use crate::Context;
 use base::controller::{Controller, Failure, Next, Turn};
 use catalog::definition::{CheckDefinition, Definition, Probe};
 use catalog::registration::Service;
 use catalog::registrator::{self, Origin, Port, Settings, Subject};
+use cluster::catalog::IGNORED_META;
+use cluster::catalog::rows::{EXTERNAL_NODES, REGISTRATIONS};
 use container::Protocol;
+use host::error::brief;
+use host::traits::PlainContainer;
 use p2p::mesh::Error;
 use routes::upstream::Endpoint;
 use scheduler::condition::report::Symptom;
@@ -25,6 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
+use traffic::routes::edge::State;
 
 /// The shortest time between two rounds.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -61,11 +61,11 @@ pub(super) struct Registrator {
 impl Registrator {
     pub(super) async fn new(context: Arc<Context>) -> Result<Self, Error> {
         let (changed, mut containers) = watch::channel(());
-        context.runner.engine().watch_running(Box::new(move |is_container| !is_container || changed.send(()).is_ok()));
+        context.engine().watch_running(Box::new(move |is_container| !is_container || changed.send(()).is_ok()));
         containers.mark_changed();
         let names = ClientNames::follow(&context.mesh).await?;
         let versions = context.handle.version.subscribe();
-        let routes = context.edge.states();
+        let routes = context.traffic.edge.states();
         Ok(Self {
             context,
             names,
@@ -94,8 +94,8 @@ impl Registrator {
         let Self { context, names, containers, versions, routes, plain, images, applied } = self;
         let mut is_stale = containers.borrow_and_update().has_changed();
         if is_stale {
-            let engine = context.runner.engine();
-            let listed = crate::blocking(move || engine.plain_containers()).await;
+            let engine = context.engine();
+            let listed = host::blocking(move || engine.plain_containers()).await;
             *plain = Arc::new(listed.inspect_err(|_| containers.mark_changed())?);
         }
         is_stale |= versions.borrow_and_update().has_changed();
@@ -133,12 +133,12 @@ async fn round(
     let mut ids = context.handle.query(list).await?;
     images.retain(|id, _| ids.remove(id));
     if !ids.is_empty() {
-        let engine = context.runner.engine();
+        let engine = context.engine();
         // A container that cannot be read is about to end. The next round tries again.
         let read = move || ids.into_iter().filter_map(|id| Some((id.clone(), engine.image_settings(&id)?))).collect();
-        images.append(&mut crate::spawn_blocking(read).await.ok()?);
+        images.append(&mut host::spawn_blocking(read).await.ok()?);
     }
-    let Some(routes) = context.edge.state() else { return Some(None) };
+    let Some(routes) = context.traffic.edge.state() else { return Some(None) };
     let plain = Arc::clone(plain);
     let images = images.clone();
     let describe = move |core: &Core, _| {

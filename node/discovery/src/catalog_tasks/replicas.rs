@@ -3,10 +3,10 @@
 //! The result must not depend on the node that computes it. Otherwise a client behind a load
 //! balancer would see a change in each answer.
 
-use crate::catalog::{REPLICA_META, SERVICE_META};
 use catalog::definition::Definition;
 use catalog::registrator::{self, Origin, Port, SettingError, Settings, Subject};
 use catalog::{Check, Status};
+use cluster::catalog::{REPLICA_META, SERVICE_META};
 use container::{HealthStatus, NetworkRef, Protocol};
 use routes::upstream::Endpoint;
 use scheduler::placeholder::Values;
@@ -40,7 +40,7 @@ pub(super) fn node(node: &Node) -> catalog::Node {
         datacenter: node.facts.site.clone(),
         address: address(node).to_string(),
         tagged_addresses: BTreeMap::new(),
-        meta: crate::merged_labels(&node.facts, &node.policy),
+        meta: cluster::policy::merged_labels(&node.facts, &node.policy),
         checks: vec![Check::liveness(Presence::of(node) != Presence::Gone)],
     }
 }
@@ -196,7 +196,7 @@ mod tests {
     }
 
     fn running(id: &str, node: &str) -> InstanceRow {
-        InstanceRow { addresses: vec![[10, 208, 0, 2].into()], ..crate::samples::row(id, node, Phase::Running) }
+        InstanceRow { addresses: vec![[10, 208, 0, 2].into()], ..testnode::samples::row(id, node, Phase::Running) }
     }
 
     fn listed(row: &ServiceRow, instances: &[InstanceRow], routed: &[u16]) -> Vec<String> {

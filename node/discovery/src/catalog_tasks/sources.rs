@@ -1,10 +1,10 @@
 //! Merges nodes, replicas and the rows of registrations into a catalog. This module does no I/O.
 
 use super::replicas::Replica;
-use crate::catalog::{IGNORED_META, REPLICA_META, SERVICE_META};
 use catalog::definition::{CheckDefinition, Definition};
 use catalog::registration::{ExternalNode, Registration};
 use catalog::{Builder, Check, Instance, Node, Status, Topic};
+use cluster::catalog::{IGNORED_META, REPLICA_META, SERVICE_META};
 use service::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -2,13 +2,12 @@
 
 use super::replicas::{self, Replica, Source};
 use super::sources::Sources;
-use crate::catalog::rows::{EXTERNAL_NODES, REGISTRATIONS};
-use crate::operation::Context;
-use crate::routes::edge::State;
+use crate::Context;
 use base::controller::{Controller, Next, Stage};
 use base::tables::Follower;
 use catalog::registration::{ExternalNode, Registration};
 use catalog::{Builder, Node};
+use cluster::catalog::rows::{EXTERNAL_NODES, REGISTRATIONS};
 use p2p::mesh::Error;
 use routes::upstream::Endpoint;
 use scheduler::core::{Cluster, Core, Cursor};
@@ -19,6 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
+use traffic::routes::edge::State;
 
 /// The task rests after one or two such periods without a reader. Most clients that poll ask more
 /// often.
@@ -134,7 +134,7 @@ impl Task {
             registrations: REGISTRATIONS.follow(&context.mesh).await?,
             external: EXTERNAL_NODES.follow(&context.mesh).await?,
             versions: context.handle.version.subscribe(),
-            routes: context.edge.states(),
+            routes: context.traffic.edge.states(),
             is_stale: true,
             read_at: Instant::now(),
             rest_at: Instant::now() + REST_AFTER,
@@ -175,7 +175,9 @@ impl Task {
             let away = self.seen.nodes.iter().filter(|(_, (_, presence))| *presence == Presence::Away);
             self.sources.set_away(away.map(|(id, _)| id.clone()).collect());
         }
-        if let Some(routes) = self.context.edge.state().filter(|state| state.plan.open_endpoints != *self.routed) {
+        if let Some(routes) =
+            self.context.traffic.edge.state().filter(|state| state.plan.open_endpoints != *self.routed)
+        {
             let routed = &routes.plan.open_endpoints;
             self.sources
                 .stale_services

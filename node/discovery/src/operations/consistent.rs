@@ -4,12 +4,13 @@ mod checks;
 
 pub(super) use checks::check_sessions;
 
-use super::context::{Call, Context, Operation, Principal};
-use crate::locks::{Consistency, problem};
+use crate::Context;
 use ::locks::{Command, Content, KeyOperation, Lease, NODE_KEYS, Outcome, Refusal, Session, SessionId, State, Verb};
 use access::ProjectRole;
 use client::view::{ConsistentKeyView, Done};
 use client::{Binary, Problem, Request as _, request};
+use cluster::locks::{Consistency, problem};
+use operation::{Call, Operation, Principal};
 use std::sync::Arc;
 use std::time::Instant;
 use tokio::sync::watch;
@@ -93,7 +94,7 @@ impl Context {
         principal.check_keys(operations)?;
         self.check_holders(&call, operations).await?;
         self.check_new_keys(&call, operations).await?;
-        let _permit = super::store_shares::admit(self, &call, &command).await?;
+        let _permit = operation::store_shares::admit(self, &call, &command).await?;
         for KeyOperation { key, verb } in operations.iter().filter(|operation| operation.verb.writes()) {
             let call = call.about([key]);
             match verb {
@@ -136,7 +137,7 @@ impl Context {
     /// Fails if an operator's `operations` would give a new key to a project by accident.
     async fn check_new_keys(&self, call: &Call, operations: &[KeyOperation]) -> Result<(), Problem> {
         for KeyOperation { key, verb } in operations {
-            let Err(refusal) = super::confine::check_new_key(self, call, key) else { continue };
+            let Err(refusal) = operation::confine::check_new_key(self, call, key) else { continue };
             let is_new = |state: &State| state.get(key).is_none();
             if verb.content().is_some() && self.locks.read(Consistency::Linearizable, is_new).await.map_err(problem)? {
                 return Err(refusal);
@@ -148,7 +149,7 @@ impl Context {
     /// Gives a session its full time again. Returns `None` if it has ended.
     pub async fn renew_session(&self, principal: &Principal, id: SessionId) -> Result<Option<Session>, Problem> {
         let call = principal.admit(request::ConsistentDelete::ENDPOINT)?;
-        let _turn = super::store_shares::renewal_turn(&call).await;
+        let _turn = operation::store_shares::renewal_turn(&call).await;
         if !self.may_change_session(&call, id).await?
             || !self.locks.renew(&Lease::Session(id)).await.map_err(problem)?
         {
@@ -204,7 +205,7 @@ impl Context {
         self.check_new_keys(call, std::slice::from_ref(&operation)).await?;
         let command = Command::Key(operation);
         command.validate().map_err(refused)?;
-        let _permit = super::store_shares::admit(self, call, &command).await?;
+        let _permit = operation::store_shares::admit(self, call, &command).await?;
         self.audit(call, &format!("{action} the consistent key {}", key.escape_debug())).await?;
         if self.commit(command).await? != Outcome::Done(true) {
             return Err(Problem::conflict(format!("key {key} {conflict}")));
@@ -221,7 +222,7 @@ fn no_key(key: &str) -> Problem {
     Problem::not_found(format!("there is no consistent key {key}"))
 }
 
-impl Operation for request::ConsistentList {
+impl Operation<Context> for request::ConsistentList {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<ConsistentKeyView>, Problem> {
         let prefix = self.prefix.unwrap_or_default();
         let list = |state: &State| {
@@ -237,14 +238,14 @@ impl Operation for request::ConsistentList {
     }
 }
 
-impl Operation for request::ConsistentGet {
+impl Operation<Context> for request::ConsistentGet {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Binary, Problem> {
         let get = |state: &State| state.get(&self.key).map(|entry| Binary(entry.value.clone()));
         context.locks.read(consistency(self.stale), get).await.map_err(problem)?.ok_or_else(|| no_key(&self.key))
     }
 }
 
-impl Operation for request::ConsistentPut {
+impl Operation<Context> for request::ConsistentPut {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         check_writable(&self.key)?;
         let content = Content { value: self.body.0, flags: 0 };
@@ -256,7 +257,7 @@ impl Operation for request::ConsistentPut {
     }
 }
 
-impl Operation for request::ConsistentDelete {
+impl Operation<Context> for request::ConsistentDelete {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         check_writable(&self.key)?;
         let exists = |state: &State| state.get(&self.key).is_some();

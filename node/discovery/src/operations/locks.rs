@@ -1,11 +1,12 @@
 //! Operations for the locks of commands. The leases of services can only be listed.
 
 use super::consistent::{consistency, refused};
-use super::context::{Call, Context, Operation};
-use crate::locks::{Consistency, problem};
+use crate::Context;
 use ::locks::{Claim, Command, Lease, Lock, LockKind, LockName, Outcome, State};
 use client::view::{Done, LockAttempt, LockClaim, LockView};
 use client::{Problem, request};
+use cluster::locks::{Consistency, problem};
+use operation::{Call, Operation};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -38,14 +39,14 @@ fn done_if(is_held: bool, name: String) -> Result<Done, Problem> {
     Ok(Done { subject: name, durability: None, count: None })
 }
 
-impl Operation for request::LockList {
+impl Operation<Context> for request::LockList {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<LockView>, Problem> {
         let list = |state: &State| Vec::from_iter(state.locks().map(|(name, lock)| view(name, lock)));
         context.locks.read(consistency(self.stale), list).await.map_err(problem)
     }
 }
 
-impl Operation for request::LockAcquire {
+impl Operation<Context> for request::LockAcquire {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<LockAttempt, Problem> {
         let LockClaim { id, holder, ttl_ms } = self.body;
         let name = of_command(self.name);
@@ -74,7 +75,7 @@ impl Operation for request::LockAcquire {
             held = context.locks.read(Consistency::Stale, other).await.map_err(problem)?;
         }
 
-        let _permit = super::store_shares::admit(context, call, &command).await?;
+        let _permit = operation::store_shares::admit(context, call, &command).await?;
         context.audit_routine(call, "take lock", &name.name);
         let (acquired, claim, token) = match context.commit(command).await? {
             Outcome::Acquired { token } => (true, claim.clone(), token),
@@ -85,24 +86,24 @@ impl Operation for request::LockAcquire {
     }
 }
 
-impl Operation for request::LockRenew {
+impl Operation<Context> for request::LockRenew {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let lease = Lease::Lock { name: of_command(self.name.clone()), id: self.body.id.parse().map_err(refused)? };
-        let _turn = super::store_shares::renewal_turn(call).await;
+        let _turn = operation::store_shares::renewal_turn(call).await;
         done_if(context.locks.renew(&lease).await.map_err(problem)?, self.name)
     }
 }
 
-impl Operation for request::LockRelease {
+impl Operation<Context> for request::LockRelease {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let command =
             Command::Release { name: of_command(self.name.clone()), id: self.body.id.parse().map_err(refused)? };
-        let _permit = super::store_shares::admit(context, call, &command).await?;
+        let _permit = operation::store_shares::admit(context, call, &command).await?;
         done_if(context.commit(command).await? == Outcome::Done(true), self.name)
     }
 }
 
-impl Operation for request::LockBreak {
+impl Operation<Context> for request::LockBreak {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<LockView, Problem> {
         let name = of_command(self.name);
         let text = &name.name;

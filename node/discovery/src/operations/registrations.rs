@@ -2,9 +2,7 @@
 
 mod members;
 
-use super::context::{Call, Context, Principal};
-use crate::catalog::rows::EXTERNAL_NODES;
-use crate::catalog::{IGNORED_META, SERVICE_META};
+use crate::Context;
 use crate::registrations::probe::resolve;
 use access::{Message, Rights};
 use catalog::Status;
@@ -13,6 +11,9 @@ use catalog::external::Edit;
 use catalog::registration::{Registration, Service};
 use catalog::registry::Owner;
 use client::{Problem, Request as _, request};
+use cluster::catalog::rows::EXTERNAL_NODES;
+use cluster::catalog::{IGNORED_META, SERVICE_META};
+use operation::{Call, Principal};
 use p2p::table::Table;
 use scheduler::core::Core;
 use std::net::IpAddr;
@@ -121,7 +122,7 @@ impl Context {
             let service = &definition.service;
             let id = if service.id.is_empty() { &service.name } else { &service.id };
             if self.registrations.service(id).is_none() {
-                super::deleted_rows::check_deleted(&self.mesh, &call.rights, Table::REGISTRATION, id).await?;
+                operation::deleted_rows::check_deleted(&self.mesh, &call.rights, Table::REGISTRATION, id).await?;
             }
         }
         if let (AgentChange::Register { definition, .. }, Owner::Container { id, netns }) = (&mut change, by) {
@@ -243,9 +244,9 @@ impl Context {
         if service.address.parse::<IpAddr>().is_ok() {
             return Ok(());
         }
-        let engine = self.runner.engine();
+        let engine = self.engine();
         let only = [container.to_owned()].into();
-        let members = crate::blocking(move || engine.members(Some(&only))).await.map_err(Problem::failed)?;
+        let members = host::blocking(move || engine.members(Some(&only))).await.map_err(Problem::failed)?;
         let Some(attachment) = members.first().map(|member| &member.attachment) else { return Ok(()) };
         let in_subnets = attachment.overlays.values().flat_map(|membership| membership.addresses());
         let mut own: Vec<IpAddr> = attachment.addresses.iter().map(ipnet::IpNet::addr).chain(in_subnets).collect();

@@ -4,13 +4,13 @@
 //! asks that container's resolver. It thus reaches nothing that the container cannot reach itself.
 //! No probe reads the body of a response, and no output has the credentials or the query of a URL.
 
-use crate::error::Cause;
-use crate::probe::{connect, connector, grpc, http_request, inside, send};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use catalog::Status;
 use catalog::definition::{Probe, endpoint};
 use catalog::registry::Job;
+use host::error::Cause;
+use host::probe::{connect, connector, grpc, http_request, inside, send};
 use hyper::StatusCode;
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use network::dns::{self, kind};
@@ -151,7 +151,7 @@ pub(crate) async fn resolve(host: &str, netns: Option<&Path>) -> Result<Vec<IpAd
     let Some(netns) = netns else {
         let permit = LOOKUPS.acquire().await?;
         let host = host.to_owned();
-        let found = crate::spawn_blocking(move || ((host, 0).to_socket_addrs(), permit)).await?.0?;
+        let found = host::spawn_blocking(move || ((host, 0).to_socket_addrs(), permit)).await?.0?;
         return Ok(found.map(|address| address.ip()).collect());
     };
     if host.eq_ignore_ascii_case("localhost") {

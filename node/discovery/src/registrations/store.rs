@@ -1,10 +1,10 @@
 //! Keeps the files and the rows of this node's registrations current.
 
 use super::Registrations;
-use crate::catalog::rows::REGISTRATIONS;
 use base::controller::{Controller, Next};
 use base::tables::owned_id;
 use catalog::registry::{Change, Registry, Stored};
+use cluster::catalog::rows::REGISTRATIONS;
 use kernel::file::{self, Unsynced};
 use p2p::Mesh;
 use service::Ms;
@@ -26,7 +26,7 @@ pub(super) struct Store {
 }
 
 /// Deletes the files of a node that has left its mesh.
-pub(crate) fn forget(mesh_folder: &Path) -> io::Result<()> {
+pub fn forget(mesh_folder: &Path) -> io::Result<()> {
     file::absent(std::fs::remove_dir_all(mesh_folder.join(FOLDER))).map(drop)
 }
 
@@ -45,7 +45,7 @@ impl Store {
         let mut registry = Registry::default();
         let mut restored = BTreeSet::new();
         let mut unreadable = None;
-        for (path, stored) in crate::spawn_blocking(move || read(&folder)).await.unwrap_or_default() {
+        for (path, stored) in host::spawn_blocking(move || read(&folder)).await.unwrap_or_default() {
             let key = stored.and_then(|stored| {
                 let key = stored.key();
                 let row = rows.get(key.as_str()).and_then(Option::as_ref);
@@ -75,7 +75,7 @@ impl Store {
         }
         if changes.iter().any(|change| change.row.is_none() || change.file.is_some()) {
             let folder = self.folder.clone();
-            let written = crate::spawn_blocking(move || write_files(&folder, &changes)).await;
+            let written = host::spawn_blocking(move || write_files(&folder, &changes)).await;
             let written = written.unwrap_or_else(|error| Err(io::Error::other(error)));
             written.map_err(|error| format!("failed to store a registration in {}: {error}", self.folder.display()))?;
         }

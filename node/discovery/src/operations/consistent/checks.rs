@@ -1,12 +1,13 @@
 //! Ties Consul's sessions to the checks in the catalog.
 
-use crate::locks::Consistency;
-use crate::operation::{Context, Principal};
+use crate::Context;
 use ::catalog::{Catalog, Status};
 use ::locks::{Command, SessionConfig, SessionId, State};
 use access::ProjectRole;
 use base::controller::{Controller, Next};
 use client::Problem;
+use cluster::locks::Consistency;
+use operation::Principal;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -48,7 +49,7 @@ impl Context {
                 return Ok(config);
             }
         }
-        let catalog = crate::catalog::seen_by(self.catalog.fresh().await?, rights);
+        let catalog = cluster::catalog::seen_by(self.catalog.fresh().await?, rights);
         catalog.node(&config.node).ok_or_else(|| Problem::refused("Missing node registration"))?;
         let reason = config.checks().find_map(|check| failure(&catalog, &config.node, check));
         reason.map_or(Ok(config), |reason| Err(Problem::refused(reason)))
@@ -74,7 +75,7 @@ impl Judge {
 }
 
 /// Ends the sessions whose checks fail, on the leader of the group.
-pub(in crate::operation) async fn check_sessions(mut controller: Controller, context: Arc<Context>) {
+pub(crate) async fn check_sessions(mut controller: Controller, context: Arc<Context>) {
     let mut judge = Judge::default();
     loop {
         controller.next_or(context.locks.until_leader()).await;

@@ -1,0 +1,6 @@
+//! The catalog, registered services, Consul's names, sessions, locks and consistent keys.
+
+pub mod catalog_tasks;
+pub mod consul_dns;
+pub mod operations;
+pub mod registrations;
