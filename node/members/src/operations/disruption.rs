@@ -8,14 +8,13 @@ mod features;
 pub(super) mod simultaneous;
 mod volumes;
 
-use super::context::{Call, Context, Operation as _};
-use super::drain::Targets;
-use super::losses;
-use crate::journal::{self, Subject};
-use crate::worker_calls;
+use crate::Context;
+use base::journal::{self, Subject};
 use client::view::{DepartingNode, VolumeView};
 use client::{Problem, ProblemKind, request};
+use cluster::worker_calls;
 use features::Vote;
+use operation::{Call, Operation as _, losses};
 use p2p::membership::{Liveness, Member, Role};
 use scheduler::condition::SubjectType;
 use scheduler::core::Core;
@@ -24,6 +23,7 @@ use service::{LossRow, NodeId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
+use storage::operations::drain::Targets;
 
 /// Maximum time that a command waits for volumes to move.
 const COMMAND_WAITS: Duration = Duration::from_secs(1_800);
@@ -200,7 +200,7 @@ pub(super) async fn effects(
     targets: &Targets,
     excluded: BTreeSet<NodeId>,
 ) -> Result<Vec<Effect>, Problem> {
-    let addresses = crate::network::rows::addresses(&context.mesh).await?;
+    let addresses = traffic::network::rows::addresses(&context.mesh).await?;
     let node = node.clone();
     let targets = targets.clone();
     let query = move |core: &Core, _| {
@@ -235,7 +235,7 @@ fn unused_volumes(case: &Case<'_>, volumes: &[VolumeView], losses: &[Effect]) ->
         "volumes that no service uses leave the mesh with {}: {}{more}; its host keeps the files, so to save them, \
          run there: shoal volume export -o FILE VOLUME",
         case.name,
-        crate::error::brief(&names.join(", "))
+        host::error::brief(&names.join(", "))
     );
     (count > 0).then(|| case.effect(EffectKind::Warning, &text))
 }
@@ -376,7 +376,7 @@ impl Plan {
     ) -> Result<(), String> {
         let node = self.step.node;
         if self.copies_blobs {
-            let copied = context.registry.hand_over(node).await;
+            let copied = context.images.registry.hand_over(node).await;
             copied.map_err(|error| format!("failed to copy the blobs of the registry: {error}"))?;
         }
         if self.copies_backups
@@ -431,7 +431,7 @@ impl Plan {
 
 /// Hands this node's duties over while its host shuts down. Nobody can be asked, so the harm goes
 /// into the journal.
-pub(crate) async fn before_shutdown(context: &Arc<Context>) {
+pub async fn before_shutdown(context: &Arc<Context>) {
     let call = Call::of_controller("shutdown");
     let step = Step::new(context.id(), Departure::Reboot, false);
     let Ok(mut plan) = plan(context, &call, step).await else { return };

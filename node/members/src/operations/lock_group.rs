@@ -1,14 +1,14 @@
 //! Operations on the consensus group itself, and its part of a backup.
 
-use super::context::{Call, Context, Operation};
-use super::losses;
-use crate::locks::{Consistency, problem};
+use crate::Context;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use client::{Problem, request};
+use cluster::locks::{Consistency, problem};
 use consensus::RecoveryOptions;
 use futures::{StreamExt as _, TryStreamExt as _};
 use locks::{Command, Content, GroupStatus, KeyOperation, Outcome, RecoveredGroup, State, Verb};
+use operation::{Call, Operation, losses};
 use serde::{Deserialize, Serialize};
 use service::LossRow;
 use std::sync::Arc;
@@ -17,13 +17,13 @@ use std::time::Duration;
 /// The number of keys that a restore writes at once.
 const WRITES_MAX: usize = 16;
 
-impl Operation for request::LockStatus {
+impl Operation<Context> for request::LockStatus {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<GroupStatus, Problem> {
         context.locks.status().await.map_err(problem)
     }
 }
 
-impl Operation for request::LockRecover {
+impl Operation<Context> for request::LockRecover {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<RecoveredGroup, Problem> {
         let options = RecoveryOptions { wait: self.wait_ms.map(Duration::from_millis), accept_loss: self.accept_loss };
         if options.wait.is_some_and(|wait| wait > locks::limits::MAX_TTL * 3) {
@@ -46,7 +46,7 @@ impl Operation for request::LockRecover {
 
 /// A consistent key in a backup.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct SavedKey {
+pub struct SavedKey {
     key: String,
     /// In base64.
     value: String,
@@ -55,7 +55,7 @@ pub(super) struct SavedKey {
 
 /// Adds the consistent keys to a backup's document, except those that a session holds. If it
 /// cannot, it adds the reason instead.
-pub(super) async fn add_to_backup(context: &Context, document: Vec<u8>) -> Result<Vec<u8>, Problem> {
+pub async fn add_to_backup(context: &Context, document: Vec<u8>) -> Result<Vec<u8>, Problem> {
     let free = |state: &State| -> Vec<_> {
         state.saved_keys().map(|(key, entry)| (key.clone(), entry.value.clone(), entry.flags)).collect()
     };
@@ -79,12 +79,12 @@ pub(super) async fn add_to_backup(context: &Context, document: Vec<u8>) -> Resul
         }
         document.to_string().into_bytes()
     };
-    crate::spawn_blocking(add).await.map_err(|_| Problem::ending())
+    host::spawn_blocking(add).await.map_err(|_| Problem::ending())
 }
 
 /// Returns the commands that restore saved keys. They leave existing keys alone, because a client
 /// of compare-and-set must not see a key go back.
-pub(super) fn restoring(keys: Vec<SavedKey>) -> Result<Vec<Command>, Problem> {
+pub fn restoring(keys: Vec<SavedKey>) -> Result<Vec<Command>, Problem> {
     let command = |SavedKey { key, value, flags }| {
         let invalid =
             |error: &dyn std::error::Error| Problem::refused(format!("not a backup: a consistent key: {error}"));
@@ -97,7 +97,7 @@ pub(super) fn restoring(keys: Vec<SavedKey>) -> Result<Vec<Command>, Problem> {
 }
 
 /// Applies the commands of [`restoring`], and returns the number of keys that were missing.
-pub(super) async fn restore(context: &Context, commands: Vec<Command>) -> Result<usize, Problem> {
+pub async fn restore(context: &Context, commands: Vec<Command>) -> Result<usize, Problem> {
     let write = |command| async move {
         match context.locks.apply(command).await.map_err(problem)? {
             Outcome::Refused(refusal) => Err(Problem::refused(refusal)),

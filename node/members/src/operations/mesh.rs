@@ -1,17 +1,16 @@
 //! Operations for the mesh itself: status, members, tokens, conflicts and leaving.
 
-use super::context::{Call, Context, Operation};
 use super::disruption::{self, Plan, Step};
-use super::{kv, tokens};
-use crate::End;
-use crate::cluster::naming::is_called;
-use crate::cluster::{capacity, policy};
-use crate::journal::{self, Subject};
+use crate::Context;
 use base::controller::ControllerStatus;
+use base::journal::{self, Subject};
 use base::tables::shared::NODE_POLICIES;
 use base::tables::{Format, Ids, Owner, Record, Table};
 use client::view::{ConflictView, ControllerView, Done, HealthView, MemberView, StatusView, TokenMade};
 use client::{Problem, ProblemKind, Text, request};
+use cluster::naming::is_called;
+use cluster::{End, capacity, policy};
+use operation::{Call, Operation, kv, tokens};
 use p2p::admission::{REVOKED_SUFFIX, Token};
 use p2p::mesh::{Alarm, Conflict, Error, TokenOptions};
 use scheduler::condition::Condition;
@@ -36,7 +35,7 @@ pub(super) static TOKENS: Record<Map<String, Value>> = Record {
     owner: Owner::Mesh,
 };
 
-impl Operation for request::Status {
+impl Operation<Context> for request::Status {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<StatusView, Problem> {
         let query = |core: &Core, now| core.mass_failure().filter(|failure| now < failure.until_ms);
         let failure = context.query(query).await?;
@@ -54,7 +53,7 @@ impl Operation for request::Status {
     }
 }
 
-impl Operation for request::Health {
+impl Operation<Context> for request::Health {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<HealthView, Problem> {
         // The node is healthy if its two main tasks respond. Send an empty query to the scheduler
         // task, then ask the mesh task for its status.
@@ -66,14 +65,14 @@ impl Operation for request::Health {
     }
 }
 
-impl Operation for request::Conditions {
+impl Operation<Context> for request::Conditions {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<Condition>, Problem> {
         let roots = |core: &Core, now| core.conditions(now).roots().cloned().collect::<Vec<_>>();
         context.query(roots).await
     }
 }
 
-impl Operation for request::Controllers {
+impl Operation<Context> for request::Controllers {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<ControllerView>, Problem> {
         let now = context.clock.unix_ms();
         let time = |ago: Duration| now.saturating_sub(u64::try_from(ago.as_millis()).unwrap_or(now));
@@ -89,7 +88,7 @@ impl Operation for request::Controllers {
     }
 }
 
-impl Operation for request::Members {
+impl Operation<Context> for request::Members {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<MemberView>, Problem> {
         let mut means = capacity::of_all(&context.mesh).await?;
         let query = |core: &Core, _| -> BTreeMap<NodeId, (Option<Absence>, Path)> {
@@ -101,7 +100,7 @@ impl Operation for request::Members {
             .map(|member| {
                 let id = member.id.to_string();
                 let (absence, path) = known.get(id.as_str()).copied().unwrap_or_default();
-                let tunnel = context.network.tunnel(&NodeId::new(&id));
+                let tunnel = context.traffic.network.tunnel(&NodeId::new(&id));
                 MemberView { absence, means: means.remove(&id), path, tunnel, member }
             })
             .collect();
@@ -109,13 +108,13 @@ impl Operation for request::Members {
     }
 }
 
-impl Operation for request::Evict {
+impl Operation<Context> for request::Evict {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<DisruptionPlan, Problem> {
         let wanted = self.node;
         let members = context.mesh.members().await?;
 
         let mut found: Vec<_> = members.iter().filter(|it| is_called(&it.id.to_string(), &it.name, &wanted)).collect();
-        crate::cluster::naming::prefer(&mut found, |it| it.id.to_string() == wanted);
+        cluster::naming::prefer(&mut found, |it| it.id.to_string() == wanted);
         let node = match found.as_slice() {
             [one] => one.id,
             [] => return Err(Problem::not_found(format!("no node {wanted}; `shoal node ls` lists them"))),
@@ -160,12 +159,12 @@ pub(super) async fn remove_member(
         // The keys on its disk could sign a session of any user.
         let failed =
             |error| Problem::failed(format!("failed to end the sessions: {error}; run `shoal mesh rotate-keys`"));
-        crate::accounts::end_sessions(context.fleet.identity()).await.map_err(failed)?;
+        cluster::accounts::end_sessions(context.fleet.identity()).await.map_err(failed)?;
     }
     Ok(())
 }
 
-impl Operation for request::Leave {
+impl Operation<Context> for request::Leave {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<DisruptionPlan, Problem> {
         let step = Step::new(context.id(), Departure::Removal, self.dry_run);
         let mut plan = disruption::plan(context, call, step).await?;
@@ -192,7 +191,7 @@ async fn leave_now(context: &Context, plan: &mut Plan, actor: p2p::mesh::Actor) 
     // Wait for this node's containers to stop before leaving, because other nodes start
     // replacements once it has left. Give up at the deadline, so that a stuck container cannot keep
     // the node from leaving.
-    let emptied = crate::cluster::absence::empty(&context.handle, NodeId::new(context.id()));
+    let emptied = cluster::absence::empty(&context.handle, NodeId::new(context.id()));
     let _ = tokio::time::timeout(RETIRE_WITHIN, emptied).await;
     let leave = async {
         plan.check_arrivals(context).await?;
@@ -209,7 +208,7 @@ async fn leave_now(context: &Context, plan: &mut Plan, actor: p2p::mesh::Actor) 
     Ok(())
 }
 
-impl Operation for request::Down {
+impl Operation<Context> for request::Down {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<DisruptionPlan, Problem> {
         let departure = if self.reboot { Departure::Reboot } else { Departure::Stop };
         let mut plan = disruption::plan(context, call, Step::new(context.id(), departure, self.dry_run)).await?;
@@ -230,7 +229,7 @@ impl Operation for request::Down {
     }
 }
 
-impl Operation for request::TokenCreate {
+impl Operation<Context> for request::TokenCreate {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<TokenMade, Problem> {
         let options = self.body;
         if options.uses == Some(0) || options.ttl_ms == Some(0) {
@@ -249,7 +248,7 @@ impl Operation for request::TokenCreate {
     }
 }
 
-impl Operation for request::TokenList {
+impl Operation<Context> for request::TokenList {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<Value>, Problem> {
         let mut tokens = Vec::new();
         for (id, mut fields) in TOKENS.list(&context.mesh).await? {
@@ -262,7 +261,7 @@ impl Operation for request::TokenList {
     }
 }
 
-impl Operation for request::TokenRevoke {
+impl Operation<Context> for request::TokenRevoke {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let id = self.id.as_str();
         if !TOKENS.exists(&context.mesh, id).await? {
@@ -273,7 +272,7 @@ impl Operation for request::TokenRevoke {
     }
 }
 
-impl Operation for request::ConflictList {
+impl Operation<Context> for request::ConflictList {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<ConflictView>, Problem> {
         let shown = |conflict: Conflict| ConflictView {
             id: conflict.id,
@@ -286,8 +285,8 @@ impl Operation for request::ConflictList {
     }
 }
 
-impl Operation for request::Metrics {
+impl Operation<Context> for request::Metrics {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Text, Problem> {
-        Ok(Text(crate::fleet::exposition::of_mesh(context.process()).await?.to_string()))
+        Ok(Text(fleet::exposition::of_mesh(context.process()).await?.to_string()))
     }
 }

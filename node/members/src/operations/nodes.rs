@@ -1,35 +1,37 @@
 //! Operations that list nodes and change their labels and availability.
 
-use super::context::{Call, Context, Operation, durability_name};
-use super::{disruption, drain};
-use crate::cluster::{capacity, naming, policy};
-use crate::merged_labels;
+use super::disruption;
+use crate::Context;
 use base::tables::Entry;
 use base::tables::shared::NODE_POLICIES;
 use client::view::{Done, NodeView, VolumesAtDrain};
 use client::{Problem, request};
-use container::Amount;
+use cluster::policy;
+use operation::context::durability_name;
+use operation::nodes::{find, views};
+use operation::{Call, Operation};
 use p2p::table::Key;
 use scheduler::condition::SubjectType;
-use scheduler::core::{Cluster, Core};
+use scheduler::core::Core;
 use scheduler::disruption::{Departure, DisruptionPlan, Effect, EffectKind};
-use service::{Availability, Node, NodeId, NodePolicy};
-use std::collections::{BTreeMap, BTreeSet};
+use service::{Availability, NodePolicy};
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use storage::operations::drain;
 
-impl Operation for request::NodeList {
+impl Operation<Context> for request::NodeList {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<NodeView>, Problem> {
         views(context).await
     }
 }
 
-impl Operation for request::NodeGet {
+impl Operation<Context> for request::NodeGet {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<NodeView, Problem> {
         find(context, &self.node).await
     }
 }
 
-impl Operation for request::NodeDrainPlan {
+impl Operation<Context> for request::NodeDrainPlan {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<DisruptionPlan, Problem> {
         let node = find(context, &self.node).await?;
         let targets = match self.volumes {
@@ -69,7 +71,7 @@ fn undecided_volumes(node: &NodeView) -> Vec<Effect> {
     node.volumes.iter().filter(|(_, replicas)| !replicas.is_empty()).map(harm).collect()
 }
 
-impl Operation for request::NodePatch {
+impl Operation<Context> for request::NodePatch {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let request = self.body;
         let node = find(context, &self.node).await?;
@@ -154,82 +156,4 @@ async fn write(
     change(&mut policy)?;
     let written = context.write(call, NODE_POLICIES.put(&key.id, &policy).only_if(unchanged)).await?;
     Ok(durability_name(written.durability))
-}
-
-/// Finds a node by id, id prefix (at least four digits) or name. `self` means the local node.
-pub(super) async fn find(context: &Context, wanted: &str) -> Result<NodeView, Problem> {
-    let views = views(context).await?;
-    let fits = |view: &&NodeView| naming::is_called(&view.id, &view.name, wanted) || (wanted == "self" && view.is_self);
-    let mut found: Vec<&NodeView> = views.iter().filter(fits).collect();
-    naming::prefer(&mut found, |view| view.id.as_str() == wanted || (wanted == "self" && view.is_self));
-    if found.len() > 1
-        && let Some(id) = naming::keeper(&context.mesh.members().await?, wanted)
-    {
-        found.retain(|view| view.name != wanted || view.id == id.as_str());
-    }
-    match found.as_slice() {
-        [one] => Ok((*one).clone()),
-        [] => Err(Problem::not_found(format!("no node {wanted}; `shoal node ls` lists them"))),
-        _ => Err(Problem::conflict(format!("{} nodes are called {wanted}; give the id", found.len()))),
-    }
-}
-
-async fn views(context: &Context) -> Result<Vec<NodeView>, Problem> {
-    let members = context.mesh.members().await?;
-    let addresses: BTreeMap<NodeId, Vec<String>> =
-        members.into_iter().map(|member| (NodeId::new(member.id), member.addresses)).collect();
-    let me = NodeId::new(context.mesh.id());
-    let mut means = capacity::of_all(&context.mesh).await?;
-    let query = move |core: &Core, now| {
-        let all = core.conditions(now);
-        let mut kept = drain::kept(core);
-        core.nodes()
-            .map(|node| {
-                let addresses = addresses.get(&node.id).cloned().unwrap_or_default();
-                let volumes = kept.remove(&node.id).unwrap_or_default();
-                let conditions = all.of_node(node.name());
-                NodeView {
-                    means: means.remove(node.id.as_str()),
-                    volumes,
-                    conditions,
-                    ..view(core, node, &me, addresses)
-                }
-            })
-            .collect()
-    };
-    context.query(query).await
-}
-
-fn view(cluster: &Cluster, node: &Node, me: &str, addresses: Vec<String>) -> NodeView {
-    let mut reserved = Amount::default();
-    let mut instances = 0;
-    for row in cluster.instances().filter(|row| row.node == node.id && !row.phase.ended()) {
-        if cluster.holds_resources(row) {
-            reserved.cpu_nanos = reserved.cpu_nanos.saturating_add(row.reserved.cpu_nanos);
-            reserved.memory_bytes = reserved.memory_bytes.saturating_add(row.reserved.memory_bytes);
-        }
-        instances += 1;
-    }
-    NodeView {
-        id: node.id.clone(),
-        name: node.name().to_owned(),
-        site: node.facts.site.clone(),
-        liveness: node.liveness,
-        absence: node.absence(),
-        availability: node.policy.availability,
-        labels: merged_labels(&node.facts, &node.policy),
-        worker: node.is_worker,
-        arch: node.facts.arch.clone(),
-        capacity: node.facts.capacity,
-        devices: node.facts.devices.clone(),
-        generic_resources: node.facts.generic_resources.iter().cloned().collect(),
-        reserved,
-        instances,
-        version: node.facts.version.clone(),
-        addresses,
-        is_self: node.id == me,
-        conditions: Vec::new(),
-        means: None,
-        volumes: BTreeMap::new(),
-    }
 }

@@ -1,17 +1,17 @@
 //! Operations for the recovery from a stolen or compromised node. Each can be repeated safely.
 
-use super::context::{Call, Context, Operation};
 use super::disruption::{self, Step};
-use super::users::store_problem;
-use super::{losses, member_api, mesh};
-use crate::cluster::naming::is_called;
-use crate::routes::edge::rows::ROUTE_PREFIX;
+use super::mesh;
+use crate::Context;
 use base::poll;
 use base::tables::Table;
 use base::tables::shared::REVOCATIONS;
 use client::view::{CertifiedNode, KeyRotation, Recovery};
 use client::{Problem, request};
+use cluster::naming::is_called;
 use futures::StreamExt as _;
+use operation::accounts::store_problem;
+use operation::{Call, Operation, losses, member_api};
 use p2p::NodeId;
 use p2p::admission::{Certificate, REVOKED_SUFFIX, TokenRow};
 use p2p::membership::{Liveness, Role};
@@ -22,6 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
+use traffic::routes::edge::rows::ROUTE_PREFIX;
 
 /// Time for the other members to confirm the evictions.
 const CONFIRM_WITHIN: Duration = Duration::from_secs(10);
@@ -30,10 +31,10 @@ const CONFIRM_AGAIN: Duration = Duration::from_millis(200);
 /// Number of members that are asked at once.
 const REQUESTS_MAX: usize = 64;
 
-impl Operation for request::EvictCompromised {
+impl Operation<Context> for request::EvictCompromised {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Recovery, Problem> {
         let request = self.body;
-        context.runner.secrets().check_access().await?;
+        context.secrets().check_access().await?;
         let roster = Roster::read(context).await?;
         let stolen = roster.find(&self.node)?.clone();
         let mut trusted = BTreeSet::from([context.mesh.id()]);
@@ -71,9 +72,9 @@ impl Operation for request::EvictCompromised {
     }
 }
 
-impl Operation for request::RotateKeys {
+impl Operation<Context> for request::RotateKeys {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<KeyRotation, Problem> {
-        context.runner.secrets().check_access().await?;
+        context.secrets().check_access().await?;
         let failures = unconfirmed(context).await?;
         rotate(context, failures, &call.actor).await
     }
@@ -175,11 +176,11 @@ async fn confirm(context: &Context, member: NodeId, revoked: &[String]) {
 }
 
 async fn rotate(context: &Context, failures: Vec<String>, actor: &Actor) -> Result<KeyRotation, Problem> {
-    let secrets = context.runner.secrets();
+    let secrets = context.secrets();
     context.mesh.audit(actor.clone(), "rotate the keys of the mesh".to_owned()).await?;
     secrets.rotate_key().await?;
-    crate::network::rows::request_rotation(&context.mesh).await?;
-    let mut rotation = context.certificates.rotate(actor).await?;
+    traffic::network::rows::request_rotation(&context.mesh).await?;
+    let mut rotation = context.traffic.certificates.rotate(actor).await?;
     rotation.failures.splice(..0, failures);
     rotation.failures.extend(unattended(context).await?);
     for (kind, names) in [(FileKind::Secret, &mut rotation.secrets), (FileKind::Config, &mut rotation.configs)] {
@@ -189,7 +190,7 @@ async fn rotate(context: &Context, failures: Vec<String>, actor: &Actor) -> Resu
         let rows = context.mesh.rows_with(table, prefix, true).await?;
         rotation.definitions.extend(rows.iter().map(|row| format!("{table} {}", &row.key.id[prefix.len()..])));
     }
-    let directory = crate::accounts::end_sessions(context.fleet.identity()).await.map_err(store_problem)?;
+    let directory = cluster::accounts::end_sessions(context.fleet.identity()).await.map_err(store_problem)?;
     let accounts = directory.rows().keys().filter(|key| !key.starts_with("ended/"));
     rotation.definitions.extend(accounts.map(|key| format!("{} {key}", Table::ACCOUNT)));
     Ok(rotation)
@@ -208,7 +209,7 @@ async fn unattended(context: &Context) -> Result<Vec<String>, Problem> {
     };
     let query = move |core: &scheduler::core::Core, _| {
         let nodes = core.nodes().filter(|node| revoked.iter().all(|id| id != node.id.as_str()));
-        nodes.filter(|node| crate::network::is_unattended(node)).map(describe).collect()
+        nodes.filter(|node| traffic::network::is_unattended(node)).map(describe).collect()
     };
     context.query(query).await
 }

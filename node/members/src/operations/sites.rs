@@ -3,18 +3,19 @@
 //! Capacities and reservations come from rows that every member has. Hosts publish their measured
 //! usage only within their site, so a node can add that up for its own site alone.
 
-use super::context::{Call, Context, Operation};
-use crate::cluster::capacity;
+use crate::Context;
 use client::view::{SiteView, Summary};
 use client::{Problem, request};
+use cluster::capacity;
 use container::Amount;
+use operation::{Call, Operation};
 use p2p::membership::{Liveness, Member};
 use scheduler::core::Core;
 use service::NodeId;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-impl Operation for request::Sites {
+impl Operation<Context> for request::Sites {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<SiteView>, Problem> {
         let members = context.mesh.members().await?;
         let site = members.iter().find(|member| member.is_self).map_or("", |me| me.site.as_str());

@@ -13,7 +13,7 @@ const SMALL_BYTES: usize = 4 << 10;
 base::peer_calls! {
     /// Returns the changes to the copies that have these fingerprints. Without changes, the member
     /// waits a few seconds for one if `waits` is set.
-    pub(super) struct ReadRows { held: BTreeSet<u64>, waits: bool } -> Changes, on crate::worker_calls::CHANNEL;
+    pub struct ReadRows { held: BTreeSet<u64>, waits: bool } -> Changes, on cluster::worker_calls::CHANNEL;
 }
 
 /// The content of a row.

@@ -1,10 +1,9 @@
 //! The controller with which a worker keeps its copies current, and its own rows at the members.
 
 use super::copies::{Changes, ReadRows, RowCopy, fingerprint_of, key_fingerprint};
-use crate::startup::Startup;
-use crate::worker_calls;
 use base::controller::{Controller, Next};
 use base::peers::CallError;
+use cluster::{Startup, worker_calls};
 use p2p::Mesh;
 use p2p::table::{Key, Table};
 use std::collections::{BTreeMap, BTreeSet};

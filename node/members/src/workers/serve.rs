@@ -1,13 +1,10 @@
 //! Answers the requests of workers. Root on a worker can send any request.
 
 use super::copies::{Changes, ReadRows, RowCopy, fingerprint_of};
-use crate::Handle;
-use crate::routes::edge::{Edge, peers, rows};
-use crate::secrets::Secrets;
-use crate::volumes::homes;
-use crate::worker_calls::{ClaimHome, IsUsed, Leave, ReadFile};
 use base::peers::{Bytes, Handlers};
 use base::tables::shared::LOSSES;
+use cluster::Handle;
+use cluster::worker_calls::{ClaimHome, IsUsed, Leave, ReadFile};
 use kernel::sync::locked;
 use p2p::Mesh;
 use p2p::membership::Role;
@@ -16,11 +13,14 @@ use p2p::table::schema::Rule;
 use p2p::table::{Row, Table};
 use scheduler::core::{Cluster, Core, Handout};
 use scheduler::home::{self, Claim};
+use secrets::Secrets;
 use service::{Assignment, FileRef, NodeId, VolumeHome};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use storage::volumes::homes;
+use traffic::routes::edge::{Edge, peers, rows};
 
 /// The longest wait for a change. Changes outside of the scheduler take this long to arrive.
 const WAIT_MAX: Duration = Duration::from_secs(3);
@@ -152,16 +152,16 @@ impl Server {
             .zip(self.edge.state())
             .ok_or_else(|| Refusal::new("the member is still starting, or its table is old"))?;
         let announced = self.handle.query(move |core, _| needed_host(core, &NodeId::new(peer))).await.flatten();
-        crate::worker_addresses::record(&self.mesh, peer, announced).await?;
+        cluster::worker_addresses::record(&self.mesh, peer, announced).await?;
         let mut copies = Vec::new();
         for table in Table::all().filter(|table| table.has(Rule::Unfiltered)) {
             let rows = self.mesh.rows_with(table, "", true).await?.into_iter();
             let is_foreign = |row: &Row| !table.is_owned() || row.key.owner() != Some(peer);
             copies.extend(rows.filter(is_foreign).map(|row| RowCopy::of(row.key, &row.body)));
         }
-        let policies = crate::project_policies::read(&self.mesh).await?;
+        let policies = cluster::project_policies::read(&self.mesh).await?;
         if !policies.projects.is_empty() {
-            copies.push(RowCopy::new(Table::NETWORK, crate::project_policies::KEY, &policies));
+            copies.push(RowCopy::new(Table::NETWORK, cluster::project_policies::KEY, &policies));
         }
         let compare = move || {
             let routes = state.plan.for_worker(&handout.names).into_iter();
@@ -169,7 +169,7 @@ impl Server {
             copies.extend(filtered(&handout));
             Changes::between(copies, &held)
         };
-        Ok(crate::spawn_blocking(compare).await?)
+        Ok(host::spawn_blocking(compare).await?)
     }
 }
 

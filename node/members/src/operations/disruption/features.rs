@@ -1,18 +1,18 @@
 //! The effects of a node's departure on the features that the scheduler does not know.
 
 use super::Case;
-use crate::locks::Consistency;
-use crate::network::addresses::candidates;
-use crate::operation::context::Call;
-use crate::routes::edge::rows::ROUTE_PREFIX;
 use client::Problem;
 use client::view::DepartingNode;
+use cluster::locks::Consistency;
+use operation::Call;
 use p2p::table::Table;
 use scheduler::condition::SubjectType;
 use scheduler::core::Cluster;
 use scheduler::disruption::{Departure, Effect, EffectKind, PRIOR_ADVICE};
 use service::{BackupTarget, FileKind, FloatingAddress, Node, NodeId, NodeLiveness, ServiceSpec};
 use std::collections::BTreeSet;
+use traffic::network::addresses::candidates;
+use traffic::routes::edge::rows::ROUTE_PREFIX;
 
 /// Maximum number of names in one effect, whose text has a limit.
 const NAMES_MAX: usize = 10;
@@ -113,7 +113,7 @@ pub(super) fn other_departure(case: &Case<'_>, other: &DepartingNode) -> Effect 
 
 /// Returns the effect on the blobs of the mesh's registry. A handover means that they are copied.
 pub(super) async fn blobs(case: &Case<'_>) -> Option<Effect> {
-    let registry = &case.context.registry;
+    let registry = &case.context.images.registry;
     let name = &case.name;
     if case.is_worker || case.others.is_empty() || matches!(registry.load_settings().await, Ok(None)) {
         return None;
@@ -173,7 +173,7 @@ pub(super) async fn backups(case: &Case<'_>) -> Option<Effect> {
 
 /// Returns the effect on the data of a compromised member, which is asked for no list.
 pub(super) async fn unlisted_data(case: &Case<'_>) -> Effect {
-    let has_registry = !matches!(case.context.registry.load_settings().await, Ok(None));
+    let has_registry = !matches!(case.context.images.registry.load_settings().await, Ok(None));
     let may_lose = has_registry || case.context.backups.may_exist().await;
     let text = format!("{} is not asked, so it may take further volumes, blobs and backups along", case.name);
     case.effect(if may_lose { EffectKind::Loss } else { EffectKind::Warning }, &text)
@@ -205,7 +205,7 @@ pub(super) async fn state(case: &Case<'_>) -> Result<Option<Effect>, Problem> {
     let context = case.context;
     let mut counts = vec![("services".to_owned(), context.query(|core, _| core.services().count()).await?)];
     for kind in FileKind::ALL {
-        counts.push((format!("{kind}s"), context.runner.secrets().list(kind).await?.len()));
+        counts.push((format!("{kind}s"), context.secrets().list(kind).await?.len()));
     }
     for (what, table, prefix) in STATE {
         counts.push((what.to_owned(), context.mesh.rows_with(table, prefix, false).await?.len()));
@@ -262,7 +262,7 @@ pub(super) async fn secrets(case: &Case<'_>, call: &Call) -> Result<Vec<Effect>,
     }
     for kind in FileKind::ALL {
         let names: Vec<String> =
-            case.context.runner.secrets().list(kind).await?.into_iter().map(|record| record.name).collect();
+            case.context.secrets().list(kind).await?.into_iter().map(|record| record.name).collect();
         for names in names.chunks(NAMES_MAX) {
             let advice = format!("If you do not trust it, replace them afterwards: shoal {kind} update NAME FILE");
             let text = format!("{name} could read these {kind}s: {}. {advice}", names.join(", "));

@@ -3,19 +3,19 @@
 //! A command first publishes its own departure in the status of its node, and then reads the status
 //! of the other members. Of two commands, at least the later one therefore sees the other.
 
-use crate::operation::context::Context;
-use crate::operation::drain::Targets;
-use crate::operation::member_api;
+use crate::Context;
 use client::view::DepartingNode;
 use client::{Problem, request};
 use futures::StreamExt as _;
 use kernel::sync::locked;
+use operation::member_api;
 use p2p::membership::{Liveness, Role};
 use scheduler::core::Core;
 use service::NodeId;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
+use storage::operations::drain::Targets;
 use tokio::time::{Instant, timeout_at};
 
 /// Time for the other members to answer. A silent one must not keep a node from stopping.
@@ -33,7 +33,7 @@ pub(super) fn publish(context: &Context, node: &NodeId, volumes: &Targets) -> Ar
 }
 
 /// Returns the departures that this node has published.
-pub(in crate::operation) fn published(context: &Context) -> Vec<DepartingNode> {
+pub(crate) fn published(context: &Context) -> Vec<DepartingNode> {
     locked(&context.state.departing).iter().filter_map(Weak::upgrade).map(Arc::unwrap_or_clone).collect()
 }
 

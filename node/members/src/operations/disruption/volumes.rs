@@ -1,12 +1,13 @@
 //! Moves volumes to the nodes of their standby copies, and waits until their replicas run there.
 
-use crate::operation::context::{Call, Context};
-use crate::operation::drain::{self, Targets};
+use crate::Context;
 use base::poll::Attempts;
 use client::ProblemKind;
+use operation::Call;
 use scheduler::core::Core;
 use service::{NodeId, Phase};
 use std::time::Duration;
+use storage::operations::drain::{self, Targets};
 use text::quantity::show_duration;
 use tokio::time::Instant;
 
