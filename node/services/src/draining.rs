@@ -1,14 +1,14 @@
 //! Delays the stop of a replica that autoscaling removes, until no proxy has a request open at it.
 
-use crate::Handle;
-use crate::routes::edge::{Edge, peers};
-use crate::worker_calls::IsUsed;
+use cluster::Handle;
+use cluster::worker_calls::IsUsed;
 use p2p::Mesh;
 use scheduler::core::{Cluster, Core, SCALED_DOWN};
 use service::{InstanceRow, NodeId, NodeLiveness};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
+use traffic::routes::edge::{Edge, peers};
 
 /// The longest wait. A WebSocket must not keep a surplus replica forever.
 const WITHIN: Duration = Duration::from_secs(900);
@@ -19,7 +19,7 @@ const EXCLUSIVE_WITHIN: Duration = Duration::from_secs(10);
 const ASK_EVERY: Duration = Duration::from_millis(500);
 
 /// Returns the longest wait for an instance, or `None` if it may stop now.
-pub(super) fn limit(core: &Core, row: &InstanceRow) -> Option<Duration> {
+pub(crate) fn limit(core: &Core, row: &InstanceRow) -> Option<Duration> {
     let (_, service) = core.service(&row.service).filter(|(known, _)| known.id == row.service_id)?;
     let is_surplus = row.message == SCALED_DOWN && !row.phase.ended() && row.revision == service.revision;
     service.spec.autoscale.as_ref().filter(|_| is_surplus)?;
@@ -27,7 +27,7 @@ pub(super) fn limit(core: &Core, row: &InstanceRow) -> Option<Duration> {
 }
 
 /// Returns when the instance `id` may stop.
-pub(super) async fn wait(mesh: &Mesh, edge: &Edge, handle: &Handle, id: &str) -> Option<()> {
+pub(crate) async fn wait(mesh: &Mesh, edge: &Edge, handle: &Handle, id: &str) -> Option<()> {
     let began = Instant::now();
     // A proxy that has let go of a stopping instance never returns to it.
     let mut finished: BTreeSet<NodeId> = BTreeSet::new();

@@ -1,16 +1,13 @@
 //! The task that owns the scheduler and performs its actions.
 
-use crate::cluster::writer::{self, Writer};
-use crate::instances::requests;
-use crate::instances::runner::Runner;
-use crate::journal::{self, Subject};
-use crate::network::Network;
-use crate::routes::edge::Edge;
-use crate::startup::Startup;
-use crate::{Clock, Handle, Input};
+use base::Clock;
 use base::controller::{Controllers, Ranking, Stage};
+use base::journal::{self, Subject};
+use cluster::writer::{self, Writer};
+use cluster::{Handle, Input, Startup, requests};
 use container::HealthStatus;
 use p2p::Mesh;
+use replicas::instances::runner::Runner;
 use scheduler::core::{Action, Config, Core, Event, Note};
 use scheduler::reconcile::NodeEffect;
 use scheduler::workload::Observed;
@@ -19,6 +16,8 @@ use std::collections::HashMap;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tracing::{Span, debug, info, info_span, warn};
+use traffic::network::Network;
+use traffic::routes::edge::Edge;
 
 /// The scheduler task wakes up at least this often, even if no timer is due. If it ever misses a
 /// timer, the work is delayed by at most this long.
@@ -37,7 +36,7 @@ const BATCH_MAX: usize = 256;
 const READY_WITHIN: Duration = Duration::from_secs(20);
 
 /// Starts the scheduler, waits until it has loaded its state, and announces this node to its peers.
-pub(crate) async fn start(
+pub async fn start(
     node: &mut Startup,
     inputs: mpsc::Receiver<Input>,
     facts: &NodeFacts,
@@ -50,7 +49,7 @@ pub(crate) async fn start(
     let seed = service::random::mix(&node.me, &node.clock.now().to_string());
     let mut core = Core::new(Config { me: node.me.clone(), seed }, node.clock.now());
     // The scheduler must know the lost ports before the services, or it would forward them.
-    let policies = crate::project_policies::read(&node.mesh).await?;
+    let policies = cluster::project_policies::read(&node.mesh).await?;
     core.handle(node.clock.now(), Event::FormerPorts(policies.former_ports));
     let driver = Driver {
         core,
@@ -74,7 +73,7 @@ pub(crate) async fn start(
     // Peers trust a restarted node's instance rows once they see its announcement, so the updated
     // rows must be stored first.
     writer.settled().await;
-    crate::cluster::facts::announce(&node.mesh, &node.handle, &node.me, facts).await
+    cluster::facts::announce(&node.mesh, &node.handle, &node.me, facts).await
 }
 
 /// The scheduler, with the handles that perform its actions.

@@ -27,7 +27,7 @@ pub(crate) fn describe(core: &Core, event: &Event, now: Ms) -> Option<Note> {
             let (_, service) = core.service(name).filter(|(known, _)| known.id == row.service_id)?;
             let to = service.spec.autoscale.as_ref()?.limit(row.replicas);
             let from = service.spec.replicas().filter(|from| *from != to)?;
-            (name, "scaled", format!("scaled from {from} to {to} replicas: {}", crate::error::brief(&row.reason)))
+            (name, "scaled", format!("scaled from {from} to {to} replicas: {}", host::error::brief(&row.reason)))
         }
         _ => return None,
     };

@@ -3,5 +3,9 @@
 mod draining;
 mod driver;
 mod events;
+pub mod operations;
 
-pub(crate) use driver::start;
+pub use driver::start;
+
+#[cfg(test)]
+mod tests;

@@ -10,18 +10,16 @@ mod releases;
 mod rollbacks;
 mod tables;
 
-use super::context::{Context, Operation, Principal};
-use super::stream::Event;
-use super::{nodes, tokens};
-use crate::host::idle::Idle;
-use crate::journal::Journal;
-use crate::startup::Startup;
-use crate::{Clock, Handle, Input};
+use super::Context;
 use access::Role;
+use base::Clock;
+use base::journal::Journal;
 use base::tables::shared::{KV, ROLLOUTS, SERVICES, STACKS, VOLUME_HOMES};
 use client::view::{ApiTokenAsk, BackupAsk, TokenMade};
 use client::{Problem, ProblemKind, Request as _, request};
+use cluster::{Handle, Input, Startup};
 use futures::StreamExt as _;
+use operation::{Event, Operation, Principal, tokens};
 use p2p::Mesh;
 use p2p::mesh::Actor;
 use p2p::supervisor::Supervisor;
@@ -32,6 +30,7 @@ use service::{Level, Mode, NodeFacts, Port, ServiceRow, ServiceSpec};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
+use testnode::idle::Idle;
 use tokio::sync::mpsc;
 
 struct Bench {
@@ -55,34 +54,34 @@ impl Bench {
     /// Starts a node that announces `level`.
     async fn start_with(clock: Clock, level: Level) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let mut options = crate::process::tests::options(folder.path());
+        let mut options = testnode::options(folder.path());
         options.mesh.level = level.0;
         let mesh = Mesh::start(options.mesh.clone()).await.unwrap();
         let (mut node, inputs) = Startup::new(options, mesh, Arc::new(Idle::default()), clock);
         let facts = NodeFacts { v: 1, name: "n1".to_owned(), ..NodeFacts::default() };
-        let secrets = crate::secrets::start(&mut node).await.unwrap();
-        let identity = crate::accounts::start(&mut node).await.unwrap();
-        let routes = crate::routes::start(&mut node, secrets.clone(), identity.clone()).await.unwrap();
-        let pushes = crate::images::start(&mut node, secrets.clone(), Arc::default()).await.unwrap();
-        let locks = crate::locks::start(&mut node).await.unwrap();
-        let templates = crate::templates::Templates::start(&node, locks.clone()).await.unwrap();
-        let backups = crate::backups::start(&mut node, secrets.clone()).await.unwrap();
-        let registry = crate::registry::start(&mut node).await.unwrap();
-        let runner = crate::instances::start(&mut node, facts.clone(), secrets, templates, &pushes, registry.clone());
+        let secrets = secrets::start(&mut node).await.unwrap();
+        let identity = cluster::accounts::start(&mut node).await.unwrap();
+        let routes = traffic::routes::start(&mut node, secrets.clone(), identity.clone()).await.unwrap();
+        let pushes = images::start(&mut node, secrets.clone(), Arc::default()).await.unwrap();
+        let locks = cluster::locks::start(&mut node).await.unwrap();
+        let templates = replicas::templates::Templates::start(&node, locks.clone()).await.unwrap();
+        let backups = data::backups::start(&mut node, secrets.clone()).await.unwrap();
+        let registry = images::registry::start(&mut node).await.unwrap();
+        let runner =
+            replicas::instances::start(&mut node, facts.clone(), secrets, templates, &pushes, registry.clone());
         let runner = runner.await.unwrap();
-        let volumes = crate::volumes::start(&mut node, runner.fetches()).await.unwrap();
+        let volumes = storage::volumes::start(&mut node, runner.fetches()).await.unwrap();
         let journal = Arc::new(Journal::new(clock));
-        let fleet = crate::fleet::start(&mut node, None, routes.edge.clone(), None, identity, Arc::clone(&journal))
-            .await
-            .unwrap();
-        let writer = crate::cluster::start(&mut node);
-        crate::services::start(
+        let fleet =
+            fleet::start(&mut node, None, routes.edge.clone(), None, identity, Arc::clone(&journal)).await.unwrap();
+        let writer = cluster::start(&mut node);
+        crate::start(
             &mut node,
             inputs,
             &facts,
             runner.clone(),
             routes.edge.clone(),
-            crate::network::Network::detached(),
+            traffic::network::Network::detached(),
             &writer,
         )
         .await
@@ -104,7 +103,7 @@ impl Bench {
             controllers: node.controllers,
             locks,
             catalog: Default::default(),
-            registrations: crate::registrations::Registrations::new(Default::default(), crate::Clock::start(), None),
+            registrations: discovery::registrations::Registrations::new(Default::default(), base::Clock::start(), None),
             mesh,
             handle: Handle { inputs: outer, tasks: tasks.spawner(), version, barrier },
             runner,
@@ -115,7 +114,7 @@ impl Bench {
             volumes,
             backups,
             edge: routes.edge,
-            network: crate::network::Network::detached(),
+            network: traffic::network::Network::detached(),
             fleet,
             clock,
             socket: options.socket,
@@ -199,9 +198,9 @@ async fn api_writes_reach_the_scheduler_only_through_the_table() {
     bench.call(update(spec("a:2", 1))).await.unwrap();
     assert_eq!(bench.shown("web").await.unwrap().generation, 2);
 
-    bench.eventually(async || nodes::find(&bench.context, "n1").await.is_ok()).await;
+    bench.eventually(async || operation::nodes::find(&bench.context, "n1").await.is_ok()).await;
     bench.call(patch(serde_json::json!({"availability": "drain"}))).await.unwrap();
-    let node = nodes::find(&bench.context, "n1").await.unwrap();
+    let node = operation::nodes::find(&bench.context, "n1").await.unwrap();
     assert_eq!(node.availability, service::Availability::Drain);
     bench.call(request::ServiceRemove { name: "web".to_owned() }).await.unwrap();
     assert_eq!(bench.shown("web").await, None);
@@ -277,7 +276,7 @@ async fn the_node_refuses_harm_that_its_caller_has_not_confirmed() {
     let mount = r#"{"kind": "volume", "source": "data", "target": "/data"}"#;
     web.template.container.mounts.push(serde_json::from_str(mount).unwrap());
     bench.call(create(web)).await.unwrap();
-    bench.eventually(async || nodes::find(&bench.context, "n1").await.is_ok()).await;
+    bench.eventually(async || operation::nodes::find(&bench.context, "n1").await.is_ok()).await;
     assert!(bench.call(request::Leave { dry_run: true, confirm: false }).await.unwrap().has_harm());
     let refusal = bench.call(request::Leave::default()).await.unwrap_err().detail;
     assert!(refusal.contains("volume data has its only data on n1"), "{refusal}");
@@ -423,14 +422,14 @@ async fn table_watch_resumes_from_the_last_event_id() {
 #[tokio::test]
 async fn labels_and_availability_use_separate_rows() {
     let bench = Bench::start().await;
-    bench.eventually(async || nodes::find(&bench.context, "n1").await.is_ok()).await;
+    bench.eventually(async || operation::nodes::find(&bench.context, "n1").await.is_ok()).await;
     let patch = async |request: serde_json::Value| {
         bench.call(patch(request)).await.unwrap();
     };
     patch(serde_json::json!({"availability": "pause", "label_add": {"rack": "1", "disk": "ssd"}})).await;
     patch(serde_json::json!({"label_add": {"rack": "2"}, "label_rm": ["disk"]})).await;
     patch(serde_json::json!({"availability": "drain"})).await;
-    let node = nodes::find(&bench.context, "n1").await.unwrap();
+    let node = operation::nodes::find(&bench.context, "n1").await.unwrap();
     assert_eq!((node.availability, node.labels), (service::Availability::Drain, [("rack".into(), "2".into())].into()));
     let rows = bench.context.mesh.rows(Table::NODE_POLICY).await.unwrap();
     assert_eq!(rows.len(), 2);
@@ -441,7 +440,7 @@ async fn labels_and_availability_use_separate_rows() {
 async fn exec_reports_an_unreachable_node() {
     use tokio::io::AsyncReadExt as _;
     let bench = Bench::start().await;
-    let row = crate::samples::row("i1", "00000000000000ab", service::Phase::Running);
+    let row = testnode::samples::row("i1", "00000000000000ab", service::Phase::Running);
     bench.context.handle.event(scheduler::core::Event::Instance(Box::new(row))).await;
     let mut connection = bench.context.exec(&operator("me"), request::Exec { id: "i1".to_owned() }).await.unwrap();
     tokio::spawn(connection.server);
@@ -529,9 +528,9 @@ async fn answers_about_a_service() {
 #[tokio::test]
 async fn an_answer_about_a_node() {
     let bench = Bench::start().await;
-    bench.eventually(async || nodes::find(&bench.context, "n1").await.is_ok()).await;
+    bench.eventually(async || operation::nodes::find(&bench.context, "n1").await.is_ok()).await;
     bench.context.handle.event(scheduler::core::Event::Observation(Default::default())).await;
-    let node = nodes::find(&bench.context, "n1").await;
+    let node = operation::nodes::find(&bench.context, "n1").await;
     insta::assert_snapshot!(document(200, node));
 }
 

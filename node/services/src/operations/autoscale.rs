@@ -9,7 +9,7 @@ mod wake;
 pub(super) use admission::{check_change, current_spec};
 pub(super) use measure::serve;
 
-use super::context::Context;
+use crate::Context;
 use base::controller::{Controller, Failure, Next};
 use base::tables::shared::SCALES;
 use client::Problem;
@@ -191,7 +191,7 @@ impl Autoscale {
 
 /// Returns the facts of those `services` of which this node is the steward.
 async fn own_facts(context: &Context, services: &[String]) -> Result<BTreeMap<String, Facts>, Problem> {
-    let Some(edge) = context.edge.state() else { return Ok(BTreeMap::new()) };
+    let Some(edge) = context.traffic.edge.state() else { return Ok(BTreeMap::new()) };
     let services: Vec<_> = services.iter().map(|name| (name.clone(), edge.plan.routes_to(name).count() > 0)).collect();
     let query = move |core: &Core, _| {
         let own = |(name, is_routed): (String, bool)| {

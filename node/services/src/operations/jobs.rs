@@ -1,17 +1,19 @@
 //! Operations for scheduled jobs. The operations for services create, change and remove them.
 
-use super::context::{Call, Context, Operation, durability_name};
-use super::services::view::lookup;
+use crate::Context;
 use base::tables::shared::ROLLOUTS;
 use client::view::{Done, JobView};
 use client::{Problem, request};
+use operation::context::durability_name;
+use operation::ownership::lookup;
+use operation::{Call, Operation};
 use scheduler::core::runs::RunView;
 use scheduler::core::{Cluster, Core};
 use scheduler::schedule::{request_run, set_paused};
 use service::{Ms, RunLog, Schedule, ServiceRow};
 use std::sync::Arc;
 
-impl Operation for request::JobList {
+impl Operation<Context> for request::JobList {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<JobView>, Problem> {
         let query = |core: &Core, now| core.services().filter_map(|(row, _)| view(core, row, now)).collect();
         let mut views: Vec<JobView> = context.query(query).await?;
@@ -23,7 +25,7 @@ impl Operation for request::JobList {
     }
 }
 
-impl Operation for request::JobGet {
+impl Operation<Context> for request::JobGet {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<JobView, Problem> {
         let query =
             move |core: &Core, now| view(core, find(core, &self.name)?.0, now).ok_or_else(|| no_job(&self.name));
@@ -31,7 +33,7 @@ impl Operation for request::JobGet {
     }
 }
 
-impl Operation for request::JobRun {
+impl Operation<Context> for request::JobRun {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<RunView, Problem> {
         check_start(context, call, &self.name).await?;
         let (Done { subject: name, .. }, id) = change_log(context, call, self.name, "run", |schedule, log, now| {
@@ -43,13 +45,13 @@ impl Operation for request::JobRun {
     }
 }
 
-impl Operation for request::JobPause {
+impl Operation<Context> for request::JobPause {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         pause(context, call, self.name, true).await
     }
 }
 
-impl Operation for request::JobResume {
+impl Operation<Context> for request::JobResume {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         check_start(context, call, &self.name).await?;
         pause(context, call, self.name, false).await
@@ -60,7 +62,7 @@ impl Operation for request::JobResume {
 async fn check_start(context: &Context, call: &Call, name: &str) -> Result<(), Problem> {
     let name = name.to_owned();
     let spec = context.query(move |core, _| find(core, &name).map(|(row, _)| row.spec.clone())).await??;
-    super::confine::check_confined(call, &spec)
+    operation::confine::check_confined(call, &spec)
 }
 
 async fn pause(context: &Context, call: &Call, name: String, paused: bool) -> Result<Done, Problem> {

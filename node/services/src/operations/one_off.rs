@@ -1,10 +1,11 @@
 //! Operations for one-off tasks, and the controller that removes those without a client.
 
-use super::context::{Call, Context, Operation};
 use super::services::view::find;
+use crate::Context;
 use base::controller::{Controller, Next};
 use client::view::{InstanceView, ServiceView, TaskCreate};
 use client::{Problem, request};
+use operation::{Call, Operation};
 use scheduler::core::Core;
 use scheduler::one_off::Leases;
 use scheduler::placeholder::fill_for_slot;
@@ -16,14 +17,14 @@ use tracing::warn;
 /// Shortest time between two checks of the leases.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-impl Operation for request::TaskStart {
+impl Operation<Context> for request::TaskStart {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<ServiceView, Problem> {
         let TaskCreate { args, entrypoint, env } = self.body;
         if env.len() > service::LIST_MAX {
             return Err(Problem::refused(format!("env: a task can have at most {} variables", service::LIST_MAX)));
         }
         let service = find(context, &self.name).await?.service;
-        super::confine::check_confined(call, &service.spec)?;
+        operation::confine::check_confined(call, &service.spec)?;
         let own = &service.spec.template.container;
         let is_own_command = match entrypoint {
             None => args.is_empty() || args == own.args,
@@ -63,7 +64,7 @@ impl Operation for request::TaskStart {
 }
 
 /// Renews the lease. That changes nothing in the mesh, so it has no audit entry.
-impl Operation for request::TaskKeep {
+impl Operation<Context> for request::TaskKeep {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Vec<InstanceView>, Problem> {
         let spec = find(context, &self.name).await?.service.spec;
         if spec.labels.get(ONE_OFF_LABEL) != Some(&context.id().to_string()) {

@@ -4,12 +4,14 @@
 //! Each node checks against its own copy of the rows. Concurrent writes on different nodes can
 //! therefore exceed a quota together. Both stay, and a health condition reports the excess.
 
-use super::context::{Call, Context, Operation, durability_name};
+use crate::Context;
 use access::directory::Project;
 use base::controller::{Controller, Next};
 use base::tables::shared::{QUOTAS, SERVICES};
 use client::view::{Done, QuotaView};
 use client::{Problem, request};
+use operation::context::durability_name;
+use operation::{Call, Operation};
 use p2p::table::{Key, Row};
 use scheduler::core::{Core, Event};
 use scheduler::quota::{Usage, excess};
@@ -19,13 +21,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-impl Operation for request::QuotaList {
+impl Operation<Context> for request::QuotaList {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<QuotaView>, Problem> {
         context.query(|core, _| core.quotas().iter().map(|(stack, quota)| view(core, stack, *quota)).collect()).await
     }
 }
 
-impl Operation for request::QuotaSet {
+impl Operation<Context> for request::QuotaSet {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<QuotaView, Problem> {
         let Self { stack, body: quota } = self;
         service::check_name(&stack).map_err(|error| Problem::refused(format!("the stack's name: {error}")))?;
@@ -35,7 +37,7 @@ impl Operation for request::QuotaSet {
     }
 }
 
-impl Operation for request::QuotaRemove {
+impl Operation<Context> for request::QuotaRemove {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let Self { stack } = self;
         if !QUOTAS.exists(&context.mesh, &stack).await? {
@@ -112,7 +114,7 @@ pub(super) async fn check_release(
 /// Fails if the `wanted` services of a backup would take a stack beyond its quota. A stack whose
 /// quota is in the backup too returns as it was. So does that of a project, whose administrator
 /// could otherwise prevent every restore.
-pub(super) async fn check_restore(context: &Context, saved: &[Row], wanted: &BTreeSet<Key>) -> Result<(), Problem> {
+pub async fn check_restore(context: &Context, saved: &[Row], wanted: &BTreeSet<Key>) -> Result<(), Problem> {
     let mut stacks: BTreeMap<String, Vec<Service>> = BTreeMap::new();
     for row in saved.iter().filter(|row| wanted.contains(&row.key)) {
         let Some(service) = SERVICES.parse(row).ok().and_then(|row| row.accept().ok()) else { continue };
@@ -222,12 +224,4 @@ pub(super) fn check_limits(quota: Quota) -> Result<(), Problem> {
 fn view(core: &Core, stack: &str, quota: Quota) -> QuotaView {
     let demands = core.demands(stack);
     QuotaView { stack: stack.to_owned(), quota, used: Usage::of(&demands), excess: excess(&quota, &demands) }
-}
-
-impl Call {
-    /// Returns the same authorization for the steps of a release that [`check_release`] has passed.
-    /// They may exceed the quota, because one service may grow before another shrinks.
-    pub(super) fn for_checked_release(&self) -> Self {
-        Self { is_checked_release: true, ..self.clone() }
-    }
 }

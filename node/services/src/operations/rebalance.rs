@@ -1,19 +1,20 @@
 //! Operations that plan, start and stop a rebalance. The schedulers of all nodes carry it out.
 
-use super::context::{Call, Context, Operation};
+use crate::Context;
 use base::tables::shared::REBALANCE;
 use client::{Problem, request};
+use operation::{Call, Operation};
 use scheduler::core::rebalance::RebalancePlan;
 use service::{RebalanceRow, RebalanceState};
 use std::sync::Arc;
 
-impl Operation for request::RebalanceGet {
+impl Operation<Context> for request::RebalanceGet {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<RebalancePlan, Problem> {
         context.query(|core, _| core.rebalance_plan()).await
     }
 }
 
-impl Operation for request::RebalanceStart {
+impl Operation<Context> for request::RebalanceStart {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<RebalancePlan, Problem> {
         let (latest, now) = context.query(|core, now| (core.rebalance_request(), now)).await?;
         if latest.is_none_or(|latest| latest.state != RebalanceState::Running) {
@@ -24,7 +25,7 @@ impl Operation for request::RebalanceStart {
     }
 }
 
-impl Operation for request::RebalanceStop {
+impl Operation<Context> for request::RebalanceStop {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<RebalancePlan, Problem> {
         let (latest, now) = context.query(|core, now| (core.rebalance_request(), now)).await?;
         let started_ms = latest.map_or(0, |latest| latest.started_ms);

@@ -1,13 +1,15 @@
 //! Operations for secrets and configs. `stacks::rotation` gives a new value to their services.
 
-use super::context::{Call, Context, Operation, durability_name};
-use crate::secrets::{Edit, FileState, Record, SecretError, Secrets};
+use crate::Context;
 use access::Message;
 use base64::Engine as _;
 use client::request::{self, SecretUpdate};
 use client::view::{Done, FileChange, FileCreate, FileUpdate, FileView};
 use client::{Binary, Problem};
+use operation::context::durability_name;
+use operation::{Call, Operation};
 use scheduler::core::{Cluster, Core};
+use secrets::{Edit, FileState, Record, SecretError, Secrets};
 use service::stack::FileVersion;
 use service::{FileKind, FileRef, Ms, RolloutState, ServiceRow, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,25 +41,25 @@ impl Consumer {
 /// Implements the operations that secrets and configs have in common.
 macro_rules! file_operations {
     ($kind:ident: $list:ident, $get:ident, $create:ident, $remove:ident) => {
-        impl Operation for request::$list {
+        impl Operation<Context> for request::$list {
             async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<FileView>, Problem> {
                 list(context, FileKind::$kind).await
             }
         }
 
-        impl Operation for request::$get {
+        impl Operation<Context> for request::$get {
             async fn run(self, context: &Arc<Context>, _: &Call) -> Result<FileView, Problem> {
                 get(context, FileKind::$kind, &self.name).await
             }
         }
 
-        impl Operation for request::$create {
+        impl Operation<Context> for request::$create {
             async fn run(self, context: &Arc<Context>, call: &Call) -> Result<FileChange, Problem> {
                 create(context, call, FileKind::$kind, self.body, self.dry_run).await
             }
         }
 
-        impl Operation for request::$remove {
+        impl Operation<Context> for request::$remove {
             async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
                 remove(context, call, FileKind::$kind, &self.name, self.dry_run).await
             }
@@ -80,7 +82,7 @@ async fn get(context: &Context, kind: FileKind, name: &str) -> Result<FileView, 
 }
 
 /// Returns the value of a config. Secrets have no such endpoint.
-impl Operation for request::ConfigData {
+impl Operation<Context> for request::ConfigData {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Binary, Problem> {
         let record = store(context).find(FileKind::Config, &self.name).await?;
         let value = store(context).value(FileKind::Config, &record.name, &record.version).await?;
@@ -101,8 +103,8 @@ pub(super) async fn create(
     if store(context).get(kind, &name).await?.is_some() {
         return Err(SecretError::Exists { kind, name }.into());
     }
-    super::store_shares::check_new_files(context, call, kind, &name, 1).await?;
-    super::confine::check_new_object(context, call, (kind, name.as_str()), &labels)?;
+    operation::store_shares::check_new_files(context, call, kind, &name, 1).await?;
+    operation::confine::check_new_object(context, call, (kind, name.as_str()), &labels)?;
     let edit = Edit {
         kind,
         name: &name,
@@ -142,10 +144,10 @@ pub(super) async fn update(
     };
     if let Some(value) = value {
         super::confine::check_file_users(context, call, kind, &before.name).await?;
-        super::store_shares::check_new_value(context, call, kind, &before.name).await?;
+        operation::store_shares::check_new_value(context, call, kind, &before.name).await?;
         // A new value adds a release to each stack that uses it.
-        let project = super::deleted_rows::charged(&call.rights, &before.name).filter(|_| !dry_run);
-        super::store_shares::check_object(context, project, p2p::table::Table::STACK, &before.name, None).await?;
+        let project = operation::deleted_rows::charged(&call.rights, &before.name).filter(|_| !dry_run);
+        operation::store_shares::check_object(context, project, p2p::table::Table::STACK, &before.name, None).await?;
         check_templates(context, kind, &before.name, value, deployed).await?;
     }
     let labels = labels.unwrap_or_else(|| before.labels.clone());
@@ -250,7 +252,7 @@ pub(super) async fn remove(
 }
 
 fn store(context: &Context) -> &Secrets {
-    context.runner.secrets()
+    context.secrets()
 }
 
 pub(super) fn decode(data: &str) -> Result<Vec<u8>, Problem> {
@@ -268,7 +270,7 @@ async fn apply(
         return Ok((edit.record()?, None));
     }
     let bytes = edit.value.map_or(0, <[u8]>::len);
-    super::store_shares::check_value_bytes(context, call, edit.kind, edit.name, bytes).await?;
+    operation::store_shares::check_value_bytes(context, call, edit.kind, edit.name, bytes).await?;
     let (record, durability) = store(context).write(edit, &call.actor).await?;
     Ok((record, Some(durability_name(durability))))
 }
@@ -284,7 +286,7 @@ async fn check_templates(
     for Consumer { row: ServiceRow { spec, .. }, .. } in consumers(context).await? {
         let is_skipped = skipped.is_some() && spec.stack() == skipped;
         for file in spec.template.files.iter().filter(|file| !is_skipped && file.refers_to(kind, name)) {
-            super::templates::check(&spec, file, value).await?;
+            replicas::operations::templates::check(&spec, file, value).await?;
         }
     }
     Ok(())

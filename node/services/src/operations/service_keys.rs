@@ -3,10 +3,10 @@
 //! The leader of the group deletes them. A removal alone would not do: it needs no majority, and
 //! can lose against a change on the other side of a partition.
 
-use super::context::Context;
-use crate::locks::Consistency;
+use crate::Context;
 use base::controller::{Controller, Next};
 use base::tables::shared::SERVICES;
+use cluster::locks::Consistency;
 use locks::{Command, KeyOperation, LockKind, LockName, NODE_KEYS, State, Verb};
 use scheduler::core::Core;
 use scheduler::lease::Starts;
@@ -21,7 +21,7 @@ const SWEEP_EVERY: Duration = Duration::from_secs(30);
 type Unused = BTreeMap<String, u64>;
 
 /// Returns the key that orders the starts of a service and the promotions of its standby.
-pub(super) fn promotions(service: &str) -> String {
+pub fn promotions(service: &str) -> String {
     format!("{NODE_KEYS}promotions/{service}")
 }
 

@@ -3,7 +3,7 @@
 //! Service specs are stored in a replicated table that any node can write to. A service's status is
 //! computed from the records that the nodes publish about its instances.
 
-pub(super) mod admission;
+pub mod admission;
 pub(super) mod forecast;
 mod instances;
 pub(super) mod networks;
@@ -13,14 +13,17 @@ pub(super) mod schedule;
 pub(super) mod view;
 
 use super::confine;
-use super::context::{Call, Context, Operation, durability_name};
-use crate::host::traits::Images;
-use crate::images::pin::pin as pin_image;
+use crate::Context;
 use admission::{check_template, free_id, held_ports, one_at_a_time, pinned, select_versions, settle_ports};
 use base::tables::Condition;
 use base::tables::shared::{ROLLOUTS, SERVICES};
 use client::view::{Deployment, Done, PinView, ServiceView};
 use client::{Problem, request};
+use host::traits::Images;
+use images::pin::pin as pin_image;
+use operation::context::durability_name;
+use operation::ownership::lookup;
+use operation::{Call, Operation};
 use p2p::table::{Row, Table};
 use scheduler::core::Core;
 use scheduler::disruption;
@@ -29,7 +32,7 @@ use service::random::{Rng, mix};
 use service::{Level, Ms, RolloutRow, RolloutState, Service, ServiceRow, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use view::{find, find_id, lookup};
+use view::{find, find_id};
 
 /// A request that changes one service. Its [`Operation`] also records the change as a release of
 /// the service's stack.
@@ -39,14 +42,14 @@ pub(super) trait ServiceWrite: client::Request {
     -> impl Future<Output = Result<Self::Response, Problem>> + Send;
 }
 
-impl Operation for request::ServiceList {
+impl Operation<Context> for request::ServiceList {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<ServiceView>, Problem> {
         let cluster = context.mesh.cluster().to_string();
         context.query(move |core, now| view::all(core, &cluster, now)).await
     }
 }
 
-impl Operation for request::ServiceGet {
+impl Operation<Context> for request::ServiceGet {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<ServiceView, Problem> {
         let mut view = find(context, &self.name).await?;
         if view.service.spec.backup.is_some() {
@@ -73,11 +76,11 @@ impl ServiceWrite for request::ServiceCreate {
         check_template(context, &spec)?;
         networks::check_local(context, &spec, &[]).await?;
         select_versions(context, &mut spec.template.files, &[]).await?;
-        super::templates::check_service(context, &spec, &[]).await?;
+        replicas::operations::templates::check_service(context, &spec, &[]).await?;
         let mut warnings =
             if self.resolve == Some(false) { Vec::new() } else { pinned(context, &mut spec, None).await };
         warnings.extend(super::autoscale::check_change(context, &mut spec, None).await?);
-        warnings.extend(super::firewalls::for_service(context, call, &spec).await);
+        warnings.extend(traffic::operations::firewalls::for_service(context, call, &spec).await);
         // Hold the admission lock, so that concurrent requests on this node do not choose the same
         // published port or address for different services.
         let _one = one_at_a_time(context, call, &spec).await;
@@ -86,7 +89,7 @@ impl ServiceWrite for request::ServiceCreate {
         warnings.extend(held_ports(context, call, &spec, &[]).await?);
         warnings.extend(spec.order_warning());
         let service = spec.clone().accept_new().map_err(Problem::refused)?;
-        warnings.extend(confine::sharing_warnings(context, &spec, None));
+        warnings.extend(operation::confine::sharing_warnings(context, &spec, None));
         warnings.extend(context.backups.store_warning(&spec).await);
         warnings.extend(admission::check_new_single(context, &spec).await?);
         admission::check_constraints(context, &service).await?;
@@ -115,7 +118,7 @@ impl ServiceWrite for request::ServiceCreate {
         row.attribute_change(None, !call.is_checked_release);
         row.set_version();
         context.require_level(row.level, &format!("service {name}")).await?;
-        let admitted = confine::admit_row(call, &row, None)?;
+        let admitted = operation::confine::admit_row(call, &row, None)?;
         if self.dry_run {
             let query = move |core: &Core, now: Ms| ServiceView { warnings, ..view::view(core, &row, &service, now) };
             return context.query(query).await;
@@ -126,14 +129,14 @@ impl ServiceWrite for request::ServiceCreate {
 }
 
 /// Resolves an image tag to its current digest.
-impl Operation for request::ImagePin {
+impl Operation<Context> for request::ImagePin {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<PinView, Problem> {
         if self.image.is_empty() {
             return Err(Problem::bad_request("missing query parameter `image`"));
         }
         let image = &self.image;
-        let busy = context.claim_image(None, image).await;
-        let mut pin = pin_image(&context.mesh, &(context.runner.engine() as Arc<dyn Images>), image, &[], None).await;
+        let busy = context.images.claim_image(None, image).await;
+        let mut pin = pin_image(&context.mesh, &(context.engine() as Arc<dyn Images>), image, &[], None).await;
         pin.warning = pin.warning.or(busy);
         Ok(pin)
     }
@@ -211,11 +214,11 @@ impl ServiceWrite for request::ServiceUpdate {
             Vec::new()
         };
         warnings.extend(super::autoscale::check_change(context, &mut spec, Some(&before.spec)).await?);
-        warnings.extend(super::firewalls::for_service(context, call, &spec).await);
+        warnings.extend(traffic::operations::firewalls::for_service(context, call, &spec).await);
         networks::check_local(context, &spec, &before.spec.template.container.networks).await?;
         select_versions(context, &mut spec.template.files, &before.spec.template.files).await?;
         if spec.template.files != before.spec.template.files {
-            super::templates::check_service(context, &spec, &[]).await?;
+            replicas::operations::templates::check_service(context, &spec, &[]).await?;
         }
         let _one = one_at_a_time(context, call, &spec).await;
         settle_ports(context, &mut spec).await?;
@@ -241,7 +244,7 @@ impl ServiceWrite for request::ServiceUpdate {
     }
 }
 
-impl Operation for request::ServiceHistory {
+impl Operation<Context> for request::ServiceHistory {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<RevisionSummary>, Problem> {
         let Stored { row, outcome, is_paused: _ } = stored(context, &self.name).await?;
         Ok(row.revisions(outcome))
@@ -319,9 +322,9 @@ async fn commit(
     mut warnings: Vec<String>,
 ) -> Result<ServiceView, Problem> {
     let Change { before, row, service, dry_run } = change;
-    let admitted = confine::admit_row(call, row, Some(before))?;
+    let admitted = operation::confine::admit_row(call, row, Some(before))?;
     if !call.is_checked_release {
-        confine::check_safeguards(context, &row.spec, Some(&before.spec))?;
+        operation::confine::check_safeguards(context, &row.spec, Some(&before.spec))?;
     }
     // A member with a lower level may have joined later. It must not block changes to a service
     // that it cannot read anyway.
@@ -335,7 +338,7 @@ async fn commit(
     warnings.extend(forecast::of_rollout(context, before, row, state).await?);
     warnings.extend(promotion::warning(before, row));
     warnings.extend(networks::warning(&before.spec, &row.spec));
-    warnings.extend(confine::sharing_warnings(context, &row.spec, Some(&before.spec)));
+    warnings.extend(operation::confine::sharing_warnings(context, &row.spec, Some(&before.spec)));
     if row.spec.backup != before.spec.backup {
         warnings.extend(context.backups.store_warning(&row.spec).await);
     }
@@ -400,7 +403,7 @@ pub(super) async fn take_lost(context: &Context, call: &Call, id: &str) -> Resul
 
 /// Updates an existing service to the spec in `saved`, its row in a backup. Returns `None` if it
 /// already has that spec.
-pub(super) async fn restore(
+pub async fn restore(
     context: &Context,
     call: &Call,
     saved: &Row,
@@ -419,7 +422,7 @@ pub(super) async fn restore(
     if saved.spec == before.spec {
         return Ok(None);
     }
-    confine::check_safeguards(context, &saved.spec, Some(&before.spec))?;
+    operation::confine::check_safeguards(context, &saved.spec, Some(&before.spec))?;
     saved.spec.check_mode_change(&before.spec).map_err(Problem::refused)?;
     let service = saved.accept().map_err(Problem::refused)?;
     let is_current = before.accept().is_ok_and(|old| old.revision == service.revision);
@@ -444,7 +447,7 @@ impl ServiceWrite for request::ServiceRemove {
         let gone = name.clone();
         context.wait_until(move |core| core.service(&gone).is_none()).await;
         if !ports.is_empty() {
-            context.network.ports_released().await;
+            context.traffic.network.ports_released().await;
         }
         if ROLLOUTS.exists(&context.mesh, &name).await? {
             context.apply(ROLLOUTS.delete(&name)).await?;
@@ -455,10 +458,10 @@ impl ServiceWrite for request::ServiceRemove {
 }
 
 /// Lists the versions of a service's spec that this node's history holds.
-impl Operation for request::ServiceDeployments {
+impl Operation<Context> for request::ServiceDeployments {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Vec<Deployment>, Problem> {
         let id = find_id(context, &self.name).await?;
-        Ok(crate::fleet::history::deployments(&context.fleet.for_party(crate::fleet::party(&call.rights)), id).await?)
+        Ok(fleet::history::deployments(&context.fleet.for_party(base::party::party(&call.rights)), id).await?)
     }
 }
 
@@ -471,7 +474,7 @@ async fn write(
 ) -> Result<String, Problem> {
     let row = admitted.row();
     if let Some(project) = row.spec.project() {
-        super::store_shares::check_costs(context, project, &[&row.spec]).await?;
+        operation::store_shares::check_costs(context, project, &[&row.spec]).await?;
     }
     confine::create_project_network(context, call, &row.spec).await?;
     let mut signed = row.clone();
@@ -482,7 +485,8 @@ async fn write(
     let signed = context.query(sign).await?;
     let bytes = SERVICES.body(&signed).0.len();
     // The spec names the project, because a controller writes the services of a stack.
-    super::store_shares::check_object(context, row.spec.project(), Table::SERVICE, &row.spec.name, Some(bytes)).await?;
+    operation::store_shares::check_object(context, row.spec.project(), Table::SERVICE, &row.spec.name, Some(bytes))
+        .await?;
     let put = SERVICES.put(&row.spec.name, &signed).only_if(is_unchanged(&row.spec.name, before));
     let written = context.write(call, put).await?;
     context.process().claims.settle(row.spec.project(), &row.spec.template.container.image);
@@ -498,7 +502,7 @@ async fn write(
         })
         .await;
     if before.is_some_and(|before| before.spec.ports.iter().any(|port| !row.spec.ports.contains(port))) {
-        context.network.ports_released().await;
+        context.traffic.network.ports_released().await;
     }
     Ok(durability_name(written.durability))
 }

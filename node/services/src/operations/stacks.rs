@@ -24,21 +24,22 @@ pub(super) mod sweep;
 mod undo;
 mod upload;
 
-pub(super) use direct::record_restore;
-pub(super) use rotation::update_only;
+pub use direct::record_restore;
+pub use rotation::update_only;
 pub(super) use start::serve;
 
-use super::context::{Call, Context, Operation};
 use super::services::{ServiceWrite as _, removal};
 use super::{confine, secrets};
-use crate::host::traits::Images;
-use crate::images::pin;
+use crate::Context;
 use access::{Message, ProjectRole};
 use base::tables::shared::STACKS;
 use client::request::{ServiceCreate, ServiceRemove, ServiceUpdate, StackDeploy, StackRemove};
 use client::view::{FileView, ServiceView, StackAction, StackChange, StackStep};
 use client::{Problem, ProblemKind};
+use host::traits::Images;
+use images::pin;
 use networks::Unused;
+use operation::{Call, Operation};
 use plan::{Image, Step};
 use scheduler::core::Core;
 use service::{FileKind, STACK_LABEL, ServiceRow, ServiceSpec};
@@ -46,7 +47,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use store::Definition;
 
-impl Operation for StackDeploy {
+impl Operation<Context> for StackDeploy {
     async fn run(mut self, context: &Arc<Context>, call: &Call) -> Result<StackChange, Problem> {
         service::check_name(&self.name).map_err(|error| Problem::refused(format!("the stack's name: {error}")))?;
         if !call.rights.is_operator() {
@@ -64,7 +65,7 @@ impl Operation for StackDeploy {
         check_ports(context, &self.name, &self.body.services).await?;
         for (index, spec) in self.body.services.iter().enumerate() {
             plan::check_ports(std::slice::from_ref(spec), &self.body.services[..index])?;
-            super::templates::check_service(context, spec, &self.body.files).await?;
+            replicas::operations::templates::check_service(context, spec, &self.body.files).await?;
         }
         let mut warnings = networks::prepare(context, call, &mut self).await?;
         confine::recheck_stack(call, &self.name, &self.body.services)?;
@@ -76,7 +77,7 @@ impl Operation for StackDeploy {
     }
 }
 
-impl Operation for StackRemove {
+impl Operation<Context> for StackRemove {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<StackChange, Problem> {
         let mut change = StackChange::default();
         let removed = remove(context, call, &self, &mut change).await;
@@ -194,7 +195,7 @@ async fn pin_images(
     stack: &mut StackDeploy,
     deployed: &[ServiceRow],
 ) -> Result<Vec<String>, Problem> {
-    let images: Arc<dyn Images> = context.runner.engine();
+    let images: Arc<dyn Images> = context.engine();
     let mut pins = BTreeMap::new();
     let mut busy: Vec<String> = Vec::new();
     for spec in &mut stack.body.services {
@@ -203,7 +204,7 @@ async fn pin_images(
             Image::Use(image) => image,
             Image::Resolve { fallback } => {
                 if !pins.contains_key(tag) {
-                    busy.extend(context.claim_image(spec.project(), tag).await);
+                    busy.extend(context.images.claim_image(spec.project(), tag).await);
                     pins.insert(tag.clone(), pin::resolve(&context.mesh, &images, tag, deployed, spec.project()).await);
                 }
                 match &pins[tag] {
@@ -302,15 +303,15 @@ fn finish(result: Result<(), Problem>, done: StackChange, name_changes: bool) ->
 }
 
 /// Returns the images of all stored releases, or `None` if this node cannot read one of them.
-pub(super) async fn released_images(context: &Context) -> Option<Vec<String>> {
+pub async fn released_images(context: &Context) -> Option<Vec<String>> {
     let mut images = Vec::new();
-    let registry = crate::images::hosted::Settings::read(&context.mesh).await.ok()?;
+    let registry = cluster::hosted::Settings::read(&context.mesh).await.ok()?;
     for (stack, entry) in STACKS.entries_below(&context.mesh, "").await.ok()? {
         let row = entry.value.ok()??;
         for release in row.releases() {
             let definition = Definition::read(context, &stack, &release.definition).await.ok()??;
             let counted = definition.services.into_iter().filter(|spec| {
-                crate::fleet::registry::may_keep(registry.as_ref(), spec.project(), &spec.template.container.image)
+                fleet::registry::may_keep(registry.as_ref(), spec.project(), &spec.template.container.image)
             });
             images.extend(counted.map(|spec| spec.template.container.image));
         }

@@ -1,10 +1,10 @@
 //! Tests of the restore of a backup file, where it meets losses, secrets and the registry.
 
 use super::*;
-use crate::images::hosted::{self, Entry};
-use crate::operation::losses;
 use client::Binary;
+use cluster::hosted::{self, Entry};
 use oci::Digest;
+use operation::losses;
 use service::LossRow;
 
 #[tokio::test]
@@ -71,8 +71,8 @@ async fn a_restored_service_that_lacks_the_current_value_of_a_secret_is_named() 
     // The rotation has stored its value, and has yet to reach the service.
     let body = serde_json::from_value(serde_json::json!({"data": "Yg=="})).unwrap();
     let rotation = request::SecretUpdate { name: "key".to_owned(), generation: None, dry_run: false, body };
-    let call = crate::operation::context::Call::of_controller("test");
-    crate::operation::secrets::update(&old.context, &call, service::FileKind::Secret, rotation, None).await.unwrap();
+    let call = operation::Call::of_controller("test");
+    crate::operations::secrets::update(&old.context, &call, service::FileKind::Secret, rotation, None).await.unwrap();
     let body = old.call(request::Backup).await.unwrap();
     let new = Bench::start().await;
     let warnings = new.call(restore(body)).await.unwrap().warnings;

@@ -86,7 +86,7 @@ async fn a_restore_leaves_the_first_count_of_an_autoscaled_service_alone() {
 
 #[tokio::test]
 async fn the_keys_of_a_service_are_safe_from_clients_and_go_after_it() {
-    use crate::operation::service_keys::{promotions, sweep};
+    use crate::operations::service_keys::{promotions, sweep};
     use ::locks::{Command, Content, KeyOperation, NODE_KEYS, State, Verb};
 
     let bench = Bench::start().await;
@@ -94,7 +94,7 @@ async fn the_keys_of_a_service_are_safe_from_clients_and_go_after_it() {
     let command = |key: &str, verb| Command::Key(KeyOperation { key: key.to_owned(), verb });
     let count = async || {
         let count = |state: &State| state.list(NODE_KEYS).count();
-        context.locks.read(crate::locks::Consistency::Linearizable, count).await.unwrap()
+        context.locks.read(cluster::locks::Consistency::Linearizable, count).await.unwrap()
     };
     bench.call(create(spec("a:1", 0))).await.unwrap();
     let starts = scheduler::lease::Starts::key("web");

@@ -1,7 +1,7 @@
 //! Tests of a developer's operations that reach the objects of another project.
 
 use super::*;
-use crate::operation::{losses, store_shares};
+use operation::{losses, store_shares};
 use serde_json::{from_value, json};
 use service::{LossRow, Schedule};
 
@@ -31,7 +31,7 @@ fn the_label_of_a_network_names_no_other_project() {
     let mut network = container::overlay::Overlay::mesh("id", 0);
     for (given, is_allowed) in [("shop", true), ("bank", false)] {
         network.labels.insert(service::PROJECT_LABEL.to_owned(), given.to_owned());
-        assert_eq!(crate::operation::confine::check_network_label("shop", &network).is_ok(), is_allowed);
+        assert_eq!(traffic::operations::confine::check_network_label("shop", &network).is_ok(), is_allowed);
     }
 }
 
@@ -153,9 +153,9 @@ async fn the_plan_of_a_removal_warns_of_a_foreign_job_without_its_name() {
 #[test]
 fn only_the_files_of_a_confined_replica_have_a_total_limit() {
     let mut own = spec("a:1", 1);
-    assert!(crate::secrets::check_total(&own, 17 << 20).is_ok());
+    assert!(secrets::check_total(&own, 17 << 20).is_ok());
     confinement::adopt("shop", &mut own);
-    assert_eq!([16 << 20, 17 << 20].map(|bytes| crate::secrets::check_total(&own, bytes).is_ok()), [true, false]);
+    assert_eq!([16 << 20, 17 << 20].map(|bytes| secrets::check_total(&own, bytes).is_ok()), [true, false]);
 }
 
 #[tokio::test]

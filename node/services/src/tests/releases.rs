@@ -4,10 +4,10 @@ mod merges;
 mod restores;
 
 use super::*;
-use crate::operation::context::Call;
-use crate::operation::secrets;
-use crate::operation::stacks::driver::round;
-use crate::operation::stacks::sweep::sweep;
+use crate::operations::secrets;
+use crate::operations::stacks::driver::round;
+use crate::operations::stacks::sweep::sweep;
+use operation::Call;
 use serde_json::{from_value, json};
 use service::stack::ReleaseState::Succeeded;
 use service::stack::{FileVersion, RELEASES_MAX, ReleaseState, StackRow};

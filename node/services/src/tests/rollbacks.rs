@@ -1,8 +1,8 @@
 //! Tests of the return of a project's services to earlier specs.
 
 use super::*;
-use crate::operation::confine;
-use crate::operation::context::Call;
+use crate::operations::confine;
+use operation::Call;
 
 fn confined(name: &str, project_id: &str) -> ServiceSpec {
     let mut spec = ServiceSpec { name: name.to_owned(), ..spec("a:1", 0) };

@@ -1,12 +1,12 @@
 //! Tests of the rules that hold for all tables.
 
 use super::*;
-use crate::catalog::rows::{EXTERNAL_NODES, REGISTRATIONS};
-use crate::images::mirror::ledger::LEDGERS;
-use crate::operation::service_keys;
-use crate::operation::stacks::sweep::sweep;
+use crate::operations::service_keys;
+use crate::operations::stacks::sweep::sweep;
 use ::locks::{Command, Content, KeyOperation, State, Verb};
 use base::tables::shared::{MEMBERS, OVERLAYS};
+use cluster::catalog::rows::{EXTERNAL_NODES, REGISTRATIONS};
+use images::mirror::ledger::LEDGERS;
 use p2p::table::schema::Rule;
 use scheduler::condition::report::Symptom;
 use serde_json::json;
@@ -40,18 +40,18 @@ async fn read_on_demand(bench: &Bench) {
     bench.call(request::ApiTokenList).await.unwrap();
     bench.call(request::MirrorList).await.unwrap();
     let _ = bench.call(request::RuleFileGet { name: "x".to_owned() }).await;
-    crate::backups::schedule::read(mesh, &bench.context.handle).await.unwrap();
-    crate::alerts::rows::read(mesh, "").await.unwrap();
-    crate::cluster::capacity::of_all(mesh).await.unwrap();
-    crate::images::hosted::Settings::read(mesh).await.unwrap();
-    crate::network::rows::ADDRESSES.list(mesh).await.unwrap();
+    data::backups::schedule::read(mesh, &bench.context.handle).await.unwrap();
+    monitoring::alerts::rows::read(mesh, "").await.unwrap();
+    cluster::capacity::of_all(mesh).await.unwrap();
+    cluster::hosted::Settings::read(mesh).await.unwrap();
+    traffic::network::rows::ADDRESSES.list(mesh).await.unwrap();
     MEMBERS.list(mesh).await.unwrap();
     OVERLAYS.list(mesh).await.unwrap();
-    crate::notifications::POSTED.list(mesh).await.unwrap();
-    crate::notifications::SILENCES.list(mesh).await.unwrap();
-    crate::operation::panels::PANELS.list(mesh).await.unwrap();
-    crate::operation::projects::audit::AUDIT_LOG.list(mesh).await.unwrap();
-    crate::routes::edge::rows::read(mesh).await.unwrap();
+    monitoring::notifications::POSTED.list(mesh).await.unwrap();
+    monitoring::notifications::SILENCES.list(mesh).await.unwrap();
+    monitoring::operations::panels::PANELS.list(mesh).await.unwrap();
+    teams::operations::projects::audit::AUDIT_LOG.list(mesh).await.unwrap();
+    traffic::routes::edge::rows::read(mesh).await.unwrap();
     EXTERNAL_NODES.list(mesh).await.unwrap();
     REGISTRATIONS.list(mesh).await.unwrap();
 }
@@ -81,7 +81,7 @@ async fn a_damaged_row_of_any_table_raises_a_condition_unless_it_is_a_workers() 
         let status = tokio::time::timeout(Duration::from_secs(20), reported).await.expect(&name);
         for role in [p2p::membership::Role::Member, p2p::membership::Role::Worker] {
             members[0].role = role;
-            let is_raised = crate::health::membership(&status, &members, 0).contains(&Symptom::RowsUnreadable);
+            let is_raised = cluster::health::membership(&status, &members, 0).contains(&Symptom::RowsUnreadable);
             assert_eq!(is_raised, role.is_trusted() || !key.table.is_owned(), "{name}");
         }
     }
@@ -128,8 +128,8 @@ async fn an_interrupted_removal_leaves_only_the_rows_that_locate_data() {
     let unused = service_keys::sweep(&bench.context, &Default::default()).await.unwrap();
     service_keys::sweep(&bench.context, &unused).await.unwrap();
     let count = |state: &State| state.list("").count();
-    assert_eq!(group.read(crate::locks::Consistency::Linearizable, count).await.unwrap(), 0);
-    let mut collector = crate::operation::controllers::collector(&bench.context);
+    assert_eq!(group.read(cluster::locks::Consistency::Linearizable, count).await.unwrap(), 0);
+    let mut collector = node::controllers::collector(&bench.context);
     for days in 0..3 {
         collector.sweep(tokio::time::Instant::now() + Duration::from_secs(days * 24 * 3_600)).await.unwrap();
     }

@@ -1,6 +1,6 @@
 //! Checks the changes that users make to autoscaled services.
 
-use crate::operation::context::Context;
+use crate::Context;
 use client::Problem;
 use promql::{Kind, Query};
 use routes::route::Source;
@@ -16,7 +16,7 @@ pub(crate) async fn check_change(
     let Some(autoscale) = &spec.autoscale else { return Ok(None) };
     let name = spec.name.clone();
     if let Some(text) = autoscale.query.clone() {
-        let parsed = crate::spawn_blocking(move || check_query(&text)).await.map_err(|_| Problem::ending())?;
+        let parsed = host::spawn_blocking(move || check_query(&text)).await.map_err(|_| Problem::ending())?;
         parsed.map_err(|reason| Problem::refused(format!("service {name}: autoscale.metrics.query: {reason}")))?;
     }
     let is_new =
@@ -60,7 +60,7 @@ fn needs_stored_route(spec: &ServiceSpec) -> bool {
 /// Returns true if a route that the service does not declare itself leads to it.
 async fn has_other_route(context: &Context, name: &str) -> bool {
     let is_own = |source: &Source| matches!(source, Source::Compose(owner) | Source::Traefik(owner) if owner == name);
-    let state = context.edge.refresh().await;
+    let state = context.traffic.edge.refresh().await;
     state.is_some_and(|state| state.plan.routes_to(name).any(|route| !is_own(&route.source)))
 }
 

@@ -1,12 +1,11 @@
 //! Asks the nodes for the counters of their containers and proxies, and evaluates expressions.
 
-use crate::catalog::rights_of_container;
-use crate::fleet::scope::Scope;
-use crate::fleet::{Work, now_ms};
-use crate::operation::context::Context;
-use crate::routes::edge::peers;
+use crate::Context;
 use access::Role;
 use base::peers::{Channel, Handlers};
+use cluster::catalog::rights_of_container;
+use fleet::scope::Scope;
+use fleet::{Work, now_ms};
 use futures::StreamExt;
 use futures::future::{join_all, join3};
 use p2p::mesh::Error;
@@ -18,6 +17,7 @@ use service::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+use traffic::routes::edge::peers;
 
 base::peer_calls! {
     /// Returns the counters of the instances with these ids.
@@ -33,7 +33,7 @@ const QUERY_WITHIN: Duration = Duration::from_secs(10);
 const QUERIES_AT_ONCE: usize = 4;
 
 /// Registers the handler for the questions of other nodes.
-pub(in crate::operation) async fn serve(context: &Arc<Context>) -> Result<(), Error> {
+pub(crate) async fn serve(context: &Arc<Context>) -> Result<(), Error> {
     let handlers = Handlers::<Arc<Context>>::default()
         .on(|context, _, ReadCounters { ids }| async move { Ok(read(&context, ids).await) });
     handlers.serve_weakly(&context.mesh, context).await
@@ -54,7 +54,7 @@ pub(super) async fn all(context: &Context, services: &BTreeMap<String, Facts>) -
     let containers = instances.into_iter().map(|(node, ids)| in_time(node, containers(context, node, ids)));
     let proxies = routed.into_iter().map(|(node, names)| {
         in_time(node, async {
-            peers::ask(&context.mesh, &context.edge, node, peers::ReadDemand { services: names }).await.ok()
+            peers::ask(&context.mesh, &context.traffic.edge, node, peers::ReadDemand { services: names }).await.ok()
         })
     });
     let (containers, proxies, queries) =
@@ -93,7 +93,7 @@ async fn evaluate(context: &Context, service: &str, text: String) -> Result<Quer
     let (rights, ids) = context.handle.query(owner).await.flatten().unwrap_or_default();
     let scope =
         Scope::of(&rights, ids).map_err(|_| "the id of its project is unknown; deploy the service again".to_owned())?;
-    let query = crate::spawn_blocking(move || text.parse::<Query>()).await.map_err(|error| error.to_string())?;
+    let query = host::spawn_blocking(move || text.parse::<Query>()).await.map_err(|error| error.to_string())?;
     let query = query.map_err(|error| error.to_string())?;
     let outcome = context.fleet.promql(&scope, &query, Range::instant(now_ms())).await;
     let outcome = outcome.map_err(|problem| problem.detail)?;
@@ -127,7 +127,8 @@ async fn containers(context: &Context, node: &NodeId, ids: BTreeSet<String>) -> 
 
 /// Reads the cgroups of local instances. It omits those that it cannot read.
 async fn read(context: &Context, ids: BTreeSet<String>) -> BTreeMap<String, Counters> {
-    let containers: Vec<_> = ids.into_iter().filter_map(|id| Some((context.runner.container(&id)?, id))).collect();
+    let containers: Vec<_> =
+        ids.into_iter().filter_map(|id| Some((context.replicas.runner.container(&id)?, id))).collect();
     let work = move |host: &observe::Host| {
         let read = |(container, id): (String, String)| {
             let reading = host.engine().reading(&host.engine().load(&container).ok()?);

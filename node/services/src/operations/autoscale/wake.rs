@@ -1,8 +1,8 @@
 //! Wakes a sleeping service when this node's proxy holds a request for it.
 
 use super::{within_quota, write};
-use crate::journal::{self, Subject};
-use crate::operation::context::Context;
+use crate::Context;
+use base::journal::{self, Subject};
 use routes::demand::{PIPE, Signal};
 use rustix::fs::{CWD, FileType, Mode, OFlags};
 use service::NodeId;
@@ -24,7 +24,7 @@ const OPEN_AGAIN: Duration = Duration::from_secs(5);
 
 /// Handles the proxy's signals for as long as the node runs.
 pub(super) async fn listen(context: Arc<Context>) {
-    let Some(folder) = context.edge.folder() else { return };
+    let Some(folder) = context.traffic.edge.folder() else { return };
     loop {
         if let Err(error) = read(&context, folder).await {
             let text =
@@ -37,7 +37,7 @@ pub(super) async fn listen(context: Arc<Context>) {
 
 async fn read(context: &Context, folder: &Path) -> io::Result<()> {
     let mut pipe = BufReader::new(open(folder)?);
-    context.edge.set_listening();
+    context.traffic.edge.set_listening();
     let mut line = Vec::new();
     let mut count = 0;
     while (&mut pipe).take(LINE_BYTES_MAX).read_until(b'\n', &mut line).await? > 0 {
@@ -71,7 +71,7 @@ fn open(folder: &Path) -> io::Result<Receiver> {
 async fn handle(context: &Context, signal: Signal) -> Option<()> {
     let name = signal.service.clone();
     let facts = context.handle.query(move |core, _| core.scale_facts(&name, true)).await??;
-    context.edge.signalled(&signal);
+    context.traffic.edge.signalled(&signal);
     let decision = within_quota(context, &signal.service, &facts, facts.wake()?).await.ok()?;
     let mut row = facts.row_after(decision, context.clock.unix_ms())?;
     row.woken_by = (row.replicas > 0).then(|| NodeId::new(context.id()));

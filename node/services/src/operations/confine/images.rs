@@ -4,13 +4,15 @@
 //! repository that a reference names, so the check concerns that repository. The right to read
 //! another project's repository can end, so a spec names an image there only by its digest.
 
-use crate::host::traits::Images;
-use crate::images::{hosted, is_loopback, local_repository, pin};
-use crate::operation::context::{Call, Context};
+use crate::Context;
 use access::directory::Directory;
 use access::rights::owns;
 use client::Problem;
+use cluster::hosted;
+use host::traits::Images;
+use images::{is_loopback, local_repository, pin};
 use oci::Reference;
+use operation::Call;
 use scheduler::core::Core;
 use service::ServiceSpec;
 use std::collections::BTreeSet;
@@ -59,7 +61,7 @@ pub(super) fn check_earlier(context: &Context, project: &str, spec: &ServiceSpec
 /// Returns true if `image` has no digest, and is in a repository of the mesh outside `project`.
 fn is_foreign_tag(context: &Context, project: &str, image: &str) -> bool {
     let Some(tag) = pin::unpinned(image) else { return false };
-    if let Some(repository) = context.registry.repository_of(&tag) {
+    if let Some(repository) = context.images.registry.repository_of(&tag) {
         return !owns(project, &repository);
     }
     let directory = context.fleet.identity().directory();
@@ -69,8 +71,8 @@ fn is_foreign_tag(context: &Context, project: &str, image: &str) -> bool {
 /// Returns the name with its present digest, if `image` is a tag of another project.
 async fn pin_foreign(context: &Context, project: &str, image: &str) -> Result<Option<String>, Problem> {
     let Some(tag) = pin::unpinned(image).filter(|_| is_foreign_tag(context, project, image)) else { return Ok(None) };
-    let images: Arc<dyn Images> = context.runner.engine();
-    if context.claim_image(Some(project), image).await.is_some() {
+    let images: Arc<dyn Images> = context.engine();
+    if context.images.claim_image(Some(project), image).await.is_some() {
         return Err(Problem::refused(format!("image: failed to use {image}: the registry is busy; try again")));
     }
     let pinned = match hosted::find(&context.mesh, image).await? {
@@ -99,7 +101,7 @@ async fn check_image(context: &Context, call: &Call, project: &str, image: &str)
             || is_public(&directory, name) == Some(true)
     };
     let foreign = || refused("it is not in a repository of your projects; `shoal registry ls` lists those");
-    if let Some(repository) = context.registry.repository_of(&reference) {
+    if let Some(repository) = context.images.registry.repository_of(&reference) {
         return if may_pull(&repository) { pin_foreign(context, project, image).await } else { Err(foreign()) };
     }
     let path = reference.repository();
@@ -113,7 +115,7 @@ async fn check_image(context: &Context, call: &Call, project: &str, image: &str)
     if is_loopback(reference.registry()) {
         return Err(foreign());
     }
-    let images: Arc<dyn Images> = context.runner.engine();
+    let images: Arc<dyn Images> = context.engine();
     let is_own_build = is_hub && may_pull(name) && pin::held(&context.mesh, &images, image).await.is_some();
     if is_own_build {
         return pin_foreign(context, project, image).await;

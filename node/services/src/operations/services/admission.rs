@@ -1,14 +1,14 @@
 //! Checks a service spec against the mesh, and fills in its id, digest, ports and versions.
 
-use crate::host::listening::Held;
-use crate::host::traits::{Content, Images};
-use crate::images::pin::pin as pin_image;
-use crate::instances::requests;
-use crate::operation::context::{Call, Context};
+use crate::Context;
 use access::Message;
 use base::tables::shared::SERVICES;
 use client::Problem;
 use container::HostPort;
+use host::listening::Held;
+use host::traits::{Content, Images};
+use images::pin::pin as pin_image;
+use operation::Call;
 use scheduler::core::{Cluster, Core};
 use scheduler::discovery::endpoint;
 use service::random::{Rng, mix};
@@ -35,7 +35,7 @@ pub(super) fn free_id(cluster: &Cluster, mut rng: Rng, now: Ms) -> String {
 
 /// Returns an error for container options that the engine rejects on every node.
 pub(super) fn check_template(context: &Context, spec: &ServiceSpec) -> Result<(), Problem> {
-    let checked = context.runner.engine().check_template(&spec.template.container);
+    let checked = context.engine().check_template(&spec.template.container);
     checked.map_err(Problem::refused)
 }
 
@@ -55,10 +55,7 @@ pub(super) async fn check_class_change(
 
 /// Refuses a new `single` service if an unreachable node may have missed the removal of an earlier
 /// one of its name. For any other name it returns a warning, because each side can create services.
-pub(in crate::operation) async fn check_new_single(
-    context: &Context,
-    spec: &ServiceSpec,
-) -> Result<Option<String>, Problem> {
+pub async fn check_new_single(context: &Context, spec: &ServiceSpec) -> Result<Option<String>, Problem> {
     let name = &spec.name;
     if !spec.is_single() || SERVICES.exists(&context.mesh, name).await? {
         return Ok(None);
@@ -83,9 +80,9 @@ fn may_run_without_lease(service: &str, node: &str) -> Problem {
 
 /// Pins a service's image to its digest. Returns any warning from resolving the tag.
 pub(super) async fn pinned(context: &Context, spec: &mut ServiceSpec, before: Option<&ServiceRow>) -> Vec<String> {
-    let images: Arc<dyn Images> = context.runner.engine();
+    let images: Arc<dyn Images> = context.engine();
     let rows = before.map_or(&[][..], std::slice::from_ref);
-    let busy = context.claim_image(spec.project(), &spec.template.container.image).await;
+    let busy = context.images.claim_image(spec.project(), &spec.template.container.image).await;
     let pin = pin_image(&context.mesh, &images, &spec.template.container.image, rows, spec.project()).await;
     spec.template.container.image = pin.image;
     pin.warning.into_iter().chain(busy).collect()
@@ -99,7 +96,7 @@ pub(super) async fn one_at_a_time(
     spec: &ServiceSpec,
 ) -> Option<serve::limiter::Permit> {
     match spec.ports.iter().any(|port| port.mode == PortMode::Ingress) || !spec.template.overlays.is_empty() {
-        true => Some(context.state.admission.enter(&call.rights).await),
+        true => Some(context.admission.enter(&call.rights).await),
         false => None,
     }
 }
@@ -110,7 +107,7 @@ pub(super) async fn settle_ports(context: &Context, spec: &mut ServiceSpec) -> R
     if spec.ports.iter().any(|port| port.mode == PortMode::Ingress) {
         let name = spec.name.clone();
         let ports = spec.ports.clone();
-        let ranges = spec.project().map(|project| crate::operation::confine::ports_of(context, project));
+        let ranges = spec.project().map(|project| operation::confine::ports_of(context, project));
         let ranges = ranges.filter(|ranges| !ranges.is_empty()).unwrap_or_else(|| vec![GIVEN_PORTS]);
         spec.ports = context.query(move |core, _| settled_ports(core, &name, ports, &ranges)).await??;
     }
@@ -182,8 +179,12 @@ pub(super) async fn held_ports(
         if *is_worker {
             return Ok(held_on_worker(context, id, ports).await);
         }
-        let Some(held) = requests::ask_held(&context.mesh, &context.runner, id, ports).await? else { return Ok(None) };
-        let held = crate::routes::edge::peers::without_released(&context.mesh, &context.edge, id, held).await;
+        let Some(held) =
+            replicas::instances::requests::ask_held(&context.mesh, &context.replicas.runner, id, ports).await?
+        else {
+            return Ok(None);
+        };
+        let held = traffic::routes::edge::peers::without_released(&context.mesh, &context.traffic.edge, id, held).await;
         Ok::<_, base::peers::CallError>(Some(held))
     });
     let answers = futures::future::join_all(pending).await;
@@ -211,7 +212,7 @@ pub(super) async fn held_ports(
             warnings.push(warning.render(&call.rights));
         }
     }
-    warnings.extend(crate::operation::firewalls::warnings(context, call, &answering, &of_any_mode, false).await);
+    warnings.extend(traffic::operations::firewalls::warnings(context, call, &answering, &of_any_mode, false).await);
     warnings.dedup();
     Ok(warnings)
 }
@@ -219,11 +220,12 @@ pub(super) async fn held_ports(
 /// Asks a worker for its used ports. It could claim all of them to block every service, so its
 /// answer leads only to warnings, at most one for each port.
 async fn held_on_worker(context: &Context, node: &NodeId, ports: &[HostPort]) -> Option<Vec<Held>> {
-    let claimed = requests::ask_held(&context.mesh, &context.runner, node, ports).await.ok()??;
+    let claimed =
+        replicas::instances::requests::ask_held(&context.mesh, &context.replicas.runner, node, ports).await.ok()??;
     let found = ports.iter().filter_map(|port| claimed.iter().find(|held| held.port == *port));
     Some(
         found
-            .map(|held| Held { port: held.port, program: crate::error::brief(&held.program), is_published: false })
+            .map(|held| Held { port: held.port, program: host::error::brief(&held.program), is_published: false })
             .collect(),
     )
 }
@@ -238,7 +240,7 @@ pub(super) async fn select_versions(
     for file in files {
         let kind = file.kind;
         let name = file.source.clone();
-        let record = context.runner.secrets().get(kind, &name).await?;
+        let record = context.secrets().get(kind, &name).await?;
         file.templated = record.as_ref().map_or(file.templated, |record| record.templated);
         let text = if file.version.is_empty() {
             if let Some(record) = record {
@@ -246,7 +248,7 @@ pub(super) async fn select_versions(
                 continue;
             }
             format!("no {kind} {name}; create it with `shoal {kind} create {name} FILE`")
-        } else if unchanged.contains(file) || context.runner.secrets().has_version(file).await? {
+        } else if unchanged.contains(file) || context.secrets().has_version(file).await? {
             continue;
         } else {
             format!("version {} of {kind} {name} no longer exists", file.version)
@@ -310,7 +312,7 @@ async fn check_unused_copies(context: &Context, service: Service) -> Result<(), 
 async fn content(context: &Context, node: &Node, volume: &str, deadline: Instant) -> Content {
     if node.liveness == NodeLiveness::Alive
         && Instant::now() < deadline
-        && let Ok(Ok(status)) = timeout_at(deadline, context.volumes.status(&node.id, volume, &node.id)).await
+        && let Ok(Ok(status)) = timeout_at(deadline, context.storage.volumes.status(&node.id, volume, &node.id)).await
     {
         return status.content;
     }

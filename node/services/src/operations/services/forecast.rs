@@ -1,6 +1,6 @@
 //! Predicts the obstacles of a service's rollout, for its change and for the plan of its stack.
 
-use crate::operation::context::Context;
+use crate::Context;
 use client::Problem;
 use routes::route::Kind;
 use scheduler::core::Core;
@@ -38,7 +38,7 @@ pub(super) async fn of_rollout(
 }
 
 /// Like [`of_rollout`], for a planned update of a service to `spec`.
-pub(in crate::operation) async fn of_update(context: &Context, spec: &ServiceSpec) -> Result<Vec<String>, Problem> {
+pub(crate) async fn of_update(context: &Context, spec: &ServiceSpec) -> Result<Vec<String>, Problem> {
     let spec = spec.clone();
     let query = move |core: &Core, now| {
         let (before, _) = core.service(&spec.name).filter(|(before, _)| before.spec.revision() != spec.revision())?;
@@ -53,10 +53,7 @@ pub(in crate::operation) async fn of_update(context: &Context, spec: &ServiceSpe
 }
 
 /// Returns a warning if a release gives a service fewer replicas than it has.
-pub(in crate::operation) async fn lower_count(
-    context: &Context,
-    spec: &ServiceSpec,
-) -> Result<Option<String>, Problem> {
+pub(crate) async fn lower_count(context: &Context, spec: &ServiceSpec) -> Result<Option<String>, Problem> {
     let Some(wanted) = spec.replicas().filter(|_| spec.autoscale.is_none() && !spec.mode.is_job()) else {
         return Ok(None);
     };
@@ -80,7 +77,7 @@ async fn unjudged_canary(context: &Context, before: &ServiceSpec, row: &ServiceR
     if row.open_trial().is_none() || spec.rollout.error_limit().is_none() || gets_first_route {
         return None;
     }
-    let state = context.edge.refresh().await.or_else(|| context.edge.state());
+    let state = context.traffic.edge.refresh().await.or_else(|| context.traffic.edge.state());
     let is_routed = state.is_some_and(|state| state.plan.routes_to(name).any(|route| route.kind == Kind::Http));
     (!is_routed).then(|| {
         format!(

@@ -1,12 +1,12 @@
 //! Operations that list the instances of services, their logs and their published ports.
 
 use super::view::{find_id, route_table};
-use crate::instances::requests;
-use crate::operation::context::{Call, Context, Operation};
-use crate::operation::nodes;
+use crate::Context;
 use client::view::{InstanceView, LogView, RouteView, RoutesView};
 use client::{Problem, request};
+use cluster::requests;
 use container::HostPort;
+use operation::{Call, Operation};
 use scheduler::core::{Cluster, Core};
 use scheduler::workload::{LogPart, LogQuery};
 use service::{InstanceRow, Ms, NodeId, NodeLiveness, Phase};
@@ -16,7 +16,7 @@ use std::sync::Arc;
 /// Maximum number of log lines per instance in one response.
 const TAIL_MAX: usize = 10_000;
 
-impl Operation for request::Instances {
+impl Operation<Context> for request::Instances {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Vec<InstanceView>, Problem> {
         if let Some(service) = &self.service {
             context.check_sees_service(call, service).await?;
@@ -26,7 +26,7 @@ impl Operation for request::Instances {
             None => None,
         };
         let node = match self.node.as_ref() {
-            Some(name) => Some(nodes::find(context, name).await?.id),
+            Some(name) => Some(operation::nodes::find(context, name).await?.id),
             None => None,
         };
         let query = move |core: &Core, now: Ms| -> Vec<InstanceView> {
@@ -53,10 +53,10 @@ impl Operation for request::Instances {
 
 /// Collects the logs of a service's instances from their nodes. An unreachable node is reported as
 /// an error in its instances' entries.
-impl Operation for request::ServiceLogs {
+impl Operation<Context> for request::ServiceLogs {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Vec<LogView>, Problem> {
         let id = find_id(context, &self.name).await?;
-        crate::operation::confine::check_logs(context, call, &id).await?;
+        crate::operations::confine::check_logs(context, call, &id).await?;
         let tail = self.tail.unwrap_or(usize::MAX);
         let since = self.since;
         let after = positions(self.after.as_deref().unwrap_or_default())?;
@@ -84,7 +84,7 @@ impl Operation for request::ServiceLogs {
                     let state = view.node_liveness.word();
                     Err(format!("its node is {state}, and only that node has the log; `shoal service ps` names it"))
                 } else if view.instance.node == me {
-                    context.runner.logs(&view.instance.id, log_query).await.map_err(|error| error.to_string())
+                    context.replicas.runner.logs(&view.instance.id, log_query).await.map_err(|error| error.to_string())
                 } else {
                     let part =
                         requests::ask_logs(&context.mesh, &view.instance.node, &view.instance.id, log_query).await;
@@ -125,7 +125,7 @@ fn positions(text: &str) -> Result<BTreeMap<String, String>, Problem> {
     each.map(read).collect()
 }
 
-impl Operation for request::Routes {
+impl Operation<Context> for request::Routes {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<RoutesView, Problem> {
         let table = context.query(|core: &Core, _| route_table(core)).await?;
         let ports: Vec<RouteView> = table

@@ -1,13 +1,12 @@
 //! Checks the networks of a service spec, and assigns its virtual addresses in their subnets.
 
-use crate::network::rows;
-use crate::operation::confine;
-use crate::operation::context::Context;
-use crate::operation::networks::{find, inventory, overlays, standalone_name};
+use crate::Context;
+use crate::operations::confine;
 use access::Message;
 use client::Problem;
 use container::overlay::{Membership, Memberships, NETWORK, Overlay, Subnet};
 use container::{Endpoint, NetworkRef};
+use operation::networks::{find, overlays};
 use scheduler::core::Core;
 use scheduler::discovery::topology::Member;
 use scheduler::place::lacks_network;
@@ -16,6 +15,8 @@ use service::{EndpointMode, Node, STACK_LABEL, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 use std::net::IpAddr;
+use traffic::network::rows;
+use traffic::operations::networks::{inventory, standalone_name};
 
 /// Applies [`normalize`] with the mesh's networks.
 pub(super) async fn classify(
@@ -42,7 +43,7 @@ pub(super) fn warning(before: &ServiceSpec, spec: &ServiceSpec) -> Option<String
 /// of single hosts into `container.networks`. Clients may use either field for both.
 ///
 /// The networks of the stored spec, `before`, keep their form, and the service keeps its revision.
-pub(in crate::operation) fn normalize(spec: &mut ServiceSpec, before: Option<&ServiceSpec>, overlays: &[Overlay]) {
+pub(crate) fn normalize(spec: &mut ServiceSpec, before: Option<&ServiceSpec>, overlays: &[Overlay]) {
     let stored = before.map(ServiceSpec::memberships).unwrap_or_default();
     let stored_local = before.map_or(&[][..], |before| &before.template.container.networks);
     let container = &mut spec.template.container;
@@ -85,7 +86,7 @@ pub(in crate::operation) fn normalize(spec: &mut ServiceSpec, before: Option<&Se
 }
 
 /// Returns the first of `networks` that no node has as a network of its own host.
-pub(in crate::operation) async fn missing_on_hosts(
+pub(crate) async fn missing_on_hosts(
     context: &Context,
     mut networks: Vec<NetworkRef>,
 ) -> Result<Option<NetworkRef>, Problem> {
@@ -124,7 +125,7 @@ pub(super) async fn assign(context: &Context, spec: &mut ServiceSpec) -> Result<
 
 /// Checks the overlay networks and fixed addresses of `specs`, and sets their virtual addresses.
 /// Each spec is judged as if those before it were already stored.
-pub(in crate::operation) async fn assign_all(
+pub(crate) async fn assign_all(
     context: &Context,
     specs: Vec<ServiceSpec>,
     mut overlays: Vec<Overlay>,

@@ -1,11 +1,12 @@
 //! Promotes canary and blue-green updates, and reads the counters by which canaries are judged.
 
-use super::view::lookup;
 use super::{Change, commit};
-use crate::operation::context::{Call, Context, Operation};
+use crate::Context;
 use base::controller::{Controller, Next};
 use client::view::{NodeStats, ServiceView};
 use client::{Problem, request};
+use operation::ownership::lookup;
+use operation::{Call, Operation};
 use routes::route::Kind;
 use scheduler::core::{Cluster, Core, Cursor, Event};
 use scheduler::trial::meter::Readings;
@@ -17,7 +18,7 @@ use std::time::Duration;
 /// The pause between two readings of the proxies, and between two searches for canaries.
 const READ_EVERY: Duration = Duration::from_secs(1);
 
-impl Operation for request::ServicePromote {
+impl Operation<Context> for request::ServicePromote {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<ServiceView, Problem> {
         let Self { name, dry_run } = self;
         let now = context.clock.unix_ms();
@@ -53,7 +54,7 @@ pub(super) fn warning(before: &ServiceRow, row: &ServiceRow) -> Option<String> {
 
 /// Passes the counters of all proxies to the scheduler, while this node is the steward of a service
 /// with canaries. In a mesh without canaries, it only looks at the services that change.
-pub(in crate::operation) async fn watch_canaries(mut controller: Controller, context: Arc<Context>) {
+pub(crate) async fn watch_canaries(mut controller: Controller, context: Arc<Context>) {
     let mut known = Trials::default();
     controller.retry_max(READ_EVERY);
     controller.on(context.handle.version.subscribe()).paced(READ_EVERY, 1);
@@ -75,7 +76,7 @@ pub(in crate::operation) async fn watch_canaries(mut controller: Controller, con
 
 /// Leaves out the TCP routes, because a connection does not show whether its requests failed.
 fn http_readings(context: &Context, all: Vec<NodeStats>) -> Readings {
-    let state = context.edge.state();
+    let state = context.traffic.edge.state();
     let routes = state.iter().flat_map(|state| &state.plan.routes);
     let tcp: BTreeSet<&String> = routes.filter(|route| route.kind == Kind::Tcp).map(|route| &route.name).collect();
     let mut readings = Readings::new();

@@ -1,15 +1,16 @@
 //! Predicts the effects of removing services.
 
-use super::view::lookup;
-use crate::network::rows;
-use crate::operation::context::{Call, Context, Operation};
+use crate::Context;
 use client::{Problem, request};
+use operation::ownership::lookup;
+use operation::{Call, Operation};
 use scheduler::condition::SubjectType;
 use scheduler::core::Core;
 use scheduler::disruption::{DisruptionPlan, Effect, EffectKind};
 use std::sync::Arc;
+use traffic::network::rows;
 
-impl Operation for request::ServiceRemovalPlan {
+impl Operation<Context> for request::ServiceRemovalPlan {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<DisruptionPlan, Problem> {
         let query = move |core: &Core, _| lookup(core, &self.name).map(|(row, _)| row.spec.name.clone());
         let name = context.query(query).await??;
@@ -20,12 +21,8 @@ impl Operation for request::ServiceRemovalPlan {
 
 /// Returns the effects of removing the services `names` together. Those on objects that the caller
 /// may not see stay, without the names and the number of the objects.
-pub(in crate::operation) async fn effects(
-    context: &Context,
-    call: &Call,
-    names: &[String],
-) -> Result<Vec<Effect>, Problem> {
-    crate::operation::confine::check_removal(context, call, names).await?;
+pub(crate) async fn effects(context: &Context, call: &Call, names: &[String]) -> Result<Vec<Effect>, Problem> {
+    crate::operations::confine::check_removal(context, call, names).await?;
     let removed: Vec<String> = names.iter().filter(|name| call.rights.sees(name)).cloned().collect();
     let wanted = removed.clone();
     let mut all = context.query(move |core, _| core.removal_effects(&wanted)).await?;

@@ -1,8 +1,9 @@
 //! Checks the schedule of a job against the time and the other jobs.
 
-use crate::operation::context::{Call, Context};
+use crate::Context;
 use access::Message;
 use client::Problem;
+use operation::Call;
 use scheduler::core::Core;
 use service::{Ms, Schedule, ServiceError, ServiceRow, ServiceSpec};
 use std::collections::BTreeMap;

@@ -1,19 +1,18 @@
 //! Finds services and computes their status from the scheduler's state.
 
-use crate::network::traffic;
-use crate::operation::context::Context;
+use crate::Context;
+use ::traffic::network::traffic;
 use client::Problem;
 use client::view::{ServiceConflict, ServiceView};
+use operation::ownership::lookup;
 use scheduler::conflict::LostVersion;
 use scheduler::core::runs::ScheduleStatus;
 use scheduler::core::{Cluster, Core};
 use scheduler::discovery::endpoint::{self, Endpoint};
 use scheduler::discovery::table::{self, RouteTable};
 use scheduler::reconcile::{NodeEffect, wanted_count};
-use service::PartitionClass;
-use service::random::is_id;
 use service::subnets::Ranges;
-use service::{InstanceRow, Ms, Service, ServiceRow};
+use service::{InstanceRow, Ms, PartitionClass, Service, ServiceRow};
 use std::collections::BTreeSet;
 
 const GUARANTEE: &str = "available: runs the requested replicas, briefly more while duplicates stop; \
@@ -29,22 +28,6 @@ fn guarantee(spec: &service::ServiceSpec) -> String {
         PartitionClass::Single => "at most one instance runs in the whole mesh, and none without a majority",
     };
     format!("{}: {promise}", spec.partition)
-}
-
-/// Finds a service by name, id or id prefix.
-pub(in crate::operation) fn lookup<'a>(
-    cluster: &'a Cluster,
-    wanted: &str,
-) -> Result<(&'a ServiceRow, &'a Service), Problem> {
-    if let Some(found) = cluster.service(wanted) {
-        return Ok(found);
-    }
-    let by_id: Vec<_> = cluster.services().filter(|(row, _)| wanted.len() >= 4 && is_id(&row.id, wanted)).collect();
-    match by_id[..] {
-        [found] => Ok(found),
-        [] => Err(Problem::not_found(format!("no service {wanted}; `shoal service ls` lists them"))),
-        _ => Err(Problem::conflict(format!("{} services have an id that begins with {wanted}", by_id.len()))),
-    }
 }
 
 /// Returns the id of the service that [`lookup`] finds.
@@ -157,7 +140,7 @@ mod tests {
     #[test]
     fn one_service_has_the_endpoint_that_it_has_among_all() {
         for seed in 0..20 {
-            crate::routes::edge::churn::run(seed, |core| {
+            testnode::churn::run(seed, |core| {
                 let mut all = traffic::endpoints(core, &route_table(core), "c");
                 for (row, _) in core.services() {
                     assert_eq!(endpoint_of(core, row, "c"), all.remove(&row.spec.name), "seed {seed}");

@@ -5,17 +5,18 @@
 
 use super::store::{self, Stored};
 use super::{may_release, release, rotation, services, start};
-use crate::operation::context::{Call, Context, Operation};
-use crate::operation::services::ServiceWrite as _;
-use crate::operation::services::view::lookup;
-use crate::secrets::SecretError;
+use crate::Context;
+use crate::operations::services::ServiceWrite as _;
 use base::tables::shared::SERVICES;
 use client::request::{ConflictResolve, ServiceCreate, ServiceRemove, ServiceRollback, ServiceUpdate};
 use client::view::{Done, ServiceView, StackAction};
 use client::{Problem, ProblemKind};
+use operation::ownership::lookup;
+use operation::{Call, Operation};
 use p2p::mesh::{Conflict, Resolve};
 use p2p::table::Row;
 use scheduler::release::Driver;
+use secrets::SecretError;
 use service::stack::{FileVersion, ReleaseOrigin, ReleaseStep, StackRow};
 use service::{NodeId, ServiceRow, ServiceSpec};
 use std::collections::BTreeSet;
@@ -25,14 +26,14 @@ use tracing::warn;
 /// Maximum number of attempts to write a stack's row that another node writes at the same time.
 const ATTEMPTS_MAX: usize = 3;
 
-impl Operation for ServiceCreate {
+impl Operation<Context> for ServiceCreate {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<ServiceView, Problem> {
         let view = Box::pin(self.apply(context, call)).await?;
         Ok(recorded(context, call, None, view).await)
     }
 }
 
-impl Operation for ServiceUpdate {
+impl Operation<Context> for ServiceUpdate {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<ServiceView, Problem> {
         let before = spec_in_stack(context, self.name.clone()).await?;
         let view = Box::pin(self.apply(context, call)).await?;
@@ -40,7 +41,7 @@ impl Operation for ServiceUpdate {
     }
 }
 
-impl Operation for ServiceRollback {
+impl Operation<Context> for ServiceRollback {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<ServiceView, Problem> {
         let before = spec_in_stack(context, self.name.clone()).await?;
         let view = Box::pin(self.apply(context, call)).await?;
@@ -48,7 +49,7 @@ impl Operation for ServiceRollback {
     }
 }
 
-impl Operation for ServiceRemove {
+impl Operation<Context> for ServiceRemove {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let before = spec_in_stack(context, self.name.clone()).await?;
         let done = Box::pin(self.apply(context, call)).await?;
@@ -59,7 +60,7 @@ impl Operation for ServiceRemove {
     }
 }
 
-impl Operation for ConflictResolve {
+impl Operation<Context> for ConflictResolve {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let how = self.take.unwrap_or(Resolve::KeepCurrent);
         let conflict = context.mesh.conflicts().await?.into_iter().find(|it| it.id.starts_with(&self.id));
@@ -76,13 +77,13 @@ impl Operation for ConflictResolve {
 /// config a rotation.
 async fn take_lost(context: &Arc<Context>, call: &Call, id: &str, conflict: Conflict) -> Result<(), Problem> {
     let Conflict { key, stands, lost, .. } = conflict;
-    let file = context.runner.secrets().version_in(&lost).await.map_err(|error| match error {
+    let file = context.secrets().version_in(&lost).await.map_err(|error| match error {
         SecretError::NoVersion { kind, name, .. } => Problem::refused(format!(
             "the lost value of {kind} {name} was deleted; keep the current one: shoal mesh conflicts resolve {id}"
         )),
         other => other.into(),
     })?;
-    let is_updated = crate::operation::services::take_lost(context, call, id).await?.is_some();
+    let is_updated = crate::operations::services::take_lost(context, call, id).await?.is_some();
     let how = if is_updated { Resolve::KeepCurrent } else { Resolve::TakeLost };
     context.mesh.resolve_conflict(id, how, call.actor.clone()).await?;
     context.handle.barrier.pass().await;
@@ -220,7 +221,7 @@ async fn record(
 /// Records that the restore of a backup has written the services `names` of `stack`, and has given
 /// them the values `rotated` in place of the saved ones. That release replaces a running one, which
 /// would undo the restore. A rotation that it interrupts follows it. Returns a warning if it fails.
-pub(in crate::operation) async fn record_restore(
+pub async fn record_restore(
     context: &Context,
     stack: &str,
     names: &BTreeSet<String>,

@@ -7,9 +7,9 @@ use super::networks::{self, Unused};
 use super::plan::{self, Step};
 use super::store::{self, Definition, Stored};
 use super::{apply, is_in, merge, record, release, repetition, rotation, services, undo, write};
-use crate::operation::context::{Call, Context, Operation};
-use crate::operation::services::ServiceWrite as _;
-use crate::operation::{quotas, secrets};
+use crate::Context;
+use crate::operations::services::ServiceWrite as _;
+use crate::operations::{quotas, secrets};
 use base::controller::{Controller, Next};
 use base::poll::Attempts;
 use base::tables::shared::STACKS;
@@ -17,6 +17,7 @@ use base::tables::{Feed, Table, Update};
 use client::request::{QuotaRemove, ServiceRemove, ServiceRollback};
 use client::view::{StackAction, StackChange, StackStep};
 use client::{Problem, ProblemKind};
+use operation::{Call, Operation};
 use p2p::table::Row;
 use scheduler::condition::one_line;
 use scheduler::core::Core;
@@ -44,7 +45,7 @@ const MESSAGE_CHARS_MAX: usize = 1_000;
 const NO_MAJORITY: &str = "this side of the mesh has no majority, and another side may have continued the release";
 
 /// Continues the running releases of all stacks.
-pub(in crate::operation) async fn run(mut controller: Controller, context: Arc<Context>) {
+pub(crate) async fn run(mut controller: Controller, context: Arc<Context>) {
     let mut stacks = Feed::new(&context.mesh, Table::STACK);
     let mut conflicts = Feed::new(&context.mesh, Table::CONFLICT);
     // The stacks that need another round.
@@ -89,7 +90,7 @@ async fn round_in_turn(context: Arc<Context>, slots: Limiter, stack: String) -> 
 }
 
 /// Takes the steps that are due. Returns false if the stack needs no further round.
-pub(in crate::operation) async fn round(context: &Arc<Context>, stack: &str) -> bool {
+pub(crate) async fn round(context: &Arc<Context>, stack: &str) -> bool {
     let driver = context.state.releases.of(stack);
     let Ok(mut driver) = driver.try_lock() else { return true };
     let call = Call::of_controller("releases");
@@ -184,7 +185,7 @@ async fn store_objects(
     let mut new = std::mem::take(&mut row.shares);
     for state in &definition.files {
         // A replaced deploy may have selected its value late, which is no rotation.
-        let record = context.runner.secrets().get(state.file.kind, &state.file.name).await?;
+        let record = context.secrets().get(state.file.kind, &state.file.name).await?;
         let is_deployed = record.is_some_and(|record| {
             row.past.iter().any(|release| release.definition.versions.contains(&record.version))
                 && row.rotations.iter().all(|rotation| rotation.file.version != record.version)
@@ -197,7 +198,7 @@ async fn store_objects(
     }
     // A `secret update` since the checks may not have seen that the stack uses the value.
     for found in std::mem::take(&mut row.found) {
-        let Some(record) = context.runner.secrets().get(found.kind, &found.name).await? else { continue };
+        let Some(record) = context.secrets().get(found.kind, &found.name).await? else { continue };
         if record.version != found.version && !row.current.definition.versions.contains(&record.version) {
             *row = Box::pin(rotation::added(context, row, &record.state(found.kind).file)).await?;
         }

@@ -4,12 +4,13 @@
 //! refused therefore changes no secret.
 
 use super::plan::Step;
-use crate::operation::context::{Call, Context};
-use crate::operation::secrets;
-use crate::secrets::FileState;
+use crate::Context;
+use crate::operations::secrets;
+use ::secrets::FileState;
 use client::Problem;
 use client::request::{SecretUpdate, StackDeploy};
 use client::view::{FileCreate, FileDefinition, FileUpdate, FileView, StackAction, StackStep};
+use operation::Call;
 use service::stack::{FileVersion, StackRow};
 use service::{Ms, STACK_LABEL, ServiceSpec};
 
@@ -64,7 +65,7 @@ impl Files {
                     .iter()
                     .filter(|step| step.kind == Some(kind) && step.action == StackAction::Create)
                     .count();
-                crate::operation::store_shares::check_new_files(context, call, kind, &name, new).await?;
+                operation::store_shares::check_new_files(context, call, kind, &name, new).await?;
             }
             let Some(data) = given.data.as_ref().filter(|_| labels.get(STACK_LABEL) == Some(&stack.name)) else {
                 continue;
@@ -78,7 +79,7 @@ impl Files {
                         file.name
                     )));
                 }
-                crate::operation::store_shares::check_new_value(context, call, kind, &file.name).await?;
+                operation::store_shares::check_new_value(context, call, kind, &file.name).await?;
                 files.values.push((file.clone(), secrets::decode(data)?));
                 files.replaced.extend(stored.map(|version| FileVersion { version, ..file.clone() }));
             }
@@ -86,13 +87,13 @@ impl Files {
         }
         for kind in service::FileKind::ALL {
             let bytes = files.values.iter().filter(|(file, _)| file.kind == kind).map(|(_, value)| value.len()).sum();
-            crate::operation::store_shares::check_value_bytes(context, call, kind, &stack.name, bytes).await?;
+            operation::store_shares::check_value_bytes(context, call, kind, &stack.name, bytes).await?;
         }
         // A client of the API need not declare the secrets and configs that exist.
         for spec in specs {
             for reference in &mut spec.template.files {
                 if reference.version.is_empty()
-                    && let Some(record) = context.runner.secrets().get(reference.kind, &reference.source).await?
+                    && let Some(record) = context.secrets().get(reference.kind, &reference.source).await?
                 {
                     reference.version = record.version;
                     reference.templated = record.templated;
@@ -122,7 +123,7 @@ impl Files {
 
     pub(super) async fn store_values(&self, context: &Context) -> Result<(), Problem> {
         for (file, value) in &self.values {
-            context.runner.secrets().write_version(file, value).await?;
+            context.secrets().write_version(file, value).await?;
         }
         Ok(())
     }
@@ -130,7 +131,7 @@ impl Files {
     /// Takes [`Self::store_values`] back.
     pub(super) async fn delete_values(&self, context: &Context) {
         for (file, _) in &self.values {
-            context.runner.secrets().delete_version(file).await;
+            context.secrets().delete_version(file).await;
         }
     }
 }

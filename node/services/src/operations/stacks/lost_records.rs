@@ -2,9 +2,10 @@
 //! table has kept.
 
 use super::rotation;
-use crate::operation::context::{Call, Context};
+use crate::Context;
 use base::controller::{Controller, Next, RunsOn, Stage};
 use client::Problem;
+use operation::Call;
 use p2p::table::{Row, Table};
 use scheduler::core::Core;
 use scheduler::release::Majority;
@@ -21,7 +22,7 @@ const REPETITIONS_MAX: usize = 3;
 const REPEAT_EVERY: Duration = Duration::from_secs(3);
 
 /// Runs [`repeat_rotation`] for each record of a secret or config that has lost a conflict.
-pub(in crate::operation) async fn run(mut controller: Controller, context: Arc<Context>) {
+pub(crate) async fn run(mut controller: Controller, context: Arc<Context>) {
     // The number of attempts so far, by the id of the conflict.
     let mut attempts: BTreeMap<String, usize> = BTreeMap::new();
     controller.runs_on(RunsOn::FirstMember).needs(Stage::Current);
@@ -56,11 +57,8 @@ pub(in crate::operation) async fn run(mut controller: Controller, context: Arc<C
 
 /// Gives the services that have the value of the record `lost` the one that has won against it.
 /// Returns the warnings about their updates, or `None` if there is nothing to do.
-pub(in crate::operation) async fn repeat_rotation(
-    context: &Arc<Context>,
-    lost: &Row,
-) -> Result<Option<Vec<String>>, Problem> {
-    let secrets = context.runner.secrets();
+pub(crate) async fn repeat_rotation(context: &Arc<Context>, lost: &Row) -> Result<Option<Vec<String>>, Problem> {
+    let secrets = context.secrets();
     let Some(lost) = secrets.version_in(lost).await.ok().flatten() else { return Ok(None) };
     let Some(record) = secrets.get(lost.kind, &lost.name).await? else { return Ok(None) };
     let file = record.state(lost.kind).file;

@@ -6,15 +6,16 @@
 use super::repetition::is_repeated;
 use super::store::{self, Definition, Stored, owner};
 use super::{release, rotation, services};
-use crate::operation::context::{Call, Context};
-use crate::secrets::Record;
+use crate::Context;
 use base::tables::shared::STACKS;
 use client::{Problem, ProblemKind};
+use operation::Call;
 use p2p::mesh::{Conflict, Resolve};
 use p2p::table::{Row, codec};
 use scheduler::condition::{TEXT_CHARS_MAX, one_line};
 use scheduler::core::Core;
 use scheduler::release::Driver;
+use secrets::Record;
 use service::stack::{DefinitionRef, FileVersion, ReleaseOrigin, ReleaseState, StackRelease, StackRow};
 use service::{Ms, NodeId};
 
@@ -41,11 +42,7 @@ pub(super) async fn resolve(context: &Context, call: &Call, stack: &str, driver:
 
 /// Merges `lost` into the row of its stack, with one write. After an error nothing has changed, and
 /// the caller tries again, because rows of the other side may be in transit.
-pub(in crate::operation) async fn merge(
-    context: &Context,
-    lost: &StackRow,
-    driver: &mut Driver,
-) -> Result<(), Problem> {
+pub(crate) async fn merge(context: &Context, lost: &StackRow, driver: &mut Driver) -> Result<(), Problem> {
     let Some(mut stored) = Stored::read(context, &lost.name).await? else { return Ok(()) };
     let (mut row, was_undone) = stored.row.merged(lost);
     let loser = if row.current.id == lost.current.id { &stored.row } else { lost };
@@ -65,7 +62,7 @@ pub(in crate::operation) async fn merge(
     }
     for file in &missed {
         let rotated = format!("another side of a partition has rotated {} {}", file.kind, file.name);
-        let current = context.runner.secrets().get(file.kind, &file.name).await?.map(|record| record.version);
+        let current = context.secrets().get(file.kind, &file.name).await?.map(|record| record.version);
         // The id of a version begins with its time.
         let in_transit = Problem::not_found(format!("{rotated}, whose record has not arrived"));
         let is_older = current.as_ref().is_some_and(|version| *version < file.version);

@@ -1,20 +1,22 @@
 //! Plans, creates and removes the overlay networks of a stack.
 
 use super::record;
-use crate::operation::context::{Call, Context, Operation};
-use crate::operation::networks::{check_new, inventory, list, overlays, user};
-use crate::operation::services::networks::{assign_all, missing_on_hosts, normalize};
+use crate::Context;
+use crate::operations::services::networks::{assign_all, missing_on_hosts, normalize};
 use access::Message;
 use client::Problem;
 use client::request::{NetworkCreate, NetworkRemove, StackDeploy};
 use client::view::{StackAction, StackChange, StackStep};
 use container::overlay::{NETWORK, Overlay};
 use container::{DECLARED_NAMES, NetworkRef};
+use operation::networks::overlays;
+use operation::{Call, Operation};
 use scheduler::core::Core;
 use service::{STACK_LABEL, ServiceSpec};
 use std::collections::BTreeSet;
 use std::mem::take;
 use std::sync::Arc;
+use traffic::operations::networks::{check_new, inventory, list, user};
 
 /// Checks the networks and addresses of a stack, and gives its specs the form in which they are
 /// stored. Changes nothing in the mesh, and returns warnings.
@@ -32,7 +34,7 @@ pub(super) async fn prepare(context: &Context, call: &Call, stack: &mut StackDep
         }
     }
     let mut specs = take(&mut stack.body.services);
-    crate::operation::confine::add_project_networks(&specs, &mut known);
+    crate::operations::confine::add_project_networks(&specs, &mut known);
     let names: BTreeSet<&String> = specs.iter().flat_map(|spec| spec.template.overlays.keys()).collect();
     let unknown = names.into_iter().filter(|name| known.iter().all(|overlay| overlay.name != **name));
     if let Some(name) = missing_on_hosts(context, unknown.map(NetworkRef::from).collect()).await? {

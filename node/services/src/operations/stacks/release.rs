@@ -4,12 +4,13 @@ use super::networks::{self, Unused};
 use super::plan::{self, Step};
 use super::store::{self, Definition, Stored};
 use super::{check_ports, record, repetition, services};
-use crate::operation::context::{Call, Context, Operation};
-use crate::operation::services::forecast;
+use crate::Context;
+use crate::operations::services::forecast;
 use access::rights::{SEPARATORS, owns};
 use client::Problem;
 use client::request::{StackGet, StackList};
 use client::view::{StackAction, StackChange, StackStep, StackView};
+use operation::{Call, Operation};
 use scheduler::condition::one_line;
 use scheduler::core::Core;
 use scheduler::release::{Stage, is_met};
@@ -96,11 +97,11 @@ impl Draft {
             let deployed = services(context, &self.row.name).await?;
             for spec in &mut specs {
                 let before = deployed.iter().find(|row| row.spec.name == spec.name).map(|row| &row.spec);
-                crate::operation::autoscale::check_change(context, spec, before).await?;
+                crate::operations::autoscale::check_change(context, spec, before).await?;
                 forecast::of_update(context, spec).await?;
             }
         }
-        crate::operation::services::schedule::check_release(context, specs).await
+        crate::operations::services::schedule::check_release(context, specs).await
     }
 
     /// Fails if the result of the release would exceed the stack's quota, `new_quota`, or a share
@@ -119,8 +120,8 @@ impl Draft {
                 Step::Keep(_) => {}
             }
         }
-        crate::operation::store_shares::check_release(context, &Vec::from_iter(&specs)).await?;
-        crate::operation::quotas::check_release(context, &self.row.name, specs, removed, new_quota).await
+        operation::store_shares::check_release(context, &Vec::from_iter(&specs)).await?;
+        crate::operations::quotas::check_release(context, &self.row.name, specs, removed, new_quota).await
     }
 
     /// Fails if the release would stop a job that the running release `before` waits for.
@@ -210,7 +211,7 @@ pub(super) async fn read(context: &Context, stack: &str, release: &StackRelease)
 
 /// Returns the services and networks that `stack` has now, without an order.
 pub(super) async fn snapshot(context: &Context, stack: &str) -> Result<Definition, Problem> {
-    let mut networks = crate::operation::networks::overlays(context).await?;
+    let mut networks = operation::networks::overlays(context).await?;
     networks.retain(|network| network.labels.get(STACK_LABEL).is_some_and(|owner| owner == stack));
     let deployed = services(context, stack).await?;
     let services = deployed.into_iter().map(|row| row.spec).filter(|spec| !spec.is_one_off()).collect();
@@ -287,7 +288,7 @@ pub(super) async fn restore(
 ) -> Result<Draft, Problem> {
     for spec in definition.services.iter().filter(|spec| !spec.runs_once()) {
         for file in &spec.template.files {
-            if !context.runner.secrets().has_version(file).await? {
+            if !context.secrets().has_version(file).await? {
                 let text = format!("release {number} needs a value of {} {} that was removed", file.kind, file.source);
                 return Err(Problem::refused(text));
             }
@@ -298,14 +299,14 @@ pub(super) async fn restore(
     Draft::new(context, stack, current, definition, obsolete).await
 }
 
-impl Operation for StackList {
+impl Operation<Context> for StackList {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<StackView>, Problem> {
         let merging = merging(context).await?;
         context.query(move |core, now| core.stacks().map(|row| view(core, row, &merging, now)).collect()).await
     }
 }
 
-impl Operation for StackGet {
+impl Operation<Context> for StackGet {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<StackView, Problem> {
         // A merge may begin or end while the row is read.
         let mut stacks = merging(context).await?;

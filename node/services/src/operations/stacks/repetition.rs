@@ -7,7 +7,7 @@
 
 use super::store::Definition;
 use super::{plan, services};
-use crate::operation::context::Context;
+use crate::Context;
 use client::Problem;
 use scheduler::condition::{TEXT_CHARS_MAX, one_line};
 use service::stack::{Repetition, StackRow};

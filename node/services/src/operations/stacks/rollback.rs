@@ -4,20 +4,21 @@ use super::plan::Step;
 use super::release::{follow, names, no_releases, read, restore};
 use super::store::Definition;
 use super::{check_owner, networks, record, rotation, services, start};
-use crate::operation::confine;
-use crate::operation::context::{Call, Context, Operation};
-use crate::secrets::FileState;
+use crate::Context;
+use crate::operations::confine;
 use access::ProjectRole;
 use client::Problem;
 use client::request::StackRollback;
 use client::view::{StackAction, StackChange, StackStep};
+use operation::{Call, Operation};
 use scheduler::release::Driver;
+use secrets::FileState;
 use service::stack::{FileVersion, ReleaseOrigin, ReleaseState, StackRow};
 use service::{STACK_LABEL, ServiceRow};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-impl Operation for StackRollback {
+impl Operation<Context> for StackRollback {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<StackChange, Problem> {
         let Self { name, to, prune, dry_run, progress: _ } = self;
         let (mut driver, before) = start::turn(context, &name).await?;
@@ -41,7 +42,7 @@ impl Operation for StackRollback {
         let networks = networks::plan(context, &definition.networks).await?;
         for (network, step) in definition.networks.iter().zip(&networks) {
             if step.action == StackAction::Create {
-                confine::check_network(context, call, network).await?;
+                traffic::operations::confine::check_network(context, call, network).await?;
                 if call.rights.is_operator() && context.fleet.owner_id(&network.name).is_some() {
                     warnings
                         .push(format!("network {} returns, and the members of its project can use it", network.name));
@@ -51,7 +52,7 @@ impl Operation for StackRollback {
         confine::check_rollback(context, call, (&name, &definition.services), &deployed).await?;
         for spec in &definition.services {
             let present = deployed.iter().map(|row| &row.spec).find(|own| own.name == spec.name);
-            warnings.extend(confine::sharing_warnings(context, spec, present));
+            warnings.extend(operation::confine::sharing_warnings(context, spec, present));
         }
         draft.check_specs(context).await?;
         draft.check_quota(context, None).await?;
@@ -106,7 +107,7 @@ async fn take_values_back(
         }
     }
     for ((kind, name), version) in versions {
-        let Some(record) = context.runner.secrets().get(kind, name).await? else { continue };
+        let Some(record) = context.secrets().get(kind, name).await? else { continue };
         let current = record.state(kind);
         let source = row.releases().find(|release| release.definition.versions.contains(&record.version));
         let is_deployed = current.labels.get(STACK_LABEL) == Some(&row.name)
@@ -117,7 +118,7 @@ async fn take_values_back(
         }
         let file = FileVersion { version: version.clone(), ..current.file.clone() };
         let outside = rotation::users(context, &Call::of_controller("rollback"), &file, Some(&row.name)).await?;
-        let exists = context.runner.secrets().other_versions(&current.file).await?.contains(version);
+        let exists = context.secrets().other_versions(&current.file).await?.contains(version);
         if is_deployed && exists && outside.services.is_empty() && outside.stacks.is_empty() {
             replaced.push(current.file);
             definition.files.push(FileState { file, ..current });

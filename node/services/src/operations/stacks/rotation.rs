@@ -6,13 +6,14 @@
 use super::plan::{self, Step};
 use super::store::{self, Definition};
 use super::{check_owner, may_release, rehearse, release, services, start};
-use crate::operation::context::{Call, Context, Operation};
-use crate::operation::secrets;
-use crate::operation::services::{ServiceWrite as _, view};
+use crate::Context;
+use crate::operations::secrets;
+use crate::operations::services::{ServiceWrite as _, view};
 use access::Message;
 use client::request::{ConfigUpdate, SecretUpdate, ServiceUpdate};
 use client::view::{FileChange, ServiceView};
 use client::{Problem, ProblemKind};
+use operation::{Call, Operation};
 use scheduler::core::Core;
 use scheduler::release::{Driver, FAILURE_MS};
 use service::stack::{FileVersion, ReleaseOrigin, ReleaseStep, StackRelease, StackRow};
@@ -36,13 +37,13 @@ pub(super) struct Updates {
     pub(super) warnings: Vec<String>,
 }
 
-impl Operation for SecretUpdate {
+impl Operation<Context> for SecretUpdate {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<FileChange, Problem> {
         Box::pin(update(context, call, FileKind::Secret, self)).await
     }
 }
 
-impl Operation for ConfigUpdate {
+impl Operation<Context> for ConfigUpdate {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<FileChange, Problem> {
         let Self { name, generation, dry_run, body } = self;
         Box::pin(update(context, call, FileKind::Config, SecretUpdate { name, generation, dry_run, body })).await
@@ -85,7 +86,7 @@ pub(super) async fn update_users(
 }
 
 /// Gives `file` to the services `specs` and their stacks, and returns the warnings about that.
-pub(in crate::operation) async fn update_only(
+pub async fn update_only(
     context: &Arc<Context>,
     call: &Call,
     file: &FileVersion,
@@ -158,7 +159,7 @@ pub(super) async fn users(
     file: &FileVersion,
     skipped: Option<&str>,
 ) -> Result<Users, Problem> {
-    let others = context.runner.secrets().other_versions(file).await?;
+    let others = context.secrets().other_versions(file).await?;
     context.handle.barrier.pass().await;
     let wanted = file.clone();
     let query = move |core: &Core, _| {
@@ -237,7 +238,7 @@ fn job_warning(job: &str) -> String {
 
 /// Returns true if `file` is the current version of its secret or config.
 pub(super) async fn is_current(context: &Context, file: &FileVersion) -> Result<bool, Problem> {
-    Ok(context.runner.secrets().get(file.kind, &file.name).await?.is_some_and(|it| it.version == file.version))
+    Ok(context.secrets().get(file.kind, &file.name).await?.is_some_and(|it| it.version == file.version))
 }
 
 /// Stores the release that gives `file` to the services of `stack`.

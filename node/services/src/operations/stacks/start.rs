@@ -5,10 +5,11 @@
 //! it has changed anything. No quorum is needed: a member that does not answer is left out.
 
 use super::store::{self, Stored};
-use crate::operation::context::{Call, Context};
+use crate::Context;
 use base::peers::{self, Channel, Handlers};
 use base::poll;
 use client::{Problem, ProblemKind};
+use operation::Call;
 use p2p::membership::{Liveness, Member};
 use p2p::mesh::Error;
 use scheduler::release::Driver;
@@ -34,7 +35,7 @@ base::peer_calls! {
 }
 
 /// Registers the handler for the questions of other nodes.
-pub(in crate::operation) async fn serve(context: &Arc<Context>) -> Result<(), Error> {
+pub(crate) async fn serve(context: &Arc<Context>) -> Result<(), Error> {
     let handlers = Handlers::<Arc<Context>>::default().on(|context, _, question: Question| async move {
         let has_row = has_row(&context, &question).await.unwrap_or(false);
         let is_idle = context.state.releases.of(&question.stack).try_lock().is_ok();

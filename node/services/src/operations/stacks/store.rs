@@ -3,16 +3,17 @@
 //! The row `STACK` is a [`StackRow`]. The rows `STACK/ID/PART` are the pieces of one [`Definition`]
 //! as deflated JSON. They are written before the row that refers to them, and never change.
 
-use crate::operation::context::{Call, Context};
-use crate::secrets::FileState;
+use crate::Context;
 use base::tables::shared::STACKS;
 use base::tables::{Format, Ids, Owner, Record};
 use client::Problem;
 use container::overlay::Overlay;
 use flate2::Compression;
 use flate2::read::{DeflateDecoder, DeflateEncoder};
+use operation::Call;
 use p2p::table::row::BODY_MAX;
 use p2p::table::{Body, Key, Table};
+use secrets::FileState;
 use serde::{Deserialize, Serialize};
 use service::stack::{DefinitionRef, Dependencies, FileVersion, StackRow};
 use service::{Ms, Quota, ServiceSpec};

@@ -5,7 +5,7 @@
 //! nodes, and deletes only the rows that the sweep before it has found unused too.
 
 use super::store::PIECES;
-use crate::operation::context::Context;
+use crate::Context;
 use base::controller::{Controller, Next, RunsOn, Stage};
 use base::tables::shared::{SERVICES, STACKS};
 use client::Problem;
@@ -21,13 +21,13 @@ const SWEEP_EVERY: Duration = Duration::from_secs(600);
 
 /// Deletes this node's unused keys for secrets. Each pass ages them by [`SWEEP_EVERY`], so neither
 /// a failure nor a change of the stage may start one early.
-pub(in crate::operation) async fn delete_keys(mut controller: Controller, context: Arc<Context>) {
+pub(crate) async fn delete_keys(mut controller: Controller, context: Arc<Context>) {
     controller.first_after(SWEEP_EVERY);
     loop {
         controller.next().await;
         let pass = async {
             if is_whole(&context).await?
-                && let Err(error) = context.runner.secrets().sweep_keys(SWEEP_EVERY).await
+                && let Err(error) = context.secrets().sweep_keys(SWEEP_EVERY).await
             {
                 warn!("failed to delete the unused keys for secrets: {error}");
             }
@@ -38,7 +38,7 @@ pub(in crate::operation) async fn delete_keys(mut controller: Controller, contex
 }
 
 /// Deletes the unused rows.
-pub(in crate::operation) async fn delete_rows(mut controller: Controller, context: Arc<Context>) {
+pub(crate) async fn delete_rows(mut controller: Controller, context: Arc<Context>) {
     // The result of the last sweep.
     let mut found: BTreeSet<Key> = BTreeSet::new();
     controller.runs_on(RunsOn::FirstMember).needs(Stage::Current);
@@ -48,7 +48,7 @@ pub(in crate::operation) async fn delete_rows(mut controller: Controller, contex
             let pass = async {
                 let earlier = std::mem::take(&mut found);
                 if is_whole(&context).await? {
-                    if let Err(error) = crate::worker_addresses::sweep(&context.mesh).await {
+                    if let Err(error) = cluster::worker_addresses::sweep(&context.mesh).await {
                         debug!(%error, "failed to delete the addresses of removed workers");
                     }
                     match sweep(&context, &earlier).await {
@@ -72,7 +72,7 @@ async fn is_whole(context: &Context) -> Result<bool, Problem> {
 
 /// Returns the unused rows, and deletes those that were among the `earlier` ones too. Fails if a
 /// row that may refer to them is unreadable.
-pub(in crate::operation) async fn sweep(context: &Context, earlier: &BTreeSet<Key>) -> Result<BTreeSet<Key>, Problem> {
+pub(crate) async fn sweep(context: &Context, earlier: &BTreeSet<Key>) -> Result<BTreeSet<Key>, Problem> {
     let mesh = &context.mesh;
     // The losing row of a conflict can still be taken.
     if !mesh.conflicts().await?.is_empty() {
@@ -93,7 +93,7 @@ pub(in crate::operation) async fn sweep(context: &Context, earlier: &BTreeSet<Ke
             versions.extend(place.versions.iter().cloned());
         }
     }
-    let mut unused = context.runner.secrets().unused_parts(&versions).await?;
+    let mut unused = context.secrets().unused_parts(&versions).await?;
     unused.extend(pieces);
     for key in Vec::from_iter(unused.intersection(earlier).cloned()) {
         mesh.delete(key, None).await?;

@@ -6,12 +6,11 @@
 use super::plan::{self, Step};
 use super::store::Definition;
 use super::{release, services};
-use crate::operation::confine;
-use crate::operation::context::Context;
-use crate::operation::quotas;
-use crate::secrets::FileState;
+use crate::Context;
+use crate::operations::{confine, quotas};
 use client::Problem;
 use scheduler::core::Core;
+use secrets::FileState;
 use service::history::RevisionOutcome;
 use service::stack::{OnFailure, ReleaseState, StackRow};
 use service::{ServiceRow, ServiceSpec};
@@ -117,7 +116,7 @@ pub(super) async fn revert(context: &Context, row: &StackRow) -> Result<StackRow
                 created.insert(spec.name.clone());
             }
             (Some(step), Some(earlier)) => {
-                confine::check_return(context, earlier, Some(spec))?;
+                operation::confine::check_return(context, earlier, Some(spec))?;
                 let is_scaled =
                     step.generation.is_some() && find(&failed, &spec.name).is_some_and(|it| it.mode != spec.mode);
                 let mode = if is_scaled { spec.mode } else { earlier.mode };
@@ -205,7 +204,7 @@ async fn stored_baseline(context: &Context, row: &StackRow) -> Result<Option<Def
 
 /// Returns the state that the secret or config of `state` has now.
 async fn current_state(context: &Context, state: &FileState) -> Result<Option<FileState>, Problem> {
-    let record = context.runner.secrets().get(state.file.kind, &state.file.name).await?;
+    let record = context.secrets().get(state.file.kind, &state.file.name).await?;
     Ok(record.map(|record| record.state(state.file.kind)))
 }
 

@@ -1,7 +1,6 @@
 //! Deploys a stack from the files of a compose project that the caller sends.
 
-use crate::host::traits::Containers;
-use crate::operation::context::{Call, Context, Operation};
+use crate::Context;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use client::request::{StackDeploy, StackUpload};
@@ -9,6 +8,8 @@ use client::view::{ProjectFiles, StackDefinition, UploadedStack};
 use client::{Problem, Request as _};
 use compose::Report;
 use compose::stack::Upload;
+use host::traits::Containers;
+use operation::{Call, Operation};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +19,7 @@ const ERRORS_MAX: usize = 20;
 /// The time limit of a translation. An ordinary one takes milliseconds.
 const TRANSLATED_WITHIN: Duration = Duration::from_secs(10);
 
-impl Operation for StackUpload {
+impl Operation<Context> for StackUpload {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<UploadedStack, Problem> {
         let Self { prune, dry_run, body } = self;
         let _upload = context.state.uploads.enter(&call.rights).await;
@@ -26,9 +27,9 @@ impl Operation for StackUpload {
         let turn = context.state.translations.enter(&call.rights).await;
         let waiter = Arc::new(());
         let report = Report::for_upload(Arc::downgrade(&waiter));
-        let engine = context.runner.engine();
+        let engine = context.engine();
         let is_limited = !call.rights.is_operator();
-        let thread = crate::spawn_blocking(move || (translate(body, &*engine, report, is_limited), turn).0);
+        let thread = host::spawn_blocking(move || (translate(body, &*engine, report, is_limited), turn).0);
         let translated = tokio::time::timeout(TRANSLATED_WITHIN, thread).await.map_err(|_| {
             let seconds = TRANSLATED_WITHIN.as_secs();
             Problem::refused(format!("failed to translate the project in {seconds} s; use `shoal stack deploy`"))

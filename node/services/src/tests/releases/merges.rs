@@ -1,8 +1,8 @@
 //! Tests of the releases that meet after a partition.
 
 use super::*;
-use crate::operation::stacks::lost_records::repeat_rotation;
-use crate::operation::stacks::merge::merge;
+use crate::operations::stacks::lost_records::repeat_rotation;
+use crate::operations::stacks::merge::merge;
 use scheduler::release::Driver;
 
 #[tokio::test]

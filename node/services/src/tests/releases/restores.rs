@@ -1,7 +1,7 @@
 //! Tests of the restore of a backup into stacks that have releases.
 
 use super::*;
-use crate::operation::backup::{Robots, Saved, select_rows, write_rows};
+use data::operations::backup::{Robots, Saved, select_rows, write_rows};
 
 #[tokio::test]
 async fn a_restored_release_does_not_continue() {
