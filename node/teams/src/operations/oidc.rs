@@ -1,15 +1,17 @@
 //! Operations for the OIDC provider, the log-in at it, and the trust rules for CI jobs.
 
-use super::context::{Call, FleetOperation};
-use super::users::{change_one, current, store_problem};
-use crate::fleet::Fleet;
+use super::users::change_one;
+use crate::Context;
 use access::directory::Directory;
 use client::permission::role_name;
 use client::view::{Done, IssuedToken, OidcAddress, OidcFlow, OidcOffer, OidcRegistration, OidcView, TrustRuleView};
 use client::{Problem, ProblemKind, request};
+use fleet::Fleet;
 use identity::Issued;
 use identity::oidc::settings::{self, Registration};
 use identity::oidc::{Flow, OidcError, probe};
+use operation::accounts::{current, store_problem};
+use operation::{Call, FleetOperation};
 use p2p::mesh::Actor;
 
 fn problem(error: OidcError) -> Problem {
@@ -23,7 +25,7 @@ fn problem(error: OidcError) -> Problem {
     }
 }
 
-impl FleetOperation for request::OidcGet {
+impl FleetOperation<Context> for request::OidcGet {
     async fn run(self, fleet: &Fleet, _: &Call) -> Result<OidcView, Problem> {
         let directory = current(fleet).await?;
         let provider = settings::registration(&directory).map(|registration| registration.provider);
@@ -31,7 +33,7 @@ impl FleetOperation for request::OidcGet {
     }
 }
 
-impl FleetOperation for request::OidcProviderSet {
+impl FleetOperation<Context> for request::OidcProviderSet {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<Done, Problem> {
         call.check_may_issue()?;
         let OidcRegistration { provider, client_secret } = self.body;
@@ -43,13 +45,13 @@ impl FleetOperation for request::OidcProviderSet {
     }
 }
 
-impl FleetOperation for request::OidcProviderRemove {
+impl FleetOperation<Context> for request::OidcProviderRemove {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<Done, Problem> {
         change_one(fleet, call, "remove OIDC provider".to_owned(), "provider", settings::remove_provider).await
     }
 }
 
-impl FleetOperation for request::OidcIssuerAdd {
+impl FleetOperation<Context> for request::OidcIssuerAdd {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<Done, Problem> {
         let issuer = &self.body;
         probe(issuer).await.map_err(problem)?;
@@ -58,14 +60,14 @@ impl FleetOperation for request::OidcIssuerAdd {
     }
 }
 
-impl FleetOperation for request::OidcIssuerRemove {
+impl FleetOperation<Context> for request::OidcIssuerRemove {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<Done, Problem> {
         let plan = |directory: &Directory| settings::remove_issuer(directory, &self.url);
         change_one(fleet, call, format!("remove OIDC issuer {}", self.url), &self.url, plan).await
     }
 }
 
-impl FleetOperation for request::TrustRuleList {
+impl FleetOperation<Context> for request::TrustRuleList {
     async fn run(self, fleet: &Fleet, _: &Call) -> Result<Vec<TrustRuleView>, Problem> {
         let directory = current(fleet).await?;
         let mut views = Vec::new();
@@ -77,9 +79,9 @@ impl FleetOperation for request::TrustRuleList {
     }
 }
 
-impl FleetOperation for request::TrustRuleSet {
+impl FleetOperation<Context> for request::TrustRuleSet {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<Done, Problem> {
-        super::store_shares::count_addition(call, "trust rules")?;
+        operation::store_shares::count_addition(call, "trust rules")?;
         call.check_may_issue()?;
         let Self { project, rule: name, body: rule } = self;
         let claims = serde_json::to_string(&rule.claims).unwrap_or_default();
@@ -90,7 +92,7 @@ impl FleetOperation for request::TrustRuleSet {
     }
 }
 
-impl FleetOperation for request::TrustRuleRemove {
+impl FleetOperation<Context> for request::TrustRuleRemove {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<Done, Problem> {
         let Self { project, rule } = &self;
         let action = format!("update project {project}: remove trust rule {rule}");
@@ -99,7 +101,7 @@ impl FleetOperation for request::TrustRuleRemove {
     }
 }
 
-impl FleetOperation for request::OidcOfferGet {
+impl FleetOperation<Context> for request::OidcOfferGet {
     async fn run(self, fleet: &Fleet, _: &Call) -> Result<OidcOffer, Problem> {
         let registration = settings::registration(&fleet.identity().directory());
         Ok(OidcOffer { issuer: registration.map(|registration| registration.provider.issuer.url) })
@@ -110,14 +112,14 @@ fn flow(OidcFlow { origin, secret }: OidcFlow) -> Result<Flow, Problem> {
     Flow::new(secret, &origin).map_err(problem)
 }
 
-impl FleetOperation for request::OidcBegin {
+impl FleetOperation<Context> for request::OidcBegin {
     async fn run(self, fleet: &Fleet, _: &Call) -> Result<OidcAddress, Problem> {
         let flow = flow(self.body)?;
         Ok(OidcAddress { url: fleet.identity().begin_login(&flow).await.map_err(problem)?, state: flow.state() })
     }
 }
 
-impl FleetOperation for request::OidcFinish {
+impl FleetOperation<Context> for request::OidcFinish {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<IssuedToken, Problem> {
         let address = call.actor.from.parse::<std::net::SocketAddr>().ok().map(|from| from.ip());
         let issued =
@@ -126,7 +128,7 @@ impl FleetOperation for request::OidcFinish {
     }
 }
 
-impl FleetOperation for request::JobExchange {
+impl FleetOperation<Context> for request::JobExchange {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<IssuedToken, Problem> {
         let project = &self.body.project;
         let issued = fleet.identity().admit_job(project, self.body.token.trim()).await.map_err(problem)?;

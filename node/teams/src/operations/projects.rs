@@ -5,17 +5,19 @@ pub(super) mod audit;
 mod objects;
 mod withdrawal;
 
-use super::context::{Call, Context, FleetOperation, Operation};
-use super::users::{change, change_one, current, own_name, refused};
-use crate::fleet::Fleet;
+use super::users::{change, change_one, own_name};
+use crate::Context;
 use access::directory::{Directory, Limits, Project, ROBOT_LIFETIME_MS, ROBOT_PREFIX, Refusal, Write, covers_host};
 use client::permission::role_name;
 use client::view::{
     CreatedProject, Done, IssuedToken, NewProject, NewRobot, ProjectLimits, ProjectSettings, ProjectView, RobotView,
 };
 use client::{Problem, request};
+use fleet::Fleet;
 use kernel::time::now_ms;
 use objects::Objects;
+use operation::accounts::{current, refused};
+use operation::{Call, FleetOperation, Operation};
 use routes::Route;
 use routes::route::Source;
 use std::sync::Arc;
@@ -74,19 +76,19 @@ async fn update(
     Ok(view(name, directory.project(name).map_err(refused)?))
 }
 
-impl FleetOperation for request::ProjectList {
+impl FleetOperation<Context> for request::ProjectList {
     async fn run(self, fleet: &Fleet, _: &Call) -> Result<Vec<ProjectView>, Problem> {
         Ok(current(fleet).await?.projects.iter().map(|(name, project)| view(name, project)).collect())
     }
 }
 
-impl FleetOperation for request::ProjectGet {
+impl FleetOperation<Context> for request::ProjectGet {
     async fn run(self, fleet: &Fleet, _: &Call) -> Result<ProjectView, Problem> {
         Ok(view(&self.project, current(fleet).await?.project(&self.project).map_err(refused)?))
     }
 }
 
-impl Operation for request::ProjectGet {
+impl Operation<Context> for request::ProjectGet {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<ProjectView, Problem> {
         let project = FleetOperation::run(self, &context.fleet, call).await?;
         let query = move |core: &scheduler::core::Core, _| ProjectView {
@@ -97,18 +99,20 @@ impl Operation for request::ProjectGet {
     }
 }
 
-impl Operation for request::ProjectCreate {
+impl Operation<Context> for request::ProjectCreate {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<CreatedProject, Problem> {
         let mut objects = Objects::of_mesh(context, call, &self.body.name).await?;
         objects.add_remains(context).await?;
-        objects.add_images(&context.fleet, call, |image| context.registry.repository_of(image)).await?;
+        objects.add_images(&context.fleet, call, |image| context.images.registry.repository_of(image)).await?;
         let project = self.body.name.clone();
         let query = move |core: &scheduler::core::Core, _| -> Vec<String> {
-            core.services().filter_map(|(row, _)| super::confine::unconfined_warning(&project, &row.spec)).collect()
+            core.services().filter_map(|(row, _)| operation::confine::unconfined_warning(&project, &row.spec)).collect()
         };
         objects.warnings.extend(context.query(query).await?);
-        objects.warnings.extend(context.edge.state().iter().flat_map(|state| state.plan.narrowed_by_new_project()));
-        if let Some(state) = context.edge.state() {
+        objects
+            .warnings
+            .extend(context.traffic.edge.state().iter().flat_map(|state| state.plan.narrowed_by_new_project()));
+        if let Some(state) = context.traffic.edge.state() {
             objects.warnings.extend(state.plan.routes.iter().filter_map(|route| host_warning(&self.body, route)));
         }
         let adoptions = if self.dry_run { Vec::new() } else { objects.adoptions.clone() };
@@ -120,7 +124,7 @@ impl Operation for request::ProjectCreate {
     }
 }
 
-impl FleetOperation for request::ProjectCreate {
+impl FleetOperation<Context> for request::ProjectCreate {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<CreatedProject, Problem> {
         let mut objects = Objects::of_host(fleet, call, &self.body.name).await?;
         objects.add_images(fleet, call, |_| None).await?;
@@ -181,13 +185,13 @@ async fn create(
         plan(&*current(fleet).await?).map_err(refused)?;
     } else {
         // The entry follows the change, because it stores the id of the new project.
-        fleet.identity().change(plan).await.map_err(super::users::store_problem)?;
+        fleet.identity().change(plan).await.map_err(operation::accounts::store_problem)?;
         fleet.audit_about(&call.actor, format!("create project {name}"), std::slice::from_ref(&name)).await?;
     }
     Ok(CreatedProject { name, adopted: objects.found.into_iter().collect(), warnings: objects.warnings })
 }
 
-impl Operation for request::ProjectRemove {
+impl Operation<Context> for request::ProjectRemove {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let mut objects = Objects::of_mesh(context, call, &self.project).await?;
         let directory = current(&context.fleet).await?;
@@ -203,7 +207,7 @@ impl Operation for request::ProjectRemove {
             withdrawal::end_locks(context, &self.project).await?;
         }
         let done = remove(&context.fleet, call, &self.project, objects).await?;
-        super::silences::end_of_project(context, call, &id).await.map_err(|problem| {
+        monitoring::operations::silences::end_of_project(context, call, &id).await.map_err(|problem| {
             Problem::failed(format!(
                 "failed to end the silences of the removed project {}: {}; use `shoal alert silence rm`",
                 self.project, problem.detail
@@ -222,7 +226,7 @@ impl Operation for request::ProjectRemove {
     }
 }
 
-impl FleetOperation for request::ProjectRemove {
+impl FleetOperation<Context> for request::ProjectRemove {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<Done, Problem> {
         remove(fleet, call, &self.project, Objects::of_host(fleet, call, &self.project).await?).await
     }
@@ -242,7 +246,7 @@ async fn remove(fleet: &Fleet, call: &Call, name: &str, objects: Objects) -> Res
     change_one(fleet, call, format!("remove project {name}"), name, plan).await
 }
 
-impl FleetOperation for request::ProjectLimitsSet {
+impl FleetOperation<Context> for request::ProjectLimitsSet {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<ProjectView, Problem> {
         let name = &self.project;
         let mut changes = serde_json::to_value(&self.body).unwrap_or_default();
@@ -267,14 +271,14 @@ impl FleetOperation for request::ProjectLimitsSet {
     }
 }
 
-impl FleetOperation for request::ProjectSettingsGet {
+impl FleetOperation<Context> for request::ProjectSettingsGet {
     async fn run(self, fleet: &Fleet, _: &Call) -> Result<ProjectSettings, Problem> {
         let project = current(fleet).await?.project(&self.project).map_err(refused)?.clone();
         Ok(ProjectSettings { is_public: Some(project.is_public), registry: Some(project.registry) })
     }
 }
 
-impl FleetOperation for request::ProjectSettingsSet {
+impl FleetOperation<Context> for request::ProjectSettingsSet {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<ProjectView, Problem> {
         let name = &self.project;
         let ProjectSettings { is_public, registry } = self.body;
@@ -298,9 +302,9 @@ impl FleetOperation for request::ProjectSettingsSet {
     }
 }
 
-impl FleetOperation for request::ProjectMemberSet {
+impl FleetOperation<Context> for request::ProjectMemberSet {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<ProjectView, Problem> {
-        super::store_shares::count_addition(call, "members")?;
+        operation::store_shares::count_addition(call, "members")?;
         let Self { project, member, body } = self;
         if let Some(robot) = member.strip_prefix(ROBOT_PREFIX) {
             // Otherwise the answer would reveal the robots of other projects.
@@ -311,14 +315,14 @@ impl FleetOperation for request::ProjectMemberSet {
     }
 }
 
-impl FleetOperation for request::ProjectMemberRemove {
+impl FleetOperation<Context> for request::ProjectMemberRemove {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<ProjectView, Problem> {
         let Self { project, member } = self;
         update(fleet, call, &project, format!("remove member {member}"), |it| it.remove_member(&project, &member)).await
     }
 }
 
-impl FleetOperation for request::ProjectLeave {
+impl FleetOperation<Context> for request::ProjectLeave {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<Done, Problem> {
         let project = &self.project;
         let user = own_name(&fleet.identity().directory(), call);
@@ -336,7 +340,7 @@ impl FleetOperation for request::ProjectLeave {
     }
 }
 
-impl FleetOperation for request::RobotList {
+impl FleetOperation<Context> for request::RobotList {
     async fn run(self, fleet: &Fleet, _: &Call) -> Result<Vec<RobotView>, Problem> {
         let mut views = Vec::from_iter(current(fleet).await?.robots.values().map(|robot| RobotView {
             project: robot.project.clone(),
@@ -350,9 +354,9 @@ impl FleetOperation for request::RobotList {
     }
 }
 
-impl FleetOperation for request::RobotCreate {
+impl FleetOperation<Context> for request::RobotCreate {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<IssuedToken, Problem> {
-        super::store_shares::count_addition(call, "robots")?;
+        operation::store_shares::count_addition(call, "robots")?;
         call.check_may_issue()?;
         let Self { project, body: NewRobot { name, role, ttl_ms } } = self;
         let ttl_ms = ttl_ms.unwrap_or(ROBOT_LIFETIME_MS);
@@ -364,7 +368,7 @@ impl FleetOperation for request::RobotCreate {
     }
 }
 
-impl FleetOperation for request::RobotRemove {
+impl FleetOperation<Context> for request::RobotRemove {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<Done, Problem> {
         let Self { project, robot } = self;
         let action = format!("update project {project}: remove robot {robot}");

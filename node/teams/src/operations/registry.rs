@@ -11,13 +11,14 @@ mod repositories;
 pub(super) use cluster::start;
 pub use host::host_cluster;
 
-use super::context::{Call, Context, FleetOperation, Operation, durability_name};
-use crate::fleet::Fleet;
-use crate::images::hosted::{self, Settings};
-use crate::registry::copies;
-use crate::routes::edge::{self, rows};
+use crate::Context;
+use ::cluster::hosted::{self, Settings};
 use client::view::{Done, RegistryGarbage, RegistryHolder, RegistryView};
 use client::{Problem, request};
+use fleet::Fleet;
+use images::registry::copies;
+use operation::context::durability_name;
+use operation::{Call, FleetOperation, Operation};
 use p2p::membership::Liveness;
 use repositories::Repositories;
 use routes::Route;
@@ -25,6 +26,7 @@ use routes::route::TlsMode;
 use routes::upstream::{Endpoint, Target};
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use traffic::routes::edge::{self, rows};
 
 /// The name of the registry's route.
 const ROUTE: &str = "shoal-registry";
@@ -34,14 +36,14 @@ const FORMER_HOSTS_MAX: usize = 32;
 /// Implements both kinds of operation by a method of [`Repositories`].
 macro_rules! on_repositories {
     ($($kind:ident => $method:ident),+) => {$(
-        impl Operation for request::$kind {
+        impl Operation<Context> for request::$kind {
             async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Self::Response, Problem> {
                 let repositories = Repositories::of_node(context).await?;
                 ::registry::on_behalf_of(&call.rights, repositories.$method(self, call)).await
             }
         }
 
-        impl FleetOperation for request::$kind {
+        impl FleetOperation<Context> for request::$kind {
             async fn run(self, fleet: &Fleet, call: &Call) -> Result<Self::Response, Problem> {
                 let repositories = Repositories::of_host(fleet, None).await?;
                 ::registry::on_behalf_of(&call.rights, repositories.$method(self, call)).await
@@ -58,7 +60,7 @@ on_repositories!(
     RetentionRun => retain
 );
 
-impl FleetOperation for request::RegistryStatus {
+impl FleetOperation<Context> for request::RegistryStatus {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<RegistryView, Problem> {
         let repositories = Repositories::of_host(fleet, None).await?;
         let projects = ::registry::on_behalf_of(&call.rights, repositories.usage(call)).await?;
@@ -66,7 +68,7 @@ impl FleetOperation for request::RegistryStatus {
     }
 }
 
-impl Operation for request::RegistryStatus {
+impl Operation<Context> for request::RegistryStatus {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<RegistryView, Problem> {
         let repositories = Repositories::of_node(context).await?;
         let projects = ::registry::on_behalf_of(&call.rights, repositories.usage(call)).await?;
@@ -85,9 +87,9 @@ impl Operation for request::RegistryStatus {
 }
 
 async fn add_holders(context: &Context, view: &mut RegistryView) -> std::io::Result<()> {
-    let census = context.registry.survey_all().await?;
-    (view.under_replicated, view.unavailable) = copies::shortage(&census, context.registry.copies().await?);
-    for member in context.registry.members().await? {
+    let census = context.images.registry.survey_all().await?;
+    (view.under_replicated, view.unavailable) = copies::shortage(&census, context.images.registry.copies().await?);
+    for member in context.images.registry.members().await? {
         let sizes = || census.values().filter(|held| held.holders.contains(&member.id)).map(|held| held.size);
         let is_alive = member.liveness == Liveness::Alive;
         let bytes = sizes().fold(0, u64::saturating_add);
@@ -97,21 +99,22 @@ async fn add_holders(context: &Context, view: &mut RegistryView) -> std::io::Res
     Ok(())
 }
 
-impl FleetOperation for request::RegistryCollect {
+impl FleetOperation<Context> for request::RegistryCollect {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<RegistryGarbage, Problem> {
         fleet.audit(&call.actor, "collect the garbage of this host's registry".to_owned()).await?;
         Repositories::of_host(fleet, None).await?.collect().await
     }
 }
 
-impl Operation for request::RegistryCollect {
+impl Operation<Context> for request::RegistryCollect {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<RegistryGarbage, Problem> {
         if Settings::read(&context.mesh).await?.is_none() {
             return FleetOperation::run(self, &context.fleet, call).await;
         }
         context.audit(call, "collect the garbage of the registry").await?;
         let mut garbage = RegistryGarbage::default();
-        let outcomes = context.registry.collect_everywhere().await.map_err(|error| failed("collect garbage", error))?;
+        let outcomes =
+            context.images.registry.collect_everywhere().await.map_err(|error| failed("collect garbage", error))?;
         for (node, outcome) in outcomes {
             match outcome {
                 Ok(Some((blobs, bytes))) => {
@@ -126,7 +129,7 @@ impl Operation for request::RegistryCollect {
     }
 }
 
-impl Operation for request::RegistryInUse {
+impl Operation<Context> for request::RegistryInUse {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Vec<String>, Problem> {
         let in_use = in_use::images(context).await.map_err(|error| failed("list the images in use", error))?;
         let tags = in_use.tags.iter().map(|(repository, tag)| format!("localhost/{repository}:{tag}"));
@@ -135,7 +138,7 @@ impl Operation for request::RegistryInUse {
     }
 }
 
-impl Operation for request::RegistryEnable {
+impl Operation<Context> for request::RegistryEnable {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<RegistryView, Problem> {
         let host = self.host.to_ascii_lowercase();
         let route = route(&host, self.plain_http)?;
@@ -169,12 +172,12 @@ impl Operation for request::RegistryEnable {
         save(context, call, &settings).await?;
         cluster::served(context).await?;
         context.write(call, rows::ROUTES.put(ROUTE, &(route, rows::Origin::default()))).await?;
-        context.edge.refresh().await;
+        context.traffic.edge.refresh().await;
         Operation::run(request::RegistryStatus, context, call).await
     }
 }
 
-impl Operation for request::RegistryDisable {
+impl Operation<Context> for request::RegistryDisable {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
         let settings = Settings::read(&context.mesh).await?.filter(|settings| settings.is_enabled);
         let settings = settings.ok_or_else(|| Problem::not_found("the mesh's registry is not enabled"))?;
@@ -182,7 +185,7 @@ impl Operation for request::RegistryDisable {
             context.write(call, rows::ROUTES.delete(ROUTE)).await?;
         }
         let durability = save(context, call, &Settings { is_enabled: false, ..settings.clone() }).await?;
-        context.edge.refresh().await;
+        context.traffic.edge.refresh().await;
         Ok(Done { subject: settings.host, durability: Some(durability), count: None })
     }
 }
@@ -190,7 +193,7 @@ impl Operation for request::RegistryDisable {
 /// Writes the settings, and returns the name of their durability.
 async fn save(context: &Context, call: &Call, settings: &Settings) -> Result<String, Problem> {
     let written = context.write(call, hosted::SETTINGS.put(hosted::SETTINGS_ID, settings)).await?;
-    context.registry.load_settings().await?;
+    context.images.registry.load_settings().await?;
     Ok(durability_name(written.durability))
 }
 

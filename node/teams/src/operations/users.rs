@@ -1,40 +1,21 @@
 //! Operations for users, their passwords, sessions and personal tokens.
 
-use super::context::{Call, FleetOperation, given};
-use crate::fleet::Fleet;
+use crate::Context;
 use access::directory::{Directory, Refusal, Write};
 use access::password::{COST_MAX, Hash};
 use access::{Limit, Role};
 use client::view::{Done, ImportedUsers, IssuedToken, LoginMethod, PersonalTokenView, UserView};
 use client::{Problem, request};
-use identity::{Issued, LOGIN_LIFETIME, StoreError};
+use fleet::Fleet;
+use identity::{Issued, LOGIN_LIFETIME};
 use kernel::time::now_ms;
+use operation::accounts::current;
+use operation::context::given;
+use operation::{Call, FleetOperation};
 use std::sync::Arc;
 
 /// Maximum number of users in one import, which is written as one batch.
 const IMPORT_MAX: usize = 2000;
-
-/// Converts the reason why the directory refused a change.
-pub(super) fn refused(refusal: Refusal) -> Problem {
-    match refusal {
-        Refusal::Invalid(detail) => Problem::refused(detail),
-        Refusal::NotFound(detail) => Problem::not_found(detail),
-        Refusal::Conflict(detail) => Problem::conflict(detail),
-    }
-}
-
-/// Converts an error of the store of accounts.
-pub(super) fn store_problem(error: StoreError) -> Problem {
-    match error {
-        StoreError::Refused(refusal) => refused(refusal),
-        StoreError::Failed(detail) => Problem::failed(detail),
-    }
-}
-
-/// Returns the directory with all changes that this node has received.
-pub(super) async fn current(fleet: &Fleet) -> Result<Arc<Directory>, Problem> {
-    fleet.identity().refresh().await.map_err(store_problem)
-}
 
 /// Plans a change of the directory, records it as `action` in the audit log, and makes it.
 pub(super) async fn change<T>(
@@ -49,7 +30,11 @@ pub(super) async fn change<T>(
     // A change that also deletes, such as the removal of a member, must always pass.
     let only_adds = writes.iter().all(|write| write.value.is_some());
     if !call.rights.is_operator() && only_adds && writes.iter().any(|write| !rows.contains_key(&write.key)) {
-        super::store_shares::check_reserve("members, robots and tokens", rows.len() + 1, access::directory::ROWS_MAX)?;
+        operation::store_shares::check_reserve(
+            "members, robots and tokens",
+            rows.len() + 1,
+            access::directory::ROWS_MAX,
+        )?;
     }
     fleet.audit_about(&call.actor, action, &call.objects).await?;
     Ok((result, edit.commit(writes).await.map_err(store_problem)?))
@@ -86,7 +71,7 @@ pub(super) fn own_name(directory: &Directory, call: &Call) -> Option<String> {
     directory.user_of(&call.credential.as_ref()?.subject).map(str::to_owned)
 }
 
-impl FleetOperation for request::SignIn {
+impl FleetOperation<Context> for request::SignIn {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<IssuedToken, Problem> {
         with_password(call)?;
         let subject = call.credential.clone().ok_or_else(Problem::ending)?.subject;
@@ -95,7 +80,7 @@ impl FleetOperation for request::SignIn {
     }
 }
 
-impl FleetOperation for request::SignOut {
+impl FleetOperation<Context> for request::SignOut {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<Done, Problem> {
         let session = call.credential.as_ref().and_then(|it| it.logged_in_user().zip(it.session.as_ref()));
         let (user, session) = session.ok_or_else(|| Problem::refused("the caller holds no session of a log-in"))?;
@@ -104,7 +89,7 @@ impl FleetOperation for request::SignOut {
     }
 }
 
-impl FleetOperation for request::PasswordChange {
+impl FleetOperation<Context> for request::PasswordChange {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<Done, Problem> {
         let user: &str = with_password(call)?;
         let hash = fleet.identity().hash_password(self.body.password).await.map_err(refused)?;
@@ -113,7 +98,7 @@ impl FleetOperation for request::PasswordChange {
     }
 }
 
-impl FleetOperation for request::PasswordSet {
+impl FleetOperation<Context> for request::PasswordSet {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<Done, Problem> {
         call.check_may_issue()?;
         let user = self.user.as_str();
@@ -123,7 +108,7 @@ impl FleetOperation for request::PasswordSet {
     }
 }
 
-impl FleetOperation for request::PersonalTokenList {
+impl FleetOperation<Context> for request::PersonalTokenList {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<Vec<PersonalTokenView>, Problem> {
         let directory = current(fleet).await?;
         let own = own_name(&directory, call);
@@ -139,12 +124,12 @@ impl FleetOperation for request::PersonalTokenList {
     }
 }
 
-impl FleetOperation for request::PersonalTokenCreate {
+impl FleetOperation<Context> for request::PersonalTokenCreate {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<IssuedToken, Problem> {
         let user = call.credential.as_ref().and_then(access::Credential::logged_in_user).ok_or_else(|| {
             Problem::forbidden("only a user who has logged in can create a personal token; use `shoal context login`")
         })?;
-        super::store_shares::count_addition(call, &format!("tokens of user {user}"))?;
+        operation::store_shares::count_addition(call, &format!("tokens of user {user}"))?;
         let name = &self.body.name;
         let plan = |directory: &Directory| directory.create_token(user, name, self.body.ttl_ms, now_ms());
         let (token, directory) = change(fleet, call, format!("create token {name} of user {user}"), plan).await?;
@@ -153,7 +138,7 @@ impl FleetOperation for request::PersonalTokenCreate {
     }
 }
 
-impl FleetOperation for request::PersonalTokenRemove {
+impl FleetOperation<Context> for request::PersonalTokenRemove {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<Done, Problem> {
         let own = own_name(&fleet.identity().directory(), call);
         let user = given(&self.user).or(own.as_deref());
@@ -166,7 +151,7 @@ impl FleetOperation for request::PersonalTokenRemove {
     }
 }
 
-impl FleetOperation for request::UserList {
+impl FleetOperation<Context> for request::UserList {
     async fn run(self, fleet: &Fleet, _: &Call) -> Result<Vec<UserView>, Problem> {
         let directory = current(fleet).await?;
         let views = directory.users.iter().map(|(name, user)| UserView {
@@ -186,7 +171,7 @@ impl FleetOperation for request::UserList {
     }
 }
 
-impl FleetOperation for request::UserCreate {
+impl FleetOperation<Context> for request::UserCreate {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<Done, Problem> {
         call.check_may_issue()?;
         let client::view::NewUser { name, password, role } = self.body;
@@ -196,7 +181,7 @@ impl FleetOperation for request::UserCreate {
     }
 }
 
-impl FleetOperation for request::UserImport {
+impl FleetOperation<Context> for request::UserImport {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<ImportedUsers, Problem> {
         call.check_may_issue()?;
         let entries = parse_htpasswd(&self.body.htpasswd)?;
@@ -237,7 +222,7 @@ fn parse_htpasswd(text: &str) -> Result<Vec<(&str, &str)>, Problem> {
     Ok(entries)
 }
 
-impl FleetOperation for request::UserUpdate {
+impl FleetOperation<Context> for request::UserUpdate {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<Done, Problem> {
         let name = &self.user;
         let role = self.body.role.map(Option::<Role>::from);
@@ -255,7 +240,7 @@ impl FleetOperation for request::UserUpdate {
     }
 }
 
-impl FleetOperation for request::UserRemove {
+impl FleetOperation<Context> for request::UserRemove {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<Done, Problem> {
         let name = &self.user;
         change_one(fleet, call, format!("remove user {name}"), name, |it| it.remove_user(name)).await

@@ -1,12 +1,12 @@
 //! Gives existing volumes to projects.
 
-use crate::fleet::{ErrorKind, Fleet, FleetError, Work};
-use crate::operation::context::{Call, Context, FleetOperation, Operation};
-use crate::operation::nodes;
-use crate::operation::users::{current, refused};
+use crate::Context;
 use client::Problem;
 use client::request::ProjectAdopt;
 use client::view::Done;
+use fleet::{ErrorKind, Fleet, FleetError, Work};
+use operation::accounts::{current, refused};
+use operation::{Call, FleetOperation, Operation};
 use std::sync::Arc;
 
 /// Checks and records an adoption on the node with this name, and returns the project's id.
@@ -23,22 +23,22 @@ async fn admit(fleet: &Fleet, call: &Call, request: &ProjectAdopt, node: &str) -
     Ok(id)
 }
 
-impl Operation for ProjectAdopt {
+impl Operation<Context> for ProjectAdopt {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
-        let node = nodes::find(context, &self.node).await?;
+        let node = operation::nodes::find(context, &self.node).await?;
         let id = admit(&context.fleet, call, &self, &node.name).await?;
-        context.volumes.give(&node.id, &self.volume, &id).await.map_err(|error| error.on(&node.name))?;
+        context.storage.volumes.give(&node.id, &self.volume, &id).await.map_err(|error| error.on(&node.name))?;
         Ok(Done { subject: format!("{}:{}", node.name, self.volume), durability: None, count: None })
     }
 }
 
-impl FleetOperation for ProjectAdopt {
+impl FleetOperation<Context> for ProjectAdopt {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<Done, Problem> {
         let node = fleet.nodes(Some(&self.node)).await?.remove(0);
         let id = admit(fleet, call, &self, &node.name).await?;
         let volume = self.volume.clone();
         let given = fleet.blocking(Work::Action, move |host| {
-            crate::adapter::volumes::give(host.engine(), &volume, &id)
+            replicas::adapter::volumes::give(host.engine(), &volume, &id)
                 .map_err(|error| FleetError::new(ErrorKind::Conflict, error))
         });
         given.await?;

@@ -1,21 +1,22 @@
 //! Selects the entries of the audit log that concern one project.
 
-use crate::fleet::Fleet;
-use crate::operation::context::{Call, FleetOperation};
-use crate::operation::users::{current, refused};
+use crate::Context;
 use base::tables::{Format, Ids, Owner, Record, Table};
 use client::view::AuditEntry;
 use client::{Problem, request};
+use fleet::Fleet;
+use operation::accounts::{current, refused};
+use operation::{Call, FleetOperation};
 
 /// Replaces the text of an entry that can name foreign objects.
 const SHARED: &str = "an action that also touches objects outside the project";
 
-pub(in crate::operation) static AUDIT_LOG: Record<Stored> =
+pub(crate) static AUDIT_LOG: Record<Stored> =
     Record { table: Table::AUDIT, ids: Ids::All, format: Format::JSON, check: |_, _| Ok(()), owner: Owner::Mesh };
 
 /// A row of the audit log.
 #[derive(serde::Serialize, serde::Deserialize)]
-pub(in crate::operation) struct Stored {
+pub(crate) struct Stored {
     #[serde(flatten)]
     entry: AuditEntry,
     /// The id of the project of each object. It is empty for an object that no project owns.
@@ -23,7 +24,7 @@ pub(in crate::operation) struct Stored {
     projects: Vec<String>,
 }
 
-impl FleetOperation for request::ProjectAudit {
+impl FleetOperation<Context> for request::ProjectAudit {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<Vec<AuditEntry>, Problem> {
         let id = current(fleet).await?.project(&self.project).map_err(refused)?.id.clone();
         let detail = "a host without a mesh records changes as events: shoal events --filter type=audit --since 24h";

@@ -1,21 +1,22 @@
 //! Finds the existing objects that a project's name owns.
 
-use crate::catalog::rows::{EXTERNAL_NODES, REGISTRATIONS};
-use crate::fleet::Fleet;
-use crate::images::local_repository;
-use crate::locks::Consistency;
-use crate::operation::context::{Call, Context, FleetOperation, Operation};
-use crate::routes::edge::rows::ROUTE_PREFIX;
+use crate::Context;
 use access::rights::owns;
 use base::tables::shared::QUOTAS;
 use client::view::VolumeView;
 use client::{Problem, request};
+use cluster::catalog::rows::{EXTERNAL_NODES, REGISTRATIONS};
+use cluster::locks::Consistency;
+use fleet::Fleet;
+use images::local_repository;
 use oci::Reference;
+use operation::{Call, FleetOperation, Operation};
 use p2p::table::Table;
 use scheduler::core::Core;
 use service::FileKind;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use traffic::routes::edge::rows::ROUTE_PREFIX;
 
 /// The objects of one project.
 #[derive(Debug, Default)]
@@ -59,7 +60,7 @@ impl Objects {
         let stacks = Operation::run(request::StackList, context, call).await?;
         objects.add("stack", stacks.iter().map(|stack| stack.name.as_str()));
         for kind in [FileKind::Secret, FileKind::Config] {
-            let records = context.runner.secrets().list(kind).await?;
+            let records = context.secrets().list(kind).await?;
             objects.add(&kind.to_string(), records.iter().map(|record| record.name.as_str()));
         }
         let keys = request::ConsistentList { prefix: Some(project.to_owned()), stale: true };
@@ -105,7 +106,7 @@ impl Objects {
             let locks = state.locks().map(|(name, _)| name.name.clone());
             locks.chain(state.sessions().map(|session| session.config.name.clone())).collect()
         };
-        match context.locks.read(Consistency::Stale, list).await.map_err(crate::locks::problem) {
+        match context.locks.read(Consistency::Stale, list).await.map_err(cluster::locks::problem) {
             Ok(names) => self.add("lock or session", names.iter().map(String::as_str)),
             Err(problem) => self.warnings.push(format!("failed to list the locks: {}", problem.detail)),
         }

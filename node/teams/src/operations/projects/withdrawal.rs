@@ -1,18 +1,18 @@
 //! Keeps a project from holding on to the ports and locks that an operator takes from it.
 
-use crate::fleet::Fleet;
-use crate::locks::{Consistency, problem};
-use crate::operation::context::Context;
-use crate::operation::users::{current, refused};
-use crate::routes::edge::rows;
+use crate::Context;
 use ::locks::{Command, LockKind, State};
 use access::directory::{PortRange, covers_port};
 use access::rights::owns;
 use client::Problem;
+use cluster::locks::{Consistency, problem};
+use fleet::Fleet;
+use operation::accounts::{current, refused};
 use routes::Route;
 use routes::route::Source;
 use scheduler::core::Core;
 use std::collections::BTreeSet;
+use traffic::routes::edge::rows;
 
 /// Ends the locks of commands and the sessions whose names `project` owns.
 pub(super) async fn end_locks(context: &Context, project: &str) -> Result<(), Problem> {

@@ -1,16 +1,17 @@
 //! Connects the registry's request handler to the mesh, and runs its tasks.
 
 use super::in_use;
-use crate::fleet::registry::RefusedPush;
-use crate::operation::context::{Call, Context, Operation as _};
-use crate::registry::{MeshRegistry, server};
+use crate::Context;
 use ::registry::{Accounts as _, Change, Cluster, Event, InUse, ProjectLock, Pusher, Registry};
 use access::registry::EventKind;
 use base::controller::{Controller, Next, RunsOn, Stage};
 use base::poll;
 use client::{Problem, request};
+use fleet::registry::RefusedPush;
 use futures::future::BoxFuture;
+use images::registry::{MeshRegistry, server};
 use oci::Digest;
+use operation::{Call, Operation as _};
 use p2p::mesh::Actor;
 use p2p::supervisor::Supervisor;
 use serve::limiter::Party;
@@ -32,7 +33,7 @@ pub(super) struct MeshCluster {
 
 impl MeshCluster {
     pub(super) fn new(context: &Arc<Context>) -> Self {
-        Self { context: Arc::downgrade(context), registry: context.registry.clone() }
+        Self { context: Arc::downgrade(context), registry: context.images.registry.clone() }
     }
 
     fn context(&self) -> io::Result<Arc<Context>> {
@@ -120,26 +121,26 @@ impl Cluster for MeshCluster {
 /// Returns the request handler of the mesh's registry, and creates it at the first call.
 pub(super) async fn served(context: &Arc<Context>) -> Result<Arc<Registry>, Problem> {
     let open = async || -> io::Result<Arc<Registry>> {
-        let storage = context.registry.disk().await?.storage.clone();
-        let registry = crate::spawn_blocking(move || Registry::new(storage, None, false)).await?;
+        let storage = context.images.registry.disk().await?.storage.clone();
+        let registry = host::spawn_blocking(move || Registry::new(storage, None, false)).await?;
         let accounts = Arc::new(context.fleet.identity().clone());
         let served = Arc::new(registry.with_accounts(accounts).with_cluster(Arc::new(MeshCluster::new(context))));
-        context.registry.served.send_replace(Arc::downgrade(&served));
+        context.images.registry.served.send_replace(Arc::downgrade(&served));
         Ok(served)
     };
     let served = context.process().registry.get_or_try_init(open).await;
-    context.registry.report_error("open its folder", served.as_ref().err());
+    context.images.registry.report_error("open its folder", served.as_ref().err());
     served.cloned().map_err(|error| Problem::failed(format!("failed to open the registry's folder: {error}")))
 }
 
 /// Waits until the mesh has a registry.
 async fn opened(context: &Arc<Context>) -> Arc<Registry> {
-    context.registry.created().await;
+    context.images.registry.created().await;
     poll::until_ok(RETRY_AFTER, || served(context)).await
 }
 
 /// Spawns the tasks that answer clients and do the periodic work.
-pub(in crate::operation) fn start(context: &Arc<Context>, tasks: &mut Supervisor) {
+pub(crate) fn start(context: &Arc<Context>, tasks: &mut Supervisor) {
     let own = Arc::clone(context);
     tasks.spawn("registry server", async move {
         server::run(own.registry.clone(), opened(&own).await, |port| own.edge.set_registry_port(port)).await;

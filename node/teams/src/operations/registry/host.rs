@@ -1,11 +1,11 @@
 //! The surroundings of the repositories that `shoal image serve` keeps in this host's store.
 
 use super::cluster::describe;
-use crate::fleet::Fleet;
-use crate::fleet::registry::container_images;
 use ::registry::{Cluster, Event, InUse};
 use client::{Client, Problem, request};
 use engine::{Engine, Roots};
+use fleet::Fleet;
+use fleet::registry::container_images;
 use futures::future::BoxFuture;
 use image::repositories::Storage;
 use std::collections::BTreeMap;
@@ -35,7 +35,7 @@ pub(super) async fn open(
         let store = own.engine().images().map_err(io::Error::other)?;
         Storage::open(&store.path().join("registry"), Arc::new(store))
     };
-    let storage = crate::spawn_blocking(open).await.map_err(|_| Problem::ending())?;
+    let storage = host::spawn_blocking(open).await.map_err(|_| Problem::ending())?;
     let storage = storage.map_err(|error| Problem::failed(format!("failed to open this host's registry: {error}")))?;
     Ok((storage, Arc::new(HostCluster { roots: host.engine().roots().clone(), mesh })))
 }
@@ -58,7 +58,7 @@ impl Cluster for HostCluster {
                 return mesh.in_use().await;
             }
             let roots = self.roots.clone();
-            crate::spawn_blocking(move || used_images(&roots)).await?
+            host::spawn_blocking(move || used_images(&roots)).await?
         })
     }
 

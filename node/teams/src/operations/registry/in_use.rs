@@ -1,19 +1,21 @@
 //! Lists the images that the mesh's services, jobs and containers run, or can roll back to.
 
-use crate::fleet::FleetError;
-use crate::fleet::registry::{UsedImages, may_keep};
-use crate::images::hosted::Settings;
-use crate::operation::context::Context;
-use crate::operation::stacks;
+use crate::Context;
 use ::registry::InUse;
+use cluster::hosted::Settings;
+use fleet::FleetError;
+use fleet::registry::{UsedImages, may_keep};
 use p2p::membership::Liveness;
 use scheduler::core::Core;
+use services::operations::stacks;
 use std::io;
 
 /// Fails unless this node can know all of them.
 pub(super) async fn images(context: &Context) -> io::Result<InUse> {
     // A member behind a partition may deploy any tag.
-    if let Some(away) = context.registry.members().await?.iter().find(|member| member.liveness != Liveness::Alive) {
+    if let Some(away) =
+        context.images.registry.members().await?.iter().find(|member| member.liveness != Liveness::Alive)
+    {
         return Err(io::Error::other(format!("the services of {} are unknown; start or evict that node", away.name)));
     }
     let registry = Settings::read(&context.mesh).await?;
@@ -37,7 +39,7 @@ pub(super) async fn images(context: &Context) -> io::Result<InUse> {
 
 async fn ask_nodes(context: &Context) -> io::Result<Vec<String>> {
     let failed = |error: FleetError| io::Error::other(error.message);
-    let fleet = context.fleet.for_party(crate::request_slots::current_party());
+    let fleet = context.fleet.for_party(base::request_slots::current_party());
     let mut nodes = fleet.nodes(None).await.map_err(failed)?;
     // A worker could delay retention under its locks, or keep any image. Rows name its replicas.
     nodes.retain(|node| node.peer.as_ref().is_none_or(|member| member.role.is_trusted()));

@@ -2,15 +2,17 @@
 
 use super::cluster::{self, MeshCluster};
 use super::host;
-use crate::fleet::Fleet;
-use crate::images::hosted::Settings;
-use crate::operation::context::{Call, Context, given};
+use crate::Context;
+use ::cluster::hosted::Settings;
 use ::registry::error::Refusal;
 use ::registry::route::{self, Name};
 use ::registry::{Accounts as _, Cluster, Deletion, Registry};
 use client::view::{Done, RegistryGarbage, RegistryUsage, RepositoryView, RetentionEntry, RetentionView, TagView};
 use client::{Problem, ProblemKind, request};
+use fleet::Fleet;
 use identity::Identity;
+use operation::Call;
+use operation::context::given;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -1,0 +1,3 @@
+//! Users, projects, OIDC, and the repositories of the registry.
+
+pub mod operations;
