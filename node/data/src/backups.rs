@@ -9,23 +9,22 @@ pub(crate) mod delegate;
 mod handover;
 mod keys;
 mod loan;
-mod paths;
 mod repository;
 pub(crate) mod schedule;
 pub(crate) mod state;
 mod store;
 
-pub(crate) use paths::{hide_folders, without_folders};
-pub(crate) use repository::{Destination, OnEvent, Repository, quiet};
-pub(crate) use store::set_store_aside;
-
-use crate::host::traits::{DataLoss, Engine, Volumes};
-use crate::secrets::Secrets;
-use crate::startup::Startup;
-use crate::volumes::homes::{is_data_missing, is_older};
-use crate::{Clock, Handle};
-use backup::{Action, Error, ErrorKind, Filter, Key, Outcome, Saved, SnapshotInfo};
+use base::Clock;
 use base::controller::Controllers;
+use cluster::{Handle, Startup};
+use host::traits::{DataLoss, Engine, Volumes};
+pub(crate) use repository::{Destination, OnEvent, Repository, quiet};
+use secrets::Secrets;
+use storage::paths::{hide_folders, without_folders};
+use storage::volumes::homes::{is_data_missing, is_older};
+pub use store::set_store_aside;
+
+use backup::{Action, Error, ErrorKind, Filter, Key, Outcome, Saved, SnapshotInfo};
 use futures::StreamExt as _;
 use kernel::sync::locked;
 use p2p::Mesh;
@@ -42,7 +41,7 @@ const LISTED_AT_ONCE: usize = 4;
 
 /// A handle to the backups of the mesh; clones share it.
 #[derive(Clone)]
-pub(crate) struct Backups {
+pub struct Backups {
     mesh: Mesh,
     handle: Handle,
     clock: Clock,
@@ -50,7 +49,7 @@ pub(crate) struct Backups {
     secrets: Secrets,
     me: NodeId,
     /// The name of this node, which is the host of its snapshots.
-    pub(crate) name: String,
+    pub name: String,
     engine: Arc<dyn Engine>,
     roots: Option<engine::Roots>,
     shared: Arc<Shared>,
@@ -132,7 +131,7 @@ pub(crate) fn blames_repository(error: &Error) -> bool {
 
 impl Backups {
     /// Returns the directories of this node's engine.
-    pub(crate) fn roots(&self) -> Result<&engine::Roots, Error> {
+    pub fn roots(&self) -> Result<&engine::Roots, Error> {
         self.roots.as_ref().ok_or_else(|| Error::new(ErrorKind::Invalid, "the engine of this node has no volumes"))
     }
 
@@ -146,7 +145,7 @@ impl Backups {
     pub(crate) async fn container_needing(&self, snapshot: SnapshotInfo) -> Result<Option<String>, Error> {
         let roots = self.roots()?.clone();
         let find = move || backup::host::Host::new(&engine::Engine::open_existing(&roots)).container_needing(&snapshot);
-        crate::spawn_blocking(find).await.map_err(|error| failed("read the policies of containers", error))?
+        host::spawn_blocking(find).await.map_err(|error| failed("read the policies of containers", error))?
     }
 
     /// Runs `Action::BackUp` or `Action::BackUpMesh` on this node, once for each copy. Fails if no
@@ -278,7 +277,7 @@ impl Backups {
         Ok(listing)
     }
 
-    pub(crate) async fn list(
+    pub async fn list(
         &self,
         repository: Repository,
         filter: Filter,
@@ -316,7 +315,7 @@ impl Backups {
 }
 
 /// Starts serving this node's repository to the other members.
-pub(crate) async fn start(node: &mut Startup, secrets: Secrets) -> Result<Backups, p2p::mesh::Error> {
+pub async fn start(node: &mut Startup, secrets: Secrets) -> Result<Backups, p2p::mesh::Error> {
     let backups = Backups {
         mesh: node.mesh.clone(),
         handle: node.handle.clone(),

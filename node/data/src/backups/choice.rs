@@ -32,7 +32,9 @@ impl Candidate {
             id: node.id.clone(),
             name: node.name().to_owned(),
             site: node.facts.site.clone(),
-            label: crate::merged_labels(&node.facts, &node.policy).get(LABEL).and_then(|value| value.parse().ok()),
+            label: cluster::policy::merged_labels(&node.facts, &node.policy)
+                .get(LABEL)
+                .and_then(|value| value.parse().ok()),
             is_draining: node.policy.availability == Availability::Drain,
             is_up: matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Suspect),
             disk_fault: node.facts.disk_fault.as_ref().map(|fault| format!("its disk is {}", fault.kind)),

@@ -1,9 +1,9 @@
 //! Gathers the blobs of images in the folder of a new snapshot of the state.
 
-use crate::images::blobs::Holders;
 use base::peers::Channel;
 use image::Store;
 use image::store::Layout;
+use images::blobs::Holders;
 use oci::Digest;
 use p2p::{Mesh, NodeId};
 use snapshot::shadow::receivable_bytes;
@@ -81,7 +81,7 @@ impl Content {
         for store in &self.stores {
             let store = store.clone();
             let into = Arc::clone(layout);
-            let copied = crate::spawn_blocking(move || copy(&store, &into, &digest)).await?;
+            let copied = host::spawn_blocking(move || copy(&store, &into, &digest)).await?;
             match verified(layout, digest, copied).await {
                 Ok(()) => return Ok(()),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -122,13 +122,13 @@ fn copy(store: &Store, layout: &Layout, digest: &Digest) -> io::Result<()> {
 
 async fn download(holder: Holders, layout: &Arc<Layout>, digest: Digest, size: u64) -> io::Result<()> {
     let into = Arc::clone(layout);
-    let file = Arc::new(crate::spawn_blocking(move || create(&into, &digest, size)).await??);
+    let file = Arc::new(host::spawn_blocking(move || create(&into, &digest, size)).await??);
     let mut offset = 0;
     while offset < size {
         let part = holder.read(digest, offset..size).await.map_err(io::Error::other)?;
         let length = part.len() as u64;
         let file = Arc::clone(&file);
-        crate::spawn_blocking(move || file.write_all_at(&part, offset)).await??;
+        host::spawn_blocking(move || file.write_all_at(&part, offset)).await??;
         offset += length;
     }
     Ok(())
@@ -145,5 +145,5 @@ async fn verified(layout: &Arc<Layout>, digest: Digest, written: io::Result<()>)
         });
         outcome.inspect_err(|_| drop(fs::remove_file(layout.blob_path(&digest))))
     };
-    crate::spawn_blocking(verify).await?
+    host::spawn_blocking(verify).await?
 }

@@ -167,7 +167,7 @@ impl Backups {
 
     async fn volumes_here(&self) -> Result<BTreeMap<String, Found>, Error> {
         let roots = self.roots()?.clone();
-        let found = crate::spawn_blocking(move || {
+        let found = host::spawn_blocking(move || {
             list_volumes(&roots).map_err(|error| Error::failed("list the volumes", &error))
         });
         found.await.map_err(|error| failed("list the volumes", error))?
@@ -177,7 +177,7 @@ impl Backups {
         const STEP: &str = "measure the free space";
         let data = self.roots()?.data.clone();
         let measure = move || rustix::fs::statvfs(data.join("volumes")).or_else(|_| rustix::fs::statvfs(&data));
-        let space = crate::spawn_blocking(measure).await.map_err(|error| failed(STEP, error))?;
+        let space = host::spawn_blocking(measure).await.map_err(|error| failed(STEP, error))?;
         Ok(snapshot::shadow::receivable_bytes(&space.map_err(|error| failed(STEP, error))?))
     }
 
@@ -219,7 +219,7 @@ impl Backups {
             let name = name.clone();
             let remove =
                 move || engine::Engine::open(&roots).is_ok_and(|engine| engine.volumes().remove(&name).is_ok());
-            let _ = crate::spawn_blocking(remove).await;
+            let _ = host::spawn_blocking(remove).await;
         }
         labels.insert(RESTORED.to_owned(), snapshot.clone());
         let roots = self.roots()?.into();

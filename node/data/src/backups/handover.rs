@@ -5,9 +5,9 @@
 
 use super::choice::{self, COPIES, Candidate};
 use super::{Backups, Destination, failed, quiet};
-use crate::error::brief;
 use backup::{Action, Error, Filter, SnapshotInfo};
 use base::controller::{Controller, Next};
+use host::error::brief;
 use scheduler::condition::report::Symptom;
 use serde::{Deserialize, Serialize};
 use service::{BackupTarget, NodeId};
@@ -142,7 +142,7 @@ impl Backups {
     /// An unreadable record counts as empty, which loses no snapshot.
     async fn load_record(&self) -> Result<Record, Error> {
         let path = self.roots()?.data.join(RECORD);
-        let found = crate::spawn_blocking(move || std::fs::read(path)).await.ok().and_then(Result::ok);
+        let found = host::spawn_blocking(move || std::fs::read(path)).await.ok().and_then(Result::ok);
         let record = found.and_then(|bytes| serde_json::from_slice::<Record>(&bytes).ok());
         Ok(record
             .filter(|it| it.version == VERSION)
@@ -152,7 +152,7 @@ impl Backups {
     async fn save_record(&self, record: &Record) -> Result<(), Error> {
         let path = self.roots()?.data.join(RECORD);
         let bytes = serde_json::to_vec(record).expect("the value serializes to JSON");
-        let written = crate::spawn_blocking(move || kernel::file::replace(&path, &bytes)).await;
+        let written = host::spawn_blocking(move || kernel::file::replace(&path, &bytes)).await;
         written.map_err(std::io::Error::other).flatten().map_err(|error| failed(format!("write {RECORD}"), error))
     }
 

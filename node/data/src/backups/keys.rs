@@ -5,11 +5,11 @@
 //! and a backup adds all keys to its repository, so each of them opens it.
 
 use super::{Backups, failed};
-use crate::secrets::{Edit, Record, SecretError};
 use backup::{Error, ErrorKind, Key};
 use base::poll::Attempts;
 use p2p::mesh::Actor;
 use scheduler::steward::{Rank, rank};
+use secrets::{Edit, Record, SecretError};
 use service::FileKind;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -68,7 +68,7 @@ impl Backups {
     }
 
     /// Returns the keys of the mesh, the main one first. Creates one if there is none.
-    pub(crate) async fn keys(&self) -> Result<Vec<Key>, Error> {
+    pub async fn keys(&self) -> Result<Vec<Key>, Error> {
         let _creating = self.shared.creating_key.lock().await;
         let mut keys = self.known_keys().await?;
         if keys.is_empty() {

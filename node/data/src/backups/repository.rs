@@ -2,7 +2,7 @@
 
 use super::choice::{self, Candidate};
 use super::loan::{LoanId, NO_LOAN};
-use super::{Backups, failed, hide_folders};
+use super::{Backups, failed};
 use backup::{Action, Cancel, Credentials, Error, ErrorKind, Event, Identity, Key, Outcome, Request, Target};
 use client::view::{Confidential, without_folder};
 use kernel::sync::locked;
@@ -11,12 +11,13 @@ use serve::limiter::Party;
 use service::{BackupTarget, FileKind, NodeId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use storage::paths::hide_folders;
 
 /// Maximum number of repositories that are remembered to have all keys.
 const KEYED_MAX: usize = 256;
 
 /// Receives the name of a repository and the news of a request on it.
-pub(crate) type OnEvent = Arc<dyn Fn(&str, Event) + Send + Sync>;
+pub type OnEvent = Arc<dyn Fn(&str, Event) + Send + Sync>;
 
 /// Returns a receiver that only logs the warnings.
 pub(crate) fn quiet() -> OnEvent {
@@ -44,9 +45,9 @@ pub(crate) struct Destination {
 
 /// One repository: the store of a node, a folder of this node, or a bucket.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Repository {
+pub struct Repository {
     /// `NODE:/PATH`, or the address of the bucket.
-    pub(crate) name: String,
+    pub name: String,
     /// The node, if this is its store.
     pub(crate) store: Option<NodeId>,
     /// Set if `store` lends a folder instead of its store.
@@ -162,12 +163,7 @@ impl Backups {
     }
 
     /// Runs one action on one repository. Dropping the future cancels it.
-    pub(crate) async fn run(
-        &self,
-        repository: &Repository,
-        action: Action,
-        on_event: &OnEvent,
-    ) -> Result<Outcome, Error> {
+    pub async fn run(&self, repository: &Repository, action: Action, on_event: &OnEvent) -> Result<Outcome, Error> {
         self.run_as(repository, action, None, on_event).await
     }
 
@@ -283,7 +279,7 @@ impl Backups {
         let hidden_target = (name != repository.name).then(|| request.target.to_string());
         let on_event = Arc::clone(on_event);
         // The relay outlasts this future, because a cancelled child needs it to remove its lock.
-        let child = crate::spawn_blocking(move || (backup::run(&request, &cancel, |it| on_event(&name, it)), relay));
+        let child = host::spawn_blocking(move || (backup::run(&request, &cancel, |it| on_event(&name, it)), relay));
         let (result, relay) = child.await.map_err(|error| failed("run shoal-backup", error))?;
         let result = result.map_err(|error| match hidden_target {
             Some(_) if error.kind == ErrorKind::Vanished => repository.destination.conceal(error),

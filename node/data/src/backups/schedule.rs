@@ -12,10 +12,10 @@ mod tests;
 mod work;
 
 use super::Backups;
-use crate::Handle;
 use backup::Chore;
 use base::controller::{Controller, Next, Stage};
 use base::tables::{Format, Ids, Owner, Record, Table, owned_id, split_owned_id};
+use cluster::Handle;
 use futures::future::BoxFuture;
 use p2p::Mesh;
 use plan::{Plan, Task};
@@ -163,7 +163,7 @@ impl Backups {
     }
 
     /// Returns the state of all scheduled backups of the mesh.
-    pub(crate) async fn statuses(&self) -> Vec<client::view::BackupStatus> {
+    pub async fn statuses(&self) -> Vec<client::view::BackupStatus> {
         read(&self.mesh, &self.handle).await.map(|plan| plan.views()).unwrap_or_default()
     }
 

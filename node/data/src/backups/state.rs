@@ -7,10 +7,10 @@
 
 use super::content::Content;
 use super::{Backups, Destination, OnEvent, Repository, failed};
-use crate::secrets::{LockedKeys, MeshKey};
 use backup::{Action, Error, ErrorKind, Filter, Key, Restored, Retention, SnapshotInfo};
 use image::store::Layout;
 use oci::{Descriptor, Digest, Platform};
+use secrets::{LockedKeys, MeshKey};
 use serde::{Deserialize, Serialize};
 use service::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,15 +34,15 @@ const KEEP: Retention = Retention { last: 10, hourly: 24, daily: 14, weekly: 8, 
 
 /// The parts of the state that are not in the backup document.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct Manifest {
+pub struct Manifest {
     v: u32,
     /// The members that are not workers.
     pub(crate) nodes: Vec<SavedNode>,
     /// The workers, with the labels that operators gave them.
     #[serde(default)]
-    pub(crate) workers: Vec<SavedNode>,
+    pub workers: Vec<SavedNode>,
     /// The images in the layout, by the names that the services use.
-    pub(crate) images: BTreeMap<String, Descriptor>,
+    pub images: BTreeMap<String, Descriptor>,
     /// The saved platforms of those images that are indexes.
     #[serde(default)]
     pub(crate) platforms: BTreeMap<String, Vec<Platform>>,
@@ -59,7 +59,7 @@ pub(crate) struct Manifest {
     #[serde(default)]
     pub(crate) blobs: BTreeSet<Digest>,
     /// The keys for secrets, once for each recovery key.
-    pub(crate) keys: Vec<LockedKeys>,
+    pub keys: Vec<LockedKeys>,
     /// One line for each part that the snapshot lacks.
     pub(crate) gaps: Vec<String>,
 }
@@ -72,21 +72,21 @@ impl Manifest {
 
 /// A member at the time of a backup.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct SavedNode {
-    pub(crate) id: NodeId,
-    pub(crate) name: String,
-    pub(crate) site: String,
+pub struct SavedNode {
+    pub id: NodeId,
+    pub name: String,
+    pub site: String,
     #[serde(default)]
     pub(crate) os: String,
     #[serde(default)]
     pub(crate) arch: String,
-    pub(crate) labels: BTreeMap<String, String>,
+    pub labels: BTreeMap<String, String>,
 }
 
 /// The state of a mesh. It has no `Debug`, because it holds the environments of services.
 #[derive(Clone)]
-pub(crate) struct State {
-    pub(crate) document: Vec<u8>,
+pub struct State {
+    pub document: Vec<u8>,
     pub(crate) manifest: Manifest,
 }
 
@@ -227,7 +227,7 @@ pub(super) fn sweep(roots: &engine::Roots) {
 impl Backups {
     /// Completes a backup document. Call it after the document was made, so that it includes the
     /// key of every secret there.
-    pub(crate) async fn state(&self, document: Vec<u8>, mut manifest: Manifest) -> Result<State, Error> {
+    pub async fn state(&self, document: Vec<u8>, mut manifest: Manifest) -> Result<State, Error> {
         let recovery = self.keys().await?.into_iter().chain(self.host_key()).collect();
         let locked = self.secrets.export_for_recovery(recovery, &mut manifest.gaps).await;
         manifest.keys = locked.map_err(|error| failed("export the keys for secrets", error))?;
@@ -239,7 +239,7 @@ impl Backups {
         let recovery: Vec<Key> = given.cloned().into_iter().chain(self.known_keys().await?).collect();
         let locked: Vec<LockedKeys> = state.manifest.keys.iter().take(LOCKS_MAX).cloned().collect();
         let unlock = move || recovery.iter().find_map(|key| locked.iter().find_map(|it| it.unlock(key.expose()).ok()));
-        crate::spawn_blocking(unlock).await.ok().flatten().ok_or_else(|| {
+        host::spawn_blocking(unlock).await.ok().flatten().ok_or_else(|| {
             let message = "the key opens the repository but not its secrets; use the recovery key of the former mesh";
             Error::new(ErrorKind::WrongKey, message)
         })
@@ -322,16 +322,16 @@ impl Backups {
         let inherited = inherited.unwrap_or_default();
         let staging = self.staging()?;
         let path = staging.0.join(IMAGES);
-        let layout = crate::spawn_blocking(move || Layout::create(&path)).await.map_err(|error| failed(STEP, error))?;
+        let layout = host::spawn_blocking(move || Layout::create(&path)).await.map_err(|error| failed(STEP, error))?;
         let layout = Arc::new(layout.map_err(|error| Error::failed(STEP, &error))?);
         state.manifest.blobs = content.stage(&self.mesh, &layout, &inherited, &mut state.manifest.gaps).await;
         let gaps = state.manifest.gaps.clone();
-        let hashed = crate::spawn_blocking(move || (fingerprint(&state), state)).await;
+        let hashed = host::spawn_blocking(move || (fingerprint(&state), state)).await;
         let (run, state) = hashed.map_err(|error| failed("hash the state", error))?;
         if let Some(snapshot) = parent.clone().filter(|parent| parent.run.as_ref() == Some(&run)) {
             return Ok(StoredState { snapshot, is_new: false, gaps });
         }
-        let written = crate::spawn_blocking(move || staging.write(&state, &layout, &inherited).map(|()| staging)).await;
+        let written = host::spawn_blocking(move || staging.write(&state, &layout, &inherited).map(|()| staging)).await;
         let staging = written.map_err(Into::into).flatten().map_err(|error| Error::failed(STEP, &*error))?;
         let action = Action::BackUpMesh { folder: staging.0.clone(), parent: parent.map(|parent| parent.id) };
         let (_, saved) = self.save(repository.clone(), action, &run, on_event).await?;
@@ -353,7 +353,7 @@ impl Backups {
             is_shallow: extent == Extent::Documents,
         };
         Restored::try_from(self.run(repository, action, &super::quiet()).await?)?;
-        let read = crate::spawn_blocking(move || {
+        let read = host::spawn_blocking(move || {
             // The restored folder has the mode from the repository, and its parent stays private.
             for name in [TABLES, MANIFEST, IMAGES] {
                 fs::rename(staging.0.join("mesh").join(name), staging.0.join(name))?;

@@ -5,8 +5,6 @@
 
 use super::loan::{LoanId, NO_LOAN};
 use super::{Backups, failed};
-use crate::volumes::link::{self, TransferPort};
-use crate::volumes::with_thread;
 use backup::store::{CONNECTIONS_MAX, FORMER_STORE, Kind};
 use backup::{Error, ErrorKind, Identity, Target};
 use base::peers::{self, Channel, Handlers};
@@ -26,6 +24,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use storage::volumes::link::{self, TransferPort};
+use storage::volumes::with_thread;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Semaphore;
@@ -124,7 +124,7 @@ fn has_repository(folder: &Path, identities: &Path) -> Result<bool, Error> {
 
 /// Renames the store of a host that has left its mesh, because the keys of its next mesh would not
 /// open the repository. The host then has no store, and misses none.
-pub(crate) fn set_store_aside(roots: &engine::Roots) -> io::Result<()> {
+pub fn set_store_aside(roots: &engine::Roots) -> io::Result<()> {
     let folder = roots.data.join(FOLDER);
     if !folder.join("config").try_exists()? && !folder.join("index").try_exists()? {
         return Ok(());
@@ -193,7 +193,7 @@ impl Backups {
     async fn take(self, mut stream: impl Stream + 'static, unnamed: tokio::sync::OwnedSemaphorePermit) {
         let mut loan = NO_LOAN;
         let Ok(Ok(_)) = tokio::time::timeout(SILENCE_MAX, stream.read_exact(&mut loan)).await else { return };
-        let Ok(Ok(party)) = tokio::time::timeout(SILENCE_MAX, crate::party::receive(&mut stream)).await else { return };
+        let Ok(Ok(party)) = tokio::time::timeout(SILENCE_MAX, base::party::receive(&mut stream)).await else { return };
         drop(unnamed);
         let (Some(_served), Some(folder)) = (self.shared.limits.enter(&party).await, self.folder_for(loan)) else {
             return;
@@ -216,7 +216,7 @@ impl Backups {
         let folder = self.folder()?;
         let path = folder.display().to_string();
         let identities = Identity::folder(self.roots()?);
-        let found = crate::spawn_blocking(move || has_repository(&folder, &identities)).await;
+        let found = host::spawn_blocking(move || has_repository(&folder, &identities)).await;
         let found = found.map_err(|error| failed(format!("read {path}"), error))?;
         let exists = found.map_err(|error| Error::new(error.kind, format!("failed to use {path}: {error}")))?;
         Ok(Status { path, has_repository: exists })
@@ -289,7 +289,7 @@ impl Backups {
             None => peers::open(&self.mesh, STREAMS, peer).await.map_err(io::Error::other)?,
         };
         stream.write_all(&loan).await?;
-        crate::party::send(&mut stream, party).await?;
+        base::party::send(&mut stream, party).await?;
         tokio::io::copy_bidirectional_with_sizes(&mut client, &mut stream, BUFFER_BYTES, BUFFER_BYTES).await.map(drop)
     }
 

@@ -10,19 +10,21 @@ mod newer;
 
 pub(super) use accounts::Robots;
 
-use super::context::{Call, Context, Operation};
-use super::{lock_group, services, stacks};
-use crate::journal::{self, Subject};
-use crate::secrets::{LockedKeys, Record};
+use crate::Context;
+use ::services::operations::{services, stacks};
 use access::directory::Directory;
+use base::journal::{self, Subject};
 use base::tables::shared::{ACCOUNTS, ROLLOUTS, SERVICES, STACKS, VOLUME_HOMES};
 use client::view::{BACKUP_KEYS, BACKUP_KEYS_MAY_EXPIRE, BackupAsk, Done, Restored};
 use client::{Binary, Problem, request};
+use members::operations::lock_group;
 use newer::Present;
+use operation::{Call, Operation};
 use p2p::backup::Tables;
 use p2p::table::{Key, Row, Table};
 use scheduler::conflict::{LostVersion, settled};
 use scheduler::core::Core;
+use secrets::{LockedKeys, Record};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 use service::stack::{FileVersion, ReleaseState, StackRow};
@@ -113,7 +115,7 @@ fn seal(document: &[u8], keys: Option<LockedKeys>, keys_may_expire: bool) -> Vec
 
 impl Saved {
     pub(super) async fn read(document: Vec<u8>) -> Result<Self, Problem> {
-        crate::spawn_blocking(move || Self::parse(&document)).await.map_err(|_| Problem::ending())?
+        host::spawn_blocking(move || Self::parse(&document)).await.map_err(|_| Problem::ending())?
     }
 
     fn parse(document: &[u8]) -> Result<Self, Problem> {
@@ -132,24 +134,24 @@ impl Saved {
     }
 }
 
-impl Operation for request::Backup {
+impl Operation<Context> for request::Backup {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Binary, Problem> {
         context.audit(call, "download a backup").await?;
         let document = lock_group::add_to_backup(context, context.mesh.backup().await?).await?;
-        let are_kept = context.runner.secrets().keep_keys().await?;
-        crate::spawn_blocking(move || Binary(seal(&document, None, !are_kept))).await.map_err(|_| Problem::ending())
+        let are_kept = context.secrets().keep_keys().await?;
+        host::spawn_blocking(move || Binary(seal(&document, None, !are_kept))).await.map_err(|_| Problem::ending())
     }
 }
 
-impl Operation for request::BackupWithKeys {
+impl Operation<Context> for request::BackupWithKeys {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Binary, Problem> {
         context.audit(call, "download a backup with the keys for secrets").await?;
         let BackupAsk { passphrase } = self.body;
         // Back up the tables before exporting the encryption keys. In the opposite order, a secret
         // written in between could be in the backup without its key.
         let document = lock_group::add_to_backup(context, context.mesh.backup().await?).await?;
-        let keys = context.runner.secrets().export_keys(passphrase).await?;
-        let sealed = crate::spawn_blocking(move || seal(&document, Some(keys), false));
+        let keys = context.secrets().export_keys(passphrase).await?;
+        let sealed = host::spawn_blocking(move || seal(&document, Some(keys), false));
         let document = sealed.await.map_err(|_| Problem::ending())?;
         let text = format!("{} made a backup that includes the keys for secrets", call.actor.who);
         journal::note("backup", Subject::Node(&context.mesh.id().to_string()), &text);
@@ -157,18 +159,18 @@ impl Operation for request::BackupWithKeys {
     }
 }
 
-impl Operation for request::Restore {
+impl Operation<Context> for request::Restore {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Restored, Problem> {
         let Self { dry_run, replace, all_tags, body } = self;
         let Saved { tables, consistent_keys, secret_keys, passphrase } = Saved::read(body.0).await?;
-        let secrets = context.runner.secrets();
+        let secrets = context.secrets();
         let keys = match secret_keys {
             Some(keys) => secrets.unlock_keys(keys, passphrase).await?,
             None => Vec::new(),
         };
         let is_same_mesh = tables.cluster == context.mesh.cluster();
         let wanted = tables.rows.iter().map(|row| row.key.clone()).collect();
-        let repositories = crate::registry::saved::manifests(&tables.rows).into_keys().collect();
+        let repositories = images::registry::saved::manifests(&tables.rows).into_keys().collect();
         let Selection { mut rows, secrets: versions, mut warnings } =
             select_rows(context, tables, wanted, Robots::LeftOut, replace).await?;
         if !all_tags {
@@ -199,12 +201,12 @@ async fn leave_out_absent_images(
     is_same_mesh: bool,
 ) -> Result<Vec<String>, Problem> {
     let mut warnings = Vec::new();
-    for (repository, manifests) in crate::registry::saved::manifests(rows) {
-        let absent = context.registry.absent(&repository, manifests, is_same_mesh).await;
+    for (repository, manifests) in images::registry::saved::manifests(rows) {
+        let absent = context.images.registry.absent(&repository, manifests, is_same_mesh).await;
         let absent =
             absent.map_err(|error| Problem::failed(format!("failed to find the images of {repository}: {error}")))?;
         if !absent.is_empty() {
-            crate::registry::saved::remove_images(rows, &repository, &absent);
+            images::registry::saved::remove_images(rows, &repository, &absent);
             warnings.push(format!(
                 "{} images of registry repository {repository} are not restored, because no live member has them; push \
                  them again. If other hosts have them, repeat the command with --all-tags before those join or start",
@@ -220,7 +222,7 @@ async fn leave_out_absent_images(
 pub(super) async fn complete_registry(context: &Context, repositories: Vec<String>) -> Vec<String> {
     let mut lines = Vec::new();
     for repository in repositories {
-        if let Err(error) = context.registry.complete(&repository).await {
+        if let Err(error) = context.images.registry.complete(&repository).await {
             lines.push(format!("registry repository {repository} is incomplete, so its pulls may fail: {error}"));
         }
     }
@@ -229,7 +231,7 @@ pub(super) async fn complete_registry(context: &Context, repositories: Vec<Strin
 
 /// Returns a warning if this node cannot decrypt secrets that `secret ls` does not list.
 async fn unreadable_own_secrets(context: &Context) -> Result<Option<String>, Problem> {
-    let secrets = context.runner.secrets();
+    let secrets = context.secrets();
     let records = secrets.list_internal("").await?.into_iter().filter(|record| !secrets.can_decrypt(record));
     let names: Vec<String> = records.map(|record| record.name).collect();
     Ok((!names.is_empty()).then(|| {
@@ -254,7 +256,7 @@ pub(super) async fn select_rows(
     let is_same_mesh = cluster == context.mesh.cluster();
     let lost = left_out.iter().filter(|_| !is_same_mesh);
     let mut warnings: Vec<String> = lost.map(|text| format!("the backup lacks {text}")).collect();
-    let current = super::users::current(&context.fleet).await?;
+    let current = operation::accounts::current(&context.fleet).await?;
     let saved = accounts_in(&rows);
     let earlier = Directory::from_rows(saved.clone());
     wanted.retain(|key| key.table != Table::ACCOUNT);
@@ -279,7 +281,7 @@ pub(super) async fn select_rows(
     let staying = present.keep_secrets(&rows, &mut wanted, replace, &mut warnings);
     let mut secrets = SecretVersions::of(&rows);
     let results = hold_jobs(context, &rows, &mut wanted, &mut warnings).await?;
-    super::quotas::check_restore(context, &rows, &wanted).await?;
+    ::services::operations::quotas::check_restore(context, &rows, &wanted).await?;
     rows.retain(|row| wanted.contains(&row.key));
     for row in &mut rows {
         present.keep_versions(row, &staying, &mut secrets);
@@ -310,7 +312,7 @@ fn orphans(rows: &[Row], present: &Present, current: &Directory) -> Vec<String> 
             spec.take_project(&own.spec);
         }
         accounts::orphan_warning(&spec, &after).or_else(|| {
-            let refusal = super::confine::check_safeguards_in(&after, &spec).err()?;
+            let refusal = operation::confine::check_safeguards_in(&after, &spec).err()?;
             Some(format!("{refusal}; until then, no replica of its saved spec can start"))
         })
     };
@@ -456,7 +458,7 @@ async fn follow_secrets(
     versions: &SecretVersions,
 ) -> Result<Vec<String>, Problem> {
     let mut warnings = Vec::new();
-    for record in context.runner.secrets().list(FileKind::Secret).await? {
+    for record in context.secrets().list(FileKind::Secret).await? {
         let file = record.state(FileKind::Secret).file;
         let name = &file.name;
         let is_due = |spec: &&ServiceSpec| {

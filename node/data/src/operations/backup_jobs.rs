@@ -140,7 +140,7 @@ impl Job {
     }
 
     fn shown(&self, text: String) -> String {
-        if self.member().is_some() { crate::backups::hide_folders(&text) } else { text }
+        if self.member().is_some() { storage::paths::hide_folders(&text) } else { text }
     }
 
     pub(super) fn on_event(&self) -> OnEvent {

@@ -1,10 +1,10 @@
 //! The tasks that turn promoted standby copies into volumes, which takes time for each file.
 
-use crate::error::HostError;
-use crate::host::traits::ShadowId;
-use crate::volumes::VolumeError;
+use host::error::HostError;
+use host::traits::ShadowId;
 use std::collections::BTreeMap;
 use std::time::Duration;
+use storage::volumes::VolumeError;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 

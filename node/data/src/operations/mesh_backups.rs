@@ -8,8 +8,7 @@ mod repositories;
 mod restore;
 mod snapshots;
 
-use super::context::{Call, Context, Operation};
-use super::lock_group;
+use crate::Context;
 use crate::backups::content::Content;
 use crate::backups::delegate::{BackupWork, Found};
 use crate::backups::schedule::StateOutcome;
@@ -20,6 +19,8 @@ use client::view::{BACKUP_LACKS_CONSISTENT_KEYS, Confidential, MeshReport, MeshS
 use client::{Problem, request};
 use container::MountKind;
 use futures::StreamExt as _;
+use members::operations::lock_group;
+use operation::{Call, Operation};
 use p2p::table::Table;
 use replicas::Homes;
 use scheduler::core::Cluster;
@@ -143,7 +144,7 @@ fn saved_node(node: &Node) -> SavedNode {
         labels: if node.is_worker {
             node.policy.labels.clone()
         } else {
-            crate::merged_labels(&node.facts, &node.policy)
+            cluster::policy::merged_labels(&node.facts, &node.policy)
         },
     }
 }
@@ -153,7 +154,7 @@ impl Context {
         // The key is a row of the state.
         self.backups.keys().await.map_err(problem)?;
         let document = lock_group::add_to_backup(self, self.mesh.backup().await?).await?;
-        let read = crate::spawn_blocking(move || {
+        let read = host::spawn_blocking(move || {
             let fields: serde_json::Value = serde_json::from_slice(&document).unwrap_or_default();
             let reason = fields[BACKUP_LACKS_CONSISTENT_KEYS].as_str().map(str::to_owned);
             drop(fields);
@@ -353,7 +354,7 @@ async fn back_up_states(context: &Context, to: &Destination, out: &mut Reporter<
     Ok(())
 }
 
-impl Operation for request::MeshBackup {
+impl Operation<Context> for request::MeshBackup {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<MeshReport, Problem> {
         let target: BackupTarget = self.body.to.parse().map_err(Problem::bad_request)?;
         context.audit(call, &format!("back up the mesh to {target}")).await?;

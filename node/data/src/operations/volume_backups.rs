@@ -10,14 +10,15 @@ pub(super) mod replicas;
 mod restore;
 
 use super::backup_jobs::{Job, Member};
-use super::context::{Call, Context, Operation, given};
-use super::nodes;
+use crate::Context;
 use crate::backups::state::Rehearsal;
 use crate::backups::{Destination, Listing, Repository};
 use backup::{Action, Error, ErrorKind, Filter, Key, SnapshotInfo, Verified};
 use client::view::{BackupJob, Confidential, RecoveryKeys, Repositories, SnapshotView, SnapshotsAsk};
 use client::{Problem, request};
 use jobs::Work;
+use operation::context::given;
+use operation::{Call, Operation};
 use service::{BackupPolicy, BackupTarget, NodeId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,7 +29,7 @@ const NAMES_MAX: usize = 256;
 /// The length of a snapshot's id.
 const ID_DIGITS: usize = 64;
 
-impl Operation for request::VolumeBackup {
+impl Operation<Context> for request::VolumeBackup {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<BackupJob, Problem> {
         let ask = self.body;
         let Some(first) = ask.volumes.first().filter(|_| ask.volumes.len() <= NAMES_MAX) else {
@@ -44,7 +45,7 @@ impl Operation for request::VolumeBackup {
             member::check_services(context, member, first).await.map_err(|error| Problem::refused(error.message))?;
         }
         let node = match given(&ask.node) {
-            Some(node) => nodes::find(context, node).await?.id,
+            Some(node) => operation::nodes::find(context, node).await?.id,
             None => back_up::node_with(context, first).await?,
         };
         let hooks = if ask.before.is_some() || ask.after.is_some() { ", with commands" } else { "" };
@@ -54,7 +55,7 @@ impl Operation for request::VolumeBackup {
     }
 }
 
-impl Operation for request::VolumeSnapshots {
+impl Operation<Context> for request::VolumeSnapshots {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<BackupJob, Problem> {
         let member = member::admit(context, call, self.body.volume.as_slice(), &self.body.from)?;
         let action = format!("list the snapshots in {}", describe(&self.body.from)?);
@@ -62,7 +63,7 @@ impl Operation for request::VolumeSnapshots {
     }
 }
 
-impl Operation for request::VolumeForget {
+impl Operation<Context> for request::VolumeForget {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<BackupJob, Problem> {
         let ask = self.body;
         let Some(first) = ask.snapshots.first() else { return Err(Problem::bad_request("name a snapshot")) };
@@ -72,7 +73,7 @@ impl Operation for request::VolumeForget {
     }
 }
 
-impl Operation for request::VolumeRestore {
+impl Operation<Context> for request::VolumeRestore {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<BackupJob, Problem> {
         let ask = self.body;
         let name = given(&ask.name).unwrap_or(&ask.volume);
@@ -85,7 +86,7 @@ impl Operation for request::VolumeRestore {
             return Err(Problem::bad_request("`snapshot` is no id; `shoal volume snapshots` lists them"));
         }
         let node = match given(&ask.node) {
-            Some(node) => nodes::find(context, node).await?.id,
+            Some(node) => operation::nodes::find(context, node).await?.id,
             None => restore::default_node(context, name).await?,
         };
         let snapshot = ask.snapshot.as_deref().unwrap_or("the newest snapshot");
@@ -97,23 +98,23 @@ impl Operation for request::VolumeRestore {
     }
 }
 
-impl Operation for request::VolumeVerify {
+impl Operation<Context> for request::VolumeVerify {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<BackupJob, Problem> {
         let action = format!("verify the backups in {}", describe(&self.body)?);
         start(context, call, &NodeId::new(context.id()), &action, None, Work::Verify(self.body)).await
     }
 }
 
-impl Operation for request::BackupJobGet {
+impl Operation<Context> for request::BackupJobGet {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<BackupJob, Problem> {
-        let node = nodes::find(context, &self.node).await?.id;
+        let node = operation::nodes::find(context, &self.node).await?.id;
         jobs::get(context, &node, member::of(context, call), self.id, false).await
     }
 }
 
-impl Operation for request::BackupJobCancel {
+impl Operation<Context> for request::BackupJobCancel {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<BackupJob, Problem> {
-        let node = nodes::find(context, &self.node).await?.id;
+        let node = operation::nodes::find(context, &self.node).await?.id;
         let member = member::of(context, call);
         if member.is_some() {
             // An invented id must not reach the audit log, where it could name another project.
@@ -124,7 +125,7 @@ impl Operation for request::BackupJobCancel {
     }
 }
 
-impl Operation for request::RecoveryKeyShow {
+impl Operation<Context> for request::RecoveryKeyShow {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<RecoveryKeys, Problem> {
         context.audit(call, "show the recovery key").await?;
         let backups = &context.backups;

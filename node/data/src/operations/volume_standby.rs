@@ -11,8 +11,7 @@ mod ledger;
 mod renewal;
 mod returning;
 
-use super::context::{Call, Context, Operation};
-use crate::host::traits::ShadowId;
+use crate::Context;
 use base::controller::Next;
 use base::peers::{CallError, Channel, Handlers, PeerCall};
 use base::poll::Attempts;
@@ -20,6 +19,8 @@ use base::tables::owned_id;
 use base::tables::shared::{VOLUME_HOMES, VOLUME_STANDBYS};
 use client::view::{LostWrites, VolumePromotion};
 use client::{Problem, ProblemKind, request};
+use host::traits::ShadowId;
+use operation::{Call, Operation};
 use p2p::membership::Liveness;
 use p2p::mesh::Actor;
 use p2p::supervisor::Supervisor;
@@ -172,10 +173,10 @@ async fn replace_home(
 }
 
 /// Has the holder of a volume's standby copy promote it, or only describes that with `dry_run`.
-impl Operation for request::VolumePromote {
+impl Operation<Context> for request::VolumePromote {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<VolumePromotion, Problem> {
         let Self { volume, replica, dry_run } = self;
-        super::confine::check_data(context, call, &volume).await?;
+        operation::confine::check_data(context, call, &volume).await?;
         let slot = replica.map(|replica| replica.checked_sub(1).and_then(|slot| u32::try_from(slot).ok()));
         let slot = slot.map(|slot| slot.ok_or_else(|| Problem::bad_request("replicas count from 1"))).transpose()?;
         let wanted = volume.clone();

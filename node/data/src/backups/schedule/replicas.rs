@@ -228,7 +228,7 @@ fn activity<'a>(cluster: &Cluster, row: &ServiceRow, instances: impl Iterator<It
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::samples;
+    use testnode::samples;
 
     #[test]
     fn hooks_run_in_no_replica_from_before_the_confinement() {

@@ -3,13 +3,14 @@
 use super::plan::{Backup, Task, Used};
 use super::status::{Attempt, ERROR_CHARS_MAX, FailureKind, Place, Status, Success};
 use super::{Context, StateOutcome, read};
-use crate::backups::{Backups, Copies, Repository, hide_folders, quiet};
-use crate::journal::{self, Subject};
+use crate::backups::{Backups, Copies, Repository, quiet};
 use backup::{Action, Chore, Error, ErrorKind, Filter, Hook, Outcome, Owner, Retention, Saved, SnapshotInfo};
+use base::journal::{self, Subject};
 use scheduler::condition::one_line;
 use service::{BackupTarget, Ms};
 use std::sync::Arc;
 use std::time::Instant;
+use storage::paths::hide_folders;
 use text::quantity::show_total;
 
 /// The kind of the events.
@@ -62,8 +63,11 @@ async fn save(context: &Context, Backup { replica, target, key: _ }: &Backup) ->
     let backups = &context.backups;
     if replica.is_confined {
         let id = replica.project_id.clone().unwrap_or_default();
-        let checked =
-            crate::volumes::refuse_foreign(Arc::clone(&backups.engine), replica.volumes.iter().cloned().collect(), id);
+        let checked = storage::volumes::refuse_foreign(
+            Arc::clone(&backups.engine),
+            replica.volumes.iter().cloned().collect(),
+            id,
+        );
         checked.await.map_err(|error| Error::new(ErrorKind::Invalid, hide_folders(&error.to_string())))?;
     }
     let action = Action::BackUp {

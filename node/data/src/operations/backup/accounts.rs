@@ -7,7 +7,7 @@ use service::{Ms, ServiceSpec};
 
 /// The treatment of robot accounts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::operation) enum Robots {
+pub(crate) enum Robots {
     /// A repository brings a lost mesh back, whose pipelines and mirrors need their tokens.
     Restored,
     /// A file is also the way out of a stolen mesh, whose tokens must end.
@@ -94,7 +94,7 @@ pub(super) fn new_owner_warning<'a>(
         (Table::SECRET, "name/"),
         (Table::CONFIG, "name/"),
         (Table::NETWORK, ""),
-        (Table::ROUTE, crate::routes::edge::rows::ROUTE_PREFIX),
+        (Table::ROUTE, traffic::routes::edge::rows::ROUTE_PREFIX),
         (Table::KV, ""),
     ];
     let describe = |key: &Key| {

@@ -2,9 +2,9 @@
 //! module does no I/O.
 
 use super::SecretVersions;
-use crate::secrets::Record;
 use base::tables::shared::{SERVICES, STACKS};
 use p2p::table::{Key, Row, Table};
+use secrets::Record;
 use service::FileKind;
 use service::stack::FileVersion;
 use std::collections::{BTreeMap, BTreeSet};

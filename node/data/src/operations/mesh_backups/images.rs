@@ -1,17 +1,19 @@
 //! Selects the images of services that a backup of the mesh must hold, and restores them.
 
-use super::{Context, Reporter, some_of};
+use super::{Reporter, some_of};
+use crate::Context;
 use crate::backups::content::{Blob, Content, Part};
 use crate::backups::state::Manifest;
-use crate::error::HostError;
-use crate::host::traits::Images;
-use crate::images::blobs::{self, Holders, PART_BYTES};
-use crate::images::{hosted, pin};
 use client::Problem;
+use cluster::hosted;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
+use host::error::HostError;
+use host::traits::Images;
 use image::Store;
 use image::store::Layout;
+use images::blobs::{self, Holders, PART_BYTES};
+use images::pin;
 use oci::manifest::{MANIFEST_BYTES_MAX, media};
 use oci::{Descriptor, Digest, Platform, Reference};
 use scheduler::core::Cluster;
@@ -64,9 +66,9 @@ impl OwnHosts {
         let mut names: Vec<String> = nodes.iter().map(|node| node.name().to_owned()).collect();
         let mut addresses: BTreeSet<IpAddr> =
             nodes.iter().flat_map(|node| &node.facts.host_addresses).copied().collect();
-        let routes = crate::routes::edge::rows::read(&context.mesh).await?.routes;
+        let routes = traffic::routes::edge::rows::read(&context.mesh).await?.routes;
         names.extend(routes.iter().flat_map(|route| route.rule.hosts()));
-        let floating = crate::network::rows::addresses(&context.mesh).await?;
+        let floating = traffic::network::rows::addresses(&context.mesh).await?;
         addresses.extend(floating.iter().map(|address| address.ip));
         Ok(Self { names, addresses })
     }
@@ -116,12 +118,12 @@ fn used(cluster: &Cluster) -> BTreeMap<String, BTreeSet<String>> {
 async fn held(images: &Arc<dyn Images>, image: &str) -> Option<Descriptor> {
     let images = Arc::clone(images);
     let image = image.to_owned();
-    serde_json::from_str(&crate::spawn_blocking(move || images.holds(&image)).await.ok()??).ok()
+    serde_json::from_str(&host::spawn_blocking(move || images.holds(&image)).await.ok()??).ok()
 }
 
 async fn host_store(context: &Context) -> Result<Store, HostError> {
     let roots = context.backups.roots().map_err(HostError::of)?.clone();
-    crate::blocking(move || engine::Engine::open_existing(&roots).images().map_err(HostError::of)).await
+    host::blocking(move || engine::Engine::open_existing(&roots).images().map_err(HostError::of)).await
 }
 
 /// Reads a manifest from this node's store, or else from a peer.
@@ -135,7 +137,7 @@ async fn read_manifest(
     let store = store.clone();
     let declared = Some(wanted.media_type.clone()).filter(|text| !text.is_empty());
     let own = declared.clone();
-    if let Ok(Ok(manifest)) = crate::spawn_blocking(move || store.manifest(&digest, own.as_deref())).await {
+    if let Ok(Ok(manifest)) = host::spawn_blocking(move || store.manifest(&digest, own.as_deref())).await {
         return Some(manifest);
     }
     let holders = Holders::new(&context.mesh, blobs::CHANNEL, peers.to_vec());
@@ -176,7 +178,7 @@ async fn gather(context: &Context, store: &Store, target: Descriptor, peers: &[p
 }
 
 async fn select(context: &Context, own: &OwnHosts, store: &Store, image: &str) -> Result<Source, String> {
-    let images: Arc<dyn Images> = context.runner.engine();
+    let images: Arc<dyn Images> = context.engine();
     let reference: Reference = image.parse().map_err(|_| "its name is invalid")?;
     match hosted::find(&context.mesh, image).await.map_err(|error| error.to_string())? {
         Some(hosted) if hosted.target.is_some() => return Ok(Source::OwnRegistry),
@@ -217,7 +219,7 @@ async fn select(context: &Context, own: &OwnHosts, store: &Store, image: &str) -
 
 /// Returns the platforms whose entry in the index `digest` this node or a peer has checked.
 async fn checked_platforms(context: &Context, image: &str, digest: Digest, saved: &[Platform]) -> Vec<Platform> {
-    let images: Arc<dyn Images> = context.runner.engine();
+    let images: Arc<dyn Images> = context.engine();
     let is_held = held(&images, image).await.is_some_and(|own| own.digest == digest);
     let mut checked = Vec::from_iter(is_held.then(Platform::host));
     let candidates = [vec![Platform::host()], saved.to_vec()].concat();
@@ -265,9 +267,7 @@ pub(super) async fn add(
             Ok(Source::Outside) => drop(manifest.outside.insert(image)),
             Ok(Source::Backup(gathered)) => {
                 let Gathered { target, blobs, platforms, lacking } = *gathered;
-                if media::is_index(&target.media_type)
-                    && !crate::images::trusts_all_entries(&context.handle, &image).await
-                {
+                if media::is_index(&target.media_type) && !images::trusts_all_entries(&context.handle, &image).await {
                     let checked = checked_platforms(context, &image, target.digest, &platforms).await;
                     if checked.is_empty() {
                         manifest.gaps.push(format!("image {image}: no member that has checked it has answered"));
@@ -344,7 +344,7 @@ pub(super) async fn warnings(context: &Context, manifest: &Manifest, nodes: &[No
                 .then(|| format!("the backup has image {image} for no platform of {}", some_of(&others))),
         );
     }
-    let images: Arc<dyn Images> = context.runner.engine();
+    let images: Arc<dyn Images> = context.engine();
     let images = &images;
     let ask = |image: String| async move {
         let reference: Reference = image.parse().ok()?;
@@ -370,7 +370,7 @@ pub(super) async fn restore(
     replace: bool,
     out: &mut Reporter<'_>,
 ) -> Result<(), Problem> {
-    let images: Arc<dyn Images> = context.runner.engine();
+    let images: Arc<dyn Images> = context.engine();
     for (image, target) in &manifest.images {
         let present = held(&images, image).await.map(|own| own.digest);
         // This node may lack some platforms of an index.
@@ -389,7 +389,7 @@ pub(super) async fn restore(
             let target = target.clone();
             let checked = manifest.checked.get(image).cloned();
             let work = move || load(&*images, &store, &layout, &name, &target, checked.as_deref());
-            if let Err(error) = crate::blocking(work).await {
+            if let Err(error) = host::blocking(work).await {
                 out.report.failures.push(format!("failed to restore image {image}: {error}"));
                 continue;
             }

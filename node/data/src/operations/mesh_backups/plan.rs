@@ -7,7 +7,7 @@ mod global;
 use super::replicas::{self, Homes, Replica, former_name_on};
 use crate::backups::delegate::Found;
 use crate::backups::state::SavedNode;
-use crate::operation::volume_backups::replicas::check_standby;
+use crate::operations::volume_backups::replicas::check_standby;
 use backup::SnapshotInfo;
 use scheduler::home::{self, Claim};
 use scheduler::home::{global_volumes, name_on};

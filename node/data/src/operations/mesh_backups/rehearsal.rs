@@ -2,11 +2,12 @@
 
 use super::plan::{self, Facts, Failure};
 use super::replicas::former_name_on;
+use super::repositories;
 use super::restore::read_services;
-use super::{Context, repositories};
+use crate::Context;
 use crate::backups::state::{Extent, Rehearsal, SavedNode};
 use crate::backups::{Repository, quiet};
-use crate::operation::backup::Saved;
+use crate::operations::backup::Saved;
 use backup::{Error, ErrorKind, Filter, Key, SnapshotInfo};
 use client::Problem;
 use client::view::BackupStatus;

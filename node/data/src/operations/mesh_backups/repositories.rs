@@ -1,12 +1,13 @@
 //! Backs up and restores the content of the repositories in the mesh's registry.
 
-use super::{Context, Reporter};
+use super::Reporter;
+use crate::Context;
 use crate::backups::content::{Blob, Content, Part};
 use crate::backups::state::Manifest;
-use crate::registry::{READS, saved};
 use client::Problem;
 use image::Store;
 use image::store::Layout;
+use images::registry::{READS, saved};
 use oci::Digest;
 use p2p::table::Row;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,7 +19,7 @@ fn subject(repository: &str) -> String {
 }
 
 async fn store(context: &Context) -> Result<Store, Problem> {
-    let store = context.registry.leased_store().await;
+    let store = context.images.registry.leased_store().await;
     store.map_err(|error| Problem::failed(format!("failed to open the registry's folder: {error}")))
 }
 
@@ -35,10 +36,11 @@ pub(super) async fn add(
     }
     for (repository, mut manifests) in repositories {
         let name = subject(&repository);
-        let (census, lost) = context.registry.inventory(&repository, manifests.clone()).await.unwrap_or_else(|error| {
-            manifest.gaps.push(format!("{name}: {error}"));
-            Default::default()
-        });
+        let (census, lost) =
+            context.images.registry.inventory(&repository, manifests.clone()).await.unwrap_or_else(|error| {
+                manifest.gaps.push(format!("{name}: {error}"));
+                Default::default()
+            });
         manifests.retain(|digest, _| !lost.contains(digest));
         manifest.gaps.extend(lost.first().map(|first| {
             let advice = "start the members that are down, or push them again";
@@ -82,7 +84,7 @@ pub(super) async fn restore(
         let listed: BTreeSet<Digest> = listed.intersection(&manifest.blobs).copied().collect();
         let mut manifests: Vec<Digest> = all.remove(repository).unwrap_or_default().into_keys().collect();
         manifests.retain(|digest| manifest.blobs.contains(digest));
-        match context.registry.import(&store, layout, repository, manifests, &listed).await {
+        match context.images.registry.import(&store, layout, repository, manifests, &listed).await {
             Ok(()) => out.step(subject(repository), "restored", None).await?,
             Err(error) => out.report.failures.push(format!("failed to restore {}: {error}", subject(repository))),
         }

@@ -6,19 +6,20 @@
 
 use super::plan::{self, Facts, Plan, Step};
 use super::{
-    COPIED_AT_ONCE, Call, Context, Operation, Reporter, all_nodes, await_rows, destination, images, list_volumes,
-    problem, repositories, snapshots, some_of,
+    COPIED_AT_ONCE, Reporter, all_nodes, await_rows, destination, images, list_volumes, problem, repositories,
+    snapshots, some_of,
 };
+use crate::Context;
 use crate::backups::Repository;
 use crate::backups::delegate::{Found, RestoreWork};
 use crate::backups::state::{Extent, SavedNode};
-use crate::operation::backup::{Robots, Saved, SecretVersions, Selection, complete_registry, select_rows, write_rows};
-use crate::operation::losses;
+use crate::operations::backup::{Robots, Saved, SecretVersions, Selection, complete_registry, select_rows, write_rows};
 use backup::{ErrorKind, Filter, SnapshotInfo};
 use base::tables::shared::{SERVICES, VOLUME_HOMES};
 use client::view::{MeshReport, MeshRestoreAsk, NodePatch};
 use client::{Problem, request};
 use futures::StreamExt as _;
+use operation::{Call, Operation, losses};
 use p2p::table::schema::InBackup;
 use p2p::table::{Key, Row, Table};
 use scheduler::core::Core;
@@ -241,7 +242,7 @@ impl Restore<'_> {
     /// Writes the rows: first those that services need, and then the services.
     async fn definitions(&mut self, saved: Saved, withheld: &BTreeSet<String>) -> Result<(), Problem> {
         let context = self.context;
-        let in_registry = crate::registry::saved::manifests(&saved.tables.rows).into_keys().collect();
+        let in_registry = ::images::registry::saved::manifests(&saved.tables.rows).into_keys().collect();
         let wanted = self.select(&saved.tables.rows, withheld).await?;
         let Selection { rows, secrets, warnings } =
             select_rows(context, saved.tables, wanted, Robots::Restored, self.facts.replace).await?;
@@ -363,7 +364,7 @@ async fn volume(
         let advise = |error| snapshots::advise(error, &facts.snapshots, (step.source.0, Some(&step.source.1)), ask);
         previous = context.backups.restore_on(&step.node, repository, work).await.map_err(advise)?;
         if let Some(row) = step.homes.iter().find(|row| row.node == step.node) {
-            crate::operation::homes::count_as_current(context, row.clone()).await?;
+            storage::operations::homes::count_as_current(context, row.clone()).await?;
         }
     }
     let was_empty = facts.found.get(&step.node).and_then(|all| all.get(&step.name)) == Some(&Found::Empty);
@@ -377,7 +378,7 @@ async fn volume(
     Ok(previous)
 }
 
-impl Operation for request::MeshRestore {
+impl Operation<Context> for request::MeshRestore {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<MeshReport, Problem> {
         let Self { dry_run, progress: _, body: ask } = self;
         if ask.from.is_empty() || ask.from.len() > TARGETS_MAX {
@@ -425,7 +426,7 @@ impl Operation for request::MeshRestore {
         if !dry_run {
             let replacing = if ask.replace { ", replacing its data," } else { "" };
             context.audit(call, &format!("restore the mesh{replacing} from {}", ask.from.join(", "))).await?;
-            context.runner.secrets().add_keys(keys).await?;
+            context.secrets().add_keys(keys).await?;
         }
         restore.prepare(patches, &waits).await?;
         let layout = (!dry_run).then(|| staging.images()).transpose().map_err(Problem::failed)?.map(Arc::new);
@@ -466,7 +467,9 @@ mod tests {
         let mut old = worker();
         old.facts.labels = labels("claimed");
         old.policy.labels = labels("granted");
-        let stored = serde_json::to_vec(&Manifest::new(Vec::new(), vec![super::super::saved_node(&old)])).unwrap();
+        let stored =
+            serde_json::to_vec(&Manifest::new(Vec::new(), vec![crate::operations::mesh_backups::saved_node(&old)]))
+                .unwrap();
         let saved = serde_json::from_slice::<Manifest>(&stored).unwrap().workers;
         let mut warnings = Vec::new();
         let mut new = [worker()];

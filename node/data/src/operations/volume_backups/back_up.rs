@@ -1,11 +1,12 @@
 //! Backs up volumes of this node on request.
 
 use super::replicas::{self, Replica};
-use super::{Context, destination, known_targets, member, other, view};
+use super::{destination, known_targets, member, other, view};
+use crate::Context;
 use crate::backups::Destination;
-use crate::journal::{self, Subject};
-use crate::operation::backup_jobs::{Job, Member};
+use crate::operations::backup_jobs::{Job, Member};
 use backup::{Action, Error, Filter, Forgotten, Hook, Owner};
+use base::journal::{self, Subject};
 use client::Problem;
 use client::view::VolumeBackupAsk;
 use container::MountKind;
@@ -91,7 +92,7 @@ async fn confine(
     }
     let engine = Engine::open_existing(context.backups.roots()?);
     let all: Vec<String> = volumes.iter().cloned().collect();
-    let frozen = crate::spawn_blocking(move || users(&engine, &all)).await.map_err(other)??.running;
+    let frozen = host::spawn_blocking(move || users(&engine, &all)).await.map_err(other)??.running;
     let ids: Vec<String> = running.iter().chain(&frozen).map(|(id, _)| id.clone()).collect();
     member::check_containers(context, member, ids).await?;
     let unused = "a member backs up only the volumes of an existing service, at their homes; save any other with \
@@ -105,7 +106,7 @@ async fn plan(context: &Context, ask: &VolumeBackupAsk, job: &Job) -> Result<(Ac
     let roots = context.backups.roots()?;
     let engine = Engine::open_existing(roots);
     let named = ask.volumes.clone();
-    let mut users = crate::spawn_blocking(move || users(&engine, &named)).await.map_err(other)??;
+    let mut users = host::spawn_blocking(move || users(&engine, &named)).await.map_err(other)??;
     let me = NodeId::new(context.id());
     let mut replicas = replicas::with(context, ask.volumes.first().map_or("", String::as_str)).await?;
     replicas.retain(|replica| replica.home() == Some(&me));
@@ -149,7 +150,7 @@ async fn open(
         let secret = own.or(known_targets(context).await?.remove(target).flatten());
         return destination(context, &ask.to, target, secret.as_deref(), job).await;
     };
-    let credentials = Some(crate::spawn_blocking(move || backup::host::read_credentials(&file)).await.map_err(other)??);
+    let credentials = Some(host::spawn_blocking(move || backup::host::read_credentials(&file)).await.map_err(other)??);
     Ok(Destination { credentials, ..destination(context, &ask.to, target, None, job).await? })
 }
 

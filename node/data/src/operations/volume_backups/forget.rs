@@ -1,7 +1,8 @@
 //! Deletes the snapshots that an operator names.
 
-use super::{Context, snapshots};
-use crate::operation::backup_jobs::Job;
+use super::snapshots;
+use crate::Context;
+use crate::operations::backup_jobs::Job;
 use backup::{Action, Error, ErrorKind, Forgotten, Owner, SnapshotInfo};
 use client::view::{BackupStatus, VolumeForgetAsk};
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,7 +1,8 @@
 //! Runs backups and restores apart from their callers, who poll for the progress.
 
-use super::{Context, back_up, forget, restore};
-use crate::operation::backup_jobs::{Job, Member};
+use super::{back_up, forget, restore};
+use crate::Context;
+use crate::operations::backup_jobs::{Job, Member};
 use base::peers::{self, Channel, Handlers, PeerCall};
 use client::Problem;
 use client::view::{BackupJob, Repositories, SnapshotsAsk, VolumeBackupAsk, VolumeForgetAsk, VolumeRestoreAsk};
@@ -101,7 +102,7 @@ async fn perform(context: Arc<Context>, who: String, work: Work, job: Job) -> Re
 }
 
 /// Runs the jobs that other members ask for. It ends only if it cannot begin.
-pub(in crate::operation) async fn serve(context: Arc<Context>) {
+pub(crate) async fn serve(context: Arc<Context>) {
     let handlers = Handlers::<Arc<Context>>::default()
         .on(|context, _, start: Start| async move { Ok(start_here(&context, start)?) })
         .on(|context, _, get: Get| async move { Ok(get_here(&context, get).await) });

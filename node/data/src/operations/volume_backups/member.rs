@@ -3,15 +3,17 @@
 //! The node that is asked checks the request. The node that does the work checks the volumes and
 //! the containers that the request turns out to affect.
 
-use super::{Call, Context, other, replicas};
-use crate::operation::backup_jobs::Member;
-use crate::operation::{confine, volume_users};
+use super::{other, replicas};
+use crate::Context;
+use crate::operations::backup_jobs::Member;
 use access::{ProjectRole, Rights};
 use backup::{Error, ErrorKind};
 use client::Problem;
 use client::view::Repositories;
+use operation::Call;
 use scheduler::core::{Cluster, Core};
 use service::{BackupTarget, InstanceRow};
+use storage::operations::volume_users;
 
 /// Returns the caller with the projects in which it is a developer, or `None` for an operator.
 pub(super) fn of(context: &Context, call: &Call) -> Option<Member> {
@@ -70,8 +72,8 @@ pub(super) async fn check_volume(context: &Context, member: &Member, volume: &st
     let projects = member.projects.keys().map(|name| (name.clone(), ProjectRole::Developer)).collect();
     let mut call = Call::of_controller(&member.who);
     call.rights = Rights { mesh: None, projects };
-    confine::check_data(context, &call, volume).await.map_err(other)?;
-    crate::volumes::refuse_foreign(context.runner.engine(), vec![volume.to_owned()], id).await.map_err(other)
+    operation::confine::check_data(context, &call, volume).await.map_err(other)?;
+    storage::volumes::refuse_foreign(context.engine(), vec![volume.to_owned()], id).await.map_err(other)
 }
 
 /// Fails if a container outside the member's project has this node's `volume`, even a stopped one.
@@ -88,7 +90,7 @@ pub(super) async fn check_users(context: &Context, member: &Member, volume: &str
         }
         Ok(())
     };
-    crate::spawn_blocking(check).await.map_err(other)?
+    host::spawn_blocking(check).await.map_err(other)?
 }
 
 /// Fails unless each of these containers is a confined replica of the member's project. A backup

@@ -1,9 +1,10 @@
 //! Finds the replicas that a volume belongs to, whether they run or not.
 
-use super::{Context, other};
-use crate::host::traits::Content;
+use super::other;
+use crate::Context;
 use backup::{Error, Owner};
 use client::Problem;
+use host::traits::Content;
 use scheduler::core::Core;
 use scheduler::home;
 use service::{Availability, BackupPolicy, Ms, Node, NodeId, NodeLiveness, Slot, VolumeHome};
@@ -92,7 +93,7 @@ pub(super) async fn home_of_unused(context: &Context, volume: &str) -> Result<No
     let me = NodeId::new(context.id());
     let homes = homes(context, volume).await.map_err(Problem::failed)?;
     let Some(home) = homes.first().filter(|_| !homes.contains(&me)) else { return Ok(me) };
-    let here = context.volumes.status(&me, volume, &me).await.map_err(Problem::failed)?.content;
+    let here = context.storage.volumes.status(&me, volume, &me).await.map_err(Problem::failed)?.content;
     if homes.len() > 1 || here != Content::Absent { Err(ambiguous(volume)) } else { Ok(home.clone()) }
 }
 
@@ -146,7 +147,7 @@ fn held(core: &Core, row: &VolumeHome, me: &NodeId) -> Held {
 }
 
 /// Fails if a restore of data from `snapshot_ms` would replace a newer `standby` copy of `volume`.
-pub(in crate::operation) fn check_standby(
+pub(crate) fn check_standby(
     volume: &str,
     standby: Option<&(String, Option<Ms>)>,
     snapshot_ms: Ms,

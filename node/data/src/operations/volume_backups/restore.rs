@@ -4,18 +4,20 @@
 //! last one is complete, so the replica never starts with a part of its data.
 
 use super::replicas::{self, Replica};
-use super::{Call, Context, member, other, snapshots, view};
+use super::{member, other, snapshots, view};
+use crate::Context;
 use crate::backups::{Listing, Repository, blames_repository};
-use crate::host::traits::Content;
-use crate::journal::{self, Subject};
-use crate::operation::backup_jobs::Job;
-use crate::operation::{homes, losses};
+use crate::operations::backup_jobs::Job;
 use backup::{Action, Error, ErrorKind, Restored, SnapshotInfo};
+use base::journal::{self, Subject};
 use client::view::{BackupStatus, VolumeRestoreAsk, without_folder};
 use client::{Problem, request};
+use host::traits::Content;
+use operation::{Call, losses};
 use service::{LossRow, Ms, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use storage::operations::homes;
 
 /// One volume to restore.
 #[derive(Debug)]
@@ -253,11 +255,11 @@ async fn restore(
 
 async fn content(context: &Context, volume: &str) -> Result<Content, Error> {
     let me = NodeId::new(context.id());
-    Ok(context.volumes.status(&me, volume, &me).await.map_err(other)?.content)
+    Ok(context.storage.volumes.status(&me, volume, &me).await.map_err(other)?.content)
 }
 
 async fn discard(context: &Context, volume: &str) {
-    if let Err(error) = context.volumes.remove(&NodeId::new(context.id()), volume).await {
+    if let Err(error) = context.storage.volumes.remove(&NodeId::new(context.id()), volume).await {
         tracing::warn!("failed to remove volume {volume} after a restore: {error}");
     }
 }
@@ -308,7 +310,7 @@ pub(super) async fn run(context: &Arc<Context>, who: &str, ask: VolumeRestoreAsk
     let name = ask.name.as_deref().filter(|name| !name.is_empty()).unwrap_or(&ask.volume);
     if let Some(member) = job.member() {
         member::check_volume(context, member, name).await?;
-        let share = member.id_for(name).map(|id| context.runner.engine().check_disk_share(id));
+        let share = member.id_for(name).map(|id| context.engine().check_disk_share(id));
         share.transpose().map_err(|error| Error::new(ErrorKind::Invalid, error.to_string()))?;
     }
     let mut known = context.backups.statuses().await;
@@ -389,10 +391,10 @@ async fn settle_owners(context: &Context, steps: &[Step], job: &Job) -> Result<(
     let me = NodeId::new(context.id());
     for Step { name, .. } in steps {
         if let Some(id) = job.member().and_then(|member| member.id_for(name)) {
-            context.volumes.give(&me, name, id).await.map_err(other)?;
+            context.storage.volumes.give(&me, name, id).await.map_err(other)?;
         } else if let Some(id) = context.fleet.owner_id(name) {
-            let owner = context.volumes.owner(&me, name).await.map_err(other)?;
-            if let Err(error) = crate::volumes::check_owner(name, owner, &id) {
+            let owner = context.storage.volumes.owner(&me, name).await.map_err(other)?;
+            if let Err(error) = storage::volumes::check_owner(name, owner, &id) {
                 job.warn(error.to_string());
             }
         }
@@ -449,8 +451,8 @@ async fn hand_over(
 
 #[cfg(test)]
 mod tests {
-    use super::super::replicas::Held;
     use super::*;
+    use crate::operations::volume_backups::replicas::Held;
 
     fn replica(slot: u32, home: Option<&str>) -> Replica {
         let held = Held {

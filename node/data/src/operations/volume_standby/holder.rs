@@ -6,13 +6,13 @@
 
 use super::ledger::Ledger;
 use super::{Declined, ROUND, me, next_pass, publish, query, replace_home, row_id, shadow_id, stored_row};
-use crate::error::brief;
-use crate::journal::{self, Subject};
-use crate::operation::installations::Installations;
-use crate::operation::{Call, Context, losses};
-use crate::volumes::homes::set_arrival_aside;
+use crate::Context;
+use crate::operations::installations::Installations;
 use base::controller::{Controller, Stage};
+use base::journal::{self, Subject};
 use base::tables::shared::VOLUME_STANDBYS;
+use host::error::brief;
+use operation::{Call, losses};
 use p2p::mesh::Actor;
 use scheduler::core::Core;
 use scheduler::core::volume_standby::{Promotion, PromotionError, UnfinishedPromotion, promoted};
@@ -20,6 +20,7 @@ use service::{Ms, NodeId, StandbyCopy, StandbyOrigins, StandbyRow, VolumeHome};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use storage::volumes::homes::set_arrival_aside;
 use text::time::rfc3339;
 use tokio::time::{Instant, timeout};
 
@@ -65,7 +66,9 @@ pub(super) async fn begin(
     let row = accepted(context, peer, sent, origins.clone()).await?;
     // The volume of a cancelled move would block a promotion, and its source may have forgotten it.
     for volume in row.volumes.keys() {
-        set_arrival_aside(&context.mesh, &context.volumes.engine, volume, volume).await.map_err(Declined::of)?;
+        set_arrival_aside(&context.mesh, &context.storage.volumes.engine, volume, volume)
+            .await
+            .map_err(Declined::of)?;
     }
     if stored_row(context, &row).await?.is_none() {
         // The row lets this node find and remove a copy that is never completed.
@@ -85,7 +88,7 @@ pub(super) async fn commit(
     let id = shadow_id(&StandbyRow { home: peer.clone(), ..sent.clone() });
     let is_known = stored_row(context, &StandbyRow { home: peer.clone(), ..sent.clone() }).await?.is_some();
     if !is_known {
-        context.volumes.drop_shadow(&me(context), &id).await.map_err(Declined::of)?;
+        context.storage.volumes.drop_shadow(&me(context), &id).await.map_err(Declined::of)?;
         return Err(Declined::of("the copy was promoted or removed meanwhile"));
     }
     let row = accepted(context, peer, sent, copy.origins.clone()).await?;
@@ -163,7 +166,7 @@ pub(super) async fn run(mut controller: Controller, context: Arc<Context>) {
 
 async fn remove(context: &Context, row: &StandbyRow) -> Result<(), Declined> {
     if !row.is_of_home() {
-        context.volumes.drop_shadow(&row.node, &shadow_id(row)).await.map_err(Declined::of)?;
+        context.storage.volumes.drop_shadow(&row.node, &shadow_id(row)).await.map_err(Declined::of)?;
     }
     VOLUME_STANDBYS.delete(&row_id(context, row)).apply(&context.mesh).await.map_err(Declined::of)?;
     let key = row.key();
@@ -226,7 +229,7 @@ pub(super) async fn promote_by_hand(
 /// Makes this node the home of the volumes in `plan`. With `is_bounded`, only within `max_loss`.
 async fn decide(context: &Context, plan: &Promotion, actor: &Actor, is_bounded: bool) -> Result<(), Declined> {
     let node = me(context);
-    let shadows = context.volumes.shadows(&node).await.map_err(Declined::of)?;
+    let shadows = context.storage.volumes.shadows(&node).await.map_err(Declined::of)?;
     let id = shadow_id(&plan.holder);
     if plan.holder.node != node || !shadows.iter().any(|shadow| shadow.id == id && shadow.as_of_ms.is_some()) {
         return Err(Declined::of(
@@ -235,7 +238,7 @@ async fn decide(context: &Context, plan: &Promotion, actor: &Actor, is_bounded: 
         ));
     }
     for volume in &id.volumes {
-        if context.volumes.status(&node, volume, &id.source).await.map_err(Declined::of)?.is_taken {
+        if context.storage.volumes.status(&node, volume, &id.source).await.map_err(Declined::of)?.is_taken {
             return Err(Declined::of(format!("its node has another volume {volume}; remove that: shoal volume rm")));
         }
     }
@@ -307,7 +310,7 @@ async fn finish(
     }
     let id = shadow_id(&row);
     let install = {
-        let volumes = context.volumes.clone();
+        let volumes = context.storage.volumes.clone();
         let row = row.clone();
         async move {
             volumes.cut_off(&row.home);

@@ -6,12 +6,13 @@
 //! compare-and-set, so either the home sees the promotion, or the promotion fails.
 
 use super::Declined;
-use crate::locks::Consistency;
-use crate::operation::{Context, service_keys};
+use crate::Context;
+use cluster::locks::Consistency;
 use locks::{Command, Content, KeyOperation, LockKind, LockName, Outcome, State, Verb};
 use scheduler::core::volume_standby::supersedes;
 use serde::{Deserialize, Serialize};
 use service::VolumeHome;
+use services::operations::service_keys;
 
 const VERSION: u32 = 1;
 
@@ -72,6 +73,6 @@ impl Ledger {
     }
 }
 
-fn unavailable(error: crate::locks::Error) -> Declined {
+fn unavailable(error: cluster::locks::Error) -> Declined {
     Declined::of(format!("the consensus group cannot confirm that the lease has ended: {error}"))
 }

@@ -1,16 +1,14 @@
 //! Renews the standby copies of this node's volumes.
 
 use super::{Begin, Commit, Declined, ROUND, ask, publish, query};
-use crate::blocking;
-use crate::error::brief;
-use crate::operation::Context;
-use crate::volumes::VolumeError;
-use crate::volumes::fetches::ImageState;
+use crate::Context;
 use base::controller::{Controller, Failure, Next, Stage};
 use base::poll::Attempts;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
+use host::blocking;
+use host::error::brief;
 use scheduler::core::volume_standby::{Refusals, Renewal};
 use scheduler::core::{Cluster, Core};
 use serve::limiter::{Limiter, Party, Permit};
@@ -18,6 +16,8 @@ use service::{Ms, NodeId, Slot, StandbyCopy, StandbyOrigins, StandbyRow};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+use storage::volumes::VolumeError;
+use storage::volumes::fetches::ImageState;
 
 /// Maximum number of renewals at a time. Each takes a thread, and one of its holder's transfers.
 const RENEWALS_MAX: usize = 4;
@@ -134,7 +134,7 @@ async fn renew(context: &Arc<Context>, renewal: &mut Renewal, party: &Party) -> 
     let deadline_ms = context.clock.now().saturating_add(renewal.every_ms);
     let own = renewal.row.clone();
     let confined = query(context, move |core, _| volumes_of_projects(core, &own)).await?;
-    crate::volumes::refuse_host_data(context.runner.engine(), confined).await.map_err(Declined::of)?;
+    storage::volumes::refuse_host_data(context.engine(), confined).await.map_err(Declined::of)?;
     let origins = local_origins(context, renewal).await.map_err(Declined::of)?;
     let origins = origins.ok_or_else(|| Declined::Early("the replica has not created its volumes yet".to_owned()))?;
     let row = renewal.row.clone();
@@ -147,18 +147,18 @@ async fn renew(context: &Arc<Context>, renewal: &mut Renewal, party: &Party) -> 
 
     for image in &renewal.images {
         // This only starts the fetch. The data is copied even if the image is not available.
-        let _ = context.volumes.fetch(&target, image).await;
+        let _ = context.storage.volumes.fetch(&target, image).await;
     }
     // The volumes get the new serial first, so that they are never behind their copy.
     copy.origins = origins;
     copy.origins.values_mut().for_each(|origin| origin.serial = origin.serial.saturating_add(1));
-    let engine = context.runner.engine();
+    let engine = context.engine();
     let origins = copy.origins.clone();
     blocking(move || origins.iter().try_for_each(|(volume, origin)| engine.set_standby_origin(volume, *origin)))
         .await
         .map_err(Declined::of)?;
     let volumes = renewal.row.volumes.keys().cloned().collect();
-    context.volumes.update_shadow(&volumes, &target, party).await.map_err(|error| on_target(&error))?;
+    context.storage.volumes.update_shadow(&volumes, &target, party).await.map_err(|error| on_target(&error))?;
     ask(context, &target, Commit { row: renewal.row.clone(), copy }).await.map_err(|error| on_target(&error))?;
     for image in &renewal.images {
         fetch(context, &target, image, deadline_ms).await.map_err(|error| on_target(&error))?;
@@ -180,7 +180,7 @@ fn volumes_of_projects(cluster: &Cluster, row: &StandbyRow) -> Vec<String> {
 /// Returns the place of each local volume in its history, or `None` if one is still to be created.
 /// Fails if a volume has lost its data.
 async fn local_origins(context: &Context, renewal: &Renewal) -> Result<Option<StandbyOrigins>, VolumeError> {
-    let engine = context.runner.engine();
+    let engine = context.engine();
     let mut origins = renewal.first.clone();
     blocking(move || {
         for (volume, origin) in &mut origins {
@@ -236,14 +236,14 @@ async fn begin(
 
 /// Fails if `target` has no space for the part of the volumes that it lacks.
 async fn check_space(context: &Context, row: &StandbyRow, target: &NodeId) -> Result<(), Declined> {
-    let shadows = context.volumes.shadows(target).await.map_err(Declined::of)?;
+    let shadows = context.storage.volumes.shadows(target).await.map_err(Declined::of)?;
     let stored = shadows.iter().find(|shadow| shadow.id == super::shadow_id(row)).map_or(0, |shadow| shadow.bytes);
     let mut bytes = 0u64;
     for volume in row.volumes.keys() {
-        let status = context.volumes.status(&row.home, volume, &row.home).await.map_err(Declined::of)?;
+        let status = context.storage.volumes.status(&row.home, volume, &row.home).await.map_err(Declined::of)?;
         bytes = bytes.saturating_add(status.bytes);
     }
-    let free = context.volumes.status(target, "", &row.home).await.map_err(Declined::of)?.free_bytes;
+    let free = context.storage.volumes.status(target, "", &row.home).await.map_err(Declined::of)?.free_bytes;
     let [needed, shown] = [bytes, free].map(text::quantity::show_total);
     match bytes.saturating_sub(stored) <= free {
         true => Ok(()),
@@ -255,7 +255,7 @@ async fn check_space(context: &Context, row: &StandbyRow, target: &NodeId) -> Re
 async fn fetch(context: &Context, target: &NodeId, image: &str, deadline_ms: Ms) -> Result<(), Declined> {
     let mut attempts = Attempts::within(Duration::from_millis(deadline_ms.saturating_sub(context.clock.now())), ROUND);
     loop {
-        match context.volumes.fetch(target, image).await.map_err(Declined::of)? {
+        match context.storage.volumes.fetch(target, image).await.map_err(Declined::of)? {
             ImageState::Failed(cause) => {
                 return Err(Declined::of(format!("failed to fetch the image {image}: {cause}")));
             }

@@ -3,13 +3,13 @@
 
 use super::ledger::Ledger;
 use super::{Declined, ROUND, ReadHomes, ask, next_pass, query, replace_home, within};
-use crate::blocking;
-use crate::journal::{self, Subject};
-use crate::operation::{Call, Context, losses};
-use crate::volumes::homes::is_older;
+use crate::Context;
 use base::controller::{Controller, Failure};
+use base::journal::{self, Subject};
 use base::tables::shared::VOLUME_HOMES;
 use futures::StreamExt as _;
+use host::blocking;
+use operation::{Call, losses};
 use p2p::mesh::Resolve;
 use p2p::table;
 use scheduler::core::volume_standby::{Confirmation, Superseded, supersedes};
@@ -18,6 +18,7 @@ use service::{LIST_MAX, NodeId, StandbyOrigin, VolumeHome};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
+use storage::volumes::homes::is_older;
 
 /// Maximum time that one node, or the consensus group, may take to answer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
@@ -46,7 +47,7 @@ pub(super) async fn run(mut controller: Controller, context: Arc<Context>) {
             let has_work = has_restored || !confirmations.is_empty() || !superseded.is_empty();
             futures::future::join_all(confirmations.iter().map(|confirmation| confirm(&context, confirmation))).await;
             for volume in superseded.into_iter().filter(|_| is_current) {
-                let engine = context.runner.engine();
+                let engine = context.engine();
                 let old = volume.clone();
                 match blocking(move || engine.set_aside(&old)).await {
                     Ok(true) => done.push(volume),
@@ -132,7 +133,7 @@ async fn peers_agree(context: &Arc<Context>, confirmation: &Confirmation) -> boo
             for mine in confirmation.homes.iter().filter(|mine| mine.volume == later.volume) {
                 // A peer that has missed a move still knows the copy of the earlier home.
                 let newest = newest.filter(|newest| newest.since_ms >= mine.since_ms);
-                if supersedes(later, mine) || is_older(&context.volumes.engine, &mine.volume, newest).await {
+                if supersedes(later, mine) || is_older(&context.storage.volumes.engine, &mine.volume, newest).await {
                     return false;
                 }
             }
