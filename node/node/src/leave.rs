@@ -1,7 +1,7 @@
 //! Deletes the files that a host must not keep after it has left its mesh.
 
-use crate::error::Cause;
 use engine::{Engine, Roots};
+use host::error::Cause;
 use std::path::Path;
 
 /// A part of the mesh's state that is still on the host.
@@ -22,14 +22,14 @@ pub fn forget_mesh(folder: &Path, roots: Option<&Roots>) -> Vec<ForgetError> {
     let mut note = |step: &'static str, result: Result<(), Cause>| {
         failures.extend(result.err().map(|cause| ForgetError { step, cause }));
     };
-    note("delete the registrations", crate::registrations::store::forget(folder).map_err(Cause::from));
-    note("delete the log of locks", crate::locks::forget(folder).map_err(Cause::from));
-    note("delete the keys for secrets", crate::secrets::forget_keys(folder).map_err(Cause::from));
+    note("delete the registrations", discovery::registrations::store::forget(folder).map_err(Cause::from));
+    note("delete the log of locks", cluster::locks::forget(folder).map_err(Cause::from));
+    note("delete the keys for secrets", secrets::forget_keys(folder).map_err(Cause::from));
     if let Some(roots) = roots {
-        note("delete the passwords of the mesh", crate::accounts::forget(&roots.data).map_err(Cause::from));
+        note("delete the passwords of the mesh", cluster::accounts::forget(&roots.data).map_err(Cause::from));
         let undelegated = Engine::open_existing(roots).networks().delegate_consul(None);
         note("delete the delegation of *.consul", undelegated.map_err(Cause::from));
-        note("move the folder backup-store away", crate::backups::set_store_aside(roots).map_err(Cause::from));
+        note("move the folder backup-store away", data::backups::set_store_aside(roots).map_err(Cause::from));
     }
     failures
 }

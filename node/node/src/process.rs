@@ -3,28 +3,30 @@
 //! Shutdown follows a fixed order. If a long-lived task exits unexpectedly, the node exits with a
 //! fatal error.
 
-use crate::cluster::{self, absence, writer};
-use crate::error::HostError;
-use crate::host::traits::Engine;
-use crate::journal::Journal;
-use crate::operation::{Context, disruption};
-use crate::routes::{self, edge};
-use crate::startup::Startup;
-use crate::{
-    Clock, End, NodeError, Options, fleet, health, host, images, instances, network, secrets, services, volumes,
-};
+use crate::NodeError;
+use base::Clock;
 use base::controller::{Controller, Next};
+use base::journal::Journal;
 use base::poll::Attempts;
 use client::view::ApiEndpoint;
+use cluster::{End, Options, Startup, absence, health, writer};
+use host::error::HostError;
+use host::traits::Engine;
+use members::operations::disruption;
+use operation::Context;
 use p2p::Mesh;
 use p2p::supervisor::{Exit, Spawner, Supervisor};
+use replicas::instances;
 use service::{AbsenceKind, NodeId};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+use storage::volumes;
 use tokio::sync::mpsc;
 use tracing::warn;
+use traffic::network;
+use traffic::routes::{self, edge};
 
 /// After the peer-to-peer layer has stopped, how long to wait for the API to confirm that a
 /// `mesh leave` request stopped it. Without that confirmation, the node exits with a fatal error.
@@ -64,40 +66,40 @@ impl Process {
         let clock = Clock::start();
         let observed = engine.roots().map(|roots| observe::Host::open(&roots)).transpose()?;
         if let Some(roots) = engine.roots() {
-            crate::accounts::prepare(&options.mesh, &roots.data).map_err(NodeError::Accounts)?;
+            cluster::accounts::prepare(&options.mesh, &roots.data).map_err(NodeError::Accounts)?;
         }
         let mesh = Mesh::start(options.mesh.clone()).await?;
         if mesh.joined() {
             refuse_double(&mesh, &options.mesh.name).await?;
         }
         let (mut node, inputs) = Startup::new(options, mesh, engine, clock);
-        let mut facts = host::facts(&node.options);
+        let mut facts = cluster::options::facts(&node.options);
         let key = network::prepare(&node, &mut facts).await;
         let secrets = secrets::start(&mut node).await?;
-        let identity = crate::accounts::start(&mut node).await?;
+        let identity = cluster::accounts::start(&mut node).await?;
         journal.attribute_with(identity.watch());
         let routes = routes::start(&mut node, secrets.clone(), identity.clone()).await?;
-        crate::workers::start(&mut node, secrets.clone(), routes.edge.clone()).await?;
-        let registry = crate::registry::start(&mut node).await?;
+        members::workers::start(&mut node, secrets.clone(), routes.edge.clone()).await?;
+        let registry = images::registry::start(&mut node).await?;
         let pushes = images::start(&mut node, secrets.clone(), Arc::clone(&registry.loopback)).await?;
-        let locks = crate::locks::start(&mut node).await?;
-        let templates = crate::templates::Templates::start(&node, locks.clone()).await?;
+        let locks = cluster::locks::start(&mut node).await?;
+        let templates = replicas::templates::Templates::start(&node, locks.clone()).await?;
         let runner =
             instances::start(&mut node, facts.clone(), secrets.clone(), templates, &pushes, registry.clone()).await?;
         let volumes = volumes::start(&mut node, runner.fetches()).await?;
-        let backups = crate::backups::start(&mut node, secrets.clone()).await?;
+        let backups = data::backups::start(&mut node, secrets.clone()).await?;
         let (address, tls_endpoint) = tls.unzip();
         let fleet =
             fleet::start(&mut node, observed, routes.edge.clone(), address, identity, Arc::clone(&journal)).await?;
-        crate::recorder::start(&mut node, &fleet, &routes);
-        crate::forward::start(&mut node, &fleet, secrets.clone());
+        monitoring::recorder::start(&mut node, &fleet, &routes);
+        monitoring::forward::start(&mut node, &fleet, secrets.clone());
         let network = network::start(&mut node, facts.clone(), key, routes.edge.clone()).await?;
-        crate::intake::start(&mut node, &fleet, routes.edge.clone());
-        let alerts = crate::alerts::start(&mut node, &fleet).await?;
-        crate::notifications::start(&mut node, secrets, alerts.watch()).await?;
-        crate::consul_dns::start(&mut node, &network);
-        let registrations = crate::registrations::start(&mut node).await?;
-        crate::project_policies::start(&mut node).await?;
+        monitoring::intake::start(&mut node, &fleet, routes.edge.clone());
+        let alerts = monitoring::alerts::start(&mut node, &fleet).await?;
+        monitoring::notifications::start(&mut node, secrets, alerts.watch()).await?;
+        discovery::consul_dns::start(&mut node, &network);
+        let registrations = discovery::registrations::start(&mut node).await?;
+        cluster::project_policies::start(&mut node).await?;
         health::start(&mut node).await?;
         let writer = cluster::start(&mut node);
         services::start(&mut node, inputs, &facts, runner.clone(), routes.edge.clone(), network.clone(), &writer)
@@ -130,9 +132,9 @@ impl Process {
             shutdown,
             state: Default::default(),
         });
-        crate::catalog_tasks::start(&context, &mut node.tasks, context.consul_url.is_some()).await?;
-        crate::operation::controllers::serve(&context).await?;
-        crate::operation::controllers::start(&context, &mut node.tasks);
+        discovery::catalog_tasks::start(&context, &mut node.tasks, context.consul_url.is_some()).await?;
+        crate::controllers::serve(&context).await?;
+        crate::controllers::start(&context, &mut node.tasks);
         Ok(Self { context, writer, folder: node.options.mesh.dir, tasks: node.tasks, ended })
     }
 
@@ -293,9 +295,9 @@ async fn refuse_double(mesh: &Mesh, name: &str) -> Result<(), NodeError> {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::host::idle::Idle;
     use base::tables::shared::NODE_FACTS;
     use scheduler::workload::Inventory;
+    use testnode::idle::Idle;
 
     pub(crate) fn options(folder: &std::path::Path) -> Options {
         let mesh = p2p::mesh::Config {

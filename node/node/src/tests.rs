@@ -1,11 +1,10 @@
 //! A worker that runs no shoal, and sends a real member whatever it likes.
 
-use super::copies::ReadRows;
-use crate::host::idle::Idle;
-use crate::journal::Journal;
-use crate::process::tests::options;
-use crate::worker_calls::{ClaimHome, Leave, ReadFile, ask};
-use crate::{Clock, Process};
+use crate::Process;
+use base::Clock;
+use base::journal::Journal;
+use cluster::worker_calls::{ClaimHome, Leave, ReadFile, ask};
+use members::workers::copies::ReadRows;
 use p2p::Mesh;
 use p2p::membership::Role;
 use p2p::mesh::{Actor, Config, Intent, TokenOptions};
@@ -13,6 +12,8 @@ use p2p::table::{Body, Key, Table};
 use serde_json::json;
 use std::sync::Arc;
 use std::time::Duration;
+use testnode::idle::Idle;
+use testnode::options;
 
 #[tokio::test]
 async fn a_member_gives_a_worker_without_work_nothing() {
@@ -20,7 +21,7 @@ async fn a_member_gives_a_worker_without_work_nothing() {
     let journal = Arc::new(Journal::new(Clock::start()));
     let process = Process::start(options(folder.path()), None, Arc::new(Idle::default()), journal).await.unwrap();
     let member = process.context().mesh.clone();
-    crate::cluster::tables::tests::assert_facts_wait_for_the_role(&member).await;
+    cluster::tables::tests::assert_facts_wait_for_the_role(&member).await;
     let token = member.token_create(TokenOptions { role: Role::Worker, ttl_ms: None, uses: None }, Actor::default());
     let intent = Intent::Join(token.await.unwrap());
     let config = Config { name: "w".to_owned(), intent, ..options(&folder.path().join("w")).mesh };
