@@ -6,10 +6,10 @@ use service::random::Rng;
 use service::{NodeFacts, NodeId, NodeLiveness, Path, Phase, Port, ServiceSpec, Slot};
 
 /// The node on which the scheduler runs.
-pub(crate) const ME: &str = "n0";
+pub const ME: &str = "n0";
 
 /// Calls `check` after each of many small batches of random events.
-pub(crate) fn run(seed: u64, mut check: impl FnMut(&Core)) {
+pub fn run(seed: u64, mut check: impl FnMut(&Core)) {
     let mut rng = Rng::new(seed);
     let mut core = Core::new(Config { me: ME.into(), seed }, 0);
     for number in 0..3 {

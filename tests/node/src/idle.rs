@@ -1,14 +1,14 @@
 //! A fake container engine for tests.
 
-use crate::error::{HostError, StartError};
-use crate::host::traits::{
+use access::directory::policy::{ContainerPolicy, Policies};
+use client::exec::ExecRequest;
+use container::{ContainerConfig, Mount};
+use host::error::{HostError, StartError};
+use host::traits::{
     Census, Containers, ContainersChanged, ContentAdoption, Engine, FileContent, Images, Integrity, Listing,
     LocalContainer, Member, Network, PlainContainer, Proxy, ReadPart, Registrator, Running, Settings, ShadowId,
     ShadowJob, ShadowSeen, TableHealth, Term, TunnelConfig, TunnelStatus, VolumeStatus, Volumes,
 };
-use access::directory::policy::{ContainerPolicy, Policies};
-use client::exec::ExecRequest;
-use container::{ContainerConfig, Mount};
 use ipnet::{Ipv4Net, Ipv6Net};
 use oci::Digest;
 use scheduler::discovery::traffic::Traffic;
@@ -25,12 +25,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// A fake engine that claims to have every image and runs no containers.
 #[derive(Debug, Default)]
-pub(crate) struct Idle {
+pub struct Idle {
     /// Number of mirror runs in progress.
-    pub(crate) copying: AtomicUsize,
+    pub copying: AtomicUsize,
     /// The value that `inventory` returns. Tests set it to simulate the host's images, networks and
     /// volumes.
-    pub(crate) inventory: Mutex<Inventory>,
+    pub inventory: Mutex<Inventory>,
 }
 
 fn cannot<T>() -> Result<T, HostError> {
@@ -110,7 +110,7 @@ impl Images for Idle {
     /// Simulates a mirror job that never finishes: blocks until the job is cancelled.
     fn mirror(
         &self,
-        _: &crate::host::traits::MirrorRun<'_>,
+        _: &host::traits::MirrorRun<'_>,
         unwanted: &(dyn Fn() -> bool + Sync),
     ) -> Result<Report, HostError> {
         self.copying.fetch_add(1, Ordering::SeqCst);
@@ -184,7 +184,7 @@ impl Containers for Idle {
     }
 }
 
-impl crate::host::traits::StandbyVolumes for Idle {
+impl host::traits::StandbyVolumes for Idle {
     fn standby_origin(&self, _: &str) -> Result<Option<service::StandbyOrigin>, HostError> {
         Ok(None)
     }
@@ -325,7 +325,7 @@ impl Network for Idle {
     fn keep_filters(&self) -> Result<(), HostError> {
         Ok(())
     }
-    fn keep_network(&self) -> Vec<crate::host::traits::Advice> {
+    fn keep_network(&self) -> Vec<host::traits::Advice> {
         Vec::new()
     }
     fn filter_changes(&self) -> Option<std::os::fd::OwnedFd> {

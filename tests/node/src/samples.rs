@@ -4,7 +4,7 @@ use serde_json::json;
 use service::{InstanceRow, Phase, ServiceRow, ServiceSpec, Slot};
 
 /// Returns an instance record for the first replica of the service `web`.
-pub(crate) fn row(id: &str, node: &str, phase: Phase) -> InstanceRow {
+pub fn row(id: &str, node: &str, phase: Phase) -> InstanceRow {
     let row = json!({
         "v": 1, "id": id, "node": node, "service": "web", "service_id": "sid", "slot": Slot::Number(0), "revision": "r1",
         "generation": 1, "image": "a", "phase": phase, "created_ms": 0, "changed_ms": 0, "reserved": {},
@@ -13,7 +13,7 @@ pub(crate) fn row(id: &str, node: &str, phase: Phase) -> InstanceRow {
 }
 
 /// Returns a record of the service `web`, which is confined if it has a `project`.
-pub(crate) fn service_row(image: &str, project: Option<&str>) -> ServiceRow {
+pub fn service_row(image: &str, project: Option<&str>) -> ServiceRow {
     let mut spec = ServiceSpec::new("web", image);
     for label in [service::PROJECT_LABEL, service::PROJECT_ID_LABEL] {
         spec.template.container.labels.extend(project.map(|name| (label.to_owned(), name.to_owned())));
