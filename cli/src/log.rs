@@ -11,9 +11,9 @@
 //! because `tracing_subscriber::fmt` nests the fields of spans in JSON.
 
 use crate::error::Error;
+use base::journal::Journal;
+use base::journal::spool::{BoundedFile, Spool};
 use clap::{Args, ValueEnum};
-use node::journal::Journal;
-use node::journal::spool::{BoundedFile, Spool};
 use serde_json::{Map, Value};
 use std::fmt::{self, Write as _};
 use std::path::Path;

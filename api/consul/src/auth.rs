@@ -8,7 +8,7 @@ use futures::FutureExt as _;
 use futures::future::{BoxFuture, WeakShared};
 use hyper::header::{AUTHORIZATION, HeaderMap};
 use kernel::sync::locked;
-use node::operation::{Context, Principal, tokens};
+use operation::{Context, Principal, tokens};
 use p2p::mesh::Actor;
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -107,7 +107,7 @@ impl Policy {
             ),
             Credential::Socket(role) => {
                 let project = self.project.as_ref().map(|project| project.name.as_str());
-                let rights = node::catalog::rights_of_container(project, *role);
+                let rights = cluster::catalog::rights_of_container(project, *role);
                 Principal::new(Actor { who: self.who.clone(), from: origin }, rights)
             }
         };

@@ -105,7 +105,7 @@ impl Grants {
             Found::Opened { grant, project, namespace, socket } => {
                 let party = project.as_ref().map_or(Party::Operators, |project| Party::Project(project.name.clone()));
                 let listener = Listener::new(socket, self.budget.get_or_insert_with(Budget::new).clone(), party)?;
-                let who = format!("{}{}", node::operation::Principal::CONTAINER, grant.name);
+                let who = format!("{}{}", operation::Principal::CONTAINER, grant.name);
                 let owner = catalog::registry::Owner::Container { id: id.to_owned(), netns: grant.netns };
                 let policy = Policy { who, access: grant.access, project, owner, names: Site::Loopback };
                 let mut task = JoinSet::new();

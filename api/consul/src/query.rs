@@ -15,7 +15,7 @@ const ROLE_KEPT_FOR: Duration = Duration::from_secs(1);
 impl Request {
     /// Returns the part of the current catalog that the caller sees.
     pub(crate) async fn catalog(&self) -> Result<Arc<Catalog>, Error> {
-        Ok(node::catalog::seen_by(self.whole_catalog().await?, self.rights()))
+        Ok(cluster::catalog::seen_by(self.whole_catalog().await?, self.rights()))
     }
 
     async fn whole_catalog(&self) -> Result<Arc<Catalog>, Error> {

@@ -6,7 +6,7 @@ use crate::filter::Filter;
 use crate::reply::{Error, Reply};
 use bytes::Bytes;
 use client::parameter::decode;
-use node::operation::{Context, Principal};
+use operation::{Context, Principal};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::str::FromStr;
@@ -34,7 +34,7 @@ pub(crate) struct Request {
 impl Request {
     /// Returns the party whose shares the request uses.
     pub(crate) fn party(&self) -> serve::limiter::Party {
-        node::fleet::party(self.rights())
+        base::party::party(self.rights())
     }
 
     pub(crate) fn context(&self) -> &Arc<Context> {

@@ -5,12 +5,12 @@ use crate::reply::{Answer, Error, Reply};
 use crate::request::{Query, Request, Shared};
 use crate::router;
 use access::{ProjectRole, Role};
+use base::request_slots::RequestSlots;
 use bytes::Bytes;
 use client::permission::{Permission, Target};
 use futures::future::BoxFuture;
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use hyper::body::{Body as _, Incoming};
-use node::request_slots::RequestSlots;
 use serve::limiter::{Limiter, Party, Permit};
 use serve::{Connection, Limits, WhenFull};
 use std::io;
@@ -146,7 +146,7 @@ async fn admit(
     let mut query = Query::decode(head.uri.query().unwrap_or_default())?;
     let credential = policy.credential(&head.headers, query.take("token"))?;
     let caller = policy.caller(&shared.context, credential, from).await?;
-    let party = node::fleet::party(&caller.principal.rights);
+    let party = base::party::party(&caller.principal.rights);
     if !head.extensions.get::<Arc<Connection>>().is_some_and(|connection| connection.assign(&callers, &party)) {
         return Err(Error::new(429, "your share of this node's connections is used up; close some"));
     }

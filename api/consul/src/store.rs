@@ -3,8 +3,8 @@
 use crate::reply::{Answer, Error, Reply};
 use crate::request::Request;
 use client::Problem;
+use cluster::locks::Consistency;
 use locks::{Command, Outcome, Refusal, SessionId, State};
-use node::locks::Consistency;
 
 impl Request {
     /// Consul's default mode may be stale for a moment after an election. Ours never is.

@@ -5,9 +5,9 @@ use crate::reply::Answer;
 use axum::body::{Body, HttpBody as _};
 use client::endpoint::Endpoint;
 use client::{Problem, ProblemKind};
+use fleet::Fleet;
 use futures::future::BoxFuture;
-use node::fleet::Fleet;
-use node::operation::Context;
+use operation::Context;
 use p2p::supervisor::Spawner;
 use serve::limiter::Party;
 use serve::unsent::{Budget, Reservation};
@@ -106,7 +106,7 @@ impl Backend {
 
     /// Returns the party towards whose shares a call counts.
     pub(crate) fn party(&self, call: &Call) -> Party {
-        self.fleet().charged(node::fleet::party(&call.principal.rights))
+        self.fleet().charged(base::party::party(&call.principal.rights))
     }
 
     pub(crate) fn tasks(&self) -> &Spawner {

@@ -1,14 +1,14 @@
 //! Reads the request to an endpoint.
 
 use axum::body::{Body, HttpBody as _};
+use base::request_slots::RequestSlots;
 use client::Problem;
 use client::endpoint::{Endpoint, Input, QueryParameter};
 use client::parameter::{Parameters, decode};
 use client::permission::Permission;
 use hyper::Request;
 use hyper::http::request::Parts;
-use node::operation::Principal;
-use node::request_slots::RequestSlots;
+use operation::Principal;
 use serve::limiter::Limiter;
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -54,7 +54,7 @@ impl Call {
             check_names(endpoint, &query)?;
         }
         let mut slots = RequestSlots::default();
-        let party = node::fleet::party(&principal.rights);
+        let party = base::party::party(&principal.rights);
         let bodies = body_limiter(body.size_hint().upper(), endpoint.body_bytes_max);
         if let Some(bodies) = bodies {
             slots.add(bodies, &party).await?;

@@ -145,7 +145,7 @@ pub(crate) fn error(path: &str, problem: &Problem) -> Option<Response<Body>> {
         }
         ProblemKind::BadRequest | ProblemKind::WrongMethod => "bad_data",
         ProblemKind::Refused => "execution",
-        ProblemKind::Unavailable if problem.title == node::fleet::promql::TIMEOUT => "timeout",
+        ProblemKind::Unavailable if problem.title == fleet::promql::TIMEOUT => "timeout",
         ProblemKind::Unavailable | ProblemKind::Unreachable => "unavailable",
         _ => "internal",
     };

@@ -9,8 +9,9 @@ use crate::reply::{self, Answer};
 use crate::terminal::Handshake;
 use client::endpoint::Endpoint;
 use client::{Problem, request};
-use node::fleet::Fleet;
-use node::operation::{Context, Decode, Decoder, Served};
+use fleet::Fleet;
+use operation::Context;
+use operation::served::{Decode, Decoder, Served};
 use std::ffi::OsString;
 use std::sync::{Arc, LazyLock};
 
@@ -85,13 +86,13 @@ async fn call_fleet(backend: Backend, call: Call, decode: Decode<Fleet>) -> Answ
 
 /// Runs `encode` on a thread for blocking work, because a graph or a search can have megabytes.
 async fn encode_apart(encode: Box<dyn FnOnce() -> axum::response::Response + Send>) -> Answer {
-    let slots = node::request_slots::RequestSlots::current();
+    let slots = base::request_slots::RequestSlots::current();
     tokio::task::spawn_blocking(move || (encode(), slots).0).await.map_err(|_| Problem::ending())
 }
 
 /// Parses the request on another thread, because that compiles its matchers.
 async fn add_silence(backend: Backend, call: Call, decode: Decode<Arc<Context>>) -> Answer {
-    let party = node::fleet::party(&call.principal.rights);
+    let party = base::party::party(&call.principal.rights);
     let parse = move || call.parse_with(decode).map(|request| (request, call));
     let (request, call) = backend.fleet().compute_for(party, parse).await?;
     let answer = backend.node(&call)?.answer_any(&call.principal, request).await?;

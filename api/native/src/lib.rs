@@ -1,7 +1,7 @@
 //! The node's own HTTP API: JSON over HTTP/1.1 on a unix socket, and optionally over TLS.
 //!
 //! This crate only authenticates and translates. [`client::request`] declares the endpoints, and
-//! [`node::operation`] carries them out. Each response has a request id, and errors are RFC 9457
+//! [`operation`] carries them out. Each response has a request id, and errors are RFC 9457
 //! problem details.
 
 #![recursion_limit = "256"]
@@ -21,8 +21,8 @@ mod tls;
 
 pub use tls::{ApiListen, TlsError, tls_acceptor};
 
-use node::host::traits::Engine;
-use node::journal::Journal;
+use base::journal::Journal;
+use host::traits::Engine;
 use node::{NodeError, Process};
 use std::sync::Arc;
 
@@ -40,7 +40,7 @@ pub enum StartError {
 /// Starts a node that serves the API. The sockets are bound first, so that a second node on this
 /// host fails before it touches the state of the first.
 pub async fn start(
-    options: node::Options,
+    options: cluster::Options,
     listen: Option<ApiListen>,
     engine: Arc<dyn Engine>,
     journal: Arc<Journal>,
@@ -51,7 +51,7 @@ pub async fn start(
     let endpoint = secure.as_ref().map(|listener| (listener.address, listener.endpoint.clone()));
     let mut process = Process::start(options, endpoint, engine, journal).await?;
     let context = Arc::clone(process.context());
-    let peers = node::operation::member_api::listen(&context).await.map_err(NodeError::from)?;
+    let peers = operation::member_api::listen(&context).await.map_err(NodeError::from)?;
     process.spawn("API for members", server::serve_peers(peers, Arc::clone(&context)));
     if let Some((listener, listen)) = secure.zip(listen) {
         tracing::info!("the API is on {} as well; its key is {}", listener.endpoint.url, listener.endpoint.pin);
@@ -63,6 +63,6 @@ pub async fn start(
 
 // The tests share the node's fake engine, which imports these modules from the crate's root.
 #[cfg(test)]
-use node::{error, host};
+use host::error;
 #[cfg(test)]
 mod tests;

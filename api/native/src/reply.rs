@@ -11,7 +11,7 @@ use hyper::body::Incoming;
 use hyper::header::{CACHE_CONTROL, CONNECTION, CONTENT_TYPE, HeaderValue, UPGRADE};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use node::operation::{self, AnswerStream, Connection, Event};
+use operation::{AnswerStream, Connection, Event};
 use p2p::supervisor::Spawner;
 use std::convert::Infallible;
 

@@ -12,7 +12,7 @@ use client::permission::Permission;
 use client::{Problem, ProblemKind};
 use futures::future::BoxFuture;
 use hyper::{Request, Uri};
-use node::operation::Principal;
+use operation::Principal;
 use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock};
 use tower_service::Service as _;

@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::header::HeaderMap;
 use hyper::{Request, Response};
-use node::operation::{Context, Principal};
+use operation::{Context, Principal};
 use p2p::mesh::Actor;
 use serve::{Limits, WhenFull};
 use std::net::SocketAddr;

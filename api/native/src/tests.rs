@@ -1,6 +1,6 @@
 //! Tests of the API through its sockets, on a real node with a fake engine.
 
-#[path = "../../../node/node/src/host/idle.rs"]
+#[path = "../../../tests/node/src/idle.rs"]
 mod idle;
 mod readers;
 
@@ -43,7 +43,7 @@ impl Bench {
         };
         let socket = folder.path().join("socket");
         let client = Client::new(socket.clone());
-        let options = node::Options {
+        let options = cluster::Options {
             mesh,
             socket,
             capacity: None,
@@ -61,7 +61,7 @@ impl Bench {
             names: Vec::new(),
             command_arguments: Vec::new(),
         };
-        let journal = Arc::new(node::journal::Journal::new(node::Clock::start()));
+        let journal = Arc::new(base::journal::Journal::new(base::Clock::start()));
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let process = runtime.block_on(crate::start(options, Some(listen), Arc::new(idle::Idle::default()), journal));
         Self { client, process: process.unwrap(), runtime, _folder: folder }

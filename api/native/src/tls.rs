@@ -16,8 +16,8 @@ use client::{Problem, ProblemKind, Request as _, request};
 use hyper::body::Incoming;
 use hyper::header::{AUTHORIZATION, CONNECTION, HeaderMap, HeaderValue, WWW_AUTHENTICATE};
 use hyper::{Request, Response};
-use node::operation::tokens::{self, Credentials};
-use node::operation::{Context, Principal};
+use operation::tokens::{self, Credentials};
+use operation::{Context, Principal};
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, PKCS_ECDSA_P256_SHA256};
 use serve::limiter::Limiter;
 use serve::{Connection, Limits, WhenFull};
@@ -100,7 +100,7 @@ pub(crate) fn open(address: &str, folder: &Path, name: &str, aliases: &[String])
     let pin = pin(&rcgen::PublicKeyData::subject_public_key_info(&key(folder)?));
     let acceptor = tls_acceptor(folder, name, aliases, bound.ip())?;
     let endpoint = ApiEndpoint { url: format!("https://{bound}"), pin, certificate: folder.join(CERTIFICATE) };
-    let names = [&[name.to_owned(), node::host::name()], aliases].concat();
+    let names = [&[name.to_owned(), host::name()], aliases].concat();
     Ok(Listener { address: bound, socket, acceptor, names, endpoint })
 }
 
@@ -266,7 +266,7 @@ async fn answer_within_share(
     principal: Principal,
     request: Request<Incoming>,
 ) -> Response<Body> {
-    let party = node::fleet::party(&principal.rights);
+    let party = base::party::party(&principal.rights);
     let found = request.extensions().get::<Arc<Connection>>().zip(request.extensions().get::<Limiter>());
     if !found.is_some_and(|(connection, limiter)| connection.assign(limiter, &party)) {
         let detail = "your share of this node's connections is used up; close some, or use another node";

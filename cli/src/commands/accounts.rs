@@ -17,9 +17,9 @@ use access::{ProjectRole, Rights, Role};
 use clap::{ArgMatches, Args, Command, FromArgMatches, ValueEnum};
 use client::permission::role_name;
 use client::{Client, ClientError, request};
+use fleet::Fleet;
 use kernel::time::now_ms;
-use node::fleet::Fleet;
-use node::operation::{FleetOperation, Principal};
+use operation::{FleetOperation, Principal};
 use p2p::mesh::Actor;
 use std::collections::BTreeMap;
 use std::io::{IsTerminal as _, Read as _};
@@ -62,7 +62,7 @@ impl Accounts {
         // The registry blocks in place, which needs this kind of runtime.
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
         let result = runtime.block_on(fleet.answer(&Principal::new(actor, Rights::of(Role::Operator)), request));
-        let result = result.and_then(node::operation::Answer::into_value);
+        let result = result.and_then(operation::Answer::into_value);
         Ok(result.map_err(|problem| ClientError::Refused { status: problem.kind as u16, detail: problem.detail })?)
     }
 }

@@ -208,9 +208,9 @@ pub(super) fn down(global: &Global, down: &Down) -> Result<(), Error> {
     if down.stop_proxy && down.dry_run {
         println!("WARNING: the HTTP routes stop answering on this host");
     } else if down.stop_proxy {
-        let folder = roots(global)?.run.join(node::host::traits::PROXY_FOLDER);
+        let folder = roots(global)?.run.join(host::traits::PROXY_FOLDER);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        match runtime.block_on(node::routes::edge::stop_proxy(&folder)) {
+        match runtime.block_on(traffic::routes::edge::stop_proxy(&folder)) {
             true => eprintln!("the HTTP proxy has closed its ports, and ends with its last connection"),
             false => eprintln!("no HTTP proxy answers on this host"),
         }

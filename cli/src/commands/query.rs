@@ -10,11 +10,11 @@ use access::Role;
 use client::request::ObserveQuery;
 use client::view::{QueryKind, QuerySeries, QueryView};
 use engine::host::clock;
-use node::fleet::Fleet;
-use node::operation::Principal;
+use fleet::Fleet;
 use observe::report::graph::{Period, Screen};
 use observe::report::{SHORT_ID, draw_series};
 use observe::series::{NAME, Series};
+use operation::Principal;
 use p2p::mesh::Actor;
 use std::collections::BTreeSet;
 use text::words::printable;
@@ -79,7 +79,7 @@ fn ask(global: &Global, at: &HostFlag, request: ObserveQuery) -> Result<QueryVie
     let principal = Principal::new(Actor::default(), access::Rights::of(Role::Operator));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
     let answer = runtime.block_on(fleet.answer(&principal, request));
-    answer.and_then(node::operation::Answer::into_value).map_err(|problem| Error::new(problem.detail))
+    answer.and_then(operation::Answer::into_value).map_err(|problem| Error::new(problem.detail))
 }
 
 fn show(view: &QueryView) -> String {

@@ -86,7 +86,7 @@ pub(crate) fn host_firewall(engine: &engine::Engine) -> Vec<Check> {
     };
     let of_proxy = ProxyPorts::read(&engine.roots().run).all.into_iter().map(|port| HostPort::any(port, Protocol::Tcp));
     let of_proxy = Vec::from_iter(of_proxy.filter(|port| !ports.iter().any(|(own, _)| own.overlaps(port))));
-    ports.extend(node::host::listening::held(&of_proxy, &[]).iter().map(|own| (own.port, Delivery::Local)));
+    ports.extend(host::listening::held(&of_proxy, &[]).iter().map(|own| (own.port, Delivery::Local)));
     let zone = HostFirewall::find().and_then(|firewall| firewall.zone_advice());
     exceptions.into_iter().chain(zone.into_iter().chain(port_advice(ports)).map(note)).collect()
 }

@@ -2,10 +2,10 @@
 
 use crate::class;
 use client::view::{HostCapacity, Summary};
+use cluster::requests::{Firewall, HeldPorts, Logs, Pushed};
+use cluster::{capacity, tables};
 use container::Amount;
-use node::cluster::{capacity, tables};
-use node::images::blobs::{FindImage, FindTag, ReadPart};
-use node::instances::requests::{Firewall, HeldPorts, Logs, Pushed};
+use images::blobs::{FindImage, FindTag, ReadPart};
 use p2p::id::NodeId;
 use p2p::table::row::Version;
 use p2p::table::{Body, Key, Row, Table};

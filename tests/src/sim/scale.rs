@@ -7,7 +7,9 @@
 use scheduler::steward::Rank;
 use std::time::Instant;
 
-use node::cluster::tables;
+use super::figures::{resident_bytes, settled};
+use super::net::Profile;
+use cluster::tables;
 use p2p::id::NodeId;
 use p2p::table::row::Version;
 use p2p::table::{Body, Key, Replica, Row, Table, codec};
@@ -15,9 +17,6 @@ use scheduler::condition::report::{Observation, Report};
 use scheduler::core::{Action, Config, Core, Event};
 use serde_json::{Value, json};
 use service::{Mode, NodeLiveness, Phase, ServiceSpec, Slot};
-
-use super::figures::{resident_bytes, settled};
-use super::net::Profile;
 
 /// The number of replicas on each node, and of each service.
 const REPLICAS: u32 = 10;

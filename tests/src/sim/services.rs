@@ -6,8 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::net::Profile;
+use super::world::{Bug, Fault, NodeChange, World};
+use cluster::tables;
 use container::{Amount, Mount, MountKind};
-use node::cluster::tables;
 use p2p::id::NodeId;
 use p2p::node::Rng;
 use p2p::table::{Body, Key, Table, earlier_first};
@@ -15,9 +17,6 @@ use scheduler::core::{Action, Config, Core, Event};
 use scheduler::home::{self, Claim};
 use scheduler::workload::Observed;
 use service::{Answer, InstanceRow, Mode, NodeFacts, Reserve, Service, ServiceRow, ServiceSpec, Slot, VolumeHome};
-
-use super::net::Profile;
-use super::world::{Bug, Fault, NodeChange, World};
 
 mod heal;
 mod spread;

@@ -8,7 +8,7 @@ use crate::backend::Backend;
 use crate::call::Call;
 use crate::reply::Answer;
 use client::{Problem, request};
-use node::fleet::promql::problem;
+use fleet::promql::problem;
 use observe::select::Want;
 use observe::series::{Millis, NAME};
 use parameters::{duration, label_name, limit, now, time};

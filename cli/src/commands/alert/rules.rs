@@ -189,7 +189,7 @@ fn read(path: &Path) -> Result<(String, usize), Error> {
     caller::open_or_stdin(path)
         .and_then(|file| file.take(limit).read_to_string(&mut text))
         .map_err(Error::io("read", path))?;
-    let groups = node::parse_rules(&text)
+    let groups = monitoring::alerts::files::parse(&text)
         .map_err(|error| Error::new(error.reason).at(path, error.place.line, error.place.column))?;
     let rules = Vec::from_iter(groups.iter().flat_map(|group| &group.rules));
     let records = rules.iter().filter(|rule| matches!(rule.kind, Kind::Record(_)));

@@ -93,7 +93,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
         .fixed_tags(args.immutable_tags)
         .trusting(move |peer| proxies.contains(&peer))
         .allowing_webhooks_to(args.webhook_allow.clone())
-        .with_cluster(node::operation::host_cluster(roots.clone()));
+        .with_cluster(teams::operations::registry::host_cluster(roots.clone()));
     registry.set_cache(args.cache.open(&folder.with_file_name("cache"))?);
     if let Some(path) = &args.access_log {
         registry = registry.logging(access_log(path)?);

@@ -2,10 +2,11 @@
 
 use crate::error::Error;
 use clap::Args;
-use node::routes::certificates::{Acme, ChallengeKind, DEFAULT_DIRECTORY};
+use cluster::acme::{Acme, ChallengeKind};
 use serde::{Deserialize, Serialize};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
+use traffic::routes::certificates::DEFAULT_DIRECTORY;
 
 /// Flag value that clears a saved setting.
 pub(super) const CLEAR_SETTING: &str = "none";

@@ -7,6 +7,9 @@ use crate::commands::connection::{local_client, roots};
 use crate::commands::image::serve::stop_signal;
 use crate::commands::system::service;
 use crate::error::Error;
+use base::Clock;
+use base::journal::Journal;
+use base::journal::spool::BoundedFile;
 use clap::Args;
 use client::{Client, request};
 use container::Amount;
@@ -15,9 +18,6 @@ use engine::host::process::{NODE_OOM_SCORE, NODE_OPEN_FILES, protect_from_oom};
 use ipnet::{IpNet, Ipv4Net};
 use native::ApiListen;
 use network::host::{Networks, foreign_routes, host_addresses, lack_of_ipv4};
-use node::Clock;
-use node::journal::Journal;
-use node::journal::spool::BoundedFile;
 use p2p::mesh::Intent;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -114,7 +114,7 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<(), Error> {
     let stays = up.join.is_some() && !up.detached && is_member(&options.mesh.dir);
     let creates = up.join.is_none() && !up.detached && !is_member(&options.mesh.dir);
     kernel::descriptor::raise_limit(NODE_OPEN_FILES);
-    let engine = node::adapter::Host::open(&roots)
+    let engine = replicas::adapter::Host::open(&roots)
         .map_err(|error| Error::new(format!("failed to open the engine of this host: {error}")))?;
     let docker_api =
         match up.settings.docker_api.as_ref().map(|address| service::node_task(global, address)).transpose() {
@@ -149,7 +149,7 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<(), Error> {
         let ready = move |mesh: &p2p::Mesh, tasks: &p2p::supervisor::Spawner| {
             keep(&folder, up.settings.clone());
             let save = move |name| keep(&folder, SavedSettings { name: Some(name), ..up.settings.clone() });
-            tasks.spawn("name keeper", node::cluster::naming::follow_renames(mesh.clone(), name, save));
+            tasks.spawn("name keeper", cluster::naming::follow_renames(mesh.clone(), name, save));
             if let Some(task) = docker_api {
                 tasks.spawn("Docker API", task);
             }
@@ -266,7 +266,7 @@ fn check_range(global: &Global, range: Ipv4Net, joins: bool) -> Result<(), Error
     }
 }
 
-fn options(global: &Global, Up { settings, join, range, .. }: &Up) -> Result<node::Options, Error> {
+fn options(global: &Global, Up { settings, join, range, .. }: &Up) -> Result<cluster::Options, Error> {
     let roots = roots(global)?;
     let mut labels = BTreeMap::new();
     for label in &settings.label {
@@ -292,7 +292,7 @@ fn options(global: &Global, Up { settings, join, range, .. }: &Up) -> Result<nod
     if settings.cpus.is_some() || settings.memory.is_some() {
         let cpu = quantity("--cpus", settings.cpus.as_deref(), parse_cpus)?;
         let memory = quantity("--memory", settings.memory.as_deref(), parse_bytes)?;
-        let host = node::host::capacity();
+        let host = host::capacity();
         capacity = Some(Amount {
             cpu_nanos: cpu.unwrap_or(host.cpu_nanos),
             memory_bytes: memory.unwrap_or(host.memory_bytes),
@@ -303,7 +303,7 @@ fn options(global: &Global, Up { settings, join, range, .. }: &Up) -> Result<nod
         text.parse()
             .map_err(|_| Error::new(format!("--gelf {text:?}: expected IP:PORT, such as 10.0.0.1:12201")).code(2))
     };
-    Ok(node::Options {
+    Ok(cluster::Options {
         mesh: p2p::mesh::Config {
             dir: roots.data.join("mesh"),
             name,
@@ -330,7 +330,7 @@ fn options(global: &Global, Up { settings, join, range, .. }: &Up) -> Result<nod
 }
 
 /// Runs the current command again as a background process and waits until the node is ready.
-fn detach(global: &Global, options: &node::Options) -> Result<(), Error> {
+fn detach(global: &Global, options: &cluster::Options) -> Result<(), Error> {
     let client = local_client(global)?;
     if health(&client).is_some() {
         let text = format!("a node already runs here: {} answers", options.socket.display());

@@ -63,7 +63,7 @@ pub(crate) fn add(client: &Client, add: &Add) -> Result<(), Error> {
 
 pub(crate) fn ls(client: &Client, output: &Output) -> Result<(), Error> {
     let views = client.call(&request::CertificateList)?;
-    let now_ms = node::Clock::start().unix_ms();
+    let now_ms = base::Clock::start().unix_ms();
     output.print(&["NAME", "ORIGIN", "STATE", "EXPIRES", "HOSTS", "ERROR"], &views, |view| entry(view, now_ms))
 }
 

@@ -13,13 +13,13 @@ use crate::remote::caller;
 use client::view::{AdoptedVolume, CopyState, Done, VolumeView, VolumesView};
 use client::{Client, request};
 use engine::volume;
-use node::volumes::protocol::{Control, Transfer};
 use serde_json::{Value, json};
 use std::io::{self, IsTerminal, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
+use storage::volumes::protocol::{Control, Transfer};
 use text::quantity::show_total;
 
 /// Interval for polling the progress of a copy.
