@@ -14,6 +14,7 @@ mod handlers;
 mod openapi;
 mod reply;
 mod router;
+mod served;
 mod server;
 pub mod standalone;
 mod terminal;

@@ -14,3 +14,5 @@ pub mod streams;
 pub mod symptoms;
 pub mod tables;
 pub mod tasks;
+
+pub use clock::Clock;

@@ -11,6 +11,7 @@ pub type Query = Box<dyn FnOnce(&Core, Ms) + Send>;
 
 /// A message to the scheduler task.
 #[expect(clippy::large_enum_variant, reason = "events are by far the commonest input")]
+#[expect(missing_debug_implementations, reason = "a query is a closure")]
 pub enum Input {
     Event(Event),
     /// A request from a peer or this node to run an instance.

@@ -23,7 +23,10 @@ pub mod worker_addresses;
 pub mod worker_calls;
 pub mod writer;
 
-use crate::startup::Startup;
+pub use handle::{End, Handle, Input};
+pub use options::Options;
+pub use startup::Startup;
+
 use writer::Writer;
 
 /// Starts feeding the scheduler and publishing free capacity. Returns the queue of table writes.

@@ -20,6 +20,7 @@ type Deferred = (&'static str, BoxFuture<'static, ()>);
 const INPUTS_MAX: usize = 4_096;
 
 /// A node that has joined its mesh, and has not yet announced itself to the other schedulers.
+#[expect(missing_debug_implementations, reason = "it consists of handles")]
 pub struct Startup {
     pub options: Options,
     pub mesh: Mesh,
@@ -73,6 +74,14 @@ impl Startup {
         F: Future<Output = ()> + Send + 'static,
     {
         self.defer(name, run(self.controllers.add(name)));
+    }
+
+    /// Like [`Self::control`], for a controller that needs only the context of its feature.
+    pub fn control_with<C, F>(&self, name: &'static str, context: &Arc<C>, run: fn(Controller, Arc<C>) -> F)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        self.control(name, |controller| run(controller, Arc::clone(context)));
     }
 
     /// Spawns the deferred tasks. Call it after the node has announced itself.

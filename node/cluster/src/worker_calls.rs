@@ -1,4 +1,4 @@
-//! The requests with which a worker gets its work from a member. See [`members::workers`].
+//! The requests with which a worker gets its work from a member. See `members::workers`.
 
 use base::peers::{self, Bytes, CallError, Channel, PeerCall};
 use p2p::Mesh;

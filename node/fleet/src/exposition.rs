@@ -10,7 +10,6 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use text::prometheus::{Exposition, label_name};
-use traffic::routes::edge::peers::{self, ReadStats};
 
 /// Asks for the text of a node's `/metrics`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -102,9 +101,8 @@ pub async fn of_mesh(process: &NodeProcess) -> Result<Exposition, FleetError> {
     if let Some(registry) = process.registry.get() {
         registry.report(&mut page, ("listen", "mesh"));
     }
-    let own = process.mesh.id().to_string();
-    if let Ok(Some(stats)) = peers::ask(&process.mesh, &process.edge, &own, ReadStats {}).await {
-        page.merge(&routes::stats::prometheus(&[stats]), &[]).map_err(FleetError::failed)?;
+    if let Some(stats) = process.proxy.page(&process.mesh).await {
+        page.merge(&stats, &[]).map_err(FleetError::failed)?;
     }
     Ok(page)
 }

@@ -31,7 +31,7 @@ use cluster::naming::is_called;
 use cluster::{Handle, Startup};
 pub use error::ErrorKind;
 pub use error::FleetError;
-use traffic::routes::edge::Edge;
+use futures::future::BoxFuture;
 
 use futures::StreamExt;
 use identity::Identity;
@@ -155,12 +155,18 @@ struct Shared {
     worker_starts: Mutex<BTreeMap<String, u64>>,
 }
 
+/// The source of the counters of this node's HTTP proxy.
+pub trait ProxyStats: std::fmt::Debug + Send + Sync {
+    /// Returns the counters in Prometheus's text format, or `None` if no proxy answers.
+    fn page<'a>(&'a self, mesh: &'a Mesh) -> BoxFuture<'a, Option<String>>;
+}
+
 /// The parts of a running node that requests use.
 #[derive(Debug)]
 pub struct NodeProcess {
     pub mesh: Mesh,
     pub handle: Handle,
-    pub edge: Edge,
+    proxy: Box<dyn ProxyStats>,
     journal: Arc<Journal>,
     /// The address of the API's TLS listener, if there is one.
     api: Option<SocketAddr>,
@@ -178,12 +184,18 @@ pub struct NodeProcess {
 }
 
 impl NodeProcess {
-    pub(crate) fn new(mesh: Mesh, handle: Handle, edge: Edge, journal: Arc<Journal>, api: Option<SocketAddr>) -> Self {
+    pub(crate) fn new(
+        mesh: Mesh,
+        handle: Handle,
+        proxy: Box<dyn ProxyStats>,
+        journal: Arc<Journal>,
+        api: Option<SocketAddr>,
+    ) -> Self {
         let (known_apis, api_requests, api_failures, requests, forwarded, consul_errors, registry) = Default::default();
         Self {
             mesh,
             handle,
-            edge,
+            proxy,
             journal,
             api,
             known_apis,
@@ -243,6 +255,12 @@ impl Fleet {
     /// Returns the users and projects of the mesh, or of this host if no node runs.
     pub fn identity(&self) -> &Identity {
         &self.0.identity
+    }
+
+    /// Returns the id of the project that owns the name of an object.
+    pub fn owner_id(&self, name: &str) -> Option<String> {
+        let directory = self.identity().directory();
+        directory.owner(name).map(|(_, project)| project.id.clone())
     }
 
     /// Creates a fleet. `host` is `None` if the node has no container engine, as in tests.
@@ -505,12 +523,12 @@ async fn in_time<T>(permit: impl Future<Output = T>) -> Result<T, FleetError> {
 pub async fn start(
     node: &mut Startup,
     host: Option<Host>,
-    edge: Edge,
+    proxy: Box<dyn ProxyStats>,
     api: Option<SocketAddr>,
     identity: Identity,
     journal: Arc<Journal>,
 ) -> Result<Fleet, p2p::mesh::Error> {
-    let process = NodeProcess::new(node.mesh.clone(), node.handle.clone(), edge, journal, api);
+    let process = NodeProcess::new(node.mesh.clone(), node.handle.clone(), proxy, journal, api);
     let fleet = Fleet::new(host, Some(process), identity);
     requests::serve(&fleet, &node.mesh, &mut node.tasks).await?;
     node.symptoms.add(&fleet, symptoms);

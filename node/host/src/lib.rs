@@ -1,4 +1,4 @@
-//! Builds this node's [`NodeFacts`] (CPUs, memory, architecture) from `/proc` and the options.
+//! The traits through which a node uses its host, and the facts that it reads there.
 
 pub mod error;
 pub mod file_memory;
@@ -10,6 +10,7 @@ pub mod traits;
 
 use container::Amount;
 use text::quantity::CPU_NANOS;
+pub use threads::{block_on, blocking, spawn_blocking};
 
 /// The percentage of the host's memory that services may reserve.
 const MEMORY_PERCENT: u64 = 90;

@@ -36,3 +36,41 @@ pub fn block_on<T>(transfer: impl Future<Output = T>) -> Result<T, HostError> {
     runtime.shutdown_background();
     Ok(result)
 }
+
+#[cfg(test)]
+mod tests {
+    use base::request_slots::RequestSlots;
+    use serve::limiter::{Limiter, Party};
+    use std::sync::Arc;
+    use std::sync::atomic::AtomicBool;
+
+    #[tokio::test]
+    async fn a_thread_keeps_the_slot_of_its_ended_request() {
+        let limiter = Limiter::new(2, 0);
+        let party = Party::named("project:test");
+        let mut slots = RequestSlots::default();
+        slots.add(&limiter, &party).await.unwrap();
+        let (release, released) = std::sync::mpsc::channel::<()>();
+        slots.hold(async move { drop(super::spawn_blocking(move || released.recv())) }).await;
+        assert!(limiter.try_acquire(&party).is_none());
+        assert!(limiter.try_acquire(&Party::named("project:prod")).is_some());
+        drop(release);
+        RequestSlots::default().add(&limiter, &party).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn the_threads_of_an_unwanted_fetch_read_no_layer() {
+        let unpack = || {
+            let folder = tempfile::tempdir().unwrap();
+            let store = image::Store::open(&folder.path().join("images")).unwrap().leased();
+            let blob = store.put("application/vnd.oci.image.layer.v1.tar", &[0; 1024]).unwrap();
+            let store = store.within_share("shop", Default::default(), Default::default());
+            let form = image::store::layers::Form::Directory;
+            let layer = store.ensure_layer(&blob, &blob.digest, form, &image::progress::Silent);
+            layer.err().map(|error| text::error::chain(&error)).unwrap_or_default()
+        };
+        let slots = RequestSlots::default().until(&Arc::new(AtomicBool::new(true)));
+        let refusal = slots.hold(async { super::spawn_blocking(unpack).await.unwrap() }).await;
+        assert!(refusal.contains("no replica needs it"), "{refusal}");
+    }
+}

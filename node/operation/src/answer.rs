@@ -1,19 +1,18 @@
-//! The types in which the results of operations leave this crate.
+//! The types in which the results of operations reach an API.
 //!
 //! A result has passed [`client::permission::Visible`] when it gets here, and these types yield it
 //! only through [`client::public`]. An API thus cannot skip either filter.
 
-use super::context::{Context, FleetOperation, Operation, Principal};
-use super::erased::{AnyRequest, AnyResponse};
+use super::context::{Context, Principal};
+use super::erased::{AnyRequest, AnyResponse, Operations};
 use client::endpoint::Endpoint;
 use client::payload::Payload;
 use client::redact::Filter;
 use client::{Problem, Request};
-use fleet::Fleet;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _};
+use std::any::Any;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::Poll;
 
 /// A stream of events. It ends when the node stops or the caller's token becomes invalid.
@@ -30,46 +29,22 @@ pub enum Event {
     KeepAlive,
 }
 
-impl Context {
+impl Operations {
     /// Runs an operation on behalf of `principal`.
-    pub async fn answer<R: Operation>(
-        self: &Arc<Self>,
-        principal: &Principal,
-        request: R,
-    ) -> Result<Answer<R::Response>, Problem> {
-        self.call(principal, request).await.map(|response| principal.answer::<R>(response))
-    }
-
-    /// Like [`Self::answer`], for a decoded request of any type.
-    pub async fn answer_any(
-        self: &Arc<Self>,
-        principal: &Principal,
-        request: AnyRequest<Arc<Self>>,
-    ) -> Result<Answer<dyn AnyResponse>, Problem> {
-        let endpoint = request.endpoint;
-        let response = self.call_any(principal, request).await?;
-        Ok(Answer { response, filter: Filter::new(endpoint, &principal.rights) })
-    }
-}
-
-impl Fleet {
-    /// Runs an operation on behalf of `principal`.
-    pub async fn answer<R: FleetOperation>(
-        &self,
-        principal: &Principal,
-        request: R,
-    ) -> Result<Answer<R::Response>, Problem> {
-        self.call(principal, request).await.map(|response| principal.answer::<R>(response))
+    pub async fn answer<R: Request>(&self, principal: &Principal, request: R) -> Result<Answer<R::Response>, Problem> {
+        let Answer { response, filter } = self.answer_any(principal, AnyRequest::new(request)).await?;
+        let response: Box<dyn Any> = response;
+        Ok(Answer { response: response.downcast().expect("an operation returns the response of its request"), filter })
     }
 
     /// Like [`Self::answer`], for a decoded request of any type.
     pub async fn answer_any(
         &self,
         principal: &Principal,
-        request: AnyRequest<Self>,
+        request: AnyRequest,
     ) -> Result<Answer<dyn AnyResponse>, Problem> {
         let endpoint = request.endpoint;
-        let response = self.call_any(principal, request).await?;
+        let response = self.admit(principal, request, None).await?.await?;
         Ok(Answer { response, filter: Filter::new(endpoint, &principal.rights) })
     }
 }

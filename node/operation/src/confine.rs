@@ -13,14 +13,6 @@ use service::{ONE_OFF_LABEL, PROJECT_ID_LABEL, PROJECT_LABEL, ServiceRow, Servic
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-impl fleet::Fleet {
-    /// Returns the id of the project that owns the name of an object.
-    pub(crate) fn owner_id(&self, name: &str) -> Option<String> {
-        let directory = self.identity().directory();
-        directory.owner(name).map(|(_, project)| project.id.clone())
-    }
-}
-
 impl Context {
     /// Returns the services that the caller sees, without those of earlier projects.
     pub async fn visible_services(&self, call: &Call) -> Result<BTreeSet<String>, Problem> {

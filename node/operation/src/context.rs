@@ -2,34 +2,28 @@
 
 use super::feed::Feeds;
 use super::turns::Turns;
-use ::registry::Accounts as _;
 use access::{Caller, Credential, ProjectRole, Rights, Role};
 use base::Clock;
 use base::journal::Journal;
 use base::poll::Attempts;
 use client::endpoint::Endpoint;
 use client::permission::{self, Permission};
-use client::view::ApiEndpoint;
 use client::{Problem, ProblemKind, Request};
-use cluster::{End, Handle};
+use cluster::locks::Locks;
+use cluster::{End, Handle, Startup};
 use fleet::{Fleet, NodeProcess};
 use futures::future::BoxFuture;
-use images::mirror::Pushes;
+use host::traits::Engine;
 use p2p::Mesh;
 use p2p::mesh::{Actor, Durability, Written};
 use p2p::supervisor::Spawner;
-use replicas::instances::runner::Runner;
 use scheduler::core::Core;
+use secrets::Secrets;
 use service::Ms;
-use std::collections::VecDeque;
-use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use storage::volumes::Volumes;
 use tokio::sync::mpsc;
-use traffic::routes::certificates::Certificates;
-use traffic::routes::edge::Edge;
 
 /// Maximum time that an API write waits for the local disk. After that, the client is told that the
 /// outcome is unknown.
@@ -37,22 +31,22 @@ use traffic::routes::edge::Edge;
 /// Replication to peers has a separate, much shorter timeout. If only replication times out, the
 /// write succeeds and reports its durability as `local`.
 const WRITE_WAIT_MS: u64 = 10_000;
-/// Maximum time that a deployment waits for the registry. Retention waits 15 s for a slow node.
-const RETENTION_WITHIN: Duration = Duration::from_secs(20);
 /// Maximum time that an operation waits for the effect of its write, once the scheduler has the
 /// write. The effect never appears if another write has replaced it.
 const VISIBLE_WITHIN: Duration = Duration::from_secs(1);
 const VISIBLE_POLL: Duration = Duration::from_millis(5);
 
-/// An operation that needs a running node.
-pub trait Operation: Request {
-    /// Carries the operation out. Only other operations call this; see [`Context::answer`].
-    fn run(self, context: &Arc<Context>, call: &Call) -> impl Future<Output = Result<Self::Response, Problem>> + Send;
+/// An operation that needs a running node. `C` is the context of the feature that implements it.
+pub trait Operation<C>: Request {
+    /// Carries the operation out. Only other operations call this; see [`crate::Operations`].
+    fn run(self, context: &Arc<C>, call: &Call) -> impl Future<Output = Result<Self::Response, Problem>> + Send;
 }
 
 /// An operation that also works on a host without a node.
-pub trait FleetOperation: Request {
-    /// Carries the operation out. Only other operations call this; see [`Fleet::answer`].
+///
+/// `C` is the feature's context. It is not used, but Rust needs a local type in an implementation.
+pub trait FleetOperation<C>: Request {
+    /// Carries the operation out. Only other operations call this; see [`crate::Operations`].
     fn run(self, fleet: &Fleet, call: &Call) -> impl Future<Output = Result<Self::Response, Problem>> + Send;
 }
 
@@ -75,7 +69,7 @@ pub struct Call {
     pub rights: Rights,
     pub credential: Option<Credential>,
     /// Takes the kind and the JSON of each report, if the caller follows the operation's progress.
-    pub progress: Option<mpsc::Sender<(&'static str, String)>>,
+    pub(crate) progress: Option<mpsc::Sender<(&'static str, String)>>,
     /// True for the steps of a release whose result was checked for its quota and its schedules.
     pub is_checked_release: bool,
     /// True for the services that a restore brings back whatever their quotas are now.
@@ -161,6 +155,31 @@ impl Call {
         Self { objects: names.into_iter().map(|name| name.to_string()).collect(), ..self.clone() }
     }
 
+    /// Returns the same authorization for the steps of a release that [`check_release`] has passed.
+    /// They may exceed the quota, because one service may grow before another shrinks.
+    pub fn for_checked_release(&self) -> Self {
+        Self { is_checked_release: true, ..self.clone() }
+    }
+
+    /// Returns the call of the controller `name`, which the audit log shows as the user.
+    pub fn of_controller(name: &str) -> Self {
+        let actor = Actor { who: name.to_owned(), from: "node".to_owned() };
+        Self {
+            actor,
+            rights: Rights::of(Role::Operator),
+            credential: None,
+            progress: None,
+            is_checked_release: false,
+            ignores_quotas: false,
+            objects: Vec::new(),
+        }
+    }
+
+    /// Returns the call of a restore, which brings services back whatever their quotas are now.
+    pub fn ignoring_quotas(&self) -> Self {
+        Self { ignores_quotas: true, ..self.for_checked_release() }
+    }
+
     /// Fails unless the caller has `role` for the object `name`.
     pub fn require(&self, role: ProjectRole, name: &str) -> Result<(), Problem> {
         permission::require(&self.rights, role, name)
@@ -178,77 +197,91 @@ impl Call {
     }
 }
 
-/// The handles of a running node.
-#[derive(Debug)]
+/// The handles that the operations of every feature use.
 pub struct Context {
     pub mesh: Mesh,
     pub handle: Handle,
-    pub runner: Runner,
-    pub certificates: Certificates,
-    pub journal: Arc<Journal>,
-    pub pushes: Arc<Pushes>,
-    pub registry: images::registry::MeshRegistry,
-    pub volumes: Volumes,
-    pub backups: data::backups::Backups,
-    pub edge: Edge,
-    pub network: traffic::network::Network,
+    pub clock: Clock,
     pub controllers: base::controller::Controllers,
-    pub alerts: monitoring::alerts::Alerts,
     /// The nodes and service instances, in Consul's terms.
     pub catalog: cluster::catalog::Catalogs,
-    pub registrations: discovery::registrations::Registrations,
     /// The consensus group, which holds sessions, locks and compare-and-set keys.
-    pub locks: cluster::locks::Locks,
-    /// Runs the operations that also work without a node.
+    pub locks: Locks,
+    /// This host and the other members, for the operations that also work without a node.
     pub fleet: Fleet,
-    pub clock: Clock,
-    pub socket: PathBuf,
-    /// The API's TLS listener, if there is one.
-    pub tls_endpoint: Option<ApiEndpoint>,
-    /// The URL of `--consul`.
-    pub consul_url: Option<String>,
-    /// Asks the process to shut down.
-    pub(crate) shutdown: mpsc::Sender<End>,
-    pub state: State,
-}
-
-/// The state that operations keep between calls.
-#[derive(Debug, Default)]
-pub struct State {
-    pub feeds: Feeds,
-    pub backup_jobs: data::operations::backup_jobs::Jobs,
-    pub routine_audit: discovery::operations::routine_audit::RoutineAudit,
-    pub releases: services::operations::release_drivers::Drivers,
-    /// The stops and removals that this node carries out. Each lasts while its plan is held.
-    pub departing: Mutex<Vec<std::sync::Weak<client::view::DepartingNode>>>,
-    /// True while this node runs the scheduled retention of the registry.
-    pub runs_retention: std::sync::atomic::AtomicBool,
-    /// The time at which each one-off task is removed, by the name of its job.
-    pub one_offs: Mutex<scheduler::one_off::Leases>,
-    pub transfers: storage::operations::transfer_slots::Transfers,
-    /// The actor and the description of the latest volume copies.
-    pub copies: Mutex<VecDeque<(String, String)>>,
-    /// Prevents two concurrent requests from assigning the same published port, address or subnet,
+    /// Prevents two concurrent requests from assigning the same port, address or subnet,
     /// and a network from being removed while a service joins it. Services are looked up in the
     /// scheduler's state, so a request holds this lock until its service has appeared there.
     pub admission: Turns,
-    /// Held from the check of a stack's quota until the service has appeared in the scheduler's
-    /// state. It is taken after `admission`.
-    pub quota: Turns,
-    /// Held while this node changes or promotes the standby copies that it stores.
-    pub standbys: tokio::sync::Mutex<data::operations::installations::Installations>,
-    /// Held during a restore from repositories, so that a repeated request finds its work.
-    pub mesh_restore: tokio::sync::Mutex<()>,
-    /// Held while a compose project is translated, because one can expand to 200 MiB. A project
-    /// gets one slot.
-    pub translations: Turns<3, 1>,
-    /// Held until an upload is deployed, because its stack can be far larger than the request.
-    pub uploads: Turns<8, 2>,
     /// Read-locked by each remote command that stops this node, until its client has the result.
     pub stopping_commands: Arc<tokio::sync::RwLock<()>>,
+    pub(crate) journal: Arc<Journal>,
+    pub(crate) feeds: Feeds,
+    engine: Arc<dyn Engine>,
+    secrets: Secrets,
+    /// Asks the process to shut down.
+    shutdown: mpsc::Sender<End>,
+}
+
+impl std::fmt::Debug for Context {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Context").field("node", &self.id()).finish_non_exhaustive()
+    }
+}
+
+/// Lets the context of a feature stand for the [`Context`] in its field `shared`.
+#[macro_export]
+macro_rules! extend_context {
+    ($feature:ty) => {
+        impl std::ops::Deref for $feature {
+            type Target = std::sync::Arc<$crate::Context>;
+
+            fn deref(&self) -> &Self::Target {
+                &self.shared
+            }
+        }
+    };
 }
 
 impl Context {
+    /// Also returns the receiver of the shutdown that an operation requests.
+    pub fn new(
+        node: &Startup,
+        fleet: Fleet,
+        secrets: Secrets,
+        locks: Locks,
+        journal: Arc<Journal>,
+    ) -> (Arc<Self>, mpsc::Receiver<End>) {
+        let (shutdown, ended) = mpsc::channel(1);
+        let context = Self {
+            mesh: node.mesh.clone(),
+            handle: node.handle.clone(),
+            clock: node.clock,
+            controllers: node.controllers.clone(),
+            catalog: node.catalog.clone(),
+            locks,
+            fleet,
+            admission: Turns::default(),
+            stopping_commands: Arc::default(),
+            journal,
+            feeds: Feeds::default(),
+            engine: Arc::clone(&node.engine),
+            secrets,
+            shutdown,
+        };
+        (Arc::new(context), ended)
+    }
+
+    /// Returns this host's container engine. Its methods block.
+    pub fn engine(&self) -> Arc<dyn Engine> {
+        Arc::clone(&self.engine)
+    }
+
+    /// Returns the store of secrets and configs.
+    pub fn secrets(&self) -> &Secrets {
+        &self.secrets
+    }
+
     /// Fails if this node is a worker and lacks the rows that `endpoint` needs.
     pub async fn check_member(&self, endpoint: &Endpoint) -> Result<(), Problem> {
         if self.needs_member(endpoint).await? {
@@ -335,25 +368,6 @@ impl Context {
         checked.map_err(|error| Problem::refused(format!("{subject}: {error}")))
     }
 
-    /// Protects an image from retention while `project` deploys it. Call it before the tag is
-    /// resolved: it waits for a retention that has missed the claim. Warns if it gives up.
-    pub async fn claim_image(&self, project: Option<&str>, image: &str) -> Option<String> {
-        let is_own = fleet::registry::may_keep(None, project, image);
-        let reference = image.parse::<oci::Reference>().ok()?;
-        let repository = self.registry.repository_of(&reference);
-        if !is_own && repository.is_none() {
-            return None;
-        }
-        let owner = repository.and_then(|name| self.fleet.identity().project_of(&name));
-        self.process().claims.add(project, reference);
-        let owner = owner.filter(|owner| owner.settings.retention.is_some())?;
-        let party = serve::limiter::Party::Project(owner.name);
-        match tokio::time::timeout(RETENTION_WITHIN, Box::pin(self.registry.exclude(&party))).await {
-            Ok(Ok(_)) => None,
-            _ => Some(format!("the registry is busy, and retention may be deleting {image}; check that it exists")),
-        }
-    }
-
     /// Records an action that writes no row in the audit log.
     pub async fn audit(&self, call: &Call, action: &str) -> Result<(), Problem> {
         Ok(self.fleet.audit_about(&call.actor, action.to_owned(), &call.objects).await?)
@@ -404,28 +418,4 @@ pub fn durability_name(durability: Durability) -> String {
         Durability::Remote => "remote",
     }
     .to_owned()
-}
-
-impl Call {
-    /// Returns the same authorization for the steps of a release that [`check_release`] has passed.
-    /// They may exceed the quota, because one service may grow before another shrinks.
-    pub fn for_checked_release(&self) -> Self {
-        Self { is_checked_release: true, ..self.clone() }
-    }
-}
-
-impl Call {
-    /// Returns the call of the controller `name`, which the audit log shows as the user.
-    pub fn of_controller(name: &str) -> Self {
-        let actor = Actor { who: name.to_owned(), from: "node".to_owned() };
-        Self {
-            actor,
-            rights: Rights::of(Role::Operator),
-            credential: None,
-            progress: None,
-            is_checked_release: false,
-            ignores_quotas: false,
-            objects: Vec::new(),
-        }
-    }
 }

@@ -2,7 +2,7 @@
 
 use super::answer::AnswerStream;
 use super::context::{Call, Context, Principal};
-use super::erased::AnyRequest;
+use super::erased::{AnyRequest, Operations};
 use super::stream::{Event, KEEP_ALIVE};
 use base::request_slots::RequestSlots;
 use client::Problem;
@@ -18,15 +18,16 @@ impl Context {
     /// If the stream is dropped, the operation finishes its current step and ends.
     pub async fn call_with_progress(
         self: &Arc<Self>,
+        operations: &Operations,
         principal: &Principal,
-        request: AnyRequest<Arc<Self>>,
+        request: AnyRequest,
     ) -> Result<AnswerStream, Problem> {
         let (sender, receiver) = mpsc::channel(1);
-        let call = Call { progress: Some(sender.clone()), ..self.admit_request(principal, &request).await? };
         let endpoint = request.endpoint;
+        let running = operations.admit(principal, request, Some(sender.clone())).await?;
         let context = Arc::clone(self);
         let operation = Box::pin(async move {
-            let last = match request.run(&context, &call).await {
+            let last = match running.await {
                 Ok(response) => ("done", String::from_utf8_lossy(&response.encode()).into_owned()),
                 Err(problem) => {
                     context.count_failure();

@@ -113,7 +113,7 @@ pub(crate) async fn table(
     last_id: Option<String>,
     show: fn(&Row) -> Value,
 ) -> Result<Events, Problem> {
-    let feed = context.state.feeds.of(&context.mesh, &context.handle.tasks, context.clock.base_ms, table).await?;
+    let feed = context.feeds.of(&context.mesh, &context.handle.tasks, context.clock.base_ms, table).await?;
     // An event can have the size of a row, and the client may never read it.
     let (sender, mut receiver) = tokio::sync::mpsc::channel(1);
     let prefix = prefix.unwrap_or_default();

@@ -1,1 +1,0 @@
-//! Sorts the errors of the node's parts into the kinds of [`Problem`].
