@@ -1,4 +1,9 @@
 //! Backups and standby copies of volumes, and the backup and restore of a mesh.
 
+// The futures of operations nest deeply.
+#![recursion_limit = "256"]
+
 pub mod backups;
-mod operations;
+pub mod operations;
+
+pub use operations::Context;

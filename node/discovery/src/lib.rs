@@ -4,3 +4,5 @@ pub mod catalog_tasks;
 pub mod consul_dns;
 pub mod operations;
 pub mod registrations;
+
+pub use operations::Context;

@@ -3,7 +3,7 @@
 pub mod blobs;
 mod entitled;
 pub mod mirror;
-mod operations;
+pub mod operations;
 pub mod pin;
 pub mod registry;
 
@@ -12,6 +12,7 @@ use host::traits::{Engine, Images};
 use image::remote::config::Loopback;
 use mirror::Pushes;
 use oci::Reference;
+pub use operations::Context;
 use secrets::Secrets;
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};

@@ -1,3 +1,49 @@
 //! The operations of this crate.
 
 mod mirrors;
+
+use ::registry::Accounts as _;
+use operation::Operations;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Maximum time that a deployment waits for the registry. Retention waits 15 s for a slow node.
+const RETENTION_WITHIN: Duration = Duration::from_secs(20);
+
+/// The handles that the operations of this crate use.
+#[derive(Debug)]
+pub struct Context {
+    pub shared: Arc<operation::Context>,
+    pub registry: crate::registry::MeshRegistry,
+    pub pushes: Arc<crate::mirror::Pushes>,
+}
+
+operation::extend_context!(Context);
+
+impl Context {
+    /// Protects an image from retention while `project` deploys it. Call it before the tag is
+    /// resolved: it waits for a retention that has missed the claim. Warns if it gives up.
+    pub async fn claim_image(&self, project: Option<&str>, image: &str) -> Option<String> {
+        let is_own = fleet::registry::may_keep(None, project, image);
+        let reference = image.parse::<oci::Reference>().ok()?;
+        let repository = self.registry.repository_of(&reference);
+        if !is_own && repository.is_none() {
+            return None;
+        }
+        let owner = repository.and_then(|name| self.fleet.identity().project_of(&name));
+        self.process().claims.add(project, reference);
+        let owner = owner.filter(|owner| owner.settings.retention.is_some())?;
+        let party = serve::limiter::Party::Project(owner.name);
+        match tokio::time::timeout(RETENTION_WITHIN, Box::pin(self.registry.exclude(&party))).await {
+            Ok(Ok(_)) => None,
+            _ => Some(format!("the registry is busy, and retention may be deleting {image}; check that it exists")),
+        }
+    }
+}
+
+/// Adds the operations that need a node.
+pub fn serve(operations: &mut Operations, context: &Arc<Context>) {
+    operation::add! { operations, context:
+        MirrorList, MirrorGet, MirrorAdd, MirrorRemove, Pushed
+    }
+}

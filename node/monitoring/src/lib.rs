@@ -7,3 +7,5 @@ pub mod notifications;
 pub mod operations;
 mod outbound;
 pub mod recorder;
+
+pub use operations::Context;

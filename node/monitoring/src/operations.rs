@@ -8,3 +8,33 @@ mod observe;
 mod panels;
 mod query;
 pub mod silences;
+
+use operation::Operations;
+use std::sync::Arc;
+
+/// The handles that the operations of this crate use.
+#[derive(Debug)]
+pub struct Context {
+    pub shared: Arc<operation::Context>,
+    pub alerts: crate::alerts::Alerts,
+}
+
+operation::extend_context!(Context);
+
+/// Adds the operations that need a node.
+pub fn serve(operations: &mut Operations, context: &Arc<Context>) {
+    operation::add! { operations, context:
+        AlertList, RuleFileList, RuleFileGet, RuleFileLoad, RuleAdd, RuleFileRemove, ForwardList, ForwardAdd,
+        ForwardRemove, ReceiverList, ReceiverAdd, ReceiverRemove, ReceiverTest, NotificationList, FiringList,
+        AlertsPost, SilenceList, SilenceAdd, SilenceExpire, InhibitionList, InhibitionAdd, InhibitionRemove
+    }
+}
+
+/// Adds the operations that also work without a node.
+pub fn serve_fleet(operations: &mut Operations) {
+    operation::add! { operations:
+        ContainerList, ContainerGet, ContainerStart, ContainerStop, ContainerRestart, ImageList, ImageRemove,
+        HostNetworkList, Session, ObserveMetrics, ObserveTasks, ObserveLogs, NodeMetrics, ClusterMetrics, PanelList,
+        PanelSave, PanelRemove, ObserveQuery
+    }
+}

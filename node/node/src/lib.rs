@@ -1,8 +1,7 @@
 //! The node process. Each host of a mesh runs one.
 //!
-//! The process connects the scheduler ([`scheduler::core::Core`]) to the other nodes ([`cluster`]),
-//! to the host's containers ([`instances`]) and to the APIs ([`operation`]). A single task owns the
-//! scheduler and receives messages over a bounded channel.
+//! This crate starts and stops the features, which are the other crates in `node/`. A single task
+//! owns the scheduler and receives messages over a bounded channel.
 //!
 //! Containers keep running if the node process crashes. The process resumes managing them when it
 //! restarts.
@@ -10,11 +9,11 @@
 // The futures of operations nest deeply.
 #![recursion_limit = "256"]
 
-mod controllers;
+mod features;
 mod leave;
 mod process;
 
-pub use base::request_slots;
+pub use features::{Features, host_operations};
 pub use leave::{ForgetError, forget_mesh};
 pub use process::Process;
 use thiserror::Error;
@@ -46,44 +45,6 @@ pub enum NodeError {
     /// A background task exited, although it should run for the lifetime of the node.
     #[error("fatal: {0}")]
     Task(p2p::supervisor::Exit),
-}
-
-#[cfg(test)]
-mod tests {
-    use base::request_slots::RequestSlots;
-    use serve::limiter::{Limiter, Party};
-    use std::sync::Arc;
-    use std::sync::atomic::AtomicBool;
-
-    #[tokio::test]
-    async fn a_thread_keeps_the_slot_of_its_ended_request() {
-        let limiter = Limiter::new(2, 0);
-        let party = Party::named("project:test");
-        let mut slots = RequestSlots::default();
-        slots.add(&limiter, &party).await.unwrap();
-        let (release, released) = std::sync::mpsc::channel::<()>();
-        slots.hold(async move { drop(host::spawn_blocking(move || released.recv())) }).await;
-        assert!(limiter.try_acquire(&party).is_none());
-        assert!(limiter.try_acquire(&Party::named("project:prod")).is_some());
-        drop(release);
-        RequestSlots::default().add(&limiter, &party).await.unwrap();
-    }
-
-    #[tokio::test]
-    async fn the_threads_of_an_unwanted_fetch_read_no_layer() {
-        let unpack = || {
-            let folder = tempfile::tempdir().unwrap();
-            let store = image::Store::open(&folder.path().join("images")).unwrap().leased();
-            let blob = store.put("application/vnd.oci.image.layer.v1.tar", &[0; 1024]).unwrap();
-            let store = store.within_share("shop", Default::default(), Default::default());
-            let form = image::store::layers::Form::Directory;
-            let layer = store.ensure_layer(&blob, &blob.digest, form, &image::progress::Silent);
-            layer.err().map(|error| text::error::chain(&error)).unwrap_or_default()
-        };
-        let slots = RequestSlots::default().until(&Arc::new(AtomicBool::new(true)));
-        let refusal = slots.hold(async { host::spawn_blocking(unpack).await.unwrap() }).await;
-        assert!(refusal.contains("no replica needs it"), "{refusal}");
-    }
 }
 
 #[cfg(test)]

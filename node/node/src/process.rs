@@ -4,6 +4,7 @@
 //! fatal error.
 
 use crate::NodeError;
+use crate::features::{self, Features};
 use base::Clock;
 use base::controller::{Controller, Next};
 use base::journal::Journal;
@@ -44,10 +45,11 @@ const RELEASE_EVERY: Duration = Duration::from_secs(30);
 /// A running node.
 #[expect(missing_debug_implementations, reason = "it consists of handles")]
 pub struct Process {
-    context: Arc<Context>,
+    features: Features,
     writer: writer::Writer,
     /// The mesh's state directory.
     folder: PathBuf,
+    socket: PathBuf,
     /// The long-lived tasks in dependency order, with the API last.
     tasks: Supervisor,
     /// Receives a shutdown request from an operation.
@@ -73,74 +75,15 @@ impl Process {
             refuse_double(&mesh, &options.mesh.name).await?;
         }
         let (mut node, inputs) = Startup::new(options, mesh, engine, clock);
-        let mut facts = cluster::options::facts(&node.options);
-        let key = network::prepare(&node, &mut facts).await;
-        let secrets = secrets::start(&mut node).await?;
-        let identity = cluster::accounts::start(&mut node).await?;
-        journal.attribute_with(identity.watch());
-        let routes = routes::start(&mut node, secrets.clone(), identity.clone()).await?;
-        members::workers::start(&mut node, secrets.clone(), routes.edge.clone()).await?;
-        let registry = images::registry::start(&mut node).await?;
-        let pushes = images::start(&mut node, secrets.clone(), Arc::clone(&registry.loopback)).await?;
-        let locks = cluster::locks::start(&mut node).await?;
-        let templates = replicas::templates::Templates::start(&node, locks.clone()).await?;
-        let runner =
-            instances::start(&mut node, facts.clone(), secrets.clone(), templates, &pushes, registry.clone()).await?;
-        let volumes = volumes::start(&mut node, runner.fetches()).await?;
-        let backups = data::backups::start(&mut node, secrets.clone()).await?;
-        let (address, tls_endpoint) = tls.unzip();
-        let fleet =
-            fleet::start(&mut node, observed, routes.edge.clone(), address, identity, Arc::clone(&journal)).await?;
-        monitoring::recorder::start(&mut node, &fleet, &routes);
-        monitoring::forward::start(&mut node, &fleet, secrets.clone());
-        let network = network::start(&mut node, facts.clone(), key, routes.edge.clone()).await?;
-        monitoring::intake::start(&mut node, &fleet, routes.edge.clone());
-        let alerts = monitoring::alerts::start(&mut node, &fleet).await?;
-        monitoring::notifications::start(&mut node, secrets, alerts.watch()).await?;
-        discovery::consul_dns::start(&mut node, &network);
-        let registrations = discovery::registrations::start(&mut node).await?;
-        cluster::project_policies::start(&mut node).await?;
-        health::start(&mut node).await?;
-        let writer = cluster::start(&mut node);
-        services::start(&mut node, inputs, &facts, runner.clone(), routes.edge.clone(), network.clone(), &writer)
-            .await?;
         node.control("heap", release_heap);
-        node.spawn_deferred();
-        let (shutdown, ended) = mpsc::channel(1);
-        let context = Arc::new(Context {
-            mesh: node.mesh,
-            handle: node.handle,
-            runner,
-            certificates: routes.certificates,
-            journal,
-            pushes,
-            registry,
-            volumes,
-            backups,
-            edge: routes.edge,
-            network,
-            alerts,
-            locks,
-            catalog: node.catalog,
-            controllers: node.controllers,
-            registrations,
-            fleet,
-            clock,
-            socket: node.options.socket,
-            tls_endpoint,
-            consul_url: node.options.consul_url,
-            shutdown,
-            state: Default::default(),
-        });
-        discovery::catalog_tasks::start(&context, &mut node.tasks, context.consul_url.is_some()).await?;
-        crate::controllers::serve(&context).await?;
-        crate::controllers::start(&context, &mut node.tasks);
-        Ok(Self { context, writer, folder: node.options.mesh.dir, tasks: node.tasks, ended })
+        let (features, writer, ended) = features::start(&mut node, inputs, observed, tls, journal).await?;
+        let Startup { options, tasks, .. } = node;
+        Ok(Self { features, writer, folder: options.mesh.dir, socket: options.socket, tasks, ended })
     }
 
-    /// Returns the handle through which APIs call the node's operations.
-    pub fn context(&self) -> &Arc<Context> {
-        &self.context
+    /// Returns the handles through which APIs call the node's operations.
+    pub fn features(&self) -> &Features {
+        &self.features
     }
 
     /// Returns the long-lived tasks, so that the tests of an API can make one fail.
@@ -160,7 +103,7 @@ impl Process {
         stop: impl Future<Output = ()>,
         ready: impl FnOnce(&Mesh, &Spawner),
     ) -> Result<(), NodeError> {
-        ready(&self.context.mesh, self.context.tasks());
+        ready(&self.features.shared.mesh, self.features.shared.tasks());
         let end = self.wait(stop).await;
         self.end(end.as_ref().ok().copied()).await;
         end.map(drop).map_err(NodeError::Task)
@@ -176,13 +119,13 @@ impl Process {
             }),
             end = self.ended.recv() => Ok(end.unwrap_or(End::Down)),
             exit = self.tasks.exited() => {
-                if !self.context.mesh.has_stopped() {
+                if !self.features.shared.mesh.has_stopped() {
                     return Err(exit);
                 }
                 // A task has exited. If the peer-to-peer layer stopped cleanly, the cause may be a
                 // `mesh leave` request. Wait briefly for the API handler to confirm that; otherwise
                 // the exit is a fatal error.
-                self.context.mesh.stopped().await?;
+                self.features.shared.mesh.stopped().await?;
                 let end = tokio::time::timeout(LEFT_WITHIN, self.ended.recv()).await;
                 end.map_err(|_| exit).map(|end| end.unwrap_or(End::Down))
             }
@@ -191,8 +134,9 @@ impl Process {
 
     /// Shuts the node down. `end` is `None` after a fatal error.
     async fn end(mut self, end: Option<End>) {
-        let Context { mesh, handle, clock, runner, socket, state, network, .. } = &*self.context;
-        let engine = runner.engine();
+        let Context { mesh, handle, clock, stopping_commands, .. } = &*self.features.shared;
+        let engine = self.features.shared.engine();
+        let network = &self.features.members.traffic.network;
         network.hand_over(matches!(end, Some(End::Reboot | End::Shutdown | End::Left))).await;
         match end {
             Some(End::Down) => absence::announce(mesh, handle, *clock, AbsenceKind::Process).await,
@@ -201,7 +145,7 @@ impl Process {
             // moment, and no standby must take that for a crash.
             Some(End::Shutdown) => {
                 let announced = absence::announce(mesh, handle, *clock, AbsenceKind::Reboot);
-                tokio::join!(announced, disruption::before_shutdown(&self.context));
+                tokio::join!(announced, disruption::before_shutdown(&self.features.members));
             }
             // Do not announce the shutdown to peers. Either the node has already left the mesh, or
             // a task has failed and the announcement might not work.
@@ -215,10 +159,10 @@ impl Process {
             fleet::backfill::save(roots).await;
         }
         // A command whose connection this node carries waits until the socket is gone.
-        let _ = std::fs::remove_file(socket);
-        drop(tokio::time::timeout(RESULT_WITHIN, state.stopping_commands.write()).await);
+        let _ = std::fs::remove_file(&self.socket);
+        drop(tokio::time::timeout(RESULT_WITHIN, stopping_commands.write()).await);
         self.tasks.stop().await;
-        drop(tokio::time::timeout(RESULT_WITHIN, self.context.locks.stop()).await);
+        drop(tokio::time::timeout(RESULT_WITHIN, self.features.shared.locks.stop()).await);
         // Ignore the error that occurs if the mesh layer has already stopped, as it has after
         // `mesh leave`.
         let _ = mesh.stop().await;
@@ -293,41 +237,12 @@ async fn refuse_double(mesh: &Mesh, name: &str) -> Result<(), NodeError> {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use super::*;
     use base::tables::shared::NODE_FACTS;
     use scheduler::workload::Inventory;
     use testnode::idle::Idle;
-
-    pub(crate) fn options(folder: &std::path::Path) -> Options {
-        let mesh = p2p::mesh::Config {
-            dir: folder.join("mesh"),
-            name: "n1".to_owned(),
-            listen: vec!["127.0.0.1:0".to_owned()],
-            level: service::Level::OWN.0,
-            ..p2p::mesh::Config::default()
-        };
-
-        Options {
-            mesh,
-            socket: folder.join("socket"),
-            capacity: None,
-            generic_resources: [].into(),
-            acme: None,
-            range: None,
-            is_lan_trusted: false,
-            gelf: None,
-            consul_url: None,
-            consul_dns: None,
-        }
-    }
-
-    /// Starts a mesh of one node that has no scheduler and runs no containers.
-    pub(crate) async fn bare_node(folder: &std::path::Path) -> Startup {
-        let options = options(folder);
-        let mesh = Mesh::start(options.mesh.clone()).await.unwrap();
-        Startup::new(options, mesh, Arc::new(Idle::default()), Clock::start()).0
-    }
+    use testnode::options;
 
     fn journal() -> Arc<Journal> {
         Arc::new(Journal::new(Clock::start()))
@@ -365,7 +280,7 @@ pub(crate) mod tests {
             standby renewals, traffic, unused keys, unused rows, volume checker, volume mover";
         let folder = tempfile::tempdir().unwrap();
         let process = Process::start(options(folder.path()), None, Arc::new(Idle::default()), journal()).await.unwrap();
-        let listed = Vec::from_iter(process.context.controllers.statuses().iter().map(|status| status.name));
+        let listed = Vec::from_iter(process.features.shared.controllers.statuses().iter().map(|status| status.name));
         assert_eq!(listed, Vec::from_iter(expected.split(", ")));
         for name in listed {
             assert!(process.tasks.names().any(|task| task == name), "{name}");
@@ -377,7 +292,7 @@ pub(crate) mod tests {
     async fn each_controller_that_fails_or_hangs_is_a_symptom() {
         let folder = tempfile::tempdir().unwrap();
         let process = Process::start(options(folder.path()), None, Arc::new(Idle::default()), journal()).await.unwrap();
-        let controllers = process.context.controllers.clone();
+        let controllers = process.features.shared.controllers.clone();
         // A controller chooses its settings when its task first runs, which is before this one.
         tokio::spawn(async {}).await.unwrap();
         process.end(None).await;
@@ -398,7 +313,7 @@ pub(crate) mod tests {
         let process = Process::start(options(folder.path()), None, engine, journal()).await.unwrap();
         let pulled = Inventory { images: vec!["sha256:0123".to_owned()], ..Inventory::default() };
         *idle.inventory.lock().unwrap() = pulled;
-        let mesh = &process.context.mesh;
+        let mesh = &process.features.shared.mesh;
         let is_listed =
             async || NODE_FACTS.get(mesh, &mesh.id().to_string()).await.unwrap().unwrap().images.contains("0123");
         let published = async {

@@ -4,3 +4,5 @@ pub mod adapter;
 pub mod instances;
 pub mod operations;
 pub mod templates;
+
+pub use operations::Context;

@@ -4,3 +4,5 @@ pub mod operations;
 pub mod paths;
 pub mod usage;
 pub mod volumes;
+
+pub use operations::Context;

@@ -4,3 +4,5 @@ mod checks;
 pub mod network;
 pub mod operations;
 pub mod routes;
+
+pub use operations::Context;

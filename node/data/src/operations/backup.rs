@@ -416,7 +416,7 @@ pub(super) async fn write_rows(
             Err(problem) => failures.push(format!("failed to restore the consistent keys: {}", problem.detail)),
         }
     }
-    let exempt = Call { ignores_quotas: true, ..call.for_checked_release() };
+    let exempt = call.ignoring_quotas();
     for saved in &updates {
         // The present quota does not count for a service that returns together with its own. A
         // project must not be able to make a restore fail.

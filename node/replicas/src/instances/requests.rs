@@ -3,7 +3,9 @@
 use crate::instances::runner::Runner;
 use base::peers::{CallError, Handlers};
 use cluster::Handle;
-use cluster::requests::{Firewall, HeldPorts, Logs, Pushed, advice_here, ask_about_ports, release_here, reserve_here};
+use cluster::requests::{
+    Firewall, HeldPorts, Logs, Pushed, Run, Stop, advice_here, ask_about_ports, release_here, reserve_here,
+};
 use container::HostPort;
 use host::listening::{self, Held};
 use images::mirror::Pushes;

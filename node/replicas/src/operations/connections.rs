@@ -88,86 +88,6 @@ impl Context {
         };
         Connection::new(serve).while_valid(self, call)
     }
-
-    /// Connects to a node in order to export or import its volumes.
-    pub async fn volume_content(
-        self: &Arc<Self>,
-        principal: &Principal,
-        request: request::VolumeContent,
-    ) -> Result<Connection, Problem> {
-        let call = principal.authorize(&request)?;
-        if !call.rights.is_operator() {
-            let volume = request.volume.unwrap_or_default();
-            let permit = self.state.transfers.enter(&call.rights)?;
-            let node = operation::nodes::find(self, &request.node).await?;
-            let labels = volume_content::admit(self, &call, (&node.id, node.name.as_str()), &volume).await?;
-            self.audit(&call, &format!("export or import volume {volume} on {}", node.name)).await?;
-            let volumes = self.volumes.clone();
-            let party = storage::operations::transfer_slots::party(&self.fleet, &call.rights, &volume);
-            let connection = Connection::new(|far| async move {
-                volume_content::pass(&volumes, far, &node.id, &party, &volume, labels).await;
-                drop(permit);
-            });
-            return Ok(connection.while_valid(self, call));
-        }
-        self.audit(&call, &format!("export or import volumes on {}", request.node)).await?;
-        let node = operation::nodes::find(self, &request.node).await?;
-        journal::note("volume", Subject::Node(&node.name), &format!("content asked for by {}", call.actor.who));
-        let context = Arc::clone(self);
-        let caller = call.clone();
-        let serve = move |far: DuplexStream| async move {
-            let (mut input, output) = tokio::io::split(far);
-            // Only the first message names the volume.
-            let Ok((first, control)) = protocol::first_control(&mut input).await else { return };
-            let named = match control {
-                Some(Control::Export { volume }) => Some(("export", volume)),
-                Some(Control::Import { volume, .. }) => Some(("import", volume)),
-                _ => None,
-            };
-            if let Some((verb, volume)) = named {
-                let action = format!("{verb} volume {volume} on {}", node.name);
-                if context.audit(&caller.about([volume]), &action).await.is_err() {
-                    return;
-                }
-            }
-            let stream = tokio::io::join(std::io::Cursor::new(first).chain(input), output);
-            context.storage.volumes.pass(stream, &node.id, &serve::limiter::Party::Operators).await;
-        };
-        Ok(Connection::new(serve).while_valid(self, call))
-    }
-
-    /// Starts this program with `arguments` and a command's name, and connects to its stdin and
-    /// stdout. This serves `shoal --host https://NODE`.
-    pub async fn command(
-        self: &Arc<Self>,
-        principal: &Principal,
-        request: request::Command,
-        arguments: &[OsString],
-    ) -> Result<Connection, Problem> {
-        let call = principal.authorize(&request)?;
-        let name = request.command.as_str();
-        if !is_command_name(name) {
-            return Err(Problem::bad_request("`command` must be a command's name, such as `compose up`"));
-        }
-        // The command acts with this node's role, so a token from a node with a lower role would
-        // gain permissions through it.
-        if tokens::admits(self, &call).await? < self.mesh.role(self.mesh.id()).await? {
-            let detail = "the token was created on a node with a lower role than this one; create one on this node";
-            return Err(Problem::forbidden(detail));
-        }
-        self.mesh.audit(call.actor.clone(), format!("run shoal {name}")).await?;
-        let mut process = base::streams::start_shoal(&[arguments, &[name.into()]].concat()).map_err(|error| {
-            Problem::new(ProblemKind::Unavailable, "cannot run commands", format!("failed to start shoal: {error}"))
-        })?;
-        let stops_node = name == "mesh down" || name == "mesh leave";
-        let running = stops_node.then(|| Arc::clone(&self.state.stopping_commands).try_read_owned());
-        let connection = Connection::new(|mut far| async move {
-            // The process ends its command and exits when its socket closes.
-            let _ = tokio::io::copy_bidirectional(&mut far, &mut process).await;
-            drop(running);
-        });
-        Ok(connection.while_valid(self, call))
-    }
 }
 
 impl Fleet {
@@ -244,14 +164,6 @@ pub(crate) async fn check_exec(context: &Context, call: &Call, id: &str) -> Resu
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_plain_names_reach_the_audit_log() {
-        assert!(is_command_name("ps") && is_command_name("mesh token create"));
-        for name in ["", "--root", "run -e A=b", "ps\nrm", &"a".repeat(65)] {
-            assert!(!is_command_name(name), "{name}");
-        }
-    }
 
     #[test]
     fn only_plain_words_reach_the_audit_log() {

@@ -156,6 +156,55 @@ async fn first_frame(stream: &mut (impl AsyncRead + Unpin), allowed: &str) -> Op
     (volume == allowed).then(|| ([&head[..], &body].concat(), is_import))
 }
 
+impl Context {
+    /// Connects to a node in order to export or import its volumes.
+    pub async fn volume_content(
+        self: &Arc<Self>,
+        principal: &Principal,
+        request: request::VolumeContent,
+    ) -> Result<Connection, Problem> {
+        let call = principal.authorize(&request)?;
+        if !call.rights.is_operator() {
+            let volume = request.volume.unwrap_or_default();
+            let permit = self.state.transfers.enter(&call.rights)?;
+            let node = operation::nodes::find(self, &request.node).await?;
+            let labels = admit(self, &call, (&node.id, node.name.as_str()), &volume).await?;
+            self.audit(&call, &format!("export or import volume {volume} on {}", node.name)).await?;
+            let volumes = self.volumes.clone();
+            let party = super::transfer_slots::party(&self.fleet, &call.rights, &volume);
+            let connection = Connection::new(|far| async move {
+                pass(&volumes, far, &node.id, &party, &volume, labels).await;
+                drop(permit);
+            });
+            return Ok(connection.while_valid(self, call));
+        }
+        self.audit(&call, &format!("export or import volumes on {}", request.node)).await?;
+        let node = operation::nodes::find(self, &request.node).await?;
+        journal::note("volume", Subject::Node(&node.name), &format!("content asked for by {}", call.actor.who));
+        let context = Arc::clone(self);
+        let caller = call.clone();
+        let serve = move |far: DuplexStream| async move {
+            let (mut input, output) = tokio::io::split(far);
+            // Only the first message names the volume.
+            let Ok((first, control)) = protocol::first_control(&mut input).await else { return };
+            let named = match control {
+                Some(Control::Export { volume }) => Some(("export", volume)),
+                Some(Control::Import { volume, .. }) => Some(("import", volume)),
+                _ => None,
+            };
+            if let Some((verb, volume)) = named {
+                let action = format!("{verb} volume {volume} on {}", node.name);
+                if context.audit(&caller.about([volume]), &action).await.is_err() {
+                    return;
+                }
+            }
+            let stream = tokio::io::join(std::io::Cursor::new(first).chain(input), output);
+            context.volumes.pass(stream, &node.id, &serve::limiter::Party::Operators).await;
+        };
+        Ok(Connection::new(serve).while_valid(self, call))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -96,3 +96,12 @@ fn handlers() -> Handlers<Edge> {
             part.map_err(|error| Refusal::new(format!("failed to read the access log: {error}")))
         })
 }
+
+impl fleet::ProxyStats for Edge {
+    fn page<'a>(&'a self, mesh: &'a Mesh) -> futures::future::BoxFuture<'a, Option<String>> {
+        Box::pin(async move {
+            let stats = ask(mesh, self, &mesh.id().to_string(), ReadStats {}).await.ok()??;
+            Some(routes::stats::prometheus(&[stats]))
+        })
+    }
+}
