@@ -58,7 +58,7 @@ struct Context {
 impl Alerts {
     /// Returns the current alerts. They come from this node's copy of the table, which may be out
     /// of date until the node has [`settled`](scheduler::core::Core::settled).
-    pub fn current(&self) -> Current {
+    pub(crate) fn current(&self) -> Current {
         Arc::clone(&self.current.borrow())
     }
 

@@ -1,12 +1,12 @@
-//! The operations of this crate.
+//! Operations for metrics, logs and alerts, and for the containers and images of all hosts.
 
 mod alerts;
 mod forwarding;
 mod hosts;
 mod notifications;
-mod observe;
+pub(crate) mod observe;
 mod panels;
-mod query;
+pub(crate) mod query;
 pub mod silences;
 
 use operation::Operations;

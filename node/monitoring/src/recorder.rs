@@ -16,6 +16,7 @@ use kernel::sync::locked;
 use observe::Host;
 use observe::series::{Labels, Millis, NAME, Series};
 use observe::store::HeadWriter;
+use operation::BackupReports;
 use requests::{Ledger, Targets};
 use routes::Route;
 use routes::control::{Answers, Request};
@@ -40,16 +41,23 @@ const NAMED_ROUTES_MAX: usize = 500;
 const HEAD_SERIES: usize = 4_000;
 
 /// Starts recording, unless the host's settings turn sampling off.
-pub fn start(node: &mut Startup, fleet: &Fleet, routes: &Routes) {
+pub fn start(node: &mut Startup, fleet: &Fleet, routes: &Routes, backups: Arc<dyn BackupReports>) {
     let settings = fleet.host().ok().and_then(|host| host.engine().observe_settings().ok());
     let Some(settings) = settings.filter(|settings| settings.enabled) else { return };
-    let edge = routes.edge.clone();
+    let interval = settings.interval_ms.cast_signed().max(1);
     node.control("recorder", |controller| {
-        run(controller, fleet.clone(), edge, routes.certificates.clone(), settings.interval_ms.cast_signed().max(1))
+        run(controller, fleet.clone(), routes.edge.clone(), routes.certificates.clone(), backups, interval)
     });
 }
 
-async fn run(mut controller: Controller, fleet: Fleet, edge: Edge, certificates: Certificates, interval: Millis) {
+async fn run(
+    mut controller: Controller,
+    fleet: Fleet,
+    edge: Edge,
+    certificates: Certificates,
+    backups: Arc<dyn BackupReports>,
+    interval: Millis,
+) {
     let mut requests = RequestRecorder { edge, ledger: None, backlog: None, heads: Heads::named("requests") };
     let mesh_heads = Heads::named("mesh");
     let mut known = mesh::Known::default();
@@ -62,7 +70,7 @@ async fn run(mut controller: Controller, fleet: Fleet, edge: Edge, certificates:
         let turn = controller.next().await;
         if let Some(((previous, now), process)) = times.zip(fleet.process()) {
             requests.round(&fleet, process, previous.clamp(now - interval, now - 1), now).await;
-            if let Some(gauges) = known.with_ends(mesh::gauges(process, &certificates, &turn, now).await) {
+            if let Some(gauges) = known.with_ends(mesh::gauges(process, &certificates, &*backups, &turn, now).await) {
                 mesh_heads.append(&fleet, gauges.into_iter().map(move |gauge| gauge.series(now))).await;
             }
         } else {

@@ -1,6 +1,7 @@
 //! Operations for metrics, logs and the history of tasks.
 
 use crate::Context;
+use base::party::party;
 use client::parameter::Parameters;
 use client::view::{LogsView, MetricsView, TargetGroup, TargetKind, TasksView};
 use client::{Problem, Text, request};
@@ -18,7 +19,6 @@ use operation::{Answer, AnswerStream, Call, Event, FleetOperation, Principal};
 use serde::Serialize;
 use std::fmt::Display;
 use std::str::FromStr;
-use std::sync::Arc;
 use std::time::Instant;
 use text::prometheus::label_name;
 use text::time::Nanos;
@@ -42,8 +42,7 @@ impl FleetOperation<Context> for request::ObserveMetrics {
             aggregate: parsed("aggregate", given(&self.aggregate))?,
             by: list(given(&self.by)),
         };
-        let mut answer =
-            fleet::metrics::query(fleet, &base::party::party(&call.rights), &query, given(&self.node)).await?;
+        let mut answer = fleet::metrics::query(fleet, &party(&call.rights), &query, given(&self.node)).await?;
         answer.warnings.extend(fleet.omission(&call.rights, Vec::new()).await);
         Ok(MetricsView { answer, answered_by: fleet.me().await?.name })
     }
@@ -57,7 +56,7 @@ impl FleetOperation<Context> for request::ObserveTasks {
 
 impl FleetOperation<Context> for request::ObserveLogs {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<LogsView, Problem> {
-        let _permit = fleet.search_permit(&base::party::party(&call.rights)).await?;
+        let _permit = fleet.search_permit(&party(&call.rights)).await?;
         let mut answer = fleet::logs::search(fleet, &search(fleet, &self, call)?, given(&self.node)).await?;
         answer.warnings.extend(fleet.omission(&call.rights, list(given(&self.service))).await);
         Ok(LogsView { answer, answered_by: fleet.me().await?.name })
@@ -77,62 +76,60 @@ impl FleetOperation<Context> for request::ClusterMetrics {
 }
 
 impl Context {
-    /// Like [`Fleet::follow_logs`], and ends the stream with the caller's token.
+    /// Like [`follow_logs`], and ends the stream with the caller's token.
     pub async fn follow_logs(
-        self: &Arc<Self>,
+        &self,
         principal: &Principal,
         request: &request::ObserveLogs,
         last_id: Option<&str>,
     ) -> Result<AnswerStream, Problem> {
-        let events = self.fleet.follow_logs(principal, request, last_id).await?;
+        let events = follow_logs(&self.fleet, principal, request, last_id).await?;
         Ok(events.while_valid(principal, self))
     }
 }
 
-impl Fleet {
-    /// Lists the targets for Prometheus. `own` is the address at which a host without a node serves
-    /// its metrics.
-    pub async fn targets(
-        &self,
-        principal: &Principal,
-        request: &request::ObserveTargets,
-        own: Option<&str>,
-    ) -> Result<Answer<Vec<TargetGroup>>, Problem> {
-        principal.authorize(request)?;
-        Ok(principal.answer::<request::ObserveTargets>(match request.kind {
-            None | Some(TargetKind::Nodes) => targets::nodes(self, own).await?,
-            Some(TargetKind::Programs) => targets::programs(self).await?.into_iter().map(with_parameters).collect(),
-        }))
-    }
+/// Lists the targets for Prometheus. `own` is the address at which a host without a node serves
+/// its metrics.
+pub async fn targets(
+    fleet: &Fleet,
+    principal: &Principal,
+    request: &request::ObserveTargets,
+    own: Option<&str>,
+) -> Result<Answer<Vec<TargetGroup>>, Problem> {
+    principal.authorize(request)?;
+    Ok(principal.answer::<request::ObserveTargets>(match request.kind {
+        None | Some(TargetKind::Nodes) => targets::nodes(fleet, own).await?,
+        Some(TargetKind::Programs) => targets::programs(fleet).await?.into_iter().map(with_parameters).collect(),
+    }))
+}
 
-    /// Streams the result of a search, and then new lines. `last_id` resumes an earlier stream.
-    pub async fn follow_logs(
-        &self,
-        principal: &Principal,
-        request: &request::ObserveLogs,
-        last_id: Option<&str>,
-    ) -> Result<AnswerStream, Problem> {
-        let mut search = search(self, request, &principal.authorize(request)?)?;
-        let answered_by = self.me().await?.name;
-        if search.until.is_some() || search.before.is_some() {
-            return Err(Problem::bad_request("follow=1 cannot be combined with `until` or `before`"));
-        }
-        if let Some(id) = last_id {
-            search.after = Some(id.parse().map_err(|error| Problem::bad_request(format!("Last-Event-ID: {error}")))?);
-            search.limit = observe::logs::LIMIT_MAX;
-        }
-        // Without a line, the stream resumes from the time at which it began.
-        let began = present();
-        let resumed = search.after;
-        let (mut answer, follower) =
-            Follower::start(self, &base::party::party(&principal.rights), search, given(&request.node)).await?;
-        let last = answer.lines.first().map(|line| line.id).or(resumed).unwrap_or(began).min(present());
-        let stream = LogStream { follower, last, warnings: answer.warnings.clone() };
-        answer.warnings.extend(self.omission(&principal.rights, list(given(&request.service))).await);
-        let first = event("answer", last, &LogsView { answer, answered_by });
-        let events = futures::stream::iter([first]).chain(futures::stream::unfold(stream, LogStream::next));
-        Ok(principal.stream::<request::ObserveLogs>(events.boxed()))
+/// Streams the result of a search, and then new lines. `last_id` resumes an earlier stream.
+pub async fn follow_logs(
+    fleet: &Fleet,
+    principal: &Principal,
+    request: &request::ObserveLogs,
+    last_id: Option<&str>,
+) -> Result<AnswerStream, Problem> {
+    let mut search = search(fleet, request, &principal.authorize(request)?)?;
+    let answered_by = fleet.me().await?.name;
+    if search.until.is_some() || search.before.is_some() {
+        return Err(Problem::bad_request("follow=1 cannot be combined with `until` or `before`"));
     }
+    if let Some(id) = last_id {
+        search.after = Some(id.parse().map_err(|error| Problem::bad_request(format!("Last-Event-ID: {error}")))?);
+        search.limit = observe::logs::LIMIT_MAX;
+    }
+    // Without a line, the stream resumes from the time at which it began.
+    let began = present();
+    let resumed = search.after;
+    let (mut answer, follower) =
+        Follower::start(fleet, &party(&principal.rights), search, given(&request.node)).await?;
+    let last = answer.lines.first().map(|line| line.id).or(resumed).unwrap_or(began).min(present());
+    let stream = LogStream { follower, last, warnings: answer.warnings.clone() };
+    answer.warnings.extend(fleet.omission(&principal.rights, list(given(&request.service))).await);
+    let first = event("answer", last, &LogsView { answer, answered_by });
+    let events = futures::stream::iter([first]).chain(futures::stream::unfold(stream, LogStream::next));
+    Ok(principal.stream::<request::ObserveLogs>(events.boxed()))
 }
 
 /// Returns the id that a line of this moment would have. A stream never resumes from a later id,

@@ -146,7 +146,7 @@ fn change_file(folder: &Path, title: &str, panel: Option<Panel>) -> io::Result<(
 mod tests {
     use super::*;
     use client::view::PanelUnit;
-    use operation::Principal;
+    use operation::Operations;
 
     fn panel(title: &str, query: &str) -> Panel {
         Panel { title: title.to_owned(), query: query.to_owned(), unit: PanelUnit::Bytes }
@@ -157,11 +157,14 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let host = Host::open_existing(&engine::Roots::below(folder.path()));
         let path = host.engine().observe_folder().join(FILE);
-        let fleet = Fleet::standalone(host);
-        let user = Principal::new(Default::default(), access::Rights::of(access::Role::Operator));
-        let save =
-            async |title: &str, query: &str| fleet.call(&user, request::PanelSave { body: panel(title, query) }).await;
-        let remove = async |title: &str| fleet.call(&user, request::PanelRemove { title: title.to_owned() }).await;
+        let mut operations = Operations::new(Fleet::standalone(host));
+        crate::operations::serve_fleet(&mut operations);
+        let user = testnode::operator("me");
+        let save = async |title: &str, query: &str| {
+            operations.answer(&user, request::PanelSave { body: panel(title, query) }).await
+        };
+        let remove =
+            async |title: &str| operations.answer(&user, request::PanelRemove { title: title.to_owned() }).await;
 
         for (title, query) in [("b/..", "old"), ("c", "up"), ("a", "1"), ("b/..", "new")] {
             save(title, query).await.unwrap();
@@ -171,7 +174,8 @@ mod tests {
         }
         remove("c").await.unwrap();
         assert!(remove("c").await.is_err());
-        assert_eq!(fleet.call(&user, request::PanelList).await.unwrap(), [panel("a", "1"), panel("b/..", "new")]);
+        let listed = operations.answer(&user, request::PanelList).await.unwrap();
+        assert_eq!(listed.into_value().unwrap(), [panel("a", "1"), panel("b/..", "new")]);
 
         let full = (0..PANELS_MAX).map(|number| panel(&number.to_string(), "up")).collect();
         std::fs::write(&path, serde_json::to_vec(&PanelFile { v: VERSION, panels: full }).unwrap()).unwrap();

@@ -44,38 +44,36 @@ impl FleetOperation<Context> for request::ObserveQuery {
     }
 }
 
-impl Fleet {
-    /// Evaluates a query, and passes its answer to `encode` on a thread for blocking work.
-    pub async fn query<T: Send + 'static>(
-        &self,
-        principal: &Principal,
-        text: &str,
-        range: Range,
-        timeout: Option<Duration>,
-        encode: impl FnOnce(Answer) -> T + Send + 'static,
-    ) -> Result<T, Problem> {
-        principal.check(request::ObserveQuery::ENDPOINT)?;
-        self.promql_for_client(&self.scope(&principal.rights)?, text.to_owned(), range, timeout, encode).await
-    }
+/// Evaluates a query, and passes its answer to `encode` on a thread for blocking work.
+pub async fn query<T: Send + 'static>(
+    fleet: &Fleet,
+    principal: &Principal,
+    text: &str,
+    range: Range,
+    timeout: Option<Duration>,
+    encode: impl FnOnce(Answer) -> T + Send + 'static,
+) -> Result<T, Problem> {
+    principal.check(request::ObserveQuery::ENDPOINT)?;
+    fleet.promql_for_client(&fleet.scope(&principal.rights)?, text.to_owned(), range, timeout, encode).await
+}
 
-    /// Finds the series that match one of `selectors` between two times, or all series if there is
-    /// no selector. Passes the wanted part of them, and the warnings, to `encode`.
-    pub async fn find_series<T: Send + 'static>(
-        &self,
-        principal: &Principal,
-        mut selectors: Vec<String>,
-        (since, until): (Millis, Millis),
-        want: Want,
-        encode: impl FnOnce(Vec<LabelSet>, Vec<String>) -> T + Send + 'static,
-    ) -> Result<T, Problem> {
-        principal.check(request::ObserveQuery::ENDPOINT)?;
-        if selectors.len() > MATCHES_MAX {
-            return Err(Problem::bad_request(format!("the request has more than {MATCHES_MAX} selectors")));
-        }
-        selectors.extend(selectors.is_empty().then(|| r#"{__name__!=""}"#.to_owned()));
-        let selectors = selectors.into_iter().map(|text| (text, since, until)).collect();
-        self.labels_for_client(&self.scope(&principal.rights)?, selectors, want, encode).await
+/// Finds the series that match one of `selectors` between two times, or all series if there is
+/// no selector. Passes the wanted part of them, and the warnings, to `encode`.
+pub async fn find_series<T: Send + 'static>(
+    fleet: &Fleet,
+    principal: &Principal,
+    mut selectors: Vec<String>,
+    (since, until): (Millis, Millis),
+    want: Want,
+    encode: impl FnOnce(Vec<LabelSet>, Vec<String>) -> T + Send + 'static,
+) -> Result<T, Problem> {
+    principal.check(request::ObserveQuery::ENDPOINT)?;
+    if selectors.len() > MATCHES_MAX {
+        return Err(Problem::bad_request(format!("the request has more than {MATCHES_MAX} selectors")));
     }
+    selectors.extend(selectors.is_empty().then(|| r#"{__name__!=""}"#.to_owned()));
+    let selectors = selectors.into_iter().map(|text| (text, since, until)).collect();
+    fleet.labels_for_client(&fleet.scope(&principal.rights)?, selectors, want, encode).await
 }
 
 fn check_size(value: &Value) -> Result<(), Problem> {

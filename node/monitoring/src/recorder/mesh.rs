@@ -12,6 +12,7 @@ use images::mirror;
 use observe::metrics::names::PROJECT_ID;
 use observe::metrics::{MESH_WIDE, NODE};
 use observe::series::{Millis, Series};
+use operation::BackupReports;
 use scheduler::condition::Severity;
 use scheduler::core::{Cluster, Core};
 use scheduler::reconcile::{NodeEffect, wanted_count};
@@ -70,6 +71,7 @@ pub(crate) fn sends_copies(cluster: &Cluster) -> bool {
 pub(super) async fn gauges(
     process: &NodeProcess,
     certificates: &Certificates,
+    backups: &dyn BackupReports,
     turn: &Turn,
     now: Millis,
 ) -> Option<Vec<Gauge>> {
@@ -81,8 +83,7 @@ pub(super) async fn gauges(
         let delay = mirror_delay(&policy, states.iter().map(|(_, state)| state), now.unsigned_abs());
         gauges.push(Gauge::new("shoal_mirror_delay_seconds", &[("mirror", &policy.name)], seconds(delay)));
     }
-    let backups = data::backups::schedule::read(&process.mesh, &process.handle).await?.views();
-    gauges.extend(backups.iter().flat_map(of_backup));
+    gauges.extend(backups.statuses().await?.iter().flat_map(of_backup));
     for gauge in &mut gauges {
         let service = gauge.labels.iter().find(|(label, _)| *label == "service");
         let id = service.and_then(|(_, name)| owners.get(name)).cloned();
