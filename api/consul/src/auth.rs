@@ -12,7 +12,7 @@ use operation::{Context, Principal, tokens};
 use p2p::mesh::Actor;
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 use web::origin::{Foreign, Site};
 
 /// The rules of one listening socket for callers without a token.
@@ -125,7 +125,7 @@ pub(crate) struct Revocations(Mutex<HashMap<String, WeakShared<BoxFuture<'static
 
 impl Revocations {
     /// Waits until the caller's token is revoked or has expired.
-    pub(crate) async fn wait(&self, context: &Arc<Context>, caller: &Caller) {
+    pub(crate) async fn wait(&self, context: &Context, caller: &Caller) {
         if !caller.has_token {
             return std::future::pending().await;
         }

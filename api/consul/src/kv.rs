@@ -49,7 +49,7 @@ pub(crate) async fn get(request: Request) -> Answer {
         return tree(&request).await;
     }
     let key = request.name("key name")?;
-    request.principal().check_keys(&[KeyOperation { key: key.to_owned(), verb: Verb::Get }])?;
+    discovery::check_keys(request.principal(), &[KeyOperation { key: key.to_owned(), verb: Verb::Get }])?;
     let (index, entry) = request.read_store(|state| state.key_index(key), |state| state.get(key).cloned()).await?;
     let reply = match entry {
         None => Reply::empty(404),

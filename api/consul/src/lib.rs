@@ -30,7 +30,7 @@ pub use server::bind;
 use auth::Policy;
 use container::consul::ConsulAccess;
 use engine::{Engine, Roots};
-use node::Process;
+use p2p::supervisor::Supervisor;
 use request::Shared;
 use serve::limiter::Party;
 use server::{Budget, Listener};
@@ -58,16 +58,20 @@ pub struct Listen {
 }
 
 /// Adds the API's tasks to a node whose containers are in `roots`.
-pub fn start(process: &mut Process, roots: &Roots, listen: Option<Listen>) -> io::Result<()> {
-    let context = Arc::clone(process.context());
+pub fn start(
+    context: Arc<::discovery::Context>,
+    tasks: &mut Supervisor,
+    roots: &Roots,
+    listen: Option<Listen>,
+) -> io::Result<()> {
     let shared = Arc::new(Shared { context, revocations: Default::default(), answers: Default::default() });
     let engine = Engine::open_existing(roots);
     let messages = engine.listen_for_grants()?;
     messages.set_nonblocking(true)?;
     let messages = tokio::net::UnixListener::from_std(messages)?;
-    process.spawn("Consul's API in containers", grants::Grants::new(engine, Arc::clone(&shared)).run(messages));
+    tasks.spawn("Consul's API in containers", grants::Grants::new(engine, Arc::clone(&shared)).run(messages));
     if let Some(listen) = listen {
-        process.spawn("Consul's API", serve(listen, shared));
+        tasks.spawn("Consul's API", serve(listen, shared));
     }
     Ok(())
 }

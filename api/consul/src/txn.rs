@@ -101,7 +101,7 @@ pub(crate) async fn run(request: Request) -> Answer {
         return reply(&request, result, None).await;
     }
     Command::Transaction(operations.clone()).validate().map_err(|refusal| refused(&refusal))?;
-    request.principal().check_keys(&operations)?;
+    discovery::check_keys(request.principal(), &operations)?;
     let read = |state: &State| state.read_transaction(&operations);
     let result = request.context().read_store(request.principal(), request.consistency()?, read).await?;
     let meta = json!({"Index": 0, "LastContact": 0, "KnownLeader": true, "ConsistencyLevel": ""});

@@ -1,8 +1,8 @@
-//! The operations of this crate.
+//! Operations for consistent keys, sessions, locks and registered services.
 
-mod consistent;
+pub(crate) mod consistent;
 mod locks;
-pub mod registrations;
+pub(crate) mod registrations;
 mod routine_audit;
 
 use cluster::Startup;

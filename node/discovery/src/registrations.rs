@@ -82,7 +82,7 @@ fn party_of(service: Option<&str>) -> Party {
 }
 
 impl Registrations {
-    pub(crate) fn new(registry: Registry, clock: Clock, unreadable: Option<String>) -> Self {
+    fn new(registry: Registry, clock: Clock, unreadable: Option<String>) -> Self {
         Self(Arc::new(Shared {
             registry: Mutex::new(registry),
             clock,
@@ -111,7 +111,7 @@ impl Registrations {
     }
 
     /// Makes a change, and returns once it is on the disk. Returns false if nothing was to be done.
-    pub async fn change(
+    pub(crate) async fn change(
         &self,
         change: impl FnOnce(&mut Registry, Ms) -> Result<bool, Refusal>,
     ) -> Result<bool, Problem> {
@@ -127,11 +127,11 @@ impl Registrations {
     }
 
     /// Returns all registrations, with the latest output of each check.
-    pub fn rows(&self) -> Vec<Registration> {
+    pub(crate) fn rows(&self) -> Vec<Registration> {
         self.registry().rows()
     }
 
-    pub fn service(&self, id: &str) -> Option<Service> {
+    pub(crate) fn service(&self, id: &str) -> Option<Service> {
         self.registry().service(id).cloned()
     }
 

@@ -5,11 +5,11 @@ mod checks;
 pub(super) use checks::check_sessions;
 
 use crate::Context;
-use ::locks::{Command, Content, KeyOperation, Lease, NODE_KEYS, Outcome, Refusal, Session, SessionId, State, Verb};
 use access::ProjectRole;
 use client::view::{ConsistentKeyView, Done};
 use client::{Binary, Problem, Request as _, request};
 use cluster::locks::{Consistency, problem};
+use locks::{Command, Content, KeyOperation, Lease, NODE_KEYS, Outcome, Refusal, Session, SessionId, State, Verb};
 use operation::{Call, Operation, Principal};
 use std::sync::Arc;
 use std::time::Instant;
@@ -27,26 +27,24 @@ fn check_writable(key: &str) -> Result<(), Problem> {
     Ok(())
 }
 
-impl Principal {
-    /// Fails unless the caller may do `operations` with every key that they can affect.
-    pub fn check_keys(&self, operations: &[KeyOperation]) -> Result<(), Problem> {
-        operations.iter().try_for_each(|KeyOperation { key, verb }| {
-            let role = if verb.writes() { ProjectRole::Developer } else { ProjectRole::Viewer };
-            client::permission::require(&self.rights, role, key)?;
-            if verb.writes() {
-                check_writable(key)?;
-            }
-            let is_own = |project: &str| confinement::resolve(project, confinement::Reference::KeyPrefix, key).is_ok();
-            // No project owns the empty name.
-            let is_too_short = matches!(verb, Verb::DeleteTree | Verb::GetTree)
-                && !self.rights.allows(role, "")
-                && !self.rights.project_of(key).is_some_and(is_own);
-            if is_too_short {
-                return Err(Problem::forbidden(format!("{key:?} also begins the keys of other projects; use {key}/")));
-            }
-            Ok(())
-        })
-    }
+/// Fails unless the caller may do `operations` with every key that they can affect.
+pub fn check_keys(principal: &Principal, operations: &[KeyOperation]) -> Result<(), Problem> {
+    operations.iter().try_for_each(|KeyOperation { key, verb }| {
+        let role = if verb.writes() { ProjectRole::Developer } else { ProjectRole::Viewer };
+        client::permission::require(&principal.rights, role, key)?;
+        if verb.writes() {
+            check_writable(key)?;
+        }
+        let is_own = |project: &str| confinement::resolve(project, confinement::Reference::KeyPrefix, key).is_ok();
+        // No project owns the empty name.
+        let is_too_short = matches!(verb, Verb::DeleteTree | Verb::GetTree)
+            && !principal.rights.allows(role, "")
+            && !principal.rights.project_of(key).is_some_and(is_own);
+        if is_too_short {
+            return Err(Problem::forbidden(format!("{key:?} also begins the keys of other projects; use {key}/")));
+        }
+        Ok(())
+    })
 }
 
 impl Context {
@@ -91,7 +89,7 @@ impl Context {
                 return Err(Problem::forbidden("locks are neither keys nor sessions"));
             }
         };
-        principal.check_keys(operations)?;
+        check_keys(principal, operations)?;
         self.check_holders(&call, operations).await?;
         self.check_new_keys(&call, operations).await?;
         let _permit = operation::store_shares::admit(self, &call, &command).await?;
@@ -191,7 +189,7 @@ impl Context {
     }
 
     /// Commits a command, and converts a refusal to an error.
-    pub(super) async fn commit(&self, command: Command) -> Result<Outcome, Problem> {
+    pub async fn commit(&self, command: Command) -> Result<Outcome, Problem> {
         match self.locks.apply(command).await.map_err(problem)? {
             Outcome::Refused(refusal) => Err(refused(refusal)),
             outcome => Ok(outcome),

@@ -2,10 +2,10 @@
 
 use super::consistent::{consistency, refused};
 use crate::Context;
-use ::locks::{Claim, Command, Lease, Lock, LockKind, LockName, Outcome, State};
 use client::view::{Done, LockAttempt, LockClaim, LockView};
 use client::{Problem, request};
 use cluster::locks::{Consistency, problem};
+use locks::{Claim, Command, Lease, Lock, LockKind, LockName, Outcome, State};
 use operation::{Call, Operation};
 use std::sync::Arc;
 use std::time::Duration;

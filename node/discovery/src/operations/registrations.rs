@@ -85,12 +85,6 @@ impl AgentChange {
     }
 }
 
-impl Principal {
-    /// The start of a granted container's name in the audit log. Its actions count as routine,
-    /// because it could otherwise push all other entries out of that log.
-    pub const CONTAINER: &str = "container ";
-}
-
 impl Context {
     /// Returns the services and checks of this node that `rights` see.
     pub fn registered(&self, rights: &Rights) -> Vec<Registration> {

@@ -1,12 +1,12 @@
 //! Ties Consul's sessions to the checks in the catalog.
 
 use crate::Context;
-use ::catalog::{Catalog, Status};
-use ::locks::{Command, SessionConfig, SessionId, State};
 use access::ProjectRole;
 use base::controller::{Controller, Next};
+use catalog::{Catalog, Status};
 use client::Problem;
 use cluster::locks::Consistency;
+use locks::{Command, SessionConfig, SessionId, State};
 use operation::Principal;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -41,7 +41,7 @@ impl Context {
         let project = writable.map(|(project, _)| project).min_by_key(|project| Some(project.as_str()) != first);
         if let Some(project) = project.filter(|_| !rights.allows(ProjectRole::Developer, &config.name)) {
             config.name = confinement::own_name(project, &config.name);
-            config.name.truncate(config.name.floor_char_boundary(::locks::limits::MAX_NAME));
+            config.name.truncate(config.name.floor_char_boundary(locks::limits::MAX_NAME));
         }
         if config.node.is_empty() {
             config.node = self.fleet.me().await?.name;
