@@ -7,7 +7,7 @@ use client::endpoint::Endpoint;
 use client::{Problem, ProblemKind};
 use fleet::Fleet;
 use futures::future::BoxFuture;
-use operation::Context;
+use operation::{Context, Operations};
 use p2p::supervisor::Spawner;
 use serve::limiter::Party;
 use serve::unsent::{Budget, Reservation};
@@ -84,24 +84,40 @@ impl AnswerMemory {
     }
 }
 
+/// The parts of a running node that the API calls. The contexts of features provide the streams.
+#[derive(Debug)]
+pub struct Node {
+    pub shared: Arc<Context>,
+    pub operations: Arc<Operations>,
+    pub storage: Arc<storage::Context>,
+    pub replicas: Arc<replicas::Context>,
+    pub monitoring: Arc<monitoring::Context>,
+}
+
+operation::extend_context!(Node);
+
 /// The process that carries out operations.
 #[derive(Clone)]
 pub(crate) enum Backend {
-    Node(Arc<Context>),
+    Node(Arc<Node>),
     /// `shoal ui`, while no node answers.
     Host {
-        fleet: Fleet,
+        operations: Arc<Operations>,
         roots: engine::Roots,
         tasks: Spawner,
     },
 }
 
 impl Backend {
-    pub(crate) fn fleet(&self) -> &Fleet {
+    pub(crate) fn operations(&self) -> &Operations {
         match self {
-            Self::Node(context) => &context.fleet,
-            Self::Host { fleet, .. } => fleet,
+            Self::Node(node) => &node.operations,
+            Self::Host { operations, .. } => operations,
         }
+    }
+
+    pub(crate) fn fleet(&self) -> &Fleet {
+        self.operations().fleet()
     }
 
     /// Returns the party towards whose shares a call counts.
@@ -111,14 +127,14 @@ impl Backend {
 
     pub(crate) fn tasks(&self) -> &Spawner {
         match self {
-            Self::Node(context) => context.tasks(),
+            Self::Node(node) => node.tasks(),
             Self::Host { tasks, .. } => tasks,
         }
     }
 
-    pub(crate) fn node(&self, call: &Call) -> Result<&Arc<Context>, Problem> {
-        if let Self::Node(context) = self {
-            return Ok(context);
+    pub(crate) fn node(&self, call: &Call) -> Result<&Arc<Node>, Problem> {
+        if let Self::Node(node) = self {
+            return Ok(node);
         }
         let path = call.parts.uri.path();
         let detail = format!("{path} needs a mesh, and no node answers; start one with `shoal mesh up --detach`");

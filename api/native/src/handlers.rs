@@ -6,12 +6,10 @@ use crate::backend::{Backend, Route};
 use crate::call::Call;
 use crate::openapi;
 use crate::reply::{self, Answer};
+use crate::served::{Decode, Served};
 use crate::terminal::Handshake;
 use client::endpoint::Endpoint;
 use client::{Problem, request};
-use fleet::Fleet;
-use operation::Context;
-use operation::served::{Decode, Decoder, Served};
 use std::ffi::OsString;
 use std::sync::{Arc, LazyLock};
 
@@ -56,31 +54,23 @@ pub(crate) struct ServerArguments(pub(crate) Arc<[OsString]>);
 /// Runs the operation of the call's endpoint.
 async fn operation(backend: Backend, call: Call) -> Answer {
     let served = OPERATIONS.iter().find(|served| served.endpoint.name == call.endpoint.name);
-    match served.expect("only the endpoints of operations have this handler").decoder {
-        Decoder::Fleet(decode) => call_fleet(backend, call, decode).await,
-        Decoder::NodeOrHost(_, decode) if matches!(backend, Backend::Host { .. }) => {
-            call_fleet(backend, call, decode).await
-        }
-        Decoder::Progress(decode) if call.input.query.parse("progress") == Ok(true) => {
-            backend.node(&call)?.call_with_progress(&call.principal, call.parse_with(decode)?).await.map(reply::events)
-        }
-        Decoder::Node(decode) if call.endpoint.is::<request::SilenceAdd>() => add_silence(backend, call, decode).await,
-        Decoder::Node(decode) | Decoder::Progress(decode) | Decoder::NodeOrHost(decode, _) => {
-            call_node(backend, call, decode).await
-        }
+    let served = served.expect("only the endpoints of operations have this handler");
+    if call.endpoint.is::<request::SilenceAdd>() {
+        return add_silence(backend, call, served.decode).await;
     }
-}
-
-async fn call_node(backend: Backend, call: Call, decode: Decode<Arc<Context>>) -> Answer {
-    let answer = backend.node(&call)?.answer_any(&call.principal, call.parse_with(decode)?).await?;
-    if !answer.is_reduced() {
+    if served.has_progress && call.input.query.parse("progress") == Ok(true) {
+        let node = backend.node(&call)?;
+        let request = call.parse_with(served.decode)?;
+        return node.call_with_progress(&node.operations, &call.principal, request).await.map(reply::events);
+    }
+    let runs_on_fleet = backend.operations().runs_on_fleet(call.endpoint);
+    if !runs_on_fleet {
+        backend.node(&call)?;
+    }
+    let answer = backend.operations().answer_any(&call.principal, call.parse_with(served.decode)?).await?;
+    if !runs_on_fleet && !answer.is_reduced() {
         return Ok(reply::answer(call.status(), answer));
     }
-    encode_apart(Box::new(move || reply::answer(call.status(), answer))).await
-}
-
-async fn call_fleet(backend: Backend, call: Call, decode: Decode<Fleet>) -> Answer {
-    let answer = backend.fleet().answer_any(&call.principal, call.parse_with(decode)?).await?;
     encode_apart(Box::new(move || reply::answer(call.status(), answer))).await
 }
 
@@ -91,11 +81,11 @@ async fn encode_apart(encode: Box<dyn FnOnce() -> axum::response::Response + Sen
 }
 
 /// Parses the request on another thread, because that compiles its matchers.
-async fn add_silence(backend: Backend, call: Call, decode: Decode<Arc<Context>>) -> Answer {
+async fn add_silence(backend: Backend, call: Call, decode: Decode) -> Answer {
     let party = base::party::party(&call.principal.rights);
     let parse = move || call.parse_with(decode).map(|request| (request, call));
     let (request, call) = backend.fleet().compute_for(party, parse).await?;
-    let answer = backend.node(&call)?.answer_any(&call.principal, request).await?;
+    let answer = backend.node(&call)?.operations.answer_any(&call.principal, request).await?;
     Ok(reply::answer(call.status(), answer))
 }
 
@@ -126,24 +116,26 @@ async fn logs(backend: Backend, call: Call) -> Answer {
     if !request.follow {
         return operation(backend, call).await;
     }
-    Ok(reply::events(match backend {
-        Backend::Node(context) => context.follow_logs(&call.principal, &request, call.last_event_id()).await?,
-        Backend::Host { fleet, .. } => fleet.follow_logs(&call.principal, &request, call.last_event_id()).await?,
+    Ok(reply::events(match &backend {
+        Backend::Node(node) => node.monitoring.follow_logs(&call.principal, &request, call.last_event_id()).await?,
+        Backend::Host { .. } => {
+            monitoring::follow_logs(backend.fleet(), &call.principal, &request, call.last_event_id()).await?
+        }
     }))
 }
 
 async fn targets(backend: Backend, call: Call) -> Answer {
     let own = call.header("host").filter(|_| matches!(backend, Backend::Host { .. }));
-    Ok(reply::answer(200, backend.fleet().targets(&call.principal, &call.parse()?, own).await?))
+    Ok(reply::answer(200, monitoring::targets(backend.fleet(), &call.principal, &call.parse()?, own).await?))
 }
 
 async fn exec(backend: Backend, call: Call) -> Answer {
-    let connection = backend.node(&call)?.exec(&call.principal, call.parse()?).await?;
+    let connection = backend.node(&call)?.replicas.exec(&call.principal, call.parse()?).await?;
     reply::upgrade(call, backend.tasks(), connection)
 }
 
 async fn volume_content(backend: Backend, call: Call) -> Answer {
-    let connection = backend.node(&call)?.volume_content(&call.principal, call.parse()?).await?;
+    let connection = backend.node(&call)?.storage.volume_content(&call.principal, call.parse()?).await?;
     reply::upgrade(call, backend.tasks(), connection)
 }
 
@@ -159,8 +151,10 @@ async fn terminal(backend: Backend, call: Call) -> Answer {
     let request = call.parse()?;
     let handshake = Handshake::check(call.parts)?;
     let (connection, process) = match &backend {
-        Backend::Node(context) => context.terminal(&call.principal, request).await?,
-        Backend::Host { fleet, roots, .. } => fleet.terminal(&call.principal, request, roots.clone()).await?,
+        Backend::Node(node) => node.replicas.terminal(&call.principal, request).await?,
+        Backend::Host { roots, .. } => {
+            replicas::host_terminal(backend.fleet(), &call.principal, request, roots.clone()).await?
+        }
     };
     Ok(handshake.accept(backend.tasks(), connection, process))
 }

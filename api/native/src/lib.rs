@@ -20,50 +20,64 @@ pub mod standalone;
 mod terminal;
 mod tls;
 
+pub use backend::Node;
 pub use tls::{ApiListen, TlsError, tls_acceptor};
 
-use base::journal::Journal;
-use host::traits::Engine;
-use node::{NodeError, Process};
+use client::view::ApiEndpoint;
+use p2p::supervisor::Supervisor;
+use std::ffi::OsString;
+use std::net::SocketAddr;
+use std::os::unix::net::UnixListener;
+use std::path::Path;
 use std::sync::Arc;
 
-/// The reason why a node or its API cannot start.
+/// The reason why the API cannot listen.
 #[derive(Debug, thiserror::Error)]
-pub enum StartError {
+pub enum BindError {
     #[error(transparent)]
     Socket(#[from] client::socket::ListenError),
     #[error(transparent)]
     Tls(#[from] TlsError),
-    #[error(transparent)]
-    Node(#[from] NodeError),
 }
 
-/// Starts a node that serves the API. The sockets are bound first, so that a second node on this
-/// host fails before it touches the state of the first.
-pub async fn start(
-    options: cluster::Options,
-    listen: Option<ApiListen>,
-    engine: Arc<dyn Engine>,
-    journal: Arc<Journal>,
-) -> Result<Process, StartError> {
-    let socket = client::socket::listen(&options.socket)?;
-    let secure =
-        listen.as_ref().map(|api| tls::open(&api.address, &api.folder, &options.mesh.name, &api.names)).transpose()?;
-    let endpoint = secure.as_ref().map(|listener| (listener.address, listener.endpoint.clone()));
-    let mut process = Process::start(options, endpoint, engine, journal).await?;
-    let context = Arc::clone(process.context());
-    let peers = operation::member_api::listen(&context).await.map_err(NodeError::from)?;
-    process.spawn("API for members", server::serve_peers(peers, Arc::clone(&context)));
-    if let Some((listener, listen)) = secure.zip(listen) {
-        tracing::info!("the API is on {} as well; its key is {}", listener.endpoint.url, listener.endpoint.pin);
-        process.spawn("API over TLS", tls::serve(listener, listen.command_arguments, Arc::clone(&context)));
+/// The sockets of the API, before it serves them.
+#[expect(missing_debug_implementations, reason = "it holds a private key")]
+pub struct Listeners {
+    socket: UnixListener,
+    /// The TLS listener, with [`ApiListen::command_arguments`].
+    secure: Option<(tls::Listener, Vec<OsString>)>,
+}
+
+impl Listeners {
+    /// Binds the sockets of the node `name`. Do this before the node starts, so that a second node
+    /// on this host fails before it touches the state of the first.
+    pub fn bind(socket: &Path, name: &str, listen: Option<ApiListen>) -> Result<Self, BindError> {
+        let socket = client::socket::listen(socket)?;
+        let secure = match listen {
+            Some(api) => Some((tls::open(&api.address, &api.folder, name, &api.names)?, api.command_arguments)),
+            None => None,
+        };
+        Ok(Self { socket, secure })
     }
-    process.spawn("API", server::serve_socket(socket, context));
-    Ok(process)
+
+    /// Describes the TLS listener, if there is one.
+    pub fn tls_endpoint(&self) -> Option<(SocketAddr, ApiEndpoint)> {
+        self.secure.as_ref().map(|(listener, _)| (listener.address, listener.endpoint.clone()))
+    }
+
+    /// Adds the tasks that serve the API on these sockets and to other members.
+    pub async fn serve(self, node: Node, tasks: &mut Supervisor) -> Result<(), p2p::mesh::Error> {
+        let node = Arc::new(node);
+        let peers = operation::member_api::listen(&node.shared).await?;
+        tasks.spawn("API for members", server::serve_peers(peers, Arc::clone(&node)));
+        if let Some((listener, arguments)) = self.secure {
+            tracing::info!("the API is on {} as well; its key is {}", listener.endpoint.url, listener.endpoint.pin);
+            tasks.spawn("API over TLS", tls::serve(listener, arguments, Arc::clone(&node)));
+        }
+        tasks.spawn("API", server::serve_socket(self.socket, node));
+        Ok(())
+    }
 }
 
-// The tests share the node's fake engine, which imports these modules from the crate's root.
-#[cfg(test)]
-use host::error;
 #[cfg(test)]
 mod tests;

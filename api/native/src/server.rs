@@ -1,6 +1,6 @@
 //! Serves the API of a running node on its unix socket and to other nodes.
 
-use crate::backend::{Backend, Route};
+use crate::backend::{Backend, Node, Route};
 use crate::browser;
 use crate::call::Call;
 use crate::reply::{self, Answer};
@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::header::HeaderMap;
 use hyper::{Request, Response};
-use operation::{Context, Principal};
+use operation::Principal;
 use p2p::mesh::Actor;
 use serve::{Limits, WhenFull};
 use std::net::SocketAddr;
@@ -32,19 +32,18 @@ pub(crate) const PAGE_HEADER: &str = "shoal-page";
 pub(crate) const ROLE_HEADER: &str = "shoal-role";
 
 /// Serves the API on a unix socket until the future is dropped.
-pub(crate) async fn serve_socket(listener: std::os::unix::net::UnixListener, context: Arc<Context>) {
+pub(crate) async fn serve_socket(listener: std::os::unix::net::UnixListener, node: Arc<Node>) {
     let Ok(listener) = tokio::net::UnixListener::from_std(listener) else { return };
-    let handler = move |request: Request<Incoming>, uid| {
-        answer(Arc::clone(&context), local_caller(uid, request.headers()), request)
-    };
+    let handler =
+        move |request: Request<Incoming>, uid| answer(Arc::clone(&node), local_caller(uid, request.headers()), request);
     serve::http1(listener, None, Limits::new(CONNECTIONS_MAX), handler).await;
 }
 
 /// Serves the API to other nodes until the future is dropped.
-pub(crate) async fn serve_peers(listener: impl serve::Listener<Peer = Principal>, context: Arc<Context>) {
+pub(crate) async fn serve_peers(listener: impl serve::Listener<Peer = Principal>, node: Arc<Node>) {
     let limits =
         Limits { when_full: WhenFull::Close, headers_within: Some(HEADERS_WITHIN), ..Limits::new(STREAMS_MAX) };
-    serve::http1(listener, None, limits, move |request, peer| answer(Arc::clone(&context), peer, request)).await;
+    serve::http1(listener, None, limits, move |request, peer| answer(Arc::clone(&node), peer, request)).await;
 }
 
 /// Identifies a caller on the unix socket. It is an operator unless it asks for less, because only
@@ -67,17 +66,17 @@ pub(crate) fn page_user(who: &str) -> String {
 }
 
 /// Answers an authenticated request, and logs it.
-pub(crate) async fn answer(context: Arc<Context>, principal: Principal, request: Request<Incoming>) -> Response<Body> {
+pub(crate) async fn answer(node: Arc<Node>, principal: Principal, request: Request<Incoming>) -> Response<Body> {
     let method = request.method().clone();
     let path = request.uri().path().to_owned();
     let is_read = method == hyper::Method::GET || browser::is_for_prometheus(&request);
     let who = principal.actor.who.clone();
     let began = std::time::Instant::now();
-    let id = context.request_id(request.headers().get("x-request-id").and_then(|value| value.to_str().ok()));
-    let mut response = match router::route(context.clone(), principal, request.map(Body::new)).await {
+    let id = node.request_id(request.headers().get("x-request-id").and_then(|value| value.to_str().ok()));
+    let mut response = match router::route(node.clone(), principal, request.map(Body::new)).await {
         Ok(response) => response,
         Err(problem) => {
-            context.count_failure();
+            node.count_failure();
             reply::problem(problem, &id)
         }
     };
@@ -89,7 +88,7 @@ pub(crate) async fn answer(context: Arc<Context>, principal: Principal, request:
         false => info!(%method, path, status, ms, who, request = id, "answered"),
     }
     let headers = response.headers_mut();
-    for (name, value) in [("x-request-id", id), ("shoal-node", context.id().to_string())] {
+    for (name, value) in [("x-request-id", id), ("shoal-node", node.id().to_string())] {
         if let Ok(value) = value.parse() {
             headers.insert(name, value);
         }
@@ -97,11 +96,11 @@ pub(crate) async fn answer(context: Arc<Context>, principal: Principal, request:
     response
 }
 
-impl Dispatch for Context {
+impl Dispatch for Node {
     fn dispatch(self: Arc<Self>, route: &'static Route, call: Call) -> BoxFuture<'static, Answer> {
         Box::pin(async move {
             self.check_member(route.endpoint).await?;
-            call.principal.confirm(&self).await?;
+            call.principal.confirm(&self.shared).await?;
             route.answer(Backend::Node(self), call).await
         })
     }

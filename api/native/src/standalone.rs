@@ -15,7 +15,7 @@ use access::{Rights, Role};
 use axum::body::Body;
 use client::view::{Login, SessionView, TargetGroup, Via};
 use client::{Problem, ProblemKind, request};
-use fleet::{Fleet, targets};
+use fleet::targets;
 use futures::future::BoxFuture;
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
@@ -23,7 +23,7 @@ use hyper::header::{CONNECTION, HeaderMap, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
-use operation::Principal;
+use operation::{Operations, Principal};
 use p2p::mesh::Actor;
 use p2p::supervisor::{Spawner, Supervisor};
 use serve::Limits;
@@ -72,8 +72,10 @@ pub struct Options {
     pub membership: PathBuf,
     /// The role of every session.
     pub role: Role,
-    /// This host, for the time when no node answers.
-    pub host: observe::Host,
+    /// The operations of this host, for the time when no node answers.
+    pub operations: Operations,
+    /// The directories of this host's engine.
+    pub roots: engine::Roots,
 }
 
 /// The one-time keys of a server.
@@ -95,7 +97,7 @@ impl OneTimeKeys {
 /// Serves the page on `listener` until `stop` resolves. The listener must have a loopback address,
 /// because nothing is encrypted, and `/metrics` and `/prometheus` need no key.
 pub async fn serve(listener: TcpListener, options: Options, keys: OneTimeKeys, stop: impl Future<Output = ()>) {
-    let Options { socket, membership, role, host } = options;
+    let Options { socket, membership, role, operations, roots } = options;
     let mut tasks = Supervisor::default();
     let server = Arc::new(Server {
         role,
@@ -104,11 +106,7 @@ pub async fn serve(listener: TcpListener, options: Options, keys: OneTimeKeys, s
         browsers: Browsers::new(Site::Loopback),
         upstream: Upstream::new(socket, role).await,
         membership,
-        host: Backend::Host {
-            roots: host.engine().roots().clone(),
-            fleet: Fleet::standalone(host),
-            tasks: tasks.spawner(),
-        },
+        host: Backend::Host { operations: Arc::new(operations), roots, tasks: tasks.spawner() },
         scrapes: Semaphore::new(1),
         tasks: tasks.spawner(),
     });
@@ -215,9 +213,9 @@ impl Server {
             Some(view) => view,
             None if self.membership.exists() => SessionView {
                 via: Via::Fallback,
-                ..self.host.fleet().answer(principal, request::Session).await?.into_value()?
+                ..self.host.operations().answer(principal, request::Session).await?.into_value()?
             },
-            None => self.host.fleet().answer(principal, request::Session).await?.into_value()?,
+            None => self.host.operations().answer(principal, request::Session).await?.into_value()?,
         };
         Ok(SessionView { role: self.role, rights: Rights::of(self.role), user: self.who.clone(), proof: None, ..view })
     }

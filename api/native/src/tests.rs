@@ -1,9 +1,8 @@
 //! Tests of the API through its sockets, on a real node with a fake engine.
 
-#[path = "../../../tests/node/src/idle.rs"]
-mod idle;
 mod readers;
 
+use crate::served::Served;
 use client::remote::{Trust, connect_tls};
 use client::view::{ApiTokenAsk, ResolveImage, StackDefinition, TokenAsk};
 use client::{Client, Request as _, request};
@@ -11,6 +10,7 @@ use http_body_util::Full;
 use p2p::mesh::Intent;
 use std::sync::Arc;
 use std::time::Duration;
+use testnode::idle::Idle;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 struct Bench {
@@ -63,8 +63,24 @@ impl Bench {
         };
         let journal = Arc::new(base::journal::Journal::new(base::Clock::start()));
         let runtime = tokio::runtime::Runtime::new().unwrap();
-        let process = runtime.block_on(crate::start(options, Some(listen), Arc::new(idle::Idle::default()), journal));
-        Self { client, process: process.unwrap(), runtime, _folder: folder }
+        let process = runtime.block_on(async {
+            let listeners = crate::Listeners::bind(&options.socket, name, Some(listen)).unwrap();
+            let engine = Arc::new(Idle::default());
+            let mut process = node::Process::start(options, listeners.tls_endpoint(), engine, journal).await.unwrap();
+            let node::Features { shared, operations, storage, replicas, monitoring, .. } = process.features().clone();
+            let node = crate::Node { shared, operations, storage, replicas, monitoring };
+            listeners.serve(node, process.tasks_mut()).await.unwrap();
+            process
+        });
+        Self { client, process, runtime, _folder: folder }
+    }
+}
+
+#[test]
+fn a_node_has_an_operation_for_every_served_endpoint() {
+    let bench = Bench::start();
+    for Served { endpoint, .. } in Served::all() {
+        assert!(bench.process.features().operations.contains(endpoint), "no feature adds {}", endpoint.name);
     }
 }
 
@@ -173,8 +189,8 @@ fn a_join_token_with_the_role_reader_is_refused_with_the_alternatives() {
 #[test]
 fn the_node_exits_with_the_name_of_a_failed_api_task() {
     for name in ["API", "API over TLS", "API for members"] {
-        let bench = Bench::start();
-        bench.process.tasks().abort(name);
+        let mut bench = Bench::start();
+        bench.process.tasks_mut().abort(name);
         let deadline = async { tokio::time::sleep(Duration::from_secs(20)).await };
         let outcome = bench.runtime.block_on(bench.process.run(deadline, |_, _| {}));
         assert!(matches!(&outcome, Err(node::NodeError::Task(exit)) if exit.task == name), "{name}: {outcome:?}");

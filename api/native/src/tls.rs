@@ -4,6 +4,7 @@
 //! a token, or a browser's session that was opened with a token or a password. The caller's rights
 //! are computed anew for each request.
 
+use crate::backend::Node;
 use crate::browser::{self, Admission, Browsers};
 use crate::handlers::ServerArguments;
 use crate::reply::{self, Answer};
@@ -16,8 +17,8 @@ use client::{Problem, ProblemKind, Request as _, request};
 use hyper::body::Incoming;
 use hyper::header::{AUTHORIZATION, CONNECTION, HeaderMap, HeaderValue, WWW_AUTHENTICATE};
 use hyper::{Request, Response};
+use operation::Principal;
 use operation::tokens::{self, Credentials};
-use operation::{Context, Principal};
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, PKCS_ECDSA_P256_SHA256};
 use serve::limiter::Limiter;
 use serve::{Connection, Limits, WhenFull};
@@ -183,17 +184,17 @@ fn certificate(
 
 /// Serves the API over TLS until the future is dropped. `arguments` are those of
 /// [`ApiListen::command_arguments`].
-pub(crate) async fn serve(listener: Listener, arguments: Vec<std::ffi::OsString>, context: Arc<Context>) {
+pub(crate) async fn serve(listener: Listener, arguments: Vec<std::ffi::OsString>, node: Arc<Node>) {
     let arguments = ServerArguments(arguments.into());
     let browsers = Arc::new(Browsers::new(Site::Tls(listener.names.clone())));
     let limiter = Limiter::new(AUTHENTICATED_MAX, AUTHENTICATED_RESERVED);
 
     let handler = move |mut request: Request<Incoming>, from| {
-        let context = Arc::clone(&context);
+        let node = Arc::clone(&node);
         let browsers = Arc::clone(&browsers);
         request.extensions_mut().insert(arguments.clone());
         request.extensions_mut().insert(limiter.clone());
-        async move { call(&context, &browsers, request, from).await }
+        async move { call(&node, &browsers, request, from).await }
     };
     let Ok(socket) = tokio::net::TcpListener::from_std(listener.socket) else { return };
     let limits = Limits {
@@ -207,7 +208,7 @@ pub(crate) async fn serve(listener: Listener, arguments: Vec<std::ffi::OsString>
 
 /// Authenticates a request and then handles it.
 async fn call(
-    context: &Arc<Context>,
+    node: &Arc<Node>,
     browsers: &Browsers,
     mut request: Request<Incoming>,
     from: SocketAddr,
@@ -219,11 +220,11 @@ async fn call(
     let needs_no_session = web::files::is_page_path(request.uri().path()) || browser::is_login(&request);
     let is_browser = credential.is_some() || (needs_no_session && bearer(request.headers()).is_none());
     let answered = match is_browser {
-        true => call_from_browser(context, browsers, request, credential, from).await,
-        false => call_with_token(context, browsers, request, from).await,
+        true => call_from_browser(node, browsers, request, credential, from).await,
+        false => call_with_token(node, browsers, request, from).await,
     };
     answered.unwrap_or_else(|problem| {
-        let mut response = refused(context, problem, given.as_deref());
+        let mut response = refused(node, problem, given.as_deref());
         if takes_password {
             response.headers_mut().append(WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"shoal\""));
         }
@@ -234,7 +235,7 @@ async fn call(
 /// Handles a request of a program. It may use any host name, because a page that has pointed its
 /// own name at this node does not know a token.
 async fn call_with_token(
-    context: &Arc<Context>,
+    node: &Arc<Node>,
     browsers: &Browsers,
     request: Request<Incoming>,
     from: SocketAddr,
@@ -248,7 +249,7 @@ async fn call_with_token(
         (Some((name, password)), _) => Credentials::Basic { name, password },
         (None, Some(token)) => Credentials::Bearer(token),
         (None, None) if crate::router::is_for_anyone(&request) => {
-            let response = answer(Arc::clone(context), Principal::anonymous(from.to_string()), request).await;
+            let response = answer(Arc::clone(node), Principal::anonymous(from.to_string()), request).await;
             return Ok(closing(browser::protect(response)));
         }
         (None, None) => {
@@ -256,28 +257,24 @@ async fn call_with_token(
             return Err(Problem::unauthenticated(detail));
         }
     };
-    let principal = Principal::of(tokens::authenticate(context, credentials, from.ip()).await?, from.to_string());
-    Ok(answer_within_share(context, principal, request).await)
+    let principal = Principal::of(tokens::authenticate(node, credentials, from.ip()).await?, from.to_string());
+    Ok(answer_within_share(node, principal, request).await)
 }
 
 /// Answers an authenticated request, unless the caller's projects have too many connections.
-async fn answer_within_share(
-    context: &Arc<Context>,
-    principal: Principal,
-    request: Request<Incoming>,
-) -> Response<Body> {
+async fn answer_within_share(node: &Arc<Node>, principal: Principal, request: Request<Incoming>) -> Response<Body> {
     let party = base::party::party(&principal.rights);
     let found = request.extensions().get::<Arc<Connection>>().zip(request.extensions().get::<Limiter>());
     if !found.is_some_and(|(connection, limiter)| connection.assign(limiter, &party)) {
         let detail = "your share of this node's connections is used up; close some, or use another node";
         let problem = Problem::new(ProblemKind::Unavailable, "busy", detail);
-        return closing(browser::protect(reply::problem(problem, &context.request_id(None))));
+        return closing(browser::protect(reply::problem(problem, &node.request_id(None))));
     }
-    browser::protect(answer(Arc::clone(context), principal, request).await)
+    browser::protect(answer(Arc::clone(node), principal, request).await)
 }
 
 async fn call_from_browser(
-    context: &Arc<Context>,
+    node: &Arc<Node>,
     browsers: &Browsers,
     mut request: Request<Incoming>,
     credential: Option<Credential>,
@@ -288,42 +285,41 @@ async fn call_from_browser(
         Admission::Answered(response) => Ok(closing(response)),
         Admission::Login => {
             let (headers, login) = browser::read_login(request).await?;
-            open_session(context, browsers, &headers, log_in(context, login, from).await?, from).await
+            open_session(node, browsers, &headers, log_in(node, login, from).await?, from).await
         }
         Admission::Call(user) => {
-            let caller = context.fleet.identity().recheck(&user.caller.ok_or_else(browser::no_session)?).await;
+            let caller = node.fleet.identity().recheck(&user.caller.ok_or_else(browser::no_session)?).await;
             let principal = on_page(caller.map_err(|_| browser::no_session())?, from);
-            let response = answer_within_share(context, principal, request).await;
+            let response = answer_within_share(node, principal, request).await;
             Ok(browser::stream_until(response, user.validity.ended()))
         }
     }
 }
 
 /// Identifies the user of a browser. A password becomes a session, so that it ends like any other.
-async fn log_in(context: &Context, login: Login, from: SocketAddr) -> Result<Caller, Problem> {
+async fn log_in(node: &Node, login: Login, from: SocketAddr) -> Result<Caller, Problem> {
     let credentials = match &login {
         Login::Token(token) => Credentials::Bearer(token),
         Login::Password { user, password } => Credentials::Basic { name: user, password },
         Login::Key(_) => return Err(Problem::unauthenticated("over TLS, log in with a password or an API token")),
     };
-    let caller = tokens::authenticate(context, credentials, from.ip()).await?;
+    let caller = tokens::authenticate(node, credentials, from.ip()).await?;
     if caller.credential.session.is_some() || caller.credential.logged_in_user().is_none() {
         return Ok(caller);
     }
-    let issued =
-        context.fleet.identity().issue_session(caller.credential.subject, web::session::LIFETIME, Limit::Login);
+    let issued = node.fleet.identity().issue_session(caller.credential.subject, web::session::LIFETIME, Limit::Login);
     Ok(issued.await.map_err(Problem::failed)?.caller)
 }
 
 /// Opens a browser's session for an authenticated caller, whose request had these headers.
 pub(crate) async fn open_session(
-    context: &Context,
+    node: &Node,
     browsers: &Browsers,
     headers: &HeaderMap,
     caller: Caller,
     from: SocketAddr,
 ) -> Answer {
-    let view = context.fleet.answer(&on_page(caller.clone(), from), request::Session).await?.into_value()?;
+    let view = node.operations.answer(&on_page(caller.clone(), from), request::Session).await?.into_value()?;
     Ok(browsers.open(headers, view, Some(caller)))
 }
 
@@ -332,8 +328,8 @@ fn on_page(caller: Caller, from: SocketAddr) -> Principal {
 }
 
 /// Builds the response to a request that was not authenticated. `given` is the caller's request id.
-fn refused(context: &Context, problem: Problem, given: Option<&str>) -> Response<Body> {
-    let id = context.request_id(given);
+fn refused(node: &Node, problem: Problem, given: Option<&str>) -> Response<Body> {
+    let id = node.request_id(given);
     let mut response = browser::protect(reply::problem(problem, &id));
     if let Ok(id) = id.parse() {
         response.headers_mut().insert("x-request-id", id);

@@ -17,9 +17,8 @@ use access::{ProjectRole, Rights, Role};
 use clap::{ArgMatches, Args, Command, FromArgMatches, ValueEnum};
 use client::permission::role_name;
 use client::{Client, ClientError, request};
-use fleet::Fleet;
 use kernel::time::now_ms;
-use operation::{FleetOperation, Principal};
+use operation::{Operations, Principal};
 use p2p::mesh::Actor;
 use std::collections::BTreeMap;
 use std::io::{IsTerminal as _, Read as _};
@@ -33,7 +32,7 @@ const PASSWORD_BYTES_MAX: u64 = 4 << 10;
 pub(crate) enum Accounts {
     Node(Client),
     /// This host, which is in no mesh.
-    Host(Fleet),
+    Host(Operations),
 }
 
 impl Target for Accounts {
@@ -47,21 +46,21 @@ impl Target for Accounts {
         if !at.is_here() || has_joined(&roots(global)?) || client.connect().is_ok() {
             return Ok(Self::Node(client));
         }
-        Ok(Self::Host(Fleet::standalone(observe::Host::open(&roots(global)?)?)))
+        Ok(Self::Host(node::host_operations(observe::Host::open(&roots(global)?)?)))
     }
 }
 
 impl Accounts {
     /// Runs an operation in the node, or in this process.
-    pub(crate) fn call<R: FleetOperation>(&self, request: R) -> Result<R::Response, Error> {
-        let fleet = match self {
+    pub(crate) fn call<R: client::Request>(&self, request: R) -> Result<R::Response, Error> {
+        let operations = match self {
             Self::Node(client) => return Ok(client.call(&request)?),
-            Self::Host(fleet) => fleet,
+            Self::Host(operations) => operations,
         };
         let actor = Actor { who: format!("uid {}", nix::unistd::getuid()), from: "command line".to_owned() };
         // The registry blocks in place, which needs this kind of runtime.
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-        let result = runtime.block_on(fleet.answer(&Principal::new(actor, Rights::of(Role::Operator)), request));
+        let result = runtime.block_on(operations.answer(&Principal::new(actor, Rights::of(Role::Operator)), request));
         let result = result.and_then(operation::Answer::into_value);
         Ok(result.map_err(|problem| ClientError::Refused { status: problem.kind as u16, detail: problem.detail })?)
     }

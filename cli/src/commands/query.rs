@@ -10,7 +10,6 @@ use access::Role;
 use client::request::ObserveQuery;
 use client::view::{QueryKind, QuerySeries, QueryView};
 use engine::host::clock;
-use fleet::Fleet;
 use observe::report::graph::{Period, Screen};
 use observe::report::{SHORT_ID, draw_series};
 use observe::series::{NAME, Series};
@@ -75,10 +74,10 @@ fn ask(global: &Global, at: &HostFlag, request: ObserveQuery) -> Result<QueryVie
     if client.has_socket() {
         warn("the node on this host does not answer, so the result is only about this host");
     }
-    let fleet = Fleet::standalone(observe::Host::open(&roots(global)?)?);
+    let operations = node::host_operations(observe::Host::open(&roots(global)?)?);
     let principal = Principal::new(Actor::default(), access::Rights::of(Role::Operator));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
-    let answer = runtime.block_on(fleet.answer(&principal, request));
+    let answer = runtime.block_on(operations.answer(&principal, request));
     answer.and_then(operation::Answer::into_value).map_err(|problem| Error::new(problem.detail))
 }
 

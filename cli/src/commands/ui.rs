@@ -60,7 +60,8 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
     let _sampling = host.sample()?;
     let role = if args.read_only { Role::Reader } else { Role::Operator };
     let membership = roots.data.join("mesh").join(MEMBERSHIP);
-    let options = Options { socket: roots.run.join("node.sock"), membership, role, host };
+    let operations = node::host_operations(host);
+    let options = Options { socket: roots.run.join("node.sock"), membership, role, operations, roots };
     // Two servers with one port differ in their address or in their network namespace.
     let socket = folder.join(format!("{}-{}.sock", address.port(), std::process::id()));
     let control = ::client::socket::listen(&socket)?;

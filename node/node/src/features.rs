@@ -27,7 +27,11 @@ pub struct Features {
 }
 
 /// Returns the operations that work on a host without a node.
-pub fn host_operations(fleet: Fleet) -> Operations {
+pub fn host_operations(host: observe::Host) -> Operations {
+    fleet_operations(Fleet::standalone(host))
+}
+
+fn fleet_operations(fleet: Fleet) -> Operations {
     let mut operations = Operations::new(fleet);
     operation::serve_fleet(&mut operations);
     storage::operations::serve_fleet(&mut operations);
@@ -76,7 +80,7 @@ pub(crate) async fn start(
     services::start(node, inputs, &facts, runner.clone(), routes.edge.clone(), network.clone(), &writer).await?;
     node.spawn_deferred();
 
-    let mut operations = host_operations(fleet.clone());
+    let mut operations = fleet_operations(fleet.clone());
     let (shared, ended) = Context::new(node, fleet, secrets, locks, journal);
     operation::serve(&mut operations, &shared);
     node.control("row collector", |controller| collector(&shared).run(controller));

@@ -10,24 +10,22 @@ use base::controller::{Controller, Next};
 use base::journal::Journal;
 use base::poll::Attempts;
 use client::view::ApiEndpoint;
-use cluster::{End, Options, Startup, absence, health, writer};
+use cluster::{End, Options, Startup, absence, writer};
 use host::error::HostError;
 use host::traits::Engine;
 use members::operations::disruption;
 use operation::Context;
 use p2p::Mesh;
 use p2p::supervisor::{Exit, Spawner, Supervisor};
-use replicas::instances;
 use service::{AbsenceKind, NodeId};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use storage::volumes;
 use tokio::sync::mpsc;
 use tracing::warn;
 use traffic::network;
-use traffic::routes::{self, edge};
+use traffic::routes::edge;
 
 /// After the peer-to-peer layer has stopped, how long to wait for the API to confirm that a
 /// `mesh leave` request stopped it. Without that confirmation, the node exits with a fatal error.
@@ -86,14 +84,9 @@ impl Process {
         &self.features
     }
 
-    /// Returns the long-lived tasks, so that the tests of an API can make one fail.
-    pub fn tasks(&self) -> &Supervisor {
-        &self.tasks
-    }
-
-    /// Adds a long-lived task, such as a server. The node exits if the task ends.
-    pub fn spawn(&mut self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
-        self.tasks.spawn(name, task);
+    /// Returns the long-lived tasks, to which the APIs add theirs. The node exits if one ends.
+    pub fn tasks_mut(&mut self) -> &mut Supervisor {
+        &mut self.tasks
     }
 
     /// Calls `ready`, which may spawn further tasks, and then runs until `stop` resolves or an

@@ -20,7 +20,7 @@ async fn a_member_gives_a_worker_without_work_nothing() {
     let folder = tempfile::tempdir().unwrap();
     let journal = Arc::new(Journal::new(Clock::start()));
     let process = Process::start(options(folder.path()), None, Arc::new(Idle::default()), journal).await.unwrap();
-    let member = process.context().mesh.clone();
+    let member = process.features().shared.mesh.clone();
     cluster::tables::tests::assert_facts_wait_for_the_role(&member).await;
     let token = member.token_create(TokenOptions { role: Role::Worker, ttl_ms: None, uses: None }, Actor::default());
     let intent = Intent::Join(token.await.unwrap());
@@ -65,7 +65,7 @@ async fn a_member_gives_a_worker_without_work_nothing() {
 
 /// Lets a worker with a volume announce its leave twice, with an acknowledgement in between.
 async fn assert_an_acknowledged_loss_stays_so(process: &Process, worker: &Mesh) {
-    let context = process.context();
+    let context = &process.features().shared;
     let home = json!({"v": 1, "volume": "data", "slot": 0, "node": worker.id().to_string(), "since_ms": 1});
     context.mesh.put(Key::global(Table::VOLUME_HOME, "data/0"), Body::json(&home).unwrap()).await.unwrap();
     for expected in [1, 0] {

@@ -10,7 +10,6 @@ use client::payload::JSON;
 use client::view::{FiringView, SilenceAsk, SilenceView};
 use client::{Problem, ProblemKind, request};
 use kernel::time::now_ms;
-use operation::Operation;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -151,11 +150,14 @@ pub(super) async fn expire_silence(backend: Backend, call: Call) -> Answer {
 }
 
 /// Runs an operation, and leaves out what a reader may not see.
-async fn run<R: Operation>(backend: &Backend, call: &Call, request: R) -> Result<R::Response, Problem> {
-    let answer = backend.node(call)?.answer(&call.principal, request).await.map_err(|problem| match problem.kind {
-        ProblemKind::Refused => Problem::bad_request(problem),
-        _ => problem,
-    })?;
+async fn run<R: client::Request>(backend: &Backend, call: &Call, request: R) -> Result<R::Response, Problem> {
+    let answer =
+        backend.node(call)?.operations.answer(&call.principal, request).await.map_err(|problem| {
+            match problem.kind {
+                ProblemKind::Refused => Problem::bad_request(problem),
+                _ => problem,
+            }
+        })?;
     answer.into_value()
 }
 

@@ -46,7 +46,7 @@ async fn evaluate(backend: &Backend, call: &Call, form: &Form, range: Range) -> 
     let limit = limit(form)?;
     let party = backend.party(call);
     let encode = move |answer| json::answer(answer, range.end(), limit, party);
-    Ok(respond(200, backend.fleet().query(&call.principal, text, range, timeout, encode).await??))
+    Ok(respond(200, monitoring::query(backend.fleet(), &call.principal, text, range, timeout, encode).await??))
 }
 
 pub(super) async fn series(backend: Backend, call: Call) -> Answer {
@@ -71,7 +71,7 @@ async fn find(backend: &Backend, call: &Call, form: &Form, want: Want) -> Answer
     let are_words = want != Want::Series;
     let party = backend.party(call);
     let encode = move |found, warnings| json::list(found, are_words, warnings, limit, party);
-    Ok(respond(200, backend.fleet().find_series(&call.principal, selectors, range, want, encode).await??))
+    Ok(respond(200, monitoring::find_series(backend.fleet(), &call.principal, selectors, range, want, encode).await??))
 }
 
 /// Describes the stored metrics with the types and help texts that `/metrics` has for them.
@@ -82,7 +82,7 @@ pub(super) async fn metadata(backend: Backend, call: Call) -> Answer {
     let limit = form.get("limit").and_then(|limit| limit.parse().ok()).unwrap_or(usize::MAX);
     // A project member may not read the host's page, and gets the names without help texts.
     let page = match call.principal.rights.mesh {
-        Some(_) => backend.fleet().answer(&call.principal, request::NodeMetrics).await?.into_value()?.0,
+        Some(_) => backend.operations().answer(&call.principal, request::NodeMetrics).await?.into_value()?.0,
         None => String::new(),
     };
     let party = backend.party(&call);
@@ -91,7 +91,8 @@ pub(super) async fn metadata(backend: Backend, call: Call) -> Answer {
         json::object(describe(names.take(limit), &page), &warnings, party).map(|json| respond(200, json))
     };
     let range = (now() - METADATA_RANGE_MS, Millis::MAX);
-    backend.fleet().find_series(&call.principal, Vec::new(), range, Want::Values(NAME.to_owned()), encode).await?
+    monitoring::find_series(backend.fleet(), &call.principal, Vec::new(), range, Want::Values(NAME.to_owned()), encode)
+        .await?
 }
 
 fn describe<'a>(
@@ -124,7 +125,10 @@ pub(super) async fn targets(backend: Backend, call: Call) -> Answer {
         Value::Vector(all) if is_wanted => json::targets(&all, &answer.warnings, party),
         _ => json::targets(&[], &[], party),
     };
-    Ok(respond(200, backend.fleet().query(&call.principal, "up", Range::instant(now()), None, encode).await??))
+    Ok(respond(
+        200,
+        monitoring::query(backend.fleet(), &call.principal, "up", Range::instant(now()), None, encode).await??,
+    ))
 }
 
 /// No exemplars are stored.

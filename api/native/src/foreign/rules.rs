@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 pub(super) async fn alerts(backend: Backend, call: Call) -> Answer {
     let views = match &backend {
-        Backend::Node(context) => context.answer(&call.principal, request::AlertList).await?.into_value()?,
+        Backend::Node(node) => node.operations.answer(&call.principal, request::AlertList).await?.into_value()?,
         Backend::Host { .. } => Vec::new(),
     };
     Ok(success(&json!({"alerts": views.iter().map(|view| alert(&view.alert)).collect::<Value>()})))
@@ -25,7 +25,7 @@ pub(super) async fn rules(backend: Backend, call: Call) -> Answer {
         Some(_) => return Err(Problem::bad_request("`type` must be `alert` or `record`")),
     };
     let files = match &backend {
-        Backend::Node(context) => context.answer(&call.principal, request::RuleFileList).await?.into_value()?,
+        Backend::Node(node) => node.operations.answer(&call.principal, request::RuleFileList).await?.into_value()?,
         Backend::Host { .. } => Vec::new(),
     };
     let allows = |parameter, name: &str| form.get(parameter).is_none() || form.all(parameter).any(|each| each == name);

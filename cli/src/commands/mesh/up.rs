@@ -160,8 +160,13 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<(), Error> {
                 eprintln!("{CREATED}");
             }
         };
-        let mut process = native::start(options, listen, Arc::new(engine), journal).await?;
-        consul::start(&mut process, &roots, consul)
+        let listeners = native::Listeners::bind(&options.socket, &options.mesh.name, listen)?;
+        let mut process = node::Process::start(options, listeners.tls_endpoint(), Arc::new(engine), journal).await?;
+        let node::Features { shared, operations, storage, replicas, monitoring, discovery, .. } =
+            process.features().clone();
+        let node = native::Node { shared, operations, storage, replicas, monitoring };
+        listeners.serve(node, process.tasks_mut()).await.map_err(node::NodeError::from)?;
+        consul::start(discovery, process.tasks_mut(), &roots, consul)
             .map_err(|error| Error::from(error).context("failed to listen for granted containers"))?;
         process.run(stop, ready).await.map_err(Error::from)
     });
