@@ -298,7 +298,7 @@ fn pure_sources_do_not_call_the_operating_system() {
 fn the_simulator_runs_the_production_code() {
     let sources = sources();
     let simulated = |path: &str| {
-        ["p2p/src/", "scheduler/src/", "node/node/src/", "engine/engine/src/monitor/core"]
+        ["p2p/src/", "scheduler/src/", "node/", "engine/engine/src/monitor/core"]
             .iter()
             .any(|dir| path.starts_with(dir))
     };

@@ -42,7 +42,7 @@ const ONLY: &[(&str, &[&str])] = &[
     ),
     ("node/client", &["base", "model", "scheduler"]),
     ("api/web", &["base", "model/access"]),
-    ("api/docker", &["base", "model", "image", "network/network", "engine", "observe", "scheduler", "node/client"]),
+    ("api/docker", &["base", "model", "image", "network/network", "engine", "observe", "scheduler"]),
     ("cli/runtime", &["base", "runtime"]),
     ("cli/monitor", &["base", "network/network", "engine/engine"]),
     ("cli/edge", &["network/edge"]),
@@ -52,10 +52,47 @@ const ONLY: &[(&str, &[&str])] = &[
     ("xtask", &["base", "tests/kit"]),
 ];
 
+/// A crate, and the crates in `node/` on which it builds. It may also import what those may.
+const NODE_GRAPH: &[(&str, &[&str])] = &[
+    ("node/consensus", &[]),
+    ("node/identity", &["node/client"]),
+    ("api/docker", &["node/client"]),
+    ("node/base", &["node/client", "node/consensus", "node/identity"]),
+    ("node/host", &["node/base"]),
+    ("node/cluster", &["node/host"]),
+    ("node/secrets", &["node/cluster"]),
+    ("node/fleet", &["node/cluster"]),
+    ("node/operation", &["node/secrets", "node/fleet"]),
+    ("node/images", &["node/operation"]),
+    ("node/storage", &["node/operation"]),
+    ("node/traffic", &["node/operation"]),
+    ("node/replicas", &["node/images", "node/storage"]),
+    ("node/monitoring", &["node/images", "node/traffic"]),
+    ("node/discovery", &["node/traffic"]),
+    ("node/members", &["node/images", "node/storage", "node/traffic"]),
+    ("node/services", &["node/replicas", "node/traffic"]),
+    ("node/teams", &["node/services", "node/monitoring", "node/discovery"]),
+    ("node/data", &["node/services", "node/members"]),
+    ("node/node", &["node/teams", "node/data"]),
+    ("api/native", &["node/replicas", "node/monitoring"]),
+    ("api/consul", &["node/discovery"]),
+];
+
+/// The most lines of production code in one crate in `node/`.
+const NODE_CRATE_LINES_MAX: usize = 12_000;
+
+fn builds_on(upper: &str, lower: &str) -> bool {
+    let mut direct = NODE_GRAPH.iter().filter(|(name, _)| *name == upper).flat_map(|(_, direct)| *direct);
+    direct.any(|next| *next == lower || builds_on(next, lower))
+}
+
 fn may_import(importer: &str, imported: &str) -> bool {
     // Everything else starts containers through the program shoal-runtime.
     if imported == "runtime" {
         return importer == "cli/runtime" || importer.starts_with("tests");
+    }
+    if imported.starts_with("node/") && layer(importer) <= layer("api") {
+        return builds_on(importer, imported);
     }
     match ONLY.iter().find(|(folder, _)| importer.starts_with(folder)) {
         Some((_, allowed)) => allowed.iter().any(|folder| imported.starts_with(folder)),
@@ -80,7 +117,22 @@ fn crates_import_only_lower_layers() {
             }
         }
     }
-    none("these imports break the order of FOLDERS or a rule in ONLY", &found);
+    none("these imports break the order of FOLDERS or a rule in ONLY or NODE_GRAPH", &found);
+}
+
+#[test]
+fn the_crates_of_the_node_stay_small() {
+    let sources = sources();
+    let mut found = Vec::new();
+    for member in members().iter().filter(|member| member.starts_with("node/")) {
+        let folder = format!("{member}/src/");
+        let files = sources.iter().filter(|(name, _)| name.starts_with(&folder) && !is_test(name));
+        let lines = files.flat_map(|(_, text)| text.lines().take_while(|line| !line.ends_with("mod tests {"))).count();
+        if lines > NODE_CRATE_LINES_MAX {
+            found.push(format!("{member}: {lines} lines"));
+        }
+    }
+    none("split these crates, which exceed NODE_CRATE_LINES_MAX", &found);
 }
 
 #[test]
