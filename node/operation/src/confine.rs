@@ -250,7 +250,7 @@ fn leaves_project(name: &str, cause: &str) -> Problem {
 
 impl Call {
     /// Returns the project to which the caller's object `name` is confined. An operator has none.
-    fn project_for(&self, name: &str) -> Result<Option<&str>, Problem> {
+    pub fn project_for(&self, name: &str) -> Result<Option<&str>, Problem> {
         self.require(ProjectRole::Developer, name)?;
         Ok(self.rights.project_of(name).filter(|_| !self.rights.is_operator()))
     }
