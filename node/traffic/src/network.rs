@@ -9,7 +9,7 @@ mod filters;
 mod key;
 mod link;
 mod members;
-pub(crate) mod paths;
+mod paths;
 mod polling;
 pub mod rows;
 mod subnet;
@@ -107,11 +107,8 @@ impl Network {
         let keeper = self.keeper.clone();
         let _ = host::spawn_blocking(move || keeper.stop(for_good)).await;
     }
-}
 
-#[cfg(test)]
-impl Network {
-    /// Returns a handle without a task.
+    /// Returns a handle without a task, for tests.
     pub fn detached() -> Self {
         let keeper = addresses::Keeper::default();
         Self {

@@ -1,4 +1,4 @@
-//! The operations of this crate.
+//! The operations on networks, floating addresses, routes and certificates.
 
 mod addresses;
 mod certificates;
@@ -8,6 +8,9 @@ mod network_check;
 pub mod networks;
 mod routes;
 
+use crate::network::Network;
+use crate::routes::certificates::Certificates;
+use crate::routes::edge::Edge;
 use cluster::Startup;
 use operation::Operations;
 use std::sync::Arc;
@@ -16,9 +19,9 @@ use std::sync::Arc;
 #[derive(Debug)]
 pub struct Context {
     pub shared: Arc<operation::Context>,
-    pub edge: crate::routes::edge::Edge,
-    pub certificates: crate::routes::certificates::Certificates,
-    pub network: crate::network::Network,
+    pub edge: Edge,
+    pub certificates: Certificates,
+    pub network: Network,
 }
 
 operation::extend_context!(Context);

@@ -10,18 +10,18 @@ use cluster::Startup;
 use edge::Edge;
 use host::traits::Engine;
 use identity::Identity;
-use node::NodeError;
 use secrets::Secrets;
 use std::sync::Arc;
 
 /// A handle to this node's proxy and certificates.
+#[derive(Debug)]
 pub struct Routes {
     pub edge: Edge,
     pub certificates: Certificates,
 }
 
 /// Starts the tasks that check backends, keep the proxy current and order certificates.
-pub async fn start(node: &mut Startup, secrets: Secrets, identity: Identity) -> Result<Routes, NodeError> {
+pub async fn start(node: &mut Startup, secrets: Secrets, identity: Identity) -> Result<Routes, p2p::mesh::Error> {
     let certificates = Certificates::start(&node.mesh, secrets, node.clock, node.options.acme.clone()).await?;
     let edge = Edge::new(node.engine.proxy_folder());
     edge::peers::serve(&node.mesh, &edge).await?;

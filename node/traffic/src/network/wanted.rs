@@ -144,7 +144,7 @@ impl Inputs {
         // A worker could announce the address of any host, so only that of its tunnel counts.
         let trusted = ways.peers.iter().filter(|(id, _)| !core.is_worker(id));
         let hosts = trusted.filter_map(|(id, way)| Some((way.subnet, facts(id)?.overlay?.underlay, facts(id)?)));
-        let mut hosts = members(hosts, *range);
+        let mut hosts = self::members(hosts, *range);
         for (id, way) in &ways.peers {
             let remote = way.hosts.map(|hosts| IpAddr::V4(hosts.0));
             let remote = remote.filter(|remote| !core.is_worker(id) || !hosts.contains_key(remote));

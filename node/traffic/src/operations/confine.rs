@@ -79,6 +79,7 @@ pub(crate) async fn admit_route(context: &Context, call: &Call, route: &mut Rout
     })
 }
 
+/// Returns the hosts, ports and entry points that `project` may use.
 pub async fn allowance(context: &Context, project: &str) -> Result<Allowance, Problem> {
     let directory = context.fleet.identity().directory();
     let hosts = directory.projects.get(project).map(|own| own.hosts.clone()).unwrap_or_default();

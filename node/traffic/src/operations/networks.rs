@@ -44,6 +44,7 @@ impl Operation<Context> for request::NetworkList {
     }
 }
 
+/// Returns all overlay networks, each with its services and containers.
 pub async fn list(context: &Context) -> Result<Vec<NetworkView>, Problem> {
     let overlays = overlays(context).await?;
     let members = rows::members(&context.mesh).await?;

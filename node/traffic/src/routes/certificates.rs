@@ -18,13 +18,14 @@ mod task;
 mod transport;
 mod x509;
 
-pub(crate) use error::CertificateError;
+pub use error::CertificateError;
+pub(crate) use task::Upkeep;
 
 use base::Clock;
 use base::journal::{self, Subject};
 use challenges::Confirmed;
 use client::view::{AuthorityView, CertificateAdd, CertificateState, CertificateView, Origin};
-use cluster::acme::{Acme, ChallengeKind};
+use cluster::acme::Acme;
 use local::{Loaded, Local, Stored};
 use model::{Cause, Delay, Held, Order};
 use p2p::Mesh;
@@ -34,9 +35,11 @@ use routes::snapshot::{Certificate, Challenges};
 use secrets::Secrets;
 use std::sync::{Arc, Mutex, MutexGuard};
 use store::{Entry, Store};
-pub(crate) use task::Upkeep;
 use tokio::sync::watch;
 use x509::Info;
+
+/// The directory of Let's Encrypt's production service.
+pub const DEFAULT_DIRECTORY: &str = instant_acme::LetsEncrypt::Production.url();
 
 /// A handle to the certificates of the mesh; clones share it.
 #[derive(Debug, Clone)]
@@ -93,13 +96,13 @@ impl Certificates {
     }
 
     /// Returns a receiver that is signalled when [`Self::for_routes`] has a new result.
-    pub fn changes(&self) -> watch::Receiver<()> {
+    pub(crate) fn changes(&self) -> watch::Receiver<()> {
         self.0.changed.subscribe()
     }
 
     /// Reports that this node's proxy answers `challenges`, or that this node needs no proxy. The
     /// authority is asked to validate a challenge only after all nodes have reported it.
-    pub fn confirm(&self, challenges: &Challenges) {
+    pub(crate) fn confirm(&self, challenges: &Challenges) {
         self.0.confirmed.set(self.lock().answers.among(challenges));
     }
 
@@ -115,7 +118,7 @@ impl Certificates {
     }
 
     /// Checks and stores a user's certificate.
-    pub async fn add(&self, add: CertificateAdd, actor: &Actor) -> Result<CertificateView, CertificateError> {
+    pub(crate) async fn add(&self, add: CertificateAdd, actor: &Actor) -> Result<CertificateView, CertificateError> {
         let CertificateAdd { name, chain, key } = add;
         let (chain, info) = x509::check(&chain, &key, self.0.store.clock.unix_ms())?;
         let name = name.unwrap_or_else(|| info.names[0].clone());
@@ -134,7 +137,7 @@ impl Certificates {
 
     /// Deletes a stored certificate. Of two with this name, the user's own is deleted. The name's
     /// past orders go too, so that a new one can start at once.
-    pub async fn remove(&self, name: &str, actor: &Actor) -> Result<Durability, CertificateError> {
+    pub(crate) async fn remove(&self, name: &str, actor: &Actor) -> Result<Durability, CertificateError> {
         let entries = self.0.store.certificates().await?;
         let origin = entries.iter().filter(|entry| entry.name == name).map(|entry| entry.origin).min();
         let mut durability = None;
@@ -246,6 +249,3 @@ impl Certificates {
         self.0.local.lock().expect("the lock is not poisoned")
     }
 }
-
-/// The directory of Let's Encrypt's production service.
-pub const DEFAULT_DIRECTORY: &str = instant_acme::LetsEncrypt::Production.url();

@@ -20,8 +20,7 @@ pub(crate) mod task;
 #[cfg(test)]
 mod tests;
 
-pub use handle::Edge;
-pub use handle::State;
+pub use handle::{Edge, State};
 pub use names::REGISTRY;
 pub(crate) use names::host_and_port;
 pub use proxy::stop as stop_proxy;

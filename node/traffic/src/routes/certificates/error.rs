@@ -1,6 +1,5 @@
 //! Errors from checking, storing and obtaining certificates. No message contains a private key.
 
-use crate::routes::certificates::CertificateError;
 use client::Problem;
 use secrets::SecretError;
 use std::path::PathBuf;

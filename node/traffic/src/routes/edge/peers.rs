@@ -3,6 +3,7 @@
 use super::handle::Edge;
 use super::{access_log, entry_points, proxy};
 use base::peers::{Channel, Handlers, PeerCall};
+use futures::future::BoxFuture;
 use host::listening::Held;
 use p2p::Mesh;
 use p2p::mesh::{Error, Refusal};
@@ -24,6 +25,8 @@ base::peer_calls! {
     pub(crate) struct ReadStats {} -> Option<routes::stats::Stats>, on CHANNEL;
     /// Returns the TCP ports that the proxy does not give up for a service, once they are known.
     struct KeptPorts {} -> Option<Vec<u16>>, on CHANNEL;
+    /// Returns the proxy's demand for these services.
+    #[derive(Debug)]
     pub struct ReadDemand { services: BTreeSet<String> } -> Demand, on CHANNEL;
     pub(crate) struct ReadLog { tail: usize, after: Option<String> } -> Part, on CHANNEL;
 }
@@ -98,7 +101,7 @@ fn handlers() -> Handlers<Edge> {
 }
 
 impl fleet::ProxyStats for Edge {
-    fn page<'a>(&'a self, mesh: &'a Mesh) -> futures::future::BoxFuture<'a, Option<String>> {
+    fn page<'a>(&'a self, mesh: &'a Mesh) -> BoxFuture<'a, Option<String>> {
         Box::pin(async move {
             let stats = ask(mesh, self, &mesh.id().to_string(), ReadStats {}).await.ok()??;
             Some(routes::stats::prometheus(&[stats]))

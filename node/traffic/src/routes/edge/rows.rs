@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
 const VERSION: u32 = 1;
+/// The start of the id of each route's row.
 pub const ROUTE_PREFIX: &str = "route/";
 pub(crate) const SETTINGS_ID: &str = "settings";
 const PRIORITY_MAX: i64 = i64::MAX;
@@ -93,6 +94,7 @@ impl Default for Stored {
     }
 }
 
+/// Returns the key of a route's row.
 pub fn route_key(name: &str) -> Key {
     ROUTES.key(name)
 }
@@ -107,6 +109,7 @@ pub(crate) fn server_names(route: &Route) -> BTreeSet<String> {
     names.chain(hosts).filter(|name| service::check_new_name(name).is_ok()).collect()
 }
 
+/// Returns the body of a route's row.
 pub fn route_body(route: &Route) -> Body {
     ROUTES.body(&(route.clone(), Origin::default()))
 }
