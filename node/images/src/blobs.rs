@@ -130,6 +130,7 @@ pub(crate) async fn assigned_images(handle: &Handle, worker: p2p::NodeId) -> BTr
 }
 
 /// The peers that have a given image. Download requests go to them in round-robin order.
+#[derive(Debug)]
 pub struct Holders {
     mesh: Mesh,
     channel: Channel,

@@ -1,4 +1,4 @@
-//! Images across the mesh: transfers between peers, pinned digests and mirrors.
+//! Images across the mesh: transfers between peers, pinned digests, mirrors and the registry.
 
 pub mod blobs;
 mod entitled;
@@ -6,13 +6,16 @@ pub mod mirror;
 pub mod operations;
 pub mod pin;
 pub mod registry;
+#[cfg(test)]
+mod tests;
+
+pub use operations::Context;
 
 use cluster::Startup;
 use host::traits::{Engine, Images};
 use image::remote::config::Loopback;
 use mirror::Pushes;
 use oci::Reference;
-pub use operations::Context;
 use secrets::Secrets;
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
@@ -69,6 +72,7 @@ pub fn local_repository(image: &Reference) -> Option<&str> {
     }
 }
 
+/// Returns true if `registry`, with or without a port, is a loopback address or `localhost`.
 pub fn is_loopback(registry: &str) -> bool {
     let has_port = |(_, port): &(&str, &str)| port.parse::<u16>().is_ok();
     let host = registry.rsplit_once(':').filter(has_port).map_or(registry, |(host, _)| host);

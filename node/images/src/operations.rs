@@ -1,9 +1,11 @@
-//! The operations of this crate.
+//! The operations on mirrors, and the claims that protect images from retention.
 
 mod mirrors;
 
-use ::registry::Accounts as _;
+use crate::mirror::Pushes;
+use crate::registry::MeshRegistry;
 use operation::Operations;
+use registry::Accounts as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,8 +16,8 @@ const RETENTION_WITHIN: Duration = Duration::from_secs(20);
 #[derive(Debug)]
 pub struct Context {
     pub shared: Arc<operation::Context>,
-    pub registry: crate::registry::MeshRegistry,
-    pub pushes: Arc<crate::mirror::Pushes>,
+    pub registry: MeshRegistry,
+    pub pushes: Arc<Pushes>,
 }
 
 operation::extend_context!(Context);

@@ -176,6 +176,7 @@ pub enum TagError {
     Late,
 }
 
+/// Asks the image's own registry for the digest of its tag.
 pub async fn registry(
     images: &Arc<dyn Images>,
     reference: &Reference,

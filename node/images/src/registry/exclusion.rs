@@ -31,6 +31,7 @@ const HELD_MAX: Duration = Duration::from_secs(600);
 const CHECK_EVERY: Duration = Duration::from_millis(500);
 
 /// A lock, which is held until the value is dropped.
+#[expect(missing_debug_implementations, reason = "its guards have no common type")]
 pub struct Exclusion(Vec<Box<dyn Send>>);
 
 impl MeshRegistry {

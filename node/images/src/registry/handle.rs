@@ -34,16 +34,16 @@ pub struct MeshRegistry(Arc<Shared>);
 
 /// The content of a [`MeshRegistry`].
 #[derive(Debug)]
-pub(crate) struct Shared {
+pub struct Shared {
     pub(super) mesh: Mesh,
     pub(super) handle: Handle,
     pub(super) folder: PathBuf,
     disk: OnceCell<Disk>,
     /// The way in for this node's mirrors, once the server listens.
-    pub(crate) loopback: Arc<OnceLock<Loopback>>,
+    pub loopback: Arc<OnceLock<Loopback>>,
     pub(super) settings: watch::Sender<Option<Settings>>,
     /// The request handler, once it is open. It owns a handle to this value.
-    pub(crate) served: watch::Sender<Weak<::registry::Registry>>,
+    pub served: watch::Sender<Weak<::registry::Registry>>,
     /// Held while a repository's rows are written or copied to its files.
     pub(super) turns: KeyedLocks<String>,
     /// The mesh-wide locks that this node's tasks hold or wait for, and those that it has granted.
