@@ -5,6 +5,8 @@
 
 mod backups;
 pub mod operations;
+#[cfg(test)]
+mod tests;
 pub mod workers;
 
 pub use backups::BackupStores;

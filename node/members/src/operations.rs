@@ -1,4 +1,4 @@
-//! The operations of this crate.
+//! The operations on the mesh, its nodes and its group for locks.
 
 pub mod disruption;
 pub mod lock_group;
@@ -7,8 +7,9 @@ mod nodes;
 mod recovery;
 mod sites;
 
+use client::view::{ApiEndpoint, DepartingNode};
 use operation::Operations;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 
 /// The handles that the operations of this crate use.
 #[derive(Debug)]
@@ -19,7 +20,7 @@ pub struct Context {
     pub traffic: Arc<traffic::Context>,
     pub backups: Arc<dyn crate::BackupStores>,
     /// The API's TLS listener, if there is one.
-    pub tls_endpoint: Option<client::view::ApiEndpoint>,
+    pub tls_endpoint: Option<ApiEndpoint>,
     /// The URL of `--consul`.
     pub consul_url: Option<String>,
     pub state: State,
@@ -31,7 +32,7 @@ operation::extend_context!(Context);
 #[derive(Debug, Default)]
 pub struct State {
     /// The stops and removals that this node carries out. Each lasts while its plan is held.
-    departing: Mutex<Vec<std::sync::Weak<client::view::DepartingNode>>>,
+    departing: Mutex<Vec<Weak<DepartingNode>>>,
 }
 
 /// Adds the operations that need a node.

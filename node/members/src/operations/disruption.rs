@@ -217,7 +217,7 @@ async fn listed_volumes(case: &Case<'_>, call: &Call) -> Result<Vec<VolumeView>,
         return Ok(Vec::new());
     }
     let request = request::VolumeList { node: Some(case.node.to_string()) };
-    let view = request.run(case.context, call).await.map_err(|problem| problem.detail)?;
+    let view = request.run(&case.context.storage, call).await.map_err(|problem| problem.detail)?;
     if let Some(cause) = view.silent.into_values().next() {
         return Err(cause);
     }
@@ -379,12 +379,7 @@ impl Plan {
             let copied = context.images.registry.hand_over(node).await;
             copied.map_err(|error| format!("failed to copy the blobs of the registry: {error}"))?;
         }
-        if self.copies_backups
-            && let Err(error) = context.backups.copy_store(true).await
-        {
-            if error.kind != backup::ErrorKind::WrongKey {
-                return Err(error.to_string());
-            }
+        if self.copies_backups && !context.backups.hand_over().await.map_err(|error| error.to_string())? {
             // The store is from an earlier mesh, so this one loses nothing with it.
             self.warn("the store of backups was not copied, because no key of this mesh opens it; its host keeps it");
         }

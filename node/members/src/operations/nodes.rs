@@ -35,7 +35,7 @@ impl Operation<Context> for request::NodeDrainPlan {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<DisruptionPlan, Problem> {
         let node = find(context, &self.node).await?;
         let targets = match self.volumes {
-            Some(VolumesAtDrain::Move) => drain::plan(context, &node.id, false).await?,
+            Some(VolumesAtDrain::Move) => drain::plan(&context.storage, &node.id, false).await?,
             Some(VolumesAtDrain::Leave) | None => drain::Targets::new(),
         };
         let mut effects = disruption::effects(context, &node.id, Departure::Drain, &targets, BTreeSet::new()).await?;
@@ -93,7 +93,7 @@ impl Operation<Context> for request::NodePatch {
         // Plan the volume moves before writing anything. If no node can take a volume, the request
         // then fails without having changed the node.
         let plan = match request.volumes {
-            Some(VolumesAtDrain::Move) => Some(drain::plan(context, &node.id, true).await?),
+            Some(VolumesAtDrain::Move) => Some(drain::plan(&context.storage, &node.id, true).await?),
             Some(VolumesAtDrain::Leave) => None,
             None => Some(drain::Targets::new()),
         };
@@ -122,7 +122,7 @@ impl Operation<Context> for request::NodePatch {
                 Ok(())
             };
             // A drained node stops a replica with a volume, unless it knows that the volume moves.
-            drain::write(context, call, &node.id, plan.as_ref(), false).await?;
+            drain::write(&context.storage, call, &node.id, plan.as_ref(), false).await?;
             durability = Some(write(context, call, policy::availability_key(&node.id), set).await?);
         }
         let policy = policy::read(&context.mesh, &node.id).await.1.unwrap_or_default();

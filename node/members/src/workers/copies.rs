@@ -13,6 +13,7 @@ const SMALL_BYTES: usize = 4 << 10;
 base::peer_calls! {
     /// Returns the changes to the copies that have these fingerprints. Without changes, the member
     /// waits a few seconds for one if `waits` is set.
+    #[derive(Debug)]
     pub struct ReadRows { held: BTreeSet<u64>, waits: bool } -> Changes, on cluster::worker_calls::CHANNEL;
 }
 
@@ -59,7 +60,7 @@ pub(super) fn key_fingerprint(table: Table, id: &str) -> u64 {
 
 /// A member's answer to a request for rows.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Changes {
+pub struct Changes {
     /// The copies that the worker lacks.
     pub(super) new: Vec<RowCopy>,
     /// True if more copies are missing than fit into this answer.

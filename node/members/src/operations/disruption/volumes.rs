@@ -42,7 +42,7 @@ pub(super) async fn hand_over(
     for needs_no_drain in [false, true] {
         let mut written = Ok(());
         for _ in 0..WRITES_MAX {
-            written = drain::write(context, call, node, Some(targets), needs_no_drain).await;
+            written = drain::write(&context.storage, call, node, Some(targets), needs_no_drain).await;
             if !written.as_ref().is_err_and(|problem| problem.kind == ProblemKind::Conflict) {
                 break;
             }
