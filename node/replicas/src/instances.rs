@@ -1,8 +1,8 @@
 //! The instances of services on this node: their containers, checks and exec streams.
 
 pub mod exec;
-pub(crate) mod image_copies;
-pub(crate) mod leases;
+mod image_copies;
+pub mod leases;
 pub mod requests;
 pub mod runner;
 

@@ -6,3 +6,7 @@ pub mod operations;
 pub mod templates;
 
 pub use operations::Context;
+pub use operations::connections::host_terminal;
+
+#[cfg(test)]
+mod tests;

@@ -1,6 +1,6 @@
-//! The operations of this crate.
+//! The operations on replicas: exec, terminals, leases and the data of templates.
 
-mod connections;
+pub(crate) mod connections;
 mod leases;
 pub mod templates;
 

@@ -43,6 +43,12 @@ pub struct Templates {
     followed: Arc<Mutex<BTreeSet<(String, String)>>>,
 }
 
+impl std::fmt::Debug for Templates {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Templates").finish_non_exhaustive()
+    }
+}
+
 impl Templates {
     /// Goes on with the configs of the replicas that an earlier node process has started.
     pub async fn start(node: &Startup, locks: Locks) -> Result<Self, p2p::mesh::Error> {
@@ -64,7 +70,7 @@ impl Templates {
 
     /// Renders the templates among the files of a starting instance. Waits for missing keys and for
     /// the repair of an error, without `patience` for ever.
-    pub async fn render(
+    pub(crate) async fn render(
         &self,
         instance: &InstanceConfig,
         files: &mut [FileContent],
@@ -111,7 +117,7 @@ impl Templates {
     }
 
     /// Starts a task for each rendered config of an instance that has none.
-    pub async fn follow(&self, instance: &str) {
+    pub(crate) async fn follow(&self, instance: &str) {
         let Some(folder) = self.folder().map(|folder| folder.join(instance)) else { return };
         for (file, stored) in host::spawn_blocking(move || RenderedFile::all(&folder)).await.unwrap_or_default() {
             let key = (instance.to_owned(), stored.file.source.clone());
@@ -139,7 +145,7 @@ impl Templates {
     }
 
     /// Returns the problems of the templates.
-    pub fn symptoms(&self) -> Vec<Symptom> {
+    fn symptoms(&self) -> Vec<Symptom> {
         self.reports.all().into_iter().map(|(service, error)| Symptom::Template { service, error }).collect()
     }
 

@@ -39,12 +39,6 @@ fn kind_of_pull(error: &PullError) -> Option<FailureKind> {
     }
 }
 
-impl From<PullError> for HostError {
-    fn from(error: PullError) -> Self {
-        Self::of(error)
-    }
-}
-
 /// For an image referenced as `NAME:TAG@DIGEST`, also creates the local tag `NAME:TAG` unless it
 /// exists. Users expect to find the image under that tag, and the tag can then be resolved while
 /// the registry is down.

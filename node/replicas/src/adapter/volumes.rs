@@ -11,7 +11,7 @@ use ::engine::volume::{ANONYMOUS, MOVED, MOVED_AT, SERVICE};
 use ::engine::{Engine, EngineError};
 use base::keyed_locks::KeyedLocks;
 use client::view::VolumeDetails;
-use container::overlay::{PROJECT_ID_LABEL, PROJECT_LABEL, owner_id};
+use container::overlay::{PROJECT_ID_LABEL, owner_id};
 use container::{Mount, MountKind};
 use host::error::HostError;
 use host::traits::{
@@ -485,6 +485,7 @@ impl traits::Volumes for Host {
 mod tests {
     use super::*;
     use ::engine::Roots;
+    use container::overlay::PROJECT_LABEL;
     use host::traits::ShadowPass;
     use std::io::Write;
 

@@ -23,6 +23,7 @@ struct State {
 }
 
 impl Leases {
+    /// Asks for the lease of an instance, which is renewed until [`Self::end`].
     pub fn hold(&self, need: Need) {
         let (sender, end) = oneshot::channel();
         let mut state = self.state();
@@ -31,6 +32,7 @@ impl Leases {
         self.added.notify_one();
     }
 
+    /// Stops renewing the lease of an instance. It is also released if the instance `is_dead`.
     pub fn end(&self, instance: &str, is_dead: bool) {
         if let Some(sender) = self.state().ends.remove(instance) {
             let _ = sender.send(is_dead);

@@ -17,6 +17,9 @@ use service::{Answer, LIST_MAX, NodeId, Reserve};
 use std::sync::Arc;
 use std::time::Duration;
 
+/// The time for which a worker waits for the rows of a reservation.
+const HANDED_WITHIN: Duration = Duration::from_millis(RESERVE_MS_MAX - 1_000);
+
 /// Registers the handler for scheduler requests from other nodes.
 pub(crate) async fn serve(mesh: &Mesh, handle: &Handle, runner: &Runner, pushes: &Arc<Pushes>) -> Result<(), Error> {
     let is_worker = cluster::worker_calls::is_worker(mesh).await?;
@@ -77,9 +80,6 @@ async fn held_here(runner: &Runner, ports: Vec<HostPort>) -> Vec<Held> {
     };
     host::spawn_blocking(find).await.unwrap_or_default()
 }
-
-/// The time for which a worker waits for the rows of a reservation.
-const HANDED_WITHIN: Duration = Duration::from_millis(RESERVE_MS_MAX - 1_000);
 
 /// Waits until a worker has been handed the rows of a reservation. Returns false if that takes so
 /// long that the steward is about to give up.

@@ -228,18 +228,13 @@ impl Runner {
         }
     }
 
-    /// Returns the mesh's secrets and configs.
-    pub fn secrets(&self) -> &Secrets {
-        &self.secrets
-    }
-
     /// Returns the rendered configs of this node.
     pub(crate) fn templates(&self) -> &Templates {
         &self.templates
     }
 
     /// Returns the engine.
-    pub fn engine(&self) -> Arc<dyn Engine> {
+    pub(crate) fn engine(&self) -> Arc<dyn Engine> {
         Arc::clone(&self.engine)
     }
 
@@ -344,7 +339,7 @@ impl Runner {
     }
 
     /// Reads the containers that change for as long as the node runs, and reports the changes.
-    pub async fn watch(self) {
+    pub(crate) async fn watch(self) {
         let watcher = self.watch_engine().await;
         let mut first = true;
         let mut listed = Instant::now();

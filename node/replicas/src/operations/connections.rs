@@ -1,24 +1,20 @@
-//! Operations that connect the caller to a process or a protocol on some node.
+//! Operations that connect the caller to a process in a container on some node.
 
 use crate::Context;
 use crate::instances::exec;
 use access::ProjectRole;
 use base::journal::{self, Subject};
 use client::exec::{ExecRequest, Frame};
-use client::{Problem, ProblemKind, request};
+use client::{Problem, request};
 use fleet::Fleet;
 use host::error::HostError;
 use operation::confine::needs_operator;
-use operation::connections::is_command_name;
 use operation::context::given;
 use operation::ownership::{Replicas, first_frame, service_of};
-use operation::{Call, Connection, Principal, tokens};
+use operation::{Call, Connection, Principal};
 use scheduler::core::Core;
 use service::{InstanceRow, NodeId};
-use std::ffi::OsString;
 use std::sync::Arc;
-use storage::operations::volume_content;
-use storage::volumes::protocol::{self, Control};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 
 /// Maximum length of a container's name, a command or a user. They go into the audit log.
@@ -90,27 +86,24 @@ impl Context {
     }
 }
 
-impl Fleet {
-    /// Like [`Context::terminal`], on a host without a node.
-    pub async fn terminal(
-        &self,
-        principal: &Principal,
-        request: request::Terminal,
-        roots: engine::Roots,
-    ) -> Result<(Connection, ExecRequest), Problem> {
-        let call = principal.authorize(&request)?;
-        if !call.rights.is_operator() {
-            return Err(Problem::forbidden("a terminal on a host without a node needs an operator"));
-        }
-        let (process, action) = terminal_process(&request, "")?;
-        // Refuses the name of any other node.
-        self.nodes(given(&request.node)).await?;
-        self.audit(&call.actor, action).await?;
-        let service = exec::Service::with_terminals(move |ask| {
-            crate::adapter::exec::terminal(&roots, ask).map_err(HostError::of)
-        });
-        Ok((Connection::new(|far| async move { exec::carry(far, &service).await }), process))
+/// Like [`Context::terminal`], on a host without a node.
+pub async fn host_terminal(
+    fleet: &Fleet,
+    principal: &Principal,
+    request: request::Terminal,
+    roots: engine::Roots,
+) -> Result<(Connection, ExecRequest), Problem> {
+    let call = principal.authorize(&request)?;
+    if !call.rights.is_operator() {
+        return Err(Problem::forbidden("a terminal on a host without a node needs an operator"));
     }
+    let (process, action) = terminal_process(&request, "")?;
+    // Refuses the name of any other node.
+    fleet.nodes(given(&request.node)).await?;
+    fleet.audit(&call.actor, action).await?;
+    let service =
+        exec::Service::with_terminals(move |ask| crate::adapter::exec::terminal(&roots, ask).map_err(HostError::of));
+    Ok((Connection::new(|far| async move { exec::carry(far, &service).await }), process))
 }
 
 /// Validates a request for a terminal. Returns its process and the text for the audit log.
@@ -143,7 +136,7 @@ fn word(name: &str, text: &str) -> Result<String, Problem> {
 
 /// Fails unless the caller may run commands in the instance with this id or container id. The
 /// instance may still have an earlier spec than its service.
-pub(crate) async fn check_exec(context: &Context, call: &Call, id: &str) -> Result<(), Problem> {
+async fn check_exec(context: &Context, call: &Call, id: &str) -> Result<(), Problem> {
     if call.rights.is_operator() {
         return Ok(());
     }

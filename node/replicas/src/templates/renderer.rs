@@ -25,7 +25,7 @@ const TEXT_CHARS_MAX: usize = 400;
 /// A template that gives no file. The text names the config and the cause.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub struct RenderError(pub(super) String);
+pub(crate) struct RenderError(pub(super) String);
 
 /// The current problem of each template, with the name of its service, by a random number.
 #[derive(Clone, Default)]
