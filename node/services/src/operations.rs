@@ -1,4 +1,4 @@
-//! The operations of this crate.
+//! The operations on services, stacks, jobs, quotas, secrets and configs.
 
 mod autoscale;
 pub(crate) mod confine;
@@ -55,7 +55,7 @@ pub fn serve(operations: &mut Operations, context: &Arc<Context>) {
         ServiceDeployments, Instances, ServiceLogs, Routes, ServicePromote, ServiceRemovalPlan, StackDeploy,
         StackRemove, ServiceCreate, ServiceUpdate, ServiceRollback, ServiceRemove, ConflictResolve, StackList,
         StackGet, StackRollback, SecretUpdate, ConfigUpdate, StackUpload, SecretList, SecretGet, SecretCreate,
-        SecretRemove, ConfigList, ConfigGet, ConfigCreate, ConfigRemove
+        SecretRemove, ConfigList, ConfigGet, ConfigCreate, ConfigRemove, ServiceNewVolumes
     }
 }
 

@@ -6,3 +6,6 @@ pub mod usage;
 pub mod volumes;
 
 pub use operations::Context;
+
+#[cfg(test)]
+mod tests;

@@ -1,9 +1,9 @@
-//! The operations of this crate.
+//! The operations on volumes and their homes.
 
 pub mod drain;
 pub mod homes;
-pub mod transfer_slots;
-pub mod volume_content;
+mod transfer_slots;
+mod volume_content;
 pub mod volume_users;
 mod volumes;
 
@@ -33,8 +33,7 @@ pub struct State {
 /// Adds the operations that need a node.
 pub fn serve(operations: &mut Operations, context: &Arc<Context>) {
     operation::add! { operations, context:
-        ServiceNewVolumes, HomeAdopt, HomeForget, VolumeCreate, VolumeGet, VolumeList, VolumeRemove, VolumeCopies,
-        VolumeCopy
+        HomeAdopt, HomeForget, VolumeCreate, VolumeGet, VolumeList, VolumeRemove, VolumeCopies, VolumeCopy
     }
 }
 

@@ -1,16 +1,17 @@
 //! Lists the volumes of this host with their sizes and users.
 
-use ::engine::volume::{MOVED, SERVICE};
-use ::engine::{Engine, EngineError};
 use container::overlay::{PROJECT_ID_LABEL, PROJECT_LABEL};
+use engine::volume::{MOVED, SERVICE, SUPERSEDED, Volume};
+use engine::{Engine, EngineError};
 use scheduler::workload::{VolumeOwner, VolumeSeen};
 use std::time::{Duration, Instant};
 
 /// Maximum total time spent measuring the sizes of volumes for one request.
 pub const INSPECT_WITHIN: Duration = Duration::from_secs(3);
-
 /// Maximum time spent measuring the size of one volume.
 pub const INSPECT_EACH: Duration = Duration::from_millis(500);
+/// The label of a volume that a move or a standby copy has made from a folder of a host.
+pub const HOST_DATA: &str = "shoal.host-data";
 
 /// Returns the volumes of this host.
 pub fn seen(engine: &Engine) -> Result<Vec<VolumeSeen>, EngineError> {
@@ -27,7 +28,7 @@ pub fn seen(engine: &Engine) -> Result<Vec<VolumeSeen>, EngineError> {
         all.push(VolumeSeen {
             owner: owner_of(&volume),
             service: volume.labels.get(SERVICE).cloned().unwrap_or_default(),
-            superseded_by: volume.labels.get(::engine::volume::SUPERSEDED).cloned(),
+            superseded_by: volume.labels.get(SUPERSEDED).cloned(),
             moved_to: volume.labels.get(MOVED).cloned(),
             name: volume.name,
             running,
@@ -41,7 +42,8 @@ pub fn seen(engine: &Engine) -> Result<Vec<VolumeSeen>, EngineError> {
     Ok(all)
 }
 
-pub fn owner_of(volume: &::engine::volume::Volume) -> VolumeOwner {
+/// Returns the owner that the labels and options of a volume name.
+pub fn owner_of(volume: &Volume) -> VolumeOwner {
     match (volume.labels.get(PROJECT_ID_LABEL), volume.labels.get(PROJECT_LABEL)) {
         _ if is_host_data(volume) => VolumeOwner::Host,
         (Some(id), _) => VolumeOwner::Project(id.clone()),
@@ -50,11 +52,8 @@ pub fn owner_of(volume: &::engine::volume::Volume) -> VolumeOwner {
     }
 }
 
-/// The label of a volume that a move or a standby copy has made from a folder of a host.
-pub const HOST_DATA: &str = "shoal.host-data";
-
 /// See [`VolumeOwner::Host`].
-pub fn is_host_data(volume: &::engine::volume::Volume) -> bool {
+pub fn is_host_data(volume: &Volume) -> bool {
     let options = &volume.options;
     let is_remote = options.get("type").is_some_and(|kind| ["nfs", "nfs4", "cifs", "tmpfs"].contains(&kind.as_str()));
     let binds = options.get("o").is_some_and(|list| list.contains("bind"));

@@ -5,10 +5,10 @@ mod error;
 pub mod fetches;
 pub mod homes;
 pub mod link;
-pub(crate) mod missing;
+mod missing;
 pub mod moves;
 pub mod protocol;
-pub(crate) mod shadows;
+mod shadows;
 
 pub use error::VolumeError;
 
@@ -117,7 +117,7 @@ pub(crate) struct Copy {
 }
 
 /// Tracks this node's outgoing volume copies.
-pub struct Copies {
+struct Copies {
     tasks: Tasks<CopyState>,
     /// For each source volume, the number of copy operations that are reading it. Containers cannot
     /// start with the volume until the count drops to zero.
@@ -391,10 +391,10 @@ async fn admit(slots: &Limiter, party: &Party, stream: &mut impl Stream) -> Opti
 /// A handle to the volumes of this node and of other nodes.
 #[derive(Clone)]
 pub struct Volumes {
-    pub mesh: Mesh,
+    mesh: Mesh,
     pub engine: Arc<dyn traits::Volumes>,
-    pub copies: Arc<Copies>,
-    pub(crate) fetches: Fetches,
+    copies: Arc<Copies>,
+    fetches: Fetches,
     /// Lets one update at a time write to a shadow, such as a standby's renewal or a move.
     turns: Arc<KeyedLocks<(NodeId, ShadowId)>>,
     /// Wakes the controller that deletes the files of dropped shadows.
@@ -405,7 +405,7 @@ pub struct Volumes {
     sending: Limiter,
     /// Names the nodes whose incoming transfers must end.
     cuts: tokio::sync::broadcast::Sender<NodeId>,
-    pub tasks: Spawner,
+    tasks: Spawner,
 }
 
 impl std::fmt::Debug for Volumes {

@@ -48,8 +48,8 @@ pub(super) async fn admit_service(
         return Ok(());
     }
     operation::confine::check_safeguards(context, spec, before)?;
-    allowance(context, project).await?.check_service(spec, before).map_err(refused("service", &spec.name))?;
-    check_new_mounts(context, spec, before).await?;
+    allowance(&context.traffic, project).await?.check_service(spec, before).map_err(refused("service", &spec.name))?;
+    check_new_mounts(&context.storage, spec, before).await?;
     images::admit(context, call, project, std::slice::from_mut(spec)).await
 }
 
@@ -140,9 +140,9 @@ pub(super) async fn admit_stack(
     if let Some(name) = names.find(|name| resolve(project, Reference::Itself, name).is_err()) {
         return Err(Problem::forbidden(format!("{name:?} is not a name of project {project}; begin it with {stack}_")));
     }
-    check_new_networks(context, project, networks).await?;
+    check_new_networks(&context.traffic, project, networks).await?;
     operation::store_shares::check_object(context, Some(project), Table::STACK, stack, None).await?;
-    let allowance = allowance(context, project).await?;
+    let allowance = allowance(&context.traffic, project).await?;
     for spec in &mut *services {
         let before = spec_of(deployed, &spec.name);
         operation::confine::mark_for_member(context, project, spec, before)?;
@@ -150,7 +150,7 @@ pub(super) async fn admit_stack(
         check_old_replicas(context, project, &spec.name).await?;
         operation::confine::check_safeguards(context, spec, before)?;
         allowance.check_service(spec, before).map_err(refused("service", &spec.name))?;
-        check_new_mounts(context, spec, before).await?;
+        check_new_mounts(&context.storage, spec, before).await?;
     }
     images::admit(context, call, project, services).await
 }
@@ -180,7 +180,7 @@ pub(crate) async fn check_rollback(
         }
     }
     let Some(project) = project else { return Ok(()) };
-    let allowance = allowance(context, project).await?;
+    let allowance = allowance(&context.traffic, project).await?;
     operation::store_shares::check_object(context, Some(project), Table::STACK, name, None).await?;
     for spec in earlier {
         let before = spec_of(deployed, &spec.name);
@@ -190,7 +190,7 @@ pub(crate) async fn check_rollback(
         check_reach(project, spec, before)?;
         check_old_replicas(context, project, &spec.name).await?;
         allowance.check_service(spec, before).map_err(refused("service", &spec.name))?;
-        check_new_mounts(context, spec, before).await?;
+        check_new_mounts(&context.storage, spec, before).await?;
     }
     Ok(())
 }

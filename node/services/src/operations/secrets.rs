@@ -9,7 +9,7 @@ use client::{Binary, Problem};
 use operation::context::durability_name;
 use operation::{Call, Operation};
 use scheduler::core::{Cluster, Core};
-use secrets::{Edit, FileState, Record, SecretError, Secrets};
+use secrets::{Edit, FileState, Record, SecretError};
 use service::stack::FileVersion;
 use service::{FileKind, FileRef, Ms, RolloutState, ServiceRow, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
@@ -71,21 +71,21 @@ file_operations!(Secret: SecretList, SecretGet, SecretCreate, SecretRemove);
 file_operations!(Config: ConfigList, ConfigGet, ConfigCreate, ConfigRemove);
 
 pub(super) async fn list(context: &Context, kind: FileKind) -> Result<Vec<FileView>, Problem> {
-    let records = store(context).list(kind).await?;
+    let records = context.secrets().list(kind).await?;
     let consumers = consumers(context).await?;
     Ok(records.into_iter().map(|record| view(context, kind, record, &consumers)).collect())
 }
 
 async fn get(context: &Context, kind: FileKind, name: &str) -> Result<FileView, Problem> {
-    let record = store(context).find(kind, name).await?;
+    let record = context.secrets().find(kind, name).await?;
     Ok(view(context, kind, record, &consumers(context).await?))
 }
 
 /// Returns the value of a config. Secrets have no such endpoint.
 impl Operation<Context> for request::ConfigData {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<Binary, Problem> {
-        let record = store(context).find(FileKind::Config, &self.name).await?;
-        let value = store(context).value(FileKind::Config, &record.name, &record.version).await?;
+        let record = context.secrets().find(FileKind::Config, &self.name).await?;
+        let value = context.secrets().value(FileKind::Config, &record.name, &record.version).await?;
         Ok(Binary(value))
     }
 }
@@ -99,8 +99,8 @@ pub(super) async fn create(
 ) -> Result<FileChange, Problem> {
     let FileCreate { name, labels, data, templated } = file;
     let value = decode(&data)?;
-    store(context).check_access().await?;
-    if store(context).get(kind, &name).await?.is_some() {
+    context.secrets().check_access().await?;
+    if context.secrets().get(kind, &name).await?.is_some() {
         return Err(SecretError::Exists { kind, name }.into());
     }
     operation::store_shares::check_new_files(context, call, kind, &name, 1).await?;
@@ -129,15 +129,17 @@ pub(super) async fn update(
 ) -> Result<FileChange, Problem> {
     let SecretUpdate { name, generation, dry_run, body: FileUpdate { labels, data } } = update;
     let given = data.as_deref().map(decode).transpose()?;
-    store(context).check_access().await?;
-    let before = store(context).find(kind, &name).await?;
+    context.secrets().check_access().await?;
+    let before = context.secrets().find(kind, &name).await?;
     if generation.is_some_and(|wanted| wanted != before.generation) {
         return Err(Problem::conflict(format!("{kind} {} was changed by another request; try again", before.name)));
     }
     // Store the given value only if it differs from the current one. If the current value cannot be
     // decrypted, treat it as different, so that the update replaces it.
     let value = match &given {
-        Some(new) if store(context).value(kind, &before.name, &before.version).await.is_ok_and(|old| old == *new) => {
+        Some(new)
+            if context.secrets().value(kind, &before.name, &before.version).await.is_ok_and(|old| old == *new) =>
+        {
             None
         }
         other => other.as_deref(),
@@ -178,7 +180,7 @@ pub(super) async fn select(
     found: Option<&FileVersion>,
 ) -> Result<Ms, Problem> {
     let kind = state.file.kind;
-    let before = store(context).get(kind, &state.file.name).await?;
+    let before = context.secrets().get(kind, &state.file.name).await?;
     let mut state = state.clone();
     if let Some(record) = before.as_ref().filter(|record| found.is_some_and(|found| found.version != record.version)) {
         state.file.version.clone_from(&record.version);
@@ -186,7 +188,7 @@ pub(super) async fn select(
     if let Some(record) = before.as_ref().filter(|record| record.state(kind) == state) {
         return Ok(record.updated_ms);
     }
-    let record = store(context).select(&state, before.as_ref(), context.clock.unix_ms(), &call.actor).await?;
+    let record = context.secrets().select(&state, before.as_ref(), context.clock.unix_ms(), &call.actor).await?;
     if let Some(before) = &before {
         prune(context, kind, &record, before).await?;
     }
@@ -199,7 +201,7 @@ async fn prune(context: &Context, kind: FileKind, record: &Record, before: &Reco
     let mut needed = versions_in_specs(&consumers(context).await?);
     needed.extend(context.query(|core, _| versions_in_releases(core)).await?);
     needed.extend([record.version.clone(), before.version.clone()]);
-    store(context).prune(kind, &record.name, &needed, record.updated_ms).await;
+    context.secrets().prune(kind, &record.name, &needed, record.updated_ms).await;
     Ok(())
 }
 
@@ -224,7 +226,7 @@ pub(super) async fn remove(
     name: &str,
     dry_run: bool,
 ) -> Result<Done, Problem> {
-    let record = store(context).find(kind, name).await?;
+    let record = context.secrets().find(kind, name).await?;
     let consumers = consumers(context).await?;
     let FileView { name, services, .. } = view(context, kind, record, &consumers);
     if let Some(consumer) = consumers.iter().find(|consumer| consumer.backs_up_with(kind, &name)) {
@@ -246,13 +248,9 @@ pub(super) async fn remove(
     }
     let durability = match dry_run {
         true => None,
-        false => Some(durability_name(store(context).remove(kind, &name, &call.actor).await?)),
+        false => Some(durability_name(context.secrets().remove(kind, &name, &call.actor).await?)),
     };
     Ok(Done { subject: name, durability, count: None })
-}
-
-fn store(context: &Context) -> &Secrets {
-    context.secrets()
 }
 
 pub(super) fn decode(data: &str) -> Result<Vec<u8>, Problem> {
@@ -271,7 +269,7 @@ async fn apply(
     }
     let bytes = edit.value.map_or(0, <[u8]>::len);
     operation::store_shares::check_value_bytes(context, call, edit.kind, edit.name, bytes).await?;
-    let (record, durability) = store(context).write(edit, &call.actor).await?;
+    let (record, durability) = context.secrets().write(edit, &call.actor).await?;
     Ok((record, Some(durability_name(durability))))
 }
 
@@ -320,7 +318,7 @@ async fn consumers(context: &Context) -> Result<Vec<Consumer>, Problem> {
 }
 
 fn view(context: &Context, kind: FileKind, record: Record, consumers: &[Consumer]) -> FileView {
-    let has_key = store(context).can_decrypt(&record);
+    let has_key = context.secrets().can_decrypt(&record);
     let Record { v: _, id, name, labels, generation, version, keys: _, templated, created_ms, updated_ms, extra: _ } =
         record;
     let using = consumers.iter().filter(|consumer| consumer.mounts(kind, &name) || consumer.backs_up_with(kind, &name));

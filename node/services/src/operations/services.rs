@@ -7,6 +7,7 @@ pub mod admission;
 pub(super) mod forecast;
 mod instances;
 pub(super) mod networks;
+mod new_volumes;
 pub(super) mod promotion;
 pub(super) mod removal;
 pub(super) mod schedule;
@@ -25,6 +26,7 @@ use operation::context::durability_name;
 use operation::ownership::lookup;
 use operation::{Call, Operation};
 use p2p::table::{Row, Table};
+use replicas::operations::templates;
 use scheduler::core::Core;
 use scheduler::disruption;
 use service::history::{History, RevisionOutcome, RevisionSummary, RollbackError};
@@ -32,6 +34,7 @@ use service::random::{Rng, mix};
 use service::{Level, Ms, RolloutRow, RolloutState, Service, ServiceRow, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use traffic::operations::firewalls;
 use view::{find, find_id};
 
 /// A request that changes one service. Its [`Operation`] also records the change as a release of
@@ -76,11 +79,11 @@ impl ServiceWrite for request::ServiceCreate {
         check_template(context, &spec)?;
         networks::check_local(context, &spec, &[]).await?;
         select_versions(context, &mut spec.template.files, &[]).await?;
-        replicas::operations::templates::check_service(context, &spec, &[]).await?;
+        templates::check_service(&context.replicas, &spec, &[]).await?;
         let mut warnings =
             if self.resolve == Some(false) { Vec::new() } else { pinned(context, &mut spec, None).await };
         warnings.extend(super::autoscale::check_change(context, &mut spec, None).await?);
-        warnings.extend(traffic::operations::firewalls::for_service(context, call, &spec).await);
+        warnings.extend(firewalls::for_service(&context.traffic, call, &spec).await);
         // Hold the admission lock, so that concurrent requests on this node do not choose the same
         // published port or address for different services.
         let _one = one_at_a_time(context, call, &spec).await;
@@ -214,11 +217,11 @@ impl ServiceWrite for request::ServiceUpdate {
             Vec::new()
         };
         warnings.extend(super::autoscale::check_change(context, &mut spec, Some(&before.spec)).await?);
-        warnings.extend(traffic::operations::firewalls::for_service(context, call, &spec).await);
+        warnings.extend(firewalls::for_service(&context.traffic, call, &spec).await);
         networks::check_local(context, &spec, &before.spec.template.container.networks).await?;
         select_versions(context, &mut spec.template.files, &before.spec.template.files).await?;
         if spec.template.files != before.spec.template.files {
-            replicas::operations::templates::check_service(context, &spec, &[]).await?;
+            templates::check_service(&context.replicas, &spec, &[]).await?;
         }
         let _one = one_at_a_time(context, call, &spec).await;
         settle_ports(context, &mut spec).await?;

@@ -65,7 +65,7 @@ impl Operation<Context> for StackDeploy {
         check_ports(context, &self.name, &self.body.services).await?;
         for (index, spec) in self.body.services.iter().enumerate() {
             plan::check_ports(std::slice::from_ref(spec), &self.body.services[..index])?;
-            replicas::operations::templates::check_service(context, spec, &self.body.files).await?;
+            replicas::operations::templates::check_service(&context.replicas, spec, &self.body.files).await?;
         }
         let mut warnings = networks::prepare(context, call, &mut self).await?;
         confine::recheck_stack(call, &self.name, &self.body.services)?;

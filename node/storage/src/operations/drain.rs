@@ -12,7 +12,6 @@ use client::Problem;
 use host::traits::{Content, VolumeStatus};
 use operation::Call;
 use scheduler::core::{Cluster, Core};
-use scheduler::home;
 use scheduler::place::Used;
 use scheduler::relocate::{self, RelocateError};
 use service::{Node, NodeId, NodeLiveness, VolumeHome};

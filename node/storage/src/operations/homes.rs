@@ -7,7 +7,7 @@ use access::Rights;
 use base::journal::{self, Subject};
 use base::tables::Write;
 use base::tables::shared::VOLUME_HOMES;
-use client::view::{AdoptedVolume, Done, ServiceView};
+use client::view::{AdoptedVolume, Done};
 use client::{Problem, request};
 use host::traits::{Content, ContentAdoption};
 use operation::context::{durability_name, given};
@@ -16,7 +16,6 @@ use scheduler::core::{Cluster, Core};
 use scheduler::home;
 use scheduler::place::eligible;
 use service::{LossRow, Ms, NodeId, ServiceChange, Slot, StandbyOrigin, VolumeHome};
-use services::operations::services::view;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -48,71 +47,18 @@ async fn record_loss(context: &Context, row: &VolumeHome, event: String, from_ms
     losses::record(context, &context.query(describe).await?).await
 }
 
-/// Abandons a service's volumes whose home is down, is gone or lacks the data, so that the
-/// affected replicas can start with new volumes.
-impl Operation<Context> for request::ServiceNewVolumes {
-    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<ServiceView, Problem> {
-        let mut view = view::find(context, &self.name).await?;
-        operation::confine::check_confined(call, &view.service.spec)?;
-        let name = view.service.spec.name.clone();
-        let wanted = name.clone();
-        let query = move |core: &Core, _| -> Vec<(VolumeHome, String)> {
-            let rows = core.homes_away(&wanted).chain(core.homes_awaiting_update(&wanted));
-            rows.map(|row| (row.clone(), new_volume_warning(core, &wanted, row))).collect()
-        };
-        context.handle.barrier.pass().await;
-        let away = context.query(query).await?;
-        let generation = view.service.generation + u64::from(self.await_update);
-        let change = ServiceChange { service_id: view.service.id.clone(), generation };
-        if away.is_empty() {
-            let text = format!(
-                "no volume of service {name} is missing or on a node that is down: nothing is given up. If only a node's process is stopped, \
-                 its containers keep running: start the process with `shoal mesh up`, or switch the host off. To move a volume from a living node: shoal node drain \
-                 --move-volumes NODE"
-            );
-            return Err(Problem::conflict(text));
-        }
-        for (row, _) in &away {
-            operation::confine::check_data(context, call, &row.volume).await?;
-        }
-        for (row, warning) in away {
-            view.warnings.push(warning.clone());
-            if self.dry_run {
-                continue;
-            }
-            let is_new = row.home().is_some();
-            if is_new {
-                record_loss(context, &row, "all its data was given up for a new, empty volume".to_owned(), None)
-                    .await?;
-            }
-            let next = home::give_up(&row, change.clone());
-            view.durability = Some(update(context, call, row, &next).await?);
-            if is_new {
-                journal::fault("volume", Subject::Volume(&name), &warning);
-            }
-        }
-        Ok(view)
+/// Gives up the data of the home in `row` for a new volume. Returns the write's durability.
+pub async fn give_up(
+    context: &Context,
+    call: &Call,
+    row: VolumeHome,
+    change: ServiceChange,
+) -> Result<String, Problem> {
+    if row.home().is_some() {
+        record_loss(context, &row, "all its data was given up for a new, empty volume".to_owned(), None).await?;
     }
-}
-
-fn new_volume_warning(cluster: &Cluster, service: &str, row: &VolumeHome) -> String {
-    let volume = &row.volume;
-    let mut parts = vec![format!(
-        "{service}.{} starts with a new, empty volume {volume}; the one on node {} is not used any more",
-        u64::from(row.slot) + 1,
-        cluster.name_of(&row.node)
-    )];
-    let copies = cluster.unused_copies(volume);
-    parts.extend(
-        copies.iter().map(|copy| format!("the copy on {copy} is not used either, so the replica avoids that node")),
-    );
-    let standby = cluster.standby_of(row).map(|(holder, _)| cluster.name_of(&holder.node));
-    parts.extend(
-        standby.map(|node| {
-            format!("the new volume replaces the standby on {node}, which `shoal volume failover` would use")
-        }),
-    );
-    parts.join("; ")
+    let next = home::give_up(&row, change);
+    update(context, call, row, &next).await
 }
 
 /// Makes a node's copy of a volume the data of the replicas that need it. The count is 0 if none

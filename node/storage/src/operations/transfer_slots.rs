@@ -25,6 +25,6 @@ impl Transfers {
 }
 
 /// Returns the party whose share a caller's transfer of the volume `name` uses: its project, by id.
-pub fn party(fleet: &fleet::Fleet, rights: &Rights, name: &str) -> Party {
+pub(super) fn party(fleet: &fleet::Fleet, rights: &Rights, name: &str) -> Party {
     if rights.is_operator() { Party::Operators } else { fleet.owner_id(name).map_or(Party::Unknown, Party::Project) }
 }

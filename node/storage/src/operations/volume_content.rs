@@ -3,12 +3,13 @@
 use super::homes;
 use super::volume_users::{NAME_BYTES_MAX, check_users};
 use crate::Context;
-use crate::volumes::protocol::{Control, SILENCE_MAX, Transfer};
+use crate::volumes::protocol::{self, Control, SILENCE_MAX, Transfer};
 use crate::volumes::{VOLUMES_MAX, Volumes, with_thread};
 use access::rights::owns;
+use base::journal::{self, Subject};
 use client::view::{Done, VolumeDetails};
 use client::{Problem, request};
-use operation::{Call, Operation};
+use operation::{Call, Connection, Operation, Principal};
 use serve::limiter::Party;
 use service::{NodeId, PROJECT_ID_LABEL};
 use std::collections::BTreeMap;
@@ -73,7 +74,7 @@ fn check_labels(labels: &BTreeMap<String, String>) -> Result<(), Problem> {
 
 /// Fails unless the caller may read, change or create `volume` on the node with this id and name.
 /// Returns the labels that store the owner of a new volume.
-pub async fn admit(
+async fn admit(
     context: &Context,
     call: &Call,
     (id, name): (&NodeId, &str),
@@ -112,7 +113,7 @@ pub(super) async fn check_count(
 
 /// Connects a member's stream to `node`, if it asks for an export or an import of `volume`. A node
 /// serves only the first request of a stream. An import first creates the volume with `labels`.
-pub async fn pass(
+async fn pass(
     volumes: &Volumes,
     mut stream: DuplexStream,
     node: &NodeId,
@@ -198,8 +199,8 @@ impl Context {
                     return;
                 }
             }
-            let stream = tokio::io::join(std::io::Cursor::new(first).chain(input), output);
-            context.volumes.pass(stream, &node.id, &serve::limiter::Party::Operators).await;
+            let stream = tokio::io::join(Cursor::new(first).chain(input), output);
+            context.volumes.pass(stream, &node.id, &Party::Operators).await;
         };
         Ok(Connection::new(serve).while_valid(self, call))
     }

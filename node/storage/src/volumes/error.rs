@@ -1,7 +1,6 @@
 //! Errors of requests about volumes.
 
 use super::COPIES_MAX;
-use crate::volumes::VolumeError;
 use base::peers::{CallError, SILENCE_HINT};
 use client::Problem;
 use host::error::{Cause, HostError};
@@ -87,9 +86,7 @@ impl VolumeError {
     pub(crate) fn with_hint(&self) -> String {
         if self.is_silence() { format!("{}; {SILENCE_HINT}", self.reason()) } else { self.reason() }
     }
-}
 
-impl VolumeError {
     /// Converts the error of a volume operation on `node`.
     pub fn on(&self, node: &str) -> Problem {
         let detail = format!("{node}: {}", self.with_hint());

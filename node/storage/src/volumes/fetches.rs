@@ -36,7 +36,14 @@ pub struct Fetches {
     fetches: Arc<Tasks<ImageState>>,
 }
 
+impl std::fmt::Debug for Fetches {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Fetches").finish_non_exhaustive()
+    }
+}
+
 impl Fetches {
+    /// Returns an empty set of fetches. `fetcher` gets each image that `images` lacks.
     pub fn new(images: Arc<dyn Images>, fetcher: Fetcher) -> Self {
         Self { images, fetcher, fetches: Arc::new(Tasks::new(FETCHES_MAX, RESULT_KEPT)) }
     }

@@ -9,6 +9,7 @@ use host::listening::Held;
 use host::traits::{Content, Images};
 use images::pin::pin as pin_image;
 use operation::Call;
+use replicas::instances::requests::ask_held;
 use scheduler::core::{Cluster, Core};
 use scheduler::discovery::endpoint;
 use service::random::{Rng, mix};
@@ -18,6 +19,8 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
+use traffic::operations::firewalls;
+use traffic::routes::edge::peers::without_released;
 
 /// The time that all nodes have to report their copies of a service's volumes.
 const COPIES_WITHIN: Duration = Duration::from_secs(3);
@@ -179,12 +182,10 @@ pub(super) async fn held_ports(
         if *is_worker {
             return Ok(held_on_worker(context, id, ports).await);
         }
-        let Some(held) =
-            replicas::instances::requests::ask_held(&context.mesh, &context.replicas.runner, id, ports).await?
-        else {
+        let Some(held) = ask_held(&context.mesh, &context.replicas.runner, id, ports).await? else {
             return Ok(None);
         };
-        let held = traffic::routes::edge::peers::without_released(&context.mesh, &context.traffic.edge, id, held).await;
+        let held = without_released(&context.mesh, &context.traffic.edge, id, held).await;
         Ok::<_, base::peers::CallError>(Some(held))
     });
     let answers = futures::future::join_all(pending).await;
@@ -212,7 +213,7 @@ pub(super) async fn held_ports(
             warnings.push(warning.render(&call.rights));
         }
     }
-    warnings.extend(traffic::operations::firewalls::warnings(context, call, &answering, &of_any_mode, false).await);
+    warnings.extend(firewalls::warnings(&context.traffic, call, &answering, &of_any_mode, false).await);
     warnings.dedup();
     Ok(warnings)
 }
@@ -220,8 +221,7 @@ pub(super) async fn held_ports(
 /// Asks a worker for its used ports. It could claim all of them to block every service, so its
 /// answer leads only to warnings, at most one for each port.
 async fn held_on_worker(context: &Context, node: &NodeId, ports: &[HostPort]) -> Option<Vec<Held>> {
-    let claimed =
-        replicas::instances::requests::ask_held(&context.mesh, &context.replicas.runner, node, ports).await.ok()??;
+    let claimed = ask_held(&context.mesh, &context.replicas.runner, node, ports).await.ok()??;
     let found = ports.iter().filter_map(|port| claimed.iter().find(|held| held.port == *port));
     Some(
         found

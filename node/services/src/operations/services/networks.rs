@@ -94,7 +94,7 @@ pub(crate) async fn missing_on_hosts(
         return Ok(None);
     }
     // This node's facts lag behind its engine.
-    let own = inventory(context).await.networks.unwrap_or_default();
+    let own = inventory(&context.traffic).await.networks.unwrap_or_default();
     networks.retain(|network| !own.contains(&network.to_string()));
     let query = move |core: &Core, _| {
         let lacks = |name: &NetworkRef, node: &Node| lacks_network(std::slice::from_ref(name), node).is_some();

@@ -65,7 +65,9 @@ pub(crate) async fn watch_canaries(mut controller: Controller, context: Arc<Cont
             let (own, trials) = context.query(move |core, _| (trials.update(core), trials)).await?;
             known = trials;
             if !own.is_empty() {
-                let all = (request::ProxyStats { node: None }).run(&context, &Call::of_controller("canaries")).await?;
+                let all = (request::ProxyStats { node: None })
+                    .run(&context.traffic, &Call::of_controller("canaries"))
+                    .await?;
                 context.handle.event(Event::ProxiesRead(own, http_readings(&context, all))).await;
             }
             Ok(if known.services.is_empty() { Next::OnWake } else { Next::After(READ_EVERY) })

@@ -23,13 +23,13 @@ use traffic::operations::networks::{check_new, inventory, list, user};
 pub(super) async fn prepare(context: &Context, call: &Call, stack: &mut StackDeploy) -> Result<Vec<String>, Problem> {
     let mut known = overlays(context).await?;
     let mut warnings = Vec::new();
-    let inventory = inventory(context).await;
+    let inventory = inventory(&context.traffic).await;
     for network in &mut stack.body.networks {
         network.labels.insert(STACK_LABEL.to_owned(), stack.name.clone());
         if let Some(existing) = known.iter().find(|existing| existing.name == network.name) {
             warnings.extend(compare(network, existing, &stack.name)?);
         } else {
-            warnings.extend(check_new(context, network, &known, &inventory).await?);
+            warnings.extend(check_new(&context.traffic, network, &known, &inventory).await?);
             known.push(network.clone());
         }
     }
@@ -158,7 +158,7 @@ pub(super) async fn plan(context: &Context, networks: &[Overlay]) -> Result<Vec<
 pub(super) async fn create(context: &Arc<Context>, call: &Call, networks: &[Overlay]) -> Result<(), Problem> {
     for (network, step) in networks.iter().zip(plan(context, networks).await?) {
         if step.action == StackAction::Create {
-            NetworkCreate { body: network.clone() }.run(context, call).await?;
+            NetworkCreate { body: network.clone() }.run(&context.traffic, call).await?;
         }
     }
     Ok(())
@@ -173,7 +173,7 @@ pub(super) async fn remove(
     dry_run: bool,
     change: &mut StackChange,
 ) -> Result<(), Problem> {
-    for mut view in list(context).await? {
+    for mut view in list(&context.traffic).await? {
         let name = view.network.name.clone();
         if view.network.labels.get(STACK_LABEL).is_none_or(|owner| owner != stack) || wanted.contains(&name) {
             continue;
@@ -188,7 +188,7 @@ pub(super) async fn remove(
             continue;
         }
         let removal = NetworkRemove { name: name.clone() };
-        let warnings = if dry_run { Vec::new() } else { removal.run(context, call).await?.warnings };
+        let warnings = if dry_run { Vec::new() } else { removal.run(&context.traffic, call).await?.warnings };
         record(call, change, Some(step(StackAction::Remove, name)), warnings).await?;
     }
     Ok(())

@@ -42,7 +42,7 @@ impl Operation<Context> for StackRollback {
         let networks = networks::plan(context, &definition.networks).await?;
         for (network, step) in definition.networks.iter().zip(&networks) {
             if step.action == StackAction::Create {
-                traffic::operations::confine::check_network(context, call, network).await?;
+                traffic::operations::confine::check_network(&context.traffic, call, network).await?;
                 if call.rights.is_operator() && context.fleet.owner_id(&network.name).is_some() {
                     warnings
                         .push(format!("network {} returns, and the members of its project can use it", network.name));
