@@ -104,6 +104,12 @@ impl From<PlaceholderError> for HostError {
     }
 }
 
+impl From<image::pull::PullError> for HostError {
+    fn from(error: image::pull::PullError) -> Self {
+        Self::of(error)
+    }
+}
+
 impl From<JoinError> for HostError {
     fn from(cause: JoinError) -> Self {
         Self::Thread { cause }
