@@ -14,25 +14,24 @@ pub(crate) mod schedule;
 pub(crate) mod state;
 mod store;
 
-use base::Clock;
-use base::controller::Controllers;
-use cluster::{Handle, Startup};
-use host::traits::{DataLoss, Engine, Volumes};
 pub(crate) use repository::{Destination, OnEvent, Repository, quiet};
-use secrets::Secrets;
-use storage::paths::{hide_folders, without_folders};
-use storage::volumes::homes::{is_data_missing, is_older};
 pub use store::set_store_aside;
 
 use backup::{Action, Error, ErrorKind, Filter, Key, Outcome, Saved, SnapshotInfo};
+use base::Clock;
+use base::controller::Controllers;
+use cluster::{Handle, Startup};
 use futures::StreamExt as _;
+use host::traits::{DataLoss, Engine, Volumes};
 use kernel::sync::locked;
 use p2p::Mesh;
+use secrets::Secrets;
 use service::NodeId;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Display;
 use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, Mutex};
+use storage::volumes::homes::{is_data_missing, is_older};
 
 /// Number of stores that may fail before a backup gives up. Each attempt may run the hooks.
 const FAILURES_MAX: usize = 4;
@@ -49,7 +48,7 @@ pub struct Backups {
     secrets: Secrets,
     me: NodeId,
     /// The name of this node, which is the host of its snapshots.
-    pub name: String,
+    pub(crate) name: String,
     engine: Arc<dyn Engine>,
     roots: Option<engine::Roots>,
     shared: Arc<Shared>,
@@ -131,7 +130,7 @@ pub(crate) fn blames_repository(error: &Error) -> bool {
 
 impl Backups {
     /// Returns the directories of this node's engine.
-    pub fn roots(&self) -> Result<&engine::Roots, Error> {
+    pub(crate) fn roots(&self) -> Result<&engine::Roots, Error> {
         self.roots.as_ref().ok_or_else(|| Error::new(ErrorKind::Invalid, "the engine of this node has no volumes"))
     }
 
@@ -205,13 +204,6 @@ impl Backups {
         Ok(())
     }
 
-    /// Returns a warning if the schedule of `spec` needs a store of the mesh, and no node has one.
-    pub(crate) async fn store_warning(&self, spec: &service::ServiceSpec) -> Option<String> {
-        spec.backup.as_ref().filter(|policy| policy.targets().contains(&service::BackupTarget::Mesh))?;
-        (self.candidates().await.ok()?.len() < 2)
-            .then(|| format!("the backups of {} fail until the mesh has a second member to store them", spec.name))
-    }
-
     async fn stores(&self) -> Result<(Vec<choice::Candidate>, usize), Error> {
         let nodes = self.candidates().await?;
         let cause = match nodes.len() {
@@ -277,7 +269,7 @@ impl Backups {
         Ok(listing)
     }
 
-    pub async fn list(
+    pub(crate) async fn list(
         &self,
         repository: Repository,
         filter: Filter,

@@ -1,4 +1,4 @@
-//! The operations of this crate.
+//! The operations that back up and restore volumes and the mesh, and that promote standby copies.
 
 mod backup;
 mod backup_jobs;
@@ -7,7 +7,7 @@ mod mesh_backups;
 mod volume_backups;
 mod volume_standby;
 
-use crate::backups::{quiet, schedule};
+use crate::backups::{Backups, quiet, schedule};
 use cluster::Startup;
 use operation::Operations;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ pub struct Context {
     pub storage: Arc<storage::Context>,
     pub members: Arc<members::Context>,
     pub services: Arc<services::Context>,
-    pub backups: crate::backups::Backups,
+    pub backups: Backups,
     pub state: State,
 }
 

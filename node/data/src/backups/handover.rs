@@ -5,9 +5,11 @@
 
 use super::choice::{self, COPIES, Candidate};
 use super::{Backups, Destination, failed, quiet};
-use backup::{Action, Error, Filter, SnapshotInfo};
+use backup::{Action, Error, ErrorKind, Filter, SnapshotInfo};
 use base::controller::{Controller, Next};
-use host::error::brief;
+use futures::future::BoxFuture;
+use host::error::{Cause, brief};
+use members::BackupStores;
 use scheduler::condition::report::Symptom;
 use serde::{Deserialize, Serialize};
 use service::{BackupTarget, NodeId};
@@ -76,26 +78,41 @@ pub(super) async fn run(mut controller: Controller, backups: Backups) {
     }
 }
 
+impl BackupStores for Backups {
+    fn may_exist(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async move { !self.known_keys().await.is_ok_and(|keys| keys.is_empty()) })
+    }
+
+    fn has_store<'a>(&'a self, id: &'a NodeId) -> BoxFuture<'a, Result<bool, Cause>> {
+        Box::pin(async move { Ok(self.may_exist().await && self.status(id).await?.has_repository) })
+    }
+
+    fn has_other_store(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async move {
+            let nodes = self.candidates().await.unwrap_or_default();
+            choice::choose(nodes, &self.me).0.iter().any(|store| store.obstacle().is_none())
+        })
+    }
+
+    fn has_unseen_key(&self) -> BoxFuture<'_, bool> {
+        Box::pin(Self::has_unseen_key(self))
+    }
+
+    fn hand_over(&self) -> BoxFuture<'_, Result<bool, Cause>> {
+        Box::pin(async move {
+            match self.copy_store(true).await {
+                Ok(()) => Ok(true),
+                Err(error) if error.kind == ErrorKind::WrongKey => Ok(false),
+                Err(error) => Err(Cause::from(error)),
+            }
+        })
+    }
+}
+
 impl Backups {
-    /// Returns true if the node `id` has a store with a repository. Fails if it does not answer.
-    pub(crate) async fn has_store(&self, id: &NodeId) -> Result<bool, Error> {
-        Ok(self.may_exist().await && self.status(id).await?.has_repository)
-    }
-
-    /// Returns false if the mesh has never made a backup.
-    pub(crate) async fn may_exist(&self) -> bool {
-        !self.known_keys().await.is_ok_and(|keys| keys.is_empty())
-    }
-
-    /// Returns true if another node can take the snapshots of this node's store now.
-    pub(crate) async fn has_other_store(&self) -> bool {
-        let nodes = self.candidates().await.unwrap_or_default();
-        choice::choose(nodes, &self.me).0.iter().any(|store| store.obstacle().is_none())
-    }
-
     /// Copies the snapshots of this node's store to the stores that get the new backups of their
     /// hosts. If this node `is_leaving`, the store of the host itself is better than none.
-    pub(crate) async fn copy_store(&self, is_leaving: bool) -> Result<(), Error> {
+    async fn copy_store(&self, is_leaving: bool) -> Result<(), Error> {
         let mesh = self.destination(&BackupTarget::Mesh, None).await?;
         let nodes = self.candidates().await?;
         let Some(me) = nodes.iter().find(|node| node.id == self.me) else { return Ok(()) };

@@ -68,7 +68,7 @@ impl Backups {
     }
 
     /// Returns the keys of the mesh, the main one first. Creates one if there is none.
-    pub async fn keys(&self) -> Result<Vec<Key>, Error> {
+    pub(crate) async fn keys(&self) -> Result<Vec<Key>, Error> {
         let _creating = self.shared.creating_key.lock().await;
         let mut keys = self.known_keys().await?;
         if keys.is_empty() {

@@ -17,7 +17,7 @@ use storage::paths::hide_folders;
 const KEYED_MAX: usize = 256;
 
 /// Receives the name of a repository and the news of a request on it.
-pub type OnEvent = Arc<dyn Fn(&str, Event) + Send + Sync>;
+pub(crate) type OnEvent = Arc<dyn Fn(&str, Event) + Send + Sync>;
 
 /// Returns a receiver that only logs the warnings.
 pub(crate) fn quiet() -> OnEvent {
@@ -45,9 +45,9 @@ pub(crate) struct Destination {
 
 /// One repository: the store of a node, a folder of this node, or a bucket.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Repository {
+pub(crate) struct Repository {
     /// `NODE:/PATH`, or the address of the bucket.
-    pub name: String,
+    pub(crate) name: String,
     /// The node, if this is its store.
     pub(crate) store: Option<NodeId>,
     /// Set if `store` lends a folder instead of its store.
@@ -163,7 +163,12 @@ impl Backups {
     }
 
     /// Runs one action on one repository. Dropping the future cancels it.
-    pub async fn run(&self, repository: &Repository, action: Action, on_event: &OnEvent) -> Result<Outcome, Error> {
+    pub(crate) async fn run(
+        &self,
+        repository: &Repository,
+        action: Action,
+        on_event: &OnEvent,
+    ) -> Result<Outcome, Error> {
         self.run_as(repository, action, None, on_event).await
     }
 

@@ -15,13 +15,15 @@ use super::Backups;
 use backup::Chore;
 use base::controller::{Controller, Next, Stage};
 use base::tables::{Format, Ids, Owner, Record, Table, owned_id, split_owned_id};
+use client::view::BackupStatus;
 use cluster::Handle;
 use futures::future::BoxFuture;
+use operation::BackupReports;
 use p2p::Mesh;
 use plan::{Plan, Task};
 use replicas::Facts;
 use scheduler::condition::report::Symptom;
-use service::{Ms, NodeId};
+use service::{BackupTarget, Ms, NodeId, ServiceSpec};
 use status::{Status, Statuses};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -154,6 +156,24 @@ async fn round(context: &Arc<Context>, plan: &Plan, started: &mut BTreeMap<Strin
     }
 }
 
+impl BackupReports for Backups {
+    fn statuses(&self) -> BoxFuture<'_, Option<Vec<BackupStatus>>> {
+        Box::pin(async move { Some(read(&self.mesh, &self.handle).await?.views()) })
+    }
+
+    fn shown_statuses(&self) -> BoxFuture<'_, Vec<BackupStatus>> {
+        Box::pin(async move { read(&self.mesh, &self.handle).await.map(|plan| plan.shown_views()).unwrap_or_default() })
+    }
+
+    fn store_warning<'a>(&'a self, spec: &'a ServiceSpec) -> BoxFuture<'a, Option<String>> {
+        Box::pin(async move {
+            spec.backup.as_ref().filter(|policy| policy.targets().contains(&BackupTarget::Mesh))?;
+            (self.candidates().await.ok()?.len() < 2)
+                .then(|| format!("the backups of {} fail until the mesh has a second member to store them", spec.name))
+        })
+    }
+}
+
 impl Backups {
     /// Returns the problems of all backups of the mesh, or `None` if the node is shutting down.
     pub(crate) async fn symptoms(&self) -> Option<Vec<Symptom>> {
@@ -163,13 +183,8 @@ impl Backups {
     }
 
     /// Returns the state of all scheduled backups of the mesh.
-    pub async fn statuses(&self) -> Vec<client::view::BackupStatus> {
+    pub(crate) async fn statuses(&self) -> Vec<BackupStatus> {
         read(&self.mesh, &self.handle).await.map(|plan| plan.views()).unwrap_or_default()
-    }
-
-    /// Returns the state of the scheduled backups of the present data, for the lists.
-    pub(crate) async fn shown_statuses(&self) -> Vec<client::view::BackupStatus> {
-        read(&self.mesh, &self.handle).await.map(|plan| plan.shown_views()).unwrap_or_default()
     }
 
     async fn write_status(&self, key: &str, status: Option<&Status>) -> Result<(), p2p::mesh::Error> {

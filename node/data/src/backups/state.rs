@@ -34,15 +34,15 @@ const KEEP: Retention = Retention { last: 10, hourly: 24, daily: 14, weekly: 8, 
 
 /// The parts of the state that are not in the backup document.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Manifest {
+pub(crate) struct Manifest {
     v: u32,
     /// The members that are not workers.
     pub(crate) nodes: Vec<SavedNode>,
     /// The workers, with the labels that operators gave them.
     #[serde(default)]
-    pub workers: Vec<SavedNode>,
+    pub(crate) workers: Vec<SavedNode>,
     /// The images in the layout, by the names that the services use.
-    pub images: BTreeMap<String, Descriptor>,
+    pub(crate) images: BTreeMap<String, Descriptor>,
     /// The saved platforms of those images that are indexes.
     #[serde(default)]
     pub(crate) platforms: BTreeMap<String, Vec<Platform>>,
@@ -59,7 +59,7 @@ pub struct Manifest {
     #[serde(default)]
     pub(crate) blobs: BTreeSet<Digest>,
     /// The keys for secrets, once for each recovery key.
-    pub keys: Vec<LockedKeys>,
+    pub(crate) keys: Vec<LockedKeys>,
     /// One line for each part that the snapshot lacks.
     pub(crate) gaps: Vec<String>,
 }
@@ -72,21 +72,21 @@ impl Manifest {
 
 /// A member at the time of a backup.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct SavedNode {
-    pub id: NodeId,
-    pub name: String,
-    pub site: String,
+pub(crate) struct SavedNode {
+    pub(crate) id: NodeId,
+    pub(crate) name: String,
+    pub(crate) site: String,
     #[serde(default)]
     pub(crate) os: String,
     #[serde(default)]
     pub(crate) arch: String,
-    pub labels: BTreeMap<String, String>,
+    pub(crate) labels: BTreeMap<String, String>,
 }
 
 /// The state of a mesh. It has no `Debug`, because it holds the environments of services.
 #[derive(Clone)]
-pub struct State {
-    pub document: Vec<u8>,
+pub(crate) struct State {
+    pub(crate) document: Vec<u8>,
     pub(crate) manifest: Manifest,
 }
 
@@ -227,7 +227,7 @@ pub(super) fn sweep(roots: &engine::Roots) {
 impl Backups {
     /// Completes a backup document. Call it after the document was made, so that it includes the
     /// key of every secret there.
-    pub async fn state(&self, document: Vec<u8>, mut manifest: Manifest) -> Result<State, Error> {
+    pub(crate) async fn state(&self, document: Vec<u8>, mut manifest: Manifest) -> Result<State, Error> {
         let recovery = self.keys().await?.into_iter().chain(self.host_key()).collect();
         let locked = self.secrets.export_for_recovery(recovery, &mut manifest.gaps).await;
         manifest.keys = locked.map_err(|error| failed("export the keys for secrets", error))?;

@@ -11,7 +11,7 @@ mod newer;
 pub(super) use accounts::Robots;
 
 use crate::Context;
-use ::services::operations::{services, stacks};
+use ::services::operations::{quotas, services, stacks};
 use access::directory::Directory;
 use base::journal::{self, Subject};
 use base::tables::shared::{ACCOUNTS, ROLLOUTS, SERVICES, STACKS, VOLUME_HOMES};
@@ -137,7 +137,7 @@ impl Saved {
 impl Operation<Context> for request::Backup {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Binary, Problem> {
         context.audit(call, "download a backup").await?;
-        let document = lock_group::add_to_backup(context, context.mesh.backup().await?).await?;
+        let document = lock_group::add_to_backup(&context.members, context.mesh.backup().await?).await?;
         let are_kept = context.secrets().keep_keys().await?;
         host::spawn_blocking(move || Binary(seal(&document, None, !are_kept))).await.map_err(|_| Problem::ending())
     }
@@ -149,7 +149,7 @@ impl Operation<Context> for request::BackupWithKeys {
         let BackupAsk { passphrase } = self.body;
         // Back up the tables before exporting the encryption keys. In the opposite order, a secret
         // written in between could be in the backup without its key.
-        let document = lock_group::add_to_backup(context, context.mesh.backup().await?).await?;
+        let document = lock_group::add_to_backup(&context.members, context.mesh.backup().await?).await?;
         let keys = context.secrets().export_keys(passphrase).await?;
         let sealed = host::spawn_blocking(move || seal(&document, Some(keys), false));
         let document = sealed.await.map_err(|_| Problem::ending())?;
@@ -281,12 +281,12 @@ pub(super) async fn select_rows(
     let staying = present.keep_secrets(&rows, &mut wanted, replace, &mut warnings);
     let mut secrets = SecretVersions::of(&rows);
     let results = hold_jobs(context, &rows, &mut wanted, &mut warnings).await?;
-    ::services::operations::quotas::check_restore(context, &rows, &wanted).await?;
+    quotas::check_restore(&context.services, &rows, &wanted).await?;
     rows.retain(|row| wanted.contains(&row.key));
     for row in &mut rows {
         present.keep_versions(row, &staying, &mut secrets);
         if let Ok(saved) = SERVICES.parse(row) {
-            warnings.extend(services::admission::check_new_single(context, &saved.spec).await?);
+            warnings.extend(services::admission::check_new_single(&context.services, &saved.spec).await?);
         }
     }
     warnings.extend(orphans(&rows, &present, &current));
@@ -411,7 +411,7 @@ pub(super) async fn write_rows(
         planned.extend((keys > 0).then(|| format!("the missing ones of {keys} consistent keys")));
     } else {
         count = context.mesh.restore(rows, call.actor.clone()).await?;
-        match lock_group::restore(context, consistent_keys).await {
+        match lock_group::restore(&context.members, consistent_keys).await {
             Ok(written) => count += written,
             Err(problem) => failures.push(format!("failed to restore the consistent keys: {}", problem.detail)),
         }
@@ -424,7 +424,7 @@ pub(super) async fn write_rows(
             spec.stack().is_some_and(|stack| with_quota.contains(stack)) || context.fleet.owner_id(&spec.name).is_some()
         };
         let call = if SERVICES.parse(saved).is_ok_and(is_exempt) { &exempt } else { call };
-        match services::restore(context, call, saved, dry_run).await {
+        match services::restore(&context.services, call, saved, dry_run).await {
             Ok(None) => {}
             Ok(Some(view)) => {
                 count += 1;
@@ -439,7 +439,7 @@ pub(super) async fn write_rows(
         for (stack, names) in by_stack(&changed) {
             // A history from the backup describes its services, unless they have got other values.
             if !with_history.contains(&stack) || !versions.rotated.is_empty() {
-                warnings.extend(stacks::record_restore(context, &stack, &names, &versions.rotated).await);
+                warnings.extend(stacks::record_restore(&context.services, &stack, &names, &versions.rotated).await);
             }
         }
         warnings.extend(Box::pin(follow_secrets(context, call, &changed, versions)).await?);
@@ -468,7 +468,7 @@ async fn follow_secrets(
         let lacking = specs.iter().filter(|spec| !spec.runs_once() && file.is_lacking_in(spec));
         let (due, lacking): (Vec<_>, Vec<_>) = lacking.partition(is_due);
         if !due.is_empty() {
-            warnings.extend(stacks::update_only(context, call, &file, &due).await?);
+            warnings.extend(stacks::update_only(&context.services, call, &file, &due).await?);
         }
         for spec in lacking {
             warnings.push(format!(

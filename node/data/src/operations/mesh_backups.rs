@@ -153,7 +153,7 @@ impl Context {
     async fn gather_state(&self) -> Result<Gathered, Problem> {
         // The key is a row of the state.
         self.backups.keys().await.map_err(problem)?;
-        let document = lock_group::add_to_backup(self, self.mesh.backup().await?).await?;
+        let document = lock_group::add_to_backup(&self.members, self.mesh.backup().await?).await?;
         let read = host::spawn_blocking(move || {
             let fields: serde_json::Value = serde_json::from_slice(&document).unwrap_or_default();
             let reason = fields[BACKUP_LACKS_CONSISTENT_KEYS].as_str().map(str::to_owned);

@@ -19,11 +19,11 @@ use base::tables::owned_id;
 use base::tables::shared::{VOLUME_HOMES, VOLUME_STANDBYS};
 use client::view::{LostWrites, VolumePromotion};
 use client::{Problem, ProblemKind, request};
+use cluster::Startup;
 use host::traits::ShadowId;
 use operation::{Call, Operation};
 use p2p::membership::Liveness;
 use p2p::mesh::Actor;
-use p2p::supervisor::Supervisor;
 use scheduler::core::volume_standby::{Promotion, PromotionError};
 use scheduler::core::{Cluster, Core};
 use serde::{Deserialize, Serialize};
@@ -81,10 +81,10 @@ impl Declined {
 }
 
 /// Starts the controllers.
-pub(super) fn start(context: &Arc<Context>, tasks: &mut Supervisor) {
-    context.controllers.spawn(tasks, "standby renewals", |controller| renewal::Renewals::new(context).run(controller));
-    context.control(tasks, "standby confirmations", returning::run);
-    context.control(tasks, "standby copies", holder::run);
+pub(super) fn start(node: &Startup, context: &Arc<Context>) {
+    node.control("standby renewals", |controller| renewal::Renewals::new(context).run(controller));
+    node.control_with("standby confirmations", context, returning::run);
+    node.control_with("standby copies", context, holder::run);
 }
 
 /// Starts answering the calls of other members.

@@ -323,7 +323,7 @@ impl Restore<'_> {
         for (node, body) in patches {
             let subject = format!("labels of node {node}");
             if !self.dry_run {
-                request::NodePatch { node, body }.run(self.context, self.out.call).await?;
+                request::NodePatch { node, body }.run(&self.context.members, self.out.call).await?;
             }
             self.out.step(subject, self.result(), None).await?;
         }
@@ -364,7 +364,7 @@ async fn volume(
         let advise = |error| snapshots::advise(error, &facts.snapshots, (step.source.0, Some(&step.source.1)), ask);
         previous = context.backups.restore_on(&step.node, repository, work).await.map_err(advise)?;
         if let Some(row) = step.homes.iter().find(|row| row.node == step.node) {
-            storage::operations::homes::count_as_current(context, row.clone()).await?;
+            storage::operations::homes::count_as_current(&context.storage, row.clone()).await?;
         }
     }
     let was_empty = facts.found.get(&step.node).and_then(|all| all.get(&step.name)) == Some(&Found::Empty);

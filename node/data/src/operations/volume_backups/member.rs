@@ -66,7 +66,7 @@ pub(super) async fn check_services(context: &Context, member: &Member, volume: &
 pub(super) async fn check_volume(context: &Context, member: &Member, volume: &str) -> Result<(), Error> {
     check_services(context, member, volume).await?;
     let id = member.id_for(volume).ok_or_else(shared)?.to_owned();
-    if volume_users::is_shared(context, &id, volume).await.map_err(other)? {
+    if volume_users::is_shared(&context.storage, &id, volume).await.map_err(other)? {
         return Err(shared());
     }
     let projects = member.projects.keys().map(|name| (name.clone(), ProjectRole::Developer)).collect();

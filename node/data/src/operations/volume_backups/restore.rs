@@ -426,7 +426,7 @@ async fn hand_over(
         let replica = Some(u64::from(replica.slot) + 1);
         let adopt =
             request::HomeAdopt { volume: volume.clone(), node: None, replica, force: true, may_be_empty: false };
-        let adopted = homes::adopt(context, &Call::of_controller(who), adopt, Some(as_of_ms)).await;
+        let adopted = homes::adopt(&context.storage, &Call::of_controller(who), adopt, Some(as_of_ms)).await;
         adopted
             .map_err(|error| other(format!("restored {node}:{volume}, but failed to give it to {name}: {error}")))?;
     }
