@@ -1,4 +1,4 @@
-//! The operations of this crate.
+//! The operations on users, projects and repositories. Most of them also work without a node.
 
 mod oidc;
 mod projects;
@@ -34,8 +34,9 @@ pub struct State {
 /// Adds the operations that need a node.
 pub fn serve(operations: &mut Operations, context: &Arc<Context>) {
     operation::add! { operations, context:
-        ProjectGet, ProjectCreate, ProjectRemove, ProjectAdopt, RegistryStatus, RegistryCollect, RegistryInUse,
-        RegistryEnable, RegistryDisable, RepositoryList, RepositoryRemove, TagList, TagRemove, RetentionRun
+        ProjectGet, ProjectCreate, ProjectRemove, ProjectLimitsSet, ProjectAdopt, RegistryStatus, RegistryCollect,
+        RegistryInUse, RegistryEnable, RegistryDisable, RepositoryList, RepositoryRemove, TagList, TagRemove,
+        RetentionRun
     }
 }
 

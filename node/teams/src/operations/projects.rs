@@ -15,8 +15,9 @@ use client::view::{
 use client::{Problem, request};
 use fleet::Fleet;
 use kernel::time::now_ms;
+use monitoring::operations::silences;
 use objects::Objects;
-use operation::accounts::{current, refused};
+use operation::accounts::{current, refused, store_problem};
 use operation::{Call, FleetOperation, Operation};
 use routes::Route;
 use routes::route::Source;
@@ -109,10 +110,8 @@ impl Operation<Context> for request::ProjectCreate {
             core.services().filter_map(|(row, _)| operation::confine::unconfined_warning(&project, &row.spec)).collect()
         };
         objects.warnings.extend(context.query(query).await?);
-        objects
-            .warnings
-            .extend(context.traffic.edge.state().iter().flat_map(|state| state.plan.narrowed_by_new_project()));
         if let Some(state) = context.traffic.edge.state() {
+            objects.warnings.extend(state.plan.narrowed_by_new_project());
             objects.warnings.extend(state.plan.routes.iter().filter_map(|route| host_warning(&self.body, route)));
         }
         let adoptions = if self.dry_run { Vec::new() } else { objects.adoptions.clone() };
@@ -185,7 +184,7 @@ async fn create(
         plan(&*current(fleet).await?).map_err(refused)?;
     } else {
         // The entry follows the change, because it stores the id of the new project.
-        fleet.identity().change(plan).await.map_err(operation::accounts::store_problem)?;
+        fleet.identity().change(plan).await.map_err(store_problem)?;
         fleet.audit_about(&call.actor, format!("create project {name}"), std::slice::from_ref(&name)).await?;
     }
     Ok(CreatedProject { name, adopted: objects.found.into_iter().collect(), warnings: objects.warnings })
@@ -207,7 +206,7 @@ impl Operation<Context> for request::ProjectRemove {
             withdrawal::end_locks(context, &self.project).await?;
         }
         let done = remove(&context.fleet, call, &self.project, objects).await?;
-        monitoring::operations::silences::end_of_project(context, call, &id).await.map_err(|problem| {
+        silences::end_of_project(&context.monitoring, call, &id).await.map_err(|problem| {
             Problem::failed(format!(
                 "failed to end the silences of the removed project {}: {}; use `shoal alert silence rm`",
                 self.project, problem.detail
@@ -246,6 +245,15 @@ async fn remove(fleet: &Fleet, call: &Call, name: &str, objects: Objects) -> Res
     change_one(fleet, call, format!("remove project {name}"), name, plan).await
 }
 
+impl Operation<Context> for request::ProjectLimitsSet {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<ProjectView, Problem> {
+        if let Some(kept) = &self.body.ports {
+            withdrawal::check_ports(context, &self.project, kept).await?;
+        }
+        FleetOperation::run(self, &context.fleet, call).await
+    }
+}
+
 impl FleetOperation<Context> for request::ProjectLimitsSet {
     async fn run(self, fleet: &Fleet, call: &Call) -> Result<ProjectView, Problem> {
         let name = &self.project;
@@ -253,9 +261,6 @@ impl FleetOperation<Context> for request::ProjectLimitsSet {
         changes.as_object_mut().into_iter().for_each(|fields| fields.retain(|_, value| !value.is_null()));
         let ProjectLimits { hosts, ports, egress, relaxed, quota } = self.body;
         check_egress(egress.as_deref().unwrap_or_default())?;
-        if let Some(kept) = &ports {
-            withdrawal::check_ports(fleet, name, kept).await?;
-        }
         let plan = |directory: &Directory| {
             let old = directory.project(name)?.clone();
             let limits = Limits {

@@ -9,7 +9,7 @@ use client::{Problem, request};
 use fleet::Fleet;
 use identity::{Issued, LOGIN_LIFETIME};
 use kernel::time::now_ms;
-use operation::accounts::current;
+use operation::accounts::{current, refused, store_problem};
 use operation::context::given;
 use operation::{Call, FleetOperation};
 use std::sync::Arc;

@@ -57,21 +57,21 @@ impl Objects {
         }
         let registered = REGISTRATIONS.values(&context.mesh).await?;
         objects.add("Consul service", registered.iter().filter_map(|row| Some(row.service.as_ref()?.name.as_str())));
-        let stacks = Operation::run(request::StackList, context, call).await?;
+        let stacks = Operation::run(request::StackList, &context.services, call).await?;
         objects.add("stack", stacks.iter().map(|stack| stack.name.as_str()));
         for kind in [FileKind::Secret, FileKind::Config] {
             let records = context.secrets().list(kind).await?;
             objects.add(&kind.to_string(), records.iter().map(|record| record.name.as_str()));
         }
         let keys = request::ConsistentList { prefix: Some(project.to_owned()), stale: true };
-        match Operation::run(keys, context, call).await {
+        match Operation::run(keys, &context.discovery, call).await {
             Ok(keys) => objects.add("consistent key", keys.iter().map(|view| view.key.as_str())),
             Err(problem) => {
                 objects.warnings.push(format!("failed to list the consistent keys: {}", problem.detail));
                 objects.failure = Some(problem);
             }
         }
-        let volumes = Operation::run(request::VolumeList::default(), context, call).await?;
+        let volumes = Operation::run(request::VolumeList::default(), &context.storage, call).await?;
         objects.add_volumes(&volumes.volumes, |view| view.node.clone());
         for (node, cause) in volumes.silent {
             let warning = format!("failed to list the volumes of {node}: {cause}");
@@ -102,7 +102,7 @@ impl Objects {
             let services = node.registrations.iter().filter_map(|row| row.service.as_ref());
             self.add("Consul service", services.map(|service| service.name.as_str()));
         }
-        let list = |state: &::locks::State| -> Vec<String> {
+        let list = |state: &locks::State| -> Vec<String> {
             let locks = state.locks().map(|(name, _)| name.name.clone());
             locks.chain(state.sessions().map(|session| session.config.name.clone())).collect()
         };

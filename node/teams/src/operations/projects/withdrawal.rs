@@ -1,12 +1,11 @@
 //! Keeps a project from holding on to the ports and locks that an operator takes from it.
 
 use crate::Context;
-use ::locks::{Command, LockKind, State};
 use access::directory::{PortRange, covers_port};
 use access::rights::owns;
 use client::Problem;
 use cluster::locks::{Consistency, problem};
-use fleet::Fleet;
+use locks::{Command, LockKind, State};
 use operation::accounts::{current, refused};
 use routes::Route;
 use routes::route::Source;
@@ -24,15 +23,14 @@ pub(super) async fn end_locks(context: &Context, project: &str) -> Result<(), Pr
     };
     let commands = context.locks.read(Consistency::Linearizable, list).await.map_err(problem)?;
     for command in commands {
-        context.commit(command).await?;
+        context.discovery.commit(command).await?;
     }
     Ok(())
 }
 
 /// Fails if a service or a route of `project` uses one of its ports that `kept` lacks.
-pub(super) async fn check_ports(fleet: &Fleet, project: &str, kept: &[PortRange]) -> Result<(), Problem> {
-    let Some(process) = fleet.process() else { return Ok(()) };
-    let before = current(fleet).await?.project(project).map_err(refused)?.ports.clone();
+pub(super) async fn check_ports(context: &Context, project: &str, kept: &[PortRange]) -> Result<(), Problem> {
+    let before = current(&context.fleet).await?.project(project).map_err(refused)?.ports.clone();
     let name = project.to_owned();
     let query = move |core: &Core, _| {
         let mut used: BTreeSet<(u16, String)> = BTreeSet::new();
@@ -41,10 +39,10 @@ pub(super) async fn check_ports(fleet: &Fleet, project: &str, kept: &[PortRange]
         }
         used
     };
-    let mut used = process.handle.query(query).await.ok_or_else(Problem::ending)?;
-    let entry_points = rows::read_settings(&process.mesh).await?.entry_points();
+    let mut used = context.query(query).await?;
+    let entry_points = rows::read_settings(&context.mesh).await?.entry_points();
     let starting = || Problem::conflict("this node has not loaded its routes yet; try again");
-    let state = process.edge.refresh().await.or_else(|| process.edge.state()).ok_or_else(starting)?;
+    let state = context.traffic.edge.refresh().await.or_else(|| context.traffic.edge.state()).ok_or_else(starting)?;
     let is_own = |route: &&Route| match &route.source {
         Source::Command => owns(project, &route.name),
         Source::Compose(owner) | Source::Traefik(owner) => owns(project, owner),

@@ -7,13 +7,13 @@ use access::registry::EventKind;
 use base::controller::{Controller, Next, RunsOn, Stage};
 use base::poll;
 use client::{Problem, request};
+use cluster::Startup;
 use fleet::registry::RefusedPush;
 use futures::future::BoxFuture;
 use images::registry::{MeshRegistry, server};
 use oci::Digest;
 use operation::{Call, Operation as _};
 use p2p::mesh::Actor;
-use p2p::supervisor::Supervisor;
 use serve::limiter::Party;
 use std::io;
 use std::sync::atomic::Ordering;
@@ -68,7 +68,7 @@ impl Cluster for MeshCluster {
         context.tasks().clone().spawn("registry event", async move {
             let _ = context.fleet.audit_about(&actor, what, &objects).await;
             if let Some(pushed) = pushed {
-                let _ = pushed.run(&context, &Call::of_controller("registry")).await;
+                let _ = pushed.run(&context.images, &Call::of_controller("registry")).await;
             }
         });
     }
@@ -140,14 +140,15 @@ async fn opened(context: &Arc<Context>) -> Arc<Registry> {
 }
 
 /// Spawns the tasks that answer clients and do the periodic work.
-pub(crate) fn start(context: &Arc<Context>, tasks: &mut Supervisor) {
+pub(crate) fn start(node: &Startup, context: &Arc<Context>) {
     let own = Arc::clone(context);
-    tasks.spawn("registry server", async move {
-        server::run(own.registry.clone(), opened(&own).await, |port| own.edge.set_registry_port(port)).await;
+    node.defer("registry server", async move {
+        server::run(own.images.registry.clone(), opened(&own).await, |port| own.traffic.edge.set_registry_port(port))
+            .await;
     });
     let own = Arc::clone(context);
-    tasks.spawn("registry upkeep", async move { opened(&own).await.maintain().await });
-    context.control(tasks, "registry retention", assign_retention);
+    node.defer("registry upkeep", async move { opened(&own).await.maintain().await });
+    node.control_with("registry retention", context, assign_retention);
 }
 
 /// Lets one member's request handler run the scheduled retention, which keeps its own times.

@@ -29,7 +29,7 @@ pub(super) async fn images(context: &Context) -> io::Result<InUse> {
     let images = context.handle.query(running).await.flatten();
     let mut images = images.ok_or_else(|| io::Error::other("this node is still catching up; try again"))?;
     images.extend(Box::pin(ask_nodes(context)).await?);
-    let released = stacks::released_images(context).await;
+    let released = stacks::released_images(&context.services).await;
     // The cause would name a stack, which may belong to another project than the caller's.
     images.extend(released.ok_or_else(|| io::Error::other("a release of a stack is unreadable here; try again"))?);
     let mut in_use = InUse::default();
