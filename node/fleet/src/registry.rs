@@ -105,7 +105,7 @@ impl Request for UsedImages {
 
 /// Tells a member that another one has refused a push because of its quota.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct RefusedPush(pub(crate) ::registry::Pusher);
+pub struct RefusedPush(pub ::registry::Pusher);
 
 impl Request for RefusedPush {
     const KIND: &'static str = "refused-push";
