@@ -120,7 +120,7 @@ pub(super) async fn create(
 
 /// Stores a new value or new labels, and changes no service. The templates of the stack `deployed`
 /// are not checked, because its deploy replaces them.
-pub(super) async fn update(
+pub async fn update(
     context: &Context,
     call: &Call,
     kind: FileKind,

@@ -51,7 +51,7 @@ pub(super) async fn delete_unused(mut controller: Controller, context: Arc<Conte
 
 /// Deletes the unused keys that were unused `before` too, and returns the others. It does nothing
 /// while a node is unreachable, because that node may still have the service.
-pub(super) async fn sweep(context: &Context, before: &Unused) -> Option<Unused> {
+pub async fn sweep(context: &Context, before: &Unused) -> Option<Unused> {
     let without_lease = |state: &State| {
         let mut keys = Vec::new();
         for (key, entry) in state.list(NODE_KEYS) {

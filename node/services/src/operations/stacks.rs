@@ -7,10 +7,10 @@
 
 mod deploy;
 mod direct;
-pub(super) mod driver;
+pub mod driver;
 mod files;
-pub(super) mod lost_records;
-pub(super) mod merge;
+pub mod lost_records;
+pub mod merge;
 mod networks;
 mod plan;
 mod release;
@@ -20,7 +20,7 @@ mod rotation;
 mod size;
 mod start;
 mod store;
-pub(super) mod sweep;
+pub mod sweep;
 mod undo;
 mod upload;
 

@@ -90,7 +90,7 @@ async fn round_in_turn(context: Arc<Context>, slots: Limiter, stack: String) -> 
 }
 
 /// Takes the steps that are due. Returns false if the stack needs no further round.
-pub(crate) async fn round(context: &Arc<Context>, stack: &str) -> bool {
+pub async fn round(context: &Arc<Context>, stack: &str) -> bool {
     let driver = context.state.releases.of(stack);
     let Ok(mut driver) = driver.try_lock() else { return true };
     let call = Call::of_controller("releases");

@@ -57,7 +57,7 @@ pub(crate) async fn run(mut controller: Controller, context: Arc<Context>) {
 
 /// Gives the services that have the value of the record `lost` the one that has won against it.
 /// Returns the warnings about their updates, or `None` if there is nothing to do.
-pub(crate) async fn repeat_rotation(context: &Arc<Context>, lost: &Row) -> Result<Option<Vec<String>>, Problem> {
+pub async fn repeat_rotation(context: &Arc<Context>, lost: &Row) -> Result<Option<Vec<String>>, Problem> {
     let secrets = context.secrets();
     let Some(lost) = secrets.version_in(lost).await.ok().flatten() else { return Ok(None) };
     let Some(record) = secrets.get(lost.kind, &lost.name).await? else { return Ok(None) };

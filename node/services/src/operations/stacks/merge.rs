@@ -42,7 +42,7 @@ pub(super) async fn resolve(context: &Context, call: &Call, stack: &str, driver:
 
 /// Merges `lost` into the row of its stack, with one write. After an error nothing has changed, and
 /// the caller tries again, because rows of the other side may be in transit.
-pub(crate) async fn merge(context: &Context, lost: &StackRow, driver: &mut Driver) -> Result<(), Problem> {
+pub async fn merge(context: &Context, lost: &StackRow, driver: &mut Driver) -> Result<(), Problem> {
     let Some(mut stored) = Stored::read(context, &lost.name).await? else { return Ok(()) };
     let (mut row, was_undone) = stored.row.merged(lost);
     let loser = if row.current.id == lost.current.id { &stored.row } else { lost };

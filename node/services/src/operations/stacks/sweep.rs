@@ -72,7 +72,7 @@ async fn is_whole(context: &Context) -> Result<bool, Problem> {
 
 /// Returns the unused rows, and deletes those that were among the `earlier` ones too. Fails if a
 /// row that may refer to them is unreadable.
-pub(crate) async fn sweep(context: &Context, earlier: &BTreeSet<Key>) -> Result<BTreeSet<Key>, Problem> {
+pub async fn sweep(context: &Context, earlier: &BTreeSet<Key>) -> Result<BTreeSet<Key>, Problem> {
     let mesh = &context.mesh;
     // The losing row of a conflict can still be taken.
     if !mesh.conflicts().await?.is_empty() {
