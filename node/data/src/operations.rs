@@ -62,3 +62,6 @@ fn backup_schedule(context: Arc<Context>) -> schedule::Context {
         }),
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -57,3 +57,6 @@ pub fn serve_fleet(operations: &mut Operations) {
 pub fn start(node: &Startup, context: &Arc<Context>) {
     registry::start(node, context);
 }
+
+#[cfg(test)]
+mod tests;

@@ -40,3 +40,6 @@ pub fn serve(operations: &mut Operations, context: &Arc<Context>) {
 pub fn start(node: &Startup, context: &Arc<Context>) {
     node.defer("network checks", network_check::answer_peers(Arc::clone(context)));
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,22 +1,30 @@
 //! Tests of the restore of a backup into stacks that have releases.
 
-use super::*;
-use data::operations::backup::{Robots, Saved, select_rows, write_rows};
+use super::start;
+use crate::operations::backup::{Robots, Saved, select_rows, write_rows};
+use client::{Binary, request};
+use operation::Call;
+use serde_json::{from_value, json};
+use service::ServiceSpec;
+use service::stack::ReleaseState;
+use testnode::Bench;
+use testnode::releases::{deploy, round, with_key};
+use testnode::samples::{create, restore, spec, update};
 
 #[tokio::test]
 async fn a_restored_release_does_not_continue() {
-    let bench = Bench::start().await;
+    let (bench, _) = start().await;
     bench.call(deploy(&[("web", "a:1", 0)], json!({"on_failure": "rollback"}))).await.unwrap();
     let body = bench.call(request::Backup).await.unwrap();
     bench.call(request::StackRemove { name: "shop".into(), dry_run: false, progress: false }).await.unwrap();
     bench.call(restore(body)).await.unwrap();
-    assert!(!round(&bench.context, "shop").await);
+    assert!(!round(&bench.services, "shop").await);
     assert_eq!(bench.release_states().await, [ReleaseState::Failed]);
 }
 
 #[tokio::test]
 async fn a_restore_keeps_to_the_quota_of_a_stack() {
-    let bench = Bench::start().await;
+    let (bench, _) = start().await;
     bench.call(deploy(&[("web", "a:1", 3)], json!({}))).await.unwrap();
     let body = bench.call(request::Backup).await.unwrap();
     bench.call(deploy(&[("api", "a:1", 0)], json!({}))).await.unwrap();
@@ -29,7 +37,7 @@ async fn a_restore_keeps_to_the_quota_of_a_stack() {
 
 #[tokio::test]
 async fn a_restore_and_its_dry_run_ignore_the_quota_that_they_replace() {
-    let bench = Bench::start().await;
+    let (bench, _) = start().await;
     let limit = |replicas: u32| {
         let body: service::Quota = from_value(json!({"replicas": replicas})).unwrap();
         request::QuotaSet { stack: "shop".into(), body }
@@ -48,7 +56,7 @@ async fn a_restore_and_its_dry_run_ignore_the_quota_that_they_replace() {
         .unwrap();
     bench.call(limit(1)).await.unwrap();
     for dry_run in [true, false] {
-        let request = request::Restore { dry_run, ..restore(client::Binary(backup.clone())) };
+        let request = request::Restore { dry_run, ..restore(Binary(backup.clone())) };
         assert_eq!(bench.call(request).await.unwrap().failures, [""; 0]);
     }
     assert_eq!(bench.shown("web").await.unwrap().spec.replicas(), Some(3));
@@ -71,10 +79,10 @@ async fn back_up_and_go_on(bench: &Bench) -> (Vec<u8>, [String; 2]) {
 
 #[tokio::test]
 async fn a_restore_is_a_release_and_takes_a_rotation_back_only_on_request() {
-    let bench = Bench::start().await;
+    let (bench, _) = start().await;
     let (backup, [saved, rotated]) = back_up_and_go_on(&bench).await;
     let run = async |dry_run: bool, replace: bool| {
-        let request = request::Restore { dry_run, replace, ..restore(client::Binary(backup.clone())) };
+        let request = request::Restore { dry_run, replace, ..restore(Binary(backup.clone())) };
         let restored = bench.call(request).await.unwrap();
         assert_eq!(restored.failures, [""; 0]);
         restored
@@ -104,7 +112,7 @@ async fn a_restore_is_a_release_and_takes_a_rotation_back_only_on_request() {
 
 #[tokio::test]
 async fn a_restore_leaves_a_scheduled_job_alone_after_a_rotation() {
-    let bench = Bench::start().await;
+    let (bench, _) = start().await;
     bench.create_key().await;
     let mut job = with_key("a:1", json!({})).body.services.remove(0);
     job.mode = service::Schedule::MODE;
@@ -120,10 +128,10 @@ async fn a_restore_leaves_a_scheduled_job_alone_after_a_rotation() {
 
 #[tokio::test]
 async fn a_rotation_continues_after_a_restore_that_interrupts_it() {
-    let bench = Bench::start().await;
+    let (bench, _) = start().await;
     let (backup, _) = back_up_and_go_on(&bench).await;
     let latest = bench.rotate("Yw==").await;
-    bench.call(restore(client::Binary(backup))).await.unwrap();
+    bench.call(restore(Binary(backup))).await.unwrap();
     bench.end_releases().await;
     assert_eq!(bench.shown("web").await.unwrap().spec.template.container.image, "a:1");
     assert_eq!(bench.key_of("web").await, latest);
@@ -131,15 +139,15 @@ async fn a_rotation_continues_after_a_restore_that_interrupts_it() {
 
 #[tokio::test]
 async fn a_restore_ends_on_a_value_that_was_rotated_after_its_selection() {
-    let bench = Bench::start().await;
+    let (bench, context) = start().await;
     let (backup, _) = back_up_and_go_on(&bench).await;
     let tables = Saved::read(backup).await.unwrap().tables;
     let wanted = tables.rows.iter().map(|row| row.key.clone()).collect();
-    let selection = select_rows(&bench.context, tables, wanted, Robots::LeftOut, false).await.unwrap();
+    let selection = select_rows(&context, tables, wanted, Robots::LeftOut, false).await.unwrap();
     let latest = bench.rotate("Yw==").await;
     bench.end_releases().await;
     let call = Call::of_controller("test");
-    write_rows(&bench.context, &call, selection.rows, Vec::new(), &selection.secrets, false).await.unwrap();
+    write_rows(&context, &call, selection.rows, Vec::new(), &selection.secrets, false).await.unwrap();
     bench.end_releases().await;
     assert_eq!(bench.shown("web").await.unwrap().spec.template.container.image, "a:1");
     assert_eq!(bench.key_of("web").await, latest);
@@ -147,10 +155,10 @@ async fn a_restore_ends_on_a_value_that_was_rotated_after_its_selection() {
 
 #[tokio::test]
 async fn a_removed_stack_returns_with_the_rotated_value_and_its_rollback_keeps_that() {
-    let bench = Bench::start().await;
+    let (bench, _) = start().await;
     let (backup, [_, rotated]) = back_up_and_go_on(&bench).await;
     bench.call(request::StackRemove { name: "shop".into(), dry_run: false, progress: false }).await.unwrap();
-    bench.call(restore(client::Binary(backup))).await.unwrap();
+    bench.call(restore(Binary(backup))).await.unwrap();
     assert_eq!(bench.key_of("web").await, rotated);
     bench.roll_back(Some(1)).await;
     assert_eq!(bench.key_of("web").await, rotated);
@@ -158,7 +166,7 @@ async fn a_removed_stack_returns_with_the_rotated_value_and_its_rollback_keeps_t
 
 #[tokio::test]
 async fn a_restore_gives_a_service_no_value_that_it_was_rolled_back_from() {
-    let bench = Bench::start().await;
+    let (bench, _) = start().await;
     bench.create_key().await;
     bench.call(with_key("a:1", json!({}))).await.unwrap();
     bench.end_releases().await;
@@ -176,7 +184,7 @@ async fn a_restore_gives_a_service_no_value_that_it_was_rolled_back_from() {
 
 #[tokio::test]
 async fn a_stack_that_was_saved_during_a_rotation_returns_with_the_new_value() {
-    let bench = Bench::start().await;
+    let (bench, _) = start().await;
     bench.create_key().await;
     bench.call(with_key("a:1", json!({}))).await.unwrap();
     bench.end_releases().await;
@@ -188,8 +196,22 @@ async fn a_stack_that_was_saved_during_a_rotation_returns_with_the_new_value() {
         if is_secret_gone {
             bench.call(request::SecretRemove { name: "key".into(), dry_run: false }).await.unwrap();
         }
-        bench.call(restore(client::Binary(backup.clone()))).await.unwrap();
+        bench.call(restore(Binary(backup.clone()))).await.unwrap();
         bench.end_releases().await;
         assert_eq!(bench.key_of("web").await, rotated);
     }
+}
+
+#[tokio::test]
+async fn a_repetition_spares_a_service_that_is_restored_before_it_prunes() {
+    let (bench, _) = start().await;
+    let winner = bench.deploy_on_both_sides(async || {}, &["api", "db", "web"]).await;
+    let backup = bench.call(request::Backup).await.unwrap();
+    bench.call(request::ServiceRemove { name: "stuck".into() }).await.unwrap();
+    bench.call(restore(backup)).await.unwrap();
+    bench.shared.handle.barrier.pass().await;
+    bench.heal(&winner).await;
+    bench.end_releases().await;
+    assert_eq!(bench.image_of("web").await.unwrap(), "a:2");
+    assert!(bench.shown("stuck").await.is_some());
 }

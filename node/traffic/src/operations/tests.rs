@@ -1,8 +1,11 @@
 //! Tests of overlay networks, of the addresses of services in them, and of a stack's networks.
 
-use super::*;
 use client::view::{StackChange, StackStep};
-use serde_json::{from_value, json};
+use client::{Problem, request};
+use serde_json::{Value, from_value, json};
+use service::ServiceSpec;
+use testnode::Bench;
+use testnode::samples::{create, spec, update};
 
 fn network(name: &str, subnet: &str) -> request::NetworkCreate {
     let subnets = vec![container::overlay::Subnet::new(subnet.parse().unwrap())];
@@ -89,5 +92,14 @@ async fn a_stack_is_checked_first_and_owns_its_networks() {
     for dry_run in [true, false] {
         let change = bench.call(request::StackRemove { name: "shop".to_owned(), dry_run, progress: false }).await;
         assert_eq!(lines(&change.unwrap()), ["Remove shop_web", "Remove network shop_front"]);
+    }
+}
+
+#[test]
+fn the_label_of_a_network_names_no_other_project() {
+    let mut network = container::overlay::Overlay::mesh("id", 0);
+    for (given, is_allowed) in [("shop", true), ("bank", false)] {
+        network.labels.insert(service::PROJECT_LABEL.to_owned(), given.to_owned());
+        assert_eq!(super::confine::check_network_label("shop", &network).is_ok(), is_allowed);
     }
 }
