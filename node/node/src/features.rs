@@ -181,3 +181,6 @@ pub(crate) async fn start(
 pub(crate) fn collector(context: &Context) -> Collector {
     Collector::new(context.mesh.clone(), vec![&ROLLOUTS, &SCALES, &LEDGERS])
 }
+
+#[cfg(test)]
+mod tests;
