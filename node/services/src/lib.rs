@@ -11,6 +11,3 @@ pub mod operations;
 pub use driver::start;
 
 pub use operations::Context;
-
-#[cfg(test)]
-mod tests;

@@ -7,7 +7,7 @@ mod one_off;
 pub mod quotas;
 mod rebalance;
 mod release_drivers;
-pub(crate) mod secrets;
+pub mod secrets;
 pub mod service_keys;
 pub mod services;
 pub mod stacks;
@@ -34,7 +34,7 @@ operation::extend_context!(Context);
 /// The state that operations keep between calls.
 #[derive(Debug, Default)]
 pub struct State {
-    releases: release_drivers::Drivers,
+    pub releases: release_drivers::Drivers,
     /// The time at which each one-off task is removed, by the name of its job.
     one_offs: Mutex<scheduler::one_off::Leases>,
     /// Held from the check of a stack's quota until the service has appeared in the scheduler's
@@ -74,3 +74,6 @@ pub async fn start(node: &mut Startup, context: &Arc<Context>) -> Result<(), p2p
     node.control("autoscale", |controller| autoscale::Autoscale::new(Arc::clone(context)).run(controller));
     Ok(())
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,8 +1,11 @@
 //! Tests of the return of a project's services to earlier specs.
 
-use super::*;
+use super::own_context;
 use crate::operations::confine;
 use operation::Call;
+use service::{ServiceRow, ServiceSpec};
+use testnode::Bench;
+use testnode::samples::{create, spec};
 
 fn confined(name: &str, project_id: &str) -> ServiceSpec {
     let mut spec = ServiceSpec { name: name.to_owned(), ..spec("a:1", 0) };
@@ -18,8 +21,9 @@ async fn a_rollback_brings_back_neither_an_earlier_project_nor_a_relaxed_safegua
     let row = bench.call(create(spec("a:1", 0))).await.unwrap().service;
     let deployed = [ServiceRow { spec: confined("shop_web", "new"), ..row }];
     let call = Call::of_controller("test");
-    let check =
-        async |specs: &[ServiceSpec]| confine::check_rollback(&bench.context, &call, ("shop", specs), &deployed).await;
+    let check = async |specs: &[ServiceSpec]| {
+        confine::check_rollback(&own_context(&bench), &call, ("shop", specs), &deployed).await
+    };
     let mut earlier = [confined("shop_web", "old"), confined("shop_db", "old"), confined("shop_api", "older")];
     confine::take_projects(&mut earlier, &deployed);
     assert_eq!(earlier[1].project_id(), Some("new"));

@@ -1,9 +1,13 @@
 //! Tests of a developer's operations that reach the objects of another project.
 
-use super::*;
-use operation::{losses, store_shares};
+use base::tables::shared::VOLUME_HOMES;
+use client::{Binary, request};
+use operation::{Principal, losses, store_shares};
+use p2p::table::{Body, Table};
 use serde_json::{from_value, json};
-use service::{LossRow, Schedule};
+use service::{LossRow, Mode, Schedule, ServiceSpec};
+use testnode::samples::{create, spec};
+use testnode::{Bench, operator};
 
 fn developer() -> Principal {
     let projects = [("shop".to_owned(), access::ProjectRole::Developer)].into();
@@ -15,24 +19,15 @@ async fn a_developer_cannot_give_up_a_foreign_volume_through_a_service_of_its_pr
     let bench = Bench::start().await;
     let home = json!({"v": 1, "volume": "bank_data", "slot": 0, "node": "0123456789abcdef", "since_ms": 0});
     let key = VOLUME_HOMES.key("bank_data/0");
-    bench.context.mesh.put(key, RowBody::json(&home).unwrap()).await.unwrap();
+    bench.shared.mesh.put(key, Body::json(&home).unwrap()).await.unwrap();
     let mut side = ServiceSpec { name: "shop_side".to_owned(), ..spec("a:1", 1) };
     let mounts = json!([{"kind": "volume", "source": "bank_data", "target": "/data"}]);
     side.template.container.mounts = from_value(mounts).unwrap();
     bench.call(create(side)).await.unwrap();
     let give_up = request::ServiceNewVolumes { name: "shop_side".to_owned(), await_update: false, dry_run: false };
-    let refusal = bench.context.call(&developer(), give_up.clone()).await.unwrap_err();
+    let refusal = bench.call_as(&developer(), give_up.clone()).await.unwrap_err();
     assert!(refusal.detail.contains("needs an operator"), "{refusal}");
     bench.call(give_up).await.unwrap();
-}
-
-#[test]
-fn the_label_of_a_network_names_no_other_project() {
-    let mut network = container::overlay::Overlay::mesh("id", 0);
-    for (given, is_allowed) in [("shop", true), ("bank", false)] {
-        network.labels.insert(service::PROJECT_LABEL.to_owned(), given.to_owned());
-        assert_eq!(traffic::operations::confine::check_network_label("shop", &network).is_ok(), is_allowed);
-    }
 }
 
 #[tokio::test]
@@ -44,7 +39,7 @@ async fn a_developer_cannot_end_the_backups_of_a_foreign_volume() {
     side.backup = Some(service::BackupPolicy { schedule: "1h".to_owned(), ..service::BackupPolicy::default() });
     bench.call(create(side)).await.unwrap();
     let remove = || request::ServiceRemove { name: "shop_side".to_owned() };
-    let refusal = bench.context.call(&developer(), remove()).await.unwrap_err();
+    let refusal = bench.call_as(&developer(), remove()).await.unwrap_err();
     assert!(refusal.detail.contains("needs an operator"), "{refusal}");
     bench.call(remove()).await.unwrap();
 }
@@ -52,21 +47,18 @@ async fn a_developer_cannot_end_the_backups_of_a_foreign_volume() {
 #[tokio::test]
 async fn a_developer_stores_only_the_share_of_its_project() {
     let bench = Bench::start().await;
-    let put = |number: usize| request::KvPut {
-        key: format!("shop/{number}"),
-        over: None,
-        body: client::Binary(vec![0; 250 << 10]),
-    };
+    let put =
+        |number: usize| request::KvPut { key: format!("shop/{number}"), over: None, body: Binary(vec![0; 250 << 10]) };
     for number in (0..32).chain([0]) {
-        bench.context.call(&developer(), put(number)).await.unwrap();
+        bench.call_as(&developer(), put(number)).await.unwrap();
     }
-    let refusal = bench.context.call(&developer(), put(32)).await.unwrap_err();
+    let refusal = bench.call_as(&developer(), put(32)).await.unwrap_err();
     assert!(refusal.detail.contains("bytes of keys"), "{refusal}");
 
     for (caller, count, fits) in [(developer(), 250, true), (developer(), 251, false), (operator("me"), 251, true)] {
         let call = caller.authorize(&put(0)).unwrap();
         let checked =
-            store_shares::check_new_files(&bench.context, &call, service::FileKind::Config, "shop_new", count).await;
+            store_shares::check_new_files(&bench.shared, &call, service::FileKind::Config, "shop_new", count).await;
         assert_eq!(checked.is_ok(), fits, "{count}");
     }
 
@@ -74,14 +66,14 @@ async fn a_developer_stores_only_the_share_of_its_project() {
     let call = developer().authorize(&put(0)).unwrap();
     let kind = service::FileKind::Secret;
     let old = service::stack::FileVersion { kind, name: "shop_key".to_owned(), version: "1".to_owned() };
-    bench.context.runner.secrets().write_version(&old, b"a").await.unwrap();
+    bench.shared.secrets().write_version(&old, b"a").await.unwrap();
     for (bytes, fits) in [(63 << 20, true), (64 << 20, false)] {
-        let checked = store_shares::check_value_bytes(&bench.context, &call, kind, "shop_new", bytes).await;
+        let checked = store_shares::check_value_bytes(&bench.shared, &call, kind, "shop_new", bytes).await;
         assert_eq!(checked.is_ok(), fits, "{bytes}");
     }
     for (name, fits) in [("shop_side", true), ("shop_new", false)] {
         let checked =
-            store_shares::check_object(&bench.context, Some("shop"), Table::SERVICE, name, Some(32 << 20)).await;
+            store_shares::check_object(&bench.shared, Some("shop"), Table::SERVICE, name, Some(32 << 20)).await;
         assert_eq!(checked.is_ok(), fits, "{name}");
     }
 }
@@ -102,7 +94,7 @@ async fn a_release_is_checked_against_the_shares_as_a_whole() {
             job.schedule = Some(Schedule { cron: vec!["* * * * *".to_owned(); expressions], ..Schedule::default() });
             job
         }));
-        let checked = store_shares::check_release(&bench.context, &Vec::from_iter(&specs)).await;
+        let checked = store_shares::check_release(&bench.shared, &Vec::from_iter(&specs)).await;
         let detail = checked.err().map(|problem| problem.detail).unwrap_or_default();
         assert!(detail.contains(refusal) && detail.is_empty() == refusal.is_empty(), "{count}: {detail}");
     }
@@ -112,10 +104,10 @@ async fn a_release_is_checked_against_the_shares_as_a_whole() {
 async fn a_wrong_name_lists_the_losses_of_the_callers_projects() {
     let bench = Bench::start().await;
     for volume in ["shop_a", "bank_a"] {
-        losses::record(&bench.context, &LossRow::new(volume, "event", "cause".to_owned(), 1)).await.unwrap();
+        losses::record(&bench.shared, &LossRow::new(volume, "event", "cause".to_owned(), 1)).await.unwrap();
     }
     let acknowledge = request::LossAcknowledge { name: "shop_a".to_owned() };
-    let refusal = bench.context.call(&developer(), acknowledge).await.unwrap_err();
+    let refusal = bench.call_as(&developer(), acknowledge).await.unwrap_err();
     assert!(refusal.detail.contains("shop_a/") && !refusal.detail.contains("bank"), "{refusal}");
 }
 
@@ -125,13 +117,13 @@ async fn a_developer_acknowledges_only_the_loss_of_its_own_volumes() {
     for (other, is_allowed) in [("shop_b", true), ("bank_b", false)] {
         let loss = LossRow::new("shop_a", other, format!("the standby of {other} was promoted"), 1);
         let loss = LossRow { volumes: ["shop_a".to_owned(), other.to_owned()].into(), ..loss };
-        losses::record(&bench.context, &loss).await.unwrap();
+        losses::record(&bench.shared, &loss).await.unwrap();
         let mut conditions =
-            bench.context.query(|core, now| Vec::from_iter(core.conditions(now).all().cloned())).await.unwrap();
+            bench.shared.query(|core, now| Vec::from_iter(core.conditions(now).all().cloned())).await.unwrap();
         client::permission::Visible::restrict(&mut conditions, &developer().rights);
         let shown = conditions.iter().find(|condition| condition.subject.name == loss.name).unwrap();
         assert_eq!(shown.cause.contains(other), is_allowed, "{shown:?}");
-        let result = bench.context.call(&developer(), request::LossAcknowledge { name: loss.name }).await;
+        let result = bench.call_as(&developer(), request::LossAcknowledge { name: loss.name }).await;
         assert_eq!(result.is_ok(), is_allowed, "{result:?}");
     }
 }
@@ -146,7 +138,7 @@ async fn the_plan_of_a_removal_warns_of_a_foreign_job_without_its_name() {
         bench.call(create(job)).await.unwrap();
     }
     let removal = request::ServiceRemovalPlan { name: "shop_job".to_owned() };
-    let plan = bench.context.call(&developer(), removal).await.unwrap();
+    let plan = bench.call_as(&developer(), removal).await.unwrap();
     assert!(plan.has_harm() && !format!("{plan:?}").contains("bank"), "{plan:?}");
 }
 
@@ -168,13 +160,13 @@ async fn a_developer_neither_starts_an_unconfined_job_nor_gives_up_its_volume() 
     job.template.container.mounts = from_value(mounts).unwrap();
     bench.call(create(job)).await.unwrap();
     let name = || "shop_job".to_owned();
-    let (context, developer) = (&bench.context, &developer());
-    context.call(developer, request::JobPause { name: name() }).await.unwrap();
+    let developer = &developer();
+    bench.call_as(developer, request::JobPause { name: name() }).await.unwrap();
     let forget = request::HomeForget { volume: "shop_data".to_owned(), node: Some("n1".to_owned()) };
     for refusal in [
-        context.call(developer, request::JobRun { name: name() }).await.unwrap_err(),
-        context.call(developer, request::JobResume { name: name() }).await.unwrap_err(),
-        context.call(developer, forget).await.unwrap_err(),
+        bench.call_as(developer, request::JobRun { name: name() }).await.unwrap_err(),
+        bench.call_as(developer, request::JobResume { name: name() }).await.unwrap_err(),
+        bench.call_as(developer, forget).await.unwrap_err(),
     ] {
         assert!(refusal.detail.contains("needs an operator"), "{refusal}");
     }

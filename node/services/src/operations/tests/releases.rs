@@ -1,89 +1,21 @@
 //! Tests of the releases of stacks. No container runs, so only services without replicas are ready.
 
 mod merges;
-mod restores;
 
-use super::*;
+use super::own_context;
 use crate::operations::secrets;
-use crate::operations::stacks::driver::round;
-use crate::operations::stacks::sweep::sweep;
-use operation::Call;
-use serde_json::{from_value, json};
+use base::tables::shared::{SERVICES, STACKS};
+use client::{ProblemKind, request};
+use operation::{Call, Principal};
+use p2p::mesh::Actor;
+use p2p::table::{Body, Table};
+use serde_json::{Value, from_value, json};
 use service::stack::ReleaseState::Succeeded;
 use service::stack::{FileVersion, RELEASES_MAX, ReleaseState, StackRow};
-use service::{FileKind, FileRef};
-
-pub(super) fn deploy(services: &[(&str, &str, u32)], more: Value) -> request::StackDeploy {
-    let each =
-        |(name, image, replicas): &(&str, &str, u32)| ServiceSpec { name: (*name).into(), ..spec(image, *replicas) };
-    let mut body = more;
-    body["services"] = json!(Vec::from_iter(services.iter().map(each)));
-    body["resolve_image"] = json!("never");
-    let body = from_value(body).unwrap();
-    let name = "shop".to_owned();
-    request::StackDeploy { name, prune: true, dry_run: false, progress: false, body }
-}
-
-fn key_update(data: &str) -> request::SecretUpdate {
-    let body = from_value(json!({"data": data})).unwrap();
-    request::SecretUpdate { name: "key".into(), generation: None, dry_run: false, body }
-}
-
-impl Bench {
-    async fn release_states(&self) -> Vec<ReleaseState> {
-        let view = self.call(request::StackGet { name: "shop".into() }).await.unwrap();
-        view.releases.iter().map(|release| release.state).collect()
-    }
-
-    async fn stack_rows(&self) -> usize {
-        self.context.mesh.rows(Table::STACK).await.unwrap().len()
-    }
-
-    pub(super) async fn end_releases(&self) {
-        self.eventually(async || !round(&self.context, "shop").await).await;
-    }
-
-    /// Takes the steps up to the job `name`, and records its task in the list `done` or `failed`.
-    async fn run_job(&self, name: &str, list: &str) {
-        round(&self.context, "shop").await;
-        let job = self.shown(name).await.unwrap();
-        let mut results = json!({
-            "v": 1, "service_id": job.id, "revision": job.spec.revision(), "generation": job.generation,
-            "state": service::RolloutState::Completed, "started_ms": 0, "changed_ms": 0,
-        });
-        results[list] = json!([service::Slot::Number(0)]);
-        self.context.mesh.put(ROLLOUTS.key(name), RowBody::json(&results).unwrap()).await.unwrap();
-    }
-
-    pub(super) async fn create_key(&self) {
-        let body = from_value(json!({"name": "key", "data": "YQ=="})).unwrap();
-        self.call(request::SecretCreate { dry_run: false, body }).await.unwrap();
-    }
-
-    /// Stores a value of the secret `key` as `secret update` does, before that reaches the stacks.
-    async fn begin_rotation(&self, data: &str) -> FileVersion {
-        let call = Call::of_controller("test");
-        let change = secrets::update(&self.context, &call, FileKind::Secret, key_update(data), None).await.unwrap();
-        FileVersion { kind: FileKind::Secret, name: "key".into(), version: change.file.version }
-    }
-
-    /// Gives the secret `key` a value, and returns its version.
-    async fn rotate(&self, data: &str) -> String {
-        let change = self.call(key_update(data)).await.unwrap();
-        assert_eq!(change.failures, [""; 0]);
-        change.file.version
-    }
-
-    async fn key_of(&self, service: &str) -> String {
-        self.shown(service).await.unwrap().spec.template.files[0].version.clone()
-    }
-
-    async fn roll_back(&self, to: Option<u64>) {
-        let request = request::StackRollback { name: "shop".into(), to, prune: false, dry_run: false, progress: false };
-        self.call(request).await.unwrap();
-        self.end_releases().await;
-    }
-}
+use service::{FileKind, FileRef, Mode, ServiceSpec};
+use testnode::Bench;
+use testnode::releases::{deploy, key_update, round, sweep, with_key};
+use testnode::samples::{create, spec, update};
 
 #[tokio::test]
 async fn a_staged_release_is_stored_first_and_ends_with_a_new_deploy_or_its_stack() {
@@ -91,16 +23,16 @@ async fn a_staged_release_is_stored_first_and_ends_with_a_new_deploy_or_its_stac
     let ordered = || json!({"depends_on": {"web": {"db": {"condition": "healthy"}}}});
     bench.call(deploy(&[("web", "a:1", 0), ("db", "a:1", 1)], ordered())).await.unwrap();
     assert!(bench.shown("db").await.is_none());
-    assert!(round(&bench.context, "shop").await);
+    assert!(round(&bench.services, "shop").await);
     assert!(bench.shown("db").await.is_some() && bench.shown("web").await.is_none());
 
     bench.call(deploy(&[("web", "a:1", 0), ("db", "a:1", 0)], ordered())).await.unwrap();
-    round(&bench.context, "shop").await;
+    round(&bench.services, "shop").await;
     assert_eq!(bench.release_states().await, [ReleaseState::Replaced, ReleaseState::Succeeded]);
 
     bench.call(deploy(&[("web", "a:2", 0), ("db", "a:2", 0)], ordered())).await.unwrap();
     bench.call(request::StackRemove { name: "shop".into(), dry_run: false, progress: false }).await.unwrap();
-    assert!(!round(&bench.context, "shop").await);
+    assert!(!round(&bench.services, "shop").await);
     assert!(bench.shown("db").await.is_none());
     assert_eq!(bench.stack_rows().await, 0);
 }
@@ -109,11 +41,11 @@ async fn a_staged_release_is_stored_first_and_ends_with_a_new_deploy_or_its_stac
 async fn a_stack_of_an_unknown_version_is_reported() {
     let bench = Bench::start().await;
     bench.call(deploy(&[("web", "a:1", 0)], json!({"on_failure": "rollback"}))).await.unwrap();
-    let mesh = &bench.context.mesh;
+    let mesh = &bench.shared.mesh;
     let key = STACKS.key("shop");
     let mut row: Value = mesh.get(key.clone()).await.unwrap().unwrap().body.parse().unwrap();
     row["v"] = json!(99);
-    mesh.put(key, RowBody::json(&row).unwrap()).await.unwrap();
+    mesh.put(key, Body::json(&row).unwrap()).await.unwrap();
     let is_named = |(_, reason): &(String, String)| reason.contains("cannot continue its release");
     bench.eventually(async || mesh.status().await.unwrap().quarantined.iter().any(is_named)).await;
 }
@@ -157,7 +89,7 @@ async fn the_history_is_bounded_skips_unchanged_deploys_and_restores_pruned_serv
     let bench = Bench::start().await;
     for version in 0..RELEASES_MAX + 3 {
         bench.call(deploy(&[("web", &format!("a:{version}"), 0)], json!({}))).await.unwrap();
-        bench.eventually(async || !round(&bench.context, "shop").await).await;
+        bench.eventually(async || !round(&bench.services, "shop").await).await;
     }
     assert_eq!(bench.stack_rows().await, 1 + RELEASES_MAX);
     let other = || deploy(&[("api", "a:1", 0)], json!({}));
@@ -166,7 +98,7 @@ async fn the_history_is_bounded_skips_unchanged_deploys_and_restores_pruned_serv
     let rollback =
         request::StackRollback { name: "shop".into(), to: None, prune: true, dry_run: false, progress: false };
     bench.call(rollback).await.unwrap();
-    round(&bench.context, "shop").await;
+    round(&bench.services, "shop").await;
     assert_eq!(bench.shown("web").await.unwrap().spec.template.container.image, format!("a:{}", RELEASES_MAX + 2));
     assert!(bench.shown("api").await.is_none());
 }
@@ -183,21 +115,8 @@ async fn a_definition_larger_than_a_row_is_split() {
     }
     bench.call(request).await.unwrap();
     assert!(bench.stack_rows().await > 2);
-    round(&bench.context, "shop").await;
+    round(&bench.services, "shop").await;
     assert_eq!(bench.release_states().await, [ReleaseState::Succeeded]);
-}
-
-impl Bench {
-    /// Deploys [`with_key`] with the value `data`, and returns its version.
-    async fn deploy_key(&self, data: &str) -> String {
-        self.call(with_key("a:1", json!({"files": [{"kind": "secret", "name": "key", "data": data}]}))).await.unwrap();
-        self.end_releases().await;
-        self.current_key().await
-    }
-
-    async fn current_key(&self) -> String {
-        self.context.runner.secrets().get(FileKind::Secret, "key").await.unwrap().unwrap().version
-    }
 }
 
 #[tokio::test]
@@ -240,7 +159,7 @@ async fn a_refused_release_stores_no_quota_secret_or_network() {
         assert_eq!(bench.call(deploy(&[("web", "a:1", 0)], more)).await.unwrap_err().kind, ProblemKind::Conflict);
         assert!(bench.call(request::QuotaList).await.unwrap().is_empty());
         for table in [Table::SECRET, Table::NETWORK] {
-            assert!(bench.context.mesh.rows(table).await.unwrap().iter().all(|row| !row.key.id.contains("shop_")));
+            assert!(bench.shared.mesh.rows(table).await.unwrap().iter().all(|row| !row.key.id.contains("shop_")));
         }
     }
 }
@@ -318,13 +237,6 @@ async fn a_sleeping_service_without_a_route_is_refused_before_any_service_change
     assert!(bench.shown("db").await.is_none());
 }
 
-/// Returns a deploy of the service `web`, which has no replicas and uses the secret `key`.
-fn with_key(image: &str, more: Value) -> request::StackDeploy {
-    let mut request = deploy(&[("web", image, 0)], more);
-    request.body.services[0].template.files = vec![FileRef::new(FileKind::Secret, "key")];
-    request
-}
-
 #[tokio::test]
 async fn a_waiting_deploy_uses_a_rotated_secret_and_only_the_rollback_of_a_rotation_undoes_it() {
     let bench = Bench::start().await;
@@ -372,7 +284,7 @@ async fn migrate(bench: &Bench, image: &str, data: &str, list: &str) {
 
 async fn end_migration(bench: &Bench, image: &str, list: &str) {
     let has_job = async || {
-        round(&bench.context, "shop").await;
+        round(&bench.services, "shop").await;
         bench.shown("migrate").await.is_some_and(|job| job.spec.template.container.image == image)
     };
     bench.eventually(has_job).await;
@@ -449,7 +361,7 @@ async fn an_automatic_rollback_keeps_a_count_that_was_set_after_the_step_of_its_
     migrate(&bench, "a:1", "YQ==", "done").await;
     bench.call(migration("a:2", "YQ==")).await.unwrap();
     let has_image = async |service: &str, image: &str| {
-        round(&bench.context, "shop").await;
+        round(&bench.services, "shop").await;
         bench.shown(service).await.is_some_and(|row| row.spec.template.container.image == image)
     };
     bench.eventually(async || has_image("migrate", "a:2").await).await;
@@ -485,11 +397,11 @@ async fn a_rotation_does_not_repeat_a_step_that_was_rolled_back() {
     }
     bench.call(request::ServiceRollback { name: "web".to_owned(), revision: Some(1), dry_run: false }).await.unwrap();
     let has_failed = async || {
-        round(&bench.context, "shop").await;
+        round(&bench.services, "shop").await;
         bench.release_states().await.contains(&ReleaseState::Failed)
     };
     let (rotated, ()) = tokio::join!(bench.rotate("Yg=="), bench.eventually(has_failed));
-    round(&bench.context, "shop").await;
+    round(&bench.services, "shop").await;
     assert_eq!(bench.key_of("web").await, rotated);
     assert_eq!(bench.shown("web").await.unwrap().spec.template.container.image, "a:1");
 }
@@ -528,14 +440,14 @@ async fn a_rotation_fails_if_its_value_is_replaced_meanwhile() {
     bench.create_key().await;
     bench.call(with_key("a:1", json!({}))).await.unwrap();
     let state = async || {
-        let record = bench.context.runner.secrets().get(FileKind::Secret, "key").await;
+        let record = bench.shared.secrets().get(FileKind::Secret, "key").await;
         record.unwrap().unwrap().state(FileKind::Secret)
     };
     let first = state().await;
-    let turn = bench.context.state.releases.of("shop").lock_owned().await;
+    let turn = bench.services.state.releases.of("shop").lock_owned().await;
     let overtake = async {
         bench.eventually(async || state().await != first).await;
-        secrets::select(&bench.context, &Call::of_controller("releases"), &first, None).await.unwrap();
+        secrets::select(&own_context(&bench), &Call::of_controller("releases"), &first, None).await.unwrap();
         drop(turn);
     };
     let (change, ()) = tokio::join!(bench.call(key_update("Yg==")), overtake);
@@ -551,7 +463,7 @@ async fn a_member_cannot_restore_a_network_that_needs_an_operator() {
     let member = Principal::new(Actor::default(), access::Rights { mesh: None, projects });
     let request =
         request::StackRollback { name: "shop".into(), to: Some(1), prune: false, dry_run: false, progress: false };
-    assert_eq!(bench.context.call(&member, request).await.unwrap_err().kind, ProblemKind::Forbidden);
+    assert_eq!(bench.call_as(&member, request).await.unwrap_err().kind, ProblemKind::Forbidden);
 }
 
 #[tokio::test]
@@ -560,9 +472,9 @@ async fn a_change_that_joins_a_release_deletes_old_definitions() {
     bench.create_key().await;
     bench.call(with_key("a:1", json!({"on_failure": "rollback"}))).await.unwrap();
     let old = STACKS.key("shop/00000000000100000000/0000");
-    bench.context.mesh.put(old.clone(), RowBody(vec![0])).await.unwrap();
+    bench.shared.mesh.put(old.clone(), Body(vec![0])).await.unwrap();
     bench.rotate("Yg==").await;
-    assert!(bench.context.mesh.get(old).await.unwrap().is_none());
+    assert!(bench.shared.mesh.get(old).await.unwrap().is_none());
     assert_eq!(bench.release_states().await, [ReleaseState::Running]);
 }
 
@@ -601,8 +513,8 @@ async fn a_refused_service_keeps_a_new_value_only_from_its_dependants() {
     // A newer build may write a placeholder for which this node refuses every change.
     let mut api = bench.shown("api").await.unwrap();
     api.spec.template.container.env = vec!["A={{.Unknown}}".to_owned()];
-    bench.context.mesh.put(SERVICES.key("api"), RowBody::json(&api).unwrap()).await.unwrap();
-    bench.context.handle.barrier.pass().await;
+    bench.shared.mesh.put(SERVICES.key("api"), Body::json(&api).unwrap()).await.unwrap();
+    bench.shared.handle.barrier.pass().await;
     let change = bench.call(key_update("Yg==")).await.unwrap();
     assert!(matches!(&change.failures[..], [text] if text.contains("service api")), "{:?}", change.failures);
     bench.end_releases().await;
@@ -632,10 +544,10 @@ async fn a_deploy_takes_over_a_value_that_was_rotated_after_its_checks() {
     let current = async || bench.call(request::SecretGet { name: "key".into() }).await.unwrap().version;
     // The release returns to the moment before its first step.
     let key = STACKS.key("shop");
-    let mut row: StackRow = STACKS.get(&bench.context.mesh, "shop").await.unwrap().unwrap();
+    let mut row: StackRow = STACKS.get(&bench.shared.mesh, "shop").await.unwrap().unwrap();
     row.prepares = true;
     row.found = vec![FileVersion { kind: FileKind::Secret, name: "key".into(), version: current().await }];
-    bench.context.mesh.put(key, RowBody::json(&row).unwrap()).await.unwrap();
+    bench.shared.mesh.put(key, Body::json(&row).unwrap()).await.unwrap();
     let file = bench.begin_rotation("Yg==").await;
     bench.end_releases().await;
     assert_eq!([bench.key_of("web").await, current().await], [file.version.as_str(); 2]);
@@ -644,9 +556,8 @@ async fn a_deploy_takes_over_a_value_that_was_rotated_after_its_checks() {
 #[tokio::test]
 async fn a_deploy_replaces_a_value_that_an_earlier_deploy_selects_after_its_checks() {
     let bench = Bench::start().await;
-    let state = async || {
-        bench.context.runner.secrets().get(FileKind::Secret, "key").await.unwrap().unwrap().state(FileKind::Secret)
-    };
+    let state =
+        async || bench.shared.secrets().get(FileKind::Secret, "key").await.unwrap().unwrap().state(FileKind::Secret);
     let mut states = Vec::new();
     for data in ["YQ==", "Yg==", "Yw=="] {
         let more = json!({"on_failure": "rollback", "files": [{"kind": "secret", "name": "key", "data": data}]});
@@ -655,11 +566,11 @@ async fn a_deploy_replaces_a_value_that_an_earlier_deploy_selects_after_its_chec
     }
     // The last release returns to the moment before its first step.
     let key = STACKS.key("shop");
-    let mut row: StackRow = STACKS.get(&bench.context.mesh, "shop").await.unwrap().unwrap();
+    let mut row: StackRow = STACKS.get(&bench.shared.mesh, "shop").await.unwrap().unwrap();
     row.prepares = true;
     row.found = vec![states[0].file.clone()];
-    bench.context.mesh.put(key, RowBody::json(&row).unwrap()).await.unwrap();
-    secrets::select(&bench.context, &Call::of_controller("releases"), &states[1], None).await.unwrap();
+    bench.shared.mesh.put(key, Body::json(&row).unwrap()).await.unwrap();
+    secrets::select(&own_context(&bench), &Call::of_controller("releases"), &states[1], None).await.unwrap();
     bench.end_releases().await;
     assert_eq!(state().await, states[2]);
     assert_eq!(bench.key_of("web").await, states[2].file.version);
@@ -684,7 +595,7 @@ async fn two_stacks_that_use_each_others_secrets_deploy_new_values_at_once() {
     );
     assert!(left.unwrap().release.is_some() && right.unwrap().release.is_some());
     let has_ended =
-        async || ![round(&bench.context, "left").await, round(&bench.context, "right").await].contains(&true);
+        async || ![round(&bench.services, "left").await, round(&bench.services, "right").await].contains(&true);
     bench.eventually(has_ended).await;
     for (service, used) in [("left", "right"), ("right", "left")] {
         assert_eq!(
@@ -717,14 +628,14 @@ async fn the_second_sweep_deletes_the_rows_of_a_release_that_never_began() {
     bench.call(with_key("a:1", json!({}))).await.unwrap();
     bench.end_releases().await;
     bench.begin_rotation("Yg==").await;
-    let context = &bench.context;
+    let context = &bench.services;
     let count = async || context.mesh.rows(Table::SECRET).await.unwrap().len() + bench.stack_rows().await;
     let used = count().await;
     for name in ["key", "new"] {
         let file = FileVersion { kind: FileKind::Secret, name: name.into(), version: "1".into() };
-        context.runner.secrets().write_version(&file, b"value").await.unwrap();
+        context.secrets().write_version(&file, b"value").await.unwrap();
     }
-    context.mesh.put(STACKS.key("new/1/0000"), RowBody(vec![0])).await.unwrap();
+    context.mesh.put(STACKS.key("new/1/0000"), Body(vec![0])).await.unwrap();
     let found = sweep(context, &Default::default()).await.unwrap();
     assert_eq!(count().await, used + 3);
     sweep(context, &found).await.unwrap();

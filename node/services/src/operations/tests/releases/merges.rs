@@ -1,9 +1,17 @@
 //! Tests of the releases that meet after a partition.
 
-use super::*;
-use crate::operations::stacks::lost_records::repeat_rotation;
-use crate::operations::stacks::merge::merge;
+use super::{migrate, migration};
+use base::tables::shared::STACKS;
+use client::request;
+use p2p::table::{Body, Key, Table};
 use scheduler::release::Driver;
+use serde_json::json;
+use service::stack::ReleaseState::Succeeded;
+use service::stack::{ReleaseState, StackRow};
+use service::{Mode, ServiceSpec};
+use testnode::Bench;
+use testnode::releases::{deploy, merge, repeat_rotation, round, with_key};
+use testnode::samples::{create, spec};
 
 #[tokio::test]
 async fn a_merge_repeats_a_rotation_once_its_rows_have_arrived() {
@@ -11,16 +19,16 @@ async fn a_merge_repeats_a_rotation_once_its_rows_have_arrived() {
     bench.create_key().await;
     bench.call(with_key("a:1", json!({}))).await.unwrap();
     bench.end_releases().await;
-    let mesh = &bench.context.mesh;
+    let mesh = &bench.shared.mesh;
     let mut lost = STACKS.get(mesh, "shop").await.unwrap().unwrap();
     let file = bench.begin_rotation("Yg==").await;
     lost.add_rotation(file.clone());
     let piece = mesh.rows_with(Table::STACK, "shop/", true).await.unwrap().remove(0);
     mesh.delete(piece.key.clone(), None).await.unwrap();
     let mut driver = Driver::default();
-    assert!(merge(&bench.context, &lost, &mut driver).await.is_err());
+    assert!(merge(&bench.services, &lost, &mut driver).await.is_err());
     mesh.put(piece.key, piece.body).await.unwrap();
-    merge(&bench.context, &lost, &mut driver).await.unwrap();
+    merge(&bench.services, &lost, &mut driver).await.unwrap();
     let release = bench.call(request::StackGet { name: "shop".into() }).await.unwrap().releases.remove(1);
     assert!(release.state == ReleaseState::Running && release.definition.versions.contains(&file.version));
 }
@@ -29,79 +37,31 @@ async fn a_merge_repeats_a_rotation_once_its_rows_have_arrived() {
 async fn services_get_the_rotation_that_has_won_a_conflict_but_not_the_value_of_a_deploy() {
     let bench = Bench::start().await;
     bench.deploy_key("YQ==").await;
-    let record = async || bench.context.mesh.get(Key::global(Table::SECRET, "name/key")).await.unwrap().unwrap();
+    let record = async || bench.shared.mesh.get(Key::global(Table::SECRET, "name/key")).await.unwrap().unwrap();
     let lost = record().await;
     let deployed = bench.key_of("web").await;
     let file = bench.begin_rotation("Yg==").await;
-    repeat_rotation(&bench.context, &lost).await.unwrap();
+    repeat_rotation(&bench.services, &lost).await.unwrap();
     bench.end_releases().await;
     assert_eq!(bench.key_of("web").await, deployed);
 
     let key = STACKS.key("shop");
-    let mut row: StackRow = STACKS.get(&bench.context.mesh, "shop").await.unwrap().unwrap();
+    let mut row: StackRow = STACKS.get(&bench.shared.mesh, "shop").await.unwrap().unwrap();
     row.add_rotation(file.clone());
-    bench.context.mesh.put(key.clone(), RowBody::json(&row).unwrap()).await.unwrap();
-    bench.context.handle.barrier.pass().await;
-    repeat_rotation(&bench.context, &lost).await.unwrap();
+    bench.shared.mesh.put(key.clone(), Body::json(&row).unwrap()).await.unwrap();
+    bench.shared.handle.barrier.pass().await;
+    repeat_rotation(&bench.services, &lost).await.unwrap();
     bench.end_releases().await;
     assert_eq!(bench.key_of("web").await, file.version);
     // An operator's rollback is not undone.
     bench.roll_back(Some(1)).await;
     assert_eq!(bench.key_of("web").await, deployed);
-    bench.context.mesh.put(key, RowBody::json(&row).unwrap()).await.unwrap();
-    bench.context.handle.barrier.pass().await;
-    assert_eq!(repeat_rotation(&bench.context, &lost).await.unwrap(), None);
+    bench.shared.mesh.put(key, Body::json(&row).unwrap()).await.unwrap();
+    bench.shared.handle.barrier.pass().await;
+    assert_eq!(repeat_rotation(&bench.services, &lost).await.unwrap(), None);
 }
 
 const SERVICES: [&str; 3] = ["api", "db", "web"];
-
-impl Bench {
-    async fn stack_row(&self) -> StackRow {
-        STACKS.get(&self.context.mesh, "shop").await.unwrap().unwrap()
-    }
-
-    async fn put_stack_row(&self, row: &StackRow) {
-        self.context.mesh.put(STACKS.key("shop"), RowBody::json(row).unwrap()).await.unwrap();
-        self.context.handle.barrier.pass().await;
-    }
-
-    async fn edit(&self, service: &str, change: impl FnOnce(&mut ServiceSpec)) {
-        let mut spec = self.shown(service).await.unwrap().spec;
-        change(&mut spec);
-        self.call(update(spec)).await.unwrap();
-    }
-
-    async fn image_of(&self, service: &str) -> Option<String> {
-        Some(self.shown(service).await?.spec.template.container.image)
-    }
-
-    /// Deploys `a:2`, runs `then`, and returns the stack's row. The node then plays the other side,
-    /// whose deploy gives `a:3` to the services `losing`, removes the others, and never ends.
-    async fn deploy_on_both_sides(&self, then: impl AsyncFnOnce(), losing: &[&str]) -> StackRow {
-        self.create_key().await;
-        let mut rows = Vec::new();
-        for image in ["a:1", "a:2"] {
-            let mut request = with_key(image, json!({}));
-            request.body.services.extend(deploy(&[("api", image, 0), ("db", image, 0)], json!({})).body.services);
-            self.call(request).await.unwrap();
-            self.end_releases().await;
-            rows.push(self.stack_row().await);
-        }
-        then().await;
-        let winner = self.stack_row().await;
-        self.put_stack_row(&rows[0]).await;
-        let services = Vec::from_iter(losing.iter().map(|name| (*name, "a:3", 0)).chain([("stuck", "a:3", 1)]));
-        self.call(deploy(&services, json!({}))).await.unwrap();
-        winner
-    }
-
-    /// Merges `other` into the stack's row, and takes the steps that follow.
-    async fn heal(&self, other: &StackRow) {
-        merge(&self.context, other, &mut Driver::default()).await.unwrap();
-        *self.context.state.releases.of("shop").lock().await = Driver::begin(&self.stack_row().await);
-        round(&self.context, "shop").await;
-    }
-}
 
 #[tokio::test]
 async fn a_repetition_keeps_an_update_and_a_removal_of_the_other_side_and_says_so() {
@@ -170,13 +130,8 @@ async fn a_repetition_replaces_only_the_changes_that_its_deploy_knew_whatever_th
     let mark = async |name: &str, time| {
         let mut service = bench.shown(name).await.unwrap();
         service.direct_changes.settings_ms = Some(time);
-        bench
-            .context
-            .mesh
-            .put(base::tables::shared::SERVICES.key(name), RowBody::json(&service).unwrap())
-            .await
-            .unwrap();
-        bench.context.handle.barrier.pass().await;
+        bench.shared.mesh.put(base::tables::shared::SERVICES.key(name), Body::json(&service).unwrap()).await.unwrap();
+        bench.shared.handle.barrier.pass().await;
     };
     bench.call(deploy(&[("api", "a:0", 0)], json!({}))).await.unwrap();
     mark("api", u64::MAX).await;
@@ -193,7 +148,7 @@ async fn a_repetition_does_not_pass_over_a_migration_that_was_removed() {
     let bench = Bench::start().await;
     migrate(&bench, "a:1", "YQ==", "done").await;
     bench.call(migration("a:2", "YQ==")).await.unwrap();
-    let has_begun = async || round(&bench.context, "shop").await && bench.image_of("migrate").await.unwrap() == "a:2";
+    let has_begun = async || round(&bench.services, "shop").await && bench.image_of("migrate").await.unwrap() == "a:2";
     bench.eventually(has_begun).await;
     let mut loser = bench.stack_row().await;
     loser.current.id = "other".into();
@@ -215,20 +170,6 @@ async fn a_repetition_prunes_the_services_of_the_losing_deploy_but_not_those_of_
     assert!(bench.shown("stuck").await.is_none() && bench.shown("own").await.is_some());
     let release = bench.stack_row().await.current;
     assert!(release.state == Succeeded && release.message.contains("--prune has kept own,"), "{release:?}");
-}
-
-#[tokio::test]
-async fn a_repetition_spares_a_service_that_is_restored_before_it_prunes() {
-    let bench = Bench::start().await;
-    let winner = bench.deploy_on_both_sides(async || {}, &SERVICES).await;
-    let backup = bench.call(request::Backup).await.unwrap();
-    bench.call(request::ServiceRemove { name: "stuck".into() }).await.unwrap();
-    bench.call(restore(backup)).await.unwrap();
-    bench.context.handle.barrier.pass().await;
-    bench.heal(&winner).await;
-    bench.end_releases().await;
-    assert_eq!(bench.image_of("web").await.unwrap(), "a:2");
-    assert!(bench.shown("stuck").await.is_some());
 }
 
 #[tokio::test]
