@@ -7,7 +7,7 @@ use service::{Answer, Ms, Release, Reserve};
 use tokio::sync::{mpsc, oneshot, watch};
 
 /// A closure that reads the scheduler's state on the scheduler task.
-pub type Query = Box<dyn FnOnce(&Core, Ms) + Send>;
+type Query = Box<dyn FnOnce(&Core, Ms) + Send>;
 
 /// A message to the scheduler task.
 #[expect(clippy::large_enum_variant, reason = "events are by far the commonest input")]

@@ -1,6 +1,5 @@
 //! The options of a node, and the facts that it publishes from them.
 
-use host::architecture;
 use service::NodeFacts;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -16,7 +15,7 @@ pub struct Options {
     /// The resources that services may reserve. Detected from the host if absent.
     pub capacity: Option<container::Amount>,
     /// The generic resources that the node offers, each as `KIND=COUNT` or `KIND=NAME`.
-    pub generic_resources: std::collections::BTreeSet<String>,
+    pub generic_resources: BTreeSet<String>,
     /// The IPv4 range of a new mesh. A node that joins one takes the range of its members.
     pub range: Option<ipnet::Ipv4Net>,
     /// True if traffic to the nodes of this site that say so too needs no encryption.
@@ -43,8 +42,8 @@ pub fn facts(options: &Options) -> NodeFacts {
         site: mesh.site.clone(),
         labels: mesh.labels.clone(),
         os: "linux".to_owned(),
-        arch: architecture().to_owned(),
-        capacity: options.capacity.unwrap_or_else(capacity),
+        arch: host::architecture().to_owned(),
+        capacity: options.capacity.unwrap_or_else(host::capacity),
         version: mesh.version.clone(),
         addresses: mesh.advertise.clone(),
         overlay: None,

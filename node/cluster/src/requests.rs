@@ -23,9 +23,9 @@ const HELD_SLOT_WITHIN: Duration = Duration::from_secs(1);
 base::peer_calls! {
     /// Runs an instance. The call ends when the scheduler gives up on it and picks another node.
     /// Otherwise an unreachable node could receive it later and start a duplicate instance.
-    struct Run { reserve: Box<Reserve> } -> Answer, on CHANNEL.within(Duration::from_millis(RESERVE_MS_MAX));
+    pub struct Run { reserve: Box<Reserve> } -> Answer, on CHANNEL.within(Duration::from_millis(RESERVE_MS_MAX));
     /// Stops an instance.
-    struct Stop { release: Release } -> Answer, on CHANNEL;
+    pub struct Stop { release: Release } -> Answer, on CHANNEL;
     /// Returns the log of the instance `id`. The other fields are those of [`LogQuery`].
     #[derive(Debug, PartialEq)]
     pub struct Logs {

@@ -41,7 +41,7 @@ pub struct List {
 
 /// The answer to [`List`].
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Listed {
+pub struct Listed {
     containers: Vec<ContainerView>,
     warnings: Vec<String>,
 }

@@ -1,6 +1,5 @@
 //! The error of a request to a node. It travels in the peer protocol.
 
-use crate::{ErrorKind, FleetError};
 use client::{Problem, ProblemKind};
 use engine::EngineError;
 use serde::{Deserialize, Serialize};

@@ -19,18 +19,16 @@ pub mod metrics;
 pub mod networks;
 pub mod promql;
 pub mod registry;
-pub(crate) mod requests;
+mod requests;
 pub mod rules;
 pub mod scope;
 pub mod summaries;
 pub mod targets;
 
 use base::journal::Journal;
-use base::party::party;
 use cluster::naming::is_called;
 use cluster::{Handle, Startup};
-pub use error::ErrorKind;
-pub use error::FleetError;
+pub use error::{ErrorKind, FleetError};
 use futures::future::BoxFuture;
 
 use futures::StreamExt;

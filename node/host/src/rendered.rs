@@ -31,8 +31,9 @@ pub const COPIES: usize = 3;
 /// A parsed template of short actions takes up to this many times the size of its text.
 const PARSED_FACTOR: usize = 128;
 
-/// A template with its surroundings. It has no `Debug`, because variables may hold passwords.
+/// A template with its surroundings.
 #[derive(Clone, Serialize, Deserialize)]
+#[expect(missing_debug_implementations, reason = "variables may hold passwords")]
 pub struct Stored {
     pub v: u32,
     pub service: String,

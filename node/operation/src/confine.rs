@@ -1,7 +1,6 @@
 //! Stores the owner of a service, and holds every writer to the rules of that project.
 
 use super::context::{Call, Context};
-use crate::context::{Call, Context};
 use access::ProjectRole;
 use access::directory::Directory;
 use access::directory::policy::ContainerPolicy;

@@ -1,7 +1,6 @@
 //! The byte stream between a caller and a process, and the remote commands that use one.
 
-use super::context::Principal;
-use super::context::{Call, Context};
+use super::context::{Call, Context, Principal};
 use super::tokens;
 use client::{Problem, ProblemKind, request};
 use futures::future::BoxFuture;

@@ -30,7 +30,7 @@ pub mod stream;
 pub mod tokens;
 pub mod turns;
 
-pub use answer::{Answer, AnswerStream, Event};
+pub use answer::{Answer, AnswerStream, Event, Events};
 pub use backups::BackupReports;
 pub use connections::Connection;
 pub use context::{Call, Context, FleetOperation, Operation, Principal};

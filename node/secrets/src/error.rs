@@ -1,6 +1,5 @@
 //! Errors from storing and reading secrets and configs. No message contains a value or a key.
 
-use crate::SecretError;
 use client::{Problem, ProblemKind};
 use service::{FileError, FileKind};
 use std::path::PathBuf;

@@ -71,7 +71,8 @@ pub struct Secrets {
     keyring: Keyring,
 }
 
-/// A change to one secret or config. It has no `Debug`, because it holds a value.
+/// A change to one secret or config.
+#[expect(missing_debug_implementations, reason = "it holds a value")]
 pub struct Edit<'a> {
     pub kind: FileKind,
     pub name: &'a str,
