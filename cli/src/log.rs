@@ -31,6 +31,25 @@ const VALUE_BYTES_MAX: usize = 4 << 10;
 /// Size in bytes at which the log file of a background mesh node is rotated. One rotated file is
 /// kept. The size is enough for weeks of normal logging, or hours at the most verbose level.
 const FILE_BYTES_MAX: u64 = 16 << 20;
+/// The crates that the target `node` also selects.
+const NODE_CRATES: [&str; 16] = [
+    "base",
+    "cluster",
+    "data",
+    "discovery",
+    "fleet",
+    "host",
+    "images",
+    "members",
+    "monitoring",
+    "operation",
+    "replicas",
+    "secrets",
+    "services",
+    "storage",
+    "teams",
+    "traffic",
+];
 
 /// Logging flags. They are listed in the top-level help and hidden from each command's help.
 #[derive(Debug, Clone, Default, Args)]
@@ -86,7 +105,9 @@ impl Filter {
     fn targets(&self, rest: LevelFilter) -> Targets {
         // openraft logs an error for each message that a missing voter does not answer.
         let quiet = Targets::new().with_target("openraft", LevelFilter::OFF);
-        quiet.with_default(self.rest.unwrap_or(rest)).with_targets(self.named.iter().cloned())
+        let of_node = self.named.iter().filter(|(target, _)| target == "node");
+        let of_crates = of_node.flat_map(|(_, level)| NODE_CRATES.map(|name| (name, *level)));
+        quiet.with_default(self.rest.unwrap_or(rest)).with_targets(of_crates).with_targets(self.named.iter().cloned())
     }
 }
 
@@ -380,9 +401,10 @@ mod tests {
 
     #[test]
     fn filter_sets_levels_per_target_and_rejects_unknown_levels() {
-        let filter: Filter = "node=debug, p2p=warn".parse().unwrap();
+        let filter: Filter = "fleet=warn, node=debug, p2p=warn".parse().unwrap();
         let targets = filter.targets(LevelFilter::INFO);
         assert!(targets.would_enable("node::api", &Level::DEBUG) && !targets.would_enable("p2p::swarm", &Level::INFO));
+        assert!(targets.would_enable("traffic::routes", &Level::DEBUG) && !targets.would_enable("fleet", &Level::INFO));
         assert!(targets.would_enable("image::pull", &Level::INFO), "other targets keep the default level");
         for text in ["loud", "node=loud", "", "node"] {
             assert!(text.parse::<Filter>().is_err(), "{text}");
