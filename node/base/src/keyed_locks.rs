@@ -18,6 +18,7 @@ impl<K> Default for KeyedLocks<K> {
 }
 
 impl<K: Ord> KeyedLocks<K> {
+    /// Waits for the lock of `key`.
     pub async fn lock(&self, key: K) -> OwnedMutexGuard<()> {
         self.of(key).lock_owned().await
     }

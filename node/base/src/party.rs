@@ -1,7 +1,7 @@
 //! Maps callers to the parties of [`serve::limiter`], and names a party to another node.
 
-use access::{Rights, Role};
 use crate::tables::shared::PROJECTS;
+use access::{Rights, Role};
 use p2p::Mesh;
 use serve::limiter::Party;
 use std::io;

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 pub const POLL_EVERY: Duration = Duration::from_secs(2);
 /// Minimum interval between publishing changes in CPU or memory usage. These values fluctuate
 /// constantly, often on all hosts at once, and would otherwise flood the mesh with updates.
-pub const SOFT_EVERY: Duration = Duration::from_secs(30);
+const SOFT_EVERY: Duration = Duration::from_secs(30);
 /// Threshold for publishing a change in free memory or disk space, in thousandths of the total.
 const STEP: u64 = 50;
 /// Threshold for publishing a change in average CPU utilization, in thousandths.

@@ -1,6 +1,6 @@
 //! The catalog of this node, for Consul's API, its names, and templates.
 //!
-//! The task in `catalog_tasks` starts to derive it at the first query, and rests again when nobody
+//! A task of `discovery` starts to derive it at the first query, and rests again when nobody
 //! has asked for some minutes.
 
 pub mod rows;
@@ -17,6 +17,7 @@ use tokio::sync::{Notify, watch};
 /// The keys of meta that hold a replica's id and the name of its service. A registration with them
 /// replaces the entries that are derived from the service's spec.
 pub const REPLICA_META: &str = "shoal-replica";
+/// See [`REPLICA_META`].
 pub const SERVICE_META: &str = "shoal-service";
 /// The key of meta in a registration that only hides a replica, whose image has `SERVICE_IGNORE`.
 pub const IGNORED_META: &str = "shoal-ignored";

@@ -17,6 +17,7 @@ pub const VERSION: u32 = 1;
 /// The id of the only row of [`SETTINGS`].
 pub const SETTINGS_ID: &str = "settings";
 
+/// The settings of the registry.
 pub static SETTINGS: Record<Settings> = Record {
     table: Table::REGISTRY,
     ids: Ids::Matching(|id| id == SETTINGS_ID),
@@ -90,15 +91,18 @@ pub struct Entry {
 }
 
 impl Entry {
+    /// Returns the descriptor of the manifest.
     pub fn descriptor(&self) -> Descriptor {
         Descriptor::new(self.media_type.clone(), self.digest, self.size)
     }
 }
 
+/// Returns the id of a tag's row.
 pub fn tag_id(repository: &str, tag: &str) -> String {
     format!("{repository}:{tag}")
 }
 
+/// Returns the id of a manifest's row.
 pub fn manifest_id(repository: &str, digest: &Digest) -> String {
     tag_id(repository, &format!("@{digest}"))
 }

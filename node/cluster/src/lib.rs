@@ -1,4 +1,4 @@
-//! Connects the scheduler to the mesh.
+//! Connects the scheduler to the mesh, and holds the state on which all features build.
 //!
 //! Changes to the replicated tables become scheduler events. Scheduler actions become table writes.
 

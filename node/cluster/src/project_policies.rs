@@ -36,6 +36,7 @@ static WORKER_POLICIES: Record<PolicyRow> = Record {
     owner: Owner::Mesh,
 };
 
+/// The settings of projects that a node enforces.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct PolicyRow {
     v: u32,

@@ -23,8 +23,10 @@ const HELD_SLOT_WITHIN: Duration = Duration::from_secs(1);
 base::peer_calls! {
     /// Runs an instance. The call ends when the scheduler gives up on it and picks another node.
     /// Otherwise an unreachable node could receive it later and start a duplicate instance.
+    #[derive(Debug)]
     pub struct Run { reserve: Box<Reserve> } -> Answer, on CHANNEL.within(Duration::from_millis(RESERVE_MS_MAX));
     /// Stops an instance.
+    #[derive(Debug)]
     pub struct Stop { release: Release } -> Answer, on CHANNEL;
     /// Returns the log of the instance `id`. The other fields are those of [`LogQuery`].
     #[derive(Debug, PartialEq)]
@@ -49,12 +51,14 @@ base::peer_calls! {
         -> Vec<network::Advice>, on CHANNEL.within(HELD_WITHIN);
 }
 
+/// Asks this node's scheduler to run an instance.
 pub async fn reserve_here(handle: &Handle, reserve: Box<Reserve>) -> Answer {
     let (sender, receiver) = oneshot::channel();
     let _ = handle.inputs.send(Input::Reserve(reserve, sender)).await;
     receiver.await.unwrap_or_else(|_| Answer::Refused("the node is shutting down".to_owned()))
 }
 
+/// Asks this node's scheduler to stop an instance.
 pub async fn release_here(handle: &Handle, release: Release) -> Answer {
     let (sender, receiver) = oneshot::channel();
     let _ = handle.inputs.send(Input::Release(release, sender)).await;
@@ -108,6 +112,7 @@ pub async fn ask_firewall(
     ask_about_ports(mesh, to, Firewall { ports, is_proxy }).await.ok().flatten()
 }
 
+/// Answers [`Firewall`] for this host.
 pub async fn advice_here(ports: Vec<HostPort>, is_proxy: bool) -> Vec<network::Advice> {
     let delivery = if is_proxy { network::host::Delivery::Local } else { network::host::Delivery::Forwarded };
     let ports = Vec::from_iter(ports.into_iter().map(|port| (port, delivery)));
@@ -115,6 +120,7 @@ pub async fn advice_here(ports: Vec<HostPort>, is_proxy: bool) -> Vec<network::A
     host::spawn_blocking(find).await.unwrap_or_default()
 }
 
+/// Asks a node within the caller's share. Returns `None` if the node gives no answer.
 pub async fn ask_about_ports<C: PeerCall>(mesh: &Mesh, to: &NodeId, call: C) -> Result<Option<C::Reply>, CallError> {
     let peer = to.parse::<p2p::NodeId>()?;
     let slot = tokio::time::timeout(HELD_SLOT_WITHIN, peers::take_slot(CHANNEL, peer)).await;

@@ -8,6 +8,7 @@ use serve::limiter::Party;
 use service::FileRef;
 use std::time::Duration;
 
+/// The channel on which workers call members.
 pub const CHANNEL: Channel = Channel::among_members("worker").also_from_workers();
 /// The longest wait for the proxy of one member, so that a dead one does not hold up the others.
 const USED_WITHIN: Duration = Duration::from_secs(5);
@@ -16,12 +17,16 @@ const MEMBERS_MAX: usize = 3;
 
 base::peer_calls! {
     /// Returns the value of a secret or config of an assigned instance.
+    #[derive(Debug)]
     pub struct ReadFile { file: FileRef } -> Bytes, on CHANNEL;
     /// Records the worker as the home of a volume of an assigned instance.
+    #[derive(Debug)]
     pub struct ClaimHome { volume: String, slot: u32 } -> (), on CHANNEL;
     /// Returns whether the member's proxy still sends requests to an instance of the worker.
+    #[derive(Debug)]
     pub struct IsUsed { instance: String } -> bool, on CHANNEL.within(USED_WITHIN);
     /// Records the loss of the worker's volumes, because it is about to leave.
+    #[derive(Debug)]
     pub struct Leave {} -> (), on CHANNEL;
 }
 

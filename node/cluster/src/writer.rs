@@ -169,26 +169,32 @@ impl Writer {
         let _ = mark.await;
     }
 
+    /// Queues the row of an instance.
     pub async fn put_instance(&self, row: &InstanceRow) {
         self.put(&INSTANCES, &owned_id(&row.node, &row.id), row).await;
     }
 
+    /// Queues the deletion of the row of one of this node's instances.
     pub async fn drop_instance(&self, me: &NodeId, id: &str) {
         let _ = self.writes.send(Write::Delete(INSTANCES.key(&owned_id(me, id)))).await;
     }
 
+    /// Queues the state of a service's rollout.
     pub async fn put_rollout(&self, name: &str, row: &RolloutRow) {
         self.put(&ROLLOUTS, name, row).await;
     }
 
+    /// Queues the state of rebalancing.
     pub async fn put_rebalance(&self, row: &service::RebalanceRow) {
         self.put(&REBALANCE, service::RebalanceRow::KEY, row).await;
     }
 
+    /// Queues the list of voters.
     pub async fn put_voters(&self, row: &service::VotersRow) {
         self.put(&VOTERS, service::VotersRow::KEY, row).await;
     }
 
+    /// Queues the assignment of a worker, or its deletion.
     pub async fn put_worker_row(&self, id: &str, row: Option<&service::WorkerRow>) {
         match row {
             Some(row) => self.put(&ASSIGNMENTS, id, row).await,
@@ -196,6 +202,7 @@ impl Writer {
         }
     }
 
+    /// Queues the next generation of a service. A concurrent update by an operator wins.
     pub async fn put_service(&self, row: &ServiceRow) {
         let name = &row.spec.name;
         let write = SERVICES.put(name, row).only_if(precedes(name, row.id.clone(), row.generation)).yielding();

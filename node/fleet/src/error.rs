@@ -32,14 +32,17 @@ pub enum ErrorKind {
 }
 
 impl FleetError {
+    /// Creates an error of any kind.
     pub fn new(kind: ErrorKind, message: impl Display) -> Self {
         Self { kind, message: message.to_string() }
     }
 
+    /// Creates an error of the kind [`ErrorKind::Failed`].
     pub fn failed(message: impl Display) -> Self {
         Self::new(ErrorKind::Failed, message)
     }
 
+    /// Creates an error of the kind [`ErrorKind::Invalid`].
     pub fn invalid(message: impl Display) -> Self {
         Self::new(ErrorKind::Invalid, message)
     }

@@ -43,14 +43,17 @@ pub struct Trouble {
 }
 
 impl Forwarded {
+    /// Changes the progress with the target `name`.
     pub fn update(&self, name: &str, change: impl FnOnce(&mut Progress)) {
         change(locked(&self.0).entry(name.to_owned()).or_default());
     }
 
+    /// Drops the progress with a removed target.
     pub fn forget(&self, name: &str) {
         locked(&self.0).remove(name);
     }
 
+    /// Returns a symptom for each target that fails, lags or has lost data.
     pub fn symptoms(&self, now: Millis) -> Vec<Symptom> {
         let symptom = |(name, progress): (&String, &Progress)| {
             Some(Symptom::Forward { name: name.clone(), error: progress.problem(now)? })
@@ -67,6 +70,7 @@ impl Progress {
         self.failures
     }
 
+    /// Ends a series of failures.
     pub fn recover(&mut self) {
         self.failure = None;
         self.failures = 0;
@@ -99,6 +103,7 @@ impl Progress {
 }
 
 impl Trouble {
+    /// Shortens and cleans `detail`, which is not trusted.
     pub fn new(cause: &str, detail: impl ToString) -> Self {
         Self { cause: cause.to_owned(), detail: super::plain(detail.to_string().trim()) }
     }

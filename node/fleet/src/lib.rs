@@ -459,6 +459,7 @@ impl Fleet {
 }
 
 impl Node {
+    /// Returns true for a peer that the mesh has declared down.
     pub fn is_down(&self) -> bool {
         self.peer.as_ref().is_some_and(|member| member.liveness == Liveness::Down)
     }

@@ -36,6 +36,7 @@ struct Claim {
 }
 
 impl Claims {
+    /// Protects an image for the time that its deployment needs to write a row.
     pub fn add(&self, project: Option<&str>, image: oci::Reference) {
         self.retain(|claim| claim.made.elapsed() < CLAIMED_FOR);
         let mut claims = locked(&self.0);

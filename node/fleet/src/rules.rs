@@ -9,6 +9,7 @@ use std::sync::MutexGuard;
 /// The last evaluation of each rule that a node evaluates, by the key of the rule.
 pub type Evaluations = BTreeMap<String, Evaluated>;
 
+/// The last evaluation of one rule.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Evaluated {
     /// The file and the rule, as `FILE/RULE`.

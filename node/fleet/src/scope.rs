@@ -18,6 +18,7 @@ use std::collections::BTreeMap;
 /// The id of the project of each service that has one, by the service's name.
 pub type ProjectIds = BTreeMap<String, String>;
 
+/// Returns the owners of the services that the scheduler knows.
 pub fn project_ids(cluster: &Cluster) -> ProjectIds {
     cluster.services().filter_map(|(row, _)| Some((row.spec.name.clone(), row.spec.project_id()?.to_owned()))).collect()
 }
@@ -62,6 +63,7 @@ pub struct Scope {
 }
 
 impl Scope {
+    /// The scope of the node itself.
     pub const ALL: Self = Self { projects: None, ids: Vec::new(), party: Party::Operators };
 
     /// Fails for a caller without any role, because an empty filter would select everything.

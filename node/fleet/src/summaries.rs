@@ -49,6 +49,7 @@ const AHEAD_MAX_MS: Millis = 10_000;
 pub struct Requests(Mutex<BTreeMap<Labels, Vec<(Millis, f64)>>>);
 
 impl Requests {
+    /// Keeps the latest samples of `series`, within the limits of a summary.
     pub fn add(&self, series: impl Iterator<Item = Series>) {
         let mut waiting = locked(&self.0);
         for Series { labels, samples } in series {

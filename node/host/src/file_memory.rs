@@ -47,12 +47,14 @@ impl Charge {
         Self { project: project.map(str::to_owned), bytes }
     }
 
+    /// Charges a new file with `bytes` of content.
     pub fn for_file(project: Option<&str>, bytes: usize) -> Result<Self, ShareUsed> {
         let mut charge = Self::admitted(project, 0);
         charge.resize(FILE_BYTES + bytes)?;
         Ok(charge)
     }
 
+    /// Adds `bytes` to the amount.
     pub fn grow(&mut self, bytes: usize) -> Result<(), ShareUsed> {
         self.resize(self.bytes + bytes)
     }

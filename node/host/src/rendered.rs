@@ -157,6 +157,7 @@ impl RenderedFile {
         self.path.with_extension("pending").exists()
     }
 
+    /// Records whether the container has yet to learn of the last change.
     pub fn set_pending(&self, is_pending: bool) -> io::Result<()> {
         let marker = self.path.with_extension("pending");
         if is_pending { File::create(marker).map(drop) } else { kernel::file::remove(&marker) }
@@ -167,6 +168,7 @@ impl RenderedFile {
         self.path.with_extension("unchecked").exists()
     }
 
+    /// Records that the check has accepted a content.
     pub fn set_checked(&self) -> io::Result<()> {
         kernel::file::remove(&self.path.with_extension("unchecked"))
     }

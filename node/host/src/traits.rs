@@ -1,7 +1,7 @@
 //! The traits through which the node uses its host: [`Images`], [`Containers`], [`Volumes`],
 //! [`Network`], [`Proxy`] and [`Registrator`], combined in [`Engine`].
 //!
-//! `containers/` implements them with the real engine, and `idle.rs` with a fake for tests. Every
+//! The crate `replicas` implements them with the real engine, and `testnode` with a fake. Every
 //! method may block, so call them on a blocking thread.
 
 use crate::error::{HostError, StartError};
@@ -279,8 +279,7 @@ pub trait Volumes: StandbyVolumes {
     fn drop_shadow(&self, id: &ShadowId, keep_standby: bool) -> Result<(), HostError>;
     /// Removes the shadows of moves and copies that were never finished.
     fn sweep_shadows(&self) -> Result<(), HostError>;
-    /// Serves one request of the volume protocol on a stream, see
-    /// [`protocol`](storage::volumes::protocol).
+    /// Serves one request of the volume protocol on a stream; see `storage::volumes::protocol`.
     fn serve_volume(&self, stream: UnixStream);
 }
 

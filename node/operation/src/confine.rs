@@ -255,11 +255,13 @@ impl Call {
     }
 }
 
+/// Returns a function that turns a refusal of the object `name` into a problem.
 pub fn refused(kind: &str, name: &str) -> impl Fn(Refusal) -> Problem + use<> {
     let subject = format!("{kind} {name}");
     move |refusal| Problem::forbidden(format!("{subject}: {refusal}"))
 }
 
+/// Like [`refused`], for a member's action on a service that is not confined.
 pub fn needs_operator(project: &str, spec: &ServiceSpec) -> impl Fn(Refusal) -> Problem + use<> {
     let name = spec.name.clone();
     let advice = if spec.project().is_some() {

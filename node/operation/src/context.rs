@@ -81,6 +81,9 @@ pub struct Call {
 impl Principal {
     /// The name of a caller without credentials. No user can have it.
     const ANONYMOUS: &str = "(anonymous)";
+    /// The start of a granted container's name in the audit log. Its actions count as routine,
+    /// because it could otherwise push all other entries out of that log.
+    pub const CONTAINER: &str = "container ";
 
     /// Returns an authenticated caller that is not a web page.
     pub fn new(actor: Actor, rights: Rights) -> Self {
@@ -123,6 +126,7 @@ impl Principal {
         Err(Problem::forbidden(format!("{method} {path} needs {needed}")))
     }
 
+    /// Fails unless the caller may use the request's endpoint on the objects that it names.
     pub fn authorize<R: Request>(&self, request: &R) -> Result<Call, Problem> {
         self.authorize_names(R::ENDPOINT, &request.names())
     }
@@ -155,7 +159,7 @@ impl Call {
         Self { objects: names.into_iter().map(|name| name.to_string()).collect(), ..self.clone() }
     }
 
-    /// Returns the same authorization for the steps of a release that [`check_release`] has passed.
+    /// Returns the same authorization for the steps of a release that was checked as a whole.
     /// They may exceed the quota, because one service may grow before another shrinks.
     pub fn for_checked_release(&self) -> Self {
         Self { is_checked_release: true, ..self.clone() }
@@ -323,6 +327,7 @@ impl Context {
         errors.extend(error.map(|error| (listener.to_owned(), host::error::brief(error))));
     }
 
+    /// Returns the parts of this node that the fleet's requests use.
     pub fn process(&self) -> &NodeProcess {
         self.fleet.process().expect("the fleet of a node has its process")
     }

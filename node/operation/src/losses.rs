@@ -13,9 +13,7 @@ use std::time::Duration;
 /// Makes a loss a condition and an alert. Call this before the step that cannot be repeated after a
 /// crash, so that no loss goes unreported.
 pub async fn record(context: &Context, loss: &LossRow) -> Result<(), Problem> {
-    let write = LOSSES.put(&loss.name, loss);
-    let mesh = context.mesh.clone();
-    context.confirm(Box::pin(async move { write.apply(&mesh).await })).await?;
+    context.apply(LOSSES.put(&loss.name, loss)).await?;
     context.handle.barrier.pass().await;
     Ok(())
 }

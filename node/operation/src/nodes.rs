@@ -11,6 +11,7 @@ use scheduler::home;
 use service::{Node, NodeId, Slot};
 use std::collections::BTreeMap;
 
+/// Returns all nodes with their conditions, free resources and local data.
 pub async fn views(context: &Context) -> Result<Vec<NodeView>, Problem> {
     let members = context.mesh.members().await?;
     let addresses: BTreeMap<NodeId, Vec<String>> =

@@ -1,9 +1,9 @@
 //! Runs an operation with several steps, and streams the steps to the caller as they happen.
 
-use super::answer::AnswerStream;
+use super::answer::{AnswerStream, Event};
 use super::context::{Call, Context, Principal};
 use super::erased::{AnyRequest, Operations};
-use super::stream::{Event, KEEP_ALIVE};
+use super::stream::KEEP_ALIVE;
 use base::request_slots::RequestSlots;
 use client::Problem;
 use futures::StreamExt as _;

@@ -3,8 +3,7 @@
 //! A client resumes with `Last-Event-ID` after losing its connection. If that id is too old, it
 //! gets a `reset` event followed by everything available.
 
-pub(crate) use super::answer::Event;
-use super::answer::{AnswerStream, Events};
+use super::answer::{AnswerStream, Event, Events};
 use super::context::{Call, Context, FleetOperation, Principal};
 use super::feed::Feed;
 use super::tokens;
@@ -113,7 +112,7 @@ pub(crate) async fn table(
     last_id: Option<String>,
     show: fn(&Row) -> Value,
 ) -> Result<Events, Problem> {
-    let feed = context.feeds.of(&context.mesh, &context.handle.tasks, context.clock.base_ms, table).await?;
+    let feed = context.feeds.of(&context.mesh, &context.handle.tasks, context.clock.now(), table).await?;
     // An event can have the size of a row, and the client may never read it.
     let (sender, mut receiver) = tokio::sync::mpsc::channel(1);
     let prefix = prefix.unwrap_or_default();

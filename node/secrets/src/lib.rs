@@ -8,12 +8,10 @@ mod internal;
 mod keyring;
 mod rows;
 
-pub use cipher::LockedKeys;
-pub use cipher::MeshKey;
+pub use cipher::{LockedKeys, MeshKey};
 pub use error::SecretError;
 pub use keyring::forget_keys;
-pub use rows::FileState;
-pub use rows::Record;
+pub use rows::{FileState, Record};
 
 use base::controller::{Controller, Next};
 use cluster::{Startup, worker_calls};
@@ -535,12 +533,12 @@ fn encrypted_parts(key: &MeshKey, kind: FileKind, name: &str, version: &str, val
     (0..).map(|index| rows::part_id(name, version, index)).zip(bodies).collect()
 }
 
-#[cfg(test)]
-mod tests;
-
 /// Loads this node's keys, and starts exchanging keys with the other members.
 pub async fn start(node: &mut Startup) -> Result<Secrets, SecretError> {
     let secrets = Secrets::start(&node.mesh, &node.options.mesh.dir).await?;
     node.controllers.spawn(&mut node.tasks, "secret keys", |controller| fetch_keys(controller, secrets.clone()));
     Ok(secrets)
 }
+
+#[cfg(test)]
+mod tests;

@@ -59,6 +59,7 @@ pub struct FileState {
 }
 
 impl Record {
+    /// Returns the parts that a release sets.
     pub fn state(&self, kind: FileKind) -> FileState {
         let file = FileVersion { kind, name: self.name.clone(), version: self.version.clone() };
         FileState { file, labels: self.labels.clone(), templated: self.templated }
