@@ -15,7 +15,13 @@ impl Clock {
     /// Starts a clock at the current system time.
     #[must_use]
     pub fn start() -> Self {
-        Self { base_ms: kernel::time::now_ms(), began: Instant::now() }
+        Self::start_at(kernel::time::now_ms())
+    }
+
+    /// Starts a clock at `base_ms`, as if the system clock showed that time.
+    #[must_use]
+    pub fn start_at(base_ms: Ms) -> Self {
+        Self { base_ms, began: Instant::now() }
     }
 
     /// Returns the system time in ms since 1970, for timestamps shared with other hosts. Unlike

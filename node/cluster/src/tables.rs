@@ -403,26 +403,21 @@ pub fn liveness(liveness: p2p::membership::Liveness) -> NodeLiveness {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use super::*;
     use crate::handle::Input;
 
-    /// Checks [`HeldFacts`] on the mesh of a running member, which another test has started.
-    pub(crate) async fn assert_facts_wait_for_the_role(mesh: &Mesh) {
+    #[tokio::test]
+    async fn facts_wait_for_the_role_of_their_node() {
+        let folder = tempfile::tempdir().unwrap();
+        let mesh = &Mesh::start(testnode::options(folder.path()).mesh).await.unwrap();
         let (inputs, mut received) = mpsc::channel(8);
         let tasks = Supervisor::default();
         let handle =
             Handle { inputs, tasks: tasks.spawner(), version: Default::default(), barrier: Barrier::default() };
         let own_key = Key::owned(Table::NODE_FACTS, mesh.id(), "");
-        let published = async {
-            loop {
-                if let Some(row) = mesh.get(own_key.clone()).await.unwrap() {
-                    return row;
-                }
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-        };
-        let facts = tokio::time::timeout(Duration::from_secs(60), published).await.expect("the member has facts");
+        let write = NODE_FACTS.put(&mesh.id().to_string(), &service::NodeFacts::default());
+        let facts = write.apply(mesh).await.unwrap().row;
 
         let stranger = p2p::NodeId(1);
         let key = Key::owned(Table::NODE_FACTS, stranger, "");

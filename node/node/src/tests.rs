@@ -21,7 +21,6 @@ async fn a_member_gives_a_worker_without_work_nothing() {
     let journal = Arc::new(Journal::new(Clock::start()));
     let process = Process::start(options(folder.path()), None, Arc::new(Idle::default()), journal).await.unwrap();
     let member = process.features().shared.mesh.clone();
-    cluster::tables::tests::assert_facts_wait_for_the_role(&member).await;
     let token = member.token_create(TokenOptions { role: Role::Worker, ttl_ms: None, uses: None }, Actor::default());
     let intent = Intent::Join(token.await.unwrap());
     let config = Config { name: "w".to_owned(), intent, ..options(&folder.path().join("w")).mesh };

@@ -148,3 +148,20 @@ impl Context {
 fn table(name: &str) -> Result<Table, Problem> {
     Table::named(name).ok_or_else(|| Problem::not_found(format!("there is no table {name}")))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_conditional_write_needs_the_present_version() {
+        let bench = testnode::Bench::start().await;
+        let put = |over: &str, value: u8| {
+            bench.call(request::KvPut { key: "a".to_owned(), over: Some(over.to_owned()), body: Binary(vec![value]) })
+        };
+        let first = put(ABSENT, 1).await.unwrap();
+        put(&first.version, 2).await.unwrap();
+        assert!(put(ABSENT, 3).await.is_err() && put(&first.version, 3).await.is_err());
+        assert_eq!(bench.call(request::KvGet { key: "a".to_owned() }).await.unwrap().0, [2]);
+    }
+}

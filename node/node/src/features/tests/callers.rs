@@ -22,7 +22,7 @@ fn api_token(ttl_ms: Option<u64>) -> request::ApiTokenCreate {
 #[tokio::test]
 async fn tokens_expire_by_the_system_clock_and_revocation_ends_watches() {
     // Simulate a system clock that was two hours slow at startup and has since been corrected.
-    let late = Clock { base_ms: Clock::start().base_ms - 7_200_000, ..Clock::start() };
+    let late = Clock::start_at(Clock::start().unix_ms() - 7_200_000);
     let bench = Bench::start_with(late, Level::OWN).await;
     let TokenMade { token, id } = bench.call(api_token(Some(3_600_000))).await.unwrap();
     let authenticate =
