@@ -1,5 +1,8 @@
 //! Images across the mesh: transfers between peers, pinned digests, mirrors and the registry.
 
+// The futures of operations nest deeply.
+#![recursion_limit = "256"]
+
 pub mod blobs;
 mod entitled;
 pub mod mirror;

@@ -9,6 +9,9 @@
 //! Each feature has a context of its own, with the handles that it uses and the shared [`Context`].
 //! This crate has the checks that several features need, and the operations on keys and tokens.
 
+// The futures of operations nest deeply.
+#![recursion_limit = "256"]
+
 pub mod accounts;
 mod answer;
 mod backups;

@@ -7,7 +7,7 @@ pub(super) use shadows::project_shadows;
 
 use super::Host;
 use ::engine::host::volume::{ReserveGuard, Volumes};
-use ::engine::volume::{ANONYMOUS, MOVED, MOVED_AT, SERVICE};
+use ::engine::volume::{ANONYMOUS, MOVED, MOVED_AT};
 use ::engine::{Engine, EngineError};
 use base::keyed_locks::KeyedLocks;
 use client::view::VolumeDetails;
@@ -485,6 +485,7 @@ impl traits::Volumes for Host {
 mod tests {
     use super::*;
     use ::engine::Roots;
+    use ::engine::volume::SERVICE;
     use container::overlay::PROJECT_LABEL;
     use host::traits::ShadowPass;
     use std::io::Write;
