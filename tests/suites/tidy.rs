@@ -165,6 +165,7 @@ const FOR_TESTS: &[(&str, &str)] = &[
     ("OCI_EMPTY", "a media type that registries must take"),
     ("READ", "one of three rights of a device"),
     ("WRITE", "one of three rights of a device"),
+    ("fail_and_hang", "tests the controllers of a whole node"),
     ("open_backend", "opens the table on a disk that fails"),
     ("probe_under", "reads the cgroups of a fixture"),
     ("send_stdin", "fills a connection"),
@@ -206,9 +207,14 @@ fn every_public_item_is_used() {
         *seen.entry(word).or_default() += 1;
     }
     let unused = |name: &str| seen.get(name) == Some(&1);
+    // The users of `tests/node` are unit tests, which `seen` leaves out.
+    let is_fixture = |file: &str, name: &str| {
+        file.starts_with("tests/node/") && sources.iter().any(|(user, text)| user != file && text.contains(name))
+    };
     let found: Vec<String> = lines()
         .filter_map(|(file, at, line)| Some((file, at, public_item(line)?)))
         .filter(|(_, _, name)| unused(name) && !FOR_TESTS.iter().any(|(known, _)| known == name))
+        .filter(|(file, _, name)| !is_fixture(file, name))
         .map(|(file, at, name)| format!("{file}:{at}: {name}"))
         .collect();
     none("these public items are unused: remove them, or list them in FOR_TESTS with the reason", &found);

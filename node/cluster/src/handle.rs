@@ -29,7 +29,7 @@ pub struct Handle {
     pub tasks: Spawner,
     /// Publishes [`scheduler::core::Cluster::version`], so that a task can wait for a change.
     pub version: watch::Sender<u64>,
-    pub barrier: crate::tables::Barrier,
+    pub barrier: Barrier,
 }
 
 impl Handle {
@@ -49,6 +49,34 @@ impl Handle {
         });
         self.inputs.send(Input::Query(query)).await.ok()?;
         receiver.await.ok()
+    }
+}
+
+/// Lets a task wait until the table changes so far are in the scheduler's queue. A later query then
+/// sees them.
+#[derive(Debug, Clone, Default)]
+pub struct Barrier {
+    /// The serial number of the latest request.
+    pub(crate) requested: watch::Sender<u64>,
+    /// The latest request that the changes of all tables have reached.
+    pub(crate) reached: watch::Sender<u64>,
+}
+
+impl Barrier {
+    /// Waits for the changes that the mesh has announced so far. Returns at once if no task follows
+    /// the tables.
+    pub async fn pass(&self) {
+        let mut serial = 0;
+        self.requested.send_modify(|requested| {
+            *requested += 1;
+            serial = *requested;
+        });
+        let mut reached = self.reached.subscribe();
+        let is_reached = async { reached.wait_for(|reached| *reached >= serial).await.is_ok() };
+        tokio::select! {
+            _ = is_reached => {}
+            () = self.requested.closed() => {}
+        }
     }
 }
 

@@ -23,7 +23,7 @@ pub mod worker_addresses;
 pub mod worker_calls;
 pub mod writer;
 
-pub use handle::{End, Handle, Input};
+pub use handle::{Barrier, End, Handle, Input};
 pub use options::Options;
 pub use startup::Startup;
 

@@ -52,38 +52,10 @@ pub const TABLES: [Table; 16] = [
 /// facts, because it trusts every node that it does not know as a worker.
 type HeldFacts = BTreeMap<NodeId, Key>;
 
-/// Lets a task wait until the table changes so far are in the scheduler's queue. A later query then
-/// sees them.
-#[derive(Debug, Clone, Default)]
-pub struct Barrier {
-    /// The serial number of the latest request.
-    requested: watch::Sender<u64>,
-    /// The latest request that the changes of all tables have reached.
-    reached: watch::Sender<u64>,
-}
-
-impl Barrier {
-    /// Waits for the changes that the mesh has announced so far. Returns at once if [`follow`] does
-    /// not run.
-    pub async fn pass(&self) {
-        let mut serial = 0;
-        self.requested.send_modify(|requested| {
-            *requested += 1;
-            serial = *requested;
-        });
-        let mut reached = self.reached.subscribe();
-        let is_reached = async { reached.wait_for(|reached| *reached >= serial).await.is_ok() };
-        tokio::select! {
-            _ = is_reached => {}
-            () = self.requested.closed() => {}
-        }
-    }
-}
-
 /// A message from the watcher of one table.
 enum Notice {
     Changed(Box<Update>),
-    /// All changes from before this request to the [`Barrier`] were sent.
+    /// All changes from before this request to the barrier were sent.
     Reached(u64),
 }
 
@@ -414,7 +386,7 @@ mod tests {
         let (inputs, mut received) = mpsc::channel(8);
         let tasks = Supervisor::default();
         let handle =
-            Handle { inputs, tasks: tasks.spawner(), version: Default::default(), barrier: Barrier::default() };
+            Handle { inputs, tasks: tasks.spawner(), version: Default::default(), barrier: Default::default() };
         let own_key = Key::owned(Table::NODE_FACTS, mesh.id(), "");
         let write = NODE_FACTS.put(&mesh.id().to_string(), &service::NodeFacts::default());
         let facts = write.apply(mesh).await.unwrap().row;

@@ -52,11 +52,9 @@ pub(super) async fn all(context: &Context, services: &BTreeMap<String, Facts>) -
         }
     }
     let containers = instances.into_iter().map(|(node, ids)| in_time(node, containers(context, node, ids)));
-    let proxies = routed.into_iter().map(|(node, names)| {
-        in_time(node, async {
-            peers::ask(&context.mesh, &context.traffic.edge, node, peers::ReadDemand { services: names }).await.ok()
-        })
-    });
+    let proxies = routed
+        .into_iter()
+        .map(|(node, names)| in_time(node, peers::demand(&context.mesh, &context.traffic.edge, node, names)));
     let (containers, proxies, queries) =
         join3(join_all(containers), join_all(proxies), queries(context, services)).await;
     let containers: BTreeMap<_, _> = containers.into_iter().flatten().collect();

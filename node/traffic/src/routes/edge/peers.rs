@@ -26,8 +26,7 @@ base::peer_calls! {
     /// Returns the TCP ports that the proxy does not give up for a service, once they are known.
     struct KeptPorts {} -> Option<Vec<u16>>, on CHANNEL;
     /// Returns the proxy's demand for these services.
-    #[derive(Debug)]
-    pub struct ReadDemand { services: BTreeSet<String> } -> Demand, on CHANNEL;
+    struct ReadDemand { services: BTreeSet<String> } -> Demand, on CHANNEL;
     pub(crate) struct ReadLog { tail: usize, after: Option<String> } -> Part, on CHANNEL;
 }
 
@@ -37,15 +36,19 @@ pub(crate) async fn serve(mesh: &Mesh, edge: &Edge) -> Result<(), Error> {
 }
 
 /// Asks a node, possibly this one. The error is a message for the user.
-pub async fn ask<C: PeerCall>(mesh: &Mesh, edge: &Edge, node: &str, call: C) -> Result<C::Reply, String> {
+pub(crate) async fn ask<C: PeerCall>(mesh: &Mesh, edge: &Edge, node: &str, call: C) -> Result<C::Reply, String> {
     let peer = node.parse::<p2p::NodeId>().map_err(|error| error.to_string())?;
     handlers().call(mesh, edge, peer, &call).await.map_err(|refusal| refusal.reason)
 }
 
+/// Returns the demand for these services at the proxy of `node`, if it answers.
+pub async fn demand(mesh: &Mesh, edge: &Edge, node: &str, services: BTreeSet<String>) -> Option<Demand> {
+    ask(mesh, edge, node, ReadDemand { services }).await.ok()
+}
+
 /// Returns true if the proxy of `node` sends requests to the instance, or does not say so.
 pub async fn is_used(mesh: &Mesh, edge: &Edge, node: &str, row: &InstanceRow) -> bool {
-    let question = ReadDemand { services: [row.service.clone()].into() };
-    let Ok(demand) = ask(mesh, edge, node, question).await else {
+    let Some(demand) = demand(mesh, edge, node, [row.service.clone()].into()).await else {
         return edge.folder().is_some();
     };
     let has_address = |own: &routes::demand::ServiceDemand| row.addresses.iter().any(|ip| own.addresses.contains(ip));
