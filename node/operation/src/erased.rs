@@ -88,14 +88,14 @@ impl std::fmt::Debug for Operations {
 }
 
 /// Adds the operations for the named types of [`client::request`]. Without a context, they are
-/// those that need no node.
+/// those that need no node, for the type `Context` in the caller's scope.
 #[macro_export]
 macro_rules! add {
     ($operations:ident, $context:ident: $($name:ident),+) => {
         $($operations.add::<::client::request::$name, _>($context, $context);)+
     };
     ($operations:ident: $($name:ident),+) => {
-        $($operations.add_for_fleet::<::client::request::$name, _>();)+
+        $($operations.add_for_fleet::<::client::request::$name, Context>();)+
     };
 }
 
