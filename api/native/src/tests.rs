@@ -84,6 +84,23 @@ fn a_node_has_an_operation_for_every_served_endpoint() {
     }
 }
 
+/// The form for a single host would answer too, but without the checks that concern the mesh.
+#[test]
+fn a_node_runs_its_own_form_of_an_operation_that_has_two() {
+    fn endpoint_of<R: client::Request>() -> &'static client::endpoint::Endpoint {
+        R::ENDPOINT
+    }
+
+    let bench = Bench::start();
+    let mut endpoints = vec![endpoint_of::<request::ProjectLimitsSet>()];
+    endpoints.extend(client::repository_endpoints!(endpoint_of));
+    endpoints.extend(client::volume_endpoints!(endpoint_of));
+    endpoints.extend(client::project_endpoints!(endpoint_of));
+    for endpoint in endpoints {
+        assert!(!bench.process.features().operations.runs_on_fleet(endpoint), "{}", endpoint.name);
+    }
+}
+
 #[test]
 fn a_creation_answers_201_unless_it_is_a_dry_run() {
     let bench = Bench::start();
