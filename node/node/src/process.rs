@@ -264,7 +264,7 @@ mod tests {
         // The others need a host with files, a flag or the role of a worker.
         let expected = "HTTP routes, accounts, alert rows, arrival sweeper, autoscale, backup handover, \
             backup schedule, canaries, capacity, catalog, certificates, condition alerts, \
-            conntrack table, consensus rows, disk monitor, disk shares, forgotten members, heap, \
+            conntrack table, consensus rows, disk monitor, disk shares, forgotten members, health, heap, \
             image copies, image protection, kernel counts, mirror, node, \
             notifications, one-off tasks, project limits, project quotas, registrations, \
             registry cache, registry copies, registry garbage, registry retention, registry rows, \
