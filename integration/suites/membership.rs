@@ -484,6 +484,13 @@ fn keys_are_listed_watched_removed_backed_up_and_restored() {
     let watch = Lines::of(&third.shoal(["kv", "watch", "app/"]));
     let status = Lines::of(&third.shoal(["mesh", "status", "--watch"]));
     status.wait_for("3 alive");
+    eventually("the status shows a pass of a controller", PATIENCE, || {
+        let printed = third.shoal(["mesh", "status", "--controllers"]).ok();
+        printed.contains("controller  health, on every node, last pass here").then_some(())
+    });
+    let listed = third.json(&["mesh", "status", "--controllers"]);
+    let controllers = listed["controllers"].as_array().expect("a list");
+    assert!(controllers.iter().any(|it| it["name"] == "health" && it["last_pass_ms"].is_u64()), "{listed}");
     for n in 0..5 {
         let _ = first.put(&format!("app/{n}"), &format!("value {n}"));
     }

@@ -38,6 +38,23 @@ fn in_replica(node: &Node, script: &str) -> Option<String> {
     output.status.success().then_some(output.stdout)
 }
 
+/// Cancels a restore of `data` while it lists the snapshots. A bucket that refuses connections
+/// holds it there for ten seconds.
+fn cancel_a_restore(node: &Node) {
+    let restore = shoal(node, "volume restore data --from mesh --from s3:http://127.0.0.1:1/bucket");
+    let restore = restore.env("AWS_ACCESS_KEY_ID", "a").env("AWS_SECRET_ACCESS_KEY", "b");
+    let mut command = restore.command().spawn().unwrap();
+    eventually("the command has its job, and catches SIGTERM", PATIENCE, || {
+        let status = fs::read_to_string(format!("/proc/{}/status", command.id())).ok()?;
+        let mask = status.lines().find_map(|line| line.strip_prefix("SigCgt:"))?;
+        let caught = u64::from_str_radix(mask.trim(), 16).ok()?;
+        (caught & (1 << (Signal::SIGTERM as i32 - 1)) != 0).then_some(())
+    });
+    kill(Pid::from_raw(command.id().cast_signed()), Signal::SIGTERM).unwrap();
+    let status = eventually("the restore ends", 2 * PATIENCE, || command.try_wait().unwrap());
+    assert_eq!(status.code(), Some(130));
+}
+
 /// Changes a byte in the middle of the largest pack.
 fn damage(repository: &Path) {
     let entries = |folder: PathBuf| fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
@@ -113,6 +130,8 @@ fn a_backup_goes_on_without_a_store_that_is_full_or_away() {
         let _ = shoal(home, &format!("node update --label-add shoal.backup-store=false {node}")).ok();
     }
     has(&messages(home, "volume backup data", false), "shoal.backup-store");
+    cancel_a_restore(full);
+    // This would need `--replace` if the cancelled restore had written the volume.
     assert_eq!(shoal(full, "volume restore data").ok(), "n2:data\n");
 
     drop(disk);
