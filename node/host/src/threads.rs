@@ -2,12 +2,40 @@
 
 use crate::error::HostError;
 use base::request_slots;
-use tokio::task::JoinHandle;
+use std::any::Any;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use tokio::task::{JoinError, JoinHandle};
 use tracing::Span;
+
+type AnyResult = Box<dyn Any + Send>;
+
+/// A future for the result of [`spawn_blocking`]. Dropping it does not stop the work.
+#[derive(Debug)]
+pub struct Blocking<T> {
+    task: JoinHandle<AnyResult>,
+    downcast: fn(AnyResult) -> T,
+}
+
+impl<T> Future for Blocking<T> {
+    type Output = Result<T, JoinError>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        Pin::new(&mut self.task).poll(context).map_ok(self.downcast)
+    }
+}
 
 /// Runs blocking work on the blocking thread pool, inside the current tracing span. The thread
 /// keeps the slots of the current API request.
-pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Blocking<T> {
+    Blocking {
+        task: spawn_boxed(Box::new(move || -> AnyResult { Box::new(work()) })),
+        downcast: |result| *result.downcast::<T>().expect("the task returns the result of its work"),
+    }
+}
+
+/// Takes and returns boxes, so that tokio's task is compiled once and not for each caller.
+fn spawn_boxed(work: Box<dyn FnOnce() -> AnyResult + Send>) -> JoinHandle<AnyResult> {
     let span = Span::current();
     let slots = request_slots::RequestSlots::current();
     let unwanted = slots.unwanted.clone().unwrap_or_default();
@@ -43,6 +71,12 @@ mod tests {
     use serve::limiter::{Limiter, Party};
     use std::sync::Arc;
     use std::sync::atomic::AtomicBool;
+
+    #[tokio::test]
+    async fn a_thread_yields_its_result_or_its_panic() {
+        assert_eq!(super::spawn_blocking(|| 7).await.unwrap(), 7);
+        assert!(super::spawn_blocking::<()>(|| panic!("on purpose")).await.unwrap_err().is_panic());
+    }
 
     #[tokio::test]
     async fn a_thread_keeps_the_slot_of_its_ended_request() {

@@ -16,7 +16,6 @@ use scheduler::core::Event;
 use service::{DiskFault, DiskFaultKind, TableDamage, TableRepair};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
-use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 /// Interval between the checks that wait for the device. The others only reach the page cache.
@@ -118,7 +117,7 @@ impl Monitor {
         self.publish().await
     }
 
-    fn find_disks(&self) -> JoinHandle<Vec<Probe>> {
+    fn find_disks(&self) -> host::Blocking<Vec<Probe>> {
         let folder = self.folder.clone();
         let data = self.data.clone();
         host::spawn_blocking(move || Probe::all(&folder, data.as_deref()))

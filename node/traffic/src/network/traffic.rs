@@ -48,7 +48,6 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
 /// Debounce delay, so that a burst of scheduler events causes only one update of the kernel's
@@ -223,7 +222,7 @@ struct DataPath {
     /// The networks that the engine knows.
     stored: Option<Vec<Overlay>>,
     /// The unfinished write of those networks. Traffic must follow the mesh while a disk hangs.
-    storing: Option<JoinHandle<Result<Vec<Overlay>, HostError>>>,
+    storing: Option<host::Blocking<Result<Vec<Overlay>, HostError>>>,
     memory: Memory,
     /// The time at which all local containers were read, or `None` if that is due.
     reloaded: Option<Instant>,

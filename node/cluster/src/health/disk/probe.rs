@@ -11,7 +11,6 @@ use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 /// Interval between two checks, and the time for which one check waits for its write.
@@ -70,7 +69,7 @@ pub(super) struct Probe {
     device: u64,
     has_volumes: bool,
     /// The write in progress. A stalled disk therefore holds only one thread.
-    running: Option<JoinHandle<Outcome>>,
+    running: Option<host::Blocking<Outcome>>,
     finding: Option<Finding>,
     /// True if the last finished write had one of the [`DISK_ERRORS`].
     is_broken: bool,

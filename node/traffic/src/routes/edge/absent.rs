@@ -10,7 +10,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::task::JoinHandle;
 
 /// A former backend counts this long, which covers the time until an absence is noticed.
 const RECENT_FOR: Duration = Duration::from_secs(30);
@@ -22,7 +21,7 @@ pub(super) struct Reservations {
     /// The absent members of the last write, unless it has failed.
     written: Option<BTreeSet<String>>,
     /// Yields true after a successful write. A stalled disk must not delay the proxy's backends.
-    writing: Option<JoinHandle<bool>>,
+    writing: Option<host::Blocking<bool>>,
 }
 
 impl Reservations {
