@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use kernel::sync::locked;
 use tokio::sync::oneshot;
 use tokio::task::{AbortHandle, JoinError, JoinSet};
@@ -66,16 +67,16 @@ pub struct Supervisor {
 impl Supervisor {
     /// Spawns a task that must live as long as the supervisor.
     pub fn spawn(&mut self, name: &str, task: impl Future<Output = ()> + Send + 'static) {
-        self.own(name, false, task);
+        self.own(name, false, Box::pin(task));
     }
 
     /// Spawns a task that is allowed to finish. A normal return is not reported as a failure, but a
     /// panic is.
     pub fn spawn_finite(&mut self, name: &str, task: impl Future<Output = ()> + Send + 'static) {
-        self.own(name, true, task);
+        self.own(name, true, Box::pin(task));
     }
 
-    fn own(&mut self, name: &str, may_return: bool, task: impl Future<Output = ()> + Send + 'static) {
+    fn own(&mut self, name: &str, may_return: bool, task: BoxFuture<'static, ()>) {
         let handle = self.running.spawn(task);
         self.tasks.push(Task { name: name.to_owned(), may_return, handle });
     }
@@ -146,6 +147,11 @@ impl Spawner {
     /// Spawns a task. If the task panics, the panic is logged. If the supervisor has already
     /// stopped, the task is aborted immediately.
     pub fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
+        self.spawn_boxed(name, Box::pin(task))
+    }
+
+    /// Takes a box, so that tokio's task is compiled once and not for each caller.
+    fn spawn_boxed(&self, name: &'static str, task: BoxFuture<'static, ()>) -> AbortHandle {
         let mut tasks = self.lock();
         while tasks.running.try_join_next().is_some() {}
         let handle = tasks.running.spawn(async move {
