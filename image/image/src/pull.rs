@@ -14,6 +14,7 @@ use crate::remote::transport::{Identity, next_chunk, random};
 use crate::remote::{self, Settings};
 use crate::store::{Claim, ImageRecord, Partial, Store, StoreError};
 use futures::StreamExt as _;
+use futures::future::LocalBoxFuture;
 use kernel::sync::locked;
 use oci::config::ImageConfig;
 use oci::descriptor::Descriptor;
@@ -204,7 +205,18 @@ pub async fn pull_ready(
     pull_with(store, reference, options, mode, progress).await
 }
 
-async fn pull_with(
+/// Returns a box, so that the pull is compiled here and not in each crate that awaits it.
+fn pull_with<'a>(
+    store: &'a Store,
+    reference: &'a Reference,
+    options: &'a PullOptions,
+    mode: Mode<'a>,
+    progress: &'a dyn Progress,
+) -> LocalBoxFuture<'a, Result<ImageRecord, PullError>> {
+    Box::pin(download_and_tag(store, reference, options, mode, progress))
+}
+
+async fn download_and_tag(
     store: &Store,
     reference: &Reference,
     options: &PullOptions,

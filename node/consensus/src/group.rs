@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, Stream};
 use kernel::sync::locked;
 use locks::{Command, Lease, Outcome, RequestId, State};
@@ -108,13 +109,15 @@ impl Group {
     }
 
     /// Loads this node's copy, if it has one. A failure becomes a [`crate::Trouble`].
-    pub async fn load(&self) {
-        self.0.reconcile().await;
+    pub fn load(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.0.reconcile())
     }
 
     /// Does this node's work in the group, and never returns. Without a group it sets no timer.
-    pub async fn run(self) {
-        tokio::join!(self.0.keep_seat(), self.0.drive_voter(), self.0.follow());
+    pub fn run(self) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            tokio::join!(self.0.keep_seat(), self.0.drive_voter(), self.0.follow());
+        })
     }
 
     /// Stops the voter and closes the store for good.
@@ -277,34 +280,37 @@ impl Node {
         probes.filter_map(std::future::ready)
     }
 
-    async fn serve(self: &Arc<Self>, from: NodeId, request: Request) -> Reply {
-        let reply = match request {
-            Request::Found { oldest, take } => self.on_found(&oldest, take).await,
-            Request::Probe(known) => {
-                self.peers.learn(known);
-                self.report().await.map(Reply::Report)
-            }
-            Request::Join { record, since } => self.on_join(record, since).await,
-            Request::Refound { generation, fence } => self.on_refound(generation, fence).await,
-            Request::Raft { group, origin, to, message } => match self.voter_of(group).filter(|voter| voter.seat == to)
-            {
-                Some(voter) => voter.on_message(from, origin, message).await,
-                None => self.on_stray_message(group, to).await,
-            },
-            Request::Leader { group, ask } => {
-                let voter = self.voter_of(group).filter(|_| self.record().is_some());
-                async { voter?.on_ask(ask).await }.await
-            }
-            Request::Follow { group, after, may_wait } => {
-                async { self.voter_of(group)?.on_follow(after, may_wait).await }.await
-            }
-            Request::Fetch { group, chunk } => async { self.voter_of(group)?.on_fetch(chunk).await }.await,
-            Request::Retire(seat) => self.on_retire(seat).await,
-            Request::Ping => Some(Reply::Done(true)),
-            // A route has at most one relay.
-            Request::Relay(_) => None,
-        };
-        reply.unwrap_or_else(|| Reply::Known(self.peers.known.borrow().all()))
+    fn serve(self: &Arc<Self>, from: NodeId, request: Request) -> BoxFuture<'_, Reply> {
+        Box::pin(async move {
+            let reply = match request {
+                Request::Found { oldest, take } => self.on_found(&oldest, take).await,
+                Request::Probe(known) => {
+                    self.peers.learn(known);
+                    self.report().await.map(Reply::Report)
+                }
+                Request::Join { record, since } => self.on_join(record, since).await,
+                Request::Refound { generation, fence } => self.on_refound(generation, fence).await,
+                Request::Raft { group, origin, to, message } => {
+                    match self.voter_of(group).filter(|voter| voter.seat == to) {
+                        Some(voter) => voter.on_message(from, origin, message).await,
+                        None => self.on_stray_message(group, to).await,
+                    }
+                }
+                Request::Leader { group, ask } => {
+                    let voter = self.voter_of(group).filter(|_| self.record().is_some());
+                    async { voter?.on_ask(ask).await }.await
+                }
+                Request::Follow { group, after, may_wait } => {
+                    async { self.voter_of(group)?.on_follow(after, may_wait).await }.await
+                }
+                Request::Fetch { group, chunk } => async { self.voter_of(group)?.on_fetch(chunk).await }.await,
+                Request::Retire(seat) => self.on_retire(seat).await,
+                Request::Ping => Some(Reply::Done(true)),
+                // A route has at most one relay.
+                Request::Relay(_) => None,
+            };
+            reply.unwrap_or_else(|| Reply::Known(self.peers.known.borrow().all()))
+        })
     }
 
     /// Returns the voter if it belongs to `group`, and no later generation is known.

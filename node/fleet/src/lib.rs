@@ -439,22 +439,30 @@ impl Fleet {
     }
 
     /// Like [`Self::audit`]. The entry belongs to the projects that own the names `objects` now.
-    pub async fn audit_about(&self, actor: &Actor, what: String, objects: &[String]) -> Result<(), FleetError> {
-        let what = plain(&what);
-        if let Some(process) = self.process() {
-            let directory = self.identity().directory();
-            let id = |name: &String| directory.owner(name).map(|(_, project)| project.id.clone()).unwrap_or_default();
-            let mut projects: Vec<String> = objects.iter().map(id).collect();
-            projects.sort_unstable();
-            projects.dedup();
-            return Ok(process.mesh.audit_for(actor.clone(), what, projects).await?);
-        }
-        let attributes = BTreeMap::from([("who".into(), actor.who.clone()), ("from".into(), actor.from.clone())]);
-        let record = move |host: &Host| {
-            host.engine().happened("audit", "request", &what, attributes);
-            Ok(())
-        };
-        self.blocking(Work::Action, record).await
+    pub fn audit_about<'a>(
+        &'a self,
+        actor: &'a Actor,
+        what: String,
+        objects: &'a [String],
+    ) -> BoxFuture<'a, Result<(), FleetError>> {
+        Box::pin(async move {
+            let what = plain(&what);
+            if let Some(process) = self.process() {
+                let directory = self.identity().directory();
+                let id =
+                    |name: &String| directory.owner(name).map(|(_, project)| project.id.clone()).unwrap_or_default();
+                let mut projects: Vec<String> = objects.iter().map(id).collect();
+                projects.sort_unstable();
+                projects.dedup();
+                return Ok(process.mesh.audit_for(actor.clone(), what, projects).await?);
+            }
+            let attributes = BTreeMap::from([("who".into(), actor.who.clone()), ("from".into(), actor.from.clone())]);
+            let record = move |host: &Host| {
+                host.engine().happened("audit", "request", &what, attributes);
+                Ok(())
+            };
+            self.blocking(Work::Action, record).await
+        })
     }
 }
 

@@ -379,11 +379,13 @@ impl Context {
     }
 
     /// Applies a caller's write or deletion, with its audit entry.
-    pub async fn write(&self, call: &Call, write: base::tables::Write) -> Result<Written, Problem> {
-        if !write.is_deletion() {
-            Box::pin(super::deleted_rows::check_new_row(&self.mesh, &call.rights, write.key())).await?;
-        }
-        self.apply(write.by(call.actor.clone())).await
+    pub fn write<'a>(&'a self, call: &'a Call, write: base::tables::Write) -> BoxFuture<'a, Result<Written, Problem>> {
+        Box::pin(async move {
+            if !write.is_deletion() {
+                super::deleted_rows::check_new_row(&self.mesh, &call.rights, write.key()).await?;
+            }
+            self.apply(write.by(call.actor.clone())).await
+        })
     }
 
     /// Applies a write through [`Self::confirm`], and adds no audit entry.

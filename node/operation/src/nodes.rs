@@ -6,36 +6,39 @@ use client::view::NodeView;
 use cluster::policy::merged_labels;
 use cluster::{capacity, naming};
 use container::Amount;
+use futures::future::BoxFuture;
 use scheduler::core::{Cluster, Core};
 use scheduler::home;
 use service::{Node, NodeId, Slot};
 use std::collections::BTreeMap;
 
 /// Returns all nodes with their conditions, free resources and local data.
-pub async fn views(context: &Context) -> Result<Vec<NodeView>, Problem> {
-    let members = context.mesh.members().await?;
-    let addresses: BTreeMap<NodeId, Vec<String>> =
-        members.into_iter().map(|member| (NodeId::new(member.id), member.addresses)).collect();
-    let me = NodeId::new(context.mesh.id());
-    let mut means = capacity::of_all(&context.mesh).await?;
-    let query = move |core: &Core, now| {
-        let all = core.conditions(now);
-        let mut kept = kept(core);
-        core.nodes()
-            .map(|node| {
-                let addresses = addresses.get(&node.id).cloned().unwrap_or_default();
-                let volumes = kept.remove(&node.id).unwrap_or_default();
-                let conditions = all.of_node(node.name());
-                NodeView {
-                    means: means.remove(node.id.as_str()),
-                    volumes,
-                    conditions,
-                    ..view(core, node, &me, addresses)
-                }
-            })
-            .collect()
-    };
-    context.query(query).await
+pub fn views(context: &Context) -> BoxFuture<'_, Result<Vec<NodeView>, Problem>> {
+    Box::pin(async move {
+        let members = context.mesh.members().await?;
+        let addresses: BTreeMap<NodeId, Vec<String>> =
+            members.into_iter().map(|member| (NodeId::new(member.id), member.addresses)).collect();
+        let me = NodeId::new(context.mesh.id());
+        let mut means = capacity::of_all(&context.mesh).await?;
+        let query = move |core: &Core, now| {
+            let all = core.conditions(now);
+            let mut kept = kept(core);
+            core.nodes()
+                .map(|node| {
+                    let addresses = addresses.get(&node.id).cloned().unwrap_or_default();
+                    let volumes = kept.remove(&node.id).unwrap_or_default();
+                    let conditions = all.of_node(node.name());
+                    NodeView {
+                        means: means.remove(node.id.as_str()),
+                        volumes,
+                        conditions,
+                        ..view(core, node, &me, addresses)
+                    }
+                })
+                .collect()
+        };
+        context.query(query).await
+    })
 }
 
 /// Finds a node by id, id prefix (at least four digits) or name. `self` means the local node.

@@ -17,6 +17,7 @@ use super::error::{Error, Result, is_busy};
 use super::limits::Limits;
 use crate::fetch;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use kernel::sync::locked;
 use mirrors::Mirrors;
 use pace::Pace;
@@ -166,24 +167,26 @@ impl Transport {
     ///
     /// Requests with a file body are not retried here, because the caller must first ask the
     /// registry how many bytes it received. Dropping the future cancels the request.
-    pub async fn send(&self, endpoint: &Endpoint, request: &Request) -> Result<Response> {
-        let mut outcome = self.send_with_retries(endpoint, request).await;
-        if endpoint.mirror {
-            if let Ok(response) = &mut outcome {
-                response.extensions_mut().insert(Pace::new(self.limits.stall, true));
-            }
-            match &outcome {
-                Ok(busy) if is_busy(busy.status()) => {
-                    self.mirror_failed(endpoint, &format!("{} answered {}", endpoint.registry, busy.status()));
+    pub fn send<'a>(&'a self, endpoint: &'a Endpoint, request: &'a Request) -> BoxFuture<'a, Result<Response>> {
+        Box::pin(async move {
+            let mut outcome = self.send_with_retries(endpoint, request).await;
+            if endpoint.mirror {
+                if let Ok(response) = &mut outcome {
+                    response.extensions_mut().insert(Pace::new(self.limits.stall, true));
                 }
-                Ok(_) => self.mirrors.answers(&endpoint.base),
-                Err(error) if error.is_outage() => self.mirror_failed(endpoint, &error.to_string()),
-                Err(_) => {}
+                match &outcome {
+                    Ok(busy) if is_busy(busy.status()) => {
+                        self.mirror_failed(endpoint, &format!("{} answered {}", endpoint.registry, busy.status()));
+                    }
+                    Ok(_) => self.mirrors.answers(&endpoint.base),
+                    Err(error) if error.is_outage() => self.mirror_failed(endpoint, &error.to_string()),
+                    Err(_) => {}
+                }
+            } else if outcome.is_ok() {
+                self.mirrors.answers(&endpoint.base);
             }
-        } else if outcome.is_ok() {
-            self.mirrors.answers(&endpoint.base);
-        }
-        outcome
+            outcome
+        })
     }
 
     async fn send_with_retries(&self, endpoint: &Endpoint, request: &Request) -> Result<Response> {

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use locks::State;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -48,14 +48,16 @@ fn oldest_of(members: &[Member]) -> Vec<NodeId> {
 
 impl Node {
     /// Forms the group unless it exists.
-    pub(crate) async fn form(self: &Arc<Self>) -> Result<(), Error> {
-        self.settle(true).await
+    pub(crate) fn form(self: &Arc<Self>) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(self.settle(true))
     }
 
     /// Returns false only if no write can have been acknowledged before the call.
-    pub(crate) async fn exists(self: &Arc<Self>) -> Result<bool, Error> {
-        self.settle(false).await?;
-        Ok(self.is_formed())
+    pub(crate) fn exists(self: &Arc<Self>) -> BoxFuture<'_, Result<bool, Error>> {
+        Box::pin(async move {
+            self.settle(false).await?;
+            Ok(self.is_formed())
+        })
     }
 
     fn is_formed(&self) -> bool {

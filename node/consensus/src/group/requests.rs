@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use futures::future::BoxFuture;
 use kernel::sync::locked;
 use tokio::time::sleep;
 
@@ -16,21 +17,23 @@ const ATTEMPT_WITHIN: Duration = Duration::from_secs(2);
 
 impl Node {
     /// Returns the leader's answer. It repeats the request as often as needed.
-    pub(crate) async fn ask(self: &Arc<Self>, ask: Ask) -> Result<Reply, Error> {
-        let mut is_sent = false;
-        let attempts = async {
-            // With two groups there is no record, and no attempt.
-            while self.record().is_some() {
-                if let Some(reply) = self.attempt_ask(ask.clone(), &mut is_sent).await {
-                    return Some(reply);
+    pub(crate) fn ask(self: &Arc<Self>, ask: Ask) -> BoxFuture<'_, Result<Reply, Error>> {
+        Box::pin(async move {
+            let mut is_sent = false;
+            let attempts = async {
+                // With two groups there is no record, and no attempt.
+                while self.record().is_some() {
+                    if let Some(reply) = self.attempt_ask(ask.clone(), &mut is_sent).await {
+                        return Some(reply);
+                    }
+                    sleep(AGAIN_AFTER).await;
                 }
-                sleep(AGAIN_AFTER).await;
-            }
-            None
-        };
-        let reply = self.wait_for_leader(attempts).await;
-        let may_have_happened = is_sent && matches!(ask, Ask::Apply(..));
-        reply.map_err(|reason| Error::Unavailable { reason, may_have_happened })
+                None
+            };
+            let reply = self.wait_for_leader(attempts).await;
+            let may_have_happened = is_sent && matches!(ask, Ask::Apply(..));
+            reply.map_err(|reason| Error::Unavailable { reason, may_have_happened })
+        })
     }
 
     /// Waits until this node's copy has all writes that were acknowledged before the call.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use futures::future::BoxFuture;
 use kernel::sync::locked;
 use locks::limits::{MAX_BYTES, MAX_KEYS, MAX_SESSIONS};
 use locks::{GroupStatus, State, VoterRole, VoterStatus};
@@ -130,18 +131,21 @@ impl Node {
         }
     }
 
-    pub(crate) async fn diagnose(self: &Arc<Self>) -> Diagnosis {
-        let mut last = self.diagnosis.lock().await;
-        if let Some((_, diagnosis)) = last.as_ref().filter(|(at, _)| at.elapsed() < DIAGNOSIS_FOR) {
-            return diagnosis.clone();
-        }
-        let late = || "the leader of the group for locks did not answer in time; see `shoal lock status`".to_owned();
-        let GroupStatus { voters, problem, .. } = self.status().await;
-        let count = |role| voters.iter().filter(|voter| voter.role == role).count();
-        let has_majority = count(VoterRole::Leader) + count(VoterRole::Follower) > count(VoterRole::Missing);
-        let diagnosis = Diagnosis { reason: problem.unwrap_or_else(late), has_majority };
-        *last = Some((Instant::now(), diagnosis.clone()));
-        diagnosis
+    pub(crate) fn diagnose(self: &Arc<Self>) -> BoxFuture<'_, Diagnosis> {
+        Box::pin(async move {
+            let mut last = self.diagnosis.lock().await;
+            if let Some((_, diagnosis)) = last.as_ref().filter(|(at, _)| at.elapsed() < DIAGNOSIS_FOR) {
+                return diagnosis.clone();
+            }
+            let late =
+                || "the leader of the group for locks did not answer in time; see `shoal lock status`".to_owned();
+            let GroupStatus { voters, problem, .. } = self.status().await;
+            let count = |role| voters.iter().filter(|voter| voter.role == role).count();
+            let has_majority = count(VoterRole::Leader) + count(VoterRole::Follower) > count(VoterRole::Missing);
+            let diagnosis = Diagnosis { reason: problem.unwrap_or_else(late), has_majority };
+            *last = Some((Instant::now(), diagnosis.clone()));
+            diagnosis
+        })
     }
 
     async fn status(self: &Arc<Self>) -> GroupStatus {

@@ -3,6 +3,7 @@
 use super::error::OidcError;
 use super::token::IdToken;
 use access::oidc::{Claims, Issuer, is_loopback, is_protected};
+use futures::future::BoxFuture;
 use kernel::sync::locked;
 use openidconnect::core::CoreJsonWebKeySet;
 use openidconnect::{HttpResponse, IssuerUrl, Nonce};
@@ -133,23 +134,27 @@ impl Http {
 }
 
 impl Discovery {
-    pub(crate) async fn fetch(issuer: &Issuer) -> Result<Self, FetchError> {
-        let invalid = |error: url::ParseError| FetchError(format!("invalid issuer: {error}"));
-        let url = IssuerUrl::new(issuer.url.clone()).map_err(invalid)?;
-        let http = Http::new(issuer).await?;
-        let document = url.join(".well-known/openid-configuration").map_err(invalid)?;
-        let endpoints: Endpoints = http.get(&document, None).await?;
-        if endpoints.issuer != issuer.url {
-            return Err(FetchError(format!("{document} names the issuer {:?}", endpoints.issuer)));
-        }
-        let optional = [&endpoints.authorization, &endpoints.token, &endpoints.userinfo];
-        // A remote issuer must not direct requests to this host's own services.
-        let is_safe = |url: &str| is_protected(url) && (is_loopback(&issuer.url) || !is_loopback(url));
-        if let Some(bad) = optional.into_iter().flatten().chain([&endpoints.keys]).find(|url| !is_safe(url.as_str())) {
-            return Err(FetchError(format!("{document} names {bad}, which is not a remote https:// address")));
-        }
-        let keys = http.get(&endpoints.keys, None).await?;
-        Ok(Self { url, endpoints, http, keys, fetched: Instant::now() })
+    pub(crate) fn fetch(issuer: &Issuer) -> BoxFuture<'_, Result<Self, FetchError>> {
+        Box::pin(async move {
+            let invalid = |error: url::ParseError| FetchError(format!("invalid issuer: {error}"));
+            let url = IssuerUrl::new(issuer.url.clone()).map_err(invalid)?;
+            let http = Http::new(issuer).await?;
+            let document = url.join(".well-known/openid-configuration").map_err(invalid)?;
+            let endpoints: Endpoints = http.get(&document, None).await?;
+            if endpoints.issuer != issuer.url {
+                return Err(FetchError(format!("{document} names the issuer {:?}", endpoints.issuer)));
+            }
+            let optional = [&endpoints.authorization, &endpoints.token, &endpoints.userinfo];
+            // A remote issuer must not direct requests to this host's own services.
+            let is_safe = |url: &str| is_protected(url) && (is_loopback(&issuer.url) || !is_loopback(url));
+            if let Some(bad) =
+                optional.into_iter().flatten().chain([&endpoints.keys]).find(|url| !is_safe(url.as_str()))
+            {
+                return Err(FetchError(format!("{document} names {bad}, which is not a remote https:// address")));
+            }
+            let keys = http.get(&endpoints.keys, None).await?;
+            Ok(Self { url, endpoints, http, keys, fetched: Instant::now() })
+        })
     }
 }
 
