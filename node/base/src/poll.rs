@@ -77,7 +77,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn attempts_pause_only_between_each_other() {
-        for mut attempts in [Attempts::at_most(3, SECOND), Attempts::within(2 * SECOND, SECOND)] {
+        // The deadline counts from now, so it must come first.
+        for mut attempts in [Attempts::within(2 * SECOND, SECOND), Attempts::at_most(3, SECOND)] {
             let began = Instant::now();
             let mut times = Vec::new();
             while attempts.next().await {

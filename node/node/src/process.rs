@@ -265,7 +265,7 @@ mod tests {
         let expected = "HTTP routes, accounts, alert rows, arrival sweeper, autoscale, backup handover, \
             backup schedule, canaries, capacity, catalog, certificates, condition alerts, \
             conntrack table, consensus rows, disk monitor, disk shares, forgotten members, health, heap, \
-            image copies, image protection, kernel counts, mirror, node, \
+            image copies, image protection, kernel counts, mirror, \
             notifications, one-off tasks, project limits, project quotas, registrations, \
             registry cache, registry copies, registry garbage, registry retention, registry rows, \
             registry settings, releases, rotations, row collector, rule files, rule groups, \
