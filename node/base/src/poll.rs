@@ -24,41 +24,67 @@ pub async fn until_ok<T, E, F: Future<Output = Result<T, E>>>(pause: Duration, m
     }
 }
 
+/// Like [`until`] for a thread that may block. Gives up after `limit`.
+pub fn blocking_until(limit: Duration, pause: Duration, mut is_done: impl FnMut() -> bool) {
+    let began = std::time::Instant::now();
+    while !is_done() && began.elapsed() < limit {
+        std::thread::sleep(pause);
+    }
+}
+
+/// Waits for the event `first`, and then for `span`, so that the caller handles its whole burst at
+/// once. Returns `None` without delay if `first` does. Cancelling it may lose the event.
+pub async fn burst<T>(span: Duration, first: impl Future<Output = Option<T>>) -> Option<T> {
+    let event = first.await?;
+    sleep(span).await;
+    Some(event)
+}
+
 /// The pauses and the limit of a loop. Unlike a timeout, the limit never cancels an attempt.
-#[derive(Debug)]
 pub struct Attempts {
-    pause: Duration,
-    limit: Limit,
+    pauses: Box<dyn Iterator<Item = Duration> + Send + Sync>,
+    deadline: Option<Instant>,
     has_begun: bool,
 }
 
-#[derive(Debug)]
-enum Limit {
-    Deadline(Instant),
-    Repeats(usize),
+impl std::fmt::Debug for Attempts {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_struct("Attempts").field("deadline", &self.deadline).finish_non_exhaustive()
+    }
 }
 
 impl Attempts {
+    /// Allows one more attempt after each of `pauses`.
+    #[must_use]
+    pub fn with_pauses(pauses: impl Iterator<Item = Duration> + Send + Sync + 'static) -> Self {
+        Self { pauses: Box::new(pauses), deadline: None, has_begun: false }
+    }
+
+    /// Allows any number of attempts.
+    #[must_use]
+    pub fn unlimited(pause: Duration) -> Self {
+        Self::with_pauses(std::iter::repeat(pause))
+    }
+
     /// Allows attempts until one ends after `limit` from now.
     #[must_use]
     pub fn within(limit: Duration, pause: Duration) -> Self {
-        Self { pause, limit: Limit::Deadline(Instant::now() + limit), has_begun: false }
+        Self { deadline: Some(Instant::now() + limit), ..Self::unlimited(pause) }
     }
 
     /// Allows `count` attempts, and at least one.
     #[must_use]
     pub fn at_most(count: usize, pause: Duration) -> Self {
-        Self { pause, limit: Limit::Repeats(count.saturating_sub(1)), has_begun: false }
+        Self::with_pauses(std::iter::repeat_n(pause, count.saturating_sub(1)))
     }
 
     /// Follows a failed attempt: pauses and returns true, or returns false at once at the limit.
     pub async fn again(&mut self) -> bool {
-        match &mut self.limit {
-            Limit::Deadline(deadline) if Instant::now() < *deadline => {}
-            Limit::Repeats(left) if *left > 0 => *left -= 1,
-            _ => return false,
+        if self.deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+            return false;
         }
-        sleep(self.pause).await;
+        let Some(pause) = self.pauses.next() else { return false };
+        sleep(pause).await;
         true
     }
 
@@ -86,6 +112,37 @@ mod tests {
             }
             assert_eq!(times, [0, 1, 2]);
             assert_eq!(began.elapsed().as_secs(), 2);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn attempts_end_with_their_pauses() {
+        let began = Instant::now();
+        let mut attempts = Attempts::with_pauses([SECOND, 3 * SECOND].into_iter());
+        let mut times = Vec::new();
+        while attempts.next().await {
+            times.push(began.elapsed().as_secs());
+        }
+        assert_eq!(times, [0, 1, 4]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_an_event_starts_a_burst() {
+        let began = Instant::now();
+        assert_eq!(burst(SECOND, ready(None::<u8>)).await, None);
+        assert_eq!(burst(SECOND, ready(Some(7))).await, Some(7));
+        assert_eq!(began.elapsed().as_secs(), 1);
+    }
+
+    #[test]
+    fn a_thread_polls_until_success_or_the_limit() {
+        for (limit, expected) in [(Duration::MAX, 3), (Duration::ZERO, 1)] {
+            let mut calls = 0;
+            blocking_until(limit, Duration::ZERO, || {
+                calls += 1;
+                calls == 3
+            });
+            assert_eq!(calls, expected);
         }
     }
 
