@@ -230,7 +230,10 @@ fn neither_stopping_replicas_nor_a_canary_nor_waiting_releases_escape_the_quota(
     )
     .unwrap();
     let _ = team.developer(&format!("stack deploy -d -c {} test-a", file.display())).ok();
-    runs(1);
+    // `ps` may still list a container of the removed services, or one that cannot run commands yet.
+    eventually("the gate runs", PATIENCE, || {
+        team.developer("service exec test-a_gate true").run().status.success().then_some(())
+    });
     // This stands for other releases, which take the quota while this one waits.
     team.operator("project update test --replicas 0");
     let _ = team.developer("service exec test-a_gate touch /open").run();
