@@ -1,5 +1,6 @@
 //! Delays the stop of a replica that autoscaling removes, until no proxy has a request open at it.
 
+use base::poll::Attempts;
 use cluster::Handle;
 use cluster::worker_calls::IsUsed;
 use p2p::Mesh;
@@ -31,7 +32,8 @@ pub(crate) async fn wait(mesh: &Mesh, edge: &Edge, handle: &Handle, id: &str) ->
     let began = Instant::now();
     // A proxy that has let go of a stopping instance never returns to it.
     let mut finished: BTreeSet<NodeId> = BTreeSet::new();
-    loop {
+    let mut attempts = Attempts::unlimited(ASK_EVERY);
+    while attempts.next().await {
         let id = id.to_owned();
         let query = move |core: &Core, _| {
             let row = core.instance(&id)?;
@@ -42,11 +44,11 @@ pub(crate) async fn wait(mesh: &Mesh, edge: &Edge, handle: &Handle, id: &str) ->
         let answers =
             futures::future::join_all(nodes.iter().map(|node| is_used(mesh, edge, node, &row, is_worker))).await;
         if began.elapsed() >= limit || !answers.contains(&true) {
-            return Some(());
+            break;
         }
         finished.extend(nodes.into_iter().zip(answers).filter_map(|(node, is_used)| (!is_used).then_some(node)));
-        tokio::time::sleep(ASK_EVERY).await;
     }
+    Some(())
 }
 
 /// Returns the nodes to ask. A node that stalls is suspect, and its proxy keeps its requests.

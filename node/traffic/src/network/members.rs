@@ -1,5 +1,6 @@
 //! This host's containers on overlay networks: their requests to join, and their published rows.
 
+use base::poll::Attempts;
 use base::tables::owned_id;
 use base::tables::shared::MEMBERS;
 use cluster::Handle;
@@ -65,7 +66,8 @@ pub(super) async fn serve(engine: Arc<dyn Engine>, tasks: Spawner, joins: mpsc::
         listener.set_nonblocking(true)?;
         Ok(UnixListener::from_std(listener)?)
     };
-    loop {
+    let mut attempts = Attempts::unlimited(RETRY);
+    while attempts.next().await {
         match open() {
             Ok(listener) => {
                 while let Ok((stream, _)) = listener.accept().await {
@@ -74,7 +76,6 @@ pub(super) async fn serve(engine: Arc<dyn Engine>, tasks: Spawner, joins: mpsc::
             }
             Err(error) => tracing::warn!("failed to listen for containers that join networks: {error}"),
         }
-        tokio::time::sleep(RETRY).await;
     }
 }
 

@@ -18,6 +18,7 @@ use crate::routes::edge::Edge;
 use base::Clock;
 use base::controller::{Controller, Failure, Next, Turn};
 use base::journal::{self, Subject};
+use base::poll::Attempts;
 use base::tables::shared::change_facts;
 use client::view::TunnelView;
 use cluster::{Handle, Options};
@@ -30,7 +31,6 @@ use host::error::{HostError, brief};
 use host::listening::{self, Held};
 use host::traits::Engine;
 use ipnet::{IpNet, Ipv4Net};
-use kernel::sync::locked;
 use network::Advice;
 use network::host::Reply;
 use p2p::Mesh;
@@ -45,7 +45,7 @@ use service::subnets::range;
 use service::{Ms, NodeFacts, NodeId, NodeLiveness, OverlayFacts};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout};
@@ -111,7 +111,7 @@ pub(super) struct Upkeep {
     context: Context,
     carriers: Carriers,
     data_path: DataPath,
-    published: Arc<Mutex<Option<NodeFacts>>>,
+    published: watch::Sender<NodeFacts>,
     notices: mpsc::Receiver<Notice>,
     refreshes: mpsc::Receiver<oneshot::Sender<()>>,
     /// The callers that wait for the next pass.
@@ -128,7 +128,7 @@ impl Upkeep {
         refreshes: mpsc::Receiver<oneshot::Sender<()>>,
     ) -> Self {
         let data_path = DataPath { review_at: Some(Instant::now()), ..DataPath::default() };
-        let published = Arc::new(Mutex::new(Some(context.facts.clone())));
+        let published = watch::Sender::new(context.facts.clone());
         Self { context, carriers, data_path, published, notices, refreshes, waiting: Vec::new(), polling: None }
     }
 
@@ -776,20 +776,19 @@ async fn measure_disputed(context: &mut Context) {
 }
 
 /// Publishes this node's description in a background task, unless it equals `published`. A failed
-/// write clears `published`, so that it is repeated.
-fn publish_facts(context: &Context, published: &Arc<Mutex<Option<NodeFacts>>>) {
-    let mut known = locked(published);
-    if known.as_ref() == Some(&context.facts) {
+/// write is repeated until the task of a newer description takes over.
+fn publish_facts(context: &Context, published: &watch::Sender<NodeFacts>) {
+    if *published.borrow() == context.facts {
         return;
     }
-    *known = Some(context.facts.clone());
+    published.send_replace(context.facts.clone());
     let mesh = context.mesh.clone();
     let me = context.me.clone();
-    let published = Arc::clone(published);
+    let latest = published.subscribe();
     context.handle.tasks.spawn("facts", async move {
         let change = |facts: &mut NodeFacts| {
             // Tasks can run in any order, so each writes the latest description.
-            let Some(current) = locked(&published).clone() else { return };
+            let current = latest.borrow().clone();
             // Keep the fields that other tasks write, because our copies may be out of date.
             let absence = facts.absence;
             let name = std::mem::take(&mut facts.name);
@@ -803,10 +802,12 @@ fn publish_facts(context: &Context, published: &Arc<Mutex<Option<NodeFacts>>>) {
                 ..current
             };
         };
-        if let Err(error) = change_facts(&mesh, change).await {
+        let mut attempts = Attempts::unlimited(POLL_EVERY);
+        while let Err(error) = change_facts(&mesh, change).await {
             journal::fault("facts", Subject::Node(&me), &format!("this node's facts were not written: {error}"));
-            tokio::time::sleep(POLL_EVERY).await;
-            *locked(&published) = None;
+            if !attempts.again().await || latest.has_changed().unwrap_or(true) {
+                break;
+            }
         }
     });
 }

@@ -19,6 +19,7 @@ use base::tables::shared::{MEMBERS, OVERLAYS, change_facts};
 use base::tables::{Table, split_owned_id};
 use cluster::Handle;
 use container::{HostPort, Protocol};
+use futures::FutureExt as _;
 use host::blocking;
 use host::listening::{self, Held};
 use host::traits::{LocalContainer, Proxy};
@@ -156,8 +157,9 @@ impl Task {
     }
 
     async fn event(&mut self) {
+        let woken = self.context.edge.woken(self.pause).map(Some);
         tokio::select! {
-            () = self.context.edge.woken(self.pause) => tokio::time::sleep(SETTLE).await,
+            _ = base::poll::burst(SETTLE, woken) => {}
             () = self.process.ended() => self.has_exited = true,
         }
     }
