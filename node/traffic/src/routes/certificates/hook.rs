@@ -12,8 +12,8 @@ use tokio::net::unix::pipe;
 
 /// Maximum run time of the hook, which includes its wait for the DNS servers.
 const HOOK_WITHIN: Duration = Duration::from_secs(600);
-/// Interval at which the hook is checked for its exit.
-const POLL: Duration = Duration::from_millis(50);
+/// The longest wait for the end of stderr after the exit. A child of the hook may keep it open.
+const STDERR_WITHIN: Duration = Duration::from_millis(50);
 /// Number of bytes from the end of the hook's stderr that an error message shows.
 const STDERR_BYTES_MAX: usize = 512;
 
@@ -34,19 +34,25 @@ pub(super) async fn run(path: &Path, verb: &'static str, record: &str, value: &s
 async fn wait(command: &mut Command) -> io::Result<(ExitStatus, Vec<u8>)> {
     let mut running = Running(command.spawn()?);
     let mut stderr = pipe::Receiver::from_owned_fd(running.0.stderr.take().expect("stderr is piped").into())?;
+    let exited = base::streams::watched(kernel::process::pidfd_open(running.0.id().cast_signed())?)?;
     let mut tail = Vec::new();
+    tokio::select! {
+        () = read_tail(&mut stderr, &mut tail) => {}
+        _ = exited.readable() => {}
+    }
+    // Either may end first.
+    exited.readable().await?.retain_ready();
+    let _ = tokio::time::timeout(STDERR_WITHIN, read_tail(&mut stderr, &mut tail)).await;
+    Ok((running.0.wait()?, tail))
+}
+
+/// Reads `stderr` to its end, and keeps the last bytes in `tail`.
+async fn read_tail(stderr: &mut pipe::Receiver, tail: &mut Vec<u8>) {
     let mut buffer = [0; 4_096];
-    loop {
-        // Check for the exit first, so that the read sees everything that the hook wrote.
-        let status = running.0.try_wait()?;
-        match (tokio::time::timeout(POLL, stderr.read(&mut buffer)).await, status) {
-            (Ok(Ok(count @ 1..)), _) => {
-                tail.extend_from_slice(&buffer[..count]);
-                tail.drain(..tail.len().saturating_sub(STDERR_BYTES_MAX));
-            }
-            (_, Some(status)) => return Ok((status, tail)),
-            (_, None) => tokio::time::sleep(POLL).await,
-        }
+    while let Ok(count @ 1..) = stderr.read(&mut buffer).await {
+        tail.extend_from_slice(&buffer[..count]);
+        let excess = tail.len().saturating_sub(STDERR_BYTES_MAX);
+        tail.drain(..excess);
     }
 }
 
@@ -71,5 +77,12 @@ mod tests {
         let error = run(Path::new("/bin/sh"), "-c", script, "").await.unwrap_err().to_string();
         assert!(error.contains("exit status: 3") && error.ends_with("no such zone") && error.len() < 1_000, "{error}");
         assert!(run(Path::new("/bin/sh"), "-c", "true", "").await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn a_hook_may_close_its_stderr_before_it_exits() {
+        let script = "echo early >&2; exec 2>&-; sleep 0.1; exit 4";
+        let error = run(Path::new("/bin/sh"), "-c", script, "").await.unwrap_err().to_string();
+        assert!(error.contains("exit status: 4") && error.ends_with("early"), "{error}");
     }
 }
