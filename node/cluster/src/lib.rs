@@ -36,5 +36,5 @@ pub fn start(node: &mut Startup) -> Writer {
     node.control("capacity", |controller| {
         capacity::run(controller, node.mesh.clone(), config.site.clone(), config.dir.clone())
     });
-    Writer::start(node.mesh.clone(), &mut node.tasks)
+    Writer::start(node)
 }

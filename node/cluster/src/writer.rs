@@ -1,10 +1,12 @@
 //! Applies the scheduler's writes to the replicated tables.
 
+use crate::Startup;
+use base::controller::{Controller, Next};
 use base::tables::shared::{ASSIGNMENTS, INSTANCES, REBALANCE, ROLLOUTS, SERVICES, VOTERS};
 use base::tables::{self, Condition, Record, owned_id};
 use p2p::Mesh;
 use p2p::mesh::Error;
-use p2p::supervisor::{Spawner, Supervisor};
+use p2p::supervisor::Spawner;
 use p2p::table::{Body, Key};
 use scheduler::conflict::Settlement;
 use service::{InstanceRow, NodeId, RolloutRow, ServiceRow};
@@ -128,33 +130,39 @@ async fn do_write(
     });
 }
 
-impl Writer {
-    pub(crate) fn start(mesh: Mesh, tasks: &mut Supervisor) -> Self {
-        let (writes, mut receiver) = mpsc::channel::<Write>(WRITES_MAX);
-        let (ends, mut ended) = mpsc::channel::<(Key, u64, Option<Write>)>(WRITES_MAX);
-        let spawner = tasks.spawner();
-        tasks.spawn("row writer", async move {
-            let mut refused = Refused::default();
-            loop {
-                let write = tokio::select! {
-                    write = receiver.recv() => match write {
-                        Some(write) => write,
-                        None => return,
-                    },
-                    Some((key, serial, again)) = ended.recv() => {
-                        refused.ended(key, serial, again);
-                        continue;
-                    }
-                    () = tokio::time::sleep(WRITE_AGAIN), if !refused.waiting.is_empty() => {
-                        for (_, write) in std::mem::take(&mut refused.waiting) {
-                            do_write(&mesh, &spawner, &mut refused, &ends, write).await;
-                        }
-                        continue;
-                    }
-                };
+/// Each pass handles one write or one result. A pass without either repeats the refused writes.
+async fn run(mut controller: Controller, mesh: Mesh, spawner: Spawner, mut queue: mpsc::Receiver<Write>) {
+    let (ends, mut ended) = mpsc::channel::<(Key, u64, Option<Write>)>(WRITES_MAX);
+    let mut refused = Refused::default();
+    loop {
+        let mut queued = None;
+        let mut result = None;
+        let event = async {
+            tokio::select! {
+                Some(write) = queue.recv() => queued = Some(write),
+                end = ended.recv() => result = end,
+            }
+        };
+        controller.next_or(event).await;
+        if let Some(write) = queued {
+            do_write(&mesh, &spawner, &mut refused, &ends, write).await;
+        } else if let Some((key, serial, again)) = result {
+            refused.ended(key, serial, again);
+        } else {
+            for (_, write) in std::mem::take(&mut refused.waiting) {
                 do_write(&mesh, &spawner, &mut refused, &ends, write).await;
             }
-        });
+        }
+        controller.done(Ok(if refused.waiting.is_empty() { Next::OnWake } else { Next::Within(WRITE_AGAIN) }));
+    }
+}
+
+impl Writer {
+    pub(crate) fn start(node: &mut Startup) -> Self {
+        let (writes, queue) = mpsc::channel::<Write>(WRITES_MAX);
+        let mesh = node.mesh.clone();
+        let spawner = node.tasks.spawner();
+        node.controllers.spawn(&mut node.tasks, "row writer", |controller| run(controller, mesh, spawner, queue));
         Self { writes }
     }
 

@@ -6,6 +6,7 @@
 pub(crate) mod probe;
 pub mod store;
 
+use base::controller::{Controller, Next};
 use base::{Clock, poll};
 use catalog::Status;
 use catalog::definition::Definition;
@@ -69,7 +70,7 @@ pub async fn start(node: &mut Startup) -> Result<Registrations, p2p::mesh::Error
         registry.set_derived(Vec::new(), node.clock.now());
     }
     let registrations = Registrations::new(registry, node.clock, unreadable);
-    node.defer("registered checks", registrations.clone().run_checks());
+    node.control("registered checks", |controller| registrations.clone().run_checks(controller));
     node.control("registrations", |controller| store::run(controller, store, registrations.clone()));
     node.symptoms.add(&registrations, Registrations::symptoms);
     Ok(registrations)
@@ -207,10 +208,11 @@ impl Registrations {
         (result, job)
     }
 
-    async fn run_checks(self) {
+    async fn run_checks(self, mut controller: Controller) {
         let clock = self.0.clock;
         let limiter = Limiter::new(PROBES_MAX, PROBES_RESERVED);
         let mut probes = FuturesUnordered::new();
+        controller.next().await;
         loop {
             let has_containers = self.sweep().await;
             let mut places = Vec::new();
@@ -225,14 +227,20 @@ impl Registrations {
             let mut next = due.into_iter().chain(has_containers.then_some(began + ROUND_MS)).min();
             loop {
                 let pause = next.map(|next| next.max(began + ROUND_MS_MIN).saturating_sub(clock.now()));
-                let within = tokio::select! {
-                    () = tokio::time::sleep(Duration::from_millis(pause.unwrap_or(0))), if pause.is_some() => break,
-                    () = self.0.edited.notified() => 0,
-                    Some(((status, output), job)) = probes.next() => {
-                        self.update(|registry, now| registry.finish(&job, status, &output, now));
-                        ROUND_MS
+                controller.done(Ok(pause.map_or(Next::OnWake, |ms| Next::Within(Duration::from_millis(ms)))));
+                let mut within: Option<Ms> = None;
+                let event = async {
+                    tokio::select! {
+                        () = self.0.edited.notified() => within = Some(0),
+                        Some(((status, output), job)) = probes.next() => {
+                            self.update(|registry, now| registry.finish(&job, status, &output, now));
+                            within = Some(ROUND_MS);
+                        }
                     }
                 };
+                controller.next_or(event).await;
+                // Events do not delay a round that is due.
+                let Some(within) = within.filter(|_| pause != Some(0)) else { break };
                 next = Some(next.unwrap_or(Ms::MAX).min(clock.now() + within));
             }
         }

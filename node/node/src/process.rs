@@ -263,12 +263,12 @@ mod tests {
     async fn each_controller_is_listed_once_and_supervised() {
         // The others need a host with files, a flag or the role of a worker.
         let expected = "HTTP routes, accounts, alert rows, arrival sweeper, autoscale, backup handover, \
-            backup schedule, canaries, capacity, catalog, certificates, condition alerts, \
+            backup schedule, canaries, capacity, catalog, certificates, checks, condition alerts, \
             conntrack table, consensus rows, disk monitor, disk shares, forgotten members, health, heap, \
             image copies, image protection, kernel counts, mirror, \
-            notifications, one-off tasks, project limits, project quotas, registrations, \
+            notifications, one-off tasks, path prober, project limits, project quotas, registered checks, registrations, \
             registry cache, registry copies, registry garbage, registry retention, registry rows, \
-            registry settings, releases, rotations, row collector, rule files, rule groups, \
+            registry settings, releases, rotations, row collector, row writer, rule files, rule groups, \
             secret keys, service keys, session keys, sessions, shadow sweeper, standby confirmations, standby copies, \
             standby renewals, traffic, unused keys, unused rows, volume checker, volume mover";
         let folder = tempfile::tempdir().unwrap();

@@ -7,6 +7,7 @@
 
 mod probe;
 
+use base::controller::{self, Controller};
 use cluster::Handle;
 use container::NetworkRef;
 use futures::StreamExt as _;
@@ -153,11 +154,12 @@ impl Checks {
 
     /// Runs the checks for as long as the node runs. Calls `changed` when [`Self::failing`] may
     /// return other containers.
-    pub(crate) async fn run(self, handle: Handle, me: NodeId, changed: impl Fn()) {
+    pub(crate) async fn run(self, mut controller: Controller, handle: Handle, me: NodeId, changed: impl Fn()) {
         let mut attempts = FuturesUnordered::new();
         let slots = Limiter::new(ATTEMPTS_MAX, ATTEMPTS_RESERVED);
         let mut reported = BTreeSet::new();
         let mut compare_at = Instant::now();
+        controller.next().await;
         loop {
             if compare_at <= Instant::now() {
                 self.compare(&handle, &me, &mut reported).await;
@@ -165,15 +167,19 @@ impl Checks {
             }
             let (due, next) = self.state().begin(Instant::now(), &slots);
             attempts.extend(due.into_iter().map(Attempt::run));
-            tokio::select! {
-                Some(ended) = attempts.next() => {
-                    if ended.is_some_and(|(number, result)| self.state().finish(number, result, Instant::now())) {
-                        compare_at = Instant::now();
-                        changed();
-                    }
+            let pause = next.map_or(compare_at, |next| next.min(compare_at)).duration_since(Instant::now());
+            controller.done(Ok(controller::Next::Within(pause)));
+            let mut outcome = None;
+            let event = async {
+                tokio::select! {
+                    Some(ended) = attempts.next() => outcome = ended,
+                    () = self.wake.notified() => compare_at = Instant::now(),
                 }
-                () = self.wake.notified() => compare_at = Instant::now(),
-                () = tokio::time::sleep_until(next.map_or(compare_at, |next| next.min(compare_at))) => {}
+            };
+            controller.next_or(event).await;
+            if outcome.is_some_and(|(number, result)| self.state().finish(number, result, Instant::now())) {
+                compare_at = Instant::now();
+                changed();
             }
         }
     }

@@ -145,10 +145,9 @@ pub async fn start(node: &mut Startup, facts: NodeFacts, key: Key, edge: Edge) -
     row_signals.push(stale_rows.subscribe());
     let probes = direct::Probes::default();
     let keeper = addresses::Keeper::default();
-    node.defer(
-        "path prober",
-        paths::follow(paths::Context { handle: node.handle.clone(), clock: node.clock, targets }),
-    );
+    node.control("path prober", |controller| {
+        paths::follow(controller, paths::Context { handle: node.handle.clone(), clock: node.clock, targets })
+    });
     if facts.overlay.is_some() {
         node.defer("network joins", members::serve(Arc::clone(&node.engine), node.handle.tasks.clone(), joins_tx));
         node.defer("direct paths", probes.clone().serve());

@@ -27,7 +27,9 @@ pub async fn start(node: &mut Startup, secrets: Secrets, identity: Identity) -> 
     edge::peers::serve(&node.mesh, &edge).await?;
     let checks = Checks::default();
     let checked = edge.clone();
-    node.defer("checks", checks.clone().run(node.handle.clone(), node.me.clone(), move || checked.wake()));
+    node.control("checks", |controller| {
+        checks.clone().run(controller, node.handle.clone(), node.me.clone(), move || checked.wake())
+    });
     let context = edge::task::Context {
         checks,
         identity,

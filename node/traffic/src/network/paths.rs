@@ -7,6 +7,7 @@
 
 use super::carriers::Ways;
 use base::Clock;
+use base::controller::{Controller, Next};
 use base::journal::{self, Subject};
 use base::streams::watched;
 use cluster::Handle;
@@ -93,15 +94,20 @@ pub(crate) struct Context {
 
 /// Pings the peers over the overlay network and reports the results to the scheduler, until the
 /// node stops.
-pub(crate) async fn follow(mut context: Context) {
+pub(crate) async fn follow(mut controller: Controller, context: Context) {
     let mut prober = Prober::default();
     let mut echo: Option<Echo> = None;
     let mut open_at = 0;
     let mut reported: BTreeMap<NodeId, Path> = BTreeMap::new();
     let mut report_all_at = 0;
+    controller.on(context.targets.clone()).batched(Duration::ZERO);
     loop {
+        match &echo {
+            Some(socket) => controller.next_or(socket.readable()).await,
+            None => controller.next().await,
+        };
         let now = context.clock.now();
-        let targets = context.targets.borrow_and_update().clone();
+        let targets = context.targets.borrow().clone();
         if echo.as_ref().map(|echo| echo.own) != targets.own {
             echo = None;
         }
@@ -118,11 +124,9 @@ pub(crate) async fn follow(mut context: Context) {
         let Some(socket) = &echo else {
             // Retry opening the socket after a pause. If this host has no overlay address to send
             // probes from, wait until the targets change instead.
-            let pause = targets.own.map_or(Duration::MAX, |_| Duration::from_millis(OPEN_AGAIN_MS));
-            match tokio::time::timeout(pause, context.targets.changed()).await {
-                Ok(Err(_)) => return,
-                _ => continue,
-            }
+            let retry = Next::Within(Duration::from_millis(OPEN_AGAIN_MS));
+            controller.done(Ok(if targets.own.is_some() { retry } else { Next::OnWake }));
+            continue;
         };
         prober.update(&targets.nodes);
         for packet in socket.read() {
@@ -150,11 +154,7 @@ pub(crate) async fn follow(mut context: Context) {
             }
         }
         let pause = prober.poll_timeout().saturating_sub(context.clock.now()).min(REPORT_EVERY_MS);
-        tokio::select! {
-            () = tokio::time::sleep(Duration::from_millis(pause)) => {}
-            _ = socket.readable() => {}
-            changed = context.targets.changed() => if changed.is_err() { return },
-        }
+        controller.done(Ok(Next::Within(Duration::from_millis(pause))));
     }
 }
 
