@@ -12,23 +12,15 @@ const EXCEPTIONS: &[(&str, &str)] = &[
         "A blocking thread cannot await a turn.",
         "base/journal/spool replicas/adapter/cleanups replicas/adapter/network replicas/adapter/tracker",
     ),
-    (
-        "A listener pauses before it reads again.",
-        "monitoring/intake/gelf services/operations/autoscale/wake traffic/network/members \
-         traffic/routes/certificates/hook",
-    ),
-    ("These feed the scheduler, from which the driver gets the node's stage.", "cluster/tables cluster/writer"),
-    ("Each probe has its own deadline.", "discovery/registrations traffic/checks traffic/network/paths"),
+    ("A listener pauses before it reads again.", "monitoring/intake/gelf"),
     (
         "A stream to one client, target or replica sets its own pace.",
         "fleet/logs members/workers/serve monitoring/forward/sender operation/progress \
          replicas/templates/renderer replicas/templates/sources",
     ),
-    ("An event waits for the rest of its burst.", "traffic/network/filters traffic/routes/edge/task"),
     (
         "A single delay gives another node or process time to act.",
-        "data/backups/keys images/registry/copies operation/context replicas/templates/check traffic/network \
-         traffic/network/traffic traffic/routes/certificates/acme",
+        "data/backups/keys images/registry/copies operation/context replicas/templates/check",
     ),
     (
         "The pauses between the attempts differ.",
@@ -36,8 +28,13 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     ),
     (
         "The limit of a wait depends on what happens meanwhile.",
-        "images/registry/handle replicas/instances/runner/pulls services/draining",
+        "images/registry/handle replicas/instances/runner/pulls",
     ),
+    ("It samples the mesh for the scheduler, in order with the rows, and ends with the mesh.", "cluster/tables"),
+    ("It limits the rate at which the unprivileged proxy's signals are read.", "services/operations/autoscale/wake"),
+    ("Peers get a fixed time to stop sending to an instance, and do not confirm it.", "traffic/network"),
+    ("It limits the rate of repairs while another program keeps deleting filters.", "traffic/network/filters"),
+    ("A rival claim of an order gets a fixed time to arrive.", "traffic/routes/certificates/acme"),
 ];
 
 fn has_timer(line: &str) -> bool {
