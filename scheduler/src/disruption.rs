@@ -1,7 +1,7 @@
 //! The plan of a disruptive command: its effects on everything that the mesh runs or keeps.
 //!
 //! [`Core`](crate::core::Core) predicts the effects on replicas, volumes and standby copies. The
-//! operation `disruption` of the crate `node` adds those of the other features, and carries the
+//! operation `disruption` of the crate `members` adds those of the other features, and carries the
 //! handovers out. `docs/reference/disruptions.md` describes the plans for users.
 
 use crate::condition::{Subject, TEXT_CHARS_MAX, one_line};

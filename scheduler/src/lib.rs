@@ -1,8 +1,8 @@
 //! The service scheduler: desired state, placement, reconciliation and routes.
 //!
 //! The crate does no I/O. Time, randomness and ids are passed in, so a simulator can run a thousand
-//! nodes deterministically. [`core::Core`] makes the decisions for one node, and the `node` crate
-//! carries them out.
+//! nodes deterministically. [`core::Core`] makes the decisions for one node, and the crate
+//! `services` carries them out.
 
 pub mod autoscale;
 pub mod condition;

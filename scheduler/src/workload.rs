@@ -1,5 +1,5 @@
 //! Data types exchanged between the scheduler and the local container engine. The functions that
-//! use them are in the `node` crate.
+//! use them are in the crates `host` and `replicas`.
 
 use container::HealthStatus;
 use ipnet::IpNet;

@@ -1,7 +1,7 @@
 //! Decides about standby copies of volumes: their nodes, their removal and their promotion.
 //!
 //! The *home* of volumes sends a copy to a *holder* at an interval. Each of them publishes a
-//! [`StandbyRow`]. The controller `volume_standby` of the crate `node` asks this module for work.
+//! [`StandbyRow`]. The controller `volume_standby` of the crate `data` asks this module for work.
 
 mod promotion;
 mod renewal;

@@ -1,4 +1,4 @@
-//! Passes the scheduler's requests for leases to the controller in `operation/leases.rs`.
+//! Passes the scheduler's requests for leases to the controller in `operations/leases.rs`.
 
 use scheduler::lease::Need;
 use std::collections::HashMap;
