@@ -6,6 +6,7 @@
 use super::metrics::KEEPERS_QUERIED;
 use super::summaries::{self, AGE_MAX_MS};
 use super::{Caller, Fleet, FleetError, Request, Work, now_ms};
+use base::poll::Attempts;
 use observe::Host;
 use observe::selector::Selector;
 use observe::series::{Millis, Series};
@@ -46,8 +47,8 @@ pub(crate) async fn run(fleet: Fleet) {
         Ok(last_gap(times, settings.interval_ms.cast_signed()).filter(|_| settings.enabled))
     };
     let Ok(Some(gap)) = fleet.blocking(Work::Read, find).await else { return };
-    for delay in DELAYS {
-        tokio::time::sleep(Duration::from_secs(delay)).await;
+    let mut attempts = Attempts::with_pauses(DELAYS.map(Duration::from_secs).into_iter());
+    while attempts.again().await {
         match fill(&fleet, gap).await {
             Ok(()) => return,
             Err(error) => debug!("failed to fetch this node's summary: {error}"),

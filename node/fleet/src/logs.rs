@@ -193,11 +193,16 @@ impl Follower {
         Ok((answer, Self { fleet: fleet.clone(), search, on, since, cursors, _permit: permit }))
     }
 
-    /// Pauses, and then returns the new lines. The warnings name the nodes that did not answer.
-    pub async fn next(&mut self) -> Result<Batch, FleetError> {
+    /// Returns the pause that must precede each [`Self::read`]. It grows with the number of nodes.
+    pub async fn pause(&self) -> Result<Duration, FleetError> {
         let nodes = self.fleet.nodes(self.on.as_deref()).await?;
         let pause = PAUSE_PER_NODE.saturating_mul(u32::try_from(nodes.len()).unwrap_or(u32::MAX));
-        tokio::time::sleep(FOLLOW_INTERVAL.max(pause)).await;
+        Ok(FOLLOW_INTERVAL.max(pause))
+    }
+
+    /// Returns the new lines. The warnings name the nodes that did not answer.
+    pub async fn read(&mut self) -> Result<Batch, FleetError> {
+        let nodes = self.fleet.nodes(self.on.as_deref()).await?;
         self.cursors.retain(|id, _| nodes.iter().any(|node| node.id == *id));
         let requests = nodes.into_iter().map(|node| (node.clone(), self.request(node))).collect();
         let all = self.fleet.ask_each(requests).await?;

@@ -39,21 +39,25 @@ impl Context {
         });
         self.tasks().spawn("API operation", RequestSlots::current().hold(operation));
         let events = futures::stream::unfold((Arc::clone(self), receiver), |(context, mut receiver)| async move {
-            let event = tokio::select! {
-                report = receiver.recv() => {
-                    report.map(|(kind, json)| Event::Data { id: None, kind: kind.to_owned(), json })?
-                }
-                () = context.next_keep_alive() => Event::KeepAlive,
+            let mut received = tokio::time::timeout(KEEP_ALIVE, receiver.recv()).await.ok();
+            if received.is_none() {
+                received = tokio::select! {
+                    report = receiver.recv() => Some(report),
+                    () = context.prove_alive() => None,
+                };
+            }
+            let event = match received {
+                Some(report) => report.map(|(kind, json)| Event::Data { id: None, kind: kind.to_owned(), json })?,
+                None => Event::KeepAlive,
             };
             Some((event, (context, receiver)))
         });
         Ok(principal.stream_of(endpoint, events.boxed()).while_valid(principal, self))
     }
 
-    /// Waits for the interval of keep-alives, and then for an answer of the scheduler and the mesh.
+    /// Waits for an answer of the scheduler and the mesh, which must precede each keep-alive.
     /// If one of them hangs, the stream falls silent and the client's timeout ends the command.
-    async fn next_keep_alive(&self) {
-        tokio::time::sleep(KEEP_ALIVE).await;
+    async fn prove_alive(&self) {
         // A task that has ended makes the operation fail, so only the delay matters here.
         let _ = self.query(|_, _| ()).await;
         let _ = self.mesh.status().await;

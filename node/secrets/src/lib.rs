@@ -14,6 +14,7 @@ pub use keyring::forget_keys;
 pub use rows::{FileState, Record};
 
 use base::controller::{Controller, Next};
+use base::poll::Attempts;
 use cluster::{Startup, worker_calls};
 use host::file_memory::Charge;
 use host::traits::FileContent;
@@ -271,19 +272,23 @@ impl Secrets {
     async fn contents(&self, spec: &ServiceSpec) -> Result<Vec<FileContent>, SecretError> {
         let deadline = tokio::time::Instant::now() + ARRIVE_WITHIN;
         let mut contents = Vec::new();
-        let mut delay = RETRY_MIN;
+        let pauses = (1..u32::MAX).map(|count| RETRY_MIN * count);
+        let mut attempts =
+            Attempts::with_pauses(pauses.take_while(move |pause| tokio::time::Instant::now() + *pause < deadline));
         while let Some(file) = spec.template.files.get(contents.len()) {
             // The check refuses the names of internal secrets.
             file.kind.check_name(&file.source)?;
             match self.content(file).await {
                 Ok(bytes) => contents.push(charged(spec, file, bytes)?),
-                Err(SecretError::NoVersion { .. } | SecretError::NoKey { .. } | SecretError::NotHanded { .. })
-                    if tokio::time::Instant::now() + delay < deadline =>
-                {
-                    tokio::time::sleep(delay).await;
-                    delay += RETRY_MIN;
+                Err(error) => {
+                    let may_arrive = matches!(
+                        error,
+                        SecretError::NoVersion { .. } | SecretError::NoKey { .. } | SecretError::NotHanded { .. }
+                    );
+                    if !may_arrive || !attempts.again().await {
+                        return Err(error);
+                    }
                 }
-                Err(error) => return Err(error),
             }
             check_total(spec, contents.iter().map(|content| content.bytes.len()).sum())?;
         }

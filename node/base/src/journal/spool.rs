@@ -65,9 +65,7 @@ impl Spool {
     pub fn flush(&self) {
         let (done, written) = sync_channel(1);
         let until = Instant::now() + FLUSH_WITHIN;
-        while self.jobs.try_send(Job::Flush(done.clone())).is_err() && Instant::now() < until {
-            std::thread::sleep(FLUSH_RETRY);
-        }
+        crate::poll::blocking_until(FLUSH_WITHIN, FLUSH_RETRY, || self.jobs.try_send(Job::Flush(done.clone())).is_ok());
         let _ = written.recv_timeout(until.saturating_duration_since(Instant::now()));
     }
 }

@@ -74,8 +74,10 @@ impl Backups {
         if keys.is_empty() {
             let ranking = self.controllers.ranking();
             let rank = rank(PREFIX, &self.me, ranking.candidates.keys()).unwrap_or(Rank::FIRST).min(RANK_MAX);
-            tokio::time::sleep(Duration::from_millis(rank.turn_at(0, PATIENCE_MS))).await;
-            keys = self.known_keys().await?;
+            let mut looks = Attempts::within(Duration::from_millis(rank.turn_at(0, PATIENCE_MS)), ARRIVAL_PAUSE);
+            while !keys.iter().any(Key::is_generated) && looks.again().await {
+                keys = self.known_keys().await?;
+            }
         }
         if !keys.iter().any(Key::is_generated) {
             let key = Key::generate();

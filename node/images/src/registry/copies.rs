@@ -191,15 +191,21 @@ impl MeshRegistry {
             let Some(member) = placement.next(&held.holders, |id| !failed.contains(&id)) else {
                 return Err(io::Error::other(format!("failed to store {digest} on a second member: {cause}")));
             };
-            let nearer = async {
+            let nearer = Box::pin(async {
                 let other = placement.nearer(&held.holders, member)?;
-                tokio::time::sleep(OTHER_SITE_WITHIN).await;
                 self.copy_to(other, repository, digest, &held).await.ok().map(|()| other)
-            };
-            let holder = tokio::select! {
-                copied = self.copy_to(member.id, repository, digest, &held) => copied.map(|()| member.id),
-                Some(other) = Box::pin(nearer) => Ok(other),
-            };
+            });
+            let holder = async {
+                let mut copy = std::pin::pin!(self.copy_to(member.id, repository, digest, &held));
+                if let Ok(copied) = tokio::time::timeout(OTHER_SITE_WITHIN, &mut copy).await {
+                    return copied.map(|()| member.id);
+                }
+                tokio::select! {
+                    copied = copy => copied.map(|()| member.id),
+                    Some(other) = nearer => Ok(other),
+                }
+            }
+            .await;
             match holder {
                 Ok(holder) => held.holders.push(holder),
                 Err(error) => {

@@ -1,6 +1,7 @@
 //! The state that the tasks of the mesh's registry share.
 
 use base::keyed_locks::KeyedLocks;
+use base::poll::Attempts;
 use cluster::Handle;
 use cluster::hosted::Settings;
 use host::error::brief;
@@ -170,8 +171,8 @@ impl MeshRegistry {
     /// for many minutes.
     pub(super) async fn gone(&self, member: NodeId, check_every: Duration, patience: Duration) {
         let mut seen = Instant::now();
-        loop {
-            tokio::time::sleep(check_every).await;
+        let mut checks = Attempts::unlimited(check_every);
+        while checks.again().await {
             if self.live_members().await.is_ok_and(|members| members.contains(&member)) {
                 seen = Instant::now();
             } else if seen.elapsed() >= patience {

@@ -7,6 +7,7 @@ use super::protocol::{IsPrivate, IsStored, READS, Resolve};
 use crate::blobs::Holders;
 use crate::{Availability, local_repository};
 use base::peers::PeerCall;
+use base::poll::Attempts;
 use cluster::hosted::{self, Hosted};
 use futures::future::BoxFuture;
 use host::error::HostError;
@@ -152,14 +153,17 @@ where
     F: Future<Output = io::Result<T>>,
 {
     let start = Instant::now();
-    let mut attempts = 0;
-    while !members.is_empty() && (attempts < ASKED_MIN.min(members.len()) || start.elapsed() < ASK_FOR) {
-        if let Ok(answer) = ask(members[attempts % members.len()]).await {
-            return Some(answer);
-        }
-        attempts += 1;
-        if attempts.is_multiple_of(members.len()) {
-            tokio::time::sleep(ASK_AGAIN).await;
+    let mut rounds = Attempts::within(ASK_FOR, ASK_AGAIN);
+    let mut asked = 0;
+    while !members.is_empty() && rounds.next().await {
+        for member in members {
+            if asked >= ASKED_MIN.min(members.len()) && start.elapsed() >= ASK_FOR {
+                return None;
+            }
+            if let Ok(answer) = ask(*member).await {
+                return Some(answer);
+            }
+            asked += 1;
         }
     }
     None

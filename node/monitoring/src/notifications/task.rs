@@ -6,6 +6,7 @@ use super::store::{self, LOG, POSTED, Store};
 use crate::alerts::Current;
 use alerts::notify::{Action, Delivery, Dispatcher, Facts, Notice, Notification};
 use base::controller::{Controller, Failure, Next, Ranking, RunsOn, Stage, Subtasks, Turn};
+use base::poll::Attempts;
 use base::tables::{Feed, Update};
 use cluster::Startup;
 use p2p::mesh::Error;
@@ -268,8 +269,8 @@ async fn deliver(store: Store, (sender, name): (NodeId, String), message: Addres
 /// the last delivery if every recipient now has the mail.
 async fn repeat(store: Store, mut attempt: Attempt) -> Option<Delivery> {
     let mut missed = attempt.missed;
-    for pause in REPEAT_PAUSES_S {
-        tokio::time::sleep(Duration::from_secs(pause)).await;
+    let mut repeats = Attempts::with_pauses(REPEAT_PAUSES_S.map(Duration::from_secs).into_iter());
+    while repeats.again().await {
         let message = Addressed { notification: attempt.notification, only: missed.deferred.clone() };
         attempt = deliver(store.clone(), (attempt.sender, attempt.delivery.node), message).await;
         if attempt.delivery.delivered {

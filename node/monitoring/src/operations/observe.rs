@@ -2,6 +2,7 @@
 
 use crate::Context;
 use base::party::party;
+use base::poll::Attempts;
 use client::parameter::Parameters;
 use client::view::{LogsView, MetricsView, TargetGroup, TargetKind, TasksView};
 use client::{Problem, Text, request};
@@ -19,7 +20,6 @@ use operation::{Answer, AnswerStream, Call, Event, FleetOperation, Principal};
 use serde::Serialize;
 use std::fmt::Display;
 use std::str::FromStr;
-use std::time::Instant;
 use text::prometheus::label_name;
 use text::time::Nanos;
 
@@ -180,9 +180,10 @@ impl LogStream {
     /// Waits for new lines or changed warnings. After an error the stream ends, and the client
     /// resumes it.
     async fn next(mut self) -> Option<(Event, Self)> {
-        let began = Instant::now();
-        while began.elapsed() < KEEP_ALIVE {
-            let batch: Batch = self.follower.next().await.ok()?;
+        let pause = self.follower.pause().await.ok()?;
+        let mut reads = Attempts::within(KEEP_ALIVE, pause);
+        while reads.again().await {
+            let batch: Batch = self.follower.read().await.ok()?;
             if !batch.lines.is_empty() || batch.warnings != self.warnings {
                 self.last = batch.lines.last().map_or(self.last, |line| line.id.max(self.last)).min(present());
                 self.warnings.clone_from(&batch.warnings);

@@ -5,10 +5,11 @@
 //! may attempt the same cleanup, but the container's lock lets only one run at a time.
 
 use ::engine::{Container, Engine, Roots};
-use std::collections::BTreeSet;
+use kernel::sync::locked;
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tracing::warn;
 
 /// Maximum number of concurrent cleanups. Containers over the limit are skipped, and picked up
@@ -21,7 +22,8 @@ const AGAIN: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub(super) struct Cleanups {
     roots: Roots,
-    running: Arc<Mutex<BTreeSet<String>>>,
+    /// By container id. A failed cleanup has the time of its failure, and stays for [`AGAIN`].
+    running: Arc<Mutex<BTreeMap<String, Option<Instant>>>>,
 }
 
 impl Cleanups {
@@ -34,19 +36,23 @@ impl Cleanups {
         let id = container.record.id.clone();
         let name = container.name().to_owned();
         {
-            let mut running = self.running.lock().expect("the lock is not poisoned");
-            if running.len() >= THREADS_MAX || !running.insert(id.clone()) {
+            let mut running = locked(&self.running);
+            running.retain(|_, failed| failed.is_none_or(|at| at.elapsed() < AGAIN));
+            if running.len() >= THREADS_MAX || running.contains_key(&id) {
                 return;
             }
+            running.insert(id.clone(), None);
         }
         let roots = self.roots.clone();
         let running = Arc::clone(&self.running);
         thread::spawn(move || {
-            if let Err(error) = Engine::open(&roots).and_then(|engine| engine.cleanup(&id)) {
+            let result = Engine::open(&roots).and_then(|engine| engine.cleanup(&id));
+            if let Err(error) = result {
                 warn!(container = name, "failed to clean up after its killed monitor: {error}");
-                thread::sleep(AGAIN);
+                locked(&running).insert(id, Some(Instant::now()));
+            } else {
+                locked(&running).remove(&id);
             }
-            running.lock().expect("the lock is not poisoned").remove(&id);
         });
     }
 }

@@ -20,7 +20,7 @@ use std::net::IpAddr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 /// The directory of IPv6 sysctls. It does not exist if the kernel lacks IPv6.
 const IPV6: &str = "/proc/sys/net/ipv6/conf";
@@ -247,11 +247,9 @@ impl Host {
 
     /// Waits a moment if the engine does not know a network of the service yet.
     pub(super) fn wait_for_overlays(&self, spec: &ServiceSpec) {
-        let deadline = Instant::now() + OVERLAYS_WITHIN;
-        let is_missing = |name: &String| self.engine.networks().overlays().get(name).is_none();
-        while spec.template.overlays.keys().any(is_missing) && Instant::now() < deadline {
-            std::thread::sleep(Duration::from_millis(50));
-        }
+        let is_known = |name: &String| self.engine.networks().overlays().get(name).is_some();
+        let are_known = || spec.template.overlays.keys().all(is_known);
+        base::poll::blocking_until(OVERLAYS_WITHIN, Duration::from_millis(50), are_known);
     }
 }
 

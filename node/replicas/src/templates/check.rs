@@ -12,7 +12,7 @@ use tokio::net::unix::pipe::Receiver;
 
 /// The time after which a check has failed.
 const CHECK_WITHIN: Duration = Duration::from_secs(30);
-/// The time between SIGTERM and SIGKILL for a check that takes too long.
+/// The longest time between SIGTERM and SIGKILL for a check that takes too long.
 const END_WITHIN: Duration = Duration::from_secs(2);
 /// The number of bytes of a check's output that the node's log gets.
 const OUTPUT_BYTES_MAX: u64 = 2_048;
@@ -46,10 +46,10 @@ pub(super) async fn run(
         ExecRequest { args, env: vec![format!("{}={path}", templates::FILE_VARIABLE)], ..ExecRequest::default() };
     let Running { output, errors, wait, kill, .. } = host::blocking(move || engine.exec(&container, &request)).await?;
     let exit = host::spawn_blocking(move || (wait(), permit).0);
-    let ended = async { tokio::join!(exit, beginning(output), beginning(errors)) };
-    let Ok((code, output, errors)) = tokio::time::timeout(CHECK_WITHIN, ended).await else {
+    let mut ended = std::pin::pin!(async { tokio::join!(exit, beginning(output), beginning(errors)) });
+    let Ok((code, output, errors)) = tokio::time::timeout(CHECK_WITHIN, &mut ended).await else {
         kill();
-        tokio::time::sleep(END_WITHIN).await;
+        let _ = tokio::time::timeout(END_WITHIN, ended).await;
         kill();
         return Err(CheckError::Timeout);
     };

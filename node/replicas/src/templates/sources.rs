@@ -1,7 +1,7 @@
 //! Takes snapshots of the catalog and the keys for templates, and waits for their changes.
 
 use access::Rights;
-use base::poll::Attempts;
+use base::poll::{Attempts, burst};
 use base::tables::shared::KV;
 use catalog::Topic;
 use client::{Problem, ProblemKind};
@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use templates::{Read, Snapshot, Source, keys_version};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 /// The pause between a change and the next snapshot, which joins a burst of changes.
 const JOIN_FOR: Duration = Duration::from_millis(50);
@@ -92,10 +92,11 @@ impl Sources {
                     else => std::future::pending().await,
                 }
             };
-            if timeout_at(deadline, change).await.is_err() || Instant::now() >= deadline {
+            let in_time =
+                async move { (timeout_at(deadline, change).await.is_ok() && Instant::now() < deadline).then_some(()) };
+            if burst(JOIN_FOR, in_time).await.is_none() {
                 return Ok(None);
             }
-            sleep(JOIN_FOR).await;
         }
     }
 
@@ -121,13 +122,14 @@ impl Sources {
     /// not cost a snapshot.
     async fn key_changed(&self, log: Option<watch::Receiver<u64>>, reads: &BTreeSet<Read>, known: u64) -> Option<()> {
         let mut log = log?;
-        loop {
+        let mut looks = Attempts::unlimited(JOIN_FOR);
+        while looks.next().await {
             log.changed().await.ok()?;
             if self.locks.read(Consistency::Stale, |state| keys_version(reads, state)).await.ok() != Some(known) {
                 return Some(());
             }
-            sleep(JOIN_FOR).await;
         }
+        None
     }
 
     /// Runs `work` on a blocking thread, when the caller with `rights` has its turn.

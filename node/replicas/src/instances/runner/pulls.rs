@@ -2,6 +2,7 @@
 //! space for the others.
 
 use super::{ImageError, Runner, party_of};
+use base::poll::Attempts;
 use futures::StreamExt as _;
 use host::error::HostError;
 use image::pull::PullError;
@@ -80,8 +81,8 @@ impl Runner {
             return Ok(());
         }
         let mut abandoned = std::pin::pin!(async {
-            loop {
-                tokio::time::sleep(CHECK_EVERY).await;
+            let mut checks = Attempts::unlimited(CHECK_EVERY);
+            while checks.again().await {
                 let is_needed = is_needed.clone();
                 if self.handle.query(move |core, _| is_needed(core)).await == Some(false) {
                     break;
@@ -139,9 +140,13 @@ impl Runner {
         let images: std::collections::HashSet<String> = images.into_iter().collect();
         let is_own = *party == Party::Project(project.clone());
         let questions: Vec<_> = images.into_iter().map(|image| self.confirm(&project, image, is_own)).collect();
-        let answers = futures::stream::iter(questions).buffer_unordered(CONFIRMATIONS_MAX);
-        let answers: Vec<Option<String>> = answers.take_until(tokio::time::sleep(CONFIRM_WITHIN)).collect().await;
-        answers.into_iter().flatten().collect()
+        let mut answers = futures::stream::iter(questions).buffer_unordered(CONFIRMATIONS_MAX);
+        let deadline = tokio::time::Instant::now() + CONFIRM_WITHIN;
+        let mut confirmed: Vec<String> = Vec::new();
+        while let Ok(Some(answer)) = tokio::time::timeout_at(deadline, answers.next()).await {
+            confirmed.extend(answer);
+        }
+        confirmed
     }
 
     async fn confirm(&self, project: &str, image: String, may_be_last: bool) -> Option<String> {
