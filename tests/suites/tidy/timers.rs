@@ -6,35 +6,18 @@ use std::collections::BTreeSet;
 /// The code that provides controllers and waits, and the crates that do not build on it.
 const EXEMPT: &[&str] = &["base/controller", "base/poll", "base/request_slots", "client/", "consensus/", "identity/"];
 
-/// Each reason, with its modules as `CRATE/PATH`.
+/// Each module as `CRATE/PATH`, with its reason. Ten is the limit.
 const EXCEPTIONS: &[(&str, &str)] = &[
-    (
-        "A blocking thread cannot await a turn.",
-        "base/journal/spool replicas/adapter/cleanups replicas/adapter/network replicas/adapter/tracker",
-    ),
-    ("A listener pauses before it reads again.", "monitoring/intake/gelf"),
-    (
-        "A stream to one client, target or replica sets its own pace.",
-        "fleet/logs members/workers/serve monitoring/forward/sender operation/progress \
-         replicas/templates/renderer replicas/templates/sources",
-    ),
-    (
-        "A single delay gives another node or process time to act.",
-        "data/backups/keys images/registry/copies operation/context replicas/templates/check",
-    ),
-    (
-        "The pauses between the attempts differ.",
-        "fleet/backfill images/registry/pull monitoring/notifications/task secrets/lib",
-    ),
-    (
-        "The limit of a wait depends on what happens meanwhile.",
-        "images/registry/handle replicas/instances/runner/pulls",
-    ),
-    ("It samples the mesh for the scheduler, in order with the rows, and ends with the mesh.", "cluster/tables"),
-    ("It limits the rate at which the unprivileged proxy's signals are read.", "services/operations/autoscale/wake"),
-    ("Peers get a fixed time to stop sending to an instance, and do not confirm it.", "traffic/network"),
-    ("It limits the rate of repairs while another program keeps deleting filters.", "traffic/network/filters"),
-    ("A rival claim of an order gets a fixed time to arrive.", "traffic/routes/certificates/acme"),
+    ("cluster/tables", "It samples the mesh for the scheduler, in order with the rows, and ends with the mesh."),
+    ("members/workers/serve", "It limits the rate at which an untrusted worker gets rows."),
+    ("monitoring/forward/sender", "It sends at the sampling interval, and backs off from a failing target."),
+    ("monitoring/intake/gelf", "It slows down a sender that exceeds its rate, and paces the writes."),
+    ("operation/context", "A shutdown leaves a fixed time for the response to its request."),
+    ("replicas/templates/renderer", "The pause after a failed rendering depends on what the failure costs."),
+    ("services/operations/autoscale/wake", "It limits the rate at which the unprivileged proxy's signals are read."),
+    ("traffic/network", "Peers get a fixed time to stop sending to an instance, and do not confirm it."),
+    ("traffic/network/filters", "It limits the rate of repairs while another program keeps deleting filters."),
+    ("traffic/routes/certificates/acme", "A rival claim of an order gets a fixed time to arrive."),
 ];
 
 fn has_timer(line: &str) -> bool {
@@ -45,7 +28,8 @@ fn has_timer(line: &str) -> bool {
 
 #[test]
 fn only_the_listed_modules_have_timers() {
-    let mut listed: BTreeSet<&str> = EXCEPTIONS.iter().flat_map(|(_, modules)| modules.split(' ')).collect();
+    let mut listed: BTreeSet<&str> = EXCEPTIONS.iter().map(|(module, _)| *module).collect();
+    assert!(listed.len() <= 10, "too many modules keep time themselves");
     let mut found = Vec::new();
     for (name, text) in sources().iter().filter(|(name, _)| !is_test(name)) {
         let Some(file) = name.strip_prefix("node/") else { continue };
