@@ -116,36 +116,17 @@ fn parameter(parameter: &QueryParameter) -> Value {
 mod tests {
     use super::*;
     use crate::handlers::endpoints;
+    use crate::served::{Served, plain};
 
     #[test]
     fn examples_parse_as_request_bodies() {
-        fn check<R: client::Request>() {
-            let Endpoint { name, example, .. } = R::ENDPOINT;
+        for Served { endpoint, decode, .. } in Served::all().into_iter().chain(client::connection_endpoints!(plain)) {
+            let Endpoint { name, example, .. } = endpoint;
             let input = client::endpoint::Input { body: example.as_bytes().into(), ..Default::default() };
             if !example.is_empty() {
-                assert_eq!(R::from_http(&input).err(), None, "{name}");
+                assert_eq!(decode(&input).err(), None, "{name}");
             }
         }
-        let _ = client::account_endpoints!(check);
-        let _ = client::alert_endpoints!(check);
-        let _ = client::cluster_endpoints!(check);
-        let _ = client::connection_endpoints!(check);
-        let _ = client::fleet_endpoints!(check);
-        let _ = client::forwarding_endpoints!(check);
-        let _ = client::network_endpoints!(check);
-        let _ = client::oidc_endpoints!(check);
-        let _ = client::panel_endpoints!(check);
-        let _ = client::progress_endpoints!(check);
-        let _ = client::mesh_backup_endpoints!(check);
-        let _ = client::project_endpoints!(check);
-        let _ = client::quota_endpoints!(check);
-        let _ = client::registry_endpoints!(check);
-        let _ = client::repository_endpoints!(check);
-        let _ = client::route_endpoints!(check);
-        let _ = client::service_endpoints!(check);
-        let _ = client::storage_endpoints!(check);
-        let _ = client::template_endpoints!(check);
-        let _ = client::volume_backup_endpoints!(check);
     }
 
     #[test]

@@ -51,7 +51,8 @@ impl Served {
     }
 }
 
-fn plain<R: Request>() -> Served {
+/// Describes an endpoint that reports no steps.
+pub(crate) fn plain<R: Request>() -> Served {
     Served { endpoint: R::ENDPOINT, decode: AnyRequest::decode::<R>, has_progress: false }
 }
 
