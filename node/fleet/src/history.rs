@@ -29,8 +29,6 @@ pub(crate) async fn run(mut controller: Controller, handle: Handle, folder: Path
     // A pass lends these to other threads. If it fails, the next one begins a new file.
     let mut recorded: Option<(files::Writer, State, Cursor)> = None;
     let mut has_failed = false;
-    // A stalled disk is a condition of its own.
-    controller.pass_within(Duration::MAX);
     loop {
         controller.next().await;
         let pass = async {

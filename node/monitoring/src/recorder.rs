@@ -64,8 +64,6 @@ async fn run(
     // The times of the previous round and of the next one. `None` before the first pass.
     let mut times: Option<(Millis, Millis)> = None;
     controller.runs_on(RunsOn::EveryNodeByRank);
-    // A stalled disk is a condition of its own.
-    controller.pass_within(Duration::MAX);
     loop {
         let turn = controller.next().await;
         if let Some(((previous, now), process)) = times.zip(fleet.process()) {

@@ -12,6 +12,9 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+/// The longest time for which a pass may hang unnoticed.
+pub(super) const PASS_WITHIN_MAX: Duration = Duration::from_secs(24 * 3_600);
+
 /// The driver of one loop, which calls [`Self::next`] and [`Self::done`] around each pass. A pass
 /// must be safe to repeat, and to run on two nodes at once.
 ///
@@ -46,7 +49,9 @@ impl Controller {
     }
 
     /// Makes a pass a health condition after `limit` instead of five minutes. It is not cancelled.
+    /// The limit is at most a day; longer work calls [`Turn::note_progress`].
     pub fn pass_within(&mut self, limit: Duration) -> &mut Self {
+        debug_assert!(limit <= PASS_WITHIN_MAX, "a pass that hangs must be reported");
         locked(&self.entry).pass_within = limit;
         self
     }

@@ -122,6 +122,8 @@ pub(super) struct Entry {
     pub(super) retry_max: Duration,
     symptoms: Arc<Mutex<Vec<Symptom>>>,
     running_since: Option<Instant>,
+    /// The start of the running pass, or its last [`Turn::note_progress`].
+    last_progress: Option<Arc<Mutex<Instant>>>,
     last_ended: Option<Instant>,
     /// The end of the first failed pass since the last success.
     failing_since: Option<Instant>,
@@ -136,7 +138,9 @@ impl Entry {
 
     pub(super) fn begin(&mut self, position: Position) -> Turn {
         self.running_since = Some(Instant::now());
-        Turn { position, symptoms: Arc::clone(&self.symptoms) }
+        let last_progress = Arc::new(Mutex::new(Instant::now()));
+        self.last_progress = Some(Arc::clone(&last_progress));
+        Turn { position, symptoms: Arc::clone(&self.symptoms), last_progress }
     }
 
     pub(super) fn stand_down(&mut self) {
@@ -155,6 +159,7 @@ impl Entry {
         let now = Instant::now();
         let was_reported = self.failing_for() >= FAILING_AFTER;
         self.running_since = None;
+        self.last_progress = None;
         self.last_ended = Some(now);
         let error = match result {
             Ok(next) => {
@@ -176,7 +181,7 @@ impl Entry {
     }
 
     fn fault(&self) -> Option<Symptom> {
-        let is_overdue = self.running_since.is_some_and(|since| since.elapsed() > self.pass_within);
+        let is_overdue = self.last_progress.as_deref().is_some_and(|at| locked(at).elapsed() > self.pass_within);
         let is_failing = self.failing_for() >= FAILING_AFTER;
         (is_overdue || is_failing).then(|| Symptom::Controller { name: self.name.to_owned(), is_overdue })
     }

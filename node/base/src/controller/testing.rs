@@ -1,5 +1,6 @@
 //! The test that every controller of a node gets.
 
+use super::driver::PASS_WITHIN_MAX;
 use super::{Controllers, Next, Ranking, Stage};
 use kernel::sync::locked;
 use scheduler::condition::report::Symptom;
@@ -8,15 +9,13 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 const FAILS_FOR: Duration = Duration::from_secs(60);
-const HANGS_FOR: Duration = Duration::from_secs(7 * 24 * 3_600);
 
 /// Drives passes that fail, and one that hangs, with the settings of each controller in `real`.
-/// Returns the controllers that may hang unnoticed. The clock must be paused.
+/// The clock must be paused.
 ///
 /// # Panics
-/// If a lasting failure is no symptom, or a symptom outlasts a successful pass.
-pub async fn fail_and_hang(real: &Controllers) -> Vec<&'static str> {
-    let mut unlimited = Vec::new();
+/// If a lasting failure or a hang is no symptom, or a symptom outlasts a successful pass.
+pub async fn fail_and_hang(real: &Controllers) {
     let entries = locked(&real.entries).clone();
     for entry in entries {
         let list = Controllers::default();
@@ -39,12 +38,9 @@ pub async fn fail_and_hang(real: &Controllers) -> Vec<&'static str> {
         }
         assert!(shows(false), "{name} fails unnoticed");
         controller.next().await;
-        sleep(HANGS_FOR).await;
-        if !shows(true) {
-            unlimited.push(name);
-        }
+        sleep(PASS_WITHIN_MAX + Duration::from_secs(1)).await;
+        assert!(shows(true), "{name} hangs unnoticed");
         controller.done(Ok(Next::OnWake));
         assert!(list.symptoms().is_empty(), "{name} does not recover");
     }
-    unlimited
 }

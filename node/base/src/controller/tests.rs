@@ -132,6 +132,20 @@ async fn a_pass_that_hangs_is_a_symptom() {
     assert_eq!(controllers.symptoms(), [fault(true)]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_long_pass_is_a_symptom_only_after_its_progress_has_ended() {
+    let controllers = Controllers::default();
+    let mut controller = controllers.add(NAME);
+    let turn = controller.next().await;
+    for _ in 0..3 {
+        turn.note_progress();
+        tokio::time::advance(Duration::from_secs(299)).await;
+        assert!(controllers.symptoms().is_empty());
+    }
+    tokio::time::advance(Duration::from_secs(2)).await;
+    assert_eq!(controllers.symptoms(), [fault(true)]);
+}
+
 /// Counts its passes, and always has an event.
 async fn eager(mut controller: Controller, passes: Arc<AtomicUsize>) {
     controller.paced(Duration::from_secs(10), 3);

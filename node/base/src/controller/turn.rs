@@ -7,6 +7,7 @@ use scheduler::steward::{Rank, rank, sort_key};
 use service::NodeId;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
+use tokio::time::Instant;
 
 /// The knowledge that a node has of its mesh. Each stage includes the earlier ones.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -69,10 +70,11 @@ impl Position {
 }
 
 /// This node's position in the mesh at the start of a pass.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Turn {
     pub(super) position: Position,
     pub(super) symptoms: Arc<Mutex<Vec<Symptom>>>,
+    pub(super) last_progress: Arc<Mutex<Instant>>,
 }
 
 impl Turn {
@@ -99,6 +101,11 @@ impl Turn {
     #[must_use]
     pub fn is_mine(&self, subject: &str) -> bool {
         self.rank(subject) == Some(Rank::FIRST)
+    }
+
+    /// Restarts the time limit of this pass. Work of any size calls it whenever it has advanced.
+    pub fn note_progress(&self) {
+        *locked(&self.last_progress) = Instant::now();
     }
 
     /// Replaces the controller's symptoms. They last until the next call, or until the controller

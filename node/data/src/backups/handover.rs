@@ -4,9 +4,9 @@
 //! once, or it would bring back those that the other stores have removed since.
 
 use super::choice::{self, COPIES, Candidate};
-use super::{Backups, Destination, failed, quiet};
-use backup::{Action, Error, ErrorKind, Filter, SnapshotInfo};
-use base::controller::{Controller, Next};
+use super::{Backups, Destination, OnEvent, failed, quiet};
+use backup::{Action, Error, ErrorKind, Event, Filter, SnapshotInfo};
+use base::controller::{Controller, Next, Turn};
 use futures::future::BoxFuture;
 use host::error::{Cause, brief};
 use members::BackupStores;
@@ -14,12 +14,17 @@ use scheduler::condition::report::Symptom;
 use serde::{Deserialize, Serialize};
 use service::{BackupTarget, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// The least pause between two looks at the choice of stores.
 const CHECK_EVERY: Duration = Duration::from_secs(3);
 /// The pause after a failure, and the longest pause without a change of the scheduler's state.
 const AGAIN_AFTER: Duration = Duration::from_secs(60);
+/// A store can have any size, so only the time without a copied byte is limited. It covers the
+/// waits for the locks of several repositories, and the check of the copied trees.
+const PROGRESS_WITHIN: Duration = Duration::from_secs(3 * 3_600);
 /// The file with the [`Record`], in the data directory.
 const RECORD: &str = "backup-handover.json";
 const VERSION: u32 = 1;
@@ -53,8 +58,7 @@ impl Record {
 pub(super) async fn run(mut controller: Controller, backups: Backups) {
     // The stores at the time of the last complete copy.
     let mut copied_to: Vec<NodeId> = Vec::new();
-    // A store can have any size.
-    controller.pass_within(Duration::MAX);
+    controller.pass_within(PROGRESS_WITHIN);
     controller.on(backups.handle.version.subscribe()).paced(CHECK_EVERY, 1);
     loop {
         let turn = controller.next().await;
@@ -65,7 +69,7 @@ pub(super) async fn run(mut controller: Controller, backups: Backups) {
             if !is_member || stores.contains(&backups.me) {
                 copied_to.clear();
             } else if stores != copied_to {
-                if let Err(error) = backups.copy_store(false).await {
+                if let Err(error) = backups.copy_store(false, &progress_receiver(turn.clone())).await {
                     turn.report(vec![Symptom::StoreNotCopied { error: brief(&error.to_string()) }]);
                     return Ok(Next::After(AGAIN_AFTER));
                 }
@@ -76,6 +80,16 @@ pub(super) async fn run(mut controller: Controller, backups: Backups) {
         };
         controller.done(pass.await);
     }
+}
+
+/// Returns a receiver that logs the warnings, and tells `turn` whenever bytes have been copied.
+fn progress_receiver(turn: Turn) -> OnEvent {
+    // A stalled copy keeps sending its last count.
+    let last = AtomicU64::new(0);
+    Arc::new(move |repository, event| match event {
+        Event::Progress { bytes, .. } if last.swap(bytes, Ordering::Relaxed) != bytes => turn.note_progress(),
+        event => quiet()(repository, event),
+    })
 }
 
 impl BackupStores for Backups {
@@ -100,7 +114,7 @@ impl BackupStores for Backups {
 
     fn hand_over(&self) -> BoxFuture<'_, Result<bool, Cause>> {
         Box::pin(async move {
-            match self.copy_store(true).await {
+            match self.copy_store(true, &quiet()).await {
                 Ok(()) => Ok(true),
                 Err(error) if error.kind == ErrorKind::WrongKey => Ok(false),
                 Err(error) => Err(Cause::from(error)),
@@ -112,7 +126,7 @@ impl BackupStores for Backups {
 impl Backups {
     /// Copies the snapshots of this node's store to the stores that get the new backups of their
     /// hosts. If this node `is_leaving`, the store of the host itself is better than none.
-    async fn copy_store(&self, is_leaving: bool) -> Result<(), Error> {
+    async fn copy_store(&self, is_leaving: bool, on_event: &OnEvent) -> Result<(), Error> {
         let mesh = self.destination(&BackupTarget::Mesh, None).await?;
         let nodes = self.candidates().await?;
         let Some(me) = nodes.iter().find(|node| node.id == self.me) else { return Ok(()) };
@@ -140,7 +154,7 @@ impl Backups {
                 if copies.len() == COPIES || (!copies.is_empty() && store.id == *home) {
                     break;
                 }
-                match self.copy_snapshots(&ids, &store, &mesh).await {
+                match self.copy_snapshots(&ids, &store, &mesh, on_event).await {
                     Ok(()) => copies.push(store.id),
                     Err(error) => cause = Some(error),
                 }
@@ -173,14 +187,20 @@ impl Backups {
         written.map_err(std::io::Error::other).flatten().map_err(|error| failed(format!("write {RECORD}"), error))
     }
 
-    async fn copy_snapshots(&self, ids: &BTreeSet<String>, to: &Candidate, mesh: &Destination) -> Result<(), Error> {
+    async fn copy_snapshots(
+        &self,
+        ids: &BTreeSet<String>,
+        to: &Candidate,
+        mesh: &Destination,
+        on_event: &OnEvent,
+    ) -> Result<(), Error> {
         if let Some(obstacle) = to.obstacle() {
             return Err(failed(format!("use the store of {}", to.name), obstacle));
         }
         let (repository, _) = self.store_of(to, mesh).await?;
         let keys = self.known_keys().await?.into_iter().chain(self.host_key()).collect();
         let action = Action::Copy { from: self.folder()?, keys, ids: ids.clone() };
-        self.run(&repository, action, &quiet()).await.map(drop)
+        self.run(&repository, action, on_event).await.map(drop)
     }
 }
 

@@ -55,8 +55,6 @@ impl Groups {
     /// Runs the passes, and never returns.
     pub(super) async fn run(mut self, mut controller: Controller) {
         controller.runs_on(RunsOn::EveryNodeByRank).needs(Stage::KnowsLiveness);
-        // A stalled disk is a condition of its own.
-        controller.pass_within(Duration::MAX);
         let alerts = &self.context.alerts;
         controller.on(alerts.watch_files()).on(alerts.members.subscribe());
         let mut finished = self.finished.subscribe();

@@ -55,8 +55,6 @@ pub(super) async fn run(
     let log = folder.join(routes::control::ACCESS_LOG);
     let copier = Copier { host, folder, saved, position, writer: Writer::default(), gap: None };
     let copier = Arc::new(Mutex::new(copier));
-    // A stalled disk is a condition of its own.
-    controller.pass_within(Duration::MAX);
     loop {
         controller.next().await;
         let pass = async {
