@@ -1070,6 +1070,37 @@ fn table_comparisons_are_rate_limited_and_retried() {
 }
 
 #[test]
+fn each_internal_table_withstands_a_damaged_row() {
+    for table in Table::all().filter(|table| table.has(crate::table::schema::Rule::Internal)) {
+        let expected = match table {
+            Table::NODE | Table::CERTIFICATE | Table::REVOKED => Some("refused-row"),
+            Table::WATCH => Some("quarantine"),
+            // The list of conflicts omits the row. The winning write is not affected.
+            Table::CONFLICT => None,
+            // Any bytes are a list of checksums. A missing one only keeps tombstones for longer.
+            Table::TOMBSTONES => None,
+            _ => panic!("decide how a node treats a damaged row of {table}"),
+        };
+        let row = if table.is_owned() {
+            let version = Version::Owned { owner: id(2), epoch: 9, seq: 9 };
+            let key = Key::owned(table, id(2), if table == Table::WATCH { "x" } else { "" });
+            codec::encode(&Row { key, version, deleted: false, body: Body(b"[".to_vec()) })
+        } else {
+            shared(table, "00-00", 2, b"[".to_vec())
+        };
+        let mut lab = Lab::new(&[1, 2]);
+        let now = lab.now;
+        lab.of(1).handle(now, Input::Message(id(2), Message::Rows(vec![row])));
+        if let Some(kind) = expected {
+            assert!(lab.of(1).alarms().any(|alarm| alarm.kind == kind), "{table}");
+        }
+        let _ = lab.put(1, "after", vec![1]);
+        lab.pass(100, |_, _, _| true);
+        assert!(lab.of(2).get(&Key::global(Table::KV, "after")).is_some(), "{table}");
+    }
+}
+
+#[test]
 fn a_malformed_verdict_is_quarantined_until_deleted() {
     let mut lab = Lab::new(&[1, 2]);
     let now = lab.now;

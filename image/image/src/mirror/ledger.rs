@@ -191,6 +191,16 @@ pub(super) fn decide(rules: Rules, source: Option<Digest>, destination: Option<D
 mod tests {
     use super::*;
 
+    #[tokio::test]
+    async fn a_damaged_record_fails_the_whole_ledger() {
+        let folder = tempfile::tempdir().unwrap();
+        let ledger = LedgerFiles(folder.path().to_owned());
+        ledger.save(key("a"), Some(br#"{"v": 2, "repository": "a", "tags": {}}"#.to_vec())).await.unwrap();
+        assert_eq!(load(&ledger).await.unwrap().len(), 1);
+        ledger.save(key("b"), Some(b"[".to_vec())).await.unwrap();
+        assert!(load(&ledger).await.is_err());
+    }
+
     /// Applies a step to the digests of both sides and to the entry.
     fn apply(step: Step, sides: &mut [Option<Digest>; 2], entry: &mut Option<Entry>) {
         match step {

@@ -20,10 +20,13 @@ use testnode::{Bench, operator};
 /// Returns the key of a row that has a reader, or `None` if the table has no quarantine.
 fn sample_key(table: Table, me: p2p::NodeId) -> Option<Key> {
     let id = match table {
-        // Any bytes are a value.
+        // Any bytes are a value, so no reader can find damage.
         Table::KV => return None,
-        // The mirror reports the failure as its own.
+        // A quarantine would let the mirror run without the row. The run fails instead, which is
+        // the mirror's condition. See `a_damaged_record_fails_the_whole_ledger` in `image`.
         Table::MIRROR_LEDGER => return None,
+        // Only `p2p` can write these tables, so damage has to come from a peer. See its test
+        // `each_internal_table_withstands_a_damaged_row`.
         _ if table.has(Rule::Internal) => return None,
         _ if table.is_owned() => return Some(Key::owned(table, me, "x")),
         Table::SECRET | Table::CONFIG => "name/x",
@@ -68,6 +71,10 @@ async fn a_damaged_row_of_any_table_raises_a_condition_unless_it_is_a_workers() 
     let identity = bench.shared.fleet.identity();
     identity.change(|directory| directory.create_project("shop", Default::default(), false, 1)).await.unwrap();
     let mesh = &bench.shared.mesh;
+    for table in Table::all().filter(|table| table.has(Rule::Internal)) {
+        let key = if table.is_owned() { Key::owned(table, mesh.id(), "x") } else { Key::global(table, "x") };
+        assert!(mesh.put(key, b"[".to_vec()).await.is_err(), "{table}");
+    }
     let mut members = mesh.members().await.unwrap();
     for key in Table::all().filter_map(|table| sample_key(table, mesh.id())) {
         let name = key.to_string();
