@@ -23,6 +23,7 @@ mod options;
 mod paths;
 mod recovery;
 mod releases;
+mod removal;
 pub(crate) mod rig;
 mod schedules;
 mod secrets;
