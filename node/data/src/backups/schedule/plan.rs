@@ -187,13 +187,17 @@ impl Plan {
         status.success.as_ref()?.copies().find(|place| !exists(&self.facts, place))
     }
 
-    /// Returns true if only drained or excluded stores got the last snapshot, and another store can
-    /// take one. The state of the mesh follows only new copies there.
+    /// Returns true if no suitable store has the last snapshot, and one can take a new one. A
+    /// drained or excluded store gets no state of the mesh. The store of the home, to which the
+    /// volumes have moved since, would be lost together with them.
     fn needs_new_store(&self, backup: &Backup, status: &Status) -> bool {
         let Facts { members, retired, .. } = &self.facts;
-        let is_retired = |place: &Place| place.node.as_ref().is_some_and(|node| retired.contains(node));
+        // Data that has replaced the saved one may be a mistake, so it waits for the schedule.
+        let is_beside_data = |node: &NodeId| *node == backup.replica.home && !status.is_replaced(&backup.replica);
+        let is_unfit =
+            |place: &Place| place.node.as_ref().is_some_and(|node| retired.contains(node) || is_beside_data(node));
         backup.target == BackupTarget::Mesh
-            && status.success.as_ref().is_some_and(|it| it.copies().next().is_some() && it.copies().all(is_retired))
+            && status.success.as_ref().is_some_and(|it| it.copies().next().is_some() && it.copies().all(is_unfit))
             && members
                 .iter()
                 .any(|(node, is_alive)| *is_alive && *node != backup.replica.home && !retired.contains(node))

@@ -213,6 +213,20 @@ fn a_backup_is_due_once_all_its_stores_are_drained_and_another_can_take_it() {
 }
 
 #[test]
+fn a_backup_is_due_once_its_volume_has_moved_to_its_only_store() {
+    let is_due = |stores: &[&str], replaced_ms: Ms| {
+        let mut world = World::new();
+        world.backed_up(success(HOUR, stores), HOUR);
+        world.replicas[0].home = "n2".into();
+        world.replicas[0].replaced_ms = replaced_ms;
+        world.due("n2", HOUR + MINUTE).iter().any(|task| matches!(task, Task::Backup(_)))
+    };
+    assert!(is_due(&["n2"], 0));
+    assert!(!is_due(&["n2", "n3"], 0));
+    assert!(!is_due(&["n2"], HOUR + 1), "the volume has other data now");
+}
+
+#[test]
 fn a_slow_backup_with_too_few_copies_does_not_undo_a_later_whole_one() {
     let mut world = World::new();
     let short = |began_ms, duration_ms| Attempt {
