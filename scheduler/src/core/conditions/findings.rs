@@ -115,6 +115,16 @@ impl Diagnosis<'_> {
         Some(Condition { affects: specs().map(|spec| spec.name.clone()).collect(), ..condition.remedy(&remedy) })
     }
 
+    /// Returns the condition of another member, if all except `node` are absent as they announced.
+    fn planned_solitude(&self, node: &Node) -> Option<&Condition> {
+        let others: Vec<&Node> =
+            self.core.nodes().filter(|other| other.id != node.id && other.liveness != NodeLiveness::Left).collect();
+        if others.iter().any(|other| other.absence().is_none()) {
+            return None;
+        }
+        self.node_faults.get(&others.first()?.id)
+    }
+
     fn describe(&self, node: &Node, symptom: &Symptom) -> Option<Condition> {
         let name = node.name();
         let fault = self.node_faults.get(&node.id);
@@ -128,7 +138,9 @@ impl Diagnosis<'_> {
             }
             Symptom::Cloned { text } => Condition::new(Kind::NodeCloned, mesh, text)
                 .remedy("switch the copy off; evict the node only if its key was stolen"),
-            Symptom::Alone { text } => about(node, Kind::NodeAlone, text).remedy("details: shoal mesh status"),
+            Symptom::Alone { text } => about(node, Kind::NodeAlone, text)
+                .remedy("details: shoal mesh status")
+                .caused_by(self.planned_solitude(node)),
             Symptom::Unsettled => {
                 let cause = format!("{name} does not finish its start, so it runs no new replicas and no rules");
                 about(node, Kind::NodeUnknown, &cause)

@@ -1,11 +1,12 @@
 //! Tests that conditions name the root cause, hide its consequences, and end with the repair.
 
 use super::homes::{restart, with_volume};
+use super::partitions::stop_process;
 use super::*;
 use crate::condition::report::{Finding, Symptom};
 use crate::condition::{Condition, Kind};
 use crate::workload::RunDetails;
-use service::{DiskFault, DiskFaultKind};
+use service::{AbsenceKind, DiskFault, DiskFaultKind};
 
 impl Sim {
     /// Starts three nodes with one service.
@@ -98,6 +99,22 @@ fn a_full_conntrack_table_is_a_condition_of_its_node() {
     let removed = Symptom::ConnectionShare { project_id: "gone".to_owned(), size: 400 };
     let found = sim.diagnose(&[(1, Symptom::ConntrackFull { size: 400 }), (1, removed)]);
     assert_eq!(found, ["warning conntrack-full n1 []"]);
+}
+
+#[test]
+fn being_alone_is_a_consequence_only_if_all_others_have_stopped_on_purpose() {
+    for is_planned in [true, false] {
+        let mut sim = Sim::serving(spec("a:1", 3));
+        stop_process(&mut sim, 1, AbsenceKind::Process);
+        if is_planned {
+            stop_process(&mut sim, 2, AbsenceKind::Process);
+        } else {
+            sim.kill(2);
+        }
+        sim.run(1_000);
+        let found = sim.diagnose(&[(0, Symptom::Alone { text: "alone".to_owned() })]);
+        assert_eq!(found.iter().all(|line| !line.contains("node-alone")), is_planned, "{found:?}");
+    }
 }
 
 #[test]

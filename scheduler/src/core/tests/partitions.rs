@@ -73,7 +73,7 @@ fn after_a_heal_every_slot_has_a_routed_replica_on_every_node_all_the_time() {
 
 /// Simulates a planned stop of the shoal process on node `n`. The node's containers keep running,
 /// and its host still answers probes.
-fn stop_process(sim: &mut Sim, n: usize, kind: AbsenceKind) -> Core {
+pub(super) fn stop_process(sim: &mut Sim, n: usize, kind: AbsenceKind) -> Core {
     let facts = sim.cores[n].as_ref().unwrap().nodes().find(|node| node.id == id(n)).unwrap().facts.clone();
     let absence = Some(service::Absence { kind, since_ms: sim.now });
     sim.broadcast(|_| Event::Facts(id(n), NodeFacts { absence, ..facts.clone() }));
