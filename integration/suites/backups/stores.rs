@@ -236,6 +236,8 @@ fn the_snapshots_of_a_removed_service_can_be_deleted() {
     let _ = shoal(home, "service rm db").ok();
     has(&messages(home, &forget, true), &format!("n2:{}: deleted 1 snapshots", store(other).display()));
     assert_eq!(shoal(home, "volume snapshots -q data").ok(), "");
+    let _ = shoal(other, "mesh down").ok();
+    has(&messages(home, "volume verify", false), "on the nodes that answer");
 }
 
 #[test]

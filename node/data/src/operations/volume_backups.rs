@@ -250,12 +250,14 @@ async fn list(context: &Context, ask: SnapshotsAsk, job: &Job) -> Result<(), Err
 async fn verify(context: &Context, selection: Repositories, job: &Job) -> Result<(), Error> {
     let mut count = 0;
     let mut sound = Vec::new();
+    let mut is_partial = false;
     for source in sources(context, &selection, job).await? {
         let action = Action::Verify { round: 0, parts: 1 };
         let each = context.backups.on_each::<Verified>(&source, action, &job.on_event()).await?;
         each.silent
             .iter()
             .for_each(|(node, cause)| job.warn(format!("failed to verify the backups on {node}: {cause}")));
+        is_partial |= !each.silent.is_empty();
         for (repository, result) in each.results {
             context.backups.count_verification(&repository, result.as_ref().err()).await;
             let name = &repository.name;
@@ -274,6 +276,9 @@ async fn verify(context: &Context, selection: Repositories, job: &Job) -> Result
             count += 1;
         }
     }
+    if count == 0 && is_partial {
+        return Err(other("no repository was found on the nodes that answer; try again when the others are back"));
+    }
     if count == 0 {
         return Err(other("no repository was found; `shoal volume backup` makes one"));
     }
@@ -289,6 +294,7 @@ async fn verify(context: &Context, selection: Repositories, job: &Job) -> Result
             failures.iter().for_each(|line| job.fail(line));
         }
         Ok(None) if sound.is_empty() => {}
+        Ok(None) if is_partial => job.warn("found no state of the mesh on the nodes that answer"),
         Ok(None) => job.warn("found no state of the mesh, so only volumes can be restored; see `shoal mesh backup`"),
         Err(error) => job.fail(format!("failed to plan a restore of the mesh: {error}")),
     }
