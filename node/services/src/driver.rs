@@ -11,7 +11,7 @@ use replicas::instances::runner::Runner;
 use scheduler::core::{Action, Config, Core, Event, Note};
 use scheduler::reconcile::NodeEffect;
 use scheduler::workload::Observed;
-use service::{Answer, InstanceRow, Ms, NodeFacts, NodeId};
+use service::{Answer, InstanceRow, Ms, NodeFacts, NodeId, Phase};
 use std::collections::HashMap;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
@@ -22,6 +22,9 @@ use traffic::routes::edge::Edge;
 /// The scheduler task wakes up at least this often, even if no timer is due. If it ever misses a
 /// timer, the work is delayed by at most this long.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
+
+/// The exit code of a program that SIGTERM has ended.
+const TERMINATED: i32 = 143;
 
 /// The ranking also depends on the reports of peers, so it is compared this often even if the
 /// scheduler's version stays.
@@ -151,7 +154,8 @@ impl Driver {
         match input {
             Input::Event(event) => {
                 if let Event::Container { id, seen } | Event::Prepared { id, failure: Some(seen) } = &event {
-                    self.span(id).in_scope(|| log_state(seen));
+                    let is_stopping = self.core.instance(id).is_some_and(|row| row.phase == Phase::Stopping);
+                    self.span(id).in_scope(|| log_state(seen, is_stopping));
                 }
                 let note = super::events::describe(&self.core, &event, now);
                 self.core.handle(now, event);
@@ -279,7 +283,7 @@ fn instance_span(row: &InstanceRow) -> Span {
 }
 
 /// Logs a change of container state.
-fn log_state(seen: &Observed) {
+fn log_state(seen: &Observed, is_stopping: bool) {
     match seen {
         Observed::Preparing => info!("fetching the image"),
         Observed::Starting => info!("starting"),
@@ -292,6 +296,7 @@ fn log_state(seen: &Observed) {
         Observed::NoSource { path } => warn!("failed to start: {path} does not exist on this host"),
         Observed::Fenced { code, message } => warn!(code, "ended: {message}"),
         Observed::Ended { code: Some(0), .. } => info!("ended"),
+        Observed::Ended { code: Some(TERMINATED), .. } if is_stopping => info!(code = TERMINATED, "ended"),
         Observed::Ended { code: Some(code), message } if message.is_empty() => warn!(code, "ended"),
         Observed::Ended { code: Some(code), message } => warn!(code, "ended: {message}"),
         Observed::Ended { code: None, message } => info!("ended: {message}"),
