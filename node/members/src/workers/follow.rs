@@ -1,7 +1,7 @@
 //! The controller with which a worker keeps its copies current, and its own rows at the members.
 
 use super::copies::{Changes, ReadRows, RowCopy, fingerprint_of, key_fingerprint};
-use base::controller::{Controller, Next};
+use base::controller::{Controller, Failure, Next};
 use base::peers::CallError;
 use cluster::{Startup, worker_calls};
 use p2p::Mesh;
@@ -13,6 +13,8 @@ use tokio::sync::watch;
 /// The time for which a starting worker waits for its copies. Without the instances of the other
 /// nodes, it would remove their addresses from its routes.
 const FIRST_WITHIN: Duration = Duration::from_secs(3);
+/// The pause after a request that no member has granted.
+const RETRY_AFTER: Duration = Duration::from_millis(250);
 
 /// Starts the controller, and waits a moment for its first success.
 pub(super) async fn start(node: &mut Startup) {
@@ -25,16 +27,25 @@ pub(super) async fn start(node: &mut Startup) {
 /// Sets `current` while no copy is missing. The member then holds its answer back until something
 /// changes.
 async fn keep_copies(mut controller: Controller, mesh: Mesh, current: watch::Sender<bool>) {
-    controller.retry_max(Duration::from_millis(250));
+    controller.retry_max(RETRY_AFTER);
     loop {
         controller.next().await;
-        let pass = async {
-            let waits = *current.borrow();
-            current.send_replace(update(&mesh, waits).await?);
-            Ok(Next::After(Duration::ZERO))
-        };
-        controller.done(pass.await);
+        let waits = *current.borrow();
+        match update(&mesh, waits).await {
+            Ok(is_current) => {
+                current.send_replace(is_current);
+                controller.done(Ok(Next::After(Duration::ZERO)));
+            }
+            Err(error) => controller.done(after_error(error)),
+        }
     }
+}
+
+/// Fails the pass, unless this worker is cut off. The members report that as `node-down`, and would
+/// learn of a failing controller only after the worker's return.
+fn after_error(error: CallError) -> Result<Next, Failure> {
+    let is_cut_off = error.is_silence() || matches!(error, CallError::NoMember);
+    if is_cut_off { Ok(Next::After(RETRY_AFTER)) } else { Err(error.into()) }
 }
 
 /// Applies one answer of a member. Returns false if more copies are missing.
@@ -68,4 +79,17 @@ async fn repair(mesh: &Mesh, reported: Vec<(Table, String, u64)>) -> Result<(), 
     }
     differing.extend(theirs.into_keys());
     mesh.resend(differing).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_partition_is_no_failure_of_the_controller() {
+        for error in [CallError::Late, CallError::NoMember] {
+            assert_eq!(after_error(error).unwrap(), Next::After(RETRY_AFTER));
+        }
+        assert!(after_error(CallError::Request("unknown".to_owned())).is_err());
+    }
 }
