@@ -58,6 +58,8 @@ const COPIES_RESERVED: usize = 48;
 /// Time for which the result of a finished volume copy is kept, so that a client that lost its
 /// connection can still retrieve it.
 const OUTCOME_KEPT: Duration = Duration::from_secs(600);
+/// Interval at which a repeated copy takes over the progress of the one that still runs.
+const PROGRESS_EVERY: Duration = Duration::from_millis(250);
 /// Maximum time a node may take to list its volumes.
 const LIST_WITHIN: Duration = Duration::from_secs(6);
 /// Buffer size of a transfer.
@@ -119,6 +121,8 @@ pub(crate) struct Copy {
 /// Tracks this node's outgoing volume copies.
 struct Copies {
     tasks: Tasks<CopyState>,
+    /// The requests of the copies that may still run, oldest first and without their ids.
+    requests: Mutex<Vec<(Copy, Task<CopyState>)>>,
     /// For each source volume, the number of copy operations that are reading it. Containers cannot
     /// start with the volume until the count drops to zero.
     readers: Mutex<BTreeMap<String, usize>>,
@@ -128,7 +132,12 @@ struct Copies {
 
 impl Default for Copies {
     fn default() -> Self {
-        Self { tasks: Tasks::new(COPIES_MAX, OUTCOME_KEPT), readers: Mutex::default(), turns: KeyedLocks::default() }
+        Self {
+            tasks: Tasks::new(COPIES_MAX, OUTCOME_KEPT),
+            requests: Mutex::default(),
+            readers: Mutex::default(),
+            turns: KeyedLocks::default(),
+        }
     }
 }
 
@@ -147,16 +156,34 @@ impl Copies {
             Admission::Known(known) => return Ok(known.state()),
             Admission::Full => return Err(VolumeError::Full),
         }
-        let shown = task.clone();
-        let progress = move |done, total| shown.change(|state| (state.done, state.total) = (done, total));
+        let own = task.clone();
         let sender = volumes.clone();
-        let work =
-            async move { sender.copies.send_held(&sender, &copy, progress).await.err().map(|error| error.to_string()) };
+        let earlier = self.register(&copy, &task);
+        let work = async move {
+            // A copy outlasts an interrupted command. A second one would find its name taken.
+            if let Some(earlier) = earlier
+                && succeeds(&earlier, &own).await
+            {
+                return None;
+            }
+            let progress = move |done, total| own.change(|state| (state.done, state.total) = (done, total));
+            sender.copies.send_held(&sender, &copy, progress).await.err().map(|error| error.to_string())
+        };
         task.run(&volumes.tasks, "volume copy", work, |state, problem| {
             state.ended = true;
             state.problem = problem.unwrap_or_else(|| Some("the copy was aborted".to_owned()));
         });
         Ok(state)
+    }
+
+    /// Records the request of `task`. Returns the newest running copy that differs only in its id.
+    fn register(&self, copy: &Copy, task: &Task<CopyState>) -> Option<Task<CopyState>> {
+        let request = Copy { id: String::new(), ..copy.clone() };
+        let mut requests = locked(&self.requests);
+        requests.retain(|(_, task)| !task.read(|state| state.ended));
+        let earlier = requests.iter().rfind(|(other, _)| *other == request).map(|(_, task)| task.clone());
+        requests.push((request, task.clone()));
+        earlier
     }
 
     /// Sends a volume while preventing containers from starting with it.
@@ -228,6 +255,17 @@ impl Copies {
 
     fn all(&self) -> Vec<CopyState> {
         self.tasks.states().into_values().collect()
+    }
+}
+
+/// Shows the progress of the `earlier` copy in `own` until it ends. Returns true for a success.
+async fn succeeds(earlier: &Task<CopyState>, own: &Task<CopyState>) -> bool {
+    loop {
+        let seen = earlier.poll(PROGRESS_EVERY).await;
+        own.change(|state| (state.done, state.total) = (seen.done, seen.total));
+        if seen.ended {
+            return seen.problem.is_none();
+        }
     }
 }
 
@@ -558,6 +596,34 @@ pub async fn start(node: &mut Startup, fetches: Fetches) -> Result<Volumes, p2p:
 mod tests {
     use super::*;
     use tokio::io::AsyncWriteExt as _;
+
+    #[tokio::test]
+    async fn a_repeated_copy_gets_the_result_of_the_running_one() {
+        let copies = Copies::default();
+        let register = |id: &str, party: &str| {
+            let copy = Copy {
+                id: id.to_owned(),
+                volume: "data".to_owned(),
+                to: NodeId::default(),
+                new: "data".to_owned(),
+                party: party.to_owned(),
+                owners: None,
+            };
+            let task = Task::new(CopyState::default(), None);
+            (copies.register(&copy, &task), task)
+        };
+        let (_, first) = register("1", "shop");
+        assert!(register("2", "blog").0.is_none());
+        let (earlier, second) = register("3", "shop");
+        first.end(|state| (state.done, state.ended) = (7, true));
+        assert!(succeeds(&earlier.unwrap(), &second).await);
+        assert_eq!(second.state().done, 7);
+
+        second.end(|state| (state.problem, state.ended) = (Some("full".to_owned()), true));
+        let (earlier, third) = register("4", "shop");
+        assert!(earlier.is_none());
+        assert!(!succeeds(&second, &third).await);
+    }
 
     #[tokio::test]
     async fn a_project_with_its_share_of_transfers_is_told_so_and_delays_no_move() {
