@@ -3,7 +3,7 @@
 use super::{back_up, forget, restore};
 use crate::Context;
 use crate::operations::backup_jobs::{Job, Member};
-use base::peers::{self, Channel, Handlers, PeerCall};
+use base::peers::{self, CallError, Channel, Handlers, PeerCall};
 use client::Problem;
 use client::view::{BackupJob, Repositories, SnapshotsAsk, VolumeBackupAsk, VolumeForgetAsk, VolumeRestoreAsk};
 use serde::{Deserialize, Serialize};
@@ -65,11 +65,21 @@ async fn ask<C: PeerCall>(context: &Context, node: &NodeId, call: C) -> Result<C
         Err(error) => error,
     };
     let node = node.clone();
-    let name = context.query(move |core, _| core.name_of(&node)).await?;
-    Err(match error.is_silence() {
+    let (name, is_worker) = context.query(move |core, _| (core.name_of(&node), core.is_worker(&node))).await?;
+    Err(call_problem(&name, is_worker, &error))
+}
+
+/// Describes a failed call to the node `name`.
+fn call_problem(name: &str, is_worker: bool, error: &CallError) -> Problem {
+    if is_worker {
+        return Problem::refused(format!(
+            "{name} is a worker, which runs no backups or restores; use `shoal volume export` and `shoal volume import`"
+        ));
+    }
+    match error.is_silence() {
         true => Problem::unreachable(format!("{name} is unreachable: {}; {}", error.reason(), peers::SILENCE_HINT)),
         false => Problem::refused(format!("{name}: {}", error.reason())),
-    })
+    }
 }
 
 async fn get_here(context: &Context, Get { member, id, cancel }: Get) -> Option<BackupJob> {
@@ -109,5 +119,17 @@ pub(crate) async fn serve(context: Arc<Context>) {
     match handlers.serve_weakly(&context.mesh, &context).await {
         Ok(()) => std::future::pending().await,
         Err(error) => tracing::warn!("failed to serve the jobs of backups: {error}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_error_for_a_worker_does_not_advise_waiting() {
+        let advises_waiting =
+            |is_worker: bool| call_problem("n1", is_worker, &CallError::Late).detail.contains(peers::SILENCE_HINT);
+        assert_eq!([false, true].map(advises_waiting), [true, false]);
     }
 }
