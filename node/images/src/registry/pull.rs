@@ -154,16 +154,16 @@ where
 {
     let start = Instant::now();
     let mut rounds = Attempts::within(ASK_FOR, ASK_AGAIN);
-    let mut asked = 0;
+    let mut attempts = 0;
     while !members.is_empty() && rounds.next().await {
         for member in members {
-            if asked >= ASKED_MIN.min(members.len()) && start.elapsed() >= ASK_FOR {
+            if attempts >= ASKED_MIN.min(members.len()) && start.elapsed() >= ASK_FOR {
                 return None;
             }
             if let Ok(answer) = ask(*member).await {
                 return Some(answer);
             }
-            asked += 1;
+            attempts += 1;
         }
     }
     None
