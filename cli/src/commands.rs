@@ -40,7 +40,7 @@ mod template;
 mod ui;
 pub(crate) mod volume;
 
-pub(crate) use table::{Command, Group, Scope, with_commands};
+pub(crate) use table::{Command, Group, Names, Scope, with_commands};
 
 use crate::error::Error;
 use crate::log::Log;
@@ -404,7 +404,9 @@ const MIRROR: &[Command] = &[
     command!("create", image::mirror::continuous::add(image::mirror::continuous::Add)).formerly(&["add"]),
     command!("ls" | "list", image::mirror::continuous::ls(&Output)).about("List continuous mirrors"),
     command!("status", image::mirror::continuous::status(&image::mirror::continuous::Status)),
-    command!("rm" | "remove", image::mirror::continuous::rm(&image::mirror::continuous::Rm)),
+    command!("rm" | "remove", image::mirror::continuous::rm(&Names))
+        .about("Remove mirrors, keeping the images they have copied")
+        .names("NAMES", "Names of the mirrors to remove"),
 ];
 
 const NETWORK: &[Command] = &[
@@ -502,7 +504,9 @@ const USER: &[Command] = &[
     command!("update", accounts::user::update(accounts::user::Update)),
     command!("password", accounts::user::set_password(accounts::user::Password)),
     command!("import", accounts::user::import(&accounts::user::Import)),
-    command!("rm" | "remove", accounts::user::rm(&accounts::user::Rm)),
+    command!("rm" | "remove", accounts::user::rm(&Names))
+        .about("Remove users with their memberships and tokens")
+        .names("NAMES", "Names of the users"),
     Command::group("token", "Manage personal tokens, which stand in for a password", PERSONAL_TOKEN),
 ];
 
@@ -518,7 +522,9 @@ const PROJECT: &[Command] = &[
     command!("inspect", accounts::project::inspect(accounts::project::Inspect)),
     command!("update", accounts::project::update(accounts::project::Update)),
     command!("adopt", accounts::project::adopt(&accounts::project::Adopt)),
-    command!("rm" | "remove", accounts::project::rm(&accounts::project::Rm)),
+    command!("rm" | "remove", accounts::project::rm(&Names))
+        .about("Remove projects that own no objects, with their members and robot accounts")
+        .names("NAMES", "Names of the projects"),
     command!("audit", accounts::project::audit(accounts::project::Listing))
         .about("Show who changed what in a project, oldest first"),
     Command::group("member", "Manage the members of a project", MEMBER),
@@ -552,19 +558,25 @@ const OIDC: &[Command] = &[
 
 const ISSUER: &[Command] = &[
     command!("create", accounts::oidc::add_issuer(&accounts::oidc::AddIssuer)).formerly(&["add"]),
-    command!("rm" | "remove", accounts::oidc::rm_issuers(&accounts::oidc::RmIssuer)),
+    command!("rm" | "remove", accounts::oidc::rm_issuers(&Names))
+        .about("Remove issuers, and the trust rules that name them")
+        .names("ISSUER", "URLs of the issuers"),
 ];
 
 const TRUST: &[Command] = &[
     command!("create", accounts::oidc::add_rule(accounts::oidc::AddRule)).formerly(&["add"]),
     command!("ls" | "list", accounts::oidc::ls_rules(&Output)).about("List trust rules"),
-    command!("rm" | "remove", accounts::oidc::rm_rules(&accounts::oidc::RmRule)),
+    command!("rm" | "remove", accounts::oidc::rm_rules(&Names))
+        .about("Remove trust rules, and end the sessions of their jobs")
+        .names("PROJECT/NAME", "Projects and names of the rules"),
 ];
 
 const ROBOT: &[Command] = &[
     command!("create", accounts::robot::create(&accounts::robot::Create)),
     command!("ls" | "list", accounts::robot::ls(&Output)).about("List robot accounts"),
-    command!("rm" | "remove", accounts::robot::rm(&accounts::robot::Rm)),
+    command!("rm" | "remove", accounts::robot::rm(&Names))
+        .about("Remove robot accounts")
+        .names("PROJECT/NAME", "Projects and names of the robot accounts"),
 ];
 
 const NODE: &[Command] = &[
@@ -631,7 +643,9 @@ const STACK: &[Command] = &[
 const QUOTA: &[Command] = &[
     command!("set", stack::quota::set(stack::quota::Set)),
     command!("ls" | "list", stack::quota::show(&stack::quota::Show)).formerly(&["show"]),
-    command!("rm" | "remove", stack::quota::rm(&stack::quota::Rm)),
+    command!("rm" | "remove", stack::quota::rm(&Names))
+        .about("Remove the quotas of stacks")
+        .names("STACKS", "Names of the stacks"),
 ];
 
 const ROUTE: &[Command] = &[
@@ -656,7 +670,9 @@ const ROUTE: &[Command] = &[
 const ADDRESS: &[Command] = &[
     command!("create", address::add(address::Add)).formerly(&["add"]),
     command!("ls" | "list", address::ls(&Output)).about("List floating addresses and the nodes that hold them"),
-    command!("rm" | "remove", address::rm(&address::Rm)),
+    command!("rm" | "remove", address::rm(&Names))
+        .about("Remove floating addresses")
+        .names("IP", "Addresses to remove"),
 ];
 
 const ALERT: &[Command] = &[
@@ -674,7 +690,9 @@ const ALERT_RULES: &[Command] = &[
     command!("create", alert::rules::add(alert::rules::Add)).formerly(&["add"]),
     command!("ls" | "list", alert::rules::ls(&Output)).about("List the rules with their evaluators and states"),
     command!("inspect", alert::rules::show(&alert::rules::Show)).formerly(&["show"]),
-    command!("rm" | "remove", alert::rules::rm(&alert::rules::Rm)),
+    command!("rm" | "remove", alert::rules::rm(&Names))
+        .about("Remove rule files and resolve their alerts; removing `builtin` restores the built-in rules")
+        .names("NAME", "Names of the rule files"),
     command!("check", alert::rules::check(&alert::rules::Check)),
 ];
 
@@ -682,19 +700,26 @@ const ALERT_RECEIVER: &[Command] = &[
     command!("create", alert::receiver::add(alert::receiver::Add)).formerly(&["add"]),
     command!("ls" | "list", alert::receiver::ls(&Output))
         .about("List the receivers of alerts, with their latest answers"),
-    command!("rm" | "remove", alert::receiver::rm(&alert::receiver::Rm)),
+    command!("rm" | "remove", alert::receiver::rm(&Names))
+        .about("Remove receivers, with their credentials and unsent messages")
+        .names("NAMES", "Names of the receivers"),
 ];
 
 const ALERT_SILENCE: &[Command] = &[
     command!("create", alert::silence::add(alert::silence::Add)).formerly(&["add"]),
     command!("ls" | "list", alert::silence::ls(&alert::silence::Ls)),
-    command!("rm" | "remove", alert::silence::rm(&alert::silence::Rm)).formerly(&["expire"]),
+    command!("rm" | "remove", alert::silence::rm(&Names))
+        .about("End silences now")
+        .names("IDS", "Ids of the silences, or unique prefixes")
+        .formerly(&["expire"]),
 ];
 
 const ALERT_INHIBIT: &[Command] = &[
     command!("create", alert::silence::inhibit(alert::silence::Inhibit)).formerly(&["add"]),
     command!("ls" | "list", alert::silence::inhibit_ls(&Output)).about("List inhibition rules"),
-    command!("rm" | "remove", alert::silence::inhibit_rm(&alert::silence::InhibitRm)),
+    command!("rm" | "remove", alert::silence::inhibit_rm(&Names))
+        .about("Remove inhibition rules")
+        .names("NAMES", "Names of the rules"),
 ];
 
 const SECRET: &[Command] = &[
@@ -739,7 +764,9 @@ const REGISTRY: &[Command] = &[
 const FORWARD: &[Command] = &[
     command!("create", forward::add(forward::Add)).formerly(&["add"]),
     command!("ls" | "list", forward::ls(&Output)).about("List the targets, with the lag of the slowest node"),
-    command!("rm" | "remove", forward::rm(&forward::Rm)),
+    command!("rm" | "remove", forward::rm(&Names))
+        .about("Stop sending to targets, and delete their credentials")
+        .names("NAMES", "Names of the targets"),
 ];
 
 const KV: &[Command] = &[

@@ -1,5 +1,6 @@
 //! `shoal address`: IP addresses that move between the nodes of a LAN.
 
+use crate::commands::Names;
 use crate::error::Error;
 use crate::output::listing::{Entry, Output};
 use crate::output::{each, warn};
@@ -34,14 +35,6 @@ pub(crate) struct Add {
     /// for clouds that ignore ARP
     #[arg(long, value_name = "PROGRAM")]
     hook: Option<String>,
-}
-
-/// Remove floating addresses
-#[derive(Debug, Args)]
-pub(crate) struct Rm {
-    /// Addresses to remove
-    #[arg(required = true, value_name = "IP")]
-    addresses: Vec<String>,
 }
 
 pub(crate) fn add(client: &Client, Add { ip, service, constraint, hook }: Add) -> Result<(), Error> {
@@ -87,8 +80,8 @@ pub(crate) fn ls(client: &Client, output: &Output) -> Result<(), Error> {
     })
 }
 
-pub(crate) fn rm(client: &Client, rm: &Rm) -> Result<(), Error> {
-    each(&rm.addresses, |ip| Ok(client.call(&request::AddressRemove { ip: ip.to_owned() })?.subject))
+pub(crate) fn rm(client: &Client, Names { names }: &Names) -> Result<(), Error> {
+    each(names, |ip| Ok(client.call(&request::AddressRemove { ip: ip.to_owned() })?.subject))
 }
 
 fn parse_ip(text: &str) -> Result<IpAddr, &'static str> {

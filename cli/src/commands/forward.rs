@@ -1,5 +1,6 @@
 //! `shoal forward`: sends the metrics or logs of all nodes to other systems.
 
+use crate::commands::Names;
 use crate::commands::alert::receiver::read_text;
 use crate::error::Error;
 use crate::output::listing::{Entry, Output};
@@ -56,14 +57,6 @@ enum Protocol {
     Loki,
 }
 
-/// Stop sending to targets, and delete their credentials
-#[derive(Debug, Args)]
-pub(crate) struct Rm {
-    /// Names of the targets
-    #[arg(required = true)]
-    names: Vec<String>,
-}
-
 pub(crate) fn add(client: &Client, add: Add) -> Result<(), Error> {
     let Add { name, url, protocol, filter, password_file, tenant, ca_file, allow_plaintext, replace } = add;
     let protocol = protocol.map(|protocol| match protocol {
@@ -90,8 +83,8 @@ pub(crate) fn ls(client: &Client, output: &Output) -> Result<(), Error> {
     Ok(())
 }
 
-pub(crate) fn rm(client: &Client, rm: &Rm) -> Result<(), Error> {
-    each(&rm.names, |name| Ok(client.call(&request::ForwardRemove { name: name.to_owned() })?.subject))
+pub(crate) fn rm(client: &Client, Names { names }: &Names) -> Result<(), Error> {
+    each(names, |name| Ok(client.call(&request::ForwardRemove { name: name.to_owned() })?.subject))
 }
 
 fn entry(view: &ForwardView) -> Entry {

@@ -33,6 +33,13 @@ pub(crate) enum Scope {
     Tool,
 }
 
+/// The arguments of a command that takes only names. [`Command::names`] gives them their help.
+#[derive(Debug, Args)]
+pub(crate) struct Names {
+    #[arg(required = true)]
+    pub(super) names: Vec<String>,
+}
+
 type Run = fn(&Global, ArgMatches) -> Result<ExitCode, Error>;
 
 /// An entry in the command table.
@@ -44,6 +51,8 @@ pub(crate) struct Command {
     /// argument struct. Commands that share one argument struct set this to get distinct
     /// descriptions.
     about: Option<&'static str>,
+    /// The placeholder and the help of [`Names`].
+    names: Option<(&'static str, &'static str)>,
     /// Earlier names, which still work but appear in no help.
     former_names: &'static [&'static str],
     pub(crate) hidden: bool,
@@ -85,6 +94,7 @@ impl Command {
             name,
             aliases: &[],
             about: Some(about),
+            names: None,
             former_names: &[],
             hidden: false,
             superseded: false,
@@ -104,6 +114,10 @@ impl Command {
 
     pub(super) const fn about(self, about: &'static str) -> Self {
         Self { about: Some(about), ..self }
+    }
+
+    pub(super) const fn names(self, placeholder: &'static str, help: &'static str) -> Self {
+        Self { names: Some((placeholder, help)), ..self }
     }
 
     pub(super) const fn formerly(self, former_names: &'static [&'static str]) -> Self {
@@ -146,6 +160,11 @@ impl Command {
                 .args_conflicts_with_subcommands(true),
             None if self.compose_flags => with_commands(compose::Flags::augment_args(command), self.commands.iter()),
             None => with_commands(command, self.commands.iter()),
+        };
+        let command = match self.names {
+            Some((placeholder, help)) => command
+                .mut_args(|arg| if arg.get_id() == "names" { arg.value_name(placeholder).help(help) } else { arg }),
+            None => command,
         };
         let command = command.visible_aliases(self.aliases.iter().copied()).aliases(self.former_names.iter().copied());
         let command = command.hide(self.hidden || self.superseded);

@@ -1,7 +1,7 @@
 //! `shoal oidc`: the provider at which users log in, and the CI jobs that projects trust.
 
 use super::{Accounts, RobotRole, expiry, list, mesh_role};
-use crate::commands::Global;
+use crate::commands::{Global, Names};
 use crate::error::Error;
 use crate::output::each;
 use crate::output::listing::{Entry, Form, Output, print_document};
@@ -86,14 +86,6 @@ pub(crate) struct AddIssuer {
     issuer: IssuerArgs,
 }
 
-/// Remove issuers, and the trust rules that name them
-#[derive(Debug, Args)]
-pub(crate) struct RmIssuer {
-    /// URLs of the issuers
-    #[arg(required = true, value_name = "ISSUER")]
-    urls: Vec<String>,
-}
-
 /// Give a role in a project to the CI jobs whose ID tokens have certain claims
 ///
 /// Example: shoal oidc trust create shop/deploy --issuer https://gitlab.com --audience shop.example
@@ -118,14 +110,6 @@ pub(crate) struct AddRule {
     /// Project and name of the rule; an existing rule is replaced
     #[arg(value_name = "PROJECT/NAME")]
     name: String,
-}
-
-/// Remove trust rules, and end the sessions of their jobs
-#[derive(Debug, Args)]
-pub(crate) struct RmRule {
-    /// Projects and names of the rules
-    #[arg(required = true, value_name = "PROJECT/NAME")]
-    names: Vec<String>,
 }
 
 /// Exchange the ID token of a CI job for a short session, and print it
@@ -204,8 +188,8 @@ pub(crate) fn add_issuer(accounts: &Accounts, args: &AddIssuer) -> Result<(), Er
     Ok(())
 }
 
-pub(crate) fn rm_issuers(accounts: &Accounts, args: &RmIssuer) -> Result<(), Error> {
-    each(&args.urls, |url| Ok(accounts.call(request::OidcIssuerRemove { url: url.to_owned() })?.subject))
+pub(crate) fn rm_issuers(accounts: &Accounts, Names { names }: &Names) -> Result<(), Error> {
+    each(names, |url| Ok(accounts.call(request::OidcIssuerRemove { url: url.to_owned() })?.subject))
 }
 
 pub(crate) fn add_rule(accounts: &Accounts, args: AddRule) -> Result<(), Error> {
@@ -237,8 +221,8 @@ pub(crate) fn ls_rules(accounts: &Accounts, output: &Output) -> Result<(), Error
     })
 }
 
-pub(crate) fn rm_rules(accounts: &Accounts, args: &RmRule) -> Result<(), Error> {
-    each(&args.names, |name| {
+pub(crate) fn rm_rules(accounts: &Accounts, Names { names }: &Names) -> Result<(), Error> {
+    each(names, |name| {
         let (project, rule) = super::robot::split(name)?;
         Ok(accounts.call(request::TrustRuleRemove { project, rule })?.subject)
     })

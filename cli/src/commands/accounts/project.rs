@@ -1,6 +1,7 @@
 //! `shoal project`: projects, their limits and their members.
 
 use super::{Accounts, MemberRole, list};
+use crate::commands::Names;
 use crate::error::Error;
 use crate::output::listing::{Entry, Form, Output, print_document};
 use crate::output::{each, warn};
@@ -116,14 +117,6 @@ pub(crate) struct Adopt {
     /// Confine a service or a job, and adopt its volumes (repeatable)
     #[arg(long, value_name = "NAME")]
     service: Vec<String>,
-}
-
-/// Remove projects that own no objects, with their members and robot accounts
-#[derive(Debug, Args)]
-pub(crate) struct Rm {
-    /// Names of the projects
-    #[arg(required = true)]
-    names: Vec<String>,
 }
 
 /// End your own membership in projects
@@ -332,8 +325,8 @@ fn adopt_service(accounts: &Accounts, project: &str, name: &str) -> Result<Strin
     Ok(spec.name)
 }
 
-pub(crate) fn rm(accounts: &Accounts, args: &Rm) -> Result<(), Error> {
-    each(&args.names, |name| Ok(accounts.call(request::ProjectRemove { project: name.to_owned() })?.subject))
+pub(crate) fn rm(accounts: &Accounts, Names { names }: &Names) -> Result<(), Error> {
+    each(names, |name| Ok(accounts.call(request::ProjectRemove { project: name.to_owned() })?.subject))
 }
 
 pub(crate) fn leave(accounts: &Accounts, args: &Leave) -> Result<(), Error> {

@@ -1,6 +1,7 @@
 //! `shoal robot`: the accounts of programs, each with a role in one project.
 
 use super::{Accounts, RobotRole, expiry};
+use crate::commands::Names;
 use crate::error::Error;
 use crate::output::listing::{Entry, Output};
 use crate::output::{ago, each, warn};
@@ -34,14 +35,6 @@ pub(crate) struct Create {
     name: String,
 }
 
-/// Remove robot accounts
-#[derive(Debug, Args)]
-pub(crate) struct Rm {
-    /// Projects and names of the robot accounts
-    #[arg(required = true, value_name = "PROJECT/NAME")]
-    names: Vec<String>,
-}
-
 pub(super) fn split(name: &str) -> Result<(String, String), Error> {
     let parts = name.split_once('/').filter(|(project, robot)| !project.is_empty() && !robot.is_empty());
     let (project, robot) =
@@ -66,8 +59,8 @@ pub(crate) fn ls(accounts: &Accounts, output: &Output) -> Result<(), Error> {
     })
 }
 
-pub(crate) fn rm(accounts: &Accounts, args: &Rm) -> Result<(), Error> {
-    each(&args.names, |name| {
+pub(crate) fn rm(accounts: &Accounts, Names { names }: &Names) -> Result<(), Error> {
+    each(names, |name| {
         let (project, robot) = split(name)?;
         Ok(accounts.call(request::RobotRemove { project, robot })?.subject)
     })

@@ -1,6 +1,7 @@
 //! `shoal user`: users, their passwords and their personal tokens.
 
 use super::{Accounts, expiry, mesh_role, password, roles};
+use crate::commands::Names;
 use crate::commands::connection::direct_target;
 use crate::error::Error;
 use crate::output::listing::{Entry, Output};
@@ -82,14 +83,6 @@ pub(crate) struct Password {
     password_stdin: bool,
     /// Name of the user [default: you]
     name: Option<String>,
-}
-
-/// Remove users with their memberships and tokens
-#[derive(Debug, Args)]
-pub(crate) struct Rm {
-    /// Names of the users
-    #[arg(required = true)]
-    names: Vec<String>,
 }
 
 /// Create a personal token with your rights, and print it; it cannot be shown again
@@ -177,8 +170,8 @@ fn change_own_password(accounts: &Accounts, from_stdin: bool) -> Result<(), Erro
     Ok(())
 }
 
-pub(crate) fn rm(accounts: &Accounts, args: &Rm) -> Result<(), Error> {
-    each(&args.names, |name| {
+pub(crate) fn rm(accounts: &Accounts, Names { names }: &Names) -> Result<(), Error> {
+    each(names, |name| {
         let projects = accounts.call(request::ProjectList)?;
         let removed = accounts.call(request::UserRemove { user: name.to_owned() })?.subject;
         for project in projects {

@@ -1,6 +1,7 @@
 //! `shoal alert receiver`, `alert test` and `alert history`: the destinations of alerts.
 
 use super::silence::{entry, show_matchers};
+use crate::commands::Names;
 use crate::error::Error;
 use crate::output::listing::Output;
 use crate::output::{ago, each};
@@ -75,14 +76,6 @@ pub(crate) struct Add {
     no_resolved: bool,
 }
 
-/// Remove receivers, with their credentials and unsent messages
-#[derive(Debug, Args)]
-pub(crate) struct Rm {
-    /// Names of the receivers
-    #[arg(required = true)]
-    names: Vec<String>,
-}
-
 /// Send a test message from this node, and print the receiver's answer
 #[derive(Debug, Args)]
 pub(crate) struct Test {
@@ -143,7 +136,7 @@ pub(crate) fn ls(client: &Client, output: &Output) -> Result<(), Error> {
     })
 }
 
-pub(crate) fn rm(client: &Client, Rm { names }: &Rm) -> Result<(), Error> {
+pub(crate) fn rm(client: &Client, Names { names }: &Names) -> Result<(), Error> {
     each(names, |name| Ok(client.call(&request::ReceiverRemove { name: name.to_owned() })?.subject))
 }
 

@@ -1,7 +1,7 @@
 //! `shoal alert rules`: the files of alerting and recording rules.
 
-use crate::commands::Global;
 use crate::commands::network::pair;
+use crate::commands::{Global, Names};
 use crate::error::Error;
 use crate::output::each;
 use crate::output::listing::{Entry, Output};
@@ -78,14 +78,6 @@ pub(crate) struct Add {
 pub(crate) struct Show {
     /// Name of the rule file
     name: String,
-}
-
-/// Remove rule files and resolve their alerts; removing `builtin` restores the built-in rules
-#[derive(Debug, Args)]
-pub(crate) struct Rm {
-    /// Names of the rule files
-    #[arg(required = true, value_name = "NAME")]
-    names: Vec<String>,
 }
 
 /// One line of the listing.
@@ -177,8 +169,8 @@ pub(crate) fn show(client: &Client, show: &Show) -> Result<(), Error> {
     Ok(())
 }
 
-pub(crate) fn rm(client: &Client, rm: &Rm) -> Result<(), Error> {
-    each(&rm.names, |name| Ok(client.call(&request::RuleFileRemove { name: name.to_owned() })?.subject))
+pub(crate) fn rm(client: &Client, Names { names }: &Names) -> Result<(), Error> {
+    each(names, |name| Ok(client.call(&request::RuleFileRemove { name: name.to_owned() })?.subject))
 }
 
 /// Reads and checks a rule file. Returns its text and its number of rules, and warns of the

@@ -1,5 +1,6 @@
 //! `shoal alert silence` and `alert inhibit`: rules that hold messages back.
 
+use crate::commands::Names;
 use crate::error::Error;
 use crate::output::listing::{Entry, Output};
 use crate::output::{each, warn};
@@ -42,14 +43,6 @@ pub(crate) struct Ls {
     output: Output,
 }
 
-/// End silences now
-#[derive(Debug, Args)]
-pub(crate) struct Rm {
-    /// Ids of the silences, or unique prefixes
-    #[arg(required = true)]
-    ids: Vec<String>,
-}
-
 /// Hold back the messages about some alerts while their cause fires
 ///
 /// An existing rule of this name is replaced.
@@ -68,14 +61,6 @@ pub(crate) struct Inhibit {
     /// Labels whose values must be equal in both alerts
     #[arg(long, value_name = "LABEL", value_delimiter = ',')]
     equal: Vec<String>,
-}
-
-/// Remove inhibition rules
-#[derive(Debug, Args)]
-pub(crate) struct InhibitRm {
-    /// Names of the rules
-    #[arg(required = true)]
-    names: Vec<String>,
 }
 
 pub(crate) fn add(client: &Client, Add { matchers, duration, comment }: Add) -> Result<(), Error> {
@@ -108,8 +93,8 @@ pub(crate) fn ls(client: &Client, Ls { all, output }: &Ls) -> Result<(), Error> 
     })
 }
 
-pub(crate) fn rm(client: &Client, Rm { ids }: &Rm) -> Result<(), Error> {
-    each(ids, |id| Ok(client.call(&request::SilenceExpire { id: id.to_owned() })?.subject))
+pub(crate) fn rm(client: &Client, Names { names }: &Names) -> Result<(), Error> {
+    each(names, |id| Ok(client.call(&request::SilenceExpire { id: id.to_owned() })?.subject))
 }
 
 pub(crate) fn inhibit(client: &Client, Inhibit { name, source, target, equal }: Inhibit) -> Result<(), Error> {
@@ -125,7 +110,7 @@ pub(crate) fn inhibit_ls(client: &Client, output: &Output) -> Result<(), Error> 
     })
 }
 
-pub(crate) fn inhibit_rm(client: &Client, InhibitRm { names }: &InhibitRm) -> Result<(), Error> {
+pub(crate) fn inhibit_rm(client: &Client, Names { names }: &Names) -> Result<(), Error> {
     each(names, |name| Ok(client.call(&request::InhibitionRemove { name: name.to_owned() })?.subject))
 }
 

@@ -1,5 +1,6 @@
 //! `shoal stack quota`: limits for the sum of a stack's services.
 
+use crate::commands::Names;
 use crate::error::Error;
 use crate::output::listing::{Entry, Output};
 use crate::output::{each, warn};
@@ -38,14 +39,6 @@ pub(crate) struct Show {
     stack: Option<String>,
     #[command(flatten)]
     output: Output,
-}
-
-/// Remove the quotas of stacks
-#[derive(Debug, Args)]
-pub(crate) struct Rm {
-    /// Names of the stacks
-    #[arg(required = true)]
-    stacks: Vec<String>,
 }
 
 pub(crate) fn set(client: &Client, Set { cpus, memory, replicas, stack }: Set) -> Result<(), Error> {
@@ -89,8 +82,8 @@ pub(crate) fn show(client: &Client, show: &Show) -> Result<(), Error> {
     })
 }
 
-pub(crate) fn rm(client: &Client, rm: &Rm) -> Result<(), Error> {
-    each(&rm.stacks, |stack| Ok(client.call(&request::QuotaRemove { stack: stack.to_owned() })?.subject))
+pub(crate) fn rm(client: &Client, Names { names }: &Names) -> Result<(), Error> {
+    each(names, |stack| Ok(client.call(&request::QuotaRemove { stack: stack.to_owned() })?.subject))
 }
 
 fn fraction(used: u64, limit: Option<u64>, show: fn(u64) -> String) -> String {

@@ -1,6 +1,7 @@
 //! `shoal image mirror create|ls|status|rm`: manages continuous mirrors that run on the mesh.
 
 use super::Selection;
+use crate::commands::Names;
 use crate::error::Error;
 use crate::output::ago;
 use crate::output::listing::{Entry, Output};
@@ -61,14 +62,6 @@ pub(crate) struct Status {
     output: Output,
 }
 
-/// Remove mirrors, keeping the images they have copied
-#[derive(Debug, Args)]
-pub(crate) struct Rm {
-    /// Names of the mirrors to remove
-    #[arg(required = true)]
-    names: Vec<String>,
-}
-
 pub(crate) fn add(client: &Client, add: Add) -> Result<(), Error> {
     let (every_ms, every_ms_max) = match add.every {
         Some(every) => (every, 0),
@@ -119,8 +112,8 @@ pub(crate) fn status(client: &Client, status: &Status) -> Result<(), Error> {
     Ok(())
 }
 
-pub(crate) fn rm(client: &Client, rm: &Rm) -> Result<(), Error> {
-    for name in &rm.names {
+pub(crate) fn rm(client: &Client, Names { names }: &Names) -> Result<(), Error> {
+    for name in names {
         let done = client.call(&request::MirrorRemove { name: name.to_owned() })?;
         println!("{}", done.subject);
     }
