@@ -8,6 +8,7 @@
 
 mod follow;
 mod format;
+pub mod history;
 pub mod shared;
 #[cfg(test)]
 mod tests;

@@ -1,11 +1,11 @@
 //! The parts that all operations share: the caller, the node's handles, and audited writes.
 
-use super::feed::Feeds;
 use super::turns::Turns;
 use access::{Caller, Credential, ProjectRole, Rights, Role};
 use base::Clock;
 use base::journal::Journal;
 use base::poll::Attempts;
+use base::tables::history::Feeds;
 use client::endpoint::Endpoint;
 use client::permission::{self, Permission};
 use client::{Problem, ProblemKind, Request};

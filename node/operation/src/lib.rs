@@ -20,7 +20,6 @@ pub mod connections;
 pub mod context;
 pub mod deleted_rows;
 mod erased;
-mod feed;
 pub mod kv;
 pub mod losses;
 pub mod member_api;

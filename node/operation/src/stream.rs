@@ -5,11 +5,11 @@
 
 use super::answer::{AnswerStream, Event, Events};
 use super::context::{Call, Context, FleetOperation, Principal};
-use super::feed::Feed;
 use super::tokens;
 use access::Rights;
 use base::journal::Journal;
 use base::tables::KnownKeys;
+use base::tables::history::Feed;
 use client::view::EventsView;
 use client::visible::sees_row;
 use client::{Problem, Request as _, request};

@@ -6,7 +6,7 @@ use super::{code, is_test, none, sources, words};
 const UNTYPED: &[&str] =
     &["mesh.watch(", ".watch(Table::", "body.parse", "Body::parse", "Body::json(", "Key::global", "Key::owned"];
 /// Besides `base`, these pass on the rows of any table unread: to watching clients and to workers.
-const EXEMPT: &[&str] = &["node/base/", "/operation/src/feed.rs", "/workers/copies.rs", "/workers/follow.rs"];
+const EXEMPT: &[&str] = &["node/base/", "/workers/copies.rs", "/workers/follow.rs"];
 
 #[test]
 fn features_use_tables_through_records() {

@@ -20,13 +20,13 @@ const BEHIND_MAX: usize = 1_024;
 
 /// The change feeds of a node, each created when its table is first watched.
 #[derive(Debug, Default)]
-pub(crate) struct Feeds(Mutex<BTreeMap<Table, Arc<Feed>>>);
+pub struct Feeds(Mutex<BTreeMap<Table, Arc<Feed>>>);
 
 impl Feeds {
     /// Returns the numbered stream of changes to `table`, creating it if needed. `boot` identifies
     /// this run of the node process. It becomes part of each event id, so that ids from before a
     /// restart are rejected.
-    pub(crate) async fn of(&self, mesh: &Mesh, tasks: &Spawner, boot: u64, table: Table) -> Result<Arc<Feed>, Error> {
+    pub async fn of(&self, mesh: &Mesh, tasks: &Spawner, boot: u64, table: Table) -> Result<Arc<Feed>, Error> {
         let known = |feeds: &BTreeMap<Table, Arc<Feed>>| feeds.get(&table).map(Arc::clone);
         if let Some(feed) = known(&self.0.lock().expect("the lock is not poisoned")) {
             return Ok(feed);
@@ -61,7 +61,7 @@ async fn follow(mesh: Mesh, table: Table, feed: Arc<Feed>, mut changes: mpsc::Re
 
 /// The numbered stream of changes to one table.
 #[derive(Debug)]
-pub(crate) struct Feed {
+pub struct Feed {
     boot: u64,
     state: Mutex<State>,
 }
@@ -79,14 +79,14 @@ struct State {
 
 /// A new subscription to a feed.
 #[derive(Debug)]
-pub(crate) struct Joined {
+pub struct Joined {
     /// Receives all future changes.
-    pub(crate) changes: broadcast::Receiver<(u64, Change)>,
+    pub changes: broadcast::Receiver<(u64, Change)>,
     /// The event id of the latest change before the subscription.
-    pub(crate) id: String,
+    pub id: String,
     /// The keys changed since the watcher's last event id, or `None` if it must read the whole
     /// table.
-    pub(crate) since: Option<BTreeSet<Key>>,
+    pub since: Option<BTreeSet<Key>>,
 }
 
 impl Feed {
@@ -96,7 +96,7 @@ impl Feed {
     }
 
     /// Formats the event id of a change.
-    pub(crate) fn id(&self, serial: u64) -> String {
+    pub fn id(&self, serial: u64) -> String {
         format!("{}-{serial}", self.boot)
     }
 
@@ -124,7 +124,7 @@ impl Feed {
 
     /// Subscribes to the feed, resuming after `last_id` if that change is still in the history.
     /// Returns `None` if the mesh has stopped.
-    pub(crate) fn join(&self, last_id: Option<&str>) -> Option<Joined> {
+    pub fn join(&self, last_id: Option<&str>) -> Option<Joined> {
         let state = self.state.lock().expect("the lock is not poisoned");
         let changes = state.sender.as_ref()?.subscribe();
         let oldest = state.next - state.keys.len() as u64;
