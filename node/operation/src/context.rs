@@ -5,7 +5,7 @@ use access::{Caller, Credential, ProjectRole, Rights, Role};
 use base::Clock;
 use base::journal::Journal;
 use base::poll::Attempts;
-use base::tables::history::Feeds;
+use base::tables::history::Histories;
 use client::endpoint::Endpoint;
 use client::permission::{self, Permission};
 use client::{Problem, ProblemKind, Request};
@@ -220,7 +220,7 @@ pub struct Context {
     /// Read-locked by each remote command that stops this node, until its client has the result.
     pub stopping_commands: Arc<tokio::sync::RwLock<()>>,
     pub(crate) journal: Arc<Journal>,
-    pub(crate) feeds: Feeds,
+    pub(crate) histories: Histories,
     engine: Arc<dyn Engine>,
     secrets: Secrets,
     /// Asks the process to shut down.
@@ -268,7 +268,7 @@ impl Context {
             admission: Turns::default(),
             stopping_commands: Arc::default(),
             journal,
-            feeds: Feeds::default(),
+            histories: Histories::default(),
             engine: Arc::clone(&node.engine),
             secrets,
             shutdown,

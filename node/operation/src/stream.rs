@@ -9,7 +9,7 @@ use super::tokens;
 use access::Rights;
 use base::journal::Journal;
 use base::tables::KnownKeys;
-use base::tables::history::Feed;
+use base::tables::history::History;
 use client::view::EventsView;
 use client::visible::sees_row;
 use client::{Problem, Request as _, request};
@@ -112,13 +112,13 @@ pub(crate) async fn table(
     last_id: Option<String>,
     show: fn(&Row) -> Value,
 ) -> Result<Events, Problem> {
-    let feed = context.feeds.of(&context.mesh, &context.handle.tasks, context.clock.now(), table).await?;
+    let history = context.histories.of(&context.mesh, &context.handle.tasks, context.clock.now(), table).await?;
     // An event can have the size of a row, and the client may never read it.
     let (sender, mut receiver) = tokio::sync::mpsc::channel(1);
     let prefix = prefix.unwrap_or_default();
     let mesh = context.mesh.clone();
     let rights = call.rights.clone();
-    let watch = TableWatch { feed, mesh, table, prefix, rights, show, sent: KnownKeys::default(), sender };
+    let watch = TableWatch { history, mesh, table, prefix, rights, show, sent: KnownKeys::default(), sender };
 
     context.handle.tasks.spawn("table watcher", async move {
         let _ = watch.run(last_id).await;
@@ -128,7 +128,7 @@ pub(crate) async fn table(
 
 /// The state of one client's table watch.
 struct TableWatch {
-    feed: Arc<Feed>,
+    history: Arc<History>,
     mesh: Mesh,
     table: Table,
     prefix: String,
@@ -143,7 +143,7 @@ impl TableWatch {
     /// Streams events until the client disconnects or the mesh stops.
     /// The result is always `None`; the `Option` only allows the use of `?`.
     async fn run(mut self, last_id: Option<String>) -> Option<()> {
-        let mut joined = self.feed.join(last_id.as_deref())?;
+        let mut joined = self.history.join(last_id.as_deref())?;
         match joined.since.take() {
             Some(keys) => self.catch_up(keys, &joined.id).await?,
             None => self.whole(last_id.is_some(), &joined.id).await?,
@@ -151,14 +151,14 @@ impl TableWatch {
         loop {
             match tokio::time::timeout(KEEP_ALIVE, joined.changes.recv()).await {
                 Ok(Ok((_, Change::Lagged)) | Err(RecvError::Lagged(_))) => {
-                    joined = self.feed.join(None)?;
+                    joined = self.history.join(None)?;
                     // We cannot tell which changes the client has missed, so send the whole table.
                     // If the client is resuming an earlier stream, send `reset` first. That makes
                     // it discard its rows, some of which may have been deleted since.
                     self.whole(last_id.is_some(), &joined.id).await?;
                 }
                 Ok(Ok((serial, change))) => {
-                    let id = self.feed.id(serial);
+                    let id = self.history.id(serial);
                     match change {
                         Change::Row(row) => self.row(&row, Some(&id)).await?,
                         Change::Gone(key) => self.gone(&key, Some(&id)).await?,

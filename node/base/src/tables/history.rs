@@ -18,50 +18,43 @@ const KEPT_MAX: usize = 4_096;
 /// further behind, it is sent the whole table again.
 const BEHIND_MAX: usize = 1_024;
 
-/// The change feeds of a node, each created when its table is first watched.
+/// The histories of a node, each created when its table is first watched.
 #[derive(Debug, Default)]
-pub struct Feeds(Mutex<BTreeMap<Table, Arc<Feed>>>);
+pub struct Histories(Mutex<BTreeMap<Table, Arc<History>>>);
 
-impl Feeds {
+impl Histories {
     /// Returns the numbered stream of changes to `table`, creating it if needed. `boot` identifies
     /// this run of the node process. It becomes part of each event id, so that ids from before a
     /// restart are rejected.
-    pub async fn of(&self, mesh: &Mesh, tasks: &Spawner, boot: u64, table: Table) -> Result<Arc<Feed>, Error> {
-        let known = |feeds: &BTreeMap<Table, Arc<Feed>>| feeds.get(&table).map(Arc::clone);
-        if let Some(feed) = known(&self.0.lock().expect("the lock is not poisoned")) {
-            return Ok(feed);
+    pub async fn of(&self, mesh: &Mesh, tasks: &Spawner, boot: u64, table: Table) -> Result<Arc<History>, Error> {
+        let known = |histories: &BTreeMap<Table, Arc<History>>| histories.get(&table).map(Arc::clone);
+        if let Some(history) = known(&self.0.lock().expect("the lock is not poisoned")) {
+            return Ok(history);
         }
         let changes = mesh.watch(table).await?;
-        let mut feeds = self.0.lock().expect("the lock is not poisoned");
+        let mut histories = self.0.lock().expect("the lock is not poisoned");
         // Check again under the lock, because a concurrent request may have created this table's
-        // change feed in the meantime.
-        Ok(known(&feeds).unwrap_or_else(|| {
-            let feed = Arc::new(Feed::new(boot));
-            feeds.insert(table, Arc::clone(&feed));
-            tasks.spawn("table feed", follow(mesh.clone(), table, Arc::clone(&feed), changes));
-            feed
+        // history in the meantime.
+        Ok(known(&histories).unwrap_or_else(|| {
+            let history = Arc::new(History::new(boot));
+            histories.insert(table, Arc::clone(&history));
+            tasks.spawn("table feed", follow(Arc::clone(&history), changes));
+            history
         }))
     }
 }
 
-/// Forwards every change of `table` to `feed` until the mesh stops.
-async fn follow(mesh: Mesh, table: Table, feed: Arc<Feed>, mut changes: mpsc::Receiver<Change>) {
-    loop {
-        while let Some(change) = changes.recv().await {
-            feed.push(change);
-        }
-        let Ok(again) = mesh.watch(table).await else {
-            feed.state.lock().expect("the lock is not poisoned").sender = None;
-            return;
-        };
-        changes = again;
-        feed.push(Change::Lagged);
+/// Forwards every change to `history`. The queue closes only when the mesh stops.
+async fn follow(history: Arc<History>, mut changes: mpsc::Receiver<Change>) {
+    while let Some(change) = changes.recv().await {
+        history.push(change);
     }
+    history.state.lock().expect("the lock is not poisoned").sender = None;
 }
 
 /// The numbered stream of changes to one table.
 #[derive(Debug)]
-pub struct Feed {
+pub struct History {
     boot: u64,
     state: Mutex<State>,
 }
@@ -77,7 +70,7 @@ struct State {
     sender: Option<broadcast::Sender<(u64, Change)>>,
 }
 
-/// A new subscription to a feed.
+/// A new subscription to a history.
 #[derive(Debug)]
 pub struct Joined {
     /// Receives all future changes.
@@ -89,7 +82,7 @@ pub struct Joined {
     pub since: Option<BTreeSet<Key>>,
 }
 
-impl Feed {
+impl History {
     fn new(boot: u64) -> Self {
         let state = State { next: 1, keys: VecDeque::new(), sender: Some(broadcast::Sender::new(BEHIND_MAX)) };
         Self { boot, state: Mutex::new(state) }
@@ -105,7 +98,7 @@ impl Feed {
         match &change {
             Change::Row(row) => state.keys.push_back(row.key.clone()),
             Change::Gone(key) => state.keys.push_back(key.clone()),
-            // Some table changes were lost before they reached this feed. Clear the list of recent
+            // Some table changes were lost before they arrived here. Clear the list of recent
             // changes, so that a reconnecting client reads the whole table instead of resuming with
             // a gap.
             Change::Lagged => state.keys.clear(),
@@ -122,7 +115,7 @@ impl Feed {
         }
     }
 
-    /// Subscribes to the feed, resuming after `last_id` if that change is still in the history.
+    /// Subscribes to the changes, resuming after `last_id` if that change is still in the history.
     /// Returns `None` if the mesh has stopped.
     pub fn join(&self, last_id: Option<&str>) -> Option<Joined> {
         let state = self.state.lock().expect("the lock is not poisoned");
@@ -145,13 +138,13 @@ mod tests {
 
     #[test]
     fn resuming_returns_changed_keys_or_requires_a_full_read() {
-        let feed = Feed::new(7);
+        let history = History::new(7);
         let key = |name: &str| Key::global(Table::KV, name);
-        let since = |last: &str| feed.join(Some(last)).unwrap().since;
-        let begin = feed.join(None).unwrap();
+        let since = |last: &str| history.join(Some(last)).unwrap().since;
+        let begin = history.join(None).unwrap();
         assert_eq!((begin.id.as_str(), begin.since), ("7-0", None));
         for name in ["a", "b", "a", "c"] {
-            feed.push(Change::Gone(key(name)));
+            history.push(Change::Gone(key(name)));
         }
         assert_eq!(since("7-0"), Some([key("a"), key("b"), key("c")].into()));
         assert_eq!(since("7-2"), Some([key("a"), key("c")].into()));
@@ -159,11 +152,11 @@ mod tests {
         for unknown in ["7-5", "6-2", "nonsense", "7-18446744073709551615"] {
             assert_eq!(since(unknown), None, "{unknown}");
         }
-        feed.push(Change::Lagged);
+        history.push(Change::Lagged);
         assert_eq!(since("7-4"), None, "something was missed");
         assert_eq!(since("7-5"), Some(BTreeSet::new()));
         for n in 0..=KEPT_MAX {
-            feed.push(Change::Gone(key(&n.to_string())));
+            history.push(Change::Gone(key(&n.to_string())));
         }
         assert_eq!(since("7-5"), None, "too long ago");
         assert_eq!(since("7-6").map(|keys| keys.len()), Some(KEPT_MAX));
