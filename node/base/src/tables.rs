@@ -6,6 +6,7 @@
 //! A record is a `static` and not a trait, because the types of most rows belong to pure crates
 //! that know no tables.
 
+pub mod copies;
 mod follow;
 mod format;
 pub mod history;

@@ -1,7 +1,8 @@
 //! The copies of rows that a member hands to a worker, and their comparison by fingerprints.
 
+use base::tables::copies::{RowCopy, key_fingerprint};
+use p2p::table::Table;
 use p2p::table::row::{BODY_MAX, KEY_ID_MAX};
-use p2p::table::{Body, Key, Row, Table, codec};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -15,47 +16,6 @@ base::peer_calls! {
     /// waits a few seconds for one if `waits` is set.
     #[derive(Debug)]
     pub struct ReadRows { held: BTreeSet<u64>, waits: bool } -> Changes, on cluster::worker_calls::CHANNEL;
-}
-
-/// The content of a row.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct RowCopy {
-    table: Table,
-    id: String,
-    /// All handed tables hold JSON.
-    body: String,
-}
-
-impl RowCopy {
-    pub(super) fn new(table: Table, id: impl Into<String>, body: &impl Serialize) -> Self {
-        Self { table, id: id.into(), body: serde_json::to_string(body).expect("the value serializes to JSON") }
-    }
-
-    pub(super) fn of(key: Key, body: &Body) -> Self {
-        Self { table: key.table, id: key.id, body: String::from_utf8_lossy(&body.0).into_owned() }
-    }
-
-    pub(super) fn into_parts(self) -> (Key, Body) {
-        (Key::global(self.table, self.id), Body(self.body.into_bytes()))
-    }
-
-    fn fingerprint(&self) -> u64 {
-        fingerprint(self.table, &self.id, self.body.as_bytes())
-    }
-}
-
-fn fingerprint(table: Table, id: &str, body: &[u8]) -> u64 {
-    codec::checksum(&[&table.0.to_be_bytes()[..], id.as_bytes(), &[0], body].concat())
-}
-
-/// Returns the fingerprint of a row's key and content.
-pub(super) fn fingerprint_of(row: &Row) -> u64 {
-    fingerprint(row.key.table, &row.key.id, &row.body.0)
-}
-
-/// Returns the fingerprint of a key alone.
-pub(super) fn key_fingerprint(table: Table, id: &str) -> u64 {
-    fingerprint(table, id, &[])
 }
 
 /// A member's answer to a request for rows.

@@ -1,8 +1,9 @@
 //! The controller with which a worker keeps its copies current, and its own rows at the members.
 
-use super::copies::{Changes, ReadRows, RowCopy, fingerprint_of, key_fingerprint};
+use super::copies::{Changes, ReadRows};
 use base::controller::{Controller, Failure, Next};
 use base::peers::CallError;
+use base::tables::copies::{RowCopy, fingerprint_of, key_fingerprint, repair};
 use cluster::{Startup, worker_calls};
 use p2p::Mesh;
 use p2p::table::{Key, Table};
@@ -66,19 +67,6 @@ async fn update(mesh: &Mesh, waits: bool) -> Result<bool, CallError> {
     mesh.store_copies(copies).await?;
     repair(mesh, reported).await?;
     Ok(!is_partial)
-}
-
-/// Sends the rows of this worker again that differ from those that the member has `reported`.
-async fn repair(mesh: &Mesh, reported: Vec<(Table, String, u64)>) -> Result<(), p2p::mesh::Error> {
-    let mut theirs: BTreeMap<Key, u64> =
-        reported.into_iter().map(|(table, id, print)| (Key::global(table, id), print)).collect();
-    let mut differing = Vec::new();
-    for table in Table::reported() {
-        let own = mesh.rows_with(table, &mesh.id().to_string(), true).await?.into_iter();
-        differing.extend(own.filter(|row| theirs.remove(&row.key) != Some(fingerprint_of(row))).map(|row| row.key));
-    }
-    differing.extend(theirs.into_keys());
-    mesh.resend(differing).await
 }
 
 #[cfg(test)]

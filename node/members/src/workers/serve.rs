@@ -1,7 +1,8 @@
 //! Answers the requests of workers. Root on a worker can send any request.
 
-use super::copies::{Changes, ReadRows, RowCopy, fingerprint_of};
+use super::copies::{Changes, ReadRows};
 use base::peers::{Bytes, Handlers};
+use base::tables::copies::{RowCopy, fingerprint_of};
 use base::tables::shared::LOSSES;
 use cluster::Handle;
 use cluster::worker_calls::{ClaimHome, IsUsed, Leave, ReadFile};
