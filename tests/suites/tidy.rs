@@ -11,6 +11,8 @@ mod errors;
 mod layers;
 #[path = "tidy/names.rs"]
 mod names;
+#[path = "tidy/ranking.rs"]
+mod ranking;
 #[path = "tidy/references.rs"]
 mod references;
 #[path = "tidy/tables.rs"]

@@ -10,7 +10,7 @@ use p2p::mesh::Error;
 use scheduler::core::{Cluster, Core};
 use scheduler::presence::Presence;
 use scheduler::reconcile::{NodeEffect, wanted_count};
-use service::random::mix;
+use scheduler::steward::sort_key;
 use service::{InstanceRow, Ms};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -81,7 +81,7 @@ impl Holders {
 fn steward(cluster: &Cluster, instance: &str) -> Option<p2p::NodeId> {
     let service = &cluster.instance(instance)?.service_id;
     let ready = cluster.trusted().filter(|node| Presence::of(node) == Presence::Ready);
-    ready.max_by_key(|node| mix(service, &node.id))?.id.parse().ok()
+    ready.min_by_key(|&node| sort_key(service, &node.id))?.id.parse().ok()
 }
 
 /// Returns the sorted ids of an instance and its siblings, if none is missing and all work.
