@@ -31,7 +31,7 @@ use writer::Writer;
 
 /// Starts feeding the scheduler and publishing free capacity. Returns the queue of table writes.
 pub fn start(node: &mut Startup) -> Writer {
-    node.tasks.spawn("table watcher", tables::follow(node.mesh.clone(), node.handle.clone()));
+    tables::start(node);
     let config = &node.options.mesh;
     node.control("capacity", |controller| {
         capacity::run(controller, node.mesh.clone(), config.site.clone(), config.dir.clone())

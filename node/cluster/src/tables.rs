@@ -1,7 +1,9 @@
 //! Turns changes of the replicated tables and of the membership into scheduler events.
 
 use super::{naming, policy};
+use crate::Startup;
 use crate::handle::Handle;
+use base::controller::{Controller, Next};
 use base::journal::{self, Subject};
 use base::tables::shared::{
     ASSIGNMENTS, INSTANCES, LOSSES, NODE_FACTS, NODE_POLICIES, QUOTAS, REBALANCE, REPORTS, ROLLOUTS, SCALES, SERVICES,
@@ -10,6 +12,7 @@ use base::tables::shared::{
 use base::tables::{Damage, Feed, Update};
 use p2p::Mesh;
 use p2p::membership::Role;
+use p2p::mesh::MemberChange;
 use p2p::supervisor::Supervisor;
 use p2p::table::{Key, Row, Table, Version, codec};
 use scheduler::conflict::LostVersion;
@@ -17,7 +20,8 @@ use scheduler::core::Event;
 use service::{NodeId, NodeLiveness};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::Instant;
 
 /// Capacity of the channel that carries the changes of all tables.
 const CHANGES_MAX: usize = 1_024;
@@ -59,10 +63,29 @@ enum Notice {
     Reached(u64),
 }
 
+/// The cause of a pass of [`follow`].
+enum Wake {
+    Member(Option<MemberChange>),
+    Table(Table, Notice),
+    WatcherExit,
+    MembersDue,
+}
+
+/// Starts the controllers that feed the scheduler. They end when the mesh stops.
+pub(crate) fn start(node: &mut Startup) {
+    let Startup { controllers, tasks, mesh, handle, .. } = node;
+    let (sender, receiver) = oneshot::channel();
+    controllers.spawn(tasks, "table watcher", |controller| follow(controller, mesh.clone(), handle.clone(), sender));
+    controllers.spawn(tasks, "table progress", |controller| {
+        follow_catch_up(controller, mesh.clone(), handle.clone(), receiver)
+    });
+}
+
 /// Forwards changes of the replicated tables and of the mesh membership to the scheduler for as
 /// long as the node runs. Sends the full state first, and again whenever change notifications were
 /// missed.
-pub(crate) async fn follow(mesh: Mesh, handle: Handle) {
+async fn follow(mut controller: Controller, mesh: Mesh, handle: Handle, first_progress: oneshot::Sender<Event>) {
+    controller.next().await;
     let (sender, mut changes) = mpsc::channel::<(Table, Notice)>(CHANGES_MAX);
     let mut requested = handle.barrier.requested.subscribe();
     // A request from just before the subscription needs an answer too.
@@ -76,7 +99,7 @@ pub(crate) async fn follow(mesh: Mesh, handle: Handle) {
     let Ok(status) = mesh.store_status().await else { return };
     let progress = catch_up(status.is_behind, &status.remembered);
     handle.event(progress.clone()).await;
-    watchers.spawn("catch-up", follow_catch_up(mesh.clone(), handle.clone(), progress));
+    let _ = first_progress.send(progress);
     for table in TABLES {
         let Ok((mut feed, signal)) = Feed::open(&mesh, table).await else { return };
         let Ok(rows) = feed.take().await else { return };
@@ -86,55 +109,60 @@ pub(crate) async fn follow(mesh: Mesh, handle: Handle) {
         watchers.spawn(&table.to_string(), pass_on(table, feed, signal, requested.clone(), sender.clone()));
     }
     handle.event(Event::TablesRead).await;
-    let mut every = tokio::time::interval(MEMBERS_EVERY);
+    let mut members_at = Instant::now();
     let mut is_first = true;
     loop {
-        tokio::select! {
-            change = members.recv() => match change {
-                Some(change) => {
-                    let node = NodeId::new(change.id);
-                    if !known.contains_key(&node) {
-                        // This member is new to us, and the change notification does not include
-                        // its role. Re-read the member list first, so that the scheduler never
-                        // trusts a worker.
-                        read_members(&mesh, &handle, &mut known).await;
-                        // The list lacks a member until its certificate arrives, which is announced
-                        // as another change.
-                        if !known.contains_key(&node) && change.liveness != p2p::membership::Liveness::Left {
-                            continue;
-                        }
+        let pause = members_at.duration_since(Instant::now());
+        // A stream of changes must not postpone the reading of the members.
+        controller.done(Ok(if pause.is_zero() { Next::After(pause) } else { Next::Within(pause) }));
+        let mut wake = Wake::MembersDue;
+        let woken = async {
+            wake = tokio::select! {
+                change = members.recv() => Wake::Member(change),
+                Some((table, notice)) = changes.recv() => Wake::Table(table, notice),
+                _ = watchers.exited() => Wake::WatcherExit,
+            };
+        };
+        controller.next_or(woken).await;
+        match wake {
+            Wake::Member(Some(change)) => {
+                let node = NodeId::new(change.id);
+                if !known.contains_key(&node) {
+                    // This member is new to us, and the change notification does not include
+                    // its role. Re-read the member list first, so that the scheduler never
+                    // trusts a worker.
+                    read_members(&mesh, &handle, &mut known).await;
+                    // The list lacks a member until its certificate arrives, which is announced
+                    // as another change.
+                    if !known.contains_key(&node) && change.liveness != p2p::membership::Liveness::Left {
+                        continue;
                     }
-                    let word = serde_json::to_value(change.liveness).ok();
-                    let word = word.as_ref().and_then(|value| value.as_str()).unwrap_or("changed").to_owned();
-                    journal::note("member", Subject::Node(&node), &word);
-                    if known.insert(node.clone(), change.epoch).is_some_and(|before| before < change.epoch) {
-                        handle.event(Event::Restarted(node.clone())).await;
-                    }
-                    handle.event(Event::Member { node, liveness: liveness(change.liveness) }).await;
-                    release(&mesh, &handle, &mut held, &known).await;
                 }
-                // The stream of membership changes was closed because we read it too slowly.
-                // Subscribe again, and re-read the member list to catch up on the missed changes.
-                None => match mesh.watch_members().await {
-                    Ok(again) => {
-                        members = again;
-                        read_members(&mesh, &handle, &mut known).await;
-                    }
-                    Err(_) => return,
-                },
-            },
-            change = changes.recv() => match change {
-                Some((table, Notice::Changed(update))) => apply(&mesh, &handle, &mut held, table, *update).await,
-                Some((table, Notice::Reached(serial))) => {
-                    reached.insert(table, serial);
-                    handle.barrier.reached.send_replace(reached.values().copied().min().unwrap_or(serial));
+                let word = serde_json::to_value(change.liveness).ok();
+                let word = word.as_ref().and_then(|value| value.as_str()).unwrap_or("changed").to_owned();
+                journal::note("member", Subject::Node(&node), &word);
+                if known.insert(node.clone(), change.epoch).is_some_and(|before| before < change.epoch) {
+                    handle.event(Event::Restarted(node.clone())).await;
                 }
-                None => return,
-            },
+                handle.event(Event::Member { node, liveness: liveness(change.liveness) }).await;
+                release(&mesh, &handle, &mut held, &known).await;
+            }
+            // The stream of membership changes was closed because we read it too slowly.
+            // Subscribe again, and re-read the member list to catch up on the missed changes.
+            Wake::Member(None) => {
+                let Ok(again) = mesh.watch_members().await else { return };
+                members = again;
+                read_members(&mesh, &handle, &mut known).await;
+            }
+            Wake::Table(table, Notice::Changed(update)) => apply(&mesh, &handle, &mut held, table, *update).await,
+            Wake::Table(table, Notice::Reached(serial)) => {
+                reached.insert(table, serial);
+                handle.barrier.reached.send_replace(reached.values().copied().min().unwrap_or(serial));
+            }
             // Stop if any table watcher exits, because the scheduler would otherwise keep running
             // on stale data.
-            _ = watchers.exited() => return,
-            _ = every.tick() => {
+            Wake::WatcherExit => return,
+            Wake::MembersDue => {
                 read_members(&mesh, &handle, &mut known).await;
                 release(&mesh, &handle, &mut held, &known).await;
                 // Skip the check for duplicate node names on the first tick. Right after startup
@@ -146,6 +174,7 @@ pub(crate) async fn follow(mesh: Mesh, handle: Handle) {
                 if mesh.is_expelled().await.unwrap_or(false) {
                     handle.event(Event::Retire).await;
                 }
+                members_at = Instant::now() + MEMBERS_EVERY;
             }
         }
     }
@@ -158,15 +187,19 @@ pub fn catch_up(is_behind: bool, remembered: &BTreeSet<p2p::NodeId>) -> Event {
 }
 
 /// Sends each change of the table's progress, after the rows that have caused it.
-async fn follow_catch_up(mesh: Mesh, handle: Handle, mut sent: Event) {
-    while let Ok(status) = mesh.store_status().await {
+async fn follow_catch_up(mut controller: Controller, mesh: Mesh, handle: Handle, first: oneshot::Receiver<Event>) {
+    // If the table watcher has exited, the node's error must name that task and not this one.
+    let Ok(mut sent) = first.await else { return std::future::pending::<()>().await };
+    loop {
+        controller.next().await;
+        let Ok(status) = mesh.store_status().await else { return };
         let progress = catch_up(status.is_behind, &status.remembered);
         if progress != sent {
             handle.barrier.pass().await;
             handle.event(progress.clone()).await;
             sent = progress;
         }
-        tokio::time::sleep(if status.is_behind { BEHIND_EVERY } else { CURRENT_EVERY }).await;
+        controller.done(Ok(Next::After(if status.is_behind { BEHIND_EVERY } else { CURRENT_EVERY })));
     }
 }
 

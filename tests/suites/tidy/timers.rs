@@ -8,11 +8,11 @@ const EXEMPT: &[&str] = &["base/controller", "base/poll", "base/request_slots", 
 
 /// Each module as `CRATE/PATH`, with its reason. Ten is the limit.
 const EXCEPTIONS: &[(&str, &str)] = &[
-    ("cluster/tables", "It samples the mesh for the scheduler, in order with the rows, and ends with the mesh."),
     ("members/workers/serve", "It limits the rate at which an untrusted worker gets rows."),
     ("monitoring/forward/sender", "It sends at the sampling interval, and backs off from a failing target."),
     ("monitoring/intake/gelf", "It slows down a sender that exceeds its rate, and paces the writes."),
     ("operation/context", "A shutdown leaves a fixed time for the response to its request."),
+    ("replicas/adapter/tracker", "Its thread pauses after an event of the engine, to read a burst as one."),
     ("replicas/templates/renderer", "The pause after a failed rendering depends on what the failure costs."),
     ("services/operations/autoscale/wake", "It limits the rate at which the unprivileged proxy's signals are read."),
     ("traffic/network", "Peers get a fixed time to stop sending to an instance, and do not confirm it."),

@@ -82,8 +82,7 @@ impl Tracker {
         self.epoll.add(&watcher, EpollEvent::new(EpollFlags::EPOLLIN, LOG_KEY))?;
         let tracker = Arc::clone(self);
         let run = run.to_owned();
-        // Reads until a wake-up has been handled. Returns true if nobody listens any more.
-        let read = move || {
+        let follow = move || {
             let mut ready = [EpollEvent::empty(); READY_MAX];
             let timeout = EpollTimeout::try_from(PAUSE_MAX).unwrap_or(EpollTimeout::MAX);
             loop {
@@ -98,14 +97,11 @@ impl Tracker {
                 // Events get lost while the log's file system is full.
                 let is_full = rustix::fs::statvfs(&run).is_ok_and(|disk| disk.f_blocks > 0 && disk.f_bavail == 0);
                 if !changed(Some(ids)) || ((is_full || news.is_err()) && !changed(None)) {
-                    return true;
+                    return;
                 }
-                if woken != Ok(0) {
-                    return false;
-                }
+                std::thread::sleep(if woken == Ok(0) { Duration::ZERO } else { PAUSE });
             }
         };
-        let follow = move || base::poll::blocking_until(Duration::MAX, PAUSE, read);
         std::thread::Builder::new().name("events".to_owned()).spawn(follow).map(drop)
     }
 
