@@ -105,7 +105,9 @@ fn a_replica_continues_from_the_backups_on_its_peers() {
     let read = eventually("the replica runs", PATIENCE, || in_replica(peers[0], "cat /data/row /wal/log"));
     assert_eq!(read, "row\nlog\n");
     assert_eq!(shoal(peers[0], "volume ls -q").ok(), "data\nwal\n");
-    has(&messages(peers[1], "volume verify", false), "damaged");
+    let stderr = messages(peers[1], "volume verify", false);
+    has(&stderr, "damaged");
+    has(&stderr, &format!("shoal: failed to verify the backups on {}", home.name));
 }
 
 #[test]

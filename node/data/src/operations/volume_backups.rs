@@ -256,7 +256,7 @@ async fn verify(context: &Context, selection: Repositories, job: &Job) -> Result
         let each = context.backups.on_each::<Verified>(&source, action, &job.on_event()).await?;
         each.silent
             .iter()
-            .for_each(|(node, cause)| job.warn(format!("failed to verify the backups on {node}: {cause}")));
+            .for_each(|(node, cause)| job.fail(format!("failed to verify the backups on {node}: {cause}")));
         is_partial |= !each.silent.is_empty();
         for (repository, result) in each.results {
             context.backups.count_verification(&repository, result.as_ref().err()).await;
