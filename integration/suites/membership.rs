@@ -486,7 +486,9 @@ fn keys_are_listed_watched_removed_backed_up_and_restored() {
     status.wait_for("3 alive");
     eventually("the status shows a pass of a controller", PATIENCE, || {
         let printed = third.shoal(["mesh", "status", "--controllers"]).ok();
-        printed.contains("controller  health, on every node, last pass here").then_some(())
+        let row = printed.lines().find_map(|line| line.strip_prefix("health  "))?;
+        let last_pass = row.trim_start().strip_prefix("every node")?.trim_start();
+        (!last_pass.starts_with('-')).then_some(())
     });
     let listed = third.json(&["mesh", "status", "--controllers"]);
     let controllers = listed["controllers"].as_array().expect("a list");

@@ -2,6 +2,7 @@
 
 use crate::error::Error;
 use crate::output::listing::{Entry, Form, Output, absent, print_document};
+use crate::output::table::aligned;
 use crate::output::template::Template;
 use clap::Args;
 use client::view::{ControllerView, HostCapacity, MemberView, StatusView, Summary};
@@ -11,6 +12,7 @@ use service::Path;
 use std::io::Write;
 use std::time::Duration;
 use text::quantity::{show_ago, show_cpus, show_memory};
+use text::words::printable;
 
 /// Show the status of this node and its view of the mesh
 #[derive(Debug, Args)]
@@ -47,7 +49,9 @@ pub(crate) fn status(client: &Client, status: &Status) -> Result<(), Error> {
                         .hint("the node may run another build of shoal; check it with: shoal mesh doctor")
                 })?;
                 crate::output::write(|out| write_status(out, &view));
-                crate::output::write(|out| write_controllers(out, &controllers));
+                if status.controllers {
+                    print!("\n{}", controller_table(&controllers, kernel::time::now_ms()));
+                }
             }
             (None, Form::Name) => println!("{}", value["name"].as_str().unwrap_or_default()),
             (None, form) => print_document(form, &value)?,
@@ -94,24 +98,22 @@ fn write_status(
     Ok(())
 }
 
-fn write_controllers(mut out: impl Write, controllers: &[ControllerView]) -> std::io::Result<()> {
-    let now = kernel::time::now_ms();
-    let ago = |at_ms: u64| show_ago(Duration::from_millis(now.saturating_sub(at_ms))).to_lowercase();
+fn controller_table(controllers: &[ControllerView], now_ms: u64) -> String {
+    let ago = |at_ms: u64| show_ago(Duration::from_millis(now_ms.saturating_sub(at_ms)));
+    let cell = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
+    let headings = ["CONTROLLER", "ACTS ON", "LAST PASS HERE", "CURRENT PASS BEGAN", "LAST ERROR"];
+    let mut rows = vec![headings.map(str::to_owned).to_vec()];
     for ControllerView { name, node, running_since_ms, last_pass_ms, last_error_ms, last_error } in controllers {
-        write!(out, "controller  {name}, on {}", node.as_deref().unwrap_or("every node"))?;
-        match last_pass_ms {
-            Some(at_ms) => write!(out, ", last pass here {}", ago(*at_ms))?,
-            None => write!(out, ", no pass here yet")?,
-        }
-        if let Some(at_ms) = running_since_ms {
-            write!(out, ", current pass began {}", ago(*at_ms))?;
-        }
-        if let (Some(at_ms), Some(error)) = (last_error_ms, last_error) {
-            write!(out, ", last error {}: {error}", ago(*at_ms))?;
-        }
-        writeln!(out)?;
+        let error = last_error_ms.zip(last_error.as_deref());
+        rows.push(vec![
+            name.clone(),
+            node.as_deref().unwrap_or("every node").to_owned(),
+            cell(last_pass_ms.map(ago)),
+            cell(running_since_ms.map(ago)),
+            cell(error.map(|(at_ms, error)| format!("{}: {}", ago(at_ms), printable(error)))),
+        ]);
     }
-    Ok(())
+    aligned(&rows)
 }
 
 fn word(liveness: Liveness) -> &'static str {
@@ -241,5 +243,22 @@ mod tests {
         let mut out = Vec::new();
         write_status(&mut out, &status.expect("a status")).expect("written");
         insta::assert_snapshot!(String::from_utf8(out).expect("text"));
+    }
+
+    #[test]
+    fn controllers_are_aligned_with_their_headings() {
+        let controller = ControllerView {
+            name: "backup handover".to_owned(),
+            node: None,
+            running_since_ms: None,
+            last_pass_ms: Some(4_000),
+            last_error_ms: Some(0),
+            last_error: Some("no\nspace".to_owned()),
+        };
+        let table = controller_table(&[controller], 9_000);
+        let (headings, row) = table.split_once('\n').expect("two lines");
+        assert_eq!(row.find("every node"), headings.find("ACTS ON"));
+        assert_eq!(row.find("5 seconds ago"), headings.find("LAST PASS"));
+        assert_eq!(row.find("9 seconds ago: no space"), headings.find("LAST ERROR"));
     }
 }
