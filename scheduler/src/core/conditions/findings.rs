@@ -139,7 +139,10 @@ impl Diagnosis<'_> {
             Symptom::Cloned { text } => Condition::new(Kind::NodeCloned, mesh, text)
                 .remedy("switch the copy off; evict the node only if its key was stolen"),
             Symptom::Alone { text } => about(node, Kind::NodeAlone, text)
-                .remedy("details: shoal mesh status")
+                .remedy(
+                    "check its network, and start the others: shoal mesh up --detach; for each that is \
+                     gone for good: shoal node rm NAME",
+                )
                 .caused_by(self.planned_solitude(node)),
             Symptom::Unsettled => {
                 let cause = format!("{name} does not finish its start, so it runs no new replicas and no rules");

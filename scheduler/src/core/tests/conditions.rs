@@ -118,6 +118,15 @@ fn being_alone_is_a_consequence_only_if_all_others_have_stopped_on_purpose() {
 }
 
 #[test]
+fn a_node_that_is_alone_is_told_how_to_end_that() {
+    let mut sim = Sim::serving(spec("a:1", 3));
+    sim.diagnose(&[(0, Symptom::Alone { text: "alone".to_owned() })]);
+    let conditions = sim.cores[0].as_ref().unwrap().conditions(sim.now);
+    let alone = conditions.roots().find(|each| each.kind == Kind::NodeAlone).unwrap();
+    assert!(alone.remedy.contains("shoal mesh up"), "{}", alone.remedy);
+}
+
+#[test]
 fn a_dead_host_hides_its_paths_volumes_and_routes() {
     let mut sim = Sim::serving(with_volume("a:1", 1));
     let (home, _) = sim.first_instance();
