@@ -370,11 +370,9 @@ impl Node {
             let why = if self.met_ms >= since {
                 "is linked with this node, though some answer and close the connection at once: its key is in use on another machine too, or it was evicted; `shoal mesh status` on one of them shows which"
             } else {
-                "can be reached: this host's network is down, or they are"
+                "can be reached: this host's network is down, or all others are"
             };
-            let text = format!(
-                "none of the {others} other members {why}; writes stay on this node until a member is reachable"
-            );
+            let text = format!("no other member {why}; writes stay on this node until a member is reachable");
             self.alarm(now, "alone", text);
         }
     }

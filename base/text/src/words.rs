@@ -21,6 +21,11 @@ pub fn one_line(text: &str, chars_max: usize) -> String {
     text.chars().take(chars_max).map(|letter| if is_unsafe(letter) { ' ' } else { letter }).collect()
 }
 
+/// Formats a number with a `noun` whose plural ends in `s`, such as `1 rule` or `2 rules`.
+pub fn counted(count: usize, noun: &str) -> String {
+    if count == 1 { format!("1 {noun}") } else { format!("{count} {noun}s") }
+}
+
 /// Counts the edits that turn one word into the other, if there are at most `edits_max`. Case is
 /// ignored, and swapping two neighbouring letters is one edit.
 pub fn edits(one: &str, other: &str, edits_max: usize) -> Option<usize> {
@@ -59,5 +64,10 @@ mod tests {
     fn only_a_near_word_is_suggested() {
         assert_eq!(closest("Prots", ["hosts", "ports"], 2), Some("ports"));
         assert_eq!(closest("image", ["hosts", "ports"], 2), None);
+    }
+
+    #[test]
+    fn only_one_is_singular() {
+        assert_eq!([0, 1, 2].map(|count| counted(count, "rule")), ["0 rules", "1 rule", "2 rules"]);
     }
 }

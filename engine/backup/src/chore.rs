@@ -47,13 +47,15 @@ impl Chore {
         format!("{word}/{:016x}", text::hash::fnv64(repository.bytes()))
     }
 
-    /// Completes "failed to".
-    pub fn step(self) -> &'static str {
-        match self {
+    /// Describes a failure of the chore, without repeating what its `cause` says.
+    pub fn failure(self, cause: &str) -> String {
+        let step = match self {
             Self::State => "store the state of the mesh",
+            Self::Verify if cause.starts_with("failed to verify") => return cause.to_owned(),
             Self::Verify => "verify the repository",
             Self::Prune => "free the space of removed snapshots",
-        }
+        };
+        format!("failed to {step}: {cause}")
     }
 
     /// Returns the time of the next attempt, in a repository that got its last backup at `used_ms`

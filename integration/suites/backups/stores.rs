@@ -107,6 +107,7 @@ fn a_replica_continues_from_the_backups_on_its_peers() {
     assert_eq!(shoal(peers[0], "volume ls -q").ok(), "data\nwal\n");
     let stderr = messages(peers[1], "volume verify", false);
     has(&stderr, "damaged");
+    assert!(stderr.lines().all(|line| line.matches("failed to verify").count() < 2), "{stderr}");
     has(&stderr, &format!("shoal: failed to verify the backups on {}", home.name));
 }
 
@@ -236,7 +237,7 @@ fn the_snapshots_of_a_removed_service_can_be_deleted() {
     let forget = format!("volume forget {}", shoal(home, "volume backup data").ok().trim());
     has(&messages(home, &forget, false), "the last backup of db.1");
     let _ = shoal(home, "service rm db").ok();
-    has(&messages(home, &forget, true), &format!("n2:{}: deleted 1 snapshots", store(other).display()));
+    has(&messages(home, &forget, true), &format!("n2:{}: deleted 1 snapshot,", store(other).display()));
     assert_eq!(shoal(home, "volume snapshots -q data").ok(), "");
     let _ = shoal(other, "mesh down").ok();
     has(&messages(home, "volume verify", false), "on the nodes that answer");

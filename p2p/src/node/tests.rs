@@ -971,6 +971,7 @@ fn the_alone_alarm_distinguishes_rejection_from_a_network_outage() {
     }
     let alarms: Vec<&Alarm> = lab.nodes[&id(1)].alarms().filter(|alarm| alarm.kind == "alone").collect();
     assert!(alarms.iter().any(|alarm| alarm.text.contains("in use on another machine")), "{alarms:?}");
+    assert!(alarms.iter().all(|alarm| alarm.text.starts_with("no other member ")), "{alarms:?}");
 }
 
 #[test]

@@ -158,7 +158,7 @@ pub(crate) async fn role_of(admitted: &Admitted, node: NodeId) -> Option<Role> {
 /// Waits until `node` has authenticated, and fails unless its role is at least `least`.
 /// The role comes from the handshake, so it is known even before the certificate's row.
 pub(crate) async fn check_callee(admitted: &Admitted, node: NodeId, least: Role) -> Result<(), String> {
-    let role = role_of(admitted, node).await.ok_or("it cannot be reached")?;
+    let role = role_of(admitted, node).await.ok_or("there is no connection to it")?;
     check_role(role, least)
 }
 

@@ -15,6 +15,7 @@ use observe::select::dead_selectors;
 use scheduler::condition::one_line;
 use std::io::Read;
 use std::path::{Path, PathBuf};
+use text::words::counted;
 
 /// Load or replace files of alerting and recording rules, in the format of Prometheus
 ///
@@ -106,14 +107,14 @@ pub(crate) fn load(client: &Client, Load { files, name }: &Load) -> Result<(), E
     }
     for (name, text, count) in checked {
         let view = client.call(&request::RuleFileLoad { name, body: RuleFileText { text } })?;
-        println!("{}: {}", view.name, counted(count));
+        println!("{}: {}", view.name, counted(count, "rule"));
     }
     Ok(())
 }
 
 pub(crate) fn check(_: &Global, check: &Check) -> Result<(), Error> {
     for path in &check.files {
-        println!("{}: {}", path.display(), counted(read(path)?.1));
+        println!("{}: {}", path.display(), counted(read(path)?.1, "rule"));
     }
     Ok(())
 }
@@ -196,10 +197,6 @@ fn read(path: &Path) -> Result<(String, usize), Error> {
 
 fn warn_about(rule: &str, faults: &[String]) {
     crate::output::warn(&Vec::from_iter(faults.iter().map(|fault| one_line(&format!("{rule}: {fault}"), usize::MAX))));
-}
-
-fn counted(rules: usize) -> String {
-    if rules == 1 { "1 rule".to_owned() } else { format!("{rules} rules") }
 }
 
 fn state(rule: &RuleView) -> String {

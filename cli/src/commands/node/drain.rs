@@ -188,16 +188,21 @@ fn copy_state(node: &NodeView, home: &VolumeHome, copies: Option<&[CopyState]>) 
         None => format!("{} does not answer", node.name),
         Some(None) => "the copy has not started".to_owned(),
         Some(Some(CopyState { problem: Some(problem), .. })) => problem.clone(),
-        Some(Some(copy)) => {
-            let pass = if copy.pass == 0 { String::new() } else { format!("pass {}, ", copy.pass) };
-            format!("{pass}{} of {} copied", show_total(copy.done), show_total(copy.total))
-        }
+        Some(Some(copy)) => copy_progress(copy),
     };
     let replicas = node.volumes.get(volume).map(|replicas| replicas.join(", ")).unwrap_or_default();
     if home.is_copying {
         format!("{replicas} keeps running while volume {volume} is copied: {state}")
     } else {
         format!("{replicas} is down while volume {volume} moves: {state}")
+    }
+}
+
+fn copy_progress(copy: &CopyState) -> String {
+    let pass = if copy.pass == 0 { String::new() } else { format!("pass {}, ", copy.pass) };
+    match (copy.done, copy.total) {
+        (0, 0) => format!("{pass}the copy is starting"),
+        (done, total) => format!("{pass}{} of {} copied", show_total(done), show_total(total)),
     }
 }
 
@@ -255,5 +260,16 @@ fn ask(node: &str, text: &str) -> Result<VolumesAtDrain, Error> {
         "m" | "move" => Ok(VolumesAtDrain::Move),
         "l" | "leave" => Ok(VolumesAtDrain::Leave),
         _ => Err(Error::new("nothing was done")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_shows_figures_once_it_has_some() {
+        assert_eq!(copy_progress(&CopyState::default()), "the copy is starting");
+        assert!(copy_progress(&CopyState { total: 5, ..CopyState::default() }).ends_with(" copied"));
     }
 }

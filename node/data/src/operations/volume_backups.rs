@@ -13,7 +13,7 @@ use super::backup_jobs::{Job, Member};
 use crate::Context;
 use crate::backups::state::Rehearsal;
 use crate::backups::{Destination, Listing, Repository};
-use backup::{Action, Error, ErrorKind, Filter, Key, SnapshotInfo, Verified};
+use backup::{Action, Chore, Error, ErrorKind, Filter, Key, SnapshotInfo, Verified};
 use client::view::{BackupJob, Confidential, RecoveryKeys, Repositories, SnapshotView, SnapshotsAsk};
 use client::{Problem, request};
 use jobs::Work;
@@ -23,6 +23,7 @@ use service::{BackupPolicy, BackupTarget, NodeId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use text::quantity::show_total;
+use text::words::counted;
 
 /// Maximum number of volumes or targets in a request.
 const NAMES_MAX: usize = 256;
@@ -67,8 +68,8 @@ impl Operation<Context> for request::VolumeForget {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<BackupJob, Problem> {
         let ask = self.body;
         let Some(first) = ask.snapshots.first() else { return Err(Problem::bad_request("name a snapshot")) };
-        let count = ask.snapshots.len();
-        let action = format!("delete {count} snapshots, starting with {first}, in {}", describe(&ask.from)?);
+        let count = counted(ask.snapshots.len(), "snapshot");
+        let action = format!("delete {count}, starting with {first}, in {}", describe(&ask.from)?);
         start(context, call, &NodeId::new(context.id()), &action, None, Work::Forget(ask)).await
     }
 }
@@ -263,10 +264,10 @@ async fn verify(context: &Context, selection: Repositories, job: &Job) -> Result
             let name = &repository.name;
             match result {
                 Err(error) if error.kind == ErrorKind::NoRepository && selection.targets.is_empty() => continue,
-                Err(error) => job.fail(format!("failed to verify {name}: {error}")),
+                Err(error) => job.fail(format!("{name}: {}", Chore::Verify.failure(&error.to_string()))),
                 Ok(found) => {
                     let read = show_total(found.read_bytes);
-                    job.note(format!("{name}: ok, {} snapshots, {read} read", found.snapshots));
+                    job.note(format!("{name}: ok, {}, {read} read", counted(found.snapshots, "snapshot")));
                     if found.repaired > 0 {
                         job.warn(format!("{name}: {} damaged files were repaired; check its disk", found.repaired));
                     }

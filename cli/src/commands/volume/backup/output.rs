@@ -8,7 +8,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use text::quantity::show_total;
-use text::words::printable;
+use text::words::{counted, printable};
 
 const COLUMNS: [Column; 8] = [
     ("ID", "ID"),
@@ -113,7 +113,7 @@ pub(crate) fn restored_here(target: &str, name: &str, Restored { snapshot, bytes
 pub(crate) fn verified(target: &str, verified: &Verified) {
     let Verified { snapshots, read_bytes, stored_bytes: _, repaired } = *verified;
     let repaired = if repaired == 0 { String::new() } else { format!(", {repaired} damaged files repaired") };
-    println!("{target}: ok, {snapshots} snapshots, {} read{repaired}", show_total(read_bytes));
+    println!("{target}: ok, {}, {} read{repaired}", counted(snapshots, "snapshot"), show_total(read_bytes));
 }
 
 /// Prints snapshots with the names of their targets, oldest first.

@@ -132,7 +132,7 @@ impl Plan {
             return Some((Kind::BackupDamaged, format!("the verification failed: {}", failure.error), remedy));
         }
         let is_wanted = chore != Chore::Verify || used.verify_ms.is_some();
-        let cause = format!("failed to {}: {}", chore.step(), failure.error);
+        let cause = chore.failure(&failure.error);
         let remedy = format!("correct that; the node tries again by itself. Check the repository: {verify}");
         (is_wanted && failure.count > CHORE_FAILURES_MAX).then_some((Kind::BackupUpkeepFailed, cause, remedy))
     }

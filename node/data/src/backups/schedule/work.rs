@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Instant;
 use storage::paths::hide_folders;
 use text::quantity::show_total;
+use text::words::counted;
 
 /// The kind of the events.
 const EVENT: &str = "backup";
@@ -129,7 +130,7 @@ async fn do_chore(context: &Context, chore: Chore, used: &Used, before: &Status)
             Attempt { success: Some(success), failure: flaw }
         }
         Err(error) => {
-            journal::fault(EVENT, subject, &format!("{name}: failed to {}: {error}", chore.step()));
+            journal::fault(EVENT, subject, &format!("{name}: {}", chore.failure(&error.to_string())));
             let is_damaged = chore == Chore::Verify && is_damage(&error);
             failure(if is_damaged { FailureKind::Damaged } else { FailureKind::Other }, &error)
         }
@@ -169,7 +170,7 @@ async fn chore_outcome(
         }
     };
     match backups.run(&repository, action, &quiet()).await? {
-        Outcome::Verified(verified) => Ok(Some(format!("verified {} snapshots", verified.snapshots))),
+        Outcome::Verified(verified) => Ok(Some(format!("verified {}", counted(verified.snapshots, "snapshot")))),
         Outcome::Forgotten(forgotten) => match forgotten.freed_bytes {
             Some(bytes) => Ok((bytes > 0).then(|| format!("freed {}", show_total(bytes)))),
             None => Err(Error::new(ErrorKind::Busy, "the repository was in use")),

@@ -14,6 +14,7 @@ use engine::Engine;
 use service::{BackupPolicy, BackupTarget, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use text::words::counted;
 
 /// The containers of this host that use some volumes.
 #[derive(Debug, Default)]
@@ -212,7 +213,9 @@ async fn write(
     for (repository, result) in context.backups.on_each::<Forgotten>(to, forget, &job.on_event()).await?.results {
         let name = repository.shown_name();
         match result {
-            Ok(done) => job.note(format!("{name}: deleted {} snapshots and kept {}", done.removed.len(), done.kept)),
+            Ok(done) => {
+                job.note(format!("{name}: deleted {} and kept {}", counted(done.removed.len(), "snapshot"), done.kept))
+            }
             Err(error) => job.fail(format!("failed to delete the old snapshots in {name}: {error}")),
         }
     }

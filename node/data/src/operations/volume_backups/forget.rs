@@ -7,6 +7,7 @@ use backup::{Action, Error, ErrorKind, Forgotten, Owner, SnapshotInfo};
 use client::view::{BackupStatus, VolumeForgetAsk};
 use std::collections::{BTreeMap, BTreeSet};
 use text::quantity::show_total;
+use text::words::counted;
 
 /// Returns true if `status` may report this snapshot as the last backup. One from a clock that was
 /// ahead does not count, because no later backup would release it.
@@ -67,8 +68,8 @@ pub(super) async fn run(context: &Context, ask: VolumeForgetAsk, job: &Job) -> R
             Ok(done) => {
                 let freed = show_total(done.freed_bytes.unwrap_or(0));
                 job.note(format!(
-                    "{name}: deleted {} snapshots, kept {}, {freed} freed",
-                    done.removed.len(),
+                    "{name}: deleted {}, kept {}, {freed} freed",
+                    counted(done.removed.len(), "snapshot"),
                     done.kept
                 ));
                 if is_last_state {
