@@ -165,7 +165,13 @@ pub(crate) fn ls(global: &Global, args: &Ls) -> Result<(), Error> {
     let plain = !args.quiet && args.format.is_none() && args.filter.is_empty();
     match plain.then(|| mesh::all(global)).flatten() {
         Some(view) => mesh::print(&view),
-        None => list(&open(global)?, args),
+        None => {
+            list(&open(global)?, args)?;
+            if plain {
+                mesh::warn_only_local(global);
+            }
+            Ok(())
+        }
     }
 }
 

@@ -241,6 +241,7 @@ fn the_snapshots_of_a_removed_service_can_be_deleted() {
     assert_eq!(shoal(home, "volume snapshots -q data").ok(), "");
     let _ = shoal(other, "mesh down").ok();
     has(&messages(home, "volume verify", false), "on the nodes that answer");
+    has(&messages(other, "volume ls", true), "only this host's volumes");
 }
 
 #[test]

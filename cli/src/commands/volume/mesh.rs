@@ -139,6 +139,13 @@ pub(super) fn print(view: &VolumesView) -> Result<(), Error> {
     Ok(())
 }
 
+/// Warns that a list lacks the other nodes, if this host is in a mesh.
+pub(super) fn warn_only_local(global: &Global) {
+    if roots(global).is_ok_and(|roots| has_joined(&roots)) {
+        eprintln!("shoal: warning: only this host's volumes are listed; check its node with: shoal mesh status");
+    }
+}
+
 pub(super) fn warn_unreachable(view: &VolumesView) {
     for (node, why) in &view.silent {
         eprintln!("shoal: warning: failed to list the volumes of {node}: {why}");
