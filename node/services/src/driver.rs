@@ -302,3 +302,33 @@ fn log_state(seen: &Observed, is_stopping: bool) {
         Observed::Ended { code: None, message } => info!("ended: {message}"),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::{Observed, TERMINATED, log_state};
+    use std::sync::{Arc, OnceLock};
+    use tracing::{Event, Level, Subscriber};
+    use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
+
+    struct FirstLevel(Arc<OnceLock<Level>>);
+
+    impl<S: Subscriber> Layer<S> for FirstLevel {
+        fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+            self.0.get_or_init(|| *event.metadata().level());
+        }
+    }
+
+    #[test]
+    fn sigterm_is_no_warning_if_the_node_has_sent_it() {
+        let cases = [(TERMINATED, true, Level::INFO), (TERMINATED, false, Level::WARN), (137, true, Level::WARN)];
+        // With only one subscriber, another test's thread could disable a log line for all threads.
+        let _second = tracing::Dispatch::new(tracing_subscriber::registry());
+        for (code, is_stopping, expected) in cases {
+            let level = Arc::new(OnceLock::new());
+            let log = tracing_subscriber::registry().with(FirstLevel(Arc::clone(&level)));
+            let seen = Observed::Ended { code: Some(code), message: String::new() };
+            tracing::subscriber::with_default(log, || log_state(&seen, is_stopping));
+            assert_eq!(level.get(), Some(&expected), "{code}, {is_stopping}");
+        }
+    }
+}
