@@ -22,6 +22,8 @@ const STORE_AGAIN: Duration = Duration::from_secs(2);
 const REMEMBER_EVERY: Duration = Duration::from_secs(3_600);
 /// Minimum interval between two saves of `cluster.json` for a new epoch or a first peer.
 const REMEMBER_SOON: Duration = Duration::from_secs(1);
+/// The disk is checked twice a second. In a gap longer than this, the process was frozen.
+const CHECK_GAP_MAX: Duration = Duration::from_secs(2);
 
 /// The progress and the faults of the mesh task's writes.
 #[derive(Debug, Default)]
@@ -37,6 +39,8 @@ pub(crate) struct Storage {
     recovery_batch: Option<u64>,
     /// The time since which batches have waited without progress.
     waiting_since: Option<Instant>,
+    /// The time of the last check for a stalled disk.
+    checked_at: Option<Instant>,
     reopen_at: Option<Instant>,
     /// The callers that wait for all writes up to an id. A write ends within seconds.
     flushes: VecDeque<(u64, oneshot::Sender<Result<(), Error>>)>,
@@ -47,6 +51,15 @@ pub(crate) struct Storage {
 impl Storage {
     pub(super) fn new(damage: Option<Damage>) -> Self {
         Self { found_damage: damage, stored_damage: damage, ..Self::default() }
+    }
+
+    /// Returns true if batches have waited too long. The time for which the process was frozen does
+    /// not count, because the database thread was frozen too.
+    fn check_stall(&mut self, now: Instant) -> bool {
+        let gap = now.duration_since(self.checked_at.replace(now).unwrap_or(now));
+        let Some(since) = &mut self.waiting_since else { return false };
+        *since = now.min(*since + gap.saturating_sub(CHECK_GAP_MAX));
+        now.duration_since(*since) >= STALL_AFTER
     }
 
     async fn saved(&mut self) {
@@ -60,9 +73,7 @@ impl Task {
     /// Detects a stalled disk, and starts the writes that are due.
     pub(super) fn check_storage(&mut self) {
         self.reopen_store();
-        if self.storage.fault.is_none()
-            && self.storage.waiting_since.is_some_and(|since| since.elapsed() >= STALL_AFTER)
-        {
+        if self.storage.check_stall(Instant::now()) && self.storage.fault.is_none() {
             self.storage.recovery_batch = Some(self.storage.queued);
             self.set_fault(StoreFault::Stalled);
         }
@@ -266,5 +277,24 @@ impl Task {
             }
             Err(cause) => self.store_failed(cause),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Checks a waiting write at each of `seconds`, and returns the first that finds a stall.
+    fn stalls_at(mut seconds: impl Iterator<Item = u64>) -> Option<u64> {
+        let start = Instant::now();
+        let mut storage = Storage { waiting_since: Some(start), checked_at: Some(start), ..Storage::default() };
+        seconds.find(|second| storage.check_stall(start + Duration::from_secs(*second)))
+    }
+
+    #[test]
+    fn a_frozen_process_is_no_stalled_disk() {
+        assert_eq!(stalls_at(1..60), Some(6));
+        assert_eq!(stalls_at(16..60), Some(20));
+        assert_eq!(stalls_at((10..60).step_by(10)), Some(30), "slow checks still find a stall");
     }
 }
