@@ -20,6 +20,10 @@ pub const FAILURE_MS: Ms = 2_000;
 /// The time that the rows of another side have to arrive, before an undone release counts as
 /// impossible to apply again.
 const REPETITION_MS: Ms = 30_000;
+/// After a longer gap between two decisions, another node may have continued the release.
+const PAUSE_MS: Ms = 5_000;
+/// The time that a node has after such a gap to receive the rows that it has missed.
+const CATCH_UP_MS: Ms = 5_000;
 
 /// The state of a service, as far as a release cares.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -94,6 +98,10 @@ pub struct Driver {
     /// The time from which this node may act, while the row names it as the driver.
     acts_at: Option<Ms>,
     orphaned_since: Option<Ms>,
+    /// The time of this node's last decision as the driver.
+    decided_at: Option<Ms>,
+    /// The time until which no service counts as failed, because this node was paused.
+    catches_up_until: Option<Ms>,
     /// The first refusal to apply a release again that another side has undone.
     refused_since: Option<Ms>,
     /// For each service, the start of its present failure.
@@ -146,8 +154,22 @@ impl Driver {
         if now < self.acts_at? {
             return None;
         }
-        let failures = self.failures(now, &facts.services);
+        let mut failures = self.failures(now, &facts.services);
+        if self.catches_up(now) {
+            failures.clear();
+        }
         next(row, &facts.services, &failures, &self.refusals)
+    }
+
+    /// Notes a decision. Returns true if its facts may date from before a pause of this node.
+    fn catches_up(&mut self, now: Ms) -> bool {
+        let was_paused = self.decided_at.replace(now).is_some_and(|last| now.saturating_sub(last) > PAUSE_MS);
+        self.catches_up_until = match self.catches_up_until {
+            // The wait is not extended, or a release with slow rounds could never fail.
+            Some(until) => (now < until).then_some(until),
+            None => was_paused.then_some(now.saturating_add(CATCH_UP_MS)),
+        };
+        self.catches_up_until.is_some()
     }
 
     fn claim(&mut self, now: Ms, facts: &Facts) -> Option<Action> {

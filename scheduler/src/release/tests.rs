@@ -73,6 +73,20 @@ fn a_deadline_ends_the_wait_and_a_canary_has_none() {
 }
 
 #[test]
+fn a_deadline_that_passes_in_a_pause_fails_only_after_rows_had_time_to_arrive() {
+    let row = stack(json!({"db": {"generation": 1}}));
+    let mut facts = facts(&[("db", Stage::Pending)]);
+    facts.services.get_mut("db").unwrap().deadline_ms = Some(10_000);
+    for last in [16_000 + CATCH_UP_MS, 60_000] {
+        let mut driver = Driver::begin(&row);
+        for now in [0, 16_000, 16_000 + CATCH_UP_MS - 1] {
+            assert_eq!(driver.decide(now, &row, &facts), None);
+        }
+        assert!(matches!(driver.decide(last, &row, &facts), Some(Action::Fail { .. })));
+    }
+}
+
+#[test]
 fn only_a_release_without_stages_prunes_before_its_success() {
     let mut row = stack(json!({"db": {"generation": 1}}));
     let starting = facts(&[("db", Stage::Started)]);
