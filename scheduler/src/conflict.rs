@@ -149,6 +149,20 @@ pub fn settle<'a>(
     Some(Settlement { row: next, anew, lost })
 }
 
+/// Returns true if `stands` is the settlement of a conflict in which `lost` made the same change as
+/// the winner. An operator then has nothing to choose.
+#[must_use]
+pub fn is_duplicate(lost: &ServiceRow, stands: &ServiceRow) -> bool {
+    // A settlement has the time of one of its edits, and a later change has its own.
+    let is_settlement =
+        stands.settled.contains(&lost.edit()) && stands.settled.iter().any(|edit| edit.at_ms == stands.updated_ms);
+    let stage = |row: &ServiceRow| row.history.trial.as_ref().map(|trial| trial.stage);
+    let mut spec = lost.spec.clone();
+    // The settlement may restart the replicas, but a restart that has lost is a difference.
+    spec.template.force = spec.template.force.max(stands.spec.template.force);
+    is_settlement && spec == stands.spec && stage(lost) == stage(stands) && lost.accept().is_ok()
+}
+
 /// Returns the ids of the edits that produced the `lost` versions, limited to the newest
 /// `SETTLED_MAX`. Storing this set in a new version of the service marks the conflicts with those
 /// edits as resolved.
@@ -250,6 +264,23 @@ mod tests {
         let settled = settle(&there, [lost("h", &here)].iter(), MEMBERS).unwrap();
         assert_eq!((settled.row.spec.clone(), settled.anew), (there.spec, false));
         assert_eq!(settle(&settled.row, [lost("h", &here)].iter(), MEMBERS), None);
+    }
+
+    #[test]
+    fn only_the_same_change_is_a_duplicate_and_only_once_it_is_settled() {
+        let stands = version("same", 2, 4);
+        let against = |row: &ServiceRow| settle(&stands, [lost("l", row)].iter(), MEMBERS).unwrap().row;
+        for same in [version("same", 2, 5), version("same", 2, 1)] {
+            assert!(!is_duplicate(&same, &stands));
+            assert!(is_duplicate(&same, &against(&same)));
+        }
+        let mut restart = version("same", 2, 5);
+        restart.spec.template.force += 1;
+        for other in [version("other", 2, 5), restart] {
+            assert!(!is_duplicate(&other, &against(&other)));
+            let later = ServiceRow { spec: other.spec.clone(), updated_ms: 900, ..against(&other) };
+            assert!(!is_duplicate(&other, &later));
+        }
     }
 
     #[test]

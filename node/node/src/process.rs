@@ -264,8 +264,8 @@ mod tests {
         // The others need a host with files, a flag or the role of a worker.
         let expected = "HTTP routes, accounts, alert rows, arrival sweeper, autoscale, backup handover, \
             backup schedule, canaries, capacity, catalog, certificates, checks, condition alerts, \
-            conntrack table, consensus rows, disk monitor, disk shares, forgotten members, health, heap, \
-            image copies, image protection, kernel counts, mirror, \
+            conntrack table, consensus rows, disk monitor, disk shares, duplicate changes, forgotten members, \
+            health, heap, image copies, image protection, kernel counts, mirror, \
             notifications, one-off tasks, path prober, project limits, project quotas, registered checks, registrations, \
             registry cache, registry copies, registry garbage, registry retention, registry rows, \
             registry settings, releases, rotations, row collector, row writer, rule files, rule groups, \

@@ -2,6 +2,7 @@
 
 mod autoscale;
 pub(crate) mod confine;
+mod duplicates;
 mod jobs;
 mod one_off;
 pub mod quotas;
@@ -67,6 +68,7 @@ pub async fn start(node: &mut Startup, context: &Arc<Context>) -> Result<(), p2p
     node.control_with("project quotas", context, quotas::follow_projects);
     node.control_with("releases", context, stacks::driver::run);
     node.control_with("rotations", context, stacks::lost_records::run);
+    node.control_with("duplicate changes", context, duplicates::resolve);
     node.control_with("unused keys", context, stacks::sweep::delete_keys);
     node.control_with("unused rows", context, stacks::sweep::delete_rows);
     node.control_with("service keys", context, service_keys::delete_unused);
