@@ -167,7 +167,8 @@ fn a_large_project_is_forwarded_apart_from_the_others() {
             writeln!(file, r#"m{{shoal_project_id="{project}",n="{number}",padding="{padding}"}} 1 {now}"#).unwrap();
         }
     }
-    let _ = shoal(node, "system import-metrics").arg(scratch.join("samples")).ok();
+    // An unoptimised build parses these 70 MB slowly.
+    let _ = shoal(node, "system import-metrics").arg(scratch.join("samples")).deadline(4 * PATIENCE).ok();
     node.up(None);
     let remote = mesh.client.cmd("curl").arg("http://127.0.0.1:9090/api/v1/query");
     await_value(&remote, "count(count_over_time(m[1h]))", "81");
