@@ -86,6 +86,12 @@ fn group(prefix: &str, container: &Isolated) -> String {
     named(prefix, container.networks.iter().map(String::as_str))
 }
 
+/// Returns one container for each [`group`], so that its chains are built once.
+fn one_per_group(containers: &BTreeSet<Isolated>) -> impl Iterator<Item = &Isolated> {
+    let mut groups = BTreeSet::new();
+    containers.iter().rev().filter(move |own| groups.insert(&own.networks))
+}
+
 fn filter(number: u32, priority: i32) -> Option<Hook> {
     Some(Hook { kind: "filter", number, priority })
 }
@@ -183,7 +189,7 @@ impl Family<'_> {
             });
             rules.set(&self.name(side), self.version.address, Kind::VerdictMap, jumps);
         }
-        for own in containers {
+        for own in one_per_group(containers) {
             rules.chain(&self.name(&group("from", own)), None, self.leaving(&own.networks, own.is_internal));
             rules.chain(&self.name(&group("to", own)), None, self.arriving(&own.networks));
         }

@@ -3,7 +3,7 @@
 //!
 //! The rules know ports by name, because matching on a bridge needs a further kernel module.
 
-use super::{ICMPV6, accept, discard, filter, group, icmp, named};
+use super::{ICMPV6, accept, discard, filter, group, icmp, named, one_per_group};
 use crate::Subnet;
 use crate::host::exceptions::listable;
 use crate::host::overlay::guard::{V4, V6, Version};
@@ -192,7 +192,7 @@ fn forwarding(rules: &mut Ruleset, containers: &BTreeSet<Isolated>) {
     let to_port = || Rule::new().meta(meta::OIFNAME, R1);
     let to_network = |network: &str| accept(to_port().in_set(&named("network", [network]), R1));
     let to_unlisted = || accept(to_port().not_in_set("ports", R1));
-    for own in containers {
+    for own in one_per_group(containers) {
         let shared = own.networks.iter().map(|network| to_network(network));
         let mesh = own.networks.contains(NETWORK).then(to_unlisted);
         rules.chain(&group("from", own), None, shared.chain(mesh).chain([discard(Rule::new())]));
