@@ -46,6 +46,8 @@ const SETTLE: Duration = Duration::from_millis(5);
 /// After a round that derived all routes, the next one waits this long for each route. A deploy of
 /// many services is then applied in batches.
 const PAUSE_PER_ROUTE: Duration = Duration::from_micros(100);
+/// The least time between two rounds while there is no route, and so no request can be misdirected.
+const PAUSE_WITHOUT_ROUTES: Duration = Duration::from_millis(100);
 /// The interval of rounds without a cause. They notice a new binary, changed projects and nodes
 /// that turned silent.
 const ROUND_EVERY: Duration = Duration::from_secs(2);
@@ -172,6 +174,9 @@ impl Task {
             self.due = Instant::now();
         }
         self.round().await?;
+        if self.context.edge.state().is_some_and(|state| state.plan.routes.is_empty()) {
+            self.pause = Some(PAUSE_WITHOUT_ROUTES);
+        }
         Ok(Next::Within(self.due.duration_since(Instant::now())))
     }
 
