@@ -45,11 +45,17 @@ fn host_programs_keep_their_ports_and_port_53_can_be_published() {
     let warning = second.shoal(["service", "rollback", "-d", "old"]).run().expect_success().stderr;
     assert!(warning.contains("port 8086/tcp is held by container plain on n1"), "{warning}");
     let _ = second.shoal(["service", "rm", "old"]).ok();
+    // The ports of a stack are checked together, and a free one must not hide a held one.
+    let deploy = |port: u16| {
+        let service = |port: u16| format!("{{image: '{IMAGE}', ports: ['{port}:1'], deploy: {{replicas: 0}}}}");
+        let file = format!("services: {{a: {}, b: {}}}", service(8085), service(port));
+        second.shoal(["stack", "deploy", "-d", "-c", "-", "s"]).input(file).run()
+    };
+    let output = deploy(8086).expect_failure().stderr;
+    assert!(output.contains("port 8086/tcp is held by container plain on n1"), "{output}");
     let _ = first.shoal(["rm", "-f", "plain"]).ok();
 
-    let file = format!("services: {{a: {{image: '{IMAGE}', ports: ['8087:1'], deploy: {{replicas: 0}}}}}}");
-    let output =
-        second.shoal(["stack", "deploy", "-d", "-c", "-", "s"]).input(file.as_str()).run().expect_success().stderr;
+    let output = deploy(8087).expect_success().stderr;
     assert!(output.contains("port 8087/tcp is held by probe ("), "{output}");
     let _ = second.shoal(["stack", "rm", "s"]).ok();
 

@@ -74,6 +74,8 @@ pub struct Call {
     pub is_checked_release: bool,
     /// True for the services that a restore brings back whatever their quotas are now.
     pub ignores_quotas: bool,
+    /// The ports of a release's next steps that all nodes have just reported as free and reachable.
+    pub free_ports: Vec<service::Port>,
     /// The names whose projects get the call's audit entries. They begin as those of the request.
     pub objects: Vec<String>,
 }
@@ -148,6 +150,7 @@ impl Principal {
             progress: None,
             is_checked_release: false,
             ignores_quotas: false,
+            free_ports: Vec::new(),
             objects: Vec::new(),
         })
     }
@@ -175,6 +178,7 @@ impl Call {
             progress: None,
             is_checked_release: false,
             ignores_quotas: false,
+            free_ports: Vec::new(),
             objects: Vec::new(),
         }
     }

@@ -28,6 +28,7 @@ pub use direct::record_restore;
 pub use rotation::update_only;
 pub(super) use start::serve;
 
+use super::services::admission::check_ports_together;
 use super::services::{ServiceWrite as _, removal};
 use super::{confine, secrets};
 use crate::Context;
@@ -234,6 +235,8 @@ fn may_release(call: &Call, stack: &str) -> bool {
 /// release whose later steps will be refused. Returns their warnings.
 async fn rehearse(context: &Arc<Context>, call: &Call, steps: &[Step]) -> Result<Vec<String>, Problem> {
     let mut warnings = Vec::new();
+    let specs: Vec<&ServiceSpec> = steps.iter().filter_map(Step::created).collect();
+    let call = &Box::pin(check_ports_together(context, call, &specs)).await;
     for (index, step) in steps.iter().enumerate() {
         let problem = match Box::pin(write(context, call, step.clone(), true)).await {
             Ok(view) => {

@@ -27,6 +27,8 @@ const COPIES_WITHIN: Duration = Duration::from_secs(3);
 /// Maximum number of random ids to try for a new service. The id determines the service's virtual
 /// IP address, and that address may already be in use.
 const IDS_MAX: usize = 32;
+/// The number of steps that share one [`check_ports_together`]. They take about a second.
+pub(crate) const STEPS_PER_PORT_CHECK: usize = 32;
 
 /// Generates an id for a new service. The id determines the service's virtual IP address, so this
 /// tries up to [`IDS_MAX`] ids to find an unused address. If all are in use, returns the first id.
@@ -165,10 +167,35 @@ pub(super) async fn held_ports(
     spec: &ServiceSpec,
     before: &[Port],
 ) -> Result<Vec<String>, Problem> {
-    let new = spec.ports.iter().filter(|port| port.mode == PortMode::Ingress && !before.contains(port));
-    let ports: Vec<HostPort> = new.map(Port::on_host).collect();
-    let of_any_mode = spec.ports.iter().filter(|port| !before.contains(port)).map(Port::on_host);
-    let of_any_mode: Vec<HostPort> = of_any_mode.filter(|port| port.port != 0).collect();
+    let new = spec.ports.iter().filter(|port| !before.contains(port) && !call.free_ports.contains(port));
+    let new: Vec<Port> = new.copied().collect();
+    ask_about_ports(context, call, &new).await
+}
+
+/// Asks the nodes about the ports of all new services among `specs` at once, and returns the call
+/// for their steps. After any finding, each step asks again, so that the message names its service.
+pub(crate) async fn check_ports_together(context: &Context, call: &Call, specs: &[&ServiceSpec]) -> Call {
+    let mut ports = Vec::new();
+    let mut count = 0;
+    for spec in specs {
+        if !spec.ports.is_empty() && !SERVICES.exists(&context.mesh, &spec.name).await.unwrap_or(true) {
+            ports.extend(spec.ports.iter().filter(|port| port.published != 0));
+            count += 1;
+        }
+    }
+    // A node ignores the ports beyond this limit.
+    ports.truncate(service::LIST_MAX);
+    let mut call = call.clone();
+    if count > 1 && ask_about_ports(context, &call, &ports).await.is_ok_and(|warnings| warnings.is_empty()) {
+        call.free_ports = ports;
+    }
+    call
+}
+
+/// Does the work of [`held_ports`] for the ports `new`.
+async fn ask_about_ports(context: &Context, call: &Call, new: &[Port]) -> Result<Vec<String>, Problem> {
+    let ports: Vec<HostPort> = new.iter().filter(|port| port.mode == PortMode::Ingress).map(Port::on_host).collect();
+    let of_any_mode: Vec<HostPort> = new.iter().map(Port::on_host).filter(|port| port.port != 0).collect();
     if ports.is_empty() && of_any_mode.is_empty() {
         return Ok(Vec::new());
     }

@@ -9,6 +9,7 @@ use super::store::{self, Definition, Stored};
 use super::{apply, is_in, merge, record, release, repetition, rotation, services, undo, write};
 use crate::Context;
 use crate::operations::services::ServiceWrite as _;
+use crate::operations::services::admission::{STEPS_PER_PORT_CHECK, check_ports_together};
 use crate::operations::{quotas, secrets};
 use base::controller::{Controller, Next};
 use base::poll::Attempts;
@@ -272,7 +273,12 @@ async fn apply_all(
         stored.save(context).await?;
     }
     let mut left: BTreeSet<&String> = names.iter().collect();
-    for spec in due {
+    let mut checked = call.clone();
+    for (index, spec) in due.iter().enumerate() {
+        if index % STEPS_PER_PORT_CHECK == 0 {
+            let next: Vec<&ServiceSpec> = due[index..].iter().take(STEPS_PER_PORT_CHECK).collect();
+            checked = Box::pin(check_ports_together(context, call, &next)).await;
+        }
         let name = spec.name.clone();
         left.remove(&name);
         check_current(context, stored).await?;
@@ -285,7 +291,7 @@ async fn apply_all(
             _ => {}
         }
         let Outcome { action, generation, written_ms, warnings } =
-            match Box::pin(settle(context, call, &stored.row, spec)).await {
+            match Box::pin(settle(context, &checked, &stored.row, spec.clone())).await {
                 Ok(outcome) => outcome,
                 Err(problem) if problem.kind == ProblemKind::Unavailable => return Err(problem),
                 Err(problem) if stored.row.current.origin == ReleaseOrigin::Rotation => {

@@ -26,6 +26,11 @@ impl Step {
         }
     }
 
+    /// Returns the spec of the service, if the step creates it.
+    pub(super) fn created(&self) -> Option<&ServiceSpec> {
+        if let Self::Create(spec) = self { Some(spec) } else { None }
+    }
+
     pub(super) fn action(&self) -> StackAction {
         match self {
             Self::Create(_) => StackAction::Create,
