@@ -30,6 +30,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 use tracing::{Instrument as _, debug, info};
 
 /// The interval at which a running release is examined.
@@ -39,6 +40,8 @@ const ROUNDS_MAX: usize = 32;
 /// Maximum number of attempts to change a service that others change at the same time.
 const ATTEMPTS_MAX: usize = 3;
 const RETRY_AFTER: Duration = Duration::from_millis(100);
+/// The time for which the steps rely on a joint check of their ports.
+const PORTS_FREE_FOR: Duration = Duration::from_secs(3);
 /// A release fails if its definition has not arrived this long after it was written.
 const DEFINITION_WITHIN_MS: Ms = 60_000;
 /// Maximum length of a release's message, which quotes the output of containers.
@@ -274,10 +277,14 @@ async fn apply_all(
     }
     let mut left: BTreeSet<&String> = names.iter().collect();
     let mut checked = call.clone();
+    let mut checked_at = Instant::now();
     for (index, spec) in due.iter().enumerate() {
-        if index % STEPS_PER_PORT_CHECK == 0 {
+        if index.is_multiple_of(STEPS_PER_PORT_CHECK) {
             let next: Vec<&ServiceSpec> = due[index..].iter().take(STEPS_PER_PORT_CHECK).collect();
             checked = Box::pin(check_ports_together(context, call, &next)).await;
+            checked_at = Instant::now();
+        } else if checked_at.elapsed() > PORTS_FREE_FOR {
+            checked.free_ports.clear();
         }
         let name = spec.name.clone();
         left.remove(&name);
