@@ -245,8 +245,14 @@ impl<'a> Step<'a> {
         let reports = Report::of_live_nodes(self.site);
         // A report may be clean because the outage has just ended. Only a later failure counts.
         let answered = Instant::now();
+        let mut causes = self.actions.clone();
+        // After a power cut of all nodes, the repair leaves a node with a lasting fault off.
+        if self.repaired.is_some() && causes.iter().any(|(action, _)| *action == Action::Fault(Fault::PowerCutOfAll)) {
+            let off = (0..NODES).filter(|node| !self.site.live.contains(node));
+            causes.extend(off.map(|node| (Action::Fault(Fault::PowerCut), node)));
+        }
         let is_explained = |client: &Client, report: &Report| {
-            let is_named = self.actions.iter().any(|(action, node)| report.names(*action, *node, *client));
+            let is_named = causes.iter().any(|(action, node)| report.names(*action, *node, *client));
             is_named || self.repaired.is_some() && report.names_recovery(*client)
         };
         let is_wrong = |client: &Client, report: &Report| {
