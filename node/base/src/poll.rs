@@ -5,7 +5,10 @@
 //! the future of an async closure is `Send`. A loop that changes its variables uses [`Attempts`].
 
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
+
+/// The number of separate timers in [`while_awake`]. A freeze ends only the one that runs.
+const TIMEOUT_PARTS: u32 = 10;
 
 /// Calls `is_done` at once and then after each `pause`, until it returns true.
 pub async fn until<F: Future<Output = bool>>(pause: Duration, mut is_done: impl FnMut() -> F) {
@@ -38,6 +41,18 @@ pub async fn burst<T>(span: Duration, first: impl Future<Output = Option<T>>) ->
     let event = first.await?;
     sleep(span).await;
     Some(event)
+}
+
+/// Returns the result of `work`, or `None` after `limit`. A freeze of the whole process stops the
+/// work too, so it counts as a tenth of the limit at most.
+pub async fn while_awake<T>(limit: Duration, work: impl Future<Output = T>) -> Option<T> {
+    let mut work = std::pin::pin!(work);
+    for _ in 0..TIMEOUT_PARTS {
+        if let Ok(result) = timeout(limit / TIMEOUT_PARTS, &mut work).await {
+            return Some(result);
+        }
+    }
+    None
 }
 
 /// The pauses and the limit of a loop. Unlike a timeout, the limit never cancels an attempt.
@@ -132,6 +147,17 @@ mod tests {
         assert_eq!(burst(SECOND, ready(None::<u8>)).await, None);
         assert_eq!(burst(SECOND, ready(Some(7))).await, Some(7));
         assert_eq!(began.elapsed().as_secs(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_freeze_does_not_use_up_a_limit() {
+        let frozen = async {
+            tokio::time::advance(60 * SECOND).await;
+            std::future::pending::<()>().await;
+        };
+        let began = Instant::now();
+        assert_eq!(while_awake(10 * SECOND, frozen).await, None);
+        assert_eq!(began.elapsed().as_secs(), 69);
     }
 
     #[test]

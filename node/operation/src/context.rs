@@ -4,7 +4,7 @@ use super::turns::Turns;
 use access::{Caller, Credential, ProjectRole, Rights, Role};
 use base::Clock;
 use base::journal::Journal;
-use base::poll::Attempts;
+use base::poll::{self, Attempts};
 use base::tables::history::Histories;
 use client::endpoint::Endpoint;
 use client::permission::{self, Permission};
@@ -405,7 +405,7 @@ impl Context {
         write: BoxFuture<'static, Result<Written, p2p::mesh::Error>>,
     ) -> Result<Written, Problem> {
         let task = self.tasks().run("API write", write);
-        let Ok(written) = tokio::time::timeout(Duration::from_millis(WRITE_WAIT_MS), task).await else {
+        let Some(written) = poll::while_awake(Duration::from_millis(WRITE_WAIT_MS), task).await else {
             let detail = format!(
                 "this node's disk has not confirmed the write within {WRITE_WAIT_MS} ms; it may still succeed, so \
                  check before retrying"
