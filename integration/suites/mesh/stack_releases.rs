@@ -5,8 +5,12 @@ mod rotations;
 
 use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE, ask};
 use integration::image::Builder;
-use integration::{Cmd, Outcome, Scratch, eventually};
+use integration::{Cmd, Outcome, Scratch, eventually, soon};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use std::collections::BTreeMap;
+use std::io::{BufRead as _, BufReader};
+use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -98,6 +102,32 @@ services:
     assert_eq!(history(first), "1:succeeded 2:succeeded 3:failed 4:failed 5:succeeded 6:succeeded");
     first.shoal(["stack", "rm", "shop"]).ok();
     assert_says(&first.shoal(["stack", "history", "shop"]).run().expect_failure(), "has no releases");
+}
+
+#[test]
+fn a_deploy_follows_its_release_after_a_freeze_of_its_node() {
+    let mesh = Mesh::new();
+    let [first, _, frozen] = &mesh.nodes[..] else { panic!("three nodes") };
+    let folder = Scratch::new("frozen");
+    let file = folder.join("compose.yaml");
+    let service = |index| format!("  s{index}: {{image: '{IMAGE}', deploy: {{replicas: 0}}}}");
+    let services: Vec<String> = (0..40).map(service).collect();
+    std::fs::write(&file, format!("services:\n{}\n", services.join("\n"))).expect("the scratch folder is writable");
+    let agent = Pid::from_raw(frozen.agent());
+    let mut command = frozen.shoal(["stack", "deploy", "shop", "-c"]).arg(&file).command();
+    let mut deploy = command.stdout(Stdio::piped()).stderr(Stdio::inherit()).spawn().expect("the command starts");
+    let lines = BufReader::new(deploy.stdout.take().expect("a pipe")).lines();
+    let mut steps = lines.map_while(Result::ok).filter(|line| line.contains("shop_s"));
+    let has_begun = steps.next().is_some();
+
+    kill(agent, Signal::SIGSTOP).expect("the node runs");
+    let ended = soon(SLOW, || (history(first) == "1:succeeded").then_some(()));
+    kill(agent, Signal::SIGCONT).expect("the node runs");
+    let later_steps = steps.count();
+    assert!(deploy.wait().expect("the command ends").success());
+    assert!(has_begun && ended.is_some(), "another node ends the release");
+    assert_eq!(1 + later_steps, services.len(), "each step is printed once");
+    assert_eq!(history(frozen), "1:succeeded");
 }
 
 const DJANGO_IMAGE: &str = "localhost/django:1";

@@ -10,6 +10,7 @@ use crate::Context;
 use crate::operations::quotas;
 use crate::operations::services::removal;
 use access::ProjectRole;
+use base::poll::Attempts;
 use client::request::StackDeploy;
 use client::view::{StackAction, StackChange, StackStep};
 use client::{Problem, ProblemKind};
@@ -19,6 +20,11 @@ use scheduler::release::Driver;
 use service::stack::{FileVersion, OnFailure, ReleaseState, StackRelease, StackRow};
 use service::{ServiceRow, ServiceSpec};
 use std::sync::Arc;
+use std::time::Duration;
+
+/// The time for which a command waits for the steps that another node has taken over.
+const FOLLOW_WITHIN: Duration = Duration::from_secs(120);
+const FOLLOW_EVERY: Duration = Duration::from_millis(250);
 
 /// A deploy that has passed its checks.
 struct Checked {
@@ -67,8 +73,13 @@ pub(super) async fn run(
     }
     let (mut stored, mut rehearsed) = begun?;
     *driver = Driver::begin(&stored.row);
-    Box::pin(driver::prepare(context, call, &mut stored)).await?;
+    let prepared = Box::pin(driver::prepare(context, call, &mut stored)).await;
     change.release = Some(stored.row.current.clone());
+    if let Err(problem) = prepared {
+        Box::pin(follow(context, call, driver, &stored, problem, change)).await?;
+        checked.report_objects(call, change).await?;
+        return checked.report_rest(context, call, rehearsed, change).await;
+    }
     checked.report_objects(call, change).await?;
     if stored.row.current.staged {
         // A release without stages gets these warnings from its steps.
@@ -80,8 +91,53 @@ pub(super) async fn run(
     match advanced {
         // The next command may write the row as soon as the last step is taken.
         Err(problem) if problem.kind == ProblemKind::Conflict && !stored.row.has_steps_left() => Ok(()),
-        advanced => advanced,
+        Err(problem) => {
+            Box::pin(follow(context, call, driver, &stored, problem, change)).await?;
+            checked.report_rest(context, call, rehearsed, change).await
+        }
+        Ok(()) => Ok(()),
     }
+}
+
+/// Waits for the steps of the release in `begun`, if `problem` only means that another node has
+/// continued it. That happens when this node was frozen or cut off. Otherwise returns `problem`.
+async fn follow(
+    context: &Arc<Context>,
+    call: &Call,
+    driver: &mut Driver,
+    begun: &Stored,
+    problem: Problem,
+    change: &mut StackChange,
+) -> Result<(), Problem> {
+    if problem.kind != ProblemKind::Conflict || begun.is_current(context).await? {
+        return Err(problem);
+    }
+    let stack = &begun.row.name;
+    let Some(StackRelease { id, number, .. }) = change.release.clone() else { return Err(problem) };
+    let mut attempts = Attempts::within(FOLLOW_WITHIN, FOLLOW_EVERY);
+    while attempts.next().await {
+        let Some(mut stored) = Stored::read(context, stack).await? else { return Err(problem) };
+        let Some(own) = stored.row.releases().find(|release| release.id == id) else { return Err(problem) };
+        change.release = Some(own.clone());
+        match own.state {
+            ReleaseState::Running if stored.row.prepares || (!own.staged && stored.row.has_steps_left()) => {}
+            ReleaseState::Running | ReleaseState::Succeeded => return Ok(()),
+            ReleaseState::Replaced => return Err(problem),
+            ReleaseState::Failed => {
+                // The history shows only the part of the cause that the caller may see.
+                return Err(Problem::failed(format!(
+                    "release {number} of stack {stack} failed on another node; see `shoal stack history {stack}`"
+                )));
+            }
+        }
+        // This command holds the driver, so it has to take over if the other node dies.
+        match Box::pin(driver::advance(context, call, driver, &mut stored, change)).await {
+            Err(problem) if problem.kind == ProblemKind::Conflict => {}
+            advanced => advanced?,
+        }
+    }
+    let detail = format!("another node continues release {number} of stack {stack}; see `shoal stack history {stack}`");
+    Err(Problem::new(ProblemKind::Unavailable, "busy", detail))
 }
 
 impl Checked {
@@ -182,6 +238,21 @@ impl Checked {
             }
         }
         steps
+    }
+
+    /// Reports the steps and `warnings` that `change` lacks, because another node took them over.
+    async fn report_rest(
+        &mut self,
+        context: &Arc<Context>,
+        call: &Call,
+        mut warnings: Vec<String>,
+        change: &mut StackChange,
+    ) -> Result<(), Problem> {
+        warnings.retain(|warning| !change.warnings.contains(warning));
+        record(call, change, None, warnings).await?;
+        let reported = || change.steps.iter().filter(|step| step.kind.is_none() && !step.is_network);
+        self.draft.steps.retain(|step| reported().all(|other| other.name != step.name()));
+        self.draft.report(context, call, &self.definition, change).await
     }
 
     async fn report_objects(&self, call: &Call, change: &mut StackChange) -> Result<(), Problem> {
