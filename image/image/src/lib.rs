@@ -20,6 +20,7 @@ pub use store::rootfs;
 pub use store::{Claim, ImageRecord, Ingest, Partial, Store, StoreError};
 
 pub mod copy;
+mod download;
 pub mod fetch;
 pub mod mirror;
 pub mod peers;

@@ -4,10 +4,11 @@
 //! another host. As in a [`pull`](crate::pull), only one process downloads each blob, interrupted
 //! downloads are resumed, digests are verified, and the image is tagged last.
 
+use crate::download::obtain;
 use crate::platform;
 use crate::progress::Silent;
 use crate::proof::Claims;
-use crate::pull::{DEPTH_MAX, PullError, obtain};
+use crate::pull::{DEPTH_MAX, PullError};
 use crate::store::{Partial, Store, StoreError};
 use futures::future::BoxFuture;
 use oci::descriptor::Descriptor;

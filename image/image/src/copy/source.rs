@@ -1,9 +1,10 @@
 //! The source of a copy: a registry, an OCI layout, an archive, a directory or the local store.
 
 use super::{CopyError, CopyOptions, Place, platform};
+use crate::download::{Failure, fetch_blob};
 use crate::policy::Local;
 use crate::progress::Progress;
-use crate::pull::{Failure, PullError, fetch_blob};
+use crate::pull::PullError;
 use crate::remote::client::Repository;
 use crate::store::{Layout, Store, StoreError, TemporaryDir};
 use oci::descriptor::Descriptor;
