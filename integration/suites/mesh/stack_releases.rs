@@ -110,24 +110,34 @@ fn a_deploy_follows_its_release_after_a_freeze_of_its_node() {
     let [first, _, frozen] = &mesh.nodes[..] else { panic!("three nodes") };
     let folder = Scratch::new("frozen");
     let file = folder.join("compose.yaml");
-    let service = |index| format!("  s{index}: {{image: '{IMAGE}', deploy: {{replicas: 0}}}}");
-    let services: Vec<String> = (0..40).map(service).collect();
-    std::fs::write(&file, format!("services:\n{}\n", services.join("\n"))).expect("the scratch folder is writable");
-    let agent = Pid::from_raw(frozen.agent());
-    let mut command = frozen.shoal(["stack", "deploy", "shop", "-c"]).arg(&file).command();
-    let mut deploy = command.stdout(Stdio::piped()).stderr(Stdio::inherit()).spawn().expect("the command starts");
-    let lines = BufReader::new(deploy.stdout.take().expect("a pipe")).lines();
-    let mut steps = lines.map_while(Result::ok).filter(|line| line.contains("shop_s"));
-    let has_begun = steps.next().is_some();
+    // Returns the number of printed steps, the exit status and the error output.
+    let deploy = |revision: u8, last: &str, expected: &str| {
+        let service =
+            |index| format!("  s{index}: {{image: '{IMAGE}', labels: [v={revision}], deploy: {{replicas: 0}}}}\n");
+        let services: String = (0..40).map(service).collect();
+        std::fs::write(&file, format!("services:\n{services}{last}")).expect("the scratch folder is writable");
+        let agent = Pid::from_raw(frozen.agent());
+        let errors = std::fs::File::create(folder.join("errors")).expect("the scratch folder is writable");
+        let mut command = frozen.shoal(["stack", "deploy", "shop", "-c"]).arg(&file).command();
+        let mut deploy = command.stdout(Stdio::piped()).stderr(errors).spawn().expect("the command starts");
+        let lines = BufReader::new(deploy.stdout.take().expect("a pipe")).lines();
+        let mut steps = lines.map_while(Result::ok).filter(|line| line.contains("shop_s"));
+        let has_begun = steps.next().is_some();
 
-    kill(agent, Signal::SIGSTOP).expect("the node runs");
-    let ended = soon(SLOW, || (history(first) == "1:succeeded").then_some(()));
-    kill(agent, Signal::SIGCONT).expect("the node runs");
-    let later_steps = steps.count();
-    assert!(deploy.wait().expect("the command ends").success());
-    assert!(has_begun && ended.is_some(), "another node ends the release");
-    assert_eq!(1 + later_steps, services.len(), "each step is printed once");
-    assert_eq!(history(frozen), "1:succeeded");
+        kill(agent, Signal::SIGSTOP).expect("the node runs");
+        let ended = soon(SLOW, || (history(first) == expected).then_some(()));
+        kill(agent, Signal::SIGCONT).expect("the node runs");
+        let count = 1 + steps.count();
+        let status = deploy.wait().expect("the command ends");
+        assert!(has_begun && ended.is_some(), "another node ends the release: {}", history(first));
+        assert_eq!(history(frozen), expected);
+        (count, status.code(), std::fs::read_to_string(folder.join("errors")).expect("it was written"))
+    };
+    let (steps, code, errors) = deploy(1, "", "1:succeeded");
+    assert_eq!((steps, code), (40, Some(0)), "each step is printed once: {errors}");
+    let job = format!("  z: {{image: '{IMAGE}', command: ['false'], restart: 'no'}}\n");
+    let (_, code, errors) = deploy(2, &job, "1:succeeded 2:failed");
+    assert!(code == Some(1) && errors.contains("exit code 1"), "{errors}");
 }
 
 const DJANGO_IMAGE: &str = "localhost/django:1";

@@ -11,6 +11,7 @@ use crate::operations::quotas;
 use crate::operations::services::removal;
 use access::ProjectRole;
 use base::poll::Attempts;
+use client::permission::Visible as _;
 use client::request::StackDeploy;
 use client::view::{StackAction, StackChange, StackStep};
 use client::{Problem, ProblemKind};
@@ -73,13 +74,14 @@ pub(super) async fn run(
     }
     let (mut stored, mut rehearsed) = begun?;
     *driver = Driver::begin(&stored.row);
-    let prepared = Box::pin(driver::prepare(context, call, &mut stored)).await;
-    change.release = Some(stored.row.current.clone());
-    if let Err(problem) = prepared {
-        Box::pin(follow(context, call, driver, &stored, problem, change)).await?;
+    // After a failure, the current release of `stored` may be the rollback.
+    let own = stored.row.current.clone();
+    if let Err(problem) = Box::pin(driver::prepare(context, call, &mut stored)).await {
+        Box::pin(follow(context, call, driver, (&own, &stored), problem, change)).await?;
         checked.report_objects(call, change).await?;
         return checked.report_rest(context, call, rehearsed, change).await;
     }
+    change.release = Some(stored.row.current.clone());
     checked.report_objects(call, change).await?;
     if stored.row.current.staged {
         // A release without stages gets these warnings from its steps.
@@ -87,25 +89,53 @@ pub(super) async fn run(
         record(call, change, None, rehearsed).await?;
         return checked.draft.report(context, call, &checked.definition, change).await;
     }
-    let advanced = Box::pin(driver::advance(context, call, driver, &mut stored, change)).await;
-    match advanced {
+    let Err(problem) = Box::pin(driver::advance(context, call, driver, &mut stored, change)).await else {
+        return Ok(());
+    };
+    Box::pin(follow(context, call, driver, (&own, &stored), problem, change)).await?;
+    if has_taken_all(&stored.row, &own) { Ok(()) } else { checked.report_rest(context, call, rehearsed, change).await }
+}
+
+/// The state of a command's release after another node or command has written its row.
+#[derive(Debug, PartialEq, Eq)]
+enum Outcome {
+    /// The command has to wait for more steps.
+    Pending,
+    /// The command has no more to do.
+    Done,
+    Failed,
+    /// A later command has replaced the release or removed the stack before the last step.
+    Replaced,
+}
+
+/// Returns true if the command has itself taken each step of its release `own`.
+fn has_taken_all(begun: &StackRow, own: &StackRelease) -> bool {
+    begun.current.id == own.id
+        && begun.current.state != ReleaseState::Failed
+        && !begun.prepares
+        && !begun.has_steps_left()
+}
+
+/// Judges the release `own` by the table's row. `begun` is the command's row, which may be unsaved.
+fn outcome(own: &StackRelease, begun: &StackRow, stored: Option<&StackRow>) -> Outcome {
+    let found = stored.and_then(|row| Some((row, row.releases().find(|release| release.id == own.id)?)));
+    match found.map(|(row, release)| (release.state, row.prepares || (!release.staged && row.has_steps_left()))) {
+        Some((ReleaseState::Failed, _)) => Outcome::Failed,
         // The next command may write the row as soon as the last step is taken.
-        Err(problem) if problem.kind == ProblemKind::Conflict && !stored.row.has_steps_left() => Ok(()),
-        Err(problem) => {
-            Box::pin(follow(context, call, driver, &stored, problem, change)).await?;
-            checked.report_rest(context, call, rehearsed, change).await
-        }
-        Ok(()) => Ok(()),
+        _ if has_taken_all(begun, own) => Outcome::Done,
+        Some((ReleaseState::Running, true)) => Outcome::Pending,
+        Some((ReleaseState::Running | ReleaseState::Succeeded, _)) => Outcome::Done,
+        Some((ReleaseState::Replaced, _)) | None => Outcome::Replaced,
     }
 }
 
-/// Waits for the steps of the release in `begun`, if `problem` only means that another node has
-/// continued it. That happens when this node was frozen or cut off. Otherwise returns `problem`.
+/// Waits for the steps of the release `own`, if `problem` only means that another node has written
+/// the row `begun`. That happens when this node was frozen or cut off. Otherwise returns `problem`.
 async fn follow(
     context: &Arc<Context>,
     call: &Call,
     driver: &mut Driver,
-    begun: &Stored,
+    (own, begun): (&StackRelease, &Stored),
     problem: Problem,
     change: &mut StackChange,
 ) -> Result<(), Problem> {
@@ -113,27 +143,28 @@ async fn follow(
         return Err(problem);
     }
     let stack = &begun.row.name;
-    let Some(StackRelease { id, number, .. }) = change.release.clone() else { return Err(problem) };
+    let number = own.number;
     let mut attempts = Attempts::within(FOLLOW_WITHIN, FOLLOW_EVERY);
     while attempts.next().await {
-        let Some(mut stored) = Stored::read(context, stack).await? else { return Err(problem) };
-        let Some(own) = stored.row.releases().find(|release| release.id == id) else { return Err(problem) };
-        change.release = Some(own.clone());
-        match own.state {
-            ReleaseState::Running if stored.row.prepares || (!own.staged && stored.row.has_steps_left()) => {}
-            ReleaseState::Running | ReleaseState::Succeeded => return Ok(()),
-            ReleaseState::Replaced => return Err(problem),
-            ReleaseState::Failed => {
-                // The history shows only the part of the cause that the caller may see.
-                return Err(Problem::failed(format!(
-                    "release {number} of stack {stack} failed on another node; see `shoal stack history {stack}`"
-                )));
+        let stored = Stored::read(context, stack).await?;
+        let row = stored.as_ref().map(|stored| &stored.row);
+        let found = row.and_then(|row| row.releases().find(|release| release.id == own.id));
+        change.release = Some(found.unwrap_or(own).clone());
+        let mut stored = match (outcome(own, &begun.row, row), stored) {
+            (Outcome::Pending, Some(stored)) => stored,
+            (Outcome::Done, _) => return Ok(()),
+            (Outcome::Pending | Outcome::Replaced, _) => return Err(problem),
+            (Outcome::Failed, _) => {
+                let mut failed = change.release.take().unwrap_or_default();
+                failed.restrict(&call.rights);
+                return Err(Problem::failed(format!("release {number} of stack {stack} failed: {}", failed.message)));
             }
-        }
+        };
         // This command holds the driver, so it has to take over if the other node dies.
-        match Box::pin(driver::advance(context, call, driver, &mut stored, change)).await {
-            Err(problem) if problem.kind == ProblemKind::Conflict => {}
-            advanced => advanced?,
+        if let Err(problem) = Box::pin(driver::advance(context, call, driver, &mut stored, change)).await
+            && (problem.kind != ProblemKind::Conflict || stored.is_current(context).await?)
+        {
+            return Err(problem);
         }
     }
     let detail = format!("another node continues release {number} of stack {stack}; see `shoal stack history {stack}`");
@@ -299,4 +330,35 @@ async fn quota_step(context: &Context, call: &Call, stack: &StackDeploy) -> Resu
         return Err(Problem::forbidden(format!("the quota of stack {} needs an administrator", stack.name)));
     }
     Ok(Some(StackStep::new(action, format!("quota {}", stack.name))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ReleaseState::{Failed, Replaced, Running, Succeeded};
+
+    /// Returns a row with these releases, whose current one has a step left or none.
+    fn row(releases: &[(&str, ReleaseState)], has_step: bool) -> StackRow {
+        let release =
+            |(id, state): &(&str, _)| StackRelease { id: (*id).to_owned(), state: *state, ..Default::default() };
+        let mut past = Vec::from_iter(releases.iter().map(release));
+        let mut row = StackRow::new("shop", past.pop().unwrap(), "n1".into());
+        row.steps.extend(has_step.then(|| ("web".to_owned(), Default::default())));
+        StackRow { past, prepares: false, ..row }
+    }
+
+    #[test]
+    fn a_command_reports_its_own_release_as_the_table_has_it() {
+        let [midway, ended] = [true, false].map(|has_step| row(&[("own", Running)], has_step));
+        let own = &midway.current;
+        let judge = |begun, releases: &[_], has_step| outcome(own, begun, Some(&row(releases, has_step)));
+        assert_eq!(judge(&midway, &[("own", Running)], true), Outcome::Pending);
+        assert_eq!(judge(&midway, &[("own", Succeeded)], false), Outcome::Done);
+        assert_eq!(judge(&midway, &[("own", Replaced), ("next", Succeeded)], false), Outcome::Replaced);
+        assert_eq!(judge(&ended, &[("own", Replaced), ("next", Running)], true), Outcome::Done);
+        assert_eq!(judge(&ended, &[("own", Failed)], false), Outcome::Failed, "the last step came too late");
+        let undoing = row(&[("own", Failed), ("rollback", Running)], false);
+        assert_eq!(judge(&undoing, &[("own", Failed), ("rollback", Succeeded)], false), Outcome::Failed);
+        assert_eq!([&midway, &undoing].map(|begun| outcome(own, begun, None)), [Outcome::Replaced, Outcome::Replaced]);
+    }
 }
