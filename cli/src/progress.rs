@@ -4,7 +4,7 @@
 
 use clap::ValueEnum;
 use image::progress::{Content, Event, Progress};
-use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
+use indicatif::{DecimalBytes, MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use kernel::sync::locked;
 use oci::Digest;
 use serde_json::json;
@@ -78,7 +78,7 @@ impl Bars {
     fn event(&mut self, event: &Event<'_>) {
         match event {
             Event::Queued { digest, size, content } => {
-                let style = "{prefix} {bar:28} {bytes:>10}/{total_bytes:<10} {bytes_per_sec:>12} {eta:>4}";
+                let style = "{prefix} {bar:24} {decimal_bytes:>10}/{decimal_total_bytes:<10} {decimal_bytes_per_sec:>12} {eta:>4}";
                 let style = ProgressStyle::with_template(style).unwrap_or_else(|_| ProgressStyle::default_bar());
                 let bar = self.all.add(ProgressBar::new(*size).with_style(style).with_prefix(digest.short()));
                 bar.set_message(match content {
@@ -88,12 +88,26 @@ impl Bars {
                 self.by_digest.insert(**digest, bar);
             }
             Event::Moved { digest, done, .. } => self.with(digest, |bar| bar.set_position(*done)),
+            Event::Delta { digest, size } => self.with(digest, |bar| {
+                let _ = self.all.println(delta_line(digest, *size, bar.length().unwrap_or(0)));
+                bar.set_length(*size);
+            }),
+            Event::Whole { digest, size, reason } => {
+                let _ = self.all.println(whole_line(digest, reason));
+                self.with(digest, |bar| {
+                    bar.reset();
+                    bar.set_length(*size);
+                });
+            }
             Event::Unpacking { digest, done, .. } => self.with(digest, |bar| {
                 bar.set_position(*done);
                 bar.set_message("unpacking");
             }),
             Event::Retry { digest, cause, .. } => self.with(digest, |bar| bar.set_message((*cause).to_owned())),
-            Event::Exists { digest } => self.with(digest, |bar| bar.finish_with_message("already there")),
+            Event::Exists { digest } => self.with(digest, |bar| {
+                bar.set_style(ProgressStyle::with_template("{prefix} {msg}").unwrap_or_else(|_| bar.style()));
+                bar.finish_with_message("Already exists");
+            }),
             Event::Done { digest } => {
                 let verb = self.verb;
                 self.with(digest, |bar| {
@@ -122,13 +136,28 @@ fn plain(sizes: &mut HashMap<Digest, u64>, event: &Event<'_>) {
         Event::Retry { digest, cause, wait_ms } => {
             eprintln!("{}: Retrying in {wait_ms} ms: {cause}", digest.short())
         }
+        Event::Delta { digest, size } => {
+            eprintln!("{}", delta_line(digest, *size, sizes.insert(**digest, *size).unwrap_or_default()));
+        }
+        Event::Whole { digest, size, reason } => {
+            sizes.insert(**digest, *size);
+            eprintln!("{}", whole_line(digest, reason));
+        }
         Event::Done { digest } => {
             let size = sizes.get(*digest).copied().unwrap_or_default();
-            eprintln!("{}: Complete ({})", digest.short(), indicatif::DecimalBytes(size))
+            eprintln!("{}: Complete ({})", digest.short(), DecimalBytes(size))
         }
         Event::Message(text) => eprintln!("{text}"),
         Event::Moved { .. } | Event::Unpacking { .. } => {}
     }
+}
+
+fn delta_line(digest: &Digest, size: u64, whole: u64) -> String {
+    format!("{}: Using a delta of {} in place of {}", digest.short(), DecimalBytes(size), DecimalBytes(whole))
+}
+
+fn whole_line(digest: &Digest, reason: &str) -> String {
+    format!("{}: Using the whole layer, because {reason}", digest.short())
 }
 
 fn json(last: &mut HashMap<Digest, Instant>, event: &Event<'_>) {
@@ -151,6 +180,10 @@ fn json(last: &mut HashMap<Digest, Instant>, event: &Event<'_>) {
         }
         Event::Retry { digest, cause, wait_ms } => {
             json!({"event": "retry", "digest": digest, "cause": cause, "wait_ms": wait_ms})
+        }
+        Event::Delta { digest, size } => json!({"event": "delta", "digest": digest, "size": size}),
+        Event::Whole { digest, size, reason } => {
+            json!({"event": "whole", "digest": digest, "size": size, "reason": reason})
         }
         Event::Done { digest } => json!({"event": "done", "digest": digest}),
         Event::Message(text) => json!({"event": "message", "text": text}),

@@ -8,11 +8,14 @@ mod import;
 mod links;
 mod load;
 mod save;
+mod update;
 
 pub(crate) use import::plain_digest;
 pub use import::{ImportOptions, import};
 pub use load::{Loaded, load, load_layout, load_unlisted, load_with_policy};
 pub use save::{Format, save, save_labelled, save_layout};
+pub use update::save_update;
+pub(crate) use update::{ONLY_LOAD, is_update};
 
 use crate::layer::tar::TarError;
 use crate::store::StoreError;

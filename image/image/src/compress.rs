@@ -4,7 +4,7 @@
 //! `layers/ALG-HEX.gzip` or `.zstd`, so that the next push finds that blob. Garbage collection
 //! keeps the blob for a week after its last use, but no longer than the layer.
 
-mod blocks;
+pub(crate) mod blocks;
 
 use crate::progress::Silent;
 use crate::store::layout::Turn;

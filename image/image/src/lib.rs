@@ -7,6 +7,7 @@ pub mod archive;
 pub mod change;
 mod check;
 pub mod compress;
+pub mod deltas;
 pub mod gc;
 pub mod layer;
 pub mod progress;

@@ -30,6 +30,15 @@ pub enum Event<'a> {
         /// Total size of the blob.
         size: u64,
     },
+    /// The blob travels as a delta of `size` bytes, which [`Event::Moved`] then counts.
+    Delta { digest: &'a Digest, size: u64 },
+    /// A delta was tried, but all `size` bytes of the blob travel.
+    Whole {
+        digest: &'a Digest,
+        size: u64,
+        /// A clause that can follow "because".
+        reason: &'a str,
+    },
     /// An attempt failed and will be retried.
     Retry {
         digest: &'a Digest,

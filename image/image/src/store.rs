@@ -40,6 +40,7 @@ mod unpack;
 pub(crate) mod usage;
 
 pub use crate::tree::{clear_tree, remove_tree};
+pub(crate) use adopt::into_io;
 pub use blobs::BlobReader;
 pub use error::StoreError;
 pub use ingest::Ingest;

@@ -155,6 +155,8 @@ impl State {
             }
             Event::Moved { digest, done, size } => self.byte_count(digest, stages.moving, done, size),
             Event::Unpacking { digest, done, size } => self.byte_count(digest, "Extracting", done, size),
+            // Docker has no such messages. The counts of bytes have the size of the delta.
+            Event::Delta { .. } | Event::Whole { .. } => None,
             Event::Message(text) => Some(json!({"status": text})),
             Event::Queued { .. } | Event::Exists { .. } | Event::Done { .. } | Event::Retry { .. } => None,
         }

@@ -10,7 +10,7 @@ use oci::Reference;
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 
-/// Load images from an archive (docker-archive, oci-archive) or an OCI layout directory
+/// Load images from an archive (docker-archive, oci-archive, update) or an OCI layout directory
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Read from this archive or directory instead of standard input

@@ -3,11 +3,13 @@
 use crate::commands::Global;
 use crate::error::Error;
 use crate::output::file::{FOR_ALL, write_file};
+use crate::progress::{Mode, Reporter};
 use clap::ValueEnum;
 use image::archive::{self, Format};
 use oci::Platform;
 use std::io::{BufWriter, IsTerminal, Write};
 use std::path::PathBuf;
+use text::quantity::show_size;
 
 /// Save images to an archive, preserving their digests
 #[derive(Debug, clap::Args)]
@@ -18,6 +20,9 @@ pub(crate) struct Args {
     /// Archive format
     #[arg(long, value_enum, default_value = "docker-archive")]
     format: Form,
+    /// Write only the difference from this image, for `shoal load` on a host that has that image
+    #[arg(long, value_name = "IMAGE", conflicts_with = "format")]
+    base: Option<String>,
     /// Image names or IDs
     #[arg(required = true, value_name = "IMAGE")]
     images: Vec<String>,
@@ -51,9 +56,22 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
             return Ok(());
         }
     };
+    let base = args.base.as_deref().map(|name| images.store.find(name)).transpose()?;
+    if base.as_ref().is_some_and(|base| selection.iter().all(|(image, _)| image.target.digest == base.target.digest)) {
+        return Err(Error::new("--base names the image that is being saved")
+            .hint("name the earlier version; after a build with the same tag, `shoal images` lists its ID as <none>")
+            .code(2));
+    }
+    let write = |out: &mut dyn Write| -> Result<(), Error> {
+        let Some(base) = &base else { return Ok(archive::save(&images.store, &selection, format, out).map(drop)?) };
+        let reporter = Reporter::new(Mode::Plain, false, "Saved");
+        let saved = archive::save_update(&images.store, &selection, base, out, &reporter)?;
+        eprintln!("The update needs {}, and is {} smaller than a whole archive", base.display_name(), show_size(saved));
+        Ok(())
+    };
     match &args.output {
         Some(path) if path.as_os_str() != "-" => {
-            write_file(path, FOR_ALL, |file| Ok(archive::save(&images.store, &selection, format, file).map(drop)?))?;
+            write_file(path, FOR_ALL, |file| write(file))?;
         }
         _ if std::io::stdout().is_terminal() => {
             return Err(Error::new("refusing to write an archive to a terminal")
@@ -61,8 +79,9 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
                 .code(2));
         }
         _ => {
-            let out = BufWriter::with_capacity(1 << 20, std::io::stdout().lock());
-            archive::save(&images.store, &selection, format, out)?.flush()?;
+            let mut out = BufWriter::with_capacity(1 << 20, std::io::stdout().lock());
+            write(&mut out)?;
+            out.flush()?;
         }
     }
     images.saved(&selection);

@@ -176,6 +176,8 @@ impl image::Progress for Transfers<'_> {
                 let line = format!("retrying {}: {cause}\n", digest.short());
                 self.task.progress.event(Event::Output { task: self.task.id, is_stderr: true, bytes: line.as_bytes() });
             }
+            // The counts that follow have another total.
+            Pull::Delta { digest, .. } | Pull::Whole { digest, .. } => _ = sizes.remove(digest),
             Pull::Queued { .. } | Pull::Exists { .. } | Pull::Unpacking { .. } | Pull::Message(_) => {}
         }
     }

@@ -89,3 +89,23 @@ impl Read for Hashed<'_> {
         Ok(read)
     }
 }
+
+/// Returns the digest and size of a stored blob whose uncompressed content is the layer `diff_id`.
+pub(super) fn stored_layer(store: &Store, diff_id: &Digest) -> Result<Option<(Digest, u64)>, StoreError> {
+    store.hold(diff_id)?;
+    if let Some(size) = store.blob_size(diff_id)? {
+        return Ok(Some((*diff_id, size)));
+    }
+    for image in store.images()? {
+        let Some(place) = store.diff_ids(&image).unwrap_or_default().iter().position(|id| id == diff_id) else {
+            continue;
+        };
+        let digest = image.layers[place].digest;
+        store.hold(&digest)?;
+        // The config of that image may lie about the content of its blobs.
+        if plain_digest(store, &digest).is_ok_and(|(found, _)| found == *diff_id) {
+            return Ok(store.blob_size(&digest)?.map(|size| (digest, size)));
+        }
+    }
+    Ok(None)
+}

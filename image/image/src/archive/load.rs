@@ -4,6 +4,7 @@
 //! are read afterwards. An image is tagged only after its blobs are verified. The next garbage
 //! collection removes blobs that belong to no image.
 
+use crate::archive::update::{self, Document};
 use crate::archive::{DOCKER_MANIFEST, DOCUMENT_BYTES_MAX, DockerImage, invalid_tar, refused};
 use crate::layer::compression::{self, Compression};
 use crate::layer::tar::{Kind, Reader};
@@ -43,7 +44,7 @@ struct Files {
     links: BTreeMap<String, String>,
 }
 
-/// Loads a possibly compressed docker or OCI archive from a stream.
+/// Loads a possibly compressed docker archive, OCI archive or update from a stream.
 ///
 /// If the archive holds exactly one image and that image is unnamed, it is tagged as `name`.
 pub fn load(store: &Store, stream: impl Read + Send, name: Option<&Reference>) -> Result<Vec<Loaded>, StoreError> {
@@ -67,6 +68,7 @@ pub fn load_with_policy(
     let mut reader = Reader::new(stream);
     let mut files = Files::default();
     let mut count = 0;
+    let mut update: Option<Document> = None;
     while let Some(entry) = reader.next_entry().map_err(invalid_tar)? {
         let path = String::from_utf8_lossy(&entry.path).into_owned();
         count += usize::from(entry.kind != Kind::Directory);
@@ -80,7 +82,11 @@ pub fn load_with_policy(
             Kind::File if entry.sparse.is_some() => return Err(refused(format!("{path} is a sparse file"))),
             Kind::File => {
                 let blob = take_file(store, &mut reader, &path, entry.size)?;
-                files.blobs.insert(path, blob);
+                match &update {
+                    None if count == 1 && path == update::DOCUMENT => update = Some(Document::accept(store, &blob.0)?),
+                    Some(update) if path.starts_with(update::DELTAS) => update.apply(store, &blob.0, &path)?,
+                    _ => _ = files.blobs.insert(path, blob),
+                }
             }
             Kind::HardLink => {
                 files.links.insert(path, String::from_utf8_lossy(&entry.link).into_owned());
@@ -130,6 +136,9 @@ pub fn load_layout(
     reference: Option<&str>,
     name: Option<&Reference>,
 ) -> Result<Vec<Loaded>, StoreError> {
+    if update::is_update(path) {
+        return Err(refused(update::ONLY_LOAD));
+    }
     let layout = Layout::open(path)?;
     let mut index = layout.index()?;
     if let Some(reference) = reference {
@@ -249,7 +258,7 @@ impl Files {
                     (digest, size)
                 }
                 // Clients leave out the layers that the engine has, or send placeholders for them.
-                _ => stored_layer(store, diff_id)?.ok_or_else(|| match sent {
+                _ => super::import::stored_layer(store, diff_id)?.ok_or_else(|| match sent {
                     Some((digest, 1..)) => {
                         StoreError::Mismatch { expected: diff_id.to_string(), actual: digest.to_string() }
                     }
@@ -275,26 +284,6 @@ impl Files {
         let names = image.repo_tags.iter().flatten().map(|name| name.parse()).collect::<Result<Vec<Reference>, _>>()?;
         finish(store, target, names)
     }
-}
-
-/// Returns the digest and size of a stored blob whose uncompressed content is the layer `diff_id`.
-fn stored_layer(store: &Store, diff_id: &Digest) -> Result<Option<(Digest, u64)>, StoreError> {
-    store.hold(diff_id)?;
-    if let Some(size) = store.blob_size(diff_id)? {
-        return Ok(Some((*diff_id, size)));
-    }
-    for image in store.images()? {
-        let Some(place) = store.diff_ids(&image).unwrap_or_default().iter().position(|id| id == diff_id) else {
-            continue;
-        };
-        let digest = image.layers[place].digest;
-        store.hold(&digest)?;
-        // The config of that image may lie about the content of its blobs.
-        if super::import::plain_digest(store, &digest).is_ok_and(|(found, _)| found == *diff_id) {
-            return Ok(store.blob_size(&digest)?.map(|size| (digest, size)));
-        }
-    }
-    Ok(None)
 }
 
 /// Tags each image listed in an OCI index with the name in its annotations. Entries with the same

@@ -43,7 +43,7 @@ pub fn save<W: Write>(
     }
     let docker = (format == Format::Docker)
         .then(|| images.iter().map(|(image, names)| docker_image(image, names)).collect::<Vec<_>>());
-    write_archive(store, &index, docker.as_deref(), &blobs, out)
+    write_archive(store, &index, docker.as_deref(), &blobs, Writer::new(out))
 }
 
 /// Writes one image to an OCI archive under the name `label`, as in `oci-archive:FILE:LABEL`.
@@ -60,17 +60,17 @@ pub fn save_labelled<W: Write>(
     if let Some(label) = label {
         entry.annotations.insert(ANNOTATION_REF_NAME.to_owned(), label.to_owned());
     }
-    write_archive(store, &ImageIndex::new(vec![entry]), None, &blobs, out)
+    write_archive(store, &ImageIndex::new(vec![entry]), None, &blobs, Writer::new(out))
 }
 
-fn write_archive<W: Write>(
+/// Appends an OCI layout to `tar`, and ends it.
+pub(super) fn write_archive<W: Write>(
     store: &Store,
     index: &ImageIndex,
     docker: Option<&[DockerImage]>,
     blobs: &[Digest],
-    out: W,
+    mut tar: Writer<W>,
 ) -> Result<W, StoreError> {
-    let mut tar = Writer::new(out);
     let failed = |error: io::Error| StoreError::io("write the archive of", store.path())(error);
     let document = |tar: &mut Writer<W>, name: &str, raw: &[u8]| {
         tar.plain_file(name, raw.len() as u64, &mut &*raw).map_err(failed)
@@ -137,7 +137,10 @@ pub fn save_layout(
 
 /// Builds the archive's `index.json` and lists the blobs to write. Each blob is listed once, and a
 /// manifest comes before the blobs it refers to.
-fn collect(store: &Store, images: &[(ImageRecord, Vec<Reference>)]) -> Result<(ImageIndex, Vec<Digest>), StoreError> {
+pub(super) fn collect(
+    store: &Store,
+    images: &[(ImageRecord, Vec<Reference>)],
+) -> Result<(ImageIndex, Vec<Digest>), StoreError> {
     let mut index = ImageIndex::new(Vec::new());
     let mut blobs = Vec::new();
     for (image, names) in images {

@@ -2,6 +2,9 @@
 //!
 //! The block size is fixed, so the output does not depend on the number of threads. Gzip output is
 //! a single member whose blocks end with a sync flush. Zstd output has one frame for each block.
+//!
+//! A [delta](crate::deltas) repeats this compression. After a change of the output, the deltas
+//! between an old and a new build fail, and those blobs travel whole.
 
 use flate2::{Compress, Crc, FlushCompress};
 use std::collections::VecDeque;
@@ -20,7 +23,7 @@ const GZIP_HEADER: [u8; 10] = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 255];
 const DEFLATE_END: [u8; 2] = [3, 0];
 
 /// Writes `input` to `out` as gzip.
-pub(super) fn gzip(input: &mut dyn Read, out: &mut dyn Write, level: Option<u8>) -> io::Result<()> {
+pub(crate) fn gzip(input: &mut dyn Read, out: &mut dyn Write, level: Option<u8>) -> io::Result<()> {
     let level = flate2::Compression::new(level.unwrap_or(GZIP_LEVEL).min(GZIP_LEVEL_MAX).into());
     let mut whole = Crc::new();
     out.write_all(&GZIP_HEADER)?;
@@ -32,7 +35,7 @@ pub(super) fn gzip(input: &mut dyn Read, out: &mut dyn Write, level: Option<u8>)
 }
 
 /// Writes `input` to `out` as zstd.
-pub(super) fn zstd(input: &mut dyn Read, out: &mut dyn Write, level: Option<u8>) -> io::Result<()> {
+pub(crate) fn zstd(input: &mut dyn Read, out: &mut dyn Write, level: Option<u8>) -> io::Result<()> {
     let level = level.unwrap_or(ZSTD_LEVEL).into();
     in_blocks(input, &|block| zstd::bulk::compress(block, level), |frame| out.write_all(&frame))
 }

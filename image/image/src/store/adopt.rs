@@ -68,9 +68,10 @@ impl Blobs for Store {
 }
 
 /// Wraps a store error in an `io::Error`, keeping the kind of the underlying I/O error if any.
-fn into_io(error: StoreError) -> io::Error {
+pub(crate) fn into_io(error: StoreError) -> io::Error {
     let mut source: Option<&(dyn std::error::Error + 'static)> = Some(&error);
-    let mut kind = io::ErrorKind::Other;
+    let mut kind =
+        if matches!(error, StoreError::NoSpace { .. }) { io::ErrorKind::StorageFull } else { io::ErrorKind::Other };
     while let Some(at) = source {
         if let Some(inner) = at.downcast_ref::<io::Error>() {
             kind = inner.kind();

@@ -72,6 +72,12 @@ pub fn check(path: &Path, length: u64) -> io::Result<()> {
     check_disk(&rustix::fs::statvfs(path)?, length)
 }
 
+/// Like [`check`] for optional data, whose refusal is no sign of a full disk and is not counted.
+pub(crate) fn has_space(path: &Path, length: u64) -> io::Result<bool> {
+    let disk = rustix::fs::statvfs(path)?;
+    Ok(fits(&disk, of(&disk), length))
+}
+
 /// Fails if `length` more bytes would take the reserve of `disk`.
 pub fn check_disk(disk: &StatVfs, length: u64) -> io::Result<()> {
     if fits(disk, of(disk), length) {
@@ -129,7 +135,7 @@ impl Store {
     }
 
     /// Fails if `length` more bytes of a blob of `size` would leave less than [`FREE_BYTES_MIN`].
-    pub(super) fn check_free(&self, size: u64, length: u64) -> io::Result<()> {
+    pub(crate) fn check_free(&self, size: u64, length: u64) -> io::Result<()> {
         if size <= SMALL_BYTES_MAX || fits(&rustix::fs::statvfs(self.path())?, [FREE_BYTES_MIN, 0], length) {
             return Ok(());
         }
