@@ -4,6 +4,7 @@
 //! manifests, then the tag. Blobs that the destination already has are skipped.
 
 mod batch;
+mod blobs;
 mod collection;
 mod related;
 mod sink;
@@ -13,15 +14,14 @@ pub(crate) use batch::Batch;
 pub(crate) use collection::Collection;
 pub(crate) use related::{History, subject_tag};
 
-use crate::fetch;
-use crate::progress::{Event, Progress, Silent};
+use crate::progress::{Progress, Silent};
 use crate::pull::{PullError, PullOptions};
 use crate::push::{PushError, PushOptions};
 use crate::remote;
 use crate::remote::client::TagWrite;
 use crate::store::{Store, StoreError};
-use futures::StreamExt as _;
-use oci::Descriptor;
+use crate::update::Update;
+use blobs::Blobs;
 use oci::config::{CONFIG_BYTES_MAX, ImageConfig};
 use oci::digest::Digest;
 use oci::manifest::{Manifest, media};
@@ -151,14 +151,18 @@ pub struct CopyOptions {
 }
 
 /// Statistics of a completed or estimated copy.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Copied {
     /// Manifests written.
     pub manifests: u64,
     /// Number of blobs transferred.
     pub blobs: u64,
-    /// Total size of the transferred blobs.
+    /// Total size of the transferred blobs and deltas.
     pub bytes: u64,
+    /// The bytes by which the deltas are smaller than their blobs.
+    pub saved: u64,
+    /// The reason why a layer has travelled whole, as a sentence that names it.
+    pub whole: Option<String>,
 }
 
 /// An error from copying an image.
@@ -293,6 +297,8 @@ pub(crate) struct Transfer<'a> {
     pub(crate) is_new: bool,
     /// Only count the missing blobs, and write nothing.
     pub(crate) dry_run: bool,
+    /// Use deltas even if the registries are near.
+    pub(crate) saves_bytes: bool,
     pub(crate) copied: Copied,
     /// The [`subject_tag`] of each manifest whose artifacts were copied.
     pub(crate) followed: Vec<String>,
@@ -321,6 +327,7 @@ impl<'a> Transfer<'a> {
             history: None,
             is_new: false,
             dry_run: false,
+            saves_bytes: false,
             copied: Copied::default(),
             followed: Vec::new(),
         }
@@ -373,7 +380,7 @@ impl<'a> Transfer<'a> {
             Pushed::AtBuild | Pushed::Now => None,
         };
         // Some registries accept a referrer only after its subject.
-        self.content(&source, sink.as_mut(), &manifests, usize::from(!self.options.referrers)).await?;
+        self.content(&source, sink.as_ref(), &manifests, usize::from(!self.options.referrers)).await?;
         if self.options.referrers {
             self.follow(&source, &manifests).await?;
         }
@@ -437,23 +444,21 @@ impl<'a> Transfer<'a> {
     async fn content(
         &mut self,
         source: &Source,
-        sink: Option<&mut Sink>,
+        sink: Option<&Sink>,
         manifests: &[Manifest],
         skipped: usize,
     ) -> Result<(), CopyError> {
         self.copied.manifests += manifests.len() as u64;
+        let update = sink.and_then(Sink::reference).map(|name| {
+            let mut update = Update::new(&self.store, manifests, name, self.progress);
+            update.saves_bytes = self.saves_bytes;
+            update
+        });
+        let blobs = Blobs { source, update, batch: self.batch, progress: self.progress };
         if self.dry_run {
-            for (blob, _) in fetch::blobs(manifests) {
-                if let Some(sink) = &sink
-                    && sink.has(blob).await?
-                {
-                    continue;
-                }
-                self.copied.blobs += 1;
-                self.copied.bytes += blob.size;
-            }
+            blobs.estimate(sink, manifests, &mut self.copied).await?;
         } else if let Some(sink) = sink {
-            move_blobs(source, sink, manifests, self.batch, self.progress, &mut self.copied).await?;
+            blobs.transfer(sink, manifests, &mut self.copied).await?;
             for manifest in manifests.iter().skip(skipped).rev() {
                 sink.put_manifest(manifest, None).await?;
             }
@@ -504,75 +509,6 @@ async fn gather(source: &Source, top: Manifest) -> Result<Vec<Manifest>, CopyErr
 
 fn too_many(source: &Source, reason: &str) -> CopyError {
     CopyError::Place { place: source.to_string(), reason: reason.to_owned() }
-}
-
-async fn move_blobs(
-    source: &Source,
-    sink: &Sink,
-    manifests: &[Manifest],
-    batch: &Batch,
-    progress: &dyn Progress,
-    copied: &mut Copied,
-) -> Result<(), CopyError> {
-    let blobs = fetch::blobs(manifests);
-    for (blob, content) in &blobs {
-        progress.event(Event::Queued { digest: &blob.digest, content: *content, size: blob.size });
-    }
-    let moves = blobs.iter().map(|(blob, _)| async move {
-        let digest = &blob.digest;
-        let is_sent = move_blob(source, sink, blob, batch, progress).await?;
-        progress.event(if is_sent { Event::Done { digest } } else { Event::Exists { digest } });
-        Ok::<u64, CopyError>(if is_sent { blob.size } else { 0 })
-    });
-    let mut running = futures::stream::iter(moves).buffer_unordered(fetch::BLOBS_IN_FLIGHT_MAX);
-    while let Some(moved) = running.next().await {
-        let bytes = moved?;
-        copied.bytes += bytes;
-        copied.blobs += u64::from(bytes > 0);
-    }
-    Ok(())
-}
-
-/// Brings one blob to the destination. Returns `false` if that needed no transfer.
-async fn move_blob(
-    source: &Source,
-    sink: &Sink,
-    blob: &Descriptor,
-    batch: &Batch,
-    progress: &dyn Progress,
-) -> Result<bool, CopyError> {
-    let repository = sink.reference();
-    if sink.has(blob).await? || sink.mount(blob, None).await {
-        // A local destination shares its blobs between repositories.
-        if repository.is_none() {
-            source.may_reuse(blob).await?;
-        }
-        batch.record(repository, blob);
-        return Ok(false);
-    }
-    let mut turn = batch.blobs.lock(&blob.digest).await;
-    if let Some(holder) = batch.holder(repository, blob) {
-        drop(turn);
-        if repository.is_some_and(|own| own.repository() == holder)
-            || (source.may_reuse(blob).await? && sink.mount(blob, Some(&holder)).await)
-        {
-            return Ok(false);
-        }
-        turn = batch.blobs.lock(&blob.digest).await;
-    }
-    // Another image may have brought the blob to a local destination in the meantime.
-    if repository.is_none() && sink.has(blob).await? {
-        source.may_reuse(blob).await?;
-        return Ok(false);
-    }
-    let _permit = batch.permit(blob).await;
-    // The source lacks a foreign layer, which is hosted at an external URL.
-    let Some(file) = source.blob(blob, progress).await? else { return Ok(false) };
-    batch.discard(blob);
-    sink.put_blob(blob, file, progress).await?;
-    batch.record(repository, blob);
-    drop(turn);
-    Ok(true)
 }
 
 /// Returns the platform whose image is copied from a multi-platform index. Defaults to the host's.

@@ -13,6 +13,7 @@ use crate::store::{Claim, Partial, Store, StoreError};
 use kernel::sync::locked;
 use oci::descriptor::Descriptor;
 use oci::manifest::media;
+use std::fs::File;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -106,28 +107,30 @@ pub(crate) async fn fetch_blob(
     // Allow one attempt per source (each mirror and the registry itself), and at least two. After a
     // digest mismatch, the next attempt starts with the next source.
     let rounds = repository.sources.len().max(2);
-    let fill = async |partial: &Arc<Partial>, round| {
-        Download {
-            repository,
-            blob,
-            partial,
-            progress,
-            first_source: round,
-            moved: AtomicU64::new(partial.received()),
-            whole: AtomicBool::new(false),
-            alone: tokio::sync::Mutex::new(()),
-        }
-        .run()
-        .await
-    };
+    let fill =
+        async |partial: &Arc<Partial>, round| Download::new(repository, blob, partial, progress, round).run().await;
     obtain(store, blob, &repository.registry, rounds, progress, fill).await
+}
+
+/// Like [`fetch_blob`], but returns the blob as a file without a name and stores nothing. Returns
+/// `None` if the store has that digest, or another process downloads it.
+pub(crate) async fn fetch_transient(
+    store: &Store,
+    repository: &Repository,
+    blob: &Descriptor,
+    progress: &dyn Progress,
+) -> Result<Option<File>, Failure> {
+    let Claim::Mine(partial) = store.claim(&blob.digest, blob.size)? else { return Ok(None) };
+    partial.announce(&repository.registry)?;
+    Download::new(repository, blob, &partial, progress, 0).run().await?;
+    Ok(Some(tokio::task::block_in_place(|| partial.into_file())?))
 }
 
 /// The state of one blob download.
 struct Download<'a> {
     repository: &'a Repository,
     blob: &'a Descriptor,
-    partial: &'a Arc<Partial>,
+    partial: &'a Partial,
     progress: &'a dyn Progress,
     first_source: usize,
     moved: AtomicU64,
@@ -137,7 +140,18 @@ struct Download<'a> {
     alone: tokio::sync::Mutex<()>,
 }
 
-impl Download<'_> {
+impl<'a> Download<'a> {
+    fn new(
+        repository: &'a Repository,
+        blob: &'a Descriptor,
+        partial: &'a Partial,
+        progress: &'a dyn Progress,
+        first_source: usize,
+    ) -> Self {
+        let moved = AtomicU64::new(partial.received());
+        Self { repository, blob, partial, progress, first_source, moved, whole: false.into(), alone: ().into() }
+    }
+
     async fn run(&self) -> Result<(), Failure> {
         let missing = self.partial.missing();
         let parallel = missing.iter().map(|gap| gap.end - gap.start).sum::<u64>() >= PARALLEL_FROM;

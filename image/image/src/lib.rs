@@ -33,3 +33,4 @@ pub mod push;
 pub mod remote;
 pub mod repositories;
 pub mod source;
+mod update;

@@ -13,6 +13,7 @@ use crate::remote::config;
 use crate::remote::transport::Identity;
 use crate::remote::{self, Settings};
 use crate::store::{ImageRecord, Store, StoreError};
+use crate::update::Update;
 use futures::StreamExt as _;
 use futures::future::LocalBoxFuture;
 use oci::config::ImageConfig;
@@ -228,7 +229,8 @@ async fn download_and_tag(
     // requested.
     let wanted: Vec<&Manifest> =
         manifests.iter().filter(|manifest| options.all_platforms || manifest.index().is_none()).collect();
-    fetch_all(store, &repository, &wanted, layers, progress).await.map_err(|failure| failure.of(reference))?;
+    let update = Update::new(store, &manifests, reference, progress);
+    fetch_all(store, &repository, &wanted, layers, &update, progress).await.map_err(|failure| failure.of(reference))?;
     for manifest in manifests.iter().rev() {
         store.put_as(manifest.media_type(), manifest.raw(), manifest.digest().algorithm()).map_err(kept)?;
     }
@@ -345,11 +347,12 @@ impl Layers {
 
 /// Downloads the config and layer blobs of `manifests` concurrently. Each layer listed in `layers`
 /// is prepared for mounting in the background as soon as its download finishes.
-pub(crate) async fn fetch_all(
+async fn fetch_all(
     store: &Store,
     repository: &Repository,
     manifests: &[&Manifest],
     layers: Layers,
+    update: &Update<'_>,
     progress: &dyn Progress,
 ) -> Result<(), Failure> {
     let Layers { diff_ids, configs } = layers;
@@ -358,9 +361,14 @@ pub(crate) async fn fetch_all(
     for (blob, content) in &blobs {
         progress.event(Event::Queued { digest: &blob.digest, content: *content, size: blob.size });
     }
-    let fetch = |blob| async move { fetch_blob(store, repository, blob, progress).await.map(|()| blob) };
-    let mut running = futures::stream::iter(blobs.into_iter().map(|(blob, _)| fetch(blob)))
-        .buffer_unordered(fetch::BLOBS_IN_FLIGHT_MAX);
+    let fetches = blobs.into_iter().map(|(blob, _)| async move {
+        match update.pull(repository, blob).await {
+            Ok(()) => progress.event(Event::Done { digest: &blob.digest }),
+            Err(_) => fetch_blob(store, repository, blob, progress).await?,
+        }
+        Ok::<_, Failure>(blob)
+    });
+    let mut running = futures::stream::iter(fetches).buffer_unordered(fetch::BLOBS_IN_FLIGHT_MAX);
     let permits = Arc::new(Semaphore::new(LAYERS_IN_WORK_MAX));
     let mut preparing = JoinSet::new();
     while let Some(done) = running.next().await {

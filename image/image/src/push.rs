@@ -8,17 +8,16 @@ use crate::compress::{self, Choice};
 use crate::fetch;
 use crate::progress::{Event, Progress};
 use crate::remote;
-use crate::remote::client::{Repository, TagWrite, Uploaded, Watch, as_referrer};
-use crate::store::sending::Sending;
+use crate::remote::client::{Begun, Repository, Resumable, TagWrite, as_referrer};
 use crate::store::{Store, StoreError};
+use crate::update::{Holder, Update};
 use futures::StreamExt as _;
-use kernel::sync::locked;
 use oci::descriptor::Descriptor;
 use oci::digest::Digest;
 use oci::manifest::{Manifest, media};
 use oci::reference::Reference;
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 /// Maximum number of repositories to try for a cross-repository blob mount.
 const MOUNTS_MAX: usize = 4;
@@ -132,8 +131,10 @@ async fn send(
         progress.event(Event::Queued { digest: &blob.digest, content: *content, size: blob.size });
     }
     let mount_from = |blob: &Descriptor| siblings.get(&blob.digest).map_or(&[][..], Vec::as_slice);
-    let sends =
-        blobs.iter().map(|(blob, _)| send_blob(store, &repository, blob, mount_from(blob), reference, progress));
+    let update = Update::new(store, &manifests, reference, progress);
+    let sends = blobs
+        .iter()
+        .map(|(blob, _)| send_blob(store, &repository, blob, mount_from(blob), &update, reference, progress));
     let mut running = futures::stream::iter(sends).buffer_unordered(fetch::BLOBS_IN_FLIGHT_MAX);
     while let Some(sent) = running.next().await {
         sent?;
@@ -169,6 +170,7 @@ async fn send_blob(
     repository: &Repository,
     blob: &Descriptor,
     mount_from: &[String],
+    update: &Update<'_>,
     reference: &Reference,
     progress: &dyn Progress,
 ) -> Result<(), PushError> {
@@ -189,45 +191,22 @@ async fn send_blob(
         Err(source) => return Err(PushError::Store { reference: reference.to_string(), source }),
     };
     let kept = |source| PushError::Store { reference: reference.to_string(), source };
-    let place = format!("{}/{}", repository.registry, repository.name);
-    // Open the file in which the upload URL is saved, so that an interrupted push can resume.
-    // `sending` is `None` if another process is pushing the same blob and holds that file. This
-    // upload then goes ahead but cannot be resumed.
-    let sending = store.sending(&place, &blob.digest).map_err(kept)?;
-    let begun = sending.as_ref().and_then(Sending::place).map(str::to_owned);
-    let watch = Watcher { blob, progress, sending: Mutex::new(sending) };
-    let outcome = repository.push_blob(blob, file, begun.as_deref(), mount_from, &watch).await;
-    if outcome.is_ok()
-        && let Some(sending) = watch.sending.into_inner().unwrap_or_else(PoisonError::into_inner)
-    {
-        sending.finished();
-    }
-    match outcome.map_err(|source| PushError::Remote { reference: reference.to_string(), source })? {
-        Uploaded::Sent => progress.event(Event::Done { digest: &blob.digest }),
-        Uploaded::Existed | Uploaded::Mounted => progress.event(Event::Exists { digest: &blob.digest }),
-    }
-    Ok(())
-}
-
-/// Reports upload progress and saves the upload URL so that a later run can resume.
-struct Watcher<'a> {
-    blob: &'a Descriptor,
-    progress: &'a dyn Progress,
-    sending: Mutex<Option<Sending>>,
-}
-
-impl Watch for Watcher<'_> {
-    fn sent(&self, done: u64) {
-        self.progress.event(Event::Moved { digest: &self.blob.digest, done, size: self.blob.size });
-    }
-
-    fn moves_to(&self, place: &str) {
-        if let Some(sending) = &mut *locked(&self.sending) {
-            // Save the upload URL so that an interrupted push can resume. Ignore errors such as a
-            // full disk, because the upload itself does not depend on it.
-            let _ = sending.moved(place);
+    let remote = |source| PushError::Remote { reference: reference.to_string(), source };
+    let sent = |done| progress.event(Event::Moved { digest: &blob.digest, done, size: blob.size });
+    let watch = Resumable::new(store, repository, &blob.digest, &sent).map_err(kept)?;
+    match repository.begin_blob(blob, watch.begun().as_deref(), mount_from).await.map_err(remote)? {
+        Begun::Ended(_) => progress.event(Event::Exists { digest: &blob.digest }),
+        Begun::Open(session) => {
+            if session.offset < blob.size / 2 && update.send(Holder::Store(store), repository, blob).await.is_ok() {
+                repository.cancel(session.place).await;
+            } else {
+                repository.upload(blob, &file, session, &watch).await.map_err(remote)?;
+            }
+            progress.event(Event::Done { digest: &blob.digest });
         }
     }
+    watch.finished();
+    Ok(())
 }
 
 /// Returns the manifests to push: the top-level manifest `top`, followed by those it refers to. If

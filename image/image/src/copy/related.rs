@@ -129,12 +129,12 @@ impl Transfer<'_> {
         }
         let own = self.own_source(&tag).await?;
         let source = own.as_ref().unwrap_or(source);
-        let mut sink = self.sink(&to.place(&tag)?).await?;
+        let sink = self.sink(&to.place(&tag)?).await?;
         for referrer in &mut referrers {
             let manifest = source.manifest(&referrer.digest.to_string(), Some(&referrer.media_type)).await?;
             *referrer = as_referrer(&manifest);
             let manifests = gather(source, manifest).await?;
-            self.content(source, sink.as_mut(), &manifests, 0).await?;
+            self.content(source, sink.as_ref(), &manifests, 0).await?;
             if let Some(history) = self.history {
                 history.remember(&referrer.digest);
             }
@@ -157,8 +157,8 @@ impl Transfer<'_> {
         }
         let own = self.own_source(tag).await?;
         let source = own.as_ref().unwrap_or(source);
-        let mut sink = self.sink(&to.place(tag)?).await?;
-        self.content(source, sink.as_mut(), &gather(source, manifest).await?, 1).await?;
+        let sink = self.sink(&to.place(tag)?).await?;
+        self.content(source, sink.as_ref(), &gather(source, manifest).await?, 1).await?;
         self.finish(sink, &merged, TagWrite { replaces: Some(before), pushed: None }).await
     }
 

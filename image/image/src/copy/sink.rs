@@ -35,7 +35,7 @@ pub(super) struct Sink {
 }
 
 enum Kind {
-    Registry { repository: Repository, reference: Reference },
+    Registry { repository: Box<Repository>, reference: Reference },
     Layout { layout: Layout, name: Option<String> },
     Store { store: Store, name: Reference },
     Archive { staging: Staging, path: PathBuf, name: Name },
@@ -67,7 +67,7 @@ impl Sink {
                     place: text.clone(),
                     source: Box::new(source),
                 })?;
-                (Kind::Registry { repository, reference: reference.clone() }, text)
+                (Kind::Registry { repository: Box::new(repository), reference: reference.clone() }, text)
             }
             Place::Layout(path, name) => {
                 let text = format!("oci:{}", path.display());
@@ -115,8 +115,13 @@ impl Sink {
 
     /// Returns the repository, if the destination is a registry.
     pub(super) fn reference(&self) -> Option<&Reference> {
+        self.registry().map(|(_, reference)| reference)
+    }
+
+    /// Returns the client and the image's name, if the destination is a registry.
+    pub(super) fn registry(&self) -> Option<(&Repository, &Reference)> {
         match &self.kind {
-            Kind::Registry { reference, .. } => Some(reference),
+            Kind::Registry { repository, reference } => Some((repository, reference)),
             _ => None,
         }
     }
@@ -209,7 +214,7 @@ impl Sink {
 
     /// Writes a manifest to the destination under its digest. If the destination is a registry and
     /// `name` is given, the manifest is pushed under that tag.
-    pub(super) async fn put_manifest(&mut self, manifest: &Manifest, name: Option<&str>) -> Result<(), CopyError> {
+    pub(super) async fn put_manifest(&self, manifest: &Manifest, name: Option<&str>) -> Result<(), CopyError> {
         let digest = *manifest.digest();
         match &self.kind {
             Kind::Registry { repository, .. } => {

@@ -7,6 +7,7 @@ use crate::progress::Progress;
 use crate::pull::PullError;
 use crate::remote::client::Repository;
 use crate::store::{Layout, Store, StoreError, TemporaryDir};
+use crate::update::Holder;
 use oci::descriptor::Descriptor;
 use oci::digest::Digest;
 use oci::manifest::{MANIFEST_BYTES_MAX, Manifest, media};
@@ -101,6 +102,9 @@ impl Source {
                     _ => Local::DockerArchive,
                 };
                 check_policy(options, &text, local)?;
+                if crate::archive::is_update(path) {
+                    return Err(place_error(&text, crate::archive::ONLY_LOAD));
+                }
                 let file =
                     File::open(path).map_err(|source| CopyError::File { step: "open", path: path.clone(), source })?;
                 let stage = Staging::new(store).map_err(|source| unreadable(&text, source))?;
@@ -192,6 +196,16 @@ impl Source {
                 Manifest::parse_with(raw, declared, algorithm)
                     .map_err(|error| place_error(&self.place, &error.to_string()))
             }
+        }
+    }
+
+    /// Returns the place of the blobs, unless it holds only one image.
+    pub(super) fn holder(&self) -> Option<Holder<'_>> {
+        match &self.kind {
+            Kind::Registry { repository, .. } => Some(Holder::Registry(repository)),
+            Kind::Layout { layout, .. } if layout.path() == self.store.path() => Some(Holder::Store(&self.store)),
+            Kind::Layout { layout, .. } => Some(Holder::Layout(layout)),
+            Kind::Dir(_) => None,
         }
     }
 

@@ -56,7 +56,10 @@ impl fmt::Display for Outcome {
         let back = |side: &Side| if *side == Side::Source { " at the source" } else { "" };
         match self {
             Self::Equal(_) => f.write_str("up to date"),
-            Self::Copied(side, _, copied) => write!(f, "{} blobs, {} bytes{}", copied.blobs, copied.bytes, back(side)),
+            Self::Copied(side, _, Copied { blobs, bytes, saved, .. }) => {
+                write!(f, "{blobs} blobs, {bytes} bytes{}", back(side))?;
+                if *saved > 0 { write!(f, ", {saved} bytes saved by deltas") } else { Ok(()) }
+            }
             Self::Conflict { replaced, .. } => write!(f, "changed on both sides: replaced {replaced}"),
             Self::Deleted(side, _) => write!(f, "deleted{}", back(side)),
             Self::Failed(reason) => write!(f, "failed: {reason}"),
@@ -346,6 +349,7 @@ impl<'a> Pair<'a> {
         let sides = (Some(&from.collection), Some(&to.collection));
         let mut transfer = Transfer::new(store, sides, &options.copy, batch, *progress);
         transfer.dry_run = options.dry_run;
+        transfer.saves_bytes = options.is_continuous;
         transfer.tags = from.tags.as_ref();
         transfer.is_conditional = is_conditional;
         if options.rules.two_way {

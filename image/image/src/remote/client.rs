@@ -2,11 +2,15 @@
 //!
 //! Reads try the configured mirrors in order. Writes always go to the registry itself.
 
+pub mod deltas;
+mod resumable;
 mod tag;
 mod upload;
 
+pub(crate) use resumable::Resumable;
 pub(crate) use tag::TagState;
 pub use tag::{DELETED, PUSHED, TagWrite};
+pub(crate) use upload::Begun;
 use upload::Pieces;
 pub use upload::{Uploaded, Watch};
 
@@ -54,6 +58,10 @@ pub struct Repository {
     pub name: String,
     scopes: Vec<String>,
     pieces: Arc<Pieces>,
+    /// The result of the measurement in [`Self::is_far`].
+    is_far: Arc<tokio::sync::OnceCell<bool>>,
+    /// The path below the repository that stands for every blob, in a client for one delta.
+    blob_path: Option<Box<str>>,
 }
 
 impl Repository {
@@ -74,7 +82,17 @@ impl Repository {
         let scopes = vec![format!("repository:{name}:{actions}")];
         let registry = registry.to_owned();
         let name = name.to_owned();
-        Ok(Self { transport, sources, target, registry, name, scopes, pieces: Arc::default() })
+        Ok(Self {
+            transport,
+            sources,
+            target,
+            registry,
+            name,
+            scopes,
+            pieces: Arc::default(),
+            is_far: Arc::default(),
+            blob_path: None,
+        })
     }
 
     /// Waits until `Limits::bandwidth` allows transferring `bytes` more bytes.
@@ -246,8 +264,8 @@ impl Repository {
         blob: &Descriptor,
         range: Option<(u64, u64)>,
     ) -> Result<(Response, u64)> {
-        let mut request = self.request(endpoint, Method::GET, &format!("/blobs/{}", blob.digest));
-        request = request.header(ACCEPT_ENCODING, "identity");
+        let path = self.blob_path.as_deref().map_or_else(|| format!("/blobs/{}", blob.digest), str::to_owned);
+        let mut request = self.request(endpoint, Method::GET, &path).header(ACCEPT_ENCODING, "identity");
         if let Some((first, last)) = range {
             request = request.header(RANGE, format!("bytes={first}-{last}"));
         }

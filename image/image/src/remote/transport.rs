@@ -45,6 +45,17 @@ const UPLOAD_RATE_MIN: u64 = 16 << 10;
 /// because the client can fall back to the next mirror or the registry itself.
 const MIRROR_ATTEMPTS_MAX: u32 = 3;
 
+/// The header by which a registry announces the version of its extension for deltas.
+pub const DELTAS: (HeaderName, &str) = (HeaderName::from_static("shoal-deltas"), "1");
+
+/// The facts that the answers of a registry have shown.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Server {
+    pub(crate) knows_deltas: bool,
+    /// The shortest time until an answer.
+    pub(crate) round_trip: Duration,
+}
+
 /// A request body that can be sent more than once.
 #[derive(Debug, Clone, Default)]
 pub enum Body {
@@ -118,6 +129,8 @@ pub struct Transport {
     /// The base URLs of insecure registries that have answered 404 over TLS. The value is true if
     /// only plain HTTP reaches the registry.
     plain_only: Mutex<HashMap<String, bool>>,
+    /// The registries that have answered, by their base URLs.
+    servers: Mutex<HashMap<String, Server>>,
     tokens: Mutex<HashMap<TokenKey, Granted>>,
     /// A lock held while requesting an authentication token. Parallel downloads wait for it and
     /// then reuse the token instead of each requesting their own.
@@ -144,6 +157,7 @@ impl Transport {
             clients: Mutex::default(),
             mirrors: Mirrors::default(),
             plain_only: Mutex::default(),
+            servers: Mutex::default(),
             tokens: Mutex::default(),
             granting: tokio::sync::Mutex::default(),
             retry_reported: std::sync::atomic::AtomicBool::new(false),
@@ -204,6 +218,9 @@ impl Transport {
             if matches!(outcome, Err(Error::Connect { .. })) && !self.mirrors.has_answered(&endpoint.base) {
                 connecting += began.elapsed();
             }
+            if let Ok(response) = &outcome {
+                self.note_answer(endpoint, response, began.elapsed());
+            }
             let status = outcome.as_ref().ok().map(|response| response.status().as_u16());
             debug!(registry = endpoint.registry, mirror = endpoint.mirror, attempt, status, method = %request.method, "sent a request");
             let wait = match &outcome {
@@ -227,6 +244,18 @@ impl Transport {
             }
             tokio::time::sleep(pause).await;
         }
+    }
+
+    /// Returns the facts about the registry of `endpoint`, or `None` before its first answer.
+    pub(crate) fn server(&self, endpoint: &Endpoint) -> Option<Server> {
+        locked(&self.servers).get(&endpoint.base).copied()
+    }
+
+    fn note_answer(&self, endpoint: &Endpoint, response: &Response, round_trip: Duration) {
+        let mut servers = locked(&self.servers);
+        let server = servers.entry(endpoint.base.clone()).or_insert(Server { knows_deltas: false, round_trip });
+        server.knows_deltas |= response.headers().get(DELTAS.0).is_some_and(|version| version == DELTAS.1);
+        server.round_trip = server.round_trip.min(round_trip);
     }
 
     /// Logs a retry. The first one is also reported to the user.

@@ -255,6 +255,32 @@ impl Partial {
     /// Verifies size and digest and moves the blob into the store. A digest mismatch discards all
     /// data, because the corrupt range cannot be identified.
     pub fn commit(self) -> Result<(), StoreError> {
+        self.verify()?;
+        publish(&self.store, &self.file, &self.path, &self.digest)?;
+        // If another process stored the blob first, our file was not moved.
+        self.discard();
+        Ok(())
+    }
+
+    /// Like [`Self::commit`], but returns the blob as a file without a name and stores nothing.
+    pub(crate) fn into_file(self) -> Result<File, StoreError> {
+        self.verify()?;
+        self.discard();
+        self.file.try_clone().map_err(StoreError::io("open", &self.path))
+    }
+
+    /// Removes the files of this download.
+    pub(crate) fn discard(&self) {
+        self.lock().open.clear();
+        // Another download may have the path once the data has left it.
+        if crate::store::layout::same_file(&self.file, &self.path) {
+            let _ = std::fs::remove_file(self.path.with_extension(ORIGIN));
+        }
+        let _ = std::fs::remove_file(self.path.with_extension("journal"));
+        let _ = std::fs::remove_file(&self.path);
+    }
+
+    fn verify(&self) -> Result<(), StoreError> {
         let missing = self.missing();
         if !missing.is_empty() {
             let name = self.digest.to_string();
@@ -264,16 +290,9 @@ impl Partial {
         let digest = self.finish_hash()?;
         let _ = std::fs::remove_file(self.path.with_extension(ORIGIN));
         if digest != self.digest {
-            self.lock().open.clear();
-            let _ = std::fs::remove_file(self.path.with_extension("journal"));
-            let _ = std::fs::remove_file(&self.path);
+            self.discard();
             return Err(StoreError::Mismatch { expected: self.digest.to_string(), actual: digest.to_string() });
         }
-        publish(&self.store, &self.file, &self.path, &self.digest)?;
-        self.lock().open.clear();
-        let _ = std::fs::remove_file(self.path.with_extension("journal"));
-        // If another process stored the blob first, our file was not moved, so delete it.
-        let _ = std::fs::remove_file(&self.path);
         Ok(())
     }
 

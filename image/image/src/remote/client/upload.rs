@@ -1,6 +1,8 @@
 //! Sends blobs to a registry by cross-repository mount or by resumable chunked upload.
 
+use super::deltas::AS_DELTA;
 use super::{Repository, encode, header};
+use crate::deltas::Delta;
 use crate::fetch;
 use crate::remote::error::{Error, Result};
 use crate::remote::transport::{self, Body, Request};
@@ -75,6 +77,23 @@ pub enum Uploaded {
     Sent,
 }
 
+/// The result of [`Repository::begin_blob`].
+pub(crate) enum Begun {
+    /// The repository has the blob.
+    Ended(Uploaded),
+    Open(Session),
+}
+
+/// An unfinished upload.
+pub(crate) struct Session {
+    /// The URL for the next chunk.
+    pub(crate) place: String,
+    /// The number of bytes that the registry has.
+    pub(crate) offset: u64,
+    /// The time that the registry gets to rebuild the blob, if the upload is a delta.
+    rebuilds: Option<Duration>,
+}
+
 /// The result of a blob mount request.
 enum Mount {
     /// The blob was mounted.
@@ -118,19 +137,24 @@ impl Repository {
         mount_from: &[String],
         watch: &dyn Watch,
     ) -> Result<Uploaded> {
-        if self.blob_size(&blob.digest).await?.is_some() {
-            return Ok(Uploaded::Existed);
+        match self.begin_blob(blob, begun, mount_from).await? {
+            Begun::Ended(outcome) => Ok(outcome),
+            Begun::Open(session) => self.upload(blob, &file, session, watch).await.map(|()| Uploaded::Sent),
         }
-        if let Some(begun) = begun {
-            // Ask the registry how much of the interrupted upload it has, and resume from there. If
-            // that upload has expired or the request fails, fall through and start a new one.
-            if let Ok(Some((place, offset))) = self.upload_status(begun).await
-                && (1..=blob.size).contains(&offset)
-            {
-                watch.sent(offset);
-                self.upload(blob, &file, place, offset, watch).await?;
-                return Ok(Uploaded::Sent);
-            }
+    }
+
+    /// Does the part of [`Self::push_blob`] that sends no content.
+    pub(crate) async fn begin_blob(
+        &self,
+        blob: &Descriptor,
+        begun: Option<&str>,
+        mount_from: &[String],
+    ) -> Result<Begun> {
+        if self.blob_size(&blob.digest).await?.is_some() {
+            return Ok(Begun::Ended(Uploaded::Existed));
+        }
+        if let Some(session) = self.reopen(begun, blob.size).await {
+            return Ok(Begun::Open(session));
         }
         let mut begun = None;
         for from in mount_from.iter().filter(|from| **from != self.name) {
@@ -146,15 +170,38 @@ impl Repository {
                 self.cancel(before).await;
             }
             if matches!(answer, Mount::Done) {
-                return Ok(Uploaded::Mounted);
+                return Ok(Begun::Ended(Uploaded::Mounted));
             }
         }
-        let location = match begun {
+        let place = match begun {
             Some(begun) => begun,
             None => self.start_upload().await?,
         };
-        self.upload(blob, &file, location, 0, watch).await?;
-        Ok(Uploaded::Sent)
+        Ok(Begun::Open(Session { place, offset: 0, rebuilds: None }))
+    }
+
+    /// Asks how much of an interrupted upload of `size` bytes the registry has. Returns `None` if
+    /// that upload has expired or the request fails.
+    async fn reopen(&self, begun: Option<&str>, size: u64) -> Option<Session> {
+        let (place, offset) = self.upload_status(begun?).await.ok()??;
+        (1..=size).contains(&offset).then_some(Session { place, offset, rebuilds: None })
+    }
+
+    /// Uploads a delta, and waits until the registry has rebuilt and stored `target`.
+    pub(crate) async fn push_delta(
+        &self,
+        target: Digest,
+        delta: &Delta,
+        within: Duration,
+        begun: Option<&str>,
+        watch: &dyn Watch,
+    ) -> Result<()> {
+        let session = match self.reopen(begun, delta.size).await {
+            Some(session) => session,
+            None => Session { place: self.start_upload().await?, offset: 0, rebuilds: None },
+        };
+        let session = Session { rebuilds: Some(within), ..session };
+        self.upload(&Descriptor::new("", target, delta.size), &delta.file, session, watch).await
     }
 
     /// Asks the registry to mount a blob from its repository `from`. Returns `false` if the
@@ -186,7 +233,7 @@ impl Repository {
     }
 
     /// Cancels an upload. Errors are ignored, since registries expire abandoned uploads.
-    async fn cancel(&self, begun: String) {
+    pub(crate) async fn cancel(&self, begun: String) {
         let cancel = self.upload_request(Method::DELETE, begun);
         let _ = self.transport.send(&self.target, &cancel).await;
     }
@@ -201,29 +248,33 @@ impl Repository {
         location(&response)
     }
 
-    async fn upload(
+    /// Sends the rest of `file`, which has the size of `blob`, and ends the upload as its digest.
+    pub(crate) async fn upload(
         &self,
         blob: &Descriptor,
         file: &Arc<File>,
-        first: String,
-        from: u64,
+        session: Session,
         watch: &dyn Watch,
     ) -> Result<()> {
-        let mut place = first;
-        let mut offset = from;
+        let Session { mut place, mut offset, rebuilds } = session;
+        if offset > 0 {
+            watch.sent(offset);
+        }
         // Track the highest offset reached, and reset the failure count only when the upload gets
         // past it. Otherwise a registry that repeatedly discards the upload would cause endless
         // retries.
-        let mut furthest = from;
+        let mut furthest = offset;
         let mut failures = 0;
         loop {
             watch.moves_to(&place);
             let length = self.pieces.size().min(blob.size - offset);
             let begun = Instant::now();
-            let outcome = if offset + length == blob.size {
-                self.finish_upload(blob, file, &place, offset).await.map(|()| None)
-            } else {
-                self.send_chunk(file, &place, offset, length).await.map(Some)
+            let outcome = match rebuilds {
+                Some(within) if length == 0 => self.finish_delta(&blob.digest, within, &place).await.map(|()| None),
+                None if offset + length == blob.size => {
+                    self.finish_upload(blob, file, &place, offset).await.map(|()| None)
+                }
+                _ => self.send_chunk(file, &place, offset, length).await.map(Some),
             };
             let error = match outcome {
                 Ok(None) => {
@@ -315,8 +366,7 @@ impl Repository {
 
     async fn finish_upload(&self, blob: &Descriptor, file: &Arc<File>, place: &str, offset: u64) -> Result<()> {
         let length = blob.size - offset;
-        let joint = if place.contains('?') { '&' } else { '?' };
-        let target = format!("{place}{joint}digest={}", encode(&blob.digest.to_string()));
+        let target = with_digest(place, &blob.digest);
         let mut request = self.upload_request(Method::PUT, target).header(CONTENT_TYPE, "application/octet-stream");
         if length > 0 {
             if offset > 0 {
@@ -326,6 +376,11 @@ impl Repository {
         }
         let response = self.transport.send(&self.target, &request).await?;
         accepted(response).await.map(drop)
+    }
+
+    async fn finish_delta(&self, digest: &Digest, within: Duration, place: &str) -> Result<()> {
+        let request = self.upload_request(Method::PUT, format!("{}&{AS_DELTA}=1", with_digest(place, digest)));
+        accepted(self.until_done(&self.target, &request, within).await?).await.map(drop)
     }
 
     async fn upload_status(&self, place: &str) -> Result<Option<(String, u64)>> {
@@ -346,6 +401,11 @@ impl Repository {
     fn upload_request(&self, method: Method, target: String) -> Request {
         Request::new(method, target, self.scopes(&self.target))
     }
+}
+
+fn with_digest(place: &str, digest: &Digest) -> String {
+    let joint = if place.contains('?') { '&' } else { '?' };
+    format!("{place}{joint}digest={}", encode(&digest.to_string()))
 }
 
 /// Converts an HTTP status error from an upload into a more specific error if the status indicates
