@@ -4,6 +4,7 @@
 
 mod archives;
 mod clients;
+pub(crate) mod deltas;
 mod faults;
 mod oci_client;
 pub(crate) mod place;

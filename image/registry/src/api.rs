@@ -11,6 +11,7 @@ mod cached;
 mod changes;
 mod conditions;
 mod delete;
+mod deltas;
 mod listing;
 mod manage;
 mod manifest;
@@ -27,6 +28,7 @@ pub use upkeep::Failure;
 use super::accounts::Accounts;
 use super::cluster::Cluster;
 use super::contents::Reader;
+use super::deltas::Deltas;
 use super::error::{Code, Refusal};
 use super::ledger::Ledger;
 use super::party::{self, PARTY, RESERVED_ONE_IN};
@@ -40,6 +42,7 @@ use bytes::Bytes;
 use http::request::Parts;
 use http::{HeaderName, Method, Request, Response, StatusCode};
 use hyper::body::Body;
+use image::remote::transport::DELTAS;
 use image::repositories::Storage;
 use oci::digest::Digest;
 use reply::{Reply, accepted, full, json, refuse};
@@ -74,6 +77,7 @@ const VERSION: HeaderName = HeaderName::from_static("docker-distribution-api-ver
 pub struct Registry {
     storage: Storage,
     uploads: Uploads,
+    deltas: Deltas,
     accounts: Option<Arc<dyn Accounts>>,
     /// Set while the registry serves everybody because it has never seen an account.
     is_open: AtomicBool,
@@ -152,6 +156,7 @@ impl Registry {
         Self {
             storage,
             uploads,
+            deltas: Deltas::default(),
             accounts: users.map(|users| Arc::new(users) as Arc<dyn Accounts>),
             is_open: AtomicBool::new(false),
             cluster: None,
@@ -247,6 +252,7 @@ impl Registry {
     /// Removes stale files, folders and leases, and uploads idle for a day. Call it hourly.
     pub fn sweep(&self) {
         self.uploads.sweep_abandoned(&self.storage);
+        self.deltas.trim(Instant::now());
         self.storage.sweep();
         self.storage.blobs.release_expired(std::time::Instant::now());
     }
@@ -291,6 +297,7 @@ impl Registry {
             log(&line.to_string());
         }
         answer.headers_mut().insert(VERSION, "registry/2.0".parse().expect("a valid header value"));
+        reply::set(answer.headers_mut(), DELTAS.0, DELTAS.1);
         if head {
             let (parts, _) = answer.into_parts();
             answer = Response::from_parts(parts, full(Bytes::new()));
@@ -419,6 +426,8 @@ impl Registry {
                 }
                 self.dated_manifest(repository, name, headers).await
             }
+            (Route::Bases { .. }, _) => Box::pin(self.bases(repository, query)).await,
+            (Route::Delta { digest, .. }, _) => Box::pin(self.delta(repository, *digest, parts, query)).await,
             (Route::Uploads { .. }, _) => self.start_upload(target, headers, query, body).await,
             (Route::Upload { id, .. }, _) => self.continue_upload(target, id, parts, query, body).await,
             (Route::Base | Route::Catalog | Route::Token | Route::Ping | Route::Search, _) => {

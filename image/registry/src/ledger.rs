@@ -100,7 +100,8 @@ impl Ledger {
         })?;
         let pushes = locked(&self.0);
         let own = pushes.iter().filter(|(other, _)| other.project == pusher.project);
-        Ok(own.flat_map(|(_, push)| push.uploads.values().chain(push.blobs.values())).sum())
+        let lengths = own.flat_map(|(_, push)| push.uploads.values().chain(push.blobs.values()));
+        Ok(lengths.fold(0, |total, length| length.saturating_add(total)))
     }
 
     /// Forgets an upload that has ended.

@@ -8,6 +8,7 @@ pub mod api;
 pub mod cache;
 mod cluster;
 mod contents;
+mod deltas;
 pub mod error;
 mod ledger;
 mod party;

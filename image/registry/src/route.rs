@@ -1,7 +1,7 @@
 //! Parses a request's method and path into a [`Route`].
 //!
-//! Covers distribution-spec endpoints end-1 to end-13 and docker's catalog. Paths are parsed from
-//! the end, because repository names may contain `blobs` or `tags`.
+//! Covers distribution-spec endpoints end-1 to end-13, docker's catalog and our deltas. Paths are
+//! parsed from the end, because repository names may contain `blobs` or `tags`.
 
 use super::error::{Code, Refusal};
 use http::Method;
@@ -54,6 +54,10 @@ pub enum Route {
         /// Digest of the manifest whose referrers are listed.
         digest: Digest,
     },
+    /// `/v2/NAME/_shoal/deltas/bases`
+    Bases { repository: String },
+    /// `/v2/NAME/_shoal/deltas/DIGEST`
+    Delta { repository: String, digest: Digest },
 }
 
 impl Route {
@@ -66,7 +70,9 @@ impl Route {
             | Self::Blob { repository, .. }
             | Self::Uploads { repository }
             | Self::Upload { repository, .. }
-            | Self::Referrers { repository, .. } => Some(repository),
+            | Self::Referrers { repository, .. }
+            | Self::Bases { repository }
+            | Self::Delta { repository, .. } => Some(repository),
         }
     }
 
@@ -80,7 +86,7 @@ impl Route {
     pub fn methods(&self) -> &'static [Method] {
         match self {
             Self::Base | Self::Catalog | Self::Tags { .. } | Self::Referrers { .. } => &[Method::GET, Method::HEAD],
-            Self::Ping | Self::Search => &[Method::GET, Method::HEAD],
+            Self::Ping | Self::Search | Self::Bases { .. } | Self::Delta { .. } => &[Method::GET, Method::HEAD],
             Self::Token => &[Method::GET, Method::POST],
             Self::Manifest { .. } => &[Method::GET, Method::HEAD, Method::PUT, Method::DELETE],
             Self::Blob { .. } => &[Method::GET, Method::HEAD, Method::DELETE],
@@ -135,6 +141,13 @@ fn resource(path: &str) -> Result<Route, Refusal> {
             Ok(match last {
                 "" => Route::Uploads { repository },
                 id => Route::Upload { repository, id: id.to_owned() },
+            })
+        }
+        "deltas" => {
+            let repository = name(before.strip_suffix("/_shoal").ok_or_else(nowhere)?)?;
+            Ok(match last {
+                "bases" => Route::Bases { repository },
+                _ => Route::Delta { repository, digest: digest(last)? },
             })
         }
         "tags" if last == "list" => Ok(Route::Tags { repository: name(before)? }),

@@ -87,6 +87,7 @@ impl Stats {
             Ok(Route::Blob { .. }) => "blob",
             Ok(Route::Uploads { .. } | Route::Upload { .. }) => "upload",
             Ok(Route::Referrers { .. }) => "referrers",
+            Ok(Route::Bases { .. } | Route::Delta { .. }) => "delta",
             Err(_) => "other",
         };
         let known = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE"];

@@ -3,8 +3,9 @@
 //! An upload is a directory `uploads/ID` with the files `repository` and `data`. The length of
 //! `data` is the upload offset, so uploads survive a server restart. Data is hashed as it arrives;
 //! a reopened upload is hashed again when it finishes. A mutex and `flock` allow only one request
-//! per upload at a time.
+//! per upload at a time. If the data is a delta, the file `blob` gets the bytes that it describes.
 
+use super::deltas::Work;
 use super::error::{Code, Refusal};
 use super::party::RESERVED_ONE_IN;
 use image::remote::transport::random;
@@ -163,6 +164,8 @@ pub(crate) struct Upload {
     /// reopened from disk; the whole file is then hashed when the upload finishes.
     hasher: Option<Hasher>,
     finished: bool,
+    /// The blob that is rebuilt from this upload, and the work that returns its size.
+    pub(crate) rebuild: Option<(Digest, Work<u64>)>,
 }
 
 impl Uploads {
@@ -218,7 +221,7 @@ impl Uploads {
         let file = File::options().read(true).write(true).create_new(true).open(folder.join("data"))?;
         file.lock()?;
         let hasher = Some(Hasher::new(Algorithm::Sha256));
-        Ok(state.insert(Upload { id, folder, file, offset: 0, hasher, finished: false }))
+        Ok(state.insert(Upload { id, folder, file, offset: 0, hasher, finished: false, rebuild: None }))
     }
 
     /// Looks up an upload in `repository`, reopening it from disk if needed.
@@ -245,7 +248,7 @@ impl Uploads {
         }
         let offset = file.seek(SeekFrom::End(0))?;
         let hasher = (offset == 0).then(|| Hasher::new(Algorithm::Sha256));
-        Ok(state.insert(Upload { id: id.to_owned(), folder, file, offset, hasher, finished: false }))
+        Ok(state.insert(Upload { id: id.to_owned(), folder, file, offset, hasher, finished: false, rebuild: None }))
     }
 
     /// Stops tracking a finished or cancelled upload.
@@ -302,6 +305,28 @@ impl Upload {
     /// Returns the number of bytes received.
     pub(crate) fn offset(&self) -> u64 {
         self.offset
+    }
+
+    /// Opens the data for reading.
+    pub(crate) fn read(&self) -> io::Result<File> {
+        File::open(self.folder.join("data"))
+    }
+
+    /// Returns the path of the blob that is rebuilt from the data.
+    pub(crate) fn rebuilt(&self) -> PathBuf {
+        self.folder.join("blob")
+    }
+
+    /// Creates that file anew, so that earlier work cannot write to it.
+    pub(crate) fn create_rebuilt(&mut self) -> io::Result<File> {
+        self.end_rebuild()?;
+        File::create_new(self.rebuilt())
+    }
+
+    /// Cancels the work on a delta, and removes its blob.
+    pub(crate) fn end_rebuild(&mut self) -> io::Result<()> {
+        self.rebuild = None;
+        kernel::file::remove(&self.rebuilt())
     }
 
     /// Appends bytes.

@@ -576,3 +576,103 @@ async fn a_dry_run_that_waits_for_a_node_delays_no_change() {
     pause.wait().await;
     assert_eq!(status.unwrap().unwrap(), 202);
 }
+
+/// Returns two versions of a layer.
+fn versions() -> [String; 2] {
+    let lines: String = (0..100).map(|number| digest(&number.to_string()).hex()).collect();
+    ["old", "new"].map(|version| format!("{lines}{version}"))
+}
+
+impl Fixture {
+    /// Asks for the delta from `old` to `new`, and returns the status and the body.
+    async fn delta(&self, token: &str, repository: &str, [old, new]: &[String; 2]) -> (u16, Bytes) {
+        let path = format!("/v2/{repository}/_shoal/deltas/{}?base={}", digest(new), digest(old));
+        let request = Request::get(path).header("authorization", format!("Bearer {token}"));
+        let (parts, body) = self.registry.answer(request.body(Full::new(Bytes::new())).unwrap()).await.into_parts();
+        (parts.status.as_u16(), body.collect().await.unwrap().to_bytes())
+    }
+
+    /// Uploads a delta that should give `blob`, and returns the status and the body.
+    async fn push_delta(&self, token: &str, repository: &str, delta: &Bytes, blob: &str) -> (u16, String) {
+        let request = Request::post(format!("/v2/{repository}/blobs/uploads/"));
+        let request = request.header("authorization", format!("Bearer {token}")).body(Full::new(Bytes::new()));
+        let answer = self.registry.answer(request.unwrap()).await;
+        let line =
+            format!("PUT {}?digest={}&shoal-delta=1", answer.headers()["location"].to_str().unwrap(), digest(blob));
+        let mut reply = self.ask(token, &line, delta.clone()).await;
+        while reply.0 == 202 {
+            reply = self.ask(token, &line, "").await;
+        }
+        reply
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_delta_uses_only_the_blobs_of_its_repository() {
+    let fixture = Fixture::new(None, Settings::default());
+    let pair = versions();
+    let [old, new] = &pair;
+    fixture.push("prod-1", "prod/a:1", &["config", old, new]).await.unwrap();
+    let (status, delta) = fixture.delta("prod-1", "prod/a", &pair).await;
+    assert!(status == 200 && delta.len() < 400, "{status} {delta:?}");
+    assert_eq!(fixture.delta("test-1", "prod/a", &pair).await.0, 403);
+    assert_eq!(fixture.status("test-1", "GET /v2/prod/a/_shoal/deltas/bases").await, 403);
+
+    // The registry has the delta and both blobs, but not for this project.
+    fixture.push("test-1", "test/old:1", &["config", old]).await.unwrap();
+    fixture.push("test-1", "test/new:1", &["config", new]).await.unwrap();
+    fixture.push("test-1", "test/none:1", &["config"]).await.unwrap();
+    assert_eq!(fixture.delta("test-1", "test/old", &pair).await.0, 404);
+    assert_eq!(fixture.delta("test-1", "test/new", &pair).await, (204, Bytes::new()));
+    let (status, refusal) = fixture.push_delta("test-1", "test/none", &delta, new).await;
+    assert!(status == 400 && refusal.contains("is missing"), "{status} {refusal}");
+
+    assert_eq!(fixture.push_delta("test-1", "test/old", &delta, "another blob").await.0, 400);
+    assert_eq!(fixture.push_delta("test-1", "test/old", &delta.slice(..delta.len() - 3), new).await.0, 400);
+    assert_eq!(fixture.status("test-1", &format!("GET /v2/test/old/blobs/{}", digest(new))).await, 404);
+    assert_eq!(fixture.push_delta("test-1", "test/old", &delta, new).await.0, 201);
+    assert_eq!(fixture.ask("test-1", &format!("GET /v2/test/old/blobs/{}", digest(new)), "").await.1, *new);
+    assert_eq!(std::fs::read_dir(fixture.folder.path().join("registry/uploads")).unwrap().count(), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_quota_counts_the_blob_and_not_its_delta() {
+    let fixture = Fixture::new(Some(10_000), Settings::default());
+    let pair = versions();
+    fixture.push("the-operator", "tools:1", &["config", &pair[0], &pair[1]]).await.unwrap();
+    let (_, delta) = fixture.delta("the-operator", "tools", &pair).await;
+    fixture.push("test-1", "test/a:1", &["config", &pair[0]]).await.unwrap();
+    let (status, refusal) = fixture.push_delta("test-1", "test/a", &delta, &pair[1]).await;
+    assert!(status == 403 && refusal.contains("quota"), "{status} {refusal}");
+
+    let header = json!({"target": {"digest": digest("x"), "size": u64::MAX}, "bases": [], "method": "plain"});
+    fixture.push("prod-1", "prod/a:1", &["config"]).await.unwrap();
+    assert_eq!(
+        fixture.ask("prod-1", &format!("POST /v2/prod/a/blobs/uploads/?digest={}", digest("y")), "y").await.0,
+        201
+    );
+    assert_eq!(fixture.push_delta("prod-1", "prod/a", &format!("shoal-delta 1\n{header}\n").into(), "x").await.0, 403);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn more_data_for_an_upload_removes_its_rebuilt_blob() {
+    let fixture = Fixture::new(Some(10_000), Settings::default());
+    assert_eq!(fixture.status("test-1", "POST /v2/test/a/blobs/uploads/").await, 202);
+    let upload = std::fs::read_dir(fixture.folder.path().join("registry/uploads")).unwrap().next().unwrap().unwrap();
+    // A client that disconnects during the rebuild leaves this file.
+    std::fs::write(upload.path().join("blob"), "rebuilt").unwrap();
+    let line = format!("PATCH /v2/test/a/blobs/uploads/{}", upload.file_name().display());
+    assert_eq!(fixture.ask("test-1", &line, "x").await.0, 202);
+    assert!(!upload.path().join("blob").exists());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_image_with_the_tag_is_offered_first_and_a_signature_never() {
+    let fixture = Fixture::new(None, Settings::default());
+    fixture.push("test-1", "test/a:stable", &["config", "stable"]).await.unwrap();
+    let signed = fixture.push("test-1", "test/a:next", &["config", "next"]).await.unwrap();
+    fixture.push("test-1", &format!("test/a:sha256-{}.sig", signed.hex()), &["config", "signature"]).await.unwrap();
+    let (_, listed) = fixture.ask("test-1", "GET /v2/test/a/_shoal/deltas/bases?tag=stable", "").await;
+    let image = |layer: &str| json!({"layers": [{"digest": digest(layer), "size": layer.len()}]});
+    assert_eq!(serde_json::from_str::<Value>(&listed).unwrap(), json!([image("stable"), image("next")]));
+}

@@ -20,6 +20,8 @@ struct State {
     cut: Option<u64>,
     /// Delay after each forwarded chunk.
     pause: Duration,
+    /// Delay before each chunk of a request.
+    delay: Duration,
     down: AtomicU64,
     up: AtomicU64,
     cuts: AtomicU64,
@@ -31,23 +33,29 @@ impl Proxy {
     /// Starts a proxy for `to`. If `cut` is set, each connection is closed after that many response
     /// bytes.
     pub(crate) fn new(to: &str, cut: Option<u64>) -> Self {
-        Self::make(to, cut, Duration::ZERO)
+        Self::make(to, cut, Duration::ZERO, Duration::ZERO)
     }
 
     /// Starts a proxy that forwards to the address `to` at about 6 MB/s per connection. At this
     /// rate little data sits in buffers, so the proxy's byte counters closely track the transfer's
     /// progress.
     pub(crate) fn slow(to: &str) -> Self {
-        Self::make(to, None, Duration::from_millis(10))
+        Self::make(to, None, Duration::from_millis(10), Duration::ZERO)
     }
 
-    fn make(to: &str, cut: Option<u64>, pause: Duration) -> Self {
+    /// Starts a proxy for `to` with the round trip of a link to another site.
+    pub(crate) fn far(to: &str) -> Self {
+        Self::make(to, None, Duration::ZERO, Duration::from_millis(10))
+    }
+
+    fn make(to: &str, cut: Option<u64>, pause: Duration, delay: Duration) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("loopback has a free port");
         let address = listener.local_addr().expect("it is bound").to_string();
         let state = Arc::new(State {
             to: to.to_owned(),
             cut,
             pause,
+            delay,
             down: AtomicU64::new(0),
             up: AtomicU64::new(0),
             cuts: AtomicU64::new(0),
@@ -123,6 +131,7 @@ impl State {
     fn pass_up(&self, mut from: TcpStream, mut to: TcpStream) {
         let mut buffer = vec![0; 64 << 10];
         while let Ok(count @ 1..) = from.read(&mut buffer) {
+            integration::pace(self.delay);
             self.note(&buffer[..count]);
             self.up.fetch_add(count as u64, Ordering::Relaxed);
             if to.write_all(&buffer[..count]).is_err() {

@@ -258,6 +258,8 @@ fn canonical(route: &Route) -> Option<String> {
         Route::Blob { repository, digest } => format!("/v2/{repository}/blobs/{digest}"),
         Route::Uploads { repository } => format!("/v2/{repository}/blobs/uploads/"),
         Route::Upload { .. } => return None,
+        Route::Bases { repository } => format!("/v2/{repository}/_shoal/deltas/bases"),
+        Route::Delta { repository, digest } => format!("/v2/{repository}/_shoal/deltas/{digest}"),
         Route::Referrers { repository, digest } => format!("/v2/{repository}/referrers/{digest}"),
     })
 }

@@ -33,45 +33,57 @@ impl Registry {
         if renews {
             self.share_blob(target, digest, size)?;
         }
-        let mut answer = status(StatusCode::OK);
-        let etag = format!("\"{digest}\"");
-        let own = answer.headers_mut();
-        set(own, DIGEST, &digest.to_string());
-        set(own, ETAG, &etag);
-        set(own, CACHE_CONTROL, "max-age=31536000, immutable");
-        set(own, ACCEPT_RANGES, "bytes");
-        set(own, CONTENT_TYPE, "application/octet-stream");
-        if text(headers, &IF_NONE_MATCH).is_some_and(|all| all == "*" || all.split(',').any(|one| one.trim() == etag)) {
-            *answer.status_mut() = StatusCode::NOT_MODIFIED;
-            return Ok(answer);
-        }
-        let current = text(headers, &http::header::IF_RANGE).is_none_or(|tag| tag == etag);
-        let range = text(headers, &RANGE).filter(|_| current);
-        let (first, length) = match route::range(range, size) {
-            Range::Whole => (0, size),
-            Range::Part(first, last) => {
-                *answer.status_mut() = StatusCode::PARTIAL_CONTENT;
-                set(answer.headers_mut(), CONTENT_RANGE, &format!("bytes {first}-{last}/{size}"));
-                (first, last - first + 1)
-            }
-            Range::Unsatisfiable => {
-                let refusal = Refusal::new(Code::SizeInvalid, "the range is outside the blob");
-                let refusal = refusal.status(StatusCode::RANGE_NOT_SATISFIABLE);
-                return Err(refusal.header(CONTENT_RANGE, format!("bytes */{size}")));
-            }
-        };
-        set(answer.headers_mut(), CONTENT_LENGTH, &length.to_string());
-        if !head {
+        let open = async {
             self.fetch(target.repository, digest).await?;
-            let Some(file) = self.storage.blobs.open(digest)? else { return Err(blob_unknown()) };
-            *answer.body_mut() = file_body(file, first, length);
-        }
-        Ok(answer)
+            Ok(Arc::new(self.storage.blobs.open(digest)?.ok_or_else(blob_unknown)?))
+        };
+        content(digest, size, headers, head, open).await
     }
 }
 
-fn file_body(file: File, first: u64, length: u64) -> UnsyncBoxBody<Bytes, io::Error> {
-    let file = Arc::new(file);
+/// Answers with the whole or a range of a file of `size` bytes. Awaits `open` only for a body.
+pub(super) async fn content(
+    digest: &Digest,
+    size: u64,
+    headers: &HeaderMap,
+    head: bool,
+    open: impl Future<Output = Result<Arc<File>, Refusal>>,
+) -> Reply {
+    let mut answer = status(StatusCode::OK);
+    let etag = format!("\"{digest}\"");
+    let own = answer.headers_mut();
+    set(own, DIGEST, &digest.to_string());
+    set(own, ETAG, &etag);
+    set(own, CACHE_CONTROL, "max-age=31536000, immutable");
+    set(own, ACCEPT_RANGES, "bytes");
+    set(own, CONTENT_TYPE, "application/octet-stream");
+    if text(headers, &IF_NONE_MATCH).is_some_and(|all| all == "*" || all.split(',').any(|one| one.trim() == etag)) {
+        *answer.status_mut() = StatusCode::NOT_MODIFIED;
+        return Ok(answer);
+    }
+    let current = text(headers, &http::header::IF_RANGE).is_none_or(|tag| tag == etag);
+    let range = text(headers, &RANGE).filter(|_| current);
+    let (first, length) = match route::range(range, size) {
+        Range::Whole => (0, size),
+        Range::Part(first, last) => {
+            *answer.status_mut() = StatusCode::PARTIAL_CONTENT;
+            set(answer.headers_mut(), CONTENT_RANGE, &format!("bytes {first}-{last}/{size}"));
+            (first, last - first + 1)
+        }
+        Range::Unsatisfiable => {
+            let refusal = Refusal::new(Code::SizeInvalid, "the range is outside the blob");
+            let refusal = refusal.status(StatusCode::RANGE_NOT_SATISFIABLE);
+            return Err(refusal.header(CONTENT_RANGE, format!("bytes */{size}")));
+        }
+    };
+    set(answer.headers_mut(), CONTENT_LENGTH, &length.to_string());
+    if !head {
+        *answer.body_mut() = file_body(open.await?, first, length);
+    }
+    Ok(answer)
+}
+
+fn file_body(file: Arc<File>, first: u64, length: u64) -> UnsyncBoxBody<Bytes, io::Error> {
     let stream = futures::stream::try_unfold((file, first, length), |(file, at, left)| async move {
         if left == 0 {
             return Ok::<_, io::Error>(None);

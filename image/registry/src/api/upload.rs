@@ -14,6 +14,7 @@ use http::header::{CONTENT_LENGTH, CONTENT_RANGE, LOCATION, RANGE};
 use http::request::Parts;
 use http::{HeaderMap, Method, StatusCode};
 use hyper::body::Body;
+use image::remote::client::deltas::AS_DELTA;
 use oci::digest::Digest;
 
 impl Registry {
@@ -112,6 +113,9 @@ impl Registry {
         check_order(repository, &upload, &parts.headers)?;
         self.receive(target, &mut upload, &parts.headers, body).await?;
         match digest {
+            Some(digest) if value(query, AS_DELTA).is_some() => {
+                Box::pin(self.complete_delta(target, &mut upload, digest)).await
+            }
             Some(digest) => self.complete(target, &mut upload, digest).await,
             None => Ok(upload_answer(StatusCode::ACCEPTED, repository, &upload)),
         }
@@ -137,6 +141,22 @@ impl Registry {
         self.ledger.end_upload(&upload.id);
         let store = || upload.finish(&self.storage, target.repository, &digest).map(|()| true);
         let reply = self.add_blob(target, digest, size, store).await;
+        self.end(upload);
+        reply
+    }
+
+    /// Like [`Self::complete`] for a delta. After the status 202, the client repeats its request.
+    async fn complete_delta(&self, target: &Target<'_>, upload: &mut Upload, digest: Digest) -> Reply {
+        let reply = match self.rebuild(target, upload, digest).await {
+            Ok(None) => return Ok(upload_answer(StatusCode::ACCEPTED, target.repository, upload)),
+            Ok(Some(size)) => {
+                self.ledger.end_upload(&upload.id);
+                let store =
+                    || Ok(self.storage.adopt_blob(target.repository, &digest, &upload.rebuilt()).map(|()| true)?);
+                self.add_blob(target, digest, size, store).await
+            }
+            Err(refusal) => Err(refusal),
+        };
         self.end(upload);
         reply
     }
@@ -189,7 +209,11 @@ impl Registry {
         while let Some(frame) = self.next_frame(&mut body, &mut pace).await? {
             let frame = frame
                 .map_err(|error| Refusal::new(Code::BlobUploadInvalid, format!("failed to read the body: {error}")))?;
-            let Ok(bytes) = frame.into_data() else { continue };
+            let Some(bytes) = frame.into_data().ok().filter(|bytes| !bytes.is_empty()) else { continue };
+            // The quota is about to count only the data again.
+            if upload.offset() == before {
+                upload.end_rebuild()?;
+            }
             let length = upload.offset() + bytes.len() as u64;
             if declared.is_some_and(|declared| length - before > declared) {
                 return Err(Refusal::new(Code::SizeInvalid, "the body is longer than its Content-Range"));
