@@ -1,6 +1,7 @@
 //! Tests mirrors of whole projects, pulls from a node's own site, and the pull-through cache.
 
 use crate::mesh::rig::{self, Mesh, PATIENCE, SERVE, archive};
+use crate::registry::deltas::{DELTA_BYTES_MAX, release};
 use crate::registry::place::{Process, noise, shoal};
 use crate::registry::proxy::Proxy;
 use integration::image::htpasswd;
@@ -391,5 +392,36 @@ mod shared {
                 });
             });
         }
+    }
+}
+
+#[test]
+fn a_mirror_of_the_mesh_sends_deltas_and_shows_what_they_save() {
+    let mesh = Mesh::with(&[&[]]);
+    let node = &mesh.nodes[0];
+    let scratch = Scratch::new("saved");
+    let at = |root: &str| node.host.cmd(binaries::shoal()).arg("--root").arg(scratch.join(root));
+    let (_outside, outside) = serve(at("outside").args(["image", "serve"]));
+    node.shoal(["project", "create", "acme"]).ok();
+    node.shoal(["registry", "enable", "--plain-http", &node.address.to_string()]).ok();
+    let publish = |tag: &str| push(at("client"), &release(&scratch, tag), &format!("{outside}/app:{tag}"));
+    publish("v1");
+    let own = format!("{}/acme/app", node.address);
+    let create = |name: &str, from: &str, to: &str| {
+        node.shoal(["image", "mirror", "create", name, "--every", "1s", "--tls-verify=false", from, to]).ok();
+    };
+    let state = |name: &str| node.json(&["image", "mirror", "status", name])[0]["state"].clone();
+    let total = |name: &str, field: &str| state(name)[field].as_u64().filter(|bytes| *bytes > 0);
+    create("in", &format!("{outside}/app"), &own);
+    eventually("the first version is in the mesh", 2 * PATIENCE, || total("in", "bytes_total"));
+    create("out", &own, &format!("{outside}/copy"));
+    let first = eventually("the first version has left the mesh", 2 * PATIENCE, || total("out", "bytes_total"));
+    let printed = node.shoal(["image", "mirror", "status", "out"]).run().expect_success();
+    assert!(printed.stderr.contains("travels whole, because the receiver has no earlier version"), "{printed:?}");
+    publish("v2");
+    for name in ["in", "out"] {
+        eventually("a delta has saved bytes", 2 * PATIENCE, || total(name, "saved_total"));
+        assert!(total(name, "bytes_total") < Some(first + DELTA_BYTES_MAX), "{}", state(name));
+        assert_eq!(state(name)["report"]["whole"], Value::Null);
     }
 }

@@ -129,6 +129,9 @@ pub struct State {
     /// Total bytes that this node has copied for the policy.
     #[serde(default)]
     pub bytes_total: u64,
+    /// Total bytes that deltas have saved this node for the policy.
+    #[serde(default)]
+    pub saved_total: u64,
     /// Unknown fields written by a newer version, preserved unchanged.
     #[serde(flatten)]
     pub extra: BTreeMap<String, serde_json::Value>,
@@ -150,6 +153,12 @@ pub struct Report {
     pub conflicts: u64,
     /// Number of bytes copied.
     pub bytes: u64,
+    /// Number of bytes that deltas have saved.
+    #[serde(default)]
+    pub saved: u64,
+    /// The reason why a layer had no delta in the last run that copied a tag, as `TAG: reason`.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub whole: String,
     /// Number of tags that failed.
     pub failed: u64,
     /// Up to [`FAILED_MAX`] error messages, as `TAG: reason`.

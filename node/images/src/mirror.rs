@@ -260,6 +260,7 @@ async fn run(context: Context, policy: Policy, before: State, permits: Arc<Semap
         running: true,
         began_ms: context.clock.unix_ms(),
         bytes_total: before.bytes_total,
+        saved_total: before.saved_total,
         changed_ms: before.changed_ms,
         succeeded_ms: before.succeeded_ms,
         extra: before.extra.clone(),
@@ -303,6 +304,10 @@ async fn run(context: Context, policy: Policy, before: State, permits: Arc<Semap
         state.succeeded_ms = state.began_ms;
     }
     state.bytes_total += state.report.bytes;
+    state.saved_total += state.report.saved;
+    if state.report.copied == 0 {
+        state.report.whole.clone_from(&before.report.whole);
+    }
     let has_changed = state.report.copied + state.report.deleted > 0;
     if has_changed || state.changed_ms == 0 {
         state.changed_ms = state.ended_ms;

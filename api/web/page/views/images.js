@@ -119,6 +119,11 @@ function Mirrors() {
           "long optional",
         ],
         [
+          "Saved by deltas",
+          ({ state }) => html`${bytes(state?.saved_total ?? 0)}<small>${state?.report?.whole}</small>`,
+          "long optional",
+        ],
+        [
           "Last run",
           ({ state, node_name }) =>
             state?.ended_ms

@@ -28,7 +28,7 @@ pub(crate) struct Args {
     only_platform: Option<Platform>,
     #[command(flatten)]
     selection: Selection,
-    /// Show what would be copied without copying it
+    /// Show what would be copied and estimate its bytes, without copying it
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -103,17 +103,20 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<(), Error> {
 fn print(outcomes: &Outcomes, dry_run: bool) -> Result<(), Error> {
     let mut failed = 0;
     let mut bytes = 0;
+    let mut saved = 0;
     let back = |side: &Side| if *side == Side::Source { " at the source" } else { "" };
     let verb = if dry_run { "missing" } else { "copied" };
     for (tag, outcome) in outcomes {
+        if let Outcome::Copied(_, _, copied) | Outcome::Conflict { copied, .. } = outcome {
+            bytes += copied.bytes;
+            saved += copied.saved;
+        }
         match outcome {
             Outcome::Equal(digest) => println!("{tag} {digest} equal"),
             Outcome::Copied(side, digest, copied) => {
-                bytes += copied.bytes;
                 println!("{tag} {digest} {verb} {}{}", copied.bytes, back(side));
             }
             Outcome::Conflict { digest, replaced, copied } => {
-                bytes += copied.bytes;
                 println!("{tag} {digest} {verb} {} in conflict with {replaced}", copied.bytes);
             }
             Outcome::Deleted(side, digest) => {
@@ -126,7 +129,8 @@ fn print(outcomes: &Outcomes, dry_run: bool) -> Result<(), Error> {
         }
     }
     let tags = if outcomes.len() == 1 { "tag" } else { "tags" };
-    eprintln!("{} {tags}, {bytes} bytes{}", outcomes.len(), if dry_run { " to copy" } else { "" });
+    let saved = if saved > 0 { format!(", {saved} bytes saved by deltas") } else { String::new() };
+    eprintln!("{} {tags}, {bytes} bytes{}{saved}", outcomes.len(), if dry_run { " to copy" } else { "" });
     if failed > 0 {
         let all = failed == outcomes.len();
         return Err(Error::new(format!("{failed} of {} {tags} failed", outcomes.len())).code(if all { 1 } else { 3 }));

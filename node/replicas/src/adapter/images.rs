@@ -67,6 +67,10 @@ fn report(mirror: &str, outcomes: Outcomes) -> Report {
             Outcome::Copied(_, _, copied) | Outcome::Conflict { copied, .. } => {
                 report.copied += 1;
                 report.bytes += copied.bytes;
+                report.saved += copied.saved;
+                if let Some(reason) = copied.whole {
+                    report.whole = format!("{tag}: {reason}");
+                }
             }
             Outcome::Deleted(..) => report.deleted += 1,
             Outcome::Failed(reason) => {

@@ -102,7 +102,8 @@ pub(crate) fn ls(client: &Client, output: &Output) -> Result<(), Error> {
 
 pub(crate) fn status(client: &Client, status: &Status) -> Result<(), Error> {
     let view = client.call(&request::MirrorGet { name: status.name.clone() })?;
-    let reasons = view.state.iter().flat_map(|state| state.report.reasons.iter().chain([&state.error]));
+    let reasons =
+        view.state.iter().flat_map(|state| state.report.reasons.iter().chain([&state.error, &state.report.whole]));
     let mut reasons: Vec<String> = reasons.filter(|reason| !reason.is_empty()).cloned().collect();
     reasons.dedup();
     print(&status.output, &[view])?;
@@ -121,7 +122,7 @@ pub(crate) fn rm(client: &Client, Names { names }: &Names) -> Result<(), Error> 
 }
 
 fn print(output: &Output, views: &[MirrorView]) -> Result<(), Error> {
-    output.print(&["NAME", "SOURCE", "DESTINATION", "NODE", "STATE", "TAGS", "LAST", "ERROR"], views, |view| {
+    output.print(&["NAME", "SOURCE", "DESTINATION", "NODE", "STATE", "TAGS", "SAVED", "LAST", "ERROR"], views, |view| {
         let (last, tags) = match &view.state {
             Some(state) if state.ended_ms > 0 || state.running => (
                 ago(state.ended_ms.max(state.began_ms)),
@@ -139,6 +140,7 @@ fn print(output: &Output, views: &[MirrorView]) -> Result<(), Error> {
                 view.node_name.clone().unwrap_or_else(|| "-".to_owned()),
                 word(view).to_owned(),
                 tags,
+                text::quantity::show_size(view.state.as_ref().map_or(0, |state| state.saved_total)),
                 last,
                 error(view),
             ],
