@@ -3,6 +3,7 @@
 //! To add a target, write its function, list it in [`TARGETS`] and put seeds into `corpus/NAME`.
 
 mod bundles;
+mod deltas;
 mod dns;
 mod documents;
 mod frames;
@@ -27,6 +28,9 @@ pub const TARGETS: &[(&str, Target)] = &[
     ("challenge", images::challenges),
     ("request", images::request),
     ("manifest", images::manifest),
+    ("patch", deltas::patch),
+    ("recipe", deltas::recipe),
+    ("tokens", deltas::tokens),
     ("frame", peers::frame),
     ("message", peers::message),
     ("peer", peers::peer),
