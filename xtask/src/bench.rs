@@ -16,6 +16,7 @@ mod projects;
 mod proxy;
 mod runtime;
 mod services;
+mod transfer;
 mod volumes;
 mod youki;
 
@@ -33,6 +34,7 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         Some("compose" | "api" | "build") => engine::run(args),
         Some("mesh") => mesh::run(&args[1..]),
         Some("mirror") => mirror::run(&args[1..]),
+        Some("transfer") => transfer::run(&args[1..]),
         Some("proxy") => proxy::run(&args[1..]),
         Some("observe") => observe::run(&args[1..]),
         Some("network") => network::run(&args[1..]),
@@ -42,7 +44,7 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         Some("projects") => projects::run(&args[1..]),
         Some("catalog") => catalog::run(&args[1..]),
         _ => Err("bench takes one of: runtime image engine compose api build mesh proxy observe network services \
-                  wake catalog volumes mirror projects"
+                  wake catalog volumes mirror transfer projects"
             .into()),
     }
 }

@@ -117,6 +117,11 @@ pub(crate) fn page_packages() -> Result<PathBuf> {
     npm("page", PAGE_PACKAGES)
 }
 
+/// Installs crane and cosign for `bench transfer`, and returns their paths.
+pub(crate) fn crane_and_cosign() -> Result<[PathBuf; 2]> {
+    Ok([program("crane", CRANE)?, program("cosign", COSIGN)?])
+}
+
 /// Installs Traefik and Caddy for `bench proxy`, and returns their paths.
 pub(crate) fn proxies() -> Result<[PathBuf; 2]> {
     Ok([program("traefik", TRAEFIK)?, program("caddy", CADDY)?])

@@ -51,13 +51,24 @@ impl Docker {
         else {
             return Ok(None);
         };
+        Self::launch(client.trim().into(), Command::new(server.trim()), folder, flags)
+    }
+
+    /// Like [`Self::start`], with the programs in the folder `bin`.
+    pub(crate) fn start_from(bin: &Path, folder: &Path, flags: &[&str]) -> Result<Option<Self>> {
+        let mut server = Command::new(bin.join("dockerd"));
+        server.env("PATH", format!("{}:{}", bin.display(), std::env::var("PATH").unwrap_or_default()));
+        Self::launch(bin.join("docker"), server, folder, flags)
+    }
+
+    fn launch(client: PathBuf, mut server: Command, folder: &Path, flags: &[&str]) -> Result<Option<Self>> {
         let place = |name: &str| folder.join(name).display().to_string();
         let host = format!("unix://{}", place("sock"));
         fs::create_dir_all(folder).map_err(|error| format!("make {}: {error}", folder.display()))?;
         let config = place("daemon.json");
         fs::write(&config, "{}").map_err(|error| format!("write {config}: {error}"))?;
         let log = fs::File::create(folder.join("log")).map_err(|error| error.to_string())?;
-        let daemon = Command::new(server.trim())
+        let daemon = server
             .args(["--host", &host, "--data-root", &place("data"), "--exec-root", &place("exec")])
             .args(["--pidfile", &place("pid"), "--config-file", &config])
             .args(flags)
@@ -66,7 +77,7 @@ impl Docker {
             .stderr(log)
             .spawn()
             .map_err(|error| format!("start dockerd: {error}"))?;
-        let tool = Tool { name: "docker", program: client.trim().into(), head: vec!["--host".into(), host.into()] };
+        let tool = Tool { name: "docker", program: client, head: vec!["--host".into(), host.into()] };
         let docker = Self { tool, daemon };
         let deadline = Instant::now() + Duration::from_secs(60);
         while let Err(error) = docker.tool.output(&["info"]) {

@@ -6,10 +6,11 @@
 use super::figure::Figures;
 use super::image::fixture::{Daemon, Disk, free_address, listens};
 use super::mesh::far::relay;
+use super::transfer::listen;
 use super::value;
 use crate::shell::{self, Result, find, output};
 use serde_json::{Value, json};
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -77,15 +78,8 @@ impl Bench {
     /// Returns an address that leads to `address` with the delay.
     fn link(&self, address: &str) -> Result<String> {
         let target: SocketAddr = address.parse().map_err(|_| format!("{address} is not an address"))?;
-        let listener = TcpListener::bind("127.0.0.1:0").map_err(|error| format!("listen on loopback: {error}"))?;
-        let own = listener.local_addr().map_err(|error| format!("listen on loopback: {error}"))?;
         let one_way = self.round_trip / 2;
-        std::thread::spawn(move || {
-            for stream in listener.incoming().flatten() {
-                std::thread::spawn(move || relay(stream, target, one_way));
-            }
-        });
-        Ok(own.to_string())
+        listen(move |stream| relay(stream, target, one_way))
     }
 
     /// Pushes all images to the source.
