@@ -204,7 +204,7 @@ pub enum Event {
         /// The instance id.
         id: String,
         /// The thing that it needs, such as `its secrets and configs`.
-        awaited: &'static str,
+        awaited: String,
     },
     /// An [`Action::Prepare`] has finished.
     Prepared {
@@ -599,7 +599,7 @@ impl Core {
             Event::Release(call, release) => self.handle_release(call, &release),
             Event::Reserved { id, answer } => self.reserve_answered(&id, answer),
             Event::Container { id, seen } => self.container_seen(&id, seen),
-            Event::StartWaits { id, awaited } => self.start_waits(&id, awaited),
+            Event::StartWaits { id, awaited } => self.start_waits(&id, &awaited),
             Event::Prepared { id, failure } => self.prepared(&id, failure),
             Event::LastLog { id, line } => self.duties.last_log_read(&id, &line),
             Event::Checked { id, failure } => self.readiness_changed(&id, failure),

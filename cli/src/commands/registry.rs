@@ -231,7 +231,10 @@ pub(crate) fn gc(target: &Accounts, _: &Gc) -> Result<(), Error> {
 }
 
 fn grace_note() -> String {
-    format!("blobs of deleted images stay for {} after a push has sent or checked them", show_age(ORPHAN_GRACE))
+    format!(
+        "blobs of deleted images stay for {} after a push has sent or checked them, unless their repository is gone",
+        show_age(ORPHAN_GRACE)
+    )
 }
 
 #[cfg(test)]

@@ -14,13 +14,13 @@ pub(crate) use batch::Batch;
 pub(crate) use collection::Collection;
 pub(crate) use related::{History, subject_tag};
 
+use crate::delta_transfer::DeltaTransfer;
 use crate::progress::{Progress, Silent};
 use crate::pull::{PullError, PullOptions};
 use crate::push::{PushError, PushOptions};
 use crate::remote;
 use crate::remote::client::TagWrite;
 use crate::store::{Store, StoreError};
-use crate::update::Update;
 use blobs::Blobs;
 use oci::config::{CONFIG_BYTES_MAX, ImageConfig};
 use oci::digest::Digest;
@@ -449,12 +449,12 @@ impl<'a> Transfer<'a> {
         skipped: usize,
     ) -> Result<(), CopyError> {
         self.copied.manifests += manifests.len() as u64;
-        let update = sink.and_then(Sink::reference).map(|name| {
-            let mut update = Update::new(&self.store, manifests, name, self.progress);
-            update.saves_bytes = self.saves_bytes;
-            update
+        let deltas = sink.and_then(Sink::reference).map(|name| {
+            let mut deltas = DeltaTransfer::new(&self.store, manifests, name, self.progress);
+            deltas.saves_bytes = self.saves_bytes;
+            deltas
         });
-        let blobs = Blobs { source, update, batch: self.batch, progress: self.progress };
+        let blobs = Blobs { source, deltas, batch: self.batch, progress: self.progress };
         if self.dry_run {
             blobs.estimate(sink, manifests, &mut self.copied).await?;
         } else if let Some(sink) = sink {

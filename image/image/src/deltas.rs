@@ -11,12 +11,16 @@
 //! ```
 
 mod bases;
+mod cache;
+mod receiver;
 mod scratch;
 #[cfg(test)]
 mod tests;
 
-pub use bases::{BASES_MAX, Earlier, Layer};
-pub(crate) use bases::{LAYER_BYTES_MIN, candidates, is_worthwhile};
+pub use bases::{BASES_MAX, Earlier, Layer, is_worthwhile};
+pub(crate) use bases::{IMAGES_MAX, LAYER_BYTES_MIN, candidates};
+pub use cache::{Cache, Work};
+pub(crate) use receiver::{WORK_MAX, check_header, earlier_images, work, work_time};
 pub use scratch::Scratch;
 
 use crate::compress::blocks;
@@ -44,7 +48,7 @@ const EXPANSION_MAX: u64 = 32;
 const EXPANDED_EXTRA: u64 = 64 << 20;
 
 /// The reason why a blob travels whole.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Whole {
     /// The blob is small or no layer, or the link is fast. Users need no explanation.
     #[error("a delta would not be faster")]

@@ -43,11 +43,11 @@ pub(crate) enum Failure {
 ///
 /// Waits if another process or task is already downloading the blob. After a digest mismatch the
 /// download starts again, for at most `rounds` attempts in total. `fill` receives the attempt
-/// number, starting at 0.
-pub(crate) async fn obtain<E: From<StoreError>>(
+/// number, starting at 0. It may also store the blob in another way.
+pub(crate) async fn obtain<'a, E: From<StoreError>>(
     store: &Store,
     blob: &Descriptor,
-    origin: &str,
+    origin: impl Fn() -> &'a str,
     rounds: usize,
     progress: &dyn Progress,
     fill: impl AsyncFn(&Arc<Partial>, usize) -> Result<(), E>,
@@ -58,7 +58,7 @@ pub(crate) async fn obtain<E: From<StoreError>>(
         let claim = if began.elapsed() < OTHER_ORIGIN_MAX {
             store.claim(&blob.digest, blob.size)?
         } else {
-            store.claim_beside(&blob.digest, blob.size, origin)?
+            store.claim_beside(&blob.digest, blob.size, origin())?
         };
         let partial = match claim {
             Claim::Present(_) => {
@@ -76,9 +76,13 @@ pub(crate) async fn obtain<E: From<StoreError>>(
             }
             Claim::Mine(partial) => Arc::new(partial),
         };
-        partial.announce(origin)?;
+        partial.announce(origin())?;
         fill(&partial, round).await?;
         let partial = Arc::into_inner(partial).expect("the download's tasks have finished");
+        if partial.received() < blob.size && store.has(&blob.digest)? {
+            partial.discard();
+            return Ok(());
+        }
         match tokio::task::block_in_place(|| partial.commit()) {
             Ok(()) => {
                 progress.event(Event::Done { digest: &blob.digest });
@@ -109,7 +113,7 @@ pub(crate) async fn fetch_blob(
     let rounds = repository.sources.len().max(2);
     let fill =
         async |partial: &Arc<Partial>, round| Download::new(repository, blob, partial, progress, round).run().await;
-    obtain(store, blob, &repository.registry, rounds, progress, fill).await
+    obtain(store, blob, || &repository.registry, rounds, progress, fill).await
 }
 
 /// Like [`fetch_blob`], but returns the blob as a file without a name and stores nothing. Returns

@@ -1,103 +1,87 @@
-//! Fetches images from other hosts instead of a registry.
+//! Fetches images from other nodes instead of a registry, and serves blobs to them.
 //!
-//! The caller supplies the image's descriptor and a function that reads byte ranges of blobs from
-//! another host. As in a [`pull`](crate::pull), only one process downloads each blob, interrupted
-//! downloads are resumed, digests are verified, and the image is tagged last.
+//! The caller supplies the image's descriptor and the [`Peers`]. As in a [`pull`](crate::pull),
+//! only one process downloads each blob, interrupted downloads are resumed, digests are verified,
+//! and the image is tagged last. `docs/reference/transfers.md` describes the design.
 
-use crate::download::obtain;
+mod blobs;
+mod fetcher;
+mod link;
+mod pieces;
+mod server;
+mod source;
+#[cfg(test)]
+pub(crate) mod tests;
+mod wire;
+
+pub use blobs::BlobError;
+pub use server::{Blobs, serve};
+pub use source::{Neighbours, NoPeers, Offered, Offers, Peer, Peers, Traffic};
+
+use crate::deltas::{self, Layer};
+use crate::fetch::BLOBS_IN_FLIGHT_MAX;
 use crate::platform;
-use crate::progress::Silent;
+use crate::progress::Event;
 use crate::proof::Claims;
 use crate::pull::{DEPTH_MAX, PullError};
-use crate::store::{Partial, Store, StoreError};
-use futures::future::BoxFuture;
+use crate::store::{ImageRecord, Store};
+use blobs::Transfer;
+use fetcher::{Order, Scope};
+use futures::{StreamExt as _, TryStreamExt as _};
 use oci::descriptor::Descriptor;
-use oci::digest::Digest;
 use oci::manifest::MANIFEST_BYTES_MAX;
 use oci::platform::Platform;
 use oci::reference::Reference;
-use std::ops::Range;
+use std::fs::File;
 use std::sync::Arc;
-
-/// A function that reads a byte range of a blob from another host. It may return fewer bytes than
-/// requested, but must return at least one.
-pub type ReadPart<'a, E> = &'a (dyn Fn(Digest, Range<u64>) -> BoxFuture<'a, Result<Vec<u8>, E>> + Send + Sync);
-
-/// An error from fetching one blob, either from the remote host or from the local store.
-enum Failure<E> {
-    Holder(E),
-    Store(StoreError),
-}
-
-impl<E> From<StoreError> for Failure<E> {
-    fn from(error: StoreError) -> Self {
-        Self::Store(error)
-    }
-}
 
 /// Fetches the image `target` for this host's platform and tags it as `reference`. After a failure,
 /// the next attempt reuses the data already received.
 ///
-/// # Errors
-/// The error of `read`, or a [`PullError`].
-pub async fn fetch<E: From<PullError>>(
+/// Unless the image `is_checked`, it gets no blob of the store that [`Peers::holders`] refuses.
+pub async fn fetch(
     store: &Store,
     reference: &Reference,
     target: &Descriptor,
-    read: ReadPart<'_, E>,
-) -> Result<(), E> {
-    fetch_with(store, reference, target, read, true).await
-}
-
-/// Like [`fetch`], but takes no blob from other repositories of the store unless `read` finds it.
-///
-/// # Errors
-/// The error of `read`, or a [`PullError`].
-pub async fn fetch_untrusted<E: From<PullError>>(
-    store: &Store,
-    reference: &Reference,
-    target: &Descriptor,
-    read: ReadPart<'_, E>,
-) -> Result<(), E> {
-    fetch_with(&store.downloading_apart(reference), reference, target, read, false).await
-}
-
-async fn fetch_with<E: From<PullError>>(
-    store: &Store,
-    reference: &Reference,
-    target: &Descriptor,
-    read: ReadPart<'_, E>,
-    is_trusted: bool,
-) -> Result<(), E> {
+    peers: Arc<dyn Peers>,
+    is_checked: bool,
+) -> Result<Traffic, PullError> {
     let kept = |source| PullError::Store { reference: reference.to_string(), source };
-    let failed = |failure| match failure {
-        Failure::Holder(error) => error,
-        Failure::Store(source) => kept(source).into(),
+    let failed = |error| match error {
+        BlobError::Unavailable { .. } => PullError::Peers { cause: error.to_string() },
+        BlobError::Store(source) => kept(source),
     };
     let unusable = |reason: String| PullError::Image { reference: reference.to_string(), reason };
     // Use a store handle with its own lease, which stops garbage collection from deleting the
     // fetched blobs before the image is tagged.
-    let store = &store.leased();
+    let store = &if is_checked { store.leased() } else { store.downloading_apart(reference).leased() };
+    let transfer = Transfer::new(store, Arc::clone(&peers));
     let platform = Platform::host();
     let mut next = target.clone();
     for _ in 0..DEPTH_MAX {
         if next.size > MANIFEST_BYTES_MAX {
-            return Err(unusable(format!("its manifest {} has {} bytes", next.digest, next.size)).into());
+            return Err(unusable(format!("its manifest {} has {} bytes", next.digest, next.size)));
         }
-        fetch_blob(store, &next, read).await.map_err(failed)?;
+        transfer.blob(&next, &|_| Vec::new()).await.map_err(failed)?;
         let manifest = store.manifest(&next.digest, Some(&next.media_type)).map_err(kept)?;
         if let Some(found) = manifest.image() {
-            for blob in std::iter::once(&found.config).chain(&found.layers) {
-                fetch_blob(store, blob, read).await.map_err(failed)?;
+            let bases = |blob: &Descriptor| bases(store, reference, &found.layers, blob);
+            let blobs = crate::fetch::blobs([&manifest]);
+            for (blob, content) in &blobs {
+                peers.progress().event(Event::Queued { digest: &blob.digest, content: *content, size: blob.size });
             }
-            if !is_trusted {
+            let blobs = blobs.into_iter().map(|(blob, _)| transfer.blob(blob, &bases));
+            let blobs = futures::stream::iter(blobs).buffer_unordered(BLOBS_IN_FLIGHT_MAX);
+            blobs.try_collect::<()>().await.map_err(failed)?;
+            if !is_checked {
                 let claims = Claims::of(store, reference, target, &next.digest).map_err(kept)?;
                 for blob in claims.blobs() {
-                    read(blob.digest, 0..1).await?;
+                    transfer.holders(blob.digest).await.map_err(failed)?;
                 }
                 claims.check_layers(store).map_err(kept)?;
             }
-            return Ok(store.tag_copy(reference, target).map_err(kept)?);
+            store.tag_copy(reference, target).map_err(kept)?;
+            return Ok(transfer.traffic());
         }
         let Some(index) = manifest.index() else { break };
         let chosen = platform::select(index, &platform).ok_or_else(|| PullError::Platform {
@@ -107,7 +91,16 @@ async fn fetch_with<E: From<PullError>>(
         })?;
         next = chosen.clone();
     }
-    Err(unusable("its indexes are nested too deep".to_owned()).into())
+    Err(unusable("its indexes are nested too deep".to_owned()))
+}
+
+/// Returns the bases for one of `layers` among the stored images of the same repository.
+fn bases(store: &Store, reference: &Reference, layers: &[Descriptor], blob: &Descriptor) -> Vec<Vec<Layer>> {
+    let Some(position) = layers.iter().position(|layer| layer.digest == blob.digest) else { return Vec::new() };
+    let is_sibling =
+        |image: &ImageRecord| image.names.iter().chain(&image.digests).any(|name| name.name() == reference.name());
+    let earlier = deltas::earlier_images(store, reference, is_sibling).unwrap_or_default();
+    deltas::candidates(&earlier, None, &Vec::from_iter(layers.iter().map(Layer::from)), position)
 }
 
 /// Returns true if the stored image `target` gives a host of the platform `other` the same manifest
@@ -128,105 +121,22 @@ pub fn is_same_for(store: &Store, target: &Descriptor, other: &Platform) -> bool
 }
 
 /// Fetches one blob, unless the store has it. The caller must protect it from garbage collection.
-///
-/// # Errors
-/// The error of `read`, or a [`PullError`].
-pub async fn fetch_one<E: From<PullError>>(store: &Store, blob: &Descriptor, read: ReadPart<'_, E>) -> Result<(), E> {
-    fetch_blob(&store.leased(), blob, read).await.map_err(|failure| match failure {
-        Failure::Holder(error) => error,
-        Failure::Store(source) => PullError::Store { reference: blob.digest.to_string(), source }.into(),
-    })
+/// From another site it comes as a delta, if the store has the layers `bases` and they resemble it.
+pub async fn fetch_one(
+    store: &Store,
+    blob: &Descriptor,
+    peers: Arc<dyn Peers>,
+    bases: &[Layer],
+) -> Result<(), BlobError> {
+    let sets = |_: &Descriptor| Vec::from_iter((!bases.is_empty()).then(|| bases.to_vec()));
+    Transfer::new(&store.leased(), peers).blob(blob, &sets).await
 }
 
-async fn fetch_blob<E>(store: &Store, blob: &Descriptor, read: ReadPart<'_, E>) -> Result<(), Failure<E>> {
-    let fill = async |partial: &Arc<Partial>, _| {
-        while let Some(gap) = partial.missing().first().cloned() {
-            let part = read(blob.digest, gap.clone()).await.map_err(Failure::Holder)?;
-            partial.write_at(gap.start, &part)?;
-        }
-        Ok::<(), Failure<E>>(())
-    };
-    // Make only one attempt to download the blob. If its digest does not match, we cannot tell
-    // which peer sent the bad data, so the caller falls back to the registry instead of retrying.
-    obtain(store, blob, "other nodes", 1, &Silent, fill).await
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::store::testing::{image, scratch};
-    use std::os::unix::fs::FileExt as _;
-    use std::sync::atomic::{AtomicU64, Ordering};
-
-    #[derive(Debug)]
-    enum Error {
-        Gone,
-        Pull(PullError),
-    }
-
-    impl From<PullError> for Error {
-        fn from(error: PullError) -> Self {
-            Self::Pull(error)
-        }
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn an_interrupted_fetch_continues_where_it_stopped() {
-        let (_here, store) = scratch();
-        let (_there, holder) = scratch();
-        let target = image(&holder, b"shared");
-        let reference: Reference = "localhost/a:1".parse().unwrap();
-        let sent = AtomicU64::new(0);
-        let limit = AtomicU64::new(100);
-        let read = |digest: Digest, range: Range<u64>| -> BoxFuture<'_, Result<Vec<u8>, Error>> {
-            let file = holder.open_blob(&digest).unwrap();
-            let sent = &sent;
-            let limit = &limit;
-            Box::pin(async move {
-                if sent.load(Ordering::SeqCst) >= limit.load(Ordering::SeqCst) {
-                    return Err(Error::Gone);
-                }
-                let mut part = vec![0; usize::try_from((range.end - range.start).min(40)).unwrap()];
-                file.read_exact_at(&mut part, range.start).unwrap();
-                sent.fetch_add(part.len() as u64, Ordering::SeqCst);
-                Ok(part)
-            })
-        };
-        let failed = fetch(&store, &reference, &target, &read).await;
-        assert!(matches!(failed, Err(Error::Gone)), "{failed:?}");
-        assert!(store.image(&reference).unwrap().is_none(), "an image without all its blobs has no name");
-        limit.store(u64::MAX, Ordering::SeqCst);
-        fetch(&store, &reference, &target, &read).await.unwrap();
-        assert_eq!(store.image(&reference).unwrap().unwrap().target.digest, target.digest);
-        let manifest = holder.manifest(&target.digest, None).unwrap();
-        let blobs = manifest.children().map(|blob| blob.size).sum::<u64>();
-        assert_eq!(sent.load(Ordering::SeqCst), target.size + blobs, "no byte is fetched twice");
-    }
-
-    #[test]
-    fn a_host_vouches_only_for_its_own_entry_of_an_index() {
-        let (_here, store) = scratch();
-        let other = Platform::new("linux", "mips64le", None);
-        let own = Descriptor { platform: Some(Platform::base()), ..image(&store, b"own") };
-        assert!(is_same_for(&store, &own, &other));
-        let private = Descriptor { platform: Some(other.clone()), ..image(&store, b"private") };
-        let index = serde_json::to_vec(&oci::manifest::ImageIndex::new(vec![own, private])).unwrap();
-        let index = store.put(oci::manifest::media::OCI_INDEX, &index).unwrap();
-        assert!(is_same_for(&store, &index, &Platform::base()));
-        assert!(!is_same_for(&store, &index, &other));
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn bytes_with_another_digest_are_refused() {
-        let (_here, store) = scratch();
-        let (_there, holder) = scratch();
-        let target = image(&holder, b"shared");
-        let read = |_: Digest, range: Range<u64>| -> BoxFuture<'_, Result<Vec<u8>, Error>> {
-            Box::pin(async move { Ok(vec![0; usize::try_from(range.end - range.start).unwrap()]) })
-        };
-        let failed = fetch(&store, &"localhost/a:1".parse().unwrap(), &target, &read).await;
-        let mismatch =
-            |error: &PullError| matches!(error, PullError::Store { source: StoreError::Mismatch { .. }, .. });
-        assert!(matches!(&failed, Err(Error::Pull(error)) if mismatch(error)), "{failed:?}");
-    }
+/// Returns a verified blob as a file. `store` lends its disk, and does not keep the blob.
+pub async fn fetch_file(store: &Store, blob: &Descriptor, peers: Arc<dyn Peers>) -> Result<File, BlobError> {
+    let store = store.leased();
+    let transfer = Transfer::new(&store, peers);
+    let holders = transfer.holders(blob.digest).await?;
+    let order = |partial| Order { blob: blob.into(), bases: Vec::new(), partial, holders, scope: Scope::Mesh };
+    transfer.transient(blob.into(), order).await
 }

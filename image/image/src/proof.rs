@@ -58,14 +58,24 @@ fn check_descriptors(record: &ImageRecord) -> Result<(), StoreError> {
 }
 
 /// The blobs that one pull has downloaded itself.
-#[derive(Debug, Default)]
-pub(crate) struct Downloads(Mutex<HashSet<Digest>>);
+pub(crate) struct Downloads<'a> {
+    done: Mutex<HashSet<Digest>>,
+    next: &'a dyn Progress,
+}
 
-impl Progress for Downloads {
+impl<'a> Downloads<'a> {
+    /// Passes each event on to `next`.
+    pub(crate) fn new(next: &'a dyn Progress) -> Self {
+        Self { done: Mutex::default(), next }
+    }
+}
+
+impl Progress for Downloads<'_> {
     fn event(&self, event: Event<'_>) {
         if let Event::Done { digest } = event {
-            locked(&self.0).insert(*digest);
+            locked(&self.done).insert(*digest);
         }
+        self.next.event(event);
     }
 }
 
@@ -123,9 +133,9 @@ impl Claims {
     pub(crate) async fn find_forged(
         &self,
         repository: &Repository,
-        downloads: &Downloads,
+        downloads: &Downloads<'_>,
     ) -> remote::Result<Option<Digest>> {
-        let reused = Vec::from_iter(self.blobs().filter(|blob| !locked(&downloads.0).contains(&blob.digest)));
+        let reused = Vec::from_iter(self.blobs().filter(|blob| !locked(&downloads.done).contains(&blob.digest)));
         for blob in reused {
             let mut outcome = Ok(false);
             for endpoint in &repository.sources {
@@ -156,12 +166,11 @@ async fn delivers(repository: &Repository, endpoint: &Endpoint, blob: &Descripto
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pull::{PullError, PullOptions, pull_untrusted};
+    use crate::peers;
+    use crate::pull::{PullOptions, pull_untrusted};
     use crate::store::testing::{image, scratch};
-    use futures::future::BoxFuture;
     use oci::manifest::{ImageManifest, media};
     use std::io::{Read as _, Write as _};
-    use std::ops::Range;
 
     /// Serves `target` under each tag, and all blobs but `withheld`.
     fn serve(store: &Store, target: &Descriptor, withheld: Option<Digest>) -> Reference {
@@ -202,15 +211,11 @@ mod tests {
         for (target, withheld, is_honest) in [(&private, layer, false), (&forged, None, false), (&private, None, true)]
         {
             let name = serve(&store, target, withheld);
-            let pulled = pull_untrusted(&store, &name, &options).await;
+            let pulled = pull_untrusted(&store, &name, &options, &Silent).await;
             assert_eq!((pulled.is_ok(), store.image(&name).unwrap().is_some()), (is_honest, is_honest), "{pulled:?}");
 
-            let read = |digest: Digest, _: Range<u64>| -> BoxFuture<'_, Result<Vec<u8>, PullError>> {
-                let lacks = PullError::Image { reference: digest.to_string(), reason: "it is not here".to_owned() };
-                Box::pin(async move { if Some(digest) == withheld { Err(lacks) } else { Ok(vec![0]) } })
-            };
             let name: Reference = "r.test/test/a:1".parse().unwrap();
-            let fetched = crate::peers::fetch_untrusted(&store, &name, target, &read).await;
+            let fetched = peers::fetch(&store, &name, target, peers::tests::holder(&store, withheld), false).await;
             assert_eq!((fetched.is_ok(), store.image(&name).unwrap().is_some()), (is_honest, is_honest), "{fetched:?}");
         }
     }
@@ -224,9 +229,6 @@ mod tests {
         options.config.insecure = true;
         let name = serve(&source, &target, None);
         let other: Reference = format!("{}-other:1", name.name()).parse().unwrap();
-        let read = |digest: Digest, _: Range<u64>| -> BoxFuture<'_, Result<Vec<u8>, PullError>> {
-            Box::pin(std::future::ready(Ok(source.read_blob(&digest, 1 << 20).unwrap())))
-        };
         for is_from_peers in [false, true] {
             let (_here, store) = scratch();
             let _stalled = [store.clone(), store.downloading_apart(&other)].map(|holder| {
@@ -236,8 +238,10 @@ mod tests {
             });
             let download = async {
                 match is_from_peers {
-                    true => crate::peers::fetch_untrusted(&store, &name, &target, &read).await,
-                    false => pull_untrusted(&store, &name, &options).await.map(drop),
+                    true => {
+                        peers::fetch(&store, &name, &target, peers::tests::holder(&source, None), false).await.map(drop)
+                    }
+                    false => pull_untrusted(&store, &name, &options, &Silent).await.map(drop),
                 }
             };
             tokio::time::timeout(std::time::Duration::from_secs(30), download).await.unwrap().unwrap();

@@ -2,6 +2,7 @@
 //!
 //! Blobs are [downloaded](crate::download) in parallel, and the image is tagged last.
 
+use crate::delta_transfer::DeltaTransfer;
 use crate::download::{Failure, fetch_blob};
 use crate::fetch;
 use crate::policy::{Policy, PolicyError};
@@ -13,7 +14,6 @@ use crate::remote::config;
 use crate::remote::transport::Identity;
 use crate::remote::{self, Settings};
 use crate::store::{ImageRecord, Store, StoreError};
-use crate::update::Update;
 use futures::StreamExt as _;
 use futures::future::LocalBoxFuture;
 use oci::config::ImageConfig;
@@ -92,6 +92,9 @@ pub enum PullError {
     /// The trust policy rejects the image.
     #[error("{reference} is refused by the signature policy")]
     Policy { reference: String, source: PolicyError },
+    /// The other nodes have not sent a blob.
+    #[error("{cause}")]
+    Peers { cause: String },
     /// The image's manifests are inconsistent or exceed a limit.
     #[error("{reference} is not a usable image: {reason}")]
     Image { reference: String, reason: String },
@@ -137,8 +140,9 @@ pub async fn pull_untrusted(
     store: &Store,
     reference: &Reference,
     options: &PullOptions,
+    progress: &dyn Progress,
 ) -> Result<ImageRecord, PullError> {
-    let downloads = Downloads::default();
+    let downloads = Downloads::new(progress);
     pull_with(&store.downloading_apart(reference), reference, options, Mode::Untrusted(&downloads), &downloads).await
 }
 
@@ -147,7 +151,7 @@ pub async fn pull_untrusted(
 enum Mode<'a> {
     Plain,
     Unpack,
-    Untrusted(&'a Downloads),
+    Untrusted(&'a Downloads<'a>),
 }
 
 /// Downloads one blob from the repository of `reference`. Only the lease of `store` protects it.
@@ -229,8 +233,8 @@ async fn download_and_tag(
     // requested.
     let wanted: Vec<&Manifest> =
         manifests.iter().filter(|manifest| options.all_platforms || manifest.index().is_none()).collect();
-    let update = Update::new(store, &manifests, reference, progress);
-    fetch_all(store, &repository, &wanted, layers, &update, progress).await.map_err(|failure| failure.of(reference))?;
+    let deltas = DeltaTransfer::new(store, &manifests, reference, progress);
+    fetch_all(store, &repository, &wanted, layers, &deltas, progress).await.map_err(|failure| failure.of(reference))?;
     for manifest in manifests.iter().rev() {
         store.put_as(manifest.media_type(), manifest.raw(), manifest.digest().algorithm()).map_err(kept)?;
     }
@@ -352,7 +356,7 @@ async fn fetch_all(
     repository: &Repository,
     manifests: &[&Manifest],
     layers: Layers,
-    update: &Update<'_>,
+    deltas: &DeltaTransfer<'_>,
     progress: &dyn Progress,
 ) -> Result<(), Failure> {
     let Layers { diff_ids, configs } = layers;
@@ -362,7 +366,7 @@ async fn fetch_all(
         progress.event(Event::Queued { digest: &blob.digest, content: *content, size: blob.size });
     }
     let fetches = blobs.into_iter().map(|(blob, _)| async move {
-        match update.pull(repository, blob).await {
+        match deltas.pull(repository, blob).await {
             Ok(()) => progress.event(Event::Done { digest: &blob.digest }),
             Err(_) => fetch_blob(store, repository, blob, progress).await?,
         }

@@ -5,12 +5,12 @@
 //! last. They are sent unchanged unless layers are [compressed](crate::compress) first.
 
 use crate::compress::{self, Choice};
+use crate::delta_transfer::{DeltaTransfer, Holder};
 use crate::fetch;
 use crate::progress::{Event, Progress};
 use crate::remote;
 use crate::remote::client::{Begun, Repository, Resumable, TagWrite, as_referrer};
 use crate::store::{Store, StoreError};
-use crate::update::{Holder, Update};
 use futures::StreamExt as _;
 use oci::descriptor::Descriptor;
 use oci::digest::Digest;
@@ -131,10 +131,10 @@ async fn send(
         progress.event(Event::Queued { digest: &blob.digest, content: *content, size: blob.size });
     }
     let mount_from = |blob: &Descriptor| siblings.get(&blob.digest).map_or(&[][..], Vec::as_slice);
-    let update = Update::new(store, &manifests, reference, progress);
+    let deltas = DeltaTransfer::new(store, &manifests, reference, progress);
     let sends = blobs
         .iter()
-        .map(|(blob, _)| send_blob(store, &repository, blob, mount_from(blob), &update, reference, progress));
+        .map(|(blob, _)| send_blob(store, &repository, blob, mount_from(blob), &deltas, reference, progress));
     let mut running = futures::stream::iter(sends).buffer_unordered(fetch::BLOBS_IN_FLIGHT_MAX);
     while let Some(sent) = running.next().await {
         sent?;
@@ -170,7 +170,7 @@ async fn send_blob(
     repository: &Repository,
     blob: &Descriptor,
     mount_from: &[String],
-    update: &Update<'_>,
+    deltas: &DeltaTransfer<'_>,
     reference: &Reference,
     progress: &dyn Progress,
 ) -> Result<(), PushError> {
@@ -197,7 +197,7 @@ async fn send_blob(
     match repository.begin_blob(blob, watch.begun().as_deref(), mount_from).await.map_err(remote)? {
         Begun::Ended(_) => progress.event(Event::Exists { digest: &blob.digest }),
         Begun::Open(session) => {
-            if session.offset < blob.size / 2 && update.send(Holder::Store(store), repository, blob).await.is_ok() {
+            if session.offset < blob.size / 2 && deltas.send(Holder::Store(store), repository, blob).await.is_ok() {
                 repository.cancel(session.place).await;
             } else {
                 repository.upload(blob, &file, session, &watch).await.map_err(remote)?;

@@ -28,7 +28,6 @@ pub use upkeep::Failure;
 use super::accounts::Accounts;
 use super::cluster::Cluster;
 use super::contents::Reader;
-use super::deltas::Deltas;
 use super::error::{Code, Refusal};
 use super::ledger::Ledger;
 use super::party::{self, PARTY, RESERVED_ONE_IN};
@@ -77,7 +76,7 @@ const VERSION: HeaderName = HeaderName::from_static("docker-distribution-api-ver
 pub struct Registry {
     storage: Storage,
     uploads: Uploads,
-    deltas: Deltas,
+    deltas: image::deltas::Cache,
     accounts: Option<Arc<dyn Accounts>>,
     /// Set while the registry serves everybody because it has never seen an account.
     is_open: AtomicBool,
@@ -156,7 +155,7 @@ impl Registry {
         Self {
             storage,
             uploads,
-            deltas: Deltas::default(),
+            deltas: Default::default(),
             accounts: users.map(|users| Arc::new(users) as Arc<dyn Accounts>),
             is_open: AtomicBool::new(false),
             cluster: None,

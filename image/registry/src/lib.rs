@@ -8,7 +8,6 @@ pub mod api;
 pub mod cache;
 mod cluster;
 mod contents;
-mod deltas;
 pub mod error;
 mod ledger;
 mod party;

@@ -5,9 +5,9 @@
 //! a reopened upload is hashed again when it finishes. A mutex and `flock` allow only one request
 //! per upload at a time. If the data is a delta, the file `blob` gets the bytes that it describes.
 
-use super::deltas::Work;
 use super::error::{Code, Refusal};
 use super::party::RESERVED_ONE_IN;
+use image::deltas::Work;
 use image::remote::transport::random;
 use image::repositories::Storage;
 use kernel::file::absent;

@@ -123,7 +123,7 @@ fn a_layer_travels_whole_if_a_base_is_damaged_or_the_sender_has_no_space() {
     assert!(printed.contains("Using the whole layer, because its delta failed: the gzip data is damaged"), "{printed}");
     ballast(&server, 5);
     let printed = pull("v3");
-    assert!(printed.contains("its delta failed: the registry's disk has too little space"), "{printed}");
+    assert!(printed.contains("its delta failed: the server's disk has too little space"), "{printed}");
 }
 
 #[test]

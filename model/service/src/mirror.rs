@@ -132,9 +132,47 @@ pub struct State {
     /// Total bytes that deltas have saved this node for the policy.
     #[serde(default)]
     pub saved_total: u64,
+    /// The transfer of the current run, updated every few seconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub progress: Option<Progress>,
     /// Unknown fields written by a newer version, preserved unchanged.
     #[serde(flatten)]
     pub extra: BTreeMap<String, serde_json::Value>,
+}
+
+/// The state of a running transfer. In a mirror, a blob counts for its download and for its upload.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "MirrorProgress")]
+#[schemars(extend("x-public" = true))]
+pub struct Progress {
+    /// The bytes that have moved.
+    pub moved: u64,
+    /// The bytes that remain of the downloads and uploads that have begun or are queued.
+    pub left: u64,
+    /// The bytes per second since the previous update.
+    pub rate: u64,
+}
+
+impl Progress {
+    /// Returns the state that follows this one after `time`, with the bytes `[moved, left]`.
+    #[must_use]
+    pub fn after(self, time: std::time::Duration, [moved, left]: [u64; 2]) -> Self {
+        let rate = u128::from(moved.saturating_sub(self.moved)) * 1000 / time.as_millis().max(1);
+        Self { moved, left, rate: rate.try_into().unwrap_or(u64::MAX) }
+    }
+}
+
+impl std::fmt::Display for Progress {
+    /// Writes for example `12MB of 32MB, 1MB/s, 20s left`.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        use text::quantity::{show_duration, show_size};
+        write!(f, "{} of {}", show_size(self.moved), show_size(self.moved.saturating_add(self.left)))?;
+        if self.rate == 0 {
+            return f.write_str(", no bytes move now");
+        }
+        let time = std::time::Duration::from_secs(self.left.div_ceil(self.rate));
+        write!(f, ", {}/s, {} left", show_size(self.rate), show_duration(time))
+    }
 }
 
 /// The result of one mirror run.

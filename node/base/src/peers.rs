@@ -13,9 +13,9 @@ mod streams;
 pub mod testing;
 mod transport;
 
-pub use caller::{call, call_all, call_as, send, take_slot};
+pub use caller::{call, call_all, call_as, take_slot};
 pub use declaration::{Bytes, Channel, PeerCall, Reply, encode};
 pub use error::{CallError, SILENCE_HINT};
 pub use handlers::Handlers;
-pub use streams::{accept, call_on_stream, open, serve_streams};
+pub use streams::{accept, call_on_stream, open, read_frame, serve_streams, write_frame};
 pub use transport::{Incoming, PeerStream, Transport};

@@ -80,9 +80,6 @@ pub enum HostError {
     /// peers do not send signatures.
     #[error("the signature policy of this host lets {image} come from its registry only")]
     Unsigned { image: String },
-    /// Downloading a chunk of an image from the peers failed.
-    #[error(transparent)]
-    Holder(#[from] HolderError),
     /// The operation was cancelled.
     #[error("the operation was cancelled")]
     Unwanted,
@@ -114,26 +111,6 @@ impl From<JoinError> for HostError {
     fn from(cause: JoinError) -> Self {
         Self::Thread { cause }
     }
-}
-
-/// An error from fetching part of a blob from the peers that have the image.
-#[derive(Debug, Error)]
-pub enum HolderError {
-    /// Every peer that has the image has already failed during this download.
-    #[error("all peers with the image have failed")]
-    NoneLeft,
-    /// A peer sent no data, or more than requested.
-    #[error("{peer} answered with {sent} bytes to a request for {requested}")]
-    Length {
-        peer: p2p::NodeId,
-        /// Bytes received.
-        sent: usize,
-        /// Bytes requested.
-        requested: u64,
-    },
-    /// A peer was unreachable or refused the request.
-    #[error(transparent)]
-    Call(#[from] base::peers::CallError),
 }
 
 /// Failure to fetch an image or to start a container.

@@ -12,7 +12,7 @@ use container::overlay::Overlay;
 use container::{ContainerConfig, HostPort, Mount};
 pub use engine::container::lease::Term;
 pub use engine::volume::identity::{Content, DataLoss, Integrity};
-use futures::future::BoxFuture;
+use image::peers::{self, Peers};
 use ipnet::{Ipv4Net, Ipv6Net};
 pub use network::host::{Census, TableHealth};
 pub use network::{Advice, Member};
@@ -26,11 +26,12 @@ use service::mirror::{Policy, Report};
 use service::{FileRef, VolumeFacts};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::fs::File;
 use std::net::IpAddr;
-use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 pub use wireguard::{Config as TunnelConfig, Status as TunnelStatus};
 
@@ -48,6 +49,18 @@ pub trait Engine: Images + Containers + Volumes + Network + Proxy + Registrator 
     fn roots(&self) -> Option<engine::Roots>;
 }
 
+/// An image that other nodes have.
+#[derive(Debug)]
+pub struct PeerFetch<'a> {
+    /// The name under which it is stored.
+    pub image: &'a str,
+    pub target: &'a oci::Descriptor,
+    /// The project for whose share of the disk it counts.
+    pub project: Option<&'a str>,
+    /// Unless the image is checked already, the peers must prove its content.
+    pub is_checked: bool,
+}
+
 /// One run of a mirror policy.
 pub struct MirrorRun<'a> {
     pub policy: &'a Policy,
@@ -56,6 +69,7 @@ pub struct MirrorRun<'a> {
     /// For each of these sides, the way to the mesh's own registry in place of a login.
     pub own: [Option<(String, image::remote::config::Loopback)>; 2],
     pub ledger: &'a dyn image::mirror::Ledger,
+    pub progress: &'a dyn image::Progress,
 }
 
 impl std::fmt::Debug for MirrorRun<'_> {
@@ -83,7 +97,13 @@ pub trait Images: Send + Sync + 'static {
     /// Fetches an image from its registry. The image of a `project` counts for its share of the
     /// disk, and must not get the content of other images by naming their digests. `unwanted` is
     /// polled, and cancels the pull.
-    fn pull(&self, image: &str, project: Option<&str>, unwanted: &(dyn Fn() -> bool + Sync)) -> Result<(), StartError>;
+    fn pull(
+        &self,
+        image: &str,
+        project: Option<&str>,
+        progress: &dyn image::Progress,
+        unwanted: &(dyn Fn() -> bool + Sync),
+    ) -> Result<(), StartError>;
     /// Returns the OCI descriptor of a locally stored image as JSON, or `None` if this host does
     /// not have the image.
     fn holds(&self, image: &str) -> Option<String>;
@@ -101,22 +121,20 @@ pub trait Images: Send + Sync + 'static {
     fn evict_images(&self, _confirmed: &BTreeSet<String>) -> Result<(), HostError> {
         Ok(())
     }
-    /// Returns a part of a blob, at most `bytes` long.
-    fn blob(&self, digest: &str, offset: u64, bytes: u64) -> Result<Vec<u8>, HostError>;
-    /// Downloads an image from peers, verifies it and stores it under the name `image`. `target` is
-    /// the image's OCI descriptor as JSON, and `read` fetches blob data. Data received before a
-    /// failure is kept for the next attempt. `project` is as in [`Self::pull`].
-    fn fetch(&self, image: &str, target: &str, read: ReadPart<'_>, project: Option<&str>) -> Result<(), HostError>;
-    /// Like [`Self::fetch`], from peers that have checked the image.
-    fn fetch_checked(
-        &self,
-        image: &str,
-        target: &str,
-        read: ReadPart<'_>,
-        project: Option<&str>,
-    ) -> Result<(), HostError> {
-        self.fetch(image, target, read, project)
+    /// Opens a blob of the host's store. Returns `None` if it is missing.
+    fn blob(&self, digest: &Digest) -> Result<Option<File>, HostError>;
+    /// Verifies a blob of the host's store. Returns true if it was damaged, and is now removed.
+    fn remove_if_damaged(&self, _digest: &Digest) -> Result<bool, HostError> {
+        Ok(false)
     }
+    /// Downloads an image from `peers`, verifies it and stores it. Data received before a failure
+    /// is kept for the next attempt. `unwanted` is as in [`Self::pull`].
+    fn fetch(
+        &self,
+        fetch: &PeerFetch<'_>,
+        peers: Arc<dyn Peers>,
+        unwanted: &(dyn Fn() -> bool + Sync),
+    ) -> Result<peers::Traffic, HostError>;
     /// Copies the images that a mirror policy selects from one repository to another. `unwanted` is
     /// polled during the copy and cancels it by returning true. Blobs copied by an earlier attempt
     /// are not sent again.
@@ -501,10 +519,6 @@ pub fn compose_service(container: &LocalContainer) -> Option<(&str, &str)> {
     let label = |key| container.labels.get(key).map(String::as_str).filter(|_| !is_one_off(container));
     label(PROJECT_LABEL).zip(label(SERVICE_LABEL))
 }
-
-/// A callback that downloads a byte range of a blob from a peer. It may return only the beginning
-/// of the range, but always at least one byte.
-pub type ReadPart<'a> = &'a (dyn Fn(Digest, Range<u64>) -> BoxFuture<'a, Result<Vec<u8>, HostError>> + Send + Sync);
 
 /// A decrypted secret or config for a container.
 pub struct FileContent {

@@ -4,6 +4,7 @@ use host::traits::Images;
 use oci::Platform;
 use oci::manifest::ImageIndex;
 use serde_json::Value;
+use std::io::{BufReader, Read as _};
 
 /// Maximum size of a manifest or an index.
 const MANIFEST_BYTES_MAX: u64 = 4 << 20;
@@ -13,7 +14,10 @@ const MANIFESTS_MAX: usize = 256;
 /// Returns true if the blob `digest` is a part of one of the stored images `names`. Each name
 /// comes with true if all entries of its index count.
 pub(crate) fn has_blob(images: &dyn Images, names: &[(String, bool)], digest: &str) -> bool {
-    let read = |digest: &str| serde_json::from_slice::<Value>(&images.blob(digest, 0, MANIFEST_BYTES_MAX).ok()?).ok();
+    let read = |digest: &str| {
+        let file = images.blob(&digest.parse().ok()?).ok()??;
+        serde_json::from_reader::<_, Value>(BufReader::new(file.take(MANIFEST_BYTES_MAX))).ok()
+    };
     names.iter().any(|(name, is_trusted)| {
         let target = images.holds(name).and_then(|text| serde_json::from_str::<Value>(&text).ok()).unwrap_or_default();
         leads_to(&target, digest, |next| if *is_trusted { read(next) } else { read(next).and_then(checked_part) })

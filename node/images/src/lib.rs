@@ -8,9 +8,12 @@ mod entitled;
 pub mod mirror;
 pub mod operations;
 pub mod pin;
+mod queue;
 pub mod registry;
+pub mod sources;
 #[cfg(test)]
 mod tests;
+pub mod transfers;
 
 pub use operations::Context;
 
@@ -42,14 +45,9 @@ pub fn names_no_registry(image: &str) -> bool {
     image.parse::<Reference>().is_ok_and(|reference| reference.registry() == NO_REGISTRY)
 }
 
-/// Starts serving images and running mirrors. Returns the handle that wakes mirrors.
-pub async fn start(
-    node: &mut Startup,
-    secrets: Secrets,
-    loopback: Arc<OnceLock<Loopback>>,
-) -> Result<Arc<Pushes>, p2p::mesh::Error> {
+/// Starts running mirrors. Returns the handle that wakes them.
+pub fn start(node: &mut Startup, secrets: Secrets, loopback: Arc<OnceLock<Loopback>>) -> Arc<Pushes> {
     let images: Arc<dyn Images> = Arc::<dyn Engine>::clone(&node.engine);
-    blobs::serve(&node.mesh, node.handle.clone(), Arc::clone(&images)).await?;
     let pushes = Pushes::new();
     let context = mirror::Context {
         mesh: node.mesh.clone(),
@@ -63,7 +61,7 @@ pub async fn start(
         pushes: Arc::clone(&pushes),
     };
     node.control("mirror", |controller| mirror::Runner::new(context).run(controller));
-    Ok(pushes)
+    pushes
 }
 
 /// Returns the name by which a project can own an image that was built or loaded on a host.

@@ -16,6 +16,7 @@ use cluster::Handle;
 use host::blocking;
 use host::error::HostError;
 use host::traits::{Images, MirrorRun};
+use image::progress::Tally;
 use image::remote::config::Loopback;
 use p2p::Mesh;
 use p2p::mesh::Error;
@@ -39,6 +40,8 @@ const RUNS_MAX: usize = 4;
 /// If a mirror job takes longer than this, the node publishes it as running, so that other nodes do
 /// not start the same job.
 const PUBLISH_AFTER: Duration = Duration::from_secs(2);
+/// The interval at which such a job publishes its progress, if that has changed.
+const PROGRESS_EVERY: Duration = Duration::from_secs(5);
 
 /// Maximum number of repositories with a pending push notification.
 const PUSHES_MAX: usize = 256;
@@ -233,14 +236,19 @@ fn note_changes(seen: &mut BTreeMap<(NodeId, String), Seen>, states: Vec<(NodeId
 }
 
 /// Copies the images of a policy, until `unwanted` is set.
-async fn copy(context: &Context, policy: Policy, unwanted: Arc<AtomicBool>) -> Result<Report, HostError> {
+async fn copy(
+    context: &Context,
+    policy: Policy,
+    unwanted: Arc<AtomicBool>,
+    tally: Arc<Tally>,
+) -> Result<Report, HostError> {
     let logins = logins::read(&context.secrets, &policy).await.map_err(HostError::of)?;
     let own = logins::own(&context.mesh, context.loopback.get(), &policy).await.map_err(HostError::of)?;
     let ledger = ledger::Rows::new(&context.mesh, &policy.id);
     let images = Arc::clone(&context.images);
     blocking(move || {
-        images
-            .mirror(&MirrorRun { policy: &policy, logins, own, ledger: &ledger }, &|| unwanted.load(Ordering::Relaxed))
+        let run = MirrorRun { policy: &policy, logins, own, ledger: &ledger, progress: &*tally };
+        images.mirror(&run, &|| unwanted.load(Ordering::Relaxed))
     })
     .await
 }
@@ -270,14 +278,21 @@ async fn run(context: Context, policy: Policy, before: State, permits: Arc<Semap
         error: before.error.clone(),
         ..State::default()
     };
-    let mut work = std::pin::pin!(copy(&context, policy.clone(), Arc::clone(&unwanted)));
-    let done = match tokio::time::timeout(PUBLISH_AFTER, &mut work).await {
-        Ok(done) => done,
-        Err(_) => {
-            publish(&context, &state).await;
-            work.await
+    let tally = Arc::new(Tally::default());
+    let mut work = std::pin::pin!(copy(&context, policy.clone(), Arc::clone(&unwanted), Arc::clone(&tally)));
+    let mut period = PUBLISH_AFTER;
+    let done = loop {
+        let since = tokio::time::Instant::now();
+        if let Ok(done) = tokio::time::timeout(period, &mut work).await {
+            break done;
         }
+        let progress = Some(state.progress.unwrap_or_default().after(since.elapsed(), tally.bytes()));
+        if std::mem::replace(&mut state.progress, progress) != progress {
+            publish(&context, &state).await;
+        }
+        period = PROGRESS_EVERY;
     };
+    state.progress = None;
     drop(permit);
     if ended() {
         let Policy { name, from, to, .. } = &policy;

@@ -20,7 +20,6 @@ pub mod saved;
 pub mod server;
 
 pub use handle::MeshRegistry;
-pub use protocol::READS;
 
 use cluster::{Startup, hosted};
 use std::time::Duration;

@@ -56,11 +56,12 @@ pub(crate) async fn start(
     let routes = traffic::routes::start(node, secrets.clone(), identity.clone()).await?;
     members::workers::start(node, secrets.clone(), routes.edge.clone()).await?;
     let registry = images::registry::start(node).await?;
-    let pushes = images::start(node, secrets.clone(), Arc::clone(&registry.loopback)).await?;
+    let transfers = images::transfers::Transfers::start(node, registry.clone()).await?;
+    let pushes = images::start(node, secrets.clone(), Arc::clone(&registry.loopback));
     let locks = cluster::locks::start(node).await?;
     let templates = replicas::templates::Templates::start(node, locks.clone()).await?;
     let runner =
-        replicas::instances::start(node, facts.clone(), secrets.clone(), templates, &pushes, registry.clone()).await?;
+        replicas::instances::start(node, facts.clone(), secrets.clone(), templates, &pushes, transfers).await?;
     let volumes = storage::volumes::start(node, runner.fetches()).await?;
     let backups = data::backups::start(node, secrets.clone()).await?;
     let (address, tls_endpoint) = tls.unzip();

@@ -40,7 +40,7 @@ async fn a_member_gives_a_worker_without_work_nothing() {
     assert!(member.rows(Table::VOLUME_HOME).await.unwrap().is_empty());
     assert_an_acknowledged_loss_stays_so(&process, &worker).await;
     let calls = [
-        ("blobs", r#"ReadPart {"digest": "sha256:00", "offset": 0, "bytes": 1}"#),
+        ("blob-queue", r#"Join {"key": {"image": "a", "platform": "", "reach": "Site"}, "leads": true}"#),
         ("blobs", r#"FindImage {"image": "a"}"#),
         ("blobs", r#"FindTag {"image": "a"}"#),
         ("registry-read", "Space {}"),

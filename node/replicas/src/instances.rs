@@ -20,7 +20,7 @@ pub async fn start(
     secrets: Secrets,
     templates: crate::templates::Templates,
     pushes: &Arc<Pushes>,
-    registry: images::registry::MeshRegistry,
+    transfers: images::transfers::Transfers,
 ) -> Result<Runner, p2p::mesh::Error> {
     let engine = Arc::clone(&node.engine);
     let runner = Runner::new(
@@ -31,7 +31,7 @@ pub async fn start(
         node.mesh.clone(),
         secrets,
         templates,
-        registry,
+        transfers,
     );
     requests::serve(&node.mesh, &node.handle, &runner, pushes).await?;
     exec::serve(&node.mesh, exec::Service::instances(&runner), &mut node.tasks).await?;

@@ -343,14 +343,15 @@ impl Mesh {
         self.request(move |task, answer| task.open(peer, callee, protocol, answer)).await?
     }
 
-    /// Returns a channel of the raw `protocol` streams that members open to this node.
+    /// Returns a channel of the raw `protocol` streams that nodes with at least the role `least`
+    /// open to this node.
     ///
     /// # Errors
     /// Returns the errors of [`Mesh::serve`].
-    pub async fn accept(&self, protocol: &str) -> Result<mpsc::Receiver<(NodeId, libp2p::Stream)>, Error> {
+    pub async fn accept(&self, protocol: &str, least: Role) -> Result<mpsc::Receiver<(NodeId, libp2p::Stream)>, Error> {
         let protocol = protocol.to_owned();
         let (sender, receiver) = mpsc::channel(64);
-        self.query(move |task| task.serve(protocol, Serve::Streams(sender), Role::Member)).await??;
+        self.query(move |task| task.serve(protocol, Serve::Streams(sender), least)).await??;
         Ok(receiver)
     }
 

@@ -254,7 +254,7 @@ async fn calls_and_watches_work_between_nodes() {
 async fn streams_that_arrive_together_are_all_accepted() {
     let dir = tempfile::tempdir().unwrap();
     let [a, b, c] = three(dir.path()).await;
-    let mut accepted = a.accept("/shoal/burst/1").await.unwrap();
+    let mut accepted = a.accept("/shoal/burst/1", Role::Member).await.unwrap();
     let opening = [&b, &c].repeat(20).into_iter().map(|node| node.open(a.id(), Role::Member, "/shoal/burst/1"));
     let opened = futures::future::try_join_all(opening).await.unwrap();
     for count in 0..opened.len() {
@@ -269,7 +269,7 @@ async fn a_node_is_unreachable_until_it_accepts_the_streams() {
     let [a, b, _c] = three(dir.path()).await;
     assert!(matches!(b.open(a.id(), Role::Member, "late").await, Err(Error::Call { .. })));
 
-    let mut accepted = a.accept("late").await.unwrap();
+    let mut accepted = a.accept("late", Role::Member).await.unwrap();
     let mut near = b.open(a.id(), Role::Member, "late").await.unwrap();
     let (_, mut far) = accepted.recv().await.unwrap();
     far.write_all(&[7]).await.unwrap();
@@ -285,7 +285,7 @@ async fn a_worker_reaches_only_the_protocols_for_workers() {
     let a = Mesh::start(config(dir.path(), "a", Intent::ResumeOrCreate)).await.unwrap();
     a.serve_workers_too("/shoal/open/1", Arc::new(|_, bytes| Box::pin(async { Ok(bytes) }))).await.unwrap();
     a.serve("/shoal/echo/1", Arc::new(|_, bytes| Box::pin(async { Ok(bytes) }))).await.unwrap();
-    let mut accepted = a.accept("/shoal/stream/1").await.unwrap();
+    let mut accepted = a.accept("/shoal/stream/1", Role::Member).await.unwrap();
     let token = a.token_create(TokenOptions { role: Role::Worker, ..token_options() }, actor()).await.unwrap();
     let worker = Mesh::start(config(dir.path(), "b", Intent::Join(token))).await.unwrap();
     assert_eq!(worker.call(a.id(), "/shoal/open/1", vec![7]).await.unwrap(), [7]);

@@ -5,7 +5,7 @@ use client::view::{HostCapacity, Summary};
 use cluster::requests::{Firewall, HeldPorts, Logs, Pushed};
 use cluster::{capacity, tables};
 use container::Amount;
-use images::blobs::{FindImage, FindTag, ReadPart};
+use images::blobs::{FindImage, FindTag};
 use p2p::id::NodeId;
 use p2p::table::row::Version;
 use p2p::table::{Body, Key, Row, Table};
@@ -66,7 +66,6 @@ enum Ask {
 enum Want {
     Image(FindImage),
     Tagged(FindTag),
-    Part(ReadPart),
 }
 
 /// Fuzzes the parsing and handling of a scheduler request from a peer.
@@ -104,7 +103,7 @@ pub(crate) fn ask(bytes: &[u8]) -> String {
     }
 }
 
-/// Fuzzes the parsing of a request for an image or a blob range.
+/// Fuzzes the parsing of a request for an image.
 pub(crate) fn want(bytes: &[u8]) -> String {
     match serde_json::from_slice::<Want>(bytes) {
         Err(error) => class("refused", &error.to_string()),
@@ -115,7 +114,6 @@ pub(crate) fn want(bytes: &[u8]) -> String {
                 Want::Image(FindImage { image, checked_for: _ }) | Want::Tagged(FindTag { image }) => {
                     format!("image of {:b}", image.len().next_power_of_two())
                 }
-                Want::Part(ReadPart { .. }) => "part".to_owned(),
             }
         }
     }

@@ -58,12 +58,13 @@ impl Bench {
         let secrets = secrets::start(&mut node).await.unwrap();
         let identity = cluster::accounts::start(&mut node).await.unwrap();
         let routes = traffic::routes::start(&mut node, secrets.clone(), identity.clone()).await.unwrap();
-        let pushes = images::start(&mut node, secrets.clone(), Arc::default()).await.unwrap();
+        let pushes = images::start(&mut node, secrets.clone(), Arc::default());
         let locks = cluster::locks::start(&mut node).await.unwrap();
         let templates = replicas::templates::Templates::start(&node, locks.clone()).await.unwrap();
         let registry = images::registry::start(&mut node).await.unwrap();
+        let transfers = images::transfers::Transfers::start(&mut node, registry.clone()).await.unwrap();
         let runner =
-            replicas::instances::start(&mut node, facts.clone(), secrets.clone(), templates, &pushes, registry.clone());
+            replicas::instances::start(&mut node, facts.clone(), secrets.clone(), templates, &pushes, transfers);
         let runner = runner.await.unwrap();
         let volumes = storage::volumes::start(&mut node, runner.fetches()).await.unwrap();
         let journal = Arc::new(Journal::new(clock));

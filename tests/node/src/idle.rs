@@ -6,7 +6,7 @@ use container::{ContainerConfig, Mount};
 use host::error::{HostError, StartError};
 use host::traits::{
     Census, Containers, ContainersChanged, ContentAdoption, Engine, FileContent, Images, Integrity, Listing,
-    LocalContainer, Member, Network, PlainContainer, Proxy, ReadPart, Registrator, Running, Settings, ShadowId,
+    LocalContainer, Member, Network, PeerFetch, PlainContainer, Proxy, Registrator, Running, Settings, ShadowId,
     ShadowJob, ShadowSeen, TableHealth, Term, TunnelConfig, TunnelStatus, VolumeStatus, Volumes,
 };
 use ipnet::{Ipv4Net, Ipv6Net};
@@ -92,7 +92,13 @@ impl Images for Idle {
     fn resolve_public(&self, _: &str) -> Result<Digest, HostError> {
         cannot()
     }
-    fn pull(&self, _: &str, _: Option<&str>, _: &(dyn Fn() -> bool + Sync)) -> Result<(), StartError> {
+    fn pull(
+        &self,
+        _: &str,
+        _: Option<&str>,
+        _: &dyn image::Progress,
+        _: &(dyn Fn() -> bool + Sync),
+    ) -> Result<(), StartError> {
         Ok(())
     }
     fn holds(&self, _: &str) -> Option<String> {
@@ -101,10 +107,15 @@ impl Images for Idle {
     fn protect_images(&self, _: &std::collections::BTreeSet<String>) -> Result<(), HostError> {
         Ok(())
     }
-    fn blob(&self, _: &str, _: u64, _: u64) -> Result<Vec<u8>, HostError> {
-        cannot()
+    fn blob(&self, _: &Digest) -> Result<Option<std::fs::File>, HostError> {
+        Ok(None)
     }
-    fn fetch(&self, _: &str, _: &str, _: ReadPart<'_>, _: Option<&str>) -> Result<(), HostError> {
+    fn fetch(
+        &self,
+        _: &PeerFetch<'_>,
+        _: std::sync::Arc<dyn image::peers::Peers>,
+        _: &(dyn Fn() -> bool + Sync),
+    ) -> Result<image::peers::Traffic, HostError> {
         cannot()
     }
     /// Simulates a mirror job that never finishes: blocks until the job is cancelled.

@@ -15,7 +15,10 @@ fn channels_with(method: &str) -> Vec<String> {
 
 #[test]
 fn workers_call_only_about_their_work() {
-    assert_eq!(channels_with(".also_from_workers()"), ["blobs", "registry-read", "worker"]);
+    assert_eq!(
+        channels_with(".also_from_workers()"),
+        ["blob-queue", "blob-stream", "blobs", "registry-read", "worker"]
+    );
 }
 
 /// Any other request could hand a worker a key or foreign data, or its answer would be believed.

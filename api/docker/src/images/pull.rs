@@ -75,6 +75,6 @@ fn pull_error(reference: &Reference, error: &PullError) -> ApiError {
             ApiError::not_found(format!("no matching manifest for {platform} in the manifest list entries"))
         }
         PullError::Policy { .. } => ApiError::forbidden(chain(error)),
-        PullError::Store { .. } | PullError::Image { .. } => ApiError::internal(error),
+        PullError::Store { .. } | PullError::Peers { .. } | PullError::Image { .. } => ApiError::internal(error),
     }
 }

@@ -2,7 +2,7 @@
 
 import { request, useQuery } from "../lib/api.js";
 import { shoal } from "../lib/command.js";
-import { ago, bytes, matches, plural, shortImage } from "../lib/format.js";
+import { ago, bytes, bytesPerSecond, duration, matches, plural, shortImage } from "../lib/format.js";
 import { html } from "../lib/html.js";
 import { param, url } from "../lib/router.js";
 import { action, lines, repeated } from "../parts/action.js";
@@ -95,6 +95,14 @@ async function deleteImage(image, name, only) {
   return { warnings };
 }
 
+/** Returns the bytes, the rate and the remaining time of a transfer. @param {Api.MirrorState | null} [state] */
+function progress(state) {
+  if (!state?.progress?.left) return "";
+  const { moved, left, rate } = state.progress;
+  const pace = rate ? `, ${bytesPerSecond(rate)}, ${duration((1000 * left) / rate)} left` : ", no bytes move now";
+  return `${bytes(moved)} of ${bytes(moved + left)}${pace}`;
+}
+
 function Mirrors() {
   /** @type {{data?: Api.MirrorView[], error?: Error}} */
   const { data, error } = useQuery("/v1/mirrors", 5000);
@@ -109,7 +117,7 @@ function Mirrors() {
         [
           "State",
           ({ state }) =>
-            html`${badge(mirrorStatus(state))}<small>${state?.error || state?.report?.reasons?.[0]}</small>`,
+            html`${badge(mirrorStatus(state))}<small>${progress(state) || state?.error || state?.report?.reasons?.[0]}</small>`,
           "long",
         ],
         [

@@ -239,6 +239,9 @@ pub(crate) fn print_instances(output: &Output, views: &[InstanceView], pending: 
                 (Phase::Running, _) => row.unready.as_ref().map(|cause| format!("\"{cause}\"")).unwrap_or_default(),
                 _ => String::new(),
             };
+            let age = show_ago(Duration::from_millis(view.age_ms)).to_lowercase();
+            let waits = row.phase == Phase::Preparing && view.desired && !row.message.is_empty();
+            let awaited = if waits { format!(", {}", row.message) } else { String::new() };
             let host_ports: Vec<String> = row.host_ports.iter().map(mapping).collect();
             Entry {
                 id: row.id.clone(),
@@ -249,7 +252,7 @@ pub(crate) fn print_instances(output: &Output, views: &[InstanceView], pending: 
                     shown_image(&row.image, output.no_trunc),
                     view.node_name.clone(),
                     if view.desired { "Running" } else { "Shutdown" }.to_owned(),
-                    format!("{state}{node_word} {}", show_ago(Duration::from_millis(view.age_ms)).to_lowercase()),
+                    format!("{state}{node_word} {age}{awaited}"),
                     if output.no_trunc { error } else { shortened(&error) },
                     host_ports.join(","),
                 ],

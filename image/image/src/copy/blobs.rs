@@ -4,10 +4,10 @@ use super::batch::Batch;
 use super::sink::Sink;
 use super::source::Source;
 use super::{Copied, CopyError};
+use crate::delta_transfer::DeltaTransfer;
 use crate::deltas::Whole;
 use crate::fetch;
 use crate::progress::{Event, Progress};
-use crate::update::Update;
 use futures::StreamExt as _;
 use oci::Descriptor;
 use oci::manifest::Manifest;
@@ -33,7 +33,7 @@ impl Copied {
 pub(super) struct Blobs<'a> {
     pub(super) source: &'a Source,
     /// Present if the destination is a registry.
-    pub(super) update: Option<Update<'a>>,
+    pub(super) deltas: Option<DeltaTransfer<'a>>,
     pub(super) batch: &'a Batch,
     pub(super) progress: &'a dyn Progress,
 }
@@ -52,8 +52,8 @@ impl Blobs<'_> {
             {
                 continue;
             }
-            let sent = match (&self.update, self.source.holder(), sink.and_then(Sink::registry)) {
-                (Some(update), Some(from), Some((to, _))) => Box::pin(update.estimate(from, to, blob)).await,
+            let sent = match (&self.deltas, self.source.holder(), sink.and_then(Sink::registry)) {
+                (Some(deltas), Some(from), Some((to, _))) => Box::pin(deltas.estimate(from, to, blob)).await,
                 _ => Err(Whole::Needless),
             };
             copied.add(blob, sent);
@@ -89,7 +89,7 @@ impl Blobs<'_> {
 
     /// Brings one blob to the destination. Returns `None` if that needed no transfer.
     async fn one(&self, sink: &Sink, blob: &Descriptor) -> Result<Option<Sent>, CopyError> {
-        let Self { source, update, batch, progress } = self;
+        let Self { source, deltas, batch, progress } = self;
         let repository = sink.reference();
         if sink.has(blob).await? || sink.mount(blob, None).await {
             // A local destination shares its blobs between repositories.
@@ -115,8 +115,8 @@ impl Blobs<'_> {
             return Ok(None);
         }
         let _permit = batch.permit(blob).await;
-        let sent = match (update, source.holder(), sink.registry()) {
-            (Some(update), Some(from), Some((to, _))) => update.send(from, to, blob).await,
+        let sent = match (deltas, source.holder(), sink.registry()) {
+            (Some(deltas), Some(from), Some((to, _))) => deltas.send(from, to, blob).await,
             _ => Err(Whole::Needless),
         };
         if sent.is_err() {

@@ -1,13 +1,13 @@
 //! The source of a copy: a registry, an OCI layout, an archive, a directory or the local store.
 
 use super::{CopyError, CopyOptions, Place, platform};
+use crate::delta_transfer::Holder;
 use crate::download::{Failure, fetch_blob};
 use crate::policy::Local;
 use crate::progress::Progress;
 use crate::pull::PullError;
 use crate::remote::client::Repository;
 use crate::store::{Layout, Store, StoreError, TemporaryDir};
-use crate::update::Holder;
 use oci::descriptor::Descriptor;
 use oci::digest::Digest;
 use oci::manifest::{MANIFEST_BYTES_MAX, Manifest, media};

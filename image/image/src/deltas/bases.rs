@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// Maximum number of bases of one delta. Both sides expand each of them.
 pub const BASES_MAX: usize = 2;
 /// Maximum number of earlier images that are tried for one layer. Each costs requests.
-const IMAGES_MAX: usize = 3;
+pub(crate) const IMAGES_MAX: usize = 3;
 /// The smallest layer that travels as a delta. A smaller one takes less time than those requests.
 pub(crate) const LAYER_BYTES_MIN: u64 = 128 << 10;
 /// A base has at most this many times the size of its layer, and at least that part of it. A larger
@@ -39,7 +39,7 @@ pub struct Earlier {
 }
 
 /// Returns true if `blob` is a layer for which a delta can be faster.
-pub(crate) fn is_worthwhile(blob: &Descriptor) -> bool {
+pub fn is_worthwhile(blob: &Descriptor) -> bool {
     blob.size >= LAYER_BYTES_MIN && media::is_layer(&blob.media_type) && !media::is_foreign_layer(&blob.media_type)
 }
 

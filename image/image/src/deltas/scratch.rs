@@ -33,7 +33,7 @@ impl Scratch {
         let written = AtomicU64::new(0);
         let admit = move |bytes| {
             let total = written.fetch_add(bytes, Ordering::Relaxed) + bytes;
-            let full = || io::Error::new(io::ErrorKind::StorageFull, "the registry's disk has too little space");
+            let full = || io::Error::new(io::ErrorKind::StorageFull, "the server's disk has too little space");
             reserve::has_space(&disk, total)?.then_some(()).ok_or_else(full)
         };
         Self { folder, admit: Box::new(admit), is_unwanted: Arc::default() }

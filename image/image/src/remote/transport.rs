@@ -28,6 +28,7 @@ use reqwest::{Method, Response, StatusCode, Url};
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use token::{Granted, TokenKey};
@@ -69,6 +70,8 @@ pub enum Body {
         file: Arc<std::fs::File>,
         offset: u64,
         length: u64,
+        /// Receives the offset up to which the bytes were handed to the connection.
+        reached: Arc<AtomicU64>,
     },
 }
 
@@ -454,7 +457,7 @@ impl Transport {
                 }
                 Body::Empty => builder,
                 Body::Bytes(bytes) => builder.body(bytes.clone()),
-                Body::File { file, offset, length } => builder
+                Body::File { file, offset, length, reached } => builder
                     .timeout(self.upload_limit(*length))
                     .header(reqwest::header::CONTENT_LENGTH, *length)
                     .body(reqwest::Body::wrap_stream(file_stream(
@@ -462,6 +465,7 @@ impl Transport {
                         *offset,
                         *length,
                         Arc::clone(&self.throttle),
+                        Arc::clone(reached),
                     ))),
             };
             let mut response = builder.send().await.map_err(|error| Error::exchange(&url, error))?;
@@ -641,22 +645,27 @@ fn file_stream(
     offset: u64,
     length: u64,
     throttle: Arc<Throttle>,
+    reached: Arc<AtomicU64>,
 ) -> impl futures::Stream<Item = std::io::Result<Bytes>> + Send + 'static {
     use std::os::unix::fs::FileExt as _;
-    futures::stream::try_unfold((file, offset, length, throttle), |(file, at, left, throttle)| async move {
-        if left == 0 {
-            return Ok(None);
-        }
-        let take = usize::try_from(left.min(READ_BYTES as u64)).unwrap_or(READ_BYTES);
-        let reader = Arc::clone(&file);
-        let read = tokio::task::spawn_blocking(move || {
-            let mut buffer = vec![0; take];
-            reader.read_exact_at(&mut buffer, at).map(|()| buffer)
-        });
-        let buffer = read.await.map_err(std::io::Error::other)??;
-        throttle.take(take as u64).await;
-        Ok(Some((Bytes::from(buffer), (file, at + take as u64, left - take as u64, throttle))))
-    })
+    futures::stream::try_unfold(
+        (file, offset, length, throttle, reached),
+        |(file, at, left, throttle, reached)| async move {
+            reached.store(at, Ordering::Relaxed);
+            if left == 0 {
+                return Ok(None);
+            }
+            let take = usize::try_from(left.min(READ_BYTES as u64)).unwrap_or(READ_BYTES);
+            let reader = Arc::clone(&file);
+            let read = tokio::task::spawn_blocking(move || {
+                let mut buffer = vec![0; take];
+                reader.read_exact_at(&mut buffer, at).map(|()| buffer)
+            });
+            let buffer = read.await.map_err(std::io::Error::other)??;
+            throttle.take(take as u64).await;
+            Ok(Some((Bytes::from(buffer), (file, at + take as u64, left - take as u64, throttle, reached))))
+        },
+    )
 }
 
 #[cfg(test)]

@@ -173,6 +173,16 @@ impl Store {
         }
     }
 
+    /// Removes the file of a blob if its content has another digest, and then returns true. The
+    /// next pull or load stores the blob again.
+    pub fn remove_if_damaged(&self, digest: &Digest) -> Result<bool, StoreError> {
+        if !matches!(self.layout().verify_blob(digest), Ok(false)) {
+            return Ok(false);
+        }
+        let path = self.layout().blob_path(digest);
+        std::fs::remove_file(&path).map(|()| true).map_err(StoreError::io("remove", &path))
+    }
+
     /// Returns the error for a blob that cannot be read.
     pub(crate) fn missing(&self, digest: &Digest) -> StoreError {
         // A power loss may have left the record empty.

@@ -230,6 +230,18 @@ impl Partial {
         Ok(())
     }
 
+    /// Records all received ranges in the journal, so that they outlast a kill of the process.
+    pub(crate) fn checkpoint(&self) -> Result<(), StoreError> {
+        let mut state = self.lock();
+        Vec::from_iter(state.open.keys().copied()).into_iter().try_for_each(|start| self.record(&mut state, start))
+    }
+
+    /// Opens the data for reading. The file stays readable after the download has ended.
+    pub(crate) fn reader(&self) -> Result<File, StoreError> {
+        // A duplicate of the descriptor would keep the lock.
+        File::open(&self.path).map_err(StoreError::io("open", &self.path))
+    }
+
     /// Tracks a newly written byte range for the resume journal. Consecutive writes are combined
     /// into one record, and the record is written once it covers `RECORD_BYTES`.
     fn note(&self, state: &mut State, range: &Range<u64>, bytes: &[u8]) -> Result<(), StoreError> {
@@ -326,10 +338,7 @@ impl Drop for Partial {
         }
         // Write the remaining received ranges to the resume journal. Ignore errors, because an
         // unrecorded range is simply downloaded again.
-        let mut state = locked(&self.state);
-        for start in state.open.keys().copied().collect::<Vec<_>>() {
-            let _ = self.record(&mut state, start);
-        }
+        let _ = self.checkpoint();
     }
 }
 

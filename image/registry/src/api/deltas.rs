@@ -9,7 +9,6 @@ use super::blob::content;
 use super::quota::Quota;
 use super::reply::{Reply, blob_unknown, document, json, set, status, value};
 use crate::contents::tag_subject;
-use crate::deltas::Work;
 use crate::error::{Code, Refusal};
 use crate::upload::Upload;
 use crate::{party, route};
@@ -17,7 +16,7 @@ use futures::FutureExt as _;
 use http::header::CACHE_CONTROL;
 use http::request::Parts;
 use http::{Method, StatusCode};
-use image::deltas::{self, BASES_MAX, Bases, Delta, Earlier, Header, Layer, Scratch, Whole};
+use image::deltas::{self, BASES_MAX, Bases, Delta, Earlier, Header, Layer, Scratch, Whole, Work};
 use image::remote::client::deltas::{LITTLE_GAIN, NO_BASE, WHOLE};
 use oci::manifest::{MANIFEST_BYTES_MAX, Manifest, media};
 use oci::{Descriptor, Digest};
@@ -25,7 +24,7 @@ use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::BufReader;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// The time after which a request gets the status 202 while its work goes on. Proxies and clients
 /// wait for 30 s or more.
@@ -111,20 +110,9 @@ impl Registry {
         digest: Digest,
         bases: Vec<Digest>,
     ) -> Result<Result<Delta, Whole>, Refusal> {
-        // The results are shared by all repositories, so this check comes before the lookup.
         let blob = self.open_listed(repository, &digest).await?.ok_or_else(blob_unknown)?;
         let bases = self.open_bases(repository, &bases).await?;
-        let key = (digest, bases.iter().map(|(digest, _)| *digest).collect());
-        let work = match self.deltas.find(&key, Instant::now()) {
-            Some(work) => work,
-            None if bases.is_empty() => return Ok(Err(Whole::NoBase)),
-            None => {
-                let permit = self.deltas.workers.acquire(&party::current()).await;
-                let make = move |scratch: &Scratch| (deltas::make(scratch, digest, &blob, &bases), permit).0;
-                self.deltas.find_or_begin(key, Instant::now(), || self.scratch().spawn(make).shared())
-            }
-        };
-        Ok(work.await)
+        Ok(self.deltas.make(self.scratch(), &party::current(), digest, blob, bases).await)
     }
 
     /// Rebuilds the blob `digest` from an uploaded delta, and returns its size. Returns `None` if

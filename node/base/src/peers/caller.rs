@@ -36,14 +36,7 @@ pub fn call_as<'a, C: PeerCall>(
     parsed(send(peers, C::CHANNEL, party, node, encode(call)))
 }
 
-/// Like [`call_as`], for the bytes of a request that several channels answer.
-pub fn send(
-    peers: &dyn Transport,
-    channel: Channel,
-    party: Party,
-    node: NodeId,
-    request: Vec<u8>,
-) -> Pending<'_, Vec<u8>> {
+fn send(peers: &dyn Transport, channel: Channel, party: Party, node: NodeId, request: Vec<u8>) -> Pending<'_, Vec<u8>> {
     Box::pin(async move {
         let reply = timeout(channel.within, peers.call(channel, party, node, request)).await;
         reply.map_err(|_| CallError::Late)?.map_err(CallError::Mesh)

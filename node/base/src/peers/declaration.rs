@@ -32,7 +32,7 @@ impl Channel {
         Self { name, from: Role::Member, to: Role::Member, within: WITHIN_MAX, request_bytes: CALL_MAX }
     }
 
-    /// Lets workers call too, but open no stream. Root on a worker can send any request, so the
+    /// Lets workers call too, or open streams. Root on a worker can send any request, so the
     /// handler must give it only the data that its work needs.
     #[must_use]
     pub const fn also_from_workers(self) -> Self {

@@ -130,14 +130,15 @@ where
     /// Answers one [`call_on_stream`](super::call_on_stream) on a stream from
     /// [`accept`](super::accept). The work ends when the caller closes the stream.
     pub async fn answer_stream(self, state: S, member: NodeId, mut stream: PeerStream) -> Result<(), Refusal> {
-        let max = self.widest().request_bytes;
-        let request = tokio::time::timeout(REQUEST_WITHIN, read_frame(&mut stream, max)).await??;
+        let channel = self.widest();
+        assert!(channel.from >= Role::Member, "a worker would pass for a member on {}", channel.name);
+        let request = tokio::time::timeout(REQUEST_WITHIN, read_frame(&mut stream, channel)).await??;
         let work = self.start(state, member, Role::Member, &request)?;
         let reply = tokio::select! {
             reply = work => reply.map_err(Into::<Refusal>::into)?,
             _ = stream.read_u8() => return Ok(()),
         };
-        write_frame(&mut stream, &reply, max).await?;
+        write_frame(&mut stream, channel, &reply).await?;
         Ok(stream.shutdown().await?)
     }
 

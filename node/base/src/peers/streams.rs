@@ -21,17 +21,18 @@ pub fn open(peers: &dyn Transport, channel: Channel, node: NodeId) -> Pending<'_
     Box::pin(async move { peers.open(channel, node).await.map_err(CallError::Mesh) })
 }
 
-/// Returns the streams that members open, for a server that limits their number itself.
+/// Returns the streams that nodes with the channel's role open, for a server that limits their
+/// number itself.
 pub async fn accept(peers: &(impl Transport + Clone), channel: Channel) -> Result<Incoming, Error> {
     let streams = peers.accept(channel).await?;
-    Ok(of_members(Arc::new(peers.clone()), streams))
+    Ok(of_role(Arc::new(peers.clone()), channel.from, streams))
 }
 
-fn of_members(peers: Arc<dyn Transport>, streams: Incoming) -> Incoming {
+fn of_role(peers: Arc<dyn Transport>, least: Role, streams: Incoming) -> Incoming {
     Box::pin(streams.filter(move |(node, _)| {
         let node = *node;
         let peers = Arc::clone(&peers);
-        async move { peers.role(node).await.is_ok_and(Role::is_trusted) }
+        async move { peers.role(node).await.is_ok_and(|role| role >= least) }
     }))
 }
 
@@ -66,20 +67,22 @@ pub fn call_on_stream<'a, C: PeerCall>(peers: &'a dyn Transport, node: NodeId, c
 fn exchange(peers: &dyn Transport, channel: Channel, node: NodeId, request: Vec<u8>) -> Pending<'_, Vec<u8>> {
     Box::pin(async move {
         let mut stream = peers.open(channel, node).await?;
-        write_frame(&mut stream, &request, channel.request_bytes).await.map_err(CallError::Stream)?;
-        read_frame(&mut stream, channel.request_bytes).await.map_err(CallError::Stream)
+        write_frame(&mut stream, channel, &request).await.map_err(CallError::Stream)?;
+        read_frame(&mut stream, channel).await.map_err(CallError::Stream)
     })
 }
 
-pub(super) async fn write_frame(stream: &mut PeerStream, body: &[u8], max: usize) -> io::Result<()> {
-    stream.write_all(&frame::encode(0, body, max).map_err(io::Error::other)?).await?;
+/// Writes one frame, within the channel's limit of a request.
+pub async fn write_frame(stream: &mut PeerStream, channel: Channel, body: &[u8]) -> io::Result<()> {
+    stream.write_all(&frame::encode(0, body, channel.request_bytes).map_err(io::Error::other)?).await?;
     stream.flush().await
 }
 
-pub(super) async fn read_frame(stream: &mut PeerStream, max: usize) -> io::Result<Vec<u8>> {
+/// Reads a frame of [`write_frame`].
+pub async fn read_frame(stream: &mut PeerStream, channel: Channel) -> io::Result<Vec<u8>> {
     let mut head = frame::Head::default();
     stream.read_exact(&mut head).await.map_err(|_| io::Error::other("it closed the connection"))?;
-    let (_, length) = frame::parse(head, max).map_err(io::Error::other)?;
+    let (_, length) = frame::parse(head, channel.request_bytes).map_err(io::Error::other)?;
     let mut body = vec![0; length];
     stream.read_exact(&mut body).await?;
     Ok(body)

@@ -167,7 +167,8 @@ mod tests {
             let [caller, callee] = Node::pair([role, Role::Member]);
             let streams = accept(&callee, CHANNEL).await.unwrap();
             tokio::spawn(serve_streams(streams, 1, Spawner::default(), |node, stream| async move {
-                let _ = handlers().answer_stream(1, node, stream).await;
+                let handlers = Handlers::<u8>::default().on(|own, _, Add { number }| async move { Ok(own + number) });
+                let _ = handlers.answer_stream(1, node, stream).await;
             }));
             let _idle = if is_full { open(&caller, CHANNEL, callee.id).await.ok() } else { None };
             assert_eq!(call_on_stream(&caller, callee.id, &Add { number: 2 }).await.ok(), expected);

@@ -75,7 +75,7 @@ impl Transport for Mesh {
 
     fn accept(&self, channel: Channel) -> BoxFuture<'_, Result<Incoming, Error>> {
         Box::pin(async move {
-            let mut streams = Self::accept(self, channel.name).await?;
+            let mut streams = Self::accept(self, channel.name, channel.from).await?;
             let streams = futures::stream::poll_fn(move |cx| streams.poll_recv(cx));
             Ok(streams.map(|(node, stream)| (node, adapt(stream))).boxed())
         })

@@ -1,16 +1,14 @@
 //! Gathers the blobs of images in the folder of a new snapshot of the state.
 
-use base::peers::Channel;
 use image::Store;
 use image::store::Layout;
-use images::blobs::Holders;
-use oci::Digest;
+use images::sources::Sources;
+use oci::{Descriptor, Digest};
 use p2p::{Mesh, NodeId};
 use snapshot::shadow::receivable_bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 use text::quantity::show_total;
 
@@ -27,8 +25,6 @@ pub(crate) struct Content {
 pub(crate) struct Part {
     /// For example `image app:1`.
     pub(crate) name: String,
-    /// The channel on which the holders send the blobs.
-    pub(crate) channel: Channel,
     pub(crate) blobs: BTreeMap<Digest, Blob>,
 }
 
@@ -55,7 +51,7 @@ impl Content {
             for (digest, blob) in &part.blobs {
                 if !present.contains(digest)
                     && !inherited.contains(digest)
-                    && let Err(error) = self.obtain(mesh, layout, part.channel, *digest, blob).await
+                    && let Err(error) = self.obtain(mesh, layout, *digest, blob).await
                 {
                     errors.push(error);
                     continue;
@@ -68,14 +64,7 @@ impl Content {
     }
 
     /// Takes a blob from the first source whose copy has the right digest.
-    async fn obtain(
-        &self,
-        mesh: &Mesh,
-        layout: &Arc<Layout>,
-        channel: Channel,
-        digest: Digest,
-        blob: &Blob,
-    ) -> io::Result<()> {
+    async fn obtain(&self, mesh: &Mesh, layout: &Arc<Layout>, digest: Digest, blob: &Blob) -> io::Result<()> {
         let mut cause =
             io::Error::other(format!("no live member has {digest}; start those that are down, or push it again"));
         for store in &self.stores {
@@ -88,24 +77,21 @@ impl Content {
                 Err(error) => cause = error,
             }
         }
-        for peer in blob.holders.iter().filter(|peer| **peer != mesh.id()) {
-            let downloaded = download(Holders::new(mesh, channel, vec![*peer]), layout, digest, blob.size).await;
-            match verified(layout, digest, downloaded).await {
-                Ok(()) => return Ok(()),
-                Err(error) => cause = error,
-            }
+        if blob.holders.iter().all(|peer| *peer == mesh.id()) {
+            return Err(cause);
         }
-        Err(cause)
+        let downloaded = download(Sources::of(mesh, &blob.holders), layout, digest, blob.size).await;
+        downloaded.inspect_err(|_| drop(fs::remove_file(layout.blob_path(&digest))))
     }
 }
 
-/// Creates the file of a blob, unless it would take the disk's reserve.
-fn create(layout: &Layout, digest: &Digest, size: u64) -> io::Result<File> {
+/// Fails if a blob of `size` bytes would take the disk's reserve.
+fn check_space(layout: &Layout, size: u64) -> io::Result<()> {
     if receivable_bytes(&rustix::fs::statvfs(layout.path())?) < size {
         let size = show_total(size);
         return Err(io::Error::other(format!("the disk of this node lacks {size}; the next backup continues")));
     }
-    File::create_new(layout.blob_path(digest))
+    Ok(())
 }
 
 fn copy(store: &Store, layout: &Layout, digest: &Digest) -> io::Result<()> {
@@ -117,21 +103,25 @@ fn copy(store: &Store, layout: &Layout, digest: &Digest) -> io::Result<()> {
         return Err(io::ErrorKind::NotFound.into());
     }
     let (mut blob, size) = store.stream_blob(digest).map_err(io::Error::other)?;
-    io::copy(&mut blob, &mut create(layout, digest, size)?).map(drop)
+    check_space(layout, size)?;
+    io::copy(&mut blob, &mut File::create_new(layout.blob_path(digest))?).map(drop)
 }
 
-async fn download(holder: Holders, layout: &Arc<Layout>, digest: Digest, size: u64) -> io::Result<()> {
-    let into = Arc::clone(layout);
-    let file = Arc::new(host::spawn_blocking(move || create(&into, &digest, size)).await??);
-    let mut offset = 0;
-    while offset < size {
-        let part = holder.read(digest, offset..size).await.map_err(io::Error::other)?;
-        let length = part.len() as u64;
-        let file = Arc::clone(&file);
-        host::spawn_blocking(move || file.write_all_at(&part, offset)).await??;
-        offset += length;
-    }
-    Ok(())
+/// Fetches a blob into a store beside `layout`, and links it into `layout`.
+async fn download(sources: Sources, layout: &Arc<Layout>, digest: Digest, size: u64) -> io::Result<()> {
+    let layout = Arc::clone(layout);
+    let download = move || {
+        check_space(&layout, size)?;
+        let folder = layout.path().with_extension("fetch");
+        let store = Store::open(&folder).map_err(io::Error::other)?;
+        let blob = Descriptor::new("", digest, size);
+        let fetched = host::block_on(image::peers::fetch_one(&store, &blob, Arc::new(sources), &[]));
+        let linked =
+            fetched.map_err(io::Error::other)?.map_err(io::Error::other).and_then(|()| copy(&store, &layout, &digest));
+        let removed = fs::remove_dir_all(folder);
+        linked.and(removed)
+    };
+    host::spawn_blocking(download).await?
 }
 
 /// Checks the digest of a blob that was `written`. Removes its file after any failure, because

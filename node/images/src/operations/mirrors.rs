@@ -120,6 +120,7 @@ async fn views(context: &Context) -> Result<Vec<MirrorView>, Problem> {
                 // Report the mirror as running only if its node is alive. A node that died during a
                 // run never cleared the flag.
                 state.running &= lives(node);
+                state.progress = state.progress.filter(|_| state.running);
                 (Some(nodes.get(node).map_or_else(|| node.to_string(), |(name, _)| name.clone())), Some(state))
             }
             None => (None, None),

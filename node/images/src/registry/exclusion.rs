@@ -8,7 +8,7 @@
 //! the lock, and holds it until the stream ends.
 
 use super::handle::MeshRegistry;
-use super::placement::order;
+use crate::blobs::order;
 use base::peers::{self, Channel};
 use p2p::NodeId;
 use serve::limiter::Party;

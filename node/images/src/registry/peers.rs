@@ -2,12 +2,10 @@
 
 use super::content;
 use super::handle::MeshRegistry;
-use super::protocol::{
-    Apply, BATCH_MAX, Collect, IsPrivate, IsStored, Keep, ReadPart, Resolve, Sizes, Space, WORK_WITHIN,
-};
+use super::protocol::{Apply, BATCH_MAX, Collect, IsPrivate, IsStored, Keep, Resolve, Sizes, Space, WORK_WITHIN};
 use crate::Availability;
 use crate::blobs::assigned_images;
-use base::peers::{Bytes, Handlers};
+use base::peers::Handlers;
 use cluster::hosted;
 use futures::future::join_all;
 use image::repositories::Storage;
@@ -16,6 +14,7 @@ use p2p::NodeId;
 use p2p::membership::Role;
 use p2p::mesh::{Error, Refusal};
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::io;
 
 /// Registers the handlers of both channels.
@@ -51,10 +50,6 @@ fn reads() -> Handlers<MeshRegistry> {
             Ok(own.sizes(own.mesh.id(), &repository, &digests, renews).await?)
         })
         .on(|own, _, Space {}| async move { Ok(own.spare_bytes().await?) })
-        .on(|own, peer, ReadPart { digest, offset, bytes }| async move {
-            require(own.may_read(peer, None, &[digest]).await?)?;
-            Ok(Bytes(own.part(digest, offset, bytes).await?))
-        })
 }
 
 fn orders() -> Handlers<MeshRegistry> {
@@ -146,6 +141,14 @@ impl MeshRegistry {
         let read = move |storage: &Storage| roots.iter().map(|(name, image)| closure(storage, name, *image)).collect();
         let reached: Vec<BTreeSet<Digest>> = self.on_disk(read).await?;
         Ok(digests.iter().all(|digest| reached.iter().any(|image| image.contains(digest))))
+    }
+
+    /// Opens a blob of this node's part of the registry, for a member or else for `worker`.
+    pub(crate) async fn open_blob(&self, worker: Option<NodeId>, digest: Digest) -> io::Result<Option<File>> {
+        if !self.is_created() || !self.may_read(worker.unwrap_or_else(|| self.mesh.id()), None, &[digest]).await? {
+            return Ok(None);
+        }
+        self.on_disk(move |storage| storage.blobs.open(&digest)).await
     }
 
     /// Starts a collection, and returns its result if it ends soon.

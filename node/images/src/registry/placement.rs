@@ -2,15 +2,9 @@
 //!
 //! Free disk space counts first, then a second site, then a hash of the digest and the node's id.
 
+use crate::blobs::order;
 use oci::Digest;
 use p2p::NodeId;
-use std::cmp::Reverse;
-
-/// Returns the key that orders the members for `subject`.
-pub(super) fn order(subject: &str, member: NodeId) -> Reverse<(u64, NodeId)> {
-    let Reverse((hash, _)) = scheduler::steward::sort_key(subject, &service::NodeId::new(member));
-    Reverse((hash, member))
-}
 
 /// A live member.
 #[derive(Debug, Clone)]

@@ -1,9 +1,8 @@
-//! The requests between nodes about the registry. They and their answers are JSON, except for the
-//! bytes of a blob.
+//! The requests between nodes about the registry.
 
 use super::handle::MeshRegistry;
 use crate::Availability;
-use base::peers::{self, Bytes, Channel, PeerCall};
+use base::peers::{self, Channel, PeerCall};
 use cluster::hosted::{Entry, Hosted};
 use oci::Digest;
 use p2p::NodeId;
@@ -11,7 +10,7 @@ use std::io;
 use std::time::Duration;
 
 /// The channel of the questions of a member, or of a worker about the images of its work.
-pub const READS: Channel = Channel::among_members("registry-read").also_from_workers();
+const READS: Channel = Channel::among_members("registry-read").also_from_workers();
 const QUESTIONS: Channel = READS.within(ANSWER_WITHIN);
 /// The channel of the requests that change a member's files. They wait for reads, so the two must
 /// not share a limit.
@@ -36,8 +35,6 @@ base::peer_calls! {
         -> Vec<Option<u64>>, on QUESTIONS;
     /// Asks for the result of [`MeshRegistry::spare_bytes`].
     pub(super) struct Space {} -> u64, on Channel::among_members(READS.name).within(ANSWER_WITHIN);
-    /// Asks for bytes, with the name and in the form of [`crate::blobs::ReadPart`].
-    pub(super) struct ReadPart { digest: Digest, offset: u64, bytes: u64 } -> Bytes, on READS;
     /// Asks to fetch content, and to list it as a blob of `repository` if one is given. The answer
     /// is `true` once it is on the disk. After `false`, the caller asks again.
     pub(super) struct Keep { repository: Option<String>, digest: Digest, size: u64, holders: Vec<NodeId> }

@@ -8,10 +8,11 @@ use base::poll;
 use container::ContainerConfig;
 use host::block_on;
 use host::error::{HostError, StartError};
-use host::traits::{Images, MirrorRun, ReadPart};
+use host::traits::{Images, MirrorRun, PeerFetch};
 use image::Store;
 use image::copy::CopyOptions;
 use image::mirror::{MirrorOptions, Outcome, Outcomes, Rules};
+use image::peers::{Peers, Traffic};
 use image::pull::{PullError, PullOptions};
 use image::remote::Limits;
 use image::remote::config::Replica;
@@ -20,7 +21,8 @@ use oci::{Descriptor, Digest};
 use service::FailureKind;
 use service::mirror::{FAILED_MAX, Policy, Report, chain};
 use std::collections::{BTreeMap, BTreeSet};
-use std::os::unix::fs::FileExt;
+use std::fs::File;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Interval at which a running pull or mirror job checks whether it has been cancelled.
@@ -122,33 +124,6 @@ impl Host {
         tag_too(&images.store, reference, &target).map_err(E::from)
     }
 
-    /// Fetches an image from peers. Unless it `is_checked`, they must prove its content.
-    fn fetch_as(
-        &self,
-        image: &str,
-        target: &str,
-        read: ReadPart<'_>,
-        project: Option<&str>,
-        is_checked: bool,
-    ) -> Result<(), HostError> {
-        let reference: oci::Reference = image.parse().map_err(HostError::of)?;
-        let target: Descriptor = serde_json::from_str(target).map_err(HostError::of)?;
-        if let Some(policy) = self.pull_options()?.policy
-            && !policy.accepts_unconditionally(&reference)
-        {
-            // This host's policy requires a signature for the image. Peers do not send signatures,
-            // so refuse the transfer; the image must come from its registry.
-            return Err(HostError::Unsigned { image: image.to_owned() });
-        }
-        self.store_image(&reference, project, |store| {
-            match is_checked {
-                true => block_on(image::peers::fetch(store, &reference, &target, read))??,
-                false => block_on(image::peers::fetch_untrusted(store, &reference, &target, read))??,
-            }
-            Ok(target.clone())
-        })
-    }
-
     /// Returns the copies of an image's repository at this node's site.
     fn replicas(&self, image: &oci::Reference) -> Vec<Replica> {
         let (site, policies) = &*locked(&self.mirrors);
@@ -222,12 +197,18 @@ impl Images for Host {
         in_time.map_err(HostError::of)?.map(|manifest| *manifest.digest()).map_err(HostError::of)
     }
 
-    fn pull(&self, image: &str, project: Option<&str>, unwanted: &(dyn Fn() -> bool + Sync)) -> Result<(), StartError> {
+    fn pull(
+        &self,
+        image: &str,
+        project: Option<&str>,
+        progress: &dyn image::Progress,
+        unwanted: &(dyn Fn() -> bool + Sync),
+    ) -> Result<(), StartError> {
         let reference: oci::Reference = image.parse().map_err(HostError::of)?;
         self.store_image(&reference, project, |store| {
             let pull = async |options: &PullOptions| match project.is_none() {
-                true => image::pull::pull(store, &reference, options, &image::progress::Silent).await,
-                false => image::pull::pull_untrusted(store, &reference, options).await,
+                true => image::pull::pull(store, &reference, options, progress).await,
+                false => image::pull::pull_untrusted(store, &reference, options, progress).await,
             };
             let record = self
                 .nearby_first(&reference, self.pull_options()?, unwanted, pull)?
@@ -261,28 +242,36 @@ impl Images for Host {
         HostImages::open(&self.roots).and_then(|images| images.evict(confirmed)).map_err(HostError::of)
     }
 
-    fn blob(&self, digest: &str, offset: u64, bytes: u64) -> Result<Vec<u8>, HostError> {
-        let digest: Digest = digest.parse().map_err(HostError::of)?;
-        let file = self.engine.images().map_err(HostError::of)?.open_blob(&digest).map_err(HostError::of)?;
-        let length = file.metadata().map_err(HostError::of)?.len();
-        let count = length.saturating_sub(offset).min(bytes);
-        let mut part = vec![0; usize::try_from(count).map_err(HostError::of)?];
-        file.read_exact_at(&mut part, offset).map_err(HostError::of)?;
-        Ok(part)
+    fn blob(&self, digest: &Digest) -> Result<Option<File>, HostError> {
+        let found = self.engine.images().map_err(HostError::of)?.find_blob(digest).map_err(HostError::of)?;
+        Ok(found.map(|(file, _)| file))
     }
 
-    fn fetch(&self, image: &str, target: &str, read: ReadPart<'_>, project: Option<&str>) -> Result<(), HostError> {
-        self.fetch_as(image, target, read, project, project.is_none())
+    fn remove_if_damaged(&self, digest: &Digest) -> Result<bool, HostError> {
+        self.engine.images().map_err(HostError::of)?.remove_if_damaged(digest).map_err(HostError::of)
     }
 
-    fn fetch_checked(
+    fn fetch(
         &self,
-        image: &str,
-        target: &str,
-        read: ReadPart<'_>,
-        project: Option<&str>,
-    ) -> Result<(), HostError> {
-        self.fetch_as(image, target, read, project, true)
+        fetch: &PeerFetch<'_>,
+        peers: Arc<dyn Peers>,
+        unwanted: &(dyn Fn() -> bool + Sync),
+    ) -> Result<Traffic, HostError> {
+        let PeerFetch { image, target, project, is_checked } = *fetch;
+        let reference: oci::Reference = image.parse().map_err(HostError::of)?;
+        if let Some(policy) = self.pull_options()?.policy
+            && !policy.accepts_unconditionally(&reference)
+        {
+            // This host's policy requires a signature for the image. Peers do not send signatures,
+            // so refuse the transfer; the image must come from its registry.
+            return Err(HostError::Unsigned { image: image.to_owned() });
+        }
+        let mut traffic = Traffic::default();
+        self.store_image(&reference, project, |store| {
+            traffic = block_on_unless(unwanted, image::peers::fetch(store, &reference, target, peers, is_checked))??;
+            Ok::<_, HostError>(target.clone())
+        })?;
+        Ok(traffic)
     }
 
     fn use_mirrors(&self, site: &str, policies: &[Policy]) {
@@ -294,7 +283,7 @@ impl Images for Host {
     }
 
     fn mirror(&self, run: &MirrorRun<'_>, unwanted: &(dyn Fn() -> bool + Sync)) -> Result<Report, HostError> {
-        let MirrorRun { policy, logins, own, ledger } = run;
+        let MirrorRun { policy, logins, own, ledger, progress } = run;
         let mut pull = PullOptions { all_platforms: true, ..self.pull_options()? };
         pull.config.insecure |= policy.insecure;
         pull.limits.bandwidth = policy.bandwidth;
@@ -311,7 +300,7 @@ impl Images for Host {
             rules: Rules { two_way: policy.two_way, delete: policy.delete },
         };
         let store = self.engine.images().map_err(HostError::of)?;
-        let run = image::mirror::mirror_registry(&store, (&from, &to), &options, *ledger, &image::progress::Silent);
+        let run = image::mirror::mirror_registry(&store, (&from, &to), &options, *ledger, *progress);
         let done = block_on_unless(unwanted, run)?.map_err(HostError::of);
         Ok(report(&policy.name, done?))
     }
@@ -321,9 +310,7 @@ impl Images for Host {
 mod tests {
     use super::*;
     use ::engine::Roots;
-    use futures::future::BoxFuture;
     use oci::manifest::{ImageManifest, media};
-    use std::ops::Range;
 
     #[test]
     fn only_the_unused_images_of_projects_are_evicted() {
@@ -380,19 +367,15 @@ mod tests {
             std::fs::write(&file, policy).unwrap();
             Host::open_with(&Roots::below(&folder.path().join("root")), environment)
         };
-        let target = serde_json::to_string(&Descriptor::new("x/y", Digest::sha256(b"x"), 1)).unwrap();
+        let target = &Descriptor::new("x/y", Digest::sha256(b"x"), 1);
         let fetch = |host: Host| {
-            // Make every read from a peer fail with `Unwanted`, so that the test can tell from the
-            // error whether a peer was contacted.
-            let read = |_: Digest, _: Range<u64>| -> BoxFuture<'_, Result<Vec<u8>, HostError>> {
-                Box::pin(async { Err(HostError::Unwanted) })
-            };
-            tokio::task::block_in_place(|| host.fetch("r.example/a:1", &target, &read, None)).unwrap_err()
+            let fetch = PeerFetch { image: "r.example/a:1", target, project: None, is_checked: true };
+            tokio::task::block_in_place(|| host.fetch(&fetch, Arc::new(image::peers::NoPeers), &|| false)).unwrap_err()
         };
         let host = open(r#"{"default":[{"type":"reject"}]}"#).unwrap();
         assert!(matches!(fetch(host), HostError::Unsigned { .. }));
         let host = open(r#"{"default":[{"type":"insecureAcceptAnything"}]}"#).unwrap();
-        assert!(matches!(fetch(host), HostError::Unwanted), "a peer was asked");
+        assert!(fetch(host).to_string().contains("its source lacks it"), "the peers were asked");
         // A running node follows edits of the settings, as each new command does.
         let host = open(r#"{"default":[{"type":"insecureAcceptAnything"}]}"#).unwrap();
         std::fs::write(&file, r#"{"default":[{"type":"reject"}]}"#).unwrap();

@@ -11,9 +11,8 @@ use base::poll::Attempts;
 use cluster::Handle;
 use host::blocking;
 use host::error::{HostError, StartError};
-use host::traits::{DataLoss, Engine, Images, Listing, Volumes};
-use images::blobs::{self, FetchError};
-use images::registry::MeshRegistry;
+use host::traits::{DataLoss, Engine, Listing, Volumes};
+use images::transfers::{ImageError, Transfers};
 use p2p::Mesh;
 use scheduler::core::{Event, SLOW_START_MS};
 use scheduler::home;
@@ -27,7 +26,6 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 use storage::volumes::fetches::{Fetches, ImageState};
 use storage::volumes::{VolumeError, homes};
-use thiserror::Error;
 use tokio::sync::{Notify, mpsc};
 use tracing::{Instrument as _, Span, info, warn};
 
@@ -80,7 +78,7 @@ pub struct Runner {
     /// The permits for replacing lost replicas, which must not queue behind a deploy.
     failovers: Limiter,
     pulls: Limiter,
-    registry: MeshRegistry,
+    transfers: Transfers,
     stops: Limiter,
     /// Wakes [`Self::watch`] when a read has become due earlier.
     rescheduled: Arc<Notify>,
@@ -206,14 +204,14 @@ impl Runner {
         mesh: Mesh,
         secrets: Secrets,
         templates: Templates,
-        registry: MeshRegistry,
+        transfers: Transfers,
     ) -> Self {
         Self {
             me,
             facts: Arc::new(facts),
             engine,
             handle,
-            registry,
+            transfers,
             state: Arc::default(),
             permits: Limiter::new(OPERATIONS_MAX, OPERATIONS_RESERVED),
             failovers: Limiter::new(OPERATIONS_MAX, OPERATIONS_RESERVED),
@@ -491,8 +489,11 @@ impl Runner {
             let obtained = tokio::select! {
                 obtained = &mut fetched => obtained.unwrap_or(Err(ImageError::Ended)),
                 operation = operations.recv() => return interrupted(operation, "its image"),
+                never = self.announce_progress(id, &request.instance.image) => match never {},
             };
             obtained.map_err(|error| Observed::NoImage { kind: error.kind(), message: error.to_string() })?;
+            // This clears the progress from the instance's message.
+            self.send(id, Observed::Preparing).await;
         }
         let mut failures = 0;
         loop {
@@ -584,7 +585,7 @@ impl Runner {
         if let Ok(result) = tokio::time::timeout(Duration::from_millis(SLOW_START_MS), &mut step).await {
             return result;
         }
-        self.handle.event(Event::StartWaits { id: id.to_owned(), awaited }).await;
+        self.handle.event(Event::StartWaits { id: id.to_owned(), awaited: awaited.to_owned() }).await;
         step.await
     }
 
@@ -633,68 +634,14 @@ impl Runner {
         scheduler::core::causes::log_excerpt(&part.lines)
     }
 
-    /// Gets an image from the first that has it: the peers at this site, this site's copy of its
-    /// registry (which falls back to the registry), all peers, its registry.
-    /// Setting `unwanted` cancels a pull from a registry outside the mesh.
+    /// Stores an image for `party`. Setting `unwanted` cancels the transfer.
     async fn obtain(&self, image: &str, party: &Party, unwanted: &Arc<AtomicBool>) -> Result<(), ImageError> {
-        let images: Arc<dyn Images> = self.engine();
         let is_trusted = images::is_trusted(&self.handle, image).await;
         let project = (!is_trusted).then_some(match party {
             Party::Project(name) => name.as_str(),
             Party::Operators | Party::Readers | Party::Unknown => UNKNOWN_PROJECT,
         });
-        // Under a policy that requires signatures, the image takes the route like any other.
-        match self.registry.pull(&images, image, project).await {
-            None | Some(Err(HostError::Unsigned { .. })) => {}
-            Some(Ok(())) => return Ok(()),
-            Some(Err(cause)) => {
-                let fetched = blobs::fetch(&self.mesh, &images, image, blobs::Reach::Mesh, project).await;
-                return fetched.map_err(|peers| ImageError::Pull { cause: cause.into(), peers });
-            }
-        }
-        let pull = || {
-            let images = Arc::clone(&images);
-            let name = image.to_owned();
-            let unwanted = Arc::clone(unwanted);
-            let project = project.map(str::to_owned);
-            blocking(move || images.pull(&name, project.as_deref(), &|| unwanted.load(Ordering::Relaxed)))
-        };
-        let is_mirrored = images.is_mirrored_nearby(image);
-        if (is_mirrored || blobs::has_other_sites(&self.mesh).await)
-            && blobs::fetch(&self.mesh, &images, image, blobs::Reach::Site, project).await.is_ok()
-        {
-            info!(image, "the image came from another node");
-            return Ok(());
-        }
-        let pulled = if is_mirrored { Some(pull().await) } else { None };
-        if matches!(pulled, Some(Ok(()))) {
-            return Ok(());
-        }
-        let is_local = images::names_no_registry(image);
-        let Err(peers) = blobs::fetch(&self.mesh, &images, image, blobs::Reach::Mesh, project).await else {
-            info!(image, "the image came from another node");
-            return Ok(());
-        };
-        if is_local {
-            // Treat the image as permanently missing only if every node is alive and lacks it. An
-            // unreachable node might have it.
-            let is_missing = matches!(peers, FetchError::NotHeld) && self.all_are_here().await;
-            return Err(ImageError::NoRegistry { peers, is_missing });
-        }
-        let pulled = match pulled {
-            Some(pulled) => pulled,
-            None => pull().await,
-        };
-        pulled.map_err(|cause| ImageError::Pull { cause, peers })
-    }
-
-    /// Returns whether every member of the mesh is alive.
-    async fn all_are_here(&self) -> bool {
-        use p2p::membership::Liveness;
-        let members = self.mesh.members().await;
-        members.is_ok_and(|members| {
-            members.iter().all(|member| matches!(member.liveness, Liveness::Alive | Liveness::Left))
-        })
+        Box::pin(self.transfers.obtain(image, project, unwanted)).await
     }
 
     /// Returns the party whose share the stop and the removal of an instance use.
@@ -752,36 +699,6 @@ impl Runner {
             self.state.lock().expect("the lock is not poisoned").seen.insert(id.to_owned(), seen.clone());
         }
         self.handle.event(Event::Container { id: id.to_owned(), seen }).await;
-    }
-}
-
-/// Failure to get an image from other nodes and from its registry.
-#[derive(Debug, Error)]
-pub(crate) enum ImageError {
-    /// No peer sent the image, and it has no registry.
-    #[error("{peers}, and the image names no registry")]
-    NoRegistry {
-        peers: FetchError,
-        /// True if every node reported that it lacks the image.
-        is_missing: bool,
-    },
-    /// Neither a peer nor the registry sent the image.
-    #[error("{cause} ({peers})")]
-    Pull { cause: StartError, peers: FetchError },
-    /// The fetch task panicked or was cancelled, or the node is shutting down.
-    #[error("the image fetch was aborted")]
-    Ended,
-}
-
-impl ImageError {
-    /// Returns the kind of a permanent failure, or `None` if a retry may succeed. A failed transfer
-    /// from a peer is never considered permanent.
-    fn kind(&self) -> Option<FailureKind> {
-        match self {
-            Self::NoRegistry { is_missing, .. } => is_missing.then_some(FailureKind::MissingImage),
-            Self::Pull { cause, peers: FetchError::NotHeld } => cause.kind,
-            Self::Pull { .. } | Self::Ended => None,
-        }
     }
 }
 
@@ -873,8 +790,9 @@ mod tests {
         let locks = cluster::locks::start(&mut node).await.unwrap();
         let templates = Templates::start(&node, locks).await.unwrap();
         let registry = images::registry::start(&mut node).await.unwrap();
+        let transfers = Transfers::start(&mut node, registry).await.unwrap();
         let facts = NodeFacts::default();
-        let runner = Runner::new(node.me, facts, node.engine, node.handle, node.mesh, secrets, templates, registry);
+        let runner = Runner::new(node.me, facts, node.engine, node.handle, node.mesh, secrets, templates, transfers);
         let projects = ["shop", "bank"].map(|name| (name.to_owned(), name.to_owned())).into();
         let found = Listing { projects, ..listing(vec![running("shop"), running("bank")]) };
         runner.state.lock().unwrap().take(1, found, true);

@@ -110,7 +110,7 @@ fn a_replica_that_is_not_placed_or_not_started_names_its_wait() {
     sim.reachable = Box::new(|_, _| true);
     sim.run(10_000);
     let instance = sim.cores[0].as_ref().unwrap().instances().next().unwrap().id.clone();
-    sim.broadcast(|_| Event::StartWaits { id: instance.clone(), awaited: "its secrets" });
+    sim.broadcast(|_| Event::StartWaits { id: instance.clone(), awaited: "its secrets".to_owned() });
     sim.run(1);
     assert!(explanation(&sim).ends_with("on n0 waits for its secrets"), "{}", explanation(&sim));
     sim.broadcast(|_| Event::Container { id: instance.clone(), seen: Observed::Starting });

@@ -138,7 +138,7 @@ fn print(output: &Output, views: &[MirrorView]) -> Result<(), Error> {
                 view.policy.from.clone(),
                 view.policy.to.clone(),
                 view.node_name.clone().unwrap_or_else(|| "-".to_owned()),
-                word(view).to_owned(),
+                format!("{}{}", word(view), progress(view).unwrap_or_default()),
                 tags,
                 text::quantity::show_size(view.state.as_ref().map_or(0, |state| state.saved_total)),
                 last,
@@ -148,9 +148,16 @@ fn print(output: &Output, views: &[MirrorView]) -> Result<(), Error> {
     })
 }
 
+/// Returns the bytes, the rate and the remaining time of a transfer, to follow the state's word.
+fn progress(view: &MirrorView) -> Option<String> {
+    view.state.as_ref()?.progress.filter(|progress| progress.left > 0).map(|progress| format!(" ({progress})"))
+}
+
 fn word(view: &MirrorView) -> &'static str {
     match &view.state {
         None => "waiting",
+        // The errors are those of the previous run.
+        Some(state) if state.progress.is_some_and(|progress| progress.rate > 0) => "copying",
         Some(state) if !state.error.is_empty() => "failed",
         Some(state) if state.report.failed > 0 => "partly failed",
         Some(state) if state.running => "copying",

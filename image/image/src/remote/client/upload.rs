@@ -20,6 +20,8 @@ const PIECE_MAX: u64 = 32 << 20;
 /// Minimum chunk size in bytes. It is below the request size limit of about 1 MB that nginx and
 /// some gateways apply by default.
 const PIECE_MIN: u64 = 512 << 10;
+/// The interval at which the progress within a chunk is reported.
+const REPORT_EVERY: Duration = Duration::from_millis(250);
 
 /// Maximum size of the response to a PUT, in bytes.
 const ANSWER_MAX: u64 = 1 << 20;
@@ -106,7 +108,7 @@ enum Mount {
 
 /// Receiver of an upload's progress.
 pub trait Watch: Send + Sync {
-    /// Reports the total number of bytes that the registry has received.
+    /// Reports the total number of bytes that were sent. It falls if a chunk fails.
     fn sent(&self, bytes: u64);
 
     /// Reports the URL for the next chunk. Another process can resume the upload from it.
@@ -269,13 +271,25 @@ impl Repository {
             watch.moves_to(&place);
             let length = self.pieces.size().min(blob.size - offset);
             let begun = Instant::now();
-            let outcome = match rebuilds {
-                Some(within) if length == 0 => self.finish_delta(&blob.digest, within, &place).await.map(|()| None),
-                None if offset + length == blob.size => {
-                    self.finish_upload(blob, file, &place, offset).await.map(|()| None)
+            let reached = Arc::new(AtomicU64::new(offset));
+            let body = Body::File { file: Arc::clone(file), offset, length, reached: Arc::clone(&reached) };
+            let request = async {
+                match rebuilds {
+                    Some(within) if length == 0 => self.finish_delta(&blob.digest, within, &place).await.map(|()| None),
+                    None if offset + length == blob.size => {
+                        self.finish_upload(blob, body, &place, offset).await.map(|()| None)
+                    }
+                    _ => self.send_chunk(body, &place, offset, length).await.map(Some),
                 }
-                _ => self.send_chunk(file, &place, offset, length).await.map(Some),
             };
+            let mut request = Box::pin(request);
+            let outcome = loop {
+                match tokio::time::timeout(REPORT_EVERY, &mut request).await {
+                    Ok(outcome) => break outcome,
+                    Err(_) => watch.sent(reached.load(Ordering::Relaxed)),
+                }
+            };
+            drop(request);
             let error = match outcome {
                 Ok(None) => {
                     watch.sent(blob.size);
@@ -350,8 +364,7 @@ impl Repository {
     }
 
     /// Sends a chunk of `length` bytes and returns the URL for the next one.
-    async fn send_chunk(&self, file: &Arc<File>, place: &str, offset: u64, length: u64) -> Result<String> {
-        let body = Body::File { file: Arc::clone(file), offset, length };
+    async fn send_chunk(&self, body: Body, place: &str, offset: u64, length: u64) -> Result<String> {
         let request = self
             .upload_request(Method::PATCH, place.to_owned())
             .header(CONTENT_TYPE, "application/octet-stream")
@@ -364,7 +377,7 @@ impl Repository {
         location(&response)
     }
 
-    async fn finish_upload(&self, blob: &Descriptor, file: &Arc<File>, place: &str, offset: u64) -> Result<()> {
+    async fn finish_upload(&self, blob: &Descriptor, body: Body, place: &str, offset: u64) -> Result<()> {
         let length = blob.size - offset;
         let target = with_digest(place, &blob.digest);
         let mut request = self.upload_request(Method::PUT, target).header(CONTENT_TYPE, "application/octet-stream");
@@ -372,7 +385,7 @@ impl Repository {
             if offset > 0 {
                 request = request.header(CONTENT_RANGE, format!("{offset}-{}", blob.size - 1));
             }
-            request = request.body(Body::File { file: Arc::clone(file), offset, length });
+            request = request.body(body);
         }
         let response = self.transport.send(&self.target, &request).await?;
         accepted(response).await.map(drop)

@@ -7,20 +7,20 @@ use crate::backups::state::Manifest;
 use client::Problem;
 use cluster::hosted;
 use futures::StreamExt as _;
-use futures::future::BoxFuture;
 use host::error::HostError;
-use host::traits::Images;
+use host::traits::{Images, PeerFetch};
 use image::Store;
+use image::peers::NoPeers;
 use image::store::Layout;
-use images::blobs::{self, Holders, PART_BYTES};
+use images::blobs;
 use images::pin;
+use images::sources::Sources;
 use oci::manifest::{MANIFEST_BYTES_MAX, media};
 use oci::{Descriptor, Digest, Platform, Reference};
 use scheduler::core::Cluster;
 use service::{Node, Phase};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -134,19 +134,24 @@ async fn read_manifest(
     wanted: &Descriptor,
 ) -> Option<oci::manifest::Manifest> {
     let digest = wanted.digest;
+    let lender = store.clone();
     let store = store.clone();
     let declared = Some(wanted.media_type.clone()).filter(|text| !text.is_empty());
     let own = declared.clone();
     if let Ok(Ok(manifest)) = host::spawn_blocking(move || store.manifest(&digest, own.as_deref())).await {
         return Some(manifest);
     }
-    let holders = Holders::new(&context.mesh, blobs::CHANNEL, peers.to_vec());
-    let size = wanted.size.min(MANIFEST_BYTES_MAX);
-    let mut raw = Vec::new();
-    while (raw.len() as u64) < size {
-        let offset = raw.len() as u64;
-        raw.extend(holders.read(digest, offset..size).await.ok()?);
+    if peers.is_empty() || wanted.size > MANIFEST_BYTES_MAX {
+        return None;
     }
+    let sources = Arc::new(Sources::of(&context.mesh, peers));
+    let wanted = wanted.clone();
+    let read = move || {
+        let file = host::block_on(image::peers::fetch_file(&lender, &wanted, sources)).ok()?.ok()?;
+        let mut raw = vec![0; usize::try_from(wanted.size).ok()?];
+        file.read_exact_at(&mut raw, 0).ok().map(|()| raw)
+    };
+    let raw = host::spawn_blocking(read).await.ok()??;
     let manifest = oci::manifest::Manifest::parse_with(raw, declared.as_deref(), digest.algorithm()).ok()?;
     (*manifest.digest() == digest).then_some(manifest)
 }
@@ -277,7 +282,7 @@ pub(super) async fn add(
                 needed.retain(|arch| lacking.contains(arch) && platforms.iter().all(|it| it.architecture != *arch));
                 let gaps = needed.iter().map(|arch| format!("image {image} for {arch}: no live member has it"));
                 manifest.gaps.extend(gaps);
-                content.parts.push(Part { name: format!("image {image}"), channel: blobs::CHANNEL, blobs });
+                content.parts.push(Part { name: format!("image {image}"), blobs });
                 manifest.platforms.extend((!platforms.is_empty()).then(|| (image.clone(), platforms)));
                 manifest.images.insert(image, target);
             }
@@ -287,7 +292,7 @@ pub(super) async fn add(
     Ok(())
 }
 
-/// Stores an image as one from a peer, which verifies its blobs and applies the signature policy.
+/// Imports the blobs of an image, and names it as one from a peer, under the signature policy.
 /// The other platforms of an index are stored too, because the other nodes fetch theirs from here.
 fn load(
     images: &dyn Images,
@@ -298,7 +303,7 @@ fn load(
     checked: Option<&[Platform]>,
 ) -> Result<(), HostError> {
     let is_index = media::is_index(&target.media_type);
-    let mut next = Vec::from_iter(is_index.then(|| target.clone()));
+    let mut next = vec![target.clone()];
     let mut seen = BTreeSet::new();
     while let Some(blob) = next.pop() {
         if seen.insert(blob.digest) && from.find_blob(&blob.digest).map_err(HostError::of)?.is_some() {
@@ -312,23 +317,12 @@ fn load(
     if let Some(checked) = checked {
         require_checked(store, target, checked)?;
     }
-    let part = |digest: Digest, range: Range<u64>| {
-        let mut bytes = vec![0; usize::try_from((range.end - range.start).min(PART_BYTES)).map_err(HostError::of)?];
-        from.open_blob(&digest)
-            .map_err(HostError::of)?
-            .read_exact_at(&mut bytes, range.start)
-            .map_err(HostError::of)?;
-        Ok(bytes)
-    };
-    let read = |digest, range| -> BoxFuture<'_, Result<Vec<u8>, HostError>> {
-        Box::pin(std::future::ready(part(digest, range)))
-    };
-    match images.fetch(image, &serde_json::to_string(target).map_err(HostError::of)?, &read, None) {
+    match images.fetch(&PeerFetch { image, target, project: None, is_checked: true }, Arc::new(NoPeers), &|| false) {
         // The backup lacks this host's platform. The name needs only a whole one.
         Err(HostError::Engine { .. }) if is_index => {
             store.tag(&image.parse::<Reference>().map_err(HostError::of)?, target).map_err(HostError::of)
         }
-        outcome => outcome,
+        outcome => outcome.map(drop),
     }
 }
 

@@ -7,7 +7,7 @@ use crate::backups::state::Manifest;
 use client::Problem;
 use image::Store;
 use image::store::Layout;
-use images::registry::{READS, saved};
+use images::registry::saved;
 use oci::Digest;
 use p2p::table::Row;
 use std::collections::{BTreeMap, BTreeSet};
@@ -51,7 +51,7 @@ pub(super) async fn add(
         manifest.registry.insert(repository, census.keys().copied().collect());
         blobs
             .extend(census.into_iter().map(|(digest, held)| (digest, Blob { size: held.size, holders: held.holders })));
-        content.parts.push(Part { name, channel: READS, blobs });
+        content.parts.push(Part { name, blobs });
     }
     Ok(())
 }

@@ -8,16 +8,20 @@ use host::error::HostError;
 use image::pull::PullError;
 use image::store::reserve;
 use images::Availability;
-use scheduler::core::{Cluster, Core};
+use scheduler::core::{Cluster, Core, Event};
 use scheduler::workload::{InstanceConfig, Observed};
 use serve::limiter::Party;
+use service::mirror::Progress;
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// Interval at which a waiting or running pull checks that its image is still needed.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
+/// The interval at which a waiting instance shows the progress of its image.
+const PROGRESS_EVERY: Duration = Duration::from_secs(5);
 /// The time that registries get to confirm unused images. A pull of any project waits for it.
 const CONFIRM_WITHIN: Duration = Duration::from_secs(5);
 /// The number of one project's unused images that are asked for at once.
@@ -35,7 +39,7 @@ impl Runner {
     pub(super) async fn check_pinned(&self, config: &InstanceConfig) -> Result<(), Observed> {
         let Some(project) = config.service.spec.project() else { return Ok(()) };
         let image = &config.instance.image;
-        let reason = match self.registry.is_foreign_tag(project, image).await {
+        let reason = match self.transfers.registry.is_foreign_tag(project, image).await {
             Some(false) => return Ok(()),
             Some(true) => format!("is outside project {project}"),
             None => "no member has confirmed its owner".to_owned(),
@@ -52,6 +56,17 @@ impl Runner {
         let id = config.instance.id.clone();
         let is_needed = move |core: &Core| core.instance(&id).is_some_and(|row| !row.phase.ended());
         self.fetch_while(&config.instance.image, &party_of(&config.service.spec), is_needed).await
+    }
+
+    /// Keeps the progress of the transfer of `image` in the message of the instance `id`.
+    pub(super) async fn announce_progress(&self, id: &str, image: &str) -> Infallible {
+        let mut progress = Progress::default();
+        let mut updates = Attempts::unlimited(PROGRESS_EVERY);
+        loop {
+            updates.again().await;
+            let awaited = self.transfers.describe(image, &mut progress, PROGRESS_EVERY);
+            self.handle.event(Event::StartWaits { id: id.to_owned(), awaited }).await;
+        }
     }
 
     /// Returns the party whose share [`Self::ensure_image`] uses.
@@ -150,7 +165,7 @@ impl Runner {
     }
 
     async fn confirm(&self, project: &str, image: String, may_be_last: bool) -> Option<String> {
-        let availability = match self.registry.serves(&image).await {
+        let availability = match self.transfers.registry.serves(&image).await {
             Some(availability) => availability,
             None => {
                 let engine = self.engine();

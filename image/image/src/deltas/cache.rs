@@ -1,14 +1,15 @@
-//! Keeps the deltas that the registry has made, and shares the work on them among its clients.
+//! Keeps the deltas that a server has made, and shares the work on them among its clients.
 //!
 //! A delta is a file without a name, so a restart forgets it. The next request makes the same one.
 
+use super::{Bases, Delta, Scratch, Whole};
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
-use image::deltas::{Delta, Whole};
 use kernel::sync::locked;
 use oci::Digest;
-use serve::limiter::Limiter;
+use serve::limiter::{Limiter, Party};
 use std::collections::HashMap;
+use std::fs::File;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
@@ -24,10 +25,10 @@ const KEPT_FOR: Duration = Duration::from_secs(3600);
 const FAILURE_KEPT_FOR: Duration = Duration::from_secs(60);
 
 /// Work that goes on between the requests that wait for it. Dropping the last clone cancels it.
-pub(crate) type Work<T> = Shared<BoxFuture<'static, Result<T, Whole>>>;
+pub type Work<T> = Shared<BoxFuture<'static, Result<T, Whole>>>;
 
 /// The digests of a blob and of its bases.
-pub(crate) type Key = (Digest, Vec<Digest>);
+type Key = (Digest, Vec<Digest>);
 
 #[derive(Debug)]
 struct Entry {
@@ -47,21 +48,46 @@ impl Entry {
     }
 }
 
+/// The deltas of one server.
 #[derive(Debug)]
-pub(crate) struct Deltas {
-    pub(crate) workers: Limiter,
+pub struct Cache {
+    /// The slots for making and applying deltas.
+    pub workers: Limiter,
     entries: Mutex<HashMap<Key, Entry>>,
 }
 
-impl Default for Deltas {
+impl Default for Cache {
     fn default() -> Self {
         Self { workers: Limiter::new(WORKERS_MAX, 0), entries: Mutex::default() }
     }
 }
 
-impl Deltas {
+impl Cache {
+    /// Returns the delta from `bases` to `blob`, and makes it in the share of `party` if needed.
+    /// All callers share the results, so each must first have checked its right to these files.
+    pub async fn make(
+        &self,
+        scratch: Scratch,
+        party: &Party,
+        digest: Digest,
+        blob: File,
+        bases: Bases,
+    ) -> Result<Delta, Whole> {
+        let key = (digest, bases.iter().map(|(digest, _)| *digest).collect());
+        let work = match self.find(&key, Instant::now()) {
+            Some(work) => work,
+            None if bases.is_empty() => return Err(Whole::NoBase),
+            None => {
+                let permit = self.workers.acquire(party).await;
+                let make = move |scratch: &Scratch| (super::make(scratch, digest, &blob, &bases), permit).0;
+                self.find_or_begin(key, Instant::now(), || scratch.spawn(make).shared())
+            }
+        };
+        work.await
+    }
+
     /// Returns the work on a delta, if it has begun.
-    pub(crate) fn find(&self, key: &Key, now: Instant) -> Option<Work<Delta>> {
+    fn find(&self, key: &Key, now: Instant) -> Option<Work<Delta>> {
         self.trim(now);
         let mut entries = locked(&self.entries);
         let entry = entries.get_mut(key)?;
@@ -70,13 +96,13 @@ impl Deltas {
     }
 
     /// Returns the work on a delta, and calls `begin` unless it has begun.
-    pub(crate) fn find_or_begin(&self, key: Key, now: Instant, begin: impl FnOnce() -> Work<Delta>) -> Work<Delta> {
+    fn find_or_begin(&self, key: Key, now: Instant, begin: impl FnOnce() -> Work<Delta>) -> Work<Delta> {
         let mut entries = locked(&self.entries);
         entries.entry(key).or_insert_with(|| Entry { work: begin(), begun: now, used: now }).work.clone()
     }
 
     /// Drops the expired results, and the least recently used ones above the limits.
-    pub(crate) fn trim(&self, now: Instant) {
+    pub fn trim(&self, now: Instant) {
         let mut entries = locked(&self.entries);
         entries.retain(|_, entry| !entry.is_expired(now));
         let size = |entry: &Entry| Some(entry.result()?.map_or(0, |delta| delta.size));
@@ -107,7 +133,7 @@ mod tests {
 
     #[test]
     fn old_results_go_first_and_running_work_stays() {
-        let deltas = Deltas::default();
+        let deltas = Cache::default();
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let add = |number, work: Work<Delta>| drop(deltas.find_or_begin(key(number), at(number), || work));

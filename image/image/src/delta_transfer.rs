@@ -3,35 +3,26 @@
 //! The receiver lists its earlier images, and the sender makes a delta against their layers. After
 //! any failure, the caller transfers the whole blob.
 
-use crate::deltas::{self, Bases, Delta, Earlier, Header, Layer, Scratch, Whole};
+use crate::deltas::{self, Bases, Delta, Earlier, Layer, Scratch, Whole};
 use crate::download::fetch_transient;
 use crate::progress::{Event, Progress};
 use crate::remote::client::{Repository, Resumable};
 use crate::remote::config::Endpoint;
 use crate::remote::transport::random;
-use crate::store::{Claim, Layout, Store};
+use crate::store::{Claim, ImageRecord, Layout, Store};
 use oci::manifest::Manifest;
 use oci::{Descriptor, Digest, Reference};
 use std::fs::File;
-use std::io::{BufReader, Seek as _};
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Mutex, OnceCell, Semaphore};
+use tokio::sync::{Mutex, OnceCell};
 use tracing::warn;
 
 /// The length of the part of a base by which a registry proves that it has the base.
 const SAMPLE_BYTES: u64 = 1024;
-/// The time for each step of the work on a delta, which includes the wait for a free worker.
-const WORK_WITHIN: Duration = Duration::from_secs(60);
-/// A step gets another second for this many bytes of the blob. A slow processor manages that rate.
-const WORK_RATE_MIN: u64 = 1 << 20;
-/// The factor on that time for a transfer for which nobody waits.
+/// The factor on the time for each step of a transfer for which nobody waits.
 const PATIENCE: u32 = 10;
-/// The longest time for a step, whatever size a manifest claims.
-const WORK_MAX: Duration = Duration::from_secs(3600);
-/// Bounds the deltas in work in this process. Each takes up to 350 MB.
-static WORKERS: Semaphore = Semaphore::const_new(2);
 
 /// A side of a transfer.
 #[derive(Clone, Copy)]
@@ -53,7 +44,7 @@ impl Holder<'_> {
 }
 
 /// The transfer of the layers of one image.
-pub(crate) struct Update<'a> {
+pub(crate) struct DeltaTransfer<'a> {
     store: &'a Store,
     manifests: &'a [Manifest],
     /// The image's name at the receiver.
@@ -62,11 +53,11 @@ pub(crate) struct Update<'a> {
     /// Use deltas even if the registries are near or busy.
     pub(crate) saves_bytes: bool,
     earlier: OnceCell<Result<Vec<Earlier>, Whole>>,
-    /// Held during the work on a delta, so that one image takes only one of the [`WORKERS`].
+    /// Held during the work on a delta, so that one image takes only one of the host's workers.
     turn: Mutex<()>,
 }
 
-impl<'a> Update<'a> {
+impl<'a> DeltaTransfer<'a> {
     pub(crate) fn new(
         store: &'a Store,
         manifests: &'a [Manifest],
@@ -110,7 +101,10 @@ impl<'a> Update<'a> {
         if !deltas::is_worthwhile(blob) || self.store.has(&blob.digest).unwrap_or(true) {
             return Err(Whole::Needless);
         }
-        let earlier = self.earlier.get_or_init(|| async { self.local_images() }).await;
+        // The registry must not learn the digests of an image that was only built or loaded here.
+        let is_pulled = |image: &ImageRecord| image.digests.iter().any(|name| name.name() == self.name.name());
+        let earlier = self.earlier.get_or_init(|| async { deltas::earlier_images(self.store, self.name, is_pulled) });
+        let earlier = earlier.await;
         let sets = self.candidates(earlier.as_ref().map_err(Whole::clone)?, blob)?;
         if !from.is_far(endpoint).await {
             return Err(Whole::Needless);
@@ -174,15 +168,6 @@ impl<'a> Update<'a> {
         shared_bases(sets, (to, endpoint), from).await
     }
 
-    /// Lists the stored images of the repository: the one with the tag first, then the newest.
-    fn local_images(&self) -> Result<Vec<Earlier>, Whole> {
-        let mut images = self.store.images().map_err(Whole::failed)?;
-        images.retain(|image| image.digests.iter().any(|name| name.name() == self.name.name()));
-        images.sort_by_key(|image| image.names.contains(self.name));
-        let earlier = images.iter().rev().map(|image| image.layers.iter().map(Layer::from).collect());
-        Ok(earlier.map(|layers| Earlier { platform: None, layers }).collect())
-    }
-
     fn candidates(&self, earlier: &[Earlier], blob: &Descriptor) -> Result<Vec<Vec<Layer>>, Whole> {
         let entries = || self.manifests.iter().filter_map(|manifest| manifest.index()).flat_map(|it| &it.manifests);
         let sets = self.manifests.iter().find_map(|manifest| {
@@ -207,13 +192,12 @@ impl<'a> Update<'a> {
         let progress = Renamed { progress: self.progress, digest: &blob.digest };
         let file = fetch_transient(self.store, &client, &delta, &progress).await.map_err(Whole::failed)?;
         let file = file.ok_or_else(|| Whole::Failed("another process downloads it".to_owned()))?;
-        check_header(&file, blob.into(), bases)?;
+        deltas::check_header(&file, blob.into(), bases)?;
         Ok(Delta { file: Arc::new(file), digest: delta.digest, size: delta.size })
     }
 
     fn time_for(&self, blob: &Descriptor) -> Duration {
-        let time = WORK_WITHIN + Duration::from_secs(blob.size / WORK_RATE_MIN);
-        WORK_MAX.min(if self.saves_bytes { time * PATIENCE } else { time })
+        deltas::WORK_MAX.min(deltas::work_time(blob.size) * if self.saves_bytes { PATIENCE } else { 1 })
     }
 
     async fn work<T: Send + 'static>(
@@ -222,24 +206,8 @@ impl<'a> Update<'a> {
         work: impl FnOnce(&Scratch) -> Result<T, Whole> + Send + 'static,
     ) -> Result<T, Whole> {
         let _turn = self.turn.lock().await;
-        let work = async {
-            let permit = WORKERS.acquire().await.expect("the semaphore is never closed");
-            Scratch::in_store(self.store).spawn(move |scratch| (work(scratch), permit).0).await
-        };
-        let late = |_| Whole::Failed("this host is too busy to work on it".to_owned());
-        tokio::time::timeout(self.time_for(blob), work).await.map_err(late)?
+        deltas::work(self.store, self.time_for(blob), work).await
     }
-}
-
-/// Fails unless a downloaded delta is the one that was requested. With other bases, its source
-/// could test guesses about the other blobs of the receiver.
-fn check_header(mut delta: &File, target: Layer, bases: &[Digest]) -> Result<(), Whole> {
-    delta.rewind()?;
-    let header = Header::read(&mut BufReader::new(delta))?;
-    if header.target != target || header.bases.iter().any(|base| !bases.contains(base)) {
-        return Err(Whole::Failed("the registry sent a delta of other blobs".to_owned()));
-    }
-    Ok(())
 }
 
 /// Returns the bases that both sides have, of the first set that has any. It also opens them if
@@ -296,24 +264,5 @@ impl Progress for Renamed<'_> {
             Event::Retry { cause, wait_ms, .. } => self.progress.event(Event::Retry { digest, cause, wait_ms }),
             _ => {}
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use std::io::Write as _;
-
-    #[test]
-    fn a_delta_with_another_target_or_base_is_not_passed_on() {
-        let [new, old, private] = [b"new", b"old", b"own"].map(|text| Digest::sha256(text));
-        let target = Layer { digest: new, size: 3 };
-        let is_accepted = |digest: Digest, base: Digest| {
-            let mut file = tempfile::tempfile().unwrap();
-            let header = serde_json::json!({"target": Layer { digest, size: 3 }, "bases": [base], "method": "plain"});
-            writeln!(file, "shoal-delta 1\n{header}").unwrap();
-            check_header(&file, target, &[old]).is_ok()
-        };
-        assert!(is_accepted(new, old) && !is_accepted(new, private) && !is_accepted(private, old));
     }
 }
