@@ -33,5 +33,6 @@ mod spread;
 mod stack_plans;
 mod stack_releases;
 mod stacks;
+mod transfers;
 mod trust;
 mod volumes;

@@ -34,7 +34,12 @@ fn alive(node: &Node) -> u64 {
 
 /// Polls `check` until it returns a value. After `limit`, panics with a message that includes the
 /// diagnostic text returned by the `report` callback.
-fn eventually_or<T>(what: &str, limit: Duration, report: impl Fn() -> String, check: impl Fn() -> Option<T>) -> T {
+pub(super) fn eventually_or<T>(
+    what: &str,
+    limit: Duration,
+    report: impl Fn() -> String,
+    check: impl Fn() -> Option<T>,
+) -> T {
     soon(limit, check).unwrap_or_else(|| panic!("timed out after {limit:?} waiting for: {what}: {}", report()))
 }
 

@@ -151,6 +151,9 @@ fn mirror_survives_node_failure_network_outage_and_full_disk() {
         let status = status(first);
         status["state"]["running"].as_bool()?.then(|| status["node_name"].as_str().map(str::to_owned))?
     });
+    eventually("the status shows the progress", PATIENCE, || {
+        first.shoal(["image", "mirror", "status", "web"]).ok().contains(" left)").then_some(())
+    });
     let steward = mesh.nodes.iter().find(|node| node.name == name).expect("a node of the mesh");
     assert_ne!(steward.name, "n1", "only the far site's nodes do it");
     assert_eq!(far.digest("v3"), None, "the tag must be written last");
