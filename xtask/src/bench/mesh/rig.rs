@@ -54,7 +54,7 @@ pub(crate) struct Node {
 #[derive(Debug)]
 pub(crate) struct Rig {
     pub(crate) nodes: Vec<Node>,
-    pub(super) switch: String,
+    pub(crate) switch: String,
     pub(crate) folder: PathBuf,
 }
 
@@ -313,7 +313,7 @@ impl Node {
     }
 
     /// Starts the node, optionally in the given site.
-    pub(super) fn up_at(&self, token: Option<&str>, site: Option<&str>) -> Result<()> {
+    pub(crate) fn up_at(&self, token: Option<&str>, site: Option<&str>) -> Result<()> {
         let mut command = self.up_command(token);
         command.args(site.iter().flat_map(|site| ["--site", site]));
         let status = command.status().map_err(|error| error.to_string())?;
