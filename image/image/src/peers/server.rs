@@ -24,7 +24,7 @@ const SLOTS_MAX: usize = 8;
 const READS_MAX: usize = SLOTS_MAX * u128::BITS as usize;
 /// The time without a byte after which the other side counts as gone.
 const SILENCE: Duration = Duration::from_secs(30);
-/// The window from which a link is faster than the compression gains: about 14 MB/s.
+/// The window above which chunks are not compressed: about 20 MB/s between sites.
 const FAST_WINDOW: u64 = 4 << 20;
 const ZSTD_LEVEL: i32 = 3;
 /// The number of chunks that are sent as they are after one that did not shrink.
