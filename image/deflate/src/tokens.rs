@@ -127,6 +127,10 @@ fn contract_block(alphabets: &Alphabets, input: &mut BitReader, blob: &mut BitWr
             END => return alphabets.write(Token::End, blob),
             first @ ..=LONG_RUN => {
                 let count = if first == LONG_RUN { input.take(16)? } else { first };
+                // Empty runs would take time without counting towards the limit on the output.
+                if count == 0 {
+                    return Err(Defect::Code.into());
+                }
                 for _ in 0..count {
                     alphabets.write(Token::Literal(low_byte(input.take(8)?)), blob)?;
                 }

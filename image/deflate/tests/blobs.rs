@@ -111,6 +111,12 @@ fn tokens_keep_odd_padding_and_both_encodings_of_length_258() {
 }
 
 #[test]
+fn an_empty_run_of_literals_is_refused() {
+    let records: [&[u8]; 5] = [&[1], &HEADER, &[LAST_FIXED_BLOCK, 126, 0, 0], &[0, 0], &trailer(b"")];
+    assert_eq!(contract(&records.concat()).unwrap_err().to_string(), "a Huffman code or its symbol is not defined");
+}
+
+#[test]
 fn tokens_keep_long_runs_of_literals() {
     for length in [125, 126, 65_535, 65_536, 140_000] {
         let text = noise(length, 256);

@@ -21,8 +21,6 @@ use tracing::warn;
 
 /// The length of the part of a base by which a registry proves that it has the base.
 const SAMPLE_BYTES: u64 = 1024;
-/// The factor on the time for each step of a transfer for which nobody waits.
-const PATIENCE: u32 = 10;
 
 /// A side of a transfer.
 #[derive(Clone, Copy)]
@@ -151,18 +149,11 @@ impl<'a> DeltaTransfer<'a> {
         if !deltas::is_worthwhile(blob) {
             return Err(Whole::Needless);
         }
-        let endpoint = to.delta_endpoint()?;
         let source = match from {
-            Holder::Registry(from) => Some((from, from.delta_endpoint()?)),
+            Holder::Registry(from) => Some(from),
             Holder::Store(_) | Holder::Layout(_) => None,
         };
-        let mut is_wanted = self.saves_bytes;
-        for (repository, endpoint) in source.into_iter().chain([(to, endpoint)]) {
-            is_wanted = is_wanted || repository.is_far(endpoint).await;
-        }
-        if !is_wanted {
-            return Err(Whole::Needless);
-        }
+        let endpoint = receiving_endpoint(source, to, self.saves_bytes).await?;
         let earlier = self.earlier.get_or_init(|| async { to.earlier(self.name.tag()).await.map_err(Whole::failed) });
         let sets = self.candidates(earlier.await.as_ref().map_err(Whole::clone)?, blob)?;
         shared_bases(sets, (to, endpoint), from).await
@@ -197,7 +188,7 @@ impl<'a> DeltaTransfer<'a> {
     }
 
     fn time_for(&self, blob: &Descriptor) -> Duration {
-        deltas::WORK_MAX.min(deltas::work_time(blob.size) * if self.saves_bytes { PATIENCE } else { 1 })
+        if self.saves_bytes { deltas::patient_time(blob.size) } else { deltas::work_time(blob.size) }
     }
 
     async fn work<T: Send + 'static>(
@@ -208,6 +199,28 @@ impl<'a> DeltaTransfer<'a> {
         let _turn = self.turn.lock().await;
         deltas::work(self.store, self.time_for(blob), work).await
     }
+}
+
+/// Returns the endpoint of `to`, if layers from the registry `from` or from this host should reach
+/// it as deltas.
+async fn receiving_endpoint<'a>(
+    from: Option<&Repository>,
+    to: &'a Repository,
+    saves_bytes: bool,
+) -> Result<&'a Endpoint, Whole> {
+    let endpoint = to.delta_endpoint()?;
+    let source = from.map(Repository::delta_endpoint).transpose()?;
+    let mut is_wanted = saves_bytes;
+    for (repository, endpoint) in from.zip(source).into_iter().chain([(to, endpoint)]) {
+        is_wanted = is_wanted || repository.is_far(endpoint).await;
+    }
+    if is_wanted { Ok(endpoint) } else { Err(Whole::Needless) }
+}
+
+/// Returns true if layers would reach `to` as deltas, but it has no image yet.
+pub(crate) async fn lacks_bases(from: Option<&Repository>, to: &Repository, saves_bytes: bool) -> bool {
+    receiving_endpoint(from, to, saves_bytes).await.is_ok()
+        && to.earlier(None).await.map_or_else(|error| error.is_not_found(), |images| images.is_empty())
 }
 
 /// Returns the bases that both sides have, of the first set that has any. It also opens them if

@@ -20,8 +20,9 @@ mod tests;
 pub use bases::{BASES_MAX, Earlier, Layer, is_worthwhile};
 pub(crate) use bases::{IMAGES_MAX, LAYER_BYTES_MIN, candidates};
 pub use cache::{Cache, Work};
-pub(crate) use receiver::{WORK_MAX, check_header, earlier_images, work, work_time};
+pub(crate) use receiver::{check_header, earlier_images, work};
 pub use scratch::Scratch;
+pub(crate) use scratch::{patient_time, work_time};
 
 use crate::compress::blocks;
 use crate::layer::compression::{self, Compression};
@@ -143,10 +144,10 @@ pub fn make(scratch: &Scratch, digest: Digest, blob: &File, bases: &Bases) -> Re
         return Err(Whole::NoBase);
     }
     let (method, recipe) = method_of(scratch, blob)?;
-    let base = expand(scratch, method, &sources)?;
+    let base = scratch.watched(expand(scratch, method, &sources)?);
     let mut expanded: Box<dyn Read> = match method {
-        Method::Bytes => Box::new(rewound(blob)?),
-        Method::Tokens => Box::new(expand(scratch, method, &[blob])?),
+        Method::Bytes => Box::new(scratch.watched(rewound(blob)?)),
+        Method::Tokens => Box::new(scratch.watched(expand(scratch, method, &[blob])?)),
         Method::Plain | Method::Gzip | Method::Zstd | Method::Recipe => Box::new(plain(scratch, blob)?),
     };
     let header = Header { target, bases: bases.iter().map(|(digest, _)| *digest).collect(), method };
@@ -191,8 +192,9 @@ pub fn apply(
         return Err(invalid("its blob is too large for its bases"));
     }
     let recipe = if header.method == Method::Recipe { read_recipe(&mut delta)? } else { Vec::new() };
-    let base = expand(scratch, header.method, &sources)?;
-    let mut patched = scratch.reader(delta::Patched::new(&base, delta), expanded_max(size));
+    let base = scratch.watched(expand(scratch, header.method, &sources)?);
+    let mut delta = scratch.watched(delta);
+    let mut patched = scratch.reader(delta::Patched::new(&base, &mut delta), expanded_max(size));
     let mut out = scratch.writer(Hashed::new(out, digest.algorithm()), size);
     match header.method {
         Method::Plain | Method::Bytes => io::copy(&mut patched, &mut out).map(drop),
@@ -227,7 +229,7 @@ fn method_of(scratch: &Scratch, blob: &File) -> io::Result<(Method, Option<Vec<u
         Compression::Gzip => {
             // The search for a recipe has no limit of its own.
             io::copy(&mut plain(scratch, blob)?, &mut io::sink())?;
-            match deflate::recipe(&mut rewound(blob)?)? {
+            match deflate::recipe(&mut scratch.watched(rewound(blob)?))? {
                 Some(recipe) => (Method::Recipe, Some(recipe)),
                 None => (Method::Tokens, None),
             }
@@ -267,8 +269,14 @@ fn expand(scratch: &Scratch, method: Method, blobs: &[&File]) -> io::Result<File
 fn read_recipe(delta: &mut dyn Read) -> io::Result<Vec<u8>> {
     let mut length = [0; 8];
     delta.read_exact(&mut length)?;
-    let packed = delta.take(u64::from_le_bytes(length));
-    let mut decoder = zstd::stream::read::Decoder::new(packed)?;
+    let mut packed = delta.take(u64::from_le_bytes(length));
+    // zstd's decoders for its obsolete formats ignore the limit on the window.
+    let mut magic = [0; 4];
+    packed.read_exact(&mut magic)?;
+    if u32::from_le_bytes(magic) != zstd::zstd_safe::MAGICNUMBER {
+        return Err(invalid("its recipe is not a zstd frame"));
+    }
+    let mut decoder = zstd::stream::read::Decoder::new(magic.as_slice().chain(packed))?.single_frame();
     decoder.window_log_max(RECIPE_BYTES_MAX.ilog2())?;
     let mut recipe = Vec::new();
     if decoder.take(RECIPE_BYTES_MAX as u64 + 1).read_to_end(&mut recipe)? > RECIPE_BYTES_MAX {

@@ -61,6 +61,8 @@ fn a_mirror_sends_only_the_difference_between_registries_of_shoal() {
     assert!(source.down() + destination.up() < DELTA_BYTES_MAX, "{} and {}", source.down(), destination.up());
     assert_eq!(far.digest("app:v2"), near.digest("app:v2"));
     is_clean(&scratch.join("far"));
+    let first_run = mirror(&format!("{}/empty", destination.address), &[]);
+    assert!(first_run.stderr.contains("bytes saved by deltas"), "one tag is the base of the other: {first_run:?}");
 
     let other = Served::theirs(&scratch);
     let link = Proxy::far(&other.address);

@@ -102,7 +102,7 @@ impl Collection {
     }
 
     /// Returns the client, if this is a registry's repository.
-    pub(super) fn repository(&self) -> Option<&Repository> {
+    pub(crate) fn repository(&self) -> Option<&Repository> {
         match self {
             Self::Registry(_, repository) => Some(repository),
             Self::Layout(_) | Self::Folders(_) => None,

@@ -33,7 +33,8 @@ type Key = (Digest, Vec<Digest>);
 #[derive(Debug)]
 struct Entry {
     work: Work<Delta>,
-    begun: Instant,
+    /// The time at which its failure was noticed.
+    failed: Option<Instant>,
     used: Instant,
 }
 
@@ -42,9 +43,9 @@ impl Entry {
         self.work.clone().now_or_never()
     }
 
-    fn is_expired(&self, now: Instant) -> bool {
+    fn is_expired(&mut self, now: Instant) -> bool {
         let has_failed = matches!(self.result(), Some(Err(Whole::Failed(_))));
-        now - self.used > KEPT_FOR || (has_failed && now - self.begun > FAILURE_KEPT_FOR)
+        now - self.used > KEPT_FOR || (has_failed && now - *self.failed.get_or_insert(now) > FAILURE_KEPT_FOR)
     }
 }
 
@@ -79,11 +80,15 @@ impl Cache {
             None if bases.is_empty() => return Err(Whole::NoBase),
             None => {
                 let permit = self.workers.acquire(party).await;
+                let scratch = scratch.timed(blob.metadata()?.len());
                 let make = move |scratch: &Scratch| (super::make(scratch, digest, &blob, &bases), permit).0;
                 self.find_or_begin(key, Instant::now(), || scratch.spawn(make).shared())
             }
         };
-        work.await
+        let result = work.await;
+        // This notes the time of a failure.
+        self.trim(Instant::now());
+        result
     }
 
     /// Returns the work on a delta, if it has begun.
@@ -98,7 +103,7 @@ impl Cache {
     /// Returns the work on a delta, and calls `begin` unless it has begun.
     fn find_or_begin(&self, key: Key, now: Instant, begin: impl FnOnce() -> Work<Delta>) -> Work<Delta> {
         let mut entries = locked(&self.entries);
-        entries.entry(key).or_insert_with(|| Entry { work: begin(), begun: now, used: now }).work.clone()
+        entries.entry(key).or_insert_with(|| Entry { work: begin(), failed: None, used: now }).work.clone()
     }
 
     /// Drops the expired results, and the least recently used ones above the limits.
@@ -146,8 +151,8 @@ mod tests {
         add(2, made(KEPT_BYTES_MAX / 2));
         add(3, made(1));
         add(4, std::future::ready(Err(Whole::Failed("the disk is full".to_owned()))).boxed().shared());
-        assert_eq!(kept(5), [0, 2, 3, 4]);
-        assert_eq!(kept(100), [0, 2, 3], "a failure is tried again");
+        assert_eq!(kept(100), [0, 2, 3, 4], "a failure after long work is kept too");
+        assert_eq!(kept(200), [0, 2, 3], "a failure is tried again");
         assert!(kept(4000).is_empty());
     }
 }

@@ -8,19 +8,8 @@ use std::io::{BufReader, Seek as _};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
-/// The time for each step of the work on a delta, which includes the wait for a free worker.
-const WORK_WITHIN: Duration = Duration::from_secs(60);
-/// A step gets another second for this many bytes of the blob. A slow processor manages that rate.
-const WORK_RATE_MIN: u64 = 1 << 20;
-/// The longest time for a step, whatever size a manifest claims.
-pub(crate) const WORK_MAX: Duration = Duration::from_secs(3600);
 /// Bounds the deltas in work in this process. Each takes up to 350 MB.
 static WORKERS: Semaphore = Semaphore::const_new(2);
-
-/// Returns the time for one step of the work on the delta of a blob of `size` bytes.
-pub(crate) fn work_time(size: u64) -> Duration {
-    WORK_MAX.min(WORK_WITHIN + Duration::from_secs(size / WORK_RATE_MIN))
-}
 
 /// Runs `work` on one of the [`WORKERS`], and ends it after the time `within`.
 pub(crate) async fn work<T: Send + 'static>(

@@ -117,6 +117,25 @@ fn dropping_the_result_ends_the_work() {
 }
 
 #[test]
+fn no_work_goes_on_after_its_deadline() {
+    let (_folder, store) = scratch();
+    let [old, new] = [1, 2].map(|version| text(0, version));
+    let mut late = Scratch::in_store(&store).timed(0);
+    assert!(make(&late, Digest::sha256(&new), &file(&new), &bases(&old)).is_ok());
+    late.deadline = Some(std::time::Instant::now());
+    let error = make(&late, Digest::sha256(&new), &file(&new), &bases(&old)).unwrap_err().to_string();
+    assert!(error.contains("took too long"), "{error}");
+    assert!(delta::Base::read_exact_at(&late.watched(file(&old)), &mut [0], 0).is_err());
+}
+
+#[test]
+fn a_recipe_is_a_frame_of_the_current_zstd_format() {
+    let read = |frame: &[u8]| read_recipe(&mut [&(frame.len() as u64).to_le_bytes(), frame].concat().as_slice());
+    assert_eq!(read(&zstd::bulk::compress(b"recipe", 1).unwrap()).unwrap(), b"recipe");
+    assert_eq!(read(b"other").unwrap_err().to_string(), "its recipe is not a zstd frame");
+}
+
+#[test]
 fn an_update_needs_its_base_and_gives_the_same_image() {
     let (_here, store) = scratch();
     let [old, new] = [1, 2].map(|version| {

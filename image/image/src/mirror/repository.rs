@@ -3,6 +3,7 @@
 use super::ledger::{self, Entries, Entry, Ledger, Rules, Side, Step, decide, intent_key, referrer_key, tag_in};
 use super::order;
 use crate::copy::{Batch, Collection, Copied, CopyError, CopyOptions, History, Pushed, Transfer, subject_tag};
+use crate::delta_transfer::lacks_bases;
 use crate::progress::{Event, Progress};
 use crate::remote::client::{TagState, TagWrite};
 use crate::store::Store;
@@ -14,7 +15,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fmt;
 use std::sync::Mutex;
 use text::error::chain;
-use tokio::sync::Semaphore;
+use tokio::sync::{OnceCell, Semaphore};
 
 /// Maximum number of tags in work, in all repositories together. Each takes a connection.
 pub(super) const TAGS_IN_FLIGHT_MAX: usize = 32;
@@ -112,6 +113,10 @@ pub(super) struct Pair<'a> {
     referrers: Mutex<HashSet<String>>,
     /// The [`subject_tag`] of each manifest whose artifacts were copied.
     followed: Mutex<HashSet<String>>,
+    /// The tag that is copied alone, if one is.
+    first: OnceCell<Option<String>>,
+    /// The tags that wait for `first`, or `None` once that is over.
+    deferred: Mutex<Option<Vec<String>>>,
 }
 
 impl History for Pair<'_> {
@@ -153,6 +158,8 @@ impl<'a> Pair<'a> {
             entries,
             referrers: Mutex::default(),
             followed: Mutex::default(),
+            first: OnceCell::new(),
+            deferred: Mutex::new(Some(Vec::new())),
         }
     }
 
@@ -175,6 +182,9 @@ impl<'a> Pair<'a> {
         self.plan(related.iter().filter(|tag| is_new(tag) || is_signed(tag)).cloned().collect()).await;
         let saved = self.save(&self.known).await?;
         let mut outcomes = self.all(images, &agreed).await;
+        let deferred = locked(&self.deferred).take().unwrap_or_default();
+        outcomes.extend(self.all(deferred, &HashMap::new()).await);
+        outcomes.sort_by(|one, other| one.0.cmp(&other.0));
         let recorded: HashSet<&str> = self.known.keys().filter_map(|key| tag_in(key)).collect();
         related.retain(|tag| match comes_along(tag) {
             true => is_wanted(tag) || self.is_followed(tag) || recorded.contains(tag.as_str()),
@@ -277,7 +287,7 @@ impl<'a> Pair<'a> {
         };
     }
 
-    /// Mirrors one tag. Returns `None` if the tag is none of the mirror's business.
+    /// Mirrors one tag. Returns `None` if the tag is none of the mirror's business, or is deferred.
     async fn tag(&self, tag: &str, agreed: Option<States>) -> Result<Option<Outcome>, CopyError> {
         if !is_tag(tag) {
             // An OCI layout allows any name, and one such as `../x` could escape from the
@@ -302,6 +312,9 @@ impl<'a> Pair<'a> {
                 if let Some(reason) = self.objection(tag, from, to) {
                     return Ok(Some(Outcome::Failed(reason.to_owned())));
                 }
+                if self.defers(tag, side).await {
+                    return Ok(None);
+                }
                 let old = to.digest;
                 let outdated = old.filter(|_| self.run.options.rules.two_way && !order::undoes_push(from, to));
                 match self.copy(tag, side, states, outdated).await? {
@@ -323,6 +336,20 @@ impl<'a> Pair<'a> {
                 return Ok((is_listed && entry.is_none()).then(|| Outcome::Failed(reason.to_owned())));
             }
         }))
+    }
+
+    /// Returns true if the copy of `tag` must wait for another, whose image is its base for deltas.
+    /// That is the first copy into an empty repository.
+    async fn defers(&self, tag: &str, side: Side) -> bool {
+        let options = self.run.options;
+        let (from, to) = self.towards(side);
+        let has_several = from.tags.as_ref().is_some_and(|tags| tags.len() > 1);
+        let Some(to) = to.collection.repository().filter(|_| has_several && !options.dry_run) else { return false };
+        let choose = || async {
+            lacks_bases(from.collection.repository(), to, options.is_continuous).await.then(|| tag.to_owned())
+        };
+        let is_later = self.first.get_or_init(choose).await.as_ref().is_some_and(|first| first != tag);
+        locked(&self.deferred).as_mut().filter(|_| is_later).map(|tags| tags.push(tag.to_owned())).is_some()
     }
 
     /// Returns the reason not to copy a tag, if a member is behind or mirrors form a ring.

@@ -153,7 +153,7 @@ impl Registry {
         let bases = self.open_bases(target.repository, &header.bases).await?;
         let permit = self.deltas.workers.acquire(&party::current()).await;
         let mut blob = upload.create_rebuilt()?;
-        let work = self.scratch().spawn(move |scratch| {
+        let work = self.scratch().timed(size).spawn(move |scratch| {
             let _permit = permit;
             // The client may never ask for the result.
             deltas::apply(scratch, &header, &mut delta, &bases, &mut blob).inspect_err(|_| drop(blob.set_len(0)))?;
