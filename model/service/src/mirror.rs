@@ -140,6 +140,14 @@ pub struct State {
     pub extra: BTreeMap<String, serde_json::Value>,
 }
 
+impl State {
+    /// Returns true if bytes have moved since the previous update of a running transfer.
+    #[must_use]
+    pub fn is_moving(&self) -> bool {
+        self.running && self.progress.is_some_and(|progress| progress.rate > 0)
+    }
+}
+
 /// The state of a running transfer. In a mirror, a blob counts for its download and for its upload.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "MirrorProgress")]

@@ -20,13 +20,12 @@ use image::progress::Tally;
 use image::remote::config::Loopback;
 use p2p::Mesh;
 use p2p::mesh::Error;
-use schedule::{REPORT_INTERVAL_MS, Seen, pause, runs_on_push, turn};
+use schedule::{REPORT_INTERVAL_MS, Seen, gives_way, pause, runs_on_push, turn};
 use scheduler::core::Core;
 use secrets::Secrets;
 use service::mirror::{Policy, Report, State, VERSION};
 use service::{Ms, Node, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
@@ -107,6 +106,14 @@ pub(crate) struct Context {
     pub(crate) pushes: Arc<Pushes>,
 }
 
+/// The reason why a job ends early.
+#[derive(Debug, Clone, Copy)]
+enum Stop {
+    Removed,
+    /// Another node runs the same policy.
+    GaveWay,
+}
+
 /// Runs each mirror policy whenever it is this node's turn. Its maps are keyed by policy id.
 pub(crate) struct Runner {
     context: Context,
@@ -114,8 +121,8 @@ pub(crate) struct Runner {
     /// The time at which this node learned of each policy.
     since: BTreeMap<String, Ms>,
     seen: BTreeMap<(NodeId, String), Seen>,
-    /// The jobs on this node. Setting a job's flag cancels it.
-    running: BTreeMap<String, (AbortHandle, Arc<AtomicBool>)>,
+    /// The jobs on this node. Setting a job's reason cancels it.
+    running: BTreeMap<String, (AbortHandle, Arc<OnceLock<Stop>>)>,
     /// The policies that should run early, because an image was pushed to their source.
     triggered: BTreeSet<String>,
 }
@@ -168,8 +175,12 @@ impl Runner {
         let of = policy.clone();
         let is_triggered = self.triggered.contains(&policy.id);
         let own = of_policy.get(&me).map(|seen| seen.state.clone()).unwrap_or_default();
+        let stop = self.running.get(&policy.id).map(|(_, stop)| Arc::clone(stop));
         let query = move |core: &Core, _| {
             of_policy.retain(|node, _| core.is_trusted(node));
+            if let Some(stop) = stop.filter(|_| gives_way(&me, core.nodes(), &of_policy, now)) {
+                let _ = stop.set(Stop::GaveWay);
+            }
             // Compute when this node should run the mirror job. It runs at once if an image was
             // just pushed and this node is responsible for the job. Otherwise it follows the
             // schedule. A node whose table may be outdated runs nothing, because the policy
@@ -189,9 +200,9 @@ impl Runner {
             self.triggered.remove(&policy.id);
         }
         if starts {
-            let unwanted = Arc::new(AtomicBool::new(false));
-            let job = run(self.context.clone(), policy.clone(), own, Arc::clone(&self.permits), Arc::clone(&unwanted));
-            self.running.insert(policy.id.clone(), (self.context.handle.tasks.spawn("mirror run", job), unwanted));
+            let stop = Arc::default();
+            let job = run(self.context.clone(), policy.clone(), own, Arc::clone(&self.permits), Arc::clone(&stop));
+            self.running.insert(policy.id.clone(), (self.context.handle.tasks.spawn("mirror run", job), stop));
         }
     }
 
@@ -200,8 +211,8 @@ impl Runner {
         let exists = |id: &String| policies.iter().any(|policy| policy.id == *id);
         self.since.retain(|id, _| exists(id));
         self.triggered.retain(exists);
-        for (_, (_, unwanted)) in self.running.iter().filter(|(id, _)| !exists(id)) {
-            unwanted.store(true, Ordering::Relaxed);
+        for (_, (_, stop)) in self.running.iter().filter(|(id, _)| !exists(id)) {
+            let _ = stop.set(Stop::Removed);
         }
         for (node, id) in self.seen.keys() {
             if *node == self.context.me && !exists(id) && !self.running.contains_key(id) {
@@ -235,11 +246,11 @@ fn note_changes(seen: &mut BTreeMap<(NodeId, String), Seen>, states: Vec<(NodeId
     seen.retain(|key, _| present.contains(key));
 }
 
-/// Copies the images of a policy, until `unwanted` is set.
+/// Copies the images of a policy, until `stop` is set.
 async fn copy(
     context: &Context,
     policy: Policy,
-    unwanted: Arc<AtomicBool>,
+    stop: Arc<OnceLock<Stop>>,
     tally: Arc<Tally>,
 ) -> Result<Report, HostError> {
     let logins = logins::read(&context.secrets, &policy).await.map_err(HostError::of)?;
@@ -248,17 +259,16 @@ async fn copy(
     let images = Arc::clone(&context.images);
     blocking(move || {
         let run = MirrorRun { policy: &policy, logins, own, ledger: &ledger, progress: &*tally };
-        images.mirror(&run, &|| unwanted.load(Ordering::Relaxed))
+        images.mirror(&run, &|| stop.get().is_some())
     })
     .await
 }
 
 /// Runs a policy once and publishes the result.
-async fn run(context: Context, policy: Policy, before: State, permits: Arc<Semaphore>, unwanted: Arc<AtomicBool>) {
+async fn run(context: Context, policy: Policy, before: State, permits: Arc<Semaphore>, stop: Arc<OnceLock<Stop>>) {
     let mut pushed = context.pushes.count.subscribe();
     let permit = permits.acquire().await;
-    let ended = || unwanted.load(Ordering::Relaxed);
-    if ended() {
+    if stop.get().is_some() {
         return;
     }
     let mut state = State {
@@ -279,7 +289,7 @@ async fn run(context: Context, policy: Policy, before: State, permits: Arc<Semap
         ..State::default()
     };
     let tally = Arc::new(Tally::default());
-    let mut work = std::pin::pin!(copy(&context, policy.clone(), Arc::clone(&unwanted), Arc::clone(&tally)));
+    let mut work = std::pin::pin!(copy(&context, policy.clone(), Arc::clone(&stop), Arc::clone(&tally)));
     let mut period = PUBLISH_AFTER;
     let done = loop {
         let since = tokio::time::Instant::now();
@@ -294,13 +304,18 @@ async fn run(context: Context, policy: Policy, before: State, permits: Arc<Semap
     };
     state.progress = None;
     drop(permit);
-    if ended() {
+    if let Some(stop) = stop.get() {
         let Policy { name, from, to, .. } = &policy;
-        journal::note(
-            "mirror",
-            Subject::Mirror(name),
-            &format!("the mirror was removed: stopped copying from {from} to {to}"),
-        );
+        let reason = match stop {
+            Stop::Removed => "the mirror was removed",
+            Stop::GaveWay => {
+                // A run that was cut short is no result, so the previous one stays the last.
+                let previous = State { running: false, progress: None, began_ms: before.began_ms, ..state };
+                publish(&context, &State { ended_ms: before.ended_ms, ..previous }).await;
+                "another node runs the mirror too"
+            }
+        };
+        journal::note("mirror", Subject::Mirror(name), &format!("{reason}: stopped copying from {from} to {to}"));
         return;
     }
     state.running = false;
@@ -363,6 +378,7 @@ mod tests {
     use p2p::supervisor::Spawner;
     use scheduler::core::{Config, Event};
     use service::{NodeFacts, NodeLiveness};
+    use std::sync::atomic::Ordering;
     use testnode::idle::Idle;
 
     async fn eventually(what: impl Fn() -> bool) {

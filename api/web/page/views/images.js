@@ -128,7 +128,8 @@ function Mirrors() {
         ],
         [
           "Saved by deltas",
-          ({ state }) => html`${bytes(state?.saved_total ?? 0)}<small>${state?.report?.whole}</small>`,
+          ({ state }) =>
+            html`${bytes(state?.saved_total ?? 0)}<small>${progress(state) ? "" : state?.report?.whole}</small>`,
           "long optional",
         ],
         [
@@ -156,6 +157,8 @@ function MirrorDelay() {
 /** @param {Api.MirrorState | null} [state] @returns {import("../parts/status.js").Status} */
 function mirrorStatus(state) {
   if (!state) return ["idle", "waiting"];
+  // The errors are those of the previous run.
+  if (state.progress?.rate) return ["warn", "copying"];
   if (state.error || state.report?.failed) return ["bad", "failed"];
   return state.running ? ["warn", "copying"] : ["good", "in sync"];
 }

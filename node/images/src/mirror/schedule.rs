@@ -67,6 +67,23 @@ pub(super) fn runs_on_push<'a>(
     order.first() == Some(&me) && !order.iter().any(|node| busy(node))
 }
 
+/// Returns true if the run of `me` should end, because another node has begun one earlier and
+/// moves bytes. Two runs overlap after a partition, and would send the same blobs twice.
+pub(super) fn gives_way<'a>(
+    me: &NodeId,
+    nodes: impl Iterator<Item = &'a Node>,
+    states: &BTreeMap<NodeId, Seen>,
+    now: Ms,
+) -> bool {
+    let Some(own) = states.get(me).filter(|own| own.state.running) else { return false };
+    let alive = nodes.filter(|node| node.liveness == NodeLiveness::Alive);
+    alive.filter_map(|node| states.get_key_value(&node.id)).any(|(node, Seen { state, at })| {
+        // The status of a node that was killed and has started again says that it moves bytes.
+        let is_fresh = now.saturating_sub(*at) < REPORT_INTERVAL_MS;
+        is_fresh && state.is_moving() && (state.began_ms, node) < (own.state.began_ms, me)
+    })
+}
+
 /// Returns the delay between a successful mirror run and the next one. The delay is a tenth of the
 /// time since the source last changed, clamped to the policy's bounds. A source that does not
 /// change is therefore polled less and less often.
@@ -201,6 +218,23 @@ mod tests {
         nodes.iter_mut().find(|node| node.id == steward).unwrap().liveness = NodeLiveness::Down;
         let next = turns(&states, &nodes);
         assert_eq!((next.len(), next[0].0), (2, 10_500));
+    }
+
+    #[test]
+    fn of_two_runs_the_later_one_ends_while_the_earlier_one_moves_bytes() {
+        let who = |nodes: &[Node], rate, now| {
+            let run = |began_ms| {
+                let progress = Some(service::mirror::Progress { moved: 1, left: 1, rate });
+                Seen { state: State { began_ms, progress, ..seen(0, true, "").state }, at: 100 }
+            };
+            let states = BTreeMap::from([("a".into(), run(2)), ("b".into(), run(1)), ("c".into(), run(1))]);
+            ["a", "b", "c", "d"].map(|me| gives_way(&me.into(), nodes.iter(), &states, now))
+        };
+        let mut nodes = nodes();
+        assert_eq!(who(&nodes, 1, 100), [true, false, true, false]);
+        assert_eq!([who(&nodes, 0, 100), who(&nodes, 1, 100 + REPORT_INTERVAL_MS)], [[false; 4]; 2]);
+        nodes[1].liveness = NodeLiveness::Down;
+        assert_eq!(who(&nodes, 1, 100), [true, false, false, false]);
     }
 
     #[test]

@@ -106,9 +106,10 @@ pub(crate) fn status(client: &Client, status: &Status) -> Result<(), Error> {
         view.state.iter().flat_map(|state| state.report.reasons.iter().chain([&state.error, &state.report.whole]));
     let mut reasons: Vec<String> = reasons.filter(|reason| !reason.is_empty()).cloned().collect();
     reasons.dedup();
+    let run = if is_moving(&view) { "the previous run: " } else { "" };
     print(&status.output, &[view])?;
     for reason in reasons {
-        eprintln!("shoal: {}: {reason}", status.name);
+        eprintln!("shoal: {}: {run}{reason}", status.name);
     }
     Ok(())
 }
@@ -124,6 +125,8 @@ pub(crate) fn rm(client: &Client, Names { names }: &Names) -> Result<(), Error> 
 fn print(output: &Output, views: &[MirrorView]) -> Result<(), Error> {
     output.print(&["NAME", "SOURCE", "DESTINATION", "NODE", "STATE", "TAGS", "SAVED", "LAST", "ERROR"], views, |view| {
         let (last, tags) = match &view.state {
+            // The counts are those of the previous run.
+            Some(state) if word(view) == "copying" => (ago(state.began_ms), "-".to_owned()),
             Some(state) if state.ended_ms > 0 || state.running => (
                 ago(state.ended_ms.max(state.began_ms)),
                 format!("{}/{}", state.report.tags - state.report.failed, state.report.tags),
@@ -153,11 +156,15 @@ fn progress(view: &MirrorView) -> Option<String> {
     view.state.as_ref()?.progress.filter(|progress| progress.left > 0).map(|progress| format!(" ({progress})"))
 }
 
+fn is_moving(view: &MirrorView) -> bool {
+    view.state.as_ref().is_some_and(service::mirror::State::is_moving)
+}
+
 fn word(view: &MirrorView) -> &'static str {
     match &view.state {
         None => "waiting",
         // The errors are those of the previous run.
-        Some(state) if state.progress.is_some_and(|progress| progress.rate > 0) => "copying",
+        Some(state) if state.is_moving() => "copying",
         Some(state) if !state.error.is_empty() => "failed",
         Some(state) if state.report.failed > 0 => "partly failed",
         Some(state) if state.running => "copying",
@@ -168,7 +175,7 @@ fn word(view: &MirrorView) -> &'static str {
 /// Returns the error from the mirror's most recent sync, truncated to fit a table cell.
 fn error(view: &MirrorView) -> String {
     const CHARS_MAX: usize = 60;
-    let Some(state) = &view.state else { return String::new() };
+    let Some(state) = view.state.as_ref().filter(|state| !state.is_moving()) else { return String::new() };
     let reason = if state.error.is_empty() { state.report.reasons.first() } else { Some(&state.error) };
     text::words::shorten(reason.map_or("", String::as_str), CHARS_MAX)
 }
