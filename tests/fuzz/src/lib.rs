@@ -2,6 +2,7 @@
 //!
 //! To add a target, write its function, list it in [`TARGETS`] and put seeds into `corpus/NAME`.
 
+mod blobs;
 mod bundles;
 mod deltas;
 mod dns;
@@ -31,6 +32,8 @@ pub const TARGETS: &[(&str, Target)] = &[
     ("patch", deltas::patch),
     ("recipe", deltas::recipe),
     ("tokens", deltas::tokens),
+    ("blob_requests", blobs::requests),
+    ("blob_replies", blobs::replies),
     ("frame", peers::frame),
     ("message", peers::message),
     ("peer", peers::peer),
