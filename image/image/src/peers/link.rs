@@ -2,6 +2,7 @@
 //!
 //! The heartbeats of the mesh share a connection with the stream, and wait behind its bytes. So a
 //! source may send only as much ahead as has arrived in the last round trip and a short time more.
+//! At the start of a stream, it may send twice as much.
 
 use super::source::{Peer, Peers};
 use super::wire::{self, ALIVE_EVERY, CHUNK_BYTES, Reply, Request};
@@ -24,6 +25,10 @@ const FAR_QUEUE_TIME: Duration = Duration::from_millis(200);
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(700);
 /// The bytes in flight at the start. They take one second at 128 kbit/s.
 const WINDOW_FIRST: u64 = 16 << 10;
+/// The window is doubled for this many round trips, and at most for this time. It would otherwise
+/// open more slowly than that of TCP.
+const START_ROUND_TRIPS: u32 = 10;
+const START_MAX: Duration = Duration::from_secs(1);
 /// The limits of the bytes in flight. The upper one allows 160 MB/s at a round trip of 100 ms.
 const WINDOW_BYTES: Range<u64> = 4 << 10..16 << 20;
 /// The time without a byte after which a stream counts as broken.
@@ -92,6 +97,7 @@ impl Stream {
 
     pub(super) fn opened(&mut self, round_trip: Duration) {
         self.pace.span += round_trip.min(ROUND_TRIP_MAX);
+        self.pace.start = START_MAX.min(round_trip * START_ROUND_TRIPS);
     }
 
     /// Counts a chunk, also one that is no longer wanted, and grants new credit.
@@ -272,6 +278,8 @@ async fn read<F: Future>(mut stream: impl AsyncRead + Unpin, report: impl Fn(New
 #[derive(Debug)]
 struct Pace {
     span: Duration,
+    /// The time on `clock` at which the start ends.
+    start: Duration,
     clock: Duration,
     waits_since: Instant,
     /// The time of each chunk, its bytes on the link, and its bytes of a blob.
@@ -287,6 +295,7 @@ impl Pace {
     fn new(span: Duration) -> Self {
         Self {
             span,
+            start: Duration::ZERO,
             clock: Duration::ZERO,
             waits_since: Instant::now(),
             arrivals: VecDeque::new(),
@@ -297,9 +306,13 @@ impl Pace {
         }
     }
 
+    fn gain(&self) -> u64 {
+        if self.clock < self.start { 2 } else { 1 }
+    }
+
     /// Returns the bytes of blobs that should be requested ahead.
     fn depth(&self) -> u64 {
-        (self.of_blobs + WINDOW_FIRST).min(WINDOW_BYTES.end)
+        (self.gain() * self.of_blobs + WINDOW_FIRST).min(WINDOW_BYTES.end)
     }
 
     /// Counts a chunk. Returns new credit if it is worth a message.
@@ -315,7 +328,7 @@ impl Pace {
             self.of_blobs -= of_blobs;
         }
         self.received += chunk.sent;
-        let window = self.on_link + WINDOW_BYTES.start;
+        let window = WINDOW_BYTES.end.min(self.gain() * self.on_link) + WINDOW_BYTES.start;
         let total = self.received + window;
         (total >= self.granted + window / 8).then(|| {
             self.granted = total;

@@ -263,7 +263,7 @@ async fn a_long_round_trip_costs_as_much_as_a_slow_start() {
     let bytes = noise(8 << 20);
     let holder = Node::with(Manner::Honest, Some((1 << 30, Duration::from_millis(100))), &bytes);
     let seconds = timed(&bytes, View::of(&[&holder])).await.unwrap();
-    assert!(seconds < 1.3, "{seconds} s");
+    assert!(seconds < 1.0, "{seconds} s");
 }
 
 #[tokio::test(start_paused = true)]
