@@ -113,6 +113,13 @@ fn images_cross_a_full_link_in_both_directions_and_no_node_is_suspected() {
         (second.shoal(["ps"]).ok().contains("there") && first.shoal(["ps"]).ok().contains("back")).then_some(())
     };
     eventually_or("both images arrive", SLOW, instances, has_arrived);
+
+    load(first, &Scratch::new("files"), "localhost/next:1", 100_000);
+    let _ = first.shoal(["service", "update", "-d", "--image", "localhost/next:1", "there"]).ok();
+    let shows_progress = |line: &str| line.contains("next:1") && line.contains("/s, ");
+    eventually_or("an update shows it too", PATIENCE, instances, || {
+        instances().lines().any(shows_progress).then_some(())
+    });
 }
 
 #[test]
@@ -131,5 +138,68 @@ fn a_holder_removes_its_damaged_blob_and_load_repairs_it() {
     let events = || first.shoal(["mesh", "events", "--since", "1h"]).ok();
     eventually_or("the holder reports it", PATIENCE, events, || events().contains("removed the damaged").then_some(()));
     let _ = first.shoal(["load", "-i"]).arg(&archive).ok();
+    all_run(&mesh.nodes[1..], "app");
+}
+
+/// Returns the index of the node that leads the fetch for the service `name`, once it is half done.
+fn leader(mesh: &Mesh, name: &str, before: u64) -> usize {
+    let first = &mesh.nodes[0];
+    let has_half = || (sent(&first.host) - before > LAYER_BYTES / 2).then_some(());
+    eventually_or("half has crossed", SLOW, || first.shoal(["service", "ps", name]).ok(), has_half);
+    let connections = first.host.cmd("ss").args(["-tniOH", "state", "established"]).ok();
+    let acked = |line: &&str| line.split_once("bytes_acked:")?.1.split(' ').next()?.parse::<u64>().ok();
+    let busiest = connections.lines().max_by_key(acked).expect("the holder has connections");
+    let is_peer = |node: &Node| busiest.contains(&format!("{}:", node.address));
+    mesh.nodes.iter().rposition(is_peer).expect("its peer is a node")
+}
+
+#[test]
+fn the_next_leader_goes_on_where_a_killed_one_has_stopped_and_a_worker_waits_for_it() {
+    let far: &[&str] = &["--site", "b"];
+    let mut mesh = Mesh::with(&[&["--site", "a"], far, far, far]);
+    let worker = Host::new("worker");
+    let address = mesh.lan.plug(&worker);
+    mesh.join_as("worker", worker, address, far);
+    load(&mesh.nodes[0], &Scratch::new("files"), "localhost/app:1", LAYER_BYTES);
+    limit(&mesh.nodes[0].host, "8mbit");
+    let before = sent(&mesh.nodes[0].host);
+    create(&mesh, "app", "localhost/app:1");
+    let leader = leader(&mesh, "app", before);
+    mesh.nodes[leader].kill();
+    mesh.nodes.swap(1, leader);
+    all_run(&mesh.nodes[2..], "app");
+    let bytes = sent(&mesh.nodes[0].host) - before;
+    assert!(bytes < LAYER_BYTES * 3 / 2, "{bytes} bytes crossed");
+}
+
+#[test]
+fn the_registry_of_the_mesh_copies_an_update_to_another_site_as_a_delta() {
+    let mesh = Mesh::with(&[&["--site", "a"], &["--site", "b"]]);
+    let [first, second] = &mesh.nodes[..] else { panic!("two nodes") };
+    let _ = first.shoal(["project", "create", "shop"]).ok();
+    let token = first.shoal(["robot", "create", "shop/ci", "--role", "developer"]).ok();
+    let _ = first.shoal(["registry", "enable", "--plain-http", &first.address.to_string()]).ok();
+    let client = |args: &[&str]| {
+        let command = first.shoal(args).arg("--tls-verify=false").env("no_proxy", "*").env("NO_PROXY", "*");
+        command.env("REGISTRY_AUTH_FILE", first.host.root().join("auth.json"))
+    };
+    let login = ["login", "-u", "shop/ci", "--password-stdin", &first.address.to_string()];
+    let login = || client(&login).input(token.trim().to_owned()).run();
+    eventually_or("the registry answers", PATIENCE, || login().stderr, || login().status.success().then_some(()));
+    let files = Scratch::new("files");
+    let costs = [1, 2].map(|version| {
+        let image = format!("{}/shop/app:{version}", first.address);
+        load(first, &files, &image, LAYER_BYTES / 4);
+        let before = sent(&first.host);
+        let _ = client(&["push", "-q", &image]).ok();
+        sent(&first.host) - before
+    });
+    assert!(costs[0] > LAYER_BYTES / 4 && costs[1] < LAYER_BYTES / 20, "{costs:?}");
+
+    first.kill();
+    let create = ["service", "create", "-d", "--name", "app", "--constraint", "node.name == n2"];
+    let image = format!("{}/shop/app:2", first.address);
+    let created = || second.shoal(create).args([&image, "/sleep", "1000"]).run();
+    eventually_or("it is created", PATIENCE, || created().stderr, || created().status.success().then_some(()));
     all_run(&mesh.nodes[1..], "app");
 }

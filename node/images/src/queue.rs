@@ -253,10 +253,16 @@ impl Queues {
             let mut renewals = Attempts::with_pauses(pauses);
             let mut answered = Instant::now();
             let mut leads = false;
+            let mut doubts_until = Instant::now();
             while renewals.next().await {
                 let members = blobs::live_members(&self.mesh, key.reach).await.unwrap_or_default();
                 let rank = |member: &&Member| (member.liveness != Liveness::Alive, blobs::order(&key.image, member.id));
-                keeper = members.iter().min_by_key(rank).map(|member| member.id);
+                let earlier = std::mem::replace(&mut keeper, members.iter().min_by_key(rank).map(|member| member.id));
+                // A new keeper's queue is empty until the members renew their places. A worker has
+                // none, and would conclude that nobody fetches the image.
+                if earlier.is_some() && earlier != keeper && !members.iter().any(|member| member.is_self) {
+                    doubts_until = Instant::now() + LEASE;
+                }
                 let is_hung = locked(&status.alive).elapsed() > HUNG_AFTER;
                 let has_failed = status.has_failed.load(Ordering::Relaxed);
                 let mut place = None;
@@ -273,6 +279,7 @@ impl Queues {
                 }
                 leads &= !is_hung;
                 let place = place.or_else(|| (answered.elapsed() > KEEPER_SILENT_MAX).then(Place::default));
+                let place = place.filter(|place| place.leader.is_some() || Instant::now() >= doubts_until);
                 neighbours.send_modify(|known| learn(known.get_or_insert_with(alone), place, &members));
             }
         };

@@ -41,22 +41,31 @@ const WAIT_MAX: Duration = Duration::from_secs(3600);
 #[derive(Debug, Error)]
 pub enum ImageError {
     /// No peer sent the image, and it has no registry.
-    #[error("{peers}{}, and the image names no registry", absent(peers, *is_missing))]
+    #[error("{}", no_registry(peers, *is_missing))]
     NoRegistry {
         peers: FetchError,
         /// True if every node reported that it lacks the image.
         is_missing: bool,
     },
     /// Neither a peer nor the registry sent the image.
-    #[error("{cause} ({peers})")]
+    #[error("{cause}{}", beside(peers))]
     Pull { cause: StartError, peers: FetchError },
     /// The fetch task panicked or was cancelled, or the node is shutting down.
     #[error("the image fetch was aborted")]
     Ended,
 }
 
-fn absent(peers: &FetchError, is_missing: bool) -> &'static str {
-    if matches!(peers, FetchError::NotHeld) && !is_missing { " (but a node is down)" } else { "" }
+/// Puts the failure of a transfer last, because `service ps` shortens an error in its middle.
+fn no_registry(peers: &FetchError, is_missing: bool) -> String {
+    match peers {
+        FetchError::NotHeld if is_missing => format!("{peers}, and the image names no registry"),
+        FetchError::NotHeld => format!("the image names no registry, and {peers} (but a node is down)"),
+        _ => format!("the image names no registry; {peers}"),
+    }
+}
+
+fn beside(peers: &FetchError) -> String {
+    if matches!(peers, FetchError::NotHeld) || peers.needs_registry() { String::new() } else { format!(" ({peers})") }
 }
 
 impl ImageError {
@@ -171,30 +180,59 @@ impl Transfers {
                 }
             }
         }
-        let is_local = crate::names_no_registry(image);
-        let is_mirrored = self.images.is_mirrored_nearby(image);
+        if crate::names_no_registry(image) {
+            self.try_members(wanted).await
+        } else if self.images.is_mirrored_nearby(image) {
+            self.try_site_copy(wanted).await
+        } else {
+            self.try_members_then_registry(wanted).await
+        }
+    }
+
+    /// Gets an image that only members can have.
+    async fn try_members(&self, wanted: &Arc<Wanted>) -> Result<(), ImageError> {
+        if blobs::has_other_sites(&self.mesh).await && self.fetch(wanted, Reach::Site).await.is_ok() {
+            return Ok(());
+        }
+        let Err(peers) = self.fetch(wanted, Reach::Mesh).await else { return Ok(()) };
+        // An unreachable node might have the image.
+        let is_missing = matches!(peers, FetchError::NotHeld) && self.all_are_here().await;
+        Err(ImageError::NoRegistry { peers, is_missing })
+    }
+
+    /// Gets an image from this site's copy of its registry. Only the leader pulls it.
+    async fn try_site_copy(&self, wanted: &Arc<Wanted>) -> Result<(), ImageError> {
+        loop {
+            // If this leader leaves during the search, the next round finds its image.
+            let leader = wanted.site.leader();
+            let Err(peers) = self.fetch(wanted, Reach::Site).await else { return Ok(()) };
+            if peers.needs_registry() || !wanted.wait_for(&wanted.site, leader).await {
+                break;
+            }
+        }
+        let Err(cause) = self.pull(wanted).await else { return Ok(()) };
+        if wanted.site.acts_alone() {
+            wanted.site.fail();
+        }
+        self.fetch(wanted, Reach::Mesh).await.map_err(|peers| ImageError::Pull { cause, peers })
+    }
+
+    /// Gets an image of an outside registry. Only the first of the sites' leaders pulls it.
+    async fn try_members_then_registry(&self, wanted: &Arc<Wanted>) -> Result<(), ImageError> {
         let has_other_sites = blobs::has_other_sites(&self.mesh).await;
         let mut is_alone = false;
         loop {
-            // If this leader leaves during the search, the next round finds its image.
             let site_leader = wanted.site.leader();
-            let mut pulled = None;
-            if is_mirrored || has_other_sites {
-                let Err(peers) = self.fetch(wanted, Reach::Site).await else { return Ok(()) };
-                if is_mirrored && !peers.needs_registry() && wanted.wait_for(&wanted.site, site_leader).await {
-                    continue;
-                }
-            }
-            if is_mirrored && pulled.insert(self.pull(wanted).await).is_ok() {
+            if has_other_sites && self.fetch(wanted, Reach::Site).await.is_ok() {
                 return Ok(());
             }
-            let may_pull = has_other_sites && site_leader.is_none() && !is_local && !is_mirrored;
             // After a leader has failed, nobody waits for the next one.
             if wanted.tickets().any(|ticket| ticket.acts_alone()) {
                 wanted.site.fail();
                 is_alone = true;
             }
-            let mesh = (may_pull && !is_alone).then(|| self.queues.join(image, Reach::Mesh));
+            let lines_up = has_other_sites && site_leader.is_none() && !is_alone;
+            let mesh = lines_up.then(|| self.queues.join(&wanted.image, Reach::Mesh));
             // A node that no longer leads its site must not stay in front of its new leader.
             locked(&wanted.mesh).clone_from(&mesh);
             let mesh_leader = async {
@@ -203,21 +241,10 @@ impl Transfers {
             };
             let (mesh_leader, fetched) = tokio::join!(mesh_leader, self.fetch(wanted, Reach::Mesh));
             let Err(peers) = fetched else { return Ok(()) };
-            if is_local {
-                // Treat the image as permanently missing only if every node is alive and lacks it.
-                // An unreachable node might have it.
-                let is_missing = matches!(peers, FetchError::NotHeld) && self.all_are_here().await;
-                return Err(ImageError::NoRegistry { peers, is_missing });
-            }
             let (ticket, leader) = mesh_leader.unwrap_or((&wanted.site, site_leader));
-            if pulled.is_none() && !peers.needs_registry() && wanted.wait_for(ticket, leader).await {
-                continue;
+            if peers.needs_registry() || !wanted.wait_for(ticket, leader).await {
+                return self.pull(wanted).await.map_err(|cause| ImageError::Pull { cause, peers });
             }
-            let pulled = match pulled {
-                Some(pulled) => pulled,
-                None => self.pull(wanted).await,
-            };
-            return pulled.map_err(|cause| ImageError::Pull { cause, peers });
         }
     }
 

@@ -159,7 +159,12 @@ impl Core {
         let Some(row) = self.instance(id).filter(is_preparing).cloned() else { return };
         match failure {
             Some(failure) => self.container_seen(id, failure),
-            None => self.put_if_changed(InstanceRow { succession: Some(Succession::Prepared), ..row }),
+            // The message has named the wait for the image.
+            None => self.put_if_changed(InstanceRow {
+                succession: Some(Succession::Prepared),
+                message: String::new(),
+                ..row
+            }),
         }
     }
 }

@@ -107,6 +107,8 @@ const SLOW: &[&str] = &[
     "backups::stores::the_snapshots_of_a_removed_service_can_be_deleted",
     "backups::stores::a_signal_or_the_removal_of_the_policy_cancels_a_backup",
     "teams::mesh_registry::a_member_that_leaves_hands_its_blobs_over",
+    "mesh::transfers::the_next_leader_goes_on_where_a_killed_one_has_stopped_and_a_worker_waits_for_it",
+    "mesh::transfers::the_registry_of_the_mesh_copies_an_update_to_another_site_as_a_delta",
     // These scenarios also run on XFS and with IPv4.
     "backups::postgres::snapshots_under_pgbench_recover_on_ext4",
     "mesh::networks::floating::an_ipv6_address_survives_a_stop_a_drain_a_freeze_a_cut_and_a_power_failure",

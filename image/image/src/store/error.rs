@@ -19,7 +19,7 @@ pub enum StoreError {
         source: io::Error,
     },
     /// The disk is full.
-    #[error("failed to {step} {path}: no space left on the disk; free some (shoal system df, shoal image prune) and run the same command again to resume", path = path.display())]
+    #[error("failed to {step} {path}: no space left on the disk; free some (shoal system df, shoal image prune), and the next attempt resumes", path = path.display())]
     NoSpace {
         /// The operation that failed.
         step: &'static str,

@@ -188,6 +188,10 @@ impl Diagnosis<'_> {
         let ended = self.core.instances_of(&known.row.id).filter(|row| row.phase.ended() && reason(row) == cause.text);
         let last = ended.max_by_key(|row| row.changed_ms);
         let condition = match last.filter(|row| row.no_image) {
+            Some(_) if cause.text.contains("refused by the signature policy") => {
+                about(known, Kind::ImageUnavailable, &cause.to_string())
+                    .remedy("sign the image, or have an operator correct the node's policy.json")
+            }
             Some(_) if known.service.spec.project().is_some() => {
                 about(known, Kind::ImageUnavailable, &cause.to_string()).remedy(
                     "check the image's name, or: shoal push IMAGE; a private outside registry needs an operator",
@@ -420,6 +424,8 @@ fn waits_for(known: &Known, row: &InstanceRow) -> String {
         (Phase::Preparing, ..) if row.succession == Some(Succession::Prepared) => "waits for the old instance to stop",
         _ if row.lease.is_some() && row.fencing_token().is_none() && row.succession.is_none() => "waits for its lease",
         _ if !row.message.is_empty() => return row.message.clone(),
+        // A worker does not learn the images of other nodes.
+        (Phase::Preparing, ..) if row.image.is_empty() => "is fetching its image",
         (Phase::Preparing, ..) => return format!("is fetching the image {}", row.image),
         (Phase::Starting, ..) => "is being started",
         _ if !row.awaits.is_empty() => "waits for the instances that it preempts to stop",

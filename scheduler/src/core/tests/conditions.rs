@@ -223,6 +223,20 @@ fn the_instance_on_a_dead_host_does_not_hide_the_failures_of_its_replacements() 
 }
 
 #[test]
+fn an_image_that_a_policy_refuses_gets_no_advice_about_logins() {
+    let mut sim = Sim::new(1, 1);
+    sim.hung = Some(0);
+    sim.put_service(spec("a:1", 1), 1, None);
+    sim.run(1_000);
+    let (_, instance) = sim.first_instance();
+    let message = "a:1 is refused by the signature policy: it has no signature".to_owned();
+    let seen = Observed::NoImage { kind: None, message };
+    sim.broadcast(|_| Event::Container { id: instance.clone(), seen: seen.clone() });
+    sim.run(1);
+    assert!(sim.explanation().iter().any(|each| each.remedy.contains("policy.json")), "{:?}", sim.explanation());
+}
+
+#[test]
 fn a_revision_that_fails_after_its_update_has_the_way_back_in_its_remedy() {
     let mut sim = Sim::serving(spec("a:1", 1));
     sim.put_service(spec("crash:1", 0), 2, Some(spec("a:1", 1)));

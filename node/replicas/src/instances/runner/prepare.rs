@@ -55,9 +55,11 @@ impl Runner {
             return Err(Observed::Ended { code: None, message: VolumeError::Missing { volume }.to_string() });
         }
         self.check_pinned(config).await?;
-        if let Err(error) = self.ensure_image_of(config).await {
-            return Err(Observed::NoImage { kind: error.kind(), message: error.to_string() });
-        }
+        let obtained = tokio::select! {
+            obtained = self.ensure_image_of(config) => obtained,
+            never = self.announce_progress(&config.instance.id, &config.instance.image) => match never {},
+        };
+        obtained.map_err(|error| Observed::NoImage { kind: error.kind(), message: error.to_string() })?;
         let mut files = self.secrets.rendered(config).await.map_err(ended)?;
         self.templates.render(config, &mut files, Some(RENDER_WITHIN)).await.map_err(ended)
     }

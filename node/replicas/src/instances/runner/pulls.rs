@@ -61,6 +61,8 @@ impl Runner {
     /// Keeps the progress of the transfer of `image` in the message of the instance `id`.
     pub(super) async fn announce_progress(&self, id: &str, image: &str) -> Infallible {
         let mut progress = Progress::default();
+        // The bytes of a transfer that began earlier must not count for the first rate.
+        self.transfers.describe(image, &mut progress, PROGRESS_EVERY);
         let mut updates = Attempts::unlimited(PROGRESS_EVERY);
         loop {
             updates.again().await;
