@@ -165,6 +165,8 @@ pub enum FailureKind {
     MissingImage,
     /// The registry refused this node's login, or the node has none.
     RefusedLogin,
+    /// This node's signature policy refuses the image. Another node may have another policy.
+    RefusedByPolicy,
     /// The image has no such program, or it is not executable.
     MissingProgram,
     /// The node lacks the source of a bind mount, or a device. Another node may have it.

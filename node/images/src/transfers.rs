@@ -75,7 +75,8 @@ impl ImageError {
         match self {
             Self::NoRegistry { is_missing, .. } => is_missing.then_some(FailureKind::MissingImage),
             Self::Pull { cause, peers: FetchError::NotHeld } => cause.kind,
-            Self::Pull { .. } | Self::Ended => None,
+            Self::Pull { cause, .. } => cause.kind.filter(|kind| *kind == FailureKind::RefusedByPolicy),
+            Self::Ended => None,
         }
     }
 }

@@ -286,7 +286,7 @@ impl Core {
                 self.nodes().filter(|node| eligible(&known.service, node).is_ok()).all(refused)
             }
             Some(FailureKind::MissingSource) => self.lacks_source_everywhere(known, &ended.slot),
-            Some(FailureKind::Other) | None => {
+            Some(FailureKind::RefusedByPolicy | FailureKind::Other) | None => {
                 ended.phase == Phase::Failed && after_end(&known.service.spec.restart_policy(), ended) == Next::Never
             }
         }

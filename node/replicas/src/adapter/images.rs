@@ -35,6 +35,7 @@ fn kind_of_pull(error: &PullError) -> Option<FailureKind> {
     match error {
         PullError::Remote { source: image::remote::Error::Unauthorized { .. }, .. } => Some(FailureKind::RefusedLogin),
         PullError::Remote { source, .. } if source.is_not_found() => Some(FailureKind::MissingImage),
+        PullError::Policy { .. } => Some(FailureKind::RefusedByPolicy),
         // Treat all other pull errors as worth retrying. That includes an image that lacks this
         // host's platform, because a retry may land on a node with another platform.
         _ => None,

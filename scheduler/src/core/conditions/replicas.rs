@@ -18,7 +18,7 @@ use crate::volume_wait::{VolumeCause, VolumeWait};
 use access::Message;
 use container::HealthStatus;
 use service::history::RevisionOutcome;
-use service::{InstanceRow, Ms, NodeId, NodeLiveness, Phase, RolloutState, Slot, Succession};
+use service::{FailureKind, InstanceRow, Ms, NodeId, NodeLiveness, Phase, RolloutState, Slot, Succession};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A replica that has been starting for longer counts as not ready.
@@ -188,7 +188,7 @@ impl Diagnosis<'_> {
         let ended = self.core.instances_of(&known.row.id).filter(|row| row.phase.ended() && reason(row) == cause.text);
         let last = ended.max_by_key(|row| row.changed_ms);
         let condition = match last.filter(|row| row.no_image) {
-            Some(_) if cause.text.contains("refused by the signature policy") => {
+            Some(row) if row.failure == Some(FailureKind::RefusedByPolicy) => {
                 about(known, Kind::ImageUnavailable, &cause.to_string())
                     .remedy("sign the image, or have an operator correct the node's policy.json")
             }

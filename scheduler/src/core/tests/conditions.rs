@@ -6,7 +6,7 @@ use super::*;
 use crate::condition::report::{Finding, Symptom};
 use crate::condition::{Condition, Kind};
 use crate::workload::RunDetails;
-use service::{AbsenceKind, DiskFault, DiskFaultKind};
+use service::{AbsenceKind, DiskFault, DiskFaultKind, FailureKind};
 
 impl Sim {
     /// Starts three nodes with one service.
@@ -228,9 +228,8 @@ fn an_image_that_a_policy_refuses_gets_no_advice_about_logins() {
     sim.hung = Some(0);
     sim.put_service(spec("a:1", 1), 1, None);
     sim.run(1_000);
-    let (_, instance) = sim.first_instance();
-    let message = "a:1 is refused by the signature policy: it has no signature".to_owned();
-    let seen = Observed::NoImage { kind: None, message };
+    let instance = sim.cores[0].as_ref().unwrap().instances().next().unwrap().id.clone();
+    let seen = Observed::NoImage { kind: Some(FailureKind::RefusedByPolicy), message: "it is unsigned".to_owned() };
     sim.broadcast(|_| Event::Container { id: instance.clone(), seen: seen.clone() });
     sim.run(1);
     assert!(sim.explanation().iter().any(|each| each.remedy.contains("policy.json")), "{:?}", sim.explanation());
