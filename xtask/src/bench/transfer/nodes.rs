@@ -62,8 +62,8 @@ fn shape(rig: &Rig, link: Link) -> Result<()> {
         }),
         // Not every kernel has netem. A proxy would hide the slow start of TCP.
         Link::Delay(ms) => {
-            let script = r#"command -v wirefilter >/dev/null || apt-get install -qq vde-switch vde-wirefilter
-                ip link add br1 up type bridge && ip link set p1 master br1 &&
+            output("sh", &["-c", "command -v wirefilter || apt-get install -qq vde-switch vde-wirefilter"])?;
+            let script = r#"ip link add br1 up type bridge && ip link set p1 master br1 &&
                 for tap in 0 1; do ip tuntap add tap$tap mode tap && ip link set tap$tap up master br$tap; done &&
                 vde_switch --daemon --hub --tap tap1 --sock "$0/vde" &&
                 setsid -f sh -c "sleep infinity | wirefilter -v $0/vde:tap://tap0 -d $1" </dev/null >/dev/null 2>&1"#;
