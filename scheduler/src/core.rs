@@ -18,6 +18,7 @@ pub mod conditions;
 mod conflicts;
 mod disruption;
 mod duties;
+mod failure;
 mod fallback;
 mod fitness;
 mod homes;

@@ -10,6 +10,7 @@ pub mod conflict;
 pub mod core;
 pub mod discovery;
 pub mod disruption;
+pub mod failure;
 pub mod fair;
 pub mod fairness;
 pub mod generic_resource;

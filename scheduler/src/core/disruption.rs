@@ -21,7 +21,7 @@ fn of_volume(kind: EffectKind, volume: &str, text: &str) -> Effect {
 }
 
 /// Returns true if the containers of a node are assumed to run.
-fn runs_containers(node: &Node) -> bool {
+pub(super) fn runs_containers(node: &Node) -> bool {
     matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Suspect) || node.away
 }
 

@@ -43,8 +43,13 @@ impl Cluster {
             && row.awaits.iter().filter_map(|id| self.instance(id)).any(|row| !row.phase.ended())
     }
 
+    /// Returns true if a replica of `spec` reserves resources, and so does a lower priority.
+    pub(super) fn may_preempt(&self, spec: &ServiceSpec) -> bool {
+        reserves(spec) && self.priorities.0.range(..spec.priority).next().is_some()
+    }
+
     /// Returns an instance as an occupant, if a replica of `spec` may take its resources.
-    fn occupant<'a>(&self, row: &'a InstanceRow, spec: &ServiceSpec) -> Option<Occupant<'a>> {
+    pub(super) fn occupant<'a>(&self, row: &'a InstanceRow, spec: &ServiceSpec) -> Option<Occupant<'a>> {
         if row.phase >= Phase::Stopping {
             return (row.phase == Phase::Stopping).then_some(Occupant { row, priority: None });
         }
@@ -72,8 +77,7 @@ impl Core {
         wake: &mut Wake,
     ) -> Option<(Slot, u32, NodeId)> {
         let spec = &known.service.spec;
-        self.priorities.0.range(..spec.priority).next().filter(|_| reserves(spec))?;
-        if self.usage.pending.values().any(|pending| pending.service_id == known.row.id) {
+        if !self.may_preempt(spec) || self.usage.pending.values().any(|pending| pending.service_id == known.row.id) {
             return None;
         }
         let avoid = &self.steward.watches.get(&spec.name)?.avoid;

@@ -10,6 +10,7 @@ mod classes;
 mod conditions;
 mod disks;
 mod ends;
+mod failure;
 mod homes;
 mod jobs;
 mod options;

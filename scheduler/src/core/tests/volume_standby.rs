@@ -594,3 +594,18 @@ fn two_interrupted_promotions_do_not_swap_their_volumes() {
     }
     assert_eq!(case.core(case.holder).unfinished_promotions().remove(0).unchanged, []);
 }
+
+#[test]
+fn a_takeover_is_predicted_only_with_max_loss_a_recent_copy_its_holder_and_the_locks() {
+    use crate::failure::ImpactKind::{Down, Interrupted};
+    let kind = |case: &Case, lost: &[usize], voters: &[usize]| super::failure::predict(&case.sim, lost, voters)[0].kind;
+    let by_hand = Case::new();
+    assert_eq!(kind(&by_hand, &[by_hand.home], &[]), Down);
+    let mut case = Case::of(with_max_loss());
+    let voters = [case.home, case.holder, case.third()];
+    assert_eq!(kind(&case, &[case.home], &voters), Interrupted);
+    assert_eq!(kind(&case, &[case.home, case.holder], &[case.third()]), Down);
+    assert_eq!(kind(&case, &[case.third()], &[case.third()]), Down);
+    case.sim.run(16_000);
+    assert_eq!(kind(&case, &[case.home], &voters), Down);
+}
