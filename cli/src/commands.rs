@@ -33,6 +33,7 @@ mod secret;
 pub(crate) mod service;
 pub(crate) mod stack;
 mod stats_history;
+mod status;
 mod system;
 mod table;
 mod target;
@@ -206,6 +207,7 @@ pub(crate) const GROUPS: &[Group] = &[
         title: "Many hosts",
         scope: Scope::Mesh,
         commands: &[
+            command!("status", status::run(&status::Status)).with_commands(STATUS),
             Command::group("mesh", "Manage the mesh, a peer-to-peer cluster of hosts, and back it up as a whole", MESH),
             Command::group("node", "Manage the nodes of the mesh", NODE),
             Command::group("service", "Manage services that run on the mesh", SERVICE),
@@ -457,6 +459,13 @@ const MIGRATE: &[Command] = &[
         .about("Print a compose file for Marathon's apps, and list the fields that it cannot express"),
     command!("chronos", migrate::chronos(&migrate::Definitions))
         .about("Print a compose file for Chronos's jobs, and list the fields that it cannot express"),
+];
+
+const STATUS: &[Command] = &[
+    command!("accept", status::accept(&status::Accept)),
+    command!("reopen", status::reopen(&Names))
+        .about("Withdraw the acceptance of risks")
+        .names("KIND/NAME", "Risks as `shoal status --all` names them"),
 ];
 
 const MESH: &[Command] = &[

@@ -4,8 +4,6 @@
 //! and port 4700. The only changes to the host are a temporary file and temporary cgroups, which
 //! are removed immediately.
 
-mod protection;
-
 use client::view::{MemberView, ServiceView};
 use client::{Client, ClientError, request};
 use engine::Roots;
@@ -76,9 +74,6 @@ pub(crate) fn diagnose(client: &Client, roots: &Roots) -> Result<Diagnosis, Clie
     let mut conditions = client.call(&request::Conditions)?;
     let services = client.call(&request::ServiceList)?;
     checks.extend(passed(&members, &services));
-    let specs: Vec<_> = services.iter().map(|view| &view.service.spec).collect();
-    let receivers = client.clone().with_timeout(ANSWER_WITHIN).call(&request::ReceiverList);
-    checks.extend(protection::missing(&specs, receivers.ok().map(|all| all.len())));
     dial_silent(&members, &mut conditions);
     Ok(Diagnosis { checks, conditions })
 }

@@ -33,6 +33,7 @@ mod spread;
 mod stack_plans;
 mod stack_releases;
 mod stacks;
+mod status;
 mod transfers;
 mod trust;
 mod volumes;

@@ -36,6 +36,7 @@ impl Served {
         all.extend(client::quota_endpoints!(plain));
         all.extend(client::registry_endpoints!(plain));
         all.extend(client::repository_endpoints!(plain));
+        all.extend(client::risk_endpoints!(plain));
         all.extend(client::route_endpoints!(plain));
         all.extend(client::storage_endpoints!(plain));
         all.extend(client::template_endpoints!(plain));

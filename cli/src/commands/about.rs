@@ -73,7 +73,7 @@ const DAILY: [(&str, &[(&str, &str)]); 3] = [
             ("service", "List, scale, update and roll back services"),
             ("node", "List, drain and remove the hosts of the mesh"),
             ("route", "Lead HTTP requests to services, and manage certificates"),
-            ("mesh doctor", "Show what is broken, and which data is unprotected"),
+            ("status", "Show what is broken, and what is unprotected"),
         ],
     ),
     (

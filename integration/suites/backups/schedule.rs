@@ -68,7 +68,6 @@ fn a_policy_is_followed_and_its_failures_are_alerts() {
     fs::write(&config, vec![0; intact.len()]).unwrap();
     // The backup of the mesh's state can fail first.
     let report = shows(store, &doctor, "db.1 to mesh failed on n1");
-    assert!(!report.contains("no backup is scheduled"), "{report}");
     assert!(report.contains("backup-failed") && report.contains("volume backup n1:data n1:log"), "{report}");
     shows(store, &["alert", "ls"], "BackupFailed");
     fs::write(&config, intact).unwrap();

@@ -29,11 +29,7 @@ fn a_removed_label_and_a_dead_host_are_named_by_every_command() {
     create(first, "--name db --constraint node.labels.disk==ssd --mount source=data,target=/data", &SERVE);
 
     let _ = first.shoal(["node", "update", "--label-rm", "disk", "n2"]).ok();
-    let doctor = doctor_names(third, "n2 does not meet");
-    for note in ["note no backup is scheduled for the volumes of db\n", "standby of the volumes of db\n", "no receiver"]
-    {
-        assert!(doctor.contains(note), "{doctor}");
-    }
+    doctor_names(third, "n2 does not meet");
     for command in ["service ls", "service explain db", "service wait --wait-timeout 1s db"] {
         let text = output(third, command);
         assert!(text.contains("db.1 on n2 still runs, although n2 does not meet"), "{command}: {text}");

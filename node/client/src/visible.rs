@@ -168,6 +168,22 @@ impl Visible for view::BackupStatus {
     }
 }
 
+impl Visible for view::RiskReport {
+    fn restrict(&mut self, rights: &Rights) -> bool {
+        let is_own = |subject: &scheduler::condition::Subject| {
+            subject.of_type == SubjectType::Service && rights.sees(&subject.name)
+        };
+        let Self { risks, failures } = self;
+        // This risk stands for the outages of all services.
+        risks.retain(|risk| is_own(&risk.subject) || risk.kind == view::RiskKind::SingleHost);
+        for view::FailureCost { name: _, is_site: _, impacts, volumes } in failures {
+            impacts.retain(|impact| is_own(&impact.subject));
+            volumes.retain(|volume| rights.sees(&volume.service));
+        }
+        true
+    }
+}
+
 impl Visible for view::JobView {
     fn restrict(&mut self, rights: &Rights) -> bool {
         self.status.restrict(rights) && self.conditions.restrict(rights) && rights.sees(&self.name)

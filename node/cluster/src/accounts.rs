@@ -167,7 +167,8 @@ fn project_of_row(directory: &Directory, key: &Key, body: Option<&Body>) -> Opti
         return silence["project_id"].as_str().map(str::to_owned);
     }
     let key = key.to_string();
-    let name = OWNED_ROWS.iter().find_map(|prefix| key.strip_prefix(prefix))?;
+    let of_risk = || Some(key.strip_prefix("accepted-risk/service/")?.split_once('/')?.1);
+    let name = OWNED_ROWS.iter().find_map(|prefix| key.strip_prefix(prefix)).or_else(of_risk)?;
     directory.owner(name).map(|(_, project)| project.id.clone())
 }
 

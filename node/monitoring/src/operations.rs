@@ -1,4 +1,4 @@
-//! Operations for metrics, logs and alerts, and for the containers and images of all hosts.
+//! Operations for metrics, logs, alerts and risks, and for the containers and images of all hosts.
 
 mod alerts;
 mod forwarding;
@@ -7,6 +7,7 @@ mod notifications;
 pub(crate) mod observe;
 mod panels;
 pub(crate) mod query;
+pub mod risks;
 pub mod silences;
 
 use operation::Operations;
@@ -16,6 +17,8 @@ use std::sync::Arc;
 #[derive(Debug)]
 pub struct Context {
     pub shared: Arc<operation::Context>,
+    pub traffic: Arc<traffic::Context>,
+    pub backups: Arc<dyn operation::BackupReports>,
     pub alerts: crate::alerts::Alerts,
 }
 
@@ -26,7 +29,8 @@ pub fn serve(operations: &mut Operations, context: &Arc<Context>) {
     operation::add! { operations, context:
         AlertList, RuleFileList, RuleFileGet, RuleFileLoad, RuleAdd, RuleFileRemove, ForwardList, ForwardAdd,
         ForwardRemove, ReceiverList, ReceiverAdd, ReceiverRemove, ReceiverTest, NotificationList, FiringList,
-        AlertsPost, SilenceList, SilenceAdd, SilenceExpire, InhibitionList, InhibitionAdd, InhibitionRemove
+        AlertsPost, SilenceList, SilenceAdd, SilenceExpire, InhibitionList, InhibitionAdd, InhibitionRemove,
+        RiskList, RiskAccept, RiskReopen
     }
 }
 

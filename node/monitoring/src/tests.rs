@@ -9,7 +9,12 @@ use testnode::Bench;
 #[tokio::test]
 async fn an_invalid_rule_file_does_not_replace_the_stored_one() {
     let mut bench = Bench::start().await;
-    let context = Arc::new(Context { shared: Arc::clone(&bench.shared), alerts: Default::default() });
+    let context = Arc::new(Context {
+        shared: Arc::clone(&bench.shared),
+        traffic: Arc::clone(&bench.traffic),
+        backups: Arc::clone(&bench.services.backups),
+        alerts: Default::default(),
+    });
     crate::operations::serve(&mut bench.operations, &context);
     let file = |expr: &str| format!("groups:\n- name: web\n  rules:\n  - alert: Down\n    expr: {expr}\n");
     let load = |expr: &str| RuleFileLoad { name: "web".to_owned(), body: RuleFileText { text: file(expr) } };

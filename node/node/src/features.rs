@@ -9,6 +9,7 @@ use cluster::writer::Writer;
 use cluster::{End, Input, Startup};
 use fleet::Fleet;
 use images::mirror::ledger::LEDGERS;
+use monitoring::operations::risks::SERVICE_RISKS;
 use operation::{Context, Operations};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -111,7 +112,12 @@ pub(crate) async fn start(
     replicas::operations::serve(&mut operations, &replicas);
     replicas::operations::start(node, &replicas);
 
-    let monitoring = Arc::new(monitoring::Context { shared: Arc::clone(&shared), alerts });
+    let monitoring = Arc::new(monitoring::Context {
+        shared: Arc::clone(&shared),
+        traffic: Arc::clone(&traffic),
+        backups: Arc::new(backups.clone()),
+        alerts,
+    });
     monitoring::operations::serve(&mut operations, &monitoring);
 
     let discovery = Arc::new(discovery::Context {
@@ -180,7 +186,7 @@ pub(crate) async fn start(
 
 /// Returns the collector of all records whose rows belong to another row.
 pub(crate) fn collector(context: &Context) -> Collector {
-    Collector::new(context.mesh.clone(), vec![&ROLLOUTS, &SCALES, &LEDGERS])
+    Collector::new(context.mesh.clone(), vec![&ROLLOUTS, &SCALES, &LEDGERS, &SERVICE_RISKS])
 }
 
 #[cfg(test)]

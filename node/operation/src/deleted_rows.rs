@@ -32,7 +32,7 @@ pub async fn check_deleted(mesh: &Mesh, rights: &Rights, table: Table, name: &st
 fn name_in(table: Table, id: &str) -> &str {
     let leading_parts = match table {
         Table::SECRET | Table::CONFIG | Table::ROUTE => 1,
-        Table::REGISTRATION => 2,
+        Table::REGISTRATION | Table::ACCEPTED_RISK => 2,
         _ => 0,
     };
     id.splitn(leading_parts + 1, '/').last().unwrap_or(id)

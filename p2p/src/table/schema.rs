@@ -246,6 +246,8 @@ tables! {
     REGISTRY = 53 "registry": Anyone(DropLosers), Hidden, [], RestoredFirst;
     /// The losses of data that nobody has acknowledged yet, keyed by `OBJECT/ID`.
     LOSS = 54 "loss": Anyone(DropLosers), Hidden, [], Restored;
+    /// The risks that people have accepted, keyed by `service/KIND/NAME` or `mesh/KIND/NAME`.
+    ACCEPTED_RISK = 55 "accepted-risk": Anyone(DropLosers), Hidden, [], Restored;
 }
 
 impl Table {

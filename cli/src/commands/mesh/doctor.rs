@@ -18,7 +18,7 @@ const DISK_PATIENCE: Duration = Duration::from_secs(3);
 /// Check this host and show the health conditions of the whole mesh
 ///
 /// Exits with 1 if a check fails, if a service is not served as specified, or if the state of a
-/// node is unknown. Missing backups, standbys and receivers of alerts are only noted.
+/// node is unknown. `shoal status` shows missing backups and other risks.
 #[derive(Debug, Args)]
 pub(crate) struct Doctor {
     /// Output format
@@ -46,7 +46,11 @@ pub(crate) fn run(global: &Global, doctor: &Doctor) -> Result<ExitCode, Error> {
         Form::Name => found.iter().for_each(|line| println!("{line}")),
         form => print_document(form, &diagnosis)?,
     }
-    eprintln!("{} checks, {} bad", diagnosis.checks.len() + diagnosis.conditions.len(), found.len());
+    eprintln!(
+        "{} checks, {} bad; `shoal status` shows the risks",
+        diagnosis.checks.len() + diagnosis.conditions.len(),
+        found.len()
+    );
     Ok(if found.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(1) })
 }
 

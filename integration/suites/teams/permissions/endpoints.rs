@@ -119,6 +119,7 @@ impl Endpoint {
             ("api", "name") => "service".to_owned(),
             (_, "name" | "key" | "volume" | "service") => format!("{name}_web"),
             (_, "repository") => format!("{name}/web"),
+            ("risks", "kind") => "no-backup".to_owned(),
             (_, "table") => "kv".to_owned(),
             (_, "member") => "group:spare".to_owned(),
             (_, "match") if self.target().is_some() => "container_memory_usage_bytes".to_owned(),

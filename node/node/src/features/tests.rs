@@ -24,7 +24,12 @@ async fn start() -> (Bench, Upper) {
         registrations,
         state: Default::default(),
     });
-    let monitoring = Arc::new(monitoring::Context { shared: Arc::clone(&bench.shared), alerts: Default::default() });
+    let monitoring = Arc::new(monitoring::Context {
+        shared: Arc::clone(&bench.shared),
+        traffic: Arc::clone(&bench.traffic),
+        backups: Arc::clone(&bench.services.backups),
+        alerts: Default::default(),
+    });
     let members = Arc::new(members::Context {
         shared: Arc::clone(&bench.shared),
         images: Arc::clone(&bench.images),

@@ -15,7 +15,12 @@ async fn start() -> Bench {
         registrations,
         state: Default::default(),
     });
-    let monitoring = Arc::new(monitoring::Context { shared: Arc::clone(&bench.shared), alerts: Default::default() });
+    let monitoring = Arc::new(monitoring::Context {
+        shared: Arc::clone(&bench.shared),
+        traffic: Arc::clone(&bench.traffic),
+        backups: Arc::clone(&bench.services.backups),
+        alerts: Default::default(),
+    });
     let context = Arc::new(super::Context {
         shared: Arc::clone(&bench.shared),
         images: Arc::clone(&bench.images),

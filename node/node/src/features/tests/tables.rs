@@ -32,6 +32,7 @@ fn sample_key(table: Table, me: p2p::NodeId) -> Option<Key> {
         Table::SECRET | Table::CONFIG => "name/x",
         Table::ROUTE | Table::REGISTRY => "settings",
         Table::ACCOUNT => "user/x",
+        Table::ACCEPTED_RISK => "mesh/x",
         Table::MUTING => "silence/x",
         Table::NOTIFICATION => "posted/x",
         Table::REBALANCE => service::RebalanceRow::KEY,
@@ -58,6 +59,7 @@ async fn read_on_demand(bench: &Bench, upper: &Upper) {
     bench.call(request::FiringList).await.unwrap();
     bench.call(request::SilenceList).await.unwrap();
     bench.call(request::PanelList).await.unwrap();
+    bench.call(request::RiskList).await.unwrap();
     bench.call(request::ProjectAudit { project: "shop".to_owned() }).await.unwrap();
     traffic::routes::edge::rows::read(mesh).await.unwrap();
     EXTERNAL_NODES.list(mesh).await.unwrap();
