@@ -102,6 +102,8 @@ impl Cmd {
     /// Returns an equivalent [`Command`], for tests that manage the child process themselves.
     pub fn command(&self) -> Command {
         let mut command = Command::new(&self.program);
+        // A test must never reach the mesh that the developer's shell points to.
+        command.env_remove("SHOAL_HOST").env_remove("SHOAL_CONTEXT");
         command.args(&self.args).envs(self.envs.iter().map(|(name, value)| (name, value)));
         if let Some(folder) = &self.folder {
             command.current_dir(folder);

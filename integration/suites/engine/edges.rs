@@ -17,7 +17,9 @@ fn flags_after_the_image_name_are_passed_to_the_container() {
     assert_eq!(place.ok("start -a box"), "--name other");
     let _ = place.ok("run -d --name up BB sleep 1000");
     let _ = place.run("exec up -d").expect_code(127);
-    let version = place.cmd("version --format '{{.Client.Os}}'").env("SHOAL_ROOT", "").ok();
+    let version = place.cmd("version --format '{{.Client.Os}}'").env("SHOAL_ROOT", "");
+    // Without a root, the developer's current context would apply.
+    let version = version.env("XDG_CONFIG_HOME", place.host.root()).ok();
     assert_eq!(version.trim(), "linux", "an empty SHOAL_ROOT counts as unset");
 }
 
