@@ -8,6 +8,7 @@ use futures::future::{BoxFuture, Shared};
 use kernel::sync::locked;
 use oci::Digest;
 use serve::limiter::{Limiter, Party};
+use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::fs::File;
 use std::sync::Mutex;
@@ -17,7 +18,7 @@ use std::time::{Duration, Instant};
 const WORKERS_MAX: usize = 2;
 /// Maximum number of kept results. Each takes a file descriptor.
 const KEPT_MAX: usize = 64;
-/// Maximum total size of the kept deltas. The one that was used last may exceed it.
+/// Maximum total size of the kept deltas. The one that was used last does not count.
 const KEPT_BYTES_MAX: u64 = 2 << 30;
 /// The time for which an unused result is kept. All sites have an update by then.
 const KEPT_FOR: Duration = Duration::from_secs(3600);
@@ -33,6 +34,8 @@ type Key = (Digest, Vec<Digest>);
 #[derive(Debug)]
 struct Entry {
     work: Work<Delta>,
+    /// The party that has asked for it first.
+    party: Party,
     /// The time at which its failure was noticed.
     failed: Option<Instant>,
     used: Instant,
@@ -82,7 +85,7 @@ impl Cache {
                 let permit = self.workers.acquire(party).await;
                 let scratch = scratch.timed(blob.metadata()?.len());
                 let make = move |scratch: &Scratch| (super::make(scratch, digest, &blob, &bases), permit).0;
-                self.find_or_begin(key, Instant::now(), || scratch.spawn(make).shared())
+                self.find_or_begin(key, party, Instant::now(), || scratch.spawn(make).shared())
             }
         };
         let result = work.await;
@@ -101,26 +104,40 @@ impl Cache {
     }
 
     /// Returns the work on a delta, and calls `begin` unless it has begun.
-    fn find_or_begin(&self, key: Key, now: Instant, begin: impl FnOnce() -> Work<Delta>) -> Work<Delta> {
+    fn find_or_begin(&self, key: Key, party: &Party, now: Instant, begin: impl FnOnce() -> Work<Delta>) -> Work<Delta> {
         let mut entries = locked(&self.entries);
-        entries.entry(key).or_insert_with(|| Entry { work: begin(), failed: None, used: now }).work.clone()
+        let new = || Entry { work: begin(), party: party.clone(), failed: None, used: now };
+        entries.entry(key).or_insert_with(new).work.clone()
     }
 
-    /// Drops the expired results, and the least recently used ones above the limits.
+    /// Drops the expired results. Above a limit, the party with the largest share of it loses the
+    /// result that it used least recently, so that no project can push out the deltas of another.
     pub fn trim(&self, now: Instant) {
         let mut entries = locked(&self.entries);
         entries.retain(|_, entry| !entry.is_expired(now));
-        let size = |entry: &Entry| Some(entry.result()?.map_or(0, |delta| delta.size));
-        let mut ended = Vec::from_iter(entries.iter().filter_map(|(key, it)| Some((it.used, size(it)?, key.clone()))));
-        ended.sort_by_key(|(used, ..)| std::cmp::Reverse(*used));
-        let mut total = 0;
-        for (count, (_, size, key)) in ended.into_iter().enumerate() {
-            total += size;
-            if count > 0 && (count >= KEPT_MAX || total > KEPT_BYTES_MAX) {
-                entries.remove(&key);
-            }
+        let ended = entries.iter().filter_map(|(key, entry)| {
+            let bytes = entry.result()?.map_or(0, |delta| delta.size);
+            Some(Kept { key: key.clone(), party: entry.party.clone(), used: entry.used, bytes })
+        });
+        let mut kept = Vec::from_iter(ended);
+        kept.sort_by_key(|it| it.used);
+        // Its client is about to download the newest one.
+        kept.pop();
+        while kept.len() >= KEPT_MAX || kept.iter().map(|it| it.bytes).sum::<u64>() > KEPT_BYTES_MAX {
+            let weight = |it: &Kept| if kept.len() >= KEPT_MAX { 1 } else { it.bytes };
+            let share = |party: &Party| kept.iter().filter(|it| it.party == *party).map(weight).sum::<u64>();
+            let Some(at) = (0..kept.len()).min_by_key(|at| Reverse(share(&kept[*at].party))) else { break };
+            entries.remove(&kept.remove(at).key);
         }
     }
+}
+
+/// A result that counts for the limits.
+struct Kept {
+    key: Key,
+    party: Party,
+    used: Instant,
+    bytes: u64,
 }
 
 #[cfg(test)]
@@ -141,7 +158,8 @@ mod tests {
         let deltas = Cache::default();
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
-        let add = |number, work: Work<Delta>| drop(deltas.find_or_begin(key(number), at(number), || work));
+        let add =
+            |number, work: Work<Delta>| drop(deltas.find_or_begin(key(number), &Party::Operators, at(number), || work));
         let kept = |seconds| {
             deltas.trim(at(seconds));
             Vec::from_iter((0..5).filter(|number| locked(&deltas.entries).contains_key(&key(*number))))
@@ -154,5 +172,22 @@ mod tests {
         assert_eq!(kept(100), [0, 2, 3, 4], "a failure after long work is kept too");
         assert_eq!(kept(200), [0, 2, 3], "a failure is tried again");
         assert!(kept(4000).is_empty());
+    }
+
+    #[test]
+    fn a_project_with_many_or_large_deltas_loses_only_its_own() {
+        for size in [1, KEPT_BYTES_MAX / 4, KEPT_BYTES_MAX * 2] {
+            let deltas = Cache::default();
+            let start = Instant::now();
+            for number in 0..2 * KEPT_MAX as u64 {
+                let now = start + Duration::from_secs(number);
+                let (project, size) = if number < 3 { ("quiet", 1000) } else { ("busy", size) };
+                drop(deltas.find_or_begin(key(number), &Party::Project(project.to_owned()), now, || made(size)));
+                deltas.trim(now);
+            }
+            let entries = locked(&deltas.entries);
+            assert!((0..3).all(|number| entries.contains_key(&key(number))), "with deltas of {size} bytes");
+            assert!(entries.len() <= KEPT_MAX && !entries.contains_key(&key(3)));
+        }
     }
 }
