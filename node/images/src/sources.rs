@@ -14,7 +14,8 @@ use std::io;
 use std::sync::Arc;
 
 /// The channel of the streams of blobs. A worker gets only the images of its work.
-pub(crate) const STREAMS: Channel = Channel::among_members("blob-stream").also_from_workers().request_bytes(4096);
+pub(crate) const STREAMS: Channel =
+    Channel::among_members("blob-stream").also_from_workers().request_bytes(4096).writes_early();
 /// Maximum number of members at this site that are asked for a blob before it crosses a site link.
 const SITE_ASKED_MAX: usize = 32;
 

@@ -90,15 +90,20 @@ pub(crate) enum Failure {
     Link(String),
 }
 
-/// Opens a raw stream, and waits until the peer has accepted it. Otherwise a node that is still
-/// starting would look like a handler that has ended without a word.
-pub(crate) async fn open(control: libp2p_stream::Control, peer: PeerId, protocol: &str) -> Result<Stream, String> {
+/// Opens a raw stream. If it `waits`, it returns once the peer has accepted the stream. Otherwise a
+/// node that is still starting would look like a handler that has ended without a word.
+pub(crate) async fn open(
+    control: libp2p_stream::Control,
+    peer: PeerId,
+    protocol: &str,
+    waits: bool,
+) -> Result<Stream, String> {
     let work = async {
         let mut stream = begin(control, peer, protocol).await.map_err(|error| error.to_string())?;
-        match stream.read_exact(&mut [0]).await {
-            Ok(()) => Ok(stream),
-            Err(_) => Err("it closed the stream, and may be starting or busy".to_owned()),
+        if waits && stream.read_exact(&mut [0]).await.is_err() {
+            return Err("it closed the stream, and may be starting or busy".to_owned());
         }
+        Ok(stream)
     };
     tokio::time::timeout(CALL_TIME, work).await.unwrap_or_else(|_| Err("no answer in time".to_owned()))
 }

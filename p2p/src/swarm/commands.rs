@@ -189,7 +189,14 @@ impl Task {
         }
     }
 
-    pub(super) fn open(&mut self, peer: NodeId, callee: Role, protocol: String, answer: Reply<libp2p::Stream>) {
+    pub(super) fn open(
+        &mut self,
+        peer: NodeId,
+        callee: Role,
+        protocol: String,
+        waits: bool,
+        answer: Reply<libp2p::Stream>,
+    ) {
         let failed = move |protocol: &str, reason: String| Error::Call { peer, protocol: protocol.to_owned(), reason };
         match self.reach(peer, callee) {
             Err(reason) => drop(answer.send(Err(failed(&protocol, reason)))),
@@ -198,7 +205,7 @@ impl Task {
                 let admitted = self.admitted.clone();
                 tokio::spawn(async move {
                     let result = match calls::check_callee(&admitted, peer, callee).await {
-                        Ok(()) => calls::open(control, id, &protocol).await,
+                        Ok(()) => calls::open(control, id, &protocol, waits).await,
                         Err(reason) => Err(reason),
                     };
                     let _ = answer.send(result.map_err(|reason| failed(&protocol, reason)));

@@ -340,7 +340,17 @@ impl Mesh {
     /// Returns the errors of [`Mesh::call`].
     pub async fn open(&self, peer: NodeId, callee: Role, protocol: &str) -> Result<libp2p::Stream, Error> {
         let protocol = protocol.to_owned();
-        self.request(move |task, answer| task.open(peer, callee, protocol, answer)).await?
+        self.request(move |task, answer| task.open(peer, callee, protocol, true, answer)).await?
+    }
+
+    /// Like [`Mesh::open`], but returns one round trip sooner. The caller must skip the first byte
+    /// of the stream, with which the peer accepts it.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Mesh::call`].
+    pub async fn open_early(&self, peer: NodeId, callee: Role, protocol: &str) -> Result<libp2p::Stream, Error> {
+        let protocol = protocol.to_owned();
+        self.request(move |task, answer| task.open(peer, callee, protocol, false, answer)).await?
     }
 
     /// Returns a channel of the raw `protocol` streams that nodes with at least the role `least`

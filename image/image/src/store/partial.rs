@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Write;
 use std::ops::Range;
+use std::os::fd::AsFd as _;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard};
@@ -21,6 +22,8 @@ use std::sync::{Mutex, MutexGuard};
 /// A received range is recorded in the resume journal once it reaches this many bytes. After a
 /// crash, at most this much has to be downloaded again per connection.
 const RECORD_BYTES: u64 = 1024 * 1024;
+/// The distance of the offsets at which the kernel is asked to flush, to shorten the last fsync.
+const WRITEBACK_BYTES: u64 = 4 << 20;
 /// Buffer size for verifying and hashing ranges.
 const READ_BYTES: usize = 256 * 1024;
 /// Maximum number of journal records read, enough for a 64 GiB layer.
@@ -226,6 +229,10 @@ impl Partial {
                 state.hashed = gap.end;
             }
             self.note(&mut state, &gap, part)?;
+        }
+        drop(state);
+        if end / WRITEBACK_BYTES > offset / WRITEBACK_BYTES {
+            kernel::descriptor::start_writeback(self.file.as_fd());
         }
         Ok(())
     }

@@ -24,12 +24,20 @@ pub struct Channel {
     pub to: Role,
     pub(super) within: Duration,
     pub(super) request_bytes: usize,
+    pub(super) writes_early: bool,
 }
 
 impl Channel {
     /// Returns a channel on which no worker calls or is called.
     pub const fn among_members(name: &'static str) -> Self {
-        Self { name, from: Role::Member, to: Role::Member, within: WITHIN_MAX, request_bytes: CALL_MAX }
+        Self {
+            name,
+            from: Role::Member,
+            to: Role::Member,
+            within: WITHIN_MAX,
+            request_bytes: CALL_MAX,
+            writes_early: false,
+        }
     }
 
     /// Lets workers call too, or open streams. Root on a worker can send any request, so the
@@ -56,6 +64,13 @@ impl Channel {
     #[must_use]
     pub const fn request_bytes(self, request_bytes: usize) -> Self {
         Self { request_bytes, ..self }
+    }
+
+    /// Lets the caller write to a stream before the other node has accepted it, which saves a round
+    /// trip. A refused stream then looks like one that has broken.
+    #[must_use]
+    pub const fn writes_early(self) -> Self {
+        Self { writes_early: true, ..self }
     }
 }
 

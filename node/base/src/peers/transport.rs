@@ -70,29 +70,44 @@ impl Transport for Mesh {
     }
 
     fn open(&self, channel: Channel, node: NodeId) -> BoxFuture<'_, Result<PeerStream, Error>> {
-        Box::pin(async move { Self::open(self, node, channel.to, channel.name).await.map(adapt) })
+        Box::pin(async move {
+            let stream = match channel.writes_early {
+                true => self.open_early(node, channel.to, channel.name).await?,
+                false => Self::open(self, node, channel.to, channel.name).await?,
+            };
+            Ok(adapt(stream, channel.writes_early))
+        })
     }
 
     fn accept(&self, channel: Channel) -> BoxFuture<'_, Result<Incoming, Error>> {
         Box::pin(async move {
             let mut streams = Self::accept(self, channel.name, channel.from).await?;
             let streams = futures::stream::poll_fn(move |cx| streams.poll_recv(cx));
-            Ok(streams.map(|(node, stream)| (node, adapt(stream))).boxed())
+            Ok(streams.map(|(node, stream)| (node, adapt(stream, false))).boxed())
         })
     }
 }
 
-fn adapt(stream: impl futures::AsyncRead + futures::AsyncWrite + Send + Unpin + 'static) -> PeerStream {
-    Box::new(Peer(stream))
+fn adapt(stream: impl futures::AsyncRead + futures::AsyncWrite + Send + Unpin + 'static, is_early: bool) -> PeerStream {
+    Box::new(Peer { stream, is_early })
 }
 
 /// Wraps a `futures::io` stream to a peer so that it implements tokio's `AsyncRead` and
 /// `AsyncWrite`.
-struct Peer<T>(T);
+struct Peer<T> {
+    stream: T,
+    /// True until the byte with which the peer accepts the stream has been read.
+    is_early: bool,
+}
 
 impl<T: futures::io::AsyncRead + Unpin> AsyncRead for Peer<T> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, to: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let count = ready!(futures::io::AsyncRead::poll_read(Pin::new(&mut self.0), cx, to.initialize_unfilled()))?;
+        if self.is_early {
+            ready!(futures::io::AsyncRead::poll_read(Pin::new(&mut self.stream), cx, &mut [0]))?;
+            self.is_early = false;
+        }
+        let count =
+            ready!(futures::io::AsyncRead::poll_read(Pin::new(&mut self.stream), cx, to.initialize_unfilled()))?;
         to.advance(count);
         Poll::Ready(Ok(()))
     }
@@ -100,12 +115,12 @@ impl<T: futures::io::AsyncRead + Unpin> AsyncRead for Peer<T> {
 
 impl<T: futures::io::AsyncWrite + Unpin> AsyncWrite for Peer<T> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        futures::io::AsyncWrite::poll_write(Pin::new(&mut self.0), cx, bytes)
+        futures::io::AsyncWrite::poll_write(Pin::new(&mut self.stream), cx, bytes)
     }
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        futures::io::AsyncWrite::poll_flush(Pin::new(&mut self.0), cx)
+        futures::io::AsyncWrite::poll_flush(Pin::new(&mut self.stream), cx)
     }
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        futures::io::AsyncWrite::poll_close(Pin::new(&mut self.0), cx)
+        futures::io::AsyncWrite::poll_close(Pin::new(&mut self.stream), cx)
     }
 }
