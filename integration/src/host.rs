@@ -24,7 +24,7 @@ pub struct Host {
     machine: Option<Machine>,
     scratch: Scratch,
     shoal: PathBuf,
-    envs: Vec<(&'static str, &'static str)>,
+    envs: Vec<(&'static str, std::ffi::OsString)>,
 }
 
 impl Host {
@@ -50,8 +50,8 @@ impl Host {
 
     /// Sets an environment variable for all commands on this host.
     #[must_use]
-    pub fn with_env(mut self, name: &'static str, value: &'static str) -> Self {
-        self.envs.push((name, value));
+    pub fn with_env(mut self, name: &'static str, value: impl Into<std::ffi::OsString>) -> Self {
+        self.envs.push((name, value.into()));
         self
     }
 

@@ -203,3 +203,28 @@ fn the_registry_of_the_mesh_copies_an_update_to_another_site_as_a_delta() {
     eventually_or("it is created", PATIENCE, || created().stderr, || created().status.success().then_some(()));
     all_run(&mesh.nodes[1..], "app");
 }
+
+#[test]
+fn a_refusal_by_the_signature_policy_of_a_node_gets_its_own_advice() {
+    let config = Scratch::new("config");
+    std::fs::create_dir(config.join("containers")).unwrap();
+    std::fs::write(config.join("containers/policy.json"), r#"{"default":[{"type":"reject"}]}"#).unwrap();
+    let strict = Host::new("strict").with_env("XDG_CONFIG_HOME", config.path());
+    let mesh = Mesh::of(vec![(Host::new("holder"), &[]), (strict, &[]), (Host::new("node"), &[])]);
+    let first = &mesh.nodes[0];
+    let registry = Host::new("registry");
+    let address = format!("{}:5000", mesh.lan.plug(&registry));
+    let serve = registry.shoal(["image", "serve", "--listen", &address]);
+    let mut server = serve.command().stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap();
+    registry.await_listener(5000, PATIENCE);
+    let image = format!("{address}/shop/web:1");
+    load(first, &Scratch::new("files"), &image, 1000);
+    let _ = first.shoal(["push", "-q", &image]).ok();
+    let create = ["service", "create", "-d", "--name", "web", "--constraint", "node.name == n2"];
+    let _ = first.shoal(create).args([&image, "/sleep", "1000"]).ok();
+    let advice = || first.shoal(["mesh", "doctor"]).run().stdout;
+    eventually_or("the advice names the policy", PATIENCE, advice, || {
+        advice().contains("sign the image").then_some(())
+    });
+    let _ = (server.kill(), server.wait());
+}

@@ -253,7 +253,7 @@ fn a_node_limits_a_project_or_says_what_it_lacks() {
     let host = Host::new("node");
     let runtime = host.root().join("other-runtime");
     std::os::unix::fs::symlink(binaries::folder().join("shoal-runtime"), &runtime).unwrap();
-    let host = host.with_env("SHOAL_RUNTIME", runtime.display().to_string().leak());
+    let host = host.with_env("SHOAL_RUNTIME", runtime);
     let flags: &[&str] = &[];
     let mesh = Mesh::of(vec![(host, flags)]);
     let node = &mesh.nodes[0];
