@@ -25,10 +25,10 @@ const DETECTION_MS: Ms = 4_000;
 /// The part of an advised `max_loss` that covers the duration of renewals.
 const RENEWALS_MS: Ms = 30_000;
 /// The warning about the advice to use the class `single`.
-const TWO_SITES: &str = " (one that does needs locks, and so depends on one of the two sites)";
+const TWO_SITES: &str = " (with two sites, automatic failover works only if the one with fewer voters fails)";
 /// The remedy for a lost majority.
-const ADD_MEMBERS: &str = "bring back the members that are down, or add members until no host and no site has half of \
-                           them, which takes three sites or one; see: shoal node ls";
+const ADD_MEMBERS: &str = "bring back the members that are down, or add members until a majority survives the loss \
+                           of any host or site; two sites need a member at a third; see: shoal node ls";
 
 /// The reason why a replica does not run after the failure.
 #[derive(Debug)]
