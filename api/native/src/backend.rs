@@ -92,6 +92,7 @@ pub struct Node {
     pub storage: Arc<storage::Context>,
     pub replicas: Arc<replicas::Context>,
     pub monitoring: Arc<monitoring::Context>,
+    pub teams: Arc<teams::Context>,
 }
 
 operation::extend_context!(Node);

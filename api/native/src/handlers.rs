@@ -26,6 +26,7 @@ pub(crate) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
         Route::new::<request::ObserveTargets>(|backend, call| Box::pin(targets(backend, call))),
         Route::new::<request::Exec>(|backend, call| Box::pin(exec(backend, call))),
         Route::new::<request::VolumeContent>(|backend, call| Box::pin(volume_content(backend, call))),
+        Route::new::<request::StackImagesContent>(|backend, call| Box::pin(stack_images(backend, call))),
         Route::new::<request::Command>(|backend, call| Box::pin(command(backend, call))),
         Route::new::<request::Terminal>(|backend, call| Box::pin(terminal(backend, call))),
         Route::new::<request::Login>(|_, _| Box::pin(no_session())),
@@ -136,6 +137,11 @@ async fn exec(backend: Backend, call: Call) -> Answer {
 
 async fn volume_content(backend: Backend, call: Call) -> Answer {
     let connection = backend.node(&call)?.storage.volume_content(&call.principal, call.parse()?).await?;
+    reply::upgrade(call, backend.tasks(), connection)
+}
+
+async fn stack_images(backend: Backend, call: Call) -> Answer {
+    let connection = backend.node(&call)?.teams.stack_images(&call.principal, call.parse()?).await?;
     reply::upgrade(call, backend.tasks(), connection)
 }
 

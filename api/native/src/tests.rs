@@ -67,8 +67,9 @@ impl Bench {
             let listeners = crate::Listeners::bind(&options.socket, name, Some(listen)).unwrap();
             let engine = Arc::new(Idle::default());
             let mut process = node::Process::start(options, listeners.tls_endpoint(), engine, journal).await.unwrap();
-            let node::Features { shared, operations, storage, replicas, monitoring, .. } = process.features().clone();
-            let node = crate::Node { shared, operations, storage, replicas, monitoring };
+            let node::Features { shared, operations, storage, replicas, monitoring, teams, .. } =
+                process.features().clone();
+            let node = crate::Node { shared, operations, storage, replicas, monitoring, teams };
             listeners.serve(node, process.tasks_mut()).await.unwrap();
             process
         });
@@ -181,6 +182,7 @@ fn a_deploy_reports_each_step_and_takes_none_if_one_is_refused() {
             quota: None,
             depends_on: Default::default(),
             on_failure: service::stack::OnFailure::Stop,
+            commit: None,
         };
         let request =
             request::StackDeploy { name: "shop".to_owned(), prune: false, dry_run: false, progress: true, body };

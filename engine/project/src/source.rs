@@ -116,7 +116,12 @@ impl Source {
                 service.platform.clone_from(platform);
             }
         }
-        Ok(Self { project, frontend })
+        Ok(Self::new(project, frontend))
+    }
+
+    /// Wraps a project that has been loaded already.
+    pub fn new(project: Project, frontend: Arc<dyn Frontend>) -> Self {
+        Self { project, frontend }
     }
 
     pub(crate) fn service(&self, name: &str) -> Result<&Service, Error> {

@@ -3,6 +3,7 @@
 //! Rows are plain data stored as JSON. The crate does no I/O.
 
 mod address;
+pub mod difference;
 mod disk;
 mod instance;
 mod level;
@@ -37,8 +38,8 @@ pub use level::Level;
 pub use loss::LossRow;
 pub use member::MemberRow;
 pub use node::{
-    Absence, AbsenceKind, Availability, MissingData, Node, NodeFacts, NodeLiveness, NodePolicy, OverlayFacts, Path,
-    PathTrouble, ProxyFacts, TunnelFacts, VolumeFacts, image_key, short_digest,
+    Absence, AbsenceKind, ApiFacts, Availability, MissingData, Node, NodeFacts, NodeLiveness, NodePolicy, OverlayFacts,
+    Path, PathTrouble, ProxyFacts, TunnelFacts, VolumeFacts, image_key, short_digest,
 };
 pub use node_id::NodeId;
 pub use partition::{InstanceLease, VotersRow};

@@ -188,9 +188,22 @@ pub struct NodeFacts {
     pub floating: BTreeSet<std::net::IpAddr>,
     #[serde(default)]
     pub proxy: ProxyFacts,
+    /// Present if the node serves the API over TLS.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub api: Option<ApiFacts>,
     /// Unknown fields written by a newer version, preserved unchanged.
     #[serde(flatten)]
     pub extra: BTreeMap<String, serde_json::Value>,
+}
+
+/// A node's TLS listener.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
+pub struct ApiFacts {
+    /// The address on which it listens, which may be unspecified.
+    pub address: std::net::SocketAddr,
+    /// The hash of its public key, in the format of `curl --pinnedpubkey`.
+    pub pin: String,
 }
 
 /// A node's end of the WireGuard tunnels.

@@ -142,6 +142,15 @@ pub struct StackRelease {
     /// A summary of the services that the release was to create, update or remove.
     #[serde(default)]
     pub changes: String,
+    /// The first new images of the release, with shortened digests.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub images: Vec<String>,
+    /// The caller who has begun the release, as the audit log names them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub author: Option<String>,
+    /// The git commit that the caller has named as the source of the release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub commit: Option<String>,
     /// The longest name that owns the stack and all objects that the texts can name. It is absent
     /// if that is the stack's name, and empty if there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]

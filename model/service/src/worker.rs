@@ -106,6 +106,7 @@ impl Enrolment {
             // A volume without a home would draw its replica to the node that lists it.
             volumes: Some(BTreeMap::new()),
             proxy: ProxyFacts::default(),
+            api: None,
             table_repair: None,
             host_addresses: BTreeSet::new(),
             lans: BTreeSet::new(),

@@ -12,6 +12,7 @@ use serde::de::DeserializeOwned;
 use serve::blocking::Body;
 use service::{FileKind, ServiceRow, ServiceSpec};
 use std::io::{BufRead as _, BufReader, Chain, Cursor, Read as _};
+use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -92,6 +93,8 @@ enum Address {
     Socket(PathBuf),
     /// With a user's name, the target's token is that user's password.
     Tls(Target, Option<String>),
+    /// A program and its arguments. Its stdin and stdout lead to the socket of a node.
+    Program(String, Vec<String>),
 }
 
 /// A stream of server-sent events. It ends when the connection closes.
@@ -126,6 +129,11 @@ impl Client {
     /// endpoints that begin a session or change the password accept it.
     pub fn with_password(target: Target, user: String, password: String) -> Self {
         Self { address: Address::Tls(Target { token: password, ..target }, Some(user)), timeout: TIMEOUT }
+    }
+
+    /// Creates a client that starts `program` for each request, and speaks on its stdin and stdout.
+    pub fn through(program: String, arguments: Vec<String>) -> Self {
+        Self { address: Address::Program(program, arguments), timeout: TIMEOUT }
     }
 
     /// Creates a client for the node whose run directory is `run`.
@@ -307,6 +315,15 @@ impl Client {
                 socket::connect(path).map_err(|source| ClientError::Connect { socket: path.clone(), source })
             }
             Address::Tls(target, _) => Ok(remote::tunnel(target)?),
+            Address::Program(program, arguments) => {
+                let (near, far) = UnixStream::pair()?;
+                let mut command = std::process::Command::new(program);
+                command.args(arguments).stdin(OwnedFd::from(far.try_clone()?)).stdout(OwnedFd::from(far));
+                let mut child = command.spawn()?;
+                // The program ends once `near` is closed.
+                std::thread::Builder::new().spawn(move || child.wait())?;
+                Ok(near)
+            }
         }
     }
 }

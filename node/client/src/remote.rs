@@ -4,7 +4,8 @@ pub mod protocol;
 
 use crate::endpoint::Request;
 use crate::payload::Payload as _;
-use crate::request::Command;
+use crate::request::{ApiMembers, Command};
+use crate::view::ApiMember;
 use base64::Engine as _;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::header::{self, HeaderValue};
@@ -29,6 +30,10 @@ const NEW_PIN: &str = "if the host was replaced, read its key with `shoal mesh s
                        `shoal context update NAME --tls-pin PIN` or SHOAL_TLS_PIN";
 /// Time allowed for connecting, the TLS handshake and the node's answer.
 const CONNECT_WITHIN: Duration = Duration::from_secs(30);
+/// The time that the first of several members has before the others are asked too.
+const HEAD_START: Duration = Duration::from_secs(2);
+/// The time in which one of several members must answer.
+const REACH_WITHIN: Duration = Duration::from_secs(10);
 /// Maximum size of an error response that is read.
 const PROBLEM_BYTES_MAX: usize = 64 << 10;
 /// Time allowed for a whole request, which may wait for a change for 30 s.
@@ -44,6 +49,8 @@ type Cause = Box<dyn std::error::Error + Send + Sync>;
 pub enum Trust {
     /// The hash of the node's public key, as `mesh status` shows it.
     Pin(String),
+    /// The hashes of the keys of all members of a mesh.
+    Members(Vec<String>),
     /// Trusted certificates in PEM format. The node's certificate must also name the host.
     Ca(String),
 }
@@ -103,17 +110,54 @@ pub fn relay(target: &Target, name: &str, local: UnixStream) -> Result<(), Relay
 /// # Errors
 /// See [`RelayError`].
 pub fn call<R: Request>(target: &Target, request: &R) -> Result<R::Response, RelayError> {
-    let exchange = async {
-        let response = send(target, request).await?;
-        if !response.status().is_success() {
-            return refusal(response).await;
-        }
-        let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await?.to_bytes();
-        Ok(R::Response::from_response(body.to_vec()).map_err(Cause::from)?)
-    };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Cause::from)?;
-    let timed = runtime.block_on(async { tokio::time::timeout(CALL_WITHIN, exchange).await });
+    let timed = runtime.block_on(async { tokio::time::timeout(CALL_WITHIN, exchange(target, request)).await });
     timed.map_err(|_| Cause::from("the node did not answer in time"))?
+}
+
+/// Returns the position of a node that answers, preferably the first. Also returns the members that
+/// it knows, unless it refuses the token or is a worker.
+///
+/// # Errors
+/// If no node answers, returns the error of the first.
+pub fn reach(targets: &[Target]) -> Result<(usize, Option<Vec<ApiMember>>), RelayError> {
+    let race = async {
+        let mut attempts = tokio::task::JoinSet::new();
+        let mut waiting = targets.iter().cloned().enumerate();
+        let mut first_error = None;
+        // A former member refuses every token, so the others get a chance too.
+        let mut refusing = None;
+        let mut count = 1;
+        let begun = tokio::time::Instant::now();
+        loop {
+            for (at, target) in waiting.by_ref().take(count) {
+                attempts.spawn(async move { (at, exchange(&target, &ApiMembers).await) });
+            }
+            let within = if count == 1 || refusing.is_some() { HEAD_START } else { REACH_WITHIN };
+            match tokio::time::timeout_at(begun + within, attempts.join_next()).await {
+                Ok(Some(Ok((at, Ok(members))))) => return Ok((at, Some(members))),
+                Ok(Some(Ok((at, Err(RelayError::Refused { status: ..500, .. }))))) => refusing = refusing.or(Some(at)),
+                Ok(Some(Ok((0, Err(error))))) => first_error = Some(error),
+                Ok(Some(_)) => {}
+                Ok(None) | Err(_) if count == 1 => {}
+                Ok(None) | Err(_) => {
+                    let silent = || Cause::from("the node did not answer in time").into();
+                    return refusing.map(|at| (at, None)).ok_or_else(|| first_error.unwrap_or_else(silent));
+                }
+            }
+            count = usize::MAX;
+        }
+    };
+    tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Cause::from)?.block_on(race)
+}
+
+async fn exchange<R: Request>(target: &Target, request: &R) -> Result<R::Response, RelayError> {
+    let response = send(target, request).await?;
+    if !response.status().is_success() {
+        return refusal(response).await;
+    }
+    let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await?.to_bytes();
+    Ok(R::Response::from_response(body.to_vec()).map_err(Cause::from)?)
 }
 
 async fn connect(target: &Target, name: &str) -> Result<Upgraded, RelayError> {
@@ -184,7 +228,9 @@ pub async fn connect_tls(host: &str, port: u16, trust: &Trust) -> Result<TlsStre
     stream.set_nodelay(true)?;
     let connected = connector.connect(ServerName::try_from(host.to_owned())?, stream).await;
     connected.map_err(|error| match (trust, error.get_ref().and_then(|cause| cause.downcast_ref::<TlsError>())) {
-        (Trust::Pin(_), Some(TlsError::General(reason))) => Cause::from(format!("{reason}; {NEW_PIN}")),
+        (Trust::Pin(_) | Trust::Members(_), Some(TlsError::General(reason))) => {
+            Cause::from(format!("{reason}; {NEW_PIN}"))
+        }
         _ => Cause::from(text::error::chain(&error)),
     })
 }
@@ -192,6 +238,7 @@ pub async fn connect_tls(host: &str, port: u16, trust: &Trust) -> Result<TlsStre
 fn config(trust: &Trust) -> Result<ClientConfig, Cause> {
     let verifier = match trust.clone() {
         Trust::Pin(expected) => serve::tls::pinned_key(move |key| pin(key) == expected),
+        Trust::Members(pins) => serve::tls::pinned_key(move |key| pins.contains(&pin(key))),
         Trust::Ca(text) => {
             let given = serve::tls::pem::certificates(text.as_bytes());
             serve::tls::authorities(given.map_err(|error| format!("failed to read the CA file: {error}"))?)?

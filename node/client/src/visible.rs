@@ -75,6 +75,7 @@ crate::visible! {
     view::RepositoryView: name,
     view::RetentionEntry: repository,
     view::TagView,
+    view::StackImages,
     view::AdoptedVolume,
     view::RemovedNetwork,
     view::ConsistentKeyView: key,
@@ -237,6 +238,7 @@ impl Visible for StackRelease {
             for text in [&mut self.changes, &mut self.message].into_iter().filter(|text| !text.is_empty()) {
                 WIDER_RELEASE.clone_into(text);
             }
+            self.images.clear();
         }
         self.failed_service.take_if(|name| !rights.sees(name));
         true

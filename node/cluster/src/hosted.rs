@@ -17,6 +17,9 @@ pub const VERSION: u32 = 1;
 /// The id of the only row of [`SETTINGS`].
 pub const SETTINGS_ID: &str = "settings";
 
+/// The host name that the registry always has in the names of images. It is in no DNS.
+pub const OWN_HOST: &str = "images.mesh";
+
 /// The settings of the registry.
 pub static SETTINGS: Record<Settings> = Record {
     table: Table::REGISTRY,
@@ -56,21 +59,22 @@ pub struct CacheSettings {
 }
 
 impl Settings {
-    /// Returns the settings, or `None` if the registry was never enabled.
+    /// Returns the settings, or `None` if the registry was neither enabled nor used by a deploy.
     pub async fn read(mesh: &Mesh) -> Result<Option<Self>, Error> {
         SETTINGS.get(mesh, SETTINGS_ID).await
-    }
-
-    /// Returns the repository of an image that has a present or former host name of the registry.
-    pub fn repository_of(&self, image: &Reference) -> Option<String> {
-        let mut hosts = self.former_hosts.iter().chain([&self.host]);
-        hosts.any(|host| names_host(image.registry(), host)).then(|| image.repository().to_owned())
     }
 
     /// Returns true if `registry`, as `HOST[:PORT]`, is this one.
     pub fn is_host(&self, registry: &str) -> bool {
         names_host(registry, &self.host)
     }
+}
+
+/// Returns the repository of an image that has a present or former host name of the registry.
+pub fn repository_of(settings: Option<&Settings>, image: &Reference) -> Option<String> {
+    let chosen = settings.into_iter().flat_map(|own| own.former_hosts.iter().chain([&own.host]));
+    let mut hosts = chosen.map(String::as_str).chain([OWN_HOST]);
+    hosts.any(|host| names_host(image.registry(), host)).then(|| image.repository().to_owned())
 }
 
 fn names_host(registry: &str, host: &str) -> bool {
@@ -123,7 +127,7 @@ pub struct Hosted {
 /// Looks an image up in this node's rows. Returns `None` if it belongs to another registry.
 pub async fn find(mesh: &Mesh, image: &str) -> Result<Option<Hosted>, Error> {
     let Ok(image) = image.parse::<Reference>() else { return Ok(None) };
-    let repository = Settings::read(mesh).await?.and_then(|settings| settings.repository_of(&image));
+    let repository = repository_of(Settings::read(mesh).await?.as_ref(), &image);
     let Some(repository) = repository else { return Ok(None) };
     let by_digest = image.digest().map(|digest| manifest_id(&repository, digest));
     let mut target = None;
@@ -143,8 +147,8 @@ mod tests {
     fn only_the_host_name_with_a_port_of_the_route_means_the_registry() {
         let former_hosts = ["old.test".to_owned()].into();
         let settings = Settings { v: VERSION, host: "r.test".to_owned(), former_hosts, is_enabled: true, cache: None };
-        let repository = |image: &str| settings.repository_of(&image.parse().unwrap());
-        for image in ["r.test/a/b", "r.test:443/a/b:1", "r.test:80/a/b", "old.test/a/b"] {
+        let repository = |image: &str| repository_of(Some(&settings), &image.parse().unwrap());
+        for image in ["r.test/a/b", "r.test:443/a/b:1", "r.test:80/a/b", "old.test/a/b", "images.mesh/a/b"] {
             assert_eq!(repository(image).as_deref(), Some("a/b"), "{image}");
         }
         for image in ["a/b", "r.test:5000/a/b", "r.test.example/a/b", "other.test/r.test/a"] {

@@ -63,6 +63,7 @@ pub fn facts(options: &Options) -> NodeFacts {
         tunnel: None,
         floating: BTreeSet::new(),
         proxy: service::ProxyFacts::default(),
+        api: None,
         extra: BTreeMap::new(),
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{Caller, Fleet, FleetError, Request, Work};
 use base::tables::shared::SERVICES;
-use cluster::hosted::Settings;
+use cluster::hosted::{Settings, repository_of};
 use engine::Engine;
 use kernel::sync::locked;
 use observe::Host;
@@ -22,7 +22,7 @@ const CLAIMS_MAX: usize = 1_024;
 pub fn may_keep(registry: Option<&Settings>, project: Option<&str>, image: &str) -> bool {
     let Some(project) = project.filter(|name| !name.is_empty()) else { return true };
     let Ok(image) = image.parse::<oci::Reference>() else { return false };
-    access::rights::owns(project, image.repository()) || registry.is_some_and(|own| own.repository_of(&image).is_some())
+    access::rights::owns(project, image.repository()) || repository_of(registry, &image).is_some()
 }
 
 /// The images of the deployments at this node that have no row yet, by project.

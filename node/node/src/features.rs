@@ -24,6 +24,7 @@ pub struct Features {
     pub replicas: Arc<replicas::Context>,
     pub monitoring: Arc<monitoring::Context>,
     pub discovery: Arc<discovery::Context>,
+    pub teams: Arc<teams::Context>,
     pub(crate) members: Arc<members::Context>,
 }
 
@@ -50,6 +51,7 @@ pub(crate) async fn start(
     journal: Arc<Journal>,
 ) -> Result<(Features, Writer, mpsc::Receiver<End>), NodeError> {
     let mut facts = cluster::options::facts(&node.options);
+    facts.api = tls.as_ref().map(|(address, api)| service::ApiFacts { address: *address, pin: api.pin.clone() });
     let key = traffic::network::prepare(node, &mut facts).await;
     let secrets = secrets::start(node).await?;
     let identity = cluster::accounts::start(node).await?;
@@ -181,7 +183,7 @@ pub(crate) async fn start(
 
     node.spawn_deferred();
     let operations = Arc::new(operations);
-    Ok((Features { shared, operations, storage, replicas, monitoring, discovery, members }, writer, ended))
+    Ok((Features { shared, operations, storage, replicas, monitoring, discovery, teams, members }, writer, ended))
 }
 
 /// Returns the collector of all records whose rows belong to another row.

@@ -36,7 +36,7 @@ pub fn serve(operations: &mut Operations, context: &Arc<Context>) {
     operation::add! { operations, context:
         ProjectGet, ProjectCreate, ProjectRemove, ProjectLimitsSet, ProjectAdopt, RegistryStatus, RegistryCollect,
         RegistryInUse, RegistryEnable, RegistryDisable, RepositoryList, RepositoryRemove, TagList, TagRemove,
-        RetentionRun
+        RetentionRun, StackImagesGet, StackImagesPrune
     }
 }
 

@@ -74,7 +74,7 @@ const NODE_GRAPH: &[(&str, &[&str])] = &[
     ("node/teams", &["node/services", "node/monitoring", "node/discovery"]),
     ("node/data", &["node/services", "node/members"]),
     ("node/node", &["node/teams", "node/data"]),
-    ("api/native", &["node/replicas", "node/monitoring"]),
+    ("api/native", &["node/teams"]),
     ("api/consul", &["node/discovery"]),
 ];
 

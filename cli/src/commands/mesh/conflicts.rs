@@ -6,7 +6,7 @@ use clap::Args;
 use client::view::MemberView;
 use client::{Client, request};
 use serde_json::Value;
-use std::collections::BTreeSet;
+use service::difference::Difference;
 use text::words::printable;
 
 /// Show how the current and the lost value of a write conflict differ
@@ -106,20 +106,11 @@ fn content(row: &Value) -> Option<&Value> {
 }
 
 fn differences(path: &str, old: &Value, new: &Value) -> Vec<String> {
-    if old == new {
-        return Vec::new();
-    }
-    let keys: BTreeSet<&String> =
-        [old, new].into_iter().filter_map(Value::as_object).flat_map(|map| map.keys()).collect();
-    if !keys.is_empty() && [old, new].iter().all(|value| value.is_object() || value.is_null()) {
-        return keys.into_iter().flat_map(|key| differences(&format!("{path}.{key}"), &old[key], &new[key])).collect();
-    }
-    if let (Value::Array(one), Value::Array(other)) = (old, new) {
-        let positions = 0..one.len().max(other.len());
-        return positions.flat_map(|at| differences(&format!("{path}[{at}]"), &old[at], &new[at])).collect();
-    }
-    let sides = [('-', old), ('+', new)].into_iter().filter(|(_, value)| !value.is_null());
-    sides.map(|(sign, value)| printable(&format!("{sign} {path}: {value}"))).collect()
+    let lines = |Difference { path, old, new }| {
+        let sides = [('-', old), ('+', new)].into_iter().filter(|(_, value)| !value.is_null());
+        Vec::from_iter(sides.map(|(sign, value)| printable(&format!("{sign} {path}: {value}"))))
+    };
+    service::difference::differences(path, old, new).into_iter().flat_map(lines).collect()
 }
 
 #[cfg(test)]

@@ -162,9 +162,9 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<(), Error> {
         };
         let listeners = native::Listeners::bind(&options.socket, &options.mesh.name, listen)?;
         let mut process = node::Process::start(options, listeners.tls_endpoint(), Arc::new(engine), journal).await?;
-        let node::Features { shared, operations, storage, replicas, monitoring, discovery, .. } =
+        let node::Features { shared, operations, storage, replicas, monitoring, discovery, teams, .. } =
             process.features().clone();
-        let node = native::Node { shared, operations, storage, replicas, monitoring };
+        let node = native::Node { shared, operations, storage, replicas, monitoring, teams };
         listeners.serve(node, process.tasks_mut()).await.map_err(node::NodeError::from)?;
         consul::start(discovery, process.tasks_mut(), &roots, consul)
             .map_err(|error| Error::from(error).context("failed to listen for granted containers"))?;

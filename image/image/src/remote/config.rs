@@ -45,6 +45,8 @@ pub struct Tls {
     pub client: Option<(PathBuf, PathBuf)>,
     /// Ignores `HTTP_PROXY` and the like.
     pub skips_proxy: bool,
+    /// Sends all requests through this unix socket.
+    pub socket: Option<PathBuf>,
 }
 
 /// An error from loading or applying the registry configuration.
@@ -77,6 +79,8 @@ pub struct Config {
     pub replicas: Vec<Replica>,
     /// A registry that this process serves itself, and the way to it.
     pub own: Option<(String, Loopback)>,
+    /// A registry, and the unix socket on which it answers in plain HTTP.
+    pub socket: Option<(String, PathBuf)>,
 }
 
 /// The loopback port of a registry, and the `Authorization` header that it trusts.
@@ -254,6 +258,14 @@ impl Config {
                 base: format!("http://127.0.0.1:{}/v2", own.port),
                 tls: Tls { skips_proxy: true, ..Tls::default() },
                 headers: vec![("authorization".to_owned(), own.authorization.clone())],
+                plain_fallback: false,
+                ..self.endpoint(registry, repository, false)?
+            }]);
+        }
+        if let Some((_, socket)) = self.socket.as_ref().filter(|(name, _)| name == registry) {
+            return Ok(vec![Endpoint {
+                base: format!("http://{registry}/v2"),
+                tls: Tls { skips_proxy: true, socket: Some(socket.clone()), ..Tls::default() },
                 plain_fallback: false,
                 ..self.endpoint(registry, repository, false)?
             }]);

@@ -33,6 +33,9 @@ pub(crate) fn client(tls: &Tls, limits: Limits, sends: bool) -> Result<reqwest::
         // Disable HTTP/2. It would multiplex parallel range requests over one TCP connection and
         // remove their speed benefit. It also uses more CPU.
         .http1_only();
+    if let Some(socket) = &tls.socket {
+        builder = builder.unix_socket(socket.as_path());
+    }
     if !sends {
         builder = builder.read_timeout(limits.stall);
     }

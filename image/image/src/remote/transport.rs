@@ -507,7 +507,7 @@ impl Transport {
     fn redirect_tls(&self, tls: &Tls, url: &Url) -> Tls {
         let mut authorities = tls.authorities.clone();
         authorities.extend(self.config.authorities(&super::error::host(url)));
-        Tls { skip_verify: tls.skip_verify, authorities, client: None, skips_proxy: false }
+        Tls { skip_verify: tls.skip_verify, authorities, client: None, skips_proxy: false, socket: None }
     }
 
     /// Returns the cached HTTP client for `key`, creating it if needed. Upload clients have no read
@@ -693,7 +693,8 @@ mod tests {
         config.certs_folder(folder.path());
         let transport = Transport::new(config, Identity::default(), Limits::default());
         let client = Some(("c".into(), "k".into()));
-        let registry = Tls { skip_verify: false, authorities: vec!["ca.crt".into()], client, skips_proxy: true };
+        let registry =
+            Tls { skip_verify: false, authorities: vec!["ca.crt".into()], client, skips_proxy: true, socket: None };
         let led = transport.redirect_tls(&registry, &Url::parse("https://store.example:9000/x").unwrap());
         assert_eq!(led, Tls { authorities: vec!["ca.crt".into(), own], ..Tls::default() });
     }

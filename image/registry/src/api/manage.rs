@@ -130,40 +130,61 @@ impl Registry {
         };
         let mut expired = Vec::new();
         for repository in self.off(|| self.repositories_of(project)).await? {
-            self.refresh(&repository).await?;
-            self.contents(&repository).await?;
-            // Most repositories need neither the locks nor a question to every node.
-            let candidates = self.off(|| self.expire(&repository, &found, rules, &InUse::default(), None)).await;
-            if candidates.is_ok_and(|candidates| candidates.is_empty()) {
-                continue;
-            }
-            if is_dry_run {
-                let in_use = self.in_use().await?;
-                let plan = || {
-                    let _turn = self.storage.lock_repository(&repository, true)?;
-                    self.expire(&repository, &found, rules, &in_use, None)
-                };
-                expired.extend(self.off(plan).await?);
-                continue;
-            }
-            let lock = self.begin_change(&repository).await?;
-            let origin = Origin { user, repository: &repository, project: Some(&found) };
-            let mut changes = Vec::new();
-            let expire = || {
-                let _turn = self.storage.lock_repository(&repository, false)?;
-                // A deployment claims its image, and then waits for these locks to resolve the tag.
-                // An `await` would let other work of this task block on the lock of the repository.
-                let in_use = tokio::runtime::Handle::current().block_on(self.in_use())?;
-                self.expire(&repository, &found, rules, &in_use, Some(&mut changes))
-            };
-            let planned = self.off(expire).await;
-            lock.release_after(self.commit_deletions(origin, &changes)).await?;
-            expired.extend(planned?);
+            expired.extend(self.retain_in(user, &repository, Some(&found), rules, is_dry_run).await?);
         }
         if !is_dry_run {
             self.has_garbage.notify_one();
         }
         Ok(expired)
+    }
+
+    /// Deletes all but the last `count` images of each repository whose name begins with `prefix`,
+    /// in the name of `user`. Images that are in use or immutable stay.
+    pub async fn keep_last(&self, user: &str, prefix: &str, count: u32) -> Result<Vec<Expired>, Refusal> {
+        let rules = Retention { keep_last: Some(count), ..Retention::default() };
+        let mut expired = Vec::new();
+        for RepositoryInfo { name, .. } in self.repositories(|name| name.starts_with(prefix)).await? {
+            let project = self.project_of(&name);
+            expired.extend(self.retain_in(user, &name, project.as_ref(), &rules, false).await?);
+        }
+        Ok(expired)
+    }
+
+    async fn retain_in(
+        &self,
+        user: &str,
+        repository: &str,
+        project: Option<&Project>,
+        rules: &Retention,
+        is_dry_run: bool,
+    ) -> Result<Vec<Expired>, Refusal> {
+        self.refresh(repository).await?;
+        self.contents(repository).await?;
+        // Most repositories need neither the locks nor a question to every node.
+        let candidates = self.off(|| self.expire(repository, project, rules, &InUse::default(), None)).await;
+        if candidates.is_ok_and(|candidates| candidates.is_empty()) {
+            return Ok(Vec::new());
+        }
+        if is_dry_run {
+            let in_use = self.in_use().await?;
+            let plan = || {
+                let _turn = self.storage.lock_repository(repository, true)?;
+                self.expire(repository, project, rules, &in_use, None)
+            };
+            return self.off(plan).await;
+        }
+        let lock = self.begin_change(repository).await?;
+        let mut changes = Vec::new();
+        let expire = || {
+            let _turn = self.storage.lock_repository(repository, false)?;
+            // A deployment claims its image, and then waits for these locks to resolve the tag.
+            // An `await` would let other work of this task block on the lock of the repository.
+            let in_use = tokio::runtime::Handle::current().block_on(self.in_use())?;
+            self.expire(repository, project, rules, &in_use, Some(&mut changes))
+        };
+        let planned = self.off(expire).await;
+        lock.release_after(self.commit_deletions(Origin { user, repository, project }, &changes)).await?;
+        planned
     }
 
     /// Waits until retention has made the deletions that it is deciding on.
@@ -179,14 +200,15 @@ impl Registry {
     fn expire(
         &self,
         repository: &str,
-        project: &Project,
+        project: Option<&Project>,
         rules: &Retention,
         in_use: &InUse,
         changes: Option<&mut Vec<Change>>,
     ) -> Result<Vec<Expired>, Refusal> {
         let contents = self.whole_contents(repository)?;
         let now = kernel::time::now();
-        let facts = Facts { repository, contents: &contents, settings: &project.settings, in_use, now };
+        let settings = project.map(|project| project.settings.clone()).unwrap_or_default();
+        let facts = Facts { repository, contents: &contents, settings: &settings, in_use, now };
         let plan = retention::plan(facts, rules);
         if let Some(changes) = changes {
             for (tag, _) in plan.tags.iter().filter(|(_, digest)| !plan.manifests.contains(digest)) {

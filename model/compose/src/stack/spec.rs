@@ -206,7 +206,11 @@ fn report_keys_of_one_host(service: &Service, keys: &mut Keys<'_>) {
     let other_node = "the other service may run on another node";
     let is_shared = |mode: &str| mode.starts_with("service:");
     let refused = [
-        ("build", service.build.is_some() && !has_image, "build and push the image, and name it with `image`"),
+        (
+            "build",
+            service.build.is_some() && !has_image,
+            "use `shoal deploy`, or push the image and name it with `image`",
+        ),
         ("external_links", !service.external_links.is_empty(), "use the other service's name"),
         ("ipc", is_shared(&service.ipc), other_node),
         ("mac_address", !service.mac_address.is_empty(), "the mesh assigns addresses"),

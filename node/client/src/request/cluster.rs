@@ -4,8 +4,8 @@ use crate::endpoint::endpoints;
 use crate::payload::Payload as _;
 use crate::payload::{Binary, Text};
 use crate::view::{
-    ApiTokenAsk, ApiTokenView, BackupAsk, ConflictView, ControllerView, Done, HealthView, KeyRotation, MemberView,
-    NodeView, Recovery, RecoveryRequest, Restored, SiteView, StatusView, TokenAsk, TokenMade, TokenView,
+    ApiMember, ApiTokenAsk, ApiTokenView, BackupAsk, ConflictView, ControllerView, Done, HealthView, KeyRotation,
+    MemberView, NodeView, Recovery, RecoveryRequest, Restored, SiteView, StatusView, TokenAsk, TokenMade, TokenView,
     VolumesAtDrain,
 };
 use peers::row::Resolve;
@@ -34,6 +34,9 @@ endpoints! {
 
     /// List members with liveness and latency
     Members: Viewer[*] GET "/v1/members" => Vec<MemberView> where needs_member: false;
+
+    /// List the members that serve the API over TLS, with their addresses and keys
+    ApiMembers: SignedIn GET "/v1/api-members" => Vec<ApiMember> where needs_member: true;
 
     /// List sites with latency and resources
     Sites: Reader GET "/v1/sites" => Vec<SiteView> where needs_member: false;

@@ -111,6 +111,15 @@ endpoints! {
         volume: Option<String>,
     } where protocol: Some("shoal-volume/1"), for_page: false;
 
+    /// Reach the mesh's registry: HTTP/1.1 after `Upgrade: shoal-registry/1`
+    ///
+    /// Switches to the OCI distribution API, with the rights of the caller. This works without
+    /// `registry enable`.
+    StackImagesContent(name): Developer[name] POST "/v1/stacks/{name}/images/content" => Stream where
+        protocol: Some("shoal-registry/1"),
+        needs_member: true,
+        for_page: false;
+
     /// Stream this node's events as server-sent events
     ///
     /// Server-sent events, each named by its kind. `Last-Event-ID` resumes the stream; `reset`

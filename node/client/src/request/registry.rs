@@ -5,7 +5,7 @@
 //! contain slashes.
 
 use crate::endpoint::endpoints;
-use crate::view::{Done, RegistryGarbage, RegistryView, RepositoryView, RetentionView, TagView};
+use crate::view::{Done, RegistryGarbage, RegistryView, RepositoryView, RetentionView, StackImages, TagView};
 
 endpoints! {
     list repository_endpoints;
@@ -86,6 +86,15 @@ endpoints! {
     ///
     /// `shoal image serve` asks before its retention deletes anything.
     RegistryInUse: Operator GET "/v1/registry/in-use" => Vec<String> where needs_member: true;
+
+    /// Get the place and the platforms for the images that `shoal deploy` builds for a stack
+    StackImagesGet(name): Developer[name] GET "/v1/stacks/{name}/images" => StackImages where needs_member: true;
+
+    /// Delete the earlier images that `shoal deploy` has built for a stack
+    ///
+    /// The last three of each service stay, and so do those that a service runs or can roll back
+    /// to.
+    StackImagesPrune(name): Developer[name] DELETE "/v1/stacks/{name}/images" => Done where needs_member: true;
 
     /// Stop serving the registry
     ///

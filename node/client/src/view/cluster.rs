@@ -469,3 +469,14 @@ pub struct ApiEndpoint {
     /// The path of the certificate on this host, for `curl --cacert`.
     pub certificate: PathBuf,
 }
+
+/// A member that serves the API over TLS.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
+pub struct ApiMember {
+    pub name: String,
+    /// The addresses that the mesh knows, each as `https://IP:PORT`. Loopback is left out.
+    pub urls: Vec<String>,
+    /// The hash of the public key, in the format of `curl --pinnedpubkey`.
+    pub pin: String,
+}

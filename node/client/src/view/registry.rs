@@ -76,6 +76,16 @@ pub struct TagView {
     pub is_in_use: bool,
 }
 
+/// The names and architectures of the images that `shoal deploy` builds for a stack.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("x-public" = true))]
+pub struct StackImages {
+    /// The start of their names, such as `images.mesh/shop/shoal-builds/`. The service follows.
+    pub prefix: String,
+    /// The CPU architectures of the nodes, such as `amd64`.
+    pub architectures: Vec<String>,
+}
+
 /// The result of a run of retention.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(extend("x-public" = true))]

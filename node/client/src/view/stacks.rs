@@ -14,7 +14,7 @@ use std::fmt;
 use std::path::Path;
 
 /// The services, networks, secrets and configs that a stack should have.
-#[derive(Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
 #[expect(missing_debug_implementations, reason = "the values of secrets must not be printed")]
 pub struct StackDefinition {
     /// The services, with their full names. Each gets the label of the stack.
@@ -35,6 +35,10 @@ pub struct StackDefinition {
     /// The reaction to a failure of the release. The default is `stop`.
     #[serde(default)]
     pub on_failure: OnFailure,
+    /// The git commit of the stack's files, for its history. It ends in `-dirty` if they differ
+    /// from it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub commit: Option<String>,
 }
 
 /// The files of a compose project.
@@ -59,7 +63,7 @@ pub struct UploadedStack {
 }
 
 /// A secret or config of a stack.
-#[derive(Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
 #[expect(missing_debug_implementations, reason = "the value must not be printed")]
 pub struct FileDefinition {
     pub kind: FileKind,
@@ -116,6 +120,9 @@ pub struct StackStep {
     /// identifies the change among the service's conflicts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub written_ms: Option<u64>,
+    /// In a dry run: one line for each field of a service that would change.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub changes: Vec<String>,
 }
 
 /// The action of one step of a plan.
@@ -164,14 +171,16 @@ impl StackDefinition {
             };
             files.push(FileDefinition { kind, name, labels, data, templated });
         }
-        Ok(Self { services, networks, files, resolve_image: ResolveImage::default(), quota, depends_on, on_failure })
+        let resolve_image = ResolveImage::default();
+        Ok(Self { services, networks, files, resolve_image, quota, depends_on, on_failure, commit: None })
     }
 }
 
 impl StackStep {
     /// Returns the step of a service that waits for no other.
     pub fn new(action: StackAction, name: String) -> Self {
-        Self { action, kind: None, is_network: false, name, after: Dependencies::new(), written_ms: None }
+        let after = Dependencies::new();
+        Self { action, kind: None, is_network: false, name, after, written_ms: None, changes: Vec::new() }
     }
 
     /// Returns the name of a service, or the kind and name of another object.

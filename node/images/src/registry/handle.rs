@@ -111,7 +111,7 @@ impl MeshRegistry {
     /// Returns the repository that `image` names in the mesh's registry, or `None` if it belongs to
     /// another registry.
     pub fn repository_of(&self, image: &Reference) -> Option<String> {
-        self.settings.borrow().as_ref()?.repository_of(image)
+        cluster::hosted::repository_of(self.settings.borrow().as_ref(), image)
     }
 
     /// Reads the settings from the table. Returns `None` if the registry was never enabled.

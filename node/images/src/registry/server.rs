@@ -16,7 +16,7 @@ use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HeaderValue, LOCATION};
 use hyper::{Request, Response, StatusCode};
-use hyper_util::rt::TokioIo;
+use hyper_util::rt::{TokioIo, TokioTimer};
 use image::remote::config::Loopback;
 use p2p::NodeId;
 use serve::{Limits, Listener};
@@ -108,6 +108,20 @@ pub async fn run(registry: MeshRegistry, served: Arc<Registry>, announce: impl F
         serve::http1(listener, None, limits, move |request, peer| for_proxy.clone().answer_proxy(request, peer)),
         serve::http1(members, None, limits, move |request, ()| server.clone().answer(request)),
     );
+}
+
+/// Answers the requests on one stream, whose client the node's API has authenticated as `account`.
+pub async fn serve_account(served: Arc<Registry>, account: Account, stream: tokio::io::DuplexStream) {
+    let answer = |mut request: Request<Incoming>| {
+        request.extensions_mut().insert(Authenticated(account.clone()));
+        let served = Arc::clone(&served);
+        async move { Ok::<_, std::convert::Infallible>(served.answer(request).await) }
+    };
+    let mut server = hyper::server::conn::http1::Builder::new();
+    server.timer(TokioTimer::new()).header_read_timeout(IDLE_MAX);
+    if let Err(error) = server.serve_connection(TokioIo::new(stream), hyper::service::service_fn(answer)).await {
+        tracing::debug!("a connection to the registry ended: {error}");
+    }
 }
 
 async fn listen() -> io::Result<TcpListener> {

@@ -6,7 +6,7 @@ use base::controller::ControllerStatus;
 use base::journal::{self, Subject};
 use base::tables::shared::NODE_POLICIES;
 use base::tables::{Format, Ids, Owner, Record, Table};
-use client::view::{ConflictView, ControllerView, Done, HealthView, MemberView, StatusView, TokenMade};
+use client::view::{ApiMember, ConflictView, ControllerView, Done, HealthView, MemberView, StatusView, TokenMade};
 use client::{Problem, ProblemKind, Text, request};
 use cluster::naming::is_called;
 use cluster::{End, capacity, policy};
@@ -19,6 +19,7 @@ use scheduler::disruption::{Departure, DisruptionPlan};
 use serde_json::{Map, Value};
 use service::{Absence, NodeId, Path};
 use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -62,6 +63,37 @@ impl Operation<Context> for request::Health {
             return Err(Problem::new(ProblemKind::Unavailable, "no longer a member", why));
         }
         Ok(HealthView { status: "ok".to_owned() })
+    }
+}
+
+impl Operation<Context> for request::ApiMembers {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Vec<ApiMember>, Problem> {
+        // An evicted node would list itself, and a client would stay with it.
+        request::Health.run(context, call).await?;
+        let listeners = |core: &Core, _| {
+            BTreeMap::from_iter(core.nodes().filter_map(|node| Some((node.id.clone(), node.facts.api.clone()?))))
+        };
+        let listeners = context.query(listeners).await?;
+        let mut found = Vec::new();
+        for member in context.mesh.members().await? {
+            let is_member = member.role.is_trusted() && member.liveness != p2p::membership::Liveness::Left;
+            let Some(api) = listeners.get(&NodeId::new(member.id)).filter(|_| is_member) else { continue };
+            let sockets =
+                member.addresses.iter().filter_map(|text| p2p::address::socket(&p2p::address::parse(text).ok()?));
+            let listens = api.address.ip();
+            let ips: Vec<IpAddr> = match listens.is_unspecified() {
+                true => sockets.map(|socket| socket.ip()).filter(|ip| ip.is_ipv4() || listens.is_ipv6()).collect(),
+                false => vec![listens],
+            };
+            let url = |ip| format!("https://{}", SocketAddr::new(ip, api.address.port()));
+            let urls = ips.into_iter().filter(|ip| !ip.is_loopback()).map(url).collect();
+            found.push(ApiMember { name: member.name, urls, pin: api.pin.clone() });
+        }
+        // A client replaces its keys with this list, and would then distrust this node.
+        if context.tls_endpoint.as_ref().is_some_and(|own| found.iter().all(|member| member.pin != own.pin)) {
+            return Err(Problem::new(ProblemKind::Unavailable, "starting", "the node has not published its key yet"));
+        }
+        Ok(found)
     }
 }
 

@@ -135,6 +135,7 @@ pub(super) async fn admit_stack(
         depends_on: _,
         on_failure: _,
         resolve_image: _,
+        commit: _,
     } = definition;
     let mut names = files.iter().map(|file| &file.name).chain(networks.iter().map(|network| &network.name));
     if let Some(name) = names.find(|name| resolve(project, Reference::Itself, name).is_err()) {

@@ -51,6 +51,9 @@ use store::Definition;
 impl Operation<Context> for StackDeploy {
     async fn run(mut self, context: &Arc<Context>, call: &Call) -> Result<StackChange, Problem> {
         service::check_name(&self.name).map_err(|error| Problem::refused(format!("the stack's name: {error}")))?;
+        if !self.body.commit.as_deref().is_none_or(is_commit) {
+            return Err(Problem::refused("commit: expected 4 to 64 hexadecimal digits, and perhaps -dirty"));
+        }
         if !call.rights.is_operator() {
             size::check(&self.body)?;
         }
@@ -76,6 +79,11 @@ impl Operation<Context> for StackDeploy {
         let deployed = Box::pin(deploy::run(context, call, &self, driver.as_deref_mut(), warnings, &mut change)).await;
         finish(deployed, change, !self.dry_run && !self.progress)
     }
+}
+
+fn is_commit(text: &str) -> bool {
+    let digits = text.strip_suffix("-dirty").unwrap_or(text);
+    (4..=64).contains(&digits.len()) && digits.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 impl Operation<Context> for StackRemove {

@@ -7,6 +7,7 @@ mod cluster;
 mod host;
 mod in_use;
 mod repositories;
+mod stack_images;
 
 pub(super) use cluster::start;
 pub use host::host_cluster;
@@ -152,7 +153,7 @@ impl Operation<Context> for request::RegistryEnable {
         let before = Settings::read(&context.mesh).await?.filter(|_| !self.forget_former_hosts);
         let mut former_hosts =
             BTreeSet::from_iter(before.into_iter().flat_map(|old| old.former_hosts.into_iter().chain([old.host])));
-        former_hosts.remove(&host);
+        former_hosts.retain(|former| *former != host && former != hosted::OWN_HOST);
         if former_hosts.len() > FORMER_HOSTS_MAX {
             return Err(Problem::refused(format!(
                 "the registry already has {FORMER_HOSTS_MAX} former host names; update the services that use them, \

@@ -131,7 +131,7 @@ impl Facts {
         }
         if self.members == 1 {
             let cause = "the mesh and its state depend on its only member";
-            risks.add(RiskKind::SingleHost, mesh(), cause, "as an operator, add members: shoal mesh token create");
+            risks.add(RiskKind::SingleHost, mesh(), cause, "as an operator, add members: shoal mesh add USER@HOST");
         }
         let failures = self.scenarios.iter().map(|scenario| self.cost(scenario)).collect();
         RiskReport { risks: risks.0.into_values().collect(), failures }

@@ -196,7 +196,8 @@ impl Checked {
         };
         let on_failure = body.on_failure;
         let staged = on_failure == OnFailure::Rollback || body.depends_on.values().any(|other| !other.is_empty());
-        let current = StackRelease { on_failure, staged, ..release::first(context.clock.unix_ms()) };
+        let commit = body.commit.clone();
+        let current = StackRelease { on_failure, staged, commit, ..release::first(context.clock.unix_ms()) };
         let obsolete = |deployed: &[ServiceRow]| stack.prune.then(|| release::names(deployed));
         let mut draft = Draft::new(context, &stack.name, current, &definition, obsolete).await?;
         let pruned = Vec::from_iter(draft.row.obsolete.iter().cloned());

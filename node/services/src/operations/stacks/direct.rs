@@ -201,6 +201,10 @@ async fn record(
     }
     let joins = running.is_some() && (!is_direct || step.is_none());
     let (mut row, mut definition) = release::open(context, stack, last, ReleaseOrigin::Direct, joins).await?;
+    if !joins {
+        row.current.author = Some(call.actor.who.clone());
+        row.current.images.extend(after.map(|it| service::difference::short_image(&it.spec.template.container.image)));
+    }
     definition.services.retain(|spec| spec.name != name);
     definition.services.extend(after.map(|row| row.spec.clone()));
     // The definition has the change now, so a repetition restores it.

@@ -15,12 +15,14 @@ use scheduler::condition::one_line;
 use scheduler::core::Core;
 use scheduler::release::{Stage, is_met};
 use service::stack::{ReleaseOrigin, ReleaseState, ReleaseStep, StackRelease, StackRow};
-use service::{Ms, NodeId, STACK_LABEL, ServiceRow};
+use service::{Ms, NodeId, STACK_LABEL, ServiceRow, difference};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// Maximum number of services that the summary of a release names.
 const NAMES_MAX: usize = 5;
+/// Maximum number of images that the history names for a release. Its definition has all of them.
+const IMAGES_MAX: usize = 3;
 /// Maximum length of a summary to which later changes are added.
 const SUMMARY_CHARS_MAX: usize = 500;
 /// Maximum length of the line about a service, which quotes the output of containers.
@@ -76,6 +78,7 @@ impl Draft {
         steps.extend(obsolete.iter().cloned().map(Step::Remove));
         current.services = terms.len();
         current.changes = summary(stack, &steps);
+        current.images = new_images(&steps, &by_name);
         involve(&mut current, stack, terms.keys().chain(deployed.iter().map(|row| &row.spec.name)));
         involve(&mut current, stack, definition.files.iter().map(|own| &own.file.name));
         let row = StackRow::new(stack, current, NodeId::new(context.id()));
@@ -153,9 +156,15 @@ impl Draft {
         definition: &Definition,
         change: &mut StackChange,
     ) -> Result<(), Problem> {
+        // A release that is carried out may have changed them already.
+        let deployed = if change.release.is_none() { services(context, &self.row.name).await? } else { Vec::new() };
         for step in &self.steps {
             let after = definition.dependencies(step.name());
-            let step = StackStep { after, ..StackStep::new(step.action(), step.name().to_owned()) };
+            let changes = match (step, deployed.iter().find(|row| row.spec.name == step.name())) {
+                (Step::Update(spec, _), Some(row)) => difference::describe(&row.spec, spec),
+                _ => Vec::new(),
+            };
+            let step = StackStep { after, changes, ..StackStep::new(step.action(), step.name().to_owned()) };
             record(call, change, Some(step), Vec::new()).await?;
         }
         // A release that is carried out gets its warnings from the changes of its services.
@@ -372,6 +381,16 @@ async fn failed_jobs(context: &Context, definition: &Definition) -> Result<BTree
         jobs
     };
     context.query(query).await
+}
+
+/// Returns the first images that `steps` give to services which do not have them yet.
+fn new_images(steps: &[Step], deployed: &BTreeMap<&String, &ServiceRow>) -> Vec<String> {
+    let new = steps.iter().filter_map(|step| {
+        let (Step::Create(spec) | Step::Update(spec, _)) = step else { return None };
+        let image = &spec.template.container.image;
+        deployed.get(&spec.name).is_none_or(|row| row.spec.template.container.image != *image).then_some(image)
+    });
+    BTreeSet::from_iter(new).into_iter().take(IMAGES_MAX).map(|image| difference::short_image(image)).collect()
 }
 
 /// Names the changes, such as `update web, create worker and 3 more`.

@@ -15,7 +15,8 @@ const NAMES_BYTES_MAX: usize = 32 << 10;
 const JSON_BYTES_MAX: usize = 4 << 20;
 
 pub(super) fn check(stack: &StackDefinition) -> Result<(), Problem> {
-    let StackDefinition { services, networks, files, depends_on, resolve_image: _, quota: _, on_failure: _ } = stack;
+    let StackDefinition { services, networks, files, depends_on, resolve_image: _, quota: _, on_failure: _, commit: _ } =
+        stack;
     let total = |count: fn(&ServiceSpec) -> usize| services.iter().map(count).sum::<usize>();
     let refusal = |limit: usize, parts: &str| {
         Problem::refused(format!("the stack has more than {limit} {parts}; split it into several stacks"))

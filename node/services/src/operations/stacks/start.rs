@@ -72,6 +72,12 @@ pub(super) async fn begin(
     mut row: StackRow,
     before: Option<&Stored>,
 ) -> Result<Stored, Problem> {
+    if before.is_none_or(|before| before.row.current.id != row.current.id) {
+        row.current.author = Some(call.actor.who.clone());
+        if let Some(restored) = row.past.iter().find(|release| Some(release.number) == row.current.restores) {
+            row.current.commit.clone_from(&restored.commit);
+        }
+    }
     store::fit(&mut row)?;
     let question = Question { stack: row.name.clone(), definition: row.current.definition.id.clone() };
     let stored = match Stored::write(context, Some(call), row, before).await {

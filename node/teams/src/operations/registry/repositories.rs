@@ -29,7 +29,7 @@ pub(super) struct Repositories {
     is_transient: bool,
 }
 
-fn problem(refusal: Refusal) -> Problem {
+pub(super) fn problem(refusal: Refusal) -> Problem {
     let detail =
         refusal.cause.as_ref().map_or_else(|| refusal.message.clone(), |cause| format!("the registry failed: {cause}"));
     match refusal.status.as_u16() {
