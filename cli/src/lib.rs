@@ -91,7 +91,7 @@ fn run() -> ExitCode {
     if commands::build::plugin::is_invoked() {
         return commands::build::plugin::run(&given).unwrap_or_else(|error| error.report());
     }
-    let flag = match Selection::take(&mut given) {
+    let mut flag = match Selection::take(&mut given) {
         Ok(flag) => flag,
         Err(error) => return error.report(),
     };
@@ -112,7 +112,7 @@ fn run() -> ExitCode {
         Some(code) => error.code(code).report(),
         None => error.report(),
     };
-    match commands::remote::select(flag.clone(), &matches) {
+    match commands::remote::select(&mut flag, &matches) {
         Ok(None) => {}
         Ok(Some(host)) => return commands::remote::run(&host, &given, &matches).unwrap_or_else(failed),
         Err(error) => return failed(error),

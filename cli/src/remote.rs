@@ -11,4 +11,5 @@ pub(crate) mod context;
 pub(crate) mod endpoint;
 pub(crate) mod selection;
 pub(crate) mod server;
+pub(crate) mod shell;
 pub(crate) mod stored;

@@ -30,10 +30,9 @@ const UNSUPPORTED_COMMANDS: [(&str, &str); 14] = [
 ];
 
 /// Commands that shoal does not have yet, with the nearest alternative.
-const MISSING_COMMANDS: [(&str, &str); 4] = [
+const MISSING_COMMANDS: [(&str, &str); 3] = [
     ("shoal backup", "use `shoal volume backup`, or `shoal mesh backup` for the whole mesh"),
     ("shoal cron", "use `shoal job create --schedule EXPRESSION`"),
-    ("shoal deploy", "use `shoal stack deploy`"),
     ("shoal doctor", "use `shoal mesh doctor`, or `shoal system doctor` on a host without a mesh"),
 ];
 

@@ -237,12 +237,16 @@ pub(crate) fn rm(_global: &Global, args: &Rm) -> Result<(), Error> {
 pub(crate) fn login(global: &Global, args: &Login) -> Result<(), Error> {
     let store = Store::of_user()?;
     let name = args.name.clone().map_or_else(|| current(global), Ok)?;
-    store.save(&name, &log_in(store.load(&name)?, args.user.as_deref().filter(|_| !args.oidc), args.password_stdin)?)
+    let url = store.reach(&name)?;
+    let user = args.user.as_deref().filter(|_| !args.oidc);
+    store.save(&name, &log_in(store.load(&name)?, &url, user, args.password_stdin)?)
 }
 
 pub(crate) fn logout(global: &Global, args: &Logout) -> Result<(), Error> {
     let name = args.name.clone().map_or_else(|| current(global), Ok)?;
-    let Endpoint::Https(target) = Store::of_user()?.load(&name)?.endpoint()? else { return Err(only_for_https()) };
+    let store = Store::of_user()?;
+    let url = store.reach(&name)?;
+    let Endpoint::Https(target) = store.load(&name)?.endpoint_at(&url)? else { return Err(only_for_https()) };
     match Client::remote(target).call(&request::SignOut) {
         Err(error) if error.status() != Some(client::ProblemKind::Unauthenticated as u16) => return Err(error.into()),
         _ => eprintln!("The session of the context {name:?} has ended"),
@@ -250,14 +254,14 @@ pub(crate) fn logout(global: &Global, args: &Logout) -> Result<(), Error> {
     Ok(())
 }
 
-/// Returns `context` with a new session of `user`, or else of a user of the OIDC provider. No
-/// password is stored.
-fn log_in(mut context: Context, user: Option<&str>, password_stdin: bool) -> Result<Context, Error> {
-    let endpoint = Endpoint::new(&context.host, Some(String::new()), context.trust.clone())?;
+/// Logs in at `url`, and returns `context` with a new session of `user`, or else of a user of the
+/// OIDC provider. No password is stored.
+fn log_in(mut context: Context, url: &str, user: Option<&str>, password_stdin: bool) -> Result<Context, Error> {
+    let endpoint = Endpoint::new(url, Some(String::new()), context.keys())?;
     let Endpoint::Https(target) = endpoint else { return Err(only_for_https()) };
     let session = match user {
         Some(user) => {
-            let prompt = format!("Password of {user} at {}: ", context.host);
+            let prompt = format!("Password of {user} at {url}: ");
             let password = accounts::password(password_stdin, &prompt, false)?;
             Client::with_password(target, user.to_owned(), password).call(&request::SignIn)?
         }
@@ -305,7 +309,12 @@ impl Settings {
             }
         }
         description.iter().for_each(|description| context.description.clone_from(description));
-        host.iter().for_each(|host| (*host).clone_into(&mut context.host));
+        if let Some(host) = host.filter(|host| *host != context.host) {
+            host.clone_into(&mut context.host);
+            // If that host is in another mesh, commands must fail, and not go to the former one.
+            context.other_hosts.clear();
+            context.members.iter_mut().for_each(|member| member.urls.clear());
+        }
         if context.host.is_empty() {
             return Err(Error::new("a context needs a host").hint("add --host ssh://HOST").code(2));
         }
@@ -316,12 +325,17 @@ impl Settings {
             }
             (context.token, context.trust) = (None, None);
         }
+        // A new key may be that of another mesh.
+        if trust.is_some() || context.trust.is_none() {
+            (context.other_hosts, context.members) = (Vec::new(), Vec::new());
+        }
         context.trust = trust.or(context.trust);
         if let Some(path) = token_file {
             let token = io::read_to_string(open(path)?.take(TOKEN_BYTES_MAX))?;
             context.token = Some(token.trim().to_owned()).filter(|token| !token.is_empty());
         }
-        if user.is_some() || *oidc { log_in(context, user.as_deref(), *password_stdin) } else { Ok(context) }
+        let url = context.host.clone();
+        if user.is_some() || *oidc { log_in(context, &url, user.as_deref(), *password_stdin) } else { Ok(context) }
     }
 }
 
@@ -355,7 +369,7 @@ fn remove(store: &Store, name: &str, force: bool) -> Result<(), Error> {
 /// Returns the name of the context in which a command with the same flags would run.
 fn current(global: &Global) -> Result<String, Error> {
     Ok(match global.selection.clone().map_or_else(Selection::implied, Ok)? {
-        Selection::Context(name) => name,
+        Selection::Context(name) | Selection::Member { context: name, .. } => name,
         Selection::Host(_) => DEFAULT.to_owned(),
     })
 }
@@ -377,13 +391,14 @@ fn document(store: &Store, name: &str) -> Result<Value, Error> {
     let (pin, ca) = match context.trust {
         Some(Trust::Pin(pin)) => (Some(pin), None),
         Some(Trust::Ca(ca)) => (None, Some(ca)),
-        None => (None, None),
+        Some(Trust::Members(_)) | None => (None, None),
     };
     Ok(json!({
         "Name": name,
         "Metadata": {"Description": context.description},
         "Endpoints": {"docker": {"Host": context.host, "SkipTLSVerify": false}},
         "TLSMaterial": {"Pin": pin, "CA": ca, "HasToken": context.token.is_some()},
+        "Members": context.members,
         "Storage": {"MetadataPath": store.path(name).ok()},
     }))
 }

@@ -130,6 +130,9 @@ fn describe(view: &RegistryView) -> String {
     let RegistryView { host, former_hosts, is_enabled, projects, nodes, under_replicated, unavailable } = view;
     let mut text = match host.as_deref().map(printable) {
         Some(host) if *is_enabled => format!("Registry: {host}\n"),
+        Some(host) if host == cluster::hosted::OWN_HOST => {
+            "Registry: only for `shoal deploy`; `shoal registry enable HOST` opens it to other clients\n".to_owned()
+        }
         Some(host) => format!("Registry: {host} (disabled)\n"),
         None => "Registry: only on this host, through `shoal image serve`\n".to_owned(),
     };

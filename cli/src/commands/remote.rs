@@ -13,7 +13,7 @@ use crate::remote::caller::SESSION_VARIABLE;
 use crate::remote::client::{Connection, Input, Outputs};
 use crate::remote::endpoint::Endpoint;
 use crate::remote::selection::Selection;
-use crate::remote::server;
+use crate::remote::{server, shell};
 use client::remote::Target;
 use client::remote::protocol::{Request, Terminal};
 use engine::{CopyOptions, StagedCopy};
@@ -66,6 +66,10 @@ const API_ONLY: [&str; 13] = [
     "mesh conflicts ls",
     "volume failover",
 ];
+/// Commands of the mesh whose result depends on the node, so that no other member may serve them.
+const ABOUT_ONE_NODE: [&str; 5] = ["mesh status", "mesh rtt", "lock", "volume create", "volume import"];
+/// Commands that run on the client and call a node by themselves.
+const WITH_OWN_CLIENT: [&str; 3] = ["deploy", "mesh add", "mesh upgrade"];
 /// Commands that act on the node's host for an operator, and call the API for other accounts.
 const API_FOR_MEMBERS: [&str; 17] = [
     "cp",
@@ -103,6 +107,14 @@ pub(crate) struct ServeArgs {
 #[derive(Debug, clap::Args)]
 pub(crate) struct StartArgs {}
 
+/// Connect stdin and stdout to the socket of this host's node
+#[derive(Debug, clap::Args)]
+pub(crate) struct DialArgs {}
+
+pub(crate) fn dial(global: &Global, _args: &DialArgs) -> Result<(), Error> {
+    Ok(shell::join(io::stdin(), io::stdout(), super::connection::local_client(global)?.connect()?)?)
+}
+
 pub(crate) fn serve(global: &Global, args: &ServeArgs) -> Result<(), Error> {
     server::serve(global.root.as_deref(), |request| {
         let Some(announced) = &args.command else { return Ok(()) };
@@ -130,8 +142,8 @@ pub(crate) fn start(_global: &Global, _args: &StartArgs) -> Result<(), Error> {
 
 /// Returns the host that the command is meant for, or `None` for this host. `flag` is the `--host`
 /// or `--context` before the command's name. Hidden commands, such as the monitor's cleanup, are
-/// always meant for this host.
-pub(crate) fn select(flag: Option<Selection>, matches: &clap::ArgMatches) -> Result<Option<Selection>, Error> {
+/// always meant for this host. For a command that calls a node by itself, `flag` becomes that node.
+pub(crate) fn select(flag: &mut Option<Selection>, matches: &clap::ArgMatches) -> Result<Option<Selection>, Error> {
     let parsed = Parsed::new(matches);
     if matches.subcommand_name().and_then(super::scope) == Some(Scope::Tool)
         || super::is_hidden(parsed.name.split(' '))
@@ -143,7 +155,7 @@ pub(crate) fn select(flag: Option<Selection>, matches: &clap::ArgMatches) -> Res
     // The commands of the mesh also accept `--host` after their name.
     let own = parsed.typed("host").map(|url| Selection::Host(url.to_string_lossy().into_owned()));
     let is_for_programs = STARTED_BY_PROGRAMS.contains(&parsed.name.as_str()) && !parsed.flag("detach");
-    let selection = match (flag, own) {
+    let selection = match (flag.clone(), own) {
         (Some(_), Some(_)) => return Err(Error::new("give only one --host or --context").code(2)),
         (Some(Selection::Host(url)), None) if url.starts_with("unix://") => {
             return Err(Error::new("--host before the command takes ssh:// or https://")
@@ -158,15 +170,25 @@ pub(crate) fn select(flag: Option<Selection>, matches: &clap::ArgMatches) -> Res
     if selection.is_local() {
         return Ok(None);
     }
+    if WITH_OWN_CLIENT.contains(&parsed.name.as_str()) {
+        *flag = Some(selection);
+        return Ok(None);
+    }
     if BUILD_AND_PUSH.contains(&parsed.short_name()) && account_target(&selection)?.is_some() {
         return Ok(None);
     }
+    let names_self = parsed.own.ids().any(|id| parsed.texts(id.as_str()).any(|word| word == "self"));
+    let may_move = !names_self && !ABOUT_ONE_NODE.contains(&parsed.name.as_str());
+    let member = || if may_move { selection.any_member() } else { Ok(selection.clone()) };
     let uses_images = [parsed.name.as_str(), parsed.short_name()].iter().any(|name| IMAGES_FOR_MEMBERS.contains(name));
     if (uses_images || API_FOR_MEMBERS.contains(&parsed.name.as_str()))
-        && let Some(target) = account_target(&selection)?
+        && account_target(&selection)?.is_some()
+        && let answering = member()?
+        && let Some(target) = account_target(&answering)?
         && !client::Client::remote(target.clone()).call(&client::request::Session)?.rights.is_operator()
     {
         if !uses_images {
+            answering.report_failover()?;
             super::connection::call_directly(target);
         }
         return Ok(None);
@@ -177,7 +199,10 @@ pub(crate) fn select(flag: Option<Selection>, matches: &clap::ArgMatches) -> Res
     let adopts_in_mesh = parsed.name == "volume adopt" && parsed.texts("volume").any(|place| place.contains(':'));
     let ends_tokens = ENDING_TOKENS.contains(&parsed.name.as_str());
     let is_api_only = API_ONLY.contains(&parsed.name.as_str()) || adopts_in_mesh || ends_tokens;
-    if (super::scope(group) == Some(Scope::Mesh) && group != "mesh" || is_api_only)
+    let is_of_mesh = super::scope(group) == Some(Scope::Mesh) && group != "mesh" || is_api_only;
+    let selection = if is_of_mesh { member()? } else { selection };
+    selection.report_failover()?;
+    if is_of_mesh
         && let (_, Endpoint::Https(target)) = selection.endpoint()?
         && (ends_tokens || ABOUT_ACCOUNTS.contains(&group) || access::token::is_of_account(&target.token))
     {

@@ -51,21 +51,21 @@ enum Reaction {
 #[derive(Debug, Args)]
 pub(crate) struct Deploy {
     #[command(flatten)]
-    plan: Plan,
+    pub(super) plan: Plan,
     /// Show what would change without changing anything
     #[arg(long)]
-    dry_run: bool,
+    pub(super) dry_run: bool,
     #[command(flatten)]
-    wait: Wait,
+    pub(super) wait: Wait,
     #[command(flatten)]
-    at: HostFlag,
+    pub(super) at: HostFlag,
 }
 
 /// Show what `stack deploy` would change; exit with code 10 if there are changes
 #[derive(Debug, Args)]
 pub(crate) struct Plan {
     #[command(flatten)]
-    file: File,
+    pub(super) file: File,
     /// Remove the stack's services and networks that are no longer in the compose file; a plan only
     /// lists them
     #[arg(long)]
@@ -78,7 +78,7 @@ pub(crate) struct Plan {
     #[arg(long, value_enum, value_name = "ACTION")]
     on_failure: Option<Reaction>,
     /// Name of the stack [default: the `name` in the compose file]
-    stack: Option<String>,
+    pub(super) stack: Option<String>,
 }
 
 /// Validate a compose file and print the resulting service definitions
@@ -129,7 +129,7 @@ pub(crate) struct Rm {
 }
 
 pub(crate) fn plan(client: &Client, plan: &Plan) -> Result<ExitCode, Error> {
-    let steps = send(client, plan.file.read(plan.stack.as_deref())?, plan, true)?.steps;
+    let steps = preview(client, &plan.request(plan.file.read(plan.stack.as_deref())?)?)?.steps;
     Ok(if steps.iter().all(|step| step.action == StackAction::Unchanged) {
         ExitCode::SUCCESS
     } else {
@@ -141,68 +141,86 @@ pub(crate) fn deploy(global: &Global, deploy: &Deploy) -> Result<(), Error> {
     let client = deploy.at.client(global)?;
     let stack = deploy.plan.file.read(deploy.plan.stack.as_deref())?;
     stack.services.iter().for_each(|spec| warn_of_missing_sources(spec, &deploy.at));
-    let mut labels =
-        stack.services.iter().flat_map(|spec| spec.labels.keys().chain(spec.template.container.labels.keys()));
+    let request = deploy.plan.request(stack)?;
+    if deploy.dry_run { preview(&client, &request).map(drop) } else { release(&client, &request, &deploy.wait, None) }
+}
+
+/// Prints and returns the steps that `request` would take.
+pub(super) fn preview(client: &Client, request: &request::StackDeploy) -> Result<StackChange, Error> {
+    let request =
+        request::StackDeploy { name: request.name.clone(), body: request.body.clone(), dry_run: true, ..*request };
+    change(client, &request, Some(described), &[])
+}
+
+/// Sends `request`, and waits for its release. It does not repeat the `shown` steps and warnings.
+pub(super) fn release(
+    client: &Client,
+    request: &request::StackDeploy,
+    wait: &Wait,
+    shown: Option<&StackChange>,
+) -> Result<(), Error> {
+    let request::StackDeploy { name, body: StackDefinition { services, .. }, .. } = request;
+    let mut labels = services.iter().flat_map(|spec| spec.labels.keys().chain(spec.template.container.labels.keys()));
     let has_routers = labels.any(|key| key.starts_with("traefik."));
-    let names: Vec<String> = stack.services.iter().map(|spec| spec.name.clone()).collect();
-    let name = stack.name.clone();
-    let mut baseline = deploy.wait.baseline(&client)?;
-    let change = send(&client, stack, &deploy.plan, deploy.dry_run)?;
-    if deploy.dry_run {
-        return Ok(());
-    }
+    let names: Vec<String> = services.iter().map(|spec| spec.name.clone()).collect();
+    let mut baseline = wait.baseline(client)?;
+    let change = match shown {
+        Some(shown) => change(client, request, None, &shown.warnings)?,
+        None => change(client, request, Some(described), &[])?,
+    };
     let staged = change.release.as_ref().filter(|release| release.staged);
     if let Some(release) = staged {
-        release::follow(&client, &name, release, &deploy.wait)?;
+        release::follow(client, name, release, wait)?;
     }
     if has_routers {
-        crate::commands::route::list::warn_of_faults(&client, &names);
+        crate::commands::route::list::warn_of_faults(client, &names);
     }
     if staged.is_some() {
         return Ok(());
     }
-    wait_unless(
-        &client,
-        &names,
-        &baseline,
-        &deploy.wait,
-        release::failure_check(&client, &name, change.release.clone()),
-    )?;
-    let Some(own) = change.release.filter(|_| deploy.wait.is_on()) else { return Ok(()) };
+    wait_unless(client, &names, &baseline, wait, release::failure_check(client, name, change.release.clone()))?;
+    let Some(own) = change.release.filter(|_| wait.is_on()) else { return Ok(()) };
     // Only the success of the release is final.
-    release::follow(&client, &name, &own, &deploy.wait)?;
+    release::follow(client, name, &own, wait)?;
     // After a conflict, the services may have converged to the version of another command.
     baseline.written_ms.extend(change.steps.into_iter().filter_map(|step| Some((step.name, step.written_ms?))));
     if !client.call(&request::ServiceList)?.iter().any(|view| baseline.has_lost(view)) {
         return Ok(());
     }
-    wait_for_updates(&client, &names, &baseline, &deploy.wait)
+    wait_for_updates(client, &names, &baseline, wait)
 }
 
-/// Asks the node to deploy `stack`, and prints and returns its steps.
-fn send(client: &Client, stack: Stack, plan: &Plan, dry_run: bool) -> Result<StackChange, Error> {
-    let name = stack.name.clone();
-    let on_failure = match plan.on_failure {
-        Some(Reaction::Stop) => OnFailure::Stop,
-        Some(Reaction::Rollback) => OnFailure::Rollback,
-        None => stack.on_failure,
-    };
-    let mut body = StackDefinition::of(Stack { on_failure, ..stack }, file::value)?;
-    body.resolve_image = match plan.resolve_image {
-        ResolveImage::Always => view::ResolveImage::Always,
-        ResolveImage::Changed => view::ResolveImage::Changed,
-        ResolveImage::Never => view::ResolveImage::Never,
-    };
-    let request = request::StackDeploy { name, prune: plan.prune, dry_run, progress: true, body };
-    change(client, &request, StackStep::to_string, &[])
+impl Plan {
+    /// Returns the request that deploys `stack`, with the values of its secrets and configs.
+    pub(super) fn request(&self, stack: Stack) -> Result<request::StackDeploy, Error> {
+        let name = stack.name.clone();
+        let on_failure = match self.on_failure {
+            Some(Reaction::Stop) => OnFailure::Stop,
+            Some(Reaction::Rollback) => OnFailure::Rollback,
+            None => stack.on_failure,
+        };
+        let mut body = StackDefinition::of(Stack { on_failure, ..stack }, file::value)?;
+        body.resolve_image = match self.resolve_image {
+            ResolveImage::Always => view::ResolveImage::Always,
+            ResolveImage::Changed => view::ResolveImage::Changed,
+            ResolveImage::Never => view::ResolveImage::Never,
+        };
+        Ok(request::StackDeploy { name, prune: self.prune, dry_run: false, progress: true, body })
+    }
+}
+
+/// Returns the line of a step, and below it the fields that it changes.
+fn described(step: &StackStep) -> String {
+    let fields = step.changes.iter().map(|field| format!("\n            {}", text::words::printable(field)));
+    std::iter::once(step.to_string()).chain(fields).collect()
 }
 
 pub(crate) fn rm(client: &Client, rm: &Rm) -> Result<(), Error> {
     each(&rm.stacks, |name| {
         let request = |dry_run, progress| request::StackRemove { name: name.to_owned(), dry_run, progress };
         if rm.flags.dry_run {
-            let line = |step: &StackStep| format!("would remove {}", step.subject());
-            let effects = change(client, &request(true, true), line, &[])?.effects;
+            let line: fn(&StackStep) -> String = |step| format!("would remove {}", step.subject());
+            let effects = change(client, &request(true, true), Some(line), &[])?.effects;
             if !effects.is_empty() {
                 eprintln!("{}", crate::output::plan::preview(&DisruptionPlan::new(name.to_owned(), effects)));
             }
@@ -215,7 +233,7 @@ pub(crate) fn rm(client: &Client, rm: &Rm) -> Result<(), Error> {
             Err(error) => Err(Error::from(error)),
         };
         let printed = rm.flags.consent.ask(&format!("Remove {name} anyway?"), predict)?;
-        change(client, &request(false, true), StackStep::subject, &printed).map(|_| None)
+        change(client, &request(false, true), Some(StackStep::subject), &printed).map(|_| None)
     })
 }
 
@@ -224,12 +242,12 @@ pub(crate) fn rm(client: &Client, rm: &Rm) -> Result<(), Error> {
 fn change<R: client::Request<Response = StackChange>>(
     client: &Client,
     request: &R,
-    line: fn(&StackStep) -> String,
+    line: Option<fn(&StackStep) -> String>,
     printed: &[String],
 ) -> Result<StackChange, Error> {
     let print = |mut part: StackChange| {
         part.warnings.retain(|warning| !printed.contains(warning));
-        part.steps.iter().for_each(|step| println!("{}", line(step)));
+        part.steps.iter().filter_map(|step| Some(line?(step))).for_each(|line| println!("{line}"));
         warn(&part.warnings);
     };
     match client.call_with_progress(request, print) {

@@ -2,8 +2,10 @@
 
 use super::endpoint::Endpoint;
 use crate::error::Error;
-use client::remote::Trust;
+use client::remote::{Target, Trust};
+use client::view::ApiMember;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Read};
 use std::os::unix::fs::DirBuilderExt;
@@ -17,6 +19,8 @@ const VERSION: u32 = 1;
 const BYTES_MAX: u64 = 2 << 20;
 /// Maximum length of a context's name.
 const NAME_BYTES_MAX: usize = 128;
+/// Maximum number of addresses that are tried when the host of a context does not answer.
+const ADDRESSES_MAX: usize = 16;
 /// The file with the name of the current context. It does not exist while that is [`DEFAULT`].
 const CURRENT_FILE: &str = "current-context";
 
@@ -29,12 +33,30 @@ pub(crate) struct Context {
     pub(crate) host: String,
     pub(crate) token: Option<String>,
     pub(crate) trust: Option<Trust>,
+    /// The URLs of further members that the user has named. The mesh may not know these addresses.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) other_hosts: Vec<String>,
+    /// The members as one of them has last listed them. Their keys replace a pin in `trust`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) members: Vec<ApiMember>,
+    /// The `[USER@]HOST[:PORT]` by which `mesh add` has reached each node, by the node's name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) logins: BTreeMap<String, String>,
 }
 
 impl Context {
     /// Returns a context that has no host yet.
     pub(crate) fn empty() -> Self {
-        Self { version: VERSION, description: String::new(), host: String::new(), token: None, trust: None }
+        Self {
+            version: VERSION,
+            description: String::new(),
+            host: String::new(),
+            token: None,
+            trust: None,
+            other_hosts: Vec::new(),
+            members: Vec::new(),
+            logins: BTreeMap::new(),
+        }
     }
 
     /// Reads a stored or exported context.
@@ -47,7 +69,31 @@ impl Context {
     }
 
     pub(crate) fn endpoint(&self) -> Result<Endpoint, Error> {
-        Endpoint::new(&self.host, self.token.clone(), self.trust.clone())
+        self.endpoint_at(&self.host)
+    }
+
+    /// Returns the endpoint of another member of the same mesh.
+    pub(crate) fn endpoint_at(&self, url: &str) -> Result<Endpoint, Error> {
+        Endpoint::new(url, self.token.clone(), self.keys())
+    }
+
+    /// Returns the way to recognize the nodes of the context.
+    pub(crate) fn keys(&self) -> Option<Trust> {
+        let pins = Vec::from_iter(self.members.iter().map(|member| member.pin.clone()));
+        if pins.is_empty() { self.trust.clone() } else { Some(Trust::Members(pins)) }
+    }
+
+    /// Returns the URLs that may lead to a member, with `host` first. Each member's first address
+    /// comes before the second one of any.
+    fn urls(&self) -> Vec<&String> {
+        let nth = |at| self.members.iter().filter_map(move |member| member.urls.get(at));
+        let mut urls = vec![&self.host];
+        for url in self.other_hosts.iter().chain((0..ADDRESSES_MAX).flat_map(nth)) {
+            if urls.len() < ADDRESSES_MAX && !urls.contains(&url) {
+                urls.push(url);
+            }
+        }
+        urls
     }
 }
 
@@ -101,6 +147,35 @@ impl Store {
         let path = self.existing(name)?;
         let context = fs::File::open(&path).map_err(Error::from).and_then(Context::read);
         context.map_err(|error| error.context(format!("failed to read {}", path.display())))
+    }
+
+    /// Returns the URL of a member that answers, preferably the host of the context. It also stores
+    /// the members that this one knows. A context without a pin has only its host.
+    pub(crate) fn reach(&self, name: &str) -> Result<String, Error> {
+        let context = self.load(name)?;
+        if !matches!(context.trust, Some(Trust::Pin(_))) {
+            return Ok(context.host);
+        }
+        let target = |url: &String| match context.endpoint_at(url) {
+            Ok(Endpoint::Https(target)) => Some((url.clone(), target)),
+            Ok(Endpoint::Ssh(_)) | Err(_) => None,
+        };
+        let (mut urls, targets): (Vec<String>, Vec<Target>) = context.urls().into_iter().filter_map(target).unzip();
+        let (at, members) = match client::remote::reach(&targets) {
+            Ok(answer) => answer,
+            // The command itself reports this, in its own words.
+            Err(_) if urls.len() < 2 => return Ok(context.host),
+            Err(error) => {
+                let tried = format!("no member of the context {name:?} answers at {}", urls.join(", "));
+                return Err(Error::from(error).context(format!("failed to connect to {}", urls[0])).context(tried));
+            }
+        };
+        if let Some(members) = members.filter(|members| *members != context.members) {
+            // Another command may have changed the context meanwhile. A read-only one still works.
+            let stored = self.load(name).ok().filter(|now| now.host == context.host && now.trust == context.trust);
+            let _ = stored.map(|stored| self.save(name, &Context { members, ..stored }));
+        }
+        Ok(urls.swap_remove(at))
     }
 
     /// Checks a context and writes it with mode 0600.

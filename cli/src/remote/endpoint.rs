@@ -63,11 +63,16 @@ impl Endpoint {
 impl Ssh {
     /// Returns the arguments of `ssh`. The server gets neither the agent nor forwarded ports.
     pub(super) fn arguments(&self) -> Vec<String> {
+        [self.login(), vec!["shoal".to_owned(), SERVE_COMMAND.to_owned()]].concat()
+    }
+
+    /// Returns the arguments of `ssh` up to the host's name.
+    pub(super) fn login(&self) -> Vec<String> {
         let options = ["-T", "-a", "-x", "-oClearAllForwardings=yes", "-oRemoteCommand=none"];
         let mut arguments = options.map(str::to_owned).to_vec();
         arguments.extend(self.user.iter().flat_map(|user| ["-l".to_owned(), user.clone()]));
         arguments.extend(self.port.iter().flat_map(|port| ["-p".to_owned(), port.to_string()]));
-        arguments.extend(["--", &self.host, "shoal", SERVE_COMMAND].map(str::to_owned));
+        arguments.extend(["--", &self.host].map(str::to_owned));
         arguments
     }
 }

@@ -14,6 +14,8 @@ pub(crate) enum Selection {
     Host(String),
     /// The name of a context.
     Context(String),
+    /// The member of a context's mesh that has just answered.
+    Member { context: String, url: String },
 }
 
 impl Selection {
@@ -61,7 +63,29 @@ impl Selection {
         match self {
             Self::Host(url) => url.starts_with("unix://"),
             Self::Context(name) => name == DEFAULT,
+            Self::Member { .. } => false,
         }
+    }
+
+    /// Returns the selection for a command that any member of the mesh can serve.
+    pub(crate) fn any_member(&self) -> Result<Self, Error> {
+        match self {
+            Self::Context(name) if name != DEFAULT => {
+                Ok(Self::Member { url: Store::of_user()?.reach(name)?, context: name.clone() })
+            }
+            Self::Host(_) | Self::Context(_) | Self::Member { .. } => Ok(self.clone()),
+        }
+    }
+
+    /// Says so if a command is about to go to another member than the host of its context.
+    pub(crate) fn report_failover(&self) -> Result<(), Error> {
+        if let Self::Member { context, url } = self {
+            let host = Store::of_user()?.load(context)?.host;
+            if host != *url {
+                eprintln!("shoal: {host} does not answer; using the member at {url}");
+            }
+        }
+        Ok(())
     }
 
     /// Returns the URL and the endpoint of a selection that is not local.
@@ -72,6 +96,7 @@ impl Selection {
                 let context = Store::of_user()?.load(name)?;
                 Ok((context.host.clone(), context.endpoint()?))
             }
+            Self::Member { context, url } => Ok((url.clone(), Store::of_user()?.load(context)?.endpoint_at(url)?)),
         }
     }
 
@@ -81,7 +106,10 @@ impl Selection {
         let (url, trust) = match self {
             _ if self.is_local() => return Err(missing()),
             Self::Host(url) => (url.clone(), trust_of_environment()?),
-            Self::Context(name) => Store::of_user()?.load(name).map(|context| (context.host, context.trust))?,
+            Self::Context(name) | Self::Member { context: name, .. } => {
+                let store = Store::of_user()?;
+                (store.reach(name)?, store.load(name)?.keys())
+            }
         };
         match Endpoint::new(&url, Some(String::new()), trust)? {
             Endpoint::Https(target) => Ok(target),

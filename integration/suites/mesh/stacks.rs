@@ -339,7 +339,7 @@ configs: {site: {content: ' and a config'}}",
         assert_eq!(
             plan.stdout,
             "unchanged network vault_default\nupdate    secret vault_password\n\
-             unchanged config vault_site\nupdate    vault_web\n"
+             unchanged config vault_site\nupdate    vault_web\n            files.vault_password: changed\n"
         );
         stack("deploy").arg("--wait").ok();
         assert_eq!(files(), "two and a config");

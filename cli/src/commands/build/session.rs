@@ -120,7 +120,7 @@ impl Session {
 }
 
 /// Refuses a build that a remote client sent, because its paths are not those of this host.
-pub(super) fn require_local() -> Result<(), Error> {
+pub(crate) fn require_local() -> Result<(), Error> {
     match caller::is_remote() {
         true => Err(Error::new("builds on a remote host are not supported")
             .hint("build here and push: shoal --context default build --push -t REGISTRY/NAME .")

@@ -106,7 +106,7 @@ pub(super) fn build_mode(global: &Global, quiet: bool) -> Mode {
 }
 
 /// Opens the builder.
-pub(super) fn builder(global: &Global, mode: Mode) -> Result<session::Session, Error> {
+pub(crate) fn builder(global: &Global, mode: Mode) -> Result<session::Session, Error> {
     session::Session::new(global, default_pull_options()?, mode, global.compose.parallel())
 }
 
@@ -126,6 +126,11 @@ pub(crate) fn host(global: &Global) -> Result<Host, Error> {
 /// Reads the compose files. The profiles of the named `services` are enabled.
 pub(super) fn source(global: &Global, services: &[String]) -> Result<Source, Error> {
     Ok(Source::load(&global.compose.project.options(services)?, Arc::new(Console(global.clone())))?)
+}
+
+/// Opens a project that has been loaded already.
+pub(crate) fn of_project(global: &Global, project: compose::Project) -> Result<Session, Error> {
+    Ok(Session::of_files(Source::new(project, Arc::new(Console(global.clone()))), host(global)?))
 }
 
 /// Opens a project from its compose files. Fails unless it has the named `services`.

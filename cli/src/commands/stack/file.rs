@@ -4,8 +4,8 @@ use crate::commands::compose_files::{ProjectFlags, load_with};
 use crate::commands::container::flags::read;
 use crate::error::Error;
 use crate::remote::caller;
-use compose::Options;
 use compose::stack::Stack;
+use compose::{Options, Project};
 use engine::Engine;
 use service::FileKind;
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 pub(crate) struct File {
     /// Compose file, or `-` for stdin; later files override earlier ones [default: compose.yaml and
     /// compose.override.yaml]
-    #[arg(short = 'c', long = "compose-file", value_name = "FILE", value_delimiter = ',')]
+    #[arg(short = 'c', short_alias = 'f', long = "compose-file", value_name = "FILE", value_delimiter = ',')]
     files: Vec<PathBuf>,
     /// Read variables from this file instead of .env
     #[arg(long, value_name = "FILE")]
@@ -40,17 +40,19 @@ impl File {
 
     /// Reads the stack and prints its warnings. `name` overrides the name in the files.
     pub(super) fn read(&self, name: Option<&str>) -> Result<Stack, Error> {
-        Self::load(&self.options(name)?)
+        Ok(Self::load(&self.options(name)?, |_| ())?.0)
     }
 
     /// Like [`Self::read`], for a stack that is only shown and so needs no name of its own.
     pub(super) fn preview(&self, name: Option<&str>) -> Result<Stack, Error> {
-        Self::load(&Options { default_name: Some("stack".to_owned()), ..self.options(name)? })
+        Ok(Self::load(&Options { default_name: Some("stack".to_owned()), ..self.options(name)? }, |_| ())?.0)
     }
 
-    fn load(options: &Options) -> Result<Stack, Error> {
-        let (folder, mut stack) =
-            load_with(options, |project, report| (project.folder.clone(), Stack::new(project, report)))?;
+    /// Reads the stack of a project that `adapt` has changed first, and also returns its result.
+    pub(crate) fn load<T>(options: &Options, adapt: impl FnOnce(&mut Project) -> T) -> Result<(Stack, T), Error> {
+        let (adapted, folder, mut stack) = load_with(options, |mut project, report| {
+            (adapt(&mut project), project.folder.clone(), Stack::new(project, report))
+        })?;
         for spec in &mut stack.services {
             let container = &mut spec.template.container;
             let profile = container.seccomp_file();
@@ -61,7 +63,7 @@ impl File {
             Engine::check_template(container)
                 .map_err(|error| Error::from(error).context(format!("service {} cannot run", spec.name)).code(1))?;
         }
-        Ok(stack)
+        Ok((stack, adapted))
     }
 }
 

@@ -3,15 +3,16 @@
 use crate::commands::service::promote::Promotions;
 use crate::commands::service::wait::Wait;
 use crate::error::Error;
-use crate::output::listing::{Entry, Output};
+use crate::output::listing::{Entry, Output, shown_image};
 use crate::output::{ago, warn};
 use clap::Args;
-use client::view::{StackStep, StackView};
+use client::view::StackView;
 use client::{Client, request};
 use service::stack::{ReleaseState, StackRelease};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use text::quantity::show_duration;
+use text::words::printable;
 
 /// Interval for polling the state of a release.
 const POLL_EVERY: Duration = Duration::from_millis(250);
@@ -55,18 +56,23 @@ pub(crate) fn history(client: &Client, history: &History) -> Result<(), Error> {
     let entry = |release: &StackRelease| {
         let number = release.number.to_string();
         let changes = release.restores.map_or_else(|| release.changes.clone(), |to| format!("rollback to {to}"));
-        let cells =
-            vec![number.clone(), ago(release.created_ms), release.state.to_string(), changes, release.message.clone()];
+        let [author, commit] = [&release.author, &release.commit].map(|text| printable(text.as_deref().unwrap_or("-")));
+        let images = release.images.iter().map(|image| shown_image(image, history.output.no_trunc));
+        let images = Vec::from_iter(images).join(", ");
+        let state = release.state.to_string();
+        let message = release.message.clone();
+        let cells = vec![number.clone(), ago(release.created_ms), state, author, commit, changes, images, message];
         Entry { id: number.clone(), name: number, cells }
     };
-    history.output.print(&["RELEASE", "CREATED", "STATE", "CHANGES", "MESSAGE"], &view.releases, entry)
+    let headings = ["RELEASE", "CREATED", "STATE", "AUTHOR", "COMMIT", "CHANGES", "IMAGES", "MESSAGE"];
+    history.output.print(&headings, &view.releases, entry)
 }
 
 /// Runs `shoal stack rollback`.
 pub(crate) fn rollback(client: &Client, rollback: &Rollback) -> Result<(), Error> {
     let Rollback { ref stack, to, prune, dry_run, ref wait } = *rollback;
     let request = request::StackRollback { name: stack.clone(), to, prune, dry_run, progress: true };
-    let change = super::change(client, &request, StackStep::to_string, &[])?;
+    let change = super::change(client, &request, Some(super::described), &[])?;
     change.release.map_or(Ok(()), |release| follow(client, stack, &release, wait))
 }
 
