@@ -14,6 +14,7 @@ pub(crate) mod compose_files;
 pub(crate) mod connection;
 pub(crate) mod container;
 pub(crate) mod context;
+mod deploy;
 mod forward;
 pub(crate) mod grep;
 pub(crate) mod image;
@@ -30,6 +31,7 @@ mod registry;
 pub(crate) mod remote;
 pub(crate) mod route;
 mod secret;
+mod selected_node;
 pub(crate) mod service;
 pub(crate) mod stack;
 mod stats_history;
@@ -207,6 +209,7 @@ pub(crate) const GROUPS: &[Group] = &[
         title: "Many hosts",
         scope: Scope::Mesh,
         commands: &[
+            command!("deploy", deploy::run(&deploy::Args)),
             command!("status", status::run(&status::Status)).with_commands(STATUS),
             Command::group("mesh", "Manage the mesh, a peer-to-peer cluster of hosts, and back it up as a whole", MESH),
             Command::group("node", "Manage the nodes of the mesh", NODE),
@@ -251,6 +254,8 @@ pub(crate) const GROUPS: &[Group] = &[
             command!("__complete", about::complete(&about::CompleteArgs)).hidden(),
             command!("man", about::man(&about::ManArgs)),
             command!("__serve-remote", remote::serve(&remote::ServeArgs)).hidden(),
+            command!("__dial-node", remote::dial(&remote::DialArgs)).hidden(),
+            command!("__check-host", mesh::add::check::run(&mesh::add::check::Args)).hidden(),
             command!("__start-remote", remote::start(&remote::StartArgs)).hidden(),
         ],
     },
@@ -469,8 +474,10 @@ const STATUS: &[Command] = &[
 ];
 
 const MESH: &[Command] = &[
+    command!("add", mesh::add::run(&mesh::add::Add)),
     command!("up", mesh::up::run(mesh::up::Up)).with_log_of_its_own(),
     command!("join", mesh::up::join(mesh::up::Join)).with_log_of_its_own().superseded(),
+    command!("upgrade", mesh::upgrade::run(&mesh::upgrade::Upgrade)),
     command!("leave", mesh::leave(&mesh::Leave)),
     command!("down", mesh::down(&mesh::Down)),
     command!("status", mesh::status::status(&mesh::status::Status)),
@@ -883,6 +890,6 @@ mod tests {
         }
         let mut rare: Vec<String> = super::all().flat_map(paths).collect();
         rare.retain(|path| [" add", " show", " revoke", " promote"].iter().any(|verb| path.ends_with(verb)));
-        assert_eq!(rare, ["service promote", "project member add", "context show"]);
+        assert_eq!(rare, ["mesh add", "service promote", "project member add", "context show"]);
     }
 }

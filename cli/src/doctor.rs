@@ -18,7 +18,9 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 /// The default mesh port.
-const PORT: u16 = 4700;
+pub(crate) const PORT: u16 = 4700;
+/// The oldest kernel on which shoal runs.
+const LINUX_MIN: [u32; 2] = [5, 12];
 /// Maximum number of silent members whose port is tried, each by its own thread.
 const DIALS_MAX: usize = 16;
 /// Timeout for connecting to a member's port.
@@ -81,6 +83,29 @@ pub(crate) fn diagnose(client: &Client, roots: &Roots) -> Result<Diagnosis, Clie
 /// Checks the programs and the disk, which every host needs even without a mesh.
 pub(crate) fn one_host(roots: &Roots) -> Vec<Check> {
     [helpers(), writes(&roots.data)].into_iter().chain(disk_space(&roots.data)).collect()
+}
+
+/// Checks a host on which no node has run yet. A node turns forwarding on by itself, and its unit
+/// raises the limit on open files.
+pub(crate) fn new_node(roots: &Roots) -> Vec<Check> {
+    let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
+    let release = read("/proc/sys/kernel/osrelease");
+    let checks = [
+        kernel_version(release.trim()),
+        kernel(&release, &read("/proc/filesystems")),
+        cgroups(&read("/proc/self/mounts")),
+        mtu(&links(Path::new("/sys/class/net"))),
+    ];
+    checks.into_iter().chain(one_host(roots)).collect()
+}
+
+fn kernel_version(release: &str) -> Check {
+    let numbers = release.split(|letter: char| !letter.is_ascii_digit()).map_while(|text| text.parse::<u32>().ok());
+    let [major, minor] = LINUX_MIN;
+    match numbers.lt(LINUX_MIN) {
+        true => bad(format!("Linux {release} is too old"), format!("install Linux {major}.{minor} or later")),
+        false => good("the kernel is recent enough"),
+    }
 }
 
 /// Runs the checks that do not need a running node.
@@ -379,6 +404,12 @@ fn dialled(address: &str) -> Option<SocketAddr> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_kernel_before_5_12_is_refused() {
+        let releases = ["4.18.0-553.el8", "5.4.0", "5.10.0-28-amd64", "5.12", "5.14.0-427", "6.1.0"];
+        assert_eq!(releases.map(|release| kernel_version(release).ok), [false, false, false, true, true, true]);
+    }
     use std::io::ErrorKind;
 
     #[test]

@@ -68,8 +68,8 @@ const DAILY: [(&str, &[(&str, &str)]); 3] = [
     (
         "Services on many hosts",
         &[
-            ("mesh up", "Create or join a mesh of hosts"),
-            ("stack deploy", "Deploy a compose file to the mesh"),
+            ("mesh add", "Install shoal on hosts over ssh, and join them"),
+            ("deploy", "Build a compose file, and release it on the mesh"),
             ("service", "List, scale, update and roll back services"),
             ("node", "List, drain and remove the hosts of the mesh"),
             ("route", "Lead HTTP requests to services, and manage certificates"),

@@ -1,12 +1,14 @@
 //! The `mesh` commands: membership, tokens, status and backups.
 
 mod acme_flags;
+pub(super) mod add;
 pub(super) mod audit;
 pub(super) mod backup;
 pub(super) mod conflicts;
 mod consul_flags;
 pub(super) mod doctor;
 pub(super) mod events;
+mod package;
 pub(super) mod rebalance;
 pub(super) mod recovery;
 mod repository;
@@ -14,6 +16,7 @@ mod saved_settings;
 pub(super) mod status;
 pub(crate) mod token;
 pub(super) mod up;
+pub(super) mod upgrade;
 
 use crate::commands::Global;
 use crate::commands::connection::{HostFlag, roots};

@@ -265,7 +265,7 @@ mod tests {
     /// the server.
     #[test]
     fn every_path_argument_belongs_to_the_client_or_to_the_server() {
-        const OF_CLIENT: [&str; 12] = [
+        const OF_CLIENT: [&str; 13] = [
             "authfile",
             "cidfile",
             "digestfile",
@@ -275,6 +275,7 @@ mod tests {
             "input",
             "metadata_file",
             "output",
+            "package",
             "project_directory",
             "source",
             "token_file",

@@ -1,0 +1,291 @@
+//! `shoal mesh upgrade`: replaces the programs of one node after the other, over ssh.
+//!
+//! Each host keeps its former programs until its node is healthy again. If they are still there at
+//! the next run, that upgrade was interrupted.
+
+use super::package::{PROGRAMS, Package, UNPACKED, log_in, remove_unpacked, start_unit_script};
+use crate::commands::Global;
+use crate::commands::connection::HostFlag;
+use crate::commands::selected_node::Node;
+use crate::error::Error;
+use crate::output::{conditions, plan, prompt};
+use crate::remote::caller;
+use crate::remote::context::Store;
+use crate::remote::selection::Selection;
+use crate::remote::shell::{DIAL_COMMAND, Shell};
+use client::{Client, request};
+use p2p::membership::Liveness;
+use scheduler::condition::Condition;
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+use text::quantity::parse_duration_ms;
+use text::words::printable;
+
+/// The folder that has the former programs of a host during its upgrade.
+const PREVIOUS: &str = "/usr/local/lib/shoal-previous";
+/// Succeeds if systemd is to run the node.
+const IS_SUPERVISED: &str = "test -d /run/systemd/system && systemctl is-enabled shoal-node";
+/// The time after a start in which the mesh must become as healthy as before.
+const HEALTHY_WITHIN: Duration = Duration::from_secs(60);
+const POLL_EVERY: Duration = Duration::from_millis(500);
+/// The exit code if some nodes were left out.
+const PARTLY: u8 = 3;
+
+/// Upgrade shoal on one node after the other; at the first failure, stop and restore that node
+///
+/// Logs in with ssh, and installs the programs of this machine. Containers keep running.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Upgrade {
+    /// Hosts to upgrade, in this order [default: those that `mesh add` has added to the context]
+    #[arg(value_name = "[USER@]HOST[:PORT]")]
+    hosts: Vec<String>,
+    /// Install this .deb or .tar.gz instead of the programs of this machine
+    #[arg(long, value_name = "FILE")]
+    package: Option<PathBuf>,
+    /// Time for which the mesh must stay healthy after each node
+    #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = parse_duration_ms)]
+    monitor: u64,
+    /// Print what the stop of each node would hand over or interrupt, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not prompt before an outage
+    #[arg(short, long)]
+    yes: bool,
+}
+
+/// A host on which the package is unpacked. Dropping it removes the package.
+#[derive(Debug)]
+struct Host<'a> {
+    label: &'a str,
+    shell: Shell,
+    package: &'a Package,
+}
+
+/// The state of the mesh, as one node sees it.
+#[derive(Debug)]
+struct Health {
+    alive: BTreeSet<String>,
+    problems: Vec<Condition>,
+}
+
+pub(crate) fn run(global: &Global, upgrade: &Upgrade) -> Result<(), Error> {
+    if caller::is_remote() {
+        return Err(Error::new("`mesh upgrade` uses your own ssh keys, and cannot run on a remote host"));
+    }
+    let package = Package::new(upgrade.package.as_deref())?;
+    let known = if upgrade.hosts.is_empty() { Some(KnownHosts::of_context(global)?) } else { None };
+    let labels = known.as_ref().map_or(&upgrade.hosts, |known| &known.logins);
+    let mut mesh = known.as_ref().map(|known| known.mesh.clone());
+    let mut hosts = Vec::new();
+    for label in labels {
+        eprintln!("Checking {label}");
+        let host = Host::check(label, &package, &mut mesh, upgrade.dry_run);
+        hosts.push(host.map_err(|error| error.context(format!("failed to check {label}; no node was upgraded")))?);
+    }
+    for (at, host) in hosts.iter().enumerate() {
+        let rest = hosts[at + 1..].iter().map(|host| host.label);
+        let rest = Some(Vec::from_iter(rest).join(", ")).filter(|rest| !rest.is_empty());
+        host.upgrade(upgrade)
+            .map_err(|error| error.maybe_hint(rest.map(|rest| format!("not upgraded either: {rest}"))))?;
+    }
+    match known.as_ref().filter(|known| !known.others.is_empty()) {
+        Some(KnownHosts { others, .. }) => {
+            let text = format!("left out these nodes, which the context cannot log in to: {}", others.join(", "));
+            Err(Error::new(text).hint("name their hosts: shoal mesh upgrade USER@HOST").code(PARTLY))
+        }
+        None => Ok(()),
+    }
+}
+
+/// The nodes of the selected context.
+#[derive(Debug)]
+struct KnownHosts {
+    /// The id of the mesh.
+    mesh: String,
+    logins: Vec<String>,
+    /// The names of the nodes without a log-in.
+    others: Vec<String>,
+}
+
+impl KnownHosts {
+    fn of_context(global: &Global) -> Result<Self, Error> {
+        let stored = match &global.selection {
+            Some(selection @ Selection::Context(name)) if !selection.is_local() => Store::of_user()?.load(name)?.logins,
+            _ => Default::default(),
+        };
+        if stored.is_empty() {
+            let hint = "name them: shoal mesh upgrade root@a root@b";
+            return Err(Error::new("the current context knows no hosts to log in to").hint(hint).code(2));
+        }
+        let node = Node::open(global, &HostFlag::default())?;
+        let mesh = node.client.call(&request::Status)?.status.cluster.to_string();
+        let members = node.client.call(&request::Members)?.into_iter().map(|view| view.member);
+        let names = BTreeSet::from_iter(members.filter(|it| it.liveness != Liveness::Left).map(|it| it.name));
+        let logins = names.iter().filter_map(|name| stored.get(name).cloned()).collect();
+        Ok(Self { mesh, logins, others: names.into_iter().filter(|name| !stored.contains_key(name)).collect() })
+    }
+}
+
+impl<'a> Host<'a> {
+    /// Logs in and unpacks `package`. The host's node must run, and must be in `mesh`.
+    fn check(label: &'a str, package: &'a Package, mesh: &mut Option<String>, dry_run: bool) -> Result<Self, Error> {
+        let host = Self { label, shell: log_in(label)?, package };
+        let installed = host.run("readlink -f \"$(dirname \"$(command -v shoal)\")\"")?;
+        if installed != package.folder() {
+            let text = format!(
+                "its shoal is in {}, but this package installs into {}",
+                printable(&installed),
+                package.folder()
+            );
+            return Err(Error::new(text).hint("use a .deb for /usr/bin, and anything else for /usr/local/bin"));
+        }
+        if host.run(&format!("shoal {DIAL_COMMAND}")).is_err() {
+            if dry_run || !host.is_interrupted() {
+                return Err(Error::new("its node does not run").hint(format!("start it: shoal mesh add {label}")));
+            }
+            eprintln!("An earlier upgrade of {label} was interrupted; starting its former version");
+            host.restore()?;
+        }
+        let own = host.shell.client().call(&request::Status)?.status.cluster.to_string();
+        if *mesh.get_or_insert_with(|| own.clone()) != own {
+            return Err(Error::new("it is a member of another mesh"));
+        }
+        package.unpack(&host.shell)?;
+        Ok(host)
+    }
+
+    fn upgrade(&self, Upgrade { monitor, dry_run, yes, .. }: &Upgrade) -> Result<(), Error> {
+        let label = self.label;
+        let folder = self.package.folder();
+        let programs = PROGRAMS.join(" ");
+        let is_equal = format!("for name in {programs}; do cmp -s {UNPACKED}/bin/$name {folder}/$name || exit; done");
+        if !self.is_interrupted() && self.run(&is_equal).is_ok() {
+            println!("{label} is up to date");
+            return Ok(());
+        }
+        let unchanged =
+            |error: Error| error.context(format!("failed to upgrade {label}, whose programs are unchanged"));
+        let client = self.shell.client();
+        let stop = client.call(&request::Down { reboot: false, dry_run: true, confirm: false });
+        let stop = stop.map_err(|error| unchanged(error.into()))?;
+        if *dry_run {
+            println!("{label} would be upgraded: {}", plan::preview(&stop).replace('\n', "\n  "));
+            return Ok(());
+        }
+        eprintln!("Upgrading {label}");
+        plan::announce(&stop.effects);
+        if stop.has_harm() {
+            prompt::confirmed("Upgrade the node anyway?", *yes).map_err(unchanged)?;
+        }
+        let before = Health::of(&client).map_err(unchanged)?;
+        // Without `--yes`, the node refuses harm that has come up since the plan.
+        let consent = if stop.has_harm() { " --yes" } else { "" };
+        let keep_and_stop = format!(
+            "test -d {PREVIOUS} || {{ rm -rf {PREVIOUS}.new && mkdir {PREVIOUS}.new && cd {folder} && \
+             cp -p {programs} {PREVIOUS}.new && mv {PREVIOUS}.new {PREVIOUS}; }} || exit; \
+             {PREVIOUS}/shoal mesh down{consent}"
+        );
+        let was_interrupted = self.is_interrupted();
+        if let Err(error) = self.run(&keep_and_stop) {
+            if !was_interrupted {
+                let _ = self.run(&format!("shoal {DIAL_COMMAND} && rm -rf {PREVIOUS}"));
+            }
+            return Err(unchanged(error));
+        }
+        let monitor = Duration::from_millis(*monitor);
+        let upgraded = self.run(&self.package.install_script()).and_then(|_| self.start());
+        let Err(cause) = upgraded.and_then(|()| before.await_again(&client, monitor)) else {
+            self.run(&format!("rm -rf {PREVIOUS}"))?;
+            println!("{label} runs {}", printable(&self.run("shoal --version")?));
+            return Ok(());
+        };
+        eprintln!("The upgrade of {label} has failed; starting its former version");
+        Err(match self.restore().and_then(|()| before.await_again(&client, Duration::ZERO)) {
+            Ok(()) => cause.context(format!("failed to upgrade {label}, which runs its former version again")),
+            Err(error) => {
+                let text = format!("failed to upgrade {label}, and it has not recovered ({})", error.summary());
+                cause.context(text).hint("on that host, run: shoal mesh doctor")
+            }
+        })
+    }
+
+    fn is_interrupted(&self) -> bool {
+        self.run(&format!("test -d {PREVIOUS}")).is_ok()
+    }
+
+    fn start(&self) -> Result<(), Error> {
+        let script = match self.run(IS_SUPERVISED) {
+            Ok(_) => format!("systemctl daemon-reload; {}", start_unit_script()),
+            Err(_) => "shoal mesh up --detach".to_owned(),
+        };
+        self.run(&script).map(drop).map_err(|error| error.context("its node does not start"))
+    }
+
+    /// Stops the node if it runs, and starts it with the former programs.
+    fn restore(&self) -> Result<(), Error> {
+        let folder = self.package.folder();
+        // A rename works while containers run the programs.
+        self.run(&format!(
+            "if {IS_SUPERVISED}; then systemctl stop shoal-node; else {PREVIOUS}/shoal mesh down --yes; fi 2>/dev/null; \
+             for name in {}; do cp -p {PREVIOUS}/$name {folder}/$name.new && mv -f {folder}/$name.new {folder}/$name \
+             || exit; done",
+            PROGRAMS.join(" ")
+        ))?;
+        self.start()?;
+        self.run(&format!("rm -rf {PREVIOUS}")).map(drop)
+    }
+
+    fn run(&self, script: &str) -> Result<String, Error> {
+        self.shell.run(script, Stdio::null())
+    }
+}
+
+impl Drop for Host<'_> {
+    fn drop(&mut self) {
+        remove_unpacked(&self.shell);
+    }
+}
+
+impl Health {
+    fn of(client: &Client) -> Result<Self, Error> {
+        client.call(&request::Health)?;
+        let members = client.call(&request::Members)?.into_iter().map(|view| view.member);
+        let alive = members.filter(|member| member.liveness == Liveness::Alive && (member.connected || member.is_self));
+        let mut problems = match client.call(&request::Conditions) {
+            // A worker knows no conditions.
+            Err(error) if error.status().is_some_and(|status| status < 500) => Vec::new(),
+            conditions => conditions?,
+        };
+        problems.retain(Condition::is_problem);
+        Ok(Self { alive: alive.map(|member| member.name).collect(), problems })
+    }
+
+    /// Fails if the node lacks a peer, or if the mesh has a problem that it did not have then.
+    fn compare(&self, client: &Client) -> Result<(), Error> {
+        let now = Self::of(client)?;
+        if let Some(name) = self.alive.difference(&now.alive).next() {
+            return Err(Error::new(format!("its node does not reach {}", printable(name))));
+        }
+        match now.problems.iter().find(|problem| self.problems.iter().all(|old| old.key() != problem.key())) {
+            Some(problem) => Err(Error::new(format!("the mesh has a new problem: {}", conditions::line(problem)))),
+            None => Ok(()),
+        }
+    }
+
+    /// Waits until the mesh has been as healthy as this for `monitor` in a row.
+    fn await_again(&self, client: &Client, monitor: Duration) -> Result<(), Error> {
+        let deadline = Instant::now() + HEALTHY_WITHIN;
+        let mut healthy_since = None;
+        loop {
+            match self.compare(client) {
+                Ok(()) if healthy_since.get_or_insert_with(Instant::now).elapsed() >= monitor => return Ok(()),
+                Ok(()) => {}
+                Err(error) if Instant::now() > deadline => return Err(error),
+                Err(_) => healthy_since = None,
+            }
+            std::thread::sleep(POLL_EVERY);
+        }
+    }
+}
