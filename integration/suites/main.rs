@@ -27,6 +27,7 @@ mod nfs;
 mod observe;
 mod operator;
 mod page;
+mod production;
 mod registry;
 mod remote;
 mod rootless;
