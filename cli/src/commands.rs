@@ -189,7 +189,12 @@ pub(crate) const GROUPS: &[Group] = &[
         scope: Scope::Host,
         commands: &[
             Command::group("network", "Manage the networks of this host and the overlay networks of the mesh", NETWORK),
-            Command::group("volume", "Manage volumes, their backups and their standby copies", VOLUME),
+            Command::group("volume", "Manage volumes and their standby copies", VOLUME),
+            Command::group(
+                "backup",
+                "Make, list and restore backups of volumes and of the mesh; `service update --backup` schedules them",
+                BACKUP,
+            ),
             command!("grep", grep::run(&grep::Args)),
             command!("query", query::run(&query::Args)),
             command!("ui", ui::run(&ui::Args)).with_log_of_its_own(),
@@ -211,7 +216,7 @@ pub(crate) const GROUPS: &[Group] = &[
         commands: &[
             command!("deploy", deploy::run(&deploy::Args)),
             command!("status", status::run(&status::Status)).with_commands(STATUS),
-            Command::group("mesh", "Manage the mesh, a peer-to-peer cluster of hosts, and back it up as a whole", MESH),
+            Command::group("mesh", "Manage the mesh, a peer-to-peer cluster of hosts", MESH),
             Command::group("node", "Manage the nodes of the mesh", NODE),
             Command::group("service", "Manage services that run on the mesh", SERVICE),
             Command::group("job", "Manage jobs that run on a schedule or after other jobs", JOB),
@@ -434,17 +439,32 @@ const VOLUME: &[Command] = &[
     command!("inspect", volume::inspect(&volume::Inspect)),
     command!("rm" | "remove", volume::rm(&volume::Rm)),
     command!("prune", volume::prune(&volume::Prune)),
-    command!("backup", volume::backup::backup(&volume::backup::args::Backup)),
-    command!("snapshots", volume::backup::snapshots(&volume::backup::args::Snapshots)),
-    command!("forget", volume::backup::forget(&volume::backup::args::Forget)),
-    command!("restore", volume::backup::restore(&volume::backup::args::Restore)),
-    command!("verify", volume::backup::verify(&volume::backup::args::Verify)),
-    command!("recovery-key", volume::backup::recovery_key(&volume::backup::args::RecoveryKey)),
+    command!("backup", volume::backup::backup(&volume::backup::args::Backup)).superseded(),
+    command!("snapshots", volume::backup::snapshots(&volume::backup::args::Snapshots)).superseded(),
+    command!("forget", volume::backup::forget(&volume::backup::args::Forget)).superseded(),
+    command!("restore", volume::backup::restore(&volume::backup::args::Restore)).superseded(),
+    command!("verify", volume::backup::verify(&volume::backup::args::Verify)).superseded(),
+    command!("recovery-key", volume::backup::recovery_key(&volume::backup::args::RecoveryKey)).superseded(),
     command!("export", volume::mesh::export(&volume::Export)),
     command!("import", volume::mesh::import(&volume::Import)),
     command!("copy", volume::mesh::copy(&volume::Copy)),
     command!("failover", volume::promote::run(&volume::promote::Promote)).formerly(&["promote"]),
     command!("adopt", volume::mesh::adopt(&volume::Adopt)),
+];
+
+const BACKUP: &[Command] = &[
+    command!("create", volume::backup::backup(&volume::backup::args::Backup)),
+    command!("ls" | "list", volume::backup::snapshots(&volume::backup::args::Snapshots)),
+    command!("rm" | "remove", volume::backup::forget(&volume::backup::args::Forget)),
+    command!("restore", volume::backup::restore(&volume::backup::args::Restore)),
+    command!("verify", volume::backup::verify(&volume::backup::args::Verify)),
+    command!("key", volume::backup::recovery_key(&volume::backup::args::RecoveryKey)),
+    Command::group("mesh", "Back up or restore the whole mesh", BACKUP_MESH),
+];
+
+const BACKUP_MESH: &[Command] = &[
+    command!("create", mesh::backup::backup(&mesh::backup::Backup)),
+    command!("restore", mesh::backup::restore(&mesh::backup::Restore)),
 ];
 
 const SYSTEM: &[Command] = &[
@@ -496,8 +516,8 @@ const MESH: &[Command] = &[
     Command::group("conflicts", "Inspect and resolve conflicts between concurrent writes", CONFLICTS),
     command!("acknowledge", mesh::acknowledge(&mesh::Acknowledge)),
     command!("audit", mesh::audit::run(&mesh::audit::Audit)),
-    command!("backup", mesh::backup::backup(&mesh::backup::Backup)),
-    command!("restore", mesh::backup::restore(&mesh::backup::Restore)),
+    command!("backup", mesh::backup::backup(&mesh::backup::Backup)).superseded(),
+    command!("restore", mesh::backup::restore(&mesh::backup::Restore)).superseded(),
     command!("doctor", mesh::doctor::run(&mesh::doctor::Doctor)),
     command!("events", mesh::events::run(&mesh::events::Events)),
 ];
@@ -830,6 +850,12 @@ fn is_hidden<'a>(words: impl Iterator<Item = &'a str>) -> bool {
     find(words).is_some_and(|command| command.hidden)
 }
 
+/// Returns true if another command has taken over from `line`, whose first word is the program.
+#[cfg(test)]
+pub(crate) fn is_superseded(line: &str) -> bool {
+    find(line.split(' ').skip(1)).is_some_and(|command| command.superseded)
+}
+
 /// Returns the command that the first of `words` name.
 fn find<'a>(mut words: impl Iterator<Item = &'a str>) -> Option<&'static Command> {
     let first = words.next()?;
@@ -858,7 +884,8 @@ pub(crate) fn run(
     let (name, matches) = matches.remove_subcommand().ok_or_else(no_command)?;
     let found = groups.iter().find_map(|group| Some((group.scope, group.find(&name)?)));
     let (scope, command) = found.ok_or_else(no_command)?;
-    if scope == Scope::Host && connection::direct_target().is_none() {
+    let is_of_mesh = name == "backup" && matches.subcommand_name() == Some("mesh");
+    if scope == Scope::Host && !is_of_mesh && connection::direct_target().is_none() {
         container::enter_rootless(&global)?;
     }
     command.run(&global, matches)
@@ -874,6 +901,8 @@ mod tests {
             ("volume", "promote", "failover"),
             ("mesh", "evict", "evict"),
             ("mesh", "members", "members"),
+            ("mesh", "backup", "backup"),
+            ("volume", "restore", "restore"),
         ] {
             let mut parent = definition.find_subcommand(group).expect(group).clone();
             assert_eq!(parent.find_subcommand(former).map(clap::Command::get_name), Some(current));

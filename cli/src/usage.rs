@@ -30,8 +30,7 @@ const UNSUPPORTED_COMMANDS: [(&str, &str); 14] = [
 ];
 
 /// Commands that shoal does not have yet, with the nearest alternative.
-const MISSING_COMMANDS: [(&str, &str); 3] = [
-    ("shoal backup", "use `shoal volume backup`, or `shoal mesh backup` for the whole mesh"),
+const MISSING_COMMANDS: [(&str, &str); 2] = [
     ("shoal cron", "use `shoal job create --schedule EXPRESSION`"),
     ("shoal doctor", "use `shoal mesh doctor`, or `shoal system doctor` on a host without a mesh"),
 ];

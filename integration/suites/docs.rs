@@ -25,8 +25,8 @@ fn top() -> PathBuf {
 
 /// Extracts the `sh` code blocks and hidden setup blocks from the Markdown `text`, and joins them
 /// into one shell script.
-fn script(name: &str, text: &str) -> String {
-    let mut out = String::from(PRELUDE);
+pub(crate) fn script(name: &str, text: &str) -> String {
+    let mut out = String::new();
     let mut close: Option<&str> = None;
     for (at, line) in text.lines().enumerate() {
         match (close, line) {
@@ -83,7 +83,7 @@ fn read(name: &str) {
         std::fs::create_dir(folder).expect("writable");
     }
     let file = scratch.join("script");
-    std::fs::write(&file, script(name, &text)).expect("writable");
+    std::fs::write(&file, PRELUDE.to_owned() + &script(name, &text)).expect("writable");
     let outcome = Cmd::new("bash")
         .arg(&file)
         .folder(&work)
@@ -109,7 +109,7 @@ macro_rules! documents {
                     there.push(format!("{folder}/{}", entry.file_name().display()));
                 }
             }
-            there.retain(|name| name.ends_with(".md"));
+            there.retain(|name| name.ends_with(".md") && name != crate::production::GUIDE);
             // Leave out the guides that have no `sh` code blocks, because they contain nothing to
             // test.
             there.retain(|name| std::fs::read_to_string(top().join(name)).expect("readable").contains("```sh\n"));

@@ -327,7 +327,7 @@ fn node_rejoins_after_restart_address_change_and_full_outage() {
     mesh.all_alive();
     mesh.all_equal();
     assert_eq!(mesh.nodes[1].get("color").as_deref(), Some("blue"));
-    refused(&mesh.nodes[1].up_with(&[]), "already runs");
+    assert!(mesh.nodes[1].up_with(&[]).run().expect_success().stderr.contains("already runs"));
 }
 
 #[test]
@@ -511,7 +511,7 @@ fn keys_are_listed_watched_removed_backed_up_and_restored() {
     });
     assert!(!listed.to_string().contains("where"), "{listed}");
     let file = first.host.root().join("backup.json");
-    let _ = first.shoal(["mesh", "backup"]).arg(&file).ok();
+    let _ = first.shoal(["backup", "mesh", "create"]).arg(&file).ok();
     let _ = second.shoal(["kv", "rm", "app/1", "app/2"]).ok();
     watch.wait_for("deleted");
     refused(&second.shoal(["kv", "rm", "app/1"]), "no key app/1");
@@ -523,7 +523,7 @@ fn keys_are_listed_watched_removed_backed_up_and_restored() {
     eventually("the last node knows of both removals", PATIENCE, || {
         (third.get("app/1").is_none() && third.get("app/2").is_none()).then_some(())
     });
-    let restored = third.shoal(["mesh", "restore"]).arg(&file).ok();
+    let restored = third.shoal(["backup", "mesh", "restore"]).arg(&file).ok();
     assert!(restored.contains("3 rows"), "two removed and one changed: {restored}");
     for node in &mesh.nodes {
         eventually("the old values are back", PATIENCE, || {
@@ -532,7 +532,7 @@ fn keys_are_listed_watched_removed_backed_up_and_restored() {
         });
     }
     assert!(third.json(&["mesh", "conflicts", "ls"]).as_array().is_some_and(Vec::is_empty), "edits, no conflicts");
-    refused(&third.shoal(["mesh", "restore", "/etc/hostname"]), "not a backup");
+    refused(&third.shoal(["backup", "mesh", "restore", "/etc/hostname"]), "not a backup");
     let rtt = eventually("round trips are measured", PATIENCE, || {
         let text = first.shoal(["node", "ls", "--connections"]).ok();
         (text.matches("ms").count() >= 2).then_some(text)
@@ -618,7 +618,7 @@ fn invalid_row_is_quarantined_on_every_node() {
     let first = &mesh.nodes[0];
     let _ = first.put("poison", "no service at all");
     let file = first.host.root().join("backup.json");
-    let _ = first.shoal(["mesh", "backup"]).arg(&file).ok();
+    let _ = first.shoal(["backup", "mesh", "create"]).arg(&file).ok();
     let text = std::fs::read_to_string(&file).expect("the backup is a file");
     let mut document: Value = serde_json::from_str(&text).expect("the backup is JSON");
     let rows = document["rows"].as_array_mut().expect("the backup has rows");
@@ -629,11 +629,11 @@ fn invalid_row_is_quarantined_on_every_node() {
     assert_eq!(rows.len(), 1);
     rows[0] = rows[0].as_str().expect("hex").replacen("1212", "1206", 1).into();
     std::fs::write(&file, document.to_string()).expect("the directory is writable");
-    refused(&first.shoal(["mesh", "restore"]).arg(&file), "differs from its checksum");
+    refused(&first.shoal(["backup", "mesh", "restore"]).arg(&file), "differs from its checksum");
     document.as_object_mut().expect("the backup is an object").remove("checksum");
     std::fs::write(&file, document.to_string()).expect("the directory is writable");
     let agents: Vec<_> = mesh.nodes.iter().map(Node::agent).collect();
-    let _ = first.shoal(["mesh", "restore"]).arg(&file).ok();
+    let _ = first.shoal(["backup", "mesh", "restore"]).arg(&file).ok();
     let began = Instant::now();
     for node in &mesh.nodes {
         eventually("the row is quarantined", PATIENCE, || {

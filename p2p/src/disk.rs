@@ -75,7 +75,7 @@ impl EarlierState {
             "remove the replicas; named volumes stay: shoal ps -aq --filter label=shoal.service | xargs -r shoal rm -f"
                 .to_owned(),
             "create a new mesh or join one, and restore the services: \
-             shoal mesh up --detach; shoal mesh restore --passphrase-file P FILE"
+             shoal mesh up --detach; shoal backup mesh restore --passphrase-file P FILE"
                 .to_owned(),
         ]
     }

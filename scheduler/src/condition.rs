@@ -190,6 +190,7 @@ pub enum Kind {
     RolledBack,
     RebalanceFailed,
     Rebalancing,
+    FallbackSite,
     ReplicaRestarted,
     RouteInvalid,
     RouteNoBackend,

@@ -341,8 +341,9 @@ impl<'a> Placer<'a> {
     /// Returns the indexes of the candidate nodes on which a new instance would spread the service
     /// most evenly.
     ///
-    /// For each spread preference in turn, only the groups of nodes (such as sites) with the fewest
-    /// instances are kept. Of the remaining nodes, those with the fewest instances are returned.
+    /// Of the service's sites, only the first with a candidate is kept. Then, for each spread
+    /// preference in turn, only the groups of nodes with the fewest instances are kept. Of the
+    /// remaining nodes, those with the fewest instances are returned.
     fn best_tier(&self, but: &BTreeMap<NodeId, Obstacle>) -> Vec<usize> {
         let key = |candidate: &Candidate<'_>, level: usize| match candidate.groups.get(level) {
             Some(group) => self.groups[level][*group],
@@ -354,6 +355,9 @@ impl<'a> Placer<'a> {
         let mut tier: Vec<usize> = (0..self.candidates.len()).filter(|&index| open(&self.candidates[index])).collect();
         let fails = |index: &usize| self.failing.contains(&self.candidates[*index].node.id);
         keep_if_any(&mut tier, |index| !fails(index));
+        let site_rank = |index: &usize| self.service.spec.placement.site_rank(self.candidates[*index].node);
+        let best = tier.iter().map(site_rank).min();
+        tier.retain(|index| Some(site_rank(index)) == best);
         for level in 0..=self.groups.len() {
             let Some(least) = tier.iter().map(|&index| key(&self.candidates[index], level)).min() else { break };
             tier.retain(|&index| key(&self.candidates[index], level) == least);
@@ -637,6 +641,21 @@ mod tests {
         let (placed, _) = place_all(spec, &nodes, 4);
         let odd = placed.iter().filter(|id| id.as_str() == "id1" || id.as_str() == "id3").count();
         assert_eq!(odd, 2, "{placed:?}");
+    }
+
+    #[test]
+    fn the_second_site_gets_only_what_does_not_fit_at_the_first() {
+        let mut nodes = nodes(4);
+        for (node, site) in nodes.iter_mut().zip(["other", "west", "east", "east"]) {
+            node.facts.site = site.to_owned();
+        }
+        let mut spec = ServiceSpec::new("web", "a");
+        spec.placement.sites = vec!["east".to_owned(), "west".to_owned()];
+        spec.placement.max_replicas_per_node = 2;
+        let (placed, why) = place_all(spec, &nodes, 7);
+        let site_of = |id: &NodeId| nodes.iter().find(|node| node.id == *id).unwrap().facts.site.as_str();
+        assert_eq!(Vec::from_iter(placed.iter().map(site_of)), ["east", "east", "east", "east", "west", "west"]);
+        assert!(why.unwrap().to_string().contains("node.site in (east, west)"));
     }
 
     #[test]

@@ -3,8 +3,12 @@
 use crate::place::filter::NoFit;
 use crate::place::{Used, admit};
 use service::{Node, NodeId, Service};
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use thiserror::Error;
+
+/// The rank of a target's site, whether it has the standby, and its free memory. Greater is better.
+type Merit = (Reverse<usize>, bool, u64);
 
 /// A replica whose volumes are stored on the node being drained.
 #[derive(Debug, Clone)]
@@ -54,11 +58,12 @@ pub fn plan<'a>(
         let names = names.into_iter().collect::<Vec<_>>().join(", ");
         let mut no_fit = NoFit::new(&names);
         let mut refusals = Vec::new();
-        let mut best: Option<((bool, u64), &Node)> = None;
+        let mut best: Option<(Merit, &Node)> = None;
         for node in nodes.clone() {
             no_fit.total += 1;
             let has_standby = group.iter().any(|slot| slot.standby == Some(&node.id));
-            match free_memory_after(&group, node, used.get(&node.id)).map(|free| (has_standby, free)) {
+            let site_rank = Reverse(group.iter().map(|slot| slot.service.spec.placement.site_rank(node)).sum());
+            match free_memory_after(&group, node, used.get(&node.id)).map(|free| (site_rank, has_standby, free)) {
                 Err(obstacle) => no_fit.count(obstacle),
                 Ok(merit) => match volumes.iter().find_map(|volume| refusal(node, volume)) {
                     Some(reason) => refusals.push(format!("{}: {reason}", node.name())),

@@ -141,7 +141,7 @@ impl VolumeWait {
         let restore = |node: &str| match volume.starts_with('/') {
             true => format!("restore a backup beside the folder and rename it (then {})", adopt(node)),
             false => format!(
-                "restore a backup (`shoal volume restore {node}:{volume}`, or `shoal volume import {node}:{volume} FILE`)"
+                "restore a backup (`shoal backup restore {node}:{volume}`, or `shoal volume import {node}:{volume} FILE`)"
             ),
         };
         let promote = self.standby.as_ref().map_or_else(String::new, |holder| {
@@ -153,7 +153,7 @@ impl VolumeWait {
         let start_elsewhere = || {
             let command = match volume.starts_with('/') {
                 true => format!("then {}", adopt("NODE")),
-                false => format!("`shoal volume restore {volume}`; for another copy, {}", adopt("NODE")),
+                false => format!("`shoal backup restore {volume}`; for another copy, {}", adopt("NODE")),
             };
             format!("{promote}restore a backup on another node ({command}), or {start_empty}")
         };
@@ -189,7 +189,7 @@ impl VolumeWait {
                 // The backups may have left with the home.
                 let check = match volume.starts_with('/') {
                     true => "",
-                    false => " if `shoal volume snapshots` lists one (for another repository, add `--from`)",
+                    false => " if `shoal backup ls` lists one (for another repository, add `--from`)",
                 };
                 format!("{promote}{}{}{check}, or {start_empty}", use_copy(copies), restore("NODE"))
             }
@@ -214,7 +214,7 @@ impl VolumeWait {
                 "choose one with `shoal service update --constraint-add node.name==NODE {service}`, or remove the \
                  others with `shoal volume rm NODE:{volume}`"
             ),
-            VolumeCause::TableIncomplete => "start another member, or use `shoal mesh restore FILE`".to_owned(),
+            VolumeCause::TableIncomplete => "start another member, or use `shoal backup mesh restore FILE`".to_owned(),
             VolumeCause::UpdatePending => {
                 format!(
                     "wait a moment; if `shoal service update --force-new-volume {service}` has failed, repeat it with its flags"

@@ -20,7 +20,8 @@ const LEFT_TO_THE_NODE: &str = "
 /// The texts that refer to no object of a project.
 const PLAIN_TEXTS: &str = "
     aliases backup.after backup.before backup.schedule backup.time_zone labels placement.constraints
-    placement.preferences routes.middlewares.add_prefix.prefix routes.middlewares.basic_auth.header_field
+    placement.preferences placement.sites
+    routes.middlewares.add_prefix.prefix routes.middlewares.basic_auth.header_field
     routes.middlewares.basic_auth.realm routes.middlewares.basic_auth.users
     routes.middlewares.compress.excluded_types routes.middlewares.compress.included_types
     routes.middlewares.error_page.page.html routes.middlewares.error_page.page.service.path

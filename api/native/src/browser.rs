@@ -91,7 +91,7 @@ impl Browsers {
         let hint = match (error, &self.site) {
             (Foreign::Host, Site::Loopback) => "; use 127.0.0.1 or localhost",
             (Foreign::Host, Site::Tls(_)) => "; use an IP address, or add the name with `shoal mesh up --api-name`",
-            (Foreign::Origin, _) => "",
+            (Foreign::Host, Site::Routed) | (Foreign::Origin, _) => "",
         };
         Problem::forbidden(format!("{error}{hint}"))
     }

@@ -44,8 +44,7 @@ pub enum BindError {
 #[expect(missing_debug_implementations, reason = "it holds a private key")]
 pub struct Listeners {
     socket: UnixListener,
-    /// The TLS listener, with [`ApiListen::command_arguments`].
-    secure: Option<(tls::Listener, Vec<OsString>)>,
+    secure: Option<tls::Listener>,
 }
 
 impl Listeners {
@@ -53,24 +52,29 @@ impl Listeners {
     /// on this host fails before it touches the state of the first.
     pub fn bind(socket: &Path, name: &str, listen: Option<ApiListen>) -> Result<Self, BindError> {
         let socket = client::socket::listen(socket)?;
-        let secure = match listen {
-            Some(api) => Some((tls::open(&api.address, &api.folder, name, &api.names)?, api.command_arguments)),
-            None => None,
-        };
+        let secure = listen.map(|api| tls::open(&api.address, &api.folder, name, &api.names)).transpose()?;
         Ok(Self { socket, secure })
     }
 
     /// Describes the TLS listener, if there is one.
     pub fn tls_endpoint(&self) -> Option<(SocketAddr, ApiEndpoint)> {
-        self.secure.as_ref().map(|(listener, _)| (listener.address, listener.endpoint.clone()))
+        self.secure.as_ref().map(|listener| (listener.address, listener.endpoint.clone()))
     }
 
-    /// Adds the tasks that serve the API on these sockets and to other members.
-    pub async fn serve(self, node: Node, tasks: &mut Supervisor) -> Result<(), p2p::mesh::Error> {
+    /// Adds the tasks that serve the API on these sockets, to the proxy and to other members. With
+    /// `arguments`, this program serves one command of a remote client.
+    pub async fn serve(
+        self,
+        node: Node,
+        arguments: Vec<OsString>,
+        tasks: &mut Supervisor,
+    ) -> Result<(), p2p::mesh::Error> {
         let node = Arc::new(node);
+        let arguments = handlers::ServerArguments(arguments.into());
+        tasks.spawn("API for routes", tls::serve_routes(arguments.clone(), Arc::clone(&node)));
         let peers = operation::member_api::listen(&node.shared).await?;
         tasks.spawn("API for members", server::serve_peers(peers, Arc::clone(&node)));
-        if let Some((listener, arguments)) = self.secure {
+        if let Some(listener) = self.secure {
             tracing::info!("the API is on {} as well; its key is {}", listener.endpoint.url, listener.endpoint.pin);
             tasks.spawn("API over TLS", tls::serve(listener, arguments, Arc::clone(&node)));
         }

@@ -55,12 +55,7 @@ impl Bench {
             consul_url: None,
             consul_dns: None,
         };
-        let listen = crate::ApiListen {
-            address,
-            folder: folder.path().join("api"),
-            names: Vec::new(),
-            command_arguments: Vec::new(),
-        };
+        let listen = crate::ApiListen { address, folder: folder.path().join("api"), names: Vec::new() };
         let journal = Arc::new(base::journal::Journal::new(base::Clock::start()));
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let process = runtime.block_on(async {
@@ -70,7 +65,7 @@ impl Bench {
             let node::Features { shared, operations, storage, replicas, monitoring, teams, .. } =
                 process.features().clone();
             let node = crate::Node { shared, operations, storage, replicas, monitoring, teams };
-            listeners.serve(node, process.tasks_mut()).await.unwrap();
+            listeners.serve(node, Vec::new(), process.tasks_mut()).await.unwrap();
             process
         });
         Self { client, process, runtime, _folder: folder }

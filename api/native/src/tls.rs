@@ -1,6 +1,6 @@
-//! The optional TLS listener of the API.
+//! The API over TLS: on an optional listener, and behind the routes that lead to `api@shoal`.
 //!
-//! The certificate is self-signed, and clients pin its public key. A request to the API needs
+//! The listener's certificate is self-signed, and clients pin its public key. A request needs
 //! a token, or a browser's session that was opened with a token or a password. The caller's rights
 //! are computed anew for each request.
 
@@ -14,15 +14,17 @@ use axum::body::Body;
 use client::remote::pin;
 use client::view::{ApiEndpoint, Login};
 use client::{Problem, ProblemKind, Request as _, request};
+use host::listening::{is_from_proxy, listen_for_proxy};
 use hyper::body::Incoming;
 use hyper::header::{AUTHORIZATION, CONNECTION, HeaderMap, HeaderValue, WWW_AUTHENTICATE};
-use hyper::{Request, Response};
+use hyper::{Request, Response, StatusCode};
 use operation::Principal;
 use operation::tokens::{self, Credentials};
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, PKCS_ECDSA_P256_SHA256};
 use serve::limiter::Limiter;
 use serve::{Connection, Limits, WhenFull};
 use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,6 +46,8 @@ const AUTHENTICATED_RESERVED: usize = 32;
 const ADDRESS_MAX: usize = AUTHENTICATED_MAX + 32;
 /// Timeout for the TLS handshake, and for reading a request's headers.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The loopback ports that are tried for the proxy.
+const ROUTED_PORTS: RangeInclusive<u16> = 661..=690;
 /// The certificate's file, beside the key.
 const CERTIFICATE: &str = "certificate.pem";
 
@@ -56,8 +60,6 @@ pub struct ApiListen {
     pub folder: PathBuf,
     /// Further DNS names under which browsers reach the listener.
     pub names: Vec<String>,
-    /// The arguments with which this program serves one command of a remote client.
-    pub command_arguments: Vec<std::ffi::OsString>,
 }
 
 /// An error from setting up the TLS listener.
@@ -182,28 +184,68 @@ fn certificate(
     params.self_signed(key)
 }
 
-/// Serves the API over TLS until the future is dropped. `arguments` are those of
-/// [`ApiListen::command_arguments`].
-pub(crate) async fn serve(listener: Listener, arguments: Vec<std::ffi::OsString>, node: Arc<Node>) {
-    let arguments = ServerArguments(arguments.into());
-    let browsers = Arc::new(Browsers::new(Site::Tls(listener.names.clone())));
-    let limiter = Limiter::new(AUTHENTICATED_MAX, AUTHENTICATED_RESERVED);
+/// The state that the requests of one listener share.
+struct Server {
+    node: Arc<Node>,
+    browsers: Browsers,
+    limiter: Limiter,
+    arguments: ServerArguments,
+}
 
-    let handler = move |mut request: Request<Incoming>, from| {
-        let node = Arc::clone(&node);
-        let browsers = Arc::clone(&browsers);
-        request.extensions_mut().insert(arguments.clone());
-        request.extensions_mut().insert(limiter.clone());
-        async move { call(&node, &browsers, request, from).await }
-    };
+impl Server {
+    fn new(node: Arc<Node>, site: Site, arguments: ServerArguments) -> Arc<Self> {
+        let limiter = Limiter::new(AUTHENTICATED_MAX, AUTHENTICATED_RESERVED);
+        Arc::new(Self { node, browsers: Browsers::new(site), limiter, arguments })
+    }
+
+    async fn answer(self: Arc<Self>, mut request: Request<Incoming>, from: SocketAddr) -> Response<Body> {
+        request.extensions_mut().insert(self.arguments.clone());
+        request.extensions_mut().insert(self.limiter.clone());
+        call(&self.node, &self.browsers, request, from).await
+    }
+
+    /// Answers a request that `peer` has sent to the loopback `port`.
+    async fn answer_proxy(self: Arc<Self>, request: Request<Incoming>, peer: SocketAddr, port: u16) -> Response<Body> {
+        let header = |name| request.headers().get(name).and_then(|value| value.to_str().ok());
+        let is_secure = header("x-forwarded-proto") == Some("https");
+        // Any other local process could name a new address for each guess of a password.
+        let client = header("x-real-ip").and_then(|text| text.parse().ok()).filter(|_| is_from_proxy(peer, port));
+        let Some(client) = client.filter(|_| is_secure) else {
+            let detail = "the API takes only HTTPS; `shoal route cert ls` shows whether its name has a certificate";
+            return refused(&self.node, Problem::forbidden(detail), None);
+        };
+        let response = self.answer(request, SocketAddr::new(client, 0)).await;
+        // The proxy would reuse the connection for other clients, but it counts for this one.
+        if response.status() == StatusCode::SWITCHING_PROTOCOLS { response } else { closing(response) }
+    }
+}
+
+fn limits(per_address: Option<usize>) -> Limits {
+    let headers_within = Some(HANDSHAKE_TIMEOUT);
+    Limits { when_full: WhenFull::Displace, per_address, headers_within, ..Limits::new(CONNECTIONS_MAX) }
+}
+
+/// Serves the API over TLS until the future is dropped.
+pub(crate) async fn serve(listener: Listener, arguments: ServerArguments, node: Arc<Node>) {
+    let server = Server::new(node, Site::Tls(listener.names), arguments);
     let Ok(socket) = tokio::net::TcpListener::from_std(listener.socket) else { return };
-    let limits = Limits {
-        when_full: WhenFull::Displace,
-        per_address: Some(ADDRESS_MAX),
-        headers_within: Some(HANDSHAKE_TIMEOUT),
-        ..Limits::new(CONNECTIONS_MAX)
+    let handler = move |request, from| Arc::clone(&server).answer(request, from);
+    serve::http1(socket, Some(listener.acceptor), limits(Some(ADDRESS_MAX)), handler).await;
+}
+
+/// Serves the API to this host's proxy until the future is dropped.
+pub(crate) async fn serve_routes(arguments: ServerArguments, node: Arc<Node>) {
+    let listen = || async {
+        let socket = listen_for_proxy(ROUTED_PORTS).await?;
+        socket.local_addr().map(|address| (address.port(), socket))
     };
-    serve::http1(socket, Some(listener.acceptor), limits, handler).await;
+    let (port, socket) = base::poll::until_ok(HANDSHAKE_TIMEOUT, listen).await;
+    node.teams.traffic.edge.set_own_port(routes::upstream::API, port);
+    let server = Server::new(node, Site::Routed, arguments);
+    serve::http1(socket, None, limits(None), move |request, peer| {
+        Arc::clone(&server).answer_proxy(request, peer, port)
+    })
+    .await;
 }
 
 /// Authenticates a request and then handles it.

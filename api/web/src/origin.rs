@@ -23,6 +23,8 @@ pub enum Site {
     Loopback,
     /// HTTPS under any IP address, `localhost` or one of these names.
     Tls(Vec<String>),
+    /// HTTPS through the proxy, whose route has already matched the name.
+    Routed,
 }
 
 impl Site {
@@ -35,6 +37,7 @@ impl Site {
         let address = name.parse::<IpAddr>().ok();
         let is_known = match self {
             Self::Loopback => address.is_some_and(|address| address.is_loopback()),
+            Self::Routed => true,
             Self::Tls(names) => address.is_some() || names.iter().any(|known| known.eq_ignore_ascii_case(name)),
         };
         if is_known || name.eq_ignore_ascii_case("localhost") { Ok(()) } else { Err(Foreign::Host) }
@@ -58,7 +61,7 @@ impl Site {
     }
 
     pub(crate) fn is_tls(&self) -> bool {
-        matches!(self, Self::Tls(_))
+        *self != Self::Loopback
     }
 }
 

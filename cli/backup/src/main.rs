@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 const USAGE: &str = "\
-Writes and reads repositories in restic's format. `shoal volume backup` and nodes start it.
+Writes and reads repositories in restic's format. `shoal backup create` and nodes start it.
 
 Usage: shoal-backup < REQUEST
 

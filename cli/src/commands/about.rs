@@ -79,7 +79,7 @@ const DAILY: [(&str, &[(&str, &str)]); 3] = [
     (
         "This host and the mesh",
         &[
-            ("volume", "Manage volumes and their backups"),
+            ("backup", "Make, list and restore backups of volumes and of the mesh"),
             ("grep", "Search the logs of all containers"),
             ("ui", "Open the web page"),
         ],

@@ -391,7 +391,7 @@ fn document(store: &Store, name: &str) -> Result<Value, Error> {
     let (pin, ca) = match context.trust {
         Some(Trust::Pin(pin)) => (Some(pin), None),
         Some(Trust::Ca(ca)) => (None, Some(ca)),
-        Some(Trust::Members(_)) | None => (None, None),
+        Some(Trust::Members(_) | Trust::System) | None => (None, None),
     };
     Ok(json!({
         "Name": name,

@@ -12,6 +12,7 @@ mod package;
 pub(super) mod rebalance;
 pub(super) mod recovery;
 mod repository;
+mod restart;
 mod saved_settings;
 pub(super) mod status;
 pub(crate) mod token;
@@ -30,6 +31,8 @@ use kernel::process::ProcessId;
 use scheduler::disruption::DisruptionPlan;
 use std::time::{Duration, Instant};
 
+/// Time allowed for a node to become ready, including a join over a slow link.
+const READY_WITHIN: Duration = Duration::from_secs(60);
 /// Time allowed for a node to close its connections, save its copy of the replicated table and
 /// exit.
 const ENDS_WITHIN: Duration = Duration::from_secs(30);
@@ -123,7 +126,7 @@ pub(super) fn leave(global: &Global, Leave { dry_run, confirm: Confirm { at, yes
             );
             eprintln!(
                 "WARNING: if this mesh has backups, the leave deletes this host's copy of the key that opens them; \
-                 any other member prints it: shoal volume recovery-key"
+                 any other member prints it: shoal backup key"
             );
             if roots(global)?.data.join("backup-store/config").exists() {
                 eprintln!("The host keeps its store of backups as `backup-store.old-N`.");
@@ -280,6 +283,14 @@ pub(super) fn remove(
     })?;
     eprintln!("If the host was stolen or broken into, also run: shoal node rm --compromised {}", plan.subject);
     Ok(())
+}
+
+/// Returns whether the node is healthy, or `None` if it does not answer.
+fn health(client: &Client) -> Option<bool> {
+    match client.call_as::<client::Binary>(&request::Health) {
+        Ok(_) => Some(true),
+        Err(error) => error.status().map(|_| false),
+    }
 }
 
 /// Returns the process that listens on the node's socket.

@@ -81,9 +81,9 @@ const API_FOR_MEMBERS: [&str; 17] = [
     "volume export",
     "volume import",
     "volume copy",
-    "volume backup",
-    "volume snapshots",
-    "volume restore",
+    "backup create",
+    "backup ls",
+    "backup restore",
     "network ls",
     "network create",
     "network rm",
@@ -241,7 +241,7 @@ pub(crate) fn run(selection: &Selection, words: &[OsString], matches: &clap::Arg
     }
     let id_file = cidfile.or_else(|| parsed.path("digestfile"));
     request.id_file = id_file.is_some();
-    let code = Connection::open(url, endpoint, &parsed.name)
+    let code = Connection::open(url, endpoint, &parsed.typed_name)
         .and_then(|connection| output.receive(Call { connection, request, input, id_file }));
     if let Some(path) = cidfile.filter(|path| fs::metadata(path).is_ok_and(|found| found.len() == 0)) {
         fs::remove_file(path).ok();
@@ -296,7 +296,7 @@ impl<'a> Output<'a> {
             }
             ("save" | "export", _) => file("output", FOR_ALL),
             ("volume export", _) => file("output", FOR_OWNER),
-            ("mesh backup", _) => file("file", FOR_OWNER),
+            ("backup mesh create", _) => file("file", FOR_OWNER),
             _ => None,
         };
         Ok(output.unwrap_or(Self::Stdout))

@@ -57,7 +57,7 @@ pub(crate) struct Command {
     former_names: &'static [&'static str],
     pub(crate) hidden: bool,
     /// `true` if another command has taken over. Unlike a hidden command, this one obeys contexts.
-    superseded: bool,
+    pub(super) superseded: bool,
     /// The exit code to return when shoal itself, rather than the container, fails. `None` selects
     /// the default.
     pub(super) exit_code: Option<u8>,

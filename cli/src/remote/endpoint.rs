@@ -3,7 +3,7 @@
 use crate::error::Error;
 use client::remote::protocol::SERVE_COMMAND;
 use client::remote::{PIN_PREFIX, Target, Trust};
-use std::net::Ipv6Addr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::path::Path;
 
 /// The port of `https://NODE`, if none is given.
@@ -32,7 +32,8 @@ pub(crate) fn is_remote(url: &str) -> bool {
 }
 
 impl Endpoint {
-    /// Parses a URL. `https://` needs `token` and `trust`, and `ssh://` does not use them.
+    /// Parses a URL. `https://` needs `token`, and with an IP address also `trust`. `ssh://` does
+    /// not use them.
     pub(crate) fn new(url: &str, token: Option<String>, trust: Option<Trust>) -> Result<Self, Error> {
         let invalid = || {
             let hint = "use ssh://[USER@]HOST[:PORT] or https://HOST[:PORT]";
@@ -50,7 +51,8 @@ impl Endpoint {
                 .hint("set SHOAL_TOKEN for --host, or use --token-file or --user for a context")
                 .code(2)
         })?;
-        let trust = trust.ok_or_else(|| {
+        let by_name = host.parse::<IpAddr>().is_err().then_some(Trust::System);
+        let trust = trust.or(by_name).ok_or_else(|| {
             Error::new(format!("{url} needs the node's public key pin or a CA certificate"))
                 .hint("`shoal mesh status` on the node shows the pin, which begins with sha256//")
                 .hint("set SHOAL_TLS_PIN or SHOAL_TLS_CA for --host, or use --tls-pin or --tls-ca for a context")
@@ -133,7 +135,9 @@ mod tests {
         let token = Some("t".to_owned());
         let pin = Some(Trust::Pin("sha256//x".to_owned()));
         assert!(Endpoint::new("https://a:1", token.clone(), pin.clone()).is_ok());
-        assert!(Endpoint::new("https://a:1", token.clone(), None).is_err());
+        assert!(Endpoint::new("https://10.0.0.1:1", token.clone(), None).is_err());
+        let by_name = Endpoint::new("https://a", token.clone(), None);
+        assert!(matches!(by_name, Ok(Endpoint::Https(Target { trust: Trust::System, port: 443, .. }))));
         assert!(Endpoint::new("https://a:1", None, pin.clone()).is_err());
         assert!(Endpoint::new("http://a:1", token, pin).is_err());
     }

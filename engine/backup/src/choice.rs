@@ -30,7 +30,7 @@ impl SnapshotInfo {
         let Some(last) = self.misdated(all, now_ms) else { return Ok(()) };
         Err(refusal(format!(
             "snapshot {} has the latest date, but a clock is or was wrong; take the last one that {} made with \
-             --snapshot {}, or choose from `shoal volume snapshots`",
+             --snapshot {}, or choose from `shoal backup ls`",
             self.short_id(),
             last.host,
             last.short_id()
@@ -92,12 +92,12 @@ pub fn choose_removal<'a, T: Ord>(
                 0 => format!("no such snapshot: {start:?}"),
                 _ => format!("the IDs of {count} snapshots begin with {start:?}"),
             };
-            return Err(refusal(format!("{cause}; `shoal volume snapshots` lists them")));
+            return Err(refusal(format!("{cause}; `shoal backup ls` lists them")));
         }
         for (repository, snapshot) in found {
             if let Some(owner) = needed_by(repository, snapshot) {
                 return Err(refusal(format!(
-                    "snapshot {start} is the last backup of {owner}; make a newer one with `shoal volume backup`, or \
+                    "snapshot {start} is the last backup of {owner}; make a newer one with `shoal backup create`, or \
                      remove its backup policy first"
                 )));
             }

@@ -87,7 +87,7 @@ impl Error {
 
 /// Returns the ways to end the loss of a volume's data.
 pub(crate) fn remedy_for_loss(volume: &str, loss: &DataLoss) -> String {
-    let restore = format!("run `shoal volume restore --replace {volume}`");
+    let restore = format!("run `shoal backup restore --replace {volume}`");
     let adopt = format!("accept its present content with `shoal volume adopt {volume}`");
     match loss {
         DataLoss::Absent => restore,

@@ -32,7 +32,7 @@ pub(crate) struct Repository {
 }
 
 pub(crate) fn damage(what: impl std::fmt::Display) -> Error {
-    Error::new(ErrorKind::Damaged, format!("the repository is damaged: {what}; run `shoal volume verify`"))
+    Error::new(ErrorKind::Damaged, format!("the repository is damaged: {what}; run `shoal backup verify`"))
 }
 
 /// Converts an error from reading. A failure of the store would have failed the job before.

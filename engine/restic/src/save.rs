@@ -182,7 +182,7 @@ impl<'a> Draft<'a> {
         if !bad.is_empty() {
             drop(lock);
             verify::repair(repository, &bad)?;
-            repository.job.warn("the repository was damaged; `shoal volume verify` tells what is lost".to_owned());
+            repository.job.warn("the repository was damaged; `shoal backup verify` tells what is lost".to_owned());
             lock = Lock::take(repository, Mode::Shared, PATIENCE)?;
         }
         let earlier = snapshots::list(repository, &Filter { host: Some(info.host.clone()), ..Filter::default() })?;

@@ -112,6 +112,6 @@ pub(crate) fn find(repository: &Repository, filter: &Filter, start: Option<&str>
     found.pop().ok_or_else(|| {
         let id = start.map(|start| format!(" {start}")).unwrap_or_default();
         let content = filter.volume.as_ref().map_or_else(|| "a mesh".to_owned(), |name| format!("volume {name}"));
-        Error::new(ErrorKind::NotFound, format!("there is no snapshot{id} of {content}; see `shoal volume snapshots`"))
+        Error::new(ErrorKind::NotFound, format!("there is no snapshot{id} of {content}; see `shoal backup ls`"))
     })
 }

@@ -171,7 +171,7 @@ fn incomplete(repository: &Repository, files: &[rustic_core::repofile::SnapshotF
 fn lost(broken: &[String], total: usize) -> Error {
     let message = format!(
         "{} of {total} snapshots have lost data. The next backup is whole, and may complete them too: back up and \
-         verify again. Remove those that stay damaged with `shoal volume forget {}`",
+         verify again. Remove those that stay damaged with `shoal backup rm {}`",
         broken.len(),
         broken[..broken.len().min(NAMED_MAX)].join(" "),
     );

@@ -58,18 +58,18 @@ impl Bench {
 fn volumes_come_back_and_a_restore_replaces_nothing_unless_asked() {
     let bench = Bench::new();
     bench.ok(&format!("run -d --name db --network none -v data:/data -v wal:/wal {IMAGE} sleep 1000"));
-    bench.refused("volume backup data", "--to");
-    let first = bench.cmd("volume backup data --to ./repo --before").arg("echo one >/data/f; echo log >/wal/f");
+    bench.refused("backup create data", "--to");
+    let first = bench.cmd("backup create data --to ./repo --before").arg("echo one >/data/f; echo log >/wal/f");
     let first = first.args(["--after", "echo two >/data/f"]).run().expect_success();
-    assert!(first.stderr.contains("data,wal") && first.stderr.contains("volume recovery-key"), "{}", first.stderr);
+    assert!(first.stderr.contains("data,wal") && first.stderr.contains("backup key"), "{}", first.stderr);
     let key_file = std::fs::metadata(bench.0.root().join("data/backups/recovery-key")).expect("the key exists");
     assert_eq!(key_file.mode() & 0o777, 0o600);
-    let key = bench.ok("volume recovery-key");
-    let second = bench.cmd("volume backup data --only --to ./repo").run().expect_success();
+    let key = bench.ok("backup key");
+    let second = bench.cmd("backup create data --only --to ./repo").run().expect_success();
     assert!(!second.stderr.contains("recovery-key"), "{}", second.stderr);
-    assert_eq!(bench.ok("volume snapshots --format {{.Volumes}}"), "data,wal\ndata");
+    assert_eq!(bench.ok("backup ls --format {{.Volumes}}"), "data,wal\ndata");
 
-    let old = format!("volume restore data --snapshot {}", first.stdout.trim());
+    let old = format!("backup restore data --snapshot {}", first.stdout.trim());
     bench.refused(&format!("{old} --replace"), "stop the container");
     bench.ok("rm -f db");
     bench.refused(&old, "--replace");
@@ -80,18 +80,18 @@ fn volumes_come_back_and_a_restore_replaces_nothing_unless_asked() {
     // A new host has only the repository and the key.
     let other = Bench::new();
     let from = format!("--from {}/repo", bench.0.root().display());
-    other.refused(&format!("volume restore wal {from}"), "no recovery key");
-    let _ = other.cmd(&format!("volume restore data --as copy {from}")).env("RESTIC_PASSWORD", &key).ok();
+    other.refused(&format!("backup restore wal {from}"), "no recovery key");
+    let _ = other.cmd(&format!("backup restore data --as copy {from}")).env("RESTIC_PASSWORD", &key).ok();
     assert_eq!(other.read("copy", "f"), "two");
     other.write("key", &key);
-    assert!(other.ok(&format!("volume verify --key-file key {from}")).contains("ok, 2 snapshots"));
-    other.ok("volume recovery-key --import key");
-    assert_eq!(other.ok(&format!("volume snapshots wal -q {from}")), first.stdout.trim());
+    assert!(other.ok(&format!("backup verify --key-file key {from}")).contains("ok, 2 snapshots"));
+    other.ok("backup key --import key");
+    assert_eq!(other.ok(&format!("backup ls wal -q {from}")), first.stdout.trim());
 
-    let last = bench.ok("volume backup data --to ./repo --keep-last 1");
-    assert_eq!(bench.ok("volume snapshots -q"), format!("{}{last}", first.stdout), "wal keeps its only snapshot");
-    bench.ok(&format!("volume forget {}", first.stdout.trim()));
-    assert_eq!(bench.ok("volume snapshots -q"), last);
+    let last = bench.ok("backup create data --to ./repo --keep-last 1");
+    assert_eq!(bench.ok("backup ls -q"), format!("{}{last}", first.stdout), "wal keeps its only snapshot");
+    bench.ok(&format!("backup rm {}", first.stdout.trim()));
+    assert_eq!(bench.ok("backup ls -q"), last);
 }
 
 #[test]
@@ -102,12 +102,12 @@ fn a_compose_schedule_reports_its_failure_recovers_and_keeps_few_snapshots() {
 
     bench.compose("{schedule: 1s, to: ./repo, keep: {last: 2}, before: 'test -e /data/go && echo >>/data/runs'}");
     let up = bench.cmd("compose up -d").run().expect_success();
-    assert!(up.stderr.contains("volume recovery-key"), "{}", up.stderr);
+    assert!(up.stderr.contains("backup key"), "{}", up.stderr);
     let failed = bench.await_doctor("has not succeeded yet").expect_code(1);
-    assert!(failed.stdout.contains("shoal volume backup app_data"), "{}", failed.stdout);
+    assert!(failed.stdout.contains("shoal backup create app_data"), "{}", failed.stdout);
     assert!(bench.cmd("compose ps").run().stderr.contains("the backup of container app-db-1"));
 
-    bench.ok("volume recovery-key");
+    bench.ok("backup key");
     bench.ok("compose exec db touch /data/go");
     // The fourth run begins after the retention of the third.
     let runs = || bench.ok("compose exec db wc -l /data/runs").split(' ').next()?.parse::<u32>().ok();
@@ -120,10 +120,10 @@ fn a_compose_schedule_reports_its_failure_recovers_and_keeps_few_snapshots() {
     bench.ok("compose stop");
     eventually("the last backup ends", PATIENCE, || (backups.run().status.code() == Some(1)).then_some(()));
     bench.ok("compose down -v");
-    assert_eq!(bench.ok("volume snapshots --format {{.Owner}}"), "app-db-1\napp-db-1");
+    assert_eq!(bench.ok("backup ls --format {{.Owner}}"), "app-db-1\napp-db-1");
     let doctor = bench.cmd("system doctor").run().stdout;
     assert!(!doctor.contains(" backup"), "{doctor}");
-    assert_eq!(bench.ok("volume restore app_data"), "app_data");
+    assert_eq!(bench.ok("backup restore app_data"), "app_data");
     // The last backup may have passed its hook just before `go` was removed.
     bench.read("app_data", "runs");
 }
@@ -138,15 +138,15 @@ fn a_missed_backup_is_made_at_the_start_and_damage_is_reported() {
         bench.ok(&format!("create --name db --network none --annotation {policy} -v data:/data {IMAGE} sleep 1000"));
     let history = serde_json::json!({repo.display().to_string(): {"history": {"since_ms": 1}}});
     let status = serde_json::json!({"version": 1, "containers": {"db": history}, "repositories": {}});
-    bench.ok("volume recovery-key");
+    bench.ok("backup key");
     bench.write("data/backups/status.json", &status.to_string());
     bench.ok("start db");
     bench.await_doctor("last succeeded");
     // The monitor's command holds the target's lock until it has verified the repository.
     bench.ok(&format!("container backup {id}"));
-    assert_eq!(bench.ok("volume snapshots -q").lines().count(), 1);
-    bench.refused(&format!("volume forget {}", bench.ok("volume snapshots -q")), "the last backup of db");
-    let alias = format!("volume forget --from {}/. {}", repo.display(), bench.ok("volume snapshots -q"));
+    assert_eq!(bench.ok("backup ls -q").lines().count(), 1);
+    bench.refused(&format!("backup rm {}", bench.ok("backup ls -q")), "the last backup of db");
+    let alias = format!("backup rm --from {}/. {}", repo.display(), bench.ok("backup ls -q"));
     bench.refused(&alias, "the last backup of db");
     let intact = std::fs::read_to_string(bench.0.root().join("data/backups/status.json")).expect("the file exists");
     bench.write("data/backups/status.json", "{");
@@ -154,9 +154,9 @@ fn a_missed_backup_is_made_at_the_start_and_damage_is_reported() {
     bench.write("data/backups/status.json", &intact);
 
     std::fs::remove_dir_all(repo.join("data")).expect("the repository has data");
-    bench.refused("volume verify", "failed to verify");
+    bench.refused("backup verify", "failed to verify");
     let doctor = bench.await_doctor("the verification of the backups");
-    assert!(doctor.stdout.contains("shoal volume verify --from"), "{}", doctor.stdout);
+    assert!(doctor.stdout.contains("shoal backup verify --from"), "{}", doctor.stdout);
 
     std::fs::remove_dir_all(&repo).expect("the repository exists");
     let path = bench.0.root().join("data/backups/status.json");
@@ -168,31 +168,31 @@ fn a_missed_backup_is_made_at_the_start_and_damage_is_reported() {
     assert!(!repo.exists());
     let record = doctor.stdout.split("`rm ").nth(1).and_then(|rest| rest.split('`').next()).expect("it has a hint");
     std::fs::remove_file(record).expect("the hint names a file");
-    bench.ok("volume backup data");
-    bench.ok("volume verify");
+    bench.ok("backup create data");
+    bench.ok("backup verify");
     assert!(!bench.cmd("system doctor").run().stdout.contains(&format!("in {}", repo.display())));
 }
 
 #[test]
 fn an_emptied_volume_does_not_displace_its_snapshots() {
     let bench = Bench::new();
-    bench.ok("volume recovery-key");
+    bench.ok("backup key");
     bench.compose("{schedule: '@yearly', to: ./repo}");
     bench.ok("compose up -d");
     bench.ok("compose exec db cp /bin/busybox /data/rows");
-    let good = bench.ok("volume backup app_data");
+    let good = bench.ok("backup create app_data");
     bench.ok("compose exec db rm /data/rows");
     // The program starts over with files of its own.
     bench.ok("compose restart");
     bench.ok("compose exec db cp /bin/busybox /data/new");
-    bench.refused("volume backup app_data --keep-last 1", "shoal volume restore --replace app_data");
+    bench.refused("backup create app_data --keep-last 1", "shoal backup restore --replace app_data");
     let doctor = bench.cmd("system doctor").run().expect_code(1);
     assert!(doctor.stdout.contains("shoal volume adopt app_data"), "{}", doctor.stdout);
 
     bench.ok("compose exec db rm /data/new");
     bench.ok("volume adopt app_data");
-    let empty = bench.ok("volume backup app_data --keep-last 1");
-    assert_eq!(bench.ok("volume snapshots -q"), format!("{good}\n{empty}"));
+    let empty = bench.ok("backup create app_data --keep-last 1");
+    assert_eq!(bench.ok("backup ls -q"), format!("{good}\n{empty}"));
 }
 
 #[test]
@@ -200,8 +200,8 @@ fn no_repository_appears_below_the_mount_point_of_its_disk() {
     let bench = Bench::new();
     bench.ok("volume create data");
     let disk = Disk::new(&bench.0.root().join("disk"), 32);
-    bench.ok("volume backup data --to ./disk/repo");
+    bench.ok("backup create data --to ./disk/repo");
     drop(disk);
-    bench.refused("volume backup data --to ./disk/repo", "disk is not mounted");
+    bench.refused("backup create data --to ./disk/repo", "disk is not mounted");
     assert!(!bench.0.root().join("disk/repo").exists());
 }

@@ -26,12 +26,12 @@ fn run(host: &Host, flags: &str, command: &str) {
 }
 
 fn backup(host: &Host, repository: &str) -> Cmd {
-    host.shoal(["volume", "backup", "--to"]).arg(host.root().join(repository))
+    host.shoal(["backup", "create", "--to"]).arg(host.root().join(repository))
 }
 
 /// Restores the newest snapshot of `volume` as `name`, and returns its folder.
 fn restore(host: &Host, repository: &str, volume: &str, name: &str) -> PathBuf {
-    host.shoal(["volume", "restore", volume, "--as", name, "--from"]).arg(host.root().join(repository)).ok();
+    host.shoal(["backup", "restore", volume, "--as", name, "--from"]).arg(host.root().join(repository)).ok();
     content(host, name)
 }
 

@@ -63,9 +63,9 @@ fn snapshots_recover(host: &Host) {
         let before =
             eventually("pgbench commits", PATIENCE, || Some(commits(LIVE)).filter(|count| *count > former + 20));
         query(host, LIVE, &format!("insert into writes values ({round})"));
-        print!("{}", host.shoal(["volume", "backup", "db", "--to"]).arg(&repository).deadline(PATIENCE).ok());
+        print!("{}", host.shoal(["backup", "create", "db", "--to"]).arg(&repository).deadline(PATIENCE).ok());
 
-        host.shoal(["volume", "restore", "db", "--as", "copy", "--from"]).arg(&repository).deadline(PATIENCE).ok();
+        host.shoal(["backup", "restore", "db", "--as", "copy", "--from"]).arg(&repository).deadline(PATIENCE).ok();
         start(host, "copy", RESTORED);
         client(host, "pg_amcheck", RESTORED)
             .args(["--heapallindexed", "--parent-check", "postgres"])

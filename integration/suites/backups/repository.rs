@@ -91,9 +91,9 @@ impl Bench {
 
     /// Backs up twice with a prune, and lets both programs restore.
     fn round_trip(&self, target: &str) {
-        let _ = self.shoal(&format!("volume backup data --to {target}")).ok();
+        let _ = self.shoal(&format!("backup create data --to {target}")).ok();
         self.sh("seq 7 > sub/new");
-        let _ = self.shoal(&format!("volume backup data --keep-last 1 --to {target}")).ok();
+        let _ = self.shoal(&format!("backup create data --keep-last 1 --to {target}")).ok();
         let expected = describe(&self.content("data"));
         let checked = self.restic(target, "check --read-data").ok();
         assert!(checked.contains("no errors were found") && !checked.contains("additional"), "{checked}");
@@ -101,7 +101,7 @@ impl Bench {
         // restic makes holes only of whole blobs.
         let dense = |text: &str| text.replace("True", "False");
         assert_eq!(dense(&describe(&self.0.root().join("out/volumes/data"))), dense(&expected));
-        let _ = self.shoal(&format!("volume restore data --as copy --from {target}")).ok();
+        let _ = self.shoal(&format!("backup restore data --as copy --from {target}")).ok();
         assert_eq!(describe(&self.content("copy")), expected);
     }
 
@@ -135,10 +135,10 @@ fn restic_checks_and_restores_a_directory() {
     let target = format!("{}/repository", bench.0.root().display());
     bench.round_trip(&target);
     Bench::refused(
-        &bench.shoal(&format!("volume snapshots --from {target}")).env("RESTIC_PASSWORD", "no"),
+        &bench.shoal(&format!("backup ls --from {target}")).env("RESTIC_PASSWORD", "no"),
         "key does not open",
     );
-    Bench::refused(&bench.shoal(&format!("volume backup data --to {}", bench.0.root().display())), "no repository");
+    Bench::refused(&bench.shoal(&format!("backup create data --to {}", bench.0.root().display())), "no repository");
 }
 
 #[test]
@@ -146,11 +146,11 @@ fn a_restore_takes_no_snapshot_of_another_host_or_of_the_future() {
     let bench = Bench::new();
     let target = format!("{}/repository", bench.0.root().display());
     bench.sh("echo own > rows");
-    let own = bench.shoal(&format!("volume backup data --to {target}")).ok();
+    let own = bench.shoal(&format!("backup create data --to {target}")).ok();
     let other = bench.0.root().join("volumes/data");
     fs::create_dir_all(&other).and_then(|()| fs::write(other.join("rows"), "other\n")).expect("it is writable");
     let add = || bench.restic(&target, "backup --tag shoal --tag volume=data volumes/data");
-    let restore = bench.shoal(&format!("volume restore data --replace --from {target}"));
+    let restore = bench.shoal(&format!("backup restore data --replace --from {target}"));
 
     let _ = add().args(["--host", "other"]).ok();
     let restored = restore.run().expect_success();
@@ -158,7 +158,7 @@ fn a_restore_takes_no_snapshot_of_another_host_or_of_the_future() {
     assert!(restored.stderr.contains(own.trim()) && restored.stderr.contains("that of other"), "{restored:?}");
 
     let _ = add().args(["--time", "2099-01-01 00:00:00"]).ok();
-    let last = bench.shoal(&format!("volume backup data --to {target}")).ok();
+    let last = bench.shoal(&format!("backup create data --to {target}")).ok();
     Bench::refused(&restore, &format!("--snapshot {}", last.trim()));
 }
 
@@ -180,7 +180,7 @@ fn restic_checks_and_restores_a_bucket() {
     eventually("S3 answers", PATIENCE, || curl.run().stdout.contains("AccessDenied").then_some(()));
     let target = "s3:http://127.0.0.1:8333/bucket/a/prefix";
     bench.round_trip(target);
-    let stranger = bench.shoal(&format!("volume snapshots --from {target}")).env("AWS_SECRET_ACCESS_KEY", "wrong");
+    let stranger = bench.shoal(&format!("backup ls --from {target}")).env("AWS_SECRET_ACCESS_KEY", "wrong");
     Bench::refused(&stranger, "check the credentials");
 }
 
@@ -189,13 +189,13 @@ fn snapshots_survive_a_full_a_silent_and_a_damaged_target_and_kill_9() {
     let bench = Bench::new();
     let disk = Disk::new(&bench.0.root().join("disk"), 64);
     let (target, expected) = (disk.path().display().to_string(), describe(&bench.content("data")));
-    let back_up = bench.shoal(&format!("volume backup data --to {target}"));
+    let back_up = bench.shoal(&format!("backup create data --to {target}"));
     let first = back_up.ok();
 
     bench.sh("head -c 20M /dev/urandom > big");
     disk.fill();
     Bench::refused(&back_up, "No space left");
-    let _ = bench.shoal(&format!("volume restore data --as copy --from {target}")).ok();
+    let _ = bench.shoal(&format!("backup restore data --as copy --from {target}")).ok();
     assert_eq!(describe(&bench.content("copy")), expected);
     disk.free();
 
@@ -213,15 +213,15 @@ fn snapshots_survive_a_full_a_silent_and_a_damaged_target_and_kill_9() {
 
     // The prune needs the exclusive lock, so the lock of the killed process must count as stale.
     bench.sh("rm big");
-    let _ = bench.shoal(&format!("volume backup data --keep-last 9 --to {target}")).ok();
+    let _ = bench.shoal(&format!("backup create data --keep-last 9 --to {target}")).ok();
     assert_eq!(fs::read_dir(disk.path().join("locks")).expect("it exists").count(), 0);
-    let _ = bench.shoal(&format!("volume restore data --as old --snapshot {} --from {target}", first.trim())).ok();
+    let _ = bench.shoal(&format!("backup restore data --as old --snapshot {} --from {target}", first.trim())).ok();
     assert_eq!(describe(&bench.content("old")), expected);
 
     let size = |path: &&str| fs::metadata(path).expect("it exists").len();
     let smash = format!("of={}", before.lines().max_by_key(size).expect("there are packs"));
     let _ = Cmd::new("dd").args([&smash, "if=/dev/zero", "bs=1", "seek=2000", "count=8", "conv=notrunc"]).ok();
-    let verify = bench.shoal(&format!("volume verify --from {target}")).run().expect_failure();
+    let verify = bench.shoal(&format!("backup verify --from {target}")).run().expect_failure();
     assert!(format!("{}{}", verify.stdout, verify.stderr).contains("have lost data"), "{verify:?}");
     let _ = back_up.ok();
     let _ = bench.restic(&target, "check --read-data").ok();
@@ -238,7 +238,7 @@ fn shoal_uses_a_repository_of_restic_and_respects_its_lock() {
     let locks =
         || fs::read_dir(target.join("locks")).expect("it exists").flatten().filter(|it| it.file_name().len() == 64);
     let theirs = eventually("restic locks", PATIENCE, || locks().next()).path();
-    let _ = bench.shoal(&format!("volume backup data --to {name}")).ok();
+    let _ = bench.shoal(&format!("backup create data --to {name}")).ok();
     assert!(theirs.exists());
 
     // A missing pack calls for a repair, which needs the exclusive lock.

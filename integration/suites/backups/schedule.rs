@@ -53,11 +53,11 @@ fn a_policy_is_followed_and_its_failures_are_alerts() {
     shows(store, &["service", "inspect", "--pretty", "db"], "Last backup:  db.1 to mesh");
     shows(store, &["query", "shoal_backup_last_success_timestamp_seconds"], "db.1");
     shows(store, &doctor, "recovery-key-unsaved");
-    let _ = store.shoal(["volume", "recovery-key"]).ok();
+    let _ = store.shoal(["backup", "key"]).ok();
 
     let mut seen = BTreeSet::new();
     eventually("the retention keeps two snapshots of three", PATIENCE, || {
-        let list = store.shoal(["volume", "snapshots", "-q", "data"]).run().stdout;
+        let list = store.shoal(["backup", "ls", "-q", "data"]).run().stdout;
         seen.extend(list.lines().map(str::to_owned));
         (seen.len() > 2 && list.lines().count() == 2).then_some(())
     });
@@ -68,7 +68,7 @@ fn a_policy_is_followed_and_its_failures_are_alerts() {
     fs::write(&config, vec![0; intact.len()]).unwrap();
     // The backup of the mesh's state can fail first.
     let report = shows(store, &doctor, "db.1 to mesh failed on n1");
-    assert!(report.contains("backup-failed") && report.contains("volume backup n1:data n1:log"), "{report}");
+    assert!(report.contains("backup-failed") && report.contains("backup create n1:data n1:log"), "{report}");
     shows(store, &["alert", "ls"], "BackupFailed");
     fs::write(&config, intact).unwrap();
     eventually("the conditions end", PATIENCE, || store.shoal(doctor).run().status.success().then_some(()));
@@ -78,7 +78,7 @@ fn a_policy_is_followed_and_its_failures_are_alerts() {
     let _ = home.shoal(["mesh", "down"]).ok();
     home.up(None);
     let before = status()["last_ms"].as_u64().unwrap();
-    let _ = home.shoal(["volume", "backup", "data"]).ok();
+    let _ = home.shoal(["backup", "create", "data"]).ok();
     wait("the manual backup counts", &|status| status["last_ms"].as_u64() > Some(before));
 
     for pack in files(&repository.join("data")).iter().flat_map(|folder| files(folder)) {
@@ -111,7 +111,7 @@ fn jobs_global_services_and_stopped_replicas_are_backed_up_too() {
     // The hook no longer fails, because a stopped replica has none.
     let _ = node.shoal(["service", "scale", "--detach", "idle=0"]).ok();
     for name in ["job", "agent", "idle"] {
-        shows(node, &["volume", "snapshots"], &format!("{name}-n1"));
+        shows(node, &["backup", "ls"], &format!("{name}-n1"));
     }
     shows(node, &["service", "explain", "agent"], &format!("its backups leave out the host path {root}/config"));
 }
@@ -129,7 +129,7 @@ fn the_last_backup_is_known_to_the_new_home_after_a_move() {
         eventually("the replica has a home", PATIENCE, || status(&mesh.nodes[0])["node"].as_str().map(str::to_owned));
     let home = mesh.nodes.iter().find(|node| node.name == name).unwrap();
     let other = mesh.nodes.iter().find(|node| node.name != name).unwrap();
-    line(home, "volume backup data");
+    line(home, "backup create data");
     eventually("the backup counts", PATIENCE, || status(other)["last_ms"].as_u64());
 
     line(home, &format!("node drain --move-volumes {name}"));

@@ -77,7 +77,7 @@ fn a_promoted_standby_serves_and_the_returning_home_only_keeps_its_data() {
     let refused = holder.shoal(["volume", "promote", "--force", "data"]).run().expect_failure();
     assert!(refused.stderr.contains(&format!("drain --move-volumes {}", home.name)), "{}", refused.stderr);
 
-    let _ = home.shoal(["volume", "backup", "data"]).deadline(2 * PATIENCE).ok();
+    let _ = home.shoal(["backup", "create", "data"]).deadline(2 * PATIENCE).ok();
     renewed(&mesh, home);
 
     mesh.lan.cable(home.plug, false);
@@ -126,14 +126,14 @@ fn older_data_does_not_replace_the_standby_of_a_lost_home_unasked() {
     let run = |line: &str| third.shoal(line.split(' ')).deadline(3 * PATIENCE).run();
     let archive = home.host.root().join("data.tar").display().to_string();
     let _ = home.shoal(["volume", "export", "-o", &archive, "data"]).ok();
-    let _ = home.shoal(["volume", "backup", "data"]).deadline(2 * PATIENCE).ok();
+    let _ = home.shoal(["backup", "create", "data"]).deadline(2 * PATIENCE).ok();
 
     mesh.lan.cable(third.plug, false);
     eventually("the home seems lost", 2 * PATIENCE, || explained(third).contains("volume failover").then_some(()));
     eventually("the standby's node seems lost", PATIENCE, || {
         (run("node ls").stdout.matches("Down").count() == 2).then_some(())
     });
-    let refused = run("volume restore data").expect_failure().stderr;
+    let refused = run("backup restore data").expect_failure().stderr;
     assert!(refused.contains("may be newer than the snapshot"), "{refused}");
     mesh.lan.cable(third.plug, true);
     mesh.all_alive();

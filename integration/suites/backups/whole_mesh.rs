@@ -88,8 +88,8 @@ fn assert_all_files_are_declared(node: &Node) {
 
 /// Backs up to a folder that only `node` has, and copies it and the key to `files`.
 fn back_up(node: &Node, files: &Path) -> String {
-    fs::write(files.join("key"), shoal(node, "volume recovery-key").ok()).unwrap();
-    let output = shoal(node, "mesh backup --to /mnt/repository").ok();
+    fs::write(files.join("key"), shoal(node, "backup key").ok()).unwrap();
+    let output = shoal(node, "backup mesh create --to /mnt/repository").ok();
     assert_all_files_are_declared(node);
     let _ = node.host.cmd("cp").args(["-a", "/mnt/repository"]).arg(files).ok();
     output
@@ -98,7 +98,7 @@ fn back_up(node: &Node, files: &Path) -> String {
 /// Gives the repository to `node` alone, and returns the command that restores it.
 fn restore_command(node: &Node, files: &Path) -> Cmd {
     let _ = node.host.cmd("cp").arg("-a").arg(files.join("repository")).arg("/mnt").ok();
-    shoal(node, "mesh restore --from /mnt/repository --key-file").arg(files.join("key"))
+    shoal(node, "backup mesh restore --from /mnt/repository --key-file").arg(files.join("key"))
 }
 
 fn guests(mesh: &Mesh, root: &Path, new: &str) -> String {
@@ -143,9 +143,10 @@ fn three_new_hosts_serve_the_guest_book_with_its_rows() {
     let first = &new.nodes[0];
     let restore = restore_command(first, files.path());
     let key = fs::read_to_string(files.join("key")).unwrap();
-    let wrong = shoal(first, "mesh restore --from /mnt/repository").env("RESTIC_PASSWORD", "wrong").run();
+    let wrong = shoal(first, "backup mesh restore --from /mnt/repository").env("RESTIC_PASSWORD", "wrong").run();
     assert!(wrong.expect_failure().stderr.contains("key"));
-    let plan = shoal(first, "mesh restore --dry-run --from /mnt/repository").env("RESTIC_PASSWORD", key.trim()).ok();
+    let plan =
+        shoal(first, "backup mesh restore --dry-run --from /mnt/repository").env("RESTIC_PASSWORD", key.trim()).ok();
     assert!(plan.contains("volume n3:book_rows: would be restored (snapshot "), "{plan}");
     for line in ["service ls -q", "secret ls -q", "volume ls -q"] {
         assert_eq!(shoal(first, line).ok(), "", "{line}");
@@ -155,7 +156,7 @@ fn three_new_hosts_serve_the_guest_book_with_its_rows() {
     // The client still trusts only the authority of the old mesh.
     assert_eq!(guests(&new, &root, ""), rows);
     assert_eq!(shoal(&new.nodes[2], "kv get colour").ok().trim(), "blue");
-    assert_eq!(shoal(&new.nodes[2], "volume recovery-key").ok(), key);
+    assert_eq!(shoal(&new.nodes[2], "backup key").ok(), key);
 }
 
 /// Nothing in this name tells that it leads to the mesh.
@@ -215,7 +216,7 @@ fn the_registry_returns_with_its_images_and_robots() {
     let files = Scratch::new("whole-mesh");
     let old = mesh_with_a_name(&files, 1);
     let login = serve_from_the_registry(&old.nodes[0]);
-    let _ = shoal(&old.nodes[0], "mesh backup --to /mnt/repository").ok();
+    let _ = shoal(&old.nodes[0], "backup mesh create --to /mnt/repository").ok();
     // The second snapshot takes the blobs of the service from the first.
     push_spare(&old.nodes[0], files.path());
     let saved = back_up(&old.nodes[0], files.path());
@@ -273,11 +274,11 @@ fn a_member_backs_up_the_blobs_and_platforms_that_only_others_have() {
     let _ = shoal(first, "service create -d --name multi --replicas 0 localhost/multi:1 sleep 999").ok();
     eventually("n2 knows the service", PATIENCE, || shoal(second, "service ls").ok().contains("multi").then_some(()));
     back_up(second, files.path());
-    let verify = shoal(second, "volume verify --from /mnt/repository");
+    let verify = shoal(second, "backup verify --from /mnt/repository");
     let verified = verify.ok();
     // The copy for the restore is made, so the next state may lack an image.
     let _ = shoal(second, "service create -d --name lost --replicas 0 localhost/absent:1").ok();
-    let _ = shoal(second, "mesh backup --to /mnt/repository").run().expect_code(1);
+    let _ = shoal(second, "backup mesh create --to /mnt/repository").run().expect_code(1);
     let refusal = verify.run().expect_code(1).stderr;
     assert!(refusal.contains("lacks image localhost/absent:1"), "{refusal}");
     assert!(verified.contains("restores on empty hosts"), "{verified}");
@@ -323,9 +324,9 @@ fn an_interrupted_restore_continues_and_no_replica_starts_empty() {
     eventually("both agents run", SLOW, || {
         (await_logs(first, "agent", &[]).matches("found").count() == 2).then_some(())
     });
-    fs::write(files.join("key"), shoal(first, "volume recovery-key").ok()).unwrap();
-    let _ = shoal(first, "mesh backup --to mesh").ok();
-    let again = shoal(first, "mesh backup --to mesh").ok();
+    fs::write(files.join("key"), shoal(first, "backup key").ok()).unwrap();
+    let _ = shoal(first, "backup mesh create --to mesh").ok();
+    let again = shoal(first, "backup mesh create --to mesh").ok();
     assert_eq!(again.matches("backup-store: unchanged").count(), 2, "{again}");
     // The store of each node has the volumes of the other one.
     for node in &old.nodes {
@@ -337,7 +338,7 @@ fn an_interrupted_restore_continues_and_no_replica_starts_empty() {
 
     let mut new = Mesh::with(&[&[]]);
     let first = &new.nodes[0];
-    let restore = shoal(first, "mesh restore --key-file").arg(files.join("key"));
+    let restore = shoal(first, "backup mesh restore --key-file").arg(files.join("key"));
     let restore = restore.arg("--from").arg(files.join("n1")).arg("--from").arg(files.join("n2"));
     let mut child = restore.command().stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
     let agent = first.agent();

@@ -120,8 +120,8 @@ fn a_backup_keeps_the_files_of_subordinate_users() {
     eventually("a backup", PATIENCE, || Some(place.run(&["system", "doctor"]).stdout).filter(has_outcome));
     let _ = place.ok(&["kill", "db"]);
     let _ = place.ok(&["wait", "db"]);
-    let _ = place.ok(&["volume", "backup", "data"]);
-    let _ = place.ok(&["volume", "restore", "data", "--as", "copy"]);
+    let _ = place.ok(&["backup", "create", "data"]);
+    let _ = place.ok(&["backup", "restore", "data", "--as", "copy"]);
     let read =
         ["run", "--rm", "--network", "none", "-v", "copy:/v", IMAGE, "sh", "-c", "stat -c %u:%g:%a /v/f; cat /v/f"];
     assert_eq!(place.ok(&read), "77:78:600\nkept");

@@ -64,7 +64,7 @@ fn the_group_replaces_a_voter_and_recovers_from_the_loss_of_its_majority() {
     });
     let scratch = Scratch::new("lock-group");
     let backup = scratch.join("backup");
-    let _ = first.shoal(["mesh", "backup", "--without-keys"]).arg(&backup).ok();
+    let _ = first.shoal(["backup", "mesh", "create", "--without-keys"]).arg(&backup).ok();
 
     let _ = first.shoal(["lock", "recover", "--yes", "--wait", "3s"]).ok();
     let _ = first.shoal(["lock", "a", "--timeout", "20s", "--", "true"]).ok();
@@ -78,7 +78,7 @@ fn the_group_replaces_a_voter_and_recovers_from_the_loss_of_its_majority() {
     assert_eq!(succeeds(second, &["kv", "--consistent", "get", "color"]), "blue");
 
     succeeds(second, &["kv", "--consistent", "rm", "color"]);
-    let _ = second.shoal(["mesh", "restore"]).arg(&backup).ok();
+    let _ = second.shoal(["backup", "mesh", "restore"]).arg(&backup).ok();
     let _ = first.shoal(["mesh", "leave", "--yes"]).ok();
     voters(second, 1);
     assert_eq!(succeeds(fourth, &["kv", "--consistent", "get", "color"]), "blue");

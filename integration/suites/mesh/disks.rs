@@ -188,13 +188,13 @@ fn a_single_node_without_its_table_keeps_serving_and_asks_for_a_backup() {
     let node = &mesh.nodes[0];
     serve(&mesh);
     let backup = node.host.root().join("backup.json");
-    let _ = node.shoal(["mesh", "backup"]).arg(&backup).ok();
+    let _ = node.shoal(["backup", "mesh", "create"]).arg(&backup).ok();
     let _ = node.shoal(["mesh", "down"]).ok();
     fs::remove_file(node.host.root().join("data/mesh/table.redb")).expect("the file exists");
     node.up(None);
-    await_facts(node, "shoal mesh restore", true);
+    await_facts(node, "shoal backup mesh restore", true);
     await_only_answers(&mesh, "marker0");
-    let _ = node.shoal(["mesh", "restore"]).arg(&backup).ok();
+    let _ = node.shoal(["backup", "mesh", "restore"]).arg(&backup).ok();
     await_facts(node, "repaired_ms", true);
 }
 

@@ -74,12 +74,12 @@ fn a_restored_service_waits_until_its_volume_is_imported() {
     create_database(old);
     let backup = old.host.root().join("mesh.backup");
     let tar = old.host.root().join("data.tar");
-    let _ = shoal(old, "mesh backup").arg(&backup).ok();
+    let _ = shoal(old, "backup mesh create").arg(&backup).ok();
     let exports = ["data", "n1:data"].map(|volume| shoal(old, "volume export -o").arg(&tar).arg(volume).run());
 
     let new = Mesh::with(&[&[]]);
     let new = &new.nodes[0];
-    let restored = shoal(new, "mesh restore").arg(&backup).run().expect_success();
+    let restored = shoal(new, "backup mesh restore").arg(&backup).run().expect_success();
     expect_wait(new, "no longer a member");
     expect_text(&restored.stderr, "shoal volume import NODE:data");
     let _ = shoal(new, "volume import data").input("not an archive").run().expect_failure();

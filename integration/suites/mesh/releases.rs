@@ -82,9 +82,9 @@ fn a_drain_during_a_failed_update_keeps_the_replica_and_says_why() {
 fn a_restore_updates_a_running_service_and_keeps_its_history() {
     let mesh = serving("--update-order stop-first");
     let node = &mesh.nodes[0];
-    let backup = node.shoal(["mesh", "backup", "-"]).ok();
+    let backup = node.shoal(["backup", "mesh", "create", "-"]).ok();
     let _ = shoal(node, "service update --env-add A=1 web").expect_success();
-    assert_says(&node.shoal(["mesh", "restore", "-"]).input(backup).run().expect_success(), UNAVAILABLE);
+    assert_says(&node.shoal(["backup", "mesh", "restore", "-"]).input(backup).run().expect_success(), UNAVAILABLE);
     assert_says(&shoal(node, "service rollback web").expect_success(), "rolling back to revision 2");
 }
 

@@ -118,12 +118,13 @@ fn a_backup_and_its_passphrase_restore_secrets_in_a_new_mesh() {
     let _ = shoal(old, &format!("{create} {FAST} {IMAGE} sleep 1000")).ok();
 
     let file = old.host.root().join("mesh.backup");
-    assert!(refusal(shoal(old, "mesh backup").arg(&file).input("")).contains("--passphrase-file"));
-    let _ = shoal(old, "mesh backup --passphrase-file -").arg(&file).input("right\n").ok();
+    assert!(refusal(shoal(old, "backup mesh create").arg(&file).input("")).contains("--passphrase-file"));
+    let _ = shoal(old, "backup mesh create --passphrase-file -").arg(&file).input("right\n").ok();
     assert_not_on_disk(old);
 
-    assert!(refusal(shoal(first, "mesh restore").arg(&file).input("")).contains("--passphrase-file"));
-    let restore = |passphrase: &str| shoal(first, "mesh restore --passphrase-file -").arg(&file).input(passphrase);
+    assert!(refusal(shoal(first, "backup mesh restore").arg(&file).input("")).contains("--passphrase-file"));
+    let restore =
+        |passphrase: &str| shoal(first, "backup mesh restore --passphrase-file -").arg(&file).input(passphrase);
     assert!(refusal(restore("wrong")).contains("passphrase is wrong"));
     assert_eq!(shoal(first, "secret ls -q").ok().trim(), "");
     let _ = second.shoal(["load", "-i"]).arg(archive()).ok();

@@ -58,10 +58,10 @@ fn a_stolen_founder_is_evicted_with_the_thiefs_node_all_tokens_and_the_keys() {
 
     // An evicted node can found a new mesh from its own copy of the table.
     let backup = foreign.host.root().join("backup");
-    let _ = shoal(foreign, "mesh backup --passphrase-file -").arg(&backup).input("some words").ok();
+    let _ = shoal(foreign, "backup mesh create --passphrase-file -").arg(&backup).input("some words").ok();
     let _ = shoal(foreign, "mesh leave --yes").ok();
     foreign.up(None);
-    let _ = shoal(foreign, "mesh restore --passphrase-file -").arg(&backup).input("some words").ok();
+    let _ = shoal(foreign, "backup mesh restore --passphrase-file -").arg(&backup).input("some words").ok();
     assert!(shoal(foreign, "mesh rotate-keys --yes").ok().contains("\n  password\n"));
     assert!(!shoal(foreign, "route cert ca").ok().contains(old_root.trim()));
 }

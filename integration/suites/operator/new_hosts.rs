@@ -20,9 +20,9 @@ pub(crate) fn check(site: &Site, clients: &Clients) {
     // The stored state may be minutes old, so it is renewed. The volume comes from the newest
     // snapshot that existed before, unless the schedule has yet to make its first.
     let began = SystemTime::now() - Duration::from_secs(1);
-    site.log(&run("mesh backup --to mesh"));
-    site.log(&run("volume verify --from mesh"));
-    let listed = run(&format!("volume snapshots --from mesh --format {{{{.ID}}}},{{{{.Time}}}} {VOLUME}"));
+    site.log(&run("backup mesh create --to mesh"));
+    site.log(&run("backup verify --from mesh"));
+    let listed = run(&format!("backup ls --from mesh --format {{{{.ID}}}},{{{{.Time}}}} {VOLUME}"));
     let snapshots =
         || listed.lines().rev().filter_map(|line| line.split_once(',')).map(|(id, at)| (id, parse_time(at)));
     let newest = snapshots().find(|(_, time)| *time < began).or_else(|| snapshots().next());
@@ -36,7 +36,8 @@ pub(crate) fn check(site: &Site, clients: &Clients) {
     let result = catch_unwind(AssertUnwindSafe(|| {
         let _outside = registries::start_outside(&mesh);
         registries::push(&mesh, &site.nginx, &stack::image(&mesh, Service::Web), &[]);
-        let restore = mesh.nodes[0].shoal(["mesh", "restore", "--snapshot", snapshot, "--key-file"]).arg(site.key());
+        let restore =
+            mesh.nodes[0].shoal(["backup", "mesh", "restore", "--snapshot", snapshot, "--key-file"]).arg(site.key());
         let restore = stores.iter().fold(restore, |restore, store| restore.arg("--from").arg(store));
         let outcome = restore.deadline(SLOW).run();
         assert!(outcome.status.success(), "check 8: the restore fails: {outcome:?}");

@@ -88,7 +88,7 @@ impl Site {
         run("secret create key -", &input);
         let receiver = format!("smtp://{}?to={RECEIVER}", self.mesh.client_address);
         run(&format!("alert receiver add ops {receiver} --group-wait 1s --group-interval 1s"), "");
-        fs::write(self.key(), run("volume recovery-key", "")).expect("the scratch folder is writable");
+        fs::write(self.key(), run("backup key", "")).expect("the scratch folder is writable");
         run("stack deploy -c - shop --wait-timeout 100s", &stack::file(&self.mesh, self.number, Release::Good, false));
         run(&format!("address add {} --service {}", self.mesh.on_lan(FLOATING), Service::Database.name()), "");
         self.successes = Successes::new(&self.mesh, self.number);
@@ -170,7 +170,7 @@ impl Site {
     }
 
     pub(crate) fn back_up(&self) {
-        let backup = self.shoal(0, "mesh backup --without-keys -").ok();
+        let backup = self.shoal(0, "backup mesh create --without-keys -").ok();
         fs::write(self.files.join("backup"), backup).expect("the scratch folder is writable");
     }
 
@@ -246,7 +246,7 @@ impl Site {
             Command::Rollback(service) => format!("service rollback {} {WAIT}", service.name()),
             Command::Drain(flag) => format!("node drain {node} {flag} {WAIT}"),
             Command::RemoveLabel => format!("node update --label-rm tier {node}"),
-            Command::Restore => format!("mesh restore --without-keys {}", self.files.join("backup").display()),
+            Command::Restore => format!("backup mesh restore --without-keys {}", self.files.join("backup").display()),
             Command::Down(flag) => format!("mesh down {flag}"),
             Command::Deploy(release) | Command::Canary(release) => {
                 let file = stack::file(&self.mesh, number, release, matches!(command, Command::Canary(_)));

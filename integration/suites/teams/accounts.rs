@@ -360,13 +360,13 @@ impl Team {
         let file = self.mesh.client.root().join("mesh.backup");
         let robot = shoal("robot create test/saved").ok();
         let _ = shoal("service rm test_web").ok();
-        let _ = shoal("mesh backup --without-keys").arg(&file).ok();
+        let _ = shoal("backup mesh create --without-keys").arg(&file).ok();
         let _ = shoal("project member rm test ben").ok();
-        self.says(shoal("mesh restore --without-keys").arg(&file), true, "those of this mesh are newer");
+        self.says(shoal("backup mesh restore --without-keys").arg(&file), true, "those of this mesh are newer");
         self.check(!shoal("project member ls test").ok().contains("ben"), "a removed member is back".to_owned());
 
         let new = Self { mesh: Mesh::of(vec![(Host::new("node"), &API)]), faults: RefCell::default() };
-        self.says(new.node(0).shoal(["mesh", "restore", "--without-keys"]).arg(&file), true, "test/saved");
+        self.says(new.node(0).shoal(["backup", "mesh", "restore", "--without-keys"]).arg(&file), true, "test/saved");
         self.says(new.node(0).shoal("project member ls test".split(' ')), true, "ben");
         self.says(new.log_in("root", "root", 0, "new-password"), true, "Logged in");
         self.check(new.status(0, robot.trim(), "GET /v1/session", "") == "401", "a token is back".to_owned());

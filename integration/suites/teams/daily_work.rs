@@ -40,33 +40,33 @@ fn a_developer_restores_only_the_backups_of_the_project() {
     let _ = team.developer(&format!("service create --name test_db {flags} {IMAGE} sleep 600")).ok();
     let marker = |volume: &str| home.host.root().join(format!("data/volumes/{volume}/_data/marker"));
     std::fs::write(marker("test_data"), "own").unwrap();
-    let own = team.developer("volume backup n2:test_data").ok();
+    let own = team.developer("backup create n2:test_data").ok();
     std::fs::write(marker("test_data"), "later").unwrap();
-    let foreign = team.operator("volume backup n2:test_data");
-    assert_eq!(team.developer("volume snapshots -q").ok().trim(), own.trim());
-    let stores = "volume snapshots --format {{.Target}}";
+    let foreign = team.operator("backup create n2:test_data");
+    assert_eq!(team.developer("backup ls -q").ok().trim(), own.trim());
+    let stores = "backup ls --format {{.Target}}";
     assert!(team.operator(stores).contains("n1:/"));
     assert_eq!(team.developer(stores).ok().trim(), "n1");
-    assert_eq!(team.with_token(&prod, "volume snapshots -q").ok().trim(), "");
-    let _ = team.developer("volume restore test_data --as n2:test_copy").ok();
+    assert_eq!(team.with_token(&prod, "backup ls -q").ok().trim(), "");
+    let _ = team.developer("backup restore test_data --as n2:test_copy").ok();
     assert_eq!(std::fs::read_to_string(marker("test_copy")).unwrap(), "own");
     // A project's pull sets no tag on the node.
     let images = home.shoal(["images", "-aq"]).ok();
     let image = images.lines().next().unwrap();
     let _ = home.shoal(["create", "-v", "test_copy:/a", image, "true"]).ok();
-    team.refused("volume restore test_data --as n2:test_copy --replace", "needs an operator");
-    team.operator(&format!("volume restore test_data --as n2:test_kept --snapshot {foreign}"));
+    team.refused("backup restore test_data --as n2:test_copy --replace", "needs an operator");
+    team.operator(&format!("backup restore test_data --as n2:test_kept --snapshot {foreign}"));
     let listed = team.developer("volume ls -q").ok();
     assert!(listed.contains("test_copy") && !listed.contains("test_kept"), "{listed}");
 
-    team.refused(&format!("volume restore test_data --as test_other --snapshot {foreign}"), "found no snapshot");
+    team.refused(&format!("backup restore test_data --as test_other --snapshot {foreign}"), "found no snapshot");
     let _ = team.developer("service run test_db true").ok();
     team.refused("volume rm test_data", "service test_db used last");
-    team.refused("volume restore test_none", "an operator's --from");
-    team.refused("volume backup test_data prod_data", FOREIGN);
-    team.refused("volume restore prod_data --as test_other", FOREIGN);
-    team.refused("volume restore test_data --as prod_data", FOREIGN);
-    team.refused("volume backup test_data --before id", "only the commands");
+    team.refused("backup restore test_none", "an operator's --from");
+    team.refused("backup create test_data prod_data", FOREIGN);
+    team.refused("backup restore prod_data --as test_other", FOREIGN);
+    team.refused("backup restore test_data --as prod_data", FOREIGN);
+    team.refused("backup create test_data --before id", "only the commands");
     for line in ["backup --to", "snapshots --from", "restore --from"] {
         team.refused(&format!("volume {line} /proc/none test_data"), "only the target `mesh`");
     }
@@ -77,14 +77,14 @@ fn a_developer_restores_only_the_backups_of_the_project() {
     privileged_entries(&team);
     let global = "--mode global-job --mount type=volume,source=test_global,target=/data";
     team.operator(&format!("service create --detach --name chore {global} {IMAGE} true"));
-    team.refused("volume restore test_data --as n1:test_global --replace", "needs an operator");
+    team.refused("backup restore test_data --as n1:test_global --replace", "needs an operator");
     team.refused(&format!("service create --detach --name test_chore {global} {IMAGE} true"), "is in use");
     team.operator("volume create --label shoal.host-data=true test_host");
-    team.refused("volume backup test_host", "cannot mount");
+    team.refused("backup create test_host", "cannot mount");
     team.refused("volume export n1:test_host", "cannot mount");
-    team.refused("volume restore test_data --as test_host --replace", "cannot mount");
+    team.refused("backup restore test_data --as test_host --replace", "cannot mount");
     let _ = home.shoal(["create", "-v", "test_data:/a", "-v", "prod_data:/b", image, "true"]).ok();
-    team.refused("volume backup test_data", "needs an operator");
+    team.refused("backup create test_data", "needs an operator");
 
     let host = &team.mesh.nodes[0].host;
     let api = |token: &str| {
@@ -100,7 +100,7 @@ fn a_developer_restores_only_the_backups_of_the_project() {
 
     let _ = team.developer("service update --detach --backup 2s test_db").ok();
     eventually("the policy's snapshot is listed", PATIENCE, || {
-        (team.developer("volume snapshots -q").run().stdout.lines().count() > 1).then_some(())
+        (team.developer("backup ls -q").run().stdout.lines().count() > 1).then_some(())
     });
     let copy = eventually("the status has a copy", PATIENCE, || {
         let service = api(&team.token).send("GET", "/v1/services/test_db", "").expect(200).json();
@@ -183,7 +183,7 @@ fn a_project_above_its_disk_quota_is_stopped_on_an_empty_disk() {
     let archive = team.mesh.client.root().join("empty.tar");
     std::fs::write(&archive, [0_u8; 1024]).unwrap();
     team.refused(&format!("volume import n1:test_more {}", archive.display()), "disk quota");
-    team.refused("volume restore n1:test_data --as test_again", "disk quota");
+    team.refused("backup restore n1:test_data --as test_again", "disk quota");
     team.operator("project update test --disk none");
     eventually("the replica runs again", PATIENCE, || running().then_some(()));
 }
@@ -278,7 +278,7 @@ fn no_quota_of_a_project_makes_a_restore_fail() {
         project.get(0).unwrap_or(&project)["used"]["replicas"].as_u64()
     };
     let file = team.mesh.client.root().join("backup.json");
-    team.operator(&format!("mesh backup {}", file.display()));
+    team.operator(&format!("backup mesh create {}", file.display()));
     let warnings = team
         .developer("service update -d --replicas 1 --network-rm test_project --network-add none test_web")
         .run()
@@ -287,7 +287,7 @@ fn no_quota_of_a_project_makes_a_restore_fail() {
     assert_eq!(replicas(), Some(1));
     team.operator("stack quota set test --replicas 1");
     team.operator("project update test --replicas 1");
-    team.operator(&format!("mesh restore {}", file.display()));
+    team.operator(&format!("backup mesh restore {}", file.display()));
     assert_eq!(replicas(), Some(3));
 }
 
@@ -478,16 +478,16 @@ fn removed_service(team: &Team) {
     let flags = "--constraint node.hostname==n2 --mount type=volume,source=test_left,target=/a --stop-grace-period 0s";
     let _ = team.developer(&format!("service create --name test_gone {flags} {IMAGE} sleep 600")).ok();
     let _ = team.developer("service exec test_gone touch /a/marker").ok();
-    let _ = team.developer("volume backup test_left").ok();
+    let _ = team.developer("backup create test_left").ok();
     let _ = team.developer("service rm test_gone").ok();
     let containers = team.mesh.nodes[1].shoal(["ps", "-aq", "--filter", "name=test_gone"]);
     eventually("the replica is gone", PATIENCE, || containers.ok().trim().is_empty().then_some(()));
-    team.refused("volume backup test_left", "shoal volume export");
-    team.refused("volume restore test_left", "n2:test_left has data");
-    assert_eq!(team.developer("volume restore test_left --replace").ok().trim(), "n2:test_left");
-    let warning = team.developer("volume restore n1:test_left").run().stderr;
+    team.refused("backup create test_left", "shoal volume export");
+    team.refused("backup restore test_left", "n2:test_left has data");
+    assert_eq!(team.developer("backup restore test_left --replace").ok().trim(), "n2:test_left");
+    let warning = team.developer("backup restore n1:test_left").run().stderr;
     assert!(warning.contains("no replica uses n1:test_left"), "{warning}");
-    team.refused("volume restore test_left --replace", "several nodes");
+    team.refused("backup restore test_left --replace", "several nodes");
 }
 
 fn deep_trees(team: &Team) {

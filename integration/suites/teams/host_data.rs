@@ -54,7 +54,7 @@ fn a_project_gets_no_standby_or_backup_of_a_folder_of_the_host() {
     });
     let copies = |name: &str| {
         let has_standby = shoal(node, "volume ls").lines().any(|line| line.contains(name) && line.contains("n2, "));
-        [has_standby, node.shoal(["volume", "snapshots"]).run().stdout.contains(name)]
+        [has_standby, node.shoal(["backup", "ls"]).run().stdout.contains(name)]
     };
     eventually("the plain volume is copied", PATIENCE, || (copies("test_plain") == [true, true]).then_some(()));
     assert_eq!(copies("test_bound"), [false, false]);

@@ -3,6 +3,10 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+/// The target that means the API and the web page of the node whose proxy gets a request. No
+/// service or container can have this name, and no project owns it.
+pub const API: &str = "api@shoal";
+
 /// A port of a service or container.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]

@@ -1,7 +1,34 @@
 //! Evaluates placement constraints and preferences for a node.
 
 use crate::node::Node;
-use crate::spec::{Constraint, Field, Preference, Test};
+use crate::spec::{Constraint, Field, Placement, Preference, Test};
+
+/// Maximum length of [`Placement::sites`]. That many names fit into one constraint.
+const SITES_MAX: usize = 8;
+
+impl Placement {
+    /// Returns the position of the node's site in [`Self::sites`]. Lower is better. Without sites,
+    /// all nodes have the same.
+    #[must_use]
+    pub fn site_rank(&self, node: &Node) -> usize {
+        self.sites.iter().take_while(|site| **site != node.facts.site).count()
+    }
+
+    /// Checks [`Self::sites`], and returns the constraint that excludes all other sites.
+    pub(crate) fn site_constraint(&self) -> Result<Option<Constraint>, String> {
+        if self.sites.len() > SITES_MAX {
+            return Err(format!("at most {SITES_MAX} sites are allowed"));
+        }
+        for (index, site) in self.sites.iter().enumerate() {
+            crate::check_name(site).map_err(|error| error.to_string())?;
+            if self.sites[..index].contains(site) {
+                return Err(format!("the site {site} is named twice"));
+            }
+        }
+        let text = (!self.sites.is_empty()).then(|| format!("node.site in ({})", self.sites.join(", ")));
+        text.map(|text| text.parse::<Constraint>().map_err(|error| error.to_string())).transpose()
+    }
+}
 
 impl Field {
     /// Returns the value of this field for a node, if it is set.
@@ -114,6 +141,22 @@ mod tests {
         }
         for text in ["node.labels.cores < 9", "node.labels.none == x", "node.labels.none is_set", "node.site in (a)"] {
             assert!(!holds(text), "{text}");
+        }
+    }
+
+    #[test]
+    fn sites_exclude_all_others_and_are_checked() {
+        let accept = |sites: &[&str]| {
+            let mut spec = crate::ServiceSpec::new("web", "a");
+            spec.placement.sites = sites.iter().map(ToString::to_string).collect();
+            spec.accept()
+        };
+        let second = accept(&["dc0", "dc1"]).unwrap();
+        assert!(second.constraints[0].holds(&node()));
+        assert_eq!(second.spec.placement.site_rank(&node()), 1);
+        assert!(!accept(&["dc0"]).unwrap().constraints[0].holds(&node()));
+        for wrong in [&["a", "a"][..], &["a, dc1"], &[""], &["a", "b", "c", "d", "e", "f", "g", "h", "i"]] {
+            assert_eq!(accept(wrong).unwrap_err().field, "placement.sites");
         }
     }
 }

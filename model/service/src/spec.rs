@@ -280,6 +280,10 @@ pub struct Placement {
     /// important comes first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub preferences: Vec<String>,
+    /// The only sites at which instances run, unless it is empty. A replica starts at the first
+    /// of them that has a node for it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub sites: Vec<String>,
     /// Maximum number of instances per node; 0 for no limit.
     #[serde(default)]
     pub max_replicas_per_node: u32,
@@ -357,7 +361,7 @@ pub struct ServiceError {
 #[derive(Debug, Clone, PartialEq)]
 pub struct Service {
     pub spec: ServiceSpec,
-    /// The parsed `placement.constraints`.
+    /// The parsed `placement.constraints`, and one for `placement.sites`.
     pub constraints: Vec<Constraint>,
     /// The parsed `placement.preferences`.
     pub preferences: Vec<Preference>,
@@ -434,8 +438,9 @@ impl ServiceSpec {
                 return Err(self.error(field, reason));
             }
         }
-        let constraints = Constraint::parse_all(&self.placement.constraints)
+        let mut constraints = Constraint::parse_all(&self.placement.constraints)
             .map_err(|reason| self.error("placement.constraints", reason))?;
+        constraints.extend(self.placement.site_constraint().map_err(|reason| self.error("placement.sites", reason))?);
         let preferences = parse_all::<Preference>(&self.placement.preferences)
             .map_err(|reason| self.error("placement.preferences", reason))?;
         let revision = self.revision();

@@ -28,6 +28,9 @@ pub const PIN_PREFIX: &str = "sha256//";
 /// The advice for a wrong pin. It omits the key that was offered, which may be an attacker's.
 const NEW_PIN: &str = "if the host was replaced, read its key with `shoal mesh status` there, and set it with \
                        `shoal context update NAME --tls-pin PIN` or SHOAL_TLS_PIN";
+/// The advice for a certificate that the system does not trust.
+const NO_PIN: &str = "a node's own port needs --tls-pin or SHOAL_TLS_PIN with the key from `shoal mesh status`, and a \
+                      private authority needs --tls-ca or SHOAL_TLS_CA";
 /// Time allowed for connecting, the TLS handshake and the node's answer.
 const CONNECT_WITHIN: Duration = Duration::from_secs(30);
 /// The time that the first of several members has before the others are asked too.
@@ -53,6 +56,8 @@ pub enum Trust {
     Members(Vec<String>),
     /// Trusted certificates in PEM format. The node's certificate must also name the host.
     Ca(String),
+    /// The system's authorities, for a name that a route leads to the API.
+    System,
 }
 
 /// A node's TLS listener and the credentials for it.
@@ -231,6 +236,7 @@ pub async fn connect_tls(host: &str, port: u16, trust: &Trust) -> Result<TlsStre
         (Trust::Pin(_) | Trust::Members(_), Some(TlsError::General(reason))) => {
             Cause::from(format!("{reason}; {NEW_PIN}"))
         }
+        (Trust::System, Some(TlsError::InvalidCertificate(_))) => Cause::from(format!("{error}; {NO_PIN}")),
         _ => Cause::from(text::error::chain(&error)),
     })
 }
@@ -239,6 +245,7 @@ fn config(trust: &Trust) -> Result<ClientConfig, Cause> {
     let verifier = match trust.clone() {
         Trust::Pin(expected) => serve::tls::pinned_key(move |key| pin(key) == expected),
         Trust::Members(pins) => serve::tls::pinned_key(move |key| pins.contains(&pin(key))),
+        Trust::System => serve::tls::system_and(Vec::new())?,
         Trust::Ca(text) => {
             let given = serve::tls::pem::certificates(text.as_bytes());
             serve::tls::authorities(given.map_err(|error| format!("failed to read the CA file: {error}"))?)?

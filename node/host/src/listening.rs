@@ -203,8 +203,26 @@ fn too_many() -> io::Error {
     io::Error::other("failed to list the sockets: there are too many")
 }
 
+/// Listens on the first free one of `ports` of 127.0.0.1, or else on any. They should be below
+/// 1024: the proxy outlives the node, and whoever took the port would read its clients' passwords.
+pub async fn listen_for_proxy(ports: std::ops::RangeInclusive<u16>) -> io::Result<tokio::net::TcpListener> {
+    for port in ports {
+        if let Ok(listener) = tokio::net::TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await {
+            return Ok(listener);
+        }
+    }
+    tokio::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await
+}
+
+/// Returns true if the connection from `client` to `port` of 127.0.0.1 belongs to the user of the
+/// proxy, or to the user of this process.
+pub fn is_from_proxy(client: SocketAddr, port: u16) -> bool {
+    user_of_client(client, port)
+        .is_some_and(|user| [routes::control::USER, rustix::process::geteuid().as_raw()].contains(&user))
+}
+
 /// Returns the user whose socket has an open connection from `client` to `port` of 127.0.0.1.
-pub fn user_of_client(client: SocketAddr, port: u16) -> Option<u32> {
+fn user_of_client(client: SocketAddr, port: u16) -> Option<u32> {
     let IpAddr::V4(address) = client.ip() else { return None };
     let mut request = [0_u8; REQUEST_BYTES];
     request[..2].copy_from_slice(&[INET, Protocol::Tcp.number()]);

@@ -49,5 +49,5 @@ async fn the_last_member_cannot_leave_with_an_unsaved_recovery_key() {
     });
     operations::serve(&mut bench.operations, &context);
     let problem = bench.call(request::Leave { dry_run: false, confirm: true }).await.unwrap_err();
-    assert!(problem.detail.contains("shoal volume recovery-key"), "{problem}");
+    assert!(problem.detail.contains("shoal backup key"), "{problem}");
 }

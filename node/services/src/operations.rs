@@ -55,7 +55,7 @@ pub fn serve(operations: &mut Operations, context: &Arc<Context>) {
         RebalanceGet, RebalanceStart, RebalanceStop, ConfigData, ServiceList, ServiceGet, ImagePin, ServiceHistory,
         ServiceDeployments, Instances, ServiceLogs, Routes, ServicePromote, ServiceRemovalPlan, StackDeploy,
         StackRemove, ServiceCreate, ServiceUpdate, ServiceRollback, ServiceRemove, ConflictResolve, StackList,
-        StackGet, StackRollback, SecretUpdate, ConfigUpdate, StackUpload, SecretList, SecretGet, SecretCreate,
+        StackGet, ReleaseChanges, StackRollback, SecretUpdate, ConfigUpdate, StackUpload, SecretList, SecretGet, SecretCreate,
         SecretRemove, ConfigList, ConfigGet, ConfigCreate, ConfigRemove, ServiceNewVolumes
     }
 }

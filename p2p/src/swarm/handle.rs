@@ -458,7 +458,7 @@ impl Mesh {
     }
 
     /// Returns a JSON backup of the cluster-wide rows of the replicated table, for
-    /// `shoal mesh backup`.
+    /// `shoal backup mesh create`.
     pub async fn backup(&self) -> Result<Vec<u8>, Error> {
         let cluster = self.cluster;
         let (rows, left_out) = self.query(|task| task.backup()).await?;

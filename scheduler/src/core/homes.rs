@@ -148,7 +148,7 @@ impl Cluster {
         let spec = &next.spec;
         let known = self.services.get(&next.spec.name);
         let is_unchanged = known.is_some_and(|known| {
-            known.row.spec.placement.constraints == spec.placement.constraints
+            known.service.constraints == next.constraints
                 && known.row.spec.template.container.mounts == spec.template.container.mounts
         });
         let slots = spec.replicas().filter(|_| !is_unchanged && !next.constraints.is_empty());

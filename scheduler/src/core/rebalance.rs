@@ -340,6 +340,11 @@ impl Core {
     }
 }
 
+/// Returns true if no rebalance ever moves the replicas of `spec`.
+pub(super) fn is_pinned(spec: &service::ServiceSpec) -> bool {
+    layout::pinned(spec).is_some()
+}
+
 /// Returns true if a node is silent or about to reboot. A node without current facts is out too:
 /// it has not run since all reachable nodes restarted.
 fn is_out(node: &Node) -> bool {

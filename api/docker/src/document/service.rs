@@ -154,7 +154,7 @@ fn task_template(spec: &ServiceSpec, catalog: &Catalog) -> Value {
 }
 
 fn placement(placement: &Placement) -> Value {
-    let Placement { constraints, preferences, max_replicas_per_node } = placement;
+    let Placement { constraints, preferences, sites: _, max_replicas_per_node } = placement;
     let spread = |text: &String| json!({"Spread": {"SpreadDescriptor": text.strip_prefix("spread=").unwrap_or(text)}});
     // Only the last constraint can stand for `Platforms`, because that is where the API puts it.
     let architectures = constraints.last().and_then(|text| text.strip_prefix(PLATFORMS_CONSTRAINT)?.strip_suffix(')'));

@@ -160,7 +160,10 @@ mod tests {
         let spec = json!({
             "name": "web", "template": template, "lost_after_ms": 9000, "aliases": ["www"],
             "ports": [{"target": 80, "published": 8080, "host_ip": "127.0.0.1"}],
-            "placement": {"preferences": ["spread=node.site"], "constraints": ["node.platform.arch in (amd64,arm64)"]},
+            "placement": {
+                "preferences": ["spread=node.site"], "constraints": ["node.platform.arch in (amd64,arm64)"],
+                "sites": ["east", "west"],
+            },
         });
         serde_json::from_value(spec).unwrap()
     }

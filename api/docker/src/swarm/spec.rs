@@ -375,7 +375,7 @@ impl DockerPlacement {
             constraints.push(format!("{PLATFORMS_CONSTRAINT}{})", Vec::from_iter(architectures).join(", ")));
         }
         let preferences = preferences.into_iter().map(|preference| preference.spread.spread_descriptor).collect();
-        Ok(Placement { constraints, preferences, max_replicas_per_node: max_replicas })
+        Ok(Placement { constraints, preferences, sites: Vec::new(), max_replicas_per_node: max_replicas })
     }
 }
 

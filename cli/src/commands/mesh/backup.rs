@@ -1,4 +1,4 @@
-//! `shoal mesh backup` and `shoal mesh restore`.
+//! `shoal backup mesh create` and `shoal backup mesh restore`.
 
 use super::repository::{self, Sources};
 use crate::commands::image::login::ask_hidden;
@@ -18,7 +18,8 @@ use std::process::ExitCode;
 
 /// Maximum size of a passphrase file.
 const PASSPHRASE_BYTES_MAX: u64 = 64 << 10;
-const NOT_IN_A_FILE: &str = "all volumes and images, also those of the registry; `shoal mesh backup --to` stores them";
+const NOT_IN_A_FILE: &str =
+    "all volumes and images, also those of the registry; `shoal backup mesh create --to` stores them";
 
 /// Back up the whole mesh to a repository, or only its definitions to a file
 ///
@@ -132,7 +133,9 @@ fn restore_from_file(client: &Client, file: &Path, flags: &Restore) -> Result<Ex
     if file.is_dir() {
         let folder = Path::new(".").join(file.strip_prefix(".").unwrap_or(file));
         let error = Error::new(format!("{} is a folder, not a backup file", file.display()));
-        return Err(error.hint(format!("for a repository, run `shoal mesh restore --from {}`", folder.display())));
+        return Err(
+            error.hint(format!("for a repository, run `shoal backup mesh restore --from {}`", folder.display()))
+        );
     }
     let mut document: Map<String, Value> = serde_json::from_slice(&read(file, u64::MAX)?)
         .map_err(|error| Error::new(format!("{} is not a backup: {error}", file.display())))?;

@@ -74,6 +74,15 @@ impl ConsulFlags {
         }
     }
 
+    /// Opens the socket of the API, if that is on.
+    pub(super) fn bind(&self) -> Result<Option<std::net::TcpListener>, Error> {
+        let Some((address, _)) = self.address()? else { return Ok(None) };
+        consul::bind(address).map(Some).map_err(|error| {
+            Error::new(format!("failed to listen for Consul's API on {address}: {error}"))
+                .hint("stop the program that has the address, such as Consul's agent, or choose another")
+        })
+    }
+
     /// Prepares the listener of the node `name`, which has the further names `aliases`. An address
     /// that is not `is_new` may be unavailable, because the node's services matter more.
     pub(super) fn listen(
@@ -84,13 +93,7 @@ impl ConsulFlags {
         is_new: bool,
     ) -> Result<Option<consul::Listen>, Error> {
         let Some((address, is_secure)) = self.address()? else { return Ok(None) };
-        let socket = match consul::bind(address) {
-            Err(error) if is_new => {
-                return Err(Error::new(format!("failed to listen for Consul's API on {address}: {error}"))
-                    .hint("stop the program that has the address, such as Consul's agent, or choose another"));
-            }
-            socket => socket.ok(),
-        };
+        let socket = if is_new { self.bind()? } else { self.bind().unwrap_or_default() };
         let tls = is_secure.then(|| native::tls_acceptor(&data.join("consul"), name, aliases, address.ip()));
         Ok(Some(consul::Listen {
             address,

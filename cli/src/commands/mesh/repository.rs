@@ -1,4 +1,4 @@
-//! `shoal mesh backup --to` and `shoal mesh restore --from`.
+//! `shoal backup mesh create --to` and `shoal backup mesh restore --from`.
 
 use crate::commands::volume::backup::args::{aws_variables, given_key, target};
 use crate::error::Error;

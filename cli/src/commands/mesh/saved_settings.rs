@@ -143,6 +143,11 @@ impl SavedSettings {
         Ok(kept)
     }
 
+    /// Returns true if these are the settings with which the node last started.
+    pub(super) fn are_saved(&self, folder: &Path) -> Result<bool, Error> {
+        Ok(*self == Self { version: self.version, unknown: self.unknown.clone(), ..Self::load(folder)? })
+    }
+
     /// Saves the settings for the node's next start. Stored settings of a newer version are kept.
     pub(super) fn save(mut self, folder: &Path) -> Result<(), Error> {
         self.version = VERSION;

@@ -2,6 +2,7 @@
 
 use super::acme_flags::CLEAR_SETTING;
 use super::saved_settings::{Encryption, SavedSettings, is_member};
+use super::{READY_WITHIN, health};
 use crate::commands::Global;
 use crate::commands::connection::{local_client, roots};
 use crate::commands::image::serve::stop_signal;
@@ -11,7 +12,7 @@ use base::Clock;
 use base::journal::Journal;
 use base::journal::spool::BoundedFile;
 use clap::Args;
-use client::{Client, request};
+use client::request;
 use container::Amount;
 use container::overlay::{NETWORK, overlap, range_of};
 use engine::host::process::{NODE_OOM_SCORE, NODE_OPEN_FILES, protect_from_oom};
@@ -29,8 +30,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use text::quantity::{QuantityError, parse_bytes, parse_cpus};
 
-/// Time allowed for a detached node to become ready, including a join over a slow link.
-const READY_WITHIN: Duration = Duration::from_secs(60);
 /// Time allowed for a node that no longer answers to exit and release its table.
 const EXIT_WITHIN: Duration = Duration::from_secs(5);
 /// Pause between two looks at a node that starts or exits.
@@ -61,9 +60,13 @@ pub(crate) struct Up {
     /// change later [default: 10.208.0.0/12]
     #[arg(long, value_name = "CIDR", value_parser = parse_range)]
     range: Option<Ipv4Net>,
-    /// Run the node in the background and return once it is ready
+    /// Run the node in the background and return once it is ready; a node that runs with other
+    /// settings is restarted, while its containers keep running
     #[arg(short, long)]
     detach: bool,
+    /// Do not prompt if the restart of a running node causes an outage
+    #[arg(short, long)]
+    yes: bool,
     /// Internal flag that marks the background process started by --detach
     #[arg(long, hide = true)]
     detached: bool,
@@ -103,7 +106,19 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<(), Error> {
     }
     if up.detach && !up.detached {
         global.log.begin()?;
+        if up.join.is_none() && changes_running_node(global, &up.settings)? {
+            return super::restart::with_settings(global, up.settings, up.yes);
+        }
+        if up.join.is_none() && health(&local_client(global)?) == Some(true) {
+            eprintln!("the node already runs with these settings");
+            println!("{}", local_client(global)?.call(&request::Status)?.status.id);
+            return Ok(());
+        }
         return detach(global, &options);
+    }
+    if !up.detached && up.join.is_none() && changes_running_node(global, &up.settings)? {
+        return Err(Error::new("a node already runs here, with other settings")
+            .hint("to restart it with these, add --detach; its containers keep running"));
     }
     if up.detached {
         // Start a new session, so that closing the terminal does not kill the node.
@@ -165,7 +180,9 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<(), Error> {
         let node::Features { shared, operations, storage, replicas, monitoring, discovery, teams, .. } =
             process.features().clone();
         let node = native::Node { shared, operations, storage, replicas, monitoring, teams };
-        listeners.serve(node, process.tasks_mut()).await.map_err(node::NodeError::from)?;
+        let root = roots.root().into_iter().flat_map(|root| ["--root".into(), root.into()]);
+        let arguments = root.chain([client::remote::protocol::SERVE_COMMAND.into()]).collect();
+        listeners.serve(node, arguments, process.tasks_mut()).await.map_err(node::NodeError::from)?;
         consul::start(discovery, process.tasks_mut(), &roots, consul)
             .map_err(|error| Error::from(error).context("failed to listen for granted containers"))?;
         process.run(stop, ready).await.map_err(Error::from)
@@ -176,14 +193,16 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<(), Error> {
     done
 }
 
+/// Returns true if this host's node runs, and was started with other settings.
+fn changes_running_node(global: &Global, settings: &SavedSettings) -> Result<bool, Error> {
+    Ok(health(&local_client(global)?).is_some() && !settings.are_saved(&roots(global)?.data.join("mesh"))?)
+}
+
 fn tls_listener(settings: &SavedSettings, roots: &engine::Roots) -> Option<ApiListen> {
     settings.api.clone().map(|address| ApiListen {
         address,
         folder: roots.data.join("api"),
         names: settings.api_name.clone(),
-        command_arguments: (roots.root().into_iter().flat_map(|root| ["--root".into(), root.into()]))
-            .chain([client::remote::protocol::SERVE_COMMAND.into()])
-            .collect(),
     })
 }
 
@@ -466,13 +485,6 @@ fn ended(log: &Path, status: &str) -> Error {
     Error::new(message)
 }
 
-/// Returns whether the node is healthy, or `None` if it does not answer.
-fn health(client: &Client) -> Option<bool> {
-    match client.call_as::<client::Binary>(&request::Health) {
-        Ok(_) => Some(true),
-        Err(error) => error.status().map(|_| false),
-    }
-}
 #[cfg(test)]
 mod tests {
     use super::*;

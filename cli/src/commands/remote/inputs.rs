@@ -36,16 +36,16 @@ const FILES: [&str; 13] = [
 ];
 /// Commands whose argument `file` is a file of the client.
 const WITH_FILE: [&str; 6] =
-    ["secret create", "secret update", "config create", "config update", "mesh restore", "user import"];
+    ["secret create", "secret update", "config create", "config update", "backup mesh restore", "user import"];
 /// Commands that open a repository of backups, and the variables that they read.
 const WITH_REPOSITORY: [&str; 7] = [
-    "mesh backup",
-    "mesh restore",
-    "volume backup",
-    "volume forget",
-    "volume restore",
-    "volume snapshots",
-    "volume verify",
+    "backup mesh create",
+    "backup mesh restore",
+    "backup create",
+    "backup rm",
+    "backup restore",
+    "backup ls",
+    "backup verify",
 ];
 const REPOSITORY_VARIABLES: [&str; 7] = [
     "AWS_ACCESS_KEY_ID",
@@ -78,11 +78,11 @@ const ASKING: [&str; 18] = [
     "compose scale",
     "compose up",
     "job rm",
-    "mesh backup",
+    "backup mesh create",
     "mesh down",
     "mesh evict",
     "mesh leave",
-    "mesh restore",
+    "backup mesh restore",
     "mesh rotate-keys",
     "node drain",
     "node rm",
@@ -225,8 +225,13 @@ fn reads_stdin(parsed: &Parsed<'_>) -> bool {
         "attach" => !parsed.flag("no_stdin"),
         "load" | "user create" | "user password" => true,
         _ if parsed.flag("interactive") && !parsed.flag("detach") => true,
-        // The file of `mesh backup -` is stdout.
-        _ if MAY_BE_STDIN.iter().any(|id| (name, *id) != ("mesh backup", "file") && parsed.texts(id).eq(["-"])) => true,
+        // The file of `backup mesh create -` is stdout.
+        _ if MAY_BE_STDIN
+            .iter()
+            .any(|id| (name, *id) != ("backup mesh create", "file") && parsed.texts(id).eq(["-"])) =>
+        {
+            true
+        }
         _ => may_ask && io::stdin().is_terminal() && is_in_foreground(),
     }
 }

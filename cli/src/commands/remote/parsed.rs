@@ -7,10 +7,24 @@ use engine::CopyOptions;
 use std::ffi::OsStr;
 use std::path::Path;
 
+/// Commands that have moved to another group, each with its present name.
+const MOVED: [(&str, &str); 8] = [
+    ("volume backup", "backup create"),
+    ("volume snapshots", "backup ls"),
+    ("volume forget", "backup rm"),
+    ("volume restore", "backup restore"),
+    ("volume verify", "backup verify"),
+    ("volume recovery-key", "backup key"),
+    ("mesh backup", "backup mesh create"),
+    ("mesh restore", "backup mesh restore"),
+];
+
 /// A parsed command line.
 pub(super) struct Parsed<'a> {
     /// The command's name, such as `compose up`. Aliases are resolved.
     pub(super) name: String,
+    /// It differs from `name` if the user has typed the former name of a [`MOVED`] command.
+    pub(super) typed_name: String,
     /// The matches of the whole line.
     pub(super) all: &'a ArgMatches,
     /// The matches of the last subcommand.
@@ -25,7 +39,9 @@ impl<'a> Parsed<'a> {
             names.push(name);
             own = below;
         }
-        Self { name: names.join(" "), all, own }
+        let typed_name = names.join(" ");
+        let moved = MOVED.iter().find(|(former, _)| *former == typed_name);
+        Self { name: moved.map_or(typed_name.as_str(), |(_, name)| name).to_owned(), typed_name, all, own }
     }
 
     /// Returns the name without `container` or `image`: `save` for both `save` and `image save`.

@@ -17,7 +17,8 @@ pub(super) struct Flags {
     /// Requests to take: HOST, HOST/PATH or /PATH, such as shop.example.com/api or *.example.com
     #[arg(required_unless_present_any = ["rule", "tcp"])]
     address: Option<String>,
-    /// Service or container to send requests to, with its own port; repeat it to split traffic
+    /// Service or container to send requests to, with its own port; repeat it to split traffic.
+    /// `api@shoal` is the mesh's API and web page
     #[arg(short, long, value_name = "NAME:PORT[=WEIGHT]")]
     service: Vec<String>,
     /// Name of the route; in a project it begins with the project's name [default: derived from

@@ -325,6 +325,9 @@ fn pretty(view: &ServiceView) {
     for constraint in &spec.placement.constraints {
         println!("Constraint:   {constraint}");
     }
+    if !spec.placement.sites.is_empty() {
+        println!("Sites:        {}", spec.placement.sites.join(", then "));
+    }
     networks::describe(spec).for_each(|network| println!("Network:      {network}"));
     if !spec.aliases.is_empty() {
         println!("Aliases:      {}", spec.aliases.join(", "));

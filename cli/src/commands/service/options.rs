@@ -79,6 +79,9 @@ pub(crate) struct Shared {
     /// Maximum number of replicas per node (0 for unlimited)
     #[arg(long, value_name = "N")]
     pub(crate) replicas_max_per_node: Option<u32>,
+    /// Run at the first of these sites, and fail over to the next ('' for any site)
+    #[arg(long, value_name = "SITE,…", value_delimiter = ',')]
+    pub(crate) sites: Option<Vec<String>>,
     /// Priority from 0 to 100; a replica that fits nowhere stops replicas of a lower priority
     /// [default: 50]
     #[arg(long, value_name = "N")]
@@ -228,6 +231,9 @@ impl Shared {
         self.standby.apply(&mut spec.standby);
         self.apply_health(spec);
         set(&mut spec.placement.max_replicas_per_node, self.replicas_max_per_node);
+        if let Some(sites) = &self.sites {
+            spec.placement.sites = if sites == &[""] { Vec::new() } else { sites.clone() };
+        }
         set(&mut spec.priority, self.priority);
         if let Some(access) = self.consul {
             access.apply(&mut spec.template.container);

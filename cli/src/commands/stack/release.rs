@@ -28,6 +28,9 @@ const CONFLICT_WITHIN: Duration = Duration::from_secs(10);
 pub(crate) struct History {
     /// Name of the stack
     stack: String,
+    /// Show the fields in which release N differs from the one before it
+    #[arg(long, value_name = "N", conflicts_with_all = ["output", "format", "quiet"])]
+    changes: Option<u64>,
     #[command(flatten)]
     output: Output,
 }
@@ -52,6 +55,14 @@ pub(crate) struct Rollback {
 
 /// Runs `shoal stack history`.
 pub(crate) fn history(client: &Client, history: &History) -> Result<(), Error> {
+    if let Some(number) = history.changes {
+        let steps = client.call(&request::ReleaseChanges { name: history.stack.clone(), release: Some(number) })?.steps;
+        if steps.is_empty() {
+            eprintln!("release {number} defines the same services as the one before it");
+        }
+        steps.iter().for_each(|step| println!("{}", super::described(step)));
+        return Ok(());
+    }
     let view = client.call(&request::StackGet { name: history.stack.clone() })?;
     let entry = |release: &StackRelease| {
         let number = release.number.to_string();

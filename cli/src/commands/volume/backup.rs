@@ -1,4 +1,4 @@
-//! The commands `volume backup`, `snapshots`, `forget`, `restore`, `verify` and `recovery-key`.
+//! The commands of `shoal backup` that act on volumes.
 //!
 //! A host in a mesh passes them to its node, which has the key of the mesh. They act on this host
 //! alone with `--local`, and for the volumes and targets of containers with a policy of their own.

@@ -30,7 +30,7 @@ impl Problem {
     pub fn unseen_key() -> Self {
         Self {
             cause: "only this host has the recovery key, without which nobody can read its backups".to_owned(),
-            remedy: "print it with `shoal volume recovery-key --local`, and keep it on another machine".to_owned(),
+            remedy: "print it with `shoal backup key --local`, and keep it on another machine".to_owned(),
         }
     }
 }
@@ -39,12 +39,12 @@ impl Error {
     /// Returns the step that removes the cause of a failure on one host.
     pub fn advice_on_host(&self) -> Option<&'static str> {
         match self.kind {
-            ErrorKind::WrongKey => Some(
-                "give the repository's key with --key-file, or adopt it with `shoal volume recovery-key --import FILE`",
-            ),
+            ErrorKind::WrongKey => {
+                Some("give the repository's key with --key-file, or adopt it with `shoal backup key --import FILE`")
+            }
             ErrorKind::Denied => Some("check the permissions of the target, and the AWS_* credentials of a bucket"),
             ErrorKind::Unreachable => Some("check the address of the target"),
-            ErrorKind::Damaged => Some("check the target's disk, and make a new backup with `shoal volume backup`"),
+            ErrorKind::Damaged => Some("check the target's disk, and make a new backup with `shoal backup create`"),
             _ => None,
         }
     }
@@ -91,7 +91,7 @@ impl Host {
         for (target, repository) in status.repositories.iter().filter(|(target, _)| planned.contains(*target)) {
             report.problems.extend(repository.verify_error.as_ref().map(|error| Problem {
                 cause: format!("the verification of the backups in {target} failed: {error}"),
-                remedy: remedy(error, &format!("shoal volume verify --from {target}")),
+                remedy: remedy(error, &format!("shoal backup verify --from {target}")),
             }));
         }
         if self.has_unseen_key() || (!planned.is_empty() && !self.is_key_shown()) {
@@ -111,7 +111,7 @@ fn judge(
     let now = now_ms();
     let ago = |time: u64| text::quantity::show_ago(Duration::from_millis(now.saturating_sub(time))).to_lowercase();
     let subject = format!("the backup of container {} to {target}", container.name());
-    let command = format!("shoal volume backup {}", volumes_of(container, policy).next().unwrap_or_default());
+    let command = format!("shoal backup create {}", volumes_of(container, policy).next().unwrap_or_default());
     let last = match attempts.has_succeeded {
         true => format!("last succeeded {}", ago(attempts.history.since_ms)),
         false => "has not succeeded yet".to_owned(),
@@ -127,7 +127,7 @@ fn judge(
         (None, Some(due), _) => (format!("{subject} was due {} and {last}", ago(due)), format!("run `{command}`")),
         (None, None, Some(error)) => (
             format!("{subject} {last}, but old snapshots were not deleted: {error}"),
-            remedy(error, &format!("shoal volume verify --from {target}")),
+            remedy(error, &format!("shoal backup verify --from {target}")),
         ),
         (None, None, None) if attempts.has_succeeded => return report.sound.push(format!("{subject} {last}")),
         (None, None, None) => return report.sound.push(format!("{subject} awaits its first time")),

@@ -20,8 +20,8 @@ const AWAITING: &[&str] = &["awaiting-promotion", "promotion-blocked"];
 /// The conditions that outlast their cause, each with the command of its hint.
 const CHORES: [(&[&str], &str); 5] = [
     (&["data-lost"], "mesh acknowledge"),
-    (&["backup-failed", "backup-overdue", "backup-copies-missing"], "volume backup"),
-    (&["backup-incomplete"], "mesh backup"),
+    (&["backup-failed", "backup-overdue", "backup-copies-missing"], "backup create"),
+    (&["backup-incomplete"], "backup mesh create"),
     (&["job-failed", "run-skipped"], "job run"),
     (&["receiver-failing"], "alert test"),
 ];

@@ -42,7 +42,8 @@ impl Project {
         let label = self.declared(name, service, report).to_label();
         config.labels.extend(label.map(|value| (routes::declared::LABEL.to_owned(), value)));
         if let Some(mesh) = &service.mesh {
-            let only_on_a_mesh = ["autoscale", "job", "partition", "priority", "rebalance", "rollout", "standby"];
+            let only_on_a_mesh =
+                ["autoscale", "job", "partition", "priority", "rebalance", "rollout", "sites", "standby"];
             for key in only_on_a_mesh.into_iter().filter(|key| mesh.origin.has(key)) {
                 let text = format!("services.{name}.x-mesh.{key}: has no effect on one host; use `shoal stack deploy`");
                 report.warn(mesh.origin.of(key), text);

@@ -122,6 +122,8 @@ sections! {
     pub struct StackOptions {
         on_failure: Option<OnFailure>,
         quota: Option<QuotaOptions>,
+        /// The sites of the services that name none.
+        sites: Option<Vec<String>> = sites,
     }
 
     /// The `quota` key, which limits the sum of a stack's services.
@@ -154,6 +156,8 @@ sections! {
         autoscale: Option<super::Autoscale>,
         backup: Option<super::Backup>,
         standby: Option<StandbyOptions>,
+        /// The sites at which the service may run, the preferred one first.
+        sites: Option<Vec<String>> = sites,
     }
 
     /// The `standby` key, which keeps a copy of the volumes on another node.
@@ -469,6 +473,11 @@ fn logging(logging: &mut Option<Logging>, node: &Node, reader: &mut Reader<'_>) 
     let driver = node.get("driver").and_then(Node::text);
     logging.take_if(|earlier| !earlier.driver.is_empty() && driver.is_some_and(|driver| driver != earlier.driver));
     logging.merge(node, reader);
+}
+
+/// Reads `sites`. Their order matters, so a later file replaces the whole list.
+fn sites(sites: &mut Option<Vec<String>>, node: &Node, reader: &mut Reader<'_>) {
+    *sites = Some(reader.read(node));
 }
 
 /// Reads a umask. Unlike a file mode, it is octal with or without a leading 0.

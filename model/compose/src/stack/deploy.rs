@@ -71,7 +71,7 @@ fn placement(placement: &model::Placement, keys: &mut Keys<'_>) -> Placement {
     }
     let mut preferences: Vec<String> = preferences.iter().map(|preference| preference.spread.clone()).collect();
     preferences.retain(|text| keys.check("preferences", text.parse::<Preference>()).is_some());
-    Placement { constraints, preferences, max_replicas_per_node: *max_replicas_per_node }
+    Placement { constraints, preferences, sites: Vec::new(), max_replicas_per_node: *max_replicas_per_node }
 }
 
 fn update(config: &model::UpdateConfig, keys: &mut Keys<'_>) -> UpdateConfig {

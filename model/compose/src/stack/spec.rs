@@ -29,6 +29,8 @@ pub(super) fn spec(project: &Project, name: &str, service: &Service, keys: &mut 
     spec.update_deadline_ms = service.mesh.as_ref().and_then(|mesh| Some(mesh.update_deadline?.millis()));
     spec.rollout = service.mesh.as_ref().and_then(|mesh| mesh.rollout.as_ref()).map(rollout).unwrap_or_default();
     spec.priority = service.mesh.as_ref().and_then(|mesh| mesh.priority).unwrap_or_default();
+    let sites = service.mesh.as_ref().and_then(|mesh| mesh.sites.as_ref()).or(project.mesh.sites.as_ref());
+    spec.placement.sites = sites.cloned().unwrap_or_default();
     spec.standby = service.mesh.as_ref().and_then(|mesh| standby(mesh.standby.as_ref()?));
     spec.partition = service.mesh.as_ref().map(partition).unwrap_or_default();
     if let Some(lost_after) = service.mesh.as_ref().and_then(|mesh| mesh.lost_after) {
@@ -118,6 +120,7 @@ pub(super) fn validate(spec: &ServiceSpec, keys: &mut Keys<'_>) {
 /// Returns the compose key that sets a field of the spec.
 fn key_of(field: &str) -> &str {
     match field.split('.').next().unwrap_or(field) {
+        _ if field == "placement.sites" => "x-mesh",
         "userns" => "userns_mode",
         "mounts" => "volumes",
         "env" => "environment",

@@ -168,6 +168,18 @@ networks: {node: {external: true, name: host}}
 }
 
 #[test]
+fn the_sites_of_a_stack_apply_to_the_services_that_name_none() {
+    let (stack, _) = accepted(
+        "x-mesh: {sites: [east, west]}
+services: {a: {image: a}, b: {image: a, x-mesh: {sites: [west]}}, c: {image: a, x-mesh: {sites: []}}}",
+    );
+    let sites = Vec::from_iter(stack.services.iter().map(|spec| spec.placement.sites.join(" ")));
+    assert_eq!(sites, ["east west", "west", ""]);
+    let (_, errors, _) = translate("services: {a: {image: a, x-mesh: {sites: ['far east']}}}");
+    assert!(errors[0].contains("x-mesh") && errors[0].contains("far east"), "{errors:?}");
+}
+
+#[test]
 fn keys_without_which_a_service_works_the_same_only_warn() {
     let (stack, warnings) = accepted(
         "services:

@@ -2,7 +2,7 @@
 
 use crate::middleware::{IpStrategy, Page, RateKey};
 use crate::route::TlsMode;
-use crate::upstream::{Algorithm, CircuitBreaker, Endpoint, HashKey, Protocol, ProxyProtocol, Sticky, Target};
+use crate::upstream::{API, Algorithm, CircuitBreaker, Endpoint, HashKey, Protocol, ProxyProtocol, Sticky, Target};
 use ipnet::IpNet;
 
 /// The time for which a circuit stays open unless the option names one. Traefik has this default.
@@ -71,6 +71,9 @@ pub(super) fn header_matcher(text: &str) -> Parsed<String> {
 }
 
 pub(super) fn target(text: &str, default_port: Option<u16>) -> Parsed<Target> {
+    if text == API {
+        return Ok(Target { endpoint: Endpoint { service: API.to_owned(), port: 80 }, weight: 1 });
+    }
     let (address, weight) = text.split_once('=').unwrap_or((text, "1"));
     let weight = weight.parse().map_err(|_| "a whole number as the weight, as in api:8080=9")?;
     Ok(Target { endpoint: endpoint(address, default_port)?, weight })

@@ -15,7 +15,6 @@ endpoints! {
     /// The URL and the password are stored as a secret, and no endpoint returns them.
     ReceiverAdd: Operator POST "/v1/alert-receivers" (ReceiverAsk) => ReceiverView where
         creates: true,
-        for_page: false,
         needs_member: true,
         example: r#"{"name": "ops", "url": "smtp://mail.example.org?to=ops@example.org"}"#;
 

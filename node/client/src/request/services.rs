@@ -211,6 +211,14 @@ endpoints! {
     /// Get the releases of a stack, and the progress of the latest one
     StackGet(name): Viewer[name] GET "/v1/stacks/{name}/releases" => StackView where needs_member: true;
 
+    /// Compare a release of a stack with the one before it
+    ///
+    /// The steps are the services that it created, updated or left out, with their changed fields.
+    ReleaseChanges(name): Developer[name] GET "/v1/stacks/{name}/changes" => StackChange, {
+        /// The number of the release; by default the latest
+        release: Option<u64>,
+    } where needs_member: true;
+
     /// List published ports and services with their backends
     Routes: Viewer[*] GET "/v1/routes" => RoutesView;
 }

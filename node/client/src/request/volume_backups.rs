@@ -10,13 +10,11 @@ endpoints! {
 
     /// Start a backup of volumes
     VolumeBackup: Developer[?] POST "/v1/volume-backups" (VolumeBackupAsk) => BackupJob where
-        for_page: false,
         needs_member: true,
         example: r#"{"volumes": ["data"]}"#;
 
     /// Start to list the snapshots of volumes
     VolumeSnapshots: Developer[?] POST "/v1/volume-backups/list" (SnapshotsAsk) => BackupJob where
-        for_page: false,
         needs_member: true,
         example: r#"{"volume": "data"}"#;
 
@@ -28,13 +26,11 @@ endpoints! {
 
     /// Start to restore a volume; a replica that waits for it then starts
     VolumeRestore: Developer[?] POST "/v1/volume-backups/restore" (VolumeRestoreAsk) => BackupJob where
-        for_page: false,
         needs_member: true,
         example: r#"{"volume": "data", "node": "n2"}"#;
 
     /// Start to read and check all snapshots of repositories
     VolumeVerify: Operator POST "/v1/volume-backups/verify" (Repositories) => BackupJob where
-        for_page: false,
         needs_member: true,
         example: r#"{"targets": ["mesh"]}"#;
 
@@ -42,7 +38,6 @@ endpoints! {
     ///
     /// The job continues without its caller. Its result is kept for ten minutes.
     BackupJobGet(node, id): Developer[?] GET "/v1/volume-backups/jobs/{node}/{id}" => BackupJob where
-        for_page: false,
         needs_member: true;
 
     /// Cancel a backup, a listing, a restore or a verification

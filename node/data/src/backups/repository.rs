@@ -62,7 +62,7 @@ impl Destination {
             return error;
         }
         tracing::warn!("a project failed to use a store of backups: {error}");
-        Error::new(error.kind, "the store is unavailable; an operator sees the cause with `shoal volume snapshots`")
+        Error::new(error.kind, "the store is unavailable; an operator sees the cause with `shoal backup ls`")
     }
 }
 

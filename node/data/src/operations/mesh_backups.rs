@@ -261,7 +261,7 @@ fn left_out(
     (!others.is_empty()).then(|| {
         format!(
             "not backed up, because they are anonymous, network volumes or of no replica: {}; for a local one, run \
-             `shoal volume backup NODE:VOLUME --to TARGET`",
+             `shoal backup create NODE:VOLUME --to TARGET`",
             some_of(&others)
         )
     })
@@ -371,7 +371,7 @@ impl Operation<Context> for request::MeshBackup {
             back_up_volumes(context, &to, &mut out).await?;
         }
         if context.backups.has_unseen_key().await {
-            let warning = "a restore needs the recovery key; keep it on another machine: shoal volume recovery-key";
+            let warning = "a restore needs the recovery key; keep it on another machine: shoal backup key";
             out.report.warnings.push(warning.to_owned());
         }
         Ok(out.report)

@@ -84,7 +84,7 @@ impl Operation<Context> for request::VolumeRestore {
         let member = member::admit(context, call, &[ask.volume.clone(), name.to_owned()], &ask.from)?;
         let is_id = |id: &str| id.len() <= ID_DIGITS && id.bytes().all(|byte| byte.is_ascii_hexdigit());
         if member.is_some() && !ask.snapshot.as_deref().is_none_or(is_id) {
-            return Err(Problem::bad_request("`snapshot` is no id; `shoal volume snapshots` lists them"));
+            return Err(Problem::bad_request("`snapshot` is no id; `shoal backup ls` lists them"));
         }
         let node = match given(&ask.node) {
             Some(node) => operation::nodes::find(context, node).await?.id,
@@ -281,7 +281,7 @@ async fn verify(context: &Context, selection: Repositories, job: &Job) -> Result
         return Err(other("no repository was found on the nodes that answer; try again when the others are back"));
     }
     if count == 0 {
-        return Err(other("no repository was found; `shoal volume backup` makes one"));
+        return Err(other("no repository was found; `shoal backup create` makes one"));
     }
     let key = selection.key.as_ref().map(|key| Key::new(&key.0));
     match context.rehearse_restore(&sound, key.as_ref()).await {
@@ -296,7 +296,9 @@ async fn verify(context: &Context, selection: Repositories, job: &Job) -> Result
         }
         Ok(None) if sound.is_empty() => {}
         Ok(None) if is_partial => job.warn("found no state of the mesh on the nodes that answer"),
-        Ok(None) => job.warn("found no state of the mesh, so only volumes can be restored; see `shoal mesh backup`"),
+        Ok(None) => {
+            job.warn("found no state of the mesh, so only volumes can be restored; see `shoal backup mesh create`")
+        }
         Err(error) => job.fail(format!("failed to plan a restore of the mesh: {error}")),
     }
     Ok(())

@@ -11,7 +11,7 @@ use access::token::{self, Verifier};
 use access::{Rights, Role};
 use base::peers::{self, Channel};
 use base::poll;
-use host::listening::user_of_client;
+use host::listening::{is_from_proxy, listen_for_proxy};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HeaderValue, LOCATION};
@@ -33,8 +33,7 @@ const UPLOADS: Channel = Channel::among_members("registry-upload");
 const NODE: &str = "node";
 /// The header in which the proxy names the client.
 const REAL_IP: &str = "x-real-ip";
-/// The loopback ports that are tried. The proxy outlives the node, and only root can take one of
-/// these to read the passwords that it then sends.
+/// The loopback ports that are tried.
 const PORTS: RangeInclusive<u16> = 601..=630;
 /// Maximum number of connections from the proxy, and of those from other members. The registry's
 /// shares admit 3,072 requests. Those and [`KEPT_ALIVE_MAX`] leave the rest to operators.
@@ -93,7 +92,7 @@ struct Server {
 pub async fn run(registry: MeshRegistry, served: Arc<Registry>, announce: impl FnOnce(u16)) {
     let Ok(members) = peers::accept(&registry.mesh, UPLOADS).await.map(Members) else { return };
     let attempt = || async {
-        let listener = listen().await.and_then(|listener| Ok((listener.local_addr()?.port(), listener)));
+        let listener = listen_for_proxy(PORTS).await.and_then(|listener| Ok((listener.local_addr()?.port(), listener)));
         registry.report_error("listen on a loopback port", listener.as_ref().err());
         listener
     };
@@ -122,15 +121,6 @@ pub async fn serve_account(served: Arc<Registry>, account: Account, stream: toki
     if let Err(error) = server.serve_connection(TokioIo::new(stream), hyper::service::service_fn(answer)).await {
         tracing::debug!("a connection to the registry ended: {error}");
     }
-}
-
-async fn listen() -> io::Result<TcpListener> {
-    for port in PORTS {
-        if let Ok(listener) = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await {
-            return Ok(listener);
-        }
-    }
-    TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await
 }
 
 /// Returns the member that holds the upload which a request continues.
@@ -209,8 +199,7 @@ impl Server {
 
     /// A proxy that cannot change its user runs as that of the node.
     fn is_proxy(&self, peer: SocketAddr) -> bool {
-        let user = self.registry.loopback.get().and_then(|own| user_of_client(peer, own.port));
-        user.is_some_and(|user| user == ::routes::control::USER || user == rustix::process::geteuid().as_raw())
+        self.registry.loopback.get().is_some_and(|own| is_from_proxy(peer, own.port))
     }
 
     fn is_from_this_process(&self, request: &Request<Incoming>) -> bool {

@@ -5,6 +5,7 @@
 //! a stack is a release: a [`deploy`], a rollback, a [`rotation`] or a [`direct`] change of one
 //! service. The release is stored first, and [`driver`] then carries it out.
 
+mod changes;
 mod deploy;
 mod direct;
 pub mod driver;

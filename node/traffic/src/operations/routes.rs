@@ -18,7 +18,7 @@ use operation::{Call, Operation};
 use routes::Route;
 use routes::control::Request;
 use routes::explain::Explanation;
-use routes::route::{Source, TlsMode};
+use routes::route::{Kind, Source, TlsMode};
 use scheduler::core::Core;
 use service::{NodeId, NodeLiveness};
 use std::collections::{BTreeMap, BTreeSet};
@@ -56,6 +56,14 @@ impl Operation<Context> for request::HttpRoutePut {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<RouteChange, Problem> {
         let mut route = self.body;
         super::confine::admit_route(context, call, &mut route).await?;
+        let leads_to_api = route.targets.iter().any(|target| target.endpoint.service == routes::upstream::API);
+        if leads_to_api {
+            if route.kind != Kind::Http || route.tls.mode == TlsMode::Off || route.targets.len() > 1 {
+                return Err(Problem::refused("a route to api@shoal needs HTTPS, and can have no other service"));
+            }
+            // An answer may wait until volumes have moved.
+            route.limits.response_ms = route.limits.idle_ms;
+        }
         let created = !ROUTES.exists(&context.mesh, &route.name).await?;
         check(context, &route, &self.name, created).await?;
         if self.create && !created {

@@ -133,7 +133,7 @@ impl Diagnosis<'_> {
             Symptom::Expelled { reason } => {
                 about(node, Kind::NodeExpelled, reason).severity(Severity::Critical).remedy(
                     "if a copy of this host runs, switch it off and restart this node; if this node was evicted: \
-                         shoal mesh backup FILE, shoal mesh leave, then shoal mesh up --join TOKEN",
+                         shoal backup mesh create FILE, shoal mesh leave, then shoal mesh up --join TOKEN",
                 )
             }
             Symptom::Cloned { text } => Condition::new(Kind::NodeCloned, mesh, text)
@@ -151,7 +151,7 @@ impl Diagnosis<'_> {
                     .caused_by(fault)
             }
             Symptom::TableOutdated { text } => about(node, Kind::TableDamaged, text).remedy(&format!(
-                "the volumes on {name} may be as old: compare them with their backups (shoal volume snapshots NAME)"
+                "the volumes on {name} may be as old: compare them with their backups (shoal backup ls NAME)"
             )),
             // Each of the project's services has its own condition.
             Symptom::DiskShare { .. } => return None,

@@ -73,6 +73,7 @@ impl Diagnosis<'_> {
             found.push(about(known, Kind::ConstraintViolated, &cause).remedy(remedy));
         }
         found.extend(self.failed_moves(&replicas));
+        found.extend(self.fallback_site(known, &replicas.serving));
         let by_node: BTreeMap<&NodeId, &InstanceRow> = replicas.serving.iter().map(|row| (&row.node, *row)).collect();
         for row in by_node.values() {
             found.extend(self.impaired(known, row));

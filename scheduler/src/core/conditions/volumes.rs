@@ -23,7 +23,7 @@ fn adopt(node: &Node, volume: &str) -> String {
 fn restore(node: &Node, volume: &str) -> String {
     match volume.starts_with('/') {
         true => "put a backup in its place".to_owned(),
-        false => format!("restore a backup (`shoal volume restore --replace {}:{volume}`)", node.name()),
+        false => format!("restore a backup (`shoal backup restore --replace {}:{volume}`)", node.name()),
     }
 }
 

@@ -1,9 +1,10 @@
 //! Chooses the moves that even out the load.
 //!
-//! The load of a node is, as for placement: the service's replicas in each of the node's spread
-//! groups, then those on the node, then the instances of all services on the node. A replica moves
-//! only if the target's load is lower than the source's load without that replica. Each move thus
-//! lowers the sums of the squared counts, compared in that order, so moves cannot form a cycle.
+//! The load of a node is, as for placement: the rank of its site for the service, the service's
+//! replicas in each of the node's spread groups, then those on the node, then the instances of all
+//! services on the node. A replica moves only if the target's load is lower than the source's load
+//! without that replica. Each move thus lowers the sum of the ranks or the sums of the squared
+//! counts, compared in that order, so moves cannot form a cycle.
 
 use super::target;
 use crate::core::homes::Affinity;
@@ -88,6 +89,7 @@ struct Replicas<'a> {
 /// The load of one node, as one service sees it.
 struct Load<'a> {
     node: &'a Node,
+    site_rank: u32,
     /// For each spread preference, the replicas in the node's group, and the group's number.
     groups: Vec<(u32, usize)>,
     replicas: u32,
@@ -99,7 +101,8 @@ impl Load<'_> {
     fn without(&self, source: &Self) -> impl Iterator<Item = u32> {
         let is_source = u32::from(self.node.id == source.node.id);
         let groups = self.groups.iter().zip(&source.groups).map(|(own, other)| own.0 - u32::from(own.1 == other.1));
-        groups.chain([self.replicas - is_source, self.total.saturating_sub(is_source)])
+        let counts = groups.chain([self.replicas - is_source, self.total.saturating_sub(is_source)]);
+        [self.site_rank].into_iter().chain(counts)
     }
 }
 
@@ -172,7 +175,7 @@ impl<'a> Layout<'a> {
         let mut sources: Vec<&Load<'a>> = loads.iter().filter(may_give).collect();
         sources.sort_by_cached_key(|load| Reverse(load.without(load).collect::<Vec<_>>()));
         let counts = match goal {
-            Goal::Service => known.service.preferences.len() + 1,
+            Goal::Service => known.service.preferences.len() + 2,
             Goal::Totals => usize::MAX,
         };
         let shared = self.core.used_with_grants(known, &self.used);
@@ -217,6 +220,7 @@ impl<'a> Layout<'a> {
         replicas.placed.iter().for_each(|(_, node)| *counts.entry(node).or_default() += 1);
         let load = |node: &'a Node| Load {
             node,
+            site_rank: u32::try_from(replicas.known.service.spec.placement.site_rank(node)).unwrap_or(u32::MAX),
             groups: Vec::new(),
             replicas: counts.get(&node.id).copied().unwrap_or(0),
             total: self.totals.get(&node.id).copied().unwrap_or(0),

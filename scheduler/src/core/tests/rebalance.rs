@@ -225,6 +225,34 @@ fn a_move_survives_a_stop_and_the_death_of_either_node_at_any_moment() {
 }
 
 #[test]
+fn replicas_fail_over_to_their_second_site_and_return() {
+    let mut sim = Sim::new(3, 1);
+    let sites = |names: [&str; 2]| names.map(str::to_owned).to_vec();
+    let fallback = |sim: &Sim, name| {
+        core(sim).service_conditions(name, sim.now).into_iter().find(|each| each.kind == Kind::FallbackSite)
+    };
+    // Only node 1 is at dc1.
+    deploy(&mut sim, "web", 2, |spec| spec.placement.sites = sites(["dc1", "dc0"]));
+    sim.run(MINUTE_MS);
+    request(&mut sim, RebalanceState::Running);
+    sim.run(3 * MINUTE_MS);
+    assert!(spread(&sim) == [0, 2, 0] && fallback(&sim, "web").is_none());
+
+    sim.kill(1);
+    sim.run(MINUTE_MS);
+    assert_eq!(spread(&sim), [1, 0, 1]);
+    assert!(!fallback(&sim, "web").unwrap().is_problem());
+    revive(&mut sim, 1);
+    assert!(fallback(&sim, "web").unwrap().remedy.ends_with("shoal mesh rebalance"));
+    sim.run(10 * MINUTE_MS);
+    assert!(spread(&sim) == [0, 2, 0] && fallback(&sim, "web").is_none());
+
+    deploy(&mut sim, "typo", 1, |spec| spec.placement.sites = sites(["dc7", "dc0"]));
+    sim.run(MINUTE_MS);
+    assert!(fallback(&sim, "typo").is_some_and(|each| each.is_problem() && each.remedy.contains("mesh sites")));
+}
+
+#[test]
 fn replicas_spread_again_once_the_nodes_are_back_for_a_while() {
     for (seed, gap_ms) in [(1, 0), (2, 3_000), (3, 90_000), (4, 20 * MINUTE_MS)] {
         let mut sim = in_an_outage(seed, |_| {});

@@ -47,7 +47,7 @@ pub struct UnfinishedPromotion {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum PromotionError {
     #[error(
-        "volume {volume} has no standby copy; `shoal volume ls` lists them, and `shoal volume restore` uses a backup"
+        "volume {volume} has no standby copy; `shoal volume ls` lists them, and `shoal backup restore` uses a backup"
     )]
     NoCopy { volume: String },
     #[error("several replicas have lost their volume {volume}; name one: shoal volume failover --replica N {volume}")]

@@ -82,7 +82,7 @@ pub(crate) struct Snapshots {
 
 /// Delete snapshots, and free their space
 ///
-/// Each copy of a backup has an ID of its own, which `shoal volume snapshots` lists. The last
+/// Each copy of a backup has an ID of its own, which `shoal backup ls` lists. The last
 /// backup of a policy cannot be deleted.
 #[derive(Debug, Args)]
 pub(crate) struct Forget {

@@ -181,7 +181,7 @@ pub(super) fn restore(global: &Global, args: &Restore) -> Result<ExitCode, Error
         let hint = match error.kind {
             ErrorKind::Exists => Some("restore beside it with --as NAME, or replace its data with --replace"),
             ErrorKind::InUse => Some("stop the container first, or restore beside the volume with --as NAME"),
-            ErrorKind::Damaged => Some("`shoal volume snapshots` lists other snapshots for --snapshot"),
+            ErrorKind::Damaged => Some("`shoal backup ls` lists other snapshots for --snapshot"),
             _ => None,
         };
         failed(error).maybe_hint(hint.map(str::to_owned))
@@ -199,7 +199,7 @@ fn choose(host: &Host, args: &Restore) -> Result<(BackupTarget, SnapshotInfo), E
         // The silent repository may hold a newer snapshot.
         return Err(error.maybe_hint((!found.is_empty()).then(|| "choose another repository with --from".to_owned())));
     }
-    let hint = format!("list them with `shoal volume snapshots {volume}`");
+    let hint = format!("list them with `shoal backup ls {volume}`");
     if let Some(id) = wanted.as_ref().filter(|_| found.iter().any(|(_, other)| other.id != found[0].1.id)) {
         return Err(Error::new(format!("the IDs of several snapshots begin with {id}")).hint(hint));
     }
@@ -215,7 +215,7 @@ fn choose(host: &Host, args: &Restore) -> Result<(BackupTarget, SnapshotInfo), E
     }
     found.into_iter().max_by_key(|(_, snapshot)| snapshot.time_ms).ok_or_else(|| match wanted {
         Some(id) => Error::new(format!("no snapshot {id} holds the volume {volume}")).hint(hint),
-        None => Error::new(format!("no snapshot holds the volume {volume}")).hint("`shoal volume snapshots` lists all"),
+        None => Error::new(format!("no snapshot holds the volume {volume}")).hint("`shoal backup ls` lists all"),
     })
 }
 

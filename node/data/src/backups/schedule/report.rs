@@ -21,7 +21,7 @@ pub(super) fn unseen_key() -> Symptom {
         kind: Kind::RecoveryKeyUnsaved,
         subject: SubjectType::Mesh.named("mesh"),
         cause: "the recovery key exists only inside this mesh, and nobody can read the backups without it".to_owned(),
-        remedy: "keep a copy on another machine: shoal volume recovery-key".to_owned(),
+        remedy: "keep a copy on another machine: shoal backup key".to_owned(),
     }
 }
 
@@ -81,7 +81,7 @@ impl Plan {
         let subject = format!("the backup of {} to {target}", replica.name());
         let home = &replica.home_name;
         let volumes: Vec<String> = replica.volumes.iter().map(|volume| format!("{home}:{volume}")).collect();
-        let again = format!("shoal volume backup {}", volumes.join(" "));
+        let again = format!("shoal backup create {}", volumes.join(" "));
         let is_alive = self.facts.is_alive(&replica.home);
         let is_gone = !self.facts.members.contains_key(&replica.home);
         let rehome = || format!("its volumes need a new home first: shoal service explain {}", replica.service);
@@ -100,7 +100,7 @@ impl Plan {
                 false if is_gone => (format!("its home {home} has left the mesh"), rehome()),
                 false => (
                     format!("its home {home} does not answer"),
-                    format!("bring {home} back, or restore the data: shoal volume snapshots --from {target}"),
+                    format!("bring {home} back, or restore the data: shoal backup ls --from {target}"),
                 ),
             };
             return Some((Kind::BackupOverdue, format!("{subject} was due at {due}, and {reason}"), remedy));
@@ -120,10 +120,10 @@ impl Plan {
         if let (BackupTarget::Directory(_), Some((node, _))) = (&used.target, used.place.name.split_once(':')) {
             target += &format!(" on {node}");
         }
-        let verify = format!("shoal volume verify --from {target}");
+        let verify = format!("shoal backup verify --from {target}");
         if failure.kind == FailureKind::Incomplete {
             let cause = format!("a restore onto empty hosts would fail: {}", failure.error);
-            let remedy = format!("correct that, then run: shoal mesh backup --to {target}");
+            let remedy = format!("correct that, then run: shoal backup mesh create --to {target}");
             // The first attempt may meet a node that restarts, and is repeated after a minute.
             return (failure.count > 1).then_some((Kind::BackupIncomplete, cause, remedy));
         }
@@ -190,6 +190,6 @@ impl Plan {
 fn retention_fault(backup: &Backup, status: &Status) -> Option<Fault> {
     let error = status.success.as_ref()?.retention_error.as_ref()?;
     let cause = format!("failed to remove old snapshots of {} from {error}", backup.replica.name());
-    let remedy = format!("correct that; the next backup tries again: shoal volume snapshots --from {}", backup.target);
+    let remedy = format!("correct that; the next backup tries again: shoal backup ls --from {}", backup.target);
     Some((Kind::BackupUpkeepFailed, cause, remedy))
 }

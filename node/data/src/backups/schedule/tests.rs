@@ -409,7 +409,7 @@ fn a_restore_hides_later_backups_until_other_data_replaces_the_volume() {
     let mut world = World::new();
     world.backed_up(success(HOUR, &["n2"]), HOUR);
     let shown = |world: &World| world.plan("n3", 9 * HOUR).shown_views()[0].last_ms;
-    // n2 directs each restore, as it does for `mesh restore`.
+    // n2 directs each restore, as it does for `backup mesh restore`.
     let restore = |world: &mut World, node: &str, snapshot_ms, now| {
         let rows = world.plan("n2", now).restored(&node.into(), "data", snapshot_ms);
         world.rows.extend(rows.into_iter().map(|(key, status)| (("n2".into(), key), status)));

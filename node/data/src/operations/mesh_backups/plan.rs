@@ -315,6 +315,7 @@ impl<'a> Planner<'a> {
                 !facts.was_on(group, node),
                 volumes().any(|volume| facts.has_data(node, volume)),
                 services().any(|(row, service)| check_resources(service, &row.id, node, used).is_err()),
+                services().map(|(_, service)| service.spec.placement.site_rank(node)).sum::<usize>(),
                 services().flat_map(|service| self.neighbours(service, node)).collect::<Vec<u32>>(),
                 services().filter_map(|(row, _)| used.per_service.get(&row.id)).sum::<u32>(),
                 (used.instances(), bytes, node.name()),

@@ -388,7 +388,7 @@ impl Operation<Context> for request::MeshRestore {
         let mut out = Reporter { call, report: MeshReport::default() };
         let (sources, snapshots): (Vec<_>, Vec<_>) = list(context, &ask, &mut out).await?.into_iter().unzip();
         let Some(at) = snapshots.iter().rposition(|snapshot| snapshot.mesh) else {
-            let hint = "`shoal volume restore` restores single volumes";
+            let hint = "`shoal backup restore` restores single volumes";
             return Err(Problem::not_found(format!("found no snapshot of the state of a mesh; {hint}")));
         };
         let extent = if dry_run { Extent::Documents } else { Extent::WithImages };

@@ -19,7 +19,7 @@ pub(super) fn prefer<T>(all: &mut [(T, SnapshotInfo)], ask: &MeshRestoreAsk) -> 
             1 => continue,
             count => format!("the IDs of {count} snapshots begin with {start:?}"),
         };
-        return Err(Problem::not_found(format!("{cause}; `shoal volume snapshots --from TARGET` lists them")));
+        return Err(Problem::not_found(format!("{cause}; `shoal backup ls --from TARGET` lists them")));
     }
     all.sort_by_key(|(_, snapshot)| chosen(ask).any(|start| snapshot.id.starts_with(start)));
     Ok(())
@@ -30,7 +30,7 @@ pub(super) fn command(ask: &MeshRestoreAsk, wanted: &SnapshotInfo, unwanted: &st
     let ids: Vec<_> = chosen(ask).filter(|start| !unwanted.starts_with(start)).chain([wanted.short_id()]).collect();
     let key = if ask.key.is_some() { " --key-file FILE" } else { "" };
     let replace = if ask.replace { " --replace" } else { "" };
-    format!("shoal mesh restore --from {}{key}{replace} --snapshot {}", ask.from.join(" --from "), ids.join(","))
+    format!("shoal backup mesh restore --from {}{key}{replace} --snapshot {}", ask.from.join(" --from "), ids.join(","))
 }
 
 /// Fails if one of the `used` snapshots may be the newest only by a wrong clock.
@@ -93,7 +93,7 @@ mod tests {
         let mut ask =
             MeshRestoreAsk { from: vec!["/r".to_owned()], snapshot: Some("b".to_owned()), ..Default::default() };
         let advice = |part| advise(Error::new(ErrorKind::Damaged, "bad"), &all, part, &ask).detail;
-        assert!(advice((2, Some("data"))).ends_with("shoal mesh restore --from /r --snapshot b,aaaaaaaa"));
+        assert!(advice((2, Some("data"))).ends_with("shoal backup mesh restore --from /r --snapshot b,aaaaaaaa"));
         assert!(advice((1, None)).contains("no older one"));
         let ahead = [all[1].clone(), SnapshotInfo { time_ms: u64::MAX, ..all[2].clone() }];
         assert!(check_dates(&ahead, &[0, 1].into(), &ask, 9).unwrap_err().detail.ends_with("--snapshot b,cccccccc"));

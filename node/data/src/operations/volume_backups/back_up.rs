@@ -114,7 +114,7 @@ async fn plan(context: &Context, ask: &VolumeBackupAsk, job: &Job) -> Result<(Ac
     let replica = replicas.into_iter().min_by_key(|replica| replica.policy.is_none());
     let held = replica.as_ref().map(|replica| replica.volumes.as_slice()).unwrap_or_default();
     if let Some(lost) = held.iter().find(|held| held.is_lost && ask.volumes.contains(&held.volume)) {
-        return Err(other(format!("volume {0} has lost its data; run `shoal volume restore {0}`", lost.volume)));
+        return Err(other(format!("volume {0} has lost its data; run `shoal backup restore {0}`", lost.volume)));
     }
     users
         .volumes
@@ -174,7 +174,9 @@ pub(super) async fn run(context: &Arc<Context>, who: &str, ask: VolumeBackupAsk,
         }
     }
     if job.member().is_none() && job.has_snapshots() && context.backups.has_unseen_key().await {
-        job.warn("without the recovery key, nobody can read the backups; keep a copy outside the mesh: shoal volume recovery-key");
+        job.warn(
+            "without the recovery key, nobody can read the backups; keep a copy outside the mesh: shoal backup key",
+        );
     }
     Ok(())
 }

@@ -73,7 +73,9 @@ pub(super) async fn run(context: &Context, ask: VolumeForgetAsk, job: &Job) -> R
                     done.kept
                 ));
                 if is_last_state {
-                    job.warn(format!("{name} has no state of the mesh any more; `shoal mesh backup` stores one"));
+                    job.warn(format!(
+                        "{name} has no state of the mesh any more; `shoal backup mesh create` stores one"
+                    ));
                 }
             }
             Err(error) => job.fail(error),

@@ -75,7 +75,7 @@ fn select(snapshots: &[&SnapshotInfo], ask: &VolumeRestoreAsk, receivers: &[Repl
         None => receivers.is_empty() || slot(snapshot).is_none_or(|slot| receivers.iter().any(|it| it.slot == slot)),
     };
     let found: Vec<usize> = (0..snapshots.len()).filter(|at| fits(snapshots[*at])).collect();
-    let hint = format!("`shoal volume snapshots {volume}` lists them");
+    let hint = format!("`shoal backup ls {volume}` lists them");
     let Some(&newest) = found.last() else {
         let id = ask.snapshot.as_ref().map(|id| format!(" {id}")).unwrap_or_default();
         let elsewhere = "a folder or a bucket that no policy names needs an operator's --from";

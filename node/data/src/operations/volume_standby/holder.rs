@@ -234,7 +234,7 @@ async fn decide(context: &Context, plan: &Promotion, actor: &Actor, is_bounded: 
     if plan.holder.node != node || !shadows.iter().any(|shadow| shadow.id == id && shadow.as_of_ms.is_some()) {
         return Err(Declined::of(
             "the copy is missing or unreadable on its node; if a move has made it a volume there: shoal volume adopt; \
-             otherwise use a backup: shoal volume restore",
+             otherwise use a backup: shoal backup restore",
         ));
     }
     for volume in &id.volumes {

@@ -145,7 +145,7 @@ pub(super) async fn backups(case: &Case<'_>) -> Option<Effect> {
         Ok(false) => return None,
         Err(error) if !case.can_hand_over => {
             let text = format!(
-                "backups to `mesh` may be lost with {name}; `shoal volume snapshots` lists those of the other stores; \
+                "backups to `mesh` may be lost with {name}; `shoal backup ls` lists those of the other stores; \
                  failed to ask {name} for its store of backups: {error}"
             );
             return Some(case.effect(EffectKind::Loss, &text));
@@ -162,7 +162,7 @@ pub(super) async fn backups(case: &Case<'_>) -> Option<Effect> {
     }
     let advice = match (is_self, case.can_hand_over) {
         (true, _) => {
-            format!("; no other store can take them; {kept}{PRIOR_ADVICE}save the key: shoal volume recovery-key")
+            format!("; no other store can take them; {kept}{PRIOR_ADVICE}save the key: shoal backup key")
         }
         (false, true) => format!("{PRIOR_ADVICE}run `shoal mesh leave` on that node, which copies them"),
         (false, false) => String::new(),
@@ -192,7 +192,7 @@ pub(super) async fn recovery_key(case: &Case<'_>) -> Result<Option<Effect>, Prob
     }
     Err(Problem::refused(format!(
         "{} cannot leave yet, because no running member would keep the key that opens the backups; save the key with \
-         `shoal volume recovery-key` and repeat the command, or to lose the key, stop the node first",
+         `shoal backup key` and repeat the command, or to lose the key, stop the node first",
         case.name
     )))
 }
@@ -224,7 +224,7 @@ pub(super) async fn state(case: &Case<'_>) -> Result<Option<Effect>, Problem> {
         Err(_) => lost.push("consistent keys: unknown, see `shoal lock status`".to_owned()),
     }
     let text = format!(
-        "{} is the last member, so the mesh ends and loses all its state ({}){PRIOR_ADVICE}save it: shoal mesh backup \
+        "{} is the last member, so the mesh ends and loses all its state ({}){PRIOR_ADVICE}save it: shoal backup mesh create \
          --to FOLDER",
         case.name,
         lost.join(", ")

@@ -162,7 +162,7 @@ impl Facts {
         let Some(first) = made.first() else {
             match &service.add_policy {
                 _ if self.backups_of(volume).next().is_some() => {
-                    let remedy = format!("shoal volume backup {}:{name}", home.name);
+                    let remedy = format!("shoal backup create {}:{name}", home.name);
                     add(RiskKind::NoBackup, format!("volume {name} has no backup yet"), &remedy);
                 }
                 // The policy leaves it out on purpose, or `backup-incomplete` reports that.
@@ -181,7 +181,7 @@ impl Facts {
         }
         if !made.iter().any(|backup| backup.verified_ms.is_some_and(|at| self.now.saturating_sub(at) < VERIFIED_MS)) {
             let place = if first.target.starts_with('/') { format!(" on {}", home.name) } else { String::new() };
-            let remedy = format!("as an operator{place}: shoal volume verify --from {}", first.target);
+            let remedy = format!("as an operator{place}: shoal backup verify --from {}", first.target);
             add(
                 RiskKind::BackupUnverified,
                 format!("the backups of volume {name} have no recent verification"),

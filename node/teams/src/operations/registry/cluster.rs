@@ -143,8 +143,10 @@ async fn opened(context: &Arc<Context>) -> Arc<Registry> {
 pub(crate) fn start(node: &Startup, context: &Arc<Context>) {
     let own = Arc::clone(context);
     node.defer("registry server", async move {
-        server::run(own.images.registry.clone(), opened(&own).await, |port| own.traffic.edge.set_registry_port(port))
-            .await;
+        server::run(own.images.registry.clone(), opened(&own).await, |port| {
+            own.traffic.edge.set_own_port(traffic::routes::edge::REGISTRY, port)
+        })
+        .await;
     });
     let own = Arc::clone(context);
     node.defer("registry upkeep", async move { opened(&own).await.maintain().await });

@@ -36,7 +36,7 @@ struct Shared {
     invalidations: AtomicU64,
     state: watch::Sender<Option<Arc<State>>>,
     endpoints_changed: watch::Sender<()>,
-    registry_port: std::sync::OnceLock<u16>,
+    own_ports: Mutex<BTreeMap<&'static str, u16>>,
     lan_workers: Mutex<BTreeMap<NodeId, IpAddr>>,
     signals: Mutex<BTreeMap<String, Signals>>,
     /// The time since which this node process reads signals.
@@ -79,14 +79,14 @@ impl Edge {
         self.0.folder.as_deref()
     }
 
-    /// Gives the route of the mesh's registry its backend: this loopback port.
-    pub fn set_registry_port(&self, port: u16) {
-        let _ = self.0.registry_port.set(port);
+    /// Gives a target that the node itself serves, such as the registry, its loopback port.
+    pub fn set_own_port(&self, target: &'static str, port: u16) {
+        self.0.own_ports.lock().expect("the lock is not poisoned").insert(target, port);
         self.invalidate();
     }
 
-    pub(super) fn registry_port(&self) -> Option<u16> {
-        self.0.registry_port.get().copied()
+    pub(super) fn own_ports(&self) -> BTreeMap<&'static str, u16> {
+        self.0.own_ports.lock().expect("the lock is not poisoned").clone()
     }
 
     /// Records the addresses at which workers have answered in the LANs of this host.

@@ -7,8 +7,9 @@ use host::traits::{LocalContainer, compose_service};
 use routes::Route;
 use routes::middleware::{ErrorPage, ForwardAuth, Middleware, Page};
 use routes::route::Source;
-use routes::upstream::Endpoint;
+use routes::upstream::{API, Endpoint};
 use service::DOMAIN;
+use std::collections::BTreeMap;
 
 /// Marks the name of local containers if a service of the mesh has the same name, or may get it.
 pub(super) const LOCAL: &str = ".local";
@@ -27,14 +28,14 @@ pub(super) struct Names<'a> {
     pub(super) cluster: &'a Cluster,
     /// Newest first.
     pub(super) containers: Vec<&'a LocalContainer>,
-    /// The loopback port on which this node serves the mesh's registry.
-    pub(super) registry_port: Option<u16>,
+    /// The loopback ports on which this node serves [`REGISTRY`] and [`API`].
+    pub(super) own_ports: BTreeMap<&'static str, u16>,
     pub(super) directory: Option<&'a Directory>,
 }
 
 impl<'a> Names<'a> {
     pub(super) fn new(cluster: &'a Cluster, containers: &'a [LocalContainer]) -> Self {
-        Self { cluster, containers: standalone(containers).collect(), registry_port: None, directory: None }
+        Self { cluster, containers: standalone(containers).collect(), own_ports: BTreeMap::new(), directory: None }
     }
 
     /// Returns the name by which the routes of `container` lead to it and its replicas.
@@ -67,7 +68,9 @@ impl<'a> Names<'a> {
 
     /// Returns true if `name` means a service or a running container.
     pub(super) fn exists(&self, name: &str) -> bool {
-        name == REGISTRY || self.cluster.services.contains_key(name) || self.containers(name).next().is_some()
+        [REGISTRY, API].contains(&name)
+            || self.cluster.services.contains_key(name)
+            || self.containers(name).next().is_some()
     }
 
     /// Returns the project whose members may change `route`, with the project's name.

@@ -1,7 +1,7 @@
 //! Derives a node's routes and their backends. This module does no I/O.
 
 use super::cluster::{Cluster, Instance};
-use super::names::{LOCAL, Names, REGISTRY, host_and_port};
+use super::names::{LOCAL, Names, host_and_port};
 use super::rows;
 use crate::checks::Subject;
 use access::directory::{Project, covers_host, covers_port};
@@ -299,9 +299,10 @@ pub(super) fn pool(endpoint: &Endpoint, names: &Names<'_>, failing: &BTreeSet<St
         weight: 1,
     };
     let mut backends: Vec<Backend> = of_service.chain(local).map(backend).collect();
-    if let Some(port) = names.registry_port.filter(|_| endpoint.service == REGISTRY) {
-        let address = (std::net::Ipv4Addr::LOCALHOST, port).into();
-        backends.push(Backend { name: "registry".to_owned(), address, node: node.clone(), weight: 1 });
+    if let Some(port) = names.own_ports.get(endpoint.service.as_str()) {
+        let address = (std::net::Ipv4Addr::LOCALHOST, *port).into();
+        let name = endpoint.service.trim_end_matches("@shoal").to_owned();
+        backends.push(Backend { name, address, node: node.clone(), weight: 1 });
     }
     backends.sort_by(|one, other| one.name.cmp(&other.name));
     let wakes = names.cluster.services.get(&endpoint.service).is_some_and(|own| own.may_sleep);

@@ -358,7 +358,7 @@ impl Task {
 
     fn names(&self) -> Names<'_> {
         let names = Names::new(&self.follower.cluster, self.containers.as_deref().unwrap_or_default());
-        Names { registry_port: self.context.edge.registry_port(), directory: Some(&*self.directory), ..names }
+        Names { own_ports: self.context.edge.own_ports(), directory: Some(&*self.directory), ..names }
     }
 
     /// Derives the routes, and gives them to the checks.
