@@ -16,6 +16,8 @@ mod doctor;
 mod error;
 pub mod launcher;
 mod log;
+#[cfg(test)]
+mod named_commands;
 mod progress;
 mod queries;
 mod remote;
