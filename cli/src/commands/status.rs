@@ -104,7 +104,10 @@ impl Document {
         let limit = if all { usize::MAX } else { SHOWN_MAX };
         let mut lines = vec![heading(self.problems.len(), "problem")];
         for problem in self.problems.iter().take(limit) {
-            lines.extend([format!("  {}", conditions::line(problem)), format!("    fix: {}", problem.remedy)]);
+            let others = Vec::from_iter(problem.affects.iter().filter(|name| **name != problem.subject.name).cloned());
+            let others = listed(others.into_iter(), limit);
+            let also = if others.is_empty() { others } else { format!(" (affects {others})") };
+            lines.extend([format!("  {}{also}", conditions::line(problem)), format!("    fix: {}", problem.remedy)]);
         }
         lines.extend(more(self.problems.len(), limit));
 
@@ -208,5 +211,16 @@ mod tests {
         assert_eq!(lines(10, false).len(), lines(50, false).len());
         assert!(lines(50, false).iter().all(|line| line.len() < 80), "{:#?}", lines(50, false));
         assert!(lines(50, true).iter().any(|line| line.contains("no-backup/s49")));
+    }
+
+    #[test]
+    fn a_problem_names_the_services_that_it_affects() {
+        let problem = json!({
+            "kind": "node-down", "severity": "critical", "subject": {"type": "node", "name": "a"},
+            "cause": "it is off", "since_ms": 0, "remedy": "", "affects": ["db"],
+        });
+        let report = from_value(json!({"risks": [], "failures": []})).unwrap();
+        let lines = Document { problems: vec![from_value(problem).unwrap()], report }.lines(false);
+        assert_eq!(lines[1], "  node a: it is off (affects db)");
     }
 }

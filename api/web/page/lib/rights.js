@@ -22,4 +22,4 @@ export const may = (role, name = "") =>
   );
 
 /** @param {string} project @param {string} name */
-const owns = (project, name) => name.startsWith(project) && /^($|[-_./])/.test(name.slice(project.length));
+export const owns = (project, name) => name.startsWith(project) && /^($|[-_./])/.test(name.slice(project.length));

@@ -1,6 +1,6 @@
 // Dialogs, and the buttons that change something. Each action shows its command before it runs.
 
-import { refresh, update } from "../lib/api.js";
+import { refresh, request, update } from "../lib/api.js";
 import { html, useLayoutEffect, useRef, useState } from "../lib/html.js";
 import { isOperator, may } from "../lib/rights.js";
 import { Command } from "./basics.js";
@@ -40,6 +40,22 @@ export function Dialog({ title, onClose, children }) {
   return html`<dialog ref=${dialog} aria-label=${title} onClose=${onClose}>
     <div class="stack"><h2>${title}</h2>${children}</div>
   </dialog>`;
+}
+
+/**
+ * Sends a request that changes nothing, such as a dry run, once.
+ * @param {string} method
+ * @param {string} path
+ */
+export function useAnswer(method, path) {
+  const [result, setResult] = useState(/** @type {{data?: any, error?: Error}} */ ({}));
+  useLayoutEffect(() => {
+    request(method, path).then(
+      (data) => setResult({ data }),
+      (error) => setResult({ error }),
+    );
+  }, []);
+  return result;
 }
 
 /** Closes the dialog in which an event happened. @param {Event} event */

@@ -1,11 +1,11 @@
 // The releases of a stack.
 
 import { useQuery } from "../lib/api.js";
-import { ago } from "../lib/format.js";
+import { ago, shortImage } from "../lib/format.js";
 import { html } from "../lib/html.js";
 import { Card, table } from "./basics.js";
 import { actionColumn, serviceLink, stackUrl } from "./resource.js";
-import { rollBack } from "./stack-plan.js";
+import { Changes, rollBack } from "./stack-plan.js";
 import { badge } from "./status.js";
 
 /** @type {Record<Api.ReleaseState, import("./basics.js").Tone>} */
@@ -36,9 +36,21 @@ export const releaseTable = ({ name, releases }, canRollBack) =>
   table("Releases", [...releases].reverse(), (release) => release.id, [
     ["Release", (release) => release.number],
     ["State", (release) => html`${releaseBadge(release)}<small>${release.message}</small>`],
-    ["Changes", releaseChanges, "long optional muted"],
-    ["Created", (release) => ago(release.created_ms), "number"],
-    canRollBack && actionColumn((release) => release !== releases.at(-1) && rollBack(name, release.number), name),
+    [
+      "Changes",
+      (release) => html`${releaseChanges(release)}<small>${release.images?.map(shortImage).join(", ")}</small>`,
+      "long optional muted",
+    ],
+    ["Created", ({ created_ms, author, commit }) => html`${ago(created_ms)}<small>${[author, commit].filter(Boolean).join(", ")}</small>`],
+    canRollBack &&
+      actionColumn(
+        (release) => [
+          // The release before the oldest one that is kept is gone.
+          (release !== releases[0] || release.number === 1) && html`<${Changes} name=${name} release=${release.number} />`,
+          release !== releases.at(-1) && rollBack(name, release.number),
+        ],
+        name,
+      ),
   ]);
 
 /**

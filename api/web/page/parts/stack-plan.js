@@ -2,9 +2,9 @@
 
 import { request, withoutQueries } from "../lib/api.js";
 import { shoal } from "../lib/command.js";
-import { html, useEffect, useState } from "../lib/html.js";
+import { html, useState } from "../lib/html.js";
 import { go, url } from "../lib/router.js";
-import { action } from "./action.js";
+import { action, closeDialog, Dialog, restricted, useAnswer } from "./action.js";
 import { Notice, Pending } from "./basics.js";
 import { EffectList } from "./effects.js";
 import { badge } from "./status.js";
@@ -18,13 +18,14 @@ const path = (name) => `/v1/stacks/${encodeURIComponent(name)}`;
 /** Shows the lines of `shoal stack plan`. @param {{change: Api.StackChange}} props */
 export const Steps = ({ change: { steps, warnings, effects = [] } }) =>
   html`<ul class="steps" aria-label="Plan">
-      ${steps.map(({ action, kind, is_network, name, after = {} }) => {
+      ${steps.map(({ action, kind, is_network, name, after = {}, changes = [] }) => {
         const waits = Object.entries(after).map(([other, { condition }]) => `${other} ${condition}`);
         return html`<li>
           <span>${badge([TONES[action], action])}</span>
           <span>
             <span class="muted">${kind ?? (is_network ? "network" : "")}</span> ${name}
             ${waits.length > 0 && html` <small>after ${waits.join(", ")}</small>`}
+            ${changes.map((field) => html`<code class="field">${field}</code>`)}
           </span>
         </li>`;
       })}
@@ -34,18 +35,26 @@ export const Steps = ({ change: { steps, warnings, effects = [] } }) =>
 
 /** Shows the steps of a dry run. @param {{method: string, address: string}} props */
 function DryRun({ method, address }) {
-  const [result, setResult] = useState(/** @type {{change?: Api.StackChange, error?: Error}} */ ({}));
-  useEffect(() => {
-    request(method, address).then(
-      (change) => setResult({ change }),
-      (error) => setResult({ error }),
-    );
-  }, []);
-  return result.change ? html`<${Steps} change=${result.change} />` : html`<${Pending} error=${result.error} />`;
+  const { data, error } = useAnswer(method, address);
+  if (!data) return html`<${Pending} error=${error} />`;
+  return data.steps.length ? html`<${Steps} change=${data} />` : html`<p>No service differs.</p>`;
 }
 
 /** @param {string} method @param {string} address */
 const dryRun = (method, address) => html`<${DryRun} key=${address} method=${method} address=${address} />`;
+
+/** A button that compares a release with the one before it. @param {{name: string, release: number}} props */
+export function Changes({ name, release }) {
+  const [isOpen, setOpen] = useState(false);
+  return html`<button ...${restricted({ owner: name })} onClick=${() => setOpen(true)}>Changes</button>
+    ${
+      isOpen &&
+      html`<${Dialog} title=${`Changes of release ${release}`} onClose=${() => setOpen(false)}>
+        ${dryRun("GET", url(`${path(name)}/changes`, { release }))}
+        <div class="row end"><button onClick=${closeDialog}>Close</button></div>
+      <//>`
+    }`;
+}
 
 /** @param {string} name @param {number} to The number of a release. */
 export const rollBack = (name, to) =>

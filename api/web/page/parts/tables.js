@@ -25,18 +25,16 @@ const serviceImage = ({ service: { spec, history } }) =>
  * @param {Api.ServiceView[]} views
  * @param {boolean} full Adds the less important columns.
  * @param {((view: Api.ServiceView) => string) | false} [group]
+ * @param {(view: Api.ServiceView) => unknown} [note] Returns a line below the service's state.
  */
-export const serviceTable = (views, full, group) =>
+export const serviceTable = (views, full, group, note = (view) => full && withCode(view.conditions?.[0]?.cause)) =>
   table(
     "Services",
     views,
     (view) => view.service.id,
     [
       ["Name", ({ service: { spec } }) => html`<a href=${serviceUrl(spec.name)}>${spec.name}</a>`],
-      [
-        "State",
-        (view) => html`${badge(serviceStatus(view))}${full && html`<small>${withCode(view.conditions?.[0]?.cause)}</small>`}`,
-      ],
+      ["State", (view) => html`${badge(serviceStatus(view))}<small>${note(view)}</small>`],
       ["Replicas", replicas, "number"],
       ["Image", serviceImage, "image long optional muted"],
       full && ["Ports", (view) => ports(view.service.spec), "optional"],

@@ -9,6 +9,7 @@ import { changed, param } from "../lib/router.js";
 import { action } from "../parts/action.js";
 import { Card, Choice, Empty, Heading, Notice, Pending, table, Time } from "../parts/basics.js";
 import { Filter } from "../parts/fields.js";
+import { addReceiver } from "../parts/remedies.js";
 import { Rules } from "../parts/rules.js";
 import { silence } from "../parts/silence.js";
 import { badge } from "../parts/status.js";
@@ -107,7 +108,7 @@ function Receivers() {
   const { data, error } = useQuery("/v1/alert-receivers");
   /** @type {Api.AlertDelivery[]} */
   const deliveries = useQuery("/v1/alert-notifications").data ?? [];
-  return html`<${Card} title="Receivers">
+  return html`<${Card} title="Receivers" tools=${addReceiver()}>
       ${!data && html`<${Pending} error=${error} />`}
       ${
         data?.length === 0 &&

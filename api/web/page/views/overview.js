@@ -1,19 +1,38 @@
-// The overview: alerts, totals, services, nodes, graphs of all hosts and the latest events.
+// The overview: problems, totals, risks, services, nodes, graphs of all hosts and the latest events.
 
 import { state, useQuery, useStream } from "../lib/api.js";
-import { byName, bytes, plural } from "../lib/format.js";
-import { html, useState } from "../lib/html.js";
+import { byName, bytes, number, plural } from "../lib/format.js";
+import { html, useState, withCode } from "../lib/html.js";
+import { owns } from "../lib/rights.js";
 import { url } from "../lib/router.js";
 import { Card, Empty, Heading, Meter, Notice, Pending, table, Time, View } from "../parts/basics.js";
 import { HostGraphs } from "../parts/graphs.js";
 import { currentRange, RangePicker } from "../parts/range.js";
-import { badge, isProblem, nodeStatus, serviceStatus, useFailing } from "../parts/status.js";
-import { containerTable, FIRST_CONTAINER, FIRST_SERVICE, serviceTable } from "../parts/tables.js";
+import { badge, isProblem, nodeStatus, serviceStatus, useFailing, useInstant } from "../parts/status.js";
+import { containerTable, FIRST_CONTAINER, FIRST_SERVICE, serviceTable, stackOf } from "../parts/tables.js";
 
 const EVENTS_SHOWN = 20;
 const ROWS_SHOWN = 10;
 /** Rows with problems come first. */
 const URGENCY = ["bad", "warn", "good", "idle"];
+
+/** The types of the objects that a project or a stack can own. */
+const OWNED = ["loss", "repository", "route", "service", "stack", "volume"];
+const REQUESTS = "sum by (service) (rate(shoal_route_requests_total[5m]))";
+
+/** @typedef {(subject: {type: string, name: string}) => string} GroupOf */
+
+/**
+ * Returns a function that names the project of an object, or else its stack, or else nothing.
+ * @param {Api.ProjectView[]} projects
+ * @param {Api.ServiceView[]} services
+ * @returns {GroupOf}
+ */
+function grouping(projects = [], services = []) {
+  const stacks = [...new Set(services.map(stackOf))].filter(Boolean).sort().reverse();
+  const owners = [...projects.map(({ name }) => ["Project", name]), ...stacks.map((name) => ["Stack", name])];
+  return ({ type, name }) => (OWNED.includes(type) && owners.find(([, owner]) => owns(owner, name))?.join(" ")) || "";
+}
 
 /** @param {{mesh: boolean}} props */
 export default function Overview({ mesh }) {
@@ -34,17 +53,19 @@ export default function Overview({ mesh }) {
   const conditions = useQuery(mesh && "/v1/conditions");
   const problems = conditions.data?.filter(isProblem) ?? [];
   const alerts = firing(useQuery(mesh && "/v1/alerts").data);
+  const groupOf = grouping(useQuery(mesh && "/v1/projects", 30_000).data, listed.data);
   return html`<${Heading} title="Overview" />
     ${conditions.error && html`<${Notice} tone="warn">The health of the mesh is unknown: ${conditions.error.message}<//>`}
     <div class="notices stack" aria-live="polite" aria-relevant="additions">
-      ${problems.length + alerts.length > 0 && html`<${View} view="problems" conditions=${problems} alerts=${alerts} />`}
+      ${problems.length + alerts.length > 0 && html`<${View} view="problems" conditions=${problems} alerts=${alerts} groupOf=${groupOf} />`}
     </div>
     <div class="tiles">
       ${mesh && tile("Nodes alive", "/nodes", nodes, (node) => node.liveness === "alive")}
       ${mesh && tile("Services as desired", "/services", services.data, (view) => ["good", "idle"].includes(serviceStatus(view)[0]))}
       ${tile("Containers running", "/containers", containers, (container) => container.status === "running")}
     </div>
-    ${mesh && html`<div class="columns"><${Services} ...${services} /><${Nodes} nodes=${nodes} /></div>`}
+    ${mesh && html`<${View} view="risks" groupOf=${groupOf} />`}
+    ${mesh && html`<div class="columns"><${Services} ...${services} groupOf=${groupOf} /><${Nodes} nodes=${nodes} /></div>`}
     ${state.session?.rights.mesh && html`<div class="row end"><${RangePicker} range=${range} /></div><${HostGraphs} range=${range} />`}
     ${
       mesh
@@ -91,17 +112,26 @@ const tile = (title, href, items, isFine) =>
 const mostUrgent = (items, status) =>
   [...items].sort((a, b) => URGENCY.indexOf(status(a)[0]) - URGENCY.indexOf(status(b)[0])).slice(0, ROWS_SHOWN);
 
-/** @param {{data?: Api.ServiceView[], error?: Error}} props */
-const Services = ({ data, error }) =>
-  html`<${Card} title="Services" tools=${html`<a href="/services">All services</a>`}>
+/** @param {{data?: Api.ServiceView[], error?: Error, groupOf: GroupOf}} props */
+function Services({ data, error, groupOf }) {
+  const requests = useInstant(REQUESTS, "service");
+  /** @param {Api.ServiceView} view */
+  const group = ({ service }) => groupOf({ type: "service", name: service.spec.name }) || "Other services";
+  /** @param {Api.ServiceView} view */
+  const rate = ({ service: { spec } }) => requests.has(spec.name) && `${number(requests.get(spec.name) ?? 0)} requests/s`;
+  const urgent = mostUrgent(data ?? [], serviceStatus);
+  const groups = [...new Set(urgent.map(group))];
+  const rows = groups.flatMap((name) => urgent.filter((view) => group(view) === name));
+  return html`<${Card} title="Services" tools=${html`<a href="/services">All services</a>`}>
     ${
       !data
         ? html`<${Pending} error=${error} />`
         : data.length
-          ? serviceTable(mostUrgent(data, serviceStatus), false)
+          ? serviceTable(rows, false, groups.length > 1 && group, rate)
           : html`<${Empty} command=${FIRST_SERVICE}>The mesh has no services.<//>`
     }
   <//>`;
+}
 
 /** @param {{nodes?: Api.NodeView[]}} props */
 const Nodes = ({ nodes = [] }) =>
@@ -139,7 +169,7 @@ function Events({ nodes = [] }) {
             ({ time_ms, kind, subject, message }) => html`<li>
               <${Time} ms=${time_ms} />
               <p><span class="tag">${kind}</span> <b>
-                ${nodes.find((node) => node.id === subject)?.name ?? subject}</b> ${message}</p>
+                ${nodes.find((node) => node.id === subject)?.name ?? subject}</b> ${withCode(message)}</p>
             </li>`,
           )}
         </ol>`

@@ -13,10 +13,16 @@ const REPEATED = new Map([
   ["RouteErrorRate", /^route-/],
 ]);
 
-/** @param {{conditions: Api.Condition[], alerts: Api.AlertView[]}} props */
-export default function AllProblems({ conditions, alerts }) {
+/** @param {{conditions: Api.Condition[], alerts: Api.AlertView[], groupOf: import("./overview.js").GroupOf}} props */
+export default function AllProblems({ conditions, alerts, groupOf }) {
   const news = alerts.filter((alert) => !conditions.some((condition) => repeats(alert, condition)));
-  const all = [...conditions.map(conditionProblem), ...news.map(alertProblem)];
+  const all = [
+    ...conditions.map((condition) => ({ ...conditionProblem(condition), group: groupOf(condition.subject) })),
+    ...news.map((alert) => {
+      const { project, service, route } = alert.labels;
+      return { ...alertProblem(alert), group: groupOf({ type: "service", name: project ?? service ?? route ?? "" }) };
+    }),
+  ];
   const problems = ["bad", "warn", "idle"].flatMap((tone) => all.filter(({ status }) => status[0] === tone));
   return html`<${Problems} problems=${problems} />`;
 }

@@ -58,7 +58,7 @@ function Details({ view }) {
       <${StateGraphs} view=${view} range=${range} marks=${marks} />
     <//>
     <div class="columns">
-      <${Replicas} name=${name} />
+      <${Replicas} view=${view} />
       <${Deployments} name=${name} changes=${changes} />
     </div>
     ${stack && html`<${Releases} stack=${stack} />`}
@@ -122,8 +122,13 @@ function Deployments({ name, changes }) {
   <//>`;
 }
 
-/** @param {{name: string}} props */
-function Replicas({ name }) {
+/** @param {{view: Api.ServiceView}} props */
+function Replicas({ view: { service } }) {
+  const { name, rollout } = service.spec;
+  const trial = service.history?.trial;
+  /** @param {Api.InstanceView} view */
+  const mark = ({ instance }) =>
+    trial?.stage === "open" && instance.revision !== trial.stable && badge(["warn", rollout?.strategy ?? "canary"]);
   /** @type {{data?: Api.InstanceView[], error?: Error}} */
   const { data, error } = useQuery(url("/v1/instances", { service: name }), 2000);
   const shown = data?.filter((view) => view.desired || param("replicas") === "all");
@@ -139,8 +144,10 @@ function Replicas({ name }) {
       table("Replicas", shown, (view) => view.instance.id, [
         [
           "Replica",
-          ({ name, instance: { container, node } }) =>
-            container ? html`<a href=${containerUrl(container, node)}>${name}</a>` : name,
+          (view) => {
+            const { container, node } = view.instance;
+            return html`${container ? html`<a href=${containerUrl(container, node)}>${view.name}</a>` : view.name} ${mark(view)}`;
+          },
         ],
         [
           "State",
@@ -189,6 +196,7 @@ function Specification({ view: { service, guarantee, virtual_addresses = [] } })
         ["Addresses", virtual_addresses.join(", ")],
         ["Environment", env.length > 0 && env.map((entry) => html`<span class="tag">${entry.split("=")[0]}</span>`)],
         ["Mounts", mounts.map((mount) => `${mount.source ?? ""}:${mount.target}`).join(", ")],
+        ["Sites", spec.placement?.sites?.join(", then ")],
         ["Priority", String(spec.priority ?? 50)],
         ["Labels", tags(spec.labels)],
         ["Guarantee", guarantee],

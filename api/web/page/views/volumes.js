@@ -4,8 +4,9 @@ import { request, useQuery } from "../lib/api.js";
 import { shoal } from "../lib/command.js";
 import { ago, bytes, matches, plural } from "../lib/format.js";
 import { html } from "../lib/html.js";
-import { param } from "../lib/router.js";
+import { changed, param } from "../lib/router.js";
 import { action } from "../parts/action.js";
+import { Snapshots } from "../parts/backups.js";
 import { Card, Heading, Notice, table } from "../parts/basics.js";
 import { Conditions } from "../parts/conditions.js";
 import { Filter, Select } from "../parts/fields.js";
@@ -41,6 +42,7 @@ export default function Volumes({ mesh }) {
     <//>
     <${Conditions} conditions=${conditions.filter(({ kind, subject }) => ["volume", "loss"].includes(subject.type) || ABOUT_BACKUPS.test(kind))} />
     ${silent.length > 0 && html`<${Notice} tone="warn">${silent}<//>`}
+    ${mesh && param("snapshots") && html`<${Snapshots} key=${param("snapshots")} name=${param("snapshots")} />`}
     <div class="card">${listing(list, (rows) => volumeTable(rows, homes, conditions, mesh))}</div>
     ${mesh && html`<${Unreachable} homes=${homes} standbys=${data?.standbys ?? []} />`}`;
 }
@@ -61,7 +63,13 @@ const volumeTable = (views, homes, conditions, mesh) =>
     ["Last used", ({ running, used_ms }) => (running ? "now" : used_ms ? ago(used_ms) : "never"), "number optional"],
     views.some((view) => view.backups) && ["Last backup", ({ backups }) => (backups ? lastBackup(backups) : "–")],
     views.some((view) => view.standby) && ["Standby", ({ standby }) => standbyCopy(standby, conditions)],
-    actionColumn((view) => !view.containers && !view.loss && remove(view, mesh), ""),
+    actionColumn(
+      (view) => [
+        mesh && html`<a class="button" href=${changed({ snapshots: `${view.node_name}:${view.name}` })} onClick=${() => scrollTo(0, 0)}>Snapshots</a>`,
+        !view.containers && !view.loss && remove(view, mesh),
+      ],
+      "",
+    ),
   ]);
 
 /**

@@ -7,8 +7,8 @@ import { RESOURCE_VIEWS, useResources } from "./resources.mjs";
 import { env, eventually, MARKUP, shell, Tab, withBrowser } from "./rig.mjs";
 import { checkTypes } from "./types.mjs";
 
-/** The most that the first view may load, compressed. */
-const FIRST_VIEW_BYTES_MAX = 60_000;
+/** The most that the first view may load, compressed. The risks, which come last, take a quarter. */
+const FIRST_VIEW_BYTES_MAX = 80_000;
 
 const get = async (path) =>
   JSON.parse(await shell('curl -sS --unix-socket "$SHOAL_ROOT/run/node.sock" "http://localhost$1"', path));

@@ -25,7 +25,7 @@ export const RESOURCE_VIEWS = [
   ["/routes", "Routes", "store_app:8000"],
   ["/certificates", "Certificates", "store.localhost"],
   ["/networks", "Networks", "store_default"],
-  ["/volumes", "Volumes", /store_data.*pending\s*to mesh/s],
+  ["/volumes", "Volumes", /store_data.*(pending|ago)\s*to mesh/s],
   ["/secrets", "Secrets and configs", "store_password"],
 ];
 
@@ -72,6 +72,11 @@ export async function useResources(tab) {
       await tab.sees(new RegExp(`^\\s*${version}\\s*succeeded`), "[aria-label=Releases] tr");
     }
     assert.equal(await shell("shoal service run store_app cat /run/secrets/password"), PASSWORD);
+    await page.getByRole("button", { name: "Changes" }).first().click();
+    await tab.sees(/update\s+store_app\s*env.VERSION: changed/, "dialog .steps li");
+    await tab.audit();
+    await click("Close");
+    assert.match(await shell("shoal stack history --changes 1 store"), /create +store_app/);
     assert.equal(await tab.act("Roll back"), "shoal stack rollback --to 1 store");
     await tab.sees(/succeeded\s*rollback to 1/, "[aria-label=Releases] tr");
     assert.match(await shell("shoal service inspect store_app"), /VERSION=1/);
@@ -89,6 +94,46 @@ export async function useResources(tab) {
     await token.getByRole("cell", { name: /^2/ }).first().waitFor();
     assert.ok(!(await page.content()).includes(PASSWORD));
     assert.equal(await tab.act("Remove", {}, token), "shoal secret rm token");
+  });
+
+  await tab.step("a snapshot is made and restored", async () => {
+    await shell("shoal service exec store_app sh -c 'echo kept > /data/row'");
+    await tab.visit("/volumes?q=store_data", "Volumes");
+    await page.getByRole("link", { name: "Snapshots" }).click();
+    assert.equal(await tab.act("Back up now"), "shoal backup create n1:store_data");
+    await click("Refresh");
+    await tab.sees("ago", "table[aria-label=Snapshots]");
+    await tab.audit();
+    await shell(`${await tab.act("Restore")} --help`);
+    const copy = "n1:store_data-restored";
+    await tab.sees(copy, ".toast");
+    assert.match(await shell('shoal volume export "$1" | tar -xO', copy), /kept/);
+    await shell('shoal volume rm "$1" && shoal backup key >/dev/null', copy);
+  });
+
+  await tab.step("risks are mended and accepted with buttons", async () => {
+    await shell('shoal service create --name lone --stop-grace-period 0s "$IMAGE" sleep 1000');
+    await tab.visit("/", "Overview");
+    await page.locator(".risks").getByRole("button", { name: /^Show \d+ more/ }).click();
+    await tab.sees("Stack store", ".risks .owner");
+    const open = async (text) => {
+      const risk = page.locator(".risks .notice").filter({ hasText: text });
+      await risk.locator("summary").click();
+      return risk;
+    };
+    const receiver = { Name: "ops", "Mail server": "http://127.0.0.1:1/" };
+    await tab.act("Add a receiver", receiver, await open("no receiver"));
+    await shell("shoal alert receiver rm ops");
+    const lone = await open(/single replica\s*lone/);
+    await tab.audit();
+    assert.equal(await tab.act("Run two replicas", {}, lone), "shoal service update --replicas 2 lone");
+    assert.match(await shell("shoal service ls --filter name=lone"), /\/2/);
+    await tab.act("Accept", { Reason: MARKUP }, await open(/host outage\s*store_app/));
+    await tab.sees("1 accepted risk", ".risks summary");
+    await page.getByText("What the loss of a host").click();
+    await tab.sees("store_app down", "table[aria-label='Cost of a failure']");
+    await tab.audit();
+    await shell("shoal service rm lone");
   });
 
   await tab.step("a route with its requests", async () => {
