@@ -20,6 +20,7 @@ mod reply;
 mod upkeep;
 mod upload;
 
+pub use changes::lock_name;
 pub use delete::Deletion;
 pub use manage::{Expired, RepositoryInfo, TagInfo};
 pub use reply::Answer;

@@ -21,7 +21,7 @@ mod wakeups;
 mod webhooks;
 
 pub use accounts::{Account, Accounts, Credentials, Project};
-pub use api::{Deletion, Expired, Failure, Push, Registry, RepositoryInfo, TagInfo};
+pub use api::{Deletion, Expired, Failure, Push, Registry, RepositoryInfo, TagInfo, lock_name};
 pub use cluster::{Change, Cluster, Event, InUse, ProjectLock};
 pub use ledger::Pusher;
 pub use party::on_behalf_of;

@@ -152,7 +152,7 @@ impl Registry {
 }
 
 /// Returns the name of the lock of a repository. All members must compute the same one.
-fn lock_name(repository: &str, project: Option<Project>) -> String {
+pub fn lock_name(repository: &str, project: Option<Project>) -> String {
     let number = Digest::sha256(repository.as_bytes()).hex().bytes().map(usize::from).sum::<usize>() % LOCKS_MAX;
     format!("{}/{number}", project.map(|project| project.name).unwrap_or_default())
 }

@@ -9,13 +9,12 @@ use ::cluster::hosted::{self, OWN_HOST, SETTINGS, SETTINGS_ID, Settings};
 use ::registry::{Account, Accounts as _};
 use client::view::{Done, StackImages};
 use client::{Problem, request};
+use images::operations::BUILDS;
 use operation::{Call, Connection, Operation, Principal};
 use scheduler::core::Core;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// The part of a repository's name that marks it as one from which deploys delete images.
-const BUILDS: &str = "shoal-builds";
 /// The number of images of a service that stay although nothing uses them. A concurrent deploy may
 /// be about to release one, and the next delta needs a base.
 const KEPT: u32 = 3;
