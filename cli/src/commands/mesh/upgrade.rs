@@ -8,14 +8,14 @@ use crate::commands::Global;
 use crate::commands::connection::HostFlag;
 use crate::commands::selected_node::Node;
 use crate::error::Error;
-use crate::output::{conditions, plan, prompt};
+use crate::output::{conditions, plan, prompt, warn};
 use crate::remote::caller;
 use crate::remote::context::Store;
 use crate::remote::selection::Selection;
 use crate::remote::shell::{DIAL_COMMAND, Shell};
 use client::{Client, request};
 use p2p::membership::Liveness;
-use scheduler::condition::Condition;
+use scheduler::condition::{Condition, Kind};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -30,6 +30,13 @@ const IS_SUPERVISED: &str = "test -d /run/systemd/system && systemctl is-enabled
 /// The time after a start in which the mesh must become as healthy as before.
 const HEALTHY_WITHIN: Duration = Duration::from_secs(60);
 const POLL_EVERY: Duration = Duration::from_millis(500);
+/// The problems that an upgrade causes when it works. The planned stop of a node hands replicas to
+/// their standbys, which may be at another site.
+const EXPECTED: [Kind; 2] = [Kind::VersionsDiffer, Kind::FallbackSite];
+/// Fails if a node of this host runs a program whose file has been replaced since.
+const RUNS_INSTALLED: &str = r"for exe in $(find /proc/[0-9]*/exe -lname '*/shoal* (deleted)' 2>/dev/null); do
+    test ${exe%exe}ns/net -ef /proc/self/ns/net && tr '\0' ' ' < ${exe%exe}cmdline | grep -Eq ' mesh (up|join)' && exit 1
+    done; true";
 /// The exit code if some nodes were left out.
 const PARTLY: u8 = 3;
 
@@ -84,11 +91,26 @@ pub(crate) fn run(global: &Global, upgrade: &Upgrade) -> Result<(), Error> {
         let host = Host::check(label, &package, &mut mesh, upgrade.dry_run);
         hosts.push(host.map_err(|error| error.context(format!("failed to check {label}; no node was upgraded")))?);
     }
+    // A worker knows no conditions, so a member is asked about it.
+    let selected = Node::open(global, &HostFlag::default()).ok();
+    let is_member = |client: &&Client| {
+        let own = client.call(&request::Status).ok().map(|view| view.status.cluster.to_string());
+        own == mesh && client.call(&request::Conditions).is_ok()
+    };
+    let clients = Vec::from_iter(hosts.iter().map(|host| host.shell.client()));
+    let member = clients.iter().chain(selected.iter().map(|node| &node.client)).find(is_member).ok_or_else(|| {
+        Error::new("these hosts are workers, and only a member can tell whether their replicas stay healthy")
+            .hint("name a member's host too, or select a context of their mesh")
+    })?;
     for (at, host) in hosts.iter().enumerate() {
         let rest = hosts[at + 1..].iter().map(|host| host.label);
         let rest = Some(Vec::from_iter(rest).join(", ")).filter(|rest| !rest.is_empty());
-        host.upgrade(upgrade)
+        host.upgrade(upgrade, member)
             .map_err(|error| error.maybe_hint(rest.map(|rest| format!("not upgraded either: {rest}"))))?;
+    }
+    if let Some(Ok(all)) = (!upgrade.dry_run).then(|| member.call(&request::Conditions)) {
+        let moved = all.iter().filter(|it| it.is_problem() && it.kind == Kind::FallbackSite);
+        warn(&Vec::from_iter(moved.map(|it| printable(&format!("{}; {}", conditions::line(it), it.remedy)))));
     }
     match known.as_ref().filter(|known| !known.others.is_empty()) {
         Some(KnownHosts { others, .. }) => {
@@ -141,12 +163,12 @@ impl<'a> Host<'a> {
             );
             return Err(Error::new(text).hint("use a .deb for /usr/bin, and anything else for /usr/local/bin"));
         }
-        if host.run(&format!("shoal {DIAL_COMMAND}")).is_err() {
-            if dry_run || !host.is_interrupted() {
-                return Err(Error::new("its node does not run").hint(format!("start it: shoal mesh add {label}")));
-            }
+        // Even if the new version runs, nothing has judged it yet.
+        if !dry_run && host.is_interrupted() {
             eprintln!("An earlier upgrade of {label} was interrupted; starting its former version");
             host.restore()?;
+        } else if host.run(&format!("shoal {DIAL_COMMAND}")).is_err() {
+            return Err(Error::new("its node does not run").hint(format!("start it: shoal mesh add {label}")));
         }
         let own = host.shell.client().call(&request::Status)?.status.cluster.to_string();
         if *mesh.get_or_insert_with(|| own.clone()) != own {
@@ -156,12 +178,13 @@ impl<'a> Host<'a> {
         Ok(host)
     }
 
-    fn upgrade(&self, Upgrade { monitor, dry_run, yes, .. }: &Upgrade) -> Result<(), Error> {
+    fn upgrade(&self, Upgrade { monitor, dry_run, yes, .. }: &Upgrade, member: &Client) -> Result<(), Error> {
         let label = self.label;
         let folder = self.package.folder();
         let programs = PROGRAMS.join(" ");
         let is_equal = format!("for name in {programs}; do cmp -s {UNPACKED}/bin/$name {folder}/$name || exit; done");
-        if !self.is_interrupted() && self.run(&is_equal).is_ok() {
+        let is_installed = self.run(&is_equal).is_ok();
+        if is_installed && !self.is_interrupted() && self.run(RUNS_INSTALLED).is_ok() {
             println!("{label} is up to date");
             return Ok(());
         }
@@ -179,30 +202,32 @@ impl<'a> Host<'a> {
         if stop.has_harm() {
             prompt::confirmed("Upgrade the node anyway?", *yes).map_err(unchanged)?;
         }
-        let before = Health::of(&client).map_err(unchanged)?;
+        let before = Health::of(&client, member).map_err(unchanged)?;
         // Without `--yes`, the node refuses harm that has come up since the plan.
         let consent = if stop.has_harm() { " --yes" } else { "" };
         let keep_and_stop = format!(
-            "test -d {PREVIOUS} || {{ rm -rf {PREVIOUS}.new && mkdir {PREVIOUS}.new && cd {folder} && \
-             cp -p {programs} {PREVIOUS}.new && mv {PREVIOUS}.new {PREVIOUS}; }} || exit; \
+            "rm -rf {PREVIOUS}.new && mkdir {PREVIOUS}.new && cd {folder} && \
+             cp -a {programs} {PREVIOUS}.new && mv -T {PREVIOUS}.new {PREVIOUS} && \
              {PREVIOUS}/shoal mesh down{consent}"
         );
-        let was_interrupted = self.is_interrupted();
         if let Err(error) = self.run(&keep_and_stop) {
-            if !was_interrupted {
-                let _ = self.run(&format!("shoal {DIAL_COMMAND} && rm -rf {PREVIOUS}"));
-            }
+            let _ = self.run(&format!("shoal {DIAL_COMMAND} && rm -rf {PREVIOUS}"));
             return Err(unchanged(error));
         }
         let monitor = Duration::from_millis(*monitor);
         let upgraded = self.run(&self.package.install_script()).and_then(|_| self.start());
-        let Err(cause) = upgraded.and_then(|()| before.await_again(&client, monitor)) else {
+        let Err(cause) = upgraded.and_then(|()| before.await_again(&client, member, monitor)) else {
             self.run(&format!("rm -rf {PREVIOUS}"))?;
             println!("{label} runs {}", printable(&self.run("shoal --version")?));
             return Ok(());
         };
+        if is_installed {
+            self.run(&format!("rm -rf {PREVIOUS}"))?;
+            let hint = "its former programs were replaced before; go back with: shoal mesh upgrade --package FILE";
+            return Err(cause.context(format!("failed to upgrade {label}")).hint(hint));
+        }
         eprintln!("The upgrade of {label} has failed; starting its former version");
-        Err(match self.restore().and_then(|()| before.await_again(&client, Duration::ZERO)) {
+        Err(match self.restore().and_then(|()| before.await_again(&client, member, Duration::ZERO)) {
             Ok(()) => cause.context(format!("failed to upgrade {label}, which runs its former version again")),
             Err(error) => {
                 let text = format!("failed to upgrade {label}, and it has not recovered ({})", error.summary());
@@ -229,7 +254,8 @@ impl<'a> Host<'a> {
         // A rename works while containers run the programs.
         self.run(&format!(
             "if {IS_SUPERVISED}; then systemctl stop shoal-node; else {PREVIOUS}/shoal mesh down --yes; fi 2>/dev/null; \
-             for name in {}; do cp -p {PREVIOUS}/$name {folder}/$name.new && mv -f {folder}/$name.new {folder}/$name \
+             if {PREVIOUS}/shoal {DIAL_COMMAND} 2>/dev/null; then echo its node does not stop >&2; exit 1; fi; \
+             for name in {}; do cp -a {PREVIOUS}/$name {folder}/$name.new && mv -f {folder}/$name.new {folder}/$name \
              || exit; done",
             PROGRAMS.join(" ")
         ))?;
@@ -249,13 +275,13 @@ impl Drop for Host<'_> {
 }
 
 impl Health {
-    fn of(client: &Client) -> Result<Self, Error> {
+    /// Asks the node of `client`, and `member` for what a worker does not know.
+    fn of(client: &Client, member: &Client) -> Result<Self, Error> {
         client.call(&request::Health)?;
         let members = client.call(&request::Members)?.into_iter().map(|view| view.member);
         let alive = members.filter(|member| member.liveness == Liveness::Alive && (member.connected || member.is_self));
         let mut problems = match client.call(&request::Conditions) {
-            // A worker knows no conditions.
-            Err(error) if error.status().is_some_and(|status| status < 500) => Vec::new(),
+            Err(error) if error.status().is_some_and(|status| status < 500) => member.call(&request::Conditions)?,
             conditions => conditions?,
         };
         problems.retain(Condition::is_problem);
@@ -263,23 +289,23 @@ impl Health {
     }
 
     /// Fails if the node lacks a peer, or if the mesh has a problem that it did not have then.
-    fn compare(&self, client: &Client) -> Result<(), Error> {
-        let now = Self::of(client)?;
+    fn compare(&self, now: &Self) -> Result<(), Error> {
         if let Some(name) = self.alive.difference(&now.alive).next() {
             return Err(Error::new(format!("its node does not reach {}", printable(name))));
         }
-        match now.problems.iter().find(|problem| self.problems.iter().all(|old| old.key() != problem.key())) {
+        let mut faults = now.problems.iter().filter(|problem| !EXPECTED.contains(&problem.kind));
+        match faults.find(|problem| self.problems.iter().all(|old| old.key() != problem.key())) {
             Some(problem) => Err(Error::new(format!("the mesh has a new problem: {}", conditions::line(problem)))),
             None => Ok(()),
         }
     }
 
     /// Waits until the mesh has been as healthy as this for `monitor` in a row.
-    fn await_again(&self, client: &Client, monitor: Duration) -> Result<(), Error> {
+    fn await_again(&self, client: &Client, member: &Client, monitor: Duration) -> Result<(), Error> {
         let deadline = Instant::now() + HEALTHY_WITHIN;
         let mut healthy_since = None;
         loop {
-            match self.compare(client) {
+            match Self::of(client, member).and_then(|now| self.compare(&now)) {
                 Ok(()) if healthy_since.get_or_insert_with(Instant::now).elapsed() >= monitor => return Ok(()),
                 Ok(()) => {}
                 Err(error) if Instant::now() > deadline => return Err(error),
@@ -287,5 +313,25 @@ impl Health {
             }
             std::thread::sleep(POLL_EVERY);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use scheduler::condition::SubjectType;
+
+    #[test]
+    fn a_mesh_with_two_versions_is_as_healthy_as_before() {
+        let problem = |kind: &Kind| {
+            let subject = SubjectType::Mesh.named("mesh");
+            let fields = serde_json::json!({
+                "kind": kind, "severity": "warning", "subject": subject, "cause": "", "since_ms": 0, "remedy": "",
+            });
+            serde_json::from_value(fields).unwrap()
+        };
+        let with = |kinds: &[Kind]| Health { alive: BTreeSet::new(), problems: kinds.iter().map(problem).collect() };
+        assert!(with(&[]).compare(&with(&[Kind::VersionsDiffer])).is_ok());
+        assert!(with(&[]).compare(&with(&[Kind::VersionsDiffer, Kind::NameShared])).is_err());
     }
 }
