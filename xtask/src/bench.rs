@@ -3,6 +3,7 @@
 
 pub(crate) mod bundle;
 mod catalog;
+mod deploy;
 mod engine;
 mod figure;
 mod image;
@@ -35,6 +36,7 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         Some("mesh") => mesh::run(&args[1..]),
         Some("mirror") => mirror::run(&args[1..]),
         Some("transfer") => transfer::run(&args[1..]),
+        Some("deploy") => deploy::run(&args[1..]),
         Some("proxy") => proxy::run(&args[1..]),
         Some("observe") => observe::run(&args[1..]),
         Some("network") => network::run(&args[1..]),
@@ -44,7 +46,7 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         Some("projects") => projects::run(&args[1..]),
         Some("catalog") => catalog::run(&args[1..]),
         _ => Err("bench takes one of: runtime image engine compose api build mesh proxy observe network services \
-                  wake catalog volumes mirror transfer projects"
+                  wake catalog volumes mirror transfer deploy projects"
             .into()),
     }
 }

@@ -7,7 +7,7 @@ mod churn;
 pub(super) mod cluster;
 mod cost;
 mod power;
-mod swarm;
+pub(super) mod swarm;
 pub(super) mod wake;
 
 use super::figure::Figures;

@@ -138,6 +138,27 @@ impl Rig {
         Ok(rig)
     }
 
+    /// Limits the link of the host with the index `at` in each direction, in the units of `tc`.
+    pub(crate) fn limit(&self, at: usize, rate: &str, burst: &str) -> Result<()> {
+        for (netns, device) in [(&self.nodes[at].netns, "eth0".to_owned()), (&self.switch, format!("p{}", at + 1))] {
+            let line = format!("-n {netns} qdisc add dev {device} root tbf rate {rate} burst {burst} latency 100ms");
+            output("tc", &Vec::from_iter(line.split(' ')))?;
+        }
+        Ok(())
+    }
+
+    /// Delays the packets of the first host of a LAN by `ms` in each direction. Not every kernel
+    /// has netem, and a proxy would hide the slow start of TCP.
+    pub(crate) fn delay_first(&self, ms: u32) -> Result<()> {
+        output("sh", &["-c", "command -v wirefilter || apt-get install -qq vde-switch vde-wirefilter"])?;
+        let script = r#"ip link add br1 up type bridge && ip link set p1 master br1 &&
+            for tap in 0 1; do ip tuntap add tap$tap mode tap && ip link set tap$tap up master br$tap; done &&
+            vde_switch --daemon --hub --tap tap1 --sock "$0/vde" &&
+            setsid -f sh -c "sleep infinity | wirefilter -v $0/vde:tap://tap0 -d $1" </dev/null >/dev/null 2>&1"#;
+        let folder = self.folder.to_string_lossy();
+        output("ip", &["netns", "exec", &self.switch, "sh", "-c", script, &folder, &ms.to_string()]).map(drop)
+    }
+
     /// Cuts the power of the host with the index `at`. The link goes first, so that no other host
     /// hears of closed sockets.
     pub(crate) fn power_off(&self, at: usize) -> Result<()> {

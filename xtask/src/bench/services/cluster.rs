@@ -191,7 +191,7 @@ pub(super) fn service(port: u16) -> Value {
 }
 
 /// Returns the response to a request for the page.
-pub(super) fn get(node: &Node, port: u16) -> Option<String> {
+pub(crate) fn get(node: &Node, port: u16) -> Option<String> {
     let address = SocketAddr::new(node.address.parse().ok()?, port);
     let mut stream = TcpStream::connect_timeout(&address, CONNECT_WITHIN).ok()?;
     stream.set_read_timeout(Some(ANSWER_WITHIN)).ok()?;

@@ -51,25 +51,8 @@ pub(super) fn run(is_wanted: impl Fn(&str) -> bool, figures: &mut Figures) -> Re
 
 fn shape(rig: &Rig, link: Link) -> Result<()> {
     match link {
-        Link::Rate(rate, burst) => (1..).zip(&rig.nodes).try_for_each(|(number, node)| {
-            [(&node.netns, "eth0".to_owned()), (&rig.switch, format!("p{number}"))].iter().try_for_each(
-                |(netns, device)| {
-                    let line =
-                        format!("-n {netns} qdisc add dev {device} root tbf rate {rate} burst {burst} latency 100ms");
-                    output("tc", &Vec::from_iter(line.split(' '))).map(drop)
-                },
-            )
-        }),
-        // Not every kernel has netem. A proxy would hide the slow start of TCP.
-        Link::Delay(ms) => {
-            output("sh", &["-c", "command -v wirefilter || apt-get install -qq vde-switch vde-wirefilter"])?;
-            let script = r#"ip link add br1 up type bridge && ip link set p1 master br1 &&
-                for tap in 0 1; do ip tuntap add tap$tap mode tap && ip link set tap$tap up master br$tap; done &&
-                vde_switch --daemon --hub --tap tap1 --sock "$0/vde" &&
-                setsid -f sh -c "sleep infinity | wirefilter -v $0/vde:tap://tap0 -d $1" </dev/null >/dev/null 2>&1"#;
-            let folder = rig.folder.to_string_lossy();
-            output("ip", &["netns", "exec", &rig.switch, "sh", "-c", script, &folder, &ms.to_string()]).map(drop)
-        }
+        Link::Rate(rate, burst) => (0..rig.nodes.len()).try_for_each(|at| rig.limit(at, rate, burst)),
+        Link::Delay(ms) => rig.delay_first(ms),
     }
 }
 

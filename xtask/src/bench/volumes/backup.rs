@@ -1,4 +1,4 @@
-//! Compares a repeated `volume backup` with `restic backup`, each into a folder of its own.
+//! Compares a repeated `backup create` with `restic backup`, each into a folder of its own.
 //!
 //! A container runs with the volume, so shoal also freezes it. restic has its cache.
 
@@ -31,7 +31,7 @@ pub(super) fn run(options: &Options, figures: &mut Figures) -> Result<()> {
     let back_up = |contender: usize| {
         let began = Instant::now();
         let done = if contender == 0 {
-            host.shoal(&["volume", "backup", "--to", &ours, "data"])
+            host.shoal(&["backup", "create", "--to", &ours, "data"])
         } else {
             restic(&["backup", &content])
         };
