@@ -2,10 +2,14 @@
 //! outlives its first host.
 
 mod add;
+mod api_name;
 mod deploy;
+mod guide;
 
 use integration::{Cmd, Host, Scratch, binaries};
 
+/// The guide that this suite executes.
+pub(crate) const GUIDE: &str = "docs/how-to/go-to-production.md";
 /// The files of a web server that is built from `busybox` and `index.html`.
 const FILES: [(&str, &str); 2] = [
     (
@@ -29,7 +33,11 @@ struct Laptop<'a> {
 
 impl<'a> Laptop<'a> {
     fn new(host: &'a Host) -> Self {
-        let laptop = Self { host, files: Scratch::new("laptop") };
+        Self::with_files(host, Scratch::new("laptop"))
+    }
+
+    fn with_files(host: &'a Host, files: Scratch) -> Self {
+        let laptop = Self { host, files };
         std::fs::create_dir(laptop.files.join("shop")).unwrap();
         std::fs::copy(binaries::tool("busybox", "busybox-static"), laptop.files.join("shop/busybox")).unwrap();
         FILES.into_iter().for_each(|(name, text)| laptop.write(name, text));

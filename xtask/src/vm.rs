@@ -4,6 +4,7 @@
 //! (`--lsm`) and load kernel modules (`--drivers`, or with `--lsm`).
 //! With `--systemd`, QEMU emulates Debian's cloud kernel with systemd as PID 1. `--disk` adds a
 //! disk that keeps all writes. The exit code 75 then reboots the VM, and the command runs again.
+//! `--tap` connects the VM's `eth0` to a TAP device of the host.
 
 mod archive;
 mod systemd;
@@ -11,13 +12,16 @@ mod uml;
 
 use crate::shell::Result;
 
-const USAGE: &str = "usage: cargo xtask vm [--systemd [--disk] | --drivers | --lsm apparmor|selinux] -- COMMAND…";
+const USAGE: &str =
+    "usage: cargo xtask vm [--systemd [--disk | --tap DEVICE] | --drivers | --lsm apparmor|selinux] -- COMMAND…";
 
 /// Runs the command after `--` in the VM, and fails if the command fails.
 pub(crate) fn run(args: &[String]) -> Result<()> {
     let drivers = args.first().is_some_and(|flag| ["--drivers", "--lsm"].contains(&flag.as_str()));
     let has_disk = args.get(..2).is_some_and(|flags| flags == ["--systemd", "--disk"]);
+    let tap = args.get(2).filter(|_| args[..2] == ["--systemd", "--tap"]).map(String::as_str);
     let (systemd, module, rest) = match args {
+        [_, _, _, rest @ ..] if tap.is_some() => (true, None, rest),
         [_, _, rest @ ..] if has_disk => (true, None, rest),
         [flag, rest @ ..] if flag == "--drivers" => (false, None, rest),
         [flag, rest @ ..] if flag == "--systemd" => (true, None, rest),
@@ -33,7 +37,7 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
     if has_disk {
         systemd::boot_with_disk(&folder.0, &line)
     } else if systemd {
-        systemd::boot(&folder.0, &line)
+        systemd::boot(&folder.0, &line, tap)
     } else {
         uml::boot(&folder.0, &line, module, drivers)
     }

@@ -9,14 +9,23 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::process::{Child, Stdio};
 
 /// A host with files of its own and an sshd.
-struct Server {
+pub(super) struct Server {
     host: Host,
-    address: Ipv4Addr,
+    pub(super) address: Ipv4Addr,
     sshd: Child,
 }
 
 impl Server {
     fn new(lan: &Lan, laptop: &Laptop<'_>, has_shoal: bool) -> Self {
+        Self::start(lan, laptop, has_shoal, "server")
+    }
+
+    /// Returns an empty server with this host name.
+    pub(super) fn named(lan: &Lan, laptop: &Laptop<'_>, name: &str) -> Self {
+        Self::start(lan, laptop, false, name)
+    }
+
+    fn start(lan: &Lan, laptop: &Laptop<'_>, has_shoal: bool, name: &str) -> Self {
         let keys = laptop.files.path().display();
         let host = Host::new("server").with_private_files(&[laptop.files.path()]);
         let address = lan.plug(&host);
@@ -25,10 +34,11 @@ impl Server {
         let options = [
             format!("-oHostKey={keys}/host"),
             format!("-oAuthorizedKeysFile={keys}/user.pub"),
-            format!("-oSetEnv=PATH={programs}/usr/bin:/bin SHOAL_ROOT={}", host.root().display()),
+            format!("-oSetEnv=PATH={programs}/usr/local/bin:/usr/bin:/bin SHOAL_ROOT={}", host.root().display()),
         ];
         let _ = host.cmd("mkdir").arg("/run/sshd").ok();
-        let sshd = host.cmd(binaries::tool("sshd", "openssh-server"));
+        let sshd = host.cmd("unshare").args(["--uts", "sh", "-c", r#"hostname "$0" && exec "$@""#, name]);
+        let sshd = sshd.arg(binaries::tool("sshd", "openssh-server"));
         let sshd = sshd.args(["-D", "-f", "/dev/null", "-oStrictModes=no", "-oPidFile=none", "-oUsePAM=yes"]);
         let sshd = sshd.args(options).command().stderr(Stdio::null()).spawn().unwrap();
         host.await_listener(22, PATIENCE);
@@ -51,15 +61,16 @@ impl Drop for Server {
 }
 
 /// Gives the laptop an `ssh` that uses the test's keys.
-fn add_keys(laptop: &Laptop<'_>) {
+pub(super) fn add_keys(laptop: &Laptop<'_>) {
     for key in ["host", "user"] {
         let _ = Cmd::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(laptop.files.join(key)).ok();
     }
     let keys = laptop.files.path().display();
     let public = std::fs::read_to_string(laptop.files.join("host.pub")).unwrap();
     std::fs::write(laptop.files.join("known"), format!("* {public}")).unwrap();
+    std::fs::write(laptop.files.join("ssh_config"), "").unwrap();
     let ssh = binaries::tool("ssh", "openssh-client");
-    let options = format!("-F none -i {keys}/user -oUserKnownHostsFile={keys}/known -oBatchMode=yes");
+    let options = format!("-F {keys}/ssh_config -i {keys}/user -oUserKnownHostsFile={keys}/known -oBatchMode=yes");
     std::fs::write(laptop.files.join("ssh"), format!("#!/bin/sh\nexec {} {options} \"$@\"\n", ssh.display())).unwrap();
     std::fs::set_permissions(laptop.files.join("ssh"), std::fs::Permissions::from_mode(0o755)).unwrap();
 }
@@ -142,7 +153,7 @@ fn empty_hosts_become_a_mesh_whose_context_outlives_the_first_host() {
 }
 
 /// Packs a release whose programs run `prologue`, and then the built ones. Returns its path.
-fn release(laptop: &Laptop<'_>, name: &str, prologue: &str) -> String {
+pub(super) fn release(laptop: &Laptop<'_>, name: &str, prologue: &str) -> String {
     let script = r#"mkdir -p $0/bin $0/etc $0/share/shoal $0/systemd && cp $1/install.sh $0 && cp $1/node.env $0/etc &&
         cp -r $1/../../engine/engine/apparmor $0/share/shoal &&
         cp $1/*.service $0/systemd && for name in shoal shoal-full shoal-runtime shoal-monitor shoal-edge shoal-tunnel \
@@ -196,4 +207,17 @@ fn an_upgrade_fails_no_request_and_a_broken_one_ends_at_the_first_node() {
     let _ = b.host.cmd("sh").args(["-c", interrupt]).ok();
     assert!(upgrade(&new).expect_success().stderr.contains("was interrupted"));
     assert!(have("# new") == [true, true] && !b.has("/usr/local/lib/shoal-previous"));
+
+    // If it is killed later, the broken version runs, and must not become the way back.
+    let interrupt = "cd /usr/local && mkdir lib/shoal-previous && cp bin/shoal* lib/shoal-previous && \
+                     echo '# unchecked' >> bin/shoal";
+    let _ = a.host.cmd("sh").args(["-c", interrupt]).ok();
+    assert!(upgrade(&broken).expect_code(1).stderr.contains("was interrupted"));
+    assert_eq!(have("# unchecked"), [false, false]);
+
+    // This stands for a node that was not restarted after `install.sh`.
+    let replaced = "cp /bin/sleep $0 && { (exec -a 'shoal mesh up' $0 300) >/dev/null 2>&1 & } && \
+                    until grep -q '^shoal mesh' /proc/$!/cmdline; do :; done && rm $0";
+    let _ = b.host.cmd("bash").args(["-c", replaced, "/usr/local/lib/shoal-old"]).ok();
+    assert_eq!(upgrade(&new).expect_success().stdout.matches("is up to date").count(), 1);
 }

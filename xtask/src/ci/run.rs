@@ -51,6 +51,8 @@ const SLOW: &[&str] = &[
     "vm::a_project_has_its_parent_cgroup_on_pure_cgroup_v2",
     "dist::the_tarball_and_the_debian_package_install_and_uninstall",
     "docs::patroni",
+    "production::guide::the_guide_works_with_systemd_in_a_virtual_machine",
+    "mesh::status::generated_meshes_lose_each_host_as_predicted",
     // Tests of scale, and long mixes of faults.
     "layers::hostile::many_opaque_markers_over_many_files_end_in_time",
     "locks::histories::histories_under_faults_are_linearizable",

@@ -69,7 +69,7 @@ const BOOT_WITHIN: Duration = Duration::from_secs(120);
 pub(super) fn boot_with_disk(folder: &Path, line: &str) -> Result<()> {
     let _ = shell::output("/sbin/mkfs.ext4", &["-q", &folder.join(DISK).to_string_lossy(), "8G"])?;
     for _ in 0..BOOTS_MAX {
-        boot(folder, line)?;
+        boot(folder, line, None)?;
         if !wants_reboot(folder) {
             return Ok(());
         }
@@ -87,12 +87,12 @@ fn wants_reboot(folder: &Path) -> bool {
 ///
 /// On a busy host, the emulated kernel can lose its timer and hang before it starts any program.
 /// Only then is the VM started a second time.
-pub(super) fn boot(folder: &Path, line: &str) -> Result<()> {
+pub(super) fn boot(folder: &Path, line: &str, tap: Option<&str>) -> Result<()> {
     let log = folder.join("log");
-    match boot_once(folder, line) {
+    match boot_once(folder, line, tap) {
         Err(error) if log.exists() && !has_booted(&log) => {
             eprintln!("{error}; starting the machine again");
-            boot_once(folder, line)
+            boot_once(folder, line, tap)
         }
         result => result,
     }
@@ -116,7 +116,7 @@ fn wait_for_boot(machine: &mut Child, log: &Path) -> Result<()> {
     Ok(())
 }
 
-fn boot_once(folder: &Path, line: &str) -> Result<()> {
+fn boot_once(folder: &Path, line: &str, tap: Option<&str>) -> Result<()> {
     let kernel = Kernel::find()?;
     let initrd = folder.join("initrd");
     let status = folder.join("status");
@@ -125,7 +125,7 @@ fn boot_once(folder: &Path, line: &str) -> Result<()> {
     write(&status, b"")?;
     let socket = folder.join("root.sock");
     let mut share = share(&socket)?;
-    let ended = qemu(&kernel, &initrd, &socket, &status, &log);
+    let ended = qemu(&kernel, &initrd, &socket, &status, &log, tap);
     // virtiofsd normally exits with the VM, but must be killed if the VM did not start.
     let _ = share.kill();
     let _ = share.wait();
@@ -139,8 +139,12 @@ fn boot_once(folder: &Path, line: &str) -> Result<()> {
     })
 }
 
-fn qemu(kernel: &Kernel, initrd: &Path, socket: &Path, status: &Path, log: &Path) -> Result<()> {
+fn qemu(kernel: &Kernel, initrd: &Path, socket: &Path, status: &Path, log: &Path, tap: Option<&str>) -> Result<()> {
     let mut command = in_own_session("qemu-system-x86_64");
+    if let Some(device) = tap {
+        command.args(["-netdev", &format!("tap,id=lan,ifname={device},script=no,downscript=no")]);
+        command.args(["-device", "virtio-net-pci,netdev=lan,romfile="]);
+    }
     let disk = initrd.with_file_name(DISK);
     if disk.exists() {
         command.args(["-drive", &format!("file={},format=raw,if=virtio,cache=unsafe", disk.display())]);
