@@ -127,6 +127,10 @@ fn the_holder_is_at_another_site_and_stays_until_it_is_drained_or_long_down() {
         case.send(&Event::Policy(id(n), Some(drain.clone())));
     }
     assert_eq!(case.target(), Ok((case.home + 2) % 4), "the home's site is better than none");
+    case.row.target = Some(id((case.home + 2) % 4));
+    case.copy_to((case.home + 2) % 4, 4);
+    case.send(&Event::Policy(id(holder), None));
+    assert_eq!(case.target(), Ok(holder), "the copy returns to the other site");
 }
 
 #[test]

@@ -168,7 +168,7 @@ impl Cluster {
 
 impl Core {
     /// Chooses the node for the next copy of the volumes in this node's `row`. The last target
-    /// stays while it qualifies. A new one is at another site if possible.
+    /// stays while it qualifies, but yields to a node at another site if it is at this one.
     ///
     /// # Errors
     /// The reason why no node can take the copy now.
@@ -185,11 +185,6 @@ impl Core {
                 && group.slots.iter().all(|slot| allowed(slot.service, node).is_ok())
                 && refusal(node).is_none()
         };
-        match row.target.as_ref().or(holder).and_then(|id| self.nodes.get(id)).filter(keeps_place) {
-            Some(node) if node.liveness == NodeLiveness::Alive => return Ok(node.id.clone()),
-            Some(node) => return Err(TargetError::HolderSilent { holder: node.name().to_owned() }),
-            None => {}
-        }
         let mut slots = group.slots.clone();
         for slot in &mut slots {
             slot.volumes.retain(|volume| row.volumes.contains_key(volume));
@@ -200,12 +195,28 @@ impl Core {
             let nodes: Vec<&Node> = self.trusted().filter(fits).collect();
             relocate::plan(&slots, nodes.iter().copied(), &mut self.usage.used.clone(), |node, _| refusal(node))
         };
-        match choose(true).or_else(|_| choose(false)) {
+        let present = row.target.iter().chain(holder).filter_map(|id| self.nodes.get(id)).find(keeps_place);
+        let plan = match present {
+            Some(node) if Some(&node.facts.site) != site => return stay_on(node),
+            Some(node) => match choose(true) {
+                Err(_) => return stay_on(node),
+                plan => plan,
+            },
+            None => choose(true).or_else(|_| choose(false)),
+        };
+        match plan {
             Ok(plan) => plan.into_values().next().ok_or(TargetError::NoVolume),
             Err(error) if error.source.total == 0 => Err(TargetError::NoOtherNode),
             Err(error) => {
                 Err(TargetError::NoneFits { reasons: [vec![error.source.to_string()], error.refusals].concat() })
             }
         }
+    }
+}
+
+fn stay_on(holder: &Node) -> Result<NodeId, TargetError> {
+    match holder.liveness {
+        NodeLiveness::Alive => Ok(holder.id.clone()),
+        _ => Err(TargetError::HolderSilent { holder: holder.name().to_owned() }),
     }
 }
