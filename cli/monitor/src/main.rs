@@ -29,6 +29,10 @@ fn command(arguments: &[OsString]) -> u8 {
     if arguments.first().is_some_and(|first| first == "--init" || first == "--") {
         return engine::host::init::main(&arguments[1..]);
     }
+    if arguments == ["--version"] {
+        println!("shoal-monitor {}", env!("CARGO_PKG_VERSION"));
+        return 0;
+    }
     if arguments.first().is_some_and(|first| first == "resolver") {
         protect_from_oom(MONITOR_OOM_SCORE);
         return end(network::host::resolver_main(&arguments[1..]));

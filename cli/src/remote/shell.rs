@@ -6,7 +6,7 @@ use client::Client;
 use std::io::{self, Read, Write};
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 use tempfile::TempDir;
 
 /// The hidden command that connects its stdin and stdout to the socket of its host's node.
@@ -24,12 +24,14 @@ pub(crate) struct Shell {
     /// Has the socket of the shared connection.
     folder: TempDir,
     uses_sudo: bool,
+    /// The command that holds the lock until its stdin ends.
+    lock: Option<Child>,
 }
 
 impl Shell {
     /// Logs in. `ssh` may ask the user for a password, or about the host's key.
     pub(crate) fn open(ssh: Ssh) -> Result<Self, Error> {
-        let shell = Self { ssh, folder: private_folder()?, uses_sudo: false };
+        let shell = Self { ssh, folder: private_folder()?, uses_sudo: false, lock: None };
         let status = shell.command("true").stdin(Stdio::null()).status();
         match status.map_err(|error| Error::from(error).context("failed to start ssh"))? {
             status if status.success() => Ok(shell),
@@ -43,6 +45,18 @@ impl Shell {
         self.run("true", Stdio::null()).map(drop).map_err(|error| {
             error.context("failed to use sudo").hint("log in as root, or let the user run sudo without a password")
         })
+    }
+
+    /// Locks the file `path` until this log-in ends. Returns false if another has it for 3 s.
+    pub(crate) fn lock(&mut self, path: &str) -> Result<bool, Error> {
+        let script = format!(
+            "umask 077; exec 9>{path} && for _ in 1 2 3; do flock -n 9 && echo y && exec cat; \
+             [ $? = 1 ] || exit; sleep 1; done && echo n"
+        );
+        let child = self.lock.insert(self.command(&script).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?);
+        let mut answer = [0];
+        let read = child.stdout.as_mut().map_or(Ok(()), |output| output.read_exact(&mut answer));
+        read.map(|()| answer == *b"y").map_err(|_| Error::new(format!("failed to lock {path}")))
     }
 
     /// Returns the name or address that `~/.ssh/config` gives the host.
@@ -95,6 +109,9 @@ impl Shell {
 
 impl Drop for Shell {
     fn drop(&mut self) {
+        if let Some(mut lock) = self.lock.take() {
+            let _ = lock.wait();
+        }
         let _ = Command::new("ssh").args([&self.control_path(), "-Oexit"]).args(self.ssh.login()).output();
     }
 }

@@ -57,6 +57,7 @@ fn mesh_up_restarts_a_running_node_with_new_settings_or_keeps_the_former_ones() 
     let refused = up("--detach --api 192.0.2.1:4443").expect_failure();
     assert!(refused.stderr.contains("its former ones") && refused.stderr.contains("192.0.2.1"), "{refused:?}");
     assert!(up("--detach --consul 192.0.2.1:8500").expect_failure().stderr.contains("Consul's API"));
+    assert!(up("--detach --gelf 192.0.2.1:12201").expect_failure().stderr.contains("GELF"));
     assert_eq!(url(), "https://127.0.0.1:4443");
     assert_eq!(node.shoal(["ps", "-q"]).ok(), containers);
 }

@@ -16,6 +16,8 @@ use text::words::printable;
 /// The folder in which the package is unpacked. Only root can write there, and unlike `/tmp` it
 /// allows programs. The next run removes the remains of an interrupted one.
 pub(super) const UNPACKED: &str = "/usr/local/lib/shoal-new";
+/// The file that each command locks while it uses [`UNPACKED`] or replaces programs.
+const LOCK: &str = "/run/shoal-install.lock";
 /// The programs beside this one. `shoal` executes the others.
 pub(super) const PROGRAMS: [&str; 7] =
     ["shoal", "shoal-full", "shoal-runtime", "shoal-monitor", "shoal-edge", "shoal-tunnel", "shoal-backup"];
@@ -79,7 +81,13 @@ impl Package {
         };
         let script = format!("rm -rf {UNPACKED} && mkdir -p {UNPACKED} && cd {UNPACKED} && {unpack}");
         shell.run(&script, self.open()?.into()).map_err(|error| error.context("failed to copy the programs"))?;
-        let version = shell.run(&format!("{UNPACKED}/bin/shoal --version"), Stdio::null());
+        // Running containers would hide a program that cannot start.
+        let script = format!(
+            "cd {UNPACKED}/bin && for name in {}; do version=$(./$name --version) || \
+             {{ echo $name has ended with $? >&2; exit 1; }}; done && ./shoal --version",
+            PROGRAMS.join(" ")
+        );
+        let version = shell.run(&script, Stdio::null());
         version.map_err(|error| error.context("shoal does not start there").hint(other_package))
     }
 
@@ -104,14 +112,18 @@ impl Package {
     }
 }
 
-/// Logs in to `[USER@]HOST[:PORT]`, and becomes root there.
+/// Logs in to `[USER@]HOST[:PORT]`, becomes root there, and keeps other installations away.
 pub(super) fn log_in(host: &str) -> Result<Shell, Error> {
     let url = format!("ssh://{}", host.strip_prefix("ssh://").unwrap_or(host));
     let Ok(Endpoint::Ssh(ssh)) = Endpoint::new(&url, None, None) else {
         return Err(Error::new(format!("invalid host {host:?}")).hint("use [USER@]HOST[:PORT]").code(2));
     };
     let mut shell = Shell::open(ssh)?;
-    shell.become_root().map(|()| shell)
+    shell.become_root()?;
+    match shell.lock(LOCK)? {
+        true => Ok(shell),
+        false => Err(Error::new("another `mesh add` or `mesh upgrade` works on it, or it is named twice")),
+    }
 }
 
 pub(super) fn remove_unpacked(shell: &Shell) {

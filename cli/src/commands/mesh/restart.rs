@@ -9,6 +9,7 @@ use crate::error::Error;
 use crate::output::plan::{self, Consent};
 use crate::remote::caller;
 use client::request;
+use std::net::{TcpListener, UdpSocket};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -46,8 +47,10 @@ pub(super) fn with_settings(global: &Global, settings: SavedSettings, yes: bool)
     let saved = check_sockets(global, &settings, &former).and_then(|()| settings.clone().save(&folder));
     let Err(cause) = saved.and_then(|()| starter.start(global)) else {
         if !settings.are_saved(&folder)? {
-            return Err(Error::new("the node was restarted, but other flags override the new settings")
-                .hint("remove them from /etc/shoal/node.env or config.toml, and repeat the command"));
+            return Err(Error::new(
+                "the node was restarted, but other flags or another command override the new settings",
+            )
+            .hint("remove them from /etc/shoal/node.env or config.toml, and repeat the command"));
         }
         eprintln!("the node was restarted with the new settings");
         println!("{}", client.call(&request::Status)?.status.id);
@@ -66,6 +69,10 @@ pub(super) fn with_settings(global: &Global, settings: SavedSettings, yes: bool)
 fn check_sockets(global: &Global, settings: &SavedSettings, former: &SavedSettings) -> Result<(), Error> {
     if let Some(address) = settings.docker_api.as_ref().filter(|_| settings.docker_api != former.docker_api) {
         drop(service::node_task(global, address)?);
+    }
+    if let Some(address) = settings.gelf.as_ref().filter(|_| settings.gelf != former.gelf) {
+        let bound = UdpSocket::bind(address).and_then(|_| TcpListener::bind(address));
+        bound.map_err(|error| Error::from(error).context(format!("failed to listen for GELF on {address}")))?;
     }
     if settings.consul == former.consul { Ok(()) } else { settings.consul.bind().map(drop) }
 }

@@ -16,6 +16,7 @@ use crate::remote::shell::{DIAL_COMMAND, Shell};
 use client::{Client, request};
 use p2p::membership::Liveness;
 use scheduler::condition::{Condition, Kind};
+use scheduler::disruption::DisruptionPlan;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -37,6 +38,7 @@ const EXPECTED: [Kind; 2] = [Kind::VersionsDiffer, Kind::FallbackSite];
 const RUNS_INSTALLED: &str = r"for exe in $(find /proc/[0-9]*/exe -lname '*/shoal* (deleted)' 2>/dev/null); do
     test ${exe%exe}ns/net -ef /proc/self/ns/net && tr '\0' ' ' < ${exe%exe}cmdline | grep -Eq ' mesh (up|join)' && exit 1
     done; true";
+const STOP_PLAN: request::Down = request::Down { reboot: false, dry_run: true, confirm: false };
 /// The exit code if some nodes were left out.
 const PARTLY: u8 = 3;
 
@@ -88,7 +90,7 @@ pub(crate) fn run(global: &Global, upgrade: &Upgrade) -> Result<(), Error> {
     let mut hosts = Vec::new();
     for label in labels {
         eprintln!("Checking {label}");
-        let host = Host::check(label, &package, &mut mesh, upgrade.dry_run);
+        let host = Host::check(label, &package, &mut mesh, upgrade);
         hosts.push(host.map_err(|error| error.context(format!("failed to check {label}; no node was upgraded")))?);
     }
     // A worker knows no conditions, so a member is asked about it.
@@ -108,6 +110,9 @@ pub(crate) fn run(global: &Global, upgrade: &Upgrade) -> Result<(), Error> {
         host.upgrade(upgrade, member)
             .map_err(|error| error.maybe_hint(rest.map(|rest| format!("not upgraded either: {rest}"))))?;
     }
+    if upgrade.dry_run && hosts.len() > 1 {
+        eprintln!("Each plan is for the mesh as it is. A replica that switches to a later host stops twice.");
+    }
     if let Some(Ok(all)) = (!upgrade.dry_run).then(|| member.call(&request::Conditions)) {
         let moved = all.iter().filter(|it| it.is_problem() && it.kind == Kind::FallbackSite);
         warn(&Vec::from_iter(moved.map(|it| printable(&format!("{}; {}", conditions::line(it), it.remedy)))));
@@ -119,6 +124,12 @@ pub(crate) fn run(global: &Global, upgrade: &Upgrade) -> Result<(), Error> {
         }
         None => Ok(()),
     }
+}
+
+/// Prints the effects of a node's stop, and asks if they do harm.
+fn confirm(stop: &DisruptionPlan, yes: bool) -> Result<(), Error> {
+    plan::announce(&stop.effects);
+    if stop.has_harm() { prompt::confirmed("Upgrade the node anyway?", yes) } else { Ok(()) }
 }
 
 /// The nodes of the selected context.
@@ -152,8 +163,14 @@ impl KnownHosts {
 
 impl<'a> Host<'a> {
     /// Logs in and unpacks `package`. The host's node must run, and must be in `mesh`.
-    fn check(label: &'a str, package: &'a Package, mesh: &mut Option<String>, dry_run: bool) -> Result<Self, Error> {
-        let host = Self { label, shell: log_in(label)?, package };
+    fn check(
+        label: &'a str,
+        package: &'a Package,
+        mesh: &mut Option<String>,
+        upgrade: &Upgrade,
+    ) -> Result<Self, Error> {
+        let advice = "to leave it out, name the others: shoal mesh upgrade USER@HOST…";
+        let host = Self { label, shell: log_in(label).map_err(|error| error.hint(advice))?, package };
         let installed = host.run("readlink -f \"$(dirname \"$(command -v shoal)\")\"")?;
         if installed != package.folder() {
             let text = format!(
@@ -164,8 +181,14 @@ impl<'a> Host<'a> {
             return Err(Error::new(text).hint("use a .deb for /usr/bin, and anything else for /usr/local/bin"));
         }
         // Even if the new version runs, nothing has judged it yet.
-        if !dry_run && host.is_interrupted() {
-            eprintln!("An earlier upgrade of {label} was interrupted; starting its former version");
+        let is_interrupted = host.is_interrupted();
+        if is_interrupted {
+            eprintln!("An earlier upgrade of {label} was interrupted, so its former version is started first");
+        }
+        if is_interrupted && !upgrade.dry_run {
+            if let Ok(stop) = host.shell.client().call(&STOP_PLAN) {
+                confirm(&stop, upgrade.yes)?;
+            }
             host.restore()?;
         } else if host.run(&format!("shoal {DIAL_COMMAND}")).is_err() {
             return Err(Error::new("its node does not run").hint(format!("start it: shoal mesh add {label}")));
@@ -191,17 +214,14 @@ impl<'a> Host<'a> {
         let unchanged =
             |error: Error| error.context(format!("failed to upgrade {label}, whose programs are unchanged"));
         let client = self.shell.client();
-        let stop = client.call(&request::Down { reboot: false, dry_run: true, confirm: false });
+        let stop = client.call(&STOP_PLAN);
         let stop = stop.map_err(|error| unchanged(error.into()))?;
         if *dry_run {
             println!("{label} would be upgraded: {}", plan::preview(&stop).replace('\n', "\n  "));
             return Ok(());
         }
         eprintln!("Upgrading {label}");
-        plan::announce(&stop.effects);
-        if stop.has_harm() {
-            prompt::confirmed("Upgrade the node anyway?", *yes).map_err(unchanged)?;
-        }
+        confirm(&stop, *yes).map_err(unchanged)?;
         let before = Health::of(&client, member).map_err(unchanged)?;
         // Without `--yes`, the node refuses harm that has come up since the plan.
         let consent = if stop.has_harm() { " --yes" } else { "" };
