@@ -51,7 +51,7 @@ const IMAGES_FOR_MEMBERS: [&str; 11] =
 /// Commands that systemd units start. Only a flag sends them to another host.
 const STARTED_BY_PROGRAMS: [&str; 4] = ["boot", "mesh up", "system service", "image serve"];
 /// Commands outside of [`Scope::Mesh`], or below `mesh`, that need nothing but a node's API.
-const API_ONLY: [&str; 13] = [
+const API_ONLY: [&str; 14] = [
     "grep",
     "query",
     "search",
@@ -65,6 +65,7 @@ const API_ONLY: [&str; 13] = [
     "mesh token ls",
     "mesh conflicts ls",
     "volume failover",
+    "volume move",
 ];
 /// Commands of the mesh whose result depends on the node, so that no other member may serve them.
 const ABOUT_ONE_NODE: [&str; 5] = ["mesh status", "mesh rtt", "lock", "volume create", "volume import"];
@@ -200,7 +201,7 @@ pub(crate) fn select(flag: &mut Option<Selection>, matches: &clap::ArgMatches) -
     let ends_tokens = ENDING_TOKENS.contains(&parsed.name.as_str());
     let is_api_only = API_ONLY.contains(&parsed.name.as_str()) || adopts_in_mesh || ends_tokens;
     let is_of_mesh = super::scope(group) == Some(Scope::Mesh) && group != "mesh" || is_api_only;
-    let selection = if is_of_mesh { member()? } else { selection };
+    let selection = if is_of_mesh || spans_the_mesh(&parsed) { member()? } else { selection };
     selection.report_failover()?;
     if is_of_mesh
         && let (_, Endpoint::Https(target)) = selection.endpoint()?
@@ -211,6 +212,22 @@ pub(crate) fn select(flag: &mut Option<Selection>, matches: &clap::ArgMatches) -
         return Ok(None);
     }
     Ok(Some(selection))
+}
+
+/// Returns true for a command that a node's host runs, but whose result is the same on each member.
+fn spans_the_mesh(parsed: &Parsed<'_>) -> bool {
+    let is_folder = |target: &str| target != "mesh" && !target.starts_with("s3:");
+    match parsed.name.as_str() {
+        "mesh doctor" | "mesh rebalance" => true,
+        "volume ls" => !parsed.flag("quiet") && ["format", "filter"].iter().all(|id| parsed.typed(id).is_none()),
+        // Without `NODE:`, this may replace a volume of the host that runs it.
+        "backup restore" if parsed.flag("replace") && !parsed.texts("volume").any(|it| it.contains(':')) => false,
+        name => {
+            name.starts_with("backup ")
+                && !parsed.flag("local")
+                && !["to", "from", "file", "import"].into_iter().flat_map(|id| parsed.texts(id)).any(is_folder)
+        }
+    }
 }
 
 /// Returns the selected node if the token for it is that of a user or a robot.
@@ -241,7 +258,17 @@ pub(crate) fn run(selection: &Selection, words: &[OsString], matches: &clap::Arg
     }
     let id_file = cidfile.or_else(|| parsed.path("digestfile"));
     request.id_file = id_file.is_some();
+    let advice = match (selection, &endpoint) {
+        (Selection::Context(name), Endpoint::Https(_)) => {
+            Some(format!("this command acts on one host; choose another: shoal context update {name} --host URL"))
+        }
+        _ => None,
+    };
     let code = Connection::open(url, endpoint, &parsed.typed_name)
+        .map_err(|error| match error.summary().contains("failed to connect") {
+            true => error.maybe_hint(advice),
+            false => error,
+        })
         .and_then(|connection| output.receive(Call { connection, request, input, id_file }));
     if let Some(path) = cidfile.filter(|path| fs::metadata(path).is_ok_and(|found| found.len() == 0)) {
         fs::remove_file(path).ok();

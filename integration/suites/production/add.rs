@@ -90,7 +90,11 @@ fn a_failed_check_names_its_cure_and_changes_no_host() {
     };
     let both = format!("a=root@{} b=root@{}", a.address, b.address);
     refused(format!("root@{} root@{}", a.address, b.address), &["another node has the name", "NAME=root@"]);
-    refused(format!("{both} c=root@{}", a.address), &["failed to open port 4700/tcp"]);
+    refused(format!("{both} c=root@{}", a.address), &["it is named twice"]);
+    let mut listener = b.host.cmd("nc").args(["-lk", "4700"]).command().spawn().unwrap();
+    b.host.await_listener(4700, PATIENCE);
+    refused(both.clone(), &["failed to open port 4700/tcp"]);
+    let _ = (listener.kill(), listener.wait());
     refused(format!("{both} c=root@{}:23", b.address), &["Connection refused"]);
     let rules = "table ip cloud { chain in { type filter hook prerouting priority 0; udp dport 4790 drop; \
                  tcp dport 4702 reject; }; }";
@@ -144,9 +148,13 @@ fn empty_hosts_become_a_mesh_whose_context_outlives_the_first_host() {
     let outcome = shoal("deploy").run().expect_success();
     assert!(outcome.stderr.contains("does not answer; using the member"), "{outcome:?}");
     laptop.sees(b.address, "two");
+    for line in ["volume ls", "backup ls", "backup key", "mesh rebalance"] {
+        let outcome = shoal(line).run();
+        assert!(outcome.stderr.contains("using the member") && !outcome.stderr.contains("failed to"), "{outcome:?}");
+    }
     // These would otherwise act on the wrong host.
     lan.cable(2, true);
-    for line in ["mesh leave --yes", "node drain self", "ps"] {
+    for line in ["mesh leave --yes", "node drain self", "ps", "backup restore --replace data"] {
         let outcome = shoal(line).run().expect_failure();
         assert!(outcome.stderr.contains(&format!("failed to connect to https://{}", a.address)), "{outcome:?}");
     }
@@ -193,6 +201,8 @@ fn an_upgrade_fails_no_request_and_a_broken_one_ends_at_the_first_node() {
         assert!(outcome.stderr.contains(text), "{outcome:?}");
     }
     assert_eq!(have("# old"), [true, true]);
+    let no_runtime = release(&laptop, "no-runtime", r#"[ "${0##*/}" != shoal-runtime ] || exit 9"#);
+    assert!(upgrade(&no_runtime).expect_code(1).stderr.contains("shoal-runtime has ended with 9"));
     let _ = upgrade(&new).expect_success();
     assert_eq!(have("# new"), [true, true]);
     assert_eq!(upgrade(&new).expect_success().stdout.matches("is up to date").count(), 2);

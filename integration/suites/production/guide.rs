@@ -23,6 +23,7 @@ shoal() {
     "mesh add") command shoal "$@" --package "$OLD" ;;
     "mesh upgrade") under_load command shoal "$@" --package "$NEW" --monitor 2s ;;
     "deploy ") tar -c busybox | command shoal import -c "CMD $DATABASE" - postgres:17 && command shoal "$@" ;;
+    "backup key") command shoal "$@" && ! (command shoal status -o json || true) | grep key-unsaved >&2 ;;
     *) command shoal "$@" ;;
   esac
 }
@@ -43,7 +44,7 @@ settle() { # RISK: waits until that is all which `status` reports
   done
   shoal status --all
 }
-socat TCP-LISTEN:9000,fork SYSTEM:'echo HTTP/1.0 200 OK; echo Content-Length\: 0; echo; cat >/dev/null' >/dev/null 2>&1 &
+socat TCP-LISTEN:9000,fork SYSTEM:'read line; echo HTTP/1.0 200 OK; echo Content-Length\: 0; echo; cat >/dev/null' >/dev/null 2>&1 &
 "#;
 
 /// Runs after the guide.
@@ -53,6 +54,9 @@ for host in a b c; do ssh root@$host grep -q "'# new'" /usr/local/bin/shoal; don
 shoal service logs --raw shop_db > ../committed
 shoal service exec shop_db /busybox cat $ROWS > ../rows
 [ -s ../committed ] && ! grep -vFxf ../rows ../committed || exit 1
+shoal service ps shop_db --filter desired-state=running --format '{{.Node}}' > ../home
+shoal volume move "$(cat ../home):shop_data" | grep -v -e "^$(cat ../home):" -e ^c:
+shoal service exec shop_db /busybox cat $ROWS | grep -vFxf - ../rows && exit 1
 echo web runs on $(shoal service ps shop_web --filter desired-state=running --format '{{.Node}}' | sort)
 settle ''
 "#;

@@ -40,6 +40,6 @@ pub fn serve(operations: &mut Operations, context: &Arc<Context>) {
     operation::add! { operations, context:
         LockStatus, LockRecover, Status, Health, Conditions, Controllers, Members, Evict, Leave, Down, TokenCreate,
         TokenList, TokenRevoke, ConflictList, Metrics, NodeList, NodeGet, NodeDrainPlan, NodePatch, EvictCompromised,
-        RotateKeys, Sites, ApiMembers
+        RotateKeys, Sites, ApiMembers, VolumeMove
     }
 }

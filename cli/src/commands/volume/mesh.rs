@@ -164,7 +164,7 @@ pub(super) fn row(view: &VolumeView) -> Value {
         "Backup": crate::output::backups::cell(&view.backups),
         "Standby": match (&view.standby, &volume.superseded_by) {
             (Some(standby), _) => standby_cell(standby),
-            (None, Some(node)) => format!("promoted on {node}; this is the old data"),
+            (None, Some(node)) => format!("now on {node}; this is the old data"),
             (None, None) => view.loss.as_ref().map(|loss| format!("old data of the loss {loss}")).unwrap_or_default(),
         },
     })

@@ -39,6 +39,14 @@ endpoints! {
         node: Option<String>,
     };
 
+    /// Move a replica and its volumes to the best other node, with every write
+    ///
+    /// The answer names that node. The move continues if the caller disconnects.
+    VolumeMove(volume): Operator POST "/v1/volume-moves/{volume}" => Done, {
+        /// The node that has the volume: name, id or id prefix [default: this node]
+        node: Option<String>,
+    } where for_page: false, needs_member: true;
+
     /// Start a replica on the standby copy of its volumes; 425 while its old lease lasts
     VolumePromote(volume): Developer[volume] POST "/v1/volume-standbys/{volume}" => crate::view::VolumePromotion, {
         /// The number of the replica, counted from 1

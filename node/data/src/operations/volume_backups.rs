@@ -14,16 +14,23 @@ use crate::Context;
 use crate::backups::state::Rehearsal;
 use crate::backups::{Destination, Listing, Repository};
 use backup::{Action, Chore, Error, ErrorKind, Filter, Key, SnapshotInfo, Verified};
+use base::poll::Attempts;
 use client::view::{BackupJob, Confidential, RecoveryKeys, Repositories, SnapshotView, SnapshotsAsk};
 use client::{Problem, request};
 use jobs::Work;
 use operation::context::given;
 use operation::{Call, Operation};
+use scheduler::condition::Kind;
+use scheduler::core::Core;
 use service::{BackupPolicy, BackupTarget, NodeId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 use text::quantity::show_total;
 use text::words::counted;
+
+/// The time in which each member has checked its health, and has published the result.
+const CHECKED_WITHIN: Duration = Duration::from_secs(12);
 
 /// Maximum number of volumes or targets in a request.
 const NAMES_MAX: usize = 256;
@@ -130,8 +137,14 @@ impl Operation<Context> for request::RecoveryKeyShow {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<RecoveryKeys, Problem> {
         context.audit(call, "show the recovery key").await?;
         let backups = &context.backups;
+        let ends_condition = !self.preview && backups.has_unseen_key().await;
         let keys = if self.preview { backups.keys().await } else { backups.show_keys(&call.actor).await };
         let keys = keys.map_err(Problem::failed)?;
+        // Each member reports the condition until its next check, and the caller may look at once.
+        let is_reported =
+            |core: &Core, now| core.recent_conditions(now).all().any(|it| it.kind == Kind::RecoveryKeyUnsaved);
+        let mut attempts = Attempts::within(CHECKED_WITHIN, CHECKED_WITHIN / 50);
+        while ends_condition && context.query(is_reported).await.unwrap_or_default() && attempts.again().await {}
         Ok(RecoveryKeys { keys: keys.iter().map(|key| Confidential(key.expose().to_owned())).collect() })
     }
 }

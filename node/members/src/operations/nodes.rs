@@ -35,7 +35,7 @@ impl Operation<Context> for request::NodeDrainPlan {
     async fn run(self, context: &Arc<Context>, _: &Call) -> Result<DisruptionPlan, Problem> {
         let node = find(context, &self.node).await?;
         let targets = match self.volumes {
-            Some(VolumesAtDrain::Move) => drain::plan(&context.storage, &node.id, false).await?,
+            Some(VolumesAtDrain::Move) => drain::plan(&context.storage, &node.id, None, false).await?,
             Some(VolumesAtDrain::Leave) | None => drain::Targets::new(),
         };
         let mut effects = disruption::effects(context, &node.id, Departure::Drain, &targets, BTreeSet::new()).await?;
@@ -93,7 +93,7 @@ impl Operation<Context> for request::NodePatch {
         // Plan the volume moves before writing anything. If no node can take a volume, the request
         // then fails without having changed the node.
         let plan = match request.volumes {
-            Some(VolumesAtDrain::Move) => Some(drain::plan(&context.storage, &node.id, true).await?),
+            Some(VolumesAtDrain::Move) => Some(drain::plan(&context.storage, &node.id, None, true).await?),
             Some(VolumesAtDrain::Leave) => None,
             None => Some(drain::Targets::new()),
         };

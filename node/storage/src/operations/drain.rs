@@ -33,8 +33,9 @@ struct Step {
 }
 
 /// Chooses and checks targets for the service volumes on `node`, and changes nothing in the table.
-/// With `fetch`, also has the targets start to fetch the images.
-pub async fn plan(context: &Context, node: &NodeId, fetch: bool) -> Result<Targets, Problem> {
+/// With `only`, leaves out all but that volume and those that must stay with it. With `fetch`, also
+/// has the targets start to fetch the images.
+pub async fn plan(context: &Context, node: &NodeId, only: Option<&str>, fetch: bool) -> Result<Targets, Problem> {
     let source = node.clone();
     if let Some(name) =
         context.handle.query(move |core, _| core.unmovable_service(&source).map(str::to_owned)).await.flatten()
@@ -46,7 +47,8 @@ pub async fn plan(context: &Context, node: &NodeId, fetch: bool) -> Result<Targe
     'plan: loop {
         let source = node.clone();
         let known = refusals.clone();
-        let steps = context.handle.query(move |core, _| choose(core, &source, &known)).await;
+        let only = only.map(str::to_owned);
+        let steps = context.handle.query(move |core, _| choose(core, &source, only.as_deref(), &known)).await;
         let steps = steps.ok_or_else(Problem::ending)?.map_err(|error| refused(&error.to_string()))?;
         let mut incoming: BTreeMap<&NodeId, u64> = BTreeMap::new();
         for step in &steps {
@@ -69,13 +71,22 @@ fn refused(reason: &str) -> Problem {
 }
 
 /// Chooses targets from the replicated state. Skips volumes that already move to a living node.
-fn choose(cluster: &Cluster, source: &NodeId, refusals: &Refusals) -> Result<Vec<Step>, RelocateError> {
+fn choose(
+    cluster: &Cluster,
+    source: &NodeId,
+    only: Option<&str>,
+    refusals: &Refusals,
+) -> Result<Vec<Step>, RelocateError> {
     let lives = |id: &NodeId| {
         cluster
             .nodes()
             .any(|node| node.id == *id && matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Suspect))
     };
     let mut slots = cluster.slots_with_data(source);
+    if let Some(only) = only {
+        let group = relocate::groups(&slots).into_iter().find(|all| all.iter().any(|it| it.volumes.contains(only)));
+        slots = group.into_iter().flatten().cloned().collect();
+    }
     for row in cluster.homes().filter(|row| row.node == *source && row.moving_to.as_ref().is_some_and(lives)) {
         slots.iter_mut().for_each(|slot| slot.volumes.retain(|volume| *volume != row.volume));
     }

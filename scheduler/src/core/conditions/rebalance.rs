@@ -48,8 +48,8 @@ impl Diagnosis<'_> {
             return Some(condition.severity(Severity::Info).remedy("no node there can run it; see: shoal node ls"));
         }
         let name = node.name();
-        let remedy = if !crate::home::kept(spec, &row.service_id, &row.slot).is_empty() {
-            format!("move it back: shoal node drain --move-volumes {name}; then: shoal node activate {name}")
+        let remedy = if let Some(kept) = crate::home::kept(spec, &row.service_id, &row.slot).first() {
+            format!("as an operator, move it back: shoal volume move {name}:{}", kept.volume)
         } else if crate::core::rebalance::is_pinned(spec) {
             format!("start it anew: shoal service restart {}", spec.name)
         } else {

@@ -78,7 +78,9 @@ pub(crate) fn saved(target: &str, snapshot: &SnapshotInfo, frozen_ms: Option<u64
         facts.push(show_total(snapshot.added_bytes) + " added");
     }
     facts.extend(frozen_ms.map(|ms| format!("frozen for {ms} ms")));
-    eprintln!("backed up {} to {target}: {}", volumes(snapshot), facts.join(", "));
+    // One write, because a remote client gets stdout and stderr in separate streams.
+    let line = format!("backed up {} to {target}: {}\n", volumes(snapshot), facts.join(", "));
+    eprint!("{line}");
     println!("{}", snapshot.short_id());
 }
 

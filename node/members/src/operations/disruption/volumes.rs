@@ -1,11 +1,13 @@
-//! Moves volumes to the nodes of their standby copies, and waits until their replicas run there.
+//! Moves volumes off a node that is not drained, and waits until their replicas run again.
 
 use crate::Context;
 use base::poll::Attempts;
-use client::ProblemKind;
-use operation::Call;
+use client::view::Done;
+use client::{Problem, ProblemKind, request};
+use operation::{Call, Operation};
 use scheduler::core::Core;
 use service::{NodeId, Phase};
+use std::sync::Arc;
 use std::time::Duration;
 use storage::operations::drain::{self, Targets};
 use text::quantity::show_duration;
@@ -13,6 +15,8 @@ use tokio::time::Instant;
 
 /// Maximum time for a replica to start on its new home.
 const START_WITHIN: Duration = Duration::from_secs(60);
+/// The time for which `volume move` waits.
+const MOVE_WITHIN: Duration = Duration::from_secs(5 * 3_600);
 const POLL_EVERY: Duration = Duration::from_millis(50);
 /// Number of attempts to start the moves. The home changes the records of those that have begun.
 const WRITES_MAX: usize = 3;
@@ -23,6 +27,23 @@ enum Progress {
     /// The text says what has not happened yet.
     Pending(String),
     Failed(String),
+}
+
+impl Operation<Context> for request::VolumeMove {
+    async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Done, Problem> {
+        let volume = &self.volume;
+        let node = operation::nodes::find(context, self.node.as_deref().unwrap_or("self")).await?;
+        let targets = drain::plan(&context.storage, &node.id, Some(volume), true).await?;
+        let Some(to) = targets.get(volume).cloned() else {
+            return Err(Problem::not_found(format!(
+                "no replica on {} has a volume {volume}, or it is moving already; see `shoal volume ls`",
+                node.name
+            )));
+        };
+        hand_over(context, call, &node.id, &targets, MOVE_WITHIN).await.map_err(Problem::failed)?;
+        let subject = context.query(move |core, _| core.name_of(&to)).await?;
+        Ok(Done { subject, durability: None, count: Some(targets.len()) })
+    }
 }
 
 /// Moves the volumes in `targets` away from `node`. The moves continue after `limit`.
