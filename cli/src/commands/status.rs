@@ -60,6 +60,8 @@ struct Document {
 pub(crate) fn run(client: &Client, args: &Status) -> Result<ExitCode, Error> {
     let mut problems = client.call(&request::Conditions)?;
     problems.retain(Condition::is_problem);
+    // In a large outage, the fix for a service must not be below the first screen.
+    problems.sort_by_key(|problem| problem.affects.is_empty());
     let document = Document { problems, report: client.call(&request::RiskList)? };
     let mut open = document.report.risks.iter().filter(|risk| risk.accepted.is_none());
     match args.output {

@@ -100,12 +100,12 @@ export async function useResources(tab) {
     await shell("shoal service exec store_app sh -c 'echo kept > /data/row'");
     await tab.visit("/volumes?q=store_data", "Volumes");
     await page.getByRole("link", { name: "Snapshots" }).click();
-    assert.equal(await tab.act("Back up now"), "shoal backup create n1:store_data");
+    const [, place] = (await tab.act("Back up now")).match(/^shoal backup create (n\d:store_data)$/);
     await click("Refresh");
     await tab.sees("ago", "table[aria-label=Snapshots]");
     await tab.audit();
     await shell(`${await tab.act("Restore")} --help`);
-    const copy = "n1:store_data-restored";
+    const copy = `${place}-restored`;
     await tab.sees(copy, ".toast");
     assert.match(await shell('shoal volume export "$1" | tar -xO', copy), /kept/);
     await shell('shoal volume rm "$1" && shoal backup key >/dev/null', copy);

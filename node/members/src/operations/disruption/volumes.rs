@@ -118,10 +118,14 @@ fn moves(core: &Core, node: &NodeId, targets: &Targets) -> Progress {
 
 fn starts(core: &Core, _: &NodeId, targets: &Targets) -> Progress {
     for (volume, to) in targets {
-        for slot in core.slots_with_data(to).iter().filter(|slot| slot.volumes.contains(volume)) {
+        let mut users = core.slots_with_data(to);
+        users.retain(|slot| slot.volumes.contains(volume));
+        // Beside a service with a standby, the others only come along.
+        let has_standby = users.iter().any(|slot| slot.service.spec.standby.is_some());
+        for slot in &users {
             let spec = &slot.service.spec;
             let runs = core.instances_of(slot.service_id).any(|row| row.node == *to && row.phase == Phase::Running);
-            if spec.standby.is_some() && !spec.mode.is_job() && !runs {
+            if spec.standby.is_some() == has_standby && !spec.mode.is_job() && !runs {
                 return Progress::Pending(format!("service {} has not started on {}", spec.name, core.name_of(to)));
             }
         }
