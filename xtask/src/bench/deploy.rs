@@ -47,7 +47,7 @@ const MANAGER: &str = r#"printf 'version: 0.1\nhttp: {addr: ":5000"}\nstorage: {
     setsid docker-registry serve "$0/registry.yml" >/dev/null 2>&1 &
     setsid socat TCP-LISTEN:2375,fork,nodelay UNIX-CONNECT:/run/docker.sock >/dev/null 2>&1 &"#;
 const WITH_DOCKER: &str = r#"docker build -q -t "$IMAGE" . && docker push -q "$IMAGE" &&
-    docker -H "tcp://$0:2375" stack deploy --detach=false -q -c compose.yaml shop"#;
+    timeout 300 docker -H "tcp://$0:2375" stack deploy --detach=false -q -c compose.yaml shop"#;
 
 pub(super) fn run(args: &[String]) -> Result<()> {
     let rounds = number(args, "--rounds")?.unwrap_or(5);
@@ -66,9 +66,9 @@ pub(super) fn run(args: &[String]) -> Result<()> {
     let laptop = &rig.nodes[0];
     let (mesh, managers) = rig.nodes[1..].split_at(3);
     let access = start_mesh(mesh)?;
-    swarm::start(managers)?;
+    swarm::start(managers, true)?;
     output(managers[0].inside("sh").args(["-c", MANAGER]).arg(&managers[0].root))?;
-    swarm::start_daemon(laptop)?;
+    swarm::start_daemon(laptop, true)?;
     laptop.shoal(&["import", &base, "python:bench"])?;
     output(laptop.inside(&shoal).env("SHOAL_ROOT", rig.folder.join("own")).args(["import", &base, "python:bench"]))?;
 

@@ -62,7 +62,7 @@ impl<'a> Cluster<'a> {
         match contender {
             Contender::Mesh(_) => cluster.start_mesh()?,
             Contender::Plain(_) => {}
-            Contender::Swarm(_) => swarm::start(cluster.nodes())?,
+            Contender::Swarm(_) => swarm::start(cluster.nodes(), false)?,
         }
         for node in cluster.nodes() {
             node.shoal(&["import", &cluster.path("image.tar"), IMAGE])?;
