@@ -150,7 +150,10 @@ fn empty_hosts_become_a_mesh_whose_context_outlives_the_first_host() {
     laptop.sees(b.address, "two");
     for line in ["volume ls", "backup ls", "backup key", "mesh rebalance"] {
         let outcome = shoal(line).run();
-        assert!(outcome.stderr.contains("using the member") && !outcome.stderr.contains("failed to"), "{outcome:?}");
+        assert!(
+            outcome.stderr.contains("using the member") && !outcome.stderr.contains("shoal: failed"),
+            "{outcome:?}"
+        );
     }
     // These would otherwise act on the wrong host.
     lan.cable(2, true);

@@ -181,3 +181,26 @@ fn a_home_and_its_standby_that_stop_at_once_stop_nothing_unasked() {
     assert!(output.contains("--yes") && !output.contains("failed to move"), "{output}");
     has_the_write(if outcomes[0].status.success() { holder } else { home });
 }
+
+#[test]
+fn one_replica_moves_with_its_volumes_and_runs_when_the_command_ends() {
+    let mesh = Mesh::with(&[&[], &[]]);
+    mesh.nodes.iter().for_each(Node::load_image);
+    let first = &mesh.nodes[0];
+    let create = |name: &str, flags: &str| {
+        let mounts = format!("--mount type=volume,source={name}_data,target=/data --stop-grace-period 0s {flags}");
+        shoal(first, &format!("service create --name {name} {mounts} {IMAGE} sleep 1000")).ok()
+    };
+    let _ = shoal(first, "node pause n2").ok();
+    let _ = create("pinned", "--constraint node.hostname==n1");
+    let _ = create("db", "--mount type=volume,source=log,target=/log");
+    let _ = shoal(first, "node activate n2").ok();
+    let _ = shoal(first, "service exec db touch /data/row /log/line").ok();
+    let moved = eventually("n2 takes the volume", PATIENCE, || {
+        Some(shoal(first, "volume move log").run()).filter(|outcome| !outcome.stderr.contains("Nothing was changed"))
+    });
+    assert_eq!(moved.expect_success().stdout, "n2:log\n");
+    let _ = shoal(first, "service exec db cat /data/row /log/line").ok();
+    assert!(shoal(first, "volume move n1:log").run().expect_failure().stderr.contains("no replica on n1"));
+    assert!(shoal(first, "volume move pinned_data").run().expect_failure().stderr.contains("Nothing was changed"));
+}
