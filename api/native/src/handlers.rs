@@ -190,7 +190,7 @@ mod tests {
             containers down forwards http-routes images instances jobs key-rotation kv leave members mirrors networks nodes \
             panels proxy/settings quotas rebalance restore secrets services stacks tokens volume-backups volume-homes \
             volume-standbys volumes losses account/password account/projects account/tokens oidc projects registry \
-            risks user-imports users";
+            risks user-imports users volume-moves";
         // The paths that change nothing in the mesh or on a host, or only the caller's own lock.
         let harmless = "account/session lock-releases lock-renewals proxy/explain pushes session template-data";
         for Endpoint { method, path, .. } in endpoints().filter(|endpoint| endpoint.method != "GET") {

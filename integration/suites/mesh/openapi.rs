@@ -40,7 +40,7 @@ pub(crate) fn are_as_described(node: &Node) {
         let skipped =
             ["/v1/mirrors/{name}", "/v1/jobs/{name}", "/v1/http-routes/{name}", "/v1/images/pin", "/v1/events"];
         let upgrades = !calls["get"]["responses"]["101"].is_null();
-        let needs_stack = pattern == "/v1/stacks/{name}/releases";
+        let needs_stack = ["/v1/stacks/{name}/releases", "/v1/stacks/{name}/changes"].contains(&pattern.as_str());
         let needs_push = pattern == "/v1/registry/tags";
         let needs_job = pattern.starts_with("/v1/volume-backups/jobs/");
         if calls["get"].is_null()

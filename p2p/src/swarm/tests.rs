@@ -610,7 +610,7 @@ async fn the_state_of_an_earlier_build_is_refused_and_not_changed() {
         let expected = format!("{}: an earlier build of shoal wrote it (format 1,", folder.display());
         assert!(error.to_string().contains(&expected), "{error}");
         let steps = crate::disk::Folder::check_format(&folder).unwrap_err().next_steps();
-        assert_eq!(steps[0].contains("backup mesh create"), name == "cluster.json", "only a member has a mesh to save");
+        assert_eq!(steps[0].contains("mesh backup"), name == "cluster.json", "only a member has a mesh to save");
         assert_eq!(std::fs::read_dir(&folder).unwrap().count(), files.len());
         for (name, text) in files {
             assert_eq!(std::fs::read_to_string(folder.join(name)).unwrap(), text);
