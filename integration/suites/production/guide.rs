@@ -56,7 +56,8 @@ shoal service exec shop_db /busybox cat $ROWS > ../rows
 [ -s ../committed ] && ! grep -vFxf ../rows ../committed || exit 1
 shoal service ps shop_db --filter desired-state=running --format '{{.Node}}' > ../home
 shoal volume move "$(cat ../home):shop_data" | grep -v -e "^$(cat ../home):" -e ^c:
-shoal service exec shop_db /busybox cat $ROWS | grep -vFxf - ../rows && exit 1
+shoal service exec shop_db /busybox cat $ROWS > ../moved
+! grep -vFxf ../moved ../rows || exit 1
 echo web runs on $(shoal service ps shop_web --filter desired-state=running --format '{{.Node}}' | sort)
 settle ''
 "#;
