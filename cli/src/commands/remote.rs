@@ -217,11 +217,12 @@ pub(crate) fn select(flag: &mut Option<Selection>, matches: &clap::ArgMatches) -
 /// Returns true for a command that a node's host runs, but whose result is the same on each member.
 fn spans_the_mesh(parsed: &Parsed<'_>) -> bool {
     let is_folder = |target: &str| target != "mesh" && !target.starts_with("s3:");
+    let restores_into = parsed.texts("into").chain(parsed.texts("volume")).next().unwrap_or_default();
     match parsed.name.as_str() {
         "mesh doctor" | "mesh rebalance" => true,
         "volume ls" => !parsed.flag("quiet") && ["format", "filter"].iter().all(|id| parsed.typed(id).is_none()),
         // Without `NODE:`, this may replace a volume of the host that runs it.
-        "backup restore" if parsed.flag("replace") && !parsed.texts("volume").any(|it| it.contains(':')) => false,
+        "backup restore" if parsed.flag("replace") && !restores_into.contains(':') => false,
         name => {
             name.starts_with("backup ")
                 && !parsed.flag("local")

@@ -157,7 +157,8 @@ fn empty_hosts_become_a_mesh_whose_context_outlives_the_first_host() {
     }
     // These would otherwise act on the wrong host.
     lan.cable(2, true);
-    for line in ["mesh leave --yes", "node drain self", "ps", "backup restore --replace data"] {
+    let restores = ["backup restore --replace data", "backup restore --replace --as copy b:data"];
+    for line in ["mesh leave --yes", "node drain self", "ps"].into_iter().chain(restores) {
         let outcome = shoal(line).run().expect_failure();
         assert!(outcome.stderr.contains(&format!("failed to connect to https://{}", a.address)), "{outcome:?}");
     }
