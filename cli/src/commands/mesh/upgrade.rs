@@ -180,7 +180,7 @@ impl<'a> Host<'a> {
             );
             return Err(Error::new(text).hint("use a .deb for /usr/bin, and anything else for /usr/local/bin"));
         }
-        // Even if the new version runs, nothing has judged it yet.
+        // The interrupted run did not finish its health check, so the new version may be broken.
         let is_interrupted = host.is_interrupted();
         if is_interrupted {
             eprintln!("An earlier upgrade of {label} was interrupted, so its former version is started first");

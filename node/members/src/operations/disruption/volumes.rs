@@ -120,7 +120,7 @@ fn starts(core: &Core, _: &NodeId, targets: &Targets) -> Progress {
     for (volume, to) in targets {
         let mut users = core.slots_with_data(to);
         users.retain(|slot| slot.volumes.contains(volume));
-        // Beside a service with a standby, the others only come along.
+        // If some users of the volume have a standby, wait only for those. Otherwise wait for all.
         let has_standby = users.iter().any(|slot| slot.service.spec.standby.is_some());
         for slot in &users {
             let spec = &slot.service.spec;
