@@ -144,9 +144,11 @@ fn errors_and_replicas_are_stored_once_and_forwarded_after_an_outage() {
     let _ = mesh.client.cmd("curl").args(["-s", &format!("http://{}/shop/?[1-3]", third.address)]).ok();
     third.up(None);
     await_value(&own_api(third), r#"sum(shoal_route_requests_total{node="n3"})"#, "3");
-    // Only a node that stores a series can end it, and after a restart none may do so for a moment.
-    let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() + 1;
-    await_value(&own_api(first), &format!("count(timestamp(shoal_service_replicas_wanted) > {now})"), "1");
+    // A node stores none of the mesh's series in its first seconds, so no writer sees the removal.
+    for node in [first, second, third] {
+        node.terminate();
+        node.up(None);
+    }
     let _ = shoal(first, "service rm shop").ok();
     await_value(&own_api(first), "absent(shoal_service_replicas_wanted)", "1");
 }

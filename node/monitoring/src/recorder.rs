@@ -60,7 +60,7 @@ async fn run(
 ) {
     let mut requests = RequestRecorder { edge, ledger: None, backlog: None, heads: Heads::named("requests") };
     let mesh_heads = Heads::named("mesh");
-    let mut known = mesh::Known::default();
+    let mut open = mesh::Open::default();
     // The times of the previous round and of the next one. `None` before the first pass.
     let mut times: Option<(Millis, Millis)> = None;
     controller.runs_on(RunsOn::EveryNodeByRank);
@@ -68,11 +68,15 @@ async fn run(
         let turn = controller.next().await;
         if let Some(((previous, now), process)) = times.zip(fleet.process()) {
             requests.round(&fleet, process, previous.clamp(now - interval, now - 1), now).await;
-            if let Some(gauges) = known.with_ends(mesh::gauges(process, &certificates, &*backups, &turn, now).await) {
-                mesh_heads.append(&fleet, gauges.into_iter().map(move |gauge| gauge.series(now))).await;
+            let is_writer = mesh::is_writer(&turn);
+            if (open.is_in_use(now) || is_writer)
+                && let Some(gauges) = mesh::gauges(process, &certificates, &*backups, &turn, now).await
+            {
+                mesh_heads.append(&fleet, open.samples(gauges, is_writer, now).into_iter()).await;
             }
         } else {
             requests.resume(&fleet).await;
+            open = mesh::Open::load(&fleet, now_ms()).await;
         }
         // Two nodes store the series of the mesh, and their samples should have equal times.
         let ended = now_ms();
@@ -233,12 +237,25 @@ fn labels<'a>(metric: &'a str, pairs: impl IntoIterator<Item = (&'a str, &'a str
 
 #[cfg(test)]
 mod tests {
+    use super::{NAME, mesh::METRICS};
+
+    fn metrics_in(source: &str) -> impl Iterator<Item = &str> {
+        let is_name = |text: &&str| text.starts_with("shoal_") && text.chars().all(|c| c.is_alphabetic() || c == '_');
+        source.split('"').filter(is_name)
+    }
+
     #[test]
     fn the_check_of_rules_knows_every_recorded_metric() {
-        let sources = concat!(include_str!("recorder/mesh.rs"), include_str!("recorder/requests.rs"));
-        let is_name = |text: &&str| text.starts_with("shoal_") && text.chars().all(|c| c.is_alphabetic() || c == '_');
-        for name in sources.split('"').filter(is_name) {
+        for name in metrics_in(concat!(include_str!("recorder/mesh.rs"), include_str!("recorder/requests.rs"))) {
             assert!(observe::select::can_exist(name), "{name}");
+        }
+    }
+
+    #[test]
+    fn a_restarted_node_looks_for_every_metric_of_the_mesh() {
+        let selector: promql::selector::Selector = format!("{{{NAME}=~'{METRICS}'}}").parse().unwrap();
+        for name in metrics_in(include_str!("recorder/mesh.rs")) {
+            assert!(selector.allows(NAME, name), "{name}");
         }
     }
 }

@@ -1,30 +1,35 @@
 //! The series that describe the whole mesh: replicas, jobs, mirrors, nodes and certificates.
 //!
-//! Two nodes store them, so they have no gap and keep their history when one dies. Queries join the
+//! Two nodes store them, so they continue and keep their history when one dies. Queries join the
 //! copies by the label [`MESH_WIDE`]. All are gauges, because two copies of a counter would differ.
 
 use super::labels;
 use base::controller::{Stage, Turn};
 use client::view::BackupStatus;
-use fleet::NodeProcess;
 use fleet::scope::project_ids;
+use fleet::{Fleet, FleetError, NodeProcess, Work};
 use images::mirror;
+use observe::Host;
 use observe::metrics::names::PROJECT_ID;
 use observe::metrics::{MESH_WIDE, NODE};
-use observe::series::{Millis, Series};
+use observe::series::{Labels, Millis, NAME, Series};
 use operation::BackupReports;
+use promql::LOOKBACK;
 use scheduler::condition::Severity;
 use scheduler::core::{Cluster, Core};
 use scheduler::reconcile::{NodeEffect, wanted_count};
 use service::mirror::{Policy, State};
 use service::{InstanceRow, Ms, NodeLiveness, Run, RunLog, RunState, Service, ServiceRow};
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
+use tracing::debug;
 use traffic::routes::certificates::Certificates;
 
 /// The subject by which the nodes are ranked.
 const SUBJECT: &str = "mesh series";
 /// Number of nodes that store the series.
 const WRITERS: usize = 2;
+/// The pattern for the names of the series. Those of rules have the label [`MESH_WIDE`] too.
+pub(super) const METRICS: &str = "shoal_(conditions|node_up|(backup|certificate|job|mirror|service|volume)_[a-z_]+)";
 
 /// The current value of one series.
 #[derive(Debug)]
@@ -39,27 +44,59 @@ impl Gauge {
         Self { metric, labels: labels.iter().map(|(name, value)| (*name, (*value).to_owned())).collect(), value }
     }
 
-    pub(super) fn series(self, now: Millis) -> Series {
-        let pairs = self.labels.iter().map(|(name, value)| (*name, value.as_str())).chain([(MESH_WIDE, "1")]);
-        Series { labels: labels(self.metric, pairs), samples: vec![(now, self.value)] }
+    fn stored_labels(&self) -> Labels {
+        labels(self.metric, self.labels.iter().map(|(name, value)| (*name, value.as_str())).chain([(MESH_WIDE, "1")]))
     }
 }
 
-/// The series of the previous round.
+/// The series in this node's store that have not ended, each with the time of its last sample.
+///
+/// Queries use a sample for [`LOOKBACK`], so a removed service would count for that long without a
+/// stale marker. Each node ends the series that it has stored, also after a restart or a change of
+/// rank, because the nodes that store them then may never have seen those series.
 #[derive(Debug, Default)]
-pub(super) struct Known(BTreeSet<(&'static str, Vec<(&'static str, String)>)>);
+pub(super) struct Open(BTreeMap<Labels, Millis>);
 
-impl Known {
-    /// Adds the mark of an end for each series that `gauges` no longer have. Without it, a removed
-    /// service would count for another five minutes. A node that stops storing ends no series.
-    pub(super) fn with_ends(&mut self, gauges: Option<Vec<Gauge>>) -> Option<Vec<Gauge>> {
-        let mut before = std::mem::take(&mut self.0);
-        let mut gauges = gauges?;
-        self.0 = gauges.iter().map(|gauge| (gauge.metric, gauge.labels.clone())).collect();
-        before.retain(|series| !self.0.contains(series));
-        gauges.extend(before.into_iter().map(|(metric, labels)| Gauge { metric, labels, value: promql::STALE }));
-        Some(gauges)
+impl Open {
+    /// Reads the series that an earlier process has left. Those that cannot be read just expire.
+    pub(super) async fn load(fleet: &Fleet, now: Millis) -> Self {
+        let read = move |host: &Host| {
+            let selector = format!("{{{NAME}=~'{METRICS}',{MESH_WIDE}='1'}}");
+            let selector = selector.parse().map_err(FleetError::failed)?;
+            host.samples(&selector, now - LOOKBACK, now).map_err(FleetError::failed)
+        };
+        let stored = fleet.blocking(Work::Read, read).await;
+        let stored = stored.inspect_err(|error| debug!("failed to read the series of the mesh: {error}"));
+        let open = stored.unwrap_or_default().into_iter().filter_map(|Series { labels, samples }| {
+            let (time, value) = samples.into_iter().max_by_key(|(time, _)| *time)?;
+            (!promql::is_stale(value)).then_some((labels, time))
+        });
+        Self(open.collect())
     }
+
+    /// Returns true if a query may still use one of the series.
+    pub(super) fn is_in_use(&mut self, now: Millis) -> bool {
+        self.0.retain(|_, time| now - *time < LOOKBACK);
+        !self.0.is_empty()
+    }
+
+    /// Returns the samples to store: a stale marker for each open series that `gauges` lack, and
+    /// on a writer the gauges too.
+    pub(super) fn samples(&mut self, gauges: Vec<Gauge>, is_writer: bool, now: Millis) -> Vec<Series> {
+        let mut values = BTreeMap::from_iter(gauges.iter().map(|gauge| (gauge.stored_labels(), gauge.value)));
+        let ended = self.0.extract_if(.., |labels, _| !values.contains_key(labels));
+        let ended = Vec::from_iter(ended.map(|(labels, _)| (labels, promql::STALE)));
+        if !is_writer {
+            values.clear();
+        }
+        self.0.extend(values.keys().map(|labels| (labels.clone(), now)));
+        values.into_iter().chain(ended).map(|(labels, value)| Series { labels, samples: vec![(now, value)] }).collect()
+    }
+}
+
+/// Returns true if this node is one of those that store the series.
+pub(super) fn is_writer(turn: &Turn) -> bool {
+    turn.rank(SUBJECT).is_some_and(|rank| rank.0 < WRITERS)
 }
 
 /// Returns true on the one node that forwards these series to other systems.
@@ -67,7 +104,8 @@ pub(crate) fn sends_copies(cluster: &Cluster) -> bool {
     cluster.is_first_for(SUBJECT)
 }
 
-/// Returns the current values, or `None` if other nodes store them.
+/// Returns the current values, or `None` if they cannot be read. For a few seconds after its start,
+/// a node takes all members for alive, and so has no values.
 pub(super) async fn gauges(
     process: &NodeProcess,
     certificates: &Certificates,
@@ -75,7 +113,7 @@ pub(super) async fn gauges(
     turn: &Turn,
     now: Millis,
 ) -> Option<Vec<Gauge>> {
-    turn.rank(SUBJECT).filter(|rank| rank.0 < WRITERS && turn.stage() >= Stage::KnowsLiveness)?;
+    (turn.stage() >= Stage::KnowsLiveness).then_some(())?;
     let query = |core: &Core, now| (of_scheduler(core, now), project_ids(core));
     let (mut gauges, owners) = process.handle.query(query).await?;
     let states = mirror::read_states(&process.mesh).await.ok()?;
@@ -186,14 +224,19 @@ mod tests {
     use service::RunId;
 
     #[test]
-    fn a_series_ends_with_its_service_but_not_with_its_writer() {
-        let mut known = Known::default();
-        let mut ends = |services: Option<&[&str]>| {
-            let gauge = |name: &&str| Gauge::new("replicas", &[("service", name)], 1.0);
-            let gauges = known.with_ends(services.map(|names| names.iter().map(gauge).collect()));
-            gauges.into_iter().flatten().filter(|gauge| promql::is_stale(gauge.value)).count()
+    fn a_node_that_no_longer_writes_still_ends_its_series() {
+        let mut open = Open::default();
+        let mut round = |services: &[&str], is_writer| {
+            let gauges = services.iter().map(|name| Gauge::new("replicas", &[("service", name)], 1.0));
+            let series = open.samples(gauges.collect(), is_writer, 0);
+            let mark = |series: &Series| if promql::is_stale(series.samples[0].1) { "-" } else { "+" };
+            String::from_iter(series.iter().flat_map(|series| [mark(series), &series.labels["service"]]))
         };
-        assert_eq!([ends(Some(&["a", "b"])), ends(Some(&["a"])), ends(Some(&["a"])), ends(None)], [0, 1, 0, 0]);
+        assert_eq!(round(&["a", "b", "c"], true), "+a+b+c");
+        assert_eq!(round(&["a", "b"], true), "+a+b-c");
+        assert_eq!(round(&["a", "d"], false), "-b");
+        assert_eq!(round(&["a"], false), "");
+        assert!(open.is_in_use(LOOKBACK - 1) && !open.is_in_use(LOOKBACK));
     }
 
     #[test]
