@@ -221,7 +221,8 @@ fn spans_the_mesh(parsed: &Parsed<'_>) -> bool {
     match parsed.name.as_str() {
         "mesh doctor" | "mesh rebalance" => true,
         "volume ls" => !parsed.flag("quiet") && ["format", "filter"].iter().all(|id| parsed.typed(id).is_none()),
-        // Without `NODE:`, this may replace a volume of the host that runs it.
+        // Without `NODE:`, these may act on a volume of the host that runs them.
+        "backup create" if parsed.texts("volumes").any(|volume| !volume.contains(':')) => false,
         "backup restore" if parsed.flag("replace") && !restores_into.contains(':') => false,
         name => {
             name.starts_with("backup ")
@@ -260,6 +261,9 @@ pub(crate) fn run(selection: &Selection, words: &[OsString], matches: &clap::Arg
     let id_file = cidfile.or_else(|| parsed.path("digestfile"));
     request.id_file = id_file.is_some();
     let advice = match (selection, &endpoint) {
+        (Selection::Context(_), Endpoint::Https(_)) if parsed.name == "backup create" => {
+            Some("another member serves this if it names only NODE:VOLUME, and no folder".to_owned())
+        }
         (Selection::Context(name), Endpoint::Https(_)) => {
             Some(format!("this command acts on one host; choose another: shoal context update {name} --host URL"))
         }

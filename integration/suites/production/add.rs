@@ -157,11 +157,13 @@ fn empty_hosts_become_a_mesh_whose_context_outlives_the_first_host() {
     }
     // These would otherwise act on the wrong host.
     lan.cable(2, true);
-    let restores = ["backup restore --replace data", "backup restore --replace --as copy b:data"];
-    for line in ["mesh leave --yes", "node drain self", "ps"].into_iter().chain(restores) {
+    let backups = ["backup restore --replace data", "backup restore --replace --as copy b:data", "backup create data"];
+    for line in ["mesh leave --yes", "node drain self", "ps"].into_iter().chain(backups) {
         let outcome = shoal(line).run().expect_failure();
         assert!(outcome.stderr.contains(&format!("failed to connect to https://{}", a.address)), "{outcome:?}");
     }
+    assert!(shoal("ps").run().stderr.contains("shoal context update production --host URL"));
+    assert!(shoal("backup create b:data").run().stderr.contains("using the member"));
 }
 
 /// Packs a release whose programs run `prologue`, and then the built ones. Returns its path.
