@@ -448,7 +448,7 @@ const VOLUME: &[Command] = &[
     command!("export", volume::mesh::export(&volume::Export)),
     command!("import", volume::mesh::import(&volume::Import)),
     command!("copy", volume::mesh::copy(&volume::Copy)),
-    command!("move", volume::promote::move_away(&volume::promote::Move)),
+    command!("move", volume::handover::run(&volume::handover::Args)),
     command!("failover", volume::promote::run(&volume::promote::Promote)).formerly(&["promote"]),
     command!("adopt", volume::mesh::adopt(&volume::Adopt)),
 ];

@@ -1,6 +1,7 @@
 //! The `shoal volume` commands.
 
 pub(crate) mod backup;
+pub(crate) mod handover;
 mod member;
 pub(crate) mod mesh;
 pub(crate) mod promote;

@@ -75,7 +75,7 @@ fn a_promoted_standby_serves_and_the_returning_home_only_keeps_its_data() {
     let listed = holder.shoal(["volume", "ls"]).ok();
     assert!(listed.contains("STANDBY") && listed.contains(&format!("{}, ", holder.name)), "{listed}");
     let refused = holder.shoal(["volume", "promote", "--force", "data"]).run().expect_failure();
-    assert!(refused.stderr.contains(&format!("drain --move-volumes {}", home.name)), "{}", refused.stderr);
+    assert!(refused.stderr.contains(&format!("volume move {}:data", home.name)), "{}", refused.stderr);
 
     let _ = home.shoal(["backup", "create", "data"]).deadline(2 * PATIENCE).ok();
     renewed(&mesh, home);

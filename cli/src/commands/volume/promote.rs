@@ -1,6 +1,5 @@
-//! `shoal volume failover` and `move`: give a replica and its volumes another home.
+//! `shoal volume failover`: starts a replica on the standby copy of its volumes.
 
-use super::mesh::{Place, node_of, place};
 use crate::error::Error;
 use crate::output::prompt::accepted;
 use clap::Args;
@@ -22,24 +21,6 @@ pub(crate) struct Promote {
     force: bool,
     /// One of the replica's volumes; the others are promoted with it
     volume: String,
-}
-
-/// Move a replica and its volumes to the best other node, with every write
-///
-/// That is a node at the first of the service's sites, or else the one with the standby copy. The
-/// replica runs during the copy, and stops for the last changes.
-#[derive(Debug, Args)]
-pub(crate) struct Move {
-    /// One of the replica's volumes; the others move with it
-    #[arg(value_name = "[NODE:]VOLUME", value_parser = place)]
-    volume: Place,
-}
-
-pub(crate) fn move_away(client: &Client, Move { volume: from }: &Move) -> Result<(), Error> {
-    let request = request::VolumeMove { volume: from.volume.clone(), node: node_of(client, from)? };
-    eprintln!("moving volume {}; that goes on if this command is interrupted", from.volume);
-    println!("{}:{}", client.call_with_handover(&request)?.subject, from.volume);
-    Ok(())
 }
 
 pub(crate) fn run(client: &Client, args: &Promote) -> Result<(), Error> {

@@ -55,8 +55,8 @@ pub enum PromotionError {
     #[error("the standby copy was already promoted on {home}, which runs")]
     AlreadyPromoted { home: String },
     #[error(
-        "volume {volume} is intact on {home}, so nothing needs to be given up; to move it without a loss: shoal node \
-         drain --move-volumes {home}"
+        "volume {volume} is intact on {home}, so nothing needs to be given up; to move it without a loss: shoal volume \
+         move {home}:{volume}"
     )]
     HomeIntact { volume: String, home: String },
     #[error(
