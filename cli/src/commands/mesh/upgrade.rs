@@ -178,8 +178,16 @@ impl<'a> Host<'a> {
                 printable(&installed),
                 package.folder()
             );
-            return Err(Error::new(text).hint("use a .deb for /usr/bin, and anything else for /usr/local/bin"));
+            let package = if installed == "/usr/bin" { " --package FILE.deb" } else { "" };
+            return Err(Error::new(text).hint(format!("upgrade it like this: shoal mesh upgrade{package} {label}")));
         }
+        let mut check_mesh = || {
+            let own = host.shell.client().call(&request::Status)?.status.cluster.to_string();
+            match *mesh.get_or_insert_with(|| own.clone()) == own {
+                true => Ok(()),
+                false => Err(Error::new("it is a member of another mesh")),
+            }
+        };
         // The interrupted run did not finish its health check, so the new version may be broken.
         let is_interrupted = host.is_interrupted();
         if is_interrupted {
@@ -187,16 +195,14 @@ impl<'a> Host<'a> {
         }
         if is_interrupted && !upgrade.dry_run {
             if let Ok(stop) = host.shell.client().call(&STOP_PLAN) {
+                check_mesh()?;
                 confirm(&stop, upgrade.yes)?;
             }
             host.restore()?;
         } else if host.run(&format!("shoal {DIAL_COMMAND}")).is_err() {
             return Err(Error::new("its node does not run").hint(format!("start it: shoal mesh add {label}")));
         }
-        let own = host.shell.client().call(&request::Status)?.status.cluster.to_string();
-        if *mesh.get_or_insert_with(|| own.clone()) != own {
-            return Err(Error::new("it is a member of another mesh"));
-        }
+        check_mesh()?;
         package.unpack(&host.shell)?;
         Ok(host)
     }
@@ -207,7 +213,7 @@ impl<'a> Host<'a> {
         let programs = PROGRAMS.join(" ");
         let is_equal = format!("for name in {programs}; do cmp -s {UNPACKED}/bin/$name {folder}/$name || exit; done");
         let is_installed = self.run(&is_equal).is_ok();
-        if is_installed && !self.is_interrupted() && self.run(RUNS_INSTALLED).is_ok() {
+        if is_installed && !self.is_interrupted() && self.run(RUNS_INSTALLED).is_ok() && self.is_recorded() {
             println!("{label} is up to date");
             return Ok(());
         }
@@ -247,6 +253,10 @@ impl<'a> Host<'a> {
             return Err(cause.context(format!("failed to upgrade {label}")).hint(hint));
         }
         eprintln!("The upgrade of {label} has failed; starting its former version");
+        if matches!(self.package, Package::Debian(_)) {
+            let repair = format!("shoal mesh upgrade --package FILE.deb {label}");
+            warn(&[format!("dpkg will still list the failed version; to correct that, install a good one: {repair}")]);
+        }
         Err(match self.restore().and_then(|()| before.await_again(&client, member, Duration::ZERO)) {
             Ok(()) => cause.context(format!("failed to upgrade {label}, which runs its former version again")),
             Err(error) => {
@@ -254,6 +264,13 @@ impl<'a> Host<'a> {
                 cause.context(text).hint("on that host, run: shoal mesh doctor")
             }
         })
+    }
+
+    /// Returns false if dpkg lists another version than that of the package, as after a failure.
+    fn is_recorded(&self) -> bool {
+        let listed = "dpkg-query -Wf '${db:Status-Status} ${Version}' shoal";
+        let is_equal = format!(r#"test "$({listed})" = "installed $(dpkg-deb -f {UNPACKED}/shoal.deb Version)""#);
+        !matches!(self.package, Package::Debian(_)) || self.run(&is_equal).is_ok()
     }
 
     fn is_interrupted(&self) -> bool {
