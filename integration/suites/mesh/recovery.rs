@@ -171,11 +171,7 @@ fn a_replica_runs_while_its_volume_is_copied_and_a_cancelled_drain_cleans_up() {
     expect_text(&waits.stderr, "db.1 keeps running while volume data is copied");
     let _ = home.shoal(["exec", &running, "touch", "/data/second"]).ok();
     // An active node begins no pass. It finishes one, but does not stop the replica.
-    let descriptors = format!("/proc/{}/fd", home.agent());
-    eventually("the pass waits for the lock", PATIENCE, || {
-        let mut files = fs::read_dir(&descriptors).ok()?.flatten().filter_map(|entry| fs::read_link(entry.path()).ok());
-        files.any(|file| file.ends_with("data/reading")).then_some(())
-    });
+    await_pass(home);
     let _ = shoal(home, "node activate n1").ok();
     drop(lock);
     eventually("the copy has arrived", PATIENCE, || (count() == 1).then_some(()));
@@ -184,6 +180,34 @@ fn a_replica_runs_while_its_volume_is_copied_and_a_cancelled_drain_cleans_up() {
 
     let _ = shoal(home, "node drain --move-volumes --wait n1").deadline(PATIENCE).ok();
     assert_eq!((files(target), count()), (format!("{ROW}\nsecond"), 0));
+}
+
+/// Waits until a pass of a move waits for the lock of the volume `data`.
+fn await_pass(home: &Node) {
+    let descriptors = format!("/proc/{}/fd", home.agent());
+    eventually("the pass waits for the lock", PATIENCE, || {
+        let mut files = fs::read_dir(&descriptors).ok()?.flatten().filter_map(|entry| fs::read_link(entry.path()).ok());
+        files.any(|file| file.ends_with("data/reading")).then_some(())
+    });
+}
+
+#[test]
+fn a_move_ends_when_its_home_is_activated_or_its_target_is_drained() {
+    for (command, cause) in [("node activate n1", "was cancelled"), ("node drain n2", "the target node is drained")] {
+        let mesh = Mesh::with(&[&[], &[]]);
+        let home = &mesh.nodes[0];
+        create_database(home);
+        let running = container(home);
+        let lock = fs::File::create(home.host.root().join("data/volumes/data/reading")).expect("it is writable");
+        lock.lock().expect("no transfer runs");
+        std::thread::scope(|scope| {
+            let moved = scope.spawn(|| shoal(home, "volume move data").deadline(2 * PATIENCE).run());
+            await_pass(home);
+            let _ = shoal(home, command).ok();
+            expect_text(&moved.join().expect("no panic").expect_code(1).stderr, cause);
+        });
+        assert_eq!(container(home), running);
+    }
 }
 
 #[test]

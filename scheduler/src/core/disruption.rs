@@ -49,8 +49,8 @@ impl Cluster {
             if home.node == *to && home.left.contains(node) {
                 return Some(format!("the standby of volume {volume} was promoted, and may lack the last writes"));
             }
-            (home.node == *node && !can_send)
-                .then(|| format!("failed to move volume {volume}: {name} is down, or its disk hangs"))
+            let cause = format!("{name} is down, or its disk hangs; the move resumes when it is back");
+            (home.node == *node && !can_send).then(|| format!("failed to move volume {volume}: {cause}"))
         })
     }
 

@@ -30,14 +30,23 @@ pub struct Move {
 
 impl Cluster {
     /// Returns a service that serves from a volume on `node` and whose update has failed. A move
-    /// would replace its instance with one of the failed revision.
+    /// would replace its instance with one of the failed revision. See [`Self::slots_to_move`].
     #[must_use]
-    pub fn unmovable_service(&self, node: &NodeId) -> Option<&str> {
+    pub fn unmovable_service(&self, node: &NodeId, only: Option<&str>) -> Option<&str> {
         let is_unmovable = |slot: &SlotWithData<'_>| {
             let mut serving = self.instances_of(slot.service_id).filter(|row| row.node == *node && row.works());
             self.is_paused(&slot.service.spec.name) && serving.any(|row| row.revision != slot.service.revision)
         };
-        self.slots_with_data(node).into_iter().find(is_unmovable).map(|slot| slot.service.spec.name.as_str())
+        self.slots_to_move(node, only).into_iter().find(is_unmovable).map(|slot| slot.service.spec.name.as_str())
+    }
+
+    /// Like [`Self::slots_with_data`], but with `only` just the replicas that move with that volume.
+    #[must_use]
+    pub fn slots_to_move(&self, node: &NodeId, only: Option<&str>) -> Vec<SlotWithData<'_>> {
+        let slots = self.slots_with_data(node);
+        let Some(only) = only else { return slots };
+        let has_volume = |group: &Vec<&SlotWithData<'_>>| group.iter().any(|slot| slot.volumes.contains(only));
+        crate::relocate::groups(&slots).into_iter().find(has_volume).into_iter().flatten().cloned().collect()
     }
 
     /// Returns the replicas that have volumes at home on `node`.

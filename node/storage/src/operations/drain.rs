@@ -37,9 +37,9 @@ struct Step {
 /// has the targets start to fetch the images.
 pub async fn plan(context: &Context, node: &NodeId, only: Option<&str>, fetch: bool) -> Result<Targets, Problem> {
     let source = node.clone();
-    if let Some(name) =
-        context.handle.query(move |core, _| core.unmovable_service(&source).map(str::to_owned)).await.flatten()
-    {
+    let volume = only.map(str::to_owned);
+    let unmovable = move |core: &Core, _| core.unmovable_service(&source, volume.as_deref()).map(str::to_owned);
+    if let Some(name) = context.handle.query(unmovable).await.flatten() {
         let reason = format!("service {name} would start again with an update that failed");
         return Err(refused(&format!("{reason}; run `shoal service rollback {name}` first")));
     }
@@ -82,11 +82,7 @@ fn choose(
             .nodes()
             .any(|node| node.id == *id && matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Suspect))
     };
-    let mut slots = cluster.slots_with_data(source);
-    if let Some(only) = only {
-        let group = relocate::groups(&slots).into_iter().find(|all| all.iter().any(|it| it.volumes.contains(only)));
-        slots = group.into_iter().flatten().cloned().collect();
-    }
+    let mut slots = cluster.slots_to_move(source, only);
     for row in cluster.homes().filter(|row| row.node == *source && row.moving_to.as_ref().is_some_and(lives)) {
         slots.iter_mut().for_each(|slot| slot.volumes.retain(|volume| *volume != row.volume));
     }
@@ -187,7 +183,8 @@ async fn shadowed_bytes(context: &Context, source: &NodeId, step: &Step) -> u64 
 /// Starts the moves in `plan` by writing each target node into the volume's replicated location
 /// record. `node` sees the change and transfers the data. If `plan` is `None`, cancels all moves
 /// away from `node`. Always clears the failures of earlier moves. Only with `needs_no_drain` do
-/// the moves in `plan` happen on a node that is not drained.
+/// the moves in `plan` happen on a node that is not drained. After an empty `plan`, such a node
+/// cancels its moves by itself.
 pub async fn write(
     context: &Context,
     call: &Call,
@@ -200,8 +197,9 @@ pub async fn write(
             Some(plan) => plan.get(&home.volume).cloned().or_else(|| home.moving_to.clone()),
             None => None,
         };
-        // A repeated command must not make the home cancel the move that it has begun.
-        let goes_on = home.needs_no_drain && to.is_some() && home.moving_to == to;
+        // A second move must not make the home cancel one that it has begun, but `activate` must.
+        let starts_moves = plan.is_some_and(|plan| !plan.is_empty());
+        let goes_on = starts_moves && home.needs_no_drain && to.is_some() && home.moving_to == to;
         let needs_no_drain = goes_on || (needs_no_drain && plan.is_some_and(|plan| plan.contains_key(&home.volume)));
         let is_current = home.moving_to == to && home.needs_no_drain == needs_no_drain && home.move_failure.is_none();
         if home.home() != Some(node) || is_current {

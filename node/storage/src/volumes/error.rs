@@ -40,6 +40,9 @@ pub enum VolumeError {
     /// The target of a move is down or has left.
     #[error("the target node is down")]
     TargetDown,
+    /// The target of a move was drained after it had been chosen.
+    #[error("the target node is drained, so the replica could not start there")]
+    TargetDrained,
     /// The target of a move cannot get an image of the replicas.
     #[error("the target failed to fetch {image}: {cause}")]
     Image { image: String, cause: String },

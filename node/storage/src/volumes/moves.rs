@@ -162,7 +162,7 @@ impl Moves {
         let groups = groups(context, moving).await;
         self.transfers.keep_only(context, &groups.keys().cloned().collect());
         self.failures.retain(|route, _| groups.contains_key(route));
-        let is_undrained = !groups.is_empty() && !is_draining(context).await;
+        let is_undrained = !groups.is_empty() && !is_draining(context, &context.me).await;
         self.undrained_since = is_undrained.then(|| self.undrained_since.unwrap_or_else(Instant::now));
         for (route, group) in &groups {
             if !group.iter().all(|departure| is_held(departure.homes)) {
@@ -201,6 +201,9 @@ impl Moves {
             return if since.elapsed() < ROWS_WITHIN { Ok(()) } else { cancel(context, group).await };
         }
         let target = name_of_living(context, &route.to).await?;
+        if is_draining(context, &route.to).await {
+            return Err(VolumeError::TargetDrained);
+        }
         if rows().any(|home| home.moving_to.is_some() && home.is_copying) {
             if is_stopping || self.transfers.poll(context, route, Phase::Copy)? {
                 for departure in group {
@@ -342,8 +345,8 @@ async fn hand_over(context: &Context, group: &[Departure<'_>], target: &str) -> 
     Ok(())
 }
 
-async fn is_draining(context: &Context) -> bool {
-    let (_, policy) = policy::read(&context.volumes.mesh, &context.me).await;
+async fn is_draining(context: &Context, node: &NodeId) -> bool {
+    let (_, policy) = policy::read(&context.volumes.mesh, node).await;
     policy.is_some_and(|policy| policy.availability == Availability::Drain)
 }
 

@@ -36,7 +36,8 @@ impl Operation<Context> for request::VolumeMove {
         let targets = drain::plan(&context.storage, &node.id, Some(volume), true).await?;
         let Some(to) = targets.get(volume).cloned() else {
             return Err(Problem::not_found(format!(
-                "no replica on {} has a volume {volume}, or it is moving already; see `shoal volume ls`",
+                "no replica on {} can move with a volume {volume}: its service may have no replicas or a writable \
+                 bind mount, or it is moving already; see `shoal volume ls`",
                 node.name
             )));
         };
