@@ -217,13 +217,13 @@ pub(crate) fn select(flag: &mut Option<Selection>, matches: &clap::ArgMatches) -
 /// Returns true for a command that a node's host runs, but whose result is the same on each member.
 fn spans_the_mesh(parsed: &Parsed<'_>) -> bool {
     let is_folder = |target: &str| target != "mesh" && !target.starts_with("s3:");
-    let restores_into = parsed.texts("into").chain(parsed.texts("volume")).next().unwrap_or_default();
+    let lacks_node = |id| parsed.texts(id).any(|volume| !volume.contains(':'));
     match parsed.name.as_str() {
         "mesh doctor" | "mesh rebalance" => true,
         "volume ls" => !parsed.flag("quiet") && ["format", "filter"].iter().all(|id| parsed.typed(id).is_none()),
         // Without `NODE:`, these may act on a volume of the host that runs them.
-        "backup create" if parsed.texts("volumes").any(|volume| !volume.contains(':')) => false,
-        "backup restore" if parsed.flag("replace") && !restores_into.contains(':') => false,
+        "backup create" if lacks_node("volumes") => false,
+        "backup restore" if lacks_node("volume") || (parsed.flag("replace") && lacks_node("into")) => false,
         name => {
             name.starts_with("backup ")
                 && !parsed.flag("local")
@@ -261,7 +261,7 @@ pub(crate) fn run(selection: &Selection, words: &[OsString], matches: &clap::Arg
     let id_file = cidfile.or_else(|| parsed.path("digestfile"));
     request.id_file = id_file.is_some();
     let advice = match (selection, &endpoint) {
-        (Selection::Context(_), Endpoint::Https(_)) if parsed.name == "backup create" => {
+        (Selection::Context(_), Endpoint::Https(_)) if ["backup create", "backup restore"].contains(&&*parsed.name) => {
             Some("another member serves this if it names only NODE:VOLUME, and no folder".to_owned())
         }
         (Selection::Context(name), Endpoint::Https(_)) => {

@@ -157,11 +157,12 @@ fn empty_hosts_become_a_mesh_whose_context_outlives_the_first_host() {
     }
     // These would otherwise act on the wrong host.
     lan.cable(2, true);
-    let backups = ["backup restore --replace data", "backup restore --replace --as copy b:data", "backup create data"];
+    let backups = ["backup restore data", "backup restore --replace --as copy b:data", "backup create data"];
     for line in ["mesh leave --yes", "node drain self", "ps"].into_iter().chain(backups) {
         let outcome = shoal(line).run().expect_failure();
         assert!(outcome.stderr.contains(&format!("failed to connect to https://{}", a.address)), "{outcome:?}");
     }
+    assert!(shoal("backup restore b:data").run().stderr.contains("using the member"));
     assert!(shoal("ps").run().stderr.contains("shoal context update production --host URL"));
     assert!(shoal("backup create b:data").run().stderr.contains("using the member"));
 }
@@ -236,4 +237,47 @@ fn an_upgrade_fails_no_request_and_a_broken_one_ends_at_the_first_node() {
                     until grep -q '^shoal mesh' /proc/$!/cmdline; do :; done && rm $0";
     let _ = b.host.cmd("bash").args(["-c", replaced, "/usr/local/lib/shoal-old"]).ok();
     assert_eq!(upgrade(&new).expect_success().stdout.matches("is up to date").count(), 1);
+}
+
+/// Packs the programs of a [`release`] as a Debian package. Returns its path.
+fn debian_package(laptop: &Laptop<'_>, version: &str, prologue: &str) -> String {
+    let _ = release(laptop, version, prologue);
+    let script = r"mkdir -p $0.root/DEBIAN $0.root/usr && cp -r $0/bin $0.root/usr && chmod -R 755 $0.root &&
+        printf 'Package: shoal\nVersion: %s\nArchitecture: all\nMaintainer: a\nDescription: b\n' $0 \
+        > $0.root/DEBIAN/control && dpkg-deb --build $0.root $0.deb";
+    let _ = Cmd::new("sh").args(["-c", script, version]).folder(laptop.files.path()).ok();
+    laptop.files.join(&format!("{version}.deb")).display().to_string()
+}
+
+#[test]
+fn a_worker_is_upgraded_with_a_debian_package_by_one_command_at_a_time() {
+    let lan = Lan::new(64, 6);
+    let host = Host::new("laptop");
+    let _ = lan.plug(&host);
+    let laptop = Laptop::new(&host);
+    add_keys(&laptop);
+    let [a, worker] = [true, false].map(|has_shoal| Server::new(&lan, &laptop, has_shoal));
+    let _ = laptop.shoal(&format!("mesh add a=root@{}", a.address)).ok();
+    let good = debian_package(&laptop, "1", "# good");
+    let broken = debian_package(&laptop, "2", r#"[ "${2:-}" != up ] || exit 1"#);
+    let _ = worker.host.cmd("dpkg").args(["--install", &good]).ok();
+    let token = a.host.shoal(["mesh", "token", "create", "--quiet", "--role", "worker"]).ok();
+    let _ = worker.host.shoal(["mesh", "join", "--detach", "--name", "w", token.trim()]).ok();
+    let upgrade = |package: &str| {
+        let line = format!("mesh upgrade --monitor 1s --package {package} root@{}", worker.address);
+        laptop.shoal(&line).env("SHOAL_CONTEXT", "production").deadline(3 * PATIENCE).run()
+    };
+    let listed = || worker.host.cmd("dpkg-query").args(["-Wf", "${Version}", "shoal"]).ok();
+
+    let other = worker.host.cmd("flock").args(["/run/shoal-install.lock", "cat"]);
+    let other = other.command().stdin(Stdio::piped()).spawn().unwrap();
+    assert!(upgrade(&good).expect_code(1).stderr.contains("another `mesh add` or `mesh upgrade`"));
+    let _ = other.wait_with_output().unwrap();
+
+    let outcome = upgrade(&broken).expect_code(1);
+    assert!(outcome.stderr.contains("dpkg will still list") && outcome.stderr.contains("version again"), "{outcome:?}");
+    assert_eq!(listed(), "2");
+    assert!(!upgrade(&good).expect_success().stdout.contains("up to date"));
+    assert_eq!(listed(), "1");
+    assert!(upgrade(&good).expect_success().stdout.contains("up to date"));
 }
