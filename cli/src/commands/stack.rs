@@ -178,7 +178,12 @@ pub(super) fn release(
     if staged.is_some() {
         return Ok(());
     }
-    wait_unless(client, &names, &baseline, wait, release::failure_check(client, name, change.release.clone()))?;
+    let waited =
+        wait_unless(client, &names, &baseline, wait, release::failure_check(client, name, change.release.clone()));
+    waited.map_err(|error| {
+        let is_cut_off = client.call(&request::Health).is_err_and(|error| error.status().is_none());
+        error.maybe_hint(is_cut_off.then(|| release::continues(name)))
+    })?;
     let Some(own) = change.release.filter(|_| wait.is_on()) else { return Ok(()) };
     // Only the success of the release is final.
     release::follow(client, name, &own, wait)?;

@@ -134,6 +134,11 @@ pub(crate) fn follow(client: &Client, stack: &str, release: &StackRelease, wait:
     }
 }
 
+/// Returns the hint for a command that has stopped waiting for a release.
+pub(super) fn continues(stack: &str) -> String {
+    format!("the release continues without this command; see `shoal stack history {stack}`")
+}
+
 fn replaced(stack: &str, number: u64) -> Error {
     Error::new(format!("release {number} of stack {stack} was replaced by another one"))
         .hint(format!("shoal stack history {stack}"))
@@ -195,7 +200,7 @@ impl Watch<'_> {
     fn until_end(&self, release: &StackRelease) -> Result<(StackRelease, Option<StackRelease>), Error> {
         let Self { stack, .. } = *self;
         let number = release.number;
-        let continues = format!("the release continues without this command; see `shoal stack history {stack}`");
+        let continues = continues(stack);
         let purpose = release.restores.map(|target| format!(", a rollback to release {target},")).unwrap_or_default();
         if release.staged {
             self.say(&format!("release {number} of stack {stack}{purpose} has begun"));
