@@ -151,7 +151,7 @@ fn listed(texts: impl ExactSizeIterator<Item = String>, limit: usize) -> String 
 fn costs(failures: &[FailureCost], limit: usize) -> Vec<String> {
     let mut costly: Vec<_> = failures.iter().filter(|it| !it.impacts.is_empty() || !it.volumes.is_empty()).collect();
     if costly.is_empty() {
-        return vec!["The loss of one host or site would interrupt no service and lose no data.".to_owned()];
+        return vec!["The loss of one running host or site would interrupt no service and lose no data.".to_owned()];
     }
     costly.sort_by_key(|cost| {
         let loses_all = cost.volumes.iter().any(|volume| volume.copy_ms.is_none());

@@ -31,7 +31,7 @@ export default function Risks({ groupOf }) {
       ${
         costly.length
           ? html`<details><summary>What the loss of a host or a site would cost</summary>${costs(costly)}</details>`
-          : html`<p class="muted">The loss of one host or site would interrupt no service and lose no data.</p>`
+          : html`<p class="muted">The loss of one running host or site would interrupt no service and lose no data.</p>`
       }
     </div>
   <//>`;
