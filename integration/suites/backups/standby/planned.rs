@@ -196,8 +196,11 @@ fn one_replica_moves_with_its_volumes_and_runs_when_the_command_ends() {
     let _ = create("db", "--mount type=volume,source=log,target=/log");
     let _ = shoal(first, "node activate n2").ok();
     let _ = shoal(first, "service exec db touch /data/row /log/line").ok();
-    // This failed update forbids a drain, but concerns no other service.
-    let _ = shoal(first, "service update --update-order start-first --entrypoint false pinned").run().expect_failure();
+    let update = "service update --mount-add type=bind,src=/absent,dst=/absent,ro --update-deadline 3s pinned";
+    let _ = shoal(first, update).run().expect_code(1);
+    eventually("the failed update forbids a drain", PATIENCE, || {
+        shoal(first, "node drain --dry-run --move-volumes n1").run().stderr.find("service rollback pinned")
+    });
     let moved = eventually("n2 takes the volume", PATIENCE, || {
         Some(shoal(first, "volume move log").run()).filter(|outcome| !outcome.stderr.contains("Nothing was changed"))
     });
