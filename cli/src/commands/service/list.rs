@@ -252,7 +252,7 @@ pub(crate) fn print_instances(output: &Output, views: &[InstanceView], pending: 
                     shown_image(&row.image, output.no_trunc),
                     view.node_name.clone(),
                     if view.desired { "Running" } else { "Shutdown" }.to_owned(),
-                    format!("{state}{node_word} {age}{awaited}"),
+                    format!("{state} {age}{node_word}{awaited}"),
                     if output.no_trunc { error } else { shortened(&error) },
                     host_ports.join(","),
                 ],
