@@ -40,7 +40,7 @@ impl Cluster {
         self.slots_to_move(node, only).into_iter().find(is_unmovable).map(|slot| slot.service.spec.name.as_str())
     }
 
-    /// Like [`Self::slots_with_data`], but with `only` just the replicas that move with that volume.
+    /// Like [`Self::slots_with_data`], but with `only` just those that move with that volume.
     #[must_use]
     pub fn slots_to_move(&self, node: &NodeId, only: Option<&str>) -> Vec<SlotWithData<'_>> {
         let slots = self.slots_with_data(node);
