@@ -59,6 +59,8 @@ shoal volume move "$(cat ../home):shop_data" | grep -v -e "^$(cat ../home):" -e 
 shoal service exec shop_db /busybox cat $ROWS > ../moved
 ! grep -vFxf ../moved ../rows || exit 1
 echo web runs on $(shoal service ps shop_web --filter desired-state=running --format '{{.Node}}' | sort)
+# At a full hour, the schedule may have made a backup while the database ran at the other site.
+shoal backup create shop_data
 settle ''
 "#;
 

@@ -176,8 +176,13 @@ impl Facts {
             return;
         };
         if !made.iter().any(|backup| self.has_copy(backup, |_, node| node.site != home.site)) {
-            let cause = format!("volume {name} and all its backups are at one site");
-            add(RiskKind::NoOffsiteCopy, cause, &service.add_bucket);
+            let cause = format!("volume {name} and all copies of its last backup are at one site");
+            // The volume may have moved to the site of those copies since.
+            let can_copy = made.iter().any(|backup| backup.target == "mesh")
+                && self.nodes.values().any(|node| node.site != home.site && !node.is_down);
+            let again =
+                can_copy.then(|| format!("`shoal backup create {}:{name}`; if that does not help, ", home.name));
+            add(RiskKind::NoOffsiteCopy, cause, &(again.unwrap_or_default() + &service.add_bucket));
         }
         if !made.iter().any(|backup| backup.verified_ms.is_some_and(|at| self.now.saturating_sub(at) < VERIFIED_MS)) {
             let place = if first.target.starts_with('/') { format!(" on {}", home.name) } else { String::new() };
@@ -282,6 +287,14 @@ mod tests {
         assert_eq!(kinds(&facts(&["n2:/store", "gone:/store"], Some(NOW))), ["no-offsite-copy"]);
         assert_eq!(kinds(&facts(&["n3:/store"], Some(NOW - VERIFIED_MS))), ["backup-unverified"]);
         assert_eq!(kinds(&facts(&["s3:http://host:9000/bucket"], Some(NOW))), [""; 0]);
+    }
+
+    #[test]
+    fn a_new_backup_is_advised_only_if_it_can_reach_another_site() {
+        let mut facts = facts(&["n2:/store"], Some(NOW));
+        assert!(facts.report().risks[0].remedy.contains("shoal backup create n1:data"));
+        facts.nodes.remove(&NodeId::new("n3"));
+        assert!(!facts.report().risks[0].remedy.contains("shoal backup create"));
     }
 
     #[test]
