@@ -223,6 +223,7 @@ fn scan_and_forge(encryption: &str) {
         socket.set_read_timeout(Some(integration::scaled(PATIENCE))).expect("a timeout");
         (netns, address, socket)
     });
+    second.load_image();
     let second_plain = run(second, &[]);
     for (netns, address, socket) in &receivers {
         for attacker in [&plain, &private, &inside, &second_plain, &far, &client] {

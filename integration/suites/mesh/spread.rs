@@ -55,3 +55,20 @@ fn the_second_copy_of_an_image_survives_prune_and_is_made_again() {
     mesh.nodes[0].kill();
     eventually("the third node has the image", 2 * PATIENCE, || has_image(&others[1 - second]).then_some(()));
 }
+
+#[test]
+fn an_image_has_its_tag_on_each_node_that_runs_it() {
+    let mesh = Mesh::with(&[&[], &[]]);
+    let [first, second] = &mesh.nodes[..] else { panic!("two nodes") };
+    let is_tagged = || second.shoal(["image", "inspect", IMAGE]).run().status.success();
+    create(first, "a", &["--mode", "global"]);
+    wait_for_containers(&mesh.nodes, 1);
+    assert!(is_tagged());
+    // A node that is killed at the end of a fetch has the image only under its digest.
+    let _ = second.shoal(["tag", IMAGE, "localhost/mesh:other"]).ok();
+    let _ = second.shoal(["rmi", "--force", IMAGE]).ok();
+    assert!(!is_tagged());
+    create(first, "b", &["--mode", "global"]);
+    wait_for_containers(&mesh.nodes, 2);
+    assert!(is_tagged());
+}

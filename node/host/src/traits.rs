@@ -82,6 +82,12 @@ impl std::fmt::Debug for MirrorRun<'_> {
 pub trait Images: Send + Sync + 'static {
     /// Returns true if the image is in the host's store.
     fn has_image(&self, image: &str) -> bool;
+    /// Gives the stored image `NAME:TAG@DIGEST` the name `NAME:TAG` too, unless that exists. Users
+    /// look for it there, and the tag then resolves while the registry is down. A `project` tags
+    /// only in its own repositories.
+    fn add_tag(&self, _image: &str, _project: Option<&str>) -> Result<(), HostError> {
+        Ok(())
+    }
     /// Asks the registry for the current digest of an image tag, without downloading any layers.
     fn resolve(&self, image: &str) -> Result<Digest, HostError>;
     /// Asks the copies at this site for the digest of a tag. They may be behind the registry.

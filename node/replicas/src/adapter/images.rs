@@ -42,20 +42,6 @@ fn kind_of_pull(error: &PullError) -> Option<FailureKind> {
     }
 }
 
-/// For an image referenced as `NAME:TAG@DIGEST`, also creates the local tag `NAME:TAG` unless it
-/// exists. Users expect to find the image under that tag, and the tag can then be resolved while
-/// the registry is down.
-fn tag_too(store: &Store, reference: &oci::Reference, target: &Descriptor) -> Result<(), HostError> {
-    if reference.digest().is_none() || reference.tag().is_none() {
-        return Ok(());
-    }
-    let plain = reference.without_digest();
-    match store.image(&plain) {
-        Ok(None) => store.tag_copy(&plain, target).map_err(HostError::of),
-        _ => Ok(()),
-    }
-}
-
 /// Counts the outcomes of a run, and records each deletion and conflict in the journal.
 fn report(mirror: &str, outcomes: Outcomes) -> Report {
     let mut report = Report::default();
@@ -117,12 +103,7 @@ impl Host {
                 images.keep_within_share(project, reference, &target.digest).map_err(HostError::of)?;
             }
         }
-        // A member chooses the tag and the digest, and others run the tags of shared repositories.
-        let repository = images::local_repository(reference).unwrap_or_else(|| reference.repository());
-        if project.is_some_and(|project| !access::rights::owns(project, repository)) {
-            return Ok(());
-        }
-        tag_too(&images.store, reference, &target).map_err(E::from)
+        Ok(())
     }
 
     /// Returns the copies of an image's repository at this node's site.
@@ -173,6 +154,22 @@ impl Images for Host {
     fn has_image(&self, image: &str) -> bool {
         let config = ContainerConfig { image: image.to_owned(), ..ContainerConfig::default() };
         self.engine.has_image(&config).unwrap_or(false)
+    }
+
+    fn add_tag(&self, image: &str, project: Option<&str>) -> Result<(), HostError> {
+        let reference: oci::Reference = image.parse().map_err(HostError::of)?;
+        // A member chooses the tag and the digest, and others run the tags of shared repositories.
+        let repository = images::local_repository(&reference).unwrap_or_else(|| reference.repository());
+        let may_tag = project.is_none_or(|project| access::rights::owns(project, repository));
+        if !may_tag || reference.digest().is_none() || reference.tag().is_none() {
+            return Ok(());
+        }
+        let plain = reference.without_digest();
+        let tag = |store: Store| match store.tagged(&plain)? {
+            Some(_) => Ok(()),
+            None => store.image(&reference)?.map_or(Ok(()), |image| store.tag_copy(&plain, &image.target)),
+        };
+        tag(self.engine.images().map_err(HostError::of)?).map_err(HostError::of)
     }
 
     fn resolve(&self, image: &str) -> Result<Digest, HostError> {

@@ -495,6 +495,7 @@ impl Runner {
             // This clears the progress from the instance's message.
             self.send(id, Observed::Preparing).await;
         }
+        self.add_tag(&request.instance.image, &party_of(&request.service.spec)).await;
         let mut failures = 0;
         loop {
             match self.claim_homes(&request).await {
@@ -637,10 +638,7 @@ impl Runner {
     /// Stores an image for `party`. Setting `unwanted` cancels the transfer.
     async fn obtain(&self, image: &str, party: &Party, unwanted: &Arc<AtomicBool>) -> Result<(), ImageError> {
         let is_trusted = images::is_trusted(&self.handle, image).await;
-        let project = (!is_trusted).then_some(match party {
-            Party::Project(name) => name.as_str(),
-            Party::Operators | Party::Readers | Party::Unknown => UNKNOWN_PROJECT,
-        });
+        let project = (!is_trusted).then(|| project_of(party).unwrap_or(UNKNOWN_PROJECT));
         Box::pin(self.transfers.obtain(image, project, unwanted)).await
     }
 
@@ -705,6 +703,15 @@ impl Runner {
 /// Returns the party whose share a service uses.
 fn party_of(spec: &ServiceSpec) -> Party {
     spec.project().map_or(Party::Operators, |project| Party::Project(project.to_owned()))
+}
+
+/// Returns the project whose limits apply to the images of `party`.
+fn project_of(party: &Party) -> Option<&str> {
+    match party {
+        Party::Operators => None,
+        Party::Project(name) => Some(name),
+        Party::Readers | Party::Unknown => Some(UNKNOWN_PROJECT),
+    }
 }
 
 /// Describes an instance that ended without an exit code.

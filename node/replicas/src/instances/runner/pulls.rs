@@ -1,7 +1,7 @@
 //! Shares the node's image pulls between projects, cancels the pulls that nothing needs, and makes
 //! space for the others.
 
-use super::{ImageError, Runner, party_of};
+use super::{ImageError, Runner, party_of, project_of};
 use base::poll::Attempts;
 use futures::StreamExt as _;
 use host::error::HostError;
@@ -83,7 +83,19 @@ impl Runner {
         // The target of a move may not know the service yet.
         let is_unknown = party == Party::Unknown;
         let name = image.to_owned();
-        self.fetch_while(image, &party, move |core: &Core| is_unknown || user_of(core, &name).is_some()).await
+        self.fetch_while(image, &party, move |core: &Core| is_unknown || user_of(core, &name).is_some()).await?;
+        self.add_tag(image, &party).await;
+        Ok(())
+    }
+
+    /// Makes sure that a stored image has its tag. An earlier fetch may have ended without it.
+    pub(super) async fn add_tag(&self, image: &str, party: &Party) {
+        let engine = self.engine();
+        let name = image.to_owned();
+        let project = project_of(party).map(str::to_owned);
+        if let Err(error) = host::blocking(move || engine.add_tag(&name, project.as_deref())).await {
+            tracing::warn!("failed to tag {image}: {error}");
+        }
     }
 
     async fn fetch_while(
