@@ -192,21 +192,33 @@ fn await_pass(home: &Node) {
 }
 
 #[test]
-fn a_move_ends_when_its_home_is_activated_or_its_target_is_drained() {
-    for (command, cause) in [("node activate n1", "was cancelled"), ("node drain n2", "the target node is drained")] {
+fn a_move_ends_when_its_home_is_activated_or_paused_or_its_target_is_drained() {
+    for (mover, command, cause) in [
+        ("volume move data", "node activate n1", "was cancelled"),
+        ("mesh leave --yes", "node pause n1", "was cancelled"),
+        ("volume move data", "node drain n2", "the target node is drained"),
+    ] {
         let mesh = Mesh::with(&[&[], &[]]);
         let home = &mesh.nodes[0];
         create_database(home);
+        if mover.starts_with("mesh") {
+            // A departure hands over only the volumes that have a standby.
+            let _ = shoal(home, "service update --standby-every 1h db").ok();
+            eventually("the standby has its copy", PATIENCE, || {
+                shoal(home, "mesh leave --dry-run").run().stdout.contains("n2").then_some(())
+            });
+        }
         let running = container(home);
         let lock = fs::File::create(home.host.root().join("data/volumes/data/reading")).expect("it is writable");
         lock.lock().expect("no transfer runs");
         std::thread::scope(|scope| {
-            let moved = scope.spawn(|| shoal(home, "volume move data").deadline(2 * PATIENCE).run());
+            let moved = scope.spawn(|| shoal(home, mover).deadline(2 * PATIENCE).run());
             await_pass(home);
             let _ = shoal(home, command).ok();
             expect_text(&moved.join().expect("no panic").expect_code(1).stderr, cause);
         });
         assert_eq!(container(home), running);
+        mesh.all_alive();
     }
 }
 

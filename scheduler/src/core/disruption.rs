@@ -49,7 +49,9 @@ impl Cluster {
             if home.node == *to && home.left.contains(node) {
                 return Some(format!("the standby of volume {volume} was promoted, and may lack the last writes"));
             }
-            let cause = format!("{name} is down, or its disk hangs; the move resumes when it is back");
+            let cause = format!(
+                "{name} is down, or its disk hangs; the move resumes when it is back, unless a standby takes over first"
+            );
             (home.node == *node && !can_send).then(|| format!("failed to move volume {volume}: {cause}"))
         })
     }
