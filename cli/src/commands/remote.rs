@@ -261,17 +261,16 @@ pub(crate) fn run(selection: &Selection, words: &[OsString], matches: &clap::Arg
     let id_file = cidfile.or_else(|| parsed.path("digestfile"));
     request.id_file = id_file.is_some();
     let advice = match (selection, &endpoint) {
-        (Selection::Context(_), Endpoint::Https(_)) if ["backup create", "backup restore"].contains(&&*parsed.name) => {
-            Some("another member serves this if it names only NODE:VOLUME, and no folder".to_owned())
-        }
         (Selection::Context(name), Endpoint::Https(_)) => {
             Some(format!("this command acts on one host; choose another: shoal context update {name} --host URL"))
         }
         _ => None,
     };
+    let other_way = (advice.is_some() && ["backup create", "backup restore"].contains(&&*parsed.name))
+        .then(|| "another member serves it if it names only NODE:VOLUME, and no folder".to_owned());
     let code = Connection::open(url, endpoint, &parsed.typed_name)
         .map_err(|error| match error.summary().contains("failed to connect") {
-            true => error.maybe_hint(advice),
+            true => error.maybe_hint(advice).maybe_hint(other_way),
             false => error,
         })
         .and_then(|connection| output.receive(Call { connection, request, input, id_file }));

@@ -60,8 +60,16 @@ impl Drop for Server {
     }
 }
 
+/// Returns a switch for 10.64.`subnet`.0/24, and the laptop's host on it.
+fn network(subnet: u8) -> (Lan, Host) {
+    let lan = Lan::new(64, subnet);
+    let host = Host::new("laptop");
+    let _ = lan.plug(&host);
+    (lan, host)
+}
+
 /// Gives the laptop an `ssh` that uses the test's keys.
-pub(super) fn add_keys(laptop: &Laptop<'_>) {
+pub(super) fn with_keys(laptop: Laptop<'_>) -> Laptop<'_> {
     for key in ["host", "user"] {
         let _ = Cmd::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(laptop.files.join(key)).ok();
     }
@@ -73,15 +81,13 @@ pub(super) fn add_keys(laptop: &Laptop<'_>) {
     let options = format!("-F {keys}/ssh_config -i {keys}/user -oUserKnownHostsFile={keys}/known -oBatchMode=yes");
     std::fs::write(laptop.files.join("ssh"), format!("#!/bin/sh\nexec {} {options} \"$@\"\n", ssh.display())).unwrap();
     std::fs::set_permissions(laptop.files.join("ssh"), std::fs::Permissions::from_mode(0o755)).unwrap();
+    laptop
 }
 
 #[test]
 fn a_failed_check_names_its_cure_and_changes_no_host() {
-    let lan = Lan::new(64, 1);
-    let host = Host::new("laptop");
-    let _ = lan.plug(&host);
-    let laptop = Laptop::new(&host);
-    add_keys(&laptop);
+    let (lan, host) = network(1);
+    let laptop = with_keys(Laptop::new(&host));
     let [a, b] = [(); 2].map(|()| Server::new(&lan, &laptop, true));
     let refused = |hosts: String, expected: &[&str]| {
         let outcome = laptop.shoal(&format!("mesh add {hosts}")).run().expect_code(1);
@@ -113,11 +119,8 @@ fn a_failed_check_names_its_cure_and_changes_no_host() {
 
 #[test]
 fn empty_hosts_become_a_mesh_whose_context_outlives_the_first_host() {
-    let lan = Lan::new(64, 2);
-    let host = Host::new("laptop");
-    let _ = lan.plug(&host);
-    let laptop = Laptop::new(&host);
-    add_keys(&laptop);
+    let (lan, host) = network(2);
+    let laptop = with_keys(Laptop::new(&host));
     let [a, b, c] = [true, false, true].map(|has_shoal| Server::new(&lan, &laptop, has_shoal));
     let add = format!("mesh add a=root@{} b=root@{}", a.address, b.address);
     let outcome = laptop.shoal(&add).run().expect_success();
@@ -161,10 +164,16 @@ fn empty_hosts_become_a_mesh_whose_context_outlives_the_first_host() {
     for line in ["mesh leave --yes", "node drain self", "ps"].into_iter().chain(backups) {
         let outcome = shoal(line).run().expect_failure();
         assert!(outcome.stderr.contains(&format!("failed to connect to https://{}", a.address)), "{outcome:?}");
+        assert!(outcome.stderr.contains("shoal context update production --host URL"), "{outcome:?}");
+        assert_eq!(outcome.stderr.contains("NODE:VOLUME"), line.starts_with("backup"), "{outcome:?}");
     }
-    assert!(shoal("backup restore b:data").run().stderr.contains("using the member"));
-    assert!(shoal("ps").run().stderr.contains("shoal context update production --host URL"));
-    assert!(shoal("backup create b:data").run().stderr.contains("using the member"));
+    let row = b.host.root().join("data/volumes/data/_data/row");
+    let _ = b.host.shoal(["volume", "create", "data"]).ok();
+    std::fs::write(&row, "saved").unwrap();
+    let _ = shoal("backup create --to mesh b:data").ok();
+    std::fs::write(&row, "changed").unwrap();
+    let _ = shoal("backup restore --from mesh --replace b:data").ok();
+    assert_eq!(std::fs::read_to_string(&row).unwrap(), "saved");
 }
 
 /// Packs a release whose programs run `prologue`, and then the built ones. Returns its path.
@@ -182,11 +191,8 @@ pub(super) fn release(laptop: &Laptop<'_>, name: &str, prologue: &str) -> String
 
 #[test]
 fn an_upgrade_fails_no_request_and_a_broken_one_ends_at_the_first_node() {
-    let lan = Lan::new(64, 3);
-    let host = Host::new("laptop");
-    let _ = lan.plug(&host);
-    let laptop = Laptop::new(&host);
-    add_keys(&laptop);
+    let (lan, host) = network(3);
+    let laptop = with_keys(Laptop::new(&host));
     let [a, b] = [(); 2].map(|()| Server::new(&lan, &laptop, false));
     let old = release(&laptop, "old", "# old");
     let _ = laptop.shoal(&format!("mesh add --package {old} a=root@{} b=root@{}", a.address, b.address)).ok();
@@ -237,6 +243,22 @@ fn an_upgrade_fails_no_request_and_a_broken_one_ends_at_the_first_node() {
                     until grep -q '^shoal mesh' /proc/$!/cmdline; do :; done && rm $0";
     let _ = b.host.cmd("bash").args(["-c", replaced, "/usr/local/lib/shoal-old"]).ok();
     assert_eq!(upgrade(&new).expect_success().stdout.matches("is up to date").count(), 1);
+
+    // The former programs cannot stop the node, so they must not replace the present ones.
+    let interrupt = "cd /usr/local && mkdir lib/shoal-previous && cp bin/shoal* lib/shoal-previous && \
+                     sed -i '2c [ \"${2:-}\" != down ] || exit 1' lib/shoal-previous/shoal";
+    let _ = b.host.cmd("sh").args(["-c", interrupt]).ok();
+    assert!(upgrade(&new).expect_code(1).stderr.contains("its node does not stop"));
+    assert_eq!(have("# new"), [true, true]);
+
+    // A host of another mesh is not restarted, even if its upgrade was interrupted.
+    let _ = b.host.shoal(["mesh", "leave", "--yes"]).ok();
+    let _ = b.host.shoal(["mesh", "up", "--detach"]).ok();
+    let outcome = shoal(&format!("mesh upgrade --package {new} root@{} root@{}", a.address, b.address)).run();
+    assert!(
+        outcome.stderr.contains("a member of another mesh") && b.has("/usr/local/lib/shoal-previous"),
+        "{outcome:?}"
+    );
 }
 
 /// Packs the programs of a [`release`] as a Debian package. Returns its path.
@@ -251,11 +273,8 @@ fn debian_package(laptop: &Laptop<'_>, version: &str, prologue: &str) -> String 
 
 #[test]
 fn a_worker_is_upgraded_with_a_debian_package_by_one_command_at_a_time() {
-    let lan = Lan::new(64, 6);
-    let host = Host::new("laptop");
-    let _ = lan.plug(&host);
-    let laptop = Laptop::new(&host);
-    add_keys(&laptop);
+    let (lan, host) = network(6);
+    let laptop = with_keys(Laptop::new(&host));
     let [a, worker] = [true, false].map(|has_shoal| Server::new(&lan, &laptop, has_shoal));
     let _ = laptop.shoal(&format!("mesh add a=root@{}", a.address)).ok();
     let good = debian_package(&laptop, "1", "# good");
@@ -271,6 +290,8 @@ fn a_worker_is_upgraded_with_a_debian_package_by_one_command_at_a_time() {
 
     let other = worker.host.cmd("flock").args(["/run/shoal-install.lock", "cat"]);
     let other = other.command().stdin(Stdio::piped()).spawn().unwrap();
+    let probe = worker.host.cmd("flock").args(["--nonblock", "/run/shoal-install.lock", "true"]);
+    eventually("the lock is held", PATIENCE, || (!probe.run().status.success()).then_some(()));
     assert!(upgrade(&good).expect_code(1).stderr.contains("another `mesh add` or `mesh upgrade`"));
     let _ = other.wait_with_output().unwrap();
 
@@ -280,4 +301,8 @@ fn a_worker_is_upgraded_with_a_debian_package_by_one_command_at_a_time() {
     assert!(!upgrade(&good).expect_success().stdout.contains("up to date"));
     assert_eq!(listed(), "1");
     assert!(upgrade(&good).expect_success().stdout.contains("up to date"));
+
+    // No package installs into the folder of the built programs.
+    let outcome = laptop.shoal(&format!("mesh upgrade root@{}", a.address)).run().expect_code(1);
+    assert!(outcome.stderr.contains("replace its programs as they were installed"), "{outcome:?}");
 }

@@ -1,8 +1,8 @@
 //! Tests `deploy` as the robot of a project, in a mesh without a registry.
 
 use super::Laptop;
-use crate::mesh::rig::Mesh;
-use integration::{Cmd, Host};
+use crate::mesh::rig::{Mesh, PATIENCE};
+use integration::{Cmd, Host, eventually};
 use serde_json::Value;
 
 /// Returns the commands of a robot of `project`, which it creates.
@@ -88,4 +88,22 @@ fn a_crash_ends_the_deploy_with_its_last_line_and_unused_images_go() {
     assert_eq!(["2", "3", "4"].map(deploy), [2, 3, 4], "a rollback needs all of them");
     let _ = shoal("stack rm --yes shop-test").ok();
     assert_eq!(deploy("5"), 3);
+}
+
+#[test]
+fn a_deploy_whose_node_stops_says_that_the_release_continues() {
+    let mesh = Mesh::with(&[&["--api", "0.0.0.0:4702"]]);
+    let node = &mesh.nodes[0];
+    let laptop = Laptop::new(&mesh.client);
+    let shoal = robot(&mesh, &laptop, "shop");
+    let slow = "services: {web: {build: ., init: true, healthcheck: {test: [CMD, /bin/busybox], interval: 1h}}}";
+    laptop.write("compose.yaml", slow);
+    let deploy = shoal("deploy").deadline(3 * PATIENCE);
+    std::thread::scope(|scope| {
+        let deploy = scope.spawn(|| deploy.run());
+        eventually("the replica starts", PATIENCE, || node.shoal(["ps"]).ok().contains("shop_web").then_some(()));
+        node.terminate();
+        let outcome = deploy.join().unwrap().expect_failure();
+        assert!(outcome.stderr.contains("the release continues without this command"), "{outcome:?}");
+    });
 }

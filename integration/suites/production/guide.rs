@@ -1,6 +1,6 @@
 //! Executes the guide "Go to production" against real servers of ssh.
 
-use super::add::{Server, add_keys, release};
+use super::add::{Server, release, with_keys};
 use super::{GUIDE, Laptop};
 use integration::host::Lan;
 use integration::{Host, binaries, eventually};
@@ -87,8 +87,7 @@ fn the_guide_ends_with_a_clean_status() {
     let files = integration::Scratch::new("laptop");
     let host = Host::new("laptop").with_private_files(&[files.path()]);
     let own = lan.plug(&host);
-    let laptop = Laptop::with_files(&host, files);
-    add_keys(&laptop);
+    let laptop = with_keys(Laptop::with_files(&host, files));
     let servers = ["a", "b", "c"].map(|name| Server::named(&lan, &laptop, name));
     follow_guide(&laptop, own, servers.each_ref().map(|server| server.address), "");
 }
@@ -117,8 +116,7 @@ fn the_guide_works_with_systemd_in_a_virtual_machine() {
     let files = integration::Scratch::new("laptop");
     let host = Host::new("laptop").with_private_files(&[files.path()]);
     let own = lan.plug(&host);
-    let laptop = Laptop::with_files(&host, files);
-    add_keys(&laptop);
+    let laptop = with_keys(Laptop::with_files(&host, files));
     let [b, c] = ["b", "c"].map(|name| Server::named(&lan, &laptop, name));
     let a = Ipv4Addr::new(10, 64, 5, 100);
     // These processes end with their hosts.

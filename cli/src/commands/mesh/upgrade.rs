@@ -178,8 +178,13 @@ impl<'a> Host<'a> {
                 printable(&installed),
                 package.folder()
             );
-            let package = if installed == "/usr/bin" { " --package FILE.deb" } else { "" };
-            return Err(Error::new(text).hint(format!("upgrade it like this: shoal mesh upgrade{package} {label}")));
+            return Err(Error::new(text).hint(match installed.as_str() {
+                "/usr/bin" => format!("upgrade it like this: shoal mesh upgrade --package FILE.deb {label}"),
+                "/usr/local/bin" => format!("upgrade it like this: shoal mesh upgrade {label}"),
+                _ => "replace its programs as they were installed, between `shoal mesh down` and `shoal mesh up \
+                      --detach` on that host"
+                    .to_owned(),
+            }));
         }
         let mut check_mesh = || {
             let own = host.shell.client().call(&request::Status)?.status.cluster.to_string();
