@@ -84,7 +84,7 @@ pub trait Images: Send + Sync + 'static {
     fn has_image(&self, image: &str) -> bool;
     /// Gives the stored image `NAME:TAG@DIGEST` the name `NAME:TAG` too, unless that exists. Users
     /// look for it there, and the tag then resolves while the registry is down. A `project` tags
-    /// only in its own repositories.
+    /// only in its own repositories, and only an image without a tag.
     fn add_tag(&self, _image: &str, _project: Option<&str>) -> Result<(), HostError> {
         Ok(())
     }

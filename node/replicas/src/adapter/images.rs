@@ -165,11 +165,19 @@ impl Images for Host {
             return Ok(());
         }
         let plain = reference.without_digest();
-        let tag = |store: Store| match store.tagged(&plain)? {
-            Some(_) => Ok(()),
-            None => store.image(&reference)?.map_or(Ok(()), |image| store.tag_copy(&plain, &image.target)),
+        let tag = |images: HostImages| {
+            let is_taken = images.store.tagged(&plain)?.is_some();
+            let Some(image) = images.store.image(&reference)?.filter(|_| !is_taken) else { return Ok(()) };
+            match project {
+                // Further names would cost a member nothing, and fill the index.
+                Some(_) if !image.names.is_empty() => return Ok(()),
+                // An image with a name that is not listed is never evicted.
+                Some(project) => images.charge(project, &reference, &image.target.digest, false)?,
+                None => {}
+            }
+            images.store.tag_copy(&plain, &image.target)
         };
-        tag(self.engine.images().map_err(HostError::of)?).map_err(HostError::of)
+        HostImages::open(&self.roots).and_then(tag).map_err(HostError::of)
     }
 
     fn resolve(&self, image: &str) -> Result<Digest, HostError> {
@@ -310,6 +318,34 @@ mod tests {
     use ::engine::Roots;
     use oci::manifest::{ImageManifest, media};
 
+    fn put_image(store: &Store, word: &str) -> Descriptor {
+        let layer = store.put(media::OCI_LAYER, word.as_bytes()).unwrap();
+        let rootfs = serde_json::json!({"type": "layers", "diff_ids": [layer.digest]});
+        let config = serde_json::json!({"architecture": "amd64", "os": "linux", "rootfs": rootfs});
+        let config = store.put(media::OCI_CONFIG, config.to_string().as_bytes()).unwrap();
+        let manifest = serde_json::to_vec(&ImageManifest::new(config, vec![layer])).unwrap();
+        store.put(media::OCI_MANIFEST, &manifest).unwrap()
+    }
+
+    #[test]
+    fn a_project_gives_its_own_image_one_tag_and_it_stays_evictable() {
+        let folder = tempfile::tempdir().unwrap();
+        let roots = Roots::below(folder.path());
+        let host = Host::open_with(&roots, |_| None).unwrap();
+        let images = HostImages::open(&roots).unwrap();
+        let store = images.store.leased();
+        let target = put_image(&store, "app");
+        let pinned = |tag: &str| format!("r.example/shop/app:{tag}@{}", target.digest);
+        store.tag_copy(&pinned("1").parse().unwrap(), &target).unwrap();
+        images.charge("shop", &pinned("1").parse().unwrap(), &target.digest, true).unwrap();
+        let tags = [("blog", "2"), ("shop", "3"), ("shop", "4")].map(|(project, tag)| {
+            host.add_tag(&pinned(tag), Some(project)).unwrap();
+            host.has_image(&format!("r.example/shop/app:{tag}"))
+        });
+        assert_eq!(tags, [false, true, false]);
+        assert_eq!(images.evictable().unwrap().len(), 1);
+    }
+
     #[test]
     fn only_the_unused_images_of_projects_are_evicted() {
         let folder = tempfile::tempdir().unwrap();
@@ -317,12 +353,7 @@ mod tests {
         let images = HostImages::open(&roots).unwrap();
         let names = ["unused", "service", "operator", "tagged", "last"].map(|word| {
             let store = images.store.leased();
-            let layer = store.put(media::OCI_LAYER, word.as_bytes()).unwrap();
-            let rootfs = serde_json::json!({"type": "layers", "diff_ids": [layer.digest]});
-            let config = serde_json::json!({"architecture": "amd64", "os": "linux", "rootfs": rootfs});
-            let config = store.put(media::OCI_CONFIG, config.to_string().as_bytes()).unwrap();
-            let manifest = serde_json::to_vec(&ImageManifest::new(config, vec![layer])).unwrap();
-            let target = store.put(media::OCI_MANIFEST, &manifest).unwrap();
+            let target = put_image(&store, word);
             let name: oci::Reference = format!("r.example/{word}:1").parse().unwrap();
             store.tag_copy(&name, &target).unwrap();
             if word != "operator" {
