@@ -43,6 +43,9 @@ pub const FLOOD_MAX: u32 = 20_000;
 const HELLO_WEIGHT: u32 = 1_000;
 /// Number of heartbeats between measurements of round-trip time and clock offset.
 pub const MEASURE_EVERY: u64 = 16;
+/// A clock offset above this is measured again, also on a link without heartbeats. It is half of
+/// the offset that raises a condition.
+const OFFSET_USUAL_MS: i64 = 500;
 /// Number of recent table changes that a node remembers. When a peer reconnects, the node uses this
 /// history to send only the rows that the peer missed.
 pub const RECENT_MAX: usize = 8_192;
@@ -434,7 +437,11 @@ impl Node {
         let beats = self.counters.entry("beats").or_default();
         *beats += 1;
         let measure = *beats % MEASURE_EVERY < 2;
+        let begins_period = beats.is_multiple_of(MEASURE_EVERY);
         let observers = self.view.observers().to_vec();
+        if begins_period {
+            self.measure_wrong_clocks(now);
+        }
         // Peers accept any message as a heartbeat. If the periodic table sync is due soon, save a
         // message: pick one peer, and send it the sync request in place of its heartbeat. One time
         // in four, leave the sync to its regular timer. The timer chooses among all connected
@@ -461,6 +468,22 @@ impl Node {
         for peer in silent {
             self.links.remove(&peer);
             self.out.push_back(Output::Hangup(peer, "it showed no certificate in time".into()));
+        }
+    }
+
+    /// Asks the peers whose clock was wrong for their time. Only some links carry heartbeats, so
+    /// the others would keep that offset after the clock was corrected.
+    fn measure_wrong_clocks(&mut self, now: Now) {
+        let mut peers = Vec::new();
+        for (peer, link) in &mut self.links {
+            if link.offset_ms.is_some_and(|offset| offset.abs() > OFFSET_USUAL_MS) {
+                link.their_ms = None;
+                peers.push(*peer);
+            }
+        }
+        for peer in peers {
+            self.send_beat(now, peer, true);
+            self.send_linked(peer, Message::Ask);
         }
     }
 

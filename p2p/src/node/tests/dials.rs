@@ -1,4 +1,4 @@
-//! Tests when a node dials its peers, and when it concludes that it needs a relay.
+//! Tests when a node dials or asks its peers, and when it concludes that it needs a relay.
 
 use super::*;
 
@@ -66,4 +66,19 @@ fn a_restarted_node_dials_all_its_peers_at_once() {
         let mut node = Node::new(setup, former.packed_rows().map(<[u8]>::to_vec), lab.now);
         assert_eq!(dials(&mut node, lab.now).len(), 2);
     }
+}
+
+#[test]
+fn a_wrong_clock_is_measured_again_on_a_link_without_regular_measurements() {
+    let mut lab = Lab::new(&[1, 2, 3]);
+    lab.of(1).links.get_mut(&id(2)).unwrap().offset_ms = Some(40_000);
+    let mut has_asked = false;
+    for _ in 0..300 {
+        lab.pass(100, |from, to, message| {
+            has_asked |= (from, to, message) == (id(1), id(2), &Message::Ask);
+            has_asked || (from, to) != (id(2), id(1)) || !matches!(message, Message::Beat(_))
+        });
+        assert!(has_asked || lab.of(1).links[&id(2)].offset_ms == Some(40_000));
+    }
+    assert!(lab.of(1).links[&id(2)].offset_ms.is_some_and(|offset| offset.abs() < 500));
 }
