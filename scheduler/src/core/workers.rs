@@ -197,9 +197,15 @@ impl Core {
         if let Some(worker) = self.cluster.workers.get_mut(node) {
             worker.claimed_instances.remove(id);
         }
-        if self.instance(id).is_some_and(|row| row.node == *node) {
-            self.instance_gone(id);
+        let Some(has_ended) = self.instance(id).filter(|row| row.node == *node).map(|row| row.phase.ended()) else {
+            return;
+        };
+        // An old disk image has brought this row and its container back, and a peer had its
+        // deletion.
+        if has_ended && *node == self.me {
+            self.actions.push_back(super::Action::Remove(id.to_owned()));
         }
+        self.instance_gone(id);
     }
 
     fn check_claims(&mut self, node: &NodeId) {

@@ -308,3 +308,14 @@ fn the_row_of_an_instance_cuts_a_long_error() {
     core.handle(sim.now, Event::Container { id: id.clone(), seen });
     assert!((1_000..5_000).contains(&core.instance(&id).unwrap().message.len()));
 }
+
+#[test]
+fn an_ended_container_goes_with_a_row_that_an_old_disk_has_brought_back() {
+    let mut sim = Sim::new(1, 1);
+    sim.put_service(once("job:1", 1), 1, None);
+    sim.run(10_000);
+    let core = sim.cores[0].as_mut().unwrap();
+    let instance = core.instances().next().unwrap().id.clone();
+    core.handle(sim.now, Event::InstanceGone { node: id(0), id: instance.clone() });
+    assert!(actions(core).iter().any(|action| matches!(action, Action::Remove(own) if *own == instance)));
+}
