@@ -240,14 +240,15 @@ fn end(
         done => done?,
     };
     let deadline = Instant::now() + within;
-    while let Some(process) = process.filter(|process| process.alive()) {
+    // A command in another PID namespace sees only the socket, which closes after the handover.
+    while process.map_or_else(|| client.connect().is_ok(), ProcessId::alive) {
         // A node that carries this command's connection removes its socket and then waits for us.
-        if caller::is_carried_by(process.pid) && !runs(global)? {
+        if process.is_some_and(|process| caller::is_carried_by(process.pid)) && !runs(global)? {
             break;
         }
         if Instant::now() > deadline {
             let text = format!("the node was asked to stop, but is still running after {} s", within.as_secs());
-            return Err(Error::new(text).hint(format!("its PID: {}", process.pid)));
+            return Err(Error::new(text).maybe_hint(process.map(|process| format!("its PID: {}", process.pid))));
         }
         std::thread::sleep(Duration::from_millis(20));
     }

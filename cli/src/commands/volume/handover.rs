@@ -2,6 +2,7 @@
 
 use super::mesh::{Place, node_of, place};
 use crate::error::Error;
+use crate::output::warn;
 use client::{Client, request};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
@@ -22,6 +23,7 @@ pub(crate) struct Args {
 
 pub(crate) fn run(client: &Client, Args { volume: from }: &Args) -> Result<(), Error> {
     let request = request::VolumeMove { volume: from.volume.clone(), node: node_of(client, from)? };
+    warn(&[format!("the replica with volume {} will be unavailable while it switches nodes", from.volume)]);
     let (_waiting, ended) = mpsc::channel::<()>();
     let volume = from.volume.clone();
     std::thread::spawn(move || {
