@@ -84,12 +84,12 @@ fn parse(definition: clap::Command, given: &[OsString]) -> (Vec<OsString>, Resul
 
 /// Runs any command of shoal with this process's arguments, and returns its exit code.
 pub fn main() -> ExitCode {
-    output::finish(run(), 1)
+    launcher::restore_process_name();
+    output::finish(run(std::env::args_os().skip(1).collect()), 1)
 }
 
-fn run() -> ExitCode {
-    launcher::restore_process_name();
-    let mut given: Vec<OsString> = std::env::args_os().skip(1).collect();
+/// Runs the command with the arguments `given`, which do not include the program's name.
+pub fn run(mut given: Vec<OsString>) -> ExitCode {
     if commands::build::plugin::is_invoked() {
         return commands::build::plugin::run(&given).unwrap_or_else(|error| error.report());
     }

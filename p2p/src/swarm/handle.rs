@@ -35,6 +35,7 @@ pub struct Mesh {
     pub(crate) joined: bool,
     /// The mesh's exit result; `None` while it is running.
     pub(crate) ended: watch::Receiver<Option<Result<(), Exit>>>,
+    pub(crate) own_rows: std::sync::Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Mesh {
@@ -42,6 +43,11 @@ impl Mesh {
     #[must_use]
     pub fn id(&self) -> NodeId {
         self.id
+    }
+
+    /// Serializes the tasks that read and then replace a row which only this node writes.
+    pub async fn lock_own_rows(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.own_rows.lock().await
     }
 
     /// Returns the cluster id.

@@ -98,7 +98,7 @@ pub(super) fn launch(task: Task, inbox: Inbox, joined: bool) -> Mesh {
         let done = running.await.unwrap_or_else(|error| Err(Exit::of("mesh", Err(error))));
         let _ = ended_tx.send(Some(done));
     });
-    Mesh { commands, id, cluster, joined, ended }
+    Mesh { commands, id, cluster, joined, ended, own_rows: Default::default() }
 }
 
 /// Resumes, creates or joins a cluster. Returns the state and input channels of the mesh task,

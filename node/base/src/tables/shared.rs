@@ -192,15 +192,11 @@ fn is_owned_as(id: &str, node: &service::NodeId, rest: &str) -> bool {
 pub static REPORTS: Record<Report> =
     Record { table: Table::NODE_REPORT, ids: Ids::All, format: Format::JSON, check: |_, _| Ok(()), owner: Owner::Node };
 
-/// Serializes read-modify-write updates of this node's replicated `NodeFacts` record, so that
-/// concurrent updates do not overwrite each other.
-static FACTS: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
-
 /// Applies `change` to the `NodeFacts` record that describes this node to its peers, and waits for
 /// the write to be confirmed (see [`Mesh::put`]). Does nothing if the record does not exist yet.
 pub async fn change_facts(mesh: &Mesh, change: impl FnOnce(&mut NodeFacts)) -> Result<(), Error> {
     let id = mesh.id().to_string();
-    let turn = FACTS.lock().await;
+    let turn = mesh.lock_own_rows().await;
     let Some(mut facts) = NODE_FACTS.get(mesh, &id).await? else { return Ok(()) };
     change(&mut facts);
     let written = NODE_FACTS.put(&id, &facts).begin(mesh).await?;
