@@ -1,0 +1,191 @@
+//! The containers of one host. They outlive its node, and stop with its power.
+//!
+//! A container does what its variable `RELEASE` says. One with a volume is a database, which
+//! commits numbered rows to a file.
+
+mod adapter;
+
+pub(crate) use adapter::Adapter;
+
+use crate::os;
+use container::HealthStatus;
+use engine::container::lease::{self, Phase, Term};
+use host::traits::ContainersChanged;
+use kernel::sync::locked;
+use kernel::time::since_boot;
+use scheduler::workload::Observed;
+use std::collections::BTreeMap;
+use std::io::{self, Write as _};
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+/// The file in the database's volume.
+pub(crate) const ROWS: &str = "rows";
+const TICK: Duration = Duration::from_millis(250);
+const COMMIT_EVERY: Duration = Duration::from_secs(1);
+/// The time after which a container is ready, has crashed, or has done its job.
+const START_TIME: Duration = Duration::from_secs(1);
+
+/// The rows that a database has acknowledged, each with its time as [`since_boot`] gives it.
+#[derive(Debug, Default)]
+pub(crate) struct Commits {
+    last: u64,
+    pub(crate) acknowledged: BTreeMap<u64, Duration>,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct Container {
+    node: String,
+    instance: String,
+    pub(crate) service: String,
+    /// Its variables, and the contents of its secrets and configs by their names.
+    pub(crate) values: BTreeMap<String, String>,
+    pub(crate) volume: Option<String>,
+    lease: Option<String>,
+    is_job: bool,
+    started: Duration,
+    pub(crate) health: HealthStatus,
+    /// The way in which it has ended.
+    end: Option<Observed>,
+}
+
+#[derive(Default)]
+struct State {
+    containers: BTreeMap<String, Container>,
+    leases: BTreeMap<String, Term>,
+    watcher: Option<ContainersChanged>,
+    /// The process that stands for all containers and their monitors.
+    process: os::Pid,
+}
+
+/// No thread waits while it has locked the state, so a killed one never holds that lock.
+pub(crate) struct Machine {
+    host: usize,
+    pub(crate) roots: engine::Roots,
+    state: Mutex<State>,
+    commits: Arc<Mutex<Commits>>,
+}
+
+impl Container {
+    pub(crate) fn runs(&self) -> bool {
+        self.end.is_none()
+    }
+
+    /// Moves on to the time `now`. Returns true if that changes anything.
+    fn advance(&mut self, now: Duration, leases: &BTreeMap<String, Term>) -> bool {
+        let exit = |code| Some(Observed::Ended { code: Some(code), message: String::new() });
+        let has_ended = |name| leases.get(name).is_none_or(|term: &Term| term.phase(now) == Phase::Ended);
+        if !self.runs() {
+            return false;
+        } else if self.lease.as_ref().is_some_and(has_ended) {
+            self.end = Some(Observed::Fenced { code: 137, message: lease::ENDED.to_owned() });
+        } else if self.health != HealthStatus::Starting || now < self.started + START_TIME {
+            return false;
+        } else {
+            match (self.values.get("RELEASE").map_or("good", String::as_str), self.is_job) {
+                ("crashing", false) | ("bad-migration", true) => self.end = exit(1),
+                ("unready", false) => return false,
+                (_, true) => self.end = exit(0),
+                (_, false) => self.health = HealthStatus::Healthy,
+            }
+        }
+        true
+    }
+}
+
+impl Machine {
+    pub(crate) fn new(top: &Path, host: usize, commits: Arc<Mutex<Commits>>) -> Arc<Self> {
+        Arc::new(Self { host, roots: engine::Roots::below(&os::folder(top, host)), state: Mutex::default(), commits })
+    }
+
+    /// Starts the host after its power has come back.
+    pub(crate) fn boot(self: &Arc<Self>) {
+        os::outside(|| drop(std::fs::remove_dir_all(&self.roots.run)));
+        let machine = Arc::clone(self);
+        let tick = move || {
+            loop {
+                std::thread::sleep(TICK);
+                machine.change(|_| ());
+            }
+        };
+        let (process, _) = os::spawn::<()>(Some(self.host), tick);
+        let mut state = locked(&self.state);
+        let mut containers = std::mem::take(&mut state.containers);
+        let message = engine::container::record::State::HOST_RESTARTED.to_owned();
+        for container in containers.values_mut().filter(|container| container.runs()) {
+            container.end = Some(Observed::Ended { code: None, message: message.clone() });
+        }
+        // The watcher belongs to a node that never runs again.
+        std::mem::forget(state.watcher.take());
+        *state = State { containers, process, ..State::default() };
+    }
+
+    /// Returns all containers by id. Those of a host without power are left out.
+    pub(crate) fn containers(&self) -> BTreeMap<String, Container> {
+        if os::is_off(self.host) { BTreeMap::new() } else { self.change(|state| state.containers.clone()) }
+    }
+
+    /// Returns the containers as its disk has them.
+    pub(crate) fn save(&self) -> BTreeMap<String, Container> {
+        locked(&self.state).containers.clone()
+    }
+
+    pub(crate) fn restore(&self, containers: BTreeMap<String, Container>) {
+        locked(&self.state).containers = containers;
+    }
+
+    /// Brings the containers up to date, tells the node of their changes, and then runs `work`.
+    fn change<T>(&self, work: impl FnOnce(&mut State) -> T) -> T {
+        let state = &mut *locked(&self.state);
+        let now = since_boot();
+        let changed =
+            state.containers.iter_mut().filter_map(|(id, it)| it.advance(now, &state.leases).then(|| id.clone()));
+        let changed = Vec::from_iter(changed);
+        if let Some(watcher) = state.watcher.as_ref().filter(|_| !changed.is_empty()) {
+            watcher(Some(changed));
+        }
+        work(state)
+    }
+
+    fn end(&self, id: &str, code: i32) {
+        self.change(|state| {
+            let Some(container) = state.containers.get_mut(id).filter(|container| container.runs()) else { return };
+            container.end = Some(Observed::Ended { code: Some(code), message: String::new() });
+            state.watcher.iter().for_each(|watcher| _ = watcher(Some(vec![id.to_owned()])));
+        });
+    }
+
+    fn uses(&self, volume: &str) -> bool {
+        self.change(|state| state.containers.values().any(|it| it.runs() && it.volume.as_deref() == Some(volume)))
+    }
+
+    /// Commits rows in `folder` until the container `id` ends. It exits after an error.
+    fn run_database(&self, id: &str, folder: &Path) {
+        let health = || self.change(|state| state.containers.get(id).filter(|it| it.runs()).map(|it| it.health));
+        let serve = || -> io::Result<()> {
+            let mut rows = std::fs::File::options().create(true).append(true).open(folder.join(ROWS))?;
+            // A line that a crash has cut off must not join the next one.
+            rows.write_all(b"\n")?;
+            rows.sync_all()?;
+            while let Some(health_now) = health() {
+                if health_now == HealthStatus::Healthy {
+                    let row = {
+                        let mut commits = locked(&self.commits);
+                        commits.last += 1;
+                        commits.last
+                    };
+                    rows.write_all(format!("{row}\n").as_bytes())?;
+                    rows.sync_data()?;
+                    let acknowledged = health().map(|_| (row, since_boot()));
+                    locked(&self.commits).acknowledged.extend(acknowledged);
+                }
+                std::thread::sleep(COMMIT_EVERY);
+            }
+            Ok(())
+        };
+        if serve().is_err() {
+            self.end(id, 1);
+        }
+    }
+}

@@ -1,0 +1,301 @@
+//! The engine of a simulated node. Images and volumes are the real ones, containers are those of
+//! the [`Machine`], and there is no overlay network and no proxy.
+
+use super::{Container, Machine, START_TIME};
+use crate::os;
+use access::directory::policy::{ContainerPolicy, Policies};
+use client::exec::ExecRequest;
+use container::overlay::Overlay;
+use container::{ContainerConfig, HealthStatus, Mount};
+use engine::container::lease::Phase;
+use host::error::{HostError, StartError};
+use host::traits::*;
+use image::peers::Peers;
+use ipnet::{Ipv4Net, Ipv6Net};
+use kernel::time::since_boot;
+use oci::Digest;
+use routes::upstream::Endpoint;
+use scheduler::core::volume_standby::Superseded;
+use scheduler::discovery::traffic::Traffic;
+use scheduler::workload::{InstanceConfig, Inventory, LogPart, LogQuery, Observed, VolumeOwner, VolumeSeen};
+use service::VolumeFacts;
+use service::mirror::{Policy, Report};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::net::IpAddr;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use testnode::idle::Idle;
+
+/// Implements methods by calling those of a field.
+macro_rules! delegate {
+    ($field:ident: $($name:ident($($argument:ident: $type:ty),* $(,)?) $(-> $result:ty)?;)*) => {
+        $(fn $name(&self, $($argument: $type),*) $(-> $result)? {
+            self.$field.$name($($argument),*)
+        })*
+    };
+}
+
+pub(crate) struct Adapter {
+    machine: Arc<Machine>,
+    engine: engine::Engine,
+    real: replicas::adapter::Host,
+    idle: Idle,
+}
+
+impl Adapter {
+    pub(crate) fn open(machine: Arc<Machine>) -> Result<Self, HostError> {
+        let real = replicas::adapter::Host::open(&machine.roots)?;
+        Ok(Self { engine: engine::Engine::open_existing(&machine.roots), machine, real, idle: Idle::default() })
+    }
+
+    /// Takes the steps with which the real engine gives a volume to a container.
+    fn mount(&self, name: &str, service: &str, id: &str) -> Result<PathBuf, engine::volume::Error> {
+        let volumes = self.engine.volumes();
+        let volume = volumes.obtain(name, &BTreeMap::new(), id)?;
+        volumes.label(name, engine::volume::SERVICE, service)?;
+        volumes.prepare(&volume)
+    }
+}
+
+impl Engine for Adapter {
+    fn roots(&self) -> Option<engine::Roots> {
+        self.real.roots()
+    }
+
+    fn inventory(&self) -> Inventory {
+        let Inventory { images, image_names, volumes, .. } = self.real.inventory();
+        Inventory { images, image_names, volumes, ..Inventory::default() }
+    }
+}
+
+impl Containers for Adapter {
+    delegate! { idle:
+        check_template(container: &ContainerConfig) -> Result<(), HostError>;
+        missing_source(instance: &InstanceConfig) -> Option<String>;
+        missing_user_namespace() -> Option<String>;
+        check_disk_share(project_id: &str) -> Result<(), HostError>;
+        enforce_disk_shares() -> Result<BTreeSet<String>, HostError>;
+        limit_projects(policies: &Policies) -> Result<(), HostError>;
+        signal(container: &str, signal: i32) -> Result<bool, HostError>;
+        logs(container: &str, log_query: &LogQuery) -> Result<LogPart, HostError>;
+        exec(container: &str, ask: &ExecRequest) -> Result<Running, HostError>;
+        terminal(ask: &ExecRequest) -> Result<Running, HostError>;
+    }
+
+    fn start(
+        &self,
+        instance: &InstanceConfig,
+        files: &[FileContent],
+        _: &ContainerPolicy,
+    ) -> Result<String, StartError> {
+        let config = instance.container(None).map_err(HostError::from)?;
+        let id = Digest::sha256(instance.name.as_bytes()).hex().to_owned();
+        let variables = config.env.iter().filter_map(|pair| pair.split_once('='));
+        let mut values = BTreeMap::from_iter(variables.map(|(name, value)| (name.to_owned(), value.to_owned())));
+        for FileContent { file, bytes, .. } in files {
+            values.insert(
+                file.target.rsplit('/').next().unwrap_or_default().to_owned(),
+                String::from_utf8_lossy(bytes).into(),
+            );
+        }
+        let service = instance.service.spec.name.clone();
+        let volume = config.mounts.first().map(|mount| mount.source.clone());
+        // The real engine writes a record, so it needs a working disk.
+        kernel::file::replace(&self.machine.roots.data.join("last-container"), id.as_bytes()).map_err(HostError::of)?;
+        let folder = volume.as_ref().map(|name| self.mount(name, &service, &id)).transpose().map_err(HostError::of)?;
+        let container = Container {
+            node: instance.instance.node.to_string(),
+            instance: instance.instance.id.clone(),
+            service,
+            values,
+            volume,
+            lease: scheduler::lease::guard_of(&instance.instance),
+            is_job: instance.service.spec.mode.is_job(),
+            started: since_boot(),
+            health: HealthStatus::Starting,
+            end: None,
+        };
+        let process = self.machine.change(|state| {
+            let is_held =
+                |name| matches!(state.leases.get(name).map(|term| term.phase(since_boot())), Some(Phase::Held { .. }));
+            if !container.lease.iter().all(is_held) {
+                return Err(HostError::of(std::io::Error::other(engine::container::lease::ENDED)));
+            }
+            let is_new = state.containers.get(&id).is_none_or(|old| !old.runs());
+            Ok(is_new.then(|| state.containers.insert(id.clone(), container)).map(|_| state.process))
+        })?;
+        if let Some((process, folder)) = process.zip(folder) {
+            let machine = Arc::clone(&self.machine);
+            let id = id.clone();
+            os::spawn_in(process, move || machine.run_database(&id, &folder));
+        }
+        Ok(id)
+    }
+
+    fn stop(&self, container: &str, grace_ms: u64) -> Result<(), HostError> {
+        std::thread::sleep(Duration::from_millis(grace_ms).min(START_TIME / 4));
+        self.machine.end(container, 0);
+        Ok(())
+    }
+
+    fn remove(&self, container: &str) -> Result<(), HostError> {
+        self.engine.volumes().forget(container).map_err(HostError::of)?;
+        self.machine.change(|state| state.containers.remove(container));
+        Ok(())
+    }
+
+    fn list(&self, node: &str, ids: Option<&[String]>) -> Result<Listing, HostError> {
+        let all = self.machine.containers();
+        let gone = ids.into_iter().flatten().filter(|id| !all.contains_key(*id)).cloned().collect();
+        let wanted = all.into_iter().filter(|(id, it)| it.node == node && ids.is_none_or(|ids| ids.contains(id)));
+        let report = |(id, Container { instance, health, end, .. }): (String, Container)| {
+            let running =
+                Observed::Running { container: id.clone(), health, addresses: Vec::new(), details: Default::default() };
+            (instance, id, end.unwrap_or(running))
+        };
+        Ok(Listing { replicas: wanted.map(report).collect(), gone, ..Listing::default() })
+    }
+
+    fn watch(&self, changed: ContainersChanged) -> Result<(), HostError> {
+        // The former watcher belongs to a node that never runs again.
+        std::mem::forget(self.machine.change(|state| state.watcher.replace(changed)));
+        Ok(())
+    }
+
+    fn begin_lease(&self, name: &str, term: Term) -> Result<bool, HostError> {
+        self.machine.change(|state| _ = state.leases.entry(name.to_owned()).or_insert(term));
+        self.extend_lease(name, term.end)
+    }
+
+    fn extend_lease(&self, name: &str, until: Duration) -> Result<bool, HostError> {
+        let extend = |term: &mut Term| term.extended(since_boot(), until).map(|end| term.end = end);
+        Ok(self.machine.change(|state| state.leases.get_mut(name).and_then(extend).is_some()))
+    }
+
+    fn end_lease(&self, name: &str) -> Result<(), HostError> {
+        self.machine.change(|state| state.leases.remove(name));
+        Ok(())
+    }
+
+    fn leases(&self) -> Result<Vec<String>, HostError> {
+        Ok(self.machine.change(|state| state.leases.keys().cloned().collect()))
+    }
+}
+
+impl Volumes for Adapter {
+    delegate! { real:
+        keeps(instance: &InstanceConfig, mount: &Mount) -> Result<bool, HostError>;
+        measure(volume: &str) -> Result<VolumeFacts, HostError>;
+        volumes() -> Result<Vec<VolumeSeen>, HostError>;
+        integrity(volume: &str) -> Integrity;
+        allow_emptying(volumes: BTreeSet<String>);
+        may_be_empty(volume: &str) -> bool;
+        expect_new_volume(volume: &str, is_given_up: bool) -> Result<bool, HostError>;
+        adopt_content(adoption: &ContentAdoption) -> Result<bool, HostError>;
+        volume_status(volume: &str, copy: &str) -> Result<VolumeStatus, HostError>;
+        volume_owner(volume: &str) -> Result<Option<VolumeOwner>, HostError>;
+        give_volume(volume: &str, project_id: &str) -> Result<(), HostError>;
+        has_volume(volume: &str) -> Result<bool, HostError>;
+        create_volume(volume: &str, labels: &BTreeMap<String, String>) -> Result<(), HostError>;
+        volume_details(volume: &str) -> Result<Option<client::view::VolumeDetails>, HostError>;
+        remove_volume(volume: &str) -> Result<(), HostError>;
+        held_volumes() -> Result<BTreeMap<String, String>, HostError>;
+        discard_arrival(volume: &str, copy: Option<&str>) -> Result<(), HostError>;
+        retire_volume(volume: &str, to: &str) -> Result<String, HostError>;
+        is_volume_busy(volume: &str) -> bool;
+        volume_moved_to(volume: &str) -> Result<Option<(String, u64)>, HostError>;
+        send_shadow(job: &ShadowJob, stream: UnixStream, progress: &dyn Fn(u64, u64)) -> Result<snapshot::shadow::Sent, HostError>;
+        shadows() -> Vec<ShadowSeen>;
+        install_shadow(id: &ShadowId) -> Result<(), HostError>;
+        drop_shadow(id: &ShadowId, keep_standby: bool) -> Result<(), HostError>;
+        sweep_shadows() -> Result<(), HostError>;
+        serve_volume(stream: UnixStream);
+    }
+
+    fn hold_volume(&self, volume: &str, to: Option<&str>) -> Result<bool, HostError> {
+        Ok(self.real.hold_volume(volume, to)? || to.is_some() && self.machine.uses(volume))
+    }
+}
+
+impl StandbyVolumes for Adapter {
+    delegate! { real:
+        standby_origin(volume: &str) -> Result<Option<service::StandbyOrigin>, HostError>;
+        set_standby_origin(volume: &str, origin: service::StandbyOrigin) -> Result<(), HostError>;
+    }
+
+    fn set_aside(&self, old: &Superseded) -> Result<bool, HostError> {
+        Ok(!self.machine.uses(&old.volume) && self.real.set_aside(old)?)
+    }
+}
+
+impl Images for Adapter {
+    delegate! { real:
+        has_image(image: &str) -> bool;
+        add_tag(image: &str, project: Option<&str>) -> Result<(), HostError>;
+        resolve(image: &str) -> Result<Digest, HostError>;
+        resolve_nearby(image: &str) -> Option<Digest>;
+        tagged(image: &str) -> Result<Option<(Digest, u64)>, HostError>;
+        resolve_public(image: &str) -> Result<Digest, HostError>;
+        pull(image: &str, project: Option<&str>, progress: &dyn image::Progress, unwanted: &(dyn Fn() -> bool + Sync),
+    ) -> Result<(), StartError>;
+        holds(image: &str) -> Option<String>;
+        holds_for(image: &str, platform: &oci::Platform) -> Option<String>;
+        protect_images(images: &BTreeSet<String>) -> Result<(), HostError>;
+        evictable_images() -> Result<BTreeMap<String, BTreeSet<String>>, HostError>;
+        evict_images(confirmed: &BTreeSet<String>) -> Result<(), HostError>;
+        blob(digest: &Digest) -> Result<Option<File>, HostError>;
+        remove_if_damaged(digest: &Digest) -> Result<bool, HostError>;
+        fetch(fetch: &PeerFetch<'_>, peers: Arc<dyn Peers>, unwanted: &(dyn Fn() -> bool + Sync),
+    ) -> Result<image::peers::Traffic, HostError>;
+        mirror(run: &MirrorRun<'_>, unwanted: &(dyn Fn() -> bool + Sync)) -> Result<Report, HostError>;
+        use_mirrors(site: &str, policies: &[Policy]);
+        is_mirrored_nearby(image: &str) -> bool;
+    }
+}
+
+impl Network for Adapter {
+    delegate! { idle:
+        claim(candidates: &[(Ipv4Net, Ipv6Net)]) -> Result<Option<(Ipv4Net, u64)>, HostError>;
+        route(traffic: &Traffic) -> Result<(), HostError>;
+        set_overlays(overlays: Option<&[Overlay]>) -> Result<(), HostError>;
+        listen_for_joins() -> Result<UnixListener, HostError>;
+        members(only: Option<&BTreeSet<String>>) -> Result<Vec<Member>, HostError>;
+        record_member(member: &Member) -> Result<(), HostError>;
+        namespace(container: &str) -> Result<PathBuf, HostError>;
+        extra_host(container: &str, name: &str) -> Result<Option<IpAddr>, HostError>;
+        tunnel(config: Option<&TunnelConfig>) -> Result<TunnelStatus, HostError>;
+        sweep() -> Result<(), HostError>;
+        check_connections(census: &mut Census) -> Result<TableHealth, HostError>;
+        tend() -> Result<(), HostError>;
+        keep_filters() -> Result<(), HostError>;
+        keep_network() -> Vec<Advice>;
+        filter_changes() -> Option<OwnedFd>;
+        rest();
+        unroute() -> Result<(), HostError>;
+    }
+}
+
+impl Proxy for Adapter {
+    delegate! { idle:
+        proxy_folder() -> Option<PathBuf>;
+        proxy_program() -> Result<PathBuf, HostError>;
+        running() -> Result<Vec<LocalContainer>, HostError>;
+        watch_running(changed: Box<dyn Fn(bool) -> bool + Send>);
+        offer_ports(all: &BTreeSet<u16>, releasable: &BTreeSet<u16>) -> Result<(), HostError>;
+        requested_ports(ports: &BTreeSet<u16>) -> BTreeSet<u16>;
+        set_backends(pid: u32, addresses: &BTreeSet<IpAddr>) -> Result<(), HostError>;
+        hold_backends(absent: &BTreeSet<String>, recent: &BTreeSet<IpAddr>) -> Result<(), HostError>;
+        set_routed(endpoints: &BTreeSet<Endpoint>);
+    }
+}
+
+impl Registrator for Adapter {
+    delegate! { idle:
+        plain_containers() -> Result<Vec<PlainContainer>, HostError>;
+        image_settings(container: &str) -> Option<Settings>;
+    }
+}

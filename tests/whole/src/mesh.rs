@@ -1,0 +1,259 @@
+//! The hosts of a run, each with a real node, and the commands that an operator types there.
+
+use crate::machine::{Adapter, Commits, Container, Machine};
+use crate::os;
+use crate::plan::Setup;
+use base::journal::Journal;
+use client::{Client, request};
+use kernel::sync::locked;
+use kernel::time::since_boot;
+use oci::manifest::{ImageManifest, media};
+use p2p::mesh::Intent;
+use scheduler::condition::Condition;
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::sync::{Arc, Mutex};
+use std::thread::JoinHandle;
+use std::time::Duration;
+use std::{fs, io};
+use tracing_subscriber::layer::{Layer, SubscriberExt as _};
+
+pub(crate) const IMAGE: &str = "localhost/shop:1";
+
+pub(crate) struct Mesh {
+    pub(crate) top: PathBuf,
+    pub(crate) hosts: Vec<Host>,
+    pub(crate) commits: Arc<Mutex<Commits>>,
+    pub(crate) log: Log,
+}
+
+pub(crate) struct Host {
+    pub(crate) index: usize,
+    pub(crate) name: String,
+    site: String,
+    pub(crate) machine: Arc<Machine>,
+    /// The node's process. Its thread returns the error with which it has ended.
+    node: Option<(os::Pid, JoinHandle<Result<(), String>>)>,
+    /// The handle of the last node that has started.
+    pub(crate) table: Arc<Mutex<Option<p2p::Mesh>>>,
+    saved_containers: BTreeMap<String, Container>,
+    log: Log,
+}
+
+/// A command of the command line. No fault reaches its process.
+pub(crate) struct Command {
+    pid: os::Pid,
+    thread: JoinHandle<ExitCode>,
+}
+
+/// Prints lines with the virtual time.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Log {
+    began: Duration,
+    /// The nodes' events up to this level are printed too.
+    level: Option<tracing::Level>,
+}
+
+impl Log {
+    pub(crate) fn say(self, text: &str) {
+        let time = (since_boot() - self.began).as_secs_f64();
+        os::outside(|| println!("{time:8.3} {}", text.trim_end().replace('\n', "\n         | ")));
+    }
+}
+
+impl<S: tracing::Subscriber> Layer<S> for NodeLog {
+    fn on_event(&self, event: &tracing::Event<'_>, _: tracing_subscriber::layer::Context<'_, S>) {
+        let mut line = format!("  {} {}:", self.0, event.metadata().target());
+        event.record(&mut |field: &tracing::field::Field, value: &dyn std::fmt::Debug| {
+            let _ =
+                if field.name() == "message" { write!(line, " {value:?}") } else { write!(line, " {field}={value:?}") };
+        });
+        self.1.say(&line);
+    }
+}
+
+struct NodeLog(String, Log);
+
+impl Mesh {
+    /// Returns hosts with power, but without nodes. All but the last have the image.
+    pub(crate) fn new(top: &Path, setup: Setup, level: Option<tracing::Level>) -> Self {
+        let commits = Arc::<Mutex<Commits>>::default();
+        let log = Log { began: since_boot(), level };
+        let host = |index| {
+            let machine = Machine::new(top, index, Arc::clone(&commits));
+            machine.boot();
+            if index < 2 || index + 1 < setup.nodes {
+                load_image(&machine.roots).expect("the disk works");
+            }
+            let name = format!("n{}", index + 1);
+            let site = format!("site{}", index % setup.sites + 1);
+            Host {
+                index,
+                name,
+                site,
+                machine,
+                node: None,
+                table: Arc::default(),
+                saved_containers: BTreeMap::new(),
+                log,
+            }
+        };
+        Self { top: top.to_owned(), hosts: (0..setup.nodes).map(host).collect(), commits, log }
+    }
+
+    /// Returns the containers that run on all hosts, each with the index of its host.
+    pub(crate) fn running(&self, service: &str) -> Vec<(usize, Container)> {
+        let all = self.hosts.iter().flat_map(|host| host.machine.containers().into_values().map(|it| (host.index, it)));
+        all.filter(|(_, container)| container.runs() && container.service == service).collect()
+    }
+}
+
+fn load_image(roots: &engine::Roots) -> Result<(), Box<dyn std::error::Error>> {
+    let store = engine::Engine::open(roots)?.images()?.leased();
+    let layer = store.put(media::OCI_LAYER, &[0; 1_024])?;
+    let rootfs = serde_json::json!({"type": "layers", "diff_ids": [layer.digest]});
+    let config = serde_json::json!({"architecture": host::architecture(), "os": "linux", "rootfs": rootfs});
+    let config = store.put(media::OCI_CONFIG, config.to_string().as_bytes())?;
+    let manifest = store.put(media::OCI_MANIFEST, &serde_json::to_vec(&ImageManifest::new(config, vec![layer]))?)?;
+    Ok(store.tag(&IMAGE.parse()?, &manifest)?)
+}
+
+impl Host {
+    /// Turns the power on if it is off, and starts the node unless it runs.
+    pub(crate) fn start(&mut self, intent: Intent) {
+        if os::is_off(self.index) {
+            self.node = None;
+            os::power_on(self.index);
+            self.machine.boot();
+        }
+        if self.node.is_some() {
+            return;
+        }
+        let roots = &self.machine.roots;
+        let mut options = testnode::options(&roots.data);
+        options.socket = roots.run.join("node.sock");
+        options.capacity = Some(container::Amount { cpu_nanos: 4_000_000_000, memory_bytes: 4 << 30, pids: 0 });
+        options.mesh.name.clone_from(&self.name);
+        options.mesh.site.clone_from(&self.site);
+        options.mesh.listen = vec![format!("{}:4700", os::address(self.index))];
+        options.mesh.intent = intent;
+        let machine = Arc::clone(&self.machine);
+        let table = Arc::clone(&self.table);
+        let log = NodeLog(self.name.clone(), self.log);
+        self.node = Some(os::spawn(Some(self.index), move || {
+            run_node(options, machine, &table, log).map_err(|error| text::error::chain(&*error))
+        }));
+    }
+
+    pub(crate) fn kill_node(&mut self) {
+        self.node.take().iter().for_each(|(pid, _)| os::kill(*pid));
+    }
+
+    /// Returns the result of a node that has ended by itself, once.
+    pub(crate) fn reap(&mut self) -> Option<Result<(), String>> {
+        let (pid, thread) = self.node.take_if(|(_, thread)| thread.is_finished())?;
+        let result = thread.join().expect("a panic ends the run");
+        os::kill(pid);
+        Some(result)
+    }
+
+    pub(crate) fn has_node(&self) -> bool {
+        self.node.is_some() && !os::is_off(self.index)
+    }
+
+    /// Returns the conditions as this node sees them.
+    pub(crate) fn conditions(&self) -> Result<Vec<Condition>, String> {
+        Client::local(&self.machine.roots.run).call(&request::Conditions).map_err(|error| text::error::chain(&error))
+    }
+
+    pub(crate) fn shoal(&self, line: &str) -> Command {
+        let root = self.machine.roots.root().expect("the folders have one root");
+        self.log.say(&format!(
+            "{}$ shoal {}",
+            self.name,
+            line.replace(&format!("{}/", root.with_file_name("").components().as_path().display()), "")
+        ));
+        let words = ["--root".into(), root.into()].into_iter().chain(line.split_whitespace().map(Into::into));
+        let words = Vec::from_iter(words);
+        let (pid, thread) = os::spawn(None, move || shoal::run(words));
+        Command { pid, thread }
+    }
+
+    /// Keeps the present state of the disk for [`Self::restore_disk`].
+    pub(crate) fn save_disk(&mut self) {
+        self.saved_containers = self.machine.save();
+        let data = &self.machine.roots.data;
+        os::outside(|| copy_tree(data, &data.with_file_name("image"))).expect("the machine has space");
+    }
+
+    pub(crate) fn restore_disk(&self) {
+        self.machine.restore(self.saved_containers.clone());
+        let data = &self.machine.roots.data;
+        os::outside(|| copy_tree(&data.with_file_name("image"), data)).expect("the machine has space");
+    }
+}
+
+/// Makes `to` equal to `from`. Folders that both have keep their inodes, as on a disk image.
+fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
+    fs::create_dir_all(to)?;
+    for entry in fs::read_dir(to)?.collect::<io::Result<Vec<_>>>()? {
+        match entry.file_type()?.is_dir() {
+            true if from.join(entry.file_name()).is_dir() => {}
+            true => fs::remove_dir_all(entry.path())?,
+            false => fs::remove_file(entry.path())?,
+        }
+    }
+    for entry in fs::read_dir(from)?.collect::<io::Result<Vec<_>>>()? {
+        let target = to.join(entry.file_name());
+        match entry.file_type()? {
+            kind if kind.is_dir() => copy_tree(&entry.path(), &target)?,
+            kind if kind.is_symlink() => std::os::unix::fs::symlink(fs::read_link(entry.path())?, target)?,
+            kind if kind.is_file() => drop(fs::copy(entry.path(), target)?),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// Runs a node as `mesh up` does.
+fn run_node(
+    options: cluster::Options,
+    machine: Arc<Machine>,
+    table: &Mutex<Option<p2p::Mesh>>,
+    log: NodeLog,
+) -> Result<(), Box<dyn std::error::Error>> {
+    let engine = Arc::new(Adapter::open(machine)?);
+    let journal = Arc::new(Journal::open(base::Clock::start(), &options.mesh.dir));
+    let filter = tracing_subscriber::filter::LevelFilter::from(log.1.level);
+    let filter = tracing_subscriber::filter::Targets::new().with_default(filter).with_target("openraft", None);
+    let _log = os::trace_to(tracing_subscriber::registry().with(journal.layer()).with(log.with_filter(filter)).into());
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    let runtime = builder.worker_threads(1).thread_stack_size(engine::WALK_STACK_BYTES).enable_all().build()?;
+    let done = runtime.block_on(async {
+        let listeners = native::Listeners::bind(&options.socket, &options.mesh.name, None)?;
+        let mut process = node::Process::start(options, None, engine, journal).await?;
+        let node::Features { shared, operations, storage, replicas, monitoring, teams, .. } =
+            process.features().clone();
+        // The former handle belongs to a node that never runs again.
+        std::mem::forget(locked(table).replace(shared.mesh.clone()));
+        let node = native::Node { shared, operations, storage, replicas, monitoring, teams };
+        listeners.serve(node, Vec::new(), process.tasks_mut()).await?;
+        Ok(process.run(std::future::pending(), |_, _| {}).await?)
+    });
+    runtime.shutdown_timeout(Duration::from_secs(1));
+    done
+}
+
+impl Command {
+    pub(crate) fn has_ended(&self) -> bool {
+        self.thread.is_finished()
+    }
+
+    /// Waits for its end, and returns its exit code and all that it has printed.
+    pub(crate) fn wait(self) -> (u8, String) {
+        let code = self.thread.join().expect("a panic ends the run");
+        ((0..=u8::MAX).find(|number| ExitCode::from(*number) == code).unwrap_or(1), os::output(self.pid))
+    }
+}
