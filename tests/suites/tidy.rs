@@ -26,7 +26,8 @@ use std::path::Path;
 
 /// Directories that may contain `unsafe` code: the `kernel` crate, the runtime's code between fork
 /// and exec, test programs and build tooling.
-const UNSAFE_FOLDERS: &[&str] = &["base/kernel/src/", "runtime/src/host/sys/", "integration/", "xtask/"];
+const UNSAFE_FOLDERS: &[&str] =
+    &["base/kernel/src/", "runtime/src/host/sys/", "integration/", "tests/whole/src/os", "xtask/"];
 
 fn top() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("tests/ lies in the workspace")
@@ -342,7 +343,7 @@ fn unsafe_stays_in_its_folders() {
             }
         }
     }
-    none("I2: unsafe code is allowed only in the kernel crate and in runtime/src/host/sys/", &found);
+    none("I2: in production, unsafe code is allowed only in the kernel crate and in runtime/src/host/sys/", &found);
 }
 
 #[test]

@@ -54,6 +54,7 @@ const HELP: &str = "cargo xtask COMMAND
   sim --seeds N         the simulator over N seeds (--seed S replays one; --nodes K; --services); --inject CLASS|all: inject
                         a bug and show the checkers' reports; --figures [N]: mesh benchmark results;
                         --scale N: the cost for one of N nodes
+  sim --whole           whole nodes and the command line under faults, on virtual time (--help lists its flags)
   fuzz [NAME --seconds N --seed S]  mutate the seeds in tests/fuzz/corpus/NAME
   vm [--systemd] -- CMD a command in a small virtual machine with pure cgroup v2 (--lsm apparmor|selinux: enable that security module; --drivers: load kernel modules; --systemd --disk: keep writes, and reboot on exit code 75)
   lines                 code, comment and test lines of each crate
@@ -88,6 +89,9 @@ fn main() -> ExitCode {
         Some("corpus") => corpus::run(rest),
         Some("soak") => soak::run(rest),
         Some("fuzz") => fuzz::run(rest),
+        Some("sim") if rest.first().is_some_and(|flag| flag == "--whole") => {
+            shell::cargo(&["run", "--release", "--quiet", "-p", "whole", "--"], &rest[1..])
+        }
         Some("sim") => shell::cargo(&["run", "--release", "--quiet", "-p", "tests", "--bin", "sim", "--"], rest),
         Some("vm") => vm::run(rest),
         Some("ui") => ui::run(),

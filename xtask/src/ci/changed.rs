@@ -77,7 +77,7 @@ const READ_BY_SUITES: &[(&str, &str)] = &[
 ];
 
 /// The crates whose code is in no program and in no integration test.
-const HERMETIC_ONLY: &[&str] = &["tests", "tests/fuzz", "tests/node"];
+const HERMETIC_ONLY: &[&str] = &["tests", "tests/fuzz", "tests/node", "tests/whole"];
 
 /// The tests that a change can affect.
 #[derive(Debug, Default, PartialEq, Eq)]

@@ -1,0 +1,165 @@
+//! Runs each seed in a process of its own, and shrinks the steps of one that fails.
+
+use crate::Arguments;
+use crate::plan::Step;
+use std::collections::BTreeSet;
+use std::io::{self, BufRead as _, BufReader};
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+/// The beginnings of the last lines of a run.
+pub(crate) const PASSED: &str = "passed: ";
+pub(crate) const FAILED: &str = "failed: ";
+pub(crate) const KINDS: &str = "conditions: ";
+
+/// Each run has a folder here, whose name has the prefix and the driver's process id.
+const MEMORY: &str = "/dev/shm";
+const FOLDER_PREFIX: &str = "shoal-sim-";
+
+/// Removes the folders of drivers that were killed.
+fn sweep() -> io::Result<()> {
+    for entry in std::fs::read_dir(MEMORY)?.flatten() {
+        let name = entry.file_name();
+        let driver = name.to_str().and_then(|name| name.strip_prefix(FOLDER_PREFIX)?.split('-').next()?.parse().ok());
+        if driver.is_some_and(|pid: u32| pid == std::process::id() || !Path::new(&format!("/proc/{pid}")).exists()) {
+            // It may belong to another user.
+            let _ = std::fs::remove_dir_all(entry.path());
+        }
+    }
+    Ok(())
+}
+
+/// All that one run has printed.
+struct Run(String);
+
+impl Run {
+    fn new(arguments: &Arguments, seed: u64, steps: &[Step], is_shown: bool) -> io::Result<Self> {
+        static COUNT: AtomicU64 = AtomicU64::new(0);
+        // The length of a path can change a run.
+        let name = format!("{FOLDER_PREFIX}{:07}-{:06}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
+        let top = Path::new(MEMORY).join(name);
+        std::fs::create_dir(&top)?;
+        let mut command = Command::new(std::env::current_exe()?);
+        command.env_clear().env("RUST_BACKTRACE", "1").arg("--inside").arg(&top).args(["--seed", &seed.to_string()]);
+        command.args(steps.iter().flat_map(|step| ["--steps".to_owned(), step.to_string()]));
+        command.args(arguments.log.iter().flat_map(|level| ["--log", level.as_str()]));
+        let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn()?;
+        let mut text = String::new();
+        for line in BufReader::new(child.stdout.take().expect("it is piped")).lines() {
+            let line = line?.replace(&format!("{}/", top.display()), "");
+            if is_shown {
+                println!("{line}");
+            }
+            text += &(line + "\n");
+        }
+        let status = child.wait()?;
+        std::fs::remove_dir_all(&top)?;
+        let run = Self(text);
+        Ok(match run.line(PASSED).or_else(|| run.line(FAILED)) {
+            Some(_) => run,
+            None => Self(format!("{}{FAILED}crash: the process has ended with {status}\n", run.0)),
+        })
+    }
+
+    fn line(&self, beginning: &str) -> Option<&str> {
+        self.0.lines().find_map(|line| line.strip_prefix(beginning))
+    }
+
+    /// Returns the name of the check that has failed.
+    fn check(&self) -> Option<&str> {
+        self.line(FAILED)?.split(':').next()
+    }
+
+    fn begun_steps(&self) -> usize {
+        self.0.lines().filter(|line| line.contains(" --- ") && line.contains('@')).count()
+    }
+}
+
+/// Leaves out steps, and then single actions, as long as the same check fails.
+fn shrink(arguments: &Arguments, seed: u64, mut steps: Vec<Step>, mut run: Run) -> io::Result<(Vec<Step>, Run)> {
+    steps.truncate(run.begun_steps());
+    let mut attempt = |steps: &mut Vec<Step>, mut fewer: Vec<Step>| {
+        let next = Run::new(arguments, seed, &fewer, false)?;
+        let is_same = next.check() == run.check();
+        if is_same {
+            fewer.truncate(next.begun_steps());
+            (*steps, run) = (fewer, next);
+        }
+        io::Result::Ok(is_same)
+    };
+    let mut size = steps.len().saturating_sub(1);
+    while size > 0 {
+        let mut at = 0;
+        while at + size < steps.len() {
+            let fewer = [&steps[..at], &steps[at + size..]].concat();
+            at += if attempt(&mut steps, fewer)? { 0 } else { size };
+        }
+        size /= 2;
+    }
+    for (at, action) in (0..steps.len()).flat_map(|at| [(at, 0), (at, 1)]) {
+        if steps.get(at).is_some_and(|step| step.actions.len() > 1) {
+            let mut fewer = steps.clone();
+            fewer[at].actions.remove(action);
+            attempt(&mut steps, fewer)?;
+        }
+    }
+    Ok((steps, run))
+}
+
+#[derive(Default)]
+struct Totals {
+    seeds: u64,
+    steps: usize,
+    failed: u64,
+    kinds: BTreeSet<String>,
+}
+
+/// Runs the seeds that `arguments` select. Returns true if all pass.
+pub(crate) fn run(arguments: &Arguments) -> io::Result<bool> {
+    sweep()?;
+    let steps_of = |seed| {
+        if arguments.steps.is_empty() { Step::generate(seed, arguments.length) } else { arguments.steps.clone() }
+    };
+    if let Some(seed) = arguments.seed {
+        return Ok(Run::new(arguments, seed, &steps_of(seed), true)?.check().is_none());
+    }
+    let deadline = arguments.seconds.map(|seconds| Instant::now() + Duration::from_secs(seconds));
+    let end = arguments.from.saturating_add(arguments.seeds.or_else(|| deadline.map(|_| u64::MAX)).unwrap_or(10));
+    let next = AtomicU64::new(arguments.from);
+    let totals = Mutex::new(Totals::default());
+    let work = || loop {
+        let seed = next.fetch_add(1, Ordering::Relaxed);
+        if seed >= end || deadline.is_some_and(|deadline| Instant::now() > deadline) {
+            return io::Result::Ok(());
+        }
+        let run = Run::new(arguments, seed, &steps_of(seed), false)?;
+        {
+            let mut totals = kernel::sync::locked(&totals);
+            totals.seeds += 1;
+            totals.steps += run.begun_steps();
+            totals.failed += u64::from(run.check().is_some());
+            totals.kinds.extend(run.line(KINDS).unwrap_or_default().split_whitespace().map(str::to_owned));
+        }
+        match run.line(FAILED) {
+            Some(failure) if arguments.no_shrink => println!("seed {seed}, step {}: {failure}", run.begun_steps()),
+            Some(_) => {
+                let (steps, run) = shrink(arguments, seed, steps_of(seed), run)?;
+                let steps = Vec::from_iter(steps.iter().map(Step::to_string)).join(",");
+                let steps = if steps.is_empty() { "--length 0".to_owned() } else { format!("--steps {steps}") };
+                println!("{}repeat with: cargo xtask sim --whole --seed {seed} {steps}\n", run.0);
+            }
+            None => {}
+        }
+    };
+    std::thread::scope(|scope| {
+        let workers = Vec::from_iter((0..std::thread::available_parallelism()?.get()).map(|_| scope.spawn(work)));
+        workers.into_iter().try_for_each(|worker| worker.join().expect("a worker does not panic"))
+    })?;
+    let Totals { seeds, steps, failed, kinds } = totals.into_inner().expect("a worker does not panic");
+    println!("{KINDS}{}", Vec::from_iter(kinds).join(" "));
+    println!("{seeds} seeds from {} with {steps} steps: {failed} failed", arguments.from);
+    Ok(failed == 0)
+}

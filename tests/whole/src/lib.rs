@@ -1,0 +1,99 @@
+//! Runs whole nodes and an operator's commands in one process, on virtual time, under faults. See
+//! `docs/internals/testing.md`.
+
+#![cfg(target_arch = "x86_64")]
+// The futures of operations nest deeply.
+#![recursion_limit = "256"]
+
+mod driver;
+mod machine;
+mod mesh;
+mod operator;
+mod os;
+mod plan;
+mod random;
+
+use clap::Parser as _;
+use operator::Operator;
+use plan::{Setup, Step};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+/// The CPU time for one step, after which a run counts as hung. A step needs about a second.
+const STEP_WITHIN_S: u32 = 30;
+
+/// Run real nodes on virtual time under faults; print the shortest steps that make a check fail
+#[derive(Debug, clap::Parser)]
+#[command(name = "cargo xtask sim --whole")]
+struct Arguments {
+    /// Run this seed, and print all that happens
+    #[arg(long, conflicts_with_all = ["seeds", "from", "seconds"])]
+    seed: Option<u64>,
+    /// Number of seeds to run [default: 10, or any number with --seconds]
+    #[arg(long)]
+    seeds: Option<u64>,
+    /// First seed
+    #[arg(long, default_value = "1")]
+    from: u64,
+    /// Begin no seed after this time
+    #[arg(long)]
+    seconds: Option<u64>,
+    /// Number of steps of each seed
+    #[arg(long, default_value = "100")]
+    length: usize,
+    /// Take these steps in place of generated ones, such as deploy@1+pause@0:200ms:8s
+    #[arg(long, value_delimiter = ',')]
+    steps: Vec<Step>,
+    /// Print only one line for a failure
+    #[arg(long)]
+    no_shrink: bool,
+    /// Also print the nodes' logs up to this level
+    #[arg(long)]
+    log: Option<tracing::Level>,
+    /// Be the process of one seed, and keep the hosts' files in this folder
+    #[arg(long, hide = true, requires = "seed")]
+    inside: Option<PathBuf>,
+}
+
+/// Runs the seeds that this process's arguments select.
+pub fn main() -> ExitCode {
+    let arguments = Arguments::parse();
+    let result = match arguments.inside.as_deref().zip(arguments.seed) {
+        Some((top, seed)) => simulate(&arguments, top, seed),
+        None => driver::run(&arguments),
+    };
+    let has_passed = result.inspect_err(|error| eprintln!("failed to run the simulator: {error}"));
+    if has_passed.unwrap_or(false) { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+fn simulate(arguments: &Arguments, top: &Path, seed: u64) -> std::io::Result<bool> {
+    let setup = Setup::generate(seed);
+    println!("seed {seed}: {setup:?}");
+    kernel::descriptor::raise_limit(u64::MAX);
+    // With more arenas, the allocator opens files while it holds its lock.
+    kernel::heap::use_one_arena();
+    kernel::boot::id();
+    std::panic::set_hook(Box::new(|panic| {
+        let backtrace = os::outside(|| std::backtrace::Backtrace::capture().to_string());
+        os::exit(&format!("{backtrace}\n{}panic: {}", driver::FAILED, panic.to_string().replace('\n', " ")))
+    }));
+    os::confine(top, u32::try_from(arguments.steps.len() + 10).unwrap_or(u32::MAX).saturating_mul(STEP_WITHIN_S))?;
+    os::enter(seed, top, setup.nodes)?;
+    // These libraries have one thread or socket for all hosts, which must not die with the first.
+    drop(futures_timer::Delay::new(std::time::Duration::ZERO));
+    drop(tokio::runtime::Builder::new_current_thread().enable_all().build()?);
+
+    let mut kinds = Vec::new();
+    let result = Operator::set_up(mesh::Mesh::new(top, setup, arguments.log), setup).and_then(|mut operator| {
+        let result = arguments.steps.iter().try_for_each(|step| operator.run(step)).and_then(|()| operator.finish());
+        kinds.extend(operator.kinds.iter().map(ToString::to_string));
+        // Its nodes still run.
+        std::mem::forget(operator);
+        result
+    });
+    let last = match result {
+        Ok(()) => format!("{}history {:016x}", driver::PASSED, os::history()),
+        Err(failure) => format!("{}{failure}", driver::FAILED),
+    };
+    os::exit(&format!("{}{}\n{last}", driver::KINDS, kinds.join(" ")))
+}
