@@ -390,6 +390,9 @@ pub struct VolumeStatus {
     pub is_mount: bool,
     /// True if the host has a volume of this name that the transfer must not replace.
     pub is_taken: bool,
+    /// True if the transfer has delivered the volume, and nothing has used it since.
+    #[serde(default)]
+    pub has_arrived: bool,
     /// The number of bytes that the host can receive; 0 if its disk cannot be written.
     pub free_bytes: u64,
 }

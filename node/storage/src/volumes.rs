@@ -457,7 +457,8 @@ impl Volumes {
         // Refuse to discard the volume if the replicated table says that this node owns it
         // or is about to receive it. A new move to this node may have begun since the
         // discard request was sent.
-        if homes::is_named(&self.mesh, &volume, &NodeId::new(self.mesh.id())).await? {
+        let is_named = homes::is_named(&self.mesh, &volume, &NodeId::new(self.mesh.id())).await?;
+        if is_named || homes::is_standby_here(&self.mesh, &volume).await? {
             return Err(VolumeError::Needed { volume });
         }
         on_thread(move || self.engine.discard_arrival(&volume, Some(&copy))).await

@@ -379,8 +379,9 @@ impl traits::Volumes for Host {
         let content = volumes.content(volume).map_err(HostError::of)?;
         let found = volumes.find(volume).ok();
         let mark = arrival(&volumes, volume).map_err(HostError::of)?;
+        let has_arrived = mark.as_ref().is_some_and(|arrival| arrival.copy == copy);
         let is_taken = found.as_ref().is_some_and(|found| match mark {
-            Some(arrival) => arrival.copy != copy,
+            Some(_) => !has_arrived,
             None => !volumes.is_unused(found).unwrap_or(false),
         });
         let data = &engine.roots().data;
@@ -390,6 +391,7 @@ impl traits::Volumes for Host {
             bytes: found.as_ref().map_or(0, |found| volumes.usage(found, Instant::now() + INSPECT_EACH).bytes),
             is_mount: found.is_some_and(|found| volumes.is_elsewhere(&found)),
             is_taken,
+            has_arrived,
             free_bytes: space.map_or(0, |space| receivable_bytes(&space)),
         })
     }

@@ -26,7 +26,7 @@ pub enum VolumeError {
     Running { volume: String },
     /// The volume cannot be discarded, because this node owns it or the volume is being moved to
     /// this node.
-    #[error("cannot discard volume {volume}: its data now belongs on this node")]
+    #[error("cannot discard volume {volume}: this node needs its data")]
     Needed { volume: String },
     /// The volume has its home on this node, but its data is not there.
     #[error("the data of volume {volume} is missing on its node")]

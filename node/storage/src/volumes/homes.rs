@@ -3,7 +3,7 @@
 
 use super::VolumeError;
 use base::tables::Write;
-use base::tables::shared::VOLUME_HOMES;
+use base::tables::shared::{VOLUME_HOMES, VOLUME_STANDBYS};
 use cluster::worker_calls;
 use host::blocking;
 use host::traits::{self, Content, Integrity};
@@ -95,6 +95,14 @@ pub async fn set_arrival_aside(
         blocking(move || engine.discard_arrival(&name, None)).await?;
     }
     Ok(())
+}
+
+/// Returns true if this node has published a standby copy of `volume`. The last pass of a move
+/// turns that copy into the volume, which then stands in for it until the next renewal has ended.
+pub(super) async fn is_standby_here(mesh: &Mesh, volume: &str) -> Result<bool, Error> {
+    let me = NodeId::new(mesh.id());
+    let rows = VOLUME_STANDBYS.values(mesh).await?;
+    Ok(rows.iter().any(|row| row.node == me && row.copy.is_some() && row.volumes.contains_key(volume)))
 }
 
 /// Returns the record with this id. Fails if it is unreadable, because it may name any node.

@@ -11,7 +11,7 @@
 mod transfer;
 
 use super::error::VolumeError;
-use super::homes::{gone_to, is_data_missing, is_named, is_older, replace, set_arrival_aside};
+use super::homes::{gone_to, is_data_missing, is_named, is_older, is_standby_here, replace, set_arrival_aside};
 use super::{COPIED_TO, Volumes, hold};
 use base::Clock;
 use base::controller::{Controller, Next, Stage};
@@ -63,7 +63,8 @@ type Homes = Vec<VolumeHome>;
 type Moving = BTreeMap<String, (NodeId, Homes)>;
 
 /// Returns the id of the copy operation that moves a volume away from the node `source`.
-pub(super) fn copy_id(volume: &str, source: &NodeId) -> String {
+#[must_use]
+pub fn copy_id(volume: &str, source: &NodeId) -> String {
     format!("{MOVE}{volume}/{source}")
 }
 
@@ -137,6 +138,9 @@ async fn sweep_arrivals(mut controller: Controller, context: Context) {
             let is_local = move |volume: &String| !volume.starts_with('/') && host.has_volume(volume).unwrap_or(false);
             found = host::spawn_blocking(move || BTreeSet::from_iter(foreign.into_iter().filter(is_local))).await?;
             for volume in &found & &before {
+                if is_standby_here(mesh, &volume).await? {
+                    continue;
+                }
                 if let Err(error) = set_arrival_aside(mesh, engine, &volume, &volume).await {
                     tracing::warn!("failed to rename the unused copy of volume {volume}: {error}");
                 }

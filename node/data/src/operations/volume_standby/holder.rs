@@ -64,12 +64,6 @@ pub(super) async fn begin(
 ) -> Result<StandbyCopy, Declined> {
     let _turn = context.state.standbys.lock().await;
     let row = accepted(context, peer, sent, origins.clone()).await?;
-    // The volume of a cancelled move would block a promotion, and its source may have forgotten it.
-    for volume in row.volumes.keys() {
-        set_arrival_aside(&context.mesh, &context.storage.volumes.engine, volume, volume)
-            .await
-            .map_err(Declined::of)?;
-    }
     if stored_row(context, &row).await?.is_none() {
         // The row lets this node find and remove a copy that is never completed.
         publish(context, &row).await?;
@@ -92,6 +86,12 @@ pub(super) async fn commit(
         return Err(Declined::of("the copy was promoted or removed meanwhile"));
     }
     let row = accepted(context, peer, sent, copy.origins.clone()).await?;
+    // The volume of a cancelled move has stood in for the copy until now.
+    for volume in row.volumes.keys() {
+        set_arrival_aside(&context.mesh, &context.storage.volumes.engine, volume, volume)
+            .await
+            .map_err(Declined::of)?;
+    }
     publish(context, &StandbyRow { copy: Some(copy), ..row }).await
 }
 
@@ -231,29 +231,26 @@ async fn decide(context: &Context, plan: &Promotion, actor: &Actor, is_bounded: 
     let node = me(context);
     let shadows = context.storage.volumes.shadows(&node).await.map_err(Declined::of)?;
     let id = shadow_id(&plan.holder);
-    if plan.holder.node != node || !shadows.iter().any(|shadow| shadow.id == id && shadow.as_of_ms.is_some()) {
-        return Err(Declined::of(
-            "the copy is missing or unreadable on its node; if a move has made it a volume there: shoal volume adopt; \
-             otherwise use a backup: shoal backup restore",
-        ));
-    }
+    let has_shadow = shadows.iter().any(|shadow| shadow.id == id && shadow.as_of_ms.is_some());
     for volume in &id.volumes {
-        if context.storage.volumes.status(&node, volume, &id.source).await.map_err(Declined::of)?.is_taken {
+        let status = context.storage.volumes.status(&node, volume, &id.source).await.map_err(Declined::of)?;
+        if plan.holder.node != node || !(has_shadow || status.has_arrived) {
+            return Err(Declined::of(
+                "the copy is missing or unreadable on its node; use a backup: shoal backup restore",
+            ));
+        } else if status.is_taken {
             return Err(Declined::of(format!("its node has another volume {volume}; remove that: shoal volume rm")));
         }
     }
-    let now = context.clock.unix_ms();
-    let mut changes: Vec<_> = plan.homes.iter().map(|home| (home.clone(), promoted(home, &node, now))).collect();
-    match &plan.lease {
+    let changes = match &plan.lease {
         Some((service, _)) => {
             // Elections can take longer than one call to this node, so the caller asks again.
             let late = |_| Declined::Early("the group for locks does not answer; see `shoal lock status`".to_owned());
-            changes =
-                timeout(LEDGER_WITHIN, record(context, service, plan, changes, is_bounded)).await.map_err(late)??;
+            timeout(LEDGER_WITHIN, record(context, service, plan, is_bounded)).await.map_err(late)??
         }
         None if is_bounded => return Err(Declined::of("the service has no lease")),
-        None => {}
-    }
+        None => promote_now(context, plan),
+    };
     if changes.iter().any(|(_, after)| after.node != node) {
         for (before, after) in &changes {
             replace_home(context, actor, before, after).await?;
@@ -269,13 +266,20 @@ async fn decide(context: &Context, plan: &Promotion, actor: &Actor, is_bounded: 
     Ok(())
 }
 
+/// Returns each home record with its successor. The stated loss ends now, so the former home must
+/// have stopped writing.
+fn promote_now(context: &Context, plan: &Promotion) -> Vec<(VolumeHome, VolumeHome)> {
+    let now = context.clock.unix_ms();
+    plan.homes.iter().map(|home| (home.clone(), promoted(home, &me(context), now))).collect()
+}
+
 /// Records a promotion in the consensus group once the lease is free. Returns the changes of the
-/// home records, which are those of an earlier attempt if that was recorded.
+/// home records, which are those of an earlier attempt if that was recorded, and none if an
+/// automatic promotion is no longer due.
 async fn record(
     context: &Context,
     service: &str,
     plan: &Promotion,
-    changes: Vec<(VolumeHome, VolumeHome)>,
     is_bounded: bool,
 ) -> Result<Vec<(VolumeHome, VolumeHome)>, Declined> {
     let ledger = Ledger::read(context, service).await?;
@@ -285,11 +289,17 @@ async fn record(
     }
     // The clock is read after the lease was seen free, so every lost write came before.
     if is_bounded {
+        // The group may have answered only because the home is back.
+        let row = plan.holder.clone();
+        if query(context, move |core, now| core.automatic_promotion(&row, now).is_none()).await? {
+            return Ok(Vec::new());
+        }
         plan.check_loss(boot(), uptime_ms()).map_err(Declined::of)?;
     }
     if let Some(holder) = &ledger.lease_holder {
         return Err(Declined::Early(format!("{holder} still has the lease, and the promotion waits for its end")));
     }
+    let changes = promote_now(context, plan);
     ledger.record_promotion(context, changes.iter().map(|(_, after)| after.clone()).collect()).await?;
     Ok(changes)
 }

@@ -14,7 +14,7 @@ use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use storage::usage::INSPECT_WITHIN;
-use storage::volumes::moves::MOVE;
+use storage::volumes::moves::{MOVE, copy_id};
 use storage::volumes::protocol::{Arrival, Control, ShadowRequest, Sum, Transfer};
 use text::quantity::show_total;
 
@@ -216,10 +216,12 @@ pub(super) fn install_standby(engine: &Engine, id: &ShadowId) -> Result<(), Fail
     // Like the copy of a move, the volumes count only once their home names this node.
     let copy = format!("{MOVE}standby-of/{}", id.source);
     // A promotion must not fail for lack of a share of memory. The listing has fitted into one.
-    let Some(shadow) = Shadow::open(&path(volumes, id))? else {
+    let complete = Shadow::open(&path(volumes, id))?.and_then(|shadow| Some((shadow.summary().as_of_ms?, shadow)));
+    let Some((as_of_ms, shadow)) = complete else {
         for name in names(id) {
             let is_installed = match arrival(volumes, name)? {
-                Some(mark) => mark.copy == copy,
+                // The last pass of a move may have made the volumes from this shadow.
+                Some(mark) => mark.copy == copy || mark.copy == copy_id(name, &id.source),
                 // A container has used the volume since an earlier attempt.
                 None => volumes.find(name).is_ok_and(|volume| volume.labels.contains_key(SERVICE)),
             };
@@ -229,7 +231,6 @@ pub(super) fn install_standby(engine: &Engine, id: &ShadowId) -> Result<(), Fail
         }
         return Ok(());
     };
-    let as_of_ms = shadow.summary().as_of_ms.ok_or(shadow::Error::Incomplete)?;
     let mark = Arrival { copy, sum: Sum { bytes: as_of_ms, digest: "moment".to_owned() } };
     for name in names(id) {
         if is_replaceable(volumes, name, &mark)? {
@@ -292,6 +293,27 @@ mod tests {
     }
 
     #[test]
+    fn the_volume_of_an_unfinished_move_stands_in_for_its_standby() {
+        let folder = tempfile::tempdir().unwrap();
+        let [from, to] = ["a", "b"].map(|name| Engine::open(&Roots::below(&folder.path().join(name))).unwrap());
+        let id = ShadowId::new("a".into(), ["data".to_owned()].into());
+        let file = |engine: &Engine| engine.roots().data.join("volumes/data/_data/rows");
+        from.volumes().create("data", &BTreeMap::new(), &BTreeMap::new()).unwrap();
+        std::fs::write(file(&from), "old").unwrap();
+        transfer(&from, &to, &id, ShadowPass::Standby).unwrap();
+        std::fs::write(file(&from), "newer").unwrap();
+        from.volumes().set_leaving("data", Some("b")).unwrap();
+        transfer(&from, &to, &id, ShadowPass::Final([("data".to_owned(), copy_id("data", &id.source))].into()))
+            .unwrap();
+        install_standby(&to, &id).unwrap();
+        // The next copy has begun.
+        transfer(&from, &to, &id, ShadowPass::Live).unwrap();
+        install_standby(&to, &id).unwrap();
+        assert_eq!(std::fs::read_to_string(file(&to)).unwrap(), "newer");
+        assert!(install_standby(&to, &ShadowId { source: "c".into(), ..id }).is_err());
+    }
+
+    #[test]
     fn a_shadow_becomes_volumes_once_and_never_replaces_one_in_use() {
         let folder = tempfile::tempdir().unwrap();
         let [from, to] = ["a", "b"].map(|name| Engine::open(&Roots::below(&folder.path().join(name))).unwrap());
@@ -303,7 +325,7 @@ mod tests {
             std::fs::write(file(&from, name), name).unwrap();
         }
         transfer(&from, &to, &id, ShadowPass::Live).unwrap();
-        assert!(install_standby(&to, &id).unwrap_err().to_string().contains("no complete moment"));
+        assert!(install_standby(&to, &id).unwrap_err().to_string().contains("has no copy"));
         assert!(to.volumes().list().unwrap().is_empty());
 
         let last =
