@@ -168,8 +168,10 @@ fn forget(global: &Global) -> Result<(), Error> {
     let folder = roots.data.join("mesh");
     let failed = |error: p2p::mesh::Error| Error::new(error.to_string());
     let state = p2p::disk::Folder::open(&folder).map_err(failed)?;
-    if state.is_in_use() {
-        return Err(Error::new("the mesh directory is in use by a running node"));
+    // A node takes its socket before it reads its state, so none can start meanwhile.
+    let socket = client::socket::listen(&roots.run.join("node.sock"));
+    if state.is_in_use() || matches!(socket, Err(client::socket::ListenError::Running { .. })) {
+        return Err(Error::new("the mesh directory is in use by a running node").hint("repeat the command"));
     }
     let failures: Vec<_> = node::forget_mesh(&folder, Some(&roots)).iter().map(ToString::to_string).collect();
     state.forget().map_err(failed)?;
