@@ -23,7 +23,7 @@ mod twins;
 mod unpack;
 mod verify;
 
-use backup::{Action, Error, ErrorKind, Message, Outcome, Request, VERSION};
+use backup::{Action, Cancel, Error, ErrorKind, Event, Message, Outcome, Request, VERSION};
 use job::Job;
 use repository::Repository;
 use std::io::{Read, Write};
@@ -40,7 +40,7 @@ const GRACE: Duration = Duration::from_secs(15);
 /// Runs the request on standard input, and writes messages to standard output. Returns true on
 /// success. The process must exit afterwards, because threads may be stuck on a silent target.
 pub fn serve() -> bool {
-    let result = read_request().and_then(supervise);
+    let result = read_request().and_then(run_as_process);
     let is_done = result.is_ok();
     print(&result.map_or_else(Message::Failed, |outcome| Message::Done(Box::new(outcome))));
     is_done
@@ -62,15 +62,29 @@ fn read_request() -> Result<Request, Error> {
     serde_json::from_value(request).map_err(invalid)
 }
 
-fn supervise(request: Request) -> Result<Outcome, Error> {
+/// Runs a request in this process, for a simulator that can start no other. Its threads may outlast
+/// the call.
+pub fn run(
+    request: Request,
+    cancel: &Cancel,
+    on_event: impl Fn(Event) + Send + Sync + 'static,
+) -> Result<Outcome, Error> {
+    supervise(request, &Job::new(on_event), || cancel.is_cancelled())
+}
+
+fn run_as_process(request: Request) -> Result<Outcome, Error> {
     let (_handlers, signals) =
         kernel::process::Interrupts::catch().map_err(|error| Error::failed("catch signals", &error))?;
     let job = Job::new(|event| print(&Message::Event(event)));
     let panicked = job.clone();
-    let worker = job.clone();
     std::panic::set_hook(Box::new(move |panic| {
         panicked.fail(Error::new(ErrorKind::Other, format!("shoal-backup {panic}")));
     }));
+    supervise(request, &job, || kernel::poll::readable(signals, Some(Duration::ZERO)))
+}
+
+fn supervise(request: Request, job: &Arc<Job>, is_cancelled: impl Fn() -> bool) -> Result<Outcome, Error> {
+    let worker = job.clone();
     let (sender, finished) = mpsc::sync_channel(1);
     std::thread::spawn(move || drop(sender.send(execute(&request, &worker))));
     let mut healthy_at = Instant::now();
@@ -82,7 +96,7 @@ fn supervise(request: Request) -> Result<Outcome, Error> {
         }
         // Staged reflinks take space whenever a container overwrites their blocks.
         let _ = job.check_space(0);
-        if kernel::poll::readable(signals, Some(Duration::ZERO)) {
+        if is_cancelled() {
             job.fail(Error::new(ErrorKind::Cancelled, "the request was cancelled"));
         }
         match job.check() {

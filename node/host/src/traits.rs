@@ -47,6 +47,15 @@ pub trait Engine: Images + Containers + Volumes + Network + Proxy + Registrator 
     fn inventory(&self) -> Inventory;
     /// Returns the engine's directories, or `None` if this engine keeps no metrics and logs.
     fn roots(&self) -> Option<engine::Roots>;
+    /// Runs a request to `shoal-backup`, see [`backup::run`].
+    fn run_backup(
+        &self,
+        request: backup::Request,
+        cancel: &backup::Cancel,
+        on_event: Box<dyn Fn(backup::Event) + Send + Sync>,
+    ) -> Result<backup::Outcome, backup::Error> {
+        backup::run(&request, cancel, on_event)
+    }
 }
 
 /// An image that other nodes have.

@@ -283,8 +283,10 @@ impl Backups {
         let name = repository.shown_name().to_owned();
         let hidden_target = (name != repository.name).then(|| request.target.to_string());
         let on_event = Arc::clone(on_event);
+        let on_event = Box::new(move |event| on_event(&name, event));
+        let engine = Arc::clone(&self.engine);
         // The relay outlasts this future, because a cancelled child needs it to remove its lock.
-        let child = host::spawn_blocking(move || (backup::run(&request, &cancel, |it| on_event(&name, it)), relay));
+        let child = host::spawn_blocking(move || (engine.run_backup(request, &cancel, on_event), relay));
         let (result, relay) = child.await.map_err(|error| failed("run shoal-backup", error))?;
         let result = result.map_err(|error| match hidden_target {
             Some(_) if error.kind == ErrorKind::Vanished => repository.destination.conceal(error),
