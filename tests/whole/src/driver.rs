@@ -1,7 +1,9 @@
 //! Runs each seed in a process of its own, and shrinks the steps of one that fails.
 
 use crate::Arguments;
-use crate::plan::Step;
+use crate::mesh::REGISTRIES;
+use crate::plan::{Setup, Step};
+use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use std::collections::BTreeSet;
 use std::io::{self, BufRead as _, BufReader};
 use std::path::Path;
@@ -32,19 +34,37 @@ fn sweep() -> io::Result<()> {
     Ok(())
 }
 
+/// The mesh and the steps of one run.
+#[derive(Clone)]
+struct Case {
+    seed: u64,
+    setup: Setup,
+    steps: Vec<Step>,
+}
+
+impl Case {
+    fn flags(&self) -> String {
+        let steps = Vec::from_iter(self.steps.iter().map(Step::to_string)).join(",");
+        let steps = if steps.is_empty() { "--length 0".to_owned() } else { format!("--steps {steps}") };
+        format!("--seed {} {} {steps}", self.seed, self.setup)
+    }
+}
+
 /// All that one run has printed.
 struct Run(String);
 
 impl Run {
-    fn new(arguments: &Arguments, seed: u64, steps: &[Step], is_shown: bool) -> io::Result<Self> {
+    fn new(arguments: &Arguments, case: &Case, is_shown: bool) -> io::Result<Self> {
         static COUNT: AtomicU64 = AtomicU64::new(0);
         // The length of a path can change a run.
         let name = format!("{FOLDER_PREFIX}{:07}-{:06}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
         let top = Path::new(MEMORY).join(name);
         std::fs::create_dir(&top)?;
         let mut command = Command::new(std::env::current_exe()?);
-        command.env_clear().env("RUST_BACKTRACE", "1").arg("--inside").arg(&top).args(["--seed", &seed.to_string()]);
-        command.args(steps.iter().flat_map(|step| ["--steps".to_owned(), step.to_string()]));
+        command.env_clear().env("RUST_BACKTRACE", "1").env("CONTAINERS_REGISTRIES_CONF", top.join(REGISTRIES));
+        // The command line looks for these programs, but never starts them.
+        command.envs(["SHOAL_MONITOR", "SHOAL_RUNTIME", "SHOAL_BACKUP"].map(|name| (name, "/absent")));
+        command.arg("--inside").arg(&top).args(case.flags().split(' '));
         command.args(arguments.log.iter().flat_map(|level| ["--log", level.as_str()]));
         let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn()?;
         let mut text = String::new();
@@ -78,35 +98,45 @@ impl Run {
     }
 }
 
-/// Leaves out steps, and then single actions, as long as the same check fails.
-fn shrink(arguments: &Arguments, seed: u64, mut steps: Vec<Step>, mut run: Run) -> io::Result<(Vec<Step>, Run)> {
-    steps.truncate(run.begun_steps());
-    let mut attempt = |steps: &mut Vec<Step>, mut fewer: Vec<Step>| {
-        let next = Run::new(arguments, seed, &fewer, false)?;
+/// Leaves out steps, then single actions, then features, as long as the same check fails.
+fn shrink(arguments: &Arguments, mut case: Case, mut run: Run) -> io::Result<(Case, Run)> {
+    case.steps.truncate(run.begun_steps());
+    let mut attempt = |case: &mut Case, reduce: &dyn Fn(&mut Case)| {
+        let mut smaller = case.clone();
+        reduce(&mut smaller);
+        let next = Run::new(arguments, &smaller, false)?;
         let is_same = next.check() == run.check();
         if is_same {
-            fewer.truncate(next.begun_steps());
-            (*steps, run) = (fewer, next);
+            smaller.steps.truncate(next.begun_steps());
+            (*case, run) = (smaller, next);
         }
         io::Result::Ok(is_same)
     };
-    let mut size = steps.len().saturating_sub(1);
+    let mut size = case.steps.len().saturating_sub(1);
     while size > 0 {
         let mut at = 0;
-        while at + size < steps.len() {
-            let fewer = [&steps[..at], &steps[at + size..]].concat();
-            at += if attempt(&mut steps, fewer)? { 0 } else { size };
+        while at + size < case.steps.len() {
+            at += if attempt(&mut case, &|case| drop(case.steps.drain(at..at + size)))? { 0 } else { size };
         }
         size /= 2;
     }
-    for (at, action) in (0..steps.len()).flat_map(|at| [(at, 0), (at, 1)]) {
-        if steps.get(at).is_some_and(|step| step.actions.len() > 1) {
-            let mut fewer = steps.clone();
-            fewer[at].actions.remove(action);
-            attempt(&mut steps, fewer)?;
+    for (at, action) in (0..case.steps.len()).flat_map(|at| [(at, 0), (at, 1)]) {
+        if case.steps.get(at).is_some_and(|step| step.actions.len() > 1) {
+            attempt(&mut case, &|case| _ = case.steps[at].actions.remove(action))?;
         }
     }
-    Ok((steps, run))
+    for at in (0..case.setup.features.len()).rev() {
+        attempt(&mut case, &|case| _ = case.setup.features.remove(at))?;
+    }
+    Ok((case, run))
+}
+
+/// Keeps this thread and its children on one CPU. Only one thread of a run works at a time, and it
+/// wakes the next one faster there.
+fn pin(cpu: usize) -> io::Result<()> {
+    let mut only = CpuSet::new();
+    only.set(cpu);
+    Ok(sched_setaffinity(None, &only)?)
 }
 
 #[derive(Default)]
@@ -120,11 +150,14 @@ struct Totals {
 /// Runs the seeds that `arguments` select. Returns true if all pass.
 pub(crate) fn run(arguments: &Arguments) -> io::Result<bool> {
     sweep()?;
-    let steps_of = |seed| {
-        if arguments.steps.is_empty() { Step::generate(seed, arguments.length) } else { arguments.steps.clone() }
+    let case_of = |seed| {
+        let generate = || Step::generate(seed, arguments.length);
+        let steps = if arguments.steps.is_empty() { generate() } else { arguments.steps.clone() };
+        Case { seed, setup: arguments.setup(seed), steps }
     };
     if let Some(seed) = arguments.seed {
-        return Ok(Run::new(arguments, seed, &steps_of(seed), true)?.check().is_none());
+        pin(rustix::thread::sched_getcpu())?;
+        return Ok(Run::new(arguments, &case_of(seed), true)?.check().is_none());
     }
     let deadline = arguments.seconds.map(|seconds| Instant::now() + Duration::from_secs(seconds));
     let end = arguments.from.saturating_add(arguments.seeds.or_else(|| deadline.map(|_| u64::MAX)).unwrap_or(10));
@@ -135,7 +168,7 @@ pub(crate) fn run(arguments: &Arguments) -> io::Result<bool> {
         if seed >= end || deadline.is_some_and(|deadline| Instant::now() > deadline) {
             return io::Result::Ok(());
         }
-        let run = Run::new(arguments, seed, &steps_of(seed), false)?;
+        let run = Run::new(arguments, &case_of(seed), false)?;
         {
             let mut totals = kernel::sync::locked(&totals);
             totals.seeds += 1;
@@ -144,18 +177,24 @@ pub(crate) fn run(arguments: &Arguments) -> io::Result<bool> {
             totals.kinds.extend(run.line(KINDS).unwrap_or_default().split_whitespace().map(str::to_owned));
         }
         match run.line(FAILED) {
-            Some(failure) if arguments.no_shrink => println!("seed {seed}, step {}: {failure}", run.begun_steps()),
+            Some(failure) if arguments.no_shrink => {
+                let Case { setup, steps, .. } = case_of(seed);
+                let count = run.begun_steps();
+                let last = count.checked_sub(1).map(|at| steps[at].to_string()).unwrap_or_default();
+                println!("seed {seed} ({setup}), step {count} {last}: {failure}");
+            }
             Some(_) => {
-                let (steps, run) = shrink(arguments, seed, steps_of(seed), run)?;
-                let steps = Vec::from_iter(steps.iter().map(Step::to_string)).join(",");
-                let steps = if steps.is_empty() { "--length 0".to_owned() } else { format!("--steps {steps}") };
-                println!("{}repeat with: cargo xtask sim --whole --seed {seed} {steps}\n", run.0);
+                let (case, run) = shrink(arguments, case_of(seed), run)?;
+                println!("{}repeat with: cargo xtask sim --whole {}\n", run.0, case.flags());
             }
             None => {}
         }
     };
+    let allowed = sched_getaffinity(None)?;
+    let cpus = (0..CpuSet::MAX_CPU).filter(|cpu| allowed.is_set(*cpu));
+    let cpus = cpus.take(std::thread::available_parallelism()?.get());
     std::thread::scope(|scope| {
-        let workers = Vec::from_iter((0..std::thread::available_parallelism()?.get()).map(|_| scope.spawn(work)));
+        let workers = Vec::from_iter(cpus.map(|cpu| scope.spawn(move || pin(cpu).and_then(|()| work()))));
         workers.into_iter().try_for_each(|worker| worker.join().expect("a worker does not panic"))
     })?;
     let Totals { seeds, steps, failed, kinds } = totals.into_inner().expect("a worker does not panic");

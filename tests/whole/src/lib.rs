@@ -15,12 +15,14 @@ mod random;
 
 use clap::Parser as _;
 use operator::Operator;
-use plan::{Setup, Step};
+use plan::{Feature, Setup, Step};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 /// The CPU time for one step, after which a run counts as hung. A step needs about a second.
 const STEP_WITHIN_S: u32 = 30;
+/// The threads of all backups. One may wait for ever for a host that has lost its power.
+const POOL_THREADS: usize = 8;
 
 /// Run real nodes on virtual time under faults; print the shortest steps that make a check fail
 #[derive(Debug, clap::Parser)]
@@ -30,17 +32,23 @@ struct Arguments {
     #[arg(long, conflicts_with_all = ["seeds", "from", "seconds"])]
     seed: Option<u64>,
     /// Number of seeds to run [default: 10, or any number with --seconds]
-    #[arg(long)]
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     seeds: Option<u64>,
     /// First seed
     #[arg(long, default_value = "1")]
     from: u64,
     /// Begin no seed after this time
-    #[arg(long)]
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     seconds: Option<u64>,
     /// Number of steps of each seed
     #[arg(long, default_value = "100")]
     length: usize,
+    /// Run this many nodes, in place of the seed's mesh
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=i64::from(plan::NODES_MAX)))]
+    nodes: Option<u8>,
+    /// Give that mesh these features
+    #[arg(long, value_delimiter = ',', requires = "nodes")]
+    features: Vec<Feature>,
     /// Take these steps in place of generated ones, such as deploy@1+pause@0:200ms:8s
     #[arg(long, value_delimiter = ',')]
     steps: Vec<Step>,
@@ -55,6 +63,13 @@ struct Arguments {
     inside: Option<PathBuf>,
 }
 
+impl Arguments {
+    fn setup(&self, seed: u64) -> Setup {
+        let given = |nodes: u8| Setup { nodes: nodes.into(), features: self.features.clone() };
+        self.nodes.map_or_else(|| Setup::generate(seed), given)
+    }
+}
+
 /// Runs the seeds that this process's arguments select.
 pub fn main() -> ExitCode {
     let arguments = Arguments::parse();
@@ -67,8 +82,8 @@ pub fn main() -> ExitCode {
 }
 
 fn simulate(arguments: &Arguments, top: &Path, seed: u64) -> std::io::Result<bool> {
-    let setup = Setup::generate(seed);
-    println!("seed {seed}: {setup:?}");
+    let setup = arguments.setup(seed);
+    println!("seed {seed}: {setup}");
     kernel::descriptor::raise_limit(u64::MAX);
     // With more arenas, the allocator opens files while it holds its lock.
     kernel::heap::use_one_arena();
@@ -78,13 +93,14 @@ fn simulate(arguments: &Arguments, top: &Path, seed: u64) -> std::io::Result<boo
         os::exit(&format!("{backtrace}\n{}panic: {}", driver::FAILED, panic.to_string().replace('\n', " ")))
     }));
     os::confine(top, u32::try_from(arguments.steps.len() + 10).unwrap_or(u32::MAX).saturating_mul(STEP_WITHIN_S))?;
-    os::enter(seed, top, setup.nodes)?;
-    // These libraries have one thread or socket for all hosts, which must not die with the first.
+    os::enter(seed, top, setup.nodes + 1)?;
+    // These libraries have threads or a socket for all hosts, which must not die with the first.
     drop(futures_timer::Delay::new(std::time::Duration::ZERO));
     drop(tokio::runtime::Builder::new_current_thread().enable_all().build()?);
+    rayon::ThreadPoolBuilder::new().num_threads(POOL_THREADS).build_global().map_err(std::io::Error::other)?;
 
     let mut kinds = Vec::new();
-    let result = Operator::set_up(mesh::Mesh::new(top, setup, arguments.log), setup).and_then(|mut operator| {
+    let result = Operator::set_up(mesh::Mesh::new(top, &setup, arguments.log), setup).and_then(|mut operator| {
         let result = arguments.steps.iter().try_for_each(|step| operator.run(step)).and_then(|()| operator.finish());
         kinds.extend(operator.kinds.iter().map(ToString::to_string));
         // Its nodes still run.

@@ -1,7 +1,7 @@
 //! The containers of one host. They outlive its node, and stop with its power.
 //!
 //! A container does what its variable `RELEASE` says. One with a volume is a database, which
-//! commits numbered rows to a file.
+//! commits numbered rows to a file. A job with the variable `DATABASE` needs to reach that.
 
 mod adapter;
 
@@ -26,12 +26,19 @@ const TICK: Duration = Duration::from_millis(250);
 const COMMIT_EVERY: Duration = Duration::from_secs(1);
 /// The time after which a container is ready, has crashed, or has done its job.
 const START_TIME: Duration = Duration::from_secs(1);
+/// The time for which a job tries to reach the database.
+const CONNECT_WITHIN: Duration = Duration::from_secs(10);
 
-/// The rows that a database has acknowledged, each with its time as [`since_boot`] gives it.
+/// All that the containers of a run have done.
 #[derive(Debug, Default)]
-pub(crate) struct Commits {
-    last: u64,
+pub(crate) struct Records {
+    last_row: u64,
+    /// The rows that a database has acknowledged, each with its time as [`since_boot`] gives it.
     pub(crate) acknowledged: BTreeMap<u64, Duration>,
+    /// The host and the time of the last commit.
+    last_commit: Option<(usize, Duration)>,
+    /// The number of containers that each service has started.
+    pub(crate) starts: BTreeMap<String, u32>,
 }
 
 #[derive(Debug, Clone)]
@@ -39,6 +46,7 @@ pub(crate) struct Container {
     node: String,
     instance: String,
     pub(crate) service: String,
+    pub(crate) image: String,
     /// Its variables, and the contents of its secrets and configs by their names.
     pub(crate) values: BTreeMap<String, String>,
     pub(crate) volume: Option<String>,
@@ -64,7 +72,7 @@ pub(crate) struct Machine {
     host: usize,
     pub(crate) roots: engine::Roots,
     state: Mutex<State>,
-    commits: Arc<Mutex<Commits>>,
+    records: Arc<Mutex<Records>>,
 }
 
 impl Container {
@@ -73,7 +81,7 @@ impl Container {
     }
 
     /// Moves on to the time `now`. Returns true if that changes anything.
-    fn advance(&mut self, now: Duration, leases: &BTreeMap<String, Term>) -> bool {
+    fn advance(&mut self, now: Duration, leases: &BTreeMap<String, Term>, reaches_database: bool) -> bool {
         let exit = |code| Some(Observed::Ended { code: Some(code), message: String::new() });
         let has_ended = |name| leases.get(name).is_none_or(|term: &Term| term.phase(now) == Phase::Ended);
         if !self.runs() {
@@ -86,7 +94,9 @@ impl Container {
             match (self.values.get("RELEASE").map_or("good", String::as_str), self.is_job) {
                 ("crashing", false) | ("bad-migration", true) => self.end = exit(1),
                 ("unready", false) => return false,
-                (_, true) => self.end = exit(0),
+                (_, true) if reaches_database || !self.values.contains_key("DATABASE") => self.end = exit(0),
+                (_, true) if now < self.started + CONNECT_WITHIN => return false,
+                (_, true) => self.end = exit(1),
                 (_, false) => self.health = HealthStatus::Healthy,
             }
         }
@@ -95,8 +105,8 @@ impl Container {
 }
 
 impl Machine {
-    pub(crate) fn new(top: &Path, host: usize, commits: Arc<Mutex<Commits>>) -> Arc<Self> {
-        Arc::new(Self { host, roots: engine::Roots::below(&os::folder(top, host)), state: Mutex::default(), commits })
+    pub(crate) fn new(top: &Path, host: usize, records: Arc<Mutex<Records>>) -> Arc<Self> {
+        Arc::new(Self { host, roots: engine::Roots::below(&os::folder(top, host)), state: Mutex::default(), records })
     }
 
     /// Starts the host after its power has come back.
@@ -139,8 +149,11 @@ impl Machine {
     fn change<T>(&self, work: impl FnOnce(&mut State) -> T) -> T {
         let state = &mut *locked(&self.state);
         let now = since_boot();
-        let changed =
-            state.containers.iter_mut().filter_map(|(id, it)| it.advance(now, &state.leases).then(|| id.clone()));
+        let is_reached = |(host, time)| now < time + 2 * COMMIT_EVERY && os::are_linked(self.host, host);
+        let reaches_database = locked(&self.records).last_commit.is_some_and(is_reached);
+        let advance =
+            |(id, it): (&String, &mut Container)| it.advance(now, &state.leases, reaches_database).then(|| id.clone());
+        let changed = state.containers.iter_mut().filter_map(advance);
         let changed = Vec::from_iter(changed);
         if let Some(watcher) = state.watcher.as_ref().filter(|_| !changed.is_empty()) {
             watcher(Some(changed));
@@ -160,7 +173,7 @@ impl Machine {
         self.change(|state| state.containers.values().any(|it| it.runs() && it.volume.as_deref() == Some(volume)))
     }
 
-    /// Commits rows in `folder` until the container `id` ends. It exits after an error.
+    /// Records rows in `folder` until the container `id` ends. It exits after an error.
     fn run_database(&self, id: &str, folder: &Path) {
         let health = || self.change(|state| state.containers.get(id).filter(|it| it.runs()).map(|it| it.health));
         let serve = || -> io::Result<()> {
@@ -171,14 +184,17 @@ impl Machine {
             while let Some(health_now) = health() {
                 if health_now == HealthStatus::Healthy {
                     let row = {
-                        let mut commits = locked(&self.commits);
-                        commits.last += 1;
-                        commits.last
+                        let mut records = locked(&self.records);
+                        records.last_row += 1;
+                        records.last_row
                     };
                     rows.write_all(format!("{row}\n").as_bytes())?;
                     rows.sync_data()?;
-                    let acknowledged = health().map(|_| (row, since_boot()));
-                    locked(&self.commits).acknowledged.extend(acknowledged);
+                    if health().is_some() {
+                        let mut records = locked(&self.records);
+                        records.acknowledged.insert(row, since_boot());
+                        records.last_commit = Some((self.host, since_boot()));
+                    }
                 }
                 std::thread::sleep(COMMIT_EVERY);
             }

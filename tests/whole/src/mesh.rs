@@ -1,8 +1,12 @@
 //! The hosts of a run, each with a real node, and the commands that an operator types there.
 
-use crate::machine::{Adapter, Commits, Container, Machine};
+mod outside;
+
+pub(crate) use outside::{Outside, REGISTRIES};
+
+use crate::machine::{Adapter, Container, Machine, Records};
 use crate::os;
-use crate::plan::Setup;
+use crate::plan::{Feature, Setup};
 use base::journal::Journal;
 use client::{Client, request};
 use kernel::sync::locked;
@@ -21,11 +25,13 @@ use std::{fs, io};
 use tracing_subscriber::layer::{Layer, SubscriberExt as _};
 
 pub(crate) const IMAGE: &str = "localhost/shop:1";
+const API_PORT: u16 = 4_701;
 
 pub(crate) struct Mesh {
     pub(crate) top: PathBuf,
     pub(crate) hosts: Vec<Host>,
-    pub(crate) commits: Arc<Mutex<Commits>>,
+    pub(crate) outside: Outside,
+    pub(crate) records: Arc<Mutex<Records>>,
     pub(crate) log: Log,
 }
 
@@ -33,6 +39,7 @@ pub(crate) struct Host {
     pub(crate) index: usize,
     pub(crate) name: String,
     site: String,
+    level: u16,
     pub(crate) machine: Arc<Machine>,
     /// The node's process. Its thread returns the error with which it has ended.
     node: Option<(os::Pid, JoinHandle<Result<(), String>>)>,
@@ -42,7 +49,7 @@ pub(crate) struct Host {
     log: Log,
 }
 
-/// A command of the command line. No fault reaches its process.
+/// A command of the command line.
 pub(crate) struct Command {
     pid: os::Pid,
     thread: JoinHandle<ExitCode>,
@@ -78,21 +85,21 @@ struct NodeLog(String, Log);
 
 impl Mesh {
     /// Returns hosts with power, but without nodes. All but the last have the image.
-    pub(crate) fn new(top: &Path, setup: Setup, level: Option<tracing::Level>) -> Self {
-        let commits = Arc::<Mutex<Commits>>::default();
+    pub(crate) fn new(top: &Path, setup: &Setup, level: Option<tracing::Level>) -> Self {
+        let records = Arc::<Mutex<Records>>::default();
         let log = Log { began: since_boot(), level };
         let host = |index| {
-            let machine = Machine::new(top, index, Arc::clone(&commits));
+            let machine = Machine::new(top, index, Arc::clone(&records));
             machine.boot();
-            if index < 2 || index + 1 < setup.nodes {
-                load_image(&machine.roots).expect("the disk works");
+            let is_last = index + 1 == setup.nodes;
+            if index < 2 || !is_last {
+                load_image(&machine.roots, IMAGE, 0).expect("the disk works");
             }
-            let name = format!("n{}", index + 1);
-            let site = format!("site{}", index % setup.sites + 1);
             Host {
                 index,
-                name,
-                site,
+                name: format!("n{}", index + 1),
+                site: format!("site{}", if setup.has(Feature::TwoSites) { index % 2 + 1 } else { 1 }),
+                level: service::Level::OWN.0 + u16::from(is_last && setup.has(Feature::TwoLevels)),
                 machine,
                 node: None,
                 table: Arc::default(),
@@ -100,7 +107,8 @@ impl Mesh {
                 log,
             }
         };
-        Self { top: top.to_owned(), hosts: (0..setup.nodes).map(host).collect(), commits, log }
+        let hosts = (0..setup.nodes).map(host).collect();
+        Self { top: top.to_owned(), hosts, outside: Outside::new(top, setup.nodes), records, log }
     }
 
     /// Returns the containers that run on all hosts, each with the index of its host.
@@ -110,14 +118,16 @@ impl Mesh {
     }
 }
 
-fn load_image(roots: &engine::Roots) -> Result<(), Box<dyn std::error::Error>> {
+/// Stores an image whose content depends on `number`, and returns its digest.
+fn load_image(roots: &engine::Roots, name: &str, number: u32) -> Result<oci::Digest, Box<dyn std::error::Error>> {
     let store = engine::Engine::open(roots)?.images()?.leased();
     let layer = store.put(media::OCI_LAYER, &[0; 1_024])?;
     let rootfs = serde_json::json!({"type": "layers", "diff_ids": [layer.digest]});
-    let config = serde_json::json!({"architecture": host::architecture(), "os": "linux", "rootfs": rootfs});
+    let config = serde_json::json!({"architecture": host::architecture(), "os": "linux", "author": number.to_string(), "rootfs": rootfs});
     let config = store.put(media::OCI_CONFIG, config.to_string().as_bytes())?;
     let manifest = store.put(media::OCI_MANIFEST, &serde_json::to_vec(&ImageManifest::new(config, vec![layer]))?)?;
-    Ok(store.tag(&IMAGE.parse()?, &manifest)?)
+    store.tag(&name.parse()?, &manifest)?;
+    Ok(manifest.digest)
 }
 
 impl Host {
@@ -138,12 +148,15 @@ impl Host {
         options.mesh.name.clone_from(&self.name);
         options.mesh.site.clone_from(&self.site);
         options.mesh.listen = vec![format!("{}:4700", os::address(self.index))];
+        options.mesh.level = self.level;
         options.mesh.intent = intent;
+        let address = format!("{}:{API_PORT}", os::address(self.index));
+        let api = native::ApiListen { address, folder: roots.data.join("api"), names: Vec::new() };
         let machine = Arc::clone(&self.machine);
         let table = Arc::clone(&self.table);
         let log = NodeLog(self.name.clone(), self.log);
         self.node = Some(os::spawn(Some(self.index), move || {
-            run_node(options, machine, &table, log).map_err(|error| text::error::chain(&*error))
+            run_node(options, api, machine, &table, log).map_err(|error| text::error::chain(&*error))
         }));
     }
 
@@ -159,26 +172,26 @@ impl Host {
         Some(result)
     }
 
+    pub(crate) fn is_member(&self) -> bool {
+        os::outside(|| self.machine.roots.data.join("mesh/cluster.json").exists())
+    }
+
     pub(crate) fn has_node(&self) -> bool {
         self.node.is_some() && !os::is_off(self.index)
     }
 
+    pub(crate) fn call<R: client::Request>(&self, request: &R) -> Result<R::Response, String> {
+        Client::local(&self.machine.roots.run).call(request).map_err(|error| text::error::chain(&error))
+    }
+
     /// Returns the conditions as this node sees them.
     pub(crate) fn conditions(&self) -> Result<Vec<Condition>, String> {
-        Client::local(&self.machine.roots.run).call(&request::Conditions).map_err(|error| text::error::chain(&error))
+        self.call(&request::Conditions)
     }
 
     pub(crate) fn shoal(&self, line: &str) -> Command {
-        let root = self.machine.roots.root().expect("the folders have one root");
-        self.log.say(&format!(
-            "{}$ shoal {}",
-            self.name,
-            line.replace(&format!("{}/", root.with_file_name("").components().as_path().display()), "")
-        ));
-        let words = ["--root".into(), root.into()].into_iter().chain(line.split_whitespace().map(Into::into));
-        let words = Vec::from_iter(words);
-        let (pid, thread) = os::spawn(None, move || shoal::run(words));
-        Command { pid, thread }
+        self.log.say(&format!("{}$ shoal {line}", self.name));
+        Command::start(None, &self.machine.roots, line)
     }
 
     /// Keeps the present state of the disk for [`Self::restore_disk`].
@@ -186,6 +199,15 @@ impl Host {
         self.saved_containers = self.machine.save();
         let data = &self.machine.roots.data;
         os::outside(|| copy_tree(data, &data.with_file_name("image"))).expect("the machine has space");
+    }
+
+    /// Replaces the host by an empty one of its name.
+    pub(crate) fn replace(&mut self) {
+        os::power_off(self.index);
+        self.machine.restore(BTreeMap::new());
+        os::outside(|| fs::remove_dir_all(&self.machine.roots.data)).expect("the host has files");
+        load_image(&self.machine.roots, IMAGE, 0).expect("the disk works");
+        os::sync(self.index);
     }
 
     pub(crate) fn restore_disk(&self) {
@@ -220,6 +242,7 @@ fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
 /// Runs a node as `mesh up` does.
 fn run_node(
     options: cluster::Options,
+    api: native::ApiListen,
     machine: Arc<Machine>,
     table: &Mutex<Option<p2p::Mesh>>,
     log: NodeLog,
@@ -232,8 +255,8 @@ fn run_node(
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     let runtime = builder.worker_threads(1).thread_stack_size(engine::WALK_STACK_BYTES).enable_all().build()?;
     let done = runtime.block_on(async {
-        let listeners = native::Listeners::bind(&options.socket, &options.mesh.name, None)?;
-        let mut process = node::Process::start(options, None, engine, journal).await?;
+        let listeners = native::Listeners::bind(&options.socket, &options.mesh.name, Some(api))?;
+        let mut process = node::Process::start(options, listeners.tls_endpoint(), engine, journal).await?;
         let node::Features { shared, operations, storage, replicas, monitoring, teams, .. } =
             process.features().clone();
         // The former handle belongs to a node that never runs again.
@@ -247,6 +270,15 @@ fn run_node(
 }
 
 impl Command {
+    /// Without a `host`, no fault reaches its process, and it has no network.
+    fn start(host: Option<usize>, roots: &engine::Roots, line: &str) -> Self {
+        let root = roots.root().expect("the folders have one root");
+        let words = ["--root".into(), root.into()].into_iter().chain(line.split_whitespace().map(Into::into));
+        let words = Vec::from_iter(words);
+        let (pid, thread) = os::spawn(host, move || shoal::run(words));
+        Self { pid, thread }
+    }
+
     pub(crate) fn has_ended(&self) -> bool {
         self.thread.is_finished()
     }

@@ -213,6 +213,11 @@ pub(crate) fn set_disk(host: usize, fault: Option<DiskFault>) {
     with(|state| state.hosts[host].disk.fault = fault);
 }
 
+/// Waits until a volume appears on any host, for at most three seconds.
+pub(crate) fn await_volume() {
+    outside(|| threads::park(threads::Wait::Futex(disk::NEW_VOLUME), now() + 3_000 * MS));
+}
+
 /// Makes all writes of a host durable, as a clean shutdown does.
 pub(crate) fn sync(host: usize) {
     with(|state| state.hosts[host].disk.write_back(u64::MAX));
@@ -226,6 +231,19 @@ pub(crate) fn set_skew(host: usize, ms: i64) {
 /// Breaks or repairs one direction of a link. Packets wait, as TCP would repeat them.
 pub(crate) fn set_link(from: usize, to: usize, is_up: bool) {
     with(|state| if is_up { state.network.cuts.remove(&(from, to)) } else { state.network.cuts.insert((from, to)) });
+}
+
+/// Makes a port of a host refuse new connections, or ends that.
+pub(crate) fn set_port(host: usize, port: u16, is_open: bool) {
+    with(|State { network: tcp::Network { closed_ports, .. }, .. }| match is_open {
+        true => closed_ports.remove(&(host, port)),
+        false => closed_ports.insert((host, port)),
+    });
+}
+
+/// Returns true if packets pass between two hosts, in both directions.
+pub(crate) fn are_linked(first: usize, second: usize) -> bool {
+    with(|state| [(first, second), (second, first)].iter().all(|link| !state.network.cuts.contains(link)))
 }
 
 /// Returns a hash of the order and the times in which all threads have run so far.

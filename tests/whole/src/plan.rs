@@ -2,32 +2,45 @@
 //!
 //! A step is written as `ACTION@NODE[+ACTION@NODE]:DELAYms:HOLDs`. The second action follows after
 //! the delay, and the repair after the hold. Node 0 is the database's, and the others follow it.
+//! The delay `arrival` ends when a host gets a volume.
 
 use crate::os::DiskFault;
 use crate::random::Random;
+use clap::ValueEnum as _;
 use std::fmt;
 use std::str::FromStr;
 
-pub(crate) const NODES_MAX: usize = 7;
+pub(crate) const NODES_MAX: u8 = 7;
 
-/// The protection of the database.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Database {
-    Absent,
-    Plain,
+/// A part of the shop or the mesh that a seed may switch on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Feature {
+    TwoSites,
+    /// The last node is of a newer build
+    TwoLevels,
+    Database,
+    /// The database has the partition class `single`
     Single,
-    /// It is also `single`.
+    /// The database is `single`, and has a standby
     Standby,
+    /// The database has scheduled backups
+    Backup,
+    Migration,
+    /// A job runs every 30 s
+    Schedule,
+    /// The application's image comes from an outside registry
+    Registry,
+    /// The shop is a project, and the robot of another one reads the API
+    Projects,
+    /// Alerts go to a webhook
+    Receiver,
 }
 
-/// The features that a seed switches on.
-#[derive(Debug, Clone, Copy)]
+/// The mesh of a run.
+#[derive(Debug, Clone)]
 pub(crate) struct Setup {
     pub(crate) nodes: usize,
-    pub(crate) sites: usize,
-    pub(crate) database: Database,
-    pub(crate) has_migration: bool,
-    pub(crate) has_schedule: bool,
+    pub(crate) features: Vec<Feature>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,9 +48,19 @@ pub(crate) enum Action {
     PowerCut,
     /// The power fails within the host's next writes.
     PowerCutAtWrite,
+    /// All hosts lose power, and only this one boots before the repair.
     PowerCutOfAll,
+    /// The host loses power, and boots at once.
+    Reset,
     /// The host dies, and comes back with the disk that it had after the set-up.
     OldImage,
+    /// The host reboots without its folder of volumes.
+    MissingVolumes,
+    /// The node restarts with a table whose file is unreadable.
+    DamagedTable,
+    /// The node restarts with one bit of each service's definition changed in that file.
+    FlippedBit,
+    RegistryOutage,
     KilledNode,
     Pause,
     Disk(DiskFault),
@@ -51,6 +74,10 @@ pub(crate) enum Action {
     ClockJump(i64),
     /// `stack deploy`, with the behaviour of the new containers.
     Deploy(&'static str),
+    /// Pushes another image under the application's tag, and deploys.
+    DeployImage,
+    /// A deploy that waits for the promotion of its canaries.
+    Canary,
     /// `service update`, with the service, the behaviour of its containers and further flags.
     Update(&'static str, &'static str, &'static str),
     Rollback,
@@ -62,17 +89,38 @@ pub(crate) enum Action {
     Down {
         reboots: bool,
     },
-    AddService,
-    RemoveService,
+    /// `mesh leave`. The repair joins an empty host of that name.
+    Leave,
+    /// Gives the node a label that the services avoid.
+    Exclude,
+    Backup,
+    /// Restores the backup of the mesh's state that was made after the set-up.
+    Restore,
+    Add(Object),
+    Remove(Object),
 }
 
+/// A type of object that the operator adds and removes beside the shop.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Object {
+    Service,
+    Secret,
+    Robot,
+}
+
+const ARRIVAL: &str = "arrival";
 const UNDO: &str = "--update-failure-action rollback";
 
 const ACTIONS: &[(&str, Action)] = &[
     ("power-cut", Action::PowerCut),
     ("power-cut-at-write", Action::PowerCutAtWrite),
     ("power-cut-of-all", Action::PowerCutOfAll),
+    ("reset", Action::Reset),
     ("old-image", Action::OldImage),
+    ("missing-volumes", Action::MissingVolumes),
+    ("damaged-table", Action::DamagedTable),
+    ("flipped-bit", Action::FlippedBit),
+    ("registry-outage", Action::RegistryOutage),
     ("killed-node", Action::KilledNode),
     ("pause", Action::Pause),
     ("hung-disk", Action::Disk(DiskFault::Hung)),
@@ -88,12 +136,16 @@ const ACTIONS: &[(&str, Action)] = &[
     ("deploy", Action::Deploy("good")),
     ("deploy-crashing", Action::Deploy("crashing")),
     ("deploy-bad-migration", Action::Deploy("bad-migration")),
+    ("deploy-image", Action::DeployImage),
+    ("canary", Action::Canary),
     ("update-app", Action::Update("app", "good", "--replicas 2 --update-order start-first")),
     ("replace-app", Action::Update("app", "good", "--replicas 3 --update-order stop-first")),
     ("crashing-app", Action::Update("app", "crashing", "--update-failure-action pause")),
     ("unready-app-undone", Action::Update("app", "unready", UNDO)),
     ("update-db", Action::Update("db", "good", "")),
     ("crashing-db-undone", Action::Update("db", "crashing", UNDO)),
+    ("imageless-app-undone", Action::Update("app", "imageless", UNDO)),
+    ("imageless-db-undone", Action::Update("db", "imageless", UNDO)),
     ("rollback-app", Action::Rollback),
     ("rotate", Action::Rotate),
     ("drain-leave", Action::Drain("--leave-volumes")),
@@ -101,14 +153,23 @@ const ACTIONS: &[(&str, Action)] = &[
     ("move-volume", Action::MoveVolume),
     ("stop", Action::Down { reboots: false }),
     ("reboot", Action::Down { reboots: true }),
-    ("add-service", Action::AddService),
-    ("remove-service", Action::RemoveService),
+    ("leave", Action::Leave),
+    ("exclude", Action::Exclude),
+    ("backup", Action::Backup),
+    ("restore", Action::Restore),
+    ("add-service", Action::Add(Object::Service)),
+    ("remove-service", Action::Remove(Object::Service)),
+    ("add-secret", Action::Add(Object::Secret)),
+    ("remove-secret", Action::Remove(Object::Secret)),
+    ("add-robot", Action::Add(Object::Robot)),
+    ("remove-robot", Action::Remove(Object::Robot)),
 ];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Step {
     pub(crate) actions: Vec<(Action, usize)>,
-    pub(crate) delay_ms: u64,
+    /// `None` waits for the arrival of a volume.
+    pub(crate) delay_ms: Option<u64>,
     pub(crate) hold_s: u64,
 }
 
@@ -116,24 +177,42 @@ impl Action {
     pub(crate) fn is_fault(self) -> bool {
         ACTIONS.iter().take_while(|(_, action)| !matches!(action, Self::Deploy(_))).any(|(_, fault)| *fault == self)
     }
+
+    pub(crate) fn stops_node(self) -> bool {
+        matches!(self, Self::Down { .. } | Self::Leave)
+    }
+
+    /// Returns true if the host loses what its disk had.
+    pub(crate) fn destroys(self) -> bool {
+        matches!(self, Self::OldImage | Self::DamagedTable | Self::FlippedBit | Self::Leave)
+    }
 }
 
 impl Setup {
     pub(crate) fn generate(seed: u64) -> Self {
         let mut random = Random::new(seed);
-        Self {
-            nodes: random.pick(&[1, 2, 2, 3, 3, 3, 3, 3, 4, 5, NODES_MAX]),
-            sites: random.pick(&[1, 1, 2]),
-            database: random.pick(&[
-                Database::Absent,
-                Database::Plain,
-                Database::Single,
-                Database::Standby,
-                Database::Standby,
-            ]),
-            has_migration: random.pick(&[false, true]),
-            has_schedule: random.pick(&[false, false, true]),
+        let nodes = random.pick(&[1, 2, 2, 3, 3, 3, 3, 3, 4, 5, NODES_MAX]).into();
+        Self { nodes, features: Feature::value_variants().iter().copied().filter(|_| random.below(2) == 0).collect() }
+    }
+
+    /// Returns true if the feature is named, or if one that is named needs it.
+    pub(crate) fn has(&self, feature: Feature) -> bool {
+        let is_named = |feature| self.features.contains(&feature);
+        match feature {
+            Feature::Database => is_named(feature) || self.has(Feature::Single) || is_named(Feature::Backup),
+            Feature::Single => is_named(feature) || is_named(Feature::Standby),
+            Feature::Standby | Feature::Backup | Feature::TwoLevels => is_named(feature) && self.nodes > 1,
+            _ => is_named(feature),
         }
+    }
+}
+
+/// Writes the flags that select the mesh.
+impl fmt::Display for Setup {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let names = self.features.iter().filter_map(Feature::to_possible_value).map(|it| it.get_name().to_owned());
+        let flag = if self.features.is_empty() { "" } else { " --features " };
+        write!(f, "--nodes {}{flag}{}", self.nodes, Vec::from_iter(names).join(","))
     }
 }
 
@@ -147,14 +226,18 @@ impl Step {
             let mut actions = Vec::from_iter(
                 (0..random.pick(&[1, 2, 2, 2])).map(|_| (random.pick(&enabled), random.pick(&[0, 0, 1, 2]))),
             );
-            // Without a second copy, an old disk would have the only data that is left.
-            if actions.iter().any(|(action, _)| *action == Action::OldImage) {
-                actions.retain(|(action, _)| *action == Action::OldImage || !action.is_fault());
-                actions.dedup_by_key(|(action, _)| *action);
+            // Two of these could destroy all copies of a row, or of the data.
+            if let [(first, _), (second, _)] = actions[..]
+                && first.destroys()
+                && second.destroys()
+            {
+                actions.pop();
             }
+            let (first, _) = actions[0];
+            let may_move = first.stops_node() || matches!(first, Action::Drain(_) | Action::MoveVolume);
             Self {
                 actions,
-                delay_ms: random.pick(&[0, 20, 200, 1_000, 3_000]),
+                delay_ms: Some(random.pick(&[0, 20, 200, 1_000, 3_000])).filter(|_| !may_move || random.below(3) > 0),
                 hold_s: random.pick(&[0, 2, 8, 8, 20, 20, 70]),
             }
         };
@@ -168,7 +251,8 @@ impl fmt::Display for Step {
             let (name, _) = ACTIONS.iter().find(|(_, named)| named == action).expect("each action has a name");
             format!("{name}@{node}")
         };
-        write!(f, "{}:{}ms:{}s", Vec::from_iter(self.actions.iter().map(word)).join("+"), self.delay_ms, self.hold_s)
+        let delay = self.delay_ms.map_or_else(|| ARRIVAL.to_owned(), |ms| format!("{ms}ms"));
+        write!(f, "{}:{delay}:{}s", Vec::from_iter(self.actions.iter().map(word)).join("+"), self.hold_s)
     }
 }
 
@@ -184,7 +268,7 @@ impl FromStr for Step {
             let [actions, delay, hold] = Vec::from_iter(text.trim().split(':'))[..] else { return None };
             Some(Self {
                 actions: actions.split('+').map(action).collect::<Option<_>>()?,
-                delay_ms: delay.strip_suffix("ms")?.parse().ok()?,
+                delay_ms: if delay == ARRIVAL { None } else { Some(delay.strip_suffix("ms")?.parse().ok()?) },
                 hold_s: hold.strip_suffix('s')?.parse().ok()?,
             })
         };

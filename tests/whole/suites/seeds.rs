@@ -4,6 +4,8 @@
 
 use std::process::Command;
 
+const STANDBY: &str = "--nodes 3 --features standby";
+
 /// Returns all that a run which passes has printed.
 fn simulate(arguments: &str) -> String {
     let output = Command::new(env!("CARGO_BIN_EXE_sim_whole")).args(arguments.split(' ')).output().unwrap();
@@ -14,28 +16,63 @@ fn simulate(arguments: &str) -> String {
 
 #[test]
 fn random_faults_and_commands_pass_all_checks() {
-    for seed in 2..8 {
+    for seed in 5..10 {
         simulate(&format!("--seed {seed} --length 4"));
     }
 }
 
 #[test]
-fn a_standby_takes_over_after_a_power_cut_and_from_a_read_only_disk() {
-    let shown = simulate("--seed 3 --steps power-cut@0:0ms:70s,read-only-disk@0:0ms:70s");
-    assert!(shown.contains("nodes: 3, sites: 1, database: Standby") && shown.contains("data-lost"), "{shown}");
-}
-
-#[test]
-fn a_seed_repeats_its_run_exactly() {
-    let run = || simulate("--seed 3 --log debug --steps power-cut-at-write@0+deploy@1:20ms:8s");
+fn a_seed_repeats_its_run_exactly_with_all_features() {
+    let mesh = "--nodes 2 --features two-sites,two-levels,standby,backup,migration,schedule,registry,projects,receiver";
+    let run = || simulate(&format!("--seed 3 {mesh} --log debug --steps power-cut-at-write@0+deploy@1:20ms:8s"));
     let first = run();
     assert!(first.contains("passed: history"), "{first}");
     let second = run();
     assert_eq!(first.lines().zip(second.lines()).find(|(first, second)| first != second), None);
 }
 
+#[test]
+fn a_standby_takes_over_after_a_power_cut_and_from_a_hung_disk() {
+    let shown = simulate(&format!("--seed 1 {STANDBY},receiver --steps power-cut@0:0ms:20s,hung-disk@0:0ms:20s"));
+    assert_eq!(shown.matches("$ shoal mesh acknowledge").count(), 2, "{shown}");
+}
+
 /// The command cannot see the node's process here, as in another PID namespace.
 #[test]
 fn a_reboot_waits_for_the_replicas_on_other_hosts() {
-    simulate("--seed 302 --steps reboot@0:0ms:8s,reboot@1:0ms:8s");
+    simulate("--seed 1 --nodes 3 --steps reboot@0:0ms:8s,reboot@1:0ms:8s");
+}
+
+#[test]
+fn a_move_says_that_its_replica_stops() {
+    let shown = simulate(&format!("--seed 1 {STANDBY} --steps move-volume@0:0ms:2s"));
+    assert!(shown.contains("volume shop_data will be unavailable"), "{shown}");
+}
+
+#[test]
+fn a_handover_outlasts_a_broken_link_without_a_loss() {
+    let shown = simulate("--seed 1 --nodes 2 --features standby --steps stop@0+broken-link@0:200ms:8s");
+    assert!(!shown.contains("data-lost"), "{shown}");
+}
+
+#[test]
+fn a_standby_takes_over_from_a_home_that_fails_at_the_end_of_a_move() {
+    let steps = "drain-move@0+power-cut@0:arrival:20s,move-volume@0+partition@0:arrival:20s";
+    let shown = simulate(&format!("--seed 1 {STANDBY} --steps {steps}"));
+    assert_eq!(shown.matches("$ shoal mesh acknowledge").count(), 2, "{shown}");
+}
+
+#[test]
+fn a_promotion_that_waits_for_an_election_states_all_of_its_loss() {
+    for seed in 1..4 {
+        simulate(&format!("--seed {seed} {STANDBY},two-sites --steps power-cut@1+partition@0:3000ms:8s"));
+    }
+}
+
+#[test]
+fn a_leave_deletes_no_file_of_a_node_that_starts() {
+    for seed in 1..5 {
+        let shown = simulate(&format!("--seed {seed} --nodes 2 --steps leave@0+reset@0:0ms:2s"));
+        assert!(!shown.contains("only its local membership") || shown.contains("n1 has ended: Err"), "{shown}");
+    }
 }

@@ -39,7 +39,7 @@ const TIMED: &[&str] = &[
 
 /// Long hermetic suites that read no clock, and so cannot fail for lack of CPU time. They use the
 /// time that the integration tests leave idle.
-const BACKGROUND: &[&str] = &["scheduler:scheduler", "tests:sim", "tests:tidy", "whole:seeds"];
+const BACKGROUND: &[&str] = &["scheduler:scheduler", "tests:sim", "tests:tidy", "tests/whole:seeds"];
 
 /// Tests that take too long for each run. `cargo xtask soak slow` runs them.
 const SLOW: &[&str] = &[

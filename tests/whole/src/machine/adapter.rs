@@ -12,6 +12,7 @@ use host::error::{HostError, StartError};
 use host::traits::*;
 use image::peers::Peers;
 use ipnet::{Ipv4Net, Ipv6Net};
+use kernel::sync::locked;
 use kernel::time::since_boot;
 use oci::Digest;
 use routes::upstream::Endpoint;
@@ -66,6 +67,15 @@ impl Engine for Adapter {
         self.real.roots()
     }
 
+    fn run_backup(
+        &self,
+        request: backup::Request,
+        cancel: &backup::Cancel,
+        on_event: Box<dyn Fn(backup::Event) + Send + Sync>,
+    ) -> Result<backup::Outcome, backup::Error> {
+        restic::run(request, cancel, on_event)
+    }
+
     fn inventory(&self) -> Inventory {
         let Inventory { images, image_names, volumes, .. } = self.real.inventory();
         Inventory { images, image_names, volumes, ..Inventory::default() }
@@ -110,7 +120,8 @@ impl Containers for Adapter {
         let container = Container {
             node: instance.instance.node.to_string(),
             instance: instance.instance.id.clone(),
-            service,
+            service: service.clone(),
+            image: config.image.clone(),
             values,
             volume,
             lease: scheduler::lease::guard_of(&instance.instance),
@@ -128,6 +139,7 @@ impl Containers for Adapter {
             let is_new = state.containers.get(&id).is_none_or(|old| !old.runs());
             Ok(is_new.then(|| state.containers.insert(id.clone(), container)).map(|_| state.process))
         })?;
+        *locked(&self.machine.records).starts.entry(service).or_default() += u32::from(process.is_some());
         if let Some((process, folder)) = process.zip(folder) {
             let machine = Arc::clone(&self.machine);
             let id = id.clone();

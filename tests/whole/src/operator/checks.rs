@@ -1,122 +1,42 @@
 //! Compares what the hosts really do with what the commands and the conditions have said.
 
+use super::commands::BACKUP_EVERY;
+use super::promises::RISING;
 use super::{APP, DATABASE, Failure, Operator, VOLUME};
 use crate::machine::ROWS;
 use crate::os::{self, DiskFault};
-use crate::plan::{Action, Database, Step};
+use crate::plan::{Action, Feature, Object, Step};
 use container::HealthStatus;
 use kernel::sync::locked;
 use kernel::time::{now_ms, since_boot};
 use p2p::table::Table;
 use scheduler::condition::{Condition, Kind};
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
 use std::time::Duration;
 
-/// The exit code of a deploy that another one has kept from beginning.
-const REFUSED: u8 = 5;
 /// The time that containers get to follow a mesh that reports no problem.
 const FOLLOW_WITHIN: Duration = Duration::from_secs(30);
-/// The time in which other hosts must take over. A read-only disk counts as failed before that.
-const FAILOVER_WITHIN_S: u64 = 70;
+/// The least hold of a long step.
+const LONG_S: u64 = 20;
+/// The further time in which other hosts must take over. A disk counts as failed before that.
+const FAILOVER_WITHIN: Duration = Duration::from_secs(60);
 /// The ends of a stated period are rounded to seconds.
 const ROUNDING_MS: u64 = 2_000;
 /// The time after the removal of the shop within which the mesh must have stopped writing.
 const QUIET_AFTER: Duration = Duration::from_secs(70);
 const QUIET_FOR: Duration = Duration::from_secs(70);
 
-/// The attempt of a command to set a number that the application gets. Each sets a higher one.
-struct Change {
-    /// The name of the variable or the secret.
-    name: &'static str,
-    /// The new value, or 0 if the operator has asked for an earlier one.
-    number: u32,
-    time: Range<Duration>,
-    has_succeeded: bool,
-}
-
-/// All that the mesh has told the operator.
-#[derive(Default)]
-pub(super) struct Promises {
-    changes: Vec<Change>,
-    refused_deploys: BTreeSet<u32>,
-    /// For the number of each further service, whether it exists.
-    services: BTreeMap<u32, bool>,
-    /// The periods whose writes are given up, in ms since 1970.
-    losses: BTreeSet<(u64, u64)>,
-    /// The services that had no ready container during this step, and those of which a command said
-    /// so.
-    outages: BTreeSet<&'static str>,
-    announced: BTreeSet<&'static str>,
-}
-
-pub(super) fn extra_service(number: u32) -> String {
-    format!("extra{number}")
-}
-
-impl Promises {
-    pub(super) fn record(&mut self, action: Option<Action>, number: u32, began: Duration, code: u8, output: &str) {
-        let is_refused = output.contains("Nothing was changed");
-        for line in output.lines().filter(|line| !is_refused && line.contains("will be unavailable")) {
-            self.announced.extend([APP, DATABASE].into_iter().filter(|service| line.contains(service)));
-            self.announced.extend(line.contains(VOLUME).then_some(DATABASE));
-        }
-        let mut add = |name, number| {
-            self.changes.push(Change { name, number, time: began..since_boot(), has_succeeded: code == 0 })
-        };
-        match action {
-            Some(Action::Deploy(_)) if code == REFUSED => _ = self.refused_deploys.insert(number),
-            Some(Action::Deploy(_) | Action::Update("app", ..)) => add("VERSION", number),
-            Some(Action::Rotate) => add("key", number),
-            Some(Action::Rollback) => ["VERSION", "key"].into_iter().for_each(|name| add(name, 0)),
-            Some(Action::AddService | Action::RemoveService) if code == 0 => {
-                self.services.insert(number, action == Some(Action::AddService));
-            }
-            _ => {}
-        }
-    }
-
-    pub(super) fn begin_step(&mut self) {
-        self.outages.clear();
-        self.announced.clear();
-    }
-
-    /// Returns a service to remove, and expects nothing of it until the removal has succeeded.
-    pub(super) fn take_service(&mut self) -> Option<u32> {
-        let number = *self.services.iter().find(|(_, exists)| **exists)?.0;
-        self.services.remove(&number).map(|_| number)
-    }
-
-    pub(super) fn note_losses(&mut self, conditions: &[Condition]) {
-        let period = |condition: &Condition| {
-            let words = Vec::from_iter(condition.cause.split_once("the writes from ")?.1.split(' ').take(3));
-            let [from, "to", until] = words[..] else { return None };
-            let ms = |text| text::time::parse(text, 0).map(|ns| ns / 1_000_000);
-            ms(from).zip(ms(until))
-        };
-        self.losses.extend(conditions.iter().filter(|condition| condition.kind == Kind::DataLost).filter_map(period));
-    }
-
-    /// Returns the lowest value that `name` may have. A success overrules all changes that ended
-    /// before it began.
-    fn least(&self, name: &str) -> u32 {
-        let changes = || self.changes.iter().filter(|change| change.name == name);
-        let latest = changes().filter(|change| change.has_succeeded).map(|change| change.time.start).max();
-        let open = changes().filter(|change| latest.is_some_and(|latest| change.time.end >= latest));
-        open.map(|change| change.number).min().unwrap_or(0)
-    }
-}
-
 impl Operator {
     /// Checks a mesh that reports no problem.
     pub(super) fn check(&mut self) -> Result<(), Failure> {
-        self.eventually(Self::check_services)?;
+        self.within(FOLLOW_WITHIN, Self::check_services)?;
         self.check_successes()?;
+        self.within(FOLLOW_WITHIN, Self::check_objects)?;
         self.check_commits()
     }
 
-    fn eventually(&mut self, check: fn(&Self) -> Result<(), Failure>) -> Result<(), Failure> {
-        let deadline = since_boot() + FOLLOW_WITHIN;
+    fn within(&mut self, time: Duration, check: impl Fn(&Self) -> Result<(), Failure>) -> Result<(), Failure> {
+        let deadline = since_boot() + time;
         while check(self).is_err() && since_boot() < deadline {
             self.watch(Duration::from_secs(1))?;
         }
@@ -125,7 +45,7 @@ impl Operator {
 
     pub(super) fn check_single(&self) -> Result<(), Failure> {
         match Vec::from_iter(self.mesh.running(DATABASE).iter().map(|(host, _)| &self.mesh.hosts[*host].name))[..] {
-            [first, second, ..] if self.setup.database >= Database::Single => {
+            [first, second, ..] if self.setup.has(Feature::Single) => {
                 Err(format!("single runs twice: on {first} and {second}"))
             }
             _ => Ok(()),
@@ -139,7 +59,7 @@ impl Operator {
     }
 
     fn services(&self) -> impl Iterator<Item = &'static str> + use<> {
-        [APP].into_iter().chain((self.setup.database > Database::Absent).then_some(DATABASE))
+        [APP].into_iter().chain(self.setup.has(Feature::Database).then_some(DATABASE))
     }
 
     pub(super) fn note_outages(&mut self) {
@@ -147,37 +67,115 @@ impl Operator {
         self.promises.outages.extend(stopped);
     }
 
-    /// Checks that commands alone have stopped no service without saying so.
+    /// Checks that no service has stopped unannounced, unless a fault may have stopped it.
     pub(super) fn check_outages(&self) -> Result<(), Failure> {
-        let has_fault = self.actions.iter().any(|(action, _)| action.is_fault());
+        let has_fault = match self.actions[..] {
+            [(Action::Cut { to_all: false, .. }, _)] => self.setup.nodes < 3,
+            [(Action::RegistryOutage | Action::ClockJump(_), _)] => false,
+            _ => self.actions.iter().any(|(action, _)| action.is_fault()),
+        };
         match self.promises.outages.difference(&self.promises.announced).next().filter(|_| !has_fault) {
             Some(service) => Err(format!("silent outage: no command has said that {service} will be unavailable")),
             None => Ok(()),
         }
     }
 
-    /// Checks that the other hosts serve by themselves if only one has failed for long.
-    pub(super) fn check_failover(&self, step: &Step) -> Result<(), Failure> {
-        let [(fault, host)] = self.actions[..] else { return Ok(()) };
+    /// Lets the only fault of a long step last, until the other hosts serve by themselves and have
+    /// finished a good update.
+    pub(super) fn check_failover(&mut self, step: &Step) -> Result<(), Failure> {
+        let is_update = |action| matches!(action, Action::Update("app", "good", _));
+        let Some(&(fault, host)) = self.actions.iter().find(|(action, _)| action.is_fault()) else { return Ok(()) };
+        let is_harmless = |&(action, own): &(Action, usize)| match action {
+            Action::Add(_) | Action::Remove(_) | Action::Backup => true,
+            Action::MoveVolume | Action::Drain("--move-volumes") => own == host,
+            _ => is_update(action) || (action, own) == (fault, host),
+        };
+        if !self.actions.iter().all(is_harmless) {
+            return Ok(());
+        }
         let is_cut_off = matches!(fault, Action::PowerCut | Action::Cut { to_all: true, .. });
-        let has_bad_disk = fault == Action::Disk(DiskFault::ReadOnly);
-        let has_standby = self.setup.database == Database::Standby;
-        let moves =
-            |service: &&str| if *service == APP { is_cut_off } else { has_standby && (is_cut_off || has_bad_disk) };
-        let stuck = self.services().filter(moves).find(|service| self.ready(service).all(|own| own == host));
-        match stuck.filter(|_| self.setup.nodes > 2 && step.hold_s >= FAILOVER_WITHIN_S) {
-            Some(service) => Err(format!("no failover: {service} runs on no other host after {} s", step.hold_s)),
-            None => Ok(()),
+        let has_bad_disk = matches!(fault, Action::Disk(DiskFault::ReadOnly | DiskFault::Hung));
+        if self.setup.nodes < 3 || step.hold_s < LONG_S {
+            return Ok(());
+        } else if matches!(fault, Action::Cut { to_all: false, .. }) {
+            let down = self.mesh.hosts[host].conditions()?.into_iter().find(|it| it.kind == Kind::NodeDown);
+            return down.map_or(Ok(()), |down| Err(format!("no relay: {}", down.cause)));
+        } else if !is_cut_off && !has_bad_disk {
+            return Ok(());
+        }
+        let has_update = self.actions.iter().any(|(action, own)| is_update(*action) && *own != host);
+        self.within(FAILOVER_WITHIN, |operator| {
+            let moves =
+                |service: &&str| if *service == APP { is_cut_off } else { operator.setup.has(Feature::Standby) };
+            let mut services = operator.services().filter(moves);
+            match services.find(|service| operator.ready(service).all(|own| own == host)) {
+                Some(service) => Err(format!("no failover: {service} runs on no other host")),
+                None if has_update && !operator.promises.has_updated => {
+                    Err("no progress: the update has not succeeded on the other hosts".to_owned())
+                }
+                None => Ok(()),
+            }
+        })
+    }
+
+    /// Returns the number of migrations that have started.
+    pub(super) fn migrations(&self) -> u32 {
+        locked(&self.mesh.records).starts.get("shop_migrate").copied().unwrap_or(0)
+    }
+
+    /// Checks that only a deploy starts a migration.
+    pub(super) fn check_migrations(&self) -> Result<(), Failure> {
+        let has_fault = self.actions.iter().any(|(action, _)| action.is_fault());
+        match self.migrations() > self.promises.migrations && !self.promises.may_migrate && !has_fault {
+            true => Err("job repeated: a migration has run without a deploy".to_owned()),
+            false => Ok(()),
         }
     }
 
+    /// Checks that no condition calls the data missing while no fault has touched it.
+    pub(super) fn check_alarms(&self, conditions: &[Condition]) -> Result<(), Failure> {
+        let takes_data = |(action, _): &(Action, usize)| matches!(action, Action::OldImage | Action::MissingVolumes);
+        match conditions.iter().find(|condition| condition.kind == Kind::VolumeMissing) {
+            Some(condition) if !self.actions.iter().any(takes_data) => Err(format!("false alarm: {}", condition.cause)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that the receiver knows of each loss.
+    pub(super) fn check_alerts(&mut self) -> Result<(), Failure> {
+        self.within(FOLLOW_WITHIN, |operator| {
+            let mut periods = operator.promises.losses.values().filter(|_| operator.setup.has(Feature::Receiver));
+            let unknown = periods.find(|period| !operator.mesh.outside.has_received(period));
+            unknown.map_or(Ok(()), |period| Err(format!("no alert: the receiver does not know the loss of {period}")))
+        })
+    }
+
+    /// Checks the further objects on one of the nodes.
+    fn check_objects(&self) -> Result<(), Failure> {
+        let host = &self.mesh.hosts[self.number as usize % self.setup.nodes];
+        let mut lists = BTreeMap::new();
+        for (&(object, number), exists) in &self.promises.objects {
+            let list = lists.entry(object).or_insert_with(|| host.shoal(&format!("{} ls", object.noun())).wait().1);
+            let name = object.name(number);
+            if list.split_whitespace().any(|word| word == name) != *exists {
+                let state = if *exists { "gone" } else { "back" };
+                return Err(format!("success reversed: {} {name} is {state} on {}", object.noun(), host.name));
+            }
+        }
+        Ok(())
+    }
+
     pub(super) fn check_successes(&mut self) -> Result<(), Failure> {
-        self.eventually(|operator| {
+        self.within(FOLLOW_WITHIN, |operator| {
             for (_, container) in operator.mesh.running(APP) {
-                let value = |name: &str| container.values[name].parse::<u32>().expect("each value is a number");
+                let image = operator.promises.images.iter().find(|(digest, _)| container.image.ends_with(*digest));
+                let value = |name: &str| match name {
+                    "image" => image.map_or(0, |(_, number)| *number),
+                    _ => container.values[name].parse::<u32>().expect("each value is a number"),
+                };
                 let deploy = value("DEPLOY");
                 let least = |name| operator.promises.least(name);
-                if let Some(name) = ["VERSION", "key"].into_iter().find(|name| value(name) < least(name)) {
+                if let Some(name) = RISING.into_iter().find(|name| value(name) < least(name)) {
                     return Err(format!(
                         "success reversed: the application has {name} {} after {}",
                         value(name),
@@ -197,9 +195,9 @@ impl Operator {
     }
 
     fn check_services(&self) -> Result<(), Failure> {
-        let databases = usize::from(self.setup.database > Database::Absent);
-        let extras =
-            self.promises.services.iter().map(|(number, exists)| (extra_service(*number), usize::from(*exists)));
+        let databases = usize::from(self.setup.has(Feature::Database));
+        let extras = self.promises.objects.iter().filter(|((object, _), _)| *object == Object::Service);
+        let extras = extras.map(|((object, number), exists)| (object.name(*number), usize::from(*exists)));
         let extras = extras.chain([(DATABASE.to_owned(), databases)]).map(|(name, count)| (name, count..=count));
         for (service, wanted) in extras.chain([(APP.to_owned(), 2..=3)]) {
             let running = self.mesh.running(&service);
@@ -221,32 +219,61 @@ impl Operator {
             return Err("planned loss: writes were given up, although nothing has failed".to_owned());
         }
         let Some((home, _)) = self.mesh.running(DATABASE).pop() else { return Ok(()) };
-        let path = self.mesh.hosts[home].machine.roots.data.join(format!("volumes/{VOLUME}/_data/{ROWS}"));
-        let rows = os::outside(|| std::fs::read_to_string(path)).unwrap_or_default();
-        let rows = BTreeSet::from_iter(rows.lines().filter_map(|line| line.parse::<u64>().ok()));
+        let rows = self.read_rows(home, VOLUME);
         let skew =
             |(action, _): &(Action, usize)| if let Action::ClockJump(ms) = action { ms.unsigned_abs() } else { 0 };
         let slack = ROUNDING_MS + self.actions.iter().map(skew).sum::<u64>();
-        for (row, time) in locked(&self.mesh.commits).acknowledged.extract_if(.., |row, _| !rows.contains(row)) {
+        for (row, time) in locked(&self.mesh.records).acknowledged.extract_if(.., |row, _| !rows.contains(row)) {
             let age = since_boot() - time;
             let at = now_ms() - u64::try_from(age.as_millis()).expect("a run is short");
-            if !losses.iter().any(|(from, until)| (from - slack..until + slack).contains(&at)) {
+            if !losses.keys().any(|(from, until)| (from - slack..until + slack).contains(&at)) {
                 return Err(format!("commit lost: row {row} of {age:.1?} ago is in no stated period"));
             }
         }
         Ok(())
     }
 
+    fn read_rows(&self, host: usize, volume: &str) -> BTreeSet<u64> {
+        let path = self.mesh.hosts[host].machine.roots.data.join(format!("volumes/{volume}/_data/{ROWS}"));
+        let rows = os::outside(|| std::fs::read_to_string(path)).unwrap_or_default();
+        rows.lines().filter_map(|line| line.parse().ok()).collect()
+    }
+
+    /// Checks that the newest snapshot has all rows that are too old to be missing there.
+    fn check_backup(&mut self) -> Result<(), Failure> {
+        self.watch(BACKUP_EVERY + FOLLOW_WITHIN)?;
+        self.converge()?;
+        let copy = format!("{VOLUME}-restored");
+        self.must(&format!("backup restore {VOLUME} --as n1:{copy}"))?;
+        let rows = self.read_rows(0, &copy);
+        let is_missing =
+            |(row, time): &(&u64, &Duration)| **time + 2 * BACKUP_EVERY < since_boot() && !rows.contains(row);
+        match locked(&self.mesh.records).acknowledged.iter().find(is_missing) {
+            Some((row, time)) => {
+                Err(format!("backup incomplete: it lacks row {row} of {:.0?} ago", since_boot() - *time))
+            }
+            None if rows.is_empty() => Err("backup incomplete: it has no row".to_owned()),
+            None => Ok(()),
+        }
+    }
+
     /// Removes everything. Checks that nothing of it is left, and that the mesh stops writing.
     pub(crate) fn finish(&mut self) -> Result<(), Failure> {
         self.mesh.log.say("--- removal");
         self.actions.clear();
-        if self.setup.database > Database::Absent && locked(&self.mesh.commits).acknowledged.is_empty() {
+        if self.setup.has(Feature::Database) && locked(&self.mesh.records).acknowledged.is_empty() {
             return Err("commit lost: the database has no row".to_owned());
+        }
+        if self.setup.has(Feature::Backup) {
+            self.check_backup()?;
         }
         self.must("stack rm --yes shop")?;
         for service in self.must("service ls --quiet")?.lines() {
             self.must(&format!("service rm {service}"))?;
+        }
+        for &(object, number) in self.promises.objects.keys().filter(|(object, _)| *object != Object::Service) {
+            // It may be gone.
+            self.mesh.hosts[0].shoal(&format!("{} rm {}", object.noun(), object.name(number))).wait();
         }
         self.watch(QUIET_AFTER)?;
         if let Some(left) = self.mesh.hosts.iter().flat_map(|host| host.machine.containers().into_values()).next() {
@@ -255,14 +282,24 @@ impl Operator {
         let before = self.rows();
         self.watch(QUIET_FOR)?;
         let after = self.rows();
-        // The collection of tombstones waits for the end of their period.
-        let mut written = after.iter().filter(|(key, row)| before.get(*key) != Some(row));
-        if let Some((key, row)) = written.find(|(key, _)| !key.starts_with("tombstones/")) {
+        // Tombstones are collected at the end of their period, and relays are kept for ten minutes.
+        let is_late = |key: &String| {
+            key.starts_with("tombstones/") || before.get(key).is_some_and(|row| row.contains("p2p-circuit"))
+        };
+        if let Some((key, row)) = after.iter().find(|(key, row)| before.get(*key) != Some(row) && !is_late(key)) {
             return Err(format!("not quiet: the idle mesh has written {key} {row}"));
         }
-        // The volume stays, and so does the audit log.
-        let names = [APP, DATABASE, "shop_migrate", "shop_report", "shop_settings", "shop_default", "extra"];
-        for (key, row) in after.iter().filter(|(key, _)| !key.starts_with("audit/") && !key.contains(VOLUME)) {
+        // The volume and the project stay, and so do the logs of changes and notifications.
+        let stays = |key: &str| {
+            key.contains(VOLUME)
+                || ["audit/", "account/project/", "account/settings/", "notification/history/"]
+                    .iter()
+                    .any(|it| key.starts_with(it))
+        };
+        let names = [APP, DATABASE, "shop_migrate", "shop_report", "shop_settings", "shop_default"].map(str::to_owned);
+        let extras = self.promises.objects.keys().map(|(object, number)| format!("{}\"", object.name(*number)));
+        let names = Vec::from_iter(names.into_iter().chain(extras));
+        for (key, row) in after.iter().filter(|(key, _)| !stays(key)) {
             if key.ends_with("/shop") || names.iter().any(|name| key.contains(name) || row.contains(name)) {
                 return Err(format!("leftover: the row {key} {row}"));
             }
@@ -274,7 +311,7 @@ impl Operator {
     fn rows(&self) -> BTreeMap<String, String> {
         let table = locked(&self.mesh.hosts[0].table).clone().expect("the node has started");
         let rows = Table::all().flat_map(|it| futures::executor::block_on(table.rows(it)).expect("the node runs"));
-        rows.map(|row| (row.key.to_string(), format!("{:?} {}", row.version, String::from_utf8_lossy(&row.body.0))))
+        rows.map(|row| (row.key.to_string(), format!("{} {:?}", String::from_utf8_lossy(&row.body.0), row.version)))
             .collect()
     }
 }

@@ -138,8 +138,16 @@ impl Call {
             | SYS_setsockopt => match self.kind() {
                 Some(Kind::Tcp(socket)) => tcp::answer(&self, socket),
                 _ if self.number == SYS_accept4 => Self::opened(self.transfer(POLLIN), Kind::Other),
+                _ if self.number == SYS_getsockopt && (self.int(1), self.int(2)) == (SOL_SOCKET, SO_PEERCRED) => {
+                    let result = self.pass();
+                    self.pointee::<ucred>(3).into_iter().for_each(|peer| (peer.uid, peer.gid) = (0, 0));
+                    result
+                }
                 _ => self.pass(),
             },
+            // All processes and files seem to be root's.
+            SYS_getuid | SYS_geteuid | SYS_getgid | SYS_getegid | SYS_chown | SYS_fchown | SYS_lchown
+            | SYS_fchownat => 0,
             // No other program runs, and there are no mounts or namespaces.
             SYS_clone | SYS_clone3 | SYS_fork | SYS_vfork | SYS_execve | SYS_kill | SYS_pidfd_open | SYS_mount
             | SYS_umount2 | SYS_fsopen | SYS_open_tree | SYS_unshare | SYS_setns | SYS_bpf | SYS_sendfile

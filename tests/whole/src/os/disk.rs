@@ -11,7 +11,7 @@ use crate::random::Random;
 use libc::*;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::os::fd::RawFd;
+use std::os::fd::{IntoRawFd as _, RawFd};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
@@ -24,6 +24,9 @@ const HUNG_AGAIN: u64 = 500 * MS;
 const BLOCKS: u64 = 25 << 20;
 /// The real files that a program may open. The others would differ between two runs.
 const SHARED: [&str; 3] = ["/dev/null", "/proc/self/fd/", "/proc/thread-self/fd/"];
+
+/// The address of a futex that no program has. It is woken when a host gets a volume.
+pub(super) const NEW_VOLUME: i64 = -1;
 
 /// A fault that lasts until it is repaired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,6 +56,7 @@ pub(super) struct Disk {
     pub(super) fault: Option<DiskFault>,
     /// The number of changes before the power fails.
     pub(super) fails_after: Option<u64>,
+    finished_writes: u64,
     /// The changes that are not durable, each with its time.
     unsynced: Vec<(u64, Undo)>,
 }
@@ -213,6 +217,7 @@ fn admit(host: usize, needs_space: impl FnOnce() -> bool) -> Option<i64> {
     let has_failed = with(|state| {
         let disk = &mut state.hosts[host].disk;
         disk.write_back(now() - WRITE_BACK);
+        disk.finished_writes += 1;
         disk.fails_after = disk.fails_after.map(|count| count.saturating_sub(1));
         (disk.fails_after == Some(0)).then(|| state.power_off(host)).is_some()
     });
@@ -254,6 +259,12 @@ fn change_folder(call: &Call, path: &Path, creates: bool, undo: impl FnOnce() ->
 fn open(call: &Call, path: PathBuf, flags: c_int) -> i64 {
     if path == Path::new("/dev/urandom") {
         return Call::opened(call.pass(), Kind::Random);
+    } else if path.starts_with("/sys/dev/block") && path.ends_with("stat") {
+        // See `Documentation/block/stat.rst` in Linux.
+        let writes = with(|state| state.own_host().map_or(0, |host| state.hosts[host].disk.finished_writes));
+        return open_text(&format!("0 0 0 0 {writes}\n"));
+    } else if path == Path::new("/proc/meminfo") {
+        return open_text("MemTotal: 8388608 kB\nMemAvailable: 4194304 kB\n");
     } else if is_hidden(&path) {
         return error(ENOENT);
     }
@@ -271,12 +282,23 @@ fn open(call: &Call, path: PathBuf, flags: c_int) -> i64 {
     Call::opened(result, Kind::File(host))
 }
 
+/// Opens a file of the kernel that has this content.
+fn open_text(text: &str) -> i64 {
+    let file = rustix::fs::memfd_create("text", rustix::fs::MemfdFlags::CLOEXEC).expect("there are enough descriptors");
+    let file = File::from(file);
+    file.write_all_at(text.as_bytes(), 0).expect("the machine has memory");
+    Call::opened(file.into_raw_fd().into(), Kind::File(None))
+}
+
 fn rename(call: &Call, from: PathBuf, to: PathBuf, flags: c_uint) -> i64 {
     let result = change_folder(call, &from, false, || {
         let replaced = Undo::of_removal(&to).filter(|_| flags & RENAME_EXCHANGE == 0);
         Vec::from_iter(replaced.into_iter().chain([Undo::Rename { from: from.clone(), to: to.clone(), flags }]))
     });
     to.parent().into_iter().for_each(touch);
+    if to.parent().is_some_and(|folder| folder.ends_with("data/volumes")) {
+        with(|state| state.scheduler.wake(NEW_VOLUME, 1));
+    }
     result
 }
 
@@ -332,6 +354,7 @@ fn space(call: &Call) -> i64 {
 fn status(call: &Call, index: usize) -> i64 {
     let result = call.pass();
     if let Some(found) = call.pointee::<stat>(index).filter(|_| result == 0) {
+        (found.st_uid, found.st_gid) = (0, 0);
         with(|State { file_times, .. }| {
             (found.st_mtime, found.st_mtime_nsec) =
                 file_times.translate(found.st_ino, found.st_mtime, found.st_mtime_nsec);
@@ -345,6 +368,7 @@ fn status(call: &Call, index: usize) -> i64 {
 fn extended_status(call: &Call) -> i64 {
     let result = call.pass();
     if let Some(found) = call.pointee::<statx>(4).filter(|_| result == 0) {
+        (found.stx_uid, found.stx_gid) = (0, 0);
         for time in [&mut found.stx_mtime, &mut found.stx_ctime] {
             let (seconds, nanos) =
                 with(|state| state.file_times.translate(found.stx_ino, time.tv_sec, time.tv_nsec.into()));

@@ -57,6 +57,8 @@ pub(super) struct Network {
     opened: SocketId,
     /// The directions that are broken.
     pub(super) cuts: BTreeSet<(usize, usize)>,
+    /// The ports that refuse connections, each with its host.
+    pub(super) closed_ports: BTreeSet<(usize, u16)>,
 }
 
 impl Network {
@@ -170,6 +172,7 @@ impl Network {
 
     fn establish(&mut self, id: SocketId) {
         let Socket { host, local, remote, target, .. } = self.sockets[&id];
+        let target = target.filter(|target| !self.closed_ports.contains(&(*target, remote.port())));
         let Some((target, listener)) = target.and_then(|target| Some((target, self.listener(target, remote.port())?)))
         else {
             return self.socket(id).fail(libc::ECONNREFUSED);

@@ -41,7 +41,7 @@ pub(super) fn set(is_on: bool) -> bool {
 }
 
 pub(super) fn install() -> io::Result<()> {
-    // SAFETY: zero is a valid `sigaction` and `cpu_set_t`, and all pointers outlive their calls.
+    // SAFETY: zero is a valid `sigaction`, and all pointers outlive their calls.
     unsafe {
         let mut action: libc::sigaction = std::mem::zeroed();
         action.sa_sigaction = on_call as *const () as usize;

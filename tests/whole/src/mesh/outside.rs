@@ -1,0 +1,131 @@
+//! The host that is no member. It has a registry, a receiver of alerts and a project's robot.
+
+use super::{API_PORT, Command, IMAGE, load_image};
+use crate::os;
+use client::Client;
+use client::remote::{Target, Trust};
+use kernel::sync::locked;
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::{TcpListener, TcpStream};
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+/// The name of the file that lets all hosts use the registry without TLS.
+pub(crate) const REGISTRIES: &str = "registries.conf";
+const REGISTRY_PORT: u16 = 5_000;
+const RECEIVER_PORT: u16 = 8_080;
+/// The time in which the registry begins to listen.
+const START_TIME: Duration = Duration::from_millis(500);
+/// The time after which the robot stops reading an answer, which may be a stream.
+const READ_FOR: Duration = Duration::from_millis(200);
+
+pub(crate) struct Outside {
+    host: usize,
+    roots: engine::Roots,
+    has_registry: bool,
+    /// True during an outage of the registry.
+    is_out: bool,
+    /// The bodies of all requests to the receiver.
+    messages: Arc<Mutex<Vec<String>>>,
+}
+
+impl Outside {
+    pub(super) fn new(top: &Path, host: usize) -> Self {
+        let roots = engine::Roots::below(&os::folder(top, host));
+        let outside = Self { host, roots, has_registry: false, is_out: false, messages: Arc::default() };
+        let settings = format!("[[registry]]\nlocation = \"{}\"\ninsecure = true\n", outside.address(REGISTRY_PORT));
+        std::fs::write(top.join(REGISTRIES), settings).expect("the machine has space");
+        outside
+    }
+
+    fn address(&self, port: u16) -> String {
+        format!("{}:{port}", os::address(self.host))
+    }
+
+    /// Returns the name of the application's image in the registry.
+    pub(crate) fn image(&self) -> String {
+        format!("{}/app:prod", self.address(REGISTRY_PORT))
+    }
+
+    fn shoal(&self, line: &str) -> Command {
+        Command::start(Some(self.host), &self.roots, line)
+    }
+
+    /// Gives that name to a new image, and returns its digest. Returns `None` without a registry.
+    pub(crate) fn push(&self, number: u32) -> Option<String> {
+        if !self.has_registry || self.is_out {
+            return None;
+        }
+        let digest = load_image(&self.roots, IMAGE, number).expect("the disk works");
+        let (code, output) = self.shoal(&format!("push --compression none {IMAGE} {}", self.image())).wait();
+        assert!(code == 0 && output.contains(&digest.to_string()), "{output}");
+        Some(digest.to_string())
+    }
+
+    pub(crate) fn start_registry(&mut self) {
+        let server = self.shoal(&format!("image serve --listen {}", self.address(REGISTRY_PORT)));
+        std::thread::sleep(START_TIME);
+        assert!(!server.has_ended(), "the registry has ended: {:?}", server.wait());
+        self.has_registry = true;
+    }
+
+    pub(crate) fn set_outage(&mut self, is_out: bool) {
+        self.is_out = is_out;
+        os::set_port(self.host, REGISTRY_PORT, !is_out);
+    }
+
+    /// Starts a webhook, and returns its URL.
+    pub(crate) fn start_receiver(&self) -> String {
+        let address = self.address(RECEIVER_PORT);
+        let url = format!("http://{address}/alerts");
+        let messages = Arc::clone(&self.messages);
+        os::spawn(Some(self.host), move || {
+            for stream in TcpListener::bind(address).expect("the port is free").incoming().flatten() {
+                let messages = Arc::clone(&messages);
+                // The sender may lose its power in the middle of a request.
+                std::thread::spawn(move || receive(&stream).map(|body| locked(&messages).push(body)));
+            }
+        });
+        url
+    }
+
+    pub(crate) fn has_received(&self, text: &str) -> bool {
+        locked(&self.messages).iter().any(|message| message.contains(text))
+    }
+
+    /// Sends `GET path` to the TLS API of a host, and returns the answer with its head.
+    pub(crate) fn get(&self, host: usize, pin: &str, token: &str, path: &str) -> String {
+        let host = os::address(host).to_string();
+        let request = format!(
+            "GET {path} HTTP/1.1\r\nHost: {host}\r\nAuthorization: Bearer {token}\r\nConnection: close\r\n\r\n"
+        );
+        let target = Target { host, port: API_PORT, trust: Trust::Pin(pin.to_owned()), token: token.to_owned() };
+        let (_, thread) = os::spawn(Some(self.host), move || {
+            let mut answer = Vec::new();
+            let _ = Client::remote(target).connect().map(|mut stream| {
+                stream.set_read_timeout(Some(READ_FOR))?;
+                stream.write_all(request.as_bytes())?;
+                stream.read_to_end(&mut answer)
+            });
+            String::from_utf8_lossy(&answer).into_owned()
+        });
+        thread.join().expect("a panic ends the run")
+    }
+}
+
+/// Answers one HTTP request, and returns its body.
+fn receive(mut stream: &TcpStream) -> std::io::Result<String> {
+    let mut reader = BufReader::new(stream);
+    let mut length = 0;
+    for line in reader.by_ref().lines() {
+        match line?.to_lowercase().as_str() {
+            "" => break,
+            line => length += line.strip_prefix("content-length: ").and_then(|text| text.parse().ok()).unwrap_or(0),
+        }
+    }
+    let mut body = String::new();
+    reader.take(length).read_to_string(&mut body)?;
+    stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: close\r\n\r\n")?;
+    Ok(body)
+}

@@ -1,0 +1,176 @@
+//! Injects the faults, and repairs them.
+
+use super::{CONVERGE_WITHIN, DATABASE, Failure, Operator, POLL_EVERY, Running};
+use crate::os::{self, DiskFault};
+use crate::plan::{Action, Feature};
+use kernel::time::since_boot;
+use p2p::mesh::Intent;
+use std::path::Path;
+use std::{fs, io};
+
+/// Paths below a host's data folder.
+const TABLE: &str = "mesh/table.redb";
+const VOLUMES: &str = "volumes";
+const UNMOUNTED: &str = "unmounted";
+
+impl Operator {
+    /// Returns false if the action could destroy the only copy of the mesh or of the data.
+    pub(super) fn is_safe(&self, action: Action, host: usize) -> bool {
+        let nodes = self.setup.nodes;
+        // An earlier action may have brought the data here, or taken the standby away.
+        let is_first = self.actions.is_empty();
+        let is_home = self.mesh.running(DATABASE).iter().any(|(home, _)| *home == host);
+        let has_copy = !self.setup.has(Feature::Database) || is_first && (!is_home || self.setup.has(Feature::Standby));
+        match action {
+            Action::Leave | Action::OldImage => nodes > 1 && has_copy && (nodes > 2 || !is_home),
+            _ => nodes > 1 || !action.destroys(),
+        }
+    }
+
+    pub(super) fn inject(&mut self, fault: Action, host: usize) {
+        let nodes = self.setup.nodes;
+        let next = (host + 1) % nodes;
+        let text = match fault {
+            Action::PowerCutAtWrite => {
+                let count = 1 + os::history() % 40;
+                os::power_off_at_write(host, Some(count));
+                format!("will lose power at its write {count} from now")
+            }
+            Action::PowerCutOfAll => {
+                (0..nodes).for_each(os::power_off);
+                self.mesh.hosts[host].start(Intent::Resume);
+                "boots alone, after all hosts have lost power".to_owned()
+            }
+            Action::Reset => self.reboot(host, "", |_| Ok(())),
+            Action::OldImage => {
+                os::power_off(host);
+                self.mesh.hosts[host].restore_disk();
+                "loses power, and gets the disk that it had after the set-up".to_owned()
+            }
+            Action::MissingVolumes => self.reboot(host, " without its volumes", |data| {
+                fs::create_dir_all(data.join(VOLUMES))?;
+                if data.join(UNMOUNTED).exists() {
+                    Ok(())
+                } else {
+                    fs::rename(data.join(VOLUMES), data.join(UNMOUNTED))
+                }
+            }),
+            Action::DamagedTable => {
+                self.reboot(host, " with an unreadable table", |data| fs::write(data.join(TABLE), "no table"))
+            }
+            Action::FlippedBit => self.reboot(host, " with changed bits in its table's file", |data| {
+                let mut bytes = fs::read(data.join(TABLE))?;
+                for at in 0..bytes.len() {
+                    bytes[at] ^= u8::from(bytes[at..].starts_with(b"RELEASE"));
+                }
+                fs::write(data.join(TABLE), bytes)
+            }),
+            Action::RegistryOutage => {
+                self.mesh.outside.set_outage(true);
+                "and the others lose the registry".to_owned()
+            }
+            Action::KilledNode => {
+                self.mesh.hosts[host].kill_node();
+                "loses its node to SIGKILL".to_owned()
+            }
+            Action::Pause => {
+                os::pause(host, true);
+                "is paused".to_owned()
+            }
+            Action::Disk(fault) => {
+                os::set_disk(host, Some(fault));
+                format!("gets a disk that is {fault:?}")
+            }
+            Action::Cut { to_all, outgoing, incoming } => {
+                for other in (0..nodes).filter(|other| *other != host && (to_all || *other == next)) {
+                    let directions = [(outgoing, host, other), (incoming, other, host)];
+                    directions.into_iter().filter(|it| it.0).for_each(|(_, from, to)| os::set_link(from, to, false));
+                }
+                let directions = [(outgoing, "to"), (incoming, "from")].into_iter().filter(|it| it.0).map(|it| it.1);
+                let others = if to_all { "the others" } else { &self.mesh.hosts[next].name };
+                format!("loses all packets {} {others}", Vec::from_iter(directions).join(" and "))
+            }
+            Action::ClockJump(ms) => {
+                os::set_skew(host, ms);
+                format!("gets a clock that is wrong by {ms} ms")
+            }
+            _ => {
+                os::power_off(host);
+                "loses power".to_owned()
+            }
+        };
+        self.mesh.log.say(&format!("{} {text}", self.mesh.hosts[host].name));
+    }
+
+    /// Cuts the power of a host, changes its data folder, and starts it again.
+    fn reboot(&mut self, host: usize, how: &str, change: impl FnOnce(&Path) -> io::Result<()>) -> String {
+        os::power_off(host);
+        os::outside(|| change(&self.mesh.hosts[host].machine.roots.data)).expect("the host has these files");
+        self.mesh.hosts[host].start(Intent::Resume);
+        format!("loses power, and boots{how}")
+    }
+
+    /// Ends all faults, waits for the commands, and brings all nodes back into service.
+    pub(super) fn repair(&mut self) -> Result<(), Failure> {
+        self.mesh.log.say("all faults are repaired");
+        for host in 0..self.setup.nodes {
+            // A file system that has become read-only needs a reboot.
+            if self.actions.contains(&(Action::Disk(DiskFault::ReadOnly), host)) {
+                os::power_off(host);
+            }
+            os::power_off_at_write(host, None);
+            os::set_disk(host, None);
+            os::pause(host, false);
+            os::set_skew(host, 0);
+            (0..self.setup.nodes).for_each(|other| os::set_link(host, other, true));
+            if self.actions.contains(&(Action::MissingVolumes, host)) {
+                // The mount hides all that was written below it.
+                self.reboot(host, "", |data| {
+                    let _ = fs::remove_dir_all(data.join(VOLUMES));
+                    fs::rename(data.join(UNMOUNTED), data.join(VOLUMES))
+                });
+            }
+        }
+        self.mesh.outside.set_outage(false);
+        self.start_all()?;
+        for host in self.departed() {
+            // The others still list a node that has left while it did not run.
+            let other = self.mesh.hosts.iter().find(|other| other.is_member()).expect("one host leaves at a time");
+            self.launch(None, other.index, 0, &format!("node rm --force --yes {}", self.mesh.hosts[host].name));
+            self.start_all()?;
+            self.mesh.log.say(&format!("an empty host joins as {}", self.mesh.hosts[host].name));
+            self.mesh.hosts[host].replace();
+            self.join(host)?;
+            self.mesh.hosts[host].save_disk();
+        }
+        for (action, host) in self.actions.clone() {
+            match action {
+                Action::Drain(_) | Action::Leave => self.launch(None, host, 0, "node activate self"),
+                Action::Exclude => self.launch(None, host, 0, "node update --label-rm excluded self"),
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn departed(&self) -> Vec<usize> {
+        let leaving = self.actions.iter().filter(|(action, _)| *action == Action::Leave).map(|(_, host)| *host);
+        leaving.filter(|host| !self.mesh.hosts[*host].is_member()).collect()
+    }
+
+    /// Starts the nodes of all members, and waits until they answer and all commands have ended.
+    fn start_all(&mut self) -> Result<(), Failure> {
+        let deadline = since_boot() + CONVERGE_WITHIN;
+        while since_boot() < deadline {
+            let stops = |running: &Running| running.action.is_some_and(Action::stops_node).then_some(running.host);
+            let away = Vec::from_iter(self.running.iter().filter_map(stops).chain(self.departed()));
+            let mut hosts = Vec::from_iter(self.mesh.hosts.iter_mut().filter(|host| !away.contains(&host.index)));
+            hosts.iter_mut().for_each(|host| host.start(Intent::Resume));
+            if self.running.is_empty() && hosts.iter().all(|host| host.conditions().is_ok()) {
+                return Ok(());
+            }
+            self.watch(POLL_EVERY)?;
+        }
+        Err("no convergence: a command has not ended, or a node does not answer".to_owned())
+    }
+}

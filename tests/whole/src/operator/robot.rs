@@ -1,0 +1,75 @@
+//! A robot of another project, which tries to read about the shop.
+
+use super::{APP, Failure, Operator, SECRET, VOLUME};
+use crate::os;
+use client::request;
+
+pub(super) const OTHER_PROJECT: &str = "other";
+/// A value in the application's variables. The names of the shop's objects begin with it too.
+pub(super) const MARKER: &str = "shop";
+/// The number of requests in each step.
+const REQUESTS: usize = 8;
+
+pub(super) struct Robot {
+    token: String,
+    /// The paths of all endpoints that only read.
+    paths: Vec<String>,
+    /// Counts the requests, and selects the next path.
+    position: usize,
+}
+
+impl Robot {
+    pub(super) fn create(operator: &Operator) -> Result<Self, Failure> {
+        let output = operator.must(&format!("robot create {OTHER_PROJECT}/ci --role developer"))?;
+        let token = output.lines().find(|line| !line.contains(' ')).unwrap_or_default().to_owned();
+        let document = serde_json::to_value(operator.mesh.hosts[0].call(&request::OpenApi)?).unwrap_or_default();
+        let all = document["paths"].as_object().into_iter().flatten();
+        // The document itself has a shop in its examples.
+        let readable = all.filter(|(path, methods)| methods.get("get").is_some() && !path.contains("openapi"));
+        let paths = Vec::from_iter(readable.map(|(path, _)| fill(path)));
+        let position = usize::try_from(os::history() % paths.len() as u64).expect("it is below a length");
+        Ok(Self { token, paths, position })
+    }
+}
+
+/// Puts the names of the shop's objects into a path's parameters.
+fn fill(path: &str) -> String {
+    let name = match path.split('/').nth(2) {
+        Some("volumes") => VOLUME,
+        Some("secrets") => SECRET,
+        Some("stacks" | "projects") => MARKER,
+        _ => APP,
+    };
+    let fill = |part| match part {
+        "{node}" => "n1",
+        part if part.starts_with('{') => name,
+        part => part,
+    };
+    Vec::from_iter(path.split('/').map(fill)).join("/")
+}
+
+impl Operator {
+    /// Checks the robot's next requests to one of the nodes that have no fault.
+    pub(super) fn check_isolation(&mut self) -> Result<(), Failure> {
+        let Some(robot) = &mut self.robot else { return Ok(()) };
+        let has_fault = |host| self.actions.iter().any(|(action, own)| *own == host && action.is_fault());
+        let mut hosts = self.mesh.hosts.iter().filter(|host| host.has_node() && !has_fault(host.index));
+        let Some((host, api)) = hosts.find_map(|host| Some((host, host.call(&request::Status).ok()?.api?))) else {
+            return Ok(());
+        };
+        for _ in 0..REQUESTS {
+            robot.position += 1;
+            let path = &robot.paths[robot.position % robot.paths.len()];
+            let answer = self.mesh.outside.get(host.index, &api.pin, &robot.token, path);
+            let is_success = answer.starts_with("HTTP/1.1 2");
+            if answer.starts_with("HTTP/1.1 401") && !self.actions.iter().any(|(action, _)| action.is_fault()) {
+                return Err(format!("success reversed: {} does not know the robot: {answer:?}", host.name));
+            }
+            // A refusal may repeat the name that was asked for.
+            if answer.contains(MARKER) && (is_success || !path.contains(MARKER)) {
+                return Err(format!("marker seen: {path} on {} answers {answer:?}", host.name));
+            }
+        }
+        Ok(())
+    }
+}
