@@ -10,7 +10,7 @@ use host::traits::{self, Content, Integrity};
 use p2p::Mesh;
 use p2p::mesh::Error;
 use scheduler::home::{self, Claim};
-use service::{Ms, NodeId, StandbyOrigin, VolumeHome};
+use service::{Ms, NodeId, StandbyOrigin, StandbyRow, VolumeHome};
 use std::sync::Arc;
 
 /// Registers this node as the owner of `volume` for replica number `slot`, unless the volume
@@ -101,8 +101,13 @@ pub async fn set_arrival_aside(
 /// turns that copy into the volume, which then stands in for it until the next renewal has ended.
 pub(super) async fn is_standby_here(mesh: &Mesh, volume: &str) -> Result<bool, Error> {
     let me = NodeId::new(mesh.id());
-    let rows = VOLUME_STANDBYS.values(mesh).await?;
-    Ok(rows.iter().any(|row| row.node == me && row.copy.is_some() && row.volumes.contains_key(volume)))
+    let is_copy = |row: StandbyRow| row.node == me && row.copy.is_some() && row.volumes.contains_key(volume);
+    // An unreadable row may be that one.
+    Ok(VOLUME_STANDBYS
+        .entries_below(mesh, "")
+        .await?
+        .into_iter()
+        .any(|(_, entry)| entry.value.ok().flatten().is_none_or(is_copy)))
 }
 
 /// Returns the record with this id. Fails if it is unreadable, because it may name any node.

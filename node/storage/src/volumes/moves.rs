@@ -68,6 +68,17 @@ pub fn copy_id(volume: &str, source: &NodeId) -> String {
     format!("{MOVE}{volume}/{source}")
 }
 
+/// Deletes the copy of `volume` that a cancelled move from `source` has left on this node.
+pub async fn remove_arrival(volumes: &Volumes, volume: &str, source: &NodeId) -> Result<(), VolumeError> {
+    if !is_named(&volumes.mesh, volume, &NodeId::new(volumes.mesh.id())).await? {
+        let engine = Arc::clone(&volumes.engine);
+        let name = volume.to_owned();
+        let copy = copy_id(volume, source);
+        blocking(move || engine.discard_arrival(&name, Some(&copy))).await?;
+    }
+    Ok(())
+}
+
 /// Starts moving volumes, and cleaning up after cancelled moves.
 pub(super) fn start(node: &mut Startup, context: Context) {
     node.control("arrival sweeper", |controller| sweep_arrivals(controller, context.clone()));

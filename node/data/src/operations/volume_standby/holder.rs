@@ -21,6 +21,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use storage::volumes::homes::set_arrival_aside;
+use storage::volumes::moves::remove_arrival;
 use text::time::rfc3339;
 use tokio::time::{Instant, timeout};
 
@@ -64,11 +65,30 @@ pub(super) async fn begin(
 ) -> Result<StandbyCopy, Declined> {
     let _turn = context.state.standbys.lock().await;
     let row = accepted(context, peer, sent, origins.clone()).await?;
-    if stored_row(context, &row).await?.is_none() {
+    if make_space(context, &row).await? || stored_row(context, &row).await?.is_none() {
         // The row lets this node find and remove a copy that is never completed.
         publish(context, &row).await?;
     }
     Ok(StandbyCopy { origins, as_of_ms: context.clock.unix_ms(), uptime_ms: uptime_ms(), boot: boot().to_owned() })
+}
+
+/// Removes the volumes of a cancelled move if they leave no space for the next copy of `row`.
+/// Returns true if this node then has no copy.
+async fn make_space(context: &Context, row: &StandbyRow) -> Result<bool, Declined> {
+    let volumes = &context.storage.volumes;
+    let mut arrived = Vec::new();
+    for volume in row.volumes.keys() {
+        let status = volumes.status(&row.node, volume, &row.home).await.map_err(Declined::of)?;
+        arrived.extend(status.has_arrived.then_some(status));
+    }
+    let bytes: u64 = arrived.iter().map(|status| status.bytes).sum();
+    if arrived.iter().all(|status| status.free_bytes >= bytes) {
+        return Ok(false);
+    }
+    for volume in row.volumes.keys() {
+        remove_arrival(volumes, volume, &row.home).await.map_err(Declined::of)?;
+    }
+    Ok(!has_shadow(context, row).await?)
 }
 
 /// Publishes a complete copy.
@@ -86,13 +106,34 @@ pub(super) async fn commit(
         return Err(Declined::of("the copy was promoted or removed meanwhile"));
     }
     let row = accepted(context, peer, sent, copy.origins.clone()).await?;
-    // The volume of a cancelled move has stood in for the copy until now.
-    for volume in row.volumes.keys() {
-        set_arrival_aside(&context.mesh, &context.storage.volumes.engine, volume, volume)
-            .await
-            .map_err(Declined::of)?;
-    }
+    clear_arrivals(context, &row).await?;
     publish(context, &StandbyRow { copy: Some(copy), ..row }).await
+}
+
+/// Removes the volumes that cancelled moves have left, now that the copy of `row` is complete.
+async fn clear_arrivals(context: &Context, row: &StandbyRow) -> Result<(), Declined> {
+    let volumes = &context.storage.volumes;
+    for volume in row.volumes.keys() {
+        let status = volumes.status(&row.node, volume, &row.home).await.map_err(Declined::of)?;
+        let name = volume.clone();
+        let home = row.home.clone();
+        let is_of_other =
+            move |own: &StandbyRow| own.home != home && own.copy.is_some() && own.volumes.contains_key(&name);
+        if status.has_arrived && !has_shadow(context, row).await? {
+            return Err(Declined::Early("a move has used the copy meanwhile".to_owned()));
+        } else if status.has_arrived {
+            remove_arrival(volumes, volume, &row.home).await.map_err(Declined::of)?;
+        } else if status.is_taken && !query(context, move |core, _| core.own_standby_rows().any(is_of_other)).await? {
+            // It would block a promotion, and its source may have forgotten it.
+            set_arrival_aside(&context.mesh, &volumes.engine, volume, volume).await.map_err(Declined::of)?;
+        }
+    }
+    Ok(())
+}
+
+async fn has_shadow(context: &Context, row: &StandbyRow) -> Result<bool, Declined> {
+    let shadows = context.storage.volumes.shadows(&me(context)).await.map_err(Declined::of)?;
+    Ok(shadows.iter().any(|shadow| shadow.id == shadow_id(row) && shadow.as_of_ms.is_some()))
 }
 
 /// The work that the scheduler's state asks for.
@@ -229,9 +270,8 @@ pub(super) async fn promote_by_hand(
 /// Makes this node the home of the volumes in `plan`. With `is_bounded`, only within `max_loss`.
 async fn decide(context: &Context, plan: &Promotion, actor: &Actor, is_bounded: bool) -> Result<(), Declined> {
     let node = me(context);
-    let shadows = context.storage.volumes.shadows(&node).await.map_err(Declined::of)?;
     let id = shadow_id(&plan.holder);
-    let has_shadow = shadows.iter().any(|shadow| shadow.id == id && shadow.as_of_ms.is_some());
+    let has_shadow = has_shadow(context, &plan.holder).await?;
     for volume in &id.volumes {
         let status = context.storage.volumes.status(&node, volume, &id.source).await.map_err(Declined::of)?;
         if plan.holder.node != node || !(has_shadow || status.has_arrived) {
@@ -266,8 +306,8 @@ async fn decide(context: &Context, plan: &Promotion, actor: &Actor, is_bounded: 
     Ok(())
 }
 
-/// Returns each home record with its successor. The stated loss ends now, so the former home must
-/// have stopped writing.
+/// Returns each home record with its successor. The stated loss ends now, so a lease must have
+/// ended before.
 fn promote_now(context: &Context, plan: &Promotion) -> Vec<(VolumeHome, VolumeHome)> {
     let now = context.clock.unix_ms();
     plan.homes.iter().map(|home| (home.clone(), promoted(home, &me(context), now))).collect()
@@ -291,10 +331,14 @@ async fn record(
     if is_bounded {
         // The group may have answered only because the home is back.
         let row = plan.holder.clone();
-        if query(context, move |core, now| core.automatic_promotion(&row, now).is_none()).await? {
+        let Some(fresh) = query(context, move |core, now| core.automatic_promotion(&row, now)).await? else {
+            return Ok(Vec::new());
+        };
+        let fresh = fresh.map_err(Declined::of)?;
+        if fresh.homes != plan.homes {
             return Ok(Vec::new());
         }
-        plan.check_loss(boot(), uptime_ms()).map_err(Declined::of)?;
+        fresh.check_loss(boot(), uptime_ms()).map_err(Declined::of)?;
     }
     if let Some(holder) = &ledger.lease_holder {
         return Err(Declined::Early(format!("{holder} still has the lease, and the promotion waits for its end")));

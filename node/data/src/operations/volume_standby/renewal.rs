@@ -92,7 +92,9 @@ impl Renewals {
         };
         let renewals = query(context, wanted).await?;
         let has_work = !renewals.is_empty();
-        let is_wanted = |key: &String| renewals.iter().any(|(_, renewal)| renewal.row.key() == *key);
+        // A move may use the copy up, so the next one is due as soon as that is cancelled.
+        let is_wanted =
+            |key: &String| renewals.iter().any(|(is_ready, renewal)| *is_ready && renewal.row.key() == *key);
         attempts.retain(|key, attempt| matches!(attempt, Attempt::Running { .. }) || is_wanted(key));
         let with_time = |(is_ready, renewal): (bool, Renewal)| {
             let at = due_at(attempts.get(&renewal.row.key()), renewal.every_ms)?;

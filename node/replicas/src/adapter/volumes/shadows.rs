@@ -196,7 +196,14 @@ fn expect_replaceable(volumes: &Volumes, name: &str, mark: &Arrival) -> Result<(
 fn install(volumes: &Volumes, shadow: Shadow, marks: &[Arrival]) -> Result<(), Failure> {
     let About { id, labels } = serde_json::from_value(shadow.summary().about.clone())?;
     let names = names(&id);
-    Ok(shadow.install(&missing(volumes, &id, marks)?, |index, tree| {
+    let missing = missing(volumes, &id, marks)?;
+    Ok(shadow.install(&missing, |index, tree| {
+        // A crash must not leave volumes of two attempts, which a promotion would take together.
+        for &later in missing.iter().filter(|later| **later > index) {
+            if arrival(volumes, names[later])?.is_some_and(|earlier| earlier.copy == marks[later].copy) {
+                volumes.remove(names[later])?;
+            }
+        }
         let name = names[index];
         let mark = &marks[index];
         let _turn = id.owners.as_deref().map(|[_, target]| reserve(volumes, name, target)).transpose()?;
@@ -233,6 +240,10 @@ pub(super) fn install_standby(engine: &Engine, id: &ShadowId) -> Result<(), Fail
     };
     let mark = Arrival { copy, sum: Sum { bytes: as_of_ms, digest: "moment".to_owned() } };
     for name in names(id) {
+        if arrival(volumes, name)?.is_some_and(|earlier| earlier.copy == copy_id(name, &id.source)) {
+            // The shadow is no older. After a crash in a last pass, both share their files.
+            volumes.remove(name)?;
+        }
         if is_replaceable(volumes, name, &mark)? {
             continue;
         }
@@ -310,7 +321,13 @@ mod tests {
         transfer(&from, &to, &id, ShadowPass::Live).unwrap();
         install_standby(&to, &id).unwrap();
         assert_eq!(std::fs::read_to_string(file(&to)).unwrap(), "newer");
-        assert!(install_standby(&to, &ShadowId { source: "c".into(), ..id }).is_err());
+        assert!(install_standby(&to, &ShadowId { source: "c".into(), ..id.clone() }).is_err());
+
+        std::fs::write(file(&from), "the newest").unwrap();
+        transfer(&from, &to, &id, ShadowPass::Standby).unwrap();
+        install_standby(&to, &id).unwrap();
+        assert_eq!(std::fs::read_to_string(file(&to)).unwrap(), "the newest");
+        assert_eq!(to.volumes().list().unwrap().len(), 1, "the older volume is not kept");
     }
 
     #[test]
