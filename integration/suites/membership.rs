@@ -271,6 +271,7 @@ fn an_evicted_node_is_dropped_everywhere_and_stays_out() {
     std::fs::write(&locks, "").expect("the folder is writable");
     let _ = last.shoal(["mesh", "leave", "--yes"]).ok();
     assert!(!locks.exists(), "the log of locks must not reach the next mesh");
+    assert!(!last.host.root().join("run/node.sock").exists(), "`shoal info` would report a mesh");
     refused(&last.shoal(["mesh", "leave", "--yes"]), "this host is not a member of a mesh");
     let _ = last.up_with(&["--join", &token]).ok();
     eventually("four members are alive", PATIENCE, || (second.status()["alive"] == 4).then_some(()));

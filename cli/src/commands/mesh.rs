@@ -169,12 +169,18 @@ fn forget(global: &Global) -> Result<(), Error> {
     let failed = |error: p2p::mesh::Error| Error::new(error.to_string());
     let state = p2p::disk::Folder::open(&folder).map_err(failed)?;
     // A node takes its socket before it reads its state, so none can start meanwhile.
-    let socket = client::socket::listen(&roots.run.join("node.sock"));
+    let path = roots.run.join("node.sock");
+    let socket = client::socket::listen(&path);
     if state.is_in_use() || matches!(socket, Err(client::socket::ListenError::Running { .. })) {
         return Err(Error::new("the mesh directory is in use by a running node").hint("repeat the command"));
     }
     let failures: Vec<_> = node::forget_mesh(&folder, Some(&roots)).iter().map(ToString::to_string).collect();
-    state.forget().map_err(failed)?;
+    let forgotten = state.forget();
+    if socket.is_ok() {
+        // `shoal info` takes the file for a node.
+        let _ = std::fs::remove_file(&path);
+    }
+    forgotten.map_err(failed)?;
     eprintln!(
         "The node is not running, so only its local membership was deleted.\nOther members list it as down until you run on one of them: shoal node rm NAME\nService containers keep running (shoal ps -a); remove them before this host joins again.\nDisable any systemd unit that starts the node, or it will create a new mesh."
     );
