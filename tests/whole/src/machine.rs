@@ -173,7 +173,7 @@ impl Machine {
         self.change(|state| state.containers.values().any(|it| it.runs() && it.volume.as_deref() == Some(volume)))
     }
 
-    /// Records rows in `folder` until the container `id` ends. It exits after an error.
+    /// Commits rows in `folder` until the container `id` ends. It exits after an error.
     fn run_database(&self, id: &str, folder: &Path) {
         let health = || self.change(|state| state.containers.get(id).filter(|it| it.runs()).map(|it| it.health));
         let serve = || -> io::Result<()> {

@@ -93,7 +93,7 @@ impl Mesh {
             machine.boot();
             let is_last = index + 1 == setup.nodes;
             if index < 2 || !is_last {
-                load_image(&machine.roots, IMAGE, 0).expect("the disk works");
+                load_image(&machine.roots, 0).expect("the disk works");
             }
             Host {
                 index,
@@ -118,15 +118,15 @@ impl Mesh {
     }
 }
 
-/// Stores an image whose content depends on `number`, and returns its digest.
-fn load_image(roots: &engine::Roots, name: &str, number: u32) -> Result<oci::Digest, Box<dyn std::error::Error>> {
+/// Stores a version of [`IMAGE`], and returns its digest.
+fn load_image(roots: &engine::Roots, number: u32) -> Result<oci::Digest, Box<dyn std::error::Error>> {
     let store = engine::Engine::open(roots)?.images()?.leased();
     let layer = store.put(media::OCI_LAYER, &[0; 1_024])?;
     let rootfs = serde_json::json!({"type": "layers", "diff_ids": [layer.digest]});
     let config = serde_json::json!({"architecture": host::architecture(), "os": "linux", "author": number.to_string(), "rootfs": rootfs});
     let config = store.put(media::OCI_CONFIG, config.to_string().as_bytes())?;
     let manifest = store.put(media::OCI_MANIFEST, &serde_json::to_vec(&ImageManifest::new(config, vec![layer]))?)?;
-    store.tag(&name.parse()?, &manifest)?;
+    store.tag(&IMAGE.parse()?, &manifest)?;
     Ok(manifest.digest)
 }
 
@@ -206,7 +206,7 @@ impl Host {
         os::power_off(self.index);
         self.machine.restore(BTreeMap::new());
         os::outside(|| fs::remove_dir_all(&self.machine.roots.data)).expect("the host has files");
-        load_image(&self.machine.roots, IMAGE, 0).expect("the disk works");
+        load_image(&self.machine.roots, 0).expect("the disk works");
         os::sync(self.index);
     }
 

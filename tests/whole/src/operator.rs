@@ -24,6 +24,8 @@ const DATABASE: &str = "shop_db";
 const VOLUME: &str = "shop_data";
 const SECRET: &str = "shop_key";
 const WAIT: &str = "--wait-timeout 100s";
+/// The time that a standby copy takes at most.
+const COPY_TIME: Duration = Duration::from_secs(2);
 const POLL_EVERY: Duration = Duration::from_millis(250);
 /// The time after the repair within which all nodes must report a healthy mesh.
 const CONVERGE_WITHIN: Duration = Duration::from_secs(300);
@@ -80,7 +82,7 @@ impl Operator {
 
     /// Nothing but a newer standby copy tells an old disk image from a power cut.
     fn await_next_standby(&mut self) -> Result<(), Failure> {
-        self.watch(if self.setup.has(Feature::Standby) { 2 * commands::STANDBY_EVERY } else { Duration::ZERO })
+        self.watch(if self.setup.has(Feature::Standby) { self.standby_interval() + COPY_TIME } else { Duration::ZERO })
     }
 
     pub(crate) fn run(&mut self, step: &Step) -> Result<(), Failure> {
@@ -92,12 +94,17 @@ impl Operator {
             match step.delay_ms {
                 _ if index == 0 => {}
                 Some(ms) => self.watch(Duration::from_millis(ms))?,
-                None => os::await_volume(),
+                None => {
+                    self.mesh.log.say(if os::await_volume() { "a volume has arrived" } else { "no volume arrives" })
+                }
             }
             let host = (home + role) % self.setup.nodes;
-            let action = if self.is_safe(*action, host) { *action } else { Action::Reset };
-            self.actions.push((action, host));
-            if action.is_fault() { self.inject(action, host) } else { self.command(action, host) }
+            if !self.is_safe(*action, host) {
+                self.mesh.log.say(&format!("{action:?} is left out, because it could destroy the only copy"));
+                continue;
+            }
+            self.actions.push((*action, host));
+            if action.is_fault() { self.inject(*action, host) } else { self.command(*action, host) }
         }
         self.watch(Duration::from_secs(step.hold_s))?;
         self.check_failover(step)?;

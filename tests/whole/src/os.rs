@@ -213,9 +213,9 @@ pub(crate) fn set_disk(host: usize, fault: Option<DiskFault>) {
     with(|state| state.hosts[host].disk.fault = fault);
 }
 
-/// Waits until a volume appears on any host, for at most three seconds.
-pub(crate) fn await_volume() {
-    outside(|| threads::park(threads::Wait::Futex(disk::NEW_VOLUME), now() + 3_000 * MS));
+/// Waits until a volume appears on any host, and returns false if none has after 3 s.
+pub(crate) fn await_volume() -> bool {
+    outside(|| threads::park(threads::Wait::Futex(disk::NEW_VOLUME), now() + 3_000 * MS))
 }
 
 /// Makes all writes of a host durable, as a clean shutdown does.

@@ -23,6 +23,8 @@ pub(crate) enum Feature {
     Single,
     /// The database is `single`, and has a standby
     Standby,
+    /// The standby is renewed every minute, and not every 5 s
+    RareCopies,
     /// The database has scheduled backups
     Backup,
     Migration,

@@ -16,7 +16,7 @@ fn simulate(arguments: &str) -> String {
 
 #[test]
 fn random_faults_and_commands_pass_all_checks() {
-    for seed in 5..10 {
+    for seed in 2..8 {
         simulate(&format!("--seed {seed} --length 4"));
     }
 }
@@ -32,9 +32,10 @@ fn a_seed_repeats_its_run_exactly_with_all_features() {
 }
 
 #[test]
-fn a_standby_takes_over_after_a_power_cut_and_from_a_hung_disk() {
-    let shown = simulate(&format!("--seed 1 {STANDBY},receiver --steps power-cut@0:0ms:20s,hung-disk@0:0ms:20s"));
-    assert_eq!(shown.matches("$ shoal mesh acknowledge").count(), 2, "{shown}");
+fn a_standby_takes_over_after_a_power_cut_and_from_a_failed_disk() {
+    let steps = "power-cut@0:0ms:20s,hung-disk@0:0ms:20s,read-only-disk@0:0ms:20s";
+    let shown = simulate(&format!("--seed 1 {STANDBY},receiver --steps {steps}"));
+    assert_eq!(shown.matches("$ shoal mesh acknowledge").count(), 3, "{shown}");
 }
 
 /// The command cannot see the node's process here, as in another PID namespace.
@@ -59,7 +60,13 @@ fn a_handover_outlasts_a_broken_link_without_a_loss() {
 fn a_standby_takes_over_from_a_home_that_fails_at_the_end_of_a_move() {
     let steps = "drain-move@0+power-cut@0:arrival:20s,move-volume@0+partition@0:arrival:20s";
     let shown = simulate(&format!("--seed 1 {STANDBY} --steps {steps}"));
-    assert_eq!(shown.matches("$ shoal mesh acknowledge").count(), 2, "{shown}");
+    assert_eq!(["a volume has arrived", "$ shoal mesh acknowledge"].map(|it| shown.matches(it).count()), [2, 2]);
+}
+
+#[test]
+fn a_standby_is_renewed_after_a_move_that_was_given_up_at_its_end() {
+    let shown = simulate("--seed 1 --nodes 2 --features standby,rare-copies --steps drain-move@0+pause@1:arrival:20s");
+    assert!(shown.contains("a volume has arrived") && !shown.contains("data-lost"), "{shown}");
 }
 
 #[test]

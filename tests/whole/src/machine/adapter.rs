@@ -5,7 +5,7 @@ use super::{Container, Machine, START_TIME};
 use crate::os;
 use access::directory::policy::{ContainerPolicy, Policies};
 use client::exec::ExecRequest;
-use container::overlay::Overlay;
+use container::overlay::{Overlay, PROJECT_ID_LABEL, owner_id};
 use container::{ContainerConfig, HealthStatus, Mount};
 use engine::container::lease::Phase;
 use host::error::{HostError, StartError};
@@ -54,8 +54,17 @@ impl Adapter {
     }
 
     /// Takes the steps with which the real engine gives a volume to a container.
-    fn mount(&self, name: &str, service: &str, id: &str) -> Result<PathBuf, engine::volume::Error> {
+    fn mount(
+        &self,
+        name: &str,
+        service: &str,
+        id: &str,
+        project_id: Option<String>,
+    ) -> Result<PathBuf, engine::volume::Error> {
         let volumes = self.engine.volumes();
+        if let Some(project_id) = project_id {
+            volumes.create(name, &BTreeMap::new(), &[(PROJECT_ID_LABEL.to_owned(), project_id)].into())?;
+        }
         let volume = volumes.obtain(name, &BTreeMap::new(), id)?;
         volumes.label(name, engine::volume::SERVICE, service)?;
         volumes.prepare(&volume)
@@ -116,7 +125,8 @@ impl Containers for Adapter {
         let volume = config.mounts.first().map(|mount| mount.source.clone());
         // The real engine writes a record, so it needs a working disk.
         kernel::file::replace(&self.machine.roots.data.join("last-container"), id.as_bytes()).map_err(HostError::of)?;
-        let folder = volume.as_ref().map(|name| self.mount(name, &service, &id)).transpose().map_err(HostError::of)?;
+        let mount = |name: &String| self.mount(name, &service, &id, owner_id(&config));
+        let folder = volume.as_ref().map(mount).transpose().map_err(HostError::of)?;
         let container = Container {
             node: instance.instance.node.to_string(),
             instance: instance.instance.id.clone(),

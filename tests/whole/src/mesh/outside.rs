@@ -52,12 +52,12 @@ impl Outside {
         Command::start(Some(self.host), &self.roots, line)
     }
 
-    /// Gives that name to a new image, and returns its digest. Returns `None` without a registry.
+    /// Pushes a new version of the image and returns its digest, if the registry answers.
     pub(crate) fn push(&self, number: u32) -> Option<String> {
         if !self.has_registry || self.is_out {
             return None;
         }
-        let digest = load_image(&self.roots, IMAGE, number).expect("the disk works");
+        let digest = load_image(&self.roots, number).expect("the disk works");
         let (code, output) = self.shoal(&format!("push --compression none {IMAGE} {}", self.image())).wait();
         assert!(code == 0 && output.contains(&digest.to_string()), "{output}");
         Some(digest.to_string())

@@ -4,6 +4,7 @@ use super::commands::BACKUP_EVERY;
 use super::promises::RISING;
 use super::{APP, DATABASE, Failure, Operator, VOLUME};
 use crate::machine::ROWS;
+use crate::mesh::Host;
 use crate::os::{self, DiskFault};
 use crate::plan::{Action, Feature, Object, Step};
 use container::HealthStatus;
@@ -32,6 +33,7 @@ impl Operator {
         self.within(FOLLOW_WITHIN, Self::check_services)?;
         self.check_successes()?;
         self.within(FOLLOW_WITHIN, Self::check_objects)?;
+        self.within(FOLLOW_WITHIN, Self::check_volumes)?;
         self.check_commits()
     }
 
@@ -69,11 +71,12 @@ impl Operator {
 
     /// Checks that no service has stopped unannounced, unless a fault may have stopped it.
     pub(super) fn check_outages(&self) -> Result<(), Failure> {
-        let has_fault = match self.actions[..] {
-            [(Action::Cut { to_all: false, .. }, _)] => self.setup.nodes < 3,
-            [(Action::RegistryOutage | Action::ClockJump(_), _)] => false,
-            _ => self.actions.iter().any(|(action, _)| action.is_fault()),
+        let may_stop = |(action, _): &(Action, usize)| match action {
+            Action::Cut { to_all: false, .. } => self.setup.nodes < 3 || self.actions.len() > 1,
+            Action::RegistryOutage | Action::ClockJump(_) => false,
+            _ => action.is_fault(),
         };
+        let has_fault = self.actions.iter().any(may_stop);
         match self.promises.outages.difference(&self.promises.announced).next().filter(|_| !has_fault) {
             Some(service) => Err(format!("silent outage: no command has said that {service} will be unavailable")),
             None => Ok(()),
@@ -105,11 +108,11 @@ impl Operator {
         }
         let has_update = self.actions.iter().any(|(action, own)| is_update(*action) && *own != host);
         self.within(FAILOVER_WITHIN, |operator| {
-            let moves =
-                |service: &&str| if *service == APP { is_cut_off } else { operator.setup.has(Feature::Standby) };
-            let mut services = operator.services().filter(moves);
-            match services.find(|service| operator.ready(service).all(|own| own == host)) {
-                Some(service) => Err(format!("no failover: {service} runs on no other host")),
+            let wanted = [(APP, 2), (DATABASE, usize::from(operator.setup.has(Feature::Standby)))];
+            let lacks =
+                |(service, count): &(&str, usize)| operator.ready(service).filter(|own| *own != host).count() < *count;
+            match wanted.into_iter().find(lacks) {
+                Some((service, _)) => Err(format!("no failover: {service} lacks a replica on the other hosts")),
                 None if has_update && !operator.promises.has_updated => {
                     Err("no progress: the update has not succeeded on the other hosts".to_owned())
                 }
@@ -212,6 +215,15 @@ impl Operator {
         Ok(())
     }
 
+    /// Checks that no move and no promotion has left a second volume of the database's name.
+    fn check_volumes(&self) -> Result<(), Failure> {
+        let has_volume = |host: &&Host| os::outside(|| host.machine.roots.data.join("volumes").join(VOLUME).exists());
+        match Vec::from_iter(self.mesh.hosts.iter().filter(has_volume))[..] {
+            [first, second, ..] => Err(format!("leftover: {} and {} have a volume {VOLUME}", first.name, second.name)),
+            _ => Ok(()),
+        }
+    }
+
     /// Checks that each commit which the database lacks is in a period that a condition has stated.
     fn check_commits(&mut self) -> Result<(), Failure> {
         let losses = std::mem::take(&mut self.promises.losses);
@@ -239,20 +251,18 @@ impl Operator {
         rows.lines().filter_map(|line| line.parse().ok()).collect()
     }
 
-    /// Checks that the newest snapshot has all rows that are too old to be missing there.
+    /// Waits for the next scheduled backup, and checks that it has all earlier rows.
     fn check_backup(&mut self) -> Result<(), Failure> {
+        let began = since_boot();
         self.watch(BACKUP_EVERY + FOLLOW_WITHIN)?;
-        self.converge()?;
         let copy = format!("{VOLUME}-restored");
         self.must(&format!("backup restore {VOLUME} --as n1:{copy}"))?;
         let rows = self.read_rows(0, &copy);
-        let is_missing =
-            |(row, time): &(&u64, &Duration)| **time + 2 * BACKUP_EVERY < since_boot() && !rows.contains(row);
+        let is_missing = |(row, time): &(&u64, &Duration)| **time < began && !rows.contains(row);
         match locked(&self.mesh.records).acknowledged.iter().find(is_missing) {
             Some((row, time)) => {
                 Err(format!("backup incomplete: it lacks row {row} of {:.0?} ago", since_boot() - *time))
             }
-            None if rows.is_empty() => Err("backup incomplete: it has no row".to_owned()),
             None => Ok(()),
         }
     }
@@ -283,9 +293,8 @@ impl Operator {
         self.watch(QUIET_FOR)?;
         let after = self.rows();
         // Tombstones are collected at the end of their period, and relays are kept for ten minutes.
-        let is_late = |key: &String| {
-            key.starts_with("tombstones/") || before.get(key).is_some_and(|row| row.contains("p2p-circuit"))
-        };
+        let relays = |row: Option<&String>| row.map_or(0, |row| row.matches("p2p-circuit").count());
+        let is_late = |key: &String| key.starts_with("tombstones/") || relays(after.get(key)) < relays(before.get(key));
         if let Some((key, row)) = after.iter().find(|(key, row)| before.get(*key) != Some(row) && !is_late(key)) {
             return Err(format!("not quiet: the idle mesh has written {key} {row}"));
         }
@@ -296,9 +305,7 @@ impl Operator {
                     .iter()
                     .any(|it| key.starts_with(it))
         };
-        let names = [APP, DATABASE, "shop_migrate", "shop_report", "shop_settings", "shop_default"].map(str::to_owned);
-        let extras = self.promises.objects.keys().map(|(object, number)| format!("{}\"", object.name(*number)));
-        let names = Vec::from_iter(names.into_iter().chain(extras));
+        let names = [APP, DATABASE, "shop_migrate", "shop_report", "shop_settings", "shop_default", "extra"];
         for (key, row) in after.iter().filter(|(key, _)| !stays(key)) {
             if key.ends_with("/shop") || names.iter().any(|name| key.contains(name) || row.contains(name)) {
                 return Err(format!("leftover: the row {key} {row}"));

@@ -8,7 +8,6 @@ use serde_json::json;
 use std::time::Duration;
 use text::quantity::show_duration;
 
-pub(super) const STANDBY_EVERY: Duration = Duration::from_secs(5);
 pub(super) const BACKUP_EVERY: Duration = Duration::from_secs(120);
 
 impl Object {
@@ -50,6 +49,10 @@ impl Operator {
         Ok(())
     }
 
+    pub(super) fn standby_interval(&self) -> Duration {
+        Duration::from_secs(if self.setup.has(Feature::RareCopies) { 60 } else { 5 })
+    }
+
     pub(super) fn backup_file(&self) -> String {
         self.mesh.top.join("backup").display().to_string()
     }
@@ -84,7 +87,7 @@ impl Operator {
             let mut mesh =
                 if has(Feature::Single) { json!({"partition": "single", "lease": "10s"}) } else { json!({}) };
             if has(Feature::Standby) {
-                mesh["standby"] = json!({"every": show_duration(STANDBY_EVERY), "max_loss": "120s"});
+                mesh["standby"] = json!({"every": show_duration(self.standby_interval()), "max_loss": "200s"});
             }
             if has(Feature::Backup) {
                 mesh["backup"] = json!({"schedule": show_duration(BACKUP_EVERY), "keep": {"last": 3}});

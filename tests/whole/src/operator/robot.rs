@@ -22,6 +22,11 @@ impl Robot {
     pub(super) fn create(operator: &Operator) -> Result<Self, Failure> {
         let output = operator.must(&format!("robot create {OTHER_PROJECT}/ci --role developer"))?;
         let token = output.lines().find(|line| !line.contains(' ')).unwrap_or_default().to_owned();
+        let api = operator.mesh.hosts[0].call(&request::Status)?.api.ok_or("command failed: the node has no API")?;
+        let answer = operator.mesh.outside.get(0, &api.pin, &token, "/v1/services");
+        if !answer.starts_with("HTTP/1.1 200") {
+            return Err(format!("command failed: the robot cannot list its services: {answer:?}"));
+        }
         let document = serde_json::to_value(operator.mesh.hosts[0].call(&request::OpenApi)?).unwrap_or_default();
         let all = document["paths"].as_object().into_iter().flatten();
         // The document itself has a shop in its examples.
