@@ -42,6 +42,7 @@ struct State {
     descriptors: BTreeMap<RawFd, Descriptor>,
     network: tcp::Network,
     file_times: disk::FileTimes,
+    inodes: BTreeMap<u64, u64>,
 }
 
 #[derive(Default)]
@@ -132,6 +133,7 @@ pub(crate) fn enter(seed: u64, top: &Path, hosts: usize) -> std::io::Result<()> 
         descriptors: BTreeMap::new(),
         network: tcp::Network::default(),
         file_times: disk::FileTimes::default(),
+        inodes: BTreeMap::new(),
     });
     trap::install()
 }

@@ -140,6 +140,12 @@ impl FileTimes {
 }
 
 impl State {
+    /// Numbers the inodes in the order in which programs see them. Snapshots contain the numbers.
+    fn virtual_inode(&mut self, real: u64) -> u64 {
+        let next = self.inodes.len() as u64 + 1;
+        *self.inodes.entry(real).or_insert(next)
+    }
+
     fn disk_of(&self, path: &Path) -> Option<usize> {
         (0..self.hosts.len()).find(|host| path.starts_with(folder(&self.top, *host).join("data")))
     }
@@ -361,6 +367,7 @@ fn status(call: &Call, index: usize) -> i64 {
             (found.st_ctime, found.st_ctime_nsec) =
                 file_times.translate(found.st_ino, found.st_ctime, found.st_ctime_nsec);
         });
+        found.st_ino = with(|state| state.virtual_inode(found.st_ino));
     }
     result
 }
@@ -374,6 +381,7 @@ fn extended_status(call: &Call) -> i64 {
                 with(|state| state.file_times.translate(found.stx_ino, time.tv_sec, time.tv_nsec.into()));
             (time.tv_sec, time.tv_nsec) = (seconds, nanos.try_into().expect("it is below a second"));
         }
+        found.stx_ino = with(|state| state.virtual_inode(found.stx_ino));
     }
     result
 }
