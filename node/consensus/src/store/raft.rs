@@ -10,7 +10,7 @@ use std::time::Duration;
 use locks::Outcome;
 use openraft::storage::{LogFlushed, RaftLogStorage, RaftStateMachine};
 use openraft::{AnyError, LogState, RaftLogReader, RaftSnapshotBuilder, Snapshot, StorageError, StorageIOError, Vote};
-use tokio::sync::watch;
+use tokio::sync::{OwnedRwLockReadGuard, RwLock, watch};
 
 use super::{Meta, SnapshotMeta, Store, StoreError, decode_snapshot, encode_snapshot};
 use crate::identity::{GroupId, LogEntry, LogId, Membership, Seat, Types};
@@ -35,6 +35,14 @@ pub(crate) struct Storage {
     pub(crate) replica: Replica,
     pub(crate) progress: Arc<Progress>,
     latest: Arc<Latest>,
+    /// Each [`SnapshotBuilder`] holds it for reading.
+    builders: Arc<RwLock<()>>,
+}
+
+/// Takes this voter's own snapshot. openraft drops it after it has queued the result.
+pub(crate) struct SnapshotBuilder {
+    storage: Storage,
+    _turn: OwnedRwLockReadGuard<()>,
 }
 
 #[derive(Debug, Default)]
@@ -43,6 +51,8 @@ pub(crate) struct Progress {
     pub(crate) applied: watch::Sender<u64>,
     /// The index of the snapshot on disk.
     snapshot: watch::Sender<u64>,
+    /// True once the installation of a leader's snapshot has failed.
+    has_failed: watch::Sender<bool>,
     /// The index of the last snapshot that a leader has sent.
     installed: AtomicU64,
     /// The size of the entries that were appended since the last snapshot.
@@ -54,7 +64,7 @@ impl Storage {
         let machine = store.machine(group).await?;
         let progress = Arc::new(Progress::default());
         progress.snapshot.send_replace(machine.index());
-        let storage = Self { store, replica: Replica::new(machine), progress, latest };
+        let storage = Self { store, replica: Replica::new(machine), progress, latest, builders: Arc::default() };
         storage.announce();
         Ok(storage)
     }
@@ -76,6 +86,18 @@ impl Storage {
         self.latest.offer(&self.replica);
         let index = self.replica.read().index();
         self.progress.applied.send_replace(index);
+    }
+
+    async fn install(&self, meta: &SnapshotMeta, bytes: Vec<u8>) -> Result<(), StoreError> {
+        let id = meta.snapshot_id.clone();
+        let parse = move || decode_snapshot(&id, &bytes).map(|machine| (machine, bytes));
+        let (machine, bytes) = tokio::task::spawn_blocking(parse).await??;
+        self.save(meta, bytes).await?;
+        self.progress.installed.store(machine.index(), Ordering::SeqCst);
+        let former = self.replica.change(|current| std::mem::replace(current, machine));
+        self.announce();
+        drop(former);
+        Ok(())
     }
 
     async fn save(&self, meta: &SnapshotMeta, bytes: Vec<u8>) -> Result<Vec<u8>, StoreError> {
@@ -163,13 +185,18 @@ impl RaftLogStorage<Types> for Storage {
         // would leave neither the entries nor the snapshot.
         let mut snapshot = self.progress.snapshot.subscribe();
         let is_stored = snapshot.wait_for(|index| *index >= last.index);
-        tokio::time::timeout(SNAPSHOT_WITHIN, is_stored).await.map(drop).map_err(|_| StoreError::Stalled)?;
+        let mut has_failed = self.progress.has_failed.subscribe();
+        tokio::select! {
+            stored = tokio::time::timeout(SNAPSHOT_WITHIN, is_stored) => stored.map(drop).map_err(|_| StoreError::Stalled)?,
+            // openraft reads the installation's error next, and stops.
+            _ = has_failed.wait_for(|has_failed| *has_failed) => return Ok(()),
+        }
         Ok(self.store.remove(0..last.index.saturating_add(1), Some(last)).await?)
     }
 }
 
 impl RaftStateMachine<Types> for Storage {
-    type SnapshotBuilder = Self;
+    type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> Stored<(Option<LogId>, Membership)> {
         let machine = self.replica.read();
@@ -186,8 +213,8 @@ impl RaftStateMachine<Types> for Storage {
         Ok(outcomes)
     }
 
-    async fn get_snapshot_builder(&mut self) -> Self {
-        self.clone()
+    async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
+        SnapshotBuilder { storage: self.clone(), _turn: Arc::clone(&self.builders).read_owned().await }
     }
 
     async fn begin_receiving_snapshot(&mut self) -> Stored<Box<Cursor<Vec<u8>>>> {
@@ -195,16 +222,13 @@ impl RaftStateMachine<Types> for Storage {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Box<Cursor<Vec<u8>>>) -> Stored<()> {
-        let bytes = snapshot.into_inner();
-        let id = meta.snapshot_id.clone();
-        let parse = move || decode_snapshot(&id, &bytes).map(|machine| (machine, bytes));
-        let (machine, bytes) = tokio::task::spawn_blocking(parse).await.map_err(StoreError::from)??;
-        self.save(meta, bytes).await?;
-        self.progress.installed.store(machine.index(), Ordering::SeqCst);
-        let former = self.replica.change(|current| std::mem::replace(current, machine));
-        self.announce();
-        drop(former);
-        Ok(())
+        // openraft 0.9.26 needs the results in the order of its commands, or the voter may hang.
+        drop(self.builders.write().await);
+        let installed = self.install(meta, snapshot.into_inner()).await;
+        if installed.is_err() {
+            self.progress.has_failed.send_replace(true);
+        }
+        Ok(installed?)
     }
 
     async fn get_current_snapshot(&mut self) -> Stored<Option<Snapshot<Types>>> {
@@ -213,16 +237,16 @@ impl RaftStateMachine<Types> for Storage {
     }
 }
 
-impl RaftSnapshotBuilder<Types> for Storage {
+impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
     async fn build_snapshot(&mut self) -> Stored<Snapshot<Types>> {
-        let replica = self.replica.clone();
+        let replica = self.storage.replica.clone();
         let serialize = move || {
             // A clone takes less time than the encoding, and new entries wait for the lock.
             let machine = replica.read().clone();
             encode_snapshot(&machine)
         };
         let (meta, bytes) = tokio::task::spawn_blocking(serialize).await.map_err(StoreError::from)?;
-        let bytes = self.save(&meta, bytes).await?;
+        let bytes = self.storage.save(&meta, bytes).await?;
         Ok(Snapshot { meta, snapshot: Box::new(Cursor::new(bytes)) })
     }
 }
@@ -273,7 +297,19 @@ mod tests {
         assert!(storage.applied_entries(0, 5).await.unwrap().is_none());
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
+    async fn an_installation_waits_for_a_running_builder() {
+        let (_folder, mut storage, _) = Builder.build().await.unwrap();
+        let machine = Machine { applied: Some(LogId { index: 5, ..LogId::default() }), ..Machine::default() };
+        let (meta, bytes) = encode_snapshot(&machine);
+        let builder = storage.get_snapshot_builder().await;
+        let mut install = Box::pin(storage.install_snapshot(&meta, Box::new(Cursor::new(bytes))));
+        assert!(tokio::time::timeout(SNAPSHOT_WITHIN, &mut install).await.is_err());
+        drop(builder);
+        install.await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn a_snapshot_that_changed_on_its_way_is_not_installed() {
         let (_folder, mut storage, _) = Builder.build().await.unwrap();
         let machine = Machine { applied: Some(LogId { index: 5, ..LogId::default() }), ..Machine::default() };
@@ -281,6 +317,11 @@ mod tests {
         let (_, changed) = encode_snapshot(&Machine { fence: Some(Duration::ZERO), ..machine });
         assert!(storage.install_snapshot(&meta, Box::new(Cursor::new(changed))).await.is_err());
         assert!(storage.get_current_snapshot().await.unwrap().is_none());
+
+        // The voter must not wait for that snapshot, or drop the entries that it would cover.
+        storage.progress.snapshot.send_replace(0);
+        storage.purge(meta.last_log_id.unwrap()).await.unwrap();
+        assert_eq!(storage.get_log_state().await.unwrap().last_purged_log_id, None);
     }
 
     #[tokio::test(start_paused = true)]
