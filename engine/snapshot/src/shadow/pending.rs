@@ -18,6 +18,8 @@ const PATCH: &str = "patch";
 const SUMS: &str = "sums";
 /// A transfer is refused if it would leave less than `1 / FREE_SHARE` of the disk free.
 const FREE_SHARE: u64 = 20;
+/// The bound of that reserve on a large disk. It is half of what projects must leave free.
+const RESERVE_BYTES_MAX: u64 = 4 << 30;
 /// The free space is checked for each file, and each time that this many blocks have arrived.
 const CHECK_EVERY_BLOCKS: u64 = 16;
 /// The space that a directory or a long symbolic link takes.
@@ -31,7 +33,8 @@ pub fn receivable_bytes(space: &rustix::fs::StatVfs) -> u64 {
     if space.f_flag.contains(rustix::fs::StatVfsMountFlags::RDONLY) {
         return 0;
     }
-    space.f_bavail.saturating_sub(space.f_blocks / FREE_SHARE).saturating_mul(space.f_frsize)
+    let bytes = |blocks: u64| blocks.saturating_mul(space.f_frsize);
+    bytes(space.f_bavail).saturating_sub(bytes(space.f_blocks / FREE_SHARE).min(RESERVE_BYTES_MAX))
 }
 
 /// Returns true if a disk has this space beside its reserve. btrfs reports no inodes at all.

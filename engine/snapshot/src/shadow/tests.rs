@@ -373,3 +373,13 @@ fn a_directory_with_an_acl_can_change() {
     let entries = Tree::new(&rig.0.join("a")).unwrap().list().unwrap();
     assert!(entries[1].xattrs.iter().all(|(name, _)| !name.starts_with(b"trusted.")));
 }
+
+#[test]
+fn a_large_disk_keeps_no_larger_reserve() {
+    let mut space = rustix::fs::statvfs(std::env::temp_dir()).unwrap();
+    (space.f_frsize, space.f_bavail) = (1 << 30, 10);
+    for (size, receivable) in [(20, 9), (10_000, 6)] {
+        space.f_blocks = size;
+        assert_eq!(receivable_bytes(&space), receivable << 30);
+    }
+}
