@@ -323,7 +323,7 @@ impl Visible for view::VolumesView {
 
 impl Visible for view::VolumeView {
     fn restrict(&mut self, rights: &Rights) -> bool {
-        let Self { node: _, node_name: _, volume, slots: _, unneeded, loss, standby: _, backups } = self;
+        let Self { node: _, node_name: _, volume, slots: _, unneeded, loss, standby: _, copy_of: _, backups } = self;
         loss.iter_mut().filter(|name| !rights.sees(name)).for_each(|name| FOREIGN.clone_into(name));
         backups.restrict(rights);
         if !volume.service.is_empty() && !rights.sees(&volume.service) {

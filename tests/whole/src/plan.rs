@@ -58,6 +58,8 @@ pub(crate) enum Action {
     OldImage,
     /// The host reboots without its folder of volumes.
     MissingVolumes,
+    /// Somebody deletes the host's standby copies.
+    LostCopies,
     /// The node restarts with a table whose file is unreadable.
     DamagedTable,
     /// The node restarts with one bit of each service's definition changed in that file.
@@ -120,6 +122,7 @@ const ACTIONS: &[(&str, Action)] = &[
     ("reset", Action::Reset),
     ("old-image", Action::OldImage),
     ("missing-volumes", Action::MissingVolumes),
+    ("lost-copies", Action::LostCopies),
     ("damaged-table", Action::DamagedTable),
     ("flipped-bit", Action::FlippedBit),
     ("registry-outage", Action::RegistryOutage),
@@ -186,7 +189,7 @@ impl Action {
 
     /// Returns true if the host loses what its disk had.
     pub(crate) fn destroys(self) -> bool {
-        matches!(self, Self::OldImage | Self::DamagedTable | Self::FlippedBit | Self::Leave)
+        matches!(self, Self::OldImage | Self::LostCopies | Self::DamagedTable | Self::FlippedBit | Self::Leave)
     }
 }
 

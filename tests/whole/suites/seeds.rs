@@ -70,6 +70,17 @@ fn a_standby_is_renewed_after_a_move_that_was_given_up_at_its_end() {
 }
 
 #[test]
+fn a_standby_copy_that_its_node_has_lost_is_sent_again() {
+    simulate("--seed 1 --nodes 2 --features standby,rare-copies --steps lost-copies@1:0ms:0s");
+}
+
+#[test]
+fn a_standby_copy_from_an_old_disk_states_its_true_loss() {
+    let steps = "missing-volumes@1+missing-volumes@2:0ms:70s,power-cut@0:0ms:20s";
+    simulate(&format!("--seed 1 {STANDBY},rare-copies --steps {steps}"));
+}
+
+#[test]
 fn a_promotion_that_waits_for_an_election_states_all_of_its_loss() {
     for seed in 1..4 {
         simulate(&format!("--seed {seed} {STANDBY},two-sites --steps power-cut@1+partition@0:3000ms:8s"));

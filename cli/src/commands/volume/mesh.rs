@@ -165,6 +165,7 @@ pub(super) fn row(view: &VolumeView) -> Value {
         "Standby": match (&view.standby, &volume.superseded_by) {
             (Some(standby), _) => standby_cell(standby),
             (None, Some(node)) => format!("now on {node}; this is the old data"),
+            (None, None) if let Some(home) = &view.copy_of => format!("copy from {home}; do not mount it"),
             (None, None) => view.loss.as_ref().map(|loss| format!("old data of the loss {loss}")).unwrap_or_default(),
         },
     })
@@ -242,6 +243,13 @@ pub(super) fn remove(global: &Global, node: &str, volume: &str, force: bool) -> 
         return Ok(None);
     }
     Ok(Some(answer?.subject))
+}
+
+/// Returns true if this host's node runs, and lists `volume` as the copy of an unfinished move.
+pub(super) fn is_copy_of_move(global: &Global, volume: &str) -> bool {
+    let request = request::VolumeList { node: Some("self".to_owned()) };
+    let view = local_client(global).ok().and_then(|client| client.call(&request).ok());
+    view.is_some_and(|view| view.volumes.iter().any(|it| it.volume.name == volume && it.copy_of.is_some()))
 }
 
 /// Tells the mesh that a volume was removed from this host, or prints a warning.

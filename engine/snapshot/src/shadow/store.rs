@@ -98,6 +98,12 @@ impl Shadow {
         }))
     }
 
+    /// Opens the shadow at `path` if its installation was interrupted. [`Self::create`] would
+    /// discard that one.
+    pub fn open_half_installed(path: &Path) -> Result<Option<Self>, Error> {
+        if exists(&path.join(INSTALLING))? { Self::open(path) } else { Ok(None) }
+    }
+
     /// Reads the summary of the shadow at `path`, also during a transfer.
     pub fn inspect(path: &Path) -> Result<Summary, Error> {
         let next = absent(listing::load(&path.join(NEXT))).transpose();

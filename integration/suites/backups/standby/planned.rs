@@ -63,6 +63,37 @@ fn a_reboot_hands_the_replica_over_with_all_its_writes() {
 }
 
 #[test]
+fn the_volume_of_a_cancelled_move_is_kept_and_is_no_standby_once_it_is_mounted() {
+    let mesh = Mesh::new();
+    create(&mesh, "");
+    let (home, holder) = write_after_the_copy(&mesh);
+    let listed = |node: &Node| {
+        let is_own = |volume: &&serde_json::Value| volume["name"] == "data" && volume["node_name"] == *node.name;
+        api(home, "volumes")["volumes"].as_array().expect("a list").iter().find(is_own).expect("it exists").clone()
+    };
+    // The last pass of a move leaves this state. No command can cancel it at that moment.
+    let folder = holder.host.root().join("data/volumes");
+    for volume in ["data", "log"] {
+        let _ = shoal(holder, &format!("volume create {volume}")).ok();
+        let copy = format!("move/{volume}/{}", listed(home)["node"].as_str().expect("an id"));
+        let mark = serde_json::json!({"copy": copy, "sum": {"bytes": 0, "digest": ""}});
+        std::fs::write(folder.join(volume).join("arrived"), mark.to_string()).expect("the volume exists");
+    }
+    std::fs::remove_dir_all(folder.join(".mirrors")).expect("the copy exists");
+
+    assert!(shoal(home, "volume ls").ok().contains(&format!("copy from {}", home.name)), "{}", explained(home));
+    for (node, volume) in [(home, format!("{}:data", holder.name)), (holder, "data".to_owned())] {
+        let refusal = shoal(node, &format!("volume rm {volume}")).run();
+        assert!(!refusal.status.success() && refusal.stderr.contains("unfinished move"), "{}", refusal.stderr);
+    }
+    assert_eq!(listed(home)["standby"]["node"], *holder.name);
+    let _ = shoal(holder, &format!("run --rm --network none -v data:/data {IMAGE} touch /data/other")).ok();
+    eventually("another node has the standby", 2 * PATIENCE, || {
+        listed(home)["standby"]["node"].as_str().filter(|name| *name != holder.name).map(drop)
+    });
+}
+
+#[test]
 fn a_stop_and_a_removal_hand_the_replica_over_too() {
     let mesh = Mesh::new();
     create(&mesh, FAILS_OVER);

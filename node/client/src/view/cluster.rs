@@ -264,6 +264,10 @@ pub struct VolumeView {
     /// The newest standby copy, if this node is the volume's home.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub standby: Option<super::VolumeStandby>,
+    /// The name of the home, if this volume is the copy that an unfinished move from there has
+    /// delivered. It stands in for a standby copy on this node.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub copy_of: Option<String>,
     /// The scheduled backups that hold this volume.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub backups: Vec<super::BackupStatus>,

@@ -62,6 +62,7 @@ impl Operation<Context> for request::VolumeList {
                         loss: loss.map(|loss| loss.name.clone()),
                         unneeded: unneeded(&volume, &users, &names).filter(|_| loss.is_none()),
                         standby: standbys.remove(&(node.clone(), volume.name.clone())),
+                        copy_of: None,
                         node: node.to_string(),
                         volume,
                     }
@@ -69,6 +70,12 @@ impl Operation<Context> for request::VolumeList {
             }
         }
         view.volumes.retain(|it| call.rights.mesh.is_some() || is_of_project(&context.fleet, &it.volume));
+        let expected = context.query(|core, _| expected_copies(core)).await?;
+        for listed in &mut view.volumes {
+            let home = moved_from(context, &expected, &listed.node.as_str().into(), &listed.volume.name).await;
+            listed.copy_of = home.map(name);
+            listed.unneeded.take_if(|_| home.is_some());
+        }
         view.standbys = standbys.into_values().collect();
         view.volumes.sort_by(|a, b| (&a.volume.name, &a.node_name).cmp(&(&b.volume.name, &b.node_name)));
         Ok(view)
@@ -89,6 +96,7 @@ impl FleetOperation<Context> for request::VolumeList {
             loss: None,
             unneeded: None,
             standby: None,
+            copy_of: None,
             backups: Vec::new(),
         };
         Ok(VolumesView { volumes: seen.into_iter().map(view).collect(), silent: BTreeMap::new(), standbys: Vec::new() })
@@ -113,6 +121,31 @@ fn standbys(cluster: &scheduler::core::Cluster) -> BTreeMap<(NodeId, String), Vo
         Some(((row.node.clone(), row.volume.clone()), standby))
     };
     cluster.homes().filter_map(of_home).collect()
+}
+
+/// The home of each volume, by the name of the volume and a node that keeps or receives a copy.
+type ExpectedCopies = BTreeMap<(NodeId, String), NodeId>;
+
+fn expected_copies(cluster: &scheduler::core::Cluster) -> ExpectedCopies {
+    let mut copies = ExpectedCopies::new();
+    for row in cluster.homes() {
+        let holder = cluster.standby_of(row).map(|(holder, _)| &holder.node);
+        let nodes = holder.into_iter().chain(&row.moving_to);
+        copies.extend(nodes.map(|node| ((node.clone(), row.volume.clone()), row.node.clone())));
+    }
+    copies
+}
+
+/// Returns the home of `volume` if an unfinished move has delivered it to `node`, and the move or a
+/// promotion still needs it.
+async fn moved_from<'a>(
+    context: &Context,
+    expected: &'a ExpectedCopies,
+    node: &NodeId,
+    volume: &str,
+) -> Option<&'a NodeId> {
+    let home = expected.get(&(node.clone(), volume.to_owned()))?;
+    context.volumes.status(node, volume, home).await.ok()?.has_arrived.then_some(home)
 }
 
 async fn names(context: &Context) -> Result<BTreeMap<NodeId, String>, Problem> {
@@ -161,6 +194,14 @@ impl Operation<Context> for request::VolumeRemove {
         context.audit(call, &format!("remove volume {volume} on {}", self.node)).await?;
         let node = operation::nodes::find(context, &self.node).await?;
         homes::check_mountable(context, call, (&node.id, node.name.as_str()), volume).await?;
+        let expected = context.query(|core, _| expected_copies(core)).await?;
+        if moved_from(context, &expected, &node.id, volume).await.is_some() {
+            return Err(Problem::conflict(format!(
+                "volume {volume} on {} is the copy that an unfinished move has delivered, and the move or a failover \
+                 needs it; after a cancelled move, the next standby copy replaces it: shoal volume ls",
+                node.name
+            )));
+        }
         let before = context.volumes.status(&node.id, volume, &node.id).await;
         context.volumes.remove(&node.id, volume).await.map_err(|error| {
             let problem = error.on(&node.name);

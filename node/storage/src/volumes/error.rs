@@ -24,8 +24,8 @@ pub enum VolumeError {
     /// A running container uses the volume.
     #[error("a container runs with volume {volume}: stop it first, or the copy would be inconsistent")]
     Running { volume: String },
-    /// The volume cannot be discarded, because this node owns it or the volume is being moved to
-    /// this node.
+    /// The volume cannot be discarded, because it has its home on this node, is being moved here,
+    /// or stands in for a standby copy.
     #[error("cannot discard volume {volume}: this node needs its data")]
     Needed { volume: String },
     /// The volume has its home on this node, but its data is not there.

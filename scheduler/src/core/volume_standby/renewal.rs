@@ -27,6 +27,8 @@ pub struct Renewal {
     pub first: StandbyOrigins,
     /// The images that the holder needs to start the replicas.
     pub images: BTreeSet<String>,
+    /// False if no holder has the files of a known renewal, for example after a loss on its disk.
+    pub has_copy: bool,
 }
 
 /// The reason why no node can take a standby copy now.
@@ -73,7 +75,9 @@ impl Cluster {
             let first: StandbyOrigins = self.homes_in(&new).map(first_of).collect();
             let stored = self.standbys.rows.get(&(self.me.clone(), new.key()));
             let row = stored.filter(|stored| stored.volumes == new.volumes).cloned().unwrap_or(new);
-            (!first.is_empty()).then_some(Renewal { row, every_ms, first, images })
+            let is_copied = |home: &VolumeHome| self.newest_origin(home).is_some_and(|origin| origin.serial > 0);
+            let has_copy = self.homes_in(&row).all(is_copied);
+            (!first.is_empty()).then_some(Renewal { row, every_ms, first, images, has_copy })
         };
         self.groups_at(&self.me).into_iter().filter_map(renewal).collect()
     }
@@ -82,6 +86,13 @@ impl Cluster {
     #[must_use]
     pub fn is_in_transit(&self, row: &StandbyRow) -> bool {
         self.homes_in(row).any(|home| home.moving_to.is_some() || self.is_being_promoted(home))
+    }
+
+    /// Returns true if the home could replace this node's copy in `row`, and is not moving there.
+    #[must_use]
+    pub fn can_renew(&self, row: &StandbyRow) -> bool {
+        let is_elsewhere = |home: &VolumeHome| home.node != self.me && home.moving_to.as_ref() != Some(&self.me);
+        self.homes_in(row).all(|home| self.is_intact(home) && is_elsewhere(home))
     }
 
     /// Returns the reason why `node` could not turn a copy of the volumes in `row` into volumes.

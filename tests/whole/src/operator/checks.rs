@@ -1,6 +1,7 @@
 //! Compares what the hosts really do with what the commands and the conditions have said.
 
 use super::commands::BACKUP_EVERY;
+use super::faults::COPIES;
 use super::promises::RISING;
 use super::{APP, DATABASE, Failure, Operator, VOLUME};
 use crate::machine::ROWS;
@@ -34,6 +35,7 @@ impl Operator {
         self.check_successes()?;
         self.within(FOLLOW_WITHIN, Self::check_objects)?;
         self.within(FOLLOW_WITHIN, Self::check_volumes)?;
+        self.within(FOLLOW_WITHIN, Self::check_standby)?;
         self.check_commits()
     }
 
@@ -224,6 +226,18 @@ impl Operator {
         }
     }
 
+    /// Checks that a host has the standby copy that no condition misses.
+    fn check_standby(&self) -> Result<(), Failure> {
+        let has_copy = |host: &Host| {
+            let mut copies = std::fs::read_dir(host.machine.roots.data.join(COPIES)).into_iter().flatten().flatten();
+            copies.any(|copy| copy.path().extension().is_none() && copy.path().join("trees").exists())
+        };
+        match !self.setup.has(Feature::Standby) || os::outside(|| self.mesh.hosts.iter().any(has_copy)) {
+            true => Ok(()),
+            false => Err("hidden problem: no host has a standby copy".to_owned()),
+        }
+    }
+
     /// Checks that each commit which the database lacks is in a period that a condition has stated.
     fn check_commits(&mut self) -> Result<(), Failure> {
         let losses = std::mem::take(&mut self.promises.losses);
@@ -281,7 +295,8 @@ impl Operator {
         for service in self.must("service ls --quiet")?.lines() {
             self.must(&format!("service rm {service}"))?;
         }
-        for &(object, number) in self.promises.objects.keys().filter(|(object, _)| *object != Object::Service) {
+        let objects = self.promises.objects.keys().chain(&self.promises.doubtful);
+        for &(object, number) in objects.filter(|(object, _)| *object != Object::Service) {
             // It may be gone.
             self.mesh.hosts[0].shoal(&format!("{} rm {}", object.noun(), object.name(number))).wait();
         }

@@ -11,6 +11,7 @@ use std::{fs, io};
 /// Paths below a host's data folder.
 const TABLE: &str = "mesh/table.redb";
 const VOLUMES: &str = "volumes";
+pub(super) const COPIES: &str = "volumes/.mirrors";
 const UNMOUNTED: &str = "unmounted";
 
 impl Operator {
@@ -23,6 +24,7 @@ impl Operator {
         let has_copy = !self.setup.has(Feature::Database) || is_first && (!is_home || self.setup.has(Feature::Standby));
         match action {
             Action::Leave | Action::OldImage => nodes > 1 && has_copy && (nodes > 2 || !is_home),
+            Action::LostCopies => is_first,
             _ => nodes > 1 || !action.destroys(),
         }
     }
@@ -55,6 +57,10 @@ impl Operator {
                     fs::rename(data.join(VOLUMES), data.join(UNMOUNTED))
                 }
             }),
+            Action::LostCopies => {
+                let _ = os::outside(|| fs::remove_dir_all(self.mesh.hosts[host].machine.roots.data.join(COPIES)));
+                "loses its standby copies".to_owned()
+            }
             Action::DamagedTable => {
                 self.reboot(host, " with an unreadable table", |data| fs::write(data.join(TABLE), "no table"))
             }

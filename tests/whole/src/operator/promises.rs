@@ -32,6 +32,8 @@ pub(super) struct Promises {
     pub(super) images: BTreeMap<String, u32>,
     /// For each further object with its number, whether it exists.
     pub(super) objects: BTreeMap<(Object, u32), bool>,
+    /// The further objects that a failed command may have left.
+    pub(super) doubtful: BTreeSet<(Object, u32)>,
     /// The periods whose writes are given up, in ms since 1970, each with its text.
     pub(super) losses: BTreeMap<(u64, u64), String>,
     /// The services that had no ready container during this step, and those of which a command said
@@ -76,6 +78,7 @@ impl Promises {
             Some(Action::Rollback | Action::Restore) => RISING.into_iter().for_each(|name| add(name, 0)),
             Some(Action::Add(object)) if code == 0 => _ = self.objects.insert((object, number), true),
             Some(Action::Remove(object)) if code == 0 => _ = self.objects.insert((object, number), false),
+            Some(Action::Add(object) | Action::Remove(object)) => _ = self.doubtful.insert((object, number)),
             _ => {}
         }
     }

@@ -12,6 +12,7 @@ use base::controller::{Controller, Stage};
 use base::journal::{self, Subject};
 use base::tables::shared::VOLUME_STANDBYS;
 use host::error::brief;
+use host::traits::ShadowSeen;
 use operation::{Call, losses};
 use p2p::mesh::Actor;
 use scheduler::core::Core;
@@ -29,6 +30,8 @@ use tokio::time::{Instant, timeout};
 const LEDGER_WITHIN: Duration = Duration::from_secs(5);
 /// Pause of a copy after its step has failed, so that it does not fill the journal.
 const RETRY: Duration = Duration::from_secs(5);
+/// Interval between two comparisons of the recorded copies with the disk.
+const COMPARE_EVERY: Duration = Duration::from_secs(5);
 
 fn boot() -> &'static str {
     kernel::boot::id().unwrap_or_default()
@@ -69,7 +72,8 @@ pub(super) async fn begin(
         // The row lets this node find and remove a copy that is never completed.
         publish(context, &row).await?;
     }
-    Ok(StandbyCopy { origins, as_of_ms: context.clock.unix_ms(), uptime_ms: uptime_ms(), boot: boot().to_owned() })
+    let as_of_ms = context.clock.unix_ms();
+    Ok(StandbyCopy { origins, as_of_ms, uptime_ms: uptime_ms(), boot: boot().to_owned(), moment_ms: None })
 }
 
 /// Removes the volumes of a cancelled move if they leave no space for the next copy of `row`.
@@ -88,7 +92,7 @@ async fn make_space(context: &Context, row: &StandbyRow) -> Result<bool, Decline
     for volume in row.volumes.keys() {
         remove_arrival(volumes, volume, &row.home).await.map_err(Declined::of)?;
     }
-    Ok(!has_shadow(context, row).await?)
+    Ok(moment_of(&shadows(context).await?, row).is_none())
 }
 
 /// Publishes a complete copy.
@@ -106,8 +110,12 @@ pub(super) async fn commit(
         return Err(Declined::of("the copy was promoted or removed meanwhile"));
     }
     let row = accepted(context, peer, sent, copy.origins.clone()).await?;
+    let moment_ms = moment_of(&shadows(context).await?, &row);
+    if moment_ms.is_none() {
+        return Err(Declined::Early("a move has used the copy meanwhile".to_owned()));
+    }
     clear_arrivals(context, &row).await?;
-    publish(context, &StandbyRow { copy: Some(copy), ..row }).await
+    publish(context, &StandbyRow { copy: Some(StandbyCopy { moment_ms, ..copy }), ..row }).await
 }
 
 /// Removes the volumes that cancelled moves have left, now that the copy of `row` is complete.
@@ -119,9 +127,7 @@ async fn clear_arrivals(context: &Context, row: &StandbyRow) -> Result<(), Decli
         let home = row.home.clone();
         let is_of_other =
             move |own: &StandbyRow| own.home != home && own.copy.is_some() && own.volumes.contains_key(&name);
-        if status.has_arrived && !has_shadow(context, row).await? {
-            return Err(Declined::Early("a move has used the copy meanwhile".to_owned()));
-        } else if status.has_arrived {
+        if status.has_arrived {
             remove_arrival(volumes, volume, &row.home).await.map_err(Declined::of)?;
         } else if status.is_taken && !query(context, move |core, _| core.own_standby_rows().any(is_of_other)).await? {
             // It would block a promotion, and its source may have forgotten it.
@@ -131,9 +137,54 @@ async fn clear_arrivals(context: &Context, row: &StandbyRow) -> Result<(), Decli
     Ok(())
 }
 
-async fn has_shadow(context: &Context, row: &StandbyRow) -> Result<bool, Declined> {
-    let shadows = context.storage.volumes.shadows(&me(context)).await.map_err(Declined::of)?;
-    Ok(shadows.iter().any(|shadow| shadow.id == shadow_id(row) && shadow.as_of_ms.is_some()))
+async fn shadows(context: &Context) -> Result<Vec<ShadowSeen>, Declined> {
+    context.storage.volumes.shadows(&me(context)).await.map_err(Declined::of)
+}
+
+/// Returns the time that the shadow of `row` names, if that is complete.
+fn moment_of(shadows: &[ShadowSeen], row: &StandbyRow) -> Option<Ms> {
+    let id = shadow_id(row);
+    shadows.iter().find(|shadow| shadow.id == id)?.as_of_ms
+}
+
+/// Returns the copy of `row` as the disk has it: in a shadow, or in the volumes that the last pass
+/// of a move has made of that.
+async fn stored_copy(
+    context: &Context,
+    shadows: &[ShadowSeen],
+    row: &StandbyRow,
+) -> Result<Option<StandbyCopy>, Declined> {
+    let Some(copy) = &row.copy else { return Ok(None) };
+    if let Some(moment_ms) = moment_of(shadows, row) {
+        return Ok(Some(copy.as_stored(moment_ms)));
+    }
+    for volume in row.volumes.keys() {
+        if !context.storage.volumes.status(&row.node, volume, &row.home).await.map_err(Declined::of)?.has_arrived {
+            return Ok(None);
+        }
+    }
+    Ok(Some(copy.clone()))
+}
+
+/// Corrects the rows whose copies are missing from the disk, or older there. Without a home that
+/// can send it again, a missing copy keeps its row, because its disk may only be unmounted.
+async fn compare_with_disk(context: &Context) -> Result<(), Declined> {
+    let held = |core: &Core, now| -> Vec<(bool, StandbyRow)> {
+        work(core, now).copies.into_iter().map(|(row, _)| (core.can_renew(&row), row)).collect()
+    };
+    let rows = query(context, held).await?;
+    let shadows = if rows.is_empty() { Vec::new() } else { shadows(context).await? };
+    for (can_renew, row) in rows {
+        let copy = stored_copy(context, &shadows, &row).await?;
+        if copy != row.copy && (copy.is_some() || can_renew) {
+            let state = if copy.is_some() { "older than recorded" } else { "gone, or a container has used it" };
+            for volume in row.volumes.keys() {
+                journal::fault("volume", Subject::Volume(volume), &format!("its standby copy on this node is {state}"));
+            }
+            publish(context, &StandbyRow { copy, ..row }).await?;
+        }
+    }
+    Ok(())
 }
 
 /// The work that the scheduler's state asks for.
@@ -165,6 +216,7 @@ fn work(core: &Core, now: Ms) -> Work {
 pub(super) async fn run(mut controller: Controller, context: Arc<Context>) {
     // The time of each recent failure, by the key of the copy.
     let mut failed: BTreeMap<String, Instant> = BTreeMap::new();
+    let mut compare_at = Instant::now();
     // A starting node may lack the later copies, which show that a promotion has ended.
     controller.needs(Stage::Settled);
     controller.on(context.handle.version.subscribe()).paced(ROUND, 1);
@@ -173,6 +225,12 @@ pub(super) async fn run(mut controller: Controller, context: Arc<Context>) {
         let pass = async {
             let context = &*context;
             let mut turn = context.state.standbys.lock().await;
+            if compare_at <= Instant::now() {
+                if let Err(error) = compare_with_disk(context).await {
+                    tracing::warn!("failed to look for the standby copies on the disk: {error}");
+                }
+                compare_at = Instant::now() + COMPARE_EVERY;
+            }
             let Work { unfinished, copies, obsolete, has_rows } = query(context, work).await?;
             turn.prune(|id| unfinished.iter().any(|each| shadow_id(&each.row) == *id));
             failed.retain(|_, since| since.elapsed() < RETRY);
@@ -271,16 +329,17 @@ pub(super) async fn promote_by_hand(
 async fn decide(context: &Context, plan: &Promotion, actor: &Actor, is_bounded: bool) -> Result<(), Declined> {
     let node = me(context);
     let id = shadow_id(&plan.holder);
-    let has_shadow = has_shadow(context, &plan.holder).await?;
     for volume in &id.volumes {
-        let status = context.storage.volumes.status(&node, volume, &id.source).await.map_err(Declined::of)?;
-        if plan.holder.node != node || !(has_shadow || status.has_arrived) {
-            return Err(Declined::of(
-                "the copy is missing or unreadable on its node; use a backup: shoal backup restore",
-            ));
-        } else if status.is_taken {
+        if context.storage.volumes.status(&node, volume, &id.source).await.map_err(Declined::of)?.is_taken {
             return Err(Declined::of(format!("its node has another volume {volume}; remove that: shoal volume rm")));
         }
+    }
+    let stored = stored_copy(context, &shadows(context).await?, &plan.holder).await?;
+    let Some(stored) = stored.filter(|_| plan.holder.node == node) else {
+        return Err(Declined::of("the copy is missing or unreadable on its node; use a backup: shoal backup restore"));
+    };
+    if stored != plan.copy {
+        return Err(Declined::of("the copy is older than recorded, so more writes are lost; try again in 10s"));
     }
     let changes = match &plan.lease {
         Some((service, _)) => {

@@ -23,7 +23,7 @@ use storage::volumes::fetches::ImageState;
 const RENEWALS_MAX: usize = 4;
 /// The part of [`RENEWALS_MAX`] that the volumes of projects cannot use.
 const RENEWALS_RESERVED: usize = 1;
-/// A failed renewal is repeated after this time, unless the interval is shorter.
+/// A renewal that has failed or whose copy is lost is repeated after this time at the latest.
 const RETRY_MS: Ms = 10_000;
 /// Maximum number of nodes that may refuse a copy in one attempt.
 const REFUSALS_MAX: usize = 16;
@@ -97,7 +97,8 @@ impl Renewals {
             |key: &String| renewals.iter().any(|(is_ready, renewal)| *is_ready && renewal.row.key() == *key);
         attempts.retain(|key, attempt| matches!(attempt, Attempt::Running { .. }) || is_wanted(key));
         let with_time = |(is_ready, renewal): (bool, Renewal)| {
-            let at = due_at(attempts.get(&renewal.row.key()), renewal.every_ms)?;
+            let every_ms = if renewal.has_copy { renewal.every_ms } else { renewal.every_ms.min(RETRY_MS) };
+            let at = due_at(attempts.get(&renewal.row.key()), every_ms)?;
             let is_free = !attempts.values().any(|attempt| attempt.occupies(&renewal.row));
             (is_ready && is_free && at <= context.clock.now()).then_some((at, renewal))
         };

@@ -134,6 +134,12 @@ pub(super) fn receive(
     if let Some((name, [_, target])) = id.copy_as.as_ref().zip(id.owners.as_deref()) {
         drop(reserve(volumes, name, target)?);
     }
+    if let Some(standby) = Shadow::open_half_installed(&path)?.filter(|shadow| shadow.summary().is_kept) {
+        // Its volumes stand in for it during this transfer, so all of them must exist.
+        let sum = Sum { bytes: 0, digest: kernel::random::new_id() };
+        let mark = |name| Arrival { copy: copy_id(name, &id.source), sum: sum.clone() };
+        install(volumes, standby, &Vec::from_iter(id.volumes.iter().map(String::as_str).map(mark)))?;
+    }
     let share = volumes.memory_share(&labels)?;
     let shadow = Shadow::create(&path, count, serde_json::to_value(About { id: id.clone(), labels })?)?.within(share);
     let free = shadow::receivable_bytes(&rustix::fs::statvfs(&path)?);
@@ -328,6 +334,30 @@ mod tests {
         install_standby(&to, &id).unwrap();
         assert_eq!(std::fs::read_to_string(file(&to)).unwrap(), "the newest");
         assert_eq!(to.volumes().list().unwrap().len(), 1, "the older volume is not kept");
+    }
+
+    #[test]
+    fn a_standby_outlasts_a_move_that_fails_between_two_volumes() {
+        let folder = tempfile::tempdir().unwrap();
+        let [from, to] = ["a", "b"].map(|name| Engine::open(&Roots::below(&folder.path().join(name))).unwrap());
+        let id = ShadowId::new("a".into(), ["data".to_owned(), "logs".to_owned()].into());
+        let file = |engine: &Engine, name: &str| engine.roots().data.join(format!("volumes/{name}/_data/rows"));
+        for name in &id.volumes {
+            from.volumes().create(name, &BTreeMap::new(), &BTreeMap::new()).unwrap();
+            std::fs::write(file(&from, name), name).unwrap();
+        }
+        transfer(&from, &to, &id, ShadowPass::Standby).unwrap();
+        let mark = Arrival { copy: copy_id("data", &id.source), sum: Sum { bytes: 0, digest: "held".to_owned() } };
+        let mark = serde_json::to_string(&mark).unwrap();
+        let shadow = Shadow::open(&path(&to.volumes(), &id)).unwrap().unwrap();
+        let only_first = |index, tree: &std::path::Path| match index {
+            0 => Ok(to.volumes().install_folder("data", &BTreeMap::new(), &mark, tree)?),
+            _ => Err("the power fails".into()),
+        };
+        shadow.install(&[0, 1], only_first).unwrap_err();
+        transfer(&from, &to, &id, ShadowPass::Live).unwrap();
+        install_standby(&to, &id).unwrap();
+        assert_eq!(["data", "logs"].map(|name| std::fs::read_to_string(file(&to, name)).unwrap()), ["data", "logs"]);
     }
 
     #[test]
