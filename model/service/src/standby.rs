@@ -56,25 +56,26 @@ pub struct StandbyCopy {
     pub uptime_ms: Ms,
     /// The id of that boot.
     pub boot: String,
-    /// The time that the stored files name, in Unix milliseconds by the home's clock. It shows
-    /// whether the holder's disk has gone back to an earlier state.
+    /// The time stamp that is stored with the files, in Unix milliseconds by the home's clock. It
+    /// shows whether the holder's disk has gone back to an earlier state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moment_ms: Option<Ms>,
+    /// True if that has happened. `origins` is then only an upper bound.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_gone_back: bool,
 }
 
 impl StandbyCopy {
-    /// Describes this copy, given that its stored files name the time `moment_ms`. If they are
-    /// older than recorded, their age since the boot and their serial numbers are unknown.
+    /// Describes this copy, given that its files are `behind_ms` older than recorded.
     #[must_use]
-    pub fn as_stored(&self, moment_ms: Ms) -> Self {
-        let behind_ms = self.moment_ms.unwrap_or(0).saturating_sub(moment_ms);
-        if behind_ms == 0 {
-            return self.clone();
+    pub fn older_by(&self, behind_ms: Ms) -> Self {
+        Self {
+            as_of_ms: self.as_of_ms.saturating_sub(behind_ms),
+            uptime_ms: self.uptime_ms.saturating_sub(behind_ms),
+            moment_ms: self.moment_ms.map(|ms| ms.saturating_sub(behind_ms)),
+            has_gone_back: self.has_gone_back || behind_ms > 0,
+            ..self.clone()
         }
-        let mut origins = self.origins.clone();
-        origins.values_mut().for_each(|origin| origin.serial = 0);
-        let as_of_ms = self.as_of_ms.saturating_sub(behind_ms);
-        Self { origins, as_of_ms, moment_ms: Some(moment_ms), ..Self::default() }
     }
 }
 

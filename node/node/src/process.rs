@@ -269,9 +269,9 @@ mod tests {
             notifications, one-off tasks, path prober, project limits, project quotas, registered checks, registrations, \
             registry cache, registry copies, registry garbage, registry retention, registry rows, \
             registry settings, releases, rotations, row collector, row writer, rule files, rule groups, \
-            secret keys, service keys, session keys, sessions, shadow sweeper, standby confirmations, standby copies, \
-            standby renewals, table progress, table watcher, traffic, unused keys, unused rows, \
-            volume checker, volume mover";
+            secret keys, service keys, session keys, sessions, shadow sweeper, standby comparison, \
+            standby confirmations, standby copies, standby renewals, table progress, table watcher, traffic, \
+            unused keys, unused rows, volume checker, volume mover";
         let folder = tempfile::tempdir().unwrap();
         let process = Process::start(options(folder.path()), None, Arc::new(Idle::default()), journal()).await.unwrap();
         let listed = Vec::from_iter(process.features.shared.controllers.statuses().iter().map(|status| status.name));

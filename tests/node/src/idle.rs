@@ -277,6 +277,9 @@ impl Volumes for Idle {
     ) -> Result<snapshot::shadow::Sent, HostError> {
         cannot()
     }
+    fn shadow_moment(&self, _: &ShadowId) -> Result<Option<service::Ms>, HostError> {
+        Ok(None)
+    }
     fn shadows(&self) -> Vec<ShadowSeen> {
         Vec::new()
     }

@@ -56,7 +56,7 @@ export default function Volumes({ mesh }) {
 const volumeTable = (views, homes, conditions, mesh) =>
   table("Volumes", views, ({ node, name }) => `${node} ${name}`, [
     ["Name", ({ name }) => (/^[0-9a-f]{64}$/.test(name) ? html`<span title=${name}>${name.slice(0, 12)}</span><small>anonymous</small>` : name)],
-    ["State", (view) => html`${badge(volumeStatus(view, homes))}<small>${view.loss ? `may be the only copy, see ${view.loss}` : view.unneeded}</small>`],
+    ["State", (view) => html`${badge(volumeStatus(view, homes))}<small>${view.loss ? `may be the only copy, see ${view.loss}` : view.copy_of ? `copy from ${view.copy_of}` : view.unneeded}</small>`],
     mesh && ["Node", (view) => view.node_name],
     ["Used by", (view) => user(view, mesh)],
     ["Size", ({ bytes: size = 0, whole }) => `${whole ? "" : "over "}${bytes(size)}`, "number"],
@@ -66,7 +66,7 @@ const volumeTable = (views, homes, conditions, mesh) =>
     actionColumn(
       (view) => [
         mesh && html`<a class="button" href=${changed({ snapshots: `${view.node_name}:${view.name}` })} onClick=${() => scrollTo(0, 0)}>Snapshots</a>`,
-        !view.containers && !view.loss && remove(view, mesh),
+        !view.containers && !view.loss && !view.copy_of && remove(view, mesh),
       ],
       "",
     ),

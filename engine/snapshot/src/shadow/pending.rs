@@ -18,8 +18,9 @@ const PATCH: &str = "patch";
 const SUMS: &str = "sums";
 /// A transfer is refused if it would leave less than `1 / FREE_SHARE` of the disk free.
 const FREE_SHARE: u64 = 20;
-/// The bound of that reserve on a large disk. It is half of what projects must leave free.
+/// On a large disk, it must leave only this much, which is half of what projects must leave.
 const RESERVE_BYTES_MAX: u64 = 4 << 30;
+const RESERVE_INODES_MAX: u64 = 1 << 18;
 /// The free space is checked for each file, and each time that this many blocks have arrived.
 const CHECK_EVERY_BLOCKS: u64 = 16;
 /// The space that a directory or a long symbolic link takes.
@@ -39,7 +40,7 @@ pub fn receivable_bytes(space: &rustix::fs::StatVfs) -> u64 {
 
 /// Returns true if a disk has this space beside its reserve. btrfs reports no inodes at all.
 pub(super) fn has_space(space: &rustix::fs::StatVfs, bytes: u64, inodes: u64) -> bool {
-    let free_inodes = space.f_ffree.saturating_sub(space.f_files / FREE_SHARE);
+    let free_inodes = space.f_ffree.saturating_sub((space.f_files / FREE_SHARE).min(RESERVE_INODES_MAX));
     receivable_bytes(space) > bytes && (space.f_files == 0 || free_inodes >= inodes)
 }
 

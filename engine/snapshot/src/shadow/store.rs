@@ -98,10 +98,15 @@ impl Shadow {
         }))
     }
 
-    /// Opens the shadow at `path` if its installation was interrupted. [`Self::create`] would
-    /// discard that one.
-    pub fn open_half_installed(path: &Path) -> Result<Option<Self>, Error> {
-        if exists(&path.join(INSTALLING))? { Self::open(path) } else { Ok(None) }
+    /// Returns true if the installation of the shadow at `path` has begun. [`Self::create`]
+    /// discards such a one.
+    pub fn is_half_installed(path: &Path) -> Result<bool, Error> {
+        exists(&path.join(INSTALLING))
+    }
+
+    /// Like [`Self::inspect`], but returns `None` if there is no shadow.
+    pub fn find(path: &Path) -> Result<Option<Summary>, Error> {
+        exists(&path.join(LISTING))?.then(|| Self::inspect(path)).transpose()
     }
 
     /// Reads the summary of the shadow at `path`, also during a transfer.

@@ -352,7 +352,7 @@ fn a_transfer_leaves_a_reserve_of_inodes() {
         ..rustix::fs::statvfs("/").unwrap()
     };
     let fits = |files, free| pending::has_space(&space(files, free), 0, 10);
-    assert_eq!([fits(1000, 60), fits(1000, 59), fits(0, 0)], [true, false, true]);
+    assert_eq!([fits(1000, 60), fits(1000, 59), fits(0, 0), fits(1 << 30, 1 << 19)], [true, false, true, true]);
 }
 
 /// XFS lists an ACL under two names, so this test matters most there.

@@ -84,6 +84,7 @@ impl Declined {
 pub(super) fn start(node: &Startup, context: &Arc<Context>) {
     node.control("standby renewals", |controller| renewal::Renewals::new(context).run(controller));
     node.control_with("standby confirmations", context, returning::run);
+    node.control_with("standby comparison", context, holder::compare);
     node.control_with("standby copies", context, holder::run);
 }
 

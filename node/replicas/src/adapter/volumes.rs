@@ -466,6 +466,10 @@ impl traits::Volumes for Host {
         shadows::list(&self.engine.volumes())
     }
 
+    fn shadow_moment(&self, id: &ShadowId) -> Result<Option<service::Ms>, HostError> {
+        shadows::moment(&self.engine.volumes(), id).map_err(flat)
+    }
+
     fn install_shadow(&self, id: &ShadowId) -> Result<(), HostError> {
         shadows::install_standby(&self.engine, id).map_err(flat)
     }

@@ -3,7 +3,7 @@
 use super::homes;
 use super::volume_users::check_users;
 use crate::Context;
-use crate::volumes::Copy;
+use crate::volumes::{Copy, VolumeError};
 use access::{Message, Rights};
 use base::journal::{self, Subject};
 use base::tables::shared::{SERVICES, VOLUME_HOMES};
@@ -73,8 +73,8 @@ impl Operation<Context> for request::VolumeList {
         let expected = context.query(|core, _| expected_copies(core)).await?;
         for listed in &mut view.volumes {
             let home = moved_from(context, &expected, &listed.node.as_str().into(), &listed.volume.name).await;
-            listed.copy_of = home.map(name);
-            listed.unneeded.take_if(|_| home.is_some());
+            listed.unneeded.take_if(|_| !matches!(home, Ok(None)));
+            listed.copy_of = home.ok().flatten().map(name);
         }
         view.standbys = standbys.into_values().collect();
         view.volumes.sort_by(|a, b| (&a.volume.name, &a.node_name).cmp(&(&b.volume.name, &b.node_name)));
@@ -143,9 +143,9 @@ async fn moved_from<'a>(
     expected: &'a ExpectedCopies,
     node: &NodeId,
     volume: &str,
-) -> Option<&'a NodeId> {
-    let home = expected.get(&(node.clone(), volume.to_owned()))?;
-    context.volumes.status(node, volume, home).await.ok()?.has_arrived.then_some(home)
+) -> Result<Option<&'a NodeId>, VolumeError> {
+    let Some(home) = expected.get(&(node.clone(), volume.to_owned())) else { return Ok(None) };
+    Ok(context.volumes.status(node, volume, home).await?.has_arrived.then_some(home))
 }
 
 async fn names(context: &Context) -> Result<BTreeMap<NodeId, String>, Problem> {
@@ -195,7 +195,7 @@ impl Operation<Context> for request::VolumeRemove {
         let node = operation::nodes::find(context, &self.node).await?;
         homes::check_mountable(context, call, (&node.id, node.name.as_str()), volume).await?;
         let expected = context.query(|core, _| expected_copies(core)).await?;
-        if moved_from(context, &expected, &node.id, volume).await.is_some() {
+        if moved_from(context, &expected, &node.id, volume).await.map_err(|error| error.on(&node.name))?.is_some() {
             return Err(Problem::conflict(format!(
                 "volume {volume} on {} is the copy that an unfinished move has delivered, and the move or a failover \
                  needs it; after a cancelled move, the next standby copy replaces it: shoal volume ls",

@@ -82,8 +82,7 @@ impl Diagnosis<'_> {
         let repair = "correct that; the next attempt follows by itself, and shoal volume ls shows the copy";
         let Some((holder, copy)) = standby else {
             let since_ms = known.row.updated_ms.max(home.since_ms);
-            let cause =
-                format!("it has no standby copy: {}", problem.map_or("the first one is under way", String::as_str));
+            let cause = format!("it has no standby copy: {}", problem.map_or("one is under way", String::as_str));
             let is_problem = problem.is_some() || self.now > since_ms.saturating_add(FIRST_COPY_MS);
             let condition = about(home, Kind::StandbyMissing, &cause);
             return Some(match is_problem {

@@ -80,7 +80,7 @@ impl Case {
             as_of_ms: self.sim.now,
             uptime_ms: 1_000,
             boot: "b".into(),
-            moment_ms: None,
+            ..StandbyCopy::default()
         };
         self.publish(StandbyRow { node: id(n), target: None, copy: Some(copy), ..self.row.clone() });
     }
@@ -545,7 +545,13 @@ fn each_phase_of_a_move_an_update_a_reboot_and_a_promotion_has_a_cause() {
 fn a_promotion_is_followed_by_another_only_with_a_copy_from_the_new_home() {
     let mut case = Case::of(with_max_loss());
     let due = |case: &mut Case, origins| {
-        let copy = StandbyCopy { origins, as_of_ms: case.sim.now, uptime_ms: 1_000, boot: "b".into(), moment_ms: None };
+        let copy = StandbyCopy {
+            origins,
+            as_of_ms: case.sim.now,
+            uptime_ms: 1_000,
+            boot: "b".into(),
+            ..StandbyCopy::default()
+        };
         let row = StandbyRow {
             node: id(case.home),
             home: id(case.holder),

@@ -115,7 +115,8 @@ impl Promotion {
     /// The reason why the bound cannot be proven.
     pub fn check_loss(&self, boot: &str, uptime_ms: Ms) -> Result<(), LossError> {
         let max_loss_ms = self.max_loss_ms.ok_or(LossError::NoBound)?;
-        self.obstacle.map_or(Ok(()), |reason| Err(LossError::NeedsOperator { reason }))?;
+        let gone_back = self.copy.has_gone_back.then_some("its disk has gone back to an earlier state");
+        self.obstacle.or(gone_back).map_or(Ok(()), |reason| Err(LossError::NeedsOperator { reason }))?;
         let elapsed_ms =
             uptime_ms.checked_sub(self.copy.uptime_ms).filter(|_| !boot.is_empty() && boot == self.copy.boot);
         let elapsed_ms = elapsed_ms.ok_or(LossError::Rebooted)?;

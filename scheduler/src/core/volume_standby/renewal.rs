@@ -27,8 +27,8 @@ pub struct Renewal {
     pub first: StandbyOrigins,
     /// The images that the holder needs to start the replicas.
     pub images: BTreeSet<String>,
-    /// False if no holder has the files of a known renewal, for example after a loss on its disk.
-    pub has_copy: bool,
+    /// True if there is no copy, or if its holder's disk has gone back to an earlier state.
+    pub is_urgent: bool,
 }
 
 /// The reason why no node can take a standby copy now.
@@ -75,9 +75,9 @@ impl Cluster {
             let first: StandbyOrigins = self.homes_in(&new).map(first_of).collect();
             let stored = self.standbys.rows.get(&(self.me.clone(), new.key()));
             let row = stored.filter(|stored| stored.volumes == new.volumes).cloned().unwrap_or(new);
-            let is_copied = |home: &VolumeHome| self.newest_origin(home).is_some_and(|origin| origin.serial > 0);
-            let has_copy = self.homes_in(&row).all(is_copied);
-            (!first.is_empty()).then_some(Renewal { row, every_ms, first, images, has_copy })
+            let lacks_copy = |home: &VolumeHome| self.standby_of(home).is_none_or(|(_, copy)| copy.has_gone_back);
+            let is_urgent = self.homes_in(&row).any(lacks_copy);
+            (!first.is_empty()).then_some(Renewal { row, every_ms, first, images, is_urgent })
         };
         self.groups_at(&self.me).into_iter().filter_map(renewal).collect()
     }

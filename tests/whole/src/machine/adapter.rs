@@ -232,6 +232,7 @@ impl Volumes for Adapter {
         volume_moved_to(volume: &str) -> Result<Option<(String, u64)>, HostError>;
         send_shadow(job: &ShadowJob, stream: UnixStream, progress: &dyn Fn(u64, u64)) -> Result<snapshot::shadow::Sent, HostError>;
         shadows() -> Vec<ShadowSeen>;
+        shadow_moment(id: &ShadowId) -> Result<Option<service::Ms>, HostError>;
         install_shadow(id: &ShadowId) -> Result<(), HostError>;
         drop_shadow(id: &ShadowId, keep_standby: bool) -> Result<(), HostError>;
         sweep_shadows() -> Result<(), HostError>;

@@ -226,7 +226,7 @@ impl Operator {
         }
     }
 
-    /// Checks that a host has the standby copy that no condition misses.
+    /// Checks that a host has a standby copy, because no condition says otherwise.
     fn check_standby(&self) -> Result<(), Failure> {
         let has_copy = |host: &Host| {
             let mut copies = std::fs::read_dir(host.machine.roots.data.join(COPIES)).into_iter().flatten().flatten();

@@ -8,11 +8,11 @@ use super::ledger::Ledger;
 use super::{Declined, ROUND, me, next_pass, publish, query, replace_home, row_id, shadow_id, stored_row};
 use crate::Context;
 use crate::operations::installations::Installations;
-use base::controller::{Controller, Stage};
+use base::controller::{Controller, Next, Stage};
 use base::journal::{self, Subject};
 use base::tables::shared::VOLUME_STANDBYS;
+use host::blocking;
 use host::error::brief;
-use host::traits::ShadowSeen;
 use operation::{Call, losses};
 use p2p::mesh::Actor;
 use scheduler::core::Core;
@@ -73,7 +73,7 @@ pub(super) async fn begin(
         publish(context, &row).await?;
     }
     let as_of_ms = context.clock.unix_ms();
-    Ok(StandbyCopy { origins, as_of_ms, uptime_ms: uptime_ms(), boot: boot().to_owned(), moment_ms: None })
+    Ok(StandbyCopy { origins, as_of_ms, uptime_ms: uptime_ms(), boot: boot().to_owned(), ..StandbyCopy::default() })
 }
 
 /// Removes the volumes of a cancelled move if they leave no space for the next copy of `row`.
@@ -85,14 +85,16 @@ async fn make_space(context: &Context, row: &StandbyRow) -> Result<bool, Decline
         let status = volumes.status(&row.node, volume, &row.home).await.map_err(Declined::of)?;
         arrived.extend(status.has_arrived.then_some(status));
     }
-    let bytes: u64 = arrived.iter().map(|status| status.bytes).sum();
+    let shadows = volumes.shadows(&row.node).await.map_err(Declined::of)?;
+    let received = shadows.iter().find(|shadow| shadow.id == shadow_id(row)).map_or(0, |shadow| shadow.bytes);
+    let bytes = arrived.iter().map(|status| status.bytes).sum::<u64>().saturating_sub(received);
     if arrived.iter().all(|status| status.free_bytes >= bytes) {
         return Ok(false);
     }
     for volume in row.volumes.keys() {
         remove_arrival(volumes, volume, &row.home).await.map_err(Declined::of)?;
     }
-    Ok(moment_of(&shadows(context).await?, row).is_none())
+    Ok(stored_copy(context, row, &StandbyCopy::default()).await?.is_none())
 }
 
 /// Publishes a complete copy.
@@ -110,7 +112,7 @@ pub(super) async fn commit(
         return Err(Declined::of("the copy was promoted or removed meanwhile"));
     }
     let row = accepted(context, peer, sent, copy.origins.clone()).await?;
-    let moment_ms = moment_of(&shadows(context).await?, &row);
+    let moment_ms = shadow_moment(context, &row).await?;
     if moment_ms.is_none() {
         return Err(Declined::Early("a move has used the copy meanwhile".to_owned()));
     }
@@ -137,54 +139,78 @@ async fn clear_arrivals(context: &Context, row: &StandbyRow) -> Result<(), Decli
     Ok(())
 }
 
-async fn shadows(context: &Context) -> Result<Vec<ShadowSeen>, Declined> {
-    context.storage.volumes.shadows(&me(context)).await.map_err(Declined::of)
-}
-
-/// Returns the time that the shadow of `row` names, if that is complete.
-fn moment_of(shadows: &[ShadowSeen], row: &StandbyRow) -> Option<Ms> {
+async fn shadow_moment(context: &Context, row: &StandbyRow) -> Result<Option<Ms>, Declined> {
+    let engine = context.engine();
     let id = shadow_id(row);
-    shadows.iter().find(|shadow| shadow.id == id)?.as_of_ms
+    blocking(move || engine.shadow_moment(&id)).await.map_err(Declined::of)
 }
 
-/// Returns the copy of `row` as the disk has it: in a shadow, or in the volumes that the last pass
-/// of a move has made of that.
-async fn stored_copy(
-    context: &Context,
-    shadows: &[ShadowSeen],
-    row: &StandbyRow,
-) -> Result<Option<StandbyCopy>, Declined> {
-    let Some(copy) = &row.copy else { return Ok(None) };
-    if let Some(moment_ms) = moment_of(shadows, row) {
-        return Ok(Some(copy.as_stored(moment_ms)));
+/// Returns the recorded `copy` of `row` as the disk has it: in a shadow, or in the volumes that the
+/// last pass of a move has made of that.
+async fn stored_copy(context: &Context, row: &StandbyRow, copy: &StandbyCopy) -> Result<Option<StandbyCopy>, Declined> {
+    if let Some(moment_ms) = shadow_moment(context, row).await? {
+        return Ok(Some(copy.older_by(copy.moment_ms.unwrap_or(0).saturating_sub(moment_ms))));
     }
+    let mut created_ms = Ms::MAX;
     for volume in row.volumes.keys() {
-        if !context.storage.volumes.status(&row.node, volume, &row.home).await.map_err(Declined::of)?.has_arrived {
-            return Ok(None);
+        let status = context.storage.volumes.status(&row.node, volume, &row.home).await.map_err(Declined::of)?;
+        let engine = context.engine();
+        let name = volume.clone();
+        match blocking(move || engine.volume_details(&name)).await.map_err(Declined::of)? {
+            Some(details) if status.has_arrived => created_ms = created_ms.min(details.created_ms),
+            _ => return Ok(None),
         }
     }
-    Ok(Some(copy.clone()))
+    Ok(Some(copy.older_by(copy.as_of_ms.saturating_sub(created_ms))))
 }
 
-/// Corrects the rows whose copies are missing from the disk, or older there. Without a home that
-/// can send it again, a missing copy keeps its row, because its disk may only be unmounted.
-async fn compare_with_disk(context: &Context) -> Result<(), Declined> {
-    let held = |core: &Core, now| -> Vec<(bool, StandbyRow)> {
-        work(core, now).copies.into_iter().map(|(row, _)| (core.can_renew(&row), row)).collect()
-    };
-    let rows = query(context, held).await?;
-    let shadows = if rows.is_empty() { Vec::new() } else { shadows(context).await? };
-    for (can_renew, row) in rows {
-        let copy = stored_copy(context, &shadows, &row).await?;
-        if copy != row.copy && (copy.is_some() || can_renew) {
-            let state = if copy.is_some() { "older than recorded" } else { "gone, or a container has used it" };
-            for volume in row.volumes.keys() {
-                journal::fault("volume", Subject::Volume(volume), &format!("its standby copy on this node is {state}"));
+/// Returns this node's copies that are not being promoted. A node that has just started may not
+/// know yet that a home is back or has lost its data, so it gets none.
+fn held(core: &Core) -> Vec<StandbyRow> {
+    let unfinished = core.unfinished_promotions();
+    let is_held = |row: &&StandbyRow| !row.is_of_home() && unfinished.iter().all(|each| each.row != **row);
+    core.own_standby_rows().filter(|row| core.is_current() && is_held(row)).cloned().collect()
+}
+
+/// Compares the recorded copies with the disk.
+pub(super) async fn compare(mut controller: Controller, context: Arc<Context>) {
+    controller.needs(Stage::Settled);
+    controller.on(context.handle.version.subscribe()).batched(COMPARE_EVERY);
+    loop {
+        controller.next().await;
+        let pass = async {
+            let rows = query(&context, |core, _| held(core)).await?;
+            for row in &rows {
+                if let Err(error) = correct(&context, row).await {
+                    tracing::warn!("failed to look for a standby copy on the disk: {error}");
+                }
             }
-            publish(context, &StandbyRow { copy, ..row }).await?;
-        }
+            Ok(if rows.is_empty() { Next::OnWake } else { Next::After(COMPARE_EVERY) })
+        };
+        controller.done(pass.await);
     }
-    Ok(())
+}
+
+/// Corrects a row whose copy is missing from the disk, or older there. Without a home that can send
+/// it again, a missing copy keeps its row, because its disk may only be unmounted.
+async fn correct(context: &Context, row: &StandbyRow) -> Result<(), Declined> {
+    let Some(recorded) = &row.copy else { return Ok(()) };
+    // The first look has no turn, because other work must not wait for a hung disk.
+    if stored_copy(context, row, recorded).await? == row.copy {
+        return Ok(());
+    }
+    let _turn = context.state.standbys.lock().await;
+    let same = row.clone();
+    let can_renew = query(context, move |core, _| held(core).contains(&same).then(|| core.can_renew(&same))).await?;
+    let copy = stored_copy(context, row, recorded).await?;
+    if copy == row.copy || !can_renew.is_some_and(|can_renew| can_renew || copy.is_some()) {
+        return Ok(());
+    }
+    let state = if copy.is_some() { "older than recorded" } else { "gone, or a container has used it" };
+    for volume in row.volumes.keys() {
+        journal::fault("volume", Subject::Volume(volume), &format!("its standby copy on this node is {state}"));
+    }
+    publish(context, &StandbyRow { copy, ..row.clone() }).await
 }
 
 /// The work that the scheduler's state asks for.
@@ -197,17 +223,14 @@ struct Work {
 }
 
 fn work(core: &Core, now: Ms) -> Work {
-    // A node that has just started may not know yet that a home is back, or has lost its data.
-    let is_current = core.is_current();
-    let unfinished = core.unfinished_promotions();
-    let is_held =
-        |row: &&StandbyRow| is_current && !row.is_of_home() && unfinished.iter().all(|each| each.row != **row);
-    let copies =
-        core.own_standby_rows().filter(is_held).map(|row| (row.clone(), core.automatic_promotion(row, now))).collect();
+    let with_promotion = |row: StandbyRow| {
+        let due = core.automatic_promotion(&row, now);
+        (row, due)
+    };
     Work {
-        unfinished,
-        copies,
-        obsolete: if is_current { core.obsolete_standbys() } else { Vec::new() },
+        unfinished: core.unfinished_promotions(),
+        copies: held(core).into_iter().map(with_promotion).collect(),
+        obsolete: if core.is_current() { core.obsolete_standbys() } else { Vec::new() },
         has_rows: core.own_standby_rows().next().is_some(),
     }
 }
@@ -216,7 +239,6 @@ fn work(core: &Core, now: Ms) -> Work {
 pub(super) async fn run(mut controller: Controller, context: Arc<Context>) {
     // The time of each recent failure, by the key of the copy.
     let mut failed: BTreeMap<String, Instant> = BTreeMap::new();
-    let mut compare_at = Instant::now();
     // A starting node may lack the later copies, which show that a promotion has ended.
     controller.needs(Stage::Settled);
     controller.on(context.handle.version.subscribe()).paced(ROUND, 1);
@@ -225,12 +247,6 @@ pub(super) async fn run(mut controller: Controller, context: Arc<Context>) {
         let pass = async {
             let context = &*context;
             let mut turn = context.state.standbys.lock().await;
-            if compare_at <= Instant::now() {
-                if let Err(error) = compare_with_disk(context).await {
-                    tracing::warn!("failed to look for the standby copies on the disk: {error}");
-                }
-                compare_at = Instant::now() + COMPARE_EVERY;
-            }
             let Work { unfinished, copies, obsolete, has_rows } = query(context, work).await?;
             turn.prune(|id| unfinished.iter().any(|each| shadow_id(&each.row) == *id));
             failed.retain(|_, since| since.elapsed() < RETRY);
@@ -334,12 +350,13 @@ async fn decide(context: &Context, plan: &Promotion, actor: &Actor, is_bounded: 
             return Err(Declined::of(format!("its node has another volume {volume}; remove that: shoal volume rm")));
         }
     }
-    let stored = stored_copy(context, &shadows(context).await?, &plan.holder).await?;
+    let stored = stored_copy(context, &plan.holder, &plan.copy).await?;
     let Some(stored) = stored.filter(|_| plan.holder.node == node) else {
         return Err(Declined::of("the copy is missing or unreadable on its node; use a backup: shoal backup restore"));
     };
     if stored != plan.copy {
-        return Err(Declined::of("the copy is older than recorded, so more writes are lost; try again in 10s"));
+        publish(context, &StandbyRow { copy: Some(stored), ..plan.holder.clone() }).await?;
+        return Err(Declined::of("the copy is older than recorded, so more writes are lost; repeat the command"));
     }
     let changes = match &plan.lease {
         Some((service, _)) => {

@@ -97,7 +97,7 @@ impl Renewals {
             |key: &String| renewals.iter().any(|(is_ready, renewal)| *is_ready && renewal.row.key() == *key);
         attempts.retain(|key, attempt| matches!(attempt, Attempt::Running { .. }) || is_wanted(key));
         let with_time = |(is_ready, renewal): (bool, Renewal)| {
-            let every_ms = if renewal.has_copy { renewal.every_ms } else { renewal.every_ms.min(RETRY_MS) };
+            let every_ms = if renewal.is_urgent { renewal.every_ms.min(RETRY_MS) } else { renewal.every_ms };
             let at = due_at(attempts.get(&renewal.row.key()), every_ms)?;
             let is_free = !attempts.values().any(|attempt| attempt.occupies(&renewal.row));
             (is_ready && is_free && at <= context.clock.now()).then_some((at, renewal))
@@ -162,7 +162,8 @@ async fn renew(context: &Arc<Context>, renewal: &mut Renewal, party: &Party) -> 
         .map_err(Declined::of)?;
     let volumes = renewal.row.volumes.keys().cloned().collect();
     context.storage.volumes.update_shadow(&volumes, &target, party).await.map_err(|error| on_target(&error))?;
-    ask(context, &target, Commit { row: renewal.row.clone(), copy }).await.map_err(|error| on_target(&error))?;
+    let committed = ask(context, &target, Commit { row: renewal.row.clone(), copy }).await;
+    committed.map_err(|error| if let Declined::Early(_) = error { error } else { on_target(&error) })?;
     for image in &renewal.images {
         fetch(context, &target, image, deadline_ms).await.map_err(|error| on_target(&error))?;
     }
@@ -240,11 +241,14 @@ async fn begin(
 /// Fails if `target` has no space for the part of the volumes that it lacks.
 async fn check_space(context: &Context, row: &StandbyRow, target: &NodeId) -> Result<(), Declined> {
     let shadows = context.storage.volumes.shadows(target).await.map_err(Declined::of)?;
-    let stored = shadows.iter().find(|shadow| shadow.id == super::shadow_id(row)).map_or(0, |shadow| shadow.bytes);
+    let mut stored = shadows.iter().find(|shadow| shadow.id == super::shadow_id(row)).map_or(0, |shadow| shadow.bytes);
     let mut bytes = 0u64;
     for volume in row.volumes.keys() {
         let status = context.storage.volumes.status(&row.home, volume, &row.home).await.map_err(Declined::of)?;
         bytes = bytes.saturating_add(status.bytes);
+        // If necessary, the target deletes the volume that a cancelled move has left.
+        let there = context.storage.volumes.status(target, volume, &row.home).await.map_err(Declined::of)?;
+        stored = stored.saturating_add(if there.has_arrived { there.bytes } else { 0 });
     }
     let free = context.storage.volumes.status(target, "", &row.home).await.map_err(Declined::of)?.free_bytes;
     let [needed, shown] = [bytes, free].map(text::quantity::show_total);

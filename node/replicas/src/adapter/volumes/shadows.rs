@@ -134,8 +134,11 @@ pub(super) fn receive(
     if let Some((name, [_, target])) = id.copy_as.as_ref().zip(id.owners.as_deref()) {
         drop(reserve(volumes, name, target)?);
     }
-    if let Some(standby) = Shadow::open_half_installed(&path)?.filter(|shadow| shadow.summary().is_kept) {
-        // Its volumes stand in for it during this transfer, so all of them must exist.
+    if id.copy_as.is_none()
+        && Shadow::is_half_installed(&path)?
+        && let Some(standby) = Shadow::open(&path)?
+    {
+        // Its volumes may stand in for a standby during this transfer, so all of them must exist.
         let sum = Sum { bytes: 0, digest: kernel::random::new_id() };
         let mark = |name| Arrival { copy: copy_id(name, &id.source), sum: sum.clone() };
         install(volumes, standby, &Vec::from_iter(id.volumes.iter().map(String::as_str).map(mark)))?;
@@ -176,24 +179,30 @@ fn missing(volumes: &Volumes, id: &ShadowId, marks: &[Arrival]) -> Result<Vec<us
     let mut missing = Vec::new();
     for (index, (name, mark)) in names(id).into_iter().zip(marks).enumerate() {
         if arrival(volumes, name)?.as_ref() != Some(mark) {
-            expect_replaceable(volumes, name, mark)?;
+            expect_replaceable(volumes, id, name, mark)?;
             missing.push(index);
         }
     }
     Ok(missing)
 }
 
-fn is_replaceable(volumes: &Volumes, name: &str, mark: &Arrival) -> Result<bool, Failure> {
+/// Returns true if `mark` overrules the `earlier` arrival of a volume: that of an earlier attempt,
+/// or for a promoted standby that of a move, which is no newer and may share its files.
+fn overrules(id: &ShadowId, name: &str, mark: &Arrival, earlier: &Arrival) -> bool {
+    earlier.copy == mark.copy || (id.copy_as.is_none() && earlier.copy == copy_id(name, &id.source))
+}
+
+fn is_replaceable(volumes: &Volumes, id: &ShadowId, name: &str, mark: &Arrival) -> Result<bool, Failure> {
     Ok(match (volumes.find(name), arrival(volumes, name)?) {
         (Err(::engine::volume::Error::NotFound { .. }), _) => true,
         _ if volumes.is_importing(name) => false,
-        (_, Some(earlier)) => earlier.copy == mark.copy,
+        (_, Some(earlier)) => overrules(id, name, mark, &earlier),
         (found, None) => volumes.is_unused(&found?)?,
     })
 }
 
-fn expect_replaceable(volumes: &Volumes, name: &str, mark: &Arrival) -> Result<(), Failure> {
-    if is_replaceable(volumes, name, mark)? {
+fn expect_replaceable(volumes: &Volumes, id: &ShadowId, name: &str, mark: &Arrival) -> Result<(), Failure> {
+    if is_replaceable(volumes, id, name, mark)? {
         return Ok(());
     }
     Err(format!("there is a volume {name} already, with content of its own: choose another name").into())
@@ -206,7 +215,9 @@ fn install(volumes: &Volumes, shadow: Shadow, marks: &[Arrival]) -> Result<(), F
     Ok(shadow.install(&missing, |index, tree| {
         // A crash must not leave volumes of two attempts, which a promotion would take together.
         for &later in missing.iter().filter(|later| **later > index) {
-            if arrival(volumes, names[later])?.is_some_and(|earlier| earlier.copy == marks[later].copy) {
+            if arrival(volumes, names[later])?
+                .is_some_and(|earlier| overrules(&id, names[later], &marks[later], &earlier))
+            {
                 volumes.remove(names[later])?;
             }
         }
@@ -214,7 +225,7 @@ fn install(volumes: &Volumes, shadow: Shadow, marks: &[Arrival]) -> Result<(), F
         let mark = &marks[index];
         let _turn = id.owners.as_deref().map(|[_, target]| reserve(volumes, name, target)).transpose()?;
         // A container may have used the volume while the trees were built.
-        expect_replaceable(volumes, name, mark)?;
+        expect_replaceable(volumes, &id, name, mark)?;
         if volumes.find(name).is_ok() {
             volumes.remove(name)?;
         }
@@ -246,11 +257,7 @@ pub(super) fn install_standby(engine: &Engine, id: &ShadowId) -> Result<(), Fail
     };
     let mark = Arrival { copy, sum: Sum { bytes: as_of_ms, digest: "moment".to_owned() } };
     for name in names(id) {
-        if arrival(volumes, name)?.is_some_and(|earlier| earlier.copy == copy_id(name, &id.source)) {
-            // The shadow is no older. After a crash in a last pass, both share their files.
-            volumes.remove(name)?;
-        }
-        if is_replaceable(volumes, name, &mark)? {
+        if is_replaceable(volumes, id, name, &mark)? {
             continue;
         }
         if volumes.is_importing(name) || engine.running_with(name)?.is_some() {
@@ -262,6 +269,18 @@ pub(super) fn install_standby(engine: &Engine, id: &ShadowId) -> Result<(), Fail
         tracing::warn!("volume {name} is kept as {kept}, because a promoted standby takes its name");
     }
     install(volumes, shadow, &vec![mark; names(id).len()])
+}
+
+pub(super) fn moment(volumes: &Volumes, id: &ShadowId) -> Result<Option<u64>, Failure> {
+    let path = path(volumes, id);
+    let is_shared = Shadow::is_half_installed(&path)?;
+    for name in id.volumes.iter().filter(|_| is_shared) {
+        if volumes.find(name).is_ok() && arrival(volumes, name)?.is_none() {
+            // A container has used a volume that has the shadow's files.
+            return Ok(None);
+        }
+    }
+    Ok(Shadow::find(&path)?.and_then(|summary| summary.as_of_ms))
 }
 
 pub(super) fn list(volumes: &Volumes) -> Vec<ShadowSeen> {
@@ -286,7 +305,7 @@ pub(super) fn discard(volumes: &Volumes, id: &ShadowId, keep_standby: bool) -> R
     let path = path(volumes, id);
     if !keep_standby {
         Shadow::set_aside(&path)?;
-    } else if !Shadow::may_be_kept(&path) {
+    } else if !Shadow::may_be_kept(&path) && (id.copy_as.is_some() || !Shadow::is_half_installed(&path)?) {
         Shadow::discard(&path)?;
     }
     Ok(())
@@ -347,6 +366,12 @@ mod tests {
             std::fs::write(file(&from, name), name).unwrap();
         }
         transfer(&from, &to, &id, ShadowPass::Standby).unwrap();
+        // The shadow of a second move is not kept, but has replaced the volumes of the first.
+        let listing = path(&to.volumes(), &id).join("listing");
+        let text = std::fs::read_to_string(&listing).unwrap();
+        std::fs::write(&listing, "damaged").unwrap();
+        moment(&to.volumes(), &id).unwrap_err();
+        std::fs::write(&listing, text.replace(r#""is_kept":true"#, r#""is_kept":false"#)).unwrap();
         let mark = Arrival { copy: copy_id("data", &id.source), sum: Sum { bytes: 0, digest: "held".to_owned() } };
         let mark = serde_json::to_string(&mark).unwrap();
         let shadow = Shadow::open(&path(&to.volumes(), &id)).unwrap().unwrap();
@@ -355,6 +380,8 @@ mod tests {
             _ => Err("the power fails".into()),
         };
         shadow.install(&[0, 1], only_first).unwrap_err();
+        discard(&to.volumes(), &id, true).unwrap();
+        assert!(moment(&to.volumes(), &id).unwrap().is_some());
         transfer(&from, &to, &id, ShadowPass::Live).unwrap();
         install_standby(&to, &id).unwrap();
         assert_eq!(["data", "logs"].map(|name| std::fs::read_to_string(file(&to, name)).unwrap()), ["data", "logs"]);
