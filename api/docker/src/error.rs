@@ -169,7 +169,7 @@ impl From<volume::Error> for ApiError {
         use volume::Error;
         match error {
             Error::NotFound { name } => Self::not_found(format!("get {name}: no such volume")),
-            Error::InUse { .. } | Error::Differs { .. } => Self::conflict(chain(&error)),
+            Error::InUse { .. } | Error::StandIn { .. } | Error::Differs { .. } => Self::conflict(chain(&error)),
             Error::Invalid { .. } => Self::bad_request(chain(&error)),
             _ => Self::internal(&error),
         }

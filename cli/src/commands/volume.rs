@@ -185,10 +185,6 @@ pub(crate) fn rm(global: &Global, args: &Rm) -> Result<(), Error> {
         if let Some((node, volume)) = name.rsplit_once(':') {
             return mesh::remove(global, node, volume, args.force);
         }
-        // Only the node knows whether a move or a failover needs a volume that was sent here.
-        if engine.volumes().arrived(name).is_ok_and(|mark| mark.is_some()) && mesh::is_copy_of_move(global, name) {
-            return mesh::remove(global, "self", name, args.force);
-        }
         match engine.remove_volume(name) {
             Ok(volume) => {
                 if volume.is_kept() {

@@ -102,6 +102,13 @@ pub enum Error {
         /// The destination of the move or copy.
         to: String,
     },
+    /// The volume stands in for a standby copy.
+    #[error(
+        "volume {name} comes from an unfinished move, and is the standby copy of another node's volume; \
+         `shoal volume export` reads it, and the next standby copy replaces it; if this host has left that mesh, delete {}",
+        marker.display()
+    )]
+    StandIn { name: String, marker: std::path::PathBuf },
     /// An import has ended while it moved its files into the volume.
     #[error(
         "an interrupted import has left a mix of old and new files in volume {name}; repeat the import, or accept the mix: shoal volume adopt {name}"

@@ -252,6 +252,7 @@ impl Containers for Host {
         if let Some(id) = container::overlay::owner_id(&instance.service.spec.template.container) {
             self.disk_shares.admit(&id)?;
         }
+        volumes::end_stand_ins(&self.engine, instance)?;
         let protected = self.files.protect();
         let project = instance.service.spec.project();
         let files = self.files.write(&instance.instance.id, project, files).map_err(HostError::of)?;

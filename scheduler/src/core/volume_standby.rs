@@ -18,6 +18,9 @@ use crate::relocate::{self, SlotWithData};
 use service::{InstanceRow, Ms, NodeId, NodeLiveness, Slot, StandbyCopy, StandbyOrigin, StandbyRow, VolumeHome};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// The problem that a holder publishes if it cannot promote its copy, because that is gone.
+pub const COPY_MISSING: &str = "the copy is missing on its node, so only its home or a backup has the data";
+
 /// The rows about standby copies, and their effects on instances.
 #[derive(Debug, Default)]
 pub(super) struct Standbys {

@@ -245,13 +245,6 @@ pub(super) fn remove(global: &Global, node: &str, volume: &str, force: bool) -> 
     Ok(Some(answer?.subject))
 }
 
-/// Returns true if this host's node runs, and lists `volume` as the copy of an unfinished move.
-pub(super) fn is_copy_of_move(global: &Global, volume: &str) -> bool {
-    let request = request::VolumeList { node: Some("self".to_owned()) };
-    let view = local_client(global).ok().and_then(|client| client.call(&request).ok());
-    view.is_some_and(|view| view.volumes.iter().any(|it| it.volume.name == volume && it.copy_of.is_some()))
-}
-
 /// Tells the mesh that a volume was removed from this host, or prints a warning.
 pub(super) fn forget(global: &Global, volume: &str) {
     if !local_client(global).is_ok_and(|client| client.forget_volume(volume).is_ok())

@@ -419,6 +419,7 @@ impl Volumes {
         if let Some(error) = self.in_transfer(name) {
             return Err(error);
         }
+        self.refuse_stand_in(name)?;
         let _ = fs::remove_file(self.markers.join(name));
         self.unmount(&volume)?;
         let gone = self.data.join(format!(".old-{}", kernel::random::new_id()));
@@ -453,7 +454,7 @@ impl Volumes {
                 }
                 // Skip this volume: since we found it unused, a container has started using it or
                 // another command has removed it.
-                Err(Error::InUse { .. } | Error::NotFound { .. }) => {}
+                Err(Error::InUse { .. } | Error::StandIn { .. } | Error::NotFound { .. }) => {}
                 Err(error) => return Err(error),
             }
         }

@@ -5,6 +5,7 @@
 
 use super::blocks::{self, BLOCK_BYTES, is_large};
 use super::listing::{FileId, Node};
+use super::store::STALE;
 use super::{At, Error, Shadow};
 use std::collections::HashSet;
 use std::fs::{self, File};
@@ -31,7 +32,7 @@ impl Shadow {
         self.damaged.iter().filter(|id| id.0 == root).count()
     }
 
-    /// Reads the parts that are due, and prepares the damaged files for their replacement.
+    /// Reads the parts that are due, and prepares the replacement of damaged and missing files.
     pub(super) fn check(&mut self) -> Result<(), Error> {
         let path = self.path.join(CHECKED);
         let now = kernel::time::now_ms();
@@ -39,6 +40,13 @@ impl Shadow {
         let start = checked.unwrap_or(now).clamp(now.saturating_sub(PERIOD_MS), now);
         let end = now.min(start + STEP_MS_MAX);
         self.damaged = self.find_damage(&(start..end));
+        let present = self.files.present()?;
+        let missing = Vec::from_iter(self.nodes.iter().filter_map(Node::file).filter(|id| !present.contains(id)));
+        if !missing.is_empty() {
+            // Whoever has deleted these has probably deleted from the trees too.
+            self.mark(STALE)?;
+            self.damaged.extend(missing);
+        }
         // After damage, the time stays, so that a transfer that fails does not forget it.
         if self.damaged.is_empty() {
             // If the disk is full, the transfer says so.

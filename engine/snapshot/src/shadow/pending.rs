@@ -79,6 +79,20 @@ pub(super) struct Files {
 }
 
 impl Files {
+    /// Returns true if the shadow has any content, committed or not.
+    pub(super) fn has_any(shadow: &Path) -> Result<bool, Error> {
+        let has_entry = |name| -> Result<bool, Error> {
+            Ok(absent(fs::read_dir(shadow.join(name))).at("list", shadow)?.is_some_and(|mut all| all.next().is_some()))
+        };
+        // A commit moves the files in this direction.
+        Ok(has_entry("pending")? || has_entry("files")?)
+    }
+
+    /// Returns the committed files that exist.
+    pub(super) fn present(&self) -> Result<HashSet<FileId>, Error> {
+        Ok(names(&self.files)?.into_iter().filter(|(_, path)| !is(path, SUMS)).map(|(id, _)| id).collect())
+    }
+
     pub(super) fn new(shadow: &Path) -> Result<Self, Error> {
         let files = shadow.join("files");
         let pending = shadow.join("pending");

@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 const LISTING: &str = "listing";
 const NEXT: &str = "next";
 const TREES: &str = "trees";
-const STALE: &str = "stale";
+pub(super) const STALE: &str = "stale";
 /// Marks a shadow whose files may belong to volumes already, and so must never change.
 const INSTALLING: &str = "installing";
 /// The extension of a shadow that is being removed.
@@ -104,9 +104,12 @@ impl Shadow {
         exists(&path.join(INSTALLING))
     }
 
-    /// Like [`Self::inspect`], but returns `None` if there is no shadow.
+    /// Like [`Self::inspect`], but returns `None` if there is no shadow, or if all its files are gone.
     pub fn find(path: &Path) -> Result<Option<Summary>, Error> {
-        exists(&path.join(LISTING))?.then(|| Self::inspect(path)).transpose()
+        let Some(summary) = exists(&path.join(LISTING))?.then(|| Self::inspect(path)).transpose()? else {
+            return Ok(None);
+        };
+        Ok((summary.bytes == 0 || Files::has_any(path)?).then_some(summary))
     }
 
     /// Reads the summary of the shadow at `path`, also during a transfer.
@@ -222,7 +225,7 @@ impl Shadow {
         self.files.clear()
     }
 
-    fn mark(&self, marker: &str) -> Result<(), Error> {
+    pub(super) fn mark(&self, marker: &str) -> Result<(), Error> {
         File::create(self.path.join(marker)).and_then(|_| sync_folder(&self.path)).at("update", &self.path)
     }
 

@@ -192,6 +192,11 @@ fn damaged_files_are_found_and_sent_again() {
     }
     rig.expect_equal();
     assert_eq!(damaged(), 0);
+
+    rig.sh("rm -r shadows/m/files/* shadows/m/trees/*/*");
+    assert_eq!(Shadow::find(&rig.shadow()).unwrap(), None);
+    rig.send(Pass::Moment);
+    rig.expect_equal();
 }
 
 #[test]

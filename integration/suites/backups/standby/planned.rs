@@ -63,7 +63,7 @@ fn a_reboot_hands_the_replica_over_with_all_its_writes() {
 }
 
 #[test]
-fn the_volume_of_a_cancelled_move_is_kept_and_is_no_standby_once_it_is_mounted() {
+fn the_volume_of_a_cancelled_move_is_protected_and_is_no_standby_after_a_use() {
     let mesh = Mesh::new();
     create(&mesh, "");
     let (home, holder) = write_after_the_copy(&mesh);
@@ -78,16 +78,19 @@ fn the_volume_of_a_cancelled_move_is_kept_and_is_no_standby_once_it_is_mounted()
         let copy = format!("move/{volume}/{}", listed(home)["node"].as_str().expect("an id"));
         let mark = serde_json::json!({"copy": copy, "sum": {"bytes": 0, "digest": ""}});
         std::fs::write(folder.join(volume).join("arrived"), mark.to_string()).expect("the volume exists");
+        std::fs::write(folder.join(volume).join("stand-in"), volume).expect("the volume exists");
     }
     std::fs::remove_dir_all(folder.join(".mirrors")).expect("the copy exists");
 
     assert!(shoal(home, "volume ls").ok().contains(&format!("copy from {}", home.name)), "{}", explained(home));
-    for (node, volume) in [(home, format!("{}:data", holder.name)), (holder, "data".to_owned())] {
-        let refusal = shoal(node, &format!("volume rm {volume}")).run();
+    let mount = format!("run --rm --network none -v data:/data {IMAGE} touch /data/other");
+    for line in [&format!("volume rm {}:data", holder.name), "volume rm data", &mount] {
+        let refusal = shoal(holder, line).run();
         assert!(!refusal.status.success() && refusal.stderr.contains("unfinished move"), "{}", refusal.stderr);
     }
     assert_eq!(listed(home)["standby"]["node"], *holder.name);
-    let _ = shoal(holder, &format!("run --rm --network none -v data:/data {IMAGE} touch /data/other")).ok();
+    std::fs::remove_file(folder.join("data/stand-in")).expect("the marker exists");
+    let _ = shoal(holder, &mount).ok();
     eventually("another node has the standby", 2 * PATIENCE, || {
         listed(home)["standby"]["node"].as_str().filter(|name| *name != holder.name).map(drop)
     });

@@ -56,6 +56,20 @@ fn arrival(volumes: &Volumes, name: &str) -> Result<Option<Arrival>, ::engine::v
     Ok(volumes.arrived(name)?.and_then(|mark| serde_json::from_str(&mark).ok()))
 }
 
+/// Removes a volume that another node has sent, even if it stands in for a standby copy.
+fn remove_copy(volumes: &Volumes, name: &str) -> Result<(), ::engine::volume::Error> {
+    volumes.set_stand_in(name, false).and_then(|()| volumes.remove(name)).map(drop)
+}
+
+/// Lets a replica use the volumes that a move has just brought here, which is their home now.
+pub fn end_stand_ins(engine: &Engine, instance: &InstanceConfig) -> Result<(), HostError> {
+    let mounts = instance.service.spec.template.container.mounts.iter();
+    for mount in mounts.filter(|mount| mount.kind == MountKind::Volume) {
+        engine.volumes().set_stand_in(&instance.filled(&mount.source)?, false).map_err(HostError::of)?;
+    }
+    Ok(())
+}
+
 /// Fails if `mount` names a volume of this host that the project does not own. The spec of its
 /// service does not show that.
 pub(super) fn check_confined(engine: &Engine, mount: &Mount, project_id: &str) -> Result<(), HostError> {
@@ -146,7 +160,7 @@ pub(super) fn with_data(engine: &Engine, before: &mut BTreeSet<String>) -> Resul
 fn discard_arrival(engine: &Engine, volume: &str, copy: Option<&str>) -> Result<(), EngineError> {
     let volumes = engine.volumes();
     match (arrival(&volumes, volume)?, copy) {
-        (Some(arrival), Some(copy)) if arrival.copy == copy => volumes.remove(volume).map(drop)?,
+        (Some(arrival), Some(copy)) if arrival.copy == copy => remove_copy(&volumes, volume)?,
         (Some(arrival), None) if arrival.copy.starts_with(MOVE) => volumes.retire(volume, GIVEN_UP).map(drop)?,
         _ => {}
     }

@@ -3,6 +3,7 @@
 use super::Diagnosis;
 use crate::condition::{Condition, Kind, Severity, SubjectType};
 use crate::core::Known;
+use crate::core::volume_standby::COPY_MISSING;
 use service::{Ms, NodeLiveness, Slot, StandbyPolicy, VolumeHome};
 use std::time::Duration;
 use text::quantity::show_duration;
@@ -65,8 +66,13 @@ impl Diagnosis<'_> {
             let problem = holder.problem.as_deref().or_else(|| is_manual.then_some("its service has no `max_loss`"))?;
             let cause = format!("its standby on {} is not promoted: {problem}", core.name_of(&holder.node));
             let first = if is_alive { "bring the data back on" } else { "wait for" };
-            let remedy =
-                format!("{first} {}, or accept the loss: shoal volume failover {volume}", core.name_of(&home.node));
+            let other = match problem {
+                COPY_MISSING => {
+                    format!("mount the disk of {}, or use a backup: shoal backup ls", core.name_of(&holder.node))
+                }
+                _ => format!("or accept the loss: shoal volume failover {volume}"),
+            };
+            let remedy = format!("{first} {}, {other}", core.name_of(&home.node));
             return Some(about(home, Kind::StandbyNotPromoted, &cause).remedy(&remedy));
         }
         let at = core.name_of(&home.node);

@@ -125,6 +125,7 @@ impl Containers for Adapter {
         let volume = config.mounts.first().map(|mount| mount.source.clone());
         // The real engine writes a record, so it needs a working disk.
         kernel::file::replace(&self.machine.roots.data.join("last-container"), id.as_bytes()).map_err(HostError::of)?;
+        replicas::adapter::volumes::end_stand_ins(&self.engine, instance)?;
         let mount = |name: &String| self.mount(name, &service, &id, owner_id(&config));
         let folder = volume.as_ref().map(mount).transpose().map_err(HostError::of)?;
         let container = Container {

@@ -29,6 +29,9 @@ pub(super) const READING: &str = "reading";
 /// Name of the marker file in a volume that was received from another node and has not been used
 /// yet. The file contains the identifier that the sending node gave to the transferred data.
 const ARRIVED: &str = "arrived";
+/// Name of the marker file in a volume that stands in for a standby copy. It contains the volume's
+/// name, so that a rename ends the protection.
+const STAND_IN: &str = "stand-in";
 /// Name of the marker file in a volume that holds nothing but the files of an unfinished import.
 const PARTIAL: &str = "partial";
 /// Maximum number of directory entries that [`Volumes::usage`] visits. For a larger volume, it
@@ -271,7 +274,29 @@ impl Volumes {
         if let Some(to) = self.read_leaving(name).step(|| format!("read the move marker of volume {name}"))? {
             return Err(Error::Leaving { name: name.to_owned(), to });
         }
+        self.refuse_stand_in(name)?;
         self.remove_marker(name, ARRIVED)
+    }
+
+    /// Keeps containers, imports and removals from a volume that stands in for a standby copy, or
+    /// ends that protection.
+    pub fn set_stand_in(&self, name: &str, is_stand_in: bool) -> Result<(), Error> {
+        let path = self.data.join(name).join(STAND_IN);
+        match (self.is_stand_in(name), is_stand_in) {
+            (false, true) => kernel::file::replace(&path, name.as_bytes()).step(|| format!("write {}", path.display())),
+            (true, false) => self.remove_marker(name, STAND_IN),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns true if [`Self::set_stand_in`] protects the volume.
+    pub fn is_stand_in(&self, name: &str) -> bool {
+        is_name(name) && fs::read_to_string(self.data.join(name).join(STAND_IN)).is_ok_and(|own| own == name)
+    }
+
+    pub(super) fn refuse_stand_in(&self, name: &str) -> Result<(), Error> {
+        let marker = || self.data.join(name).join(STAND_IN);
+        if self.is_stand_in(name) { Err(Error::StandIn { name: name.to_owned(), marker: marker() }) } else { Ok(()) }
     }
 
     pub(super) fn remove_marker(&self, name: &str, marker: &str) -> Result<(), Error> {

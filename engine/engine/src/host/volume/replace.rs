@@ -33,6 +33,7 @@ impl Volumes {
         if let Some(to) = self.leaving(name) {
             return Err(Error::Leaving { name: name.to_owned(), to });
         }
+        self.refuse_stand_in(name)?;
         self.in_transfer(name).map_or(Ok(()), Err)
     }
 

@@ -16,7 +16,7 @@ use host::error::brief;
 use operation::{Call, losses};
 use p2p::mesh::Actor;
 use scheduler::core::Core;
-use scheduler::core::volume_standby::{Promotion, PromotionError, UnfinishedPromotion, promoted};
+use scheduler::core::volume_standby::{COPY_MISSING, Promotion, PromotionError, UnfinishedPromotion, promoted};
 use service::{Ms, NodeId, StandbyCopy, StandbyOrigins, StandbyRow, VolumeHome};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -352,7 +352,7 @@ async fn decide(context: &Context, plan: &Promotion, actor: &Actor, is_bounded: 
     }
     let stored = stored_copy(context, &plan.holder, &plan.copy).await?;
     let Some(stored) = stored.filter(|_| plan.holder.node == node) else {
-        return Err(Declined::of("the copy is missing or unreadable on its node; use a backup: shoal backup restore"));
+        return Err(Declined::of(COPY_MISSING));
     };
     if stored != plan.copy {
         publish(context, &StandbyRow { copy: Some(stored), ..plan.holder.clone() }).await?;

@@ -1,6 +1,6 @@
 //! Sends, stores and installs the [shadows](snapshot::shadow) of volumes.
 
-use super::{Failure, arrival, labels_to_send, reserve, talk};
+use super::{Failure, arrival, labels_to_send, remove_copy, reserve, talk};
 use ::engine::Engine;
 use ::engine::host::volume::Volumes;
 use ::engine::volume::SERVICE;
@@ -212,13 +212,14 @@ fn install(volumes: &Volumes, shadow: Shadow, marks: &[Arrival]) -> Result<(), F
     let About { id, labels } = serde_json::from_value(shadow.summary().about.clone())?;
     let names = names(&id);
     let missing = missing(volumes, &id, marks)?;
+    let is_standby = shadow.summary().is_kept || names.iter().any(|name| volumes.is_stand_in(name));
     Ok(shadow.install(&missing, |index, tree| {
         // A crash must not leave volumes of two attempts, which a promotion would take together.
         for &later in missing.iter().filter(|later| **later > index) {
             if arrival(volumes, names[later])?
                 .is_some_and(|earlier| overrules(&id, names[later], &marks[later], &earlier))
             {
-                volumes.remove(names[later])?;
+                remove_copy(volumes, names[later])?;
             }
         }
         let name = names[index];
@@ -227,10 +228,11 @@ fn install(volumes: &Volumes, shadow: Shadow, marks: &[Arrival]) -> Result<(), F
         // A container may have used the volume while the trees were built.
         expect_replaceable(volumes, &id, name, mark)?;
         if volumes.find(name).is_ok() {
-            volumes.remove(name)?;
+            remove_copy(volumes, name)?;
         }
         let labels = labels.get(index).cloned().unwrap_or_default();
-        Ok(volumes.install_folder(name, &labels, &serde_json::to_string(mark)?, tree)?)
+        volumes.install_folder(name, &labels, &serde_json::to_string(mark)?, tree)?;
+        Ok(volumes.set_stand_in(name, is_standby && mark.copy == copy_id(name, &id.source))?)
     })?)
 }
 
@@ -304,6 +306,11 @@ pub(crate) fn project_shadows(volumes: &Volumes) -> Vec<(String, PathBuf)> {
 pub(super) fn discard(volumes: &Volumes, id: &ShadowId, keep_standby: bool) -> Result<(), Failure> {
     let path = path(volumes, id);
     if !keep_standby {
+        for name in &id.volumes {
+            if arrival(volumes, name)?.is_some_and(|mark| mark.copy == copy_id(name, &id.source)) {
+                volumes.set_stand_in(name, false)?;
+            }
+        }
         Shadow::set_aside(&path)?;
     } else if !Shadow::may_be_kept(&path) && (id.copy_as.is_some() || !Shadow::is_half_installed(&path)?) {
         Shadow::discard(&path)?;
@@ -341,6 +348,12 @@ mod tests {
         from.volumes().set_leaving("data", Some("b")).unwrap();
         transfer(&from, &to, &id, ShadowPass::Final([("data".to_owned(), copy_id("data", &id.source))].into()))
             .unwrap();
+        let refusals = [
+            to.volumes().remove("data").map(drop),
+            to.volumes().obtain("data", &BTreeMap::new(), "container").map(drop),
+            to.volumes().import("data", &[0; 1_024][..]),
+        ];
+        assert!(refusals.iter().all(|result| matches!(result, Err(::engine::volume::Error::StandIn { .. }))));
         install_standby(&to, &id).unwrap();
         // The next copy has begun.
         transfer(&from, &to, &id, ShadowPass::Live).unwrap();
@@ -385,6 +398,9 @@ mod tests {
         transfer(&from, &to, &id, ShadowPass::Live).unwrap();
         install_standby(&to, &id).unwrap();
         assert_eq!(["data", "logs"].map(|name| std::fs::read_to_string(file(&to, name)).unwrap()), ["data", "logs"]);
+        to.volumes().set_stand_in("logs", true).unwrap();
+        discard(&to.volumes(), &id, false).unwrap();
+        to.volumes().remove("logs").expect("the end of a standby releases its volumes");
     }
 
     #[test]
