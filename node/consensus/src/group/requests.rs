@@ -15,6 +15,19 @@ use crate::{Error, NodeId};
 /// The time after which a request is sent again, because the leader may have died.
 const ATTEMPT_WITHIN: Duration = Duration::from_secs(2);
 
+/// Updates the node's idea of the leader when a request ends. That includes a request that is
+/// dropped, because a caller with less patience than [`ATTEMPT_WITHIN`] never sees one fail.
+struct Attempt<'a> {
+    node: &'a Node,
+    answered_by: Option<NodeId>,
+}
+
+impl Drop for Attempt<'_> {
+    fn drop(&mut self) {
+        *locked(&self.node.leader) = self.answered_by;
+    }
+}
+
 impl Node {
     /// Returns the leader's answer. It repeats the request as often as needed.
     pub(crate) fn ask(self: &Arc<Self>, ask: Ask) -> BoxFuture<'_, Result<Reply, Error>> {
@@ -66,9 +79,10 @@ impl Node {
         let _slot = slots.acquire().await.ok()?;
         // Even a refusal proves nothing, because the mesh may have delivered the call twice.
         *is_sent = true;
+        let mut attempt = Attempt { node: self, answered_by: None };
         let reply = self.call(leader, Request::Leader { group, ask }, ATTEMPT_WITHIN).await;
         let reply = reply.filter(|reply| !matches!(reply, Reply::Known(_)));
-        *locked(&self.leader) = reply.as_ref().map(|_| leader);
+        attempt.answered_by = reply.as_ref().map(|_| leader);
         reply
     }
 

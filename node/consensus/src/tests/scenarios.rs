@@ -49,6 +49,20 @@ async fn reading_forms_no_group_and_a_watcher_wakes_at_the_first_write() {
     }
 }
 
+/// The holder of a short lease gives each renewal only a second.
+#[tokio::test(start_paused = true)]
+async fn a_node_without_a_vote_finds_the_next_leader_with_impatient_requests() {
+    let (world, voters) = formed(4, 3).await;
+    let group = world.group(spare(&voters));
+    let (command, lease) = claim("a", SessionId([1; 16]), seconds(90));
+    group.apply(command).await.unwrap();
+    world.isolate(&voters[..1]);
+    let began = Instant::now();
+    while timeout(seconds(1), group.renew(&lease)).await != Ok(Ok(true)) {
+        assert!(began.elapsed() < seconds(6), "the node still asks the former leader");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_side_that_admits_nodes_cannot_form_a_second_group() {
     let world = World::new(0, 3).await;
