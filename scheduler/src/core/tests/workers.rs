@@ -73,6 +73,15 @@ fn a_worker_runs_what_it_is_given_and_sees_nothing_else() {
 }
 
 #[test]
+fn a_worker_learns_that_an_instance_has_a_lease_but_not_its_token() {
+    let mut sim = mesh();
+    let lease = |token| Some(Box::new(service::InstanceLease { time_ms: 15_000, token, waits_for: None }));
+    let row = InstanceRow { lease: lease(Some(7)), ..running(&sim, "db-id").remove(0) };
+    sim.broadcast(|_| Event::Instance(Box::new(row.clone())));
+    assert_eq!(member(&sim).handout(&id(WORKER)).unwrap().instances[0].lease, lease(None));
+}
+
+#[test]
 fn false_instances_get_neither_traffic_nor_secrets() {
     let mut sim = mesh();
     let db = running(&sim, "db-id").remove(0);

@@ -1,7 +1,7 @@
 //! Selects the part of the scheduler's state that a worker may see.
 
 use crate::core::{Core, Known};
-use service::{Assignment, InstanceRow, NodeId, RolloutRow, ServiceRow, WorkerRow};
+use service::{Assignment, InstanceLease, InstanceRow, NodeId, RolloutRow, ServiceRow, WorkerRow};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -100,7 +100,11 @@ fn shown(row: &InstanceRow, revision: String) -> InstanceRow {
         message: String::new(),
         last_log: None,
         handover: None,
-        lease: None,
+        // After a change of the class, a worker's instance must wait for the end of this one.
+        lease: row
+            .lease
+            .as_ref()
+            .map(|lease| Box::new(InstanceLease { time_ms: lease.time_ms, token: None, waits_for: None })),
         extra: BTreeMap::new(),
         ..row.clone()
     }
