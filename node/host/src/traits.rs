@@ -305,8 +305,8 @@ pub trait Volumes: StandbyVolumes {
     ) -> Result<snapshot::shadow::Sent, HostError>;
     /// Returns the shadows that this host stores.
     fn shadows(&self) -> Vec<ShadowSeen>;
-    /// Returns [`ShadowSeen::as_of_ms`] of one shadow, or `None` if that is missing or may have been
-    /// changed. Unlike [`Self::shadows`], it fails for one that cannot be read.
+    /// Returns [`ShadowSeen::as_of_ms`] of one shadow, or `None` if that is missing or may have
+    /// been changed. Unlike [`Self::shadows`], it fails for one that cannot be read.
     fn shadow_moment(&self, id: &ShadowId) -> Result<Option<service::Ms>, HostError>;
     /// Turns a complete shadow into volumes, and renames other volumes of their names.
     fn install_shadow(&self, id: &ShadowId) -> Result<(), HostError>;

@@ -104,7 +104,7 @@ impl Shadow {
         exists(&path.join(INSTALLING))
     }
 
-    /// Like [`Self::inspect`], but returns `None` if there is no shadow, or if all its files are gone.
+    /// Like [`Self::inspect`], but returns `None` if the shadow or all its files are gone.
     pub fn find(path: &Path) -> Result<Option<Summary>, Error> {
         let Some(summary) = exists(&path.join(LISTING))?.then(|| Self::inspect(path)).transpose()? else {
             return Ok(None);

@@ -17,7 +17,7 @@ pub enum NameError {
     Invalid { name: String },
     /// A new service cannot have a dot in its name.
     #[error(
-        "{name:?} is not a name for a new service (letters, digits, - and _ between letters or digits, at limit 63; a dot would \
+        "{name:?} is not a name for a new service (letters, digits, - and _ between letters or digits, at most 63; a dot would \
          shadow a public DNS name)"
     )]
     Dotted { name: String },
