@@ -359,7 +359,7 @@ pub struct ShadowSeen {
     pub as_of_ms: Option<service::Ms>,
     /// False if the shadow only serves a move or a copy.
     pub is_standby: bool,
-    /// The size of the files.
+    /// The size of the files, with those of an unfinished transfer.
     pub bytes: u64,
 }
 

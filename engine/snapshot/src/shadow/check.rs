@@ -5,7 +5,7 @@
 
 use super::blocks::{self, BLOCK_BYTES, is_large};
 use super::listing::{FileId, Node};
-use super::store::STALE;
+use super::store::{INCOMPLETE, STALE};
 use super::{At, Error, Shadow};
 use std::collections::HashSet;
 use std::fs::{self, File};
@@ -43,7 +43,8 @@ impl Shadow {
         let present = self.files.present()?;
         let missing = Vec::from_iter(self.nodes.iter().filter_map(Node::file).filter(|id| !present.contains(id)));
         if !missing.is_empty() {
-            // Whoever has deleted these has probably deleted from the trees too.
+            self.mark(INCOMPLETE)?;
+            // The trees have probably lost these files too.
             self.mark(STALE)?;
             self.damaged.extend(missing);
         }

@@ -23,6 +23,8 @@ const LISTING: &str = "listing";
 const NEXT: &str = "next";
 const TREES: &str = "trees";
 pub(super) const STALE: &str = "stale";
+/// Marks a shadow that has lost files, until the next commit.
+pub(super) const INCOMPLETE: &str = "incomplete";
 /// Marks a shadow whose files may belong to volumes already, and so must never change.
 const INSTALLING: &str = "installing";
 /// The extension of a shadow that is being removed.
@@ -82,6 +84,13 @@ impl Shadow {
         Self { share, ..self }
     }
 
+    /// With `is_kept`, the next commit makes the shadow a kept one, whatever its sender says.
+    #[must_use]
+    pub fn kept_if(mut self, is_kept: bool) -> Self {
+        self.summary.is_kept |= is_kept;
+        self
+    }
+
     /// Opens the shadow at `path`, if there is one.
     pub fn open(path: &Path) -> Result<Option<Self>, Error> {
         let Some(lock) = lock(path, LOCK_WITHIN)? else { return Ok(None) };
@@ -104,12 +113,20 @@ impl Shadow {
         exists(&path.join(INSTALLING))
     }
 
-    /// Like [`Self::inspect`], but returns `None` if the shadow or all its files are gone.
+    /// Like [`Self::inspect`], but returns `None` if the shadow or all its files are gone, or if a
+    /// transfer has missed a file and has not replaced it.
     pub fn find(path: &Path) -> Result<Option<Summary>, Error> {
-        let Some(summary) = exists(&path.join(LISTING))?.then(|| Self::inspect(path)).transpose()? else {
+        if !exists(&path.join(LISTING))? || exists(&path.join(INCOMPLETE))? {
             return Ok(None);
-        };
+        }
+        let summary = Self::inspect(path)?;
         Ok((summary.bytes == 0 || Files::has_any(path)?).then_some(summary))
+    }
+
+    /// Returns the space that an unfinished transfer takes in the shadow at `path`, in bytes.
+    pub fn pending_bytes(path: &Path) -> u64 {
+        let files = fs::read_dir(path.join("pending")).into_iter().flatten().flatten();
+        files.filter_map(|file| file.metadata().ok()).map(|found| found.blocks() * 512).sum()
     }
 
     /// Reads the summary of the shadow at `path`, also during a transfer.
@@ -206,7 +223,7 @@ impl Shadow {
         (self.summary, self.nodes) = (summary, nodes);
         let patched = changed.iter().copied().filter(|id| self.files.upcoming(*id) == self.files.committed(*id));
         self.apply(&patched.collect())?;
-        kernel::file::remove(&self.path.join(STALE)).at("update", &self.path)
+        [INCOMPLETE, STALE].iter().try_for_each(|it| kernel::file::remove(&self.path.join(it))).at("update", &self.path)
     }
 
     /// Puts the committed files in place. Writing changes the attributes of the `patched` files, so

@@ -200,6 +200,18 @@ fn damaged_files_are_found_and_sent_again() {
 }
 
 #[test]
+fn a_shadow_that_misses_a_file_is_no_copy_until_its_next_commit() {
+    let rig = Rig::new("head -c 1M /dev/urandom > a/big; echo 1 > b/small");
+    rig.send(Pass::Moment);
+    rig.sh("rm shadows/m/files/0-*");
+    assert!(rig.cut(Pass::Moment, BLOCK).is_err());
+    assert_eq!(Shadow::find(&rig.shadow()).unwrap(), None);
+    rig.send(Pass::Moment);
+    assert!(Shadow::find(&rig.shadow()).unwrap().is_some());
+    rig.expect_equal();
+}
+
+#[test]
 fn a_commit_is_completed_after_a_crash_and_void_before_it() {
     for is_committed in [false, true] {
         let rig = Rig::new("head -c 1M /dev/urandom > a/big; echo 1 > b/small; echo 1 > b/gone");

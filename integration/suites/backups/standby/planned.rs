@@ -88,6 +88,12 @@ fn the_volume_of_a_cancelled_move_is_protected_and_is_no_standby_after_a_use() {
         let refusal = shoal(holder, line).run();
         assert!(!refusal.status.success() && refusal.stderr.contains("unfinished move"), "{}", refusal.stderr);
     }
+    let place = format!("--mode global --constraint node.name=={} --mount source=data,target=/data", holder.name);
+    let _ = shoal(home, &format!("service create --name agent --detach {place} {IMAGE} sleep 1000")).ok();
+    eventually("a global service is refused too", PATIENCE, || {
+        shoal(home, "service ps --no-trunc agent").ok().contains("unfinished move").then_some(())
+    });
+    let _ = shoal(home, "service rm agent").ok();
     assert_eq!(listed(home)["standby"]["node"], *holder.name);
     std::fs::remove_file(folder.join("data/stand-in")).expect("the marker exists");
     let _ = shoal(holder, &mount).ok();

@@ -58,14 +58,15 @@ fn arrival(volumes: &Volumes, name: &str) -> Result<Option<Arrival>, ::engine::v
 
 /// Removes a volume that another node has sent, even if it stands in for a standby copy.
 fn remove_copy(volumes: &Volumes, name: &str) -> Result<(), ::engine::volume::Error> {
-    volumes.set_stand_in(name, false).and_then(|()| volumes.remove(name)).map(drop)
+    volumes.end_stand_in(name).and_then(|()| volumes.remove(name)).map(drop)
 }
 
-/// Lets a replica use the volumes that a move has just brought here, which is their home now.
+/// Lets a replica use the volumes that a move has just brought here, which is their home now. A
+/// global service has no homes, so it gets no volume that stands in for a standby copy.
 pub fn end_stand_ins(engine: &Engine, instance: &InstanceConfig) -> Result<(), HostError> {
-    let mounts = instance.service.spec.template.container.mounts.iter();
-    for mount in mounts.filter(|mount| mount.kind == MountKind::Volume) {
-        engine.volumes().set_stand_in(&instance.filled(&mount.source)?, false).map_err(HostError::of)?;
+    let row = &instance.instance;
+    for kept in scheduler::home::kept(&instance.service.spec, &row.service_id, &row.slot) {
+        engine.volumes().end_stand_in(&instance.filled(&kept.mount.source)?).map_err(HostError::of)?;
     }
     Ok(())
 }

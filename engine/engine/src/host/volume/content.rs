@@ -196,16 +196,20 @@ impl Volumes {
     }
 
     /// Like [`Self::install`], but takes the content by renaming the durable directory `content`,
-    /// which must be below [`Self::shadows`].
+    /// which must be below [`Self::shadows`]. See also [`Self::is_stand_in`].
     pub fn install_folder(
         &self,
         name: &str,
         labels: &BTreeMap<String, String>,
         mark: &str,
         content: &Path,
+        is_stand_in: bool,
     ) -> Result<(), Error> {
         check_name(name)?;
         self.write_new(&self.described(name, labels, &BTreeMap::new(), ""), |draft| {
+            if is_stand_in {
+                kernel::file::replace(&draft.join(STAND_IN), name.as_bytes())?;
+            }
             fs::write(draft.join(ARRIVED), mark)?;
             fs::rename(content, draft.join("_data"))?;
             File::open(draft.join(ARRIVED))?.sync_all()
@@ -278,18 +282,13 @@ impl Volumes {
         self.remove_marker(name, ARRIVED)
     }
 
-    /// Keeps containers, imports and removals from a volume that stands in for a standby copy, or
-    /// ends that protection.
-    pub fn set_stand_in(&self, name: &str, is_stand_in: bool) -> Result<(), Error> {
-        let path = self.data.join(name).join(STAND_IN);
-        match (self.is_stand_in(name), is_stand_in) {
-            (false, true) => kernel::file::replace(&path, name.as_bytes()).step(|| format!("write {}", path.display())),
-            (true, false) => self.remove_marker(name, STAND_IN),
-            _ => Ok(()),
-        }
+    /// Ends the protection of a volume that stands in for a standby copy, if it has that.
+    pub fn end_stand_in(&self, name: &str) -> Result<(), Error> {
+        if self.is_stand_in(name) { self.remove_marker(name, STAND_IN) } else { Ok(()) }
     }
 
-    /// Returns true if [`Self::set_stand_in`] protects the volume.
+    /// Returns true if the volume stands in for a standby copy. It then refuses containers, imports
+    /// and its removal.
     pub fn is_stand_in(&self, name: &str) -> bool {
         is_name(name) && fs::read_to_string(self.data.join(name).join(STAND_IN)).is_ok_and(|own| own == name)
     }

@@ -76,7 +76,7 @@ pub(super) async fn begin(
     Ok(StandbyCopy { origins, as_of_ms, uptime_ms: uptime_ms(), boot: boot().to_owned(), ..StandbyCopy::default() })
 }
 
-/// Removes the volumes of a cancelled move if they leave no space for the next copy of `row`.
+/// Removes the volumes of a cancelled move if the next copy of `row` fits only without them.
 /// Returns true if this node then has no copy.
 async fn make_space(context: &Context, row: &StandbyRow) -> Result<bool, Declined> {
     let volumes = &context.storage.volumes;
@@ -85,16 +85,20 @@ async fn make_space(context: &Context, row: &StandbyRow) -> Result<bool, Decline
         let status = volumes.status(&row.node, volume, &row.home).await.map_err(Declined::of)?;
         arrived.extend(status.has_arrived.then_some(status));
     }
-    let shadows = volumes.shadows(&row.node).await.map_err(Declined::of)?;
-    let received = shadows.iter().find(|shadow| shadow.id == shadow_id(row)).map_or(0, |shadow| shadow.bytes);
-    let bytes = arrived.iter().map(|status| status.bytes).sum::<u64>().saturating_sub(received);
-    if arrived.iter().all(|status| status.free_bytes >= bytes) {
+    let Some(free) = arrived.first().map(|status| status.free_bytes) else { return Ok(false) };
+    let needed = super::renewal::bytes_to_send(context, row, &row.node).await?;
+    if !makes_space(arrived.iter().map(|status| status.bytes).sum(), needed, free) {
         return Ok(false);
     }
     for volume in row.volumes.keys() {
         remove_arrival(volumes, volume, &row.home).await.map_err(Declined::of)?;
     }
     Ok(stored_copy(context, row, &StandbyCopy::default()).await?.is_none())
+}
+
+/// Returns true if `needed` bytes fit after the deletion of `freed` bytes, and not before.
+fn makes_space(freed: u64, needed: u64, free: u64) -> bool {
+    free < needed && needed <= free.saturating_add(freed)
 }
 
 /// Publishes a complete copy.
@@ -303,10 +307,12 @@ async fn promote_if_due(
             decided.err().map(|error| error.to_string())
         }
     };
-    match problem.is_some() || row.problem.is_some() {
-        true => publish(context, &StandbyRow { problem: problem.map(|text| brief(&text)), ..row }).await,
-        false => Ok(()),
+    if problem.is_none() && row.problem.is_none() {
+        return Ok(());
     }
+    // The attempt may have corrected the age of the copy.
+    let row = stored_row(context, &row).await?.unwrap_or(row);
+    publish(context, &StandbyRow { problem: problem.map(|text| brief(&text)), ..row }).await
 }
 
 /// Promotes this node's copy of a volume. Succeeds if that has already happened.
@@ -454,4 +460,14 @@ async fn finish(
     }
     losses::record(context, &loss).await.map_err(Declined::of)?;
     remove(context, &row).await.map(|()| true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_only_copy_is_deleted_neither_without_need_nor_in_vain() {
+        assert_eq!([50, 51, 110, 111].map(|needed| makes_space(60, needed, 50)), [false, true, true, false]);
+    }
 }

@@ -238,21 +238,29 @@ async fn begin(
     }
 }
 
-/// Fails if `target` has no space for the part of the volumes that it lacks.
-async fn check_space(context: &Context, row: &StandbyRow, target: &NodeId) -> Result<(), Declined> {
+/// Returns the size of the part of the volumes that the shadow on `target` lacks.
+pub(super) async fn bytes_to_send(context: &Context, row: &StandbyRow, target: &NodeId) -> Result<u64, Declined> {
     let shadows = context.storage.volumes.shadows(target).await.map_err(Declined::of)?;
-    let mut stored = shadows.iter().find(|shadow| shadow.id == super::shadow_id(row)).map_or(0, |shadow| shadow.bytes);
+    let stored = shadows.iter().find(|shadow| shadow.id == super::shadow_id(row)).map_or(0, |shadow| shadow.bytes);
     let mut bytes = 0u64;
     for volume in row.volumes.keys() {
         let status = context.storage.volumes.status(&row.home, volume, &row.home).await.map_err(Declined::of)?;
         bytes = bytes.saturating_add(status.bytes);
+    }
+    Ok(bytes.saturating_sub(stored))
+}
+
+/// Fails if `target` has no space for the part of the volumes that it lacks.
+async fn check_space(context: &Context, row: &StandbyRow, target: &NodeId) -> Result<(), Declined> {
+    let bytes = bytes_to_send(context, row, target).await?;
+    let mut free = context.storage.volumes.status(target, "", &row.home).await.map_err(Declined::of)?.free_bytes;
+    for volume in row.volumes.keys() {
         // If necessary, the target deletes the volume that a cancelled move has left.
         let there = context.storage.volumes.status(target, volume, &row.home).await.map_err(Declined::of)?;
-        stored = stored.saturating_add(if there.has_arrived { there.bytes } else { 0 });
+        free = free.saturating_add(if there.has_arrived { there.bytes } else { 0 });
     }
-    let free = context.storage.volumes.status(target, "", &row.home).await.map_err(Declined::of)?.free_bytes;
     let [needed, shown] = [bytes, free].map(text::quantity::show_total);
-    match bytes.saturating_sub(stored) <= free {
+    match bytes <= free {
         true => Ok(()),
         false => Err(Declined::Unsuitable(format!("its disk has space for {shown}, not for {needed}"))),
     }

@@ -144,7 +144,10 @@ pub(super) fn receive(
         install(volumes, standby, &Vec::from_iter(id.volumes.iter().map(String::as_str).map(mark)))?;
     }
     let share = volumes.memory_share(&labels)?;
-    let shadow = Shadow::create(&path, count, serde_json::to_value(About { id: id.clone(), labels })?)?.within(share);
+    // The last pass of a second move replaces the volumes that stand in for the standby.
+    let is_standby = marks.is_some() && names(&id).iter().any(|name| volumes.is_stand_in(name));
+    let about = serde_json::to_value(About { id: id.clone(), labels })?;
+    let shadow = Shadow::create(&path, count, about)?.within(share).kept_if(is_standby);
     let free = shadow::receivable_bytes(&rustix::fs::statvfs(&path)?);
     if bytes > free && bytes - free > kernel::file::folder_bytes(&path) {
         return Err(
@@ -212,7 +215,7 @@ fn install(volumes: &Volumes, shadow: Shadow, marks: &[Arrival]) -> Result<(), F
     let About { id, labels } = serde_json::from_value(shadow.summary().about.clone())?;
     let names = names(&id);
     let missing = missing(volumes, &id, marks)?;
-    let is_standby = shadow.summary().is_kept || names.iter().any(|name| volumes.is_stand_in(name));
+    let is_standby = shadow.summary().is_kept;
     Ok(shadow.install(&missing, |index, tree| {
         // A crash must not leave volumes of two attempts, which a promotion would take together.
         for &later in missing.iter().filter(|later| **later > index) {
@@ -231,8 +234,8 @@ fn install(volumes: &Volumes, shadow: Shadow, marks: &[Arrival]) -> Result<(), F
             remove_copy(volumes, name)?;
         }
         let labels = labels.get(index).cloned().unwrap_or_default();
-        volumes.install_folder(name, &labels, &serde_json::to_string(mark)?, tree)?;
-        Ok(volumes.set_stand_in(name, is_standby && mark.copy == copy_id(name, &id.source))?)
+        let is_stand_in = is_standby && mark.copy == copy_id(name, &id.source);
+        Ok(volumes.install_folder(name, &labels, &serde_json::to_string(mark)?, tree, is_stand_in)?)
     })?)
 }
 
@@ -286,9 +289,10 @@ pub(super) fn moment(volumes: &Volumes, id: &ShadowId) -> Result<Option<u64>, Fa
 }
 
 pub(super) fn list(volumes: &Volumes) -> Vec<ShadowSeen> {
-    let seen = |(_, found): (PathBuf, shadow::Summary)| {
+    let seen = |(path, found): (PathBuf, shadow::Summary)| {
         let About { id, .. } = serde_json::from_value(found.about).ok()?;
-        Some(ShadowSeen { id, as_of_ms: found.as_of_ms, is_standby: found.is_kept, bytes: found.bytes })
+        let bytes = found.bytes + Shadow::pending_bytes(&path);
+        Some(ShadowSeen { id, as_of_ms: found.as_of_ms, is_standby: found.is_kept, bytes })
     };
     Shadow::list(&volumes.shadows()).into_iter().filter_map(seen).collect()
 }
@@ -308,11 +312,11 @@ pub(super) fn discard(volumes: &Volumes, id: &ShadowId, keep_standby: bool) -> R
     if !keep_standby {
         for name in &id.volumes {
             if arrival(volumes, name)?.is_some_and(|mark| mark.copy == copy_id(name, &id.source)) {
-                volumes.set_stand_in(name, false)?;
+                volumes.end_stand_in(name)?;
             }
         }
         Shadow::set_aside(&path)?;
-    } else if !Shadow::may_be_kept(&path) && (id.copy_as.is_some() || !Shadow::is_half_installed(&path)?) {
+    } else if !Shadow::may_be_kept(&path) {
         Shadow::discard(&path)?;
     }
     Ok(())
@@ -379,17 +383,16 @@ mod tests {
             std::fs::write(file(&from, name), name).unwrap();
         }
         transfer(&from, &to, &id, ShadowPass::Standby).unwrap();
-        // The shadow of a second move is not kept, but has replaced the volumes of the first.
         let listing = path(&to.volumes(), &id).join("listing");
         let text = std::fs::read_to_string(&listing).unwrap();
         std::fs::write(&listing, "damaged").unwrap();
         moment(&to.volumes(), &id).unwrap_err();
-        std::fs::write(&listing, text.replace(r#""is_kept":true"#, r#""is_kept":false"#)).unwrap();
+        std::fs::write(&listing, text).unwrap();
         let mark = Arrival { copy: copy_id("data", &id.source), sum: Sum { bytes: 0, digest: "held".to_owned() } };
         let mark = serde_json::to_string(&mark).unwrap();
         let shadow = Shadow::open(&path(&to.volumes(), &id)).unwrap().unwrap();
         let only_first = |index, tree: &std::path::Path| match index {
-            0 => Ok(to.volumes().install_folder("data", &BTreeMap::new(), &mark, tree)?),
+            0 => Ok(to.volumes().install_folder("data", &BTreeMap::new(), &mark, tree, true)?),
             _ => Err("the power fails".into()),
         };
         shadow.install(&[0, 1], only_first).unwrap_err();
@@ -398,7 +401,12 @@ mod tests {
         transfer(&from, &to, &id, ShadowPass::Live).unwrap();
         install_standby(&to, &id).unwrap();
         assert_eq!(["data", "logs"].map(|name| std::fs::read_to_string(file(&to, name)).unwrap()), ["data", "logs"]);
-        to.volumes().set_stand_in("logs", true).unwrap();
+
+        // A second move replaces both volumes, and they still stand in for the standby.
+        id.volumes.iter().for_each(|name| from.volumes().set_leaving(name, Some("b")).unwrap());
+        let ids = id.volumes.iter().map(|name| (name.clone(), copy_id(name, &id.source))).collect();
+        transfer(&from, &to, &id, ShadowPass::Final(ids)).unwrap();
+        assert!(id.volumes.iter().all(|name| to.volumes().is_stand_in(name)));
         discard(&to.volumes(), &id, false).unwrap();
         to.volumes().remove("logs").expect("the end of a standby releases its volumes");
     }
