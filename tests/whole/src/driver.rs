@@ -3,7 +3,9 @@
 use crate::Arguments;
 use crate::mesh::REGISTRIES;
 use crate::plan::{Setup, Step};
+use clap::ValueEnum as _;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
+use scheduler::condition::Kind;
 use std::collections::BTreeSet;
 use std::io::{self, BufRead as _, BufReader};
 use std::path::Path;
@@ -66,6 +68,8 @@ impl Run {
         command.envs(["SHOAL_MONITOR", "SHOAL_RUNTIME", "SHOAL_BACKUP"].map(|name| (name, "/absent")));
         command.arg("--inside").arg(&top).args(case.flags().split(' '));
         command.args(arguments.log.iter().flat_map(|level| ["--log", level.as_str()]));
+        let contract = arguments.contract.and_then(|contract| contract.to_possible_value());
+        command.args(contract.iter().flat_map(|contract| ["--contract", contract.get_name()]));
         let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn()?;
         let mut text = String::new();
         for line in BufReader::new(child.stdout.take().expect("it is piped")).lines() {
@@ -198,7 +202,9 @@ pub(crate) fn run(arguments: &Arguments) -> io::Result<bool> {
         workers.into_iter().try_for_each(|worker| worker.join().expect("a worker does not panic"))
     })?;
     let Totals { seeds, steps, failed, kinds } = totals.into_inner().expect("a worker does not panic");
-    println!("{KINDS}{}", Vec::from_iter(kinds).join(" "));
+    let all = (0..).map_while(Kind::from_repr).filter(|kind| *kind != Kind::Other).map(|kind| kind.to_string());
+    let absent = Vec::from_iter(all.filter(|kind| !kinds.contains(kind)));
+    println!("{} kinds of conditions were raised, and these were not: {}", kinds.len(), absent.join(" "));
     println!("{seeds} seeds from {} with {steps} steps: {failed} failed", arguments.from);
     Ok(failed == 0)
 }

@@ -5,6 +5,7 @@
 // The futures of operations nest deeply.
 #![recursion_limit = "256"]
 
+mod contract;
 mod driver;
 mod machine;
 mod mesh;
@@ -58,6 +59,12 @@ struct Arguments {
     /// Also print the nodes' logs up to this level
     #[arg(long)]
     log: Option<tracing::Level>,
+    /// Print how the model of the engine or of a disk behaves
+    #[arg(long, requires = "seed")]
+    contract: Option<contract::Contract>,
+    /// Print that for the real ones of the host with this root; needs root
+    #[arg(long, requires = "contract")]
+    real: Option<PathBuf>,
     /// Be the process of one seed, and keep the hosts' files in this folder
     #[arg(long, hide = true, requires = "seed")]
     inside: Option<PathBuf>,
@@ -75,6 +82,9 @@ pub fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let result = match arguments.inside.as_deref().zip(arguments.seed) {
         Some((top, seed)) => simulate(&arguments, top, seed),
+        None if let Some((contract, root)) = arguments.contract.zip(arguments.real.as_deref()) => {
+            contract.on_host(root).map(|()| true)
+        }
         None => driver::run(&arguments),
     };
     let has_passed = result.inspect_err(|error| eprintln!("failed to run the simulator: {error}"));
@@ -99,6 +109,10 @@ fn simulate(arguments: &Arguments, top: &Path, seed: u64) -> std::io::Result<boo
     drop(tokio::runtime::Builder::new_current_thread().enable_all().build()?);
     rayon::ThreadPoolBuilder::new().num_threads(POOL_THREADS).build_global().map_err(std::io::Error::other)?;
 
+    if let Some(contract) = arguments.contract {
+        contract.on_model(top)?;
+        os::exit(driver::PASSED);
+    }
     let mut kinds = Vec::new();
     let result = Operator::set_up(mesh::Mesh::new(top, &setup, arguments.log), setup).and_then(|mut operator| {
         let result = arguments.steps.iter().try_for_each(|step| operator.run(step)).and_then(|()| operator.finish());

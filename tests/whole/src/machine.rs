@@ -13,9 +13,12 @@ use engine::container::lease::{self, Phase, Term};
 use host::traits::ContainersChanged;
 use kernel::sync::locked;
 use kernel::time::since_boot;
-use scheduler::workload::Observed;
-use std::collections::BTreeMap;
+use scheduler::condition::Kind;
+use scheduler::workload::{Observed, RunDetails};
+use service::Slot;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write as _};
+use std::net::IpAddr;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -37,22 +40,36 @@ pub(crate) struct Records {
     pub(crate) acknowledged: BTreeMap<u64, Duration>,
     /// The host and the time of the last commit.
     last_commit: Option<(usize, Duration)>,
-    /// The number of containers that each service has started.
-    pub(crate) starts: BTreeMap<String, u32>,
+    /// Each container as it has started, with its host.
+    pub(crate) starts: Vec<(usize, Container)>,
+    /// The time at which each instance has ended, unless it has ended with its host's power.
+    pub(crate) ends: BTreeMap<String, Duration>,
+    /// The instances that have exited with code 0 by themselves.
+    successes: BTreeSet<String>,
+}
+
+impl Records {
+    /// Returns the containers of a job that have succeeded.
+    pub(crate) fn succeeded(&self, job: &str) -> impl Iterator<Item = &Container> {
+        let all = self.starts.iter().map(|(_, container)| container);
+        all.filter(move |container| container.service == job && self.successes.contains(&container.instance))
+    }
 }
 
 #[derive(Debug, Clone)]
 pub(crate) struct Container {
     node: String,
-    instance: String,
+    pub(crate) instance: String,
     pub(crate) service: String,
+    pub(crate) slot: Slot,
     pub(crate) image: String,
+    address: Option<IpAddr>,
     /// Its variables, and the contents of its secrets and configs by their names.
     pub(crate) values: BTreeMap<String, String>,
     pub(crate) volume: Option<String>,
-    lease: Option<String>,
+    pub(crate) lease: Option<String>,
     is_job: bool,
-    started: Duration,
+    pub(crate) started: Duration,
     pub(crate) health: HealthStatus,
     /// The way in which it has ended.
     end: Option<Observed>,
@@ -65,6 +82,8 @@ struct State {
     watcher: Option<ContainersChanged>,
     /// The process that stands for all containers and their monitors.
     process: os::Pid,
+    /// The condition that the engine gives cause for.
+    defect: Option<Kind>,
 }
 
 /// No thread waits while it has locked the state, so a killed one never holds that lock.
@@ -80,6 +99,20 @@ impl Container {
         self.end.is_none()
     }
 
+    fn release(&self) -> &str {
+        self.values.get("RELEASE").map_or("good", String::as_str)
+    }
+
+    fn details(&self) -> RunDetails {
+        let oom_kills = u64::from(self.release() == "hungry");
+        RunDetails { oom_kills, listening: (self.release() == "deaf").then(BTreeSet::new), ..RunDetails::default() }
+    }
+
+    /// Returns the time of an end that is noticed at `now`. The guard of a lease does not wait.
+    fn ended(&self, now: Duration, leases: &BTreeMap<String, Term>) -> Duration {
+        self.lease.as_ref().and_then(|name| leases.get(name)).map_or(now, |term| term.end.min(now))
+    }
+
     /// Moves on to the time `now`. Returns true if that changes anything.
     fn advance(&mut self, now: Duration, leases: &BTreeMap<String, Term>, reaches_database: bool) -> bool {
         let exit = |code| Some(Observed::Ended { code: Some(code), message: String::new() });
@@ -91,9 +124,9 @@ impl Container {
         } else if self.health != HealthStatus::Starting || now < self.started + START_TIME {
             return false;
         } else {
-            match (self.values.get("RELEASE").map_or("good", String::as_str), self.is_job) {
+            match (self.release(), self.is_job) {
                 ("crashing", false) | ("bad-migration", true) => self.end = exit(1),
-                ("unready", false) => return false,
+                ("unready", false) | ("endless", true) => return false,
                 (_, true) if reaches_database || !self.values.contains_key("DATABASE") => self.end = exit(0),
                 (_, true) if now < self.started + CONNECT_WITHIN => return false,
                 (_, true) => self.end = exit(1),
@@ -145,6 +178,14 @@ impl Machine {
         locked(&self.state).containers = containers;
     }
 
+    pub(crate) fn set_defect(&self, defect: Option<Kind>) {
+        locked(&self.state).defect = defect;
+    }
+
+    fn has(&self, defect: Kind) -> bool {
+        locked(&self.state).defect == Some(defect)
+    }
+
     /// Brings the containers up to date, tells the node of their changes, and then runs `work`.
     fn change<T>(&self, work: impl FnOnce(&mut State) -> T) -> T {
         let state = &mut *locked(&self.state);
@@ -155,6 +196,13 @@ impl Machine {
             |(id, it): (&String, &mut Container)| it.advance(now, &state.leases, reaches_database).then(|| id.clone());
         let changed = state.containers.iter_mut().filter_map(advance);
         let changed = Vec::from_iter(changed);
+        let has_succeeded = |it: &&Container| matches!(it.end, Some(Observed::Ended { code: Some(0), .. }));
+        let successes = changed.iter().map(|id| &state.containers[id]).filter(has_succeeded);
+        let ended = changed.iter().map(|id| &state.containers[id]).filter(|container| !container.runs());
+        locked(&self.records)
+            .ends
+            .extend(ended.map(|container| (container.instance.clone(), container.ended(now, &state.leases))));
+        locked(&self.records).successes.extend(successes.map(|container| container.instance.clone()));
         if let Some(watcher) = state.watcher.as_ref().filter(|_| !changed.is_empty()) {
             watcher(Some(changed));
         }
@@ -165,6 +213,7 @@ impl Machine {
         self.change(|state| {
             let Some(container) = state.containers.get_mut(id).filter(|container| container.runs()) else { return };
             container.end = Some(Observed::Ended { code: Some(code), message: String::new() });
+            locked(&self.records).ends.insert(container.instance.clone(), since_boot());
             state.watcher.iter().for_each(|watcher| _ = watcher(Some(vec![id.to_owned()])));
         });
     }

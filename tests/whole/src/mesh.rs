@@ -10,7 +10,6 @@ use crate::plan::{Feature, Setup};
 use base::journal::Journal;
 use client::{Client, request};
 use kernel::sync::locked;
-use kernel::time::since_boot;
 use oci::manifest::{ImageManifest, media};
 use p2p::mesh::Intent;
 use scheduler::condition::Condition;
@@ -38,8 +37,9 @@ pub(crate) struct Mesh {
 pub(crate) struct Host {
     pub(crate) index: usize,
     pub(crate) name: String,
-    site: String,
+    pub(crate) site: String,
     level: u16,
+    pub(crate) is_worker: bool,
     pub(crate) machine: Arc<Machine>,
     /// The node's process. Its thread returns the error with which it has ended.
     node: Option<(os::Pid, JoinHandle<Result<(), String>>)>,
@@ -65,7 +65,7 @@ pub(crate) struct Log {
 
 impl Log {
     pub(crate) fn say(self, text: &str) {
-        let time = (since_boot() - self.began).as_secs_f64();
+        let time = (os::uptime() - self.began).as_secs_f64();
         os::outside(|| println!("{time:8.3} {}", text.trim_end().replace('\n', "\n         | ")));
     }
 }
@@ -87,7 +87,10 @@ impl Mesh {
     /// Returns hosts with power, but without nodes. All but the last have the image.
     pub(crate) fn new(top: &Path, setup: &Setup, level: Option<tracing::Level>) -> Self {
         let records = Arc::<Mutex<Records>>::default();
-        let log = Log { began: since_boot(), level };
+        if setup.has(Feature::Address) {
+            os::add_lan();
+        }
+        let log = Log { began: os::uptime(), level };
         let host = |index| {
             let machine = Machine::new(top, index, Arc::clone(&records));
             machine.boot();
@@ -100,6 +103,7 @@ impl Mesh {
                 name: format!("n{}", index + 1),
                 site: format!("site{}", if setup.has(Feature::TwoSites) { index % 2 + 1 } else { 1 }),
                 level: service::Level::OWN.0 + u16::from(is_last && setup.has(Feature::TwoLevels)),
+                is_worker: index >= setup.members(),
                 machine,
                 node: None,
                 table: Arc::default(),
@@ -184,9 +188,9 @@ impl Host {
         Client::local(&self.machine.roots.run).call(request).map_err(|error| text::error::chain(&error))
     }
 
-    /// Returns the conditions as this node sees them.
+    /// Returns the conditions as this node sees them. A worker that answers shows none.
     pub(crate) fn conditions(&self) -> Result<Vec<Condition>, String> {
-        self.call(&request::Conditions)
+        if self.is_worker { self.call(&request::Status).map(|_| Vec::new()) } else { self.call(&request::Conditions) }
     }
 
     pub(crate) fn shoal(&self, line: &str) -> Command {
@@ -270,12 +274,18 @@ fn run_node(
 }
 
 impl Command {
-    /// Without a `host`, no fault reaches its process, and it has no network.
+    /// Runs the commands that `;` separates. Without a `host`, no fault reaches their process,
+    /// and it has no network.
     fn start(host: Option<usize>, roots: &engine::Roots, line: &str) -> Self {
         let root = roots.root().expect("the folders have one root");
-        let words = ["--root".into(), root.into()].into_iter().chain(line.split_whitespace().map(Into::into));
-        let words = Vec::from_iter(words);
-        let (pid, thread) = os::spawn(host, move || shoal::run(words));
+        let words = |line: &str| {
+            let words =
+                ["--root".into(), root.as_os_str().into()].into_iter().chain(line.split_whitespace().map(Into::into));
+            Vec::from_iter(words)
+        };
+        let lines = Vec::from_iter(line.split(';').filter(|line| !line.is_empty()).map(words));
+        let worst = |worst, code| if worst == ExitCode::SUCCESS { code } else { worst };
+        let (pid, thread) = os::spawn(host, move || lines.into_iter().map(shoal::run).fold(ExitCode::SUCCESS, worst));
         Self { pid, thread }
     }
 

@@ -1,14 +1,17 @@
 //! Runs the steps of a seed on a shop: an application with a secret and a config, and the features
 //! that the seed adds. After each step, the operator repairs the faults and obeys the hints.
 
+mod address;
 mod checks;
+mod classes;
 mod commands;
 mod faults;
 mod hints;
+mod jobs;
 mod promises;
 mod robot;
 
-use crate::mesh::{Command, Mesh};
+use crate::mesh::{Command, Host, Mesh};
 use crate::os;
 use crate::plan::{Action, Feature, Setup, Step};
 use kernel::time::since_boot;
@@ -21,6 +24,8 @@ use std::time::Duration;
 
 const APP: &str = "shop_app";
 const DATABASE: &str = "shop_db";
+const MIGRATION: &str = "shop_migrate";
+const SCALED: &str = "extra-scaled";
 const VOLUME: &str = "shop_data";
 const SECRET: &str = "shop_key";
 const WAIT: &str = "--wait-timeout 100s";
@@ -45,10 +50,16 @@ struct Running {
 pub(crate) struct Operator {
     mesh: Mesh,
     setup: Setup,
+    /// The time of the set-up, in ms since 1970.
+    created_ms: u64,
     number: u32,
     running: Vec<Running>,
     /// The actions of the present step, each with its host.
     actions: Vec<(Action, usize)>,
+    /// The hosts that the present step has cut off from all others, with the time.
+    cut_off: Option<(Vec<usize>, Duration)>,
+    /// The number of containers whose start has been checked.
+    checked_starts: usize,
     promises: Promises,
     robot: Option<Robot>,
     /// The kinds of all conditions that a node has shown.
@@ -61,23 +72,31 @@ impl Operator {
         let mut operator = Self {
             mesh,
             setup,
+            created_ms: kernel::time::now_ms(),
             number: 0,
             running: Vec::new(),
             actions: Vec::new(),
+            cut_off: None,
+            checked_starts: 0,
             promises: Promises::default(),
             robot: None,
             kinds: BTreeSet::new(),
         };
-        operator.start_node(0, Intent::ResumeOrCreate)?;
-        (1..operator.setup.nodes).try_for_each(|host| operator.join(host))?;
-        operator.converge()?;
+        operator.form_mesh()?;
         operator.open_shop()?;
         operator.converge()?;
+        operator.add_address()?;
         operator.check()?;
         operator.must(&format!("backup mesh create --without-keys {}", operator.backup_file()))?;
         (0..operator.setup.nodes).for_each(|host| operator.mesh.hosts[host].save_disk());
         operator.await_next_standby()?;
         Ok(operator)
+    }
+
+    fn form_mesh(&mut self) -> Result<(), Failure> {
+        self.start_node(0, Intent::ResumeOrCreate)?;
+        (1..self.setup.nodes).try_for_each(|host| self.join(host))?;
+        self.converge()
     }
 
     /// Nothing but a newer standby copy tells an old disk image from a power cut.
@@ -88,7 +107,7 @@ impl Operator {
     pub(crate) fn run(&mut self, step: &Step) -> Result<(), Failure> {
         self.mesh.log.say(&format!("--- {step}"));
         self.actions.clear();
-        self.promises.begin_step(self.migrations());
+        self.promises.begin_step(step, self.migrations());
         let home = self.mesh.running(DATABASE).first().map_or(0, |(host, _)| *host);
         for (index, (action, role)) in step.actions.iter().enumerate() {
             match step.delay_ms {
@@ -104,16 +123,31 @@ impl Operator {
                 continue;
             }
             self.actions.push((*action, host));
-            if action.is_fault() { self.inject(*action, host) } else { self.command(*action, host) }
+            if action.is_fault() { self.inject(*action, host)? } else { self.command(*action, host) }
         }
         self.watch(Duration::from_secs(step.hold_s))?;
         self.check_failover(step)?;
+        self.check_mistake()?;
+        self.note_conditions();
         self.check_isolation()?;
         self.repair()?;
         self.converge()?;
         self.check_outages()?;
         self.check_migrations()?;
+        self.check_lease_kept(step)?;
         self.check()
+    }
+
+    /// Notes the kinds of conditions that the first node without a fault shows.
+    fn note_conditions(&mut self) {
+        let shown = self.sound_hosts().next().and_then(|host| host.conditions().ok()).unwrap_or_default();
+        self.kinds.extend(shown.iter().map(|condition| condition.kind));
+    }
+
+    /// Returns the members that run, and that have no fault.
+    fn sound_hosts(&self) -> impl Iterator<Item = &Host> {
+        let has_fault = |host: &Host| self.actions.iter().any(|(action, own)| *own == host.index && action.is_fault());
+        self.mesh.hosts.iter().filter(move |host| host.has_node() && !host.is_worker && !has_fault(host))
     }
 
     /// Writes a file for a command, and returns its path.
@@ -142,7 +176,7 @@ impl Operator {
         let end = since_boot() + time;
         while let Some(left) = end.checked_sub(since_boot()) {
             std::thread::sleep(left.min(POLL_EVERY));
-            self.check_single()?;
+            self.check_starts()?;
             self.note_outages();
             for running in Vec::from_iter(self.running.extract_if(.., |running| running.command.has_ended())) {
                 let Running { command, action, host, number, began } = running;
@@ -162,8 +196,8 @@ impl Operator {
             for host in &mut self.mesh.hosts {
                 let index = host.index;
                 let own = || self.actions.iter().filter(|(_, own)| *own == index).map(|(action, _)| action);
-                let may_fail = own().any(|action| matches!(action, Action::Disk(_) | Action::Leave));
-                let may_stop = own().any(|action| action.stops_node());
+                let may_fail = own().any(|action| matches!(action, Action::Disk(_) | Action::Replace | Action::Leave));
+                let may_stop = own().any(|action| action.stops_node() || *action == Action::Replace);
                 match host.reap() {
                     Some(Err(error)) if !may_fail => return Err(format!("node died: {}: {error}", host.name)),
                     Some(Ok(())) if !may_stop => return Err(format!("node died: {} has stopped", host.name)),
@@ -175,9 +209,15 @@ impl Operator {
         Ok(())
     }
 
+    /// Returns the intent with which an empty host joins.
+    fn invitation(&self, host: usize) -> Result<Intent, Failure> {
+        let role = if self.mesh.hosts[host].is_worker { "--role worker" } else { "" };
+        let output = self.must(&format!("mesh token create --quiet {role}"))?;
+        Ok(Intent::Join(output.lines().find(|line| !line.contains(' ')).unwrap_or_default().to_owned()))
+    }
+
     fn join(&mut self, host: usize) -> Result<(), Failure> {
-        let token = self.must("mesh token create --quiet")?;
-        self.start_node(host, Intent::Join(token.trim().to_owned()))
+        self.start_node(host, self.invitation(host)?)
     }
 
     fn start_node(&mut self, host: usize, intent: Intent) -> Result<(), Failure> {

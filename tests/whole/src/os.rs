@@ -7,15 +7,18 @@
 
 mod calls;
 mod disk;
+mod lan;
 mod tcp;
 mod threads;
 mod trap;
 
 pub(crate) use disk::DiskFault;
+pub(crate) use lan::PREFIX_LEN;
 pub(crate) use tcp::address;
 
 use crate::random::Random;
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 use std::os::fd::RawFd;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
@@ -41,6 +44,7 @@ struct State {
     scheduler: threads::Scheduler,
     descriptors: BTreeMap<RawFd, Descriptor>,
     network: tcp::Network,
+    lan: lan::Lan,
     file_times: disk::FileTimes,
     inodes: BTreeMap<u64, u64>,
 }
@@ -75,6 +79,7 @@ enum Kind {
     /// A file or folder, with the host on whose disk it is.
     File(Option<usize>),
     Tcp(tcp::SocketId),
+    Lan,
     /// `/dev/urandom`.
     Random,
     Other,
@@ -82,6 +87,11 @@ enum Kind {
 
 fn now() -> u64 {
     NOW.load(Ordering::Relaxed)
+}
+
+/// Returns the monotonic time. Unlike a reading of the clock, this changes no run.
+pub(crate) fn uptime() -> std::time::Duration {
+    std::time::Duration::from_nanos(now())
 }
 
 fn with<T>(work: impl FnOnce(&mut State) -> T) -> T {
@@ -132,6 +142,7 @@ pub(crate) fn enter(seed: u64, top: &Path, hosts: usize) -> std::io::Result<()> 
         scheduler: threads::Scheduler::default(),
         descriptors: BTreeMap::new(),
         network: tcp::Network::default(),
+        lan: lan::Lan::default(),
         file_times: disk::FileTimes::default(),
         inodes: BTreeMap::new(),
     });
@@ -248,6 +259,22 @@ pub(crate) fn are_linked(first: usize, second: usize) -> bool {
     with(|state| [(first, second), (second, first)].iter().all(|link| !state.network.cuts.contains(link)))
 }
 
+/// Lets the hosts see their Ethernet.
+pub(crate) fn add_lan() {
+    with(|state| state.lan.is_present = true);
+}
+
+pub(crate) fn has_lan() -> bool {
+    with(|state| state.lan.is_present)
+}
+
+/// Returns the hosts that have an address, and the one to which the router sends its packets.
+pub(crate) fn holders(ip: Ipv4Addr) -> (Vec<usize>, Option<usize>) {
+    with(|State { lan, hosts, .. }| {
+        ((0..hosts.len()).filter(|host| lan.has(*host, ip)).collect(), lan.neighbours.get(&ip).copied())
+    })
+}
+
 /// Returns a hash of the order and the times in which all threads have run so far.
 pub(crate) fn history() -> u64 {
     with(|state| state.scheduler.history)
@@ -267,6 +294,7 @@ impl State {
 
     fn power_off(&mut self, host: usize) {
         self.network.forget(host);
+        self.lan.forget(host);
         for pid in 0..self.processes.len() {
             if self.processes[pid].host == Some(host) && !self.processes[pid].is_killed {
                 self.kill(pid);
@@ -279,6 +307,7 @@ impl State {
     }
 
     fn closed(&mut self, fd: RawFd) {
+        self.lan.close(fd);
         if let Some(Descriptor { kind: kind @ Kind::Tcp(socket), .. }) = self.descriptors.remove(&fd)
             && self.descriptors.values().all(|other| other.kind != kind)
         {

@@ -4,6 +4,10 @@
 //! the delay, and the repair after the hold. Node 0 is the database's, and the others follow it.
 //! The delay `arrival` ends when a host gets a volume.
 
+mod objects;
+
+pub(crate) use objects::{Mistake, Object, ROBOT, SERVICE};
+
 use crate::os::DiskFault;
 use crate::random::Random;
 use clap::ValueEnum as _;
@@ -28,12 +32,22 @@ pub(crate) enum Feature {
     /// The database has scheduled backups
     Backup,
     Migration,
-    /// A job runs every 30 s
+    /// The shop has a scheduled job, and two further jobs must not lose a run
     Schedule,
+    /// Further services have the partition classes `hold`, `majority` and `single`
+    Classes,
+    /// A further service is autoscaled
+    Autoscale,
+    /// A floating address follows the database, if there is one
+    Address,
+    /// The last of at least three nodes is a worker
+    Worker,
     /// The application's image comes from an outside registry
     Registry,
     /// The shop is a project, and the robot of another one reads the API
     Projects,
+    /// In the end, empty hosts restore a backup of the whole mesh
+    NewHosts,
     /// Alerts go to a webhook
     Receiver,
 }
@@ -64,6 +78,8 @@ pub(crate) enum Action {
     DamagedTable,
     /// The node restarts with one bit of each service's definition changed in that file.
     FlippedBit,
+    /// The node is evicted, and an empty host of its name begins to join.
+    Replace,
     RegistryOutage,
     KilledNode,
     Pause,
@@ -74,6 +90,8 @@ pub(crate) enum Action {
         outgoing: bool,
         incoming: bool,
     },
+    /// The host and the next one reach only each other.
+    Split,
     /// The host's clock is wrong by this many ms.
     ClockJump(i64),
     /// `stack deploy`, with the behaviour of the new containers.
@@ -84,6 +102,14 @@ pub(crate) enum Action {
     Canary,
     /// `service update`, with the service, the behaviour of its containers and further flags.
     Update(&'static str, &'static str, &'static str),
+    /// Replaces the instance of a `single` service that has no volume.
+    Handover,
+    /// Makes that service `single` with one replica, or `available` with three.
+    Class {
+        is_single: bool,
+    },
+    /// Gives the autoscaled service a load that needs this many replicas.
+    Load(u32),
     Rollback,
     Rotate,
     /// `node drain`, with its flag for volumes.
@@ -102,14 +128,8 @@ pub(crate) enum Action {
     Restore,
     Add(Object),
     Remove(Object),
-}
-
-/// A type of object that the operator adds and removes beside the shop.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Object {
-    Service,
-    Secret,
-    Robot,
+    /// The repair undoes it.
+    Make(Mistake),
 }
 
 const ARRIVAL: &str = "arrival";
@@ -125,10 +145,12 @@ const ACTIONS: &[(&str, Action)] = &[
     ("lost-copies", Action::LostCopies),
     ("damaged-table", Action::DamagedTable),
     ("flipped-bit", Action::FlippedBit),
+    ("replace", Action::Replace),
     ("registry-outage", Action::RegistryOutage),
     ("killed-node", Action::KilledNode),
     ("pause", Action::Pause),
     ("hung-disk", Action::Disk(DiskFault::Hung)),
+    ("low-disk", Action::Disk(DiskFault::Low)),
     ("full-disk", Action::Disk(DiskFault::Full)),
     ("read-only-disk", Action::Disk(DiskFault::ReadOnly)),
     ("partition", Action::Cut { to_all: true, outgoing: true, incoming: true }),
@@ -136,6 +158,7 @@ const ACTIONS: &[(&str, Action)] = &[
     ("no-receiving", Action::Cut { to_all: true, outgoing: false, incoming: true }),
     ("broken-link", Action::Cut { to_all: false, outgoing: true, incoming: true }),
     ("one-way-link", Action::Cut { to_all: false, outgoing: true, incoming: false }),
+    ("split", Action::Split),
     ("clock-ahead", Action::ClockJump(40_000)),
     ("clock-behind", Action::ClockJump(-40_000)),
     ("deploy", Action::Deploy("good")),
@@ -151,6 +174,11 @@ const ACTIONS: &[(&str, Action)] = &[
     ("crashing-db-undone", Action::Update("db", "crashing", UNDO)),
     ("imageless-app-undone", Action::Update("app", "imageless", UNDO)),
     ("imageless-db-undone", Action::Update("db", "imageless", UNDO)),
+    ("handover", Action::Handover),
+    ("to-single", Action::Class { is_single: true }),
+    ("to-available", Action::Class { is_single: false }),
+    ("low-load", Action::Load(1)),
+    ("high-load", Action::Load(4)),
     ("rollback-app", Action::Rollback),
     ("rotate", Action::Rotate),
     ("drain-leave", Action::Drain("--leave-volumes")),
@@ -162,12 +190,6 @@ const ACTIONS: &[(&str, Action)] = &[
     ("exclude", Action::Exclude),
     ("backup", Action::Backup),
     ("restore", Action::Restore),
-    ("add-service", Action::Add(Object::Service)),
-    ("remove-service", Action::Remove(Object::Service)),
-    ("add-secret", Action::Add(Object::Secret)),
-    ("remove-secret", Action::Remove(Object::Secret)),
-    ("add-robot", Action::Add(Object::Robot)),
-    ("remove-robot", Action::Remove(Object::Robot)),
 ];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -179,8 +201,24 @@ pub(crate) struct Step {
 }
 
 impl Action {
+    /// Returns all actions with their names.
+    fn all() -> impl Iterator<Item = (String, Self)> {
+        let of_object = |object: &Object| {
+            let noun = object.noun.replace(" --", "-").replace(' ', "-");
+            [(format!("add-{noun}"), Self::Add(*object)), (format!("remove-{noun}"), Self::Remove(*object))]
+        };
+        let mistakes = objects::MISTAKES.iter().map(|mistake| (mistake.kind.to_string(), Self::Make(*mistake)));
+        let named = ACTIONS.iter().map(|(name, action)| ((*name).to_owned(), *action));
+        named.chain(objects::OBJECTS.iter().flat_map(of_object)).chain(mistakes)
+    }
+
     pub(crate) fn is_fault(self) -> bool {
         ACTIONS.iter().take_while(|(_, action)| !matches!(action, Self::Deploy(_))).any(|(_, fault)| *fault == self)
+    }
+
+    /// Returns true for a fault that may excuse an outage, a loss or a repeated job.
+    pub(crate) fn may_harm(self) -> bool {
+        self.is_fault() && !matches!(self, Self::RegistryOutage | Self::ClockJump(_) | Self::Disk(DiskFault::Low))
     }
 
     pub(crate) fn stops_node(self) -> bool {
@@ -189,7 +227,10 @@ impl Action {
 
     /// Returns true if the host loses what its disk had.
     pub(crate) fn destroys(self) -> bool {
-        matches!(self, Self::OldImage | Self::LostCopies | Self::DamagedTable | Self::FlippedBit | Self::Leave)
+        matches!(
+            self,
+            Self::OldImage | Self::LostCopies | Self::DamagedTable | Self::FlippedBit | Self::Replace | Self::Leave
+        )
     }
 }
 
@@ -207,8 +248,14 @@ impl Setup {
             Feature::Database => is_named(feature) || self.has(Feature::Single) || is_named(Feature::Backup),
             Feature::Single => is_named(feature) || is_named(Feature::Standby),
             Feature::Standby | Feature::Backup | Feature::TwoLevels => is_named(feature) && self.nodes > 1,
+            Feature::Worker => is_named(feature) && self.nodes > 2,
             _ => is_named(feature),
         }
+    }
+
+    /// Returns the number of nodes that are no workers. They come first.
+    pub(crate) fn members(&self) -> usize {
+        self.nodes - usize::from(self.has(Feature::Worker))
     }
 }
 
@@ -222,10 +269,11 @@ impl fmt::Display for Setup {
 }
 
 impl Step {
-    /// Returns the first steps of a seed. They use about half of all actions.
+    /// Returns the first steps of a seed. They use about half of the actions, and a few objects.
     pub(crate) fn generate(seed: u64, count: usize) -> Vec<Self> {
         let mut random = Random::new(!seed);
-        let mut enabled = Vec::from_iter(ACTIONS.iter().map(|(_, action)| *action).filter(|_| random.below(2) == 0));
+        let one_in = |action: &Action| if ACTIONS.iter().any(|(_, named)| named == action) { 2 } else { 5 };
+        let mut enabled = Vec::from_iter(Action::all().map(|it| it.1).filter(|it| random.below(one_in(it)) == 0));
         enabled.push(Action::Deploy("good"));
         let step = |_| {
             let mut actions = Vec::from_iter(
@@ -253,7 +301,7 @@ impl Step {
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let word = |(action, node): &(Action, usize)| {
-            let (name, _) = ACTIONS.iter().find(|(_, named)| named == action).expect("each action has a name");
+            let (name, _) = Action::all().find(|(_, named)| named == action).expect("each action has a name");
             format!("{name}@{node}")
         };
         let delay = self.delay_ms.map_or_else(|| ARRIVAL.to_owned(), |ms| format!("{ms}ms"));
@@ -267,7 +315,7 @@ impl FromStr for Step {
     fn from_str(text: &str) -> Result<Self, String> {
         let action = |word: &str| {
             let (name, node) = word.split_once('@')?;
-            Some((ACTIONS.iter().find(|(known, _)| *known == name)?.1, node.parse().ok()?))
+            Some((Action::all().find(|(known, _)| known == name)?.1, node.parse().ok()?))
         };
         let parse = || {
             let [actions, delay, hold] = Vec::from_iter(text.trim().split(':'))[..] else { return None };
@@ -278,7 +326,7 @@ impl FromStr for Step {
             })
         };
         parse().ok_or_else(|| {
-            let names = Vec::from_iter(ACTIONS.iter().map(|(name, _)| *name)).join(", ");
+            let names = Vec::from_iter(Action::all().map(|(name, _)| name)).join(", ");
             format!("expected a step such as deploy@1+pause@0:200ms:8s; the actions are {names}")
         })
     }

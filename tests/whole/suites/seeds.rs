@@ -88,6 +88,22 @@ fn a_promotion_that_waits_for_an_election_states_all_of_its_loss() {
 }
 
 #[test]
+fn the_partition_classes_and_the_jobs_keep_their_promises_on_both_sides() {
+    let steps = "partition@0:0ms:20s,handover@0:0ms:2s,killed-node@0:0ms:2s";
+    simulate(&format!("--seed 1 --nodes 3 --features classes,schedule --steps {steps}"));
+}
+
+#[test]
+fn a_worker_waits_for_the_end_of_an_instance_that_was_single() {
+    simulate("--seed 1 --nodes 3 --features classes,worker --steps to-available@0:0ms:2s");
+}
+
+#[test]
+fn a_floating_address_follows_a_database_whose_home_is_cut_off() {
+    simulate(&format!("--seed 1 {STANDBY},address --steps partition@0:0ms:20s"));
+}
+
+#[test]
 fn a_leave_deletes_no_file_of_a_node_that_starts() {
     for seed in 1..5 {
         let shown = simulate(&format!("--seed {seed} --nodes 2 --steps leave@0+reset@0:0ms:2s"));

@@ -1,5 +1,5 @@
 //! The engine of a simulated node. Images and volumes are the real ones, containers are those of
-//! the [`Machine`], and there is no overlay network and no proxy.
+//! the [`Machine`], and there is no proxy. The overlay network carries no packets.
 
 use super::{Container, Machine, START_TIME};
 use crate::os;
@@ -16,6 +16,7 @@ use kernel::sync::locked;
 use kernel::time::since_boot;
 use oci::Digest;
 use routes::upstream::Endpoint;
+use scheduler::condition::Kind;
 use scheduler::core::volume_standby::Superseded;
 use scheduler::discovery::traffic::Traffic;
 use scheduler::workload::{InstanceConfig, Inventory, LogPart, LogQuery, Observed, VolumeOwner, VolumeSeen};
@@ -53,6 +54,15 @@ impl Adapter {
         Ok(Self { engine: engine::Engine::open_existing(&machine.roots), machine, real, idle: Idle::default() })
     }
 
+    /// Returns the text of an error while the machine has this defect.
+    fn complaint(&self, defect: Kind) -> Option<String> {
+        self.machine.has(defect).then(|| format!("the model has the defect {defect}"))
+    }
+
+    fn fail(&self, defect: Kind) -> Result<(), HostError> {
+        self.complaint(defect).map_or(Ok(()), |text| Err(HostError::of(std::io::Error::other(text))))
+    }
+
     /// Takes the steps with which the real engine gives a volume to a container.
     fn mount(
         &self,
@@ -87,7 +97,12 @@ impl Engine for Adapter {
 
     fn inventory(&self) -> Inventory {
         let Inventory { images, image_names, volumes, .. } = self.real.inventory();
-        Inventory { images, image_names, volumes, ..Inventory::default() }
+        let own = Ipv4Net::new_assert(os::address(self.machine.host), os::PREFIX_LEN);
+        let addresses = os::has_lan().then(|| [own.into()].into());
+        let errors = Vec::from_iter(self.complaint(Kind::InventoryFailing));
+        let route = || (Ipv4Net::new_assert([10, 99, 0, 0].into(), 25).into(), "vpn".to_owned());
+        let routes = Vec::from_iter(self.machine.has(Kind::RangeOverlap).then(route));
+        Inventory { images, image_names, volumes, addresses, errors, routes, ..Inventory::default() }
     }
 }
 
@@ -95,14 +110,23 @@ impl Containers for Adapter {
     delegate! { idle:
         check_template(container: &ContainerConfig) -> Result<(), HostError>;
         missing_source(instance: &InstanceConfig) -> Option<String>;
-        missing_user_namespace() -> Option<String>;
         check_disk_share(project_id: &str) -> Result<(), HostError>;
-        enforce_disk_shares() -> Result<BTreeSet<String>, HostError>;
-        limit_projects(policies: &Policies) -> Result<(), HostError>;
         signal(container: &str, signal: i32) -> Result<bool, HostError>;
         logs(container: &str, log_query: &LogQuery) -> Result<LogPart, HostError>;
         exec(container: &str, ask: &ExecRequest) -> Result<Running, HostError>;
         terminal(ask: &ExecRequest) -> Result<Running, HostError>;
+    }
+
+    fn missing_user_namespace(&self) -> Option<String> {
+        self.complaint(Kind::UserNamespaceMissing)
+    }
+
+    fn enforce_disk_shares(&self) -> Result<BTreeSet<String>, HostError> {
+        self.fail(Kind::ControllerFailing).map(|()| BTreeSet::new())
+    }
+
+    fn limit_projects(&self, _: &Policies) -> Result<(), HostError> {
+        self.fail(Kind::ProjectLimitsFailing)
     }
 
     fn start(
@@ -128,10 +152,14 @@ impl Containers for Adapter {
         replicas::adapter::volumes::end_stand_ins(&self.engine, instance)?;
         let mount = |name: &String| self.mount(name, &service, &id, owner_id(&config));
         let folder = volume.as_ref().map(mount).transpose().map_err(HostError::of)?;
+        let taken = Vec::from_iter(self.machine.containers().into_values().filter_map(|other| other.address));
+        let mut free = self.claim(&[])?.into_iter().flat_map(|(subnet, _)| subnet.hosts().skip(1).map(IpAddr::V4));
         let container = Container {
+            address: free.find(|address| !taken.contains(address)),
             node: instance.instance.node.to_string(),
             instance: instance.instance.id.clone(),
             service: service.clone(),
+            slot: instance.instance.slot.clone(),
             image: config.image.clone(),
             values,
             volume,
@@ -148,9 +176,9 @@ impl Containers for Adapter {
                 return Err(HostError::of(std::io::Error::other(engine::container::lease::ENDED)));
             }
             let is_new = state.containers.get(&id).is_none_or(|old| !old.runs());
-            Ok(is_new.then(|| state.containers.insert(id.clone(), container)).map(|_| state.process))
+            Ok(is_new.then(|| state.containers.insert(id.clone(), container.clone())).map(|_| state.process))
         })?;
-        *locked(&self.machine.records).starts.entry(service).or_default() += u32::from(process.is_some());
+        locked(&self.machine.records).starts.extend(process.map(|_| (self.machine.host, container)));
         if let Some((process, folder)) = process.zip(folder) {
             let machine = Arc::clone(&self.machine);
             let id = id.clone();
@@ -160,6 +188,8 @@ impl Containers for Adapter {
     }
 
     fn stop(&self, container: &str, grace_ms: u64) -> Result<(), HostError> {
+        // A job that is told to stop does not finish.
+        self.machine.change(|state| state.containers.get_mut(container).into_iter().for_each(|it| it.is_job = false));
         std::thread::sleep(Duration::from_millis(grace_ms).min(START_TIME / 4));
         self.machine.end(container, 0);
         Ok(())
@@ -175,9 +205,11 @@ impl Containers for Adapter {
         let all = self.machine.containers();
         let gone = ids.into_iter().flatten().filter(|id| !all.contains_key(*id)).cloned().collect();
         let wanted = all.into_iter().filter(|(id, it)| it.node == node && ids.is_none_or(|ids| ids.contains(id)));
-        let report = |(id, Container { instance, health, end, .. }): (String, Container)| {
-            let running =
-                Observed::Running { container: id.clone(), health, addresses: Vec::new(), details: Default::default() };
+        let report = |(id, container): (String, Container)| {
+            let details = container.details();
+            let Container { instance, health, end, address, .. } = container;
+            let addresses = Vec::from_iter(address);
+            let running = Observed::Running { container: id.clone(), health, addresses, details };
             (instance, id, end.unwrap_or(running))
         };
         Ok(Listing { replicas: wanted.map(report).collect(), gone, ..Listing::default() })
@@ -225,7 +257,6 @@ impl Volumes for Adapter {
         has_volume(volume: &str) -> Result<bool, HostError>;
         create_volume(volume: &str, labels: &BTreeMap<String, String>) -> Result<(), HostError>;
         volume_details(volume: &str) -> Result<Option<client::view::VolumeDetails>, HostError>;
-        remove_volume(volume: &str) -> Result<(), HostError>;
         held_volumes() -> Result<BTreeMap<String, String>, HostError>;
         discard_arrival(volume: &str, copy: Option<&str>) -> Result<(), HostError>;
         retire_volume(volume: &str, to: &str) -> Result<String, HostError>;
@@ -238,6 +269,15 @@ impl Volumes for Adapter {
         drop_shadow(id: &ShadowId, keep_standby: bool) -> Result<(), HostError>;
         sweep_shadows() -> Result<(), HostError>;
         serve_volume(stream: UnixStream);
+    }
+
+    fn remove_volume(&self, volume: &str) -> Result<(), HostError> {
+        match self.machine.containers().into_iter().find(|(_, it)| it.volume.as_deref() == Some(volume)) {
+            Some((id, _)) => {
+                Err(HostError::of(engine::volume::Error::InUse { name: volume.to_owned(), containers: id }))
+            }
+            None => self.real.remove_volume(volume),
+        }
     }
 
     fn hold_volume(&self, volume: &str, to: Option<&str>) -> Result<bool, HostError> {
@@ -283,23 +323,53 @@ impl Images for Adapter {
 
 impl Network for Adapter {
     delegate! { idle:
-        claim(candidates: &[(Ipv4Net, Ipv6Net)]) -> Result<Option<(Ipv4Net, u64)>, HostError>;
         route(traffic: &Traffic) -> Result<(), HostError>;
         set_overlays(overlays: Option<&[Overlay]>) -> Result<(), HostError>;
-        listen_for_joins() -> Result<UnixListener, HostError>;
         members(only: Option<&BTreeSet<String>>) -> Result<Vec<Member>, HostError>;
         record_member(member: &Member) -> Result<(), HostError>;
         namespace(container: &str) -> Result<PathBuf, HostError>;
         extra_host(container: &str, name: &str) -> Result<Option<IpAddr>, HostError>;
-        tunnel(config: Option<&TunnelConfig>) -> Result<TunnelStatus, HostError>;
         sweep() -> Result<(), HostError>;
-        check_connections(census: &mut Census) -> Result<TableHealth, HostError>;
-        tend() -> Result<(), HostError>;
         keep_filters() -> Result<(), HostError>;
-        keep_network() -> Vec<Advice>;
         filter_changes() -> Option<OwnedFd>;
         rest();
         unroute() -> Result<(), HostError>;
+    }
+
+    fn listen_for_joins(&self) -> Result<UnixListener, HostError> {
+        let path = self.machine.roots.run.join("joins.sock");
+        // An earlier node has left its socket.
+        let _ = std::fs::remove_file(&path);
+        UnixListener::bind(path).map_err(HostError::of)
+    }
+
+    fn check_connections(&self, _: &mut Census) -> Result<TableHealth, HostError> {
+        let nearly_full = self.machine.has(Kind::ConntrackFull).then_some(65_536);
+        self.fail(Kind::ConnectionLimitsFailing).map(|()| TableHealth { nearly_full, ..TableHealth::default() })
+    }
+
+    fn tend(&self) -> Result<(), HostError> {
+        self.fail(Kind::NetworkFailing)
+    }
+
+    fn keep_network(&self) -> Vec<Advice> {
+        let advice = |cause| Advice { cause, remedy: "wait for the repair".to_owned() };
+        Vec::from_iter(self.complaint(Kind::HostNetworkConflict).map(advice))
+    }
+
+    /// Only a node with a subnet may hold a floating address.
+    fn claim(&self, candidates: &[(Ipv4Net, Ipv6Net)]) -> Result<Option<(Ipv4Net, u64)>, HostError> {
+        let path = self.machine.roots.data.join("subnet");
+        let stored = std::fs::read(&path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        let claim = stored.or_else(|| Some((candidates.first().filter(|_| os::has_lan())?.0, kernel::time::now_ms())));
+        if stored != claim {
+            kernel::file::replace(&path, serde_json::json!(claim).to_string().as_bytes()).map_err(HostError::of)?;
+        }
+        Ok(claim)
+    }
+
+    fn tunnel(&self, _: Option<&TunnelConfig>) -> Result<TunnelStatus, HostError> {
+        Ok(TunnelStatus::default())
     }
 }
 

@@ -28,12 +28,14 @@ pub(crate) struct Outside {
     is_out: bool,
     /// The bodies of all requests to the receiver.
     messages: Arc<Mutex<Vec<String>>>,
+    /// The number of those that [`Self::take_notices`] has read.
+    read: usize,
 }
 
 impl Outside {
     pub(super) fn new(top: &Path, host: usize) -> Self {
         let roots = engine::Roots::below(&os::folder(top, host));
-        let outside = Self { host, roots, has_registry: false, is_out: false, messages: Arc::default() };
+        let outside = Self { host, roots, has_registry: false, is_out: false, messages: Arc::default(), read: 0 };
         let settings = format!("[[registry]]\nlocation = \"{}\"\ninsecure = true\n", outside.address(REGISTRY_PORT));
         std::fs::write(top.join(REGISTRIES), settings).expect("the machine has space");
         outside
@@ -92,6 +94,15 @@ impl Outside {
 
     pub(crate) fn has_received(&self, text: &str) -> bool {
         locked(&self.messages).iter().any(|message| message.contains(text))
+    }
+
+    /// Returns the notices of one alert in the messages since the last call.
+    pub(crate) fn take_notices(&mut self, alert: &str) -> Vec<serde_json::Value> {
+        let messages = locked(&self.messages);
+        let new = &messages[std::mem::replace(&mut self.read, messages.len())..];
+        let bodies = new.iter().filter_map(|body| serde_json::from_str::<serde_json::Value>(body).ok());
+        let notices = bodies.flat_map(|body| body["alerts"].as_array().cloned().unwrap_or_default());
+        notices.filter(|notice| notice["labels"]["alertname"] == alert).collect()
     }
 
     /// Sends `GET path` to the TLS API of a host, and returns the answer with its head.

@@ -1,13 +1,15 @@
 //! Compares what the hosts really do with what the commands and the conditions have said.
 
-use super::commands::BACKUP_EVERY;
+use super::address::ADDRESS;
+use super::classes::FENCING_TOKEN;
+use super::commands::{BACKUP_EVERY, STEADY};
 use super::faults::COPIES;
 use super::promises::RISING;
-use super::{APP, DATABASE, Failure, Operator, VOLUME};
-use crate::machine::ROWS;
+use super::{APP, DATABASE, Failure, MIGRATION, Operator, SCALED, VOLUME};
+use crate::machine::{Container, ROWS};
 use crate::mesh::Host;
 use crate::os::{self, DiskFault};
-use crate::plan::{Action, Feature, Object, Step};
+use crate::plan::{Action, Feature, SERVICE, Step};
 use container::HealthStatus;
 use kernel::sync::locked;
 use kernel::time::{now_ms, since_boot};
@@ -17,7 +19,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// The time that containers get to follow a mesh that reports no problem.
-const FOLLOW_WITHIN: Duration = Duration::from_secs(30);
+pub(super) const FOLLOW_WITHIN: Duration = Duration::from_secs(30);
+/// The time in which the nodes must report a mistake. Some parts try several times first.
+const NOTICE_WITHIN: Duration = Duration::from_secs(150);
 /// The least hold of a long step.
 const LONG_S: u64 = 20;
 /// The further time in which other hosts must take over. A disk counts as failed before that.
@@ -36,10 +40,17 @@ impl Operator {
         self.within(FOLLOW_WITHIN, Self::check_objects)?;
         self.within(FOLLOW_WITHIN, Self::check_volumes)?;
         self.within(FOLLOW_WITHIN, Self::check_standby)?;
+        self.within(FOLLOW_WITHIN, |operator| operator.check_address(&[]))?;
+        self.check_steady_alert()?;
+        self.check_runs()?;
         self.check_commits()
     }
 
-    fn within(&mut self, time: Duration, check: impl Fn(&Self) -> Result<(), Failure>) -> Result<(), Failure> {
+    pub(super) fn within(
+        &mut self,
+        time: Duration,
+        check: impl Fn(&Self) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
         let deadline = since_boot() + time;
         while check(self).is_err() && since_boot() < deadline {
             self.watch(Duration::from_secs(1))?;
@@ -47,17 +58,43 @@ impl Operator {
         check(self)
     }
 
-    pub(super) fn check_single(&self) -> Result<(), Failure> {
-        match Vec::from_iter(self.mesh.running(DATABASE).iter().map(|(host, _)| &self.mesh.hosts[*host].name))[..] {
-            [first, second, ..] if self.setup.has(Feature::Single) => {
-                Err(format!("single runs twice: on {first} and {second}"))
+    /// Checks the containers that have started since the last call. All run for longer than that.
+    pub(super) fn check_starts(&mut self) -> Result<(), Failure> {
+        let starts = locked(&self.mesh.records).starts[self.checked_starts..].to_vec();
+        for (host, container) in starts {
+            let earlier = Vec::from_iter(
+                locked(&self.mesh.records).starts[..self.checked_starts]
+                    .iter()
+                    .filter(|(_, other)| other.service == container.service)
+                    .cloned(),
+            );
+            self.checked_starts += 1;
+            let checked = self.check_class(host, &container, &earlier);
+            let checked = checked.and_then(|()| self.check_run(&container, &earlier));
+            checked.and_then(|()| self.check_order(&container)).map_err(|failure| {
+                format!("{failure} ({} {} on {})", container.service, container.slot, self.mesh.hosts[host].name)
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Checks that the application of a deploy waits for its migration, and that this runs once.
+    fn check_order(&self, new: &Container) -> Result<(), Failure> {
+        let is_own = |it: &&Container| it.values.get("DEPLOY") == new.values.get("DEPLOY") && it.started < new.started;
+        let migrated = locked(&self.mesh.records).succeeded(MIGRATION).find(is_own).map(|it| it.started);
+        match (new.service.as_str(), migrated) {
+            (APP, None) if self.setup.has(Feature::Migration) => {
+                Err(format!("out of order: the migration of deploy {} has not succeeded", new.values["DEPLOY"]))
+            }
+            (MIGRATION, Some(at)) if at > self.promises.calm_since => {
+                Err(format!("job repeated: the migration of deploy {} has succeeded before", new.values["DEPLOY"]))
             }
             _ => Ok(()),
         }
     }
 
     /// Returns the hosts of the ready containers of a service.
-    fn ready(&self, service: &str) -> impl Iterator<Item = usize> + use<> {
+    pub(super) fn ready(&self, service: &str) -> impl Iterator<Item = usize> + use<> {
         let running = self.mesh.running(service).into_iter();
         running.filter(|(_, container)| container.health == HealthStatus::Healthy).map(|(host, _)| host)
     }
@@ -74,9 +111,8 @@ impl Operator {
     /// Checks that no service has stopped unannounced, unless a fault may have stopped it.
     pub(super) fn check_outages(&self) -> Result<(), Failure> {
         let may_stop = |(action, _): &(Action, usize)| match action {
-            Action::Cut { to_all: false, .. } => self.setup.nodes < 3 || self.actions.len() > 1,
-            Action::RegistryOutage | Action::ClockJump(_) => false,
-            _ => action.is_fault(),
+            Action::Cut { to_all: false, .. } => self.setup.members() < 3 || self.actions.len() > 1,
+            _ => action.may_harm(),
         };
         let has_fault = self.actions.iter().any(may_stop);
         match self.promises.outages.difference(&self.promises.announced).next().filter(|_| !has_fault) {
@@ -98,9 +134,10 @@ impl Operator {
         if !self.actions.iter().all(is_harmless) {
             return Ok(());
         }
-        let is_cut_off = matches!(fault, Action::PowerCut | Action::Cut { to_all: true, .. });
+        let is_cut_off = matches!(fault, Action::PowerCut | Action::Cut { to_all: true, .. } | Action::Split);
+        let away = self.cut_off.as_ref().map_or_else(|| vec![host], |(side, _)| side.clone());
         let has_bad_disk = matches!(fault, Action::Disk(DiskFault::ReadOnly | DiskFault::Hung));
-        if self.setup.nodes < 3 || step.hold_s < LONG_S {
+        if self.setup.members() <= 2 * away.len() || step.hold_s < LONG_S {
             return Ok(());
         } else if matches!(fault, Action::Cut { to_all: false, .. }) {
             let down = self.mesh.hosts[host].conditions()?.into_iter().find(|it| it.kind == Kind::NodeDown);
@@ -108,29 +145,35 @@ impl Operator {
         } else if !is_cut_off && !has_bad_disk {
             return Ok(());
         }
-        let has_update = self.actions.iter().any(|(action, own)| is_update(*action) && *own != host);
+        let is_there = |own: &usize| !away.contains(own) && !away.contains(&(own % self.setup.members()));
+        let has_update = self.actions.iter().any(|(action, own)| is_update(*action) && is_there(own));
+        // A side of two hosts may have both the volume and its standby.
+        let databases = usize::from(self.setup.has(Feature::Standby) && away.len() == 1);
         self.within(FAILOVER_WITHIN, |operator| {
-            let wanted = [(APP, 2), (DATABASE, usize::from(operator.setup.has(Feature::Standby)))];
-            let lacks =
-                |(service, count): &(&str, usize)| operator.ready(service).filter(|own| *own != host).count() < *count;
+            operator.check_minority_stopped()?;
+            let wanted = [(APP, vec![2]), (DATABASE, vec![databases])].into_iter().chain(operator.class_counts());
+            let lacks = |(service, counts): &(&str, Vec<usize>)| {
+                let ready = operator.ready(service).filter(|own| !away.contains(own)).count();
+                counts.iter().all(|count| ready < *count)
+            };
             match wanted.into_iter().find(lacks) {
                 Some((service, _)) => Err(format!("no failover: {service} lacks a replica on the other hosts")),
                 None if has_update && !operator.promises.has_updated => {
                     Err("no progress: the update has not succeeded on the other hosts".to_owned())
                 }
-                None => Ok(()),
+                None => operator.check_address(&away),
             }
         })
     }
 
     /// Returns the number of migrations that have started.
-    pub(super) fn migrations(&self) -> u32 {
-        locked(&self.mesh.records).starts.get("shop_migrate").copied().unwrap_or(0)
+    pub(super) fn migrations(&self) -> usize {
+        locked(&self.mesh.records).starts.iter().filter(|(_, container)| container.service == MIGRATION).count()
     }
 
     /// Checks that only a deploy starts a migration.
     pub(super) fn check_migrations(&self) -> Result<(), Failure> {
-        let has_fault = self.actions.iter().any(|(action, _)| action.is_fault());
+        let has_fault = self.actions.iter().any(|(action, _)| action.may_harm());
         match self.migrations() > self.promises.migrations && !self.promises.may_migrate && !has_fault {
             true => Err("job repeated: a migration has run without a deploy".to_owned()),
             false => Ok(()),
@@ -155,16 +198,30 @@ impl Operator {
         })
     }
 
+    /// Checks that no fault has ended an alert whose cause lasts, or has made it begin again.
+    fn check_steady_alert(&mut self) -> Result<(), Failure> {
+        let notices = self.mesh.outside.take_notices(STEADY);
+        // These bring back a table from before the alert.
+        let may_forget = self.actions.iter().any(|(action, _)| action.destroys() || *action == Action::Restore);
+        for notice in notices {
+            let start = self.promises.alert_start.replace(notice["startsAt"].clone());
+            if notice["status"] != "firing" || start.is_some_and(|start| start != notice["startsAt"] && !may_forget) {
+                return Err(format!("alert flaps: the receiver has got {notice}"));
+            }
+        }
+        Ok(())
+    }
+
     /// Checks the further objects on one of the nodes.
     fn check_objects(&self) -> Result<(), Failure> {
-        let host = &self.mesh.hosts[self.number as usize % self.setup.nodes];
+        let host = &self.mesh.hosts[self.number as usize % self.setup.members()];
         let mut lists = BTreeMap::new();
         for (&(object, number), exists) in &self.promises.objects {
-            let list = lists.entry(object).or_insert_with(|| host.shoal(&format!("{} ls", object.noun())).wait().1);
+            let list = lists.entry(object).or_insert_with(|| host.shoal(&format!("{} ls", object.noun)).wait().1);
             let name = object.name(number);
             if list.split_whitespace().any(|word| word == name) != *exists {
                 let state = if *exists { "gone" } else { "back" };
-                return Err(format!("success reversed: {} {name} is {state} on {}", object.noun(), host.name));
+                return Err(format!("success reversed: {} {name} is {state} on {}", object.noun, host.name));
             }
         }
         Ok(())
@@ -201,10 +258,12 @@ impl Operator {
 
     fn check_services(&self) -> Result<(), Failure> {
         let databases = usize::from(self.setup.has(Feature::Database));
-        let extras = self.promises.objects.iter().filter(|((object, _), _)| *object == Object::Service);
+        let extras = self.promises.objects.iter().filter(|((object, _), _)| *object == SERVICE);
         let extras = extras.map(|((object, number), exists)| (object.name(*number), usize::from(*exists)));
-        let extras = extras.chain([(DATABASE.to_owned(), databases)]).map(|(name, count)| (name, count..=count));
-        for (service, wanted) in extras.chain([(APP.to_owned(), 2..=3)]) {
+        let extras = extras.chain([(DATABASE.to_owned(), databases)]).map(|(name, count)| (name, vec![count]));
+        let scaled = self.setup.has(Feature::Autoscale).then(|| (SCALED, self.promises.counts(SCALED)));
+        let others = self.class_counts().into_iter().chain(scaled).chain([(APP, vec![2, 3])]);
+        for (service, wanted) in extras.chain(others.map(|(name, counts)| (name.to_owned(), counts))) {
             let running = self.mesh.running(&service);
             let ready = running.iter().filter(|(_, container)| container.health == HealthStatus::Healthy).count();
             if !wanted.contains(&ready) || ready < running.len() {
@@ -241,7 +300,7 @@ impl Operator {
     /// Checks that each commit which the database lacks is in a period that a condition has stated.
     fn check_commits(&mut self) -> Result<(), Failure> {
         let losses = std::mem::take(&mut self.promises.losses);
-        if !losses.is_empty() && !self.actions.iter().any(|(action, _)| action.is_fault()) {
+        if !losses.is_empty() && !self.actions.iter().any(|(action, _)| action.may_harm()) {
             return Err("planned loss: writes were given up, although nothing has failed".to_owned());
         }
         let Some((home, _)) = self.mesh.running(DATABASE).pop() else { return Ok(()) };
@@ -281,6 +340,43 @@ impl Operator {
         }
     }
 
+    /// Replaces all hosts by empty ones, and checks that a backup brings everything back.
+    fn check_new_hosts(&mut self) -> Result<(), Failure> {
+        if let Some((host, _)) = self.mesh.running(DATABASE).pop().filter(|(host, _)| self.mesh.hosts[*host].is_worker)
+        {
+            // A worker makes no backups.
+            self.must(&format!("volume move {}:{VOLUME}", self.mesh.hosts[host].name))?;
+        }
+        let key = self.must("backup key")?;
+        let key = self.file("recovery-key", key.lines().find(|line| !line.contains(' ')).unwrap_or_default());
+        let repository = self.mesh.top.join("repository").display().to_string();
+        let began = since_boot();
+        self.must(&format!("backup mesh create --to {repository}"))?;
+        self.mesh.log.say("empty hosts replace all hosts");
+        self.mesh.hosts.iter_mut().for_each(Host::replace);
+        // The new mesh knows nothing of later commits and runs, and counts its leases from 1.
+        locked(&self.mesh.records).acknowledged.retain(|_, time| *time < began);
+        locked(&self.mesh.records).starts.iter_mut().for_each(|(_, it)| _ = it.values.remove(FENCING_TOKEN));
+        self.promises.calm_since = Duration::MAX;
+        self.form_mesh()?;
+        self.actions.push((Action::Restore, 0));
+        self.must(&format!("backup mesh restore --from {repository} --key-file {key}"))?;
+        self.converge()?;
+        self.promises.losses.clear();
+        self.check()
+    }
+
+    /// Checks that all members report a mistake, unless a second action may hide it.
+    pub(super) fn check_mistake(&mut self) -> Result<(), Failure> {
+        let [(Action::Make(mistake), _)] = self.actions[..] else { return Ok(()) };
+        self.kinds.insert(mistake.kind);
+        self.within(NOTICE_WITHIN, |operator| {
+            let shows = |host: &Host| host.conditions().is_ok_and(|all| all.iter().any(|it| it.kind == mistake.kind));
+            let blind = operator.mesh.hosts.iter().find(|host| !host.is_worker && !shows(host));
+            blind.map_or(Ok(()), |host| Err(format!("hidden problem: {} does not report {}", host.name, mistake.kind)))
+        })
+    }
+
     /// Removes everything. Checks that nothing of it is left, and that the mesh stops writing.
     pub(crate) fn finish(&mut self) -> Result<(), Failure> {
         self.mesh.log.say("--- removal");
@@ -291,18 +387,35 @@ impl Operator {
         if self.setup.has(Feature::Backup) {
             self.check_backup()?;
         }
+        if self.setup.has(Feature::NewHosts) {
+            self.check_new_hosts()?;
+        }
+        if self.setup.has(Feature::Address) {
+            self.must(&format!("address rm {ADDRESS}"))?;
+        }
+        if self.setup.has(Feature::Receiver) {
+            self.within(NOTICE_WITHIN, |operator| match operator.mesh.outside.has_received(STEADY) {
+                true => Ok(()),
+                false => Err(format!("no alert: the receiver does not know {STEADY}")),
+            })?;
+            self.must(&format!("alert rules rm {STEADY}"))?;
+        }
         self.must("stack rm --yes shop")?;
         for service in self.must("service ls --quiet")?.lines() {
             self.must(&format!("service rm {service}"))?;
         }
         let objects = self.promises.objects.keys().chain(&self.promises.doubtful);
-        for &(object, number) in objects.filter(|(object, _)| *object != Object::Service) {
+        let removals = objects.map(|(object, number)| object.removal(*number));
+        for line in removals.chain(self.promises.undos.iter().cloned()) {
             // It may be gone.
-            self.mesh.hosts[0].shoal(&format!("{} rm {}", object.noun(), object.name(number))).wait();
+            self.mesh.hosts[0].shoal(&line).wait();
         }
         self.watch(QUIET_AFTER)?;
         if let Some(left) = self.mesh.hosts.iter().flat_map(|host| host.machine.containers().into_values()).next() {
             return Err(format!("leftover: a container of {}", left.service));
+        }
+        if let Some(host) = os::holders(ADDRESS).0.first() {
+            return Err(format!("leftover: {} has the floating address", self.mesh.hosts[*host].name));
         }
         let before = self.rows();
         self.watch(QUIET_FOR)?;
@@ -320,9 +433,10 @@ impl Operator {
                     .iter()
                     .any(|it| key.starts_with(it))
         };
-        let names = [APP, DATABASE, "shop_migrate", "shop_report", "shop_settings", "shop_default", "extra"];
+        let names = [APP, DATABASE, MIGRATION, "shop_report", "shop_settings", "shop_default", "extra", STEADY];
         for (key, row) in after.iter().filter(|(key, _)| !stays(key)) {
-            if key.ends_with("/shop") || names.iter().any(|name| key.contains(name) || row.contains(name)) {
+            let is_alert = key.starts_with("alert/") && !row.contains("path-unknown");
+            if is_alert || key.ends_with("/shop") || names.iter().any(|name| key.contains(name) || row.contains(name)) {
                 return Err(format!("leftover: the row {key} {row}"));
             }
         }

@@ -1,28 +1,29 @@
 //! The shop, and the command lines of the operator.
 
+use super::classes::{LONE, SINGLE};
 use super::robot::{MARKER, OTHER_PROJECT, Robot};
-use super::{APP, Failure, Operator, SECRET, VOLUME, WAIT};
+use super::{APP, Failure, Operator, SCALED, SECRET, VOLUME, WAIT};
 use crate::mesh::IMAGE;
-use crate::plan::{Action, Feature, Object};
+use crate::plan::{Action, Feature, Object, ROBOT};
 use serde_json::json;
 use std::time::Duration;
 use text::quantity::show_duration;
 
 pub(super) const BACKUP_EVERY: Duration = Duration::from_secs(120);
 
+/// The name of an alert that fires throughout.
+pub(super) const STEADY: &str = "Steady";
+/// The name of the objects that a mistake makes.
+pub(super) const MISTAKE: &str = "extra-mistake";
+
 impl Object {
-    /// Returns the command for this type of object.
-    pub(super) fn noun(self) -> &'static str {
-        match self {
-            Self::Service => "service",
-            Self::Secret => "secret",
-            Self::Robot => "robot",
-        }
+    pub(super) fn name(self, number: u32) -> String {
+        let project = if self == ROBOT { &format!("{OTHER_PROJECT}/") } else { "" };
+        format!("{project}extra{number}")
     }
 
-    pub(super) fn name(self, number: u32) -> String {
-        let project = if self == Self::Robot { &format!("{OTHER_PROJECT}/") } else { "" };
-        format!("{project}extra{number}")
+    pub(super) fn removal(self, number: u32) -> String {
+        format!("{} rm {}", self.noun, self.name(number))
     }
 }
 
@@ -38,6 +39,7 @@ impl Operator {
         if self.setup.has(Feature::Receiver) {
             let url = self.mesh.outside.start_receiver();
             self.must(&format!("alert receiver create ops {url} --group-interval 1s"))?;
+            self.must(&format!("alert rules create {STEADY} --interval 5s --for 10s --expr vector(1)"))?;
         }
         if self.setup.has(Feature::Backup) {
             self.must("backup key")?;
@@ -45,8 +47,21 @@ impl Operator {
         if self.setup.has(Feature::Registry) {
             self.mesh.outside.start_registry();
         }
+        if self.setup.has(Feature::Autoscale) {
+            self.must(&format!(
+                "service create --name {SCALED} --autoscale-max 5 --autoscale-query vector(1) --autoscale-every 2s \
+                 --autoscale-up-cooldown 2s --autoscale-down-cooldown 4s --autoscale-down-step 100% {IMAGE}"
+            ))?;
+        }
+        self.create_classes()?;
+        self.create_jobs()?;
         self.command(Action::DeployImage, 0);
         Ok(())
+    }
+
+    /// Completes the command line of an object or a mistake.
+    pub(super) fn fill(&self, line: &str, name: &str) -> String {
+        line.replace("NAME", name).replace("IMAGE", IMAGE).replace("FILE", &self.file("extra", "0"))
     }
 
     pub(super) fn standby_interval(&self) -> Duration {
@@ -120,7 +135,7 @@ impl Operator {
         self.file("compose", &file.to_string())
     }
 
-    /// Starts a command on `host`. One that is not about that node goes to the next that runs.
+    /// Starts a command on `host`. One that is not about that node goes to the next member.
     pub(super) fn command(&mut self, mut action: Action, host: usize) {
         self.number += 1;
         let mut number = self.number;
@@ -129,6 +144,14 @@ impl Operator {
                 Some(digest) => _ = self.promises.images.insert(digest, number),
                 None => action = Action::Deploy("good"),
             }
+        }
+        let is_absent = match action {
+            Action::Handover | Action::Class { .. } => !self.setup.has(Feature::Classes),
+            Action::Load(_) => !self.setup.has(Feature::Autoscale),
+            _ => false,
+        };
+        if is_absent {
+            action = Action::Deploy("good");
         }
         let name = &self.mesh.hosts[host].name;
         let deploy =
@@ -144,6 +167,10 @@ impl Operator {
                      --rollout-strategy rolling --update-deadline {deadline} {flags} {WAIT}"
                 )
             }
+            Action::Handover => format!("service update {LONE} --force {WAIT}"),
+            Action::Class { is_single: true } => format!("service update {LONE} {SINGLE} --replicas 1 {WAIT}"),
+            Action::Class { .. } => format!("service update {LONE} --partition available --replicas 3 {WAIT}"),
+            Action::Load(count) => format!("service update {SCALED} --autoscale-query vector({count}) {WAIT}"),
             Action::Rollback => format!("service rollback {APP} {WAIT}"),
             Action::Rotate => format!("secret update {SECRET} {} {WAIT}", self.file("key", &number.to_string())),
             Action::Drain(flag) => format!("node drain {name} {flag} {WAIT}"),
@@ -155,21 +182,21 @@ impl Operator {
             Action::Restore => format!("backup mesh restore --without-keys {}", self.backup_file()),
             Action::Remove(object) if let Some(existing) = self.promises.take(object) => {
                 number = existing;
-                format!("{} rm {}", object.noun(), object.name(number))
+                object.removal(number)
             }
             Action::Add(object) | Action::Remove(object) => {
                 action = Action::Add(object);
-                let name = object.name(number);
-                match object {
-                    Object::Service => format!("service create --detach --name {name} {IMAGE}"),
-                    Object::Secret => format!("secret create {name} {}", self.file("extra", "0")),
-                    Object::Robot => format!("robot create {name}"),
-                }
+                self.fill(&format!("{} {}", object.noun, object.add), &object.name(number))
             }
+            Action::Make(mistake) => self.fill(mistake.make, MISTAKE),
             fault => unreachable!("{fault:?} is no command"),
         };
-        let mut candidates = (0..self.setup.nodes).map(|offset| (host + offset) % self.setup.nodes);
-        let host = candidates.find(|host| action.stops_node() || self.mesh.hosts[*host].has_node()).unwrap_or(host);
+        let members = self.setup.members();
+        let member = (0..members).map(|offset| (host + offset) % members).find(|it| self.mesh.hosts[*it].has_node());
+        let host = if action.stops_node() { host } else { member.unwrap_or(host % members) };
+        if let Action::Make(mistake) = action {
+            self.mesh.hosts[host].machine.set_defect(Some(mistake.kind));
+        }
         self.launch(Some(action), host, number, &line);
     }
 }

@@ -1,13 +1,18 @@
 //! Injects the faults, and repairs them.
 
+use super::commands::MISTAKE;
 use super::{CONVERGE_WITHIN, DATABASE, Failure, Operator, POLL_EVERY, Running};
 use crate::os::{self, DiskFault};
 use crate::plan::{Action, Feature};
 use kernel::time::since_boot;
 use p2p::mesh::Intent;
 use std::path::Path;
+use std::time::Duration;
 use std::{fs, io};
 
+/// The time after the repair in which all nodes get all rows.
+const SPREAD_WITHIN: Duration = Duration::from_secs(8);
+const DOWN_AFTER: Duration = Duration::from_secs(6);
 /// Paths below a host's data folder.
 const TABLE: &str = "mesh/table.redb";
 const VOLUMES: &str = "volumes";
@@ -17,7 +22,7 @@ const UNMOUNTED: &str = "unmounted";
 impl Operator {
     /// Returns false if the action could destroy the only copy of the mesh or of the data.
     pub(super) fn is_safe(&self, action: Action, host: usize) -> bool {
-        let nodes = self.setup.nodes;
+        let nodes = self.setup.members();
         // An earlier action may have brought the data here, or taken the standby away.
         let is_first = self.actions.is_empty();
         let is_home = self.mesh.running(DATABASE).iter().any(|(home, _)| *home == host);
@@ -25,11 +30,12 @@ impl Operator {
         match action {
             Action::Leave | Action::OldImage => nodes > 1 && has_copy && (nodes > 2 || !is_home),
             Action::LostCopies => is_first,
+            Action::Replace => is_first && !is_home && nodes > 2,
             _ => nodes > 1 || !action.destroys(),
         }
     }
 
-    pub(super) fn inject(&mut self, fault: Action, host: usize) {
+    pub(super) fn inject(&mut self, fault: Action, host: usize) -> Result<(), Failure> {
         let nodes = self.setup.nodes;
         let next = (host + 1) % nodes;
         let text = match fault {
@@ -71,6 +77,15 @@ impl Operator {
                 }
                 fs::write(data.join(TABLE), bytes)
             }),
+            Action::Replace => {
+                self.mesh.hosts[host].replace();
+                // A node that still counts as alive is not evicted without its drain.
+                self.watch(DOWN_AFTER)?;
+                self.must(&format!("node rm --force --yes {}", self.mesh.hosts[host].name))?;
+                let intent = self.invitation(host)?;
+                self.mesh.hosts[host].start(intent);
+                "was evicted, and joins as an empty host".to_owned()
+            }
             Action::RegistryOutage => {
                 self.mesh.outside.set_outage(true);
                 "and the others lose the registry".to_owned()
@@ -92,9 +107,21 @@ impl Operator {
                     let directions = [(outgoing, host, other), (incoming, other, host)];
                     directions.into_iter().filter(|it| it.0).for_each(|(_, from, to)| os::set_link(from, to, false));
                 }
+                if to_all && outgoing && incoming {
+                    self.cut_off.get_or_insert_with(|| (vec![host], since_boot()));
+                }
                 let directions = [(outgoing, "to"), (incoming, "from")].into_iter().filter(|it| it.0).map(|it| it.1);
                 let others = if to_all { "the others" } else { &self.mesh.hosts[next].name };
                 format!("loses all packets {} {others}", Vec::from_iter(directions).join(" and "))
+            }
+            Action::Split => {
+                let side = vec![host, next];
+                for other in (0..nodes).filter(|other| !side.contains(other)) {
+                    let links = side.iter().flat_map(|own| [(*own, other), (other, *own)]);
+                    links.for_each(|(from, to)| os::set_link(from, to, false));
+                }
+                self.cut_off.get_or_insert_with(|| (side, since_boot()));
+                format!("and {} reach only each other", self.mesh.hosts[next].name)
             }
             Action::ClockJump(ms) => {
                 os::set_skew(host, ms);
@@ -106,6 +133,7 @@ impl Operator {
             }
         };
         self.mesh.log.say(&format!("{} {text}", self.mesh.hosts[host].name));
+        Ok(())
     }
 
     /// Cuts the power of a host, changes its data folder, and starts it again.
@@ -128,6 +156,7 @@ impl Operator {
             os::set_disk(host, None);
             os::pause(host, false);
             os::set_skew(host, 0);
+            self.mesh.hosts[host].machine.set_defect(None);
             (0..self.setup.nodes).for_each(|other| os::set_link(host, other, true));
             if self.actions.contains(&(Action::MissingVolumes, host)) {
                 // The mount hides all that was written below it.
@@ -137,9 +166,11 @@ impl Operator {
                 });
             }
         }
+        self.cut_off = None;
         self.mesh.outside.set_outage(false);
         self.start_all()?;
         for host in self.departed() {
+            os::power_off(host);
             // The others still list a node that has left while it did not run.
             let other = self.mesh.hosts.iter().find(|other| other.is_member()).expect("one host leaves at a time");
             self.launch(None, other.index, 0, &format!("node rm --force --yes {}", self.mesh.hosts[host].name));
@@ -147,20 +178,38 @@ impl Operator {
             self.mesh.log.say(&format!("an empty host joins as {}", self.mesh.hosts[host].name));
             self.mesh.hosts[host].replace();
             self.join(host)?;
-            self.mesh.hosts[host].save_disk();
+        }
+        if self.actions.iter().any(|(action, _)| matches!(action, Action::Drain(_) | Action::Exclude | Action::Make(_)))
+        {
+            // A node cannot undo a change that it has not heard of.
+            self.watch(SPREAD_WITHIN)?;
         }
         for (action, host) in self.actions.clone() {
-            match action {
-                Action::Drain(_) | Action::Leave => self.launch(None, host, 0, "node activate self"),
-                Action::Exclude => self.launch(None, host, 0, "node update --label-rm excluded self"),
-                _ => {}
+            if matches!(action, Action::Leave | Action::Replace) {
+                self.mesh.hosts[host].save_disk();
             }
+            let verb = match action {
+                Action::Make(mistake) => {
+                    let undo = self.fill(mistake.undo, MISTAKE);
+                    self.launch(None, 0, 0, &undo);
+                    self.promises.undos.insert(undo);
+                    continue;
+                }
+                Action::Drain(_) | Action::Leave => "activate",
+                Action::Exclude => "update --label-rm excluded",
+                _ => continue,
+            };
+            self.launch(None, host % self.setup.members(), 0, &format!("node {verb} {}", self.mesh.hosts[host].name));
         }
         Ok(())
     }
 
     fn departed(&self) -> Vec<usize> {
-        let leaving = self.actions.iter().filter(|(action, _)| *action == Action::Leave).map(|(_, host)| *host);
+        let leaving = self
+            .actions
+            .iter()
+            .filter(|(action, _)| matches!(action, Action::Leave | Action::Replace))
+            .map(|(_, host)| *host);
         leaving.filter(|host| !self.mesh.hosts[*host].is_member()).collect()
     }
 

@@ -1,5 +1,6 @@
 //! Waits for a healthy mesh, and obeys the hints of the conditions that do not end by themselves.
 
+use super::commands::MISTAKE;
 use super::{APP, CONVERGE_WITHIN, Failure, Operator};
 use crate::plan::Action;
 use kernel::time::since_boot;
@@ -99,6 +100,9 @@ impl Operator {
             for id in listed.iter().filter_map(|conflict| conflict["id"].as_str()) {
                 self.launch(None, 0, 0, &format!("mesh conflicts resolve {id}"));
             }
+        } else if open.iter().any(|condition| condition.subject.name.contains(MISTAKE)) {
+            // The first attempt came before the mistake had reached its node.
+            self.launch(None, 0, 0, &Vec::from_iter(self.promises.undos.iter().cloned()).join(";"));
         } else if let Some(line) = HINTS.iter().copied().filter(is_due).find_map(hint) {
             if line.starts_with("mesh acknowledge") {
                 self.check_alerts()?;

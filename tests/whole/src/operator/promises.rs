@@ -1,7 +1,8 @@
 //! Remembers what the commands and the conditions have told the operator.
 
-use super::{APP, DATABASE, VOLUME};
-use crate::plan::{Action, Object};
+use super::classes::LONE;
+use super::{APP, DATABASE, SCALED, VOLUME, jobs};
+use crate::plan::{Action, Object, Step};
 use kernel::time::since_boot;
 use scheduler::condition::{Condition, Kind};
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,9 +12,9 @@ use std::time::Duration;
 /// The exit code of a deploy that another one has kept from beginning.
 const REFUSED: u8 = 5;
 
-/// The attempt of a command to set a number that the application gets. Each sets a higher one.
+/// The attempt of a command to set a number: a rising one of the application, or a count.
 struct Change {
-    /// The name of the variable or the secret, or `image`.
+    /// The name of the variable or the secret, `image`, or the service whose replicas are counted.
     name: &'static str,
     /// The new value, or 0 if the operator has asked for an earlier one.
     number: u32,
@@ -34,14 +35,21 @@ pub(super) struct Promises {
     pub(super) objects: BTreeMap<(Object, u32), bool>,
     /// The further objects that a failed command may have left.
     pub(super) doubtful: BTreeSet<(Object, u32)>,
+    /// The command lines that undo the mistakes so far.
+    pub(super) undos: BTreeSet<String>,
     /// The periods whose writes are given up, in ms since 1970, each with its text.
     pub(super) losses: BTreeMap<(u64, u64), String>,
     /// The services that had no ready container during this step, and those of which a command said
     /// so.
     pub(super) outages: BTreeSet<&'static str>,
     pub(super) announced: BTreeSet<&'static str>,
+    /// The time since which the receiver believes the steady alert to fire.
+    pub(super) alert_start: Option<serde_json::Value>,
     /// The number of migrations before this step.
-    pub(super) migrations: u32,
+    pub(super) migrations: usize,
+    pub(super) step_began: Duration,
+    /// The runs of jobs that have started before this time may repeat.
+    pub(super) calm_since: Duration,
     /// True after a deploy or a restore in this step.
     pub(super) may_migrate: bool,
     /// True after a successful update of the application in this step.
@@ -75,7 +83,10 @@ impl Promises {
                 add("VERSION", number);
             }
             Some(Action::Rotate) => add("key", number),
-            Some(Action::Rollback | Action::Restore) => RISING.into_iter().for_each(|name| add(name, 0)),
+            Some(Action::Class { is_single }) => add(LONE, if is_single { 1 } else { 3 }),
+            Some(Action::Load(count)) => add(SCALED, count),
+            Some(Action::Rollback) => RISING.into_iter().for_each(|name| add(name, 0)),
+            Some(Action::Restore) => RISING.into_iter().chain([LONE, SCALED]).for_each(|name| add(name, 0)),
             Some(Action::Add(object)) if code == 0 => _ = self.objects.insert((object, number), true),
             Some(Action::Remove(object)) if code == 0 => _ = self.objects.insert((object, number), false),
             Some(Action::Add(object) | Action::Remove(object)) => _ = self.doubtful.insert((object, number)),
@@ -83,7 +94,9 @@ impl Promises {
         }
     }
 
-    pub(super) fn begin_step(&mut self, migrations: u32) {
+    pub(super) fn begin_step(&mut self, step: &Step, migrations: usize) {
+        self.step_began = since_boot();
+        self.calm_since = if jobs::may_repeat(step) { Duration::MAX } else { self.calm_since.min(self.step_began) };
         self.outages.clear();
         self.announced.clear();
         (self.migrations, self.may_migrate, self.has_updated) = (migrations, false, false);
@@ -105,12 +118,24 @@ impl Promises {
         self.losses.extend(conditions.iter().filter(|condition| condition.kind == Kind::DataLost).filter_map(period));
     }
 
-    /// Returns the lowest value that `name` may have. A success overrules all changes that ended
-    /// before it began.
-    pub(super) fn least(&self, name: &str) -> u32 {
-        let changes = || self.changes.iter().filter(|change| change.name == name);
+    /// Returns the values that `name` may have. A success overrules all changes that ended before
+    /// it began.
+    fn possible(&self, name: &str) -> impl Iterator<Item = u32> {
+        let changes = move || self.changes.iter().filter(move |change| change.name == name);
         let latest = changes().filter(|change| change.has_succeeded).map(|change| change.time.start).max();
-        let open = changes().filter(|change| latest.is_some_and(|latest| change.time.end >= latest));
-        open.map(|change| change.number).min().unwrap_or(0)
+        let open = changes().filter(move |change| latest.is_none_or(|latest| change.time.end >= latest));
+        open.map(|change| change.number).chain(latest.is_none().then_some(0))
+    }
+
+    pub(super) fn least(&self, name: &str) -> u32 {
+        self.possible(name).min().unwrap_or(0)
+    }
+
+    /// Returns the numbers of replicas that a service may have which has begun with one.
+    pub(super) fn counts(&self, service: &str) -> Vec<usize> {
+        let earlier = self.changes.iter().filter(|change| change.name == service).map(|change| change.number);
+        let may_be_earlier = self.least(service) == 0;
+        let all = self.possible(service).chain(earlier.filter(|_| may_be_earlier));
+        all.map(|count| count.max(1) as usize).collect()
     }
 }

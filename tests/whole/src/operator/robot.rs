@@ -1,6 +1,7 @@
 //! A robot of another project, which tries to read about the shop.
 
 use super::{APP, Failure, Operator, SECRET, VOLUME};
+use crate::mesh::Host;
 use crate::os;
 use client::request;
 
@@ -56,12 +57,10 @@ fn fill(path: &str) -> String {
 impl Operator {
     /// Checks the robot's next requests to one of the nodes that have no fault.
     pub(super) fn check_isolation(&mut self) -> Result<(), Failure> {
-        let Some(robot) = &mut self.robot else { return Ok(()) };
-        let has_fault = |host| self.actions.iter().any(|(action, own)| *own == host && action.is_fault());
-        let mut hosts = self.mesh.hosts.iter().filter(|host| host.has_node() && !has_fault(host.index));
-        let Some((host, api)) = hosts.find_map(|host| Some((host, host.call(&request::Status).ok()?.api?))) else {
-            return Ok(());
-        };
+        let with_api = |host: &Host| Some((host.index, host.call(&request::Status).ok()?.api?));
+        let found = self.robot.as_ref().and_then(|_| self.sound_hosts().find_map(with_api));
+        let Some((robot, (host, api))) = self.robot.as_mut().zip(found) else { return Ok(()) };
+        let host = &self.mesh.hosts[host];
         for _ in 0..REQUESTS {
             robot.position += 1;
             let path = &robot.paths[robot.position % robot.paths.len()];

@@ -2,7 +2,7 @@
 #![expect(non_upper_case_globals, reason = "the numbers of system calls have the names of the C library")]
 
 use super::threads::{self, PROCESS, Wait};
-use super::{Kind, MS, disk, now, tcp, trap, with};
+use super::{Kind, MS, disk, lan, now, tcp, trap, with};
 use libc::*;
 use std::ffi::{CStr, OsStr};
 use std::os::fd::RawFd;
@@ -103,6 +103,12 @@ impl Call {
             // The allocator holds its lock, so these must not allocate.
             SYS_brk | SYS_mmap | SYS_munmap | SYS_mremap | SYS_mprotect | SYS_madvise => self.pass(),
             SYS_futex => self.futex(),
+            SYS_bind | SYS_connect | SYS_getsockname | SYS_setsockopt | SYS_sendto | SYS_sendmsg | SYS_read
+            | SYS_recvfrom | SYS_recvmsg
+                if self.kind() == Some(Kind::Lan) =>
+            {
+                lan::answer(&self)
+            }
             SYS_sched_yield => self.sleep(YIELD),
             SYS_nanosleep => self.sleep(self.time(0).unwrap_or(0)),
             SYS_clock_nanosleep if self.int(1) == 0 => self.sleep(self.time(2).unwrap_or(0)),
@@ -133,7 +139,8 @@ impl Call {
             SYS_pipe2 => self.open_pair(0),
             SYS_socketpair => self.open_pair(3),
             SYS_socket if self.int(0) == AF_UNIX => Self::opened(self.pass(), Kind::Other),
-            SYS_socket => tcp::open(&self),
+            SYS_socket if (self.int(0), self.int(1) & 0xff) == (AF_INET, SOCK_STREAM) => tcp::open(&self),
+            SYS_socket => lan::open(&self),
             SYS_bind | SYS_listen | SYS_connect | SYS_accept4 | SYS_getsockname | SYS_getpeername | SYS_getsockopt
             | SYS_setsockopt => match self.kind() {
                 Some(Kind::Tcp(socket)) => tcp::answer(&self, socket),
@@ -223,7 +230,7 @@ impl Call {
             Some(Kind::File(_)) | None => return disk::answer(&self),
             Some(Kind::Random) => return self.fill_at_random(1),
             // SAFETY: this only reads the flags of a descriptor.
-            Some(Kind::Tcp(_) | Kind::Other) => unsafe { fcntl(fd, F_GETFL) },
+            Some(Kind::Tcp(_) | Kind::Lan | Kind::Other) => unsafe { fcntl(fd, F_GETFL) },
         };
         let own_flags = match self.number {
             SYS_recvfrom | SYS_sendto => self.int(3),

@@ -33,6 +33,8 @@ pub(super) const NEW_VOLUME: i64 = -1;
 pub(crate) enum DiskFault {
     /// Each change waits, as on a frozen file system.
     Hung,
+    /// Half a gigabyte is free.
+    Low,
     Full,
     ReadOnly,
 }
@@ -214,10 +216,13 @@ pub(super) fn answer(call: &Call) -> i64 {
     }
 }
 
+fn fault(host: usize) -> Option<DiskFault> {
+    with(|state| state.hosts[host].disk.fault)
+}
+
 /// Applies the faults of a disk to a change, and returns its error.
 fn admit(host: usize, needs_space: impl FnOnce() -> bool) -> Option<i64> {
-    let fault = || with(|state| state.hosts[host].disk.fault);
-    while fault() == Some(DiskFault::Hung) {
+    while fault(host) == Some(DiskFault::Hung) {
         threads::sleep(HUNG_AGAIN);
     }
     let has_failed = with(|state| {
@@ -230,7 +235,7 @@ fn admit(host: usize, needs_space: impl FnOnce() -> bool) -> Option<i64> {
     if has_failed {
         threads::park(Wait::Nothing, 0);
     }
-    match fault() {
+    match fault(host) {
         Some(DiskFault::ReadOnly) => Some(error(EROFS)),
         Some(DiskFault::Full) if needs_space() => Some(error(ENOSPC)),
         _ => None,
@@ -252,10 +257,10 @@ fn change_folder(call: &Call, path: &Path, creates: bool, undo: impl FnOnce() ->
     if is_hidden(path) {
         return error(EACCES);
     }
-    // Linux looks the name up before it asks the disk.
+    // Linux waits for a frozen file system, then looks the name up, and then asks the disk.
     let is_pointless = || path.symlink_metadata().is_ok() == creates;
     let result = match with(|state| state.disk_of(path)) {
-        Some(host) if !is_pointless() => change(call, host, || creates, undo),
+        Some(host) if fault(host) == Some(DiskFault::Hung) || !is_pointless() => change(call, host, || creates, undo),
         _ => call.pass(),
     };
     path.parent().filter(|_| result >= 0).into_iter().for_each(touch);
@@ -276,12 +281,11 @@ fn open(call: &Call, path: PathBuf, flags: c_int) -> i64 {
     }
     let host = with(|state| state.disk_of(&path));
     let is_new = || flags & O_CREAT != 0 && path.symlink_metadata().is_err();
-    let is_read_only = |host: usize| with(|state| state.hosts[host].disk.fault) == Some(DiskFault::ReadOnly);
     let changed = if is_new() { path.parent() } else { Some(&*path).filter(|_| flags & O_TRUNC != 0) };
     let undo = || if is_new() { Some(Undo::Remove(path.clone())) } else { Undo::of_write(&path, 0, u64::MAX) };
     let result = match host {
         Some(host) if changed.is_some() => change(call, host, || false, || Vec::from_iter(undo())),
-        Some(host) if flags & O_ACCMODE != O_RDONLY && is_read_only(host) => error(EROFS),
+        Some(host) if flags & O_ACCMODE != O_RDONLY && fault(host) == Some(DiskFault::ReadOnly) => error(EROFS),
         _ => call.pass(),
     };
     changed.into_iter().for_each(touch);
@@ -331,9 +335,13 @@ fn change_file(call: &Call, host: usize) -> i64 {
 fn sync(call: &Call, host: usize) -> i64 {
     let synced = fs::metadata(path_of(call.int(0))).expect("the descriptor is open").ino();
     threads::sleep(with(|state| state.random.next()) % SYNC_MAX);
+    let stays =
+        |undo: &Undo| call.number != SYS_syncfs && matches!(undo, Undo::Write { inode, .. } if *inode != synced);
+    let is_clean = || with(|state| state.hosts[host].disk.unsynced.iter().all(|(_, undo)| stays(undo)));
+    if fault(host) == Some(DiskFault::Hung) && is_clean() {
+        return 0;
+    }
     admit(host, || false).unwrap_or_else(|| {
-        let stays =
-            |undo: &Undo| call.number != SYS_syncfs && matches!(undo, Undo::Write { inode, .. } if *inode != synced);
         with(|state| state.hosts[host].disk.unsynced.retain(|(_, undo)| stays(undo)));
         0
     })
@@ -345,9 +353,13 @@ fn space(call: &Call) -> i64 {
         SYS_statfs => with(|state| state.disk_of(call.path(0))),
         _ => with(|state| state.disk_of(&fs::read_link(path_of(call.int(0))).unwrap_or_default())),
     };
-    let fault = host.and_then(|host| with(|state| state.hosts[host].disk.fault));
+    let fault = host.and_then(fault);
     if let Some(space) = call.pointee::<statfs64>(1).filter(|_| result == 0) {
-        let free = if fault == Some(DiskFault::Full) { 0 } else { BLOCKS / 4 * 3 };
+        let free = match fault {
+            Some(DiskFault::Full) => 0,
+            Some(DiskFault::Low) => BLOCKS / 200,
+            _ => BLOCKS / 4 * 3,
+        };
         (space.f_bsize, space.f_frsize, space.f_blocks, space.f_bfree, space.f_bavail) =
             (4_096, 4_096, BLOCKS, free, free);
         (space.f_files, space.f_ffree) = (BLOCKS, BLOCKS / 4 * 3);

@@ -1,5 +1,5 @@
 //! TCP between the hosts. A socket is one end of a Unix socket pair, and the model carries the
-//! bytes of the other end to its peer. There is no UDP and no IPv6.
+//! bytes of the other end to its peer. There is no IPv6.
 
 use super::calls::{self, Call, error};
 use super::threads::{self, Wait};
@@ -202,10 +202,9 @@ impl Socket {
     }
 }
 
-/// Answers `socket(2)` for any family but that of Unix sockets.
+/// Answers `socket(2)` for TCP.
 pub(super) fn open(call: &Call) -> i64 {
-    let is_tcp = call.int(0) == libc::AF_INET && call.int(1) & 0xff == libc::SOCK_STREAM;
-    let Some(host) = with(|state| state.own_host()).filter(|_| is_tcp) else { return error(libc::EAFNOSUPPORT) };
+    let Some(host) = with(|state| state.own_host()) else { return error(libc::EAFNOSUPPORT) };
     hand_out(with(|state| state.network.add(host)), call.int(1))
 }
 
@@ -214,13 +213,14 @@ fn hand_out((near, id): (UnixStream, SocketId), flags: libc::c_int) -> i64 {
     Call::opened(near.into_raw_fd().into(), Kind::Tcp(id))
 }
 
-fn read_address(call: &Call) -> SocketAddrV4 {
-    let given = call.pointee::<libc::sockaddr_in>(1).expect("the call has an address");
+pub(super) fn read_address(call: &Call, index: usize) -> SocketAddrV4 {
+    let given = call.pointee::<libc::sockaddr_in>(index).expect("the call has an address");
     SocketAddrV4::new(u32::from_be(given.sin_addr.s_addr).into(), u16::from_be(given.sin_port))
 }
 
-fn write_address(call: &Call, address: SocketAddrV4) {
-    if let Some((out, size)) = call.pointee::<libc::sockaddr_in>(1).zip(call.pointee::<libc::socklen_t>(2)) {
+pub(super) fn write_address(call: &Call, index: usize, address: SocketAddrV4) {
+    if let Some((out, size)) = call.pointee::<libc::sockaddr_in>(index).zip(call.pointee::<libc::socklen_t>(index + 1))
+    {
         out.sin_family = libc::AF_INET.try_into().expect("it is small");
         (out.sin_addr.s_addr, out.sin_port) = (u32::from(*address.ip()).to_be(), address.port().to_be());
         *size = size_of::<libc::sockaddr_in>().try_into().expect("it is small");
@@ -236,7 +236,7 @@ pub(super) fn answer(call: &Call, id: SocketId) -> i64 {
     let is_own_option = |options: &[libc::c_int]| call.int(1) == libc::SOL_SOCKET && options.contains(&call.int(2));
     match call.number {
         libc::SYS_bind => socket(id, |socket| {
-            let wanted = read_address(call);
+            let wanted = read_address(call, 1);
             socket.local.set_ip(*wanted.ip());
             socket.local.set_port(if wanted.port() == 0 { socket.local.port() } else { wanted.port() });
         }),
@@ -255,11 +255,11 @@ pub(super) fn answer(call: &Call, id: SocketId) -> i64 {
             let read = read.transfer(libc::POLLIN);
             let next = socket(id, |socket| socket.backlog.as_mut().filter(|_| read == 1)?.pop_front());
             let Some(accepted) = next else { return read.min(error(libc::EPERM)) };
-            write_address(call, socket(accepted.1, |socket| socket.remote));
+            write_address(call, 1, socket(accepted.1, |socket| socket.remote));
             return hand_out(accepted, call.int(3));
         }
-        libc::SYS_getsockname => write_address(call, socket(id, |socket| socket.local)),
-        libc::SYS_getpeername => write_address(call, socket(id, |socket| socket.remote)),
+        libc::SYS_getsockname => write_address(call, 1, socket(id, |socket| socket.local)),
+        libc::SYS_getpeername => write_address(call, 1, socket(id, |socket| socket.remote)),
         libc::SYS_getsockopt | libc::SYS_setsockopt if is_own_option(&[libc::SO_RCVTIMEO, libc::SO_SNDTIMEO]) => {
             return call.pass();
         }
@@ -273,7 +273,7 @@ pub(super) fn answer(call: &Call, id: SocketId) -> i64 {
 }
 
 fn connect(call: &Call, id: SocketId) -> i64 {
-    let remote = read_address(call);
+    let remote = read_address(call, 1);
     with(|state| {
         let hosts = state.hosts.len();
         let socket = state.network.socket(id);
