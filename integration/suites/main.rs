@@ -9,6 +9,7 @@ mod build;
 mod clients;
 mod compose;
 mod consul;
+mod contract;
 mod crash;
 mod dist;
 mod docs;
