@@ -2,7 +2,6 @@
 //! time. It uses no sockets or threads, so a seed always replays identically.
 
 pub mod checks;
-pub mod classes;
 pub mod figures;
 pub mod inject;
 pub mod monitor;
@@ -11,7 +10,6 @@ pub mod old_image;
 pub mod placing;
 pub mod random;
 pub mod scale;
-pub mod schedules;
 pub mod services;
 pub mod swim;
 pub mod world;

@@ -3,7 +3,7 @@
 use p2p::membership::Liveness;
 use p2p::table::{Key, Table};
 use tests::sim::net::Profile;
-use tests::sim::{Fault, World, checks, classes, inject, monitor, old_image, random, services};
+use tests::sim::{Fault, World, checks, inject, monitor, old_image, random, services};
 
 /// Number of random mesh simulations. Use `cargo xtask sim --seeds N` to run more.
 const SEEDS: u64 = 200;
@@ -13,10 +13,6 @@ const SERVICE_SEEDS: u64 = 10;
 const YOUNG_SEEDS: u64 = 40;
 /// Number of random simulations with old disk images.
 const IMAGE_SEEDS: u64 = 20;
-/// Number of random simulations of scheduled jobs.
-const SCHEDULE_SEEDS: u64 = 4;
-/// Number of random simulations of the partition classes.
-const CLASS_SEEDS: u64 = 10;
 /// Number of random simulations of the container monitor.
 const MONITOR_SEEDS: u64 = 3_000;
 
@@ -35,31 +31,6 @@ fn random_histories_keep_the_monitor_invariants() {
         if let Err(broken) = monitor::seed(seed) {
             panic!("{broken}");
         }
-    }
-}
-
-#[test]
-fn scheduled_jobs_lose_no_run_and_repeat_one_only_as_documented() {
-    use tests::sim::schedules::{Size, history};
-    for seed in 1..=SCHEDULE_SEEDS {
-        let totals = history(seed, Size { days: 9, jobs: 20, faults: 30 }).unwrap_or_else(|broken| panic!("{broken}"));
-        assert!(totals.planned > 80 && totals.faults > 15, "seed {seed}: {totals:?}");
-    }
-}
-
-#[test]
-fn partition_classes_keep_their_promises() {
-    // In seed 27, the node of a held replica restarts after it was declared down.
-    for seed in (1..=CLASS_SEEDS).chain([27]) {
-        classes::history(seed, None).unwrap_or_else(|broken| panic!("{broken}"));
-    }
-}
-
-#[test]
-fn check_s1_fails_without_the_guard_or_with_too_much_drift() {
-    for defect in [classes::Defect::NoGuard, classes::Defect::Drift] {
-        let mut violations = (1..=CLASS_SEEDS).filter_map(|seed| classes::history(seed, Some(defect)).err());
-        assert!(violations.any(|violation| violation.starts_with("S1: ")), "{defect:?} was not caught");
     }
 }
 

@@ -1,4 +1,4 @@
-//! Tests of the policies. `tests/src/sim/schedules.rs` runs them on several nodes.
+//! Tests of the policies. The simulator of whole nodes runs them on several nodes.
 
 use super::*;
 

@@ -3,14 +3,12 @@
 
 use std::process::ExitCode;
 
-use tests::sim::{classes, figures, inject, random, scale, schedules, services};
+use tests::sim::{figures, inject, random, scale, services};
 
 const HELP: &str = "usage: sim --seed S | --seeds N [--from S]   random histories of 3 to 7 machines, or of
            [--nodes K] [--services]        K machines; --services: also run services (default: 7 machines)
-           [--classes]                     run the partition classes on five machines instead
            [--verbose]                     print counters after every step to standard error
        sim --inject CLASS|all              inject a bug and print the checker's report
-       sim --schedules DAYS [--seed S]     run 200 scheduled jobs, with about one fault a day
        sim --figures [NODES]               print mesh benchmarks (default: 1,000 machines)
        sim --scale NODES                   print the cost for one node, with ten replicas on each";
 
@@ -20,13 +18,6 @@ fn main() -> ExitCode {
     let value = |flag: &str| text(flag).map(|text| text.and_then(|text| text.parse::<u64>().ok()));
     if let Some(class) = text("--inject") {
         return inject(class.map_or("all", String::as_str));
-    }
-    if let Some(days) = value("--schedules") {
-        let Some(days @ 1..=3_650) = days else { return usage() };
-        let size = schedules::Size { days, jobs: 200, faults: days };
-        let outcome = schedules::history(value("--seed").flatten().unwrap_or(1), size);
-        println!("{}", outcome.as_ref().map_or_else(String::clone, |totals| format!("{days} days: {totals:?}")));
-        return if outcome.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     }
     if let Some(count) = value("--figures") {
         figures::all(usize::try_from(count.unwrap_or(1_000)).unwrap_or(1_000));
@@ -51,9 +42,7 @@ fn main() -> ExitCode {
     let is_verbose = words.iter().any(|word| word == "--verbose");
     let mut broken = 0;
     for seed in from..from + seeds {
-        let outcome = if text("--classes").is_some() {
-            classes::history(seed, None)
-        } else if with_services {
+        let outcome = if with_services {
             let replay = format!("replay with: cargo xtask sim --services --seed {seed}");
             let outcome = services::history(seed, nodes.unwrap_or(7), None);
             let outcome = outcome.and_then(|()| services::young(seed, nodes.unwrap_or(3)).map(drop));
