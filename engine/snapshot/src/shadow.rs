@@ -21,6 +21,7 @@ pub use listing::Summary;
 pub use pending::receivable_bytes;
 pub use send::{Has, Pass, Sent, Source, send};
 pub use store::Shadow;
+pub use wire::SILENCE_MAX;
 
 use std::io;
 use std::path::Path;

@@ -4,8 +4,10 @@ use super::Error;
 use super::blocks::{self, SUM_BYTES, Sum, Sums};
 use super::listing::{FileId, Node};
 use crate::Stamp;
+use rustix::io::ioctl_fionread;
 use serde::{Deserialize, Serialize};
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
+use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::sync::{Mutex, mpsc};
 use std::time::{Duration, Instant};
@@ -16,8 +18,13 @@ const FRAME_BYTES_MAX: usize = 16 << 20;
 const BUFFER_BYTES: usize = 256 << 10;
 /// Interval between keep-alives.
 const BUSY_EVERY: Duration = Duration::from_secs(2);
-/// A side that sends not even keep-alives for this long is gone.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
+/// A side that sends not even keep-alives for this long is gone. During the last pass of a move,
+/// the replica is stopped meanwhile.
+pub const SILENCE_MAX: Duration = Duration::from_secs(15);
+/// The time for which a side that still sends keep-alives may read nothing, as on a slow disk.
+const STALL_MAX: Duration = Duration::from_secs(60);
+/// With this much unread input, the socket may be too full for further keep-alives.
+const UNREAD_BYTES_MAX: u64 = 1_024;
 /// After a failure, input is read for this long. Closing a socket with unread data would discard
 /// the report of the failure.
 const REFUSE_MAX: Duration = Duration::from_secs(10);
@@ -67,7 +74,32 @@ pub(super) enum Frame<'a> {
     Sums(Sums),
 }
 
-type Output = Mutex<BufWriter<UnixStream>>;
+type Output = Mutex<BufWriter<Sink>>;
+
+/// A socket whose writes outlast their timeout while keep-alives arrive.
+struct Sink(UnixStream);
+
+impl Write for Sink {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let began = Instant::now();
+        loop {
+            let unread = ioctl_fionread(&self.0)?.min(UNREAD_BYTES_MAX);
+            match self.0.write(bytes) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    if ioctl_fionread(&self.0)? <= unread || began.elapsed() >= STALL_MAX {
+                        // Later writes must not wait again.
+                        return self.0.shutdown(Shutdown::Write).and(Err(error));
+                    }
+                }
+                result => return result,
+            }
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
 
 pub(super) struct Wire<'a> {
     input: BufReader<&'a UnixStream>,
@@ -85,7 +117,7 @@ pub(super) fn run<T>(
 ) -> Result<T, Error> {
     stream.set_read_timeout(Some(SILENCE_MAX)).map_err(Error::Link)?;
     stream.set_write_timeout(Some(SILENCE_MAX)).map_err(Error::Link)?;
-    let output = &Mutex::new(BufWriter::with_capacity(BUFFER_BYTES, stream.try_clone().map_err(Error::Link)?));
+    let output = &Mutex::new(BufWriter::with_capacity(BUFFER_BYTES, Sink(stream.try_clone().map_err(Error::Link)?)));
     let mut wire = Wire { input: BufReader::with_capacity(BUFFER_BYTES, stream), output, body: Vec::new(), patience };
     let result = std::thread::scope(|scope| {
         let (_running, ended) = mpsc::channel::<()>();
@@ -232,4 +264,28 @@ fn block(body: &[u8]) -> Option<Frame<'_>> {
     let (index, rest) = body.split_first_chunk::<8>()?;
     let (sum, data) = rest.split_first_chunk::<SUM_BYTES>()?;
     Some(Frame::Block { index: u64::from_be_bytes(*index), sum: *sum, data })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_blocked_write_goes_on_only_while_the_peer_is_heard() {
+        let (near, mut far) = UnixStream::pair().unwrap();
+        near.set_write_timeout(Some(Duration::from_millis(10))).unwrap();
+        let bytes = vec![0; 4 << 20];
+        far.write_all(&[0; 2_000]).unwrap();
+        let mut sink = Sink(near);
+        std::thread::scope(|scope| {
+            let writer = scope.spawn(|| sink.write_all(&bytes));
+            // Its timeout passes several times.
+            std::thread::sleep(Duration::from_millis(50));
+            far.read_exact(&mut bytes.clone()).unwrap();
+            writer.join().unwrap().unwrap();
+        });
+        sink.0.read_exact(&mut [0; 2_000]).unwrap();
+        assert_eq!(sink.write_all(&bytes).unwrap_err().kind(), io::ErrorKind::WouldBlock);
+        assert_eq!(sink.write_all(&bytes).unwrap_err().kind(), io::ErrorKind::BrokenPipe);
+    }
 }

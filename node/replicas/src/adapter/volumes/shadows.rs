@@ -59,6 +59,10 @@ pub(super) fn send(
     let deadline = Instant::now() + INSPECT_WITHIN;
     let bytes = found.iter().filter(|_| is_measured).map(|volume| volumes.usage(volume, deadline).bytes).sum();
     let mut talk = talk(stream.try_clone()?)?;
+    if pass == Pass::Stopped && job.id.copy_as.is_none() {
+        // The replica waits, and the connection may have broken since the last pass.
+        stream.set_read_timeout(Some(shadow::SILENCE_MAX))?;
+    }
     talk.say(&Control::Shadow(ShadowRequest { v: shadow::VERSION, id: job.id.clone(), labels, bytes, install }))?;
     match talk.word()? {
         Control::Ready => {}
