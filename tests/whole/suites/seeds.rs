@@ -61,6 +61,14 @@ fn a_standby_takes_over_from_a_home_that_fails_at_the_end_of_a_move() {
     let steps = "drain-move@0+power-cut@0:arrival:20s,move-volume@0+partition@0:arrival:20s";
     let shown = simulate(&format!("--seed 1 {STANDBY} --steps {steps}"));
     assert_eq!(["a volume has arrived", "$ shoal mesh acknowledge"].map(|it| shown.matches(it).count()), [2, 2]);
+    assert!(!shown.contains("write-conflict"), "{shown}");
+}
+
+#[test]
+fn a_move_goes_around_a_link_that_breaks_at_its_end() {
+    // The link may break before or after the last message.
+    let steps = ["move-volume@0+broken-link@0:arrival:20s"; 3].join(",");
+    assert!(simulate(&format!("--seed 2 {STANDBY} --steps {steps}")).contains("a volume has arrived"));
 }
 
 #[test]

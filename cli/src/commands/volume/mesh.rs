@@ -80,6 +80,10 @@ pub(super) fn node_of(client: &Client, Place { node, volume }: &Place) -> Result
     }
     let mut view = client.call(&request::VolumeList::default())?;
     view.volumes.retain(|it| it.volume.name == *volume);
+    if view.volumes.iter().any(|it| it.copy_of.is_none()) {
+        // The name means the real volume, not the copy that an unfinished move has delivered.
+        view.volumes.retain(|it| it.copy_of.is_none());
+    }
     if let Some(node) = view.silent.keys().next() {
         let reason = format!("{node} does not answer, and may have a volume of this name");
         return Err(Error::new(format!("failed to choose the node for volume {volume}: {reason}"))

@@ -84,7 +84,8 @@ fn the_volume_of_a_cancelled_move_is_protected_and_is_no_standby_after_a_use() {
 
     assert!(shoal(home, "volume ls").ok().contains(&format!("copy from {}", home.name)), "{}", explained(home));
     let mount = format!("run --rm --network none -v data:/data {IMAGE} touch /data/other");
-    for line in [&format!("volume rm {}:data", holder.name), "volume rm data", &mount] {
+    let backup = format!("backup create {}:data", holder.name);
+    for line in [&format!("volume rm {}:data", holder.name), "volume rm data", &mount, &backup] {
         let refusal = shoal(holder, line).run();
         assert!(!refusal.status.success() && refusal.stderr.contains("unfinished move"), "{}", refusal.stderr);
     }

@@ -100,7 +100,7 @@ impl Engine for Adapter {
         let own = Ipv4Net::new_assert(os::address(self.machine.host), os::PREFIX_LEN);
         let addresses = os::has_lan().then(|| [own.into()].into());
         let errors = Vec::from_iter(self.complaint(Kind::InventoryFailing));
-        let route = || (Ipv4Net::new_assert([10, 99, 0, 0].into(), 25).into(), "vpn".to_owned());
+        let route = || (Ipv4Net::new_assert([10, 99, 0, 0].into(), 16).into(), "vpn".to_owned());
         let routes = Vec::from_iter(self.machine.has(Kind::RangeOverlap).then(route));
         Inventory { images, image_names, volumes, addresses, errors, routes, ..Inventory::default() }
     }

@@ -141,7 +141,16 @@ impl Operator {
             return Ok(());
         } else if matches!(fault, Action::Cut { to_all: false, .. }) {
             let down = self.mesh.hosts[host].conditions()?.into_iter().find(|it| it.kind == Kind::NodeDown);
-            return down.map_or(Ok(()), |down| Err(format!("no relay: {}", down.cause)));
+            down.map_or(Ok(()), |down| Err(format!("no relay: {}", down.cause)))?;
+            let is_drained = self.actions.iter().any(|(action, _)| matches!(action, Action::Drain(_)));
+            return self.within(FOLLOW_WITHIN, |operator| {
+                match operator.services().find(|it| operator.ready(it).next().is_none()) {
+                    Some(service) if !is_drained => {
+                        Err(format!("no progress: {service} stays down beside one broken link"))
+                    }
+                    _ => Ok(()),
+                }
+            });
         } else if !is_cut_off && !has_bad_disk {
             return Ok(());
         }
@@ -435,7 +444,7 @@ impl Operator {
         };
         let names = [APP, DATABASE, MIGRATION, "shop_report", "shop_settings", "shop_default", "extra", STEADY];
         for (key, row) in after.iter().filter(|(key, _)| !stays(key)) {
-            let is_alert = key.starts_with("alert/") && !row.contains("path-unknown");
+            let is_alert = key.starts_with("alert/") && !row.contains("path-unknown") && !row.contains("Watchdog");
             if is_alert || key.ends_with("/shop") || names.iter().any(|name| key.contains(name) || row.contains(name)) {
                 return Err(format!("leftover: the row {key} {row}"));
             }

@@ -293,7 +293,8 @@ impl Volumes {
         is_name(name) && fs::read_to_string(self.data.join(name).join(STAND_IN)).is_ok_and(|own| own == name)
     }
 
-    pub(super) fn refuse_stand_in(&self, name: &str) -> Result<(), Error> {
+    /// Fails with [`Error::StandIn`] for a volume that stands in for a standby copy.
+    pub fn refuse_stand_in(&self, name: &str) -> Result<(), Error> {
         let marker = || self.data.join(name).join(STAND_IN);
         if self.is_stand_in(name) { Err(Error::StandIn { name: name.to_owned(), marker: marker() }) } else { Ok(()) }
     }

@@ -51,6 +51,8 @@ fn users(engine: &Engine, volumes: &[String]) -> Result<Users, Error> {
     let mut containers = BTreeMap::new();
     for volume in volumes {
         engine.volumes().find(volume).map_err(|error| other(format!("{error}; `shoal volume ls` lists them")))?;
+        // Its snapshot would look newer than those of the real volume.
+        engine.volumes().refuse_stand_in(volume).map_err(other)?;
         let found = backup::host::users_of(engine, volume).map_err(other)?;
         containers.extend(found.into_iter().map(|user| (user.record.id.clone(), user)));
     }

@@ -35,6 +35,7 @@ pub(super) async fn run(mut controller: Controller, context: Arc<Context>) {
     // Replicas wait for the next pass.
     controller.retry_max(ROUND);
     controller.on(context.handle.version.subscribe()).paced(ROUND, 1);
+    controller.on_table(&context.mesh, table::Table::CONFLICT).on_table(&context.mesh, table::Table::VOLUME_HOME);
     loop {
         controller.next().await;
         let pass = async {
@@ -43,7 +44,7 @@ pub(super) async fn run(mut controller: Controller, context: Arc<Context>) {
             done.retain(|volume| superseded.contains(volume));
             superseded.retain(|volume| !done.contains(volume));
             let has_restored = restore_promotions(&context).await;
-            let recorded = record_lost_claims(&context).await;
+            let recorded = resolve_conflicts(&context).await;
             let has_work = has_restored || !confirmations.is_empty() || !superseded.is_empty();
             futures::future::join_all(confirmations.iter().map(|confirmation| confirm(&context, confirmation))).await;
             for volume in superseded.into_iter().filter(|_| is_current) {
@@ -76,14 +77,20 @@ async fn restore_promotions(context: &Context) -> bool {
     !records.is_empty()
 }
 
-/// Turns each conflict in which a claim that this node wrote has lost into a loss of data.
-async fn record_lost_claims(context: &Context) -> Result<(), Failure> {
+/// Resolves the conflicts in which a record that this node wrote has lost. A lost claim is a loss
+/// of data. There is nothing to choose if a promotion has replaced the record, or if it is back.
+async fn resolve_conflicts(context: &Context) -> Result<(), Failure> {
     for conflict in context.mesh.conflicts().await? {
         let is_own = matches!(conflict.lost.version, table::Version::Shared { writer, .. } if writer == context.id());
         let Some(lost) = VOLUME_HOMES.parse(&conflict.lost).ok().filter(|_| is_own) else { continue };
         let now = context.clock.unix_ms();
-        if let Some(loss) = context.query(move |core, _| core.lost_claim(&lost, now)).await? {
-            losses::record(context, &loss).await?;
+        let current = conflict.stands.as_ref().and_then(|row| VOLUME_HOMES.parse(row).ok());
+        let is_settled = current.is_some_and(|current| current == lost || supersedes(&current, &lost));
+        let loss = context.query(move |core, _| core.lost_claim(&lost, now)).await?;
+        if let Some(loss) = &loss {
+            losses::record(context, loss).await?;
+        }
+        if is_settled || loss.is_some() {
             let actor = Call::of_controller("standby").actor;
             context.mesh.resolve_conflict(&conflict.id, Resolve::KeepCurrent, actor).await?;
         }

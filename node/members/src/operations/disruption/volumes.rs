@@ -37,7 +37,7 @@ impl Operation<Context> for request::VolumeMove {
         let Some(to) = targets.get(volume).cloned() else {
             return Err(Problem::not_found(format!(
                 "no replica on {} can move with a volume {volume}: its service may have no replicas or a writable \
-                 bind mount, or it is moving already; see `shoal volume ls`",
+                 bind mount, or another move has not ended or has just been cancelled; see `shoal volume ls`",
                 node.name
             )));
         };
