@@ -11,7 +11,7 @@ mod replace;
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -88,6 +88,8 @@ pub(crate) struct Voter {
     started: Instant,
     /// The stored vote named another leader, which may still lead.
     had_leader: bool,
+    /// The highest index that a learner has applied, as far as this seat has asked.
+    pub(crate) committed: AtomicU64,
     /// The timers of the latest term in which this voter has led.
     timers: Mutex<(u64, locks::Timers)>,
     /// The index and the term at which a majority has confirmed this leader.
@@ -146,6 +148,7 @@ impl Voter {
             contacts,
             started: Instant::now(),
             had_leader: vote != own_vote,
+            committed: AtomicU64::new(0),
             timers: Mutex::default(),
             confirmations: Batch::default(),
             exclusions: Mutex::default(),
@@ -328,6 +331,10 @@ impl Voter {
             return false;
         }
         let Ok(end) = self.storage.store.end().await else { return false };
+        if voters.len() == 1 && self.learn_committed().await > end.map_or(0, |end| end.index) {
+            // Its disk was rolled back. As the leader, it would repeat fencing tokens.
+            return false;
+        }
         let others = voters.iter().filter(|seat| seat.node != self.seat.node);
         let mut reports: FuturesUnordered<_> = others.map(|seat| self.peers.probe(seat.node, PROBE_WITHIN)).collect();
         let mut supporters = BTreeSet::from([self.seat]);
@@ -340,6 +347,16 @@ impl Voter {
         }
         let has_voted = locked(&self.contacts.voted).is_some_and(|at| at.elapsed() < CAMPAIGN_AFTER);
         !has_voted && self.leader().is_none()
+    }
+
+    /// Asks the learners, and returns the highest index that one of them has applied.
+    async fn learn_committed(&self) -> u64 {
+        for seat in Vec::from_iter(self.membership().membership().learner_ids()) {
+            let report = self.peers.probe(seat.node, PROBE_WITHIN).await;
+            let is_of_group = |report: &Report| report.log.is_some_and(|(group, _)| group == self.group);
+            self.committed.fetch_max(report.filter(is_of_group).map_or(0, |report| report.applied), Ordering::Relaxed);
+        }
+        self.committed.load(Ordering::Relaxed)
     }
 
     async fn tidy(&self) -> End {

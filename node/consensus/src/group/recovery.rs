@@ -108,7 +108,10 @@ fn has_majority(record: &Record, reports: &BTreeMap<NodeId, Report>) -> bool {
     };
     let active = reports.values().filter(|report| report.seat.is_some());
     let mut current = active.filter(|report| report.log.is_some_and(|(group, _)| group == record.group));
-    current.any(|report| report.leader.is_some() || can_win(report))
+    // A voter on an old disk image lacks entries that a learner has applied, and does not campaign.
+    let committed = current.clone().map(|report| report.applied).max();
+    let is_complete = |report: &Report| report.log.map(|(_, end)| end.index) >= committed;
+    current.any(|report| report.leader.is_some() || is_complete(report) && can_win(report))
 }
 
 impl Node {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -84,7 +85,8 @@ impl Group {
         };
         if is_leaderless {
             let reports = BTreeMap::from_iter(node.report().await.map(|report| (node.me, report)));
-            let text = rolled_back(record, &members, &reports);
+            let committed = voter.as_ref().map_or(0, |voter| voter.committed.load(Ordering::Relaxed));
+            let text = rolled_back(record, committed, &members, &reports);
             troubles.push(Trouble::NoMajority(text.unwrap_or_else(|| no_leader(record, &members, is_present))));
         }
         if let Some(voter) = voter.filter(|voter| voter.leader() == Some(node.me)) {
@@ -202,7 +204,7 @@ fn describe(record: &Record, members: &[Member], reports: &BTreeMap<NodeId, Repo
     } else {
         "bring them back, or if they are lost for good, run `shoal lock recover`"
     };
-    let problem = match rolled_back(record, members, reports) {
+    let problem = match rolled_back(record, best.map_or(0, |best| best.applied), members, reports) {
         Some(text) => format!("{text}; run `shoal lock recover`"),
         None => format!("{}; {remedy}", no_leader(record, members, is_present)),
     };
@@ -215,12 +217,17 @@ fn describe(record: &Record, members: &[Member], reports: &BTreeMap<NodeId, Repo
     }
 }
 
-/// Names the voters whose logs end before `record`, if they are a majority. A majority has stored
-/// that record, so one of these logs has lost entries.
-fn rolled_back(record: &Record, members: &[Member], reports: &BTreeMap<NodeId, Report>) -> Option<String> {
+/// Names the voters whose logs end before `record` or before the index `committed`, if they are a
+/// majority. A majority has stored both, so one of these logs has lost entries.
+fn rolled_back(
+    record: &Record,
+    committed: u64,
+    members: &[Member],
+    reports: &BTreeMap<NodeId, Report>,
+) -> Option<String> {
     let is_outdated = |seat: Seat| {
         let log = reports.get(&seat.node).filter(|report| report.seat == Some(seat)).and_then(|report| report.log);
-        log.is_some_and(|(group, end)| group == record.group && end.index < record.version)
+        log.is_some_and(|(group, end)| group == record.group && end.index < record.version.max(committed))
     };
     let outdated = record.voters.iter().filter(|seat| is_outdated(**seat)).map(|seat| seat.node);
     let text = format!(

@@ -185,26 +185,35 @@ async fn dismissed_voters_vote_again_as_soon_as_they_return() {
 
 #[tokio::test(start_paused = true)]
 async fn an_only_voter_on_an_old_disk_image_asks_for_a_recovery() {
-    let (world, voters) = formed(3, 3).await;
-    let [only, learner, gone] = voters[..] else { unreachable!() };
-    let disk = world.lock().nodes[only].disk.clone();
-    let image = disk.crash(100);
-    disk.set_broken(false);
-    assert!(world.group(only).dismiss(&[NodeId(gone as u64)]).await);
-    world.remove(gone, only);
-    world.crash(gone);
-    put(&world.group(only), "k", 2).await.unwrap();
-    sleep(seconds(5)).await;
-    world.crash(only);
-    world.lock().nodes[only].disk = image;
-    world.start(only).await;
-    sleep(seconds(15)).await;
-    let cause = format!("the log of n{only} has lost entries");
-    assert!(matches!(&world.group(only).troubles().await[..], [Trouble::NoMajority(text)] if text.contains(&cause)));
-    let problem = world.group(learner).status().await.unwrap().problem.unwrap();
-    assert!(problem.contains(&cause) && problem.ends_with("run `shoal lock recover`"), "{problem}");
-    world.group(learner).recover(RecoveryOptions::default()).await.unwrap();
-    assert_eq!(get(&world.group(learner), Linearizable, "k").await, Ok(Some(2)));
+    for is_image_of_three_voters in [true, false] {
+        let (world, voters) = formed(3, 3).await;
+        let [only, learner, gone] = voters[..] else { unreachable!() };
+        let disk = world.lock().nodes[only].disk.clone();
+        let take_image = || {
+            let image = disk.crash(100);
+            disk.set_broken(false);
+            image
+        };
+        let early = is_image_of_three_voters.then(take_image);
+        assert!(world.group(only).dismiss(&[NodeId(gone as u64)]).await);
+        world.remove(gone, only);
+        world.crash(gone);
+        sleep(seconds(10)).await;
+        let image = early.unwrap_or_else(take_image);
+        put(&world.group(only), "k", 2).await.unwrap();
+        sleep(seconds(5)).await;
+        world.crash(only);
+        world.lock().nodes[only].disk = image;
+        world.start(only).await;
+        sleep(seconds(15)).await;
+        let cause = format!("the log of n{only} has lost entries");
+        let troubles = world.group(only).troubles().await;
+        assert!(matches!(&troubles[..], [Trouble::NoMajority(text)] if text.contains(&cause)), "{troubles:?}");
+        let problem = world.group(learner).status().await.unwrap().problem.unwrap();
+        assert!(problem.contains(&cause) && problem.ends_with("run `shoal lock recover`"), "{problem}");
+        world.group(learner).recover(RecoveryOptions::default()).await.unwrap();
+        assert_eq!(get(&world.group(learner), Linearizable, "k").await, Ok(Some(2)));
+    }
 }
 
 #[tokio::test(start_paused = true)]

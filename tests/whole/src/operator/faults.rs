@@ -27,7 +27,10 @@ impl Operator {
         let is_first = self.actions.is_empty();
         let is_home = self.mesh.running(DATABASE).iter().any(|(home, _)| *home == host);
         let has_copy = !self.setup.has(Feature::Database) || is_first && (!is_home || self.setup.has(Feature::Standby));
+        // Only the running learner notices the old disk image of an only voter.
+        let has_image = action == Action::OldImage || self.actions.iter().any(|(own, _)| *own == Action::OldImage);
         match action {
+            _ if has_image && nodes == 2 && !is_first => false,
             Action::Leave | Action::OldImage => nodes > 1 && has_copy && (nodes > 2 || !is_home),
             Action::LostCopies => is_first,
             Action::Replace => is_first && !is_home && nodes > 2,

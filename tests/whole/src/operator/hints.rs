@@ -14,6 +14,7 @@ const PATIENCE: Duration = Duration::from_secs(20);
 /// The conditions that outlast their cause, each with the command of its hint.
 const HINTS: &[(Kind, &str)] = &[
     (Kind::DataLost, "mesh acknowledge"),
+    (Kind::LocksNoMajority, "lock recover"),
     (Kind::JobFailed, "job run"),
     (Kind::RunSkipped, "job run"),
     (Kind::UpdateFailed, "service rollback"),
@@ -93,7 +94,11 @@ impl Operator {
             Some(format!("{command}{}", rest.split([';', '`']).next()?))
         };
         // A release rolls its own updates back.
-        let is_due = |(kind, _): &(Kind, &str)| *kind != Kind::UpdateFailed || !has(Kind::Releasing);
+        let is_due = |(kind, _): &(Kind, &str)| match kind {
+            Kind::UpdateFailed => !has(Kind::Releasing),
+            Kind::LocksNoMajority => self.actions.iter().any(|(action, _)| *action == Action::OldImage),
+            _ => true,
+        };
         if has(Kind::WriteConflict) && self.actions.iter().any(|(action, _)| !action.is_fault()) {
             let listed = self.must("mesh conflicts ls -o json")?;
             let listed: Vec<serde_json::Value> = serde_json::from_str(&listed).map_err(|error| error.to_string())?;
@@ -108,8 +113,10 @@ impl Operator {
                 self.check_alerts()?;
             }
             let action = (line == format!("service rollback {APP}")).then_some(Action::Rollback);
-            // `--force` stands for the answer to the command's question.
-            self.launch(action, 0, 0, &if line.starts_with("volume failover") { line + " --force" } else { line });
+            // These flags stand for the answer to the command's question.
+            let answers = [("volume failover", " --force"), ("lock recover", " --yes")];
+            let answer = answers.iter().find(|(command, _)| line.starts_with(command)).map_or("", |(_, flag)| flag);
+            self.launch(action, 0, 0, &(line + answer));
         } else if (has(Kind::ReleaseFailed) || has(Kind::JobFailed)) && !UNFINISHED.into_iter().any(has) {
             // The deploy would hide a reversal.
             self.check_successes()?;
