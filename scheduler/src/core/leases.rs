@@ -46,14 +46,14 @@ impl Cluster {
 
     /// Returns true if a local instance of the former class keeps one of the new class waiting.
     pub(super) fn blocks_new_class(&self, known: &Known, row: &InstanceRow) -> bool {
+        // A worker does not know the class of a revision that it does not run, so the rows tell.
         let waits = |other: &InstanceRow| {
             other.revision == known.service.revision
+                && other.lease.is_some() != row.lease.is_some()
                 && !other.phase.ended()
                 && other.succession != Some(Succession::Preparing)
         };
-        row.lease.is_some() != known.service.spec.is_single()
-            && row.generation < known.row.generation
-            && self.instances_of(&row.service_id).any(waits)
+        row.generation < known.row.generation && self.instances_of(&row.service_id).any(waits)
     }
 }
 

@@ -76,9 +76,11 @@ fn a_worker_runs_what_it_is_given_and_sees_nothing_else() {
 fn a_worker_learns_that_an_instance_has_a_lease_but_not_its_token() {
     let mut sim = mesh();
     let lease = |token| Some(Box::new(service::InstanceLease { time_ms: 15_000, token, waits_for: None }));
-    let row = InstanceRow { lease: lease(Some(7)), ..running(&sim, "db-id").remove(0) };
-    sim.broadcast(|_| Event::Instance(Box::new(row.clone())));
-    assert_eq!(member(&sim).handout(&id(WORKER)).unwrap().instances[0].lease, lease(None));
+    let db = running(&sim, "db-id").remove(0);
+    let row = InstanceRow { id: "leased".to_owned(), node: id(1), lease: lease(Some(7)), ..db };
+    sim.deliver(Due::Event(0, Box::new(Event::Instance(Box::new(row.clone())))));
+    let shown = member(&sim).handout(&id(WORKER)).unwrap().instances.into_iter().find(|own| own.id == row.id);
+    assert_eq!(shown.unwrap().lease, lease(None));
 }
 
 #[test]
@@ -175,6 +177,20 @@ fn a_worker_that_does_not_stop_a_replica_loses_it() {
     wait(&mut sim, 85);
     assert_eq!(Vec::from_iter(running(&sim, "web-id").into_iter().map(|row| row.node)), [id(1)]);
     assert_eq!(member(&sim).open_assignments(&id(WORKER)).count(), 0);
+}
+
+#[test]
+fn a_change_to_single_waits_for_a_silent_workers_surplus_replica() {
+    let mut sim = mesh();
+    let mut before = spec("web", "node.labels.edge==1");
+    before.mode = Mode::Replicated { replicas: 2 };
+    sim.put_service_as("web-id", before.clone(), 2, None);
+    wait(&mut sim, 5);
+    sim.cores[WORKER] = None;
+    let partition = service::PartitionPolicy::of(service::PartitionClass::Single);
+    sim.put_service_as("web-id", ServiceSpec { partition, ..spec("web", "node.role==manager") }, 3, Some(before));
+    wait(&mut sim, 85);
+    assert_eq!(member(&sim).open_assignments(&id(WORKER)).count(), 2);
 }
 
 #[test]

@@ -71,8 +71,9 @@ impl Cluster {
         let must_leave = assignment.rebalancing
             || host.policy.availability == Availability::Drain
             || allowed(&known.service, host).is_err();
-        // A drained worker keeps the rows of ended instances, which lead to their logs.
-        if host.facts.v == 0 || !must_leave || row.phase.ended() {
+        // A drained worker keeps the rows of ended instances, which lead to their logs. After a
+        // change to `single`, the row keeps a second instance from starting.
+        if host.facts.v == 0 || !must_leave || row.phase.ended() || known.service.spec.is_single() {
             return false;
         }
         let mut others = self.instances_of(&row.service_id).filter(|other| other.node != *node);
