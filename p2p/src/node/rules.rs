@@ -227,6 +227,11 @@ impl Node {
                 };
                 let (turned, refute) = self.view.set_watch(owner, subject, verdict, of, now.unix_ms);
                 self.refute |= refute;
+                // The observer has closed its end. A worker, which expects no heartbeats, learns
+                // only from this report that it must dial again.
+                if subject == self.setup.id && verdict == Verdict::Missing {
+                    self.drop_silent(now, owner);
+                }
                 if let Some(turned) = turned {
                     self.turned(now, turned);
                 }

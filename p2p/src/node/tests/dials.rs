@@ -25,6 +25,18 @@ fn both_ends_of_a_broken_link_need_a_relay_within_six_seconds() {
 }
 
 #[test]
+fn a_worker_dials_again_when_a_member_misses_it() {
+    for (cut, other) in [(1, 3), (3, 1)] {
+        let mut lab = with_a_worker();
+        for _ in 0..150 {
+            lab.pass(100, |from, to, _| from == id(other) || to == id(other));
+        }
+        let now = lab.now;
+        assert!(!lab.of(2).is_linked(id(cut)) && lab.of(2).is_unreached(now), "cut from {cut}");
+    }
+}
+
+#[test]
 fn a_silent_node_and_its_slow_return_need_no_relay() {
     let mut lab = Lab::new(&[1, 2, 3]);
     for step in 0..120 {

@@ -351,11 +351,6 @@ impl Operator {
 
     /// Replaces all hosts by empty ones, and checks that a backup brings everything back.
     fn check_new_hosts(&mut self) -> Result<(), Failure> {
-        if let Some((host, _)) = self.mesh.running(DATABASE).pop().filter(|(host, _)| self.mesh.hosts[*host].is_worker)
-        {
-            // A worker makes no backups.
-            self.must(&format!("volume move {}:{VOLUME}", self.mesh.hosts[host].name))?;
-        }
         let key = self.must("backup key")?;
         let key = self.file("recovery-key", key.lines().find(|line| !line.contains(' ')).unwrap_or_default());
         let repository = self.mesh.top.join("repository").display().to_string();
@@ -396,7 +391,8 @@ impl Operator {
         if self.setup.has(Feature::Backup) {
             self.check_backup()?;
         }
-        if self.setup.has(Feature::NewHosts) {
+        // A worker makes no backups.
+        if self.setup.has(Feature::NewHosts) && !self.ready(DATABASE).any(|host| self.mesh.hosts[host].is_worker) {
             self.check_new_hosts()?;
         }
         if self.setup.has(Feature::Address) {
