@@ -64,6 +64,7 @@ impl Run {
         std::fs::create_dir(&top)?;
         let mut command = Command::new(std::env::current_exe()?);
         command.env_clear().env("RUST_BACKTRACE", "1").env("CONTAINERS_REGISTRIES_CONF", top.join(REGISTRIES));
+        command.envs(std::env::vars_os().filter(|(name, _)| name == "LLVM_PROFILE_FILE"));
         // The command line looks for these programs, but never starts them.
         command.envs(["SHOAL_MONITOR", "SHOAL_RUNTIME", "SHOAL_BACKUP"].map(|name| (name, "/absent")));
         command.arg("--inside").arg(&top).args(case.flags().split(' '));

@@ -102,13 +102,26 @@ fn the_partition_classes_and_the_jobs_keep_their_promises_on_both_sides() {
 }
 
 #[test]
-fn a_worker_waits_for_the_end_of_an_instance_that_was_single() {
-    simulate("--seed 1 --nodes 3 --features classes,worker --steps to-available@0:0ms:2s");
+fn a_worker_runs_no_replica_beside_a_single_one_when_the_class_changes() {
+    let steps = "to-available@0:0ms:2s,drain-leave@0:0ms:8s,to-single@0:0ms:2s";
+    simulate(&format!("--seed 1 --nodes 3 --features classes,worker --steps {steps}"));
+}
+
+#[test]
+fn a_worker_takes_a_relay_around_a_broken_link() {
+    simulate("--seed 1 --nodes 4 --features worker --steps broken-link@2:0ms:20s");
 }
 
 #[test]
 fn a_floating_address_follows_a_database_whose_home_is_cut_off() {
     simulate(&format!("--seed 1 {STANDBY},address --steps partition@0:0ms:20s"));
+}
+
+#[test]
+fn an_only_voter_on_an_old_disk_repeats_no_fencing_token() {
+    let steps = "handover@0:0ms:2s,old-image@0:0ms:2s,handover@0:0ms:2s,old-image@1:0ms:2s";
+    let shown = simulate(&format!("--seed 1 --nodes 2 --features classes --steps {steps}"));
+    assert!(shown.contains("$ shoal lock recover"), "{shown}");
 }
 
 #[test]

@@ -15,6 +15,8 @@ use std::collections::BTreeSet;
 const FIRST: &str = "extra-first";
 const SECOND: &str = "extra-second";
 const SINGLE_JOB: &str = "extra-single-job";
+/// A start on a disk that has just become full counts as a failed attempt.
+const RETRIES: &str = "--retries 5";
 const EVERY_MS: Ms = 20_000;
 /// The age at which a time must have its runs. One that waits for a silent node repeats after 30 s.
 const DONE_AFTER_MS: Ms = 60_000;
@@ -42,8 +44,8 @@ impl Operator {
         let schedule = format!("--schedule R//PT{}S", EVERY_MS / 1_000);
         let has_schedules = self.setup.has(Feature::Schedule);
         let all = [
-            (has_schedules, format!("{FIRST} {schedule} --overlap queue --catch-up all")),
-            (has_schedules, format!("{SECOND} --after {FIRST} --overlap queue")),
+            (has_schedules, format!("{FIRST} {schedule} --overlap queue --catch-up all {RETRIES}")),
+            (has_schedules, format!("{SECOND} --after {FIRST} --overlap queue {RETRIES}")),
             (self.setup.has(Feature::Classes), format!("{SINGLE_JOB} {schedule} {SINGLE}")),
         ];
         let create = |flags| self.must(&format!("job create --history 5 --name {flags} {IMAGE}")).map(drop);
