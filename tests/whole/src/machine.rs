@@ -64,6 +64,7 @@ pub(crate) struct Container {
     pub(crate) slot: Slot,
     pub(crate) image: String,
     address: Option<IpAddr>,
+    project_id: Option<String>,
     /// Its variables, and the contents of its secrets and configs by their names.
     pub(crate) values: BTreeMap<String, String>,
     pub(crate) volume: Option<String>,

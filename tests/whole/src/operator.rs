@@ -187,6 +187,10 @@ impl Operator {
                 if output.contains("usage: ") || output.contains("Usage: ") {
                     return Err(format!("command failed: {output}"));
                 }
+                // A command may be refused beside the defect.
+                if let Some(Action::Make(mistake)) = action {
+                    self.mesh.hosts[host].machine.set_defect(Some(mistake.kind));
+                }
                 self.promises.record(action, number, began, code, &output);
                 if code == 0 && action == Some(Action::Down { reboots: true }) {
                     os::sync(host);

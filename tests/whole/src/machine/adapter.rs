@@ -14,6 +14,7 @@ use image::peers::Peers;
 use ipnet::{Ipv4Net, Ipv6Net};
 use kernel::sync::locked;
 use kernel::time::since_boot;
+use network::Overlays;
 use oci::Digest;
 use routes::upstream::Endpoint;
 use scheduler::condition::Kind;
@@ -61,6 +62,12 @@ impl Adapter {
 
     fn fail(&self, defect: Kind) -> Result<(), HostError> {
         self.complaint(defect).map_or(Ok(()), |text| Err(HostError::of(std::io::Error::other(text))))
+    }
+
+    /// Returns the ids of the projects with a container here, while the machine has this defect.
+    fn projects_with(&self, defect: Kind) -> BTreeSet<String> {
+        let containers = self.machine.has(defect).then(|| self.machine.containers().into_values());
+        containers.into_iter().flatten().filter_map(|container| container.project_id).collect()
     }
 
     /// Takes the steps with which the real engine gives a volume to a container.
@@ -122,7 +129,7 @@ impl Containers for Adapter {
     }
 
     fn enforce_disk_shares(&self) -> Result<BTreeSet<String>, HostError> {
-        self.fail(Kind::ControllerFailing).map(|()| BTreeSet::new())
+        self.fail(Kind::ControllerFailing).map(|()| self.projects_with(Kind::DiskShareExceeded))
     }
 
     fn limit_projects(&self, _: &Policies) -> Result<(), HostError> {
@@ -156,6 +163,7 @@ impl Containers for Adapter {
         let mut free = self.claim(&[])?.into_iter().flat_map(|(subnet, _)| subnet.hosts().skip(1).map(IpAddr::V4));
         let container = Container {
             address: free.find(|address| !taken.contains(address)),
+            project_id: owner_id(&config),
             node: instance.instance.node.to_string(),
             instance: instance.instance.id.clone(),
             service: service.clone(),
@@ -324,7 +332,6 @@ impl Images for Adapter {
 impl Network for Adapter {
     delegate! { idle:
         route(traffic: &Traffic) -> Result<(), HostError>;
-        set_overlays(overlays: Option<&[Overlay]>) -> Result<(), HostError>;
         members(only: Option<&BTreeSet<String>>) -> Result<Vec<Member>, HostError>;
         record_member(member: &Member) -> Result<(), HostError>;
         namespace(container: &str) -> Result<PathBuf, HostError>;
@@ -336,6 +343,12 @@ impl Network for Adapter {
         unroute() -> Result<(), HostError>;
     }
 
+    /// The command line reads this list.
+    fn set_overlays(&self, overlays: Option<&[Overlay]>) -> Result<(), HostError> {
+        let overlays = overlays.map(|networks| Overlays { networks: networks.to_vec(), ..Overlays::default() });
+        self.engine.networks().set_overlays(overlays.as_ref()).map_err(HostError::of)
+    }
+
     fn listen_for_joins(&self) -> Result<UnixListener, HostError> {
         let path = self.machine.roots.run.join("joins.sock");
         // An earlier node has left its socket.
@@ -345,7 +358,12 @@ impl Network for Adapter {
 
     fn check_connections(&self, _: &mut Census) -> Result<TableHealth, HostError> {
         let nearly_full = self.machine.has(Kind::ConntrackFull).then_some(65_536);
-        self.fail(Kind::ConnectionLimitsFailing).map(|()| TableHealth { nearly_full, ..TableHealth::default() })
+        let at_share = self.projects_with(Kind::ConnectionShareUsed).into_iter().map(|id| (id, 65_536)).collect();
+        self.fail(Kind::ConnectionLimitsFailing).map(|()| TableHealth {
+            nearly_full,
+            at_share,
+            ..TableHealth::default()
+        })
     }
 
     fn tend(&self) -> Result<(), HostError> {

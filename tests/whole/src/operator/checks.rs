@@ -373,7 +373,6 @@ impl Operator {
     /// Checks that all members report a mistake, unless a second action may hide it.
     pub(super) fn check_mistake(&mut self) -> Result<(), Failure> {
         let [(Action::Make(mistake), _)] = self.actions[..] else { return Ok(()) };
-        self.kinds.insert(mistake.kind);
         self.within(NOTICE_WITHIN, |operator| {
             let shows = |host: &Host| host.conditions().is_ok_and(|all| all.iter().any(|it| it.kind == mistake.kind));
             let blind = operator.mesh.hosts.iter().find(|host| !host.is_worker && !shows(host));

@@ -61,7 +61,8 @@ impl Operator {
 
     /// Completes the command line of an object or a mistake.
     pub(super) fn fill(&self, line: &str, name: &str) -> String {
-        line.replace("NAME", name).replace("IMAGE", IMAGE).replace("FILE", &self.file("extra", "0"))
+        let line = line.replace("NAME", name).replace("IMAGE", IMAGE).replace("FILE", &self.file("extra", "0"));
+        line.replace("TEMPLATE", &self.file("template", r#"{{ key "absent" }}"#))
     }
 
     pub(super) fn standby_interval(&self) -> Duration {
@@ -194,9 +195,6 @@ impl Operator {
         let members = self.setup.members();
         let member = (0..members).map(|offset| (host + offset) % members).find(|it| self.mesh.hosts[*it].has_node());
         let host = if action.stops_node() { host } else { member.unwrap_or(host % members) };
-        if let Action::Make(mistake) = action {
-            self.mesh.hosts[host].machine.set_defect(Some(mistake.kind));
-        }
         self.launch(Some(action), host, number, &line);
     }
 }

@@ -159,7 +159,6 @@ impl Operator {
             os::set_disk(host, None);
             os::pause(host, false);
             os::set_skew(host, 0);
-            self.mesh.hosts[host].machine.set_defect(None);
             (0..self.setup.nodes).for_each(|other| os::set_link(host, other, true));
             if self.actions.contains(&(Action::MissingVolumes, host)) {
                 // The mount hides all that was written below it.
@@ -172,6 +171,7 @@ impl Operator {
         self.cut_off = None;
         self.mesh.outside.set_outage(false);
         self.start_all()?;
+        self.mesh.hosts.iter().for_each(|host| host.machine.set_defect(None));
         for host in self.departed() {
             os::power_off(host);
             // The others still list a node that has left while it did not run.

@@ -22,6 +22,7 @@ const HINTS: &[(Kind, &str)] = &[
     (Kind::VolumeMissing, "volume failover"),
     (Kind::StandbyFailing, "volume failover"),
     (Kind::VolumeUnavailable, "volume failover"),
+    (Kind::MoveFailed, "node activate"),
     (Kind::AwaitingPromotion, "service promote"),
     (Kind::PromotionBlocked, "service rollback"),
     (Kind::BackupFailed, "backup create"),
@@ -97,6 +98,7 @@ impl Operator {
         let is_due = |(kind, _): &(Kind, &str)| match kind {
             Kind::UpdateFailed => !has(Kind::Releasing),
             Kind::LocksNoMajority => self.actions.iter().any(|(action, _)| *action == Action::OldImage),
+            Kind::MoveFailed => self.actions.iter().any(|(action, _)| action.may_harm()),
             _ => true,
         };
         if has(Kind::WriteConflict) && self.actions.iter().any(|(action, _)| !action.is_fault()) {

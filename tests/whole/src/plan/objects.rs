@@ -1,5 +1,6 @@
 //! The objects that the operator adds and removes beside the shop. In their command lines, `NAME`
-//! stands for a name, `FILE` for a small file, and `IMAGE` for the shop's image.
+//! stands for a name, `FILE` for a small file, `TEMPLATE` for a template that fails, and `IMAGE`
+//! for the shop's image.
 
 use scheduler::condition::Kind;
 
@@ -44,6 +45,13 @@ const fn of_engine(kind: Kind) -> Mistake {
     Mistake { kind, make: "", undo: "" }
 }
 
+/// The defect hits the projects that have a container on its host.
+const fn of_project(kind: Kind) -> Mistake {
+    let make = "service create -d --name other_NAME --container-label shoal.project=other --network none \
+                --mode global IMAGE";
+    Mistake { kind, make, undo: "service rm other_NAME" }
+}
+
 pub(super) const MISTAKES: &[Mistake] = &[
     of_engine(Kind::InventoryFailing),
     of_engine(Kind::ProjectLimitsFailing),
@@ -53,6 +61,14 @@ pub(super) const MISTAKES: &[Mistake] = &[
     of_engine(Kind::ConntrackFull),
     of_engine(Kind::ConnectionLimitsFailing),
     of_engine(Kind::ControllerFailing),
+    of_project(Kind::DiskShareExceeded),
+    of_project(Kind::ConnectionShareUsed),
+    of_service(Kind::FallbackSite, "service create -d --name NAME --sites nowhere,site1 IMAGE"),
+    Mistake {
+        kind: Kind::TemplateFailing,
+        make: "config create NAME TEMPLATE; service create -d --name NAME --config source=NAME,keys=absent IMAGE",
+        undo: "service rm NAME; config rm NAME",
+    },
     Mistake {
         kind: Kind::RangeOverlap,
         make: "network create --driver overlay --subnet 10.99.0.0/24 NAME",
