@@ -240,6 +240,11 @@ impl Node {
         self.voter.borrow().clone()
     }
 
+    /// Returns the highest index that this node's voter has heard of from a learner.
+    fn learnt_index(&self) -> u64 {
+        self.voter().map_or(0, |voter| voter.committed.load(std::sync::atomic::Ordering::Relaxed))
+    }
+
     /// Returns the group's record, unless there is no group or there are several.
     pub(crate) fn record(&self) -> Option<Record> {
         self.peers.known.borrow().only().cloned()

@@ -51,7 +51,8 @@ impl Group {
         let alive: Vec<_> = members.iter().filter(|member| member.is_alive).map(|member| member.id).collect();
         let reports = node.survey(&alive).await;
         let known = node.peers.known.borrow().clone();
-        if known.only().is_some_and(|record| has_majority(record, &reports)) {
+        let learnt = node.learnt_index();
+        if known.only().is_some_and(|record| has_majority(record, learnt, &reports)) {
             let reason = "a majority of the voters answers or has a leader, so the group needs no recovery; see `shoal lock status`";
             return Err(Error::Refused(reason.to_owned()));
         }
@@ -62,8 +63,9 @@ impl Group {
             Some(((group.generation, term, end.index), *id))
         });
         let best = best.max();
-        let is_current = |((generation, ..), _): &((u32, _, _), NodeId)| {
+        let is_current = |((generation, _, index), _): &((u32, _, u64), NodeId)| {
             *generation == known.generation()
+                && *index >= learnt
                 && reports.values().any(|report| report.seat.is_some() && report.log.is_some())
         };
         if !best.as_ref().is_some_and(is_current) && !options.accept_loss {
@@ -95,8 +97,9 @@ impl Group {
     }
 }
 
-/// Returns true if the voters that have answered can elect a leader.
-fn has_majority(record: &Record, reports: &BTreeMap<NodeId, Report>) -> bool {
+/// Returns true if the voters that have answered can elect a leader. `learnt` is an index that
+/// is known to be committed.
+fn has_majority(record: &Record, learnt: u64, reports: &BTreeMap<NodeId, Report>) -> bool {
     // The longest log may be that of a leader which has just given up its vote. It does not
     // campaign, and votes for no shorter log.
     let can_win = |candidate: &Report| {
@@ -109,7 +112,7 @@ fn has_majority(record: &Record, reports: &BTreeMap<NodeId, Report>) -> bool {
     let active = reports.values().filter(|report| report.seat.is_some());
     let mut current = active.filter(|report| report.log.is_some_and(|(group, _)| group == record.group));
     // A voter on an old disk image lacks entries that a learner has applied, and does not campaign.
-    let committed = current.clone().map(|report| report.applied).max();
+    let committed = current.clone().map(|report| report.applied.max(learnt)).max();
     let is_complete = |report: &Report| report.log.map(|(_, end)| end.index) >= committed;
     current.any(|report| report.leader.is_some() || is_complete(report) && can_win(report))
 }
@@ -206,7 +209,7 @@ mod tests {
             let voters = voters.iter().map(|seat| [*seat].into()).collect();
             (seat.node, Report { seat: Some(seat), log, voters, ..Report::default() })
         };
-        assert!(!has_majority(&record, &[report(old, 6, &[new]), report(new, 5, &[old, new])].into()));
-        assert!(has_majority(&record, &[report(old, 6, &[new]), report(new, 6, &[new])].into()));
+        assert!(!has_majority(&record, 0, &[report(old, 6, &[new]), report(new, 5, &[old, new])].into()));
+        assert!(has_majority(&record, 0, &[report(old, 6, &[new]), report(new, 6, &[new])].into()));
     }
 }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -85,8 +84,7 @@ impl Group {
         };
         if is_leaderless {
             let reports = BTreeMap::from_iter(node.report().await.map(|report| (node.me, report)));
-            let committed = voter.as_ref().map_or(0, |voter| voter.committed.load(Ordering::Relaxed));
-            let text = rolled_back(record, committed, &members, &reports);
+            let text = rolled_back(record, node.learnt_index(), &members, &reports);
             troubles.push(Trouble::NoMajority(text.unwrap_or_else(|| no_leader(record, &members, is_present))));
         }
         if let Some(voter) = voter.filter(|voter| voter.leader() == Some(node.me)) {
@@ -164,7 +162,7 @@ impl Node {
         let members = self.members().await;
         let known = self.peers.known.borrow().clone();
         match known.only() {
-            Some(record) => describe(record, &members, &reports),
+            Some(record) => describe(record, self.learnt_index(), &members, &reports),
             None => {
                 let problem = format!("{}; run `shoal lock recover`", split(&known.all(), &members));
                 GroupStatus { generation: known.generation(), problem: Some(problem), ..GroupStatus::default() }
@@ -173,7 +171,7 @@ impl Node {
     }
 }
 
-fn describe(record: &Record, members: &[Member], reports: &BTreeMap<NodeId, Report>) -> GroupStatus {
+fn describe(record: &Record, learnt: u64, members: &[Member], reports: &BTreeMap<NodeId, Report>) -> GroupStatus {
     let report_of = |seat: Seat| reports.get(&seat.node).filter(|report| report.seat == Some(seat));
     let is_present = |seat| report_of(seat).is_some();
     let leader = record.seats().find(|seat| report_of(*seat).is_some_and(|report| report.leader == Some(seat.node)));
@@ -204,7 +202,7 @@ fn describe(record: &Record, members: &[Member], reports: &BTreeMap<NodeId, Repo
     } else {
         "bring them back, or if they are lost for good, run `shoal lock recover`"
     };
-    let problem = match rolled_back(record, best.map_or(0, |best| best.applied), members, reports) {
+    let problem = match rolled_back(record, best.map_or(0, |best| best.applied).max(learnt), members, reports) {
         Some(text) => format!("{text}; run `shoal lock recover`"),
         None => format!("{}; {remedy}", no_leader(record, members, is_present)),
     };

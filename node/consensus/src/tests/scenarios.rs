@@ -185,7 +185,7 @@ async fn dismissed_voters_vote_again_as_soon_as_they_return() {
 
 #[tokio::test(start_paused = true)]
 async fn an_only_voter_on_an_old_disk_image_asks_for_a_recovery() {
-    for is_image_of_three_voters in [true, false] {
+    for (is_image_of_three_voters, loses_learner) in [(true, false), (false, false), (false, true)] {
         let (world, voters) = formed(3, 3).await;
         let [only, learner, gone] = voters[..] else { unreachable!() };
         let disk = world.lock().nodes[only].disk.clone();
@@ -209,10 +209,15 @@ async fn an_only_voter_on_an_old_disk_image_asks_for_a_recovery() {
         let cause = format!("the log of n{only} has lost entries");
         let troubles = world.group(only).troubles().await;
         assert!(matches!(&troubles[..], [Trouble::NoMajority(text)] if text.contains(&cause)), "{troubles:?}");
-        let problem = world.group(learner).status().await.unwrap().problem.unwrap();
+        let group = world.group(if loses_learner { only } else { learner });
+        if loses_learner {
+            world.crash(learner);
+            assert!(group.recover(RecoveryOptions::default()).await.unwrap_err().to_string().contains("--accept-loss"));
+        }
+        let problem = group.status().await.unwrap().problem.unwrap();
         assert!(problem.contains(&cause) && problem.ends_with("run `shoal lock recover`"), "{problem}");
-        world.group(learner).recover(RecoveryOptions::default()).await.unwrap();
-        assert_eq!(get(&world.group(learner), Linearizable, "k").await, Ok(Some(2)));
+        group.recover(RecoveryOptions { accept_loss: loses_learner, ..RecoveryOptions::default() }).await.unwrap();
+        assert_eq!(get(&group, Linearizable, "k").await == Ok(Some(2)), !loses_learner);
     }
 }
 
