@@ -116,7 +116,7 @@ impl Shadow {
     /// Like [`Self::inspect`], but returns `None` if the shadow or all its files are gone, or if a
     /// transfer has missed a file and has not replaced it.
     pub fn find(path: &Path) -> Result<Option<Summary>, Error> {
-        if !exists(&path.join(LISTING))? || exists(&path.join(INCOMPLETE))? {
+        if !exists(&path.join(LISTING))? || exists(&path.join(INCOMPLETE))? && !exists(&path.join(NEXT))? {
             return Ok(None);
         }
         let summary = Self::inspect(path)?;
@@ -223,7 +223,7 @@ impl Shadow {
         (self.summary, self.nodes) = (summary, nodes);
         let patched = changed.iter().copied().filter(|id| self.files.upcoming(*id) == self.files.committed(*id));
         self.apply(&patched.collect())?;
-        [INCOMPLETE, STALE].iter().try_for_each(|it| kernel::file::remove(&self.path.join(it))).at("update", &self.path)
+        kernel::file::remove(&self.path.join(STALE)).at("update", &self.path)
     }
 
     /// Puts the committed files in place. Writing changes the attributes of the `patched` files, so
@@ -237,6 +237,7 @@ impl Shadow {
             touched.push(path);
         }
         pending::sync(&touched)?;
+        kernel::file::remove(&self.path.join(INCOMPLETE)).at("update", &self.path)?;
         let renamed = fs::rename(self.path.join(NEXT), self.path.join(LISTING));
         renamed.and_then(|()| sync_folder(&self.path)).at("update", &self.path)?;
         self.files.clear()

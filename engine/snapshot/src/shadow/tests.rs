@@ -200,6 +200,16 @@ fn damaged_files_are_found_and_sent_again() {
 }
 
 #[test]
+fn an_interrupted_commit_makes_an_incomplete_shadow_a_copy_again() {
+    let rig = Rig::new("echo 1 > a/small");
+    rig.send(Pass::Moment);
+    rig.sh("cd shadows/m; cp listing next; touch incomplete");
+    assert!(Shadow::find(&rig.shadow()).unwrap().is_some());
+    Shadow::open(&rig.shadow()).unwrap().unwrap().load().unwrap();
+    assert!(Shadow::find(&rig.shadow()).unwrap().is_some());
+}
+
+#[test]
 fn a_shadow_that_misses_a_file_is_no_copy_until_its_next_commit() {
     let rig = Rig::new("head -c 1M /dev/urandom > a/big; echo 1 > b/small");
     rig.send(Pass::Moment);

@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
-use std::sync::{Mutex, mpsc};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 use text::frame;
 
@@ -77,18 +78,25 @@ pub(super) enum Frame<'a> {
 type Output = Mutex<BufWriter<Sink>>;
 
 /// A socket whose writes outlast their timeout while keep-alives arrive.
-struct Sink(UnixStream);
+struct Sink {
+    stream: UnixStream,
+    /// The number of frames that were read. A read empties the socket while a write waits.
+    frames: Arc<AtomicU64>,
+}
 
 impl Write for Sink {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let began = Instant::now();
         loop {
-            let unread = ioctl_fionread(&self.0)?.min(UNREAD_BYTES_MAX);
-            match self.0.write(bytes) {
+            let unread = ioctl_fionread(&self.stream)?.min(UNREAD_BYTES_MAX);
+            let frames = self.frames.load(Ordering::Relaxed);
+            match self.stream.write(bytes) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    if ioctl_fionread(&self.0)? <= unread || began.elapsed() >= STALL_MAX {
+                    let is_heard =
+                        ioctl_fionread(&self.stream)? > unread || self.frames.load(Ordering::Relaxed) > frames;
+                    if !is_heard || began.elapsed() >= STALL_MAX {
                         // Later writes must not wait again.
-                        return self.0.shutdown(Shutdown::Write).and(Err(error));
+                        return self.stream.shutdown(Shutdown::Write).and(Err(error));
                     }
                 }
                 result => return result,
@@ -105,6 +113,7 @@ pub(super) struct Wire<'a> {
     input: BufReader<&'a UnixStream>,
     output: &'a Output,
     body: Vec<u8>,
+    frames: Arc<AtomicU64>,
     /// The longest wait for a side that sends only keep-alives, as when its disk hangs.
     patience: Duration,
 }
@@ -117,8 +126,11 @@ pub(super) fn run<T>(
 ) -> Result<T, Error> {
     stream.set_read_timeout(Some(SILENCE_MAX)).map_err(Error::Link)?;
     stream.set_write_timeout(Some(SILENCE_MAX)).map_err(Error::Link)?;
-    let output = &Mutex::new(BufWriter::with_capacity(BUFFER_BYTES, Sink(stream.try_clone().map_err(Error::Link)?)));
-    let mut wire = Wire { input: BufReader::with_capacity(BUFFER_BYTES, stream), output, body: Vec::new(), patience };
+    let frames = Arc::default();
+    let sink = Sink { stream: stream.try_clone().map_err(Error::Link)?, frames: Arc::clone(&frames) };
+    let output = &Mutex::new(BufWriter::with_capacity(BUFFER_BYTES, sink));
+    let input = BufReader::with_capacity(BUFFER_BYTES, stream);
+    let mut wire = Wire { input, output, body: Vec::new(), frames, patience };
     let result = std::thread::scope(|scope| {
         let (_running, ended) = mpsc::channel::<()>();
         scope.spawn(move || {
@@ -176,6 +188,7 @@ impl Wire<'_> {
         let (kind, length) = frame::parse(head, FRAME_BYTES_MAX).map_err(|_| Error::Protocol("a frame is too long"))?;
         self.body.resize(length, 0);
         self.input.read_exact(&mut self.body).map_err(Error::Link)?;
+        self.frames.fetch_add(1, Ordering::Relaxed);
         if kind != WORD {
             return Ok((kind, None));
         }
@@ -271,12 +284,27 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_blocked_write_goes_on_while_another_thread_reads_the_keep_alives() {
+        let (near, mut far) = UnixStream::pair().unwrap();
+        near.set_write_timeout(Some(Duration::from_millis(300))).unwrap();
+        let frames = Arc::<AtomicU64>::default();
+        let mut sink = Sink { stream: near, frames: Arc::clone(&frames) };
+        let writer = std::thread::spawn(move || sink.write_all(&vec![0; 4 << 20]));
+        for _ in 0..200 {
+            frames.fetch_add(1, Ordering::Relaxed);
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        io::copy(&mut far, &mut io::sink()).unwrap();
+        writer.join().unwrap().unwrap();
+    }
+
+    #[test]
     fn a_blocked_write_goes_on_only_while_the_peer_is_heard() {
         let (near, mut far) = UnixStream::pair().unwrap();
         near.set_write_timeout(Some(Duration::from_millis(10))).unwrap();
         let bytes = vec![0; 4 << 20];
         far.write_all(&[0; 2_000]).unwrap();
-        let mut sink = Sink(near);
+        let mut sink = Sink { stream: near, frames: Arc::default() };
         std::thread::scope(|scope| {
             let writer = scope.spawn(|| sink.write_all(&bytes));
             // Its timeout passes several times.
@@ -284,7 +312,7 @@ mod tests {
             far.read_exact(&mut bytes.clone()).unwrap();
             writer.join().unwrap().unwrap();
         });
-        sink.0.read_exact(&mut [0; 2_000]).unwrap();
+        sink.stream.read_exact(&mut [0; 2_000]).unwrap();
         assert_eq!(sink.write_all(&bytes).unwrap_err().kind(), io::ErrorKind::WouldBlock);
         assert_eq!(sink.write_all(&bytes).unwrap_err().kind(), io::ErrorKind::BrokenPipe);
     }
