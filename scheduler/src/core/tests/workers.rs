@@ -194,6 +194,16 @@ fn a_change_to_single_waits_for_a_silent_workers_surplus_replica() {
 }
 
 #[test]
+fn a_new_single_service_waits_for_a_silent_workers_replica_of_its_name() {
+    let mut sim = mesh();
+    sim.cores[WORKER] = None;
+    let partition = service::PartitionPolicy::of(service::PartitionClass::Single);
+    sim.put_service_as("new-id", ServiceSpec { partition, ..spec("web", "node.role==manager") }, 1, None);
+    wait(&mut sim, 85);
+    assert_eq!(running(&sim, "web-id").len(), 1);
+}
+
+#[test]
 fn a_member_that_is_behind_hands_nothing_to_a_worker_with_a_newer_replica() {
     let mut sim = mesh();
     let newer = InstanceRow { id: "newer".to_owned(), ..running(&sim, "web-id").remove(0) };

@@ -65,7 +65,10 @@ impl Cluster {
         let Some(host) = self.nodes.get(node).filter(|_| !self.is_gone(node)) else { return true };
         let Some(known) = self.services.get(&assignment.service).filter(|known| known.row.id == assignment.service_id)
         else {
-            return !self.unreadable.contains(&assignment.service);
+            // The row keeps a new `single` service of that name from starting beside it.
+            let is_single = self.services.get(&assignment.service).is_some_and(|new| new.service.spec.is_single());
+            let is_awaited = is_single && self.instance(id).is_some_and(|row| !row.phase.ended());
+            return !is_awaited && !self.unreadable.contains(&assignment.service);
         };
         let Some(row) = self.instance(id) else { return host.liveness == NodeLiveness::Alive };
         let must_leave = assignment.rebalancing
