@@ -6,7 +6,7 @@
 use super::ServiceRow;
 use super::trial::Trial;
 use crate::level::Level;
-use crate::spec::ServiceSpec;
+use crate::spec::{Mode, ServiceSpec};
 use crate::time::Ms;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -255,14 +255,20 @@ impl ServiceRow {
         self.with_revision(spec, None, outcome, now)
     }
 
-    /// Returns the row after a rollback to `target`. The current replica count is kept. `outcome`
-    /// is that of the spec that it replaces.
+    /// Returns the row after a rollback to `target`. The current replica count is kept, as far as
+    /// the class `single` allows. `outcome` is that of the spec that it replaces.
     #[must_use]
     pub fn restored(&self, target: Revision, outcome: RevisionOutcome, now: Ms) -> Self {
         let mut spec = target.spec;
         spec.name.clone_from(&self.spec.name);
         if std::mem::discriminant(&spec.mode) == std::mem::discriminant(&self.spec.mode) {
-            spec.mode = self.spec.mode;
+            spec.mode = match self.spec.mode {
+                Mode::Replicated { replicas: 2.. } if spec.is_single() => Mode::Replicated { replicas: 1 },
+                Mode::ReplicatedJob { completions: completions @ 2.., .. } if spec.is_single() => {
+                    Mode::ReplicatedJob { completions, max_concurrent: 1 }
+                }
+                mode => mode,
+            };
         }
         spec.number_job_run(&self.spec);
         self.with_revision(spec, Some(target.origin.number), outcome, now)
@@ -369,7 +375,7 @@ mod tests {
     use super::RevisionOutcome::{Failed, Healthy, Unfinished};
     use super::*;
     use crate::row::tests::service;
-    use crate::spec::Mode;
+    use crate::{PartitionClass, PartitionPolicy};
 
     /// Changes the image once for each outcome, so that revision N has the image `a:N`.
     fn after(mut row: ServiceRow, outcomes: &[RevisionOutcome]) -> ServiceRow {
@@ -399,6 +405,19 @@ mod tests {
         assert_eq!(target(&row), Err(RollbackError::AlreadyRestored { number: 2 }));
         assert_eq!(row.rollback_target(Some(3)).unwrap().outcome, Failed);
         assert_eq!(row.rollback_target(Some(9)), Err(RollbackError::NoSuchRevision { number: 9 }));
+    }
+
+    #[test]
+    fn a_rollback_to_the_class_single_runs_one_instance() {
+        let job = |completions, max_concurrent| Mode::ReplicatedJob { completions, max_concurrent };
+        let replicated = |replicas| Mode::Replicated { replicas };
+        for (one, several) in [(replicated(1), replicated(3)), (job(3, 1), job(3, 3))] {
+            let mut row = web();
+            let available = ServiceSpec { mode: several, ..row.spec.clone() };
+            (row.spec.mode, row.spec.partition) = (one, PartitionPolicy::of(PartitionClass::Single));
+            let row = row.updated(available, Healthy, 0);
+            assert_eq!(row.restored(row.rollback_target(None).unwrap(), Failed, 0).spec.mode, one);
+        }
     }
 
     #[test]
