@@ -257,6 +257,7 @@ fn run_node(
     let filter = tracing_subscriber::filter::Targets::new().with_default(filter).with_target("openraft", None);
     let _log = os::trace_to(tracing_subscriber::registry().with(journal.layer()).with(log.with_filter(filter)).into());
     let mut builder = tokio::runtime::Builder::new_multi_thread();
+    builder.on_thread_park(|| os::RUNS_TASKS.set(true));
     let runtime = builder.worker_threads(1).thread_stack_size(engine::WALK_STACK_BYTES).enable_all().build()?;
     let done = runtime.block_on(async {
         let listeners = native::Listeners::bind(&options.socket, &options.mesh.name, Some(api))?;

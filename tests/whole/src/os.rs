@@ -15,6 +15,7 @@ mod trap;
 pub(crate) use disk::DiskFault;
 pub(crate) use lan::PREFIX_LEN;
 pub(crate) use tcp::address;
+pub(crate) use threads::RUNS_TASKS;
 
 use crate::random::Random;
 use std::collections::BTreeMap;

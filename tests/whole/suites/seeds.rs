@@ -108,6 +108,12 @@ fn a_worker_runs_no_replica_beside_a_single_one_when_the_class_changes() {
 }
 
 #[test]
+fn a_failed_change_from_single_is_rolled_back() {
+    let shown = simulate("--seed 1 --nodes 3 --features classes --steps full-disk@0+to-available@0:20ms:8s");
+    assert!(shown.contains("$ shoal service rollback extra-lone"), "{shown}");
+}
+
+#[test]
 fn a_worker_takes_a_relay_around_a_broken_link() {
     simulate("--seed 1 --nodes 4 --features worker --steps broken-link@2:0ms:20s");
 }

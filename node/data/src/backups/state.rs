@@ -130,7 +130,13 @@ pub(crate) struct Staging(PathBuf);
 
 impl Drop for Staging {
     fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.0);
+        let path = std::mem::take(&mut self.0);
+        let remove = move || drop(fs::remove_dir_all(path));
+        // A disk that hangs must not stop the node's other tasks.
+        match tokio::runtime::Handle::try_current() {
+            Ok(_) => drop(host::spawn_blocking(remove)),
+            Err(_) => remove(),
+        }
     }
 }
 
@@ -245,10 +251,11 @@ impl Backups {
         })
     }
 
-    fn staging(&self) -> Result<Staging, Error> {
+    async fn staging(&self) -> Result<Staging, Error> {
         let path = self.roots()?.data.join(STAGING).join(hex::encode(rand::random::<[u8; 8]>()));
-        let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&path);
-        made.map_err(|error| failed(format!("create {}", path.display()), error)).map(|()| Staging(path))
+        let step = format!("create {}", path.display());
+        let create = move || fs::DirBuilder::new().recursive(true).mode(0o700).create(&path).map(|()| Staging(path));
+        host::spawn_blocking(create).await.map_err(io::Error::other).flatten().map_err(|error| failed(step, error))
     }
 
     /// Returns the repositories of a target that should hold the state: every store that has
@@ -320,7 +327,7 @@ impl Backups {
         const STEP: &str = "stage the state";
         let (parent, inherited) = parent.map(|parent| (parent.snapshot, parent.blobs)).unzip();
         let inherited = inherited.unwrap_or_default();
-        let staging = self.staging()?;
+        let staging = self.staging().await?;
         let path = staging.0.join(IMAGES);
         let layout = host::spawn_blocking(move || Layout::create(&path)).await.map_err(|error| failed(STEP, error))?;
         let layout = Arc::new(layout.map_err(|error| Error::failed(STEP, &error))?);
@@ -346,7 +353,7 @@ impl Backups {
         snapshot: &str,
         extent: Extent,
     ) -> Result<(State, Staging), Error> {
-        let staging = self.staging()?;
+        let staging = self.staging().await?;
         let action = Action::RestoreMesh {
             snapshot: Some(snapshot.to_owned()),
             folder: staging.0.join("mesh"),

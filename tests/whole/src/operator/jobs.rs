@@ -83,7 +83,8 @@ impl Operator {
                 |job| BTreeSet::from_iter(locked(&operator.mesh.records).succeeded(job).filter_map(planned_time));
             let [first, second, single] = [FIRST, SECOND, SINGLE_JOB].map(times);
             let planned = std::iter::successors(first.first().copied(), |time| Some(time + EVERY_MS));
-            let mut due = planned.take_while(|time| *time < until);
+            // The first time may precede the creation of the second job.
+            let mut due = planned.skip(1).take_while(|time| *time < until);
             let has = |feature| operator.setup.has(feature);
             let jobs = [(has(Feature::Schedule), FIRST, &first), (has(Feature::Classes), SINGLE_JOB, &single)];
             let is_idle = |done: &BTreeSet<Ms>| done.last().unwrap_or(&operator.created_ms) < &until;

@@ -47,9 +47,10 @@ const fn of_engine(kind: Kind) -> Mistake {
 
 /// The defect hits the projects that have a container on its host.
 const fn of_project(kind: Kind) -> Mistake {
-    let make = "service create -d --name other_NAME --container-label shoal.project=other --network none \
+    let make = "project create third; \
+                service create -d --name third_NAME --container-label shoal.project=third --network none \
                 --mode global IMAGE";
-    Mistake { kind, make, undo: "service rm other_NAME" }
+    Mistake { kind, make, undo: "service rm third_NAME" }
 }
 
 pub(super) const MISTAKES: &[Mistake] = &[
