@@ -202,6 +202,11 @@ impl Operator {
                 let own = || self.actions.iter().filter(|(_, own)| *own == index).map(|(action, _)| action);
                 let may_fail = own().any(|action| matches!(action, Action::Disk(_) | Action::Replace | Action::Leave));
                 let may_stop = own().any(|action| action.stops_node() || *action == Action::Replace);
+                // The last task that has the log of locks closes it, which writes.
+                if let Some(backtrace) = os::take_blocking_write(index).filter(|_| !may_fail && !may_stop) {
+                    self.mesh.log.say(&backtrace);
+                    return Err(format!("task blocks: it writes to the disk of {}, which may hang", host.name));
+                }
                 match host.reap() {
                     Some(Err(error)) if !may_fail => return Err(format!("node died: {}: {error}", host.name)),
                     Some(Ok(())) if !may_stop => return Err(format!("node died: {} has stopped", host.name)),

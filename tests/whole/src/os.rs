@@ -18,6 +18,7 @@ pub(crate) use tcp::address;
 pub(crate) use threads::RUNS_TASKS;
 
 use crate::random::Random;
+use std::backtrace::Backtrace;
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::os::fd::RawFd;
@@ -57,6 +58,8 @@ struct Host {
     /// The error of its system clock, in ns.
     skew: i64,
     disk: disk::Disk,
+    /// The place at which an asynchronous task has written to the disk.
+    blocking_write: Option<Backtrace>,
 }
 
 #[derive(Default)]
@@ -225,6 +228,11 @@ pub(crate) fn pause(host: usize, is_paused: bool) {
 
 pub(crate) fn set_disk(host: usize, fault: Option<DiskFault>) {
     with(|state| state.hosts[host].disk.fault = fault);
+}
+
+/// Returns the place at which a thread with [`RUNS_TASKS`] has written to the host's disk, once.
+pub(crate) fn take_blocking_write(host: usize) -> Option<String> {
+    with(|state| state.hosts[host].blocking_write.take().map(|backtrace| backtrace.to_string()))
 }
 
 /// Waits until a volume appears on any host, and returns false if none has after 3 s.

@@ -154,7 +154,9 @@ impl Turn {
     /// Closes the store after an error, because only a fresh start knows what is on the disk.
     async fn fail(&mut self, error: &LocalError) {
         self.stop_voter().await;
-        *self.local = Local::Unopened;
+        let former = std::mem::take(&mut *self.local);
+        // redb writes to the file when it closes it, and the disk may hang.
+        let _ = tokio::task::spawn_blocking(move || drop(former)).await;
         self.node.set_fault(Some(error.to_string()));
         self.node.local_changed.notify_one();
     }

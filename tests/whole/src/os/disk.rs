@@ -7,7 +7,6 @@
 use super::calls::{Call, error};
 use super::threads::{self, Wait};
 use super::{Kind, MS, State, folder, now, trap, with};
-use crate::driver::FAILED;
 use crate::random::Random;
 use libc::*;
 use std::collections::BTreeMap;
@@ -224,8 +223,7 @@ fn fault(host: usize) -> Option<DiskFault> {
 /// Applies the faults of a disk to a change, and returns its error.
 fn admit(host: usize, needs_space: impl FnOnce() -> bool) -> Option<i64> {
     if threads::RUNS_TASKS.get() {
-        let backtrace = std::backtrace::Backtrace::capture();
-        super::exit(&format!("{backtrace}\n{FAILED}task blocks: it writes to the disk, which may hang"));
+        with(|state| state.hosts[host].blocking_write = Some(std::backtrace::Backtrace::capture()));
     }
     while fault(host) == Some(DiskFault::Hung) {
         threads::sleep(HUNG_AGAIN);
