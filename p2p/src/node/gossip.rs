@@ -323,9 +323,9 @@ impl Node {
     }
 
     pub(super) fn send_root(&mut self, peer: NodeId) {
-        // A peer does not answer a digest that equals its own, but a node that is behind needs to
-        // hear that. An empty digest always gets the peer's sums.
-        let root = match self.is_behind && self.role(peer).is_trusted() {
+        // A peer does not answer a digest that equals its own, but a node that is behind or
+        // damaged needs to hear that. An empty digest always gets the peer's sums.
+        let root = match (self.is_behind || self.damage.is_some()) && self.role(peer).is_trusted() {
             true => Message::Root(Sum::default(), Sum::default()),
             false => sync::root(self.replica.rows(), self.extent(peer)),
         };

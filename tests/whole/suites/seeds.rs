@@ -16,7 +16,8 @@ fn simulate(arguments: &str) -> String {
 
 #[test]
 fn random_faults_and_commands_pass_all_checks() {
-    for seed in 2..8 {
+    // These have at most three nodes, and take two minutes together.
+    for seed in [2, 3, 5, 6, 7, 8] {
         simulate(&format!("--seed {seed} --length 4"));
     }
 }
@@ -105,6 +106,11 @@ fn the_partition_classes_and_the_jobs_keep_their_promises_on_both_sides() {
 fn a_worker_runs_no_replica_beside_a_single_one_when_the_class_changes() {
     let steps = "to-available@0:0ms:2s,drain-leave@0:0ms:8s,to-single@0:0ms:2s";
     simulate(&format!("--seed 1 --nodes 3 --features classes,worker --steps {steps}"));
+}
+
+#[test]
+fn an_unreadable_table_is_repaired_by_a_node_that_has_just_booted() {
+    simulate("--seed 2 --nodes 2 --features single --steps damaged-table@0+power-cut-of-all@1:20ms:2s");
 }
 
 #[test]

@@ -45,6 +45,17 @@ fn a_restarted_node_reads_the_saved_rows_of_a_peer_until_it_has_compared_and_nev
 }
 
 #[test]
+fn a_damaged_table_is_repaired_by_a_peer_that_has_just_started() {
+    let mut lab = Lab::new(&[1, 2]);
+    let now = lab.now;
+    lab.of(1).set_damage(now, Some(crate::table::Damage::File));
+    lab.pass(100, |_, _, message| matches!(message, Message::Push { .. }));
+    lab.of(2).is_behind = true;
+    (0..100).for_each(|_| lab.pass(100, |_, _, _| true));
+    assert!(lab.of(1).damage().is_none() && !lab.of(2).is_behind());
+}
+
+#[test]
 fn a_node_is_not_behind_once_all_other_members_are_evicted() {
     let mut lab = Lab::new(&[1, 2]);
     let disk = disk_of(lab.of(1));
