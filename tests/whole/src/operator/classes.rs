@@ -62,10 +62,17 @@ impl Operator {
         let has_twin = others.iter().any(|(_, other)| other.slot == new.slot);
         let token = |it: &Container| it.values.get(FENCING_TOKEN)?.parse::<u64>().ok();
         let only_silences = |(action, _): &(Action, usize)| {
-            matches!(action, Action::Cut { .. } | Action::Split | Action::KilledNode | Action::Pause)
+            matches!(action, Action::Cut { to_all: true, .. } | Action::Split | Action::KilledNode | Action::Pause)
         };
+        // A rebalance may move a replica between hosts that reach each other.
+        let is_silenced = |host: usize| {
+            self.actions.iter().any(|(_, own)| *own == host)
+                || self.cut_off.iter().any(|(side, _)| side.contains(&host))
+        };
+        let is_apart = |other: usize| is_silenced(other) != is_silenced(host);
+        let has_silent_twin = others.iter().any(|(own, other)| other.slot == new.slot && is_apart(*own));
         let must_hold = self.actions.iter().all(only_silences) && new.started < self.promises.step_began + HOLD_FOR;
-        let is_too_late = |since| has_twin || new.started > since + NOTICED_WITHIN;
+        let is_too_late = |since| has_twin && new.started > since || new.started > since + NOTICED_WITHIN;
         // An unreachable instance has not heard that its service is no longer `single`.
         let has_fault = self.actions.iter().any(|(action, _)| action.is_fault() || action.stops_node());
         let excludes = |other: &Container| new.lease.is_some() || other.lease.is_some() && !has_fault;
@@ -73,7 +80,7 @@ impl Operator {
             Err(format!("single runs twice: it also runs on {}", self.mesh.hosts[*other].name))
         } else if new.lease.is_some() && token(new) <= earlier.iter().filter_map(|(_, other)| token(other)).max() {
             Err(format!("token repeated: the fencing token {:?} is not the highest so far", token(new)))
-        } else if new.service == HELD && has_twin && must_hold {
+        } else if new.service == HELD && has_silent_twin && must_hold {
             Err("hold ignored: an unreachable replica is replaced early".to_owned())
         } else if new.service == QUORATE && self.in_minority_since(host).is_some_and(is_too_late) {
             Err("minority acts: a smaller side starts a replica".to_owned())
