@@ -7,6 +7,7 @@ pub(crate) mod raft;
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use redb::{Database, ReadableDatabase as _, ReadableTable, TableDefinition, WriteTransaction};
 use serde::de::DeserializeOwned;
@@ -108,6 +109,19 @@ impl Store {
             Ok(Some((Self { database: Arc::new(database), seat: standing.seat }, standing)))
         };
         tokio::task::spawn_blocking(open).await?
+    }
+
+    /// Closes the file once its other users have ended, and waits a moment for that. Closing writes
+    /// to the disk, which may hang, so no task may be the last user.
+    pub(crate) async fn close(self) {
+        const WAIT: Duration = Duration::from_secs(1);
+        let closing = tokio::spawn(async move {
+            while Arc::strong_count(&self.database) > 1 {
+                tokio::time::sleep(WAIT / 100).await;
+            }
+            tokio::task::spawn_blocking(move || drop(self)).await
+        });
+        let _ = tokio::time::timeout(WAIT, closing).await;
     }
 
     /// Replaces all content of `former`, or of a new database, in one step.

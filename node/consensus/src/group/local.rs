@@ -137,9 +137,12 @@ impl Turn {
     }
 
     async fn load(&mut self) -> Result<(), LocalError> {
-        let opened = Store::open(Arc::clone(&self.node.disk)).await?;
-        // The store of another node was copied here, or is left from an earlier mesh.
-        *self.local = match opened.filter(|(_, standing)| standing.seat.node == self.node.me) {
+        *self.local = match Store::open(Arc::clone(&self.node.disk)).await? {
+            // The store of another node was copied here, or is left from an earlier mesh.
+            Some((store, standing)) if standing.seat.node != self.node.me => {
+                store.close().await;
+                Local::Absent
+            }
             Some((store, standing)) => {
                 if !matches!(standing.part, Part::Founding(_)) {
                     self.node.peers.learn([standing.record().clone()]);
@@ -154,11 +157,15 @@ impl Turn {
     /// Closes the store after an error, because only a fresh start knows what is on the disk.
     async fn fail(&mut self, error: &LocalError) {
         self.stop_voter().await;
-        let former = std::mem::take(&mut *self.local);
-        // redb writes to the file when it closes it, and the disk may hang.
-        let _ = tokio::task::spawn_blocking(move || drop(former)).await;
         self.node.set_fault(Some(error.to_string()));
+        self.close(Local::Unopened).await;
         self.node.local_changed.notify_one();
+    }
+
+    async fn close(&mut self, next: Local) {
+        if let Local::Open(store, _) = std::mem::replace(&mut *self.local, next) {
+            store.close().await;
+        }
     }
 }
 
@@ -196,9 +203,7 @@ impl Node {
     pub(crate) async fn close(self: &Arc<Self>) {
         if let Some(mut turn) = self.turn().await {
             turn.stop_voter().await;
-            let former = std::mem::replace(&mut *turn.local, Local::Closed);
-            // redb writes to the file when it closes it.
-            let _ = tokio::task::spawn_blocking(move || drop(former)).await;
+            turn.close(Local::Closed).await;
         }
     }
 
