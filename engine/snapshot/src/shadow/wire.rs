@@ -84,17 +84,27 @@ struct Sink {
     frames: Arc<AtomicU64>,
 }
 
+impl Sink {
+    /// Returns a test whether anything has arrived since this call.
+    fn listen(&self) -> io::Result<impl Fn(&Self) -> io::Result<bool> + use<>> {
+        let unread = ioctl_fionread(&self.stream)?.min(UNREAD_BYTES_MAX);
+        let frames = self.frames.load(Ordering::Relaxed);
+        Ok(
+            move |sink: &Self| {
+                Ok(ioctl_fionread(&sink.stream)? > unread || sink.frames.load(Ordering::Relaxed) > frames)
+            },
+        )
+    }
+}
+
 impl Write for Sink {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let began = Instant::now();
         loop {
-            let unread = ioctl_fionread(&self.stream)?.min(UNREAD_BYTES_MAX);
-            let frames = self.frames.load(Ordering::Relaxed);
+            let is_heard = self.listen()?;
             match self.stream.write(bytes) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    let is_heard =
-                        ioctl_fionread(&self.stream)? > unread || self.frames.load(Ordering::Relaxed) > frames;
-                    if !is_heard || began.elapsed() >= STALL_MAX {
+                    if !is_heard(self)? || began.elapsed() >= STALL_MAX {
                         // Later writes must not wait again.
                         return self.stream.shutdown(Shutdown::Write).and(Err(error));
                     }
@@ -284,18 +294,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_blocked_write_goes_on_while_another_thread_reads_the_keep_alives() {
-        let (near, mut far) = UnixStream::pair().unwrap();
-        near.set_write_timeout(Some(Duration::from_millis(300))).unwrap();
-        let frames = Arc::<AtomicU64>::default();
-        let mut sink = Sink { stream: near, frames: Arc::clone(&frames) };
-        let writer = std::thread::spawn(move || sink.write_all(&vec![0; 4 << 20]));
-        for _ in 0..200 {
-            frames.fetch_add(1, Ordering::Relaxed);
-            std::thread::sleep(Duration::from_millis(5));
-        }
-        io::copy(&mut far, &mut io::sink()).unwrap();
-        writer.join().unwrap().unwrap();
+    fn a_frame_counts_as_heard_after_another_thread_has_read_it() {
+        let (near, far) = UnixStream::pair().unwrap();
+        let heard = run(&near, SILENCE_MAX, |wire| {
+            let is_heard = wire.output.lock().unwrap().get_ref().listen().unwrap();
+            let ask = |wire: &Wire<'_>| is_heard(wire.output.lock().unwrap().get_ref()).unwrap();
+            let before = ask(wire);
+            run(&far, SILENCE_MAX, |wire| wire.say(&Word::Done))?;
+            wire.hear()?;
+            Ok((before, ask(wire)))
+        });
+        assert_eq!(heard.unwrap(), (false, true));
     }
 
     #[test]
