@@ -115,6 +115,8 @@ pub(crate) struct Election {
     released_at: Option<Ms>,
     /// The first and the last time that another machine claimed the address.
     claimed: Option<(Ms, Ms)>,
+    /// The time since which a holder that is less fit than this node has kept the address.
+    ignored_since: Option<Ms>,
     unanswered: u32,
     announcements: Vec<Ms>,
     heartbeat_at: Ms,
@@ -182,8 +184,13 @@ impl Election {
         if has_changed || (now >= self.heartbeat_at && (own.is_candidate || self.is_holder())) {
             // Half a tick early, so that a tick that comes a moment too soon still sends it.
             self.heartbeat_at = now + HEARTBEAT_MS - TICK_MS / 2;
-            let may_hold = own.is_candidate || self.is_holder();
-            actions.push(Action::Heartbeat(if may_hold { fitness } else { Fitness::Unfit }, self.is_holder()));
+            let limit = match (own.is_candidate || self.is_holder(), self.peers.is_empty()) {
+                (false, _) => Fitness::Unfit,
+                // Whoever gets this heartbeat cannot reach this node.
+                (true, true) => Fitness::LastResort,
+                (true, false) => Fitness::Fit,
+            };
+            actions.push(Action::Heartbeat(fitness.min(limit), self.is_holder()));
         }
         actions
     }
@@ -226,8 +233,14 @@ impl Election {
     }
 
     fn compete(&mut self, now: Ms, own: Own, actions: &mut Vec<Action>) {
-        let yields =
-            |(peer, _): &(Heartbeat, Ms)| peer.is_holder || (peer.fitness, peer.rank) > (own.fitness, own.rank);
+        // Such a holder releases the address as soon as it hears this node.
+        let is_worse = self.peers.values().any(|(peer, _)| peer.is_holder && peer.fitness < own.fitness);
+        self.ignored_since = is_worse.then(|| self.ignored_since.unwrap_or(now));
+        let is_unheard = self.ignored_since.is_some_and(|since| now >= since + CUT_OFF_MS);
+        let yields = |(peer, _): &(Heartbeat, Ms)| match peer.is_holder {
+            true => !is_unheard || peer.fitness >= own.fitness,
+            false => (peer.fitness, peer.rank) > (own.fitness, own.rank),
+        };
         if !own.is_candidate || own.fitness == Fitness::Unfit || self.peers.values().any(yields) {
             (self.unanswered, self.claimed) = (0, None);
             return;
@@ -236,7 +249,7 @@ impl Election {
         let is_free =
             if own.can_probe { self.unanswered >= PROBES } else { now >= self.listen_until + SILENT_UNPROBED_MS };
         if was_released || (is_free && now >= self.listen_until) {
-            (self.renew_at, self.claimed) = (Some(now + RENEW_MS), None);
+            (self.renew_at, self.claimed, self.ignored_since) = (Some(now + RENEW_MS), None, None);
             self.announcements = ANNOUNCE_MS[1..].iter().map(|delay| now + delay).collect();
             actions.extend([Action::Take, Action::Announce]);
         } else if own.can_probe {
@@ -370,6 +383,22 @@ mod tests {
         assert!(lan.nodes[2].election.is_foreign());
         lan.has_foreign_owner = false;
         assert!(lan.run(1_000) <= 150 && !lan.nodes[2].election.is_foreign());
+    }
+
+    #[test]
+    fn a_holder_that_sends_but_hears_nothing_is_challenged() {
+        let own = |rank| Own { rank, expects_witness: false, ..Lan::new().nodes[0].own };
+        let [mut holder, mut other] = [true, false].map(|is_holder| Election::new(0, is_holder));
+        let taken = (1..100).map(|tick| tick * TICK_MS).find(|now| {
+            for action in holder.tick(*now, own(2)) {
+                if let Action::Heartbeat(fitness, is_holder) = action {
+                    other.heard(*now, Heartbeat { token: 1, rank: 2, fitness, is_holder });
+                }
+            }
+            // The answers of a host that is cut off from the mesh do not count.
+            other.tick(*now, own(1)).contains(&Action::Take)
+        });
+        assert!(taken.is_some_and(|at| at > CUT_OFF_MS), "{taken:?}");
     }
 
     #[test]
