@@ -35,6 +35,11 @@ const WRITE_WAIT_MS: u64 = 10_000;
 /// write. The effect never appears if another write has replaced it.
 const VISIBLE_WITHIN: Duration = Duration::from_secs(1);
 const VISIBLE_POLL: Duration = Duration::from_millis(5);
+/// The objects that refer to each other, as the paths of the API name them.
+const LINKED_OBJECTS: [&str; 6] = ["services", "jobs", "stacks", "secrets", "configs", "networks"];
+/// Maximum time that a change of these waits for the repair of the table.
+const REPAIR_WITHIN: Duration = Duration::from_secs(10);
+const REPAIR_POLL: Duration = Duration::from_millis(100);
 
 /// An operation that needs a running node. `C` is the context of the feature that implements it.
 pub trait Operation<C>: Request {
@@ -296,6 +301,27 @@ impl Context {
             return Err(Problem::forbidden("this node is a worker; ask a member"));
         }
         Ok(())
+    }
+
+    /// Waits for the repair of a damaged table, if `endpoint` changes an object that others may
+    /// use. Such a change would overlook the rows that are lost.
+    pub(crate) async fn await_repair(&self, endpoint: &Endpoint) -> Result<(), Problem> {
+        let objects = endpoint.path.split('/').nth(2).unwrap_or_default();
+        let is_change = endpoint.method != "GET" && LINKED_OBJECTS.contains(&objects);
+        if !is_change || !self.mesh.store_status().await?.is_incomplete {
+            return Ok(());
+        }
+        let mut attempts = Attempts::within(REPAIR_WITHIN, REPAIR_POLL);
+        while attempts.again().await {
+            if !self.mesh.store_status().await?.is_incomplete {
+                self.handle.barrier.pass().await;
+                return Ok(());
+            }
+        }
+        Err(Problem::refused(
+            "this node's table is damaged, and no member has repaired it yet; ask another member, or see: \
+             shoal mesh doctor",
+        ))
     }
 
     /// Returns true if this node is a worker, and lacks the rows that `endpoint` needs.

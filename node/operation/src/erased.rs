@@ -152,6 +152,7 @@ impl Operations {
             Some(Handler::Node(context, run)) => {
                 let call = context.authorize(principal, endpoint, names).await?;
                 context.check_member(endpoint).await?;
+                context.await_repair(endpoint).await?;
                 Ok(run(request, Call { progress, ..call }))
             }
             Some(Handler::Fleet(run)) => {
