@@ -18,6 +18,7 @@ use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
+use tokio::runtime::{Handle, RuntimeFlavor};
 
 /// The first line of a lease file, with the format version.
 const HEADER: &str = "shoal-lease 1";
@@ -66,7 +67,12 @@ impl Drop for Lease {
     fn drop(&mut self) {
         // Ignore a failure to delete the lease file. It is about to be unlocked, and garbage
         // collection removes unlocked lease files.
-        let _ = std::fs::remove_file(&self.path);
+        let remove = || drop(std::fs::remove_file(&self.path));
+        // A task may be the last holder, and the disk may hang.
+        match Handle::try_current().is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread) {
+            true => tokio::task::block_in_place(remove),
+            false => remove(),
+        }
     }
 }
 

@@ -168,7 +168,11 @@ impl MeshRegistry {
             return self.keep(repository, digest, held.size, held.holders.clone()).await;
         }
         let order = Keep { repository, digest, size: held.size, holders: held.holders.clone() };
-        while !self.ask(member, &order).await? {}
+        while !self.ask(member, &order).await? {
+            if self.stalled_members().await.contains(&member) {
+                return Err(io::Error::other(format!("the disk of {member} is stalled")));
+            }
+        }
         Ok(())
     }
 
@@ -223,12 +227,14 @@ impl MeshRegistry {
         Ok(disk.f_bavail.saturating_mul(disk.f_frsize).saturating_sub(2 * image::store::reserve::of(&disk)[0]))
     }
 
-    /// Returns the live members. A silent or suspected one counts as having no space.
+    /// Returns the live members. A silent, suspected or stalled one counts as having no space.
     async fn candidates(&self) -> io::Result<Vec<Candidate>> {
         let mut members = self.members().await?;
         members.retain(|member| member.liveness != Liveness::Down);
+        let stalled = &self.stalled_members().await;
         let describe = |member: Member| async move {
             let spare = match member.is_self {
+                _ if stalled.contains(&member.id) => Ok(Ok(0)),
                 true => Ok(self.spare_bytes().await),
                 false if member.liveness != Liveness::Alive => Ok(Ok(0)),
                 false => tokio::time::timeout(WORK_WITHIN, self.ask(member.id, &Space {})).await,

@@ -28,6 +28,12 @@ const TRANSFERS_MAX: usize = 16;
 const DOWNLOADS_MAX: usize = 1_024;
 /// One in this many transfers and downloads is reserved for the repositories of operators.
 const RESERVED_ONE_IN: usize = 8;
+/// The number of threads that answer requests.
+const THREADS: usize = 2;
+/// The size of their stacks, as in the node's runtime. Only the part that is used takes memory.
+const STACK_BYTES: usize = 16 << 20;
+/// The pause after which the node tries again to start them.
+const RETRY_AFTER: Duration = Duration::from_secs(5);
 
 /// A handle to this node's part of the registry.
 #[derive(Debug, Clone)]
@@ -40,6 +46,7 @@ pub struct Shared {
     pub(super) handle: Handle,
     pub(super) folder: PathBuf,
     disk: OnceCell<Disk>,
+    threads: OnceCell<Threads>,
     /// The way in for this node's mirrors, once the server listens.
     pub loopback: Arc<OnceLock<Loopback>>,
     pub(super) settings: watch::Sender<Option<Settings>>,
@@ -68,6 +75,17 @@ pub struct Shared {
     symptoms: Mutex<BTreeMap<&'static str, Symptom>>,
 }
 
+/// The runtime of the request handler.
+#[derive(Debug)]
+struct Threads(Option<tokio::runtime::Runtime>);
+
+impl Drop for Threads {
+    fn drop(&mut self) {
+        // A task must not wait, and this may be one.
+        self.0.take().into_iter().for_each(tokio::runtime::Runtime::shutdown_background);
+    }
+}
+
 /// The registry's files on this node.
 #[derive(Debug, Clone)]
 pub struct Disk {
@@ -90,6 +108,7 @@ impl MeshRegistry {
             handle,
             folder,
             disk: OnceCell::new(),
+            threads: OnceCell::new(),
             loopback: Arc::default(),
             settings: watch::Sender::new(settings),
             served: watch::Sender::new(Weak::new()),
@@ -167,6 +186,14 @@ impl MeshRegistry {
         Ok(members.filter(|member| member.liveness != Liveness::Down).map(|member| member.id).collect())
     }
 
+    /// Returns the members whose disks hang. They answer, but finish no write.
+    pub(super) async fn stalled_members(&self) -> Vec<NodeId> {
+        let stalled = |core: &scheduler::core::Core, _| {
+            core.nodes().filter(|node| node.is_stalled()).filter_map(|node| node.id.parse().ok()).collect()
+        };
+        self.handle.query(stalled).await.unwrap_or_default()
+    }
+
     /// Returns when `member` has been down for `patience`. A connection over a cut link stays open
     /// for many minutes.
     pub(super) async fn gone(&self, member: NodeId, check_every: Duration, patience: Duration) {
@@ -179,6 +206,21 @@ impl MeshRegistry {
                 return;
             }
         }
+    }
+
+    /// Runs work of the request handler on threads of its own, until it ends or is dropped. The
+    /// handler writes from its tasks, so a slow disk would otherwise stop the node's heartbeats.
+    pub async fn run_apart(&self, work: impl Future<Output = ()> + Send + 'static) {
+        let start = || async {
+            let mut builder = tokio::runtime::Builder::new_multi_thread();
+            let runtime = builder.worker_threads(THREADS).thread_stack_size(STACK_BYTES).enable_all().build();
+            self.report_error("start its threads", runtime.as_ref().err());
+            runtime.map(|runtime| Threads(Some(runtime)))
+        };
+        let Threads(runtime) = self.threads.get_or_init(|| base::poll::until_ok(RETRY_AFTER, start)).await;
+        let mut task = tokio::task::JoinSet::new();
+        task.spawn_on(work, runtime.as_ref().expect("only the drop takes it").handle());
+        task.join_all().await;
     }
 
     /// Sets or clears the error of `action`, such as "open its folder".

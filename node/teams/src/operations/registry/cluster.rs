@@ -143,13 +143,18 @@ async fn opened(context: &Arc<Context>) -> Arc<Registry> {
 pub(crate) fn start(node: &Startup, context: &Arc<Context>) {
     let own = Arc::clone(context);
     node.defer("registry server", async move {
-        server::run(own.images.registry.clone(), opened(&own).await, |port| {
+        let registry = own.images.registry.clone();
+        let served = opened(&own).await;
+        let server = server::run(registry.clone(), served, move |port| {
             own.traffic.edge.set_own_port(traffic::routes::edge::REGISTRY, port)
-        })
-        .await;
+        });
+        registry.run_apart(server).await;
     });
     let own = Arc::clone(context);
-    node.defer("registry upkeep", async move { opened(&own).await.maintain().await });
+    node.defer("registry upkeep", async move {
+        let served = opened(&own).await;
+        own.images.registry.run_apart(async move { served.maintain().await }).await;
+    });
     node.control_with("registry retention", context, assign_retention);
 }
 

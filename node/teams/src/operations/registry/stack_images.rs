@@ -78,7 +78,9 @@ impl Context {
         }
         let registry = cluster::served(self).await?;
         let account = Account { name: call.actor.who.clone(), rights: call.rights.clone() };
-        let connection = Connection::new(|far| images::registry::server::serve_account(registry, account, far));
+        let own = self.images.registry.clone();
+        let serve = |far| images::registry::server::serve_account(registry, account, far);
+        let connection = Connection::new(|far| async move { own.run_apart(serve(far)).await });
         Ok(connection.while_valid(self, call))
     }
 }
