@@ -103,7 +103,8 @@ fn simulate(arguments: &Arguments, top: &Path, seed: u64) -> std::io::Result<boo
         os::exit(&format!("{backtrace}\n{}panic: {}", driver::FAILED, panic.to_string().replace('\n', " ")))
     }));
     os::confine(top, u32::try_from(arguments.steps.len() + 10).unwrap_or(u32::MAX).saturating_mul(STEP_WITHIN_S))?;
-    os::enter(seed, top, setup.nodes + 1)?;
+    // The last two are a place for a clone, and the outside host.
+    os::enter(seed, top, setup.nodes + 2)?;
     // These libraries have threads or a socket for all hosts, which must not die with the first.
     drop(futures_timer::Delay::new(std::time::Duration::ZERO));
     drop(tokio::runtime::Builder::new_current_thread().enable_all().build()?);
@@ -113,10 +114,8 @@ fn simulate(arguments: &Arguments, top: &Path, seed: u64) -> std::io::Result<boo
         contract.on_model(top)?;
         os::exit(driver::PASSED);
     }
-    let mut kinds = Vec::new();
     let result = Operator::set_up(mesh::Mesh::new(top, &setup, arguments.log), setup).and_then(|mut operator| {
         let result = arguments.steps.iter().try_for_each(|step| operator.run(step)).and_then(|()| operator.finish());
-        kinds.extend(operator.kinds.iter().map(ToString::to_string));
         // Its nodes still run.
         std::mem::forget(operator);
         result
@@ -125,5 +124,6 @@ fn simulate(arguments: &Arguments, top: &Path, seed: u64) -> std::io::Result<boo
         Ok(()) => format!("{}history {:016x}", driver::PASSED, os::history()),
         Err(failure) => format!("{}{failure}", driver::FAILED),
     };
+    let kinds = Vec::from_iter(kernel::sync::locked(&mesh::KINDS).iter().map(ToString::to_string));
     os::exit(&format!("{}{}\n{last}", driver::KINDS, kinds.join(" ")))
 }

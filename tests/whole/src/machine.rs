@@ -4,6 +4,7 @@
 //! commits numbered rows to a file. A job with the variable `DATABASE` needs to reach that.
 
 mod adapter;
+mod proxy;
 
 pub(crate) use adapter::Adapter;
 
@@ -25,6 +26,8 @@ use std::time::Duration;
 
 /// The file in the database's volume.
 pub(crate) const ROWS: &str = "rows";
+/// An address that no host has.
+const NOBODY: &str = "192.0.2.250";
 const TICK: Duration = Duration::from_millis(250);
 const COMMIT_EVERY: Duration = Duration::from_secs(1);
 /// The time after which a container is ready, has crashed, or has done its job.
@@ -83,7 +86,7 @@ struct State {
     watcher: Option<ContainersChanged>,
     /// The process that stands for all containers and their monitors.
     process: os::Pid,
-    /// The condition that the engine gives cause for.
+    /// The condition that the host gives cause for.
     defect: Option<Kind>,
 }
 
@@ -154,6 +157,10 @@ impl Machine {
             }
         };
         let (process, _) = os::spawn::<()>(Some(self.host), tick);
+        if os::has_lan() {
+            let machine = Arc::clone(self);
+            os::spawn_in(process, move || machine.run_proxy());
+        }
         let mut state = locked(&self.state);
         let mut containers = std::mem::take(&mut state.containers);
         let message = engine::container::record::State::HOST_RESTARTED.to_owned();
@@ -179,11 +186,24 @@ impl Machine {
         locked(&self.state).containers = containers;
     }
 
-    pub(crate) fn set_defect(&self, defect: Option<Kind>) {
-        locked(&self.state).defect = defect;
+    /// Returns the former defect.
+    pub(crate) fn set_defect(&self, defect: Option<Kind>) -> Option<Kind> {
+        os::drop_overlay(self.host, defect == Some(Kind::PathBroken));
+        let volumes = self.roots.data.join("volumes");
+        let mounts = format!(":/ {}/shared/_data nfs4 addr={NOBODY} 0 0", volumes.display());
+        if defect == Some(Kind::VolumeServerAway) {
+            os::outside(|| std::fs::create_dir_all(volumes)).expect("the machine has space");
+        }
+        let files: &[_] = match defect {
+            Some(Kind::KernelLimitReached) => &[("/proc/sys/fs/aio-nr", "100"), ("/proc/sys/fs/aio-max-nr", "100")],
+            Some(Kind::VolumeServerAway) => &[("/proc/self/mounts", &mounts)],
+            _ => &[],
+        };
+        os::set_files(self.host, files);
+        std::mem::replace(&mut locked(&self.state).defect, defect)
     }
 
-    fn has(&self, defect: Kind) -> bool {
+    pub(crate) fn has(&self, defect: Kind) -> bool {
         locked(&self.state).defect == Some(defect)
     }
 

@@ -2,7 +2,7 @@
 
 mod outside;
 
-pub(crate) use outside::{Outside, REGISTRIES};
+pub(crate) use outside::{MESH_REGISTRY, Outside, REGISTRIES};
 
 use crate::machine::{Adapter, Container, Machine, Records};
 use crate::os;
@@ -12,9 +12,10 @@ use client::{Client, request};
 use kernel::sync::locked;
 use oci::manifest::{ImageManifest, media};
 use p2p::mesh::Intent;
-use scheduler::condition::Condition;
-use std::collections::BTreeMap;
+use scheduler::condition::{Condition, Kind};
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex};
@@ -24,7 +25,12 @@ use std::{fs, io};
 use tracing_subscriber::layer::{Layer, SubscriberExt as _};
 
 pub(crate) const IMAGE: &str = "localhost/shop:1";
+const RANGE: &str = "{1..120}";
+const NOTE_EVERY: Duration = Duration::from_secs(2);
 const API_PORT: u16 = 4_701;
+
+/// The kinds of all conditions that a node has had, with those that follow from another.
+pub(crate) static KINDS: Mutex<BTreeSet<Kind>> = Mutex::new(BTreeSet::new());
 
 pub(crate) struct Mesh {
     pub(crate) top: PathBuf,
@@ -87,7 +93,7 @@ impl Mesh {
     /// Returns hosts with power, but without nodes. All but the last have the image.
     pub(crate) fn new(top: &Path, setup: &Setup, level: Option<tracing::Level>) -> Self {
         let records = Arc::<Mutex<Records>>::default();
-        if setup.has(Feature::Address) {
+        if setup.has(Feature::Network) {
             os::add_lan();
         }
         let log = Log { began: os::uptime(), level };
@@ -112,7 +118,21 @@ impl Mesh {
             }
         };
         let hosts = (0..setup.nodes).map(host).collect();
-        Self { top: top.to_owned(), hosts, outside: Outside::new(top, setup.nodes), records, log }
+        Self { top: top.to_owned(), hosts, outside: Outside::new(top, setup.nodes + 1), records, log }
+    }
+
+    /// Boots a copy of a host's disk at another address. Its containers go into `records`.
+    pub(crate) fn boot_clone(&self, of: usize, records: Arc<Mutex<Records>>) -> Host {
+        let (index, original) = (self.hosts.len(), &self.hosts[of]);
+        let machine = Machine::new(&self.top, index, records);
+        os::power_off(index);
+        os::outside(|| copy_tree(&original.machine.roots.data, &machine.roots.data)).expect("the machine has space");
+        machine.restore(original.machine.save());
+        let (name, site) = (original.name.clone(), original.site.clone());
+        let (node, table, saved_containers) = Default::default();
+        let mut clone = Host { index, name, site, machine, node, table, saved_containers, ..*original };
+        clone.start(Intent::Resume);
+        clone
     }
 
     /// Returns the containers that run on all hosts, each with the index of its host.
@@ -155,6 +175,7 @@ impl Host {
         options.mesh.level = self.level;
         options.mesh.intent = intent;
         let address = format!("{}:{API_PORT}", os::address(self.index));
+        self.spoil(&mut options);
         let api = native::ApiListen { address, folder: roots.data.join("api"), names: Vec::new() };
         let machine = Arc::clone(&self.machine);
         let table = Arc::clone(&self.table);
@@ -162,6 +183,25 @@ impl Host {
         self.node = Some(os::spawn(Some(self.index), move || {
             run_node(options, api, machine, &table, log).map_err(|error| text::error::chain(&*error))
         }));
+    }
+
+    /// Applies the defects that take a restart.
+    fn spoil(&self, options: &mut cluster::Options) {
+        let has = |defect| self.machine.has(defect);
+        let taken = SocketAddr::from((os::address(self.index), API_PORT));
+        options.gelf = has(Kind::GelfFailing).then_some(taken);
+        options.consul_dns = has(Kind::ConsulDnsFailing).then_some(taken);
+        options.consul_url = has(Kind::RegistratorInvalid).then(|| format!("http://{taken}"));
+        if has(Kind::NameShared) || has(Kind::WorkerRefused) {
+            options.mesh.name = if has(Kind::WorkerRefused) { "other" } else { ["n2", "n1"][self.index.min(1)] }.into();
+        }
+        options.mesh.version = if has(Kind::VersionsDiffer) { "0.0.1" } else { env!("CARGO_PKG_VERSION") }.into();
+        let file = options.mesh.dir.join("registrations/damaged.json");
+        // The file is absent, or the host is no member.
+        let _ = os::outside(|| match has(Kind::RegistrationFailing) {
+            true => fs::create_dir_all(file.with_file_name("")).and_then(|()| fs::write(file, "damaged")),
+            false => fs::remove_file(file),
+        });
     }
 
     pub(crate) fn kill_node(&mut self) {
@@ -251,40 +291,60 @@ fn run_node(
     table: &Mutex<Option<p2p::Mesh>>,
     log: NodeLog,
 ) -> Result<(), Box<dyn std::error::Error>> {
+    let roots = machine.roots.clone();
+    let taken = api.address.parse().ok().filter(|_| machine.has(Kind::ConsulApiFailing));
+    let (socket, tls, anonymous, names) = Default::default();
+    let consul = taken.map(|address| consul::Listen { address, socket, tls, anonymous, names });
     let engine = Arc::new(Adapter::open(machine)?);
     let journal = Arc::new(Journal::open(base::Clock::start(), &options.mesh.dir));
     let filter = tracing_subscriber::filter::LevelFilter::from(log.1.level);
     let filter = tracing_subscriber::filter::Targets::new().with_default(filter).with_target("openraft", None);
     let _log = os::trace_to(tracing_subscriber::registry().with(journal.layer()).with(log.with_filter(filter)).into());
     let mut builder = tokio::runtime::Builder::new_multi_thread();
-    builder.on_thread_park(|| os::RUNS_TASKS.set(true));
+    builder.on_thread_park(os::note_worker);
     let runtime = builder.worker_threads(1).thread_stack_size(engine::WALK_STACK_BYTES).enable_all().build()?;
     let done = runtime.block_on(async {
         let listeners = native::Listeners::bind(&options.socket, &options.mesh.name, Some(api))?;
         let mut process = node::Process::start(options, listeners.tls_endpoint(), engine, journal).await?;
-        let node::Features { shared, operations, storage, replicas, monitoring, teams, .. } =
+        let node::Features { shared, operations, storage, replicas, monitoring, discovery, teams, .. } =
             process.features().clone();
         // The former handle belongs to a node that never runs again.
         std::mem::forget(locked(table).replace(shared.mesh.clone()));
+        tokio::spawn(note_kinds(shared.handle.clone()));
         let node = native::Node { shared, operations, storage, replicas, monitoring, teams };
         listeners.serve(node, Vec::new(), process.tasks_mut()).await?;
+        consul::start(discovery, process.tasks_mut(), &roots, consul)?;
         Ok(process.run(std::future::pending(), |_, _| {}).await?)
     });
     runtime.shutdown_timeout(Duration::from_secs(1));
     done
 }
 
+async fn note_kinds(node: cluster::Handle) {
+    let note =
+        |core: &scheduler::core::Core, now| locked(&KINDS).extend(core.recent_conditions(now).all().map(|it| it.kind));
+    while node.query(note).await.is_some() {
+        tokio::time::sleep(NOTE_EVERY).await;
+    }
+}
+
 impl Command {
-    /// Runs the commands that `;` separates. Without a `host`, no fault reaches their process,
-    /// and it has no network.
+    /// Runs the commands that `;` separates. One with `{1..120}` runs for each of these numbers,
+    /// and the word `512KiB` stands for that many bytes. Without a `host`, no fault reaches their
+    /// process, and it has no network.
     fn start(host: Option<usize>, roots: &engine::Roots, line: &str) -> Self {
         let root = roots.root().expect("the folders have one root");
-        let words = |line: &str| {
-            let words =
-                ["--root".into(), root.as_os_str().into()].into_iter().chain(line.split_whitespace().map(Into::into));
-            Vec::from_iter(words)
+        let word = |word: &str| if word == "512KiB" { "0".repeat(512 << 10).into() } else { word.into() };
+        let words = |line: String| {
+            Vec::from_iter(
+                ["--root".into(), root.as_os_str().into()].into_iter().chain(line.split_whitespace().map(word)),
+            )
         };
-        let lines = Vec::from_iter(line.split(';').filter(|line| !line.is_empty()).map(words));
+        let expand = |line: &str| match line.contains(RANGE) {
+            true => Vec::from_iter((1..=120).map(|number| line.replace(RANGE, &number.to_string()))),
+            false => vec![line.to_owned()],
+        };
+        let lines = Vec::from_iter(line.split(';').filter(|line| !line.is_empty()).flat_map(expand).map(words));
         let worst = |worst, code| if worst == ExitCode::SUCCESS { code } else { worst };
         let (pid, thread) = os::spawn(host, move || lines.into_iter().map(shoal::run).fold(ExitCode::SUCCESS, worst));
         Self { pid, thread }

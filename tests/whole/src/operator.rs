@@ -8,18 +8,17 @@ mod commands;
 mod faults;
 mod hints;
 mod jobs;
+mod mistakes;
 mod promises;
 mod robot;
 
 use crate::mesh::{Command, Host, Mesh};
-use crate::os;
+use crate::os::{self, DiskFault};
 use crate::plan::{Action, Feature, Setup, Step};
 use kernel::time::since_boot;
 use p2p::mesh::Intent;
 use promises::Promises;
 use robot::Robot;
-use scheduler::condition::Kind;
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 const APP: &str = "shop_app";
@@ -62,8 +61,6 @@ pub(crate) struct Operator {
     checked_starts: usize,
     promises: Promises,
     robot: Option<Robot>,
-    /// The kinds of all conditions that a node has shown.
-    pub(crate) kinds: BTreeSet<Kind>,
 }
 
 impl Operator {
@@ -80,7 +77,6 @@ impl Operator {
             checked_starts: 0,
             promises: Promises::default(),
             robot: None,
-            kinds: BTreeSet::new(),
         };
         operator.form_mesh()?;
         operator.open_shop()?;
@@ -119,16 +115,15 @@ impl Operator {
             }
             let host = (home + role) % self.setup.nodes;
             if !self.is_safe(*action, host) {
-                self.mesh.log.say(&format!("{action:?} is left out, because it could destroy the only copy"));
+                self.mesh.log.say(&format!("{action:?} is left out, because it does not fit this mesh now"));
                 continue;
             }
             self.actions.push((*action, host));
-            if action.is_fault() { self.inject(*action, host)? } else { self.command(*action, host) }
+            if action.is_fault() { self.inject(*action, host)? } else { self.command(*action, host)? }
         }
         self.watch(Duration::from_secs(step.hold_s))?;
         self.check_failover(step)?;
         self.check_mistake()?;
-        self.note_conditions();
         self.check_isolation()?;
         self.repair()?;
         self.converge()?;
@@ -138,10 +133,8 @@ impl Operator {
         self.check()
     }
 
-    /// Notes the kinds of conditions that the first node without a fault shows.
-    fn note_conditions(&mut self) {
-        let shown = self.sound_hosts().next().and_then(|host| host.conditions().ok()).unwrap_or_default();
-        self.kinds.extend(shown.iter().map(|condition| condition.kind));
+    fn is_stuck(&self, host: usize) -> bool {
+        [Action::Pause, Action::Disk(DiskFault::Hung)].iter().any(|fault| self.actions.contains(&(*fault, host)))
     }
 
     /// Returns the members that run, and that have no fault.
@@ -171,6 +164,11 @@ impl Operator {
         }
     }
 
+    /// Runs such a command, and returns the token or key that it prints.
+    fn must_tell(&self, line: &str) -> Result<String, Failure> {
+        Ok(self.must(line)?.lines().find(|line| !line.contains(' ')).unwrap_or_default().to_owned())
+    }
+
     /// Lets time pass, and notes the commands and nodes that end meanwhile.
     fn watch(&mut self, time: Duration) -> Result<(), Failure> {
         let end = since_boot() + time;
@@ -187,9 +185,8 @@ impl Operator {
                 if output.contains("usage: ") || output.contains("Usage: ") {
                     return Err(format!("command failed: {output}"));
                 }
-                // A command may be refused beside the defect.
                 if let Some(Action::Make(mistake)) = action {
-                    self.mesh.hosts[host].machine.set_defect(Some(mistake.kind));
+                    self.complete(mistake, host)?;
                 }
                 self.promises.record(action, number, began, code, &output);
                 if code == 0 && action == Some(Action::Down { reboots: true }) {
@@ -202,8 +199,7 @@ impl Operator {
                 let own = || self.actions.iter().filter(|(_, own)| *own == index).map(|(action, _)| action);
                 let may_fail = own().any(|action| matches!(action, Action::Disk(_) | Action::Replace | Action::Leave));
                 let may_stop = own().any(|action| action.stops_node() || *action == Action::Replace);
-                // The last task that has the log of locks closes it, which writes.
-                if let Some(backtrace) = os::take_blocking_write(index).filter(|_| !may_fail && !may_stop) {
+                if let Some(backtrace) = os::take_blocking_write(index).filter(|_| !may_stop) {
                     self.mesh.log.say(&backtrace);
                     return Err(format!("task blocks: it writes to the disk of {}, which may hang", host.name));
                 }
@@ -221,8 +217,7 @@ impl Operator {
     /// Returns the intent with which an empty host joins.
     fn invitation(&self, host: usize) -> Result<Intent, Failure> {
         let role = if self.mesh.hosts[host].is_worker { "--role worker" } else { "" };
-        let output = self.must(&format!("mesh token create --quiet {role}"))?;
-        Ok(Intent::Join(output.lines().find(|line| !line.contains(' ')).unwrap_or_default().to_owned()))
+        self.must_tell(&format!("mesh token create --quiet {role}")).map(Intent::Join)
     }
 
     fn join(&mut self, host: usize) -> Result<(), Failure> {

@@ -15,7 +15,6 @@ mod trap;
 pub(crate) use disk::DiskFault;
 pub(crate) use lan::PREFIX_LEN;
 pub(crate) use tcp::address;
-pub(crate) use threads::RUNS_TASKS;
 
 use crate::random::Random;
 use std::backtrace::Backtrace;
@@ -58,6 +57,10 @@ struct Host {
     /// The error of its system clock, in ns.
     skew: i64,
     disk: disk::Disk,
+    /// The texts of files in `/proc` that it has, by their paths.
+    files: BTreeMap<PathBuf, String>,
+    /// True if its firewall drops the packets of the overlay network.
+    drops_overlay: bool,
     /// The place at which an asynchronous task has written to the disk.
     blocking_write: Option<Backtrace>,
 }
@@ -70,6 +73,8 @@ struct Process {
     /// The bytes that it has written to stdout and stderr, if they are captured.
     output: Option<Vec<u8>>,
     log: Option<tracing::Dispatch>,
+    /// The id of the thread that runs its asynchronous tasks.
+    worker: Option<i64>,
 }
 
 #[derive(Clone, Copy)]
@@ -171,7 +176,7 @@ pub(crate) fn spawn<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> (Pid, std::thread::JoinHandle<T>) {
     let pid = with(|state| {
-        state.processes.push(Process { host, is_killed: false, output: Some(Vec::new()), log: None });
+        state.processes.push(Process { host, output: Some(Vec::new()), ..Process::default() });
         state.processes.len() - 1
     });
     (pid, spawn_in(pid, work))
@@ -230,7 +235,21 @@ pub(crate) fn set_disk(host: usize, fault: Option<DiskFault>) {
     with(|state| state.hosts[host].disk.fault = fault);
 }
 
-/// Returns the place at which a thread with [`RUNS_TASKS`] has written to the host's disk, once.
+/// Gives a host these files in `/proc`, in place of its former ones.
+pub(crate) fn set_files(host: usize, files: &[(&str, &str)]) {
+    with(|state| state.hosts[host].files = files.iter().map(|(path, text)| (path.into(), (*text).into())).collect());
+}
+
+pub(crate) fn drop_overlay(host: usize, is_dropped: bool) {
+    with(|state| state.hosts[host].drops_overlay = is_dropped);
+}
+
+/// Notes that this thread runs the asynchronous tasks of its process.
+pub(crate) fn note_worker() {
+    with(|state| state.processes[threads::PROCESS.get()].worker = Some(calls::thread_id()));
+}
+
+/// Returns the place at which an asynchronous task has written to the host's disk, once.
 pub(crate) fn take_blocking_write(host: usize) -> Option<String> {
     with(|state| state.hosts[host].blocking_write.take().map(|backtrace| backtrace.to_string()))
 }

@@ -6,7 +6,7 @@
 
 mod objects;
 
-pub(crate) use objects::{Mistake, Object, ROBOT, SERVICE};
+pub(crate) use objects::{MISTAKE, Mistake, Object, ROBOT, SERVICE};
 
 use crate::os::DiskFault;
 use crate::random::Random;
@@ -38,12 +38,16 @@ pub(crate) enum Feature {
     Classes,
     /// A further service is autoscaled
     Autoscale,
+    /// The containers have addresses, the hosts ping them, and each has a proxy
+    Network,
     /// A floating address follows the database, if there is one
     Address,
     /// The last of at least three nodes is a worker
     Worker,
     /// The application's image comes from an outside registry
     Registry,
+    /// It comes from the mesh's own registry
+    MeshRegistry,
     /// The shop is a project, and the robot of another one reads the API
     Projects,
     /// In the end, empty hosts restore a backup of the whole mesh
@@ -80,6 +84,10 @@ pub(crate) enum Action {
     FlippedBit,
     /// The node is evicted, and an empty host of its name begins to join.
     Replace,
+    /// A copy of the host boots beside it.
+    Clone,
+    /// All links break, and the operator recovers the group for locks on two hosts.
+    RecoverTwice,
     RegistryOutage,
     KilledNode,
     Pause,
@@ -146,6 +154,8 @@ const ACTIONS: &[(&str, Action)] = &[
     ("damaged-table", Action::DamagedTable),
     ("flipped-bit", Action::FlippedBit),
     ("replace", Action::Replace),
+    ("clone", Action::Clone),
+    ("recover-twice", Action::RecoverTwice),
     ("registry-outage", Action::RegistryOutage),
     ("killed-node", Action::KilledNode),
     ("pause", Action::Pause),
@@ -218,7 +228,16 @@ impl Action {
 
     /// Returns true for a fault that may excuse an outage, a loss or a repeated job.
     pub(crate) fn may_harm(self) -> bool {
-        self.is_fault() && !matches!(self, Self::RegistryOutage | Self::ClockJump(_) | Self::Disk(DiskFault::Low))
+        match self {
+            Self::RegistryOutage | Self::ClockJump(_) | Self::Disk(DiskFault::Low) | Self::Clone => false,
+            Self::Make(mistake) => mistake.needs_restart(),
+            _ => self.is_fault(),
+        }
+    }
+
+    /// Returns true if no check knows what to expect of a second action in the same step.
+    pub(crate) fn stands_alone(self) -> bool {
+        matches!(self, Self::Clone | Self::RecoverTwice) || matches!(self, Self::Make(it) if it.needs_restart())
     }
 
     pub(crate) fn stops_node(self) -> bool {
@@ -248,6 +267,8 @@ impl Setup {
             Feature::Database => is_named(feature) || self.has(Feature::Single) || is_named(Feature::Backup),
             Feature::Single => is_named(feature) || is_named(Feature::Standby),
             Feature::Standby | Feature::Backup | Feature::TwoLevels => is_named(feature) && self.nodes > 1,
+            Feature::Network => is_named(feature) || is_named(Feature::Address),
+            Feature::MeshRegistry => is_named(feature) && !is_named(Feature::Registry),
             Feature::Worker => is_named(feature) && self.nodes > 2,
             _ => is_named(feature),
         }
@@ -281,8 +302,7 @@ impl Step {
             );
             // Two of these could destroy all copies of a row, or of the data.
             if let [(first, _), (second, _)] = actions[..]
-                && first.destroys()
-                && second.destroys()
+                && (first.destroys() && second.destroys() || first.stands_alone() || second.stands_alone())
             {
                 actions.pop();
             }

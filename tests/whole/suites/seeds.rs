@@ -143,3 +143,40 @@ fn a_leave_deletes_no_file_of_a_node_that_starts() {
         assert!(!shown.contains("only its local membership") || shown.contains("n1 has ended: Err"), "{shown}");
     }
 }
+
+#[test]
+fn a_floating_address_leaves_a_host_that_sends_but_receives_nothing() {
+    simulate(&format!("--seed 1 {STANDBY},address --steps no-receiving@0:0ms:20s"));
+}
+
+#[test]
+fn a_rotation_waits_for_the_repair_of_its_node_s_table() {
+    simulate("--seed 1 --nodes 2 --steps flipped-bit@1+rotate@1:0ms:8s");
+}
+
+#[test]
+fn the_registry_takes_pushes_beside_a_hung_disk_and_is_restored_without_blocking_a_task() {
+    let steps = "hung-disk@1+deploy-image@0:20ms:0s,hung-disk@2+deploy-image@0:20ms:0s";
+    let shown = simulate(&format!("--seed 1 --nodes 3 --features mesh-registry,new-hosts --steps {steps}"));
+    assert!(!shown.contains("failed to push"), "{shown}");
+}
+
+#[test]
+fn an_automatic_rollback_keeps_a_rotated_secret() {
+    let shown =
+        simulate("--seed 1 --nodes 1 --features migration --steps rotate@0:0ms:0s,deploy-bad-migration@0:0ms:0s");
+    assert!(shown.contains("rolled back to release 2"), "{shown}");
+}
+
+#[test]
+fn a_single_replica_outlasts_each_broken_link_and_the_stop_of_two_voters() {
+    let links = "broken-link@0:0ms:20s,broken-link@2:0ms:20s";
+    let stops = "stop@1+stop@2:0ms:20s,stop@1+stop@2:3000ms:20s";
+    let shown = simulate(&format!("--seed 1 --nodes 3 --features single --steps {links},{stops}"));
+    assert!(!shown.contains("will be unavailable"), "{shown}");
+}
+
+#[test]
+fn a_replica_keeps_its_volume_through_an_update_and_the_absence_of_its_host() {
+    simulate("--seed 1 --nodes 3 --features database --steps update-db@1:0ms:0s,power-cut@0:0ms:20s");
+}

@@ -1,11 +1,11 @@
 //! The engine of a simulated node. Images and volumes are the real ones, containers are those of
-//! the [`Machine`], and there is no proxy. The overlay network carries no packets.
+//! the [`Machine`]. Its proxy and its overlay network carry no requests.
 
 use super::{Container, Machine, START_TIME};
 use crate::os;
 use access::directory::policy::{ContainerPolicy, Policies};
 use client::exec::ExecRequest;
-use container::overlay::{Overlay, PROJECT_ID_LABEL, owner_id};
+use container::overlay::{Overlay, PROJECT_ID_LABEL, owner_id, slot};
 use container::{ContainerConfig, HealthStatus, Mount};
 use engine::container::lease::Phase;
 use host::error::{HostError, StartError};
@@ -99,6 +99,16 @@ impl Engine for Adapter {
         cancel: &backup::Cancel,
         on_event: Box<dyn Fn(backup::Event) + Send + Sync>,
     ) -> Result<backup::Outcome, backup::Error> {
+        use backup::{Action, ErrorKind};
+        let fail = |defect, kind| self.complaint(defect).map_or(Ok(()), |text| Err(backup::Error::new(kind, text)));
+        match request.action {
+            Action::Verify { .. } => fail(Kind::BackupDamaged, ErrorKind::Damaged)?,
+            Action::Forget { .. } => fail(Kind::BackupUpkeepFailed, ErrorKind::Denied)?,
+            _ => {}
+        }
+        while self.machine.has(Kind::BackupOverdue) {
+            std::thread::sleep(START_TIME);
+        }
         restic::run(request, cancel, on_event)
     }
 
@@ -151,6 +161,9 @@ impl Containers for Adapter {
                 file.target.rsplit('/').next().unwrap_or_default().to_owned(),
                 String::from_utf8_lossy(bytes).into(),
             );
+        }
+        if values.get("RELEASE").is_some_and(|release| release == "homebound") && self.machine.host > 0 {
+            values.insert("RELEASE".to_owned(), "crashing".to_owned());
         }
         let service = instance.service.spec.name.clone();
         let volume = config.mounts.first().map(|mount| mount.source.clone());
@@ -270,13 +283,21 @@ impl Volumes for Adapter {
         retire_volume(volume: &str, to: &str) -> Result<String, HostError>;
         is_volume_busy(volume: &str) -> bool;
         volume_moved_to(volume: &str) -> Result<Option<(String, u64)>, HostError>;
-        send_shadow(job: &ShadowJob, stream: UnixStream, progress: &dyn Fn(u64, u64)) -> Result<snapshot::shadow::Sent, HostError>;
+        install_shadow(id: &ShadowId) -> Result<(), HostError>;
         shadows() -> Vec<ShadowSeen>;
         shadow_moment(id: &ShadowId) -> Result<Option<service::Ms>, HostError>;
-        install_shadow(id: &ShadowId) -> Result<(), HostError>;
         drop_shadow(id: &ShadowId, keep_standby: bool) -> Result<(), HostError>;
         sweep_shadows() -> Result<(), HostError>;
         serve_volume(stream: UnixStream);
+    }
+
+    fn send_shadow(
+        &self,
+        job: &ShadowJob,
+        stream: UnixStream,
+        progress: &dyn Fn(u64, u64),
+    ) -> Result<snapshot::shadow::Sent, HostError> {
+        self.fail(Kind::MoveFailed).and_then(|()| self.real.send_shadow(job, stream, progress))
     }
 
     fn remove_volume(&self, volume: &str) -> Result<(), HostError> {
@@ -386,15 +407,15 @@ impl Network for Adapter {
         Ok(claim)
     }
 
-    fn tunnel(&self, _: Option<&TunnelConfig>) -> Result<TunnelStatus, HostError> {
-        Ok(TunnelStatus::default())
+    fn tunnel(&self, config: Option<&TunnelConfig>) -> Result<TunnelStatus, HostError> {
+        let peers = config.into_iter().flat_map(|config| &config.peers);
+        let endpoints = peers.filter_map(|peer| Some((slot(peer.subnet), peer.endpoint?))).collect();
+        Ok(TunnelStatus { endpoints, tap: None })
     }
 }
 
 impl Proxy for Adapter {
     delegate! { idle:
-        proxy_folder() -> Option<PathBuf>;
-        proxy_program() -> Result<PathBuf, HostError>;
         running() -> Result<Vec<LocalContainer>, HostError>;
         watch_running(changed: Box<dyn Fn(bool) -> bool + Send>);
         offer_ports(all: &BTreeSet<u16>, releasable: &BTreeSet<u16>) -> Result<(), HostError>;
@@ -403,11 +424,24 @@ impl Proxy for Adapter {
         hold_backends(absent: &BTreeSet<String>, recent: &BTreeSet<IpAddr>) -> Result<(), HostError>;
         set_routed(endpoints: &BTreeSet<Endpoint>);
     }
+
+    /// Without a network, a route has no backends.
+    fn proxy_folder(&self) -> Option<PathBuf> {
+        self.real.proxy_folder().filter(|_| os::has_lan())
+    }
+
+    /// The node adopts the running proxy, and so never starts this.
+    fn proxy_program(&self) -> Result<PathBuf, HostError> {
+        Ok("/absent".into())
+    }
 }
 
 impl Registrator for Adapter {
     delegate! { idle:
         plain_containers() -> Result<Vec<PlainContainer>, HostError>;
-        image_settings(container: &str) -> Option<Settings>;
+    }
+
+    fn image_settings(&self, _: &str) -> Option<Settings> {
+        Some(Settings::default())
     }
 }

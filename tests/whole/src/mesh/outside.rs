@@ -13,6 +13,9 @@ use std::time::Duration;
 
 /// The name of the file that lets all hosts use the registry without TLS.
 pub(crate) const REGISTRIES: &str = "registries.conf";
+pub(crate) const MESH_REGISTRY: &str = "registry.example.com";
+/// The port to which a member's proxy would pass the requests for that registry.
+const MESH_REGISTRY_PORT: u16 = 601;
 const REGISTRY_PORT: u16 = 5_000;
 const RECEIVER_PORT: u16 = 8_080;
 /// The time in which the registry begins to listen.
@@ -24,6 +27,8 @@ pub(crate) struct Outside {
     host: usize,
     roots: engine::Roots,
     has_registry: bool,
+    /// The token that may push to the mesh's registry, if that has the application's image.
+    pub(crate) push_token: Option<String>,
     /// True during an outage of the registry.
     is_out: bool,
     /// The bodies of all requests to the receiver.
@@ -35,7 +40,15 @@ pub(crate) struct Outside {
 impl Outside {
     pub(super) fn new(top: &Path, host: usize) -> Self {
         let roots = engine::Roots::below(&os::folder(top, host));
-        let outside = Self { host, roots, has_registry: false, is_out: false, messages: Arc::default(), read: 0 };
+        let outside = Self {
+            host,
+            roots,
+            has_registry: false,
+            push_token: None,
+            is_out: false,
+            messages: Arc::default(),
+            read: 0,
+        };
         let settings = format!("[[registry]]\nlocation = \"{}\"\ninsecure = true\n", outside.address(REGISTRY_PORT));
         std::fs::write(top.join(REGISTRIES), settings).expect("the machine has space");
         outside
@@ -45,24 +58,34 @@ impl Outside {
         format!("{}:{port}", os::address(self.host))
     }
 
-    /// Returns the name of the application's image in the registry.
+    /// Returns the name of the application's image.
     pub(crate) fn image(&self) -> String {
-        format!("{}/app:prod", self.address(REGISTRY_PORT))
+        match self.push_token {
+            Some(_) => format!("{MESH_REGISTRY}/images/app:prod"),
+            None if self.has_registry => format!("{}/app:prod", self.address(REGISTRY_PORT)),
+            None => IMAGE.to_owned(),
+        }
     }
 
     fn shoal(&self, line: &str) -> Command {
         Command::start(Some(self.host), &self.roots, line)
     }
 
-    /// Pushes a new version of the image and returns its digest, if the registry answers.
-    pub(crate) fn push(&self, number: u32) -> Option<String> {
-        if !self.has_registry || self.is_out {
-            return None;
-        }
-        let digest = load_image(&self.roots, number).expect("the disk works");
-        let (code, output) = self.shoal(&format!("push --compression none {IMAGE} {}", self.image())).wait();
-        assert!(code == 0 && output.contains(&digest.to_string()), "{output}");
-        Some(digest.to_string())
+    /// Pushes a new version of the image, if there is a registry; that of the mesh is asked on
+    /// `member`. Returns the digest, and the output of a push that has failed.
+    pub(crate) fn push(&self, number: u32, member: usize) -> Option<(String, Result<(), String>)> {
+        let target = match &self.push_token {
+            Some(token) => {
+                let address = format!("{}:{MESH_REGISTRY_PORT}", os::address(member));
+                format!("--tls-verify=false --creds ci:{token} {IMAGE} {address}/images/app:prod")
+            }
+            None if self.has_registry && !self.is_out => format!("{IMAGE} {}", self.image()),
+            None => return None,
+        };
+        let digest = load_image(&self.roots, number).expect("the disk works").to_string();
+        let (code, output) = self.shoal(&format!("push --compression none {target}")).wait();
+        let has_succeeded = code == 0 && output.contains(&digest);
+        Some((digest, if has_succeeded { Ok(()) } else { Err(output) }))
     }
 
     pub(crate) fn start_registry(&mut self) {

@@ -21,7 +21,7 @@ use std::time::Duration;
 /// The time that containers get to follow a mesh that reports no problem.
 pub(super) const FOLLOW_WITHIN: Duration = Duration::from_secs(30);
 /// The time in which the nodes must report a mistake. Some parts try several times first.
-const NOTICE_WITHIN: Duration = Duration::from_secs(150);
+pub(super) const NOTICE_WITHIN: Duration = Duration::from_secs(300);
 /// The least hold of a long step.
 const LONG_S: u64 = 20;
 /// The further time in which other hosts must take over. A disk counts as failed before that.
@@ -351,11 +351,11 @@ impl Operator {
 
     /// Replaces all hosts by empty ones, and checks that a backup brings everything back.
     fn check_new_hosts(&mut self) -> Result<(), Failure> {
-        let key = self.must("backup key")?;
-        let key = self.file("recovery-key", key.lines().find(|line| !line.contains(' ')).unwrap_or_default());
+        let key = self.file("recovery-key", &self.must_tell("backup key")?);
         let repository = self.mesh.top.join("repository").display().to_string();
         let began = since_boot();
         self.must(&format!("backup mesh create --to {repository}"))?;
+        self.check_starts()?;
         self.mesh.log.say("empty hosts replace all hosts");
         self.mesh.hosts.iter_mut().for_each(Host::replace);
         // The new mesh knows nothing of later commits and runs, and counts its leases from 1.
@@ -368,16 +368,6 @@ impl Operator {
         self.converge()?;
         self.promises.losses.clear();
         self.check()
-    }
-
-    /// Checks that all members report a mistake, unless a second action may hide it.
-    pub(super) fn check_mistake(&mut self) -> Result<(), Failure> {
-        let [(Action::Make(mistake), _)] = self.actions[..] else { return Ok(()) };
-        self.within(NOTICE_WITHIN, |operator| {
-            let shows = |host: &Host| host.conditions().is_ok_and(|all| all.iter().any(|it| it.kind == mistake.kind));
-            let blind = operator.mesh.hosts.iter().find(|host| !host.is_worker && !shows(host));
-            blind.map_or(Ok(()), |host| Err(format!("hidden problem: {} does not report {}", host.name, mistake.kind)))
-        })
     }
 
     /// Removes everything. Checks that nothing of it is left, and that the mesh stops writing.

@@ -3,18 +3,19 @@
 use super::classes::{LONE, SINGLE};
 use super::robot::{MARKER, OTHER_PROJECT, Robot};
 use super::{APP, Failure, Operator, SCALED, SECRET, VOLUME, WAIT};
-use crate::mesh::IMAGE;
-use crate::plan::{Action, Feature, Object, ROBOT};
+use crate::mesh::{IMAGE, MESH_REGISTRY};
+use crate::plan::{Action, Feature, MISTAKE, Object, ROBOT};
+use kernel::time::since_boot;
+use scheduler::condition::Kind;
 use serde_json::json;
 use std::time::Duration;
 use text::quantity::show_duration;
 
 pub(super) const BACKUP_EVERY: Duration = Duration::from_secs(120);
+const PUSH_WITHIN: Duration = Duration::from_secs(100);
 
 /// The name of an alert that fires throughout.
 pub(super) const STEADY: &str = "Steady";
-/// The name of the objects that a mistake makes.
-pub(super) const MISTAKE: &str = "extra-mistake";
 
 impl Object {
     pub(super) fn name(self, number: u32) -> String {
@@ -47,6 +48,11 @@ impl Operator {
         if self.setup.has(Feature::Registry) {
             self.mesh.outside.start_registry();
         }
+        if self.setup.has(Feature::MeshRegistry) {
+            self.must(&format!("registry enable --plain-http {MESH_REGISTRY}; project create images --public"))?;
+            self.mesh.outside.push_token = Some(self.must_tell("robot create images/ci --role developer")?);
+            self.converge()?;
+        }
         if self.setup.has(Feature::Autoscale) {
             self.must(&format!(
                 "service create --name {SCALED} --autoscale-max 5 --autoscale-query vector(1) --autoscale-every 2s \
@@ -55,12 +61,12 @@ impl Operator {
         }
         self.create_classes()?;
         self.create_jobs()?;
-        self.command(Action::DeployImage, 0);
-        Ok(())
+        self.command(Action::DeployImage, 0)
     }
 
     /// Completes the command line of an object or a mistake.
-    pub(super) fn fill(&self, line: &str, name: &str) -> String {
+    pub(super) fn fill(&self, line: &str, name: &str, host: usize) -> String {
+        let line = line.replace("HOST", &self.mesh.hosts[host].name);
         let line = line.replace("NAME", name).replace("IMAGE", IMAGE).replace("FILE", &self.file("extra", "0"));
         line.replace("TEMPLATE", &self.file("template", r#"{{ key "absent" }}"#))
     }
@@ -89,7 +95,7 @@ impl Operator {
         };
         let environment = json!({"RELEASE": release, "VERSION": number, "DEPLOY": number, "MARKER": MARKER});
         let mut services = json!({"app": {
-            "image": if has(Feature::Registry) { self.mesh.outside.image() } else { IMAGE.to_owned() },
+            "image": self.mesh.outside.image(),
             "environment": environment,
             "secrets": [{"source": "key", "target": "key"}],
             "configs": [{"source": "settings", "target": "/settings"}],
@@ -137,14 +143,14 @@ impl Operator {
     }
 
     /// Starts a command on `host`. One that is not about that node goes to the next member.
-    pub(super) fn command(&mut self, mut action: Action, host: usize) {
+    pub(super) fn command(&mut self, mut action: Action, host: usize) -> Result<(), Failure> {
         self.number += 1;
         let mut number = self.number;
-        if action == Action::DeployImage {
-            match self.mesh.outside.push(number) {
-                Some(digest) => _ = self.promises.images.insert(digest, number),
-                None => action = Action::Deploy("good"),
-            }
+        let members = self.setup.members();
+        let member = (0..members).map(|offset| (host + offset) % members).find(|it| self.mesh.hosts[*it].has_node());
+        let member = member.unwrap_or(host % members);
+        if action == Action::DeployImage && !self.push(member)? {
+            action = Action::Deploy("good");
         }
         let is_absent = match action {
             Action::Handover | Action::Class { .. } => !self.setup.has(Feature::Classes),
@@ -187,14 +193,34 @@ impl Operator {
             }
             Action::Add(object) | Action::Remove(object) => {
                 action = Action::Add(object);
-                self.fill(&format!("{} {}", object.noun, object.add), &object.name(number))
+                self.fill(&format!("{} {}", object.noun, object.add), &object.name(number), host)
             }
-            Action::Make(mistake) => self.fill(mistake.make, MISTAKE),
+            Action::Make(mistake) => {
+                // These commands need the defect. Others may be refused beside it.
+                if [Kind::MoveFailed, Kind::BackupDamaged].contains(&mistake.kind) {
+                    self.begin_defect(mistake, host);
+                }
+                self.fill(mistake.make, MISTAKE, host)
+            }
             fault => unreachable!("{fault:?} is no command"),
         };
-        let members = self.setup.members();
-        let member = (0..members).map(|offset| (host + offset) % members).find(|it| self.mesh.hosts[*it].has_node());
-        let host = if action.stops_node() { host } else { member.unwrap_or(host % members) };
-        self.launch(Some(action), host, number, &line);
+        self.launch(Some(action), if action.stops_node() { host } else { member }, number, &line);
+        Ok(())
+    }
+
+    /// Pushes a new image of the application. Returns false if there is no registry, or a fault has
+    /// hindered it.
+    pub(super) fn push(&mut self, member: usize) -> Result<bool, Failure> {
+        let began = since_boot();
+        let pushed = (!self.is_stuck(member)).then(|| self.mesh.outside.push(self.number, member));
+        let Some((digest, result)) = pushed.flatten() else { return Ok(false) };
+        self.promises.images.insert(digest, self.number);
+        match result {
+            _ if since_boot() > began + PUSH_WITHIN => {
+                Err("no progress: a push has waited for a failed host".to_owned())
+            }
+            Err(output) if self.actions.len() < 2 => Err(format!("command failed: {output}")),
+            result => Ok(result.inspect_err(|output| self.mesh.log.say(output)).is_ok()),
+        }
     }
 }

@@ -1,12 +1,17 @@
 //! Injects the faults, and repairs them.
 
-use super::commands::MISTAKE;
+use super::checks::FOLLOW_WITHIN;
 use super::{CONVERGE_WITHIN, DATABASE, Failure, Operator, POLL_EVERY, Running};
+use crate::machine::Records;
+use crate::mesh::Host;
 use crate::os::{self, DiskFault};
-use crate::plan::{Action, Feature};
+use crate::plan::{Action, Feature, MISTAKE};
+use kernel::sync::locked;
 use kernel::time::since_boot;
 use p2p::mesh::Intent;
+use scheduler::condition::Kind;
 use std::path::Path;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{fs, io};
 
@@ -20,7 +25,8 @@ pub(super) const COPIES: &str = "volumes/.mirrors";
 const UNMOUNTED: &str = "unmounted";
 
 impl Operator {
-    /// Returns false if the action could destroy the only copy of the mesh or of the data.
+    /// Returns false if the action needs another mesh, or could destroy the only copy of the mesh
+    /// or of the data.
     pub(super) fn is_safe(&self, action: Action, host: usize) -> bool {
         let nodes = self.setup.members();
         // An earlier action may have brought the data here, or taken the standby away.
@@ -33,6 +39,12 @@ impl Operator {
             _ if has_image && nodes == 2 && !is_first => false,
             Action::Leave | Action::OldImage => nodes > 1 && has_copy && (nodes > 2 || !is_home),
             Action::LostCopies => is_first,
+            Action::Clone => nodes > 1 && host < nodes,
+            // Each of the two groups would grant the lease.
+            Action::RecoverTwice => nodes > 2 && !self.setup.has(Feature::Single) && !self.setup.has(Feature::Classes),
+            Action::Make(mistake) => {
+                mistake.hosts(&self.setup, host).is_some() && (is_home || !mistake.make.contains("HOST"))
+            }
             Action::Replace => is_first && !is_home && nodes > 2,
             _ => nodes > 1 || !action.destroys(),
         }
@@ -89,6 +101,19 @@ impl Operator {
                 self.mesh.hosts[host].start(intent);
                 "was evicted, and joins as an empty host".to_owned()
             }
+            Action::Clone => {
+                self.run_clone(host)?;
+                "has had a clone, which is switched off".to_owned()
+            }
+            Action::RecoverTwice => {
+                self.must("kv put --consistent probe 0")?;
+                self.watch(FOLLOW_WITHIN)?;
+                (0..nodes).for_each(|from| (0..nodes).for_each(|to| os::set_link(from, to, from == to)));
+                self.watch(SPREAD_WITHIN)?;
+                (0..2).for_each(|side| self.launch(None, side, 0, "lock recover --yes"));
+                self.watch(FOLLOW_WITHIN)?;
+                "and all others reach nobody".to_owned()
+            }
             Action::RegistryOutage => {
                 self.mesh.outside.set_outage(true);
                 "and the others lose the registry".to_owned()
@@ -139,6 +164,26 @@ impl Operator {
         Ok(())
     }
 
+    /// Checks that the clone of a host withdraws, and that the others report it.
+    fn run_clone(&mut self, host: usize) -> Result<(), Failure> {
+        let records = Arc::<Mutex<Records>>::default();
+        let clone = self.mesh.boot_clone(host, Arc::clone(&records));
+        let shows = |host: &Host, kind| host.conditions().is_ok_and(|all| all.iter().any(|it| it.kind == kind));
+        self.within(FOLLOW_WITHIN, |operator| {
+            let has_withdrawn =
+                shows(&clone, Kind::NodeExpelled) && clone.machine.containers().values().all(|it| !it.runs());
+            match operator.mesh.hosts.iter().any(|host| shows(host, Kind::NodeCloned)) && has_withdrawn {
+                true => Ok(()),
+                false => Err("hidden problem: the clone has not withdrawn, or nobody reports it".to_owned()),
+            }
+        })?;
+        os::power_off(clone.index);
+        match locked(&records).starts.iter().find(|(_, container)| container.lease.is_some()) {
+            Some((_, container)) => Err(format!("single runs twice: the clone has started {}", container.service)),
+            None => Ok(()),
+        }
+    }
+
     /// Cuts the power of a host, changes its data folder, and starts it again.
     fn reboot(&mut self, host: usize, how: &str, change: impl FnOnce(&Path) -> io::Result<()>) -> String {
         os::power_off(host);
@@ -171,7 +216,7 @@ impl Operator {
         self.cut_off = None;
         self.mesh.outside.set_outage(false);
         self.start_all()?;
-        self.mesh.hosts.iter().for_each(|host| host.machine.set_defect(None));
+        self.end_defects()?;
         for host in self.departed() {
             os::power_off(host);
             // The others still list a node that has left while it did not run.
@@ -193,7 +238,7 @@ impl Operator {
             }
             let verb = match action {
                 Action::Make(mistake) => {
-                    let undo = self.fill(mistake.undo, MISTAKE);
+                    let undo = self.fill(mistake.undo, MISTAKE, host);
                     self.launch(None, 0, 0, &undo);
                     self.promises.undos.insert(undo);
                     continue;
@@ -217,7 +262,7 @@ impl Operator {
     }
 
     /// Starts the nodes of all members, and waits until they answer and all commands have ended.
-    fn start_all(&mut self) -> Result<(), Failure> {
+    pub(super) fn start_all(&mut self) -> Result<(), Failure> {
         let deadline = since_boot() + CONVERGE_WITHIN;
         while since_boot() < deadline {
             let stops = |running: &Running| running.action.is_some_and(Action::stops_node).then_some(running.host);

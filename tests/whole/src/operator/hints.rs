@@ -1,8 +1,7 @@
 //! Waits for a healthy mesh, and obeys the hints of the conditions that do not end by themselves.
 
-use super::commands::MISTAKE;
 use super::{APP, CONVERGE_WITHIN, Failure, Operator};
-use crate::plan::Action;
+use crate::plan::{Action, Feature, MISTAKE};
 use kernel::time::since_boot;
 use p2p::mesh::Intent;
 use scheduler::condition::{Condition, Kind};
@@ -15,6 +14,7 @@ const PATIENCE: Duration = Duration::from_secs(20);
 const HINTS: &[(Kind, &str)] = &[
     (Kind::DataLost, "mesh acknowledge"),
     (Kind::LocksNoMajority, "lock recover"),
+    (Kind::LocksSplit, "lock recover"),
     (Kind::JobFailed, "job run"),
     (Kind::RunSkipped, "job run"),
     (Kind::UpdateFailed, "service rollback"),
@@ -29,6 +29,7 @@ const HINTS: &[(Kind, &str)] = &[
     (Kind::BackupOverdue, "backup create"),
     (Kind::BackupCopiesMissing, "backup create"),
     (Kind::BackupIncomplete, "backup mesh create"),
+    (Kind::BackupDamaged, "backup verify"),
     (Kind::RecoveryKeyUnsaved, "backup key"),
     (Kind::ReceiverFailing, "alert test"),
 ];
@@ -53,9 +54,8 @@ impl Operator {
                     Err(error) => silent.push(format!("{} does not answer: {error}", host.name)),
                 }
             }
-            // There is no overlay network, so nothing answers its probes.
-            open.retain(|condition| condition.kind != Kind::PathUnknown);
-            self.kinds.extend(open.iter().map(|condition| condition.kind));
+            // Without a network, nothing answers the probes.
+            open.retain(|condition| condition.kind != Kind::PathUnknown || self.setup.has(Feature::Network));
             self.promises.note_losses(&open);
             self.check_alarms(&open)?;
             open.retain(|condition| condition.is_problem() || UNFINISHED.contains(&condition.kind));
@@ -122,7 +122,7 @@ impl Operator {
         } else if (has(Kind::ReleaseFailed) || has(Kind::JobFailed)) && !UNFINISHED.into_iter().any(has) {
             // The deploy would hide a reversal.
             self.check_successes()?;
-            self.command(Action::Deploy("good"), 0);
+            self.command(Action::Deploy("good"), 0)?;
         }
         Ok(())
     }

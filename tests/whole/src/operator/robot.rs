@@ -21,8 +21,7 @@ pub(super) struct Robot {
 
 impl Robot {
     pub(super) fn create(operator: &Operator) -> Result<Self, Failure> {
-        let output = operator.must(&format!("robot create {OTHER_PROJECT}/ci --role developer"))?;
-        let token = output.lines().find(|line| !line.contains(' ')).unwrap_or_default().to_owned();
+        let token = operator.must_tell(&format!("robot create {OTHER_PROJECT}/ci --role developer"))?;
         let api = operator.mesh.hosts[0].call(&request::Status)?.api.ok_or("command failed: the node has no API")?;
         let answer = operator.mesh.outside.get(0, &api.pin, &token, "/v1/services");
         if !answer.starts_with("HTTP/1.1 200") {

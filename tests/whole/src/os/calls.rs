@@ -256,9 +256,11 @@ impl Call {
     }
 
     fn lock(self) -> i64 {
+        let began = now();
         loop {
             match self.pass() {
-                busy if busy == error(EAGAIN) => threads::sleep(LOCK_AGAIN),
+                // A hung disk keeps a file locked for long.
+                busy if busy == error(EAGAIN) => threads::sleep(LOCK_AGAIN + (now() - began) / 8),
                 result => return result,
             }
         }

@@ -4,7 +4,7 @@
 //! commits all of them. The content of a file needs a sync of that file.
 #![expect(non_upper_case_globals, reason = "the numbers of system calls have the names of the C library")]
 
-use super::calls::{Call, error};
+use super::calls::{self, Call, error};
 use super::threads::{self, Wait};
 use super::{Kind, MS, State, folder, now, trap, with};
 use crate::random::Random;
@@ -222,7 +222,12 @@ fn fault(host: usize) -> Option<DiskFault> {
 
 /// Applies the faults of a disk to a change, and returns its error.
 fn admit(host: usize, needs_space: impl FnOnce() -> bool) -> Option<i64> {
-    if threads::RUNS_TASKS.get() {
+    let is_worker = || with(|state| state.processes[threads::PROCESS.get()].worker == Some(calls::thread_id()));
+    if is_worker() {
+        // After `block_in_place`, another thread takes the tasks over meanwhile.
+        threads::sleep(SYNC_MAX);
+    }
+    if is_worker() {
         with(|state| state.hosts[host].blocking_write = Some(std::backtrace::Backtrace::capture()));
     }
     while fault(host) == Some(DiskFault::Hung) {
@@ -280,7 +285,8 @@ fn open(call: &Call, path: PathBuf, flags: c_int) -> i64 {
     } else if path == Path::new("/proc/meminfo") {
         return open_text("MemTotal: 8388608 kB\nMemAvailable: 4194304 kB\n");
     } else if is_hidden(&path) {
-        return error(ENOENT);
+        let text = with(|state| state.hosts[state.own_host()?].files.get(&path).cloned());
+        return text.map_or_else(|| error(ENOENT), |text| open_text(&text));
     }
     let host = with(|state| state.disk_of(&path));
     let is_new = || flags & O_CREAT != 0 && path.symlink_metadata().is_err();

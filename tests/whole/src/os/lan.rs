@@ -1,6 +1,6 @@
 //! The Ethernet of the hosts, as far as floating addresses use it: `rtnetlink(7)`, ARP (RFC 826)
 //! and their heartbeats. A broken link drops the heartbeats but not ARP, as a firewall does. The
-//! last host is the router.
+//! last host is the router. The overlay network carries only pings.
 
 use super::calls::{Call, error};
 use super::tcp::{address, read_address, write_address};
@@ -14,6 +14,8 @@ use std::os::unix::net::UnixDatagram;
 
 pub(crate) const PREFIX_LEN: u8 = 24;
 const INTERFACE: u32 = 2;
+/// Stands for the family of a raw socket for ICMP.
+const ICMP: libc::c_int = -1;
 const NETLINK_HEADER: usize = 16;
 /// The offsets in an ARP frame of the operation, the sender's MAC address, and both IP addresses.
 const OPERATION: usize = 20;
@@ -23,6 +25,7 @@ const TARGET: usize = 38;
 
 struct Socket {
     host: usize,
+    /// The address family, or [`ICMP`].
     family: libc::c_int,
     far: UnixDatagram,
     /// The sender of each datagram that the program has not read yet.
@@ -35,6 +38,8 @@ pub(super) struct Lan {
     sockets: BTreeMap<RawFd, Socket>,
     /// The added addresses by host, each with its end and the message that has added it.
     leases: BTreeMap<(usize, Ipv4Addr), (u64, Vec<u8>)>,
+    /// The host of each subnet of containers, by the first three bytes of that.
+    subnets: BTreeMap<u32, usize>,
     /// The router's cache: the host that has last sent an ARP packet from each address.
     pub(super) neighbours: BTreeMap<Ipv4Addr, usize>,
 }
@@ -65,6 +70,7 @@ impl Lan {
 
     pub(super) fn forget(&mut self, host: usize) {
         self.leases.retain(|(own, _), _| *own != host);
+        self.subnets.retain(|_, own| *own != host);
     }
 
     pub(super) fn has(&self, host: usize, ip: Ipv4Addr) -> bool {
@@ -147,6 +153,20 @@ impl State {
         }
     }
 
+    /// Answers an echo request (RFC 792). It takes a relay at once, if it needs one.
+    fn send_ping(&mut self, host: usize, to: Ipv4Addr, request: &[u8]) {
+        let Some(&target) = self.lan.subnets.get(&(to.to_bits() >> 8)) else { return };
+        let is_linked =
+            |first, second| [(first, second), (second, first)].iter().all(|it| !self.network.cuts.contains(it));
+        let forwards = |own: &usize| !self.hosts[*own].is_paused && !self.hosts[*own].drops_overlay;
+        let leads_there = |via: &usize| is_linked(host, *via) && is_linked(*via, target);
+        if [host, target].iter().all(forwards) && self.lan.subnets.values().any(|via| forwards(via) && leads_there(via))
+        {
+            let reply = [&[0x45][..], &[0; 11], &to.octets(), &[0; 5], &request[1..8]].concat();
+            self.lan.deliver(target, host, ICMP, &reply);
+        }
+    }
+
     fn send_heartbeat(&mut self, host: usize, to: SocketAddrV4, bytes: &[u8]) {
         let target = (0..self.hosts.len()).find(|other| address(*other) == *to.ip());
         if let Some(target) = target.filter(|target| !self.network.cuts.contains(&(host, *target))) {
@@ -157,8 +177,8 @@ impl State {
 
 /// Answers `socket(2)` for a socket that is neither of Unix nor of TCP.
 pub(super) fn open(call: &Call) -> i64 {
-    let family = call.int(0);
-    let is_known = family == libc::AF_PACKET
+    let family = if (call.int(0), call.int(2)) == (libc::AF_INET, libc::IPPROTO_ICMP) { ICMP } else { call.int(0) };
+    let is_known = [libc::AF_PACKET, ICMP].contains(&family)
         || (family, call.int(1) & 0xff) == (libc::AF_INET, libc::SOCK_DGRAM)
         || (family, call.int(2)) == (libc::AF_NETLINK, libc::NETLINK_ROUTE);
     let host = with(|state| state.own_host().filter(|_| is_known && state.lan.is_present));
@@ -177,11 +197,21 @@ pub(super) fn answer(call: &Call) -> i64 {
     let (host, family) = with(|state| (state.lan.sockets[&fd].host, state.lan.sockets[&fd].family));
     let is_udp = family == libc::AF_INET;
     match call.number {
-        libc::SYS_bind if is_udp && read_address(call, 1).port() != Channel::HEARTBEATS.local_port => {
+        libc::SYS_bind if is_udp && ![0, Channel::HEARTBEATS.local_port].contains(&read_address(call, 1).port()) => {
             error(libc::EACCES)
         }
+        libc::SYS_bind if family == ICMP => {
+            with(|state| state.lan.subnets.insert(read_address(call, 1).ip().to_bits() >> 8, host));
+            0
+        }
         libc::SYS_bind | libc::SYS_setsockopt => 0,
-        libc::SYS_getsockname if !is_udp => {
+        // A node connects such a socket to learn whether it has a route to a host.
+        libc::SYS_connect if read_address(call, 1).ip().octets()[..3] == address(host).octets()[..3] => 0,
+        libc::SYS_getsockname if is_udp => {
+            write_address(call, 1, SocketAddrV4::new(address(host), 0));
+            0
+        }
+        libc::SYS_getsockname => {
             call.pointee::<libc::sockaddr_nl>(1).into_iter().for_each(|own| own.nl_pid = 0);
             0
         }
@@ -189,6 +219,7 @@ pub(super) fn answer(call: &Call) -> i64 {
             with(|state| match family {
                 libc::AF_NETLINK => state.send_netlink(fd, host, call.slice(1)),
                 libc::AF_PACKET => state.send_arp(host, call.slice(1)),
+                ICMP => state.send_ping(host, *read_address(call, 4).ip(), call.slice(1)),
                 _ => state.send_heartbeat(host, read_address(call, 4), call.slice(1)),
             });
             call.arguments[2]

@@ -12,8 +12,6 @@ const POLL_EVERY: u64 = 32;
 thread_local! {
     static OWN: Cell<u64> = const { Cell::new(0) };
     pub(super) static PROCESS: Cell<Pid> = const { Cell::new(0) };
-    /// True in the thread that runs a node's asynchronous tasks.
-    pub(crate) static RUNS_TASKS: Cell<bool> = const { Cell::new(false) };
     /// The error of the system clock of this thread's host, as of its last switch.
     pub(super) static SKEW: Cell<i64> = const { Cell::new(0) };
 }
