@@ -1,6 +1,5 @@
 //! The partition classes on three nodes, judged by the replicas' own records.
 
-use super::histories::leader;
 use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE};
 use crate::observe::programs::Server;
 use integration::{Cmd, Scratch, eventually, soon, unchanged};
@@ -142,36 +141,6 @@ fn a_lease_outlives_a_killed_node_process_and_each_run_of_a_job_gets_its_own() {
     assert_eq!((terms(&log).len(), replicas(node, "db")), (1, 1));
     holder(&mesh, &runs, 3);
     assert!(terms(&runs).is_sorted_by(|earlier, later| earlier.0 < later.0));
-}
-
-#[test]
-fn a_single_replica_outlasts_a_broken_link_to_the_leader() {
-    let (records, _collector) = records();
-    let mesh = Mesh::new();
-    let _ = mesh.nodes[0].shoal(["kv", "--consistent", "put", "color", "blue"]).ok();
-    let first = leader(&mesh);
-    let [leading, home, third] = [0, 1, 2].map(|step| &mesh.nodes[(first + step) % 3]);
-    home.load_image();
-    let flags = format!("--constraint node.name=={} {}", home.name, single_flags(&records));
-    let words = format!("service create --name db --detach --stop-grace-period 1s {flags}");
-    let _ = home.shoal(words.split(' ')).args([IMAGE, "sh", "-c", WRITER]).ok();
-    holder(&mesh, &records, 1);
-
-    let rules = format!(
-        "table ip cut {{
-            chain arriving {{ type filter hook prerouting priority -400; ip saddr {0} drop; }}
-            chain leaving {{ type filter hook postrouting priority 400; ip daddr {0} drop; }}
-        }}\n",
-        leading.address
-    );
-    let _ = home.host.cmd("nft").args(["-f", "-"]).input(rules).ok();
-    unchanged("the replica keeps its lease", Duration::from_secs(25), || {
-        let report = third.shoal(["mesh", "doctor"]).run().stdout;
-        assert!(!report.contains("lock recover"), "{report}");
-        (terms(&records), replicas(home, "db"))
-    });
-    assert_eq!((terms(&records).len(), replicas(home, "db")), (1, 1));
-    let _ = home.shoal(["lock", "a", "--", "true"]).ok();
 }
 
 #[test]

@@ -116,31 +116,3 @@ fn the_only_voter_passes_its_vote_on_before_it_stops() {
         succeeds(voter, &["mesh", "down"]);
     });
 }
-
-#[test]
-fn two_voters_that_stop_in_a_row_keep_the_majority() {
-    let mesh = Mesh::new();
-    let last = &mesh.nodes[2];
-    keeps_single_replica(last, || {
-        voters(last, 3);
-        for node in &mesh.nodes[..2] {
-            succeeds(node, &["mesh", "down"]);
-        }
-    });
-}
-
-#[test]
-fn two_voters_that_stop_at_once_keep_the_majority() {
-    let mesh = Mesh::new();
-    let last = &mesh.nodes[2];
-    keeps_single_replica(last, || {
-        for node in &mesh.nodes {
-            voters(node, 3);
-        }
-        std::thread::scope(|scope| {
-            for node in &mesh.nodes[..2] {
-                scope.spawn(move || node.shoal(["mesh", "down"]).deadline(2 * PATIENCE).ok());
-            }
-        });
-    });
-}

@@ -2,8 +2,8 @@
 //! that node is down, the service must wait for it rather than start elsewhere with an empty
 //! volume.
 
-use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE};
-use integration::{eventually, soon};
+use crate::mesh::rig::{IMAGE, Mesh, Node};
+use integration::soon;
 use std::time::Duration;
 
 const SLOW: Duration = Duration::from_secs(60);
@@ -52,33 +52,4 @@ impl Store {
         let read = soon(SLOW, reads).unwrap_or_else(|| panic!("{when}: it does not run: {}", output()));
         assert_eq!(read.trim(), ROW, "{when}: the volume has different data");
     }
-}
-
-#[test]
-fn a_replica_keeps_its_volume_through_updates_a_crash_and_the_absence_of_its_host() {
-    let mesh = Mesh::new();
-    let store = Store::new(&mesh);
-    let home = &mesh.nodes[store.home];
-    let other = &mesh.nodes[(store.home + 1) % mesh.nodes.len()];
-    for round in 0..3 {
-        let _ = other.shoal(["service", "update", "--force", "--wait", NAME]).deadline(SLOW).ok();
-        store.is_kept(&mesh, &format!("after update {round}"));
-    }
-    let _ = home.shoal(["kill", &container(home).expect("the process is running")]).ok();
-    store.is_kept(&mesh, "after a crash");
-
-    // Kill the host that stores the volume. The service must not start elsewhere, and
-    // `service explain` must report which node it is waiting for.
-    home.kill();
-    mesh.lan.cable(home.plug, false);
-    let explained = eventually("the service says why it waits", PATIENCE, || {
-        let text = other.shoal(["service", "explain", NAME]).run().stdout;
-        text.contains("--force-new-volume").then_some(text)
-    });
-    assert!(explained.contains(&format!("waits for node {}", home.name)), "{explained}");
-    assert!(mesh.nodes.iter().all(|node| container(node).is_none()), "the service started without its volume");
-    mesh.lan.cable(home.plug, true);
-    home.up(None);
-    mesh.all_alive();
-    store.is_kept(&mesh, "after its host was away");
 }

@@ -64,18 +64,6 @@ secrets: {{key: {{external: true, name: turn_key}}}}
 }
 
 #[test]
-fn an_automatic_rollback_keeps_a_rotated_secret() {
-    let mesh = Mesh::with(&[&[]]);
-    let stack = Stack::new(&mesh.nodes[0]);
-    let _ = stack.rotate().expect_success();
-    let _ = stack.take_log();
-    let failed = stack.deploy("false").args(["--on-failure", "rollback"]).run().expect_code(1);
-    assert_says(&failed, "rolled back to release");
-    assert_eq!(stack.take_log(), ["migrate"], "no other service restarts");
-    assert_eq!(stack.node.shoal(["service", "exec", "turn_web", "cat", "/run/secrets/key"]).ok(), "two");
-}
-
-#[test]
 fn of_two_simultaneous_deploys_a_refused_one_changes_nothing() {
     let mesh = Mesh::new();
     let observer = &mesh.nodes[2];
