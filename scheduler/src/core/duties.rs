@@ -702,8 +702,10 @@ impl Core {
         // traffic first. This applies even without a published port, because clients can find the
         // instance by DNS.
         let routed = row.works() && !self.hands_over_alone(&row);
+        // A task may have finished while this process was frozen. The delay lets that exit count.
+        let is_delayed = routed || (row.phase == Phase::Running && self.is_current_task(&row));
         let own = self.duties.own.entry(id.to_owned()).or_default();
-        own.stop_at = Some(if routed { self.cluster.now + ROUTES_MS } else { self.cluster.now });
+        own.stop_at = Some(if is_delayed { self.cluster.now + ROUTES_MS } else { self.cluster.now });
         row.phase = Phase::Stopping;
         row.message = reason.to_owned();
         self.put(row);

@@ -105,6 +105,21 @@ fn a_task_does_not_start_if_an_unseen_instance_may_have_run_it() {
 }
 
 #[test]
+fn a_task_that_has_finished_on_a_frozen_node_counts_although_its_lease_has_ended() {
+    let mut sim = Sim::new(1, 1);
+    let mode = Mode::ReplicatedJob { completions: 1, max_concurrent: 0 };
+    sim.put_service(ServiceSpec { mode, ..of_class(PartitionClass::Single, 1) }, 1, None);
+    sim.run(15_000);
+    grant(&mut sim, &Earlier::default());
+    let core = sim.cores[0].as_mut().unwrap();
+    let id = core.instances().find(|row| !row.phase.ended()).unwrap().id.clone();
+    core.handle(sim.now, Event::Lease(id.clone(), News::Lost));
+    let seen = Observed::Ended { code: Some(0), message: String::new() };
+    core.handle(sim.now + 1, Event::Container { id: id.clone(), seen });
+    assert_eq!(core.instance(&id).unwrap().phase, Phase::Complete);
+}
+
+#[test]
 fn a_single_replica_with_a_volume_waits_for_its_home() {
     let mut sim = Sim::new(3, 1);
     let partition = PartitionPolicy::of(PartitionClass::Single);
