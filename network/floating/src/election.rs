@@ -81,6 +81,8 @@ pub(crate) struct Own {
     pub(crate) expects_witness: bool,
     /// False in a cloud, where ARP says nothing about the holder.
     pub(crate) can_probe: bool,
+    /// True if the holder counts as down, and this side of the mesh may take the address from it.
+    pub(crate) is_holder_cut_off: bool,
 }
 
 /// A step that the caller must perform.
@@ -115,8 +117,6 @@ pub(crate) struct Election {
     released_at: Option<Ms>,
     /// The first and the last time that another machine claimed the address.
     claimed: Option<(Ms, Ms)>,
-    /// The time since which a holder that is less fit than this node has kept the address.
-    ignored_since: Option<Ms>,
     unanswered: u32,
     announcements: Vec<Ms>,
     heartbeat_at: Ms,
@@ -184,9 +184,9 @@ impl Election {
         if has_changed || (now >= self.heartbeat_at && (own.is_candidate || self.is_holder())) {
             // Half a tick early, so that a tick that comes a moment too soon still sends it.
             self.heartbeat_at = now + HEARTBEAT_MS - TICK_MS / 2;
-            let limit = match (own.is_candidate || self.is_holder(), self.peers.is_empty()) {
+            let limit = match (own.is_candidate || self.is_holder(), own.can_probe && self.peers.is_empty()) {
                 (false, _) => Fitness::Unfit,
-                // Whoever gets this heartbeat cannot reach this node.
+                // This node hears no peer, so one that hears it may have to take over.
                 (true, true) => Fitness::LastResort,
                 (true, false) => Fitness::Fit,
             };
@@ -233,12 +233,10 @@ impl Election {
     }
 
     fn compete(&mut self, now: Ms, own: Own, actions: &mut Vec<Action>) {
-        // Such a holder releases the address as soon as it hears this node.
-        let is_worse = self.peers.values().any(|(peer, _)| peer.is_holder && peer.fitness < own.fitness);
-        self.ignored_since = is_worse.then(|| self.ignored_since.unwrap_or(now));
-        let is_unheard = self.ignored_since.is_some_and(|since| now >= since + CUT_OFF_MS);
+        // A less fit holder releases the address as soon as it hears this node, which it may never.
+        let may_challenge = own.can_probe && own.is_holder_cut_off;
         let yields = |(peer, _): &(Heartbeat, Ms)| match peer.is_holder {
-            true => !is_unheard || peer.fitness >= own.fitness,
+            true => !may_challenge || peer.fitness >= own.fitness,
             false => (peer.fitness, peer.rank) > (own.fitness, own.rank),
         };
         if !own.is_candidate || own.fitness == Fitness::Unfit || self.peers.values().any(yields) {
@@ -249,7 +247,7 @@ impl Election {
         let is_free =
             if own.can_probe { self.unanswered >= PROBES } else { now >= self.listen_until + SILENT_UNPROBED_MS };
         if was_released || (is_free && now >= self.listen_until) {
-            (self.renew_at, self.claimed, self.ignored_since) = (Some(now + RENEW_MS), None, None);
+            (self.renew_at, self.claimed) = (Some(now + RENEW_MS), None);
             self.announcements = ANNOUNCE_MS[1..].iter().map(|delay| now + delay).collect();
             actions.extend([Action::Take, Action::Announce]);
         } else if own.can_probe {
@@ -283,7 +281,14 @@ mod tests {
         fn new() -> Self {
             let node = |rank| Node {
                 election: Election::new(0, false),
-                own: Own { rank, fitness: Fitness::Fit, is_candidate: true, expects_witness: true, can_probe: true },
+                own: Own {
+                    rank,
+                    fitness: Fitness::Fit,
+                    is_candidate: true,
+                    expects_witness: true,
+                    can_probe: true,
+                    is_holder_cut_off: false,
+                },
                 lease_until: 0,
                 is_running: true,
                 is_plugged: true,
@@ -386,19 +391,21 @@ mod tests {
     }
 
     #[test]
-    fn a_holder_that_sends_but_hears_nothing_is_challenged() {
-        let own = |rank| Own { rank, expects_witness: false, ..Lan::new().nodes[0].own };
-        let [mut holder, mut other] = [true, false].map(|is_holder| Election::new(0, is_holder));
-        let taken = (1..100).map(|tick| tick * TICK_MS).find(|now| {
-            for action in holder.tick(*now, own(2)) {
-                if let Action::Heartbeat(fitness, is_holder) = action {
-                    other.heard(*now, Heartbeat { token: 1, rank: 2, fitness, is_holder });
+    fn a_holder_that_sends_but_hears_nothing_is_challenged_if_it_is_cut_off_and_can_be_displaced() {
+        let is_taken = |is_holder_cut_off, can_probe| {
+            let own =
+                |rank| Own { rank, expects_witness: false, is_holder_cut_off, can_probe, ..Lan::new().nodes[0].own };
+            let [mut holder, mut other] = [true, false].map(|is_holder| Election::new(0, is_holder));
+            (1..100).map(|tick| tick * TICK_MS).any(|now| {
+                for action in holder.tick(now, own(2)) {
+                    if let Action::Heartbeat(fitness, is_holder) = action {
+                        other.heard(now, Heartbeat { token: 1, rank: 2, fitness, is_holder });
+                    }
                 }
-            }
-            // The answers of a host that is cut off from the mesh do not count.
-            other.tick(*now, own(1)).contains(&Action::Take)
-        });
-        assert!(taken.is_some_and(|at| at > CUT_OFF_MS), "{taken:?}");
+                other.tick(now, own(1)).contains(&Action::Take)
+            })
+        };
+        assert_eq!([is_taken(true, true), is_taken(false, true), is_taken(true, false)], [true, false, false]);
     }
 
     #[test]

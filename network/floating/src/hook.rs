@@ -9,6 +9,9 @@ use std::time::{Duration, Instant};
 /// A hook that runs longer is killed. Clouds need a few seconds to move an address.
 const RUN_WITHIN: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(20);
+/// The least time between two repeats of `take`. A rival that hears nothing asks for one with each
+/// heartbeat, and clouds throttle their APIs.
+const REPEAT_EVERY: Duration = Duration::from_secs(5);
 
 /// The runs of one address's hook. Only one runs at a time, and only the latest state is reported.
 #[derive(Debug, Default)]
@@ -17,6 +20,7 @@ pub(crate) struct Hook {
     has_reported_holding: bool,
     /// True if another host may have run `take` since.
     is_outdated: bool,
+    repeated: Option<Instant>,
     running: Option<Receiver<Result<(), String>>>,
 }
 
@@ -34,8 +38,7 @@ impl Hook {
             self.running = None;
             return result.err().filter(|_| self.has_reported_holding);
         }
-        let repeats = std::mem::take(&mut self.is_outdated) && is_holder;
-        if is_holder != std::mem::replace(&mut self.has_reported_holding, is_holder) || repeats {
+        if self.is_due(is_holder, Instant::now()) {
             let mut command = Command::new(program);
             command.arg(if is_holder { "take" } else { "release" }).arg(address.to_string());
             let (result, running) = channel();
@@ -48,6 +51,16 @@ impl Hook {
             }
         }
         None
+    }
+
+    fn is_due(&mut self, is_holder: bool, now: Instant) -> bool {
+        let has_changed = is_holder != std::mem::replace(&mut self.has_reported_holding, is_holder);
+        self.is_outdated &= is_holder && !has_changed;
+        let repeats = self.is_outdated && self.repeated.is_none_or(|at| now >= at + REPEAT_EVERY);
+        if repeats {
+            (self.is_outdated, self.repeated) = (false, Some(now));
+        }
+        has_changed || repeats
     }
 
     /// Reports the release of the address, after the run that is in progress.
@@ -72,4 +85,21 @@ fn run(mut command: Command) -> std::io::Result<()> {
     child.kill()?;
     let status = child.wait()?;
     if status.success() { Ok(()) } else { Err(std::io::Error::other(status.to_string())) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_repeat_is_delayed_after_another_but_not_dropped() {
+        let mut hook = Hook::default();
+        let now = Instant::now();
+        let runs = [(); 3].map(|()| {
+            hook.repeat();
+            hook.is_due(true, now)
+        });
+        assert_eq!(runs, [true, true, false]);
+        assert_eq!([1, 2].map(|count| hook.is_due(true, now + count * REPEAT_EVERY)), [true, false]);
+    }
 }

@@ -315,6 +315,7 @@ impl Seat {
             // With one peer and no gateway, the peer's death looks like a cut cable.
             expects_witness: lan.is_some_and(|lan| !lan.gateways.is_empty() || self.address.peers.len() > 1),
             can_probe: self.address.hook.is_none(),
+            is_holder_cut_off: self.address.cut_off.iter().any(|host| self.holder.is_some_and(|it| it.ip() == *host)),
         };
         for action in self.election.tick(now, own) {
             if let Err(error) = self.perform(host, action) {
@@ -379,7 +380,14 @@ mod tests {
     fn an_address_is_taken_only_from_a_host_that_is_cut_off_and_a_peer_is_no_stranger() {
         let ip = IpAddr::from([10, 0, 0, 100]);
         let peer = Ipv4Addr::new(10, 0, 0, 2);
-        let own = Own { rank: 1, fitness: Fitness::Fit, is_candidate: true, expects_witness: true, can_probe: true };
+        let own = Own {
+            rank: 1,
+            fitness: Fitness::Fit,
+            is_candidate: true,
+            expects_witness: true,
+            can_probe: true,
+            is_holder_cut_off: false,
+        };
         let compete = |cut_off: BTreeSet<Ipv4Addr>, owner: link::Mac| {
             let address = Address {
                 ip,
