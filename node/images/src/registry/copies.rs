@@ -170,7 +170,7 @@ impl MeshRegistry {
         let order = Keep { repository, digest, size: held.size, holders: held.holders.clone() };
         while !self.ask(member, &order).await? {
             if self.stalled_members().await.contains(&member) {
-                return Err(io::Error::other(format!("the disk of {member} is stalled")));
+                return Err(io::Error::other("its disk hangs; see: shoal mesh doctor"));
             }
         }
         Ok(())

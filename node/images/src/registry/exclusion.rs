@@ -25,7 +25,7 @@ pub(super) const STREAMS_MAX: usize = 65_536;
 const GRANTORS: usize = 2;
 /// The longest wait for a lock. It lets several hundred pushes of one project go first.
 const GRANTED_WITHIN: Duration = Duration::from_secs(120);
-/// The time after which a member that is stuck, for example on its disk, loses its lock.
+/// The time after which a member that is stuck, but reports no failed disk, loses its lock.
 const HELD_MAX: Duration = Duration::from_secs(600);
 /// The interval at which each end of a stream checks that the other one is not down.
 const CHECK_EVERY: Duration = Duration::from_millis(500);

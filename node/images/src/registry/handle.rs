@@ -186,21 +186,25 @@ impl MeshRegistry {
         Ok(members.filter(|member| member.liveness != Liveness::Down).map(|member| member.id).collect())
     }
 
-    /// Returns the members whose disks hang. They answer, but finish no write.
+    /// Returns the members whose disks hang, and are not just busy. They answer, but write nothing.
     pub(super) async fn stalled_members(&self) -> Vec<NodeId> {
         let stalled = |core: &scheduler::core::Core, _| {
-            core.nodes().filter(|node| node.is_stalled()).filter_map(|node| node.id.parse().ok()).collect()
+            core.nodes()
+                .filter(|node| node.is_stalled() && node.fitness().has_failed())
+                .filter_map(|node| node.id.parse().ok())
+                .collect()
         };
         self.handle.query(stalled).await.unwrap_or_default()
     }
 
-    /// Returns when `member` has been down for `patience`. A connection over a cut link stays open
-    /// for many minutes.
+    /// Returns when `member` has been down or stalled for `patience`. A connection over a cut link
+    /// stays open for many minutes.
     pub(super) async fn gone(&self, member: NodeId, check_every: Duration, patience: Duration) {
         let mut seen = Instant::now();
         let mut checks = Attempts::unlimited(check_every);
         while checks.again().await {
-            if self.live_members().await.is_ok_and(|members| members.contains(&member)) {
+            let is_live = self.live_members().await.is_ok_and(|members| members.contains(&member));
+            if is_live && !self.stalled_members().await.contains(&member) {
                 seen = Instant::now();
             } else if seen.elapsed() >= patience {
                 return;
@@ -209,11 +213,16 @@ impl MeshRegistry {
     }
 
     /// Runs work of the request handler on threads of its own, until it ends or is dropped. The
-    /// handler writes from its tasks, so a slow disk would otherwise stop the node's heartbeats.
+    /// handler writes from its tasks, so a slow disk would otherwise stop the node's other work.
     pub async fn run_apart(&self, work: impl Future<Output = ()> + Send + 'static) {
         let start = || async {
             let mut builder = tokio::runtime::Builder::new_multi_thread();
-            let runtime = builder.worker_threads(THREADS).thread_stack_size(STACK_BYTES).enable_all().build();
+            let runtime = builder
+                .thread_name("registry")
+                .worker_threads(THREADS)
+                .thread_stack_size(STACK_BYTES)
+                .enable_all()
+                .build();
             self.report_error("start its threads", runtime.as_ref().err());
             runtime.map(|runtime| Threads(Some(runtime)))
         };
