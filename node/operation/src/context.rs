@@ -36,7 +36,7 @@ const WRITE_WAIT_MS: u64 = 10_000;
 const VISIBLE_WITHIN: Duration = Duration::from_secs(1);
 const VISIBLE_POLL: Duration = Duration::from_millis(5);
 /// The objects that refer to each other, as the paths of the API name them.
-const LINKED_OBJECTS: [&str; 6] = ["services", "jobs", "stacks", "secrets", "configs", "networks"];
+const LINKED_OBJECTS: [&str; 7] = ["services", "jobs", "stacks", "secrets", "configs", "networks", "projects"];
 /// Maximum time that a change of these waits for the repair of the table.
 const REPAIR_WITHIN: Duration = Duration::from_secs(10);
 const REPAIR_POLL: Duration = Duration::from_millis(100);
@@ -307,20 +307,23 @@ impl Context {
     /// use. Such a change would overlook the rows that are lost.
     pub(crate) async fn await_repair(&self, endpoint: &Endpoint) -> Result<(), Problem> {
         let objects = endpoint.path.split('/').nth(2).unwrap_or_default();
-        let is_change = endpoint.method != "GET" && LINKED_OBJECTS.contains(&objects);
-        if !is_change || !self.mesh.store_status().await?.is_incomplete {
+        let is_renewal = endpoint.name == client::request::TaskKeep::ENDPOINT.name;
+        if endpoint.method == "GET" || is_renewal || !LINKED_OBJECTS.contains(&objects) {
             return Ok(());
         }
         let mut attempts = Attempts::within(REPAIR_WITHIN, REPAIR_POLL);
-        while attempts.again().await {
-            if !self.mesh.store_status().await?.is_incomplete {
-                self.handle.barrier.pass().await;
+        while attempts.next().await {
+            let store = self.mesh.store_status().await?;
+            if !store.is_incomplete {
+                if store.damage.is_some() {
+                    self.handle.barrier.pass().await;
+                }
                 return Ok(());
             }
         }
         Err(Problem::refused(
-            "this node's table is damaged, and no member has repaired it yet; ask another member, or see: \
-             shoal mesh doctor",
+            "this node's table is damaged, and no member has repaired it; start another member, or restore a \
+             backup: shoal backup mesh restore FILE",
         ))
     }
 
