@@ -234,6 +234,8 @@ impl Node {
             };
             let Some(mut turn) = self.turn().await else { continue };
             if self.voter().is_some_and(|current| Arc::ptr_eq(&current, &voter)) {
+                // It would keep the store open.
+                drop(voter);
                 match end {
                     End::Failed(error) => turn.fail(&error).await,
                     End::LostMajority => {
