@@ -1,6 +1,4 @@
-//! Tests that a single-replica service with a volume stays on the node that stores the volume. If
-//! that node is down, the service must wait for it rather than start elsewhere with an empty
-//! volume.
+//! A service with one replica and a volume, for the tests that must keep its data.
 
 use crate::mesh::rig::{IMAGE, Mesh, Node};
 use integration::soon;

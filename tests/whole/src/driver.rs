@@ -7,7 +7,7 @@ use clap::ValueEnum as _;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use scheduler::condition::Kind;
 use std::collections::BTreeSet;
-use std::io::{self, BufRead as _, BufReader};
+use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Mutex;
@@ -18,6 +18,8 @@ use std::time::{Duration, Instant};
 pub(crate) const PASSED: &str = "passed: ";
 pub(crate) const FAILED: &str = "failed: ";
 pub(crate) const KINDS: &str = "conditions: ";
+/// Follows the name of an action that was not taken.
+pub(crate) const LEFT_OUT: &str = " is left out: this mesh lacks what it needs, or it could destroy the only copy";
 
 /// Each run has a folder here, whose name has the prefix and the driver's process id.
 const MEMORY: &str = "/dev/shm";
@@ -76,13 +78,19 @@ impl Run {
         for line in BufReader::new(child.stdout.take().expect("it is piped")).lines() {
             let line = line?.replace(&format!("{}/", top.display()), "");
             if is_shown {
-                println!("{line}");
+                writeln!(io::stdout(), "{line}")?;
             }
             text += &(line + "\n");
         }
         let status = child.wait()?;
         std::fs::remove_dir_all(&top)?;
-        let run = Self(text);
+        let mut run = Self(text);
+        // The user has asked for this very action.
+        if !arguments.steps.is_empty() && run.line(PASSED).is_some() && run.0.contains(LEFT_OUT) {
+            let verdict = format!("{FAILED}incomplete: an action was left out");
+            is_shown.then(|| println!("{verdict}"));
+            run.0 += &verdict;
+        }
         Ok(match run.line(PASSED).or_else(|| run.line(FAILED)) {
             Some(_) => run,
             None => Self(format!("{}{FAILED}crash: the process has ended with {status}\n", run.0)),
@@ -148,6 +156,7 @@ fn pin(cpu: usize) -> io::Result<()> {
 struct Totals {
     seeds: u64,
     steps: usize,
+    left_out: usize,
     failed: u64,
     kinds: BTreeSet<String>,
 }
@@ -155,8 +164,11 @@ struct Totals {
 /// Runs the seeds that `arguments` select. Returns true if all pass.
 pub(crate) fn run(arguments: &Arguments) -> io::Result<bool> {
     sweep()?;
+    if let Some(feature) = arguments.features.iter().find(|feature| !arguments.setup(0).has(**feature)) {
+        return Err(io::Error::other(format!("the feature {feature:?} needs more nodes, or excludes another")));
+    }
     let case_of = |seed| {
-        let generate = || Step::generate(seed, arguments.length);
+        let generate = || Step::generate(seed, &arguments.setup(seed), arguments.length);
         let steps = if arguments.steps.is_empty() { generate() } else { arguments.steps.clone() };
         Case { seed, setup: arguments.setup(seed), steps }
     };
@@ -178,6 +190,7 @@ pub(crate) fn run(arguments: &Arguments) -> io::Result<bool> {
             let mut totals = kernel::sync::locked(&totals);
             totals.seeds += 1;
             totals.steps += run.begun_steps();
+            totals.left_out += run.0.matches(LEFT_OUT).count();
             totals.failed += u64::from(run.check().is_some());
             totals.kinds.extend(run.line(KINDS).unwrap_or_default().split_whitespace().map(str::to_owned));
         }
@@ -192,7 +205,7 @@ pub(crate) fn run(arguments: &Arguments) -> io::Result<bool> {
                 let (case, run) = shrink(arguments, case_of(seed), run)?;
                 println!("{}repeat with: cargo xtask sim --whole {}\n", run.0, case.flags());
             }
-            None => {}
+            None => println!("seed {seed}: passed"),
         }
     };
     let allowed = sched_getaffinity(None)?;
@@ -202,10 +215,13 @@ pub(crate) fn run(arguments: &Arguments) -> io::Result<bool> {
         let workers = Vec::from_iter(cpus.map(|cpu| scope.spawn(move || pin(cpu).and_then(|()| work()))));
         workers.into_iter().try_for_each(|worker| worker.join().expect("a worker does not panic"))
     })?;
-    let Totals { seeds, steps, failed, kinds } = totals.into_inner().expect("a worker does not panic");
+    let Totals { seeds, steps, left_out, failed, kinds } = totals.into_inner().expect("a worker does not panic");
     let all = (0..).map_while(Kind::from_repr).filter(|kind| *kind != Kind::Other).map(|kind| kind.to_string());
     let absent = Vec::from_iter(all.filter(|kind| !kinds.contains(kind)));
     println!("{} kinds of conditions were raised, and these were not: {}", kinds.len(), absent.join(" "));
-    println!("{seeds} seeds from {} with {steps} steps: {failed} failed", arguments.from);
+    println!(
+        "{seeds} seeds from {} with {steps} steps in all, and {left_out} actions left out: {failed} failed",
+        arguments.from
+    );
     Ok(failed == 0)
 }

@@ -22,6 +22,8 @@ use std::process::ExitCode;
 
 /// The CPU time for one step, after which a run counts as hung. A step needs about a second.
 const STEP_WITHIN_S: u32 = 30;
+/// A run with more steps also waits for a quiet mesh while the services exist.
+const FEW_STEPS: usize = 3;
 /// The threads of all backups. One may wait for ever for a host that has lost its power.
 const POOL_THREADS: usize = 8;
 
@@ -29,7 +31,7 @@ const POOL_THREADS: usize = 8;
 #[derive(Debug, clap::Parser)]
 #[command(name = "cargo xtask sim --whole")]
 struct Arguments {
-    /// Run this seed, and print all that happens
+    /// Run this seed, and print all that happens; `--from SEED --seeds 1` shrinks its failure
     #[arg(long, conflicts_with_all = ["seeds", "from", "seconds"])]
     seed: Option<u64>,
     /// Number of seeds to run [default: 10, or any number with --seconds]
@@ -42,7 +44,7 @@ struct Arguments {
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     seconds: Option<u64>,
     /// Number of steps of each seed
-    #[arg(long, default_value = "100")]
+    #[arg(long, default_value = "100", conflicts_with = "steps")]
     length: usize,
     /// Run this many nodes, in place of the seed's mesh
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=i64::from(plan::NODES_MAX)))]
@@ -51,6 +53,10 @@ struct Arguments {
     #[arg(long, value_delimiter = ',', requires = "nodes")]
     features: Vec<Feature>,
     /// Take these steps in place of generated ones, such as deploy@1+pause@0:200ms:8s
+    ///
+    /// That deploys on node 1, pauses node 0 after 200 ms, and ends the pause 8 s later. Node 0 is
+    /// the database's, or n1, and the others follow it in a ring. Commas separate the steps. An
+    /// unknown action prints all names, which tests/whole/src/plan.rs describes.
     #[arg(long, value_delimiter = ',')]
     steps: Vec<Step>,
     /// Print only one line for a failure
@@ -115,7 +121,11 @@ fn simulate(arguments: &Arguments, top: &Path, seed: u64) -> std::io::Result<boo
         os::exit(driver::PASSED);
     }
     let result = Operator::set_up(mesh::Mesh::new(top, &setup, arguments.log), setup).and_then(|mut operator| {
-        let result = arguments.steps.iter().try_for_each(|step| operator.run(step)).and_then(|()| operator.finish());
+        let result = arguments
+            .steps
+            .iter()
+            .try_for_each(|step| operator.run(step))
+            .and_then(|()| operator.finish(arguments.steps.len() > FEW_STEPS));
         // Its nodes still run.
         std::mem::forget(operator);
         result

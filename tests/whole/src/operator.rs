@@ -12,6 +12,7 @@ mod mistakes;
 mod promises;
 mod robot;
 
+use crate::driver::LEFT_OUT;
 use crate::mesh::{Command, Host, Mesh};
 use crate::os::{self, DiskFault};
 use crate::plan::{Action, Feature, Setup, Step};
@@ -115,7 +116,7 @@ impl Operator {
             }
             let host = (home + role) % self.setup.nodes;
             if !self.is_safe(*action, host) {
-                self.mesh.log.say(&format!("{action:?} is left out, because it does not fit this mesh now"));
+                self.mesh.log.say(&format!("{action}{LEFT_OUT}"));
                 continue;
             }
             self.actions.push((*action, host));
@@ -182,7 +183,9 @@ impl Operator {
                 self.mesh
                     .log
                     .say(&format!("the command on {} has ended with {code}\n{output}", self.mesh.hosts[host].name));
-                if output.contains("usage: ") || output.contains("Usage: ") {
+                let is_alone = |own: &Action| matches!(self.actions[..], [(only, _)] if only == *own);
+                let has_failed = code != 0 && action.filter(is_alone).is_some_and(Action::must_succeed);
+                if has_failed || output.contains("usage: ") || output.contains("Usage: ") {
                     return Err(format!("command failed: {output}"));
                 }
                 if let Some(Action::Make(mistake)) = action {

@@ -1,7 +1,8 @@
 //! The mesh and the steps of a run: their seeded generator, and their text form.
 //!
 //! A step is written as `ACTION@NODE[+ACTION@NODE]:DELAYms:HOLDs`. The second action follows after
-//! the delay, and the repair after the hold. Node 0 is the database's, and the others follow it.
+//! the delay, and the repair after the hold. Node 0 is the database's, or n1. The others follow
+//! it in a ring.
 //! The delay `arrival` ends when a host gets a volume.
 
 mod objects;
@@ -19,9 +20,11 @@ pub(crate) const NODES_MAX: u8 = 7;
 /// A part of the shop or the mesh that a seed may switch on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Feature {
+    /// The nodes alternate between two sites
     TwoSites,
     /// The last node is of a newer build
     TwoLevels,
+    /// The shop has a database with a volume
     Database,
     /// The database has the partition class `single`
     Single,
@@ -31,6 +34,7 @@ pub(crate) enum Feature {
     RareCopies,
     /// The database has scheduled backups
     Backup,
+    /// A job must succeed before each deploy of the application
     Migration,
     /// The shop has a scheduled job, and two further jobs must not lose a run
     Schedule,
@@ -222,6 +226,50 @@ impl Action {
         named.chain(objects::OBJECTS.iter().flat_map(of_object)).chain(mistakes)
     }
 
+    /// Returns false if the mesh lacks what the action is about.
+    pub(crate) fn fits(self, setup: &Setup) -> bool {
+        let members = setup.members();
+        match self {
+            Self::Update("db", ..) | Self::MissingVolumes => setup.has(Feature::Database),
+            Self::MoveVolume => setup.has(Feature::Database) && setup.nodes > 1,
+            Self::Backup => setup.has(Feature::Backup),
+            Self::LostCopies => setup.has(Feature::Standby),
+            Self::Deploy("bad-migration") => setup.has(Feature::Migration),
+            Self::DeployImage => setup.has(Feature::Registry) || setup.has(Feature::MeshRegistry),
+            Self::RegistryOutage => setup.has(Feature::Registry),
+            Self::Handover | Self::Class { .. } => setup.has(Feature::Classes),
+            Self::Load(_) => setup.has(Feature::Autoscale),
+            Self::Cut { .. } => setup.nodes > 1,
+            Self::Split => setup.nodes > 2,
+            Self::Replace => members > 2,
+            // Each of the two groups would grant the lease.
+            Self::RecoverTwice => members > 2 && !setup.has(Feature::Single) && !setup.has(Feature::Classes),
+            Self::Make(mistake) => mistake.hosts(setup, 0).is_some(),
+            _ => members > 1 || !(self.destroys() || self == Self::Clone),
+        }
+    }
+
+    /// Returns true for a command that only another action can make fail.
+    pub(crate) fn must_succeed(self) -> bool {
+        matches!(
+            self,
+            Self::Deploy("good")
+                | Self::DeployImage
+                | Self::Update(_, "good", _)
+                | Self::Handover
+                | Self::Class { .. }
+                | Self::Load(_)
+                | Self::Rotate
+                | Self::Add(_)
+                | Self::Remove(_)
+        )
+    }
+
+    /// Returns true if both in one step could destroy all copies of something, or confuse a check.
+    pub(crate) fn excludes(self, other: Self) -> bool {
+        self.destroys() && other.destroys() || self.stands_alone() || other.stands_alone()
+    }
+
     pub(crate) fn is_fault(self) -> bool {
         ACTIONS.iter().take_while(|(_, action)| !matches!(action, Self::Deploy(_))).any(|(_, fault)| *fault == self)
     }
@@ -236,7 +284,7 @@ impl Action {
     }
 
     /// Returns true if no check knows what to expect of a second action in the same step.
-    pub(crate) fn stands_alone(self) -> bool {
+    fn stands_alone(self) -> bool {
         matches!(self, Self::Clone | Self::RecoverTwice) || matches!(self, Self::Make(it) if it.needs_restart())
     }
 
@@ -257,7 +305,9 @@ impl Setup {
     pub(crate) fn generate(seed: u64) -> Self {
         let mut random = Random::new(seed);
         let nodes = random.pick(&[1, 2, 2, 3, 3, 3, 3, 3, 4, 5, NODES_MAX]).into();
-        Self { nodes, features: Feature::value_variants().iter().copied().filter(|_| random.below(2) == 0).collect() }
+        let features = Feature::value_variants().iter().copied().filter(|_| random.below(2) == 0).collect();
+        let drawn = Self { nodes, features };
+        Self { nodes, features: drawn.features.iter().copied().filter(|feature| drawn.has(*feature)).collect() }
     }
 
     /// Returns true if the feature is named, or if one that is named needs it.
@@ -291,18 +341,19 @@ impl fmt::Display for Setup {
 
 impl Step {
     /// Returns the first steps of a seed. They use about half of the actions, and a few objects.
-    pub(crate) fn generate(seed: u64, count: usize) -> Vec<Self> {
+    pub(crate) fn generate(seed: u64, setup: &Setup, count: usize) -> Vec<Self> {
         let mut random = Random::new(!seed);
         let one_in = |action: &Action| if ACTIONS.iter().any(|(_, named)| named == action) { 2 } else { 5 };
         let mut enabled = Vec::from_iter(Action::all().map(|it| it.1).filter(|it| random.below(one_in(it)) == 0));
+        enabled.retain(|action| action.fits(setup));
         enabled.push(Action::Deploy("good"));
         let step = |_| {
+            let any = random.below(setup.nodes);
             let mut actions = Vec::from_iter(
-                (0..random.pick(&[1, 2, 2, 2])).map(|_| (random.pick(&enabled), random.pick(&[0, 0, 1, 2]))),
+                (0..random.pick(&[1, 2, 2, 2])).map(|_| (random.pick(&enabled), random.pick(&[0, 0, 1, 2, any]))),
             );
-            // Two of these could destroy all copies of a row, or of the data.
             if let [(first, _), (second, _)] = actions[..]
-                && (first.destroys() && second.destroys() || first.stands_alone() || second.stands_alone())
+                && first.excludes(second)
             {
                 actions.pop();
             }
@@ -318,12 +369,15 @@ impl Step {
     }
 }
 
+impl fmt::Display for Action {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&Self::all().find(|(_, named)| named == self).expect("each action has a name").0)
+    }
+}
+
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let word = |(action, node): &(Action, usize)| {
-            let (name, _) = Action::all().find(|(_, named)| named == action).expect("each action has a name");
-            format!("{name}@{node}")
-        };
+        let word = |(action, node): &(Action, usize)| format!("{action}@{node}");
         let delay = self.delay_ms.map_or_else(|| ARRIVAL.to_owned(), |ms| format!("{ms}ms"));
         write!(f, "{}:{delay}:{}s", Vec::from_iter(self.actions.iter().map(word)).join("+"), self.hold_s)
     }
@@ -334,20 +388,23 @@ impl FromStr for Step {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let action = |word: &str| {
-            let (name, node) = word.split_once('@')?;
-            Some((Action::all().find(|(known, _)| known == name)?.1, node.parse().ok()?))
+            let (name, node) = word.split_once('@').ok_or("expected @ and a node's number after each action")?;
+            let (_, action) = Action::all().find(|(known, _)| known == name).ok_or_else(|| {
+                format!("the actions are {}", Vec::from_iter(Action::all().map(|(name, _)| name)).join(", "))
+            })?;
+            Ok((action, node.parse::<u8>().map_err(|_| "expected a node's number after @")?.into()))
         };
-        let parse = || {
-            let [actions, delay, hold] = Vec::from_iter(text.trim().split(':'))[..] else { return None };
-            Some(Self {
-                actions: actions.split('+').map(action).collect::<Option<_>>()?,
-                delay_ms: if delay == ARRIVAL { None } else { Some(delay.strip_suffix("ms")?.parse().ok()?) },
-                hold_s: hold.strip_suffix('s')?.parse().ok()?,
-            })
+        let time = |text: &str, unit| {
+            let number = text.strip_suffix(unit).and_then(|number| number.parse::<u16>().ok());
+            number.map(u64::from).ok_or_else(|| format!("expected a time such as 20{unit} in place of {text}"))
         };
-        parse().ok_or_else(|| {
-            let names = Vec::from_iter(Action::all().map(|(name, _)| name)).join(", ");
-            format!("expected a step such as deploy@1+pause@0:200ms:8s; the actions are {names}")
+        let [actions, delay, hold] = Vec::from_iter(text.trim().split(':'))[..] else {
+            return Err("expected ACTIONS:DELAY:HOLD, such as deploy@1+pause@0:200ms:8s".to_owned());
+        };
+        Ok(Self {
+            actions: actions.split('+').map(action).collect::<Result<_, String>>()?,
+            delay_ms: (delay != ARRIVAL).then(|| time(delay, "ms")).transpose()?,
+            hold_s: time(hold, "s")?,
         })
     }
 }

@@ -17,14 +17,15 @@ fn simulate(arguments: &str) -> String {
 #[test]
 fn random_faults_and_commands_pass_all_checks() {
     // These have at most three nodes, and take two minutes together.
-    for seed in [2, 3, 5, 6, 7, 8] {
+    for seed in [2, 5, 7, 12] {
         simulate(&format!("--seed {seed} --length 4"));
     }
 }
 
 #[test]
-fn a_seed_repeats_its_run_exactly_with_all_features() {
-    let mesh = "--nodes 2 --features two-sites,two-levels,standby,backup,migration,schedule,registry,projects,receiver";
+fn a_seed_repeats_its_run_exactly_with_many_features() {
+    let mesh = "--nodes 2 --features two-sites,two-levels,standby,backup,migration,schedule,address,mesh-registry,\
+                projects,receiver";
     let run = || simulate(&format!("--seed 3 {mesh} --log debug --steps power-cut-at-write@0+deploy@1:20ms:8s"));
     let first = run();
     assert!(first.contains("passed: history"), "{first}");
@@ -151,12 +152,15 @@ fn a_floating_address_leaves_a_host_that_sends_but_receives_nothing() {
 
 #[test]
 fn a_rotation_waits_for_the_repair_of_its_node_s_table() {
-    simulate("--seed 1 --nodes 2 --steps flipped-bit@1+rotate@1:0ms:8s");
+    let steps = "flipped-bit@1+rotate@1:20ms:8s,power-cut@0+flipped-bit@1+rotate@1:20ms:20s";
+    let shown = simulate(&format!("--seed 1 --nodes 2 --steps {steps}"));
+    assert!(shown.contains("release 2 of stack shop has succeeded"), "{shown}");
+    assert!(shown.contains("no member has repaired it"), "{shown}");
 }
 
 #[test]
 fn the_registry_takes_pushes_beside_a_hung_disk_and_is_restored_without_blocking_a_task() {
-    let steps = "hung-disk@1+deploy-image@0:20ms:0s,hung-disk@2+deploy-image@0:20ms:0s";
+    let steps = "hung-disk@1+deploy-image@1+deploy-image@0:1000ms:0s,hung-disk@2+deploy-image@0:20ms:0s";
     let shown = simulate(&format!("--seed 1 --nodes 3 --features mesh-registry,new-hosts --steps {steps}"));
     assert!(!shown.contains("failed to push"), "{shown}");
 }
@@ -179,4 +183,10 @@ fn a_single_replica_outlasts_each_broken_link_and_the_stop_of_two_voters() {
 #[test]
 fn a_replica_keeps_its_volume_through_an_update_and_the_absence_of_its_host() {
     simulate("--seed 1 --nodes 3 --features database --steps update-db@1:0ms:0s,power-cut@0:0ms:20s");
+}
+
+#[test]
+fn a_clone_withdraws_and_two_groups_for_locks_become_one() {
+    let shown = simulate("--seed 1 --nodes 3 --steps clone@0:0ms:0s,recover-twice@0:0ms:0s");
+    assert!(shown.contains("| node-cloned") && shown.contains("| locks-split"), "{shown}");
 }

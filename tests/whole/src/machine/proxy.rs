@@ -39,6 +39,7 @@ impl Machine {
                     Answers { route: MISTAKE.to_owned(), statuses: [0, 0, 0, 0, 10 * since_boot().as_secs()] };
                 Ok(json!(Vec::from_iter(self.has(Kind::RouteErrors).then_some(failures))))
             }
+            Request::Demand(_) => Ok(json!(routes::demand::Demand::default())),
             _ => Err("the model counts no requests"),
         };
         // New files in place of both are what two rotations leave.

@@ -4,6 +4,7 @@ use super::address::ADDRESS;
 use super::classes::FENCING_TOKEN;
 use super::commands::{BACKUP_EVERY, STEADY};
 use super::faults::COPIES;
+use super::jobs::{FIRST, SECOND, SINGLE_JOB};
 use super::promises::RISING;
 use super::{APP, DATABASE, Failure, MIGRATION, Operator, SCALED, VOLUME};
 use crate::machine::{Container, ROWS};
@@ -370,10 +371,14 @@ impl Operator {
         self.check()
     }
 
-    /// Removes everything. Checks that nothing of it is left, and that the mesh stops writing.
-    pub(crate) fn finish(&mut self) -> Result<(), Failure> {
+    /// Removes everything. Checks that nothing of it is left, and that the mesh stops writing. With
+    /// `is_thorough`, it must also be quiet before that.
+    pub(crate) fn finish(&mut self, is_thorough: bool) -> Result<(), Failure> {
         self.mesh.log.say("--- removal");
         self.actions.clear();
+        if is_thorough {
+            self.check_quiet(&["shop_report", FIRST, SECOND, SINGLE_JOB, "standby", "backup", "notification/"])?;
+        }
         if self.setup.has(Feature::Database) && locked(&self.mesh.records).acknowledged.is_empty() {
             return Err("commit lost: the database has no row".to_owned());
         }
@@ -404,21 +409,12 @@ impl Operator {
             // It may be gone.
             self.mesh.hosts[0].shoal(&line).wait();
         }
-        self.watch(QUIET_AFTER)?;
+        let after = self.check_quiet(&[])?;
         if let Some(left) = self.mesh.hosts.iter().flat_map(|host| host.machine.containers().into_values()).next() {
             return Err(format!("leftover: a container of {}", left.service));
         }
         if let Some(host) = os::holders(ADDRESS).0.first() {
             return Err(format!("leftover: {} has the floating address", self.mesh.hosts[*host].name));
-        }
-        let before = self.rows();
-        self.watch(QUIET_FOR)?;
-        let after = self.rows();
-        // Tombstones are collected at the end of their period, and relays are kept for ten minutes.
-        let relays = |row: Option<&String>| row.map_or(0, |row| row.matches("p2p-circuit").count());
-        let is_late = |key: &String| key.starts_with("tombstones/") || relays(after.get(key)) < relays(before.get(key));
-        if let Some((key, row)) = after.iter().find(|(key, row)| before.get(*key) != Some(row) && !is_late(key)) {
-            return Err(format!("not quiet: the idle mesh has written {key} {row}"));
         }
         // The volume and the project stay, and so do the logs of changes and notifications.
         let stays = |key: &str| {
@@ -435,6 +431,23 @@ impl Operator {
             }
         }
         Ok(())
+    }
+
+    /// Checks that the mesh writes no row for a while, except those with one of the `periodic`
+    /// words. Returns the rows.
+    fn check_quiet(&mut self, periodic: &[&str]) -> Result<BTreeMap<String, String>, Failure> {
+        self.watch(QUIET_AFTER)?;
+        let before = self.rows();
+        self.watch(QUIET_FOR)?;
+        let after = self.rows();
+        // Tombstones are collected at the end of their period, and relays are kept for ten minutes.
+        let relays = |row: Option<&String>| row.map_or(0, |row| row.matches("p2p-circuit").count());
+        let is_late = |key: &String| key.starts_with("tombstones/") || relays(after.get(key)) < relays(before.get(key));
+        let is_periodic = |key: &str, row: &str| periodic.iter().any(|word| key.contains(word) || row.contains(word));
+        match after.iter().find(|(key, row)| before.get(*key) != Some(row) && !is_late(key) && !is_periodic(key, row)) {
+            Some((key, row)) => Err(format!("not quiet: the idle mesh has written {key} {row}")),
+            None => Ok(after),
+        }
     }
 
     /// Returns the rows of the first node.

@@ -152,14 +152,6 @@ impl Operator {
         if action == Action::DeployImage && !self.push(member)? {
             action = Action::Deploy("good");
         }
-        let is_absent = match action {
-            Action::Handover | Action::Class { .. } => !self.setup.has(Feature::Classes),
-            Action::Load(_) => !self.setup.has(Feature::Autoscale),
-            _ => false,
-        };
-        if is_absent {
-            action = Action::Deploy("good");
-        }
         let name = &self.mesh.hosts[host].name;
         let deploy =
             |release| format!("stack deploy -c {} shop {WAIT}", self.compose_file(release, action == Action::Canary));
@@ -211,12 +203,15 @@ impl Operator {
     /// Pushes a new image of the application. Returns false if there is no registry, or a fault has
     /// hindered it.
     pub(super) fn push(&mut self, member: usize) -> Result<bool, Failure> {
+        if self.is_stuck(member) {
+            self.mesh.outside.begin_tagging(member);
+            return Ok(false);
+        }
         let began = since_boot();
-        let pushed = (!self.is_stuck(member)).then(|| self.mesh.outside.push(self.number, member));
-        let Some((digest, result)) = pushed.flatten() else { return Ok(false) };
+        let Some((digest, result)) = self.mesh.outside.push(self.number, member) else { return Ok(false) };
         self.promises.images.insert(digest, self.number);
         match result {
-            _ if since_boot() > began + PUSH_WITHIN => {
+            _ if since_boot() > began + PUSH_WITHIN && self.mesh.hosts[member].has_node() => {
                 Err("no progress: a push has waited for a failed host".to_owned())
             }
             Err(output) if self.actions.len() < 2 => Err(format!("command failed: {output}")),

@@ -37,16 +37,13 @@ impl Operator {
         let has_image = action == Action::OldImage || self.actions.iter().any(|(own, _)| *own == Action::OldImage);
         match action {
             _ if has_image && nodes == 2 && !is_first => false,
-            Action::Leave | Action::OldImage => nodes > 1 && has_copy && (nodes > 2 || !is_home),
+            _ if !action.fits(&self.setup) || self.actions.iter().any(|(own, _)| own.excludes(action)) => false,
+            Action::Leave | Action::OldImage => has_copy && (nodes > 2 || !is_home),
             Action::LostCopies => is_first,
-            Action::Clone => nodes > 1 && host < nodes,
-            // Each of the two groups would grant the lease.
-            Action::RecoverTwice => nodes > 2 && !self.setup.has(Feature::Single) && !self.setup.has(Feature::Classes),
-            Action::Make(mistake) => {
-                mistake.hosts(&self.setup, host).is_some() && (is_home || !mistake.make.contains("HOST"))
-            }
-            Action::Replace => is_first && !is_home && nodes > 2,
-            _ => nodes > 1 || !action.destroys(),
+            Action::Clone => host < nodes,
+            Action::Make(mistake) => is_home || !mistake.make.contains("HOST"),
+            Action::Replace => is_first && !is_home,
+            _ => true,
         }
     }
 
@@ -155,10 +152,11 @@ impl Operator {
                 os::set_skew(host, ms);
                 format!("gets a clock that is wrong by {ms} ms")
             }
-            _ => {
+            Action::PowerCut => {
                 os::power_off(host);
                 "loses power".to_owned()
             }
+            command => unreachable!("{command} is no fault"),
         };
         self.mesh.log.say(&format!("{} {text}", self.mesh.hosts[host].name));
         Ok(())

@@ -12,9 +12,9 @@ use service::{Ms, Slot};
 use std::collections::BTreeSet;
 
 /// A job that must run for each of its times, and one that runs after it.
-const FIRST: &str = "extra-first";
-const SECOND: &str = "extra-second";
-const SINGLE_JOB: &str = "extra-single-job";
+pub(super) const FIRST: &str = "extra-first";
+pub(super) const SECOND: &str = "extra-second";
+pub(super) const SINGLE_JOB: &str = "extra-single-job";
 /// A start on a disk that has just become full counts as a failed attempt.
 const RETRIES: &str = "--retries 5";
 const EVERY_MS: Ms = 20_000;

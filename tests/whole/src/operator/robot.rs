@@ -42,6 +42,9 @@ fn fill(path: &str) -> String {
     let name = match path.split('/').nth(2) {
         Some("volumes") => VOLUME,
         Some("secrets") => SECRET,
+        Some("configs") => "shop_settings",
+        Some("networks") => "shop_default",
+        Some("jobs") => "shop_report",
         Some("stacks" | "projects") => MARKER,
         _ => APP,
     };
@@ -69,7 +72,9 @@ impl Operator {
                 return Err(format!("success reversed: {} does not know the robot: {answer:?}", host.name));
             }
             // A refusal may repeat the name that was asked for.
-            if answer.contains(MARKER) && (is_success || !path.contains(MARKER)) {
+            let names_shop = path.contains(MARKER);
+            let is_content = names_shop && is_success && path.starts_with("/v1/configs/");
+            if is_content || answer.contains(MARKER) && (is_success || !names_shop) {
                 return Err(format!("marker seen: {path} on {} answers {answer:?}", host.name));
             }
         }

@@ -201,7 +201,8 @@ pub(super) fn answer(call: &Call) -> i64 {
             error(libc::EACCES)
         }
         libc::SYS_bind if family == ICMP => {
-            with(|state| state.lan.subnets.insert(read_address(call, 1).ip().to_bits() >> 8, host));
+            // The packets keep going to the original of a clone.
+            with(|state| _ = state.lan.subnets.entry(read_address(call, 1).ip().to_bits() >> 8).or_insert(host));
             0
         }
         libc::SYS_bind | libc::SYS_setsockopt => 0,
