@@ -526,7 +526,15 @@ impl Core {
     /// Applies one event. Evaluation is deferred to [`Self::poll_action`], so a burst of events is
     /// evaluated only once.
     pub fn handle(&mut self, now: Ms, event: Event) {
+        let knowledge = |core: &Self| (core.knows_liveness(), core.is_current());
+        let before = knowledge(self);
         self.cluster.now = now.max(self.now);
+        self.dispatch(event);
+        // The answers to many queries depend on it, and time alone can change it.
+        self.cluster.version += u64::from(knowledge(self) != before);
+    }
+
+    fn dispatch(&mut self, event: Event) {
         match event {
             Event::Tick => self.tick(),
             Event::Clocks { unix_ms, peers } => self.clocks_read(unix_ms, peers),

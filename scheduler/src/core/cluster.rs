@@ -48,7 +48,8 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Returns a number that grows whenever a node, service, instance, rollout or volume changes.
+    /// Returns a number that grows whenever a node, service, instance, rollout or volume changes,
+    /// or the result of [`Self::is_current`].
     #[must_use]
     pub fn version(&self) -> u64 {
         self.version

@@ -43,6 +43,19 @@ fn a_service_that_was_removed_does_not_start_while_the_network_is_late() {
 }
 
 #[test]
+fn the_version_grows_when_time_alone_makes_the_node_current() {
+    let mut sim = Sim::new(2, 1);
+    while !sim.cores[0].as_ref().unwrap().settled() {
+        sim.run(100);
+    }
+    let core = sim.cores[0].as_mut().unwrap();
+    let version = core.version();
+    assert!(!core.is_current());
+    core.handle(sim.now + 10_000, Event::CheckedServices(Default::default()));
+    assert!(core.is_current() && core.version() > version);
+}
+
+#[test]
 fn the_replicas_of_a_remembered_node_keep_their_slots_while_its_host_answers() {
     let (mut sim, row) = serving(2);
     start_alone(&mut sim, row);
