@@ -139,6 +139,17 @@ fn the_holder_is_at_another_site_and_stays_until_it_is_drained_or_long_down() {
 }
 
 #[test]
+fn a_copy_leaves_a_holder_with_another_volume_of_its_name_before_the_next_interval() {
+    let mut case = Case::new();
+    assert!(!case.core(case.home).renewals()[0].is_urgent);
+    let mut facts = case.core(case.home).nodes[&id(case.holder)].facts.clone();
+    facts.volumes = Some([("data".to_owned(), service::VolumeFacts::default())].into());
+    case.send(&Event::Facts(id(case.holder), facts));
+    assert!(case.core(case.home).renewals()[0].is_urgent);
+    assert_ne!(case.target().unwrap(), case.holder);
+}
+
+#[test]
 fn a_copy_is_removed_only_while_the_home_has_the_data() {
     let mut case = Case::new();
     let obsolete = |case: &Case| case.core(case.holder).obsolete_standbys().len();

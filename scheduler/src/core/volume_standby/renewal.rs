@@ -27,7 +27,8 @@ pub struct Renewal {
     pub first: StandbyOrigins,
     /// The images that the holder needs to start the replicas.
     pub images: BTreeSet<String>,
-    /// True if there is no copy, or if its holder's disk has gone back to an earlier state.
+    /// True if there is no copy, if its holder's disk has gone back to an earlier state, or if
+    /// another volume there would block its promotion.
     pub is_urgent: bool,
 }
 
@@ -75,7 +76,10 @@ impl Cluster {
             let first: StandbyOrigins = self.homes_in(&new).map(first_of).collect();
             let stored = self.standbys.rows.get(&(self.me.clone(), new.key()));
             let row = stored.filter(|stored| stored.volumes == new.volumes).cloned().unwrap_or(new);
-            let lacks_copy = |home: &VolumeHome| self.standby_of(home).is_none_or(|(_, copy)| copy.has_gone_back);
+            let is_blocked = |id| self.nodes.get(id).is_some_and(|node| self.has_namesake(&row, node).is_some());
+            let lacks_copy = |home: &VolumeHome| {
+                self.standby_of(home).is_none_or(|(holder, copy)| copy.has_gone_back || is_blocked(&holder.node))
+            };
             let is_urgent = self.homes_in(&row).any(lacks_copy);
             (!first.is_empty()).then_some(Renewal { row, every_ms, first, images, is_urgent })
         };
