@@ -357,7 +357,7 @@ impl Core {
                 self.resume_lease(&row);
                 self.end_lease(id, code);
                 let message = self.without_arguments(&row, message);
-                let is_task = self.is_current_task(&row);
+                let is_task = self.is_wanted_task(&row);
                 let own = self.duties.own.entry(id.to_owned()).or_default();
                 row.ran_ms = own.running_since.map_or(row.ran_ms, |since| now - since);
                 row.exit_code = code;
@@ -703,7 +703,7 @@ impl Core {
         // instance by DNS.
         let routed = row.works() && !self.hands_over_alone(&row);
         // A task may have finished while this process was frozen. The delay lets that exit count.
-        let is_delayed = routed || (row.phase == Phase::Running && self.is_current_task(&row));
+        let is_delayed = routed || (row.phase == Phase::Running && self.is_wanted_task(&row));
         let own = self.duties.own.entry(id.to_owned()).or_default();
         own.stop_at = Some(if is_delayed { self.cluster.now + ROUTES_MS } else { self.cluster.now });
         row.phase = Phase::Stopping;

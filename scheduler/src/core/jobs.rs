@@ -61,6 +61,11 @@ impl Cluster {
             known.service.spec.mode.is_job() && known.row.id == row.service_id && known.service.revision == row.revision
         })
     }
+
+    /// Returns true if a success of `row` counts. A scheduled run outlasts an update of its job.
+    pub(super) fn is_wanted_task(&self, row: &InstanceRow) -> bool {
+        matches!(row.slot, Slot::Run(_)) || self.is_current_task(row)
+    }
 }
 
 impl Steward {

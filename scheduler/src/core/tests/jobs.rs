@@ -269,3 +269,20 @@ fn runs_that_timed_out_count_towards_quotas_until_they_have_stopped() {
     assert!(sim.core().active_runs(known).len() <= 1 && sim.running.len() > 1);
     assert_eq!(sim.core().replicas_at_once(&known.service), sim.running.len() as u64);
 }
+
+#[test]
+fn a_run_of_an_edited_job_counts_if_it_has_finished_before_its_stop_signal() {
+    let mut sim = Sim::new(1, 1);
+    let schedule = service::Schedule { cron: vec!["@every 5s".to_owned()], ..service::Schedule::default() };
+    sim.put_service(ServiceSpec { mode: service::Schedule::MODE, schedule: Some(schedule), ..spec("a:1", 0) }, 1, None);
+    sim.run(11_000);
+    sim.change(|spec| spec.template.container.image = "a:2".to_owned());
+    sim.run(1_000);
+    let core = sim.cores[0].as_mut().unwrap();
+    core.handle(sim.now, Event::Tick);
+    let id = core.instances().find(|row| row.phase == Phase::Running).unwrap().id.clone();
+    core.stop(&id, "its lease has ended");
+    let seen = Observed::Ended { code: Some(0), message: String::new() };
+    core.handle(sim.now + 1, Event::Container { id: id.clone(), seen });
+    assert_eq!(core.instance(&id).unwrap().phase, Phase::Complete);
+}
