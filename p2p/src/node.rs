@@ -579,6 +579,10 @@ impl Node {
 
     fn expel(&mut self, now: Now, kind: &str, why: String) {
         self.alarm(now, kind, why.clone());
+        self.withdraw(why);
+    }
+
+    fn withdraw(&mut self, why: String) {
         let peers: Vec<NodeId> = self.links.keys().copied().collect();
         for peer in peers {
             self.out.push_back(Output::Hangup(peer, why.clone()));

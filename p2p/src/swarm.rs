@@ -30,7 +30,7 @@ use libp2p::swarm::dial_opts::{DialOpts, PeerCondition};
 use libp2p::swarm::{ConnectionId, DialError, SwarmEvent};
 use libp2p::{Multiaddr, PeerId, Swarm, TransportError};
 use tokio::sync::{mpsc, oneshot, watch as latest};
-use tracing::{debug, error, info, warn};
+use tracing::{debug, info, warn};
 
 use self::commands::Command;
 use crate::address;
@@ -298,7 +298,7 @@ impl Task {
                 Output::Unconfirmed(write) => self.fail_write(write),
                 Output::Alarm(alarm) => warn!(kind = alarm.kind, "{}", alarm.text),
                 Output::Expelled(why) => {
-                    error!("this node no longer participates in the mesh: {why}");
+                    info!("this node no longer participates in the mesh: {why}");
                     self.expelled = Some(why);
                     self.watchers.expelled();
                     let peers: Vec<PeerId> = self.swarm.connected_peers().copied().collect();

@@ -331,12 +331,11 @@ impl Node {
     fn revoked(&mut self, now: Now, revocation: &Revocation) {
         let subject = revocation.subject;
         if subject == self.setup.id {
-            let why = if revocation.left && NodeId::of_key(&revocation.issuer) == subject {
-                "this node has left the cluster"
+            if revocation.left && NodeId::of_key(&revocation.issuer) == subject {
+                self.withdraw("this node has left the cluster".to_owned());
             } else {
-                "this node was evicted from the cluster"
-            };
-            self.expel(now, "evicted", why.to_owned());
+                self.expel(now, "evicted", "this node was evicted from the cluster".to_owned());
+            }
             return;
         }
         self.forget_names(subject);
