@@ -37,7 +37,7 @@ const VISIBLE_WITHIN: Duration = Duration::from_secs(1);
 const VISIBLE_POLL: Duration = Duration::from_millis(5);
 /// The objects that refer to each other, as the paths of the API name them.
 const LINKED_OBJECTS: [&str; 7] = ["services", "jobs", "stacks", "secrets", "configs", "networks", "projects"];
-/// Maximum time that a change of these waits for the repair of the table.
+/// Maximum time that a list or a change of these waits for the repair of the table.
 const REPAIR_WITHIN: Duration = Duration::from_secs(10);
 const REPAIR_POLL: Duration = Duration::from_millis(100);
 
@@ -303,12 +303,14 @@ impl Context {
         Ok(())
     }
 
-    /// Waits for the repair of a damaged table, if `endpoint` changes an object that others may
-    /// use. Such a change would overlook the rows that are lost.
+    /// Waits for the repair of a damaged table, if `endpoint` lists or changes objects that others
+    /// may use. It would overlook the rows that are lost.
     pub(crate) async fn await_repair(&self, endpoint: &Endpoint) -> Result<(), Problem> {
-        let objects = endpoint.path.split('/').nth(2).unwrap_or_default();
+        let mut segments = endpoint.path.split('/').skip(2);
+        let objects = segments.next().unwrap_or_default();
+        let reads_one = endpoint.method == "GET" && segments.next().is_some();
         let is_renewal = endpoint.name == client::request::TaskKeep::ENDPOINT.name;
-        if endpoint.method == "GET" || is_renewal || !LINKED_OBJECTS.contains(&objects) {
+        if reads_one || is_renewal || !LINKED_OBJECTS.contains(&objects) {
             return Ok(());
         }
         let mut attempts = Attempts::within(REPAIR_WITHIN, REPAIR_POLL);

@@ -62,7 +62,7 @@ impl Present {
         for (names, subject) in [
             (kept, "these secrets keep their present values, also in restored services, unless you add --replace"),
             (replaced, "the saved values replace the present ones, so rotate those again that you have revoked"),
-            (returned, "these secrets were removed and return, so remove those again that you have revoked"),
+            (returned, "the mesh lacks these secrets and gets them back, so remove those that you have revoked"),
         ] {
             warnings.extend((!names.is_empty()).then(|| format!("{subject}: {}", names.join(", "))));
         }
