@@ -1,6 +1,7 @@
 //! The registry that a mesh serves: any member answers, two hold each blob, and services pull from
 //! it without a password.
 
+use crate::mesh::disks::freeze;
 use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE, archive};
 use integration::{Cmd, Host, eventually};
 use serde_json::{Value, json};
@@ -55,6 +56,7 @@ impl Client<'_> {
         let route = format!("::{}:", self.mesh.nodes[node].address);
         let curl = self.mesh.client.cmd("curl").args(["-sSk", "--noproxy", "*", "--connect-to", &route, "-X", method]);
         let curl = curl.args(["-u", &format!("test/ci:{}", self.token), "-H", &format!("content-type: {MANIFEST}")]);
+        let curl = curl.args(["--max-time", "20"]);
         let curl = curl.args(["-w", "%{http_code} %header{location} %header{docker-content-digest}", "-o"]).arg(&file);
         let curl = if method == "GET" { curl } else { curl.args(["--data-binary", "@-"]).input(body) };
         let output = curl.arg(format!("https://{HOST}{path}")).deadline(PATIENCE).run();
@@ -287,19 +289,39 @@ fn pushes_survive_a_lost_member_and_retention_spares_what_services_need() {
     assert_eq!(shoal(first, "route ls -q").ok().trim(), "");
 }
 
-#[test]
-fn a_member_that_leaves_hands_its_blobs_over() {
-    let mesh = Mesh::new();
+/// Enables the registry of three members, and waits until all answer.
+fn enable(mesh: &Mesh) -> Client<'_> {
     let first = &mesh.nodes[0];
     let _ = shoal(first, "project create test").ok();
-    let client =
-        Client { mesh: &mesh, token: shoal(first, "robot create test/ci --role developer").ok().trim().to_owned() };
+    let client = Client { mesh, token: shoal(first, "robot create test/ci --role developer").ok().trim().to_owned() };
     let _ = shoal(first, &format!("registry enable {HOST}")).ok();
     for node in 0..3 {
         let answers = || (client.send(node, "GET", "/v2/", b"").status == 200).then_some(());
         eventually(&format!("node {node} answers"), PATIENCE, answers);
     }
     await_links(&mesh.nodes);
+    client
+}
+
+#[test]
+fn a_member_whose_disk_hangs_during_a_push_loses_the_lock_of_the_repository() {
+    let hosts = [Host::new("node"), Host::new("node"), Host::new("disk").with_disk(256)];
+    let mesh = Mesh::of(hosts.into_iter().map(|host| (host, &[] as &[&str])).collect());
+    let client = enable(&mesh);
+    let (base, blobs) = test_image();
+    client.push_images(&base, &blobs);
+    let push = |node| client.send(node, "PUT", "/v2/test/api/manifests/late", base.to_string().as_bytes()).status;
+    assert_eq!(push(2), 201);
+    let _thaw = freeze(&mesh.nodes[2]);
+    assert_eq!(push(2), 0, "curl gives up");
+    eventually("another member takes a push", 3 * PATIENCE, || (push(0) == 201).then_some(()));
+}
+
+#[test]
+fn a_member_that_leaves_hands_its_blobs_over() {
+    let mesh = Mesh::new();
+    let first = &mesh.nodes[0];
+    let client = enable(&mesh);
     let (base, blobs) = test_image();
     client.push_images(&base, &blobs);
     check_simultaneous_pushes(&client);

@@ -10,7 +10,7 @@ pub mod traits;
 
 use container::Amount;
 use text::quantity::CPU_NANOS;
-pub use threads::{Blocking, block_on, blocking, spawn_blocking};
+pub use threads::{Blocking, block_on, blocking, runtime, spawn_blocking};
 
 /// The percentage of the host's memory that services may reserve.
 const MEMORY_PERCENT: u64 = 90;

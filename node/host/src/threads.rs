@@ -50,15 +50,16 @@ pub async fn blocking<T: Send + 'static, E: From<HostError> + Send + 'static>(
     spawn_blocking(work).await.unwrap_or_else(|error| Err(HostError::from(error).into()))
 }
 
+/// Starts a runtime beside the node's, whose stacks are large enough for a walk through a volume.
+pub fn runtime(name: &str, threads: usize) -> std::io::Result<tokio::runtime::Runtime> {
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    builder.thread_name(name).worker_threads(threads).thread_stack_size(::engine::WALK_STACK_BYTES).enable_all().build()
+}
+
 /// Runs a transfer on a runtime of its own. The node's runtime may shut down first, and its timers
 /// would then panic.
 pub fn block_on<T>(transfer: impl Future<Output = T>) -> Result<T, HostError> {
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(1)
-        .thread_stack_size(::engine::WALK_STACK_BYTES)
-        .enable_all()
-        .build();
-    let runtime = runtime.map_err(HostError::of)?;
+    let runtime = runtime("transfer", 1).map_err(HostError::of)?;
     let result = runtime.block_on(transfer);
     // Do not wait for a name lookup that has timed out.
     runtime.shutdown_background();

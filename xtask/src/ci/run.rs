@@ -57,6 +57,7 @@ const SLOW: &[&str] = &[
     "layers::hostile::many_opaque_markers_over_many_files_end_in_time",
     "locks::histories::histories_under_faults_are_linearizable",
     "operator::faults_and_commands_lose_no_write_and_hide_no_outage",
+    "teams::mesh_registry::a_member_whose_disk_hangs_during_a_push_loses_the_lock_of_the_repository",
     // The simulator or a unit test checks these decisions, and other tests run their features.
     "mesh::faults::nodes_are_not_overcommitted_and_crash_loops_back_off",
     "mesh::spread::replicas_spread_again_after_all_hosts_were_off",

@@ -203,7 +203,7 @@ impl MeshRegistry {
         // The garbage collection of each member finds the further blobs.
         let unlisted = writes.unlisted.iter().take(BATCH_MAX).copied().collect();
         let order = Apply { repository: repository.to_owned(), row, unlisted };
-        let stalled = self.stalled_members().await;
+        let stalled = self.members_with_hung_disk().await;
         let mut others = self.live_members().await?;
         others.retain(|member| *member != self.mesh.id() && !stalled.contains(member));
         let answers = peers::call_all(&self.mesh, others, &order).await;

@@ -169,7 +169,7 @@ impl MeshRegistry {
         }
         let order = Keep { repository, digest, size: held.size, holders: held.holders.clone() };
         while !self.ask(member, &order).await? {
-            if self.stalled_members().await.contains(&member) {
+            if self.members_with_hung_disk().await.contains(&member) {
                 return Err(io::Error::other("its disk hangs; see: shoal mesh doctor"));
             }
         }
@@ -231,7 +231,7 @@ impl MeshRegistry {
     async fn candidates(&self) -> io::Result<Vec<Candidate>> {
         let mut members = self.members().await?;
         members.retain(|member| member.liveness != Liveness::Down);
-        let stalled = &self.stalled_members().await;
+        let stalled = &self.members_with_hung_disk().await;
         let describe = |member: Member| async move {
             let spare = match member.is_self {
                 _ if stalled.contains(&member.id) => Ok(Ok(0)),

@@ -30,8 +30,6 @@ const DOWNLOADS_MAX: usize = 1_024;
 const RESERVED_ONE_IN: usize = 8;
 /// The number of threads that answer requests.
 const THREADS: usize = 2;
-/// The size of their stacks, as in the node's runtime. Only the part that is used takes memory.
-const STACK_BYTES: usize = 16 << 20;
 /// The pause after which the node tries again to start them.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 
@@ -187,7 +185,7 @@ impl MeshRegistry {
     }
 
     /// Returns the members whose disks hang, and are not just busy. They answer, but write nothing.
-    pub(super) async fn stalled_members(&self) -> Vec<NodeId> {
+    pub(super) async fn members_with_hung_disk(&self) -> Vec<NodeId> {
         let stalled = |core: &scheduler::core::Core, _| {
             core.nodes()
                 .filter(|node| node.is_stalled() && node.fitness().has_failed())
@@ -204,7 +202,7 @@ impl MeshRegistry {
         let mut checks = Attempts::unlimited(check_every);
         while checks.again().await {
             let is_live = self.live_members().await.is_ok_and(|members| members.contains(&member));
-            if is_live && !self.stalled_members().await.contains(&member) {
+            if is_live && !self.members_with_hung_disk().await.contains(&member) {
                 seen = Instant::now();
             } else if seen.elapsed() >= patience {
                 return;
@@ -216,13 +214,7 @@ impl MeshRegistry {
     /// handler writes from its tasks, so a slow disk would otherwise stop the node's other work.
     pub async fn run_apart(&self, work: impl Future<Output = ()> + Send + 'static) {
         let start = || async {
-            let mut builder = tokio::runtime::Builder::new_multi_thread();
-            let runtime = builder
-                .thread_name("registry")
-                .worker_threads(THREADS)
-                .thread_stack_size(STACK_BYTES)
-                .enable_all()
-                .build();
+            let runtime = host::runtime("registry", THREADS);
             self.report_error("start its threads", runtime.as_ref().err());
             runtime.map(|runtime| Threads(Some(runtime)))
         };

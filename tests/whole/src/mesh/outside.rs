@@ -73,11 +73,11 @@ impl Outside {
 
     /// Returns the command that pushes the image, if there is a registry. That of the mesh is asked
     /// on `member`.
-    fn push_line(&self, member: usize, tag: &str) -> Option<String> {
+    fn push_line(&self, member: usize) -> Option<String> {
         let target = match &self.push_token {
             Some(token) => {
                 let address = format!("{}:{MESH_REGISTRY_PORT}", os::address(member));
-                format!("--tls-verify=false --creds ci:{token} {IMAGE} {address}/images/app:{tag}")
+                format!("--tls-verify=false --creds ci:{token} {IMAGE} {address}/images/app:prod")
             }
             None if self.has_registry && !self.is_out => format!("{IMAGE} {}", self.image()),
             None => return None,
@@ -87,16 +87,11 @@ impl Outside {
 
     /// Pushes a new version of the image. Returns the digest, and the output of a failure.
     pub(crate) fn push(&self, number: u32, member: usize) -> Option<(String, Result<(), String>)> {
-        let line = self.push_line(member, "prod")?;
+        let line = self.push_line(member)?;
         let digest = load_image(&self.roots, number).expect("the disk works").to_string();
         let (code, output) = self.shoal(&line).wait();
         let has_succeeded = code == 0 && output.contains(&digest);
         Some((digest, if has_succeeded { Ok(()) } else { Err(output) }))
-    }
-
-    /// Begins to give the last image another tag in the mesh's registry, and does not wait.
-    pub(crate) fn begin_tagging(&self, member: usize) {
-        drop(self.push_token.as_ref().and_then(|_| self.push_line(member, "late")).map(|line| self.shoal(&line)));
     }
 
     pub(crate) fn start_registry(&mut self) {

@@ -204,7 +204,6 @@ impl Operator {
     /// hindered it.
     pub(super) fn push(&mut self, member: usize) -> Result<bool, Failure> {
         if self.is_stuck(member) {
-            self.mesh.outside.begin_tagging(member);
             return Ok(false);
         }
         let began = since_boot();
