@@ -76,7 +76,11 @@ impl Run {
         let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn()?;
         let mut text = String::new();
         for line in BufReader::new(child.stdout.take().expect("it is piped")).lines() {
-            let line = line?.replace(&format!("{}/", top.display()), "");
+            let mut line = line?.replace(&format!("{}/", top.display()), "");
+            // The user has asked for this very action.
+            if line.starts_with(PASSED) && !arguments.steps.is_empty() && text.contains(LEFT_OUT) {
+                line = format!("{FAILED}incomplete: an action was left out");
+            }
             if is_shown {
                 writeln!(io::stdout(), "{line}")?;
             }
@@ -84,13 +88,7 @@ impl Run {
         }
         let status = child.wait()?;
         std::fs::remove_dir_all(&top)?;
-        let mut run = Self(text);
-        // The user has asked for this very action.
-        if !arguments.steps.is_empty() && run.line(PASSED).is_some() && run.0.contains(LEFT_OUT) {
-            let verdict = format!("{FAILED}incomplete: an action was left out");
-            is_shown.then(|| println!("{verdict}"));
-            run.0 += &verdict;
-        }
+        let run = Self(text);
         Ok(match run.line(PASSED).or_else(|| run.line(FAILED)) {
             Some(_) => run,
             None => Self(format!("{}{FAILED}crash: the process has ended with {status}\n", run.0)),

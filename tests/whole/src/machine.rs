@@ -230,6 +230,10 @@ impl Machine {
         work(state)
     }
 
+    pub(crate) fn kill_replicas(&self) {
+        self.containers().iter().filter(|(_, container)| !container.is_job).for_each(|(id, _)| self.end(id, 137));
+    }
+
     fn end(&self, id: &str, code: i32) {
         self.change(|state| {
             let Some(container) = state.containers.get_mut(id).filter(|container| container.runs()) else { return };

@@ -94,6 +94,8 @@ pub(crate) enum Action {
     RecoverTwice,
     RegistryOutage,
     KilledNode,
+    /// The replicas on the host die of SIGKILL.
+    KilledReplicas,
     Pause,
     Disk(DiskFault),
     /// The links of the host to all others, or only to the next, are broken.
@@ -162,6 +164,7 @@ const ACTIONS: &[(&str, Action)] = &[
     ("recover-twice", Action::RecoverTwice),
     ("registry-outage", Action::RegistryOutage),
     ("killed-node", Action::KilledNode),
+    ("killed-replicas", Action::KilledReplicas),
     ("pause", Action::Pause),
     ("hung-disk", Action::Disk(DiskFault::Hung)),
     ("low-disk", Action::Disk(DiskFault::Low)),

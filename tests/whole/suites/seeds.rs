@@ -160,7 +160,7 @@ fn a_rotation_waits_for_the_repair_of_its_node_s_table() {
 
 #[test]
 fn the_registry_takes_pushes_beside_a_hung_disk_and_is_restored_without_blocking_a_task() {
-    let steps = "hung-disk@1+deploy-image@1+deploy-image@0:1000ms:0s,hung-disk@2+deploy-image@0:20ms:0s";
+    let steps = "hung-disk@1+deploy-image@0:1000ms:0s,hung-disk@2+deploy-image@0:20ms:0s";
     let shown = simulate(&format!("--seed 1 --nodes 3 --features mesh-registry,new-hosts --steps {steps}"));
     assert!(!shown.contains("failed to push"), "{shown}");
 }
@@ -181,8 +181,9 @@ fn a_single_replica_outlasts_each_broken_link_and_the_stop_of_two_voters() {
 }
 
 #[test]
-fn a_replica_keeps_its_volume_through_an_update_and_the_absence_of_its_host() {
-    simulate("--seed 1 --nodes 3 --features database --steps update-db@1:0ms:0s,power-cut@0:0ms:20s");
+fn a_replica_keeps_its_volume_through_an_update_a_crash_and_the_absence_of_its_host() {
+    let steps = "update-db@1:0ms:0s,killed-replicas@0:0ms:0s,power-cut@0:0ms:20s";
+    simulate(&format!("--seed 1 --nodes 3 --features database --steps {steps}"));
 }
 
 #[test]

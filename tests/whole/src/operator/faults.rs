@@ -119,6 +119,10 @@ impl Operator {
                 self.mesh.hosts[host].kill_node();
                 "loses its node to SIGKILL".to_owned()
             }
+            Action::KilledReplicas => {
+                self.mesh.hosts[host].machine.kill_replicas();
+                "loses its replicas to SIGKILL".to_owned()
+            }
             Action::Pause => {
                 os::pause(host, true);
                 "is paused".to_owned()

@@ -63,10 +63,13 @@ impl Operator {
         let found = self.robot.as_ref().and_then(|_| self.sound_hosts().find_map(with_api));
         let Some((robot, (host, api))) = self.robot.as_mut().zip(found) else { return Ok(()) };
         let host = &self.mesh.hosts[host];
+        let may_be_silent = self.actions.iter().any(|(action, _)| action.may_harm() || action.stops_node());
+        let mut has_answer = false;
         for _ in 0..REQUESTS {
             robot.position += 1;
             let path = &robot.paths[robot.position % robot.paths.len()];
             let answer = self.mesh.outside.get(host.index, &api.pin, &robot.token, path);
+            has_answer |= !answer.is_empty();
             let is_success = answer.starts_with("HTTP/1.1 2");
             if answer.starts_with("HTTP/1.1 401") && !self.actions.iter().any(|(action, _)| action.is_fault()) {
                 return Err(format!("success reversed: {} does not know the robot: {answer:?}", host.name));
@@ -78,6 +81,6 @@ impl Operator {
                 return Err(format!("marker seen: {path} on {} answers {answer:?}", host.name));
             }
         }
-        Ok(())
+        if has_answer || may_be_silent { Ok(()) } else { Err(format!("no progress: {} ignores the robot", host.name)) }
     }
 }
