@@ -74,8 +74,11 @@ pub(crate) fn diagnose(client: &Client, roots: &Roots) -> Result<Diagnosis, Clie
         }
     };
     let mut conditions = client.call(&request::Conditions)?;
-    let services = client.call(&request::ServiceList)?;
-    checks.extend(passed(&members, &services));
+    let services = match client.call(&request::ServiceList) {
+        Err(_) if conditions.iter().any(|condition| condition.kind == Kind::TableDamaged) => None,
+        services => Some(services?),
+    };
+    checks.extend(passed(&members, services.as_deref()));
     dial_silent(&members, &mut conditions);
     Ok(Diagnosis { checks, conditions })
 }
@@ -358,9 +361,10 @@ fn port_is_free() -> Check {
 }
 
 /// Returns a passed check for the members and one for the services, if all of them are well.
-fn passed(members: &[MemberView], services: &[ServiceView]) -> impl Iterator<Item = Check> + use<> {
+fn passed(members: &[MemberView], services: Option<&[ServiceView]>) -> impl Iterator<Item = Check> + use<> {
     let answer = members.iter().all(|view| view.member.liveness == Liveness::Alive);
-    let are_served = !services.iter().flat_map(|view| &view.conditions).any(Condition::is_problem);
+    let are_served =
+        services.is_some_and(|all| !all.iter().flat_map(|view| &view.conditions).any(Condition::is_problem));
     let members = answer.then(|| good(format!("all {} members answer", members.len())));
     members.into_iter().chain(are_served.then(|| good("every service is served as specified")))
 }

@@ -194,6 +194,10 @@ fn a_single_node_without_its_table_keeps_serving_and_asks_for_a_backup() {
     node.up(None);
     await_facts(node, "shoal backup mesh restore", true);
     await_only_answers(&mesh, "marker0");
+    assert!(node.shoal(["service", "ls"]).run().expect_failure().stderr.contains("table is damaged"));
+    assert!(node.shoal(["mesh", "doctor"]).run().stdout.contains("shoal backup mesh restore"));
+    let _ = node.shoal(["network", "ls"]).ok();
+    let _ = node.shoal(["backup", "mesh", "restore", "--dry-run"]).arg(&backup).ok();
     let _ = node.shoal(["backup", "mesh", "restore"]).arg(&backup).ok();
     await_facts(node, "repaired_ms", true);
 }

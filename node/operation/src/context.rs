@@ -8,6 +8,7 @@ use base::poll::{self, Attempts};
 use base::tables::history::Histories;
 use client::endpoint::Endpoint;
 use client::permission::{self, Permission};
+use client::request::{ConfigList, JobList, SecretList, ServiceList, StackList, TaskKeep};
 use client::{Problem, ProblemKind, Request};
 use cluster::locks::Locks;
 use cluster::{End, Handle, Startup};
@@ -37,8 +38,19 @@ const VISIBLE_WITHIN: Duration = Duration::from_secs(1);
 const VISIBLE_POLL: Duration = Duration::from_millis(5);
 /// The objects that refer to each other, as the paths of the API name them.
 const LINKED_OBJECTS: [&str; 7] = ["services", "jobs", "stacks", "secrets", "configs", "networks", "projects"];
-/// Maximum time that a list or a change of these waits for the repair of the table.
+/// Maximum time that a change of these waits for the repair of the table.
 const REPAIR_WITHIN: Duration = Duration::from_secs(10);
+/// The lists that would look complete without the lost rows. That of networks is not among them,
+/// because containers without a mesh need it too.
+const WHOLE_LISTS: [&str; 5] = [
+    ServiceList::ENDPOINT.name,
+    JobList::ENDPOINT.name,
+    StackList::ENDPOINT.name,
+    SecretList::ENDPOINT.name,
+    ConfigList::ENDPOINT.name,
+];
+/// Maximum time that these wait. Some callers poll them between other work.
+const LIST_WITHIN: Duration = Duration::from_secs(1);
 const REPAIR_POLL: Duration = Duration::from_millis(100);
 
 /// An operation that needs a running node. `C` is the context of the feature that implements it.
@@ -304,16 +316,16 @@ impl Context {
     }
 
     /// Waits for the repair of a damaged table, if `endpoint` lists or changes objects that others
-    /// may use. It would overlook the rows that are lost.
+    /// may use. Such a request would overlook the rows that are lost.
     pub(crate) async fn await_repair(&self, endpoint: &Endpoint) -> Result<(), Problem> {
-        let mut segments = endpoint.path.split('/').skip(2);
-        let objects = segments.next().unwrap_or_default();
-        let reads_one = endpoint.method == "GET" && segments.next().is_some();
-        let is_renewal = endpoint.name == client::request::TaskKeep::ENDPOINT.name;
-        if reads_one || is_renewal || !LINKED_OBJECTS.contains(&objects) {
-            return Ok(());
-        }
-        let mut attempts = Attempts::within(REPAIR_WITHIN, REPAIR_POLL);
+        let objects = endpoint.path.split('/').nth(2).unwrap_or_default();
+        let is_renewal = endpoint.name == TaskKeep::ENDPOINT.name;
+        let patience = match endpoint.method {
+            "GET" if WHOLE_LISTS.contains(&endpoint.name) => LIST_WITHIN,
+            method if method != "GET" && !is_renewal && LINKED_OBJECTS.contains(&objects) => REPAIR_WITHIN,
+            _ => return Ok(()),
+        };
+        let mut attempts = Attempts::within(patience, REPAIR_POLL);
         while attempts.next().await {
             let store = self.mesh.store_status().await?;
             if !store.is_incomplete {

@@ -155,10 +155,11 @@ fn restore_from_file(client: &Client, file: &Path, flags: &Restore) -> Result<Ex
     planned.iter().for_each(|entry| println!("{}: would be restored", text::words::printable(entry)));
     println!("{} rows {}", done.count.unwrap_or(0), if dry_run { "would be written" } else { "written" });
     warnings.iter().chain(&waiting).for_each(|line| eprintln!("WARNING: {line}"));
-    for (kind, FileView { name, .. }) in stored(client)?.into_iter().filter(|(_, view)| !view.has_key && !dry_run) {
+    failures.iter().for_each(|line| eprintln!("shoal: {line}"));
+    let files = if dry_run { Vec::new() } else { stored(client)? };
+    for (kind, FileView { name, .. }) in files.into_iter().filter(|(_, view)| !view.has_key) {
         eprintln!("WARNING: this node has no key for {kind} {name}; set it again: shoal {kind} update {name} FILE");
     }
-    failures.iter().for_each(|line| eprintln!("shoal: {line}"));
     Ok(if failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
