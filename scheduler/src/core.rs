@@ -530,7 +530,7 @@ impl Core {
         let before = knowledge(self);
         self.cluster.now = now.max(self.now);
         self.dispatch(event);
-        // The answers to many queries depend on it, and time alone can change it.
+        // Many queries depend on this knowledge, which can change with time alone.
         self.cluster.version += u64::from(knowledge(self) != before);
     }
 
@@ -643,6 +643,7 @@ impl Core {
             .chain(self.steward.wakes.next())
             .chain(self.repair.paused_until.filter(|_| self.ready()).or(duties))
             .chain(self.startup.wake)
+            .chain(self.startup.listened_from.filter(|at| *at > self.now))
             .chain(self.returns.stale_until.values().copied())
             .chain(self.unnamed.wake())
             .chain(self.absences.wake())

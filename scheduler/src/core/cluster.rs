@@ -49,7 +49,7 @@ pub struct Cluster {
 
 impl Cluster {
     /// Returns a number that grows whenever a node, service, instance, rollout or volume changes,
-    /// or the result of [`Self::is_current`].
+    /// or the result of [`super::Core::knows_liveness`] or [`super::Core::is_current`].
     #[must_use]
     pub fn version(&self) -> u64 {
         self.version

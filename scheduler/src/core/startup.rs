@@ -55,7 +55,7 @@ pub(super) struct Startup {
     /// instances and route traffic.
     settled_since: Option<Ms>,
     /// Time from which this node knows the liveness of the others.
-    listened_from: Option<Ms>,
+    pub(super) listened_from: Option<Ms>,
     /// True while the table has not been compared with that of another member.
     pub(super) is_behind: bool,
     /// Time before which this node starts nothing, because its table is or was behind.
