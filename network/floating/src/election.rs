@@ -233,7 +233,7 @@ impl Election {
     }
 
     fn compete(&mut self, now: Ms, own: Own, actions: &mut Vec<Action>) {
-        // A less fit holder releases the address as soon as it hears this node, which it may never.
+        // A less fit holder releases the address when it hears this node, but it may hear nothing.
         let may_challenge = own.can_probe && own.is_holder_cut_off;
         let yields = |(peer, _): &(Heartbeat, Ms)| match peer.is_holder {
             true => !may_challenge || peer.fitness >= own.fitness,

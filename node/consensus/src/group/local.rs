@@ -234,7 +234,7 @@ impl Node {
             };
             let Some(mut turn) = self.turn().await else { continue };
             if self.voter().is_some_and(|current| Arc::ptr_eq(&current, &voter)) {
-                // It would keep the store open.
+                // This handle to the voter would keep the store open.
                 drop(voter);
                 match end {
                     End::Failed(error) => turn.fail(&error).await,

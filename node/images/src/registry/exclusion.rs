@@ -52,7 +52,7 @@ impl MeshRegistry {
         for member in members {
             let granted = tokio::select! {
                 granted = self.add_grant(member, party, &mut held) => granted,
-                () = self.gone(member, CHECK_EVERY, Duration::ZERO) => Err(io::Error::other("it is down")),
+                () = self.gone(member, CHECK_EVERY, Duration::ZERO) => Err(io::Error::other("it is down, or its disk hangs")),
             };
             if let Err(error) = granted {
                 tracing::debug!(%member, "failed to get a lock of the registry from a member: {error}");

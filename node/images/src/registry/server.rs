@@ -229,7 +229,7 @@ impl Server {
         tokio::select! {
             answer = exchange => answer,
             answer = connection => answer,
-            () = self.registry.gone(owner, CHECK_EVERY, LOST_AFTER) => Err(io::Error::other("it is down")),
+            () = self.registry.gone(owner, CHECK_EVERY, LOST_AFTER) => Err(io::Error::other("it is down, or its disk hangs")),
         }
     }
 }
