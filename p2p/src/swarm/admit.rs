@@ -210,6 +210,10 @@ impl Task {
         if let Some(why) = &self.expelled {
             return Err(format!("it admits nobody any more: {why}"));
         }
+        if self.node.damage().is_some() {
+            // The new member would copy this table, and then pass for a source of its repair.
+            return Err("it admits nobody until its damaged table is repaired".to_owned());
+        }
         let ours = self.cluster.cluster;
         if ask.cluster != ours {
             let error = admission::AdmissionError::ForeignCluster { theirs: ask.cluster, ours };

@@ -73,6 +73,19 @@ async fn three(dir: &Path) -> [Mesh; 3] {
 }
 
 #[tokio::test]
+async fn a_node_that_has_lost_its_table_admits_nobody() {
+    let dir = tempfile::tempdir().unwrap();
+    let first = config(dir.path(), "a", Intent::ResumeOrCreate);
+    let table = first.dir.join("table.redb");
+    Mesh::start(first).await.unwrap().stop().await.unwrap();
+    std::fs::remove_file(table).unwrap();
+    let a = Mesh::start(config(dir.path(), "a", Intent::Resume)).await.unwrap();
+    let token = a.token_create(token_options(), actor()).await.unwrap();
+    let refusal = Mesh::start(config(dir.path(), "b", Intent::Join(token))).await.err().unwrap();
+    assert!(refusal.to_string().contains("damaged table"), "{refusal}");
+}
+
+#[tokio::test]
 async fn three_nodes_join_converge_and_any_one_of_them_goes_on_alone() {
     let dir = tempfile::tempdir().unwrap();
     let [a, b, c] = three(dir.path()).await;
