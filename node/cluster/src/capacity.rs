@@ -158,6 +158,7 @@ pub(crate) async fn run(mut controller: Controller, mesh: Mesh, site: String, fo
             if published.as_ref().is_none_or(|(before, at)| should_publish(&means, before, at.elapsed())) {
                 match CAPACITIES.put(&mesh.id().to_string(), &means).in_site(&site).apply(&mesh).await {
                     Ok(_) => published = Some((means, Instant::now())),
+                    Err(p2p::mesh::Error::Stopped) => {}
                     // A full disk has its own condition. The next pass tries again.
                     Err(error) => {
                         let text = format!("failed to publish this host's free resources: {error}");

@@ -26,8 +26,15 @@ pub async fn announce(mesh: &Mesh, handle: &Handle, me: &NodeId, facts: &NodeFac
     let me = me.clone();
     handle.tasks.spawn("facts", async move {
         if let Err(error) = written.await {
-            journal::fault("facts", Subject::Node(&me), &format!("this node's facts were not written: {error}"));
+            report_unwritten(&me, &error);
         }
     });
     Ok(())
+}
+
+/// Records a failed write of this node's facts, unless the node is leaving or stopping.
+pub fn report_unwritten(me: &NodeId, error: &Error) {
+    if *error != Error::Stopped {
+        journal::fault("facts", Subject::Node(me), &format!("this node's facts were not written: {error}"));
+    }
 }

@@ -144,6 +144,9 @@ impl Process {
             // a task has failed and the announcement might not work.
             Some(End::Left) | None => {}
         }
+        if matches!(end, Some(End::Reboot | End::Shutdown)) {
+            disruption::await_released_leases(&self.features.members).await;
+        }
         if end.is_some() {
             // Flush the scheduler's queued writes before stopping the tasks.
             let _ = tokio::time::timeout(SETTLE_WITHIN, self.writer.settled()).await;

@@ -146,6 +146,12 @@ fn a_leave_deletes_no_file_of_a_node_that_starts() {
 }
 
 #[test]
+fn a_node_releases_its_leases_before_it_leaves() {
+    let shown = simulate("--seed 1 --nodes 3 --features classes --steps leave@0:0ms:8s,leave@1:0ms:8s");
+    assert!(shown.contains("extra-lone will be unavailable") && !shown.contains("| lease-awaited"), "{shown}");
+}
+
+#[test]
 fn a_floating_address_leaves_a_host_that_sends_but_receives_nothing() {
     simulate(&format!("--seed 1 {STANDBY},address --steps no-receiving@0:0ms:20s"));
 }

@@ -12,6 +12,7 @@ use crate::Context;
 use base::journal::{self, Subject};
 use client::view::{DepartingNode, VolumeView};
 use client::{Problem, ProblemKind, request};
+use cluster::locks::Consistency;
 use cluster::worker_calls;
 use features::Vote;
 use operation::{Call, Operation as _, losses};
@@ -30,6 +31,9 @@ const COMMAND_WAITS: Duration = Duration::from_secs(1_800);
 /// Maximum time that a host's shutdown waits for volumes to move. Passing the vote on takes up to
 /// 15 s more, and systemd kills the node after 90 s.
 const SHUTDOWN_WAITS: Duration = Duration::from_secs(50);
+/// Maximum time that a departure waits for the release of its leases, and the pause between reads.
+const RELEASED_WITHIN: Duration = Duration::from_secs(3);
+const RELEASE_POLL: Duration = Duration::from_millis(50);
 /// Maximum number of unused volumes that a warning names. A host can have thousands.
 const NAMED_MAX: usize = 10;
 
@@ -201,14 +205,33 @@ pub(super) async fn effects(
     excluded: BTreeSet<NodeId>,
 ) -> Result<Vec<Effect>, Problem> {
     let addresses = traffic::network::rows::addresses(&context.mesh).await?;
+    let is_incomplete = context.mesh.store_status().await?.is_incomplete;
     let node = node.clone();
     let targets = targets.clone();
     let query = move |core: &Core, _| {
         let mut effects = core.departure_effects(&node, departure, &targets, &excluded);
+        if is_incomplete {
+            let text = "this node's table is damaged, so further services and volumes may be affected";
+            effects.push(Effect::new(EffectKind::Warning, SubjectType::Node.named(&core.name_of(&node)), text));
+        }
         effects.extend(addresses.iter().filter_map(|it| features::address(core, it, &node, departure, &excluded)));
         effects
     };
     context.query(query).await
+}
+
+/// Waits a moment until the ended replicas of this node have released their leases. Their
+/// successors would otherwise wait until those run out.
+pub async fn await_released_leases(context: &Context) {
+    let id = NodeId::new(context.id());
+    let Ok(name) = context.query(move |core, _| core.name_of(&id)).await else { return };
+    let has_lease = |state: &locks::State| {
+        state.locks().any(|(lock, held)| lock.kind == locks::LockKind::Service && held.claim.node == name)
+    };
+    let is_done = || async { !context.locks.read(Consistency::Linearizable, has_lease).await.unwrap_or(false) };
+    if !context.locks.voters().is_empty() {
+        let _ = tokio::time::timeout(RELEASED_WITHIN, base::poll::until(RELEASE_POLL, is_done)).await;
+    }
 }
 
 /// Returns the volumes that a running node lists. Those of global services have no record.

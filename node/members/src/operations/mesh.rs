@@ -225,6 +225,7 @@ async fn leave_now(context: &Context, plan: &mut Plan, actor: p2p::mesh::Actor) 
     // the node from leaving.
     let emptied = cluster::absence::empty(&context.handle, NodeId::new(context.id()));
     let _ = tokio::time::timeout(RETIRE_WITHIN, emptied).await;
+    disruption::await_released_leases(context).await;
     let leave = async {
         plan.check_arrivals(context).await?;
         plan.record_losses(context).await?;

@@ -804,7 +804,7 @@ fn publish_facts(context: &Context, published: &watch::Sender<NodeFacts>) {
         };
         let mut attempts = Attempts::unlimited(POLL_EVERY);
         while let Err(error) = change_facts(&mesh, change).await {
-            journal::fault("facts", Subject::Node(&me), &format!("this node's facts were not written: {error}"));
+            cluster::facts::report_unwritten(&me, &error);
             if !attempts.again().await || latest.has_changed().unwrap_or(true) {
                 break;
             }

@@ -524,7 +524,7 @@ impl Task {
             // Write the newest facts, because these tasks may run in any order.
             let newest = || edge.state().map(|state| state.plan.facts.clone()).unwrap_or_default();
             if let Err(error) = change_facts(&mesh, |own| own.proxy = newest()).await {
-                journal::fault("facts", Subject::Node(&me), &format!("this node's facts were not written: {error}"));
+                cluster::facts::report_unwritten(&me, &error);
             }
         });
     }
