@@ -38,6 +38,7 @@ pub(crate) struct Add {
 }
 
 pub(crate) fn add(client: &Client, Add { ip, service, constraint, hook }: Add) -> Result<(), Error> {
+    let has_hook = hook.is_some();
     let body = FloatingAddress { service, constraints: constraint, hook, ..FloatingAddress::new(ip) };
     let mut holders = client.call(&request::AddressAdd { body })?.holders;
     let deadline = Instant::now() + HELD_WITHIN;
@@ -51,6 +52,9 @@ pub(crate) fn add(client: &Client, Add { ip, service, constraint, hook }: Add) -
         warn(&[format!("no node holds {ip} yet; see `shoal address ls` and `shoal mesh doctor`")]);
     } else {
         println!("{ip} is held by {}", holders.join(", "));
+        if has_hook {
+            warn(&["the hook may still be running; `shoal mesh doctor` reports its failure".to_owned()]);
+        }
     }
     Ok(())
 }
