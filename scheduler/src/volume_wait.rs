@@ -214,7 +214,9 @@ impl VolumeWait {
                 "choose one with `shoal service update --constraint-add node.name==NODE {service}`, or remove the \
                  others with `shoal volume rm NODE:{volume}`"
             ),
-            VolumeCause::TableIncomplete => "start another member, or use `shoal backup mesh restore FILE`".to_owned(),
+            VolumeCause::TableIncomplete => {
+                "start a stopped member, or use `shoal backup mesh restore FILE`".to_owned()
+            }
             VolumeCause::UpdatePending => {
                 format!(
                     "wait a moment; if `shoal service update --force-new-volume {service}` has failed, repeat it with its flags"

@@ -62,7 +62,12 @@ pub(crate) fn run(client: &Client, args: &Status) -> Result<ExitCode, Error> {
     problems.retain(Condition::is_problem);
     // In a large outage, the fix for a service must not be below the first screen.
     problems.sort_by_key(|problem| problem.affects.is_empty());
-    let document = Document { problems, report: client.call(&request::RiskList)? };
+    let report = client.call(&request::RiskList);
+    if report.is_err() && matches!(args.output, Form::Table) {
+        // One of the problems may be the reason.
+        problem_lines(&problems, usize::MAX).iter().for_each(|line| println!("{}", printable(line)));
+    }
+    let document = Document { problems, report: report? };
     let mut open = document.report.risks.iter().filter(|risk| risk.accepted.is_none());
     match args.output {
         Form::Table => document.lines(args.all).iter().for_each(|line| println!("{}", printable(line))),
@@ -104,14 +109,7 @@ impl Document {
     /// Returns the text for people. Without `all`, its length does not grow with the mesh.
     fn lines(&self, all: bool) -> Vec<String> {
         let limit = if all { usize::MAX } else { SHOWN_MAX };
-        let mut lines = vec![heading(self.problems.len(), "problem")];
-        for problem in self.problems.iter().take(limit) {
-            let others = Vec::from_iter(problem.affects.iter().filter(|name| **name != problem.subject.name).cloned());
-            let others = listed(others.into_iter(), limit);
-            let also = if others.is_empty() { others } else { format!(" (affects {others})") };
-            lines.extend([format!("  {}{also}", conditions::line(problem)), format!("    fix: {}", problem.remedy)]);
-        }
-        lines.extend(more(self.problems.len(), limit));
+        let mut lines = problem_lines(&self.problems, limit);
 
         let (accepted, open): (Vec<&Risk>, Vec<&Risk>) = self.report.risks.iter().partition(|it| it.accepted.is_some());
         let note = if accepted.is_empty() { String::new() } else { format!(" ({} accepted)", accepted.len()) };
@@ -131,6 +129,18 @@ impl Document {
         lines.extend(costs(&self.report.failures, limit));
         lines
     }
+}
+
+fn problem_lines(problems: &[Condition], limit: usize) -> Vec<String> {
+    let mut lines = vec![heading(problems.len(), "problem")];
+    for problem in problems.iter().take(limit) {
+        let others = Vec::from_iter(problem.affects.iter().filter(|name| **name != problem.subject.name).cloned());
+        let others = listed(others.into_iter(), limit);
+        let also = if others.is_empty() { others } else { format!(" (affects {others})") };
+        lines.extend([format!("  {}{also}", conditions::line(problem)), format!("    fix: {}", problem.remedy)]);
+    }
+    lines.extend(more(problems.len(), limit));
+    lines
 }
 
 fn heading(count: usize, noun: &str) -> String {

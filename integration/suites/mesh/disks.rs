@@ -194,8 +194,18 @@ fn a_single_node_without_its_table_keeps_serving_and_asks_for_a_backup() {
     node.up(None);
     await_facts(node, "shoal backup mesh restore", true);
     await_only_answers(&mesh, "marker0");
-    assert!(node.shoal(["service", "ls"]).run().expect_failure().stderr.contains("table is damaged"));
-    assert!(node.shoal(["mesh", "doctor"]).run().stdout.contains("shoal backup mesh restore"));
+    let overwrite = format!("backup mesh create {}", backup.display());
+    let refused = ["service ls", "service ps web", "address ls", "backup key", "mesh token create", &overwrite];
+    for running in refused.map(|line| node.shoal(line.split(' '))).map(|it| std::thread::spawn(move || it.run())) {
+        let refusal = running.join().expect("the command ends").expect_failure().stderr;
+        assert!(refusal.contains("table is damaged"), "{refusal}");
+    }
+    for (line, text) in [("mesh doctor", "was missing"), ("status", "was missing"), ("mesh down --dry-run", "damaged")]
+    {
+        let outcome = node.shoal(line.split(' ')).run();
+        assert!(outcome.stdout.contains(text), "{line}: {outcome:?}");
+    }
+    let _ = node.shoal(["backup", "mesh", "create", "--force", "-"]).ok();
     let _ = node.shoal(["network", "ls"]).ok();
     let _ = node.shoal(["backup", "mesh", "restore", "--dry-run"]).arg(&backup).ok();
     let _ = node.shoal(["backup", "mesh", "restore"]).arg(&backup).ok();

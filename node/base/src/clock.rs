@@ -31,6 +31,12 @@ impl Clock {
         kernel::time::now_ms()
     }
 
+    /// Returns the time since the start of the clock.
+    #[must_use]
+    pub fn uptime(&self) -> std::time::Duration {
+        self.began.elapsed()
+    }
+
     /// Returns the monotonic time, for measuring intervals on this host.
     #[must_use]
     pub fn now(&self) -> Ms {

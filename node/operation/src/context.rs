@@ -8,7 +8,6 @@ use base::poll::{self, Attempts};
 use base::tables::history::Histories;
 use client::endpoint::Endpoint;
 use client::permission::{self, Permission};
-use client::request::{ConfigList, JobList, SecretList, ServiceList, StackList, TaskKeep};
 use client::{Problem, ProblemKind, Request};
 use cluster::locks::Locks;
 use cluster::{End, Handle, Startup};
@@ -36,21 +35,34 @@ const WRITE_WAIT_MS: u64 = 10_000;
 /// write. The effect never appears if another write has replaced it.
 const VISIBLE_WITHIN: Duration = Duration::from_secs(1);
 const VISIBLE_POLL: Duration = Duration::from_millis(5);
-/// The objects that refer to each other, as the paths of the API name them.
-const LINKED_OBJECTS: [&str; 7] = ["services", "jobs", "stacks", "secrets", "configs", "networks", "projects"];
-/// Maximum time that a change of these waits for the repair of the table.
-const REPAIR_WITHIN: Duration = Duration::from_secs(10);
-/// The lists that would look complete without the lost rows. That of networks is not among them,
-/// because containers without a mesh need it too.
-const WHOLE_LISTS: [&str; 5] = [
-    ServiceList::ENDPOINT.name,
-    JobList::ENDPOINT.name,
-    StackList::ENDPOINT.name,
-    SecretList::ENDPOINT.name,
-    ConfigList::ENDPOINT.name,
+/// The paths below `/v1/` whose requests would take the rows that a damaged table has lost for
+/// absent. The others serve the diagnosis and the repair, or the containers of the host.
+const NEED_ALL_ROWS: &[&str] = &[
+    "addresses",
+    "alert-receivers",
+    "alert-rules",
+    "backup/repository",
+    "certificates",
+    "configs",
+    "forwards",
+    "http-routes",
+    "instances",
+    "jobs",
+    "kv",
+    "mirrors",
+    "quotas",
+    "risks",
+    "secrets",
+    "services",
+    "stacks",
+    "tokens",
+    "volume-backups/key",
 ];
-/// Maximum time that these wait. Some callers poll them between other work.
-const LIST_WITHIN: Duration = Duration::from_secs(1);
+/// The further paths whose changes would.
+const CHANGES_NEED_ALL_ROWS: &[&str] = &["networks", "projects"];
+/// These requests wait for the repair until this time after the node's start. A member that runs
+/// has repaired the table by then.
+const REPAIR_WITHIN: Duration = Duration::from_secs(10);
 const REPAIR_POLL: Duration = Duration::from_millis(100);
 
 /// An operation that needs a running node. `C` is the context of the feature that implements it.
@@ -315,17 +327,16 @@ impl Context {
         Ok(())
     }
 
-    /// Waits for the repair of a damaged table, if `endpoint` lists or changes objects that others
-    /// may use. Such a request would overlook the rows that are lost.
+    /// Waits for the repair of a damaged table, if `endpoint` would overlook the lost rows.
     pub(crate) async fn await_repair(&self, endpoint: &Endpoint) -> Result<(), Problem> {
-        let objects = endpoint.path.split('/').nth(2).unwrap_or_default();
-        let is_renewal = endpoint.name == TaskKeep::ENDPOINT.name;
-        let patience = match endpoint.method {
-            "GET" if WHOLE_LISTS.contains(&endpoint.name) => LIST_WITHIN,
-            method if method != "GET" && !is_renewal && LINKED_OBJECTS.contains(&objects) => REPAIR_WITHIN,
-            _ => return Ok(()),
-        };
-        let mut attempts = Attempts::within(patience, REPAIR_POLL);
+        let is_below =
+            |paths: &[&str]| paths.iter().any(|path| endpoint.path.trim_start_matches("/v1/").starts_with(path));
+        let is_read = endpoint.method == "GET";
+        let is_renewal = endpoint.name == client::request::TaskKeep::ENDPOINT.name;
+        if is_renewal || !(is_below(NEED_ALL_ROWS) || !is_read && is_below(CHANGES_NEED_ALL_ROWS)) {
+            return Ok(());
+        }
+        let mut attempts = Attempts::within(REPAIR_WITHIN.saturating_sub(self.clock.uptime()), REPAIR_POLL);
         while attempts.next().await {
             let store = self.mesh.store_status().await?;
             if !store.is_incomplete {
@@ -336,8 +347,8 @@ impl Context {
             }
         }
         Err(Problem::refused(
-            "this node's table is damaged, and no member has repaired it; start another member, or restore a \
-             backup: shoal backup mesh restore FILE",
+            "this node's table is damaged, and no member has repaired it; start a stopped member, or restore a \
+             backup: shoal backup mesh restore FILE, or --from REPOSITORY --key-file FILE",
         ))
     }
 

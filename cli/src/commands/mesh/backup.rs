@@ -34,6 +34,9 @@ pub(crate) struct Backup {
     /// Repository to write: a folder of this host, s3:URL/BUCKET[/PREFIX] or mesh
     #[arg(long, value_name = "TARGET", value_parser = target, conflicts_with_all = ["file", "passphrase_file", "without_keys"])]
     to: Option<BackupTarget>,
+    /// Write the file although this node's table is damaged and lacks rows
+    #[arg(long, conflicts_with = "to")]
+    force: bool,
     #[command(flatten)]
     keys: FileKeys,
 }
@@ -80,7 +83,7 @@ struct FileKeys {
 
 pub(crate) fn backup(client: &Client, args: &Backup) -> Result<ExitCode, Error> {
     match &args.file {
-        Some(file) => backup_to_file(client, file, &args.keys).map(|()| ExitCode::SUCCESS),
+        Some(file) => backup_to_file(client, file, &args.keys, args.force).map(|()| ExitCode::SUCCESS),
         None => repository::backup(client, args.to.as_ref().expect("clap requires a file or a target")),
     }
 }
@@ -92,7 +95,7 @@ pub(crate) fn restore(client: &Client, args: &Restore) -> Result<ExitCode, Error
     }
 }
 
-fn backup_to_file(client: &Client, file: &Path, args: &FileKeys) -> Result<(), Error> {
+fn backup_to_file(client: &Client, file: &Path, args: &FileKeys, force: bool) -> Result<(), Error> {
     let passphrase = match &args.passphrase_file {
         Some(file) => Some(read_passphrase(file)?),
         None if args.without_keys || !has_encrypted_values(client)? => None,
@@ -103,6 +106,10 @@ fn backup_to_file(client: &Client, file: &Path, args: &FileKeys) -> Result<(), E
         None => client.call(&request::Backup)?,
     };
     let document: Map<String, Value> = serde_json::from_slice(&bytes).unwrap_or_default();
+    if document.contains_key(client::view::BACKUP_IS_INCOMPLETE) && !force {
+        return Err(Error::new("this node's table is damaged, so the backup would lack rows; nothing was written")
+            .hint("back up on another member; to save the rows that are left, pass --force and a new file"));
+    }
     if let Some(reason) = document.get(client::view::BACKUP_LACKS_CONSISTENT_KEYS).and_then(Value::as_str) {
         eprintln!("WARNING: the backup lacks the consistent keys: {}", text::words::printable(reason));
     }

@@ -11,6 +11,8 @@ pub const BACKUP_KEYS: &str = "secret_keys";
 pub const BACKUP_LEFT_OUT: &str = "left_out";
 /// The field that a backup without keys has if the mesh may delete the keys that it needs.
 pub const BACKUP_KEYS_MAY_EXPIRE: &str = "keys_may_expire";
+/// The field that a backup has if its node's table is damaged.
+pub const BACKUP_IS_INCOMPLETE: &str = "is_incomplete";
 
 /// A secret or config, without its value.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]

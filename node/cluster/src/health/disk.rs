@@ -73,7 +73,7 @@ impl Monitor {
             };
             let message = format!(
                 "{}; the containers keep running until another member sends the lost rows. If there is none, run \
-                 `shoal backup mesh restore FILE`; to accept the loss, restore a backup made now",
+                 `shoal backup mesh restore FILE`; to accept the loss, restore a backup made now with --force",
                 describe(damage, folder)
             );
             TableRepair { damage, message, since_ms: clock.unix_ms(), repaired_ms: None }

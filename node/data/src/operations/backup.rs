@@ -15,7 +15,7 @@ use ::services::operations::{quotas, services, stacks};
 use access::directory::Directory;
 use base::journal::{self, Subject};
 use base::tables::shared::{ACCOUNTS, ROLLOUTS, SERVICES, STACKS, VOLUME_HOMES};
-use client::view::{BACKUP_KEYS, BACKUP_KEYS_MAY_EXPIRE, BackupAsk, Done, Restored};
+use client::view::{BACKUP_IS_INCOMPLETE, BACKUP_KEYS, BACKUP_KEYS_MAY_EXPIRE, BackupAsk, Done, Restored};
 use client::{Binary, Problem, request};
 use members::operations::lock_group;
 use newer::Present;
@@ -101,12 +101,11 @@ fn checksum(document: &Map<String, Value>) -> Value {
     hasher.finalize().to_hex().as_str().into()
 }
 
-/// Adds the keys and the checksum to a document.
-fn seal(document: &[u8], keys: Option<LockedKeys>, keys_may_expire: bool) -> Vec<u8> {
+/// Adds the keys, the checksum and those of the fields `flags` that are true to a document.
+fn seal(document: &[u8], keys: Option<LockedKeys>, flags: &[(&str, bool)]) -> Vec<u8> {
     let mut document: Map<String, Value> = serde_json::from_slice(document).expect("a backup is JSON");
-    if keys_may_expire {
-        document.insert(BACKUP_KEYS_MAY_EXPIRE.to_owned(), Value::Bool(true));
-    }
+    document
+        .extend(flags.iter().filter(|(_, is_set)| *is_set).map(|(name, _)| ((*name).to_owned(), Value::Bool(true))));
     let sum = checksum(&document);
     document.insert(CHECKSUM.to_owned(), sum);
     document.extend(keys.map(|keys| (BACKUP_KEYS.to_owned(), serde_json::json!(keys))));
@@ -137,9 +136,11 @@ impl Saved {
 impl Operation<Context> for request::Backup {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Binary, Problem> {
         context.audit(call, "download a backup").await?;
+        let is_incomplete = context.mesh.store_status().await?.is_incomplete;
         let document = lock_group::add_to_backup(&context.members, context.mesh.backup().await?).await?;
         let are_kept = context.secrets().keep_keys().await?;
-        host::spawn_blocking(move || Binary(seal(&document, None, !are_kept))).await.map_err(|_| Problem::ending())
+        let flags = [(BACKUP_IS_INCOMPLETE, is_incomplete), (BACKUP_KEYS_MAY_EXPIRE, !are_kept)];
+        host::spawn_blocking(move || Binary(seal(&document, None, &flags))).await.map_err(|_| Problem::ending())
     }
 }
 
@@ -147,11 +148,12 @@ impl Operation<Context> for request::BackupWithKeys {
     async fn run(self, context: &Arc<Context>, call: &Call) -> Result<Binary, Problem> {
         context.audit(call, "download a backup with the keys for secrets").await?;
         let BackupAsk { passphrase } = self.body;
+        let flags = [(BACKUP_IS_INCOMPLETE, context.mesh.store_status().await?.is_incomplete)];
         // Back up the tables before exporting the encryption keys. In the opposite order, a secret
         // written in between could be in the backup without its key.
         let document = lock_group::add_to_backup(&context.members, context.mesh.backup().await?).await?;
         let keys = context.secrets().export_keys(passphrase).await?;
-        let sealed = host::spawn_blocking(move || seal(&document, Some(keys), false));
+        let sealed = host::spawn_blocking(move || seal(&document, Some(keys), &flags));
         let document = sealed.await.map_err(|_| Problem::ending())?;
         let text = format!("{} made a backup that includes the keys for secrets", call.actor.who);
         journal::note("backup", Subject::Node(&context.mesh.id().to_string()), &text);
@@ -552,8 +554,8 @@ mod tests {
             "consistent_keys": [{"key": "colour", "value": "Ymx1ZQ==", "flags": 0}],
         });
         let plain = plain.to_string();
-        let sealed = String::from_utf8(seal(plain.as_bytes(), None, false)).unwrap();
-        let warned = String::from_utf8(seal(plain.as_bytes(), None, true)).unwrap();
+        let sealed = String::from_utf8(seal(plain.as_bytes(), None, &[(BACKUP_KEYS_MAY_EXPIRE, false)])).unwrap();
+        let warned = String::from_utf8(seal(plain.as_bytes(), None, &[(BACKUP_KEYS_MAY_EXPIRE, true)])).unwrap();
         assert!(warned.contains(BACKUP_KEYS_MAY_EXPIRE) && !sealed.contains(BACKUP_KEYS_MAY_EXPIRE));
         assert!(Saved::parse(warned.as_bytes()).is_ok());
         let refusal = |text: &str| Saved::parse(text.as_bytes()).err().map(|problem| problem.detail);

@@ -66,7 +66,7 @@ async fn a_removed_secret_is_named_when_it_returns() {
     let body = bench.call(request::Backup).await.unwrap();
     bench.call(request::SecretRemove { name: "key".to_owned(), dry_run: false }).await.unwrap();
     let warnings = bench.call(restore(body)).await.unwrap().warnings;
-    assert!(warnings.iter().any(|line| line.contains("were removed") && line.ends_with(": key")), "{warnings:?}");
+    assert!(warnings.iter().any(|line| line.contains("gets them back") && line.ends_with(": key")), "{warnings:?}");
 }
 
 #[tokio::test]

@@ -112,7 +112,7 @@ fn table_repair(node: &Node) -> Option<Condition> {
             .remedy(&format!("the table is repaired; check the disk of {} (dmesg)", node.name())),
         None => condition
             .severity(Severity::Unknown)
-            .remedy("start another member, or restore a backup: shoal backup mesh restore FILE"),
+            .remedy("start a stopped member, or restore a backup: shoal backup mesh restore FILE"),
     })
 }
 
