@@ -362,9 +362,9 @@ impl Core {
                 row.ran_ms = own.running_since.map_or(row.ran_ms, |since| now - since);
                 row.exit_code = code;
                 // A job's task may exit with code 0 after it was marked for stopping, but before
-                // the stop signal is due. Count it as completed and not as shut down, because it
+                // the stop signal is sent. Count it as completed and not as shut down, because it
                 // finished its work.
-                let in_time = is_task && code == Some(0) && own.stop_at.is_some_and(|at| at > now);
+                let in_time = is_task && code == Some(0) && own.stop_at.is_some_and(|at| at > now || !own.stop_sent);
                 let ordered = row.phase == Phase::Stopping && !in_time;
                 let failing = own.failing.take();
                 row.phase = match (&failing, ordered, code) {
@@ -496,10 +496,11 @@ impl Core {
         }
         match row.phase {
             Phase::Stopping => {
-                let at = *own.stop_at.get_or_insert(now);
                 if own.stop_sent || !listed {
                     return;
                 }
+                // Without a time, an earlier node process has ordered the stop.
+                let at = own.stop_at.unwrap_or(now);
                 if at > now {
                     self.duties.wake_own(at);
                     return;

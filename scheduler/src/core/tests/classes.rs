@@ -113,9 +113,12 @@ fn a_task_that_has_finished_on_a_frozen_node_counts_although_its_lease_has_ended
     grant(&mut sim, &Earlier::default());
     let core = sim.cores[0].as_mut().unwrap();
     let id = core.instances().find(|row| !row.phase.ended()).unwrap().id.clone();
+    core.cluster.instances.get_mut(&id).unwrap().health = container::HealthStatus::Starting;
     core.handle(sim.now, Event::Lease(id.clone(), News::Lost));
+    while core.poll_action().is_some() {}
+    // The signal is overdue by then, but has not been sent.
     let seen = Observed::Ended { code: Some(0), message: String::new() };
-    core.handle(sim.now + 1, Event::Container { id: id.clone(), seen });
+    core.handle(sim.now + 5_000, Event::Container { id: id.clone(), seen });
     assert_eq!(core.instance(&id).unwrap().phase, Phase::Complete);
 }
 

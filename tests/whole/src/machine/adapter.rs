@@ -33,6 +33,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use testnode::idle::Idle;
 
+/// The time that a node needs to learn of the end of a container.
+const INSTANT: Duration = Duration::from_millis(10);
+
 /// Implements methods by calling those of a field.
 macro_rules! delegate {
     ($field:ident: $($name:ident($($argument:ident: $type:ty),* $(,)?) $(-> $result:ty)?;)*) => {
@@ -210,7 +213,15 @@ impl Containers for Adapter {
 
     fn stop(&self, container: &str, grace_ms: u64) -> Result<(), HostError> {
         // A job that is told to stop does not finish.
-        self.machine.change(|state| state.containers.get_mut(container).into_iter().for_each(|it| it.is_job = false));
+        self.machine.change(|state| {
+            let Some(stopped) = state.containers.get_mut(container) else { return };
+            stopped.is_job = false;
+            // No node can tell a success in the instant of the signal from an orderly stop.
+            let mut records = locked(&self.machine.records);
+            if grace_ms > 0 && records.ends.get(&stopped.instance).is_some_and(|end| since_boot() < *end + INSTANT) {
+                records.successes.remove(&stopped.instance);
+            }
+        });
         std::thread::sleep(Duration::from_millis(grace_ms).min(START_TIME / 4));
         self.machine.end(container, 0);
         Ok(())
