@@ -6,6 +6,7 @@ mod catalog;
 mod deploy;
 mod engine;
 mod figure;
+mod fleet;
 mod image;
 mod measured;
 mod mesh;
@@ -34,6 +35,7 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         Some("engine") => engine::run(&args[1..]),
         Some("compose" | "api" | "build") => engine::run(args),
         Some("mesh") => mesh::run(&args[1..]),
+        Some("fleet") => fleet::run(&args[1..]),
         Some("mirror") => mirror::run(&args[1..]),
         Some("transfer") => transfer::run(&args[1..]),
         Some("deploy") => deploy::run(&args[1..]),
@@ -46,7 +48,7 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         Some("projects") => projects::run(&args[1..]),
         Some("catalog") => catalog::run(&args[1..]),
         _ => Err("bench takes one of: runtime image engine compose api build mesh proxy observe network services \
-                  wake catalog volumes mirror transfer deploy projects"
+                  fleet wake catalog volumes mirror transfer deploy projects"
             .into()),
     }
 }

@@ -31,11 +31,12 @@ const HELP: &str = "cargo xtask COMMAND
   ci [--quick | --changed [COMMIT]]  the steps of ./check after its set-up; see ./check --help
   demo [--keep]         run the demo
   bench NAME [--json F] runtime | image | engine | compose | api | build | mesh | proxy | observe | network |
-                        services | wake | catalog | volumes | mirror | transfer | projects, against other tools
+                        services | fleet | wake | catalog | volumes | mirror | transfer | projects, against other tools
+                        (fleet: --nodes N, a multiple of ten up to 250)
                         (volumes: --only move|backup, --megabytes N, --rounds N)
                         (runtime: --view v1|v2|vm, --vm adds a virtual machine, --build-youki)
                         (engine run|ps|data and image pull|mount|unpack|serve run one part;
-                        SHOAL_BASELINE=DIR adds an older build to runtime, engine, observe and services)
+                        SHOAL_BASELINE=DIR adds an older build to runtime, engine, observe, services and fleet)
                         (build --only CASE,… and transfer --only CASE/PRODUCER run some cases)
                         (observe cpu|memory|disk|search|queries runs one part; --quick shrinks the load)
                         (proxy cpu|latency|memory|restart runs one part)

@@ -115,7 +115,7 @@ fn measure_peer<T>(peer: Option<&Contender>, measure: impl Fn(&Contender) -> Res
 }
 
 /// Records a comparison, or shoal's value alone if the peer has none.
-fn compare(
+pub(super) fn compare(
     figures: &mut Figures,
     name: &str,
     unit: &'static str,

@@ -74,7 +74,7 @@ pub(crate) fn until(within: Duration, mut done: impl FnMut() -> bool) -> bool {
 
 impl Rig {
     /// Creates the router and the hosts.
-    pub(super) fn new(count: usize) -> Result<Self> {
+    pub(crate) fn new(count: usize) -> Result<Self> {
         let rig = Self::unaddressed(count)?;
         let switch = &rig.switch;
         // Connect the hosts through a router instead of a bridge. On a bridge, 50 hosts would need
@@ -159,11 +159,11 @@ impl Rig {
         output("ip", &["netns", "exec", &self.switch, "sh", "-c", script, &folder, &ms.to_string()]).map(drop)
     }
 
-    /// Cuts the power of the host with the index `at`. The link goes first, so that no other host
+    /// Cuts the power of the hosts with these indexes. The links go first, so that no other host
     /// hears of closed sockets.
-    pub(crate) fn power_off(&self, at: usize) -> Result<()> {
-        ip(&format!("-n {} link set p{} down", self.switch, at + 1))?;
-        end(&self.nodes[at].netns);
+    pub(crate) fn power_off(&self, hosts: &[usize]) -> Result<()> {
+        hosts.iter().try_for_each(|at| ip(&format!("-n {} link set p{} down", self.switch, at + 1)).map(drop))?;
+        hosts.iter().for_each(|at| end(&self.nodes[*at].netns));
         Ok(())
     }
 
@@ -355,7 +355,7 @@ impl Node {
     }
 
     /// Sends the node's process a signal, if it runs.
-    pub(super) fn signal(&self, signal: Signal) {
+    pub(crate) fn signal(&self, signal: Signal) {
         if let Some(pid) = self.agent() {
             let _ = kill(Pid::from_raw(pid), signal);
         }

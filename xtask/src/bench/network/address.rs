@@ -137,7 +137,7 @@ impl Setup {
         scope(|scope| {
             let clients = ADDRESSES.map(|address| scope.spawn(move || self.longest_gap(address)));
             sleep(BEFORE);
-            self.lan.rig.power_off(self.holder)?;
+            self.lan.rig.power_off(&[self.holder])?;
             let [ours, default, tuned] = clients.map(join);
             Ok([ours?, default?, tuned?])
         })

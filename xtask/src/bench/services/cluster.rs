@@ -92,7 +92,7 @@ impl<'a> Cluster<'a> {
 
     /// Cuts the power of the last host.
     pub(super) fn power_off(&mut self) -> Result<()> {
-        self.rig.power_off(self.live)?;
+        self.rig.power_off(&[self.live])?;
         self.live -= 1;
         Ok(())
     }
