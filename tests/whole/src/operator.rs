@@ -191,7 +191,10 @@ impl Operator {
                 if let Some(Action::Make(mistake)) = action {
                     self.complete(mistake, host)?;
                 }
-                self.promises.record(action, number, began, code, &output);
+                // A host that has left keeps the projects as its own, so its success says nothing.
+                let is_apart =
+                    matches!(action, Some(Action::Add(_) | Action::Remove(_))) && !self.mesh.hosts[host].is_member();
+                self.promises.record(action, number, began, if is_apart { 1 } else { code }, &output);
                 if code == 0 && action == Some(Action::Down { reboots: true }) {
                     os::sync(host);
                     os::power_off(host);
