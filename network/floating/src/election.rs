@@ -118,6 +118,8 @@ pub(crate) struct Election {
     /// The first and the last time that another machine claimed the address.
     claimed: Option<(Ms, Ms)>,
     unanswered: u32,
+    /// True if the LAN may have followed the announcements of a rival.
+    has_met_rival: bool,
     announcements: Vec<Ms>,
     heartbeat_at: Ms,
     witness_at: Ms,
@@ -139,12 +141,19 @@ impl Election {
         self.claimed.is_some_and(|(first, last)| last - first >= FOREIGN_MS)
     }
 
+    /// Returns true if the sender of a new heartbeat may have held the address beside this node. A
+    /// peer that was silent may have heard this node first, and released the address already.
+    pub(crate) fn is_rival(&self, heartbeat: Heartbeat) -> bool {
+        self.is_holder() && (heartbeat.is_holder || !self.peers.contains_key(&heartbeat.rank))
+    }
+
     /// Records a peer's heartbeat. Returns true if the next tick should not wait.
     pub(crate) fn heard(&mut self, now: Ms, heartbeat: Heartbeat) -> bool {
         self.contact_at = now;
         if self.peers.len() >= PEERS_MAX && !self.peers.contains_key(&heartbeat.rank) {
             return false;
         }
+        self.has_met_rival |= self.is_rival(heartbeat);
         let was_holder = self.peers.insert(heartbeat.rank, (heartbeat, now)).is_some_and(|(old, _)| old.is_holder);
         if was_holder && !heartbeat.is_holder {
             self.released_at = Some(now);
@@ -218,8 +227,7 @@ impl Election {
             (self.renew_at, self.unanswered, self.released_at) = (None, 0, None);
             return actions.push(Action::Release);
         }
-        if rival.is_some() {
-            // The LAN may have followed the rival's announcements.
+        if std::mem::take(&mut self.has_met_rival) {
             self.announcements = ANNOUNCE_MS.map(|delay| now + delay).to_vec();
         }
         if self.renew_at.is_some_and(|at| now >= at) {
@@ -406,6 +414,15 @@ mod tests {
             })
         };
         assert_eq!([is_taken(true, true), is_taken(false, true), is_taken(true, false)], [true, false, false]);
+    }
+
+    #[test]
+    fn a_holder_announces_again_when_a_silent_peer_returns() {
+        let own = Own { rank: 3, ..Lan::new().nodes[0].own };
+        let mut election = Election::new(0, true);
+        assert!(!election.tick(50, own).contains(&Action::Announce));
+        election.heard(60, Heartbeat { token: 1, rank: 2, fitness: Fitness::Fit, is_holder: false });
+        assert!(election.tick(100, own).contains(&Action::Announce));
     }
 
     #[test]

@@ -201,10 +201,12 @@ fn receive(host: &Host, seats: &mut [Seat]) -> bool {
             .iter_mut()
             .filter(|seat| seat.address.token == heartbeat.token && seat.address.senders.contains(sender.ip()))
         {
-            is_urgent |= seat.election.heard(host.now(), heartbeat);
-            if heartbeat.is_holder && seat.election.is_holder() {
+            // A new candidate has run no hook, and a repeat could overtake its first one.
+            let is_known = !seat.heard.insert(*sender.ip());
+            if seat.election.is_rival(heartbeat) && (is_known || heartbeat.is_holder) {
                 seat.hook.repeat();
             }
+            is_urgent |= seat.election.heard(host.now(), heartbeat);
             seat.holder = if heartbeat.is_holder { Some(from) } else { seat.holder.filter(|holder| *holder != from) };
         }
     }
@@ -220,6 +222,8 @@ struct Seat {
     link_at: Ms,
     /// The host that last said that it holds the address. It may no longer be a candidate.
     holder: Option<SocketAddr>,
+    /// The hosts that have sent a heartbeat.
+    heard: BTreeSet<Ipv4Addr>,
     /// The machine that last claimed the address.
     claimant: link::Mac,
     /// The MAC addresses of the peers and of the hosts in [`Address::cut_off`] that have answered.
@@ -237,6 +241,7 @@ impl Seat {
             lan: None,
             link_at: 0,
             holder: None,
+            heard: BTreeSet::new(),
             claimant: [0; 6],
             macs: BTreeMap::new(),
             hook: Hook::default(),
@@ -250,6 +255,7 @@ impl Seat {
             self.hook.repeat();
         }
         self.macs.retain(|host, _| address.has_host(*host));
+        self.heard.retain(|host| address.senders.contains(host));
         self.address = address;
     }
 
