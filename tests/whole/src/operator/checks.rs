@@ -376,8 +376,11 @@ impl Operator {
     pub(crate) fn finish(&mut self, is_thorough: bool) -> Result<(), Failure> {
         self.mesh.log.say("--- removal");
         self.actions.clear();
-        if is_thorough {
-            self.check_quiet(&["shop_report", FIRST, SECOND, SINGLE_JOB, "standby", "backup", "notification/"])?;
+        let periodic = ["shop_report", FIRST, SECOND, SINGLE_JOB, "standby", "backup", "notification/"];
+        match is_thorough.then(|| self.check_quiet(&periodic)).transpose() {
+            // Replicas move back two minutes after the return of a node.
+            Err(failure) if failure.starts_with("not quiet") => drop(self.check_quiet(&periodic)?),
+            first => drop(first?),
         }
         if self.setup.has(Feature::Database) && locked(&self.mesh.records).acknowledged.is_empty() {
             return Err("commit lost: the database has no row".to_owned());
