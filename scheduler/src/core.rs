@@ -712,9 +712,13 @@ impl Core {
     }
 
     fn instance_changed(&mut self, row: InstanceRow) {
-        if row.node == self.me && self.cluster.instances.contains_key(&row.id) {
-            // Ignore the update. Only this node writes the records of its own instances, so the
-            // replicated table is just echoing an earlier write.
+        if let Some(own) = self.cluster.instances.get(&row.id).filter(|_| row.node == self.me) {
+            // The table usually echoes an earlier write of this node. But only a clone of this host
+            // reports the end of a container that runs here, and its row must not stay.
+            let is_seen = self.duties.own.get(&row.id).is_some_and(|local| local.seen);
+            if row.phase.ended() && !own.phase.ended() && is_seen {
+                self.actions.push_back(Action::PutInstance(own.clone()));
+            }
             return;
         }
         let row = self.withhold_if_superseded(row);

@@ -43,6 +43,15 @@ fn a_service_that_was_removed_does_not_start_while_the_network_is_late() {
 }
 
 #[test]
+fn a_node_corrects_the_row_in_which_its_clone_has_reported_the_end_of_a_replica() {
+    let (mut sim, _) = serving(2);
+    let core = sim.cores[0].as_mut().unwrap();
+    let own = core.instances().find(|row| row.node == id(0)).unwrap().clone();
+    core.handle(sim.now, Event::Instance(Box::new(InstanceRow { phase: Phase::Failed, ..own.clone() })));
+    assert!(matches!(core.poll_action(), Some(Action::PutInstance(row)) if *row == own));
+}
+
+#[test]
 fn the_version_grows_when_time_alone_makes_the_node_current() {
     let mut sim = Sim::new(2, 1);
     while !sim.cores[0].as_ref().unwrap().settled() {
