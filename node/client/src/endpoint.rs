@@ -85,6 +85,9 @@ pub struct Endpoint {
     /// True if a worker lacks the rows for an answer, and therefore refuses the request. That is
     /// the default for the endpoints that readers may call.
     pub needs_member: bool,
+    /// True if the request waits for the repair of a damaged table, because it would take the lost
+    /// rows for absent ones. False for the diagnosis, the repair, and data outside the table.
+    pub needs_all_rows: bool,
     /// True for a route of another tool's API, which accepts unknown parameters.
     pub is_foreign: bool,
 }
@@ -128,6 +131,7 @@ impl Endpoint {
             protocol: None,
             for_page: true,
             needs_member: permission.is_for_readers(),
+            needs_all_rows: true,
             is_foreign: false,
         }
     }

@@ -35,33 +35,8 @@ const WRITE_WAIT_MS: u64 = 10_000;
 /// write. The effect never appears if another write has replaced it.
 const VISIBLE_WITHIN: Duration = Duration::from_secs(1);
 const VISIBLE_POLL: Duration = Duration::from_millis(5);
-/// The paths below `/v1/` whose requests would take the rows that a damaged table has lost for
-/// absent. The others serve the diagnosis and the repair, or the containers of the host.
-const NEED_ALL_ROWS: &[&str] = &[
-    "addresses",
-    "alert-receivers",
-    "alert-rules",
-    "backup/repository",
-    "certificates",
-    "configs",
-    "forwards",
-    "http-routes",
-    "instances",
-    "jobs",
-    "kv",
-    "mirrors",
-    "quotas",
-    "risks",
-    "secrets",
-    "services",
-    "stacks",
-    "tokens",
-    "volume-backups/key",
-];
-/// The further paths whose changes would.
-const CHANGES_NEED_ALL_ROWS: &[&str] = &["networks", "projects"];
-/// These requests wait for the repair until this time after the node's start. A member that runs
-/// has repaired the table by then.
+/// Requests wait for the repair of a damaged table until this time after the node's start. A
+/// member that runs has sent the lost rows by then.
 const REPAIR_WITHIN: Duration = Duration::from_secs(10);
 const REPAIR_POLL: Duration = Duration::from_millis(100);
 
@@ -327,13 +302,9 @@ impl Context {
         Ok(())
     }
 
-    /// Waits for the repair of a damaged table, if `endpoint` would overlook the lost rows.
+    /// Waits for the repair of a damaged table, if `endpoint` needs all rows.
     pub(crate) async fn await_repair(&self, endpoint: &Endpoint) -> Result<(), Problem> {
-        let is_below =
-            |paths: &[&str]| paths.iter().any(|path| endpoint.path.trim_start_matches("/v1/").starts_with(path));
-        let is_read = endpoint.method == "GET";
-        let is_renewal = endpoint.name == client::request::TaskKeep::ENDPOINT.name;
-        if is_renewal || !(is_below(NEED_ALL_ROWS) || !is_read && is_below(CHANGES_NEED_ALL_ROWS)) {
+        if !endpoint.needs_all_rows {
             return Ok(());
         }
         let mut attempts = Attempts::within(REPAIR_WITHIN.saturating_sub(self.clock.uptime()), REPAIR_POLL);

@@ -7,7 +7,7 @@ endpoints! {
     list alert_endpoints;
 
     /// List the pending and firing alerts
-    AlertList: Viewer[*] GET "/v1/alerts" => Vec<AlertView>;
+    AlertList: Viewer[*] GET "/v1/alerts" => Vec<AlertView> where needs_all_rows: false;
 
     /// List the rule files with their rules
     RuleFileList: Reader GET "/v1/alert-rules" => Vec<RuleFileView>;

@@ -18,28 +18,28 @@ endpoints! {
     list cluster_endpoints;
 
     /// Get the status of this node and the mesh
-    Status: Viewer[*] GET "/v1/status" => StatusView where needs_member: false;
+    Status: Viewer[*] GET "/v1/status" => StatusView where needs_all_rows: false, needs_member: false;
 
     /// Check that this node is healthy
-    Health: SignedIn GET "/v1/health" => HealthView where needs_member: false;
+    Health: SignedIn GET "/v1/health" => HealthView where needs_all_rows: false, needs_member: false;
 
     /// Get the metrics of the mesh and the proxy for Prometheus
-    Metrics: Reader GET "/v1/metrics" => Text where needs_member: false;
+    Metrics: Reader GET "/v1/metrics" => Text where needs_all_rows: false, needs_member: false;
 
     /// List the root causes of all problems in the mesh
-    Conditions: Viewer[*] GET "/v1/conditions" => Vec<Condition>;
+    Conditions: Viewer[*] GET "/v1/conditions" => Vec<Condition> where needs_all_rows: false;
 
     /// List the controllers of this node with their last pass and last error
-    Controllers: Reader GET "/v1/controllers" => Vec<ControllerView> where needs_member: false;
+    Controllers: Reader GET "/v1/controllers" => Vec<ControllerView> where needs_all_rows: false, needs_member: false;
 
     /// List members with liveness and latency
-    Members: Viewer[*] GET "/v1/members" => Vec<MemberView> where needs_member: false;
+    Members: Viewer[*] GET "/v1/members" => Vec<MemberView> where needs_all_rows: false, needs_member: false;
 
     /// List the members that serve the API over TLS, with their addresses and keys
-    ApiMembers: SignedIn GET "/v1/api-members" => Vec<ApiMember> where needs_member: true;
+    ApiMembers: SignedIn GET "/v1/api-members" => Vec<ApiMember> where needs_all_rows: false, needs_member: true;
 
     /// List sites with latency and resources
-    Sites: Reader GET "/v1/sites" => Vec<SiteView> where needs_member: false;
+    Sites: Reader GET "/v1/sites" => Vec<SiteView> where needs_all_rows: false, needs_member: false;
 
     /// Evict a node permanently, after it has handed its duties over
     Evict(node): Operator DELETE "/v1/members/{node}" => DisruptionPlan, {
@@ -47,16 +47,16 @@ endpoints! {
         dry_run: bool,
         /// Accept the outages and losses in the plan; otherwise they fail the request with 422
         confirm: bool,
-    } where needs_member: true;
+    } where needs_all_rows: false, needs_member: true;
 
     /// Evict a compromised node, revoke all tokens and rotate the keys
     EvictCompromised(node): Operator POST "/v1/members/{node}/compromised" (RecoveryRequest) => Recovery, {
         /// Return the result without changing anything
         dry_run: bool,
-    } where for_page: false, example: r#"{"evict_others": true, "keep": ["n2"]}"#;
+    } where needs_all_rows: false, for_page: false, example: r#"{"evict_others": true, "keep": ["n2"]}"#;
 
     /// Replace the keys that all members share
-    RotateKeys: Operator POST "/v1/key-rotation" => KeyRotation where for_page: false;
+    RotateKeys: Operator POST "/v1/key-rotation" => KeyRotation where needs_all_rows: false, for_page: false;
 
     /// Hand this node's duties over, leave the mesh and stop the node
     Leave: Operator POST "/v1/leave" => DisruptionPlan, {
@@ -64,7 +64,7 @@ endpoints! {
         dry_run: bool,
         /// Accept the outages and losses in the plan; otherwise they fail the request with 422
         confirm: bool,
-    } where for_page: false;
+    } where needs_all_rows: false, for_page: false;
 
     /// Stop this node; it stays a member. reboot=1 moves its replicas first
     Down: Operator POST "/v1/down" => DisruptionPlan, {
@@ -74,7 +74,7 @@ endpoints! {
         dry_run: bool,
         /// Accept the outages and losses in the plan; otherwise they fail the request with 422
         confirm: bool,
-    } where for_page: false;
+    } where needs_all_rows: false, for_page: false;
 
     /// List admission tokens, without their secrets
     TokenList: Reader GET "/v1/tokens" => Vec<Value> where response: <Vec<TokenView>>::content;
@@ -112,10 +112,11 @@ endpoints! {
     };
 
     /// Download a backup of all shared rows
-    Backup: Operator GET "/v1/backup" => Binary where for_page: false, needs_member: true;
+    Backup: Operator GET "/v1/backup" => Binary where needs_all_rows: false, for_page: false, needs_member: true;
 
     /// Download a backup that includes the keys for secrets, encrypted with a passphrase
     BackupWithKeys: Operator POST "/v1/backup" (BackupAsk) => Binary where
+        needs_all_rows: false,
         for_page: false,
         needs_member: true,
         example: r#"{"passphrase": "several random words"}"#;
@@ -129,15 +130,16 @@ endpoints! {
         /// Also restore the tags of the registry whose images no live member has
         all_tags: bool,
     } where
+        needs_all_rows: false,
         for_page: false,
         // With any limit, projects could store so much that no backup can be restored.
         body_bytes_max: usize::MAX;
 
     /// List nodes with labels, resources and availability
-    NodeList: Viewer[*] GET "/v1/nodes" => Vec<NodeView>;
+    NodeList: Viewer[*] GET "/v1/nodes" => Vec<NodeView> where needs_all_rows: false;
 
     /// Get a node by id, id prefix or name
-    NodeGet(node): Viewer[*] GET "/v1/nodes/{node}" => NodeView;
+    NodeGet(node): Viewer[*] GET "/v1/nodes/{node}" => NodeView where needs_all_rows: false;
 
     /// Change availability and labels of a node
     NodePatch(node): Operator PATCH "/v1/nodes/{node}" (crate::view::NodePatch) => Done

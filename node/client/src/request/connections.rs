@@ -28,7 +28,7 @@ endpoints! {
         prefix: Option<String>,
         /// Keep the connection open and stream changes
         watch: bool,
-    } where events: Some(table_events::<RowView>);
+    } where needs_all_rows: false, events: Some(table_events::<RowView>);
 
     /// List or watch keys
     ///

@@ -21,7 +21,12 @@ endpoints! {
         dry_run: bool,
         /// Send server-sent events: `progress` for each step, then `done` or `failed`
         progress: bool,
-    } where for_page: false, needs_member: true, events: Some(events), example: r#"{"from": ["/mnt/backups"]}"#;
+    } where
+        needs_all_rows: false,
+        for_page: false,
+        needs_member: true,
+        events: Some(events),
+        example: r#"{"from": ["/mnt/backups"]}"#;
 }
 
 fn events(generator: &mut schemars::SchemaGenerator) -> serde_json::Value {

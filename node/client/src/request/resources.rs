@@ -10,7 +10,7 @@ endpoints! {
     VolumeList: Viewer[*] GET "/v1/volumes" => VolumesView, {
         /// Restrict to this node: name, id or id prefix
         node: Option<String>,
-    };
+    } where needs_all_rows: false;
 
     /// Remove an unused volume from a node
     VolumeRemove(node, volume): Developer[volume] DELETE "/v1/volumes/{node}/{volume}" => Done;

@@ -56,7 +56,7 @@ endpoints! {
     ProxyStats: Viewer[*] GET "/v1/proxy/stats" => Vec<NodeStats>, {
         /// Restrict to this node: name, id or id prefix
         node: Option<String>,
-    };
+    } where needs_all_rows: false;
 
     /// Get the access logs of all nodes or of one
     ProxyLog: Reader GET "/v1/proxy/log" => Vec<NodeLog>, {
@@ -67,7 +67,7 @@ endpoints! {
         /// `ID=POSITION,…`: continue each instance's or node's log from the `next` position of an
         /// earlier response
         after: Option<String>,
-    };
+    } where needs_all_rows: false;
 
     /// Get the settings of the proxies
     ProxySettingsGet: Viewer[*] GET "/v1/proxy/settings" => ProxySettings;

@@ -103,7 +103,7 @@ endpoints! {
     /// Keep a one-off task, and list its instances
     ///
     /// The request must go to the node that started the task. `name` is that of the task's job.
-    TaskKeep(name): Developer[name] POST "/v1/services/{name}/keep" => Vec<InstanceView>;
+    TaskKeep(name): Developer[name] POST "/v1/services/{name}/keep" => Vec<InstanceView> where needs_all_rows: false;
 
     /// List scheduled jobs, each with its open runs and its latest ended one
     ///

@@ -85,7 +85,8 @@ endpoints! {
         example: r#"{"labels": {"tier": "database"}}"#;
 
     /// Get the labels and the creation time of a volume
-    VolumeGet(node, volume): Viewer[volume] GET "/v1/volumes/{node}/{volume}/details" => VolumeDetails;
+    VolumeGet(node, volume): Viewer[volume] GET "/v1/volumes/{node}/{volume}/details" => VolumeDetails where
+        needs_all_rows: false;
 
     /// List a node's outgoing volume copies
     VolumeCopies(node): Viewer[*] GET "/v1/volumes/{node}/copies" => Vec<CopyState>;

@@ -10,5 +10,6 @@ endpoints! {
     ///
     /// This changes nothing. It fails with 503 while the node lacks the current services or keys.
     TemplateData: Viewer[?] POST "/v1/template-data" (TemplateQuery) => TemplateAnswers where
+        needs_all_rows: false,
         example: r#"{"reads": [{"path": "app/name", "type": "key"}, {"type": "datacenters"}]}"#;
 }

@@ -15,6 +15,7 @@ endpoints! {
 
     /// Start to list the snapshots of volumes
     VolumeSnapshots: Developer[?] POST "/v1/volume-backups/list" (SnapshotsAsk) => BackupJob where
+        needs_all_rows: false,
         needs_member: true,
         example: r#"{"volume": "data"}"#;
 
@@ -38,6 +39,7 @@ endpoints! {
     ///
     /// The job continues without its caller. Its result is kept for ten minutes.
     BackupJobGet(node, id): Developer[?] GET "/v1/volume-backups/jobs/{node}/{id}" => BackupJob where
+        needs_all_rows: false,
         needs_member: true;
 
     /// Cancel a backup, a listing, a restore or a verification
@@ -45,6 +47,7 @@ endpoints! {
     /// The job ends once it has thawed its containers, run the command `after` and removed its
     /// unfinished volumes.
     BackupJobCancel(node, id): Developer[?] DELETE "/v1/volume-backups/jobs/{node}/{id}" => BackupJob where
+        needs_all_rows: false,
         for_page: false,
         needs_member: true;
 
