@@ -11,7 +11,8 @@ use service::FileKind;
 use std::collections::BTreeSet;
 
 /// Returns true if `name` is the name of an internal secret.
-pub(crate) fn is_internal(name: &str) -> bool {
+#[must_use]
+pub fn is_internal(name: &str) -> bool {
     name.contains(':')
 }
 

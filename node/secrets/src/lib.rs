@@ -10,6 +10,7 @@ mod rows;
 
 pub use cipher::{LockedKeys, MeshKey};
 pub use error::SecretError;
+pub use internal::is_internal;
 pub use keyring::forget_keys;
 pub use rows::{FileState, Record};
 

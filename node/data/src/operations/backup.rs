@@ -101,7 +101,7 @@ fn checksum(document: &Map<String, Value>) -> Value {
     hasher.finalize().to_hex().as_str().into()
 }
 
-/// Adds the keys, the checksum and those of the fields `flags` that are true to a document.
+/// Completes a backup: adds a field for each flag that is set, then the checksum, then the keys.
 fn seal(document: &[u8], keys: Option<LockedKeys>, flags: &[(&str, bool)]) -> Vec<u8> {
     let mut document: Map<String, Value> = serde_json::from_slice(document).expect("a backup is JSON");
     document

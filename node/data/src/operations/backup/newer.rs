@@ -59,11 +59,12 @@ impl Present {
                 staying.insert(own.name, own.version);
             }
         }
-        for (names, subject) in [
+        for (mut names, subject) in [
             (kept, "these secrets keep their present values, also in restored services, unless you add --replace"),
             (replaced, "the saved values replace the present ones, so rotate those again that you have revoked"),
             (returned, "the mesh lacks these secrets and gets them back, so remove those that you have revoked"),
         ] {
+            names.retain(|name| !secrets::is_internal(name));
             warnings.extend((!names.is_empty()).then(|| format!("{subject}: {}", names.join(", "))));
         }
         staying
