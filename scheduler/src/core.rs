@@ -360,6 +360,16 @@ struct Pending {
     deadline: Ms,
 }
 
+/// The progress of the signal that stops a local instance.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum StopSignal {
+    #[default]
+    Unsent,
+    Sent,
+    /// The stop must be repeated, but the container may have got the signal.
+    Failed,
+}
+
 /// State of a local instance that is kept only in memory and is not replicated.
 #[derive(Debug, Clone, Default)]
 struct LocalInstance {
@@ -370,7 +380,7 @@ struct LocalInstance {
     stop_at: Option<Ms>,
     /// The grace period of its spec, which is still needed after the service has been removed.
     grace_ms: Option<Ms>,
-    stop_sent: bool,
+    stop_signal: StopSignal,
     start_sent: bool,
     prepare_sent: bool,
     /// Set to a failure message when this node stops the instance for being unhealthy. The exit is

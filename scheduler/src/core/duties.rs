@@ -5,7 +5,7 @@
 
 use super::homes::{Affinity, volume_names};
 use super::readiness::{self, NOT_CHECKED};
-use super::{Action, Cluster, Core, Duties, HISTORY_MAX, Known, LocalInstance, succession};
+use super::{Action, Cluster, Core, Duties, HISTORY_MAX, Known, LocalInstance, StopSignal, succession};
 use crate::place::{Used, admit, choose_devices};
 use crate::presence::Presence;
 use crate::reconcile::NodeEffect;
@@ -315,7 +315,7 @@ impl Core {
                 own.running_since.get_or_insert(now);
                 own.has_exited = has_exited;
                 self.duties.dirty.extend(has_exited.then(|| row.service.clone()));
-                if own.stop_sent && row.phase == Phase::Stopping {
+                if own.stop_signal == StopSignal::Sent && row.phase == Phase::Stopping {
                     return;
                 }
                 row.container = Some(container);
@@ -364,7 +364,8 @@ impl Core {
                 // A job's task may exit with code 0 after it was marked for stopping, but before
                 // the stop signal is sent. Count it as completed and not as shut down, because it
                 // finished its work.
-                let in_time = is_task && code == Some(0) && own.stop_at.is_some_and(|at| at > now || !own.stop_sent);
+                let is_unsent = own.stop_at.is_some() && own.stop_signal == StopSignal::Unsent;
+                let in_time = is_task && code == Some(0) && is_unsent;
                 let ordered = row.phase == Phase::Stopping && !in_time;
                 let failing = own.failing.take();
                 row.phase = match (&failing, ordered, code) {
@@ -426,7 +427,7 @@ impl Core {
         let service = row.service.clone();
         let task = row.slot.task_name(&row.service);
         let own = self.duties.own.entry(id.to_owned()).or_default();
-        own.stop_sent = false;
+        own.stop_signal = StopSignal::Failed;
         own.stop_at = Some(now + STOP_AGAIN_MS);
         self.duties.dirty.insert(service.clone());
         self.note("stop", &service, format!("failed to stop {task}, will retry: {message}"));
@@ -496,7 +497,7 @@ impl Core {
         }
         match row.phase {
             Phase::Stopping => {
-                if own.stop_sent || !listed {
+                if own.stop_signal == StopSignal::Sent || !listed {
                     return;
                 }
                 // Without a time, an earlier node process has ordered the stop.
@@ -505,7 +506,7 @@ impl Core {
                     self.duties.wake_own(at);
                     return;
                 }
-                own.stop_sent = true;
+                own.stop_signal = StopSignal::Sent;
                 // Stopping needs the grace period from the spec that the instance was created from.
                 // If that spec is no longer known, fall back to the service's previous spec, or to
                 // its current spec if it has no previous one.

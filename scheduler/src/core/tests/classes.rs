@@ -123,6 +123,24 @@ fn a_task_that_has_finished_on_a_frozen_node_counts_although_its_lease_has_ended
 }
 
 #[test]
+fn a_task_does_not_count_as_finished_after_a_stop_that_has_failed() {
+    let mut sim = Sim::new(1, 1);
+    let mode = Mode::ReplicatedJob { completions: 1, max_concurrent: 0 };
+    sim.put_service(ServiceSpec { mode, ..of_class(PartitionClass::Single, 1) }, 1, None);
+    sim.run(15_000);
+    grant(&mut sim, &Earlier::default());
+    let core = sim.cores[0].as_mut().unwrap();
+    let id = core.instances().find(|row| !row.phase.ended()).unwrap().id.clone();
+    core.handle(sim.now, Event::Lease(id.clone(), News::Lost));
+    core.handle(sim.now + 5_000, Event::Tick);
+    assert!(std::iter::from_fn(|| core.poll_action()).any(|action| matches!(action, Action::Stop { .. })));
+    core.handle(sim.now + 5_001, Event::StopFailed { id: id.clone(), message: "the runtime hangs".to_owned() });
+    let seen = Observed::Ended { code: Some(0), message: String::new() };
+    core.handle(sim.now + 5_002, Event::Container { id: id.clone(), seen });
+    assert_eq!(core.instance(&id).unwrap().phase, Phase::Shutdown);
+}
+
+#[test]
 fn a_single_replica_with_a_volume_waits_for_its_home() {
     let mut sim = Sim::new(3, 1);
     let partition = PartitionPolicy::of(PartitionClass::Single);
