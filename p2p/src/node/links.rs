@@ -408,9 +408,7 @@ impl Node {
         if let Some((first, _)) = link.former.take_if(|former| beat.echo_ms > 0 && lives(*former)) {
             link.refused = Some(std::mem::replace(&mut link.instance, first));
             link.epoch = beat.epoch.min(codec::EPOCH_MAX);
-            let why = format!(
-                "the key of node {peer} is in use on two machines at once; the one that connected later is refused; switch the copy off; evict the node only if its key was stolen"
-            );
+            let why = format!("the key of node {peer} is in use on two machines at once; the later one is refused");
             self.alarm(now, "cloned-key", why);
             return;
         }

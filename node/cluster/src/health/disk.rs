@@ -53,7 +53,7 @@ impl Monitor {
         }
         self.check().await?;
         // A probe measures the duration of a fault in checks.
-        Ok(Next::After(CHECK_EVERY.saturating_sub(began.elapsed())))
+        Ok(if began.elapsed() < CHECK_EVERY { Next::Every(CHECK_EVERY) } else { Next::After(Duration::ZERO) })
     }
 
     /// Creates the monitor, and tells the scheduler if the table is damaged. Call this before the
@@ -73,7 +73,8 @@ impl Monitor {
             };
             let message = format!(
                 "{}; the containers keep running until another member sends the lost rows. If there is none, run \
-                 `shoal backup mesh restore FILE`; to accept the loss, restore a backup made now with --force",
+                 `shoal backup mesh restore FILE`; to accept the loss, first write FILE with \
+                 `shoal backup mesh create --force FILE`",
                 describe(damage, folder)
             );
             TableRepair { damage, message, since_ms: clock.unix_ms(), repaired_ms: None }

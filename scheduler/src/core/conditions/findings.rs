@@ -144,6 +144,10 @@ impl Diagnosis<'_> {
                      gone for good: shoal node rm NAME",
                 )
                 .caused_by(self.planned_solitude(node)),
+            // The condition of its table names the cause.
+            Symptom::Unsettled if node.facts.table_repair.as_ref().is_some_and(|it| it.repaired_ms.is_none()) => {
+                return None;
+            }
             Symptom::Unsettled => {
                 let cause = format!("{name} does not finish its start, so it runs no new replicas and no rules");
                 about(node, Kind::NodeUnknown, &cause)

@@ -207,7 +207,8 @@ impl Core {
         let site = self.nodes.get(&self.me).map(|node| &node.facts.site);
         let choose = |is_elsewhere: bool| {
             let fits = |node: &&Node| node.id != self.me && (!is_elsewhere || Some(&node.facts.site) != site);
-            let nodes: Vec<&Node> = self.trusted().filter(fits).collect();
+            let nodes: Vec<&Node> =
+                self.trusted().filter(|it| it.liveness != NodeLiveness::Left).filter(fits).collect();
             relocate::plan(&slots, nodes.iter().copied(), &mut self.usage.used.clone(), |node, _| refusal(node))
         };
         let present = row.target.iter().chain(holder).filter_map(|id| self.nodes.get(id)).find(keeps_place);
