@@ -452,6 +452,8 @@ struct Steward {
     wakes: timers::Timers,
     /// The services with a replica that waits for a node or has not started.
     unsettled: BTreeSet<String>,
+    /// The time at which all services become `dirty`, after a change to a node.
+    review_at: Option<Ms>,
     brake: brake::Brake,
 }
 
@@ -651,6 +653,7 @@ impl Core {
         let pending = self.usage.pending.values().map(|pending| pending.deadline);
         pending
             .chain(self.steward.wakes.next())
+            .chain(self.steward.review_at)
             .chain(self.repair.paused_until.filter(|_| self.ready()).or(duties))
             .chain(self.startup.wake)
             .chain(self.startup.listened_from.filter(|at| *at > self.now))
@@ -808,6 +811,9 @@ impl Core {
     fn tick(&mut self) {
         let now = self.now;
         self.steward.dirty.extend(self.steward.wakes.expire(now));
+        if self.steward.review_at.take_if(|at| *at <= now).is_some() {
+            self.steward.dirty.extend(self.cluster.services.keys().cloned());
+        }
         self.duties.dirty.extend(self.duties.wakes.expire(now));
         self.tick_nodes();
         self.tick_absences();

@@ -119,7 +119,7 @@ impl Core {
             node.silent_since_ms = now;
         }
         let name = node.name().to_owned();
-        self.all_dirty();
+        self.node_dirty(id);
         if is_presumed {
             return;
         }

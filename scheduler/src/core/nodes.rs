@@ -4,14 +4,17 @@
 //! A node that appears in the replicated tables but not in the member list is dropped after a short
 //! time, because it has usually left the mesh.
 
-use super::{Core, LISTEN_FIRST_MS, STALE_MS_MAX};
+use super::{Core, Known, LISTEN_FIRST_MS, STALE_MS_MAX};
 use service::{Ms, Node, NodeFacts, NodeId, NodeLiveness, NodePolicy, Path};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// Maximum number of non-member nodes whose published descriptions (`NodeFacts`) are cached. A
 /// description is delivered only once, so it must be kept in case its node later appears in the
 /// member list.
 const UNNAMED_MAX: usize = 1_024;
+/// The time after a change to a node at which the services that it does not concern are examined.
+const REVIEW_MS: Ms = 30_000;
 
 /// Descriptions and policies received for nodes that are not in the mesh's member list.
 #[derive(Debug, Default)]
@@ -84,7 +87,7 @@ impl Core {
             if liveness == NodeLiveness::Down && before.is_some() && !is_expected {
                 self.count_down(&node);
             }
-            self.all_dirty();
+            self.node_dirty(&node);
         }
     }
 
@@ -117,10 +120,10 @@ impl Core {
         self.returns.stale_until.remove(&node);
         self.review_absence(&node);
         if is_back {
-            self.returns.announced_while_down.insert(node);
+            self.returns.announced_while_down.insert(node.clone());
         }
         if has_changed {
-            self.all_dirty();
+            self.node_dirty(&node);
         }
     }
 
@@ -129,7 +132,7 @@ impl Core {
         if let Some(known) = self.cluster.nodes.get_mut(node).filter(|known| known.path != path) {
             known.path = path;
             self.review_absence(node);
-            self.all_dirty();
+            self.node_dirty(node);
         }
     }
 
@@ -140,9 +143,34 @@ impl Core {
         // process was stopped, and its containers kept running.
         if (known.liveness == NodeLiveness::Down && !known.away) || known.doubtful {
             known.has_stale_instances = true;
-            self.returns.stale_until.insert(node, self.now + STALE_MS_MAX);
+            self.returns.stale_until.insert(node.clone(), self.now + STALE_MS_MAX);
         }
-        self.all_dirty();
+        self.node_dirty(&node);
+    }
+
+    /// Marks the services that a change to `node` can concern. The others are examined once after
+    /// [`REVIEW_MS`], however many nodes change meanwhile.
+    pub(super) fn node_dirty(&mut self, node: &NodeId) {
+        if *node == self.me {
+            return self.all_dirty();
+        }
+        let is_concerned = |(name, known): &(&String, &Arc<Known>)| {
+            let mut rows = self.instances_of(&known.row.id);
+            !known.is_anywhere()
+                || self.steward.unsettled.contains(*name)
+                || self.steward.wakes.contains(name)
+                || known.row.open_trial().is_some()
+                || self.current_rollout(known).is_some_and(|row| row.state.is_running() || row.state.is_paused())
+                || rows.any(|row| row.node == *node || !(row.works() || row.phase.ended()))
+        };
+        let names: Vec<String> =
+            self.cluster.services.iter().filter(is_concerned).map(|(name, _)| name.clone()).collect();
+        if names.len() < self.cluster.services.len() {
+            self.steward.review_at.get_or_insert(self.cluster.now + REVIEW_MS);
+        }
+        self.steward.dirty.extend(names);
+        self.side.is_stale = true;
+        self.all_own_dirty();
     }
 
     pub(super) fn member_gone(&mut self, node: NodeId) {

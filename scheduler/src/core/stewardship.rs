@@ -107,6 +107,18 @@ struct Missing {
     falling_back: BTreeSet<Slot>,
 }
 
+impl Known {
+    /// Returns true if the service's replicas depend only on the nodes on which they run: it has a
+    /// fixed number of them, and no volume, schedule or class for partitions.
+    pub(super) fn is_anywhere(&self) -> bool {
+        let spec = &self.service.spec;
+        matches!(spec.mode, service::Mode::Replicated { .. })
+            && spec.schedule.is_none()
+            && spec.partition.is_default()
+            && spec.template.container.mounts.is_empty()
+    }
+}
+
 impl Cluster {
     /// Returns the local time at which this node learned that an instance has ended.
     pub(super) fn ended_at(&self, row: &InstanceRow) -> Ms {
@@ -178,7 +190,11 @@ impl Cluster {
         if unknown_at > self.now && self.instances_of(&known.row.id).any(|row| !self.nodes.contains_key(&row.node)) {
             wake.at(unknown_at);
         }
-        for node in self.nodes.values().filter(|node| node.liveness == NodeLiveness::Down) {
+        let nodes: Vec<_> = match known.is_anywhere() {
+            true => self.instances_of(&known.row.id).filter_map(|row| self.nodes.get(&row.node)).collect(),
+            false => self.nodes.values().collect(),
+        };
+        for node in nodes.into_iter().filter(|node| node.liveness == NodeLiveness::Down) {
             let at = node.silent_since_ms.saturating_add(known.service.spec.replace_after_ms());
             if at > self.now {
                 wake.at(at);

@@ -21,6 +21,10 @@ impl Timers {
         }
     }
 
+    pub(super) fn contains(&self, service: &str) -> bool {
+        self.by_name.contains_key(service)
+    }
+
     pub(super) fn next(&self) -> Option<Ms> {
         self.by_time.first().map(|(at, _)| *at)
     }

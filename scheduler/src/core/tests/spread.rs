@@ -39,6 +39,17 @@ fn after_a_power_cut() -> Sim {
 }
 
 #[test]
+fn a_lost_node_makes_the_others_examine_only_its_services() {
+    let mut sim = Sim::new(3, 1);
+    (0..9).for_each(|n| deploy(&mut sim, &format!("s{n}"), 1, 0));
+    sim.run(120_000);
+    let core = sim.cores[0].as_mut().unwrap();
+    let there = BTreeSet::from_iter(core.instances().filter(|row| row.node == id(2)).map(|row| row.service.clone()));
+    core.handle(sim.now, Event::Member { node: id(2), liveness: NodeLiveness::Down });
+    assert_eq!((there.len(), &core.steward.dirty), (3, &there));
+}
+
+#[test]
 fn services_that_are_placed_at_once_spread_evenly() {
     for seed in 0..24 {
         let mut sim = Sim::new(3, seed);
