@@ -28,8 +28,10 @@ use std::time::{Duration, Instant};
 
 /// The user and group id of the process. Distributions do not assign it.
 const USER: u32 = 65_532;
-/// The interval at which WireGuard's timers run. They have a resolution of seconds.
+/// The interval at which WireGuard's timers run.
 const TIMERS_EVERY: Duration = Duration::from_millis(250);
+/// The further wait of a process without packets. The timers have a resolution of seconds.
+const IDLE_DELAY: Duration = Duration::from_millis(750);
 /// The most reads from one descriptor in a row, so that neither direction starves the other.
 const READS_MAX: usize = 64;
 /// The size of the read buffer: the largest IP packet with the headers in front of it.
@@ -104,7 +106,8 @@ fn serve(mut tap: &File, udp: &UdpSocket, control: &UnixListener) -> io::Result<
     let mut segment = Vec::new();
     let mut timers_at = Instant::now();
     loop {
-        for source in kernel::poll::ready(&sources, Some(timers_at.saturating_duration_since(Instant::now())))? {
+        let wake_at = if peers.counts_runs() { timers_at } else { timers_at + IDLE_DELAY };
+        for source in kernel::poll::ready(&sources, Some(wake_at.saturating_duration_since(Instant::now())))? {
             match source {
                 Source::Tap => {
                     for _ in 0..READS_MAX {

@@ -47,6 +47,9 @@ pub enum Next {
     OnWake,
     /// After a wake-up, and after this time at the latest.
     Within(Duration),
+    /// After a wake-up, and at the next multiple of this period since the node's start. All polls
+    /// of a node thus fall together, and its threads wake once for them.
+    Every(Duration),
     /// After this time. A wake-up does not shorten it.
     After(Duration),
 }

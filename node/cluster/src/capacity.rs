@@ -169,7 +169,7 @@ pub(crate) async fn run(mut controller: Controller, mesh: Mesh, site: String, fo
                     }
                 }
             }
-            Ok(Next::After(POLL_EVERY.max(cost * COST)))
+            Ok(if cost * COST < POLL_EVERY { Next::Every(POLL_EVERY) } else { Next::After(cost * COST) })
         };
         controller.done(pass.await);
     }

@@ -76,14 +76,13 @@ pub async fn start(node: &mut Startup) -> Result<(), p2p::mesh::Error> {
 
 /// Checks this host until the node stops.
 async fn follow(mut controller: Controller, context: Context) {
-    controller.paced(ROUND_EVERY, 1);
     let mut onsets = Onsets::default();
     loop {
         controller.next().await;
         if context.round(&mut onsets).await.is_none() {
             return;
         }
-        controller.done(Ok(Next::After(Duration::ZERO)));
+        controller.done(Ok(Next::Every(ROUND_EVERY)));
     }
 }
 

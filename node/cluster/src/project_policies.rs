@@ -27,6 +27,8 @@ pub const KEY: &str = "/policies";
 const REPAIR_EVERY: Duration = Duration::from_secs(3);
 /// Interval at which the free space is read. A project can exceed its share for this long.
 const DISK_CHECK_EVERY: Duration = Duration::from_secs(1);
+/// Both intervals until this process has seen a project. Containers can outlast their project.
+const WITHOUT_PROJECTS_EVERY: Duration = Duration::from_secs(10);
 
 static WORKER_POLICIES: Record<PolicyRow> = Record {
     table: Table::NETWORK,
@@ -78,11 +80,12 @@ pub async fn of_service(mesh: &Mesh, spec: &ServiceSpec) -> Result<ContainerPoli
 
 /// Starts enforcing the policies on this host.
 pub async fn start(node: &mut Startup) -> Result<(), Error> {
-    node.control("disk shares", |controller| guard_disk(controller, node.engine.clone()));
+    let had_projects = watch::Sender::new(false);
+    node.control("disk shares", |controller| guard_disk(controller, node.engine.clone(), had_projects.subscribe()));
     let mesh = node.mesh.clone();
     let changes = [PROJECTS.signal(&mesh).await?, WORKER_POLICIES.signal(&mesh).await?];
     node.control("project limits", |controller| {
-        keep_limits(controller, mesh, node.handle.clone(), node.engine.clone(), changes)
+        keep_limits(controller, mesh, node.handle.clone(), node.engine.clone(), changes, had_projects)
     });
     Ok(())
 }
@@ -94,6 +97,7 @@ async fn keep_limits(
     handle: Handle,
     engine: Arc<dyn Engine>,
     mut changes: [watch::Receiver<()>; 2],
+    had_projects: watch::Sender<bool>,
 ) {
     // The result of the last read, so that a repair wakes neither the mesh nor the scheduler.
     let mut policies: Option<Policies> = None;
@@ -107,10 +111,11 @@ async fn keep_limits(
                 changes.iter_mut().for_each(watch::Receiver::mark_unchanged);
                 let row = read(&mesh).await?;
                 handle.event(Event::FormerPorts(row.former_ports)).await;
+                had_projects.send_if_modified(|had| !row.projects.is_empty() && !std::mem::replace(had, true));
                 policies = Some(row.projects);
             }
             turn.report(apply(Arc::clone(&engine), policies.clone().unwrap_or_default()).await);
-            Ok(Next::Within(REPAIR_EVERY))
+            Ok(Next::Every(if *had_projects.borrow() { REPAIR_EVERY } else { WITHOUT_PROJECTS_EVERY }))
         };
         controller.done(pass.await);
     }
@@ -118,15 +123,15 @@ async fn keep_limits(
 
 /// Stops the projects that fill a disk. A measurement can take long, so [`keep_limits`] does not
 /// wait for it.
-async fn guard_disk(mut controller: Controller, engine: Arc<dyn Engine>) {
-    controller.retry_max(DISK_CHECK_EVERY);
+async fn guard_disk(mut controller: Controller, engine: Arc<dyn Engine>, had_projects: watch::Receiver<bool>) {
+    controller.retry_max(DISK_CHECK_EVERY).on(had_projects.clone());
     loop {
         let turn = controller.next().await;
         let pass = async {
             let host = Arc::clone(&engine);
             let stopped = host::blocking(move || host.enforce_disk_shares()).await?;
             turn.report(stopped.into_iter().map(|project_id| Symptom::DiskShare { project_id }).collect());
-            Ok(Next::After(DISK_CHECK_EVERY))
+            Ok(Next::Every(if *had_projects.borrow() { DISK_CHECK_EVERY } else { WITHOUT_PROJECTS_EVERY }))
         };
         controller.done(pass.await);
     }

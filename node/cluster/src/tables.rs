@@ -174,7 +174,7 @@ async fn follow(mut controller: Controller, mesh: Mesh, handle: Handle, first_pr
                 if mesh.is_expelled().await.unwrap_or(false) {
                     handle.event(Event::Retire).await;
                 }
-                members_at = Instant::now() + MEMBERS_EVERY;
+                members_at = Instant::now() + controller.until_tick(MEMBERS_EVERY);
             }
         }
     }
@@ -199,7 +199,7 @@ async fn follow_catch_up(mut controller: Controller, mesh: Mesh, handle: Handle,
             handle.event(progress.clone()).await;
             sent = progress;
         }
-        controller.done(Ok(Next::After(if status.is_behind { BEHIND_EVERY } else { CURRENT_EVERY })));
+        controller.done(Ok(Next::Every(if status.is_behind { BEHIND_EVERY } else { CURRENT_EVERY })));
     }
 }
 

@@ -19,8 +19,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tracing::warn;
 
-/// Interval between two looks at the scheduler. States that last less long may be missed.
-const POLL_EVERY: Duration = Duration::from_secs(1);
+/// The least time between two looks at the scheduler. States that last less long may be missed.
+const PACE: Duration = Duration::from_secs(1);
+/// Interval of the looks without a change. A line that proves that the node ran is this late.
+const IDLE_EVERY: Duration = Duration::from_secs(5);
 /// Number of peers that are asked for a time at which this node recorded nothing.
 const PEERS_QUERIED: usize = 3;
 
@@ -29,6 +31,7 @@ pub(crate) async fn run(mut controller: Controller, handle: Handle, folder: Path
     // A pass lends these to other threads. If it fails, the next one begins a new file.
     let mut recorded: Option<(files::Writer, State, Cursor)> = None;
     let mut has_failed = false;
+    controller.on(handle.version.subscribe()).paced(PACE, 1);
     loop {
         controller.next().await;
         let pass = async {
@@ -46,7 +49,7 @@ pub(crate) async fn run(mut controller: Controller, handle: Handle, folder: Path
                 has_failed = result.is_err();
             }
             recorded = Some((writer, state, cursor));
-            Ok(Next::After(POLL_EVERY))
+            Ok(Next::Every(IDLE_EVERY))
         };
         controller.done(pass.await);
     }

@@ -109,12 +109,14 @@ pub(super) struct Peers {
     indexes: IndexTable,
     /// The peer to which each of this node's session indexes belongs.
     by_index: HashMap<u32, Slot>,
+    counts_runs: bool,
 }
 
 impl Default for Peers {
     fn default() -> Self {
         let indexes = IndexTable::from_os_rng();
-        Self { identity: None, own: 0, vxlan: [0; 8], peers: BTreeMap::new(), indexes, by_index: HashMap::new() }
+        let (peers, by_index) = Default::default();
+        Self { identity: None, own: 0, vxlan: [0; 8], peers, indexes, by_index, counts_runs: false }
     }
 }
 
@@ -167,6 +169,7 @@ impl Peers {
             );
         }
         self.identity = Some(identity);
+        self.count_runs();
         for slot in to_greet {
             let initiation = self.peers.get_mut(&slot).and_then(|peer| peer.session.format_handshake_initiation(true));
             self.transmit(slot, initiation.map(Into::into), output);
@@ -175,6 +178,15 @@ impl Peers {
 
     pub(super) fn endpoints(&self) -> Endpoints {
         self.peers.iter().filter_map(|(slot, peer)| Some((*slot, peer.endpoint?))).collect()
+    }
+
+    /// Returns true if a time that is counted in runs of the timers may be running.
+    pub(super) fn counts_runs(&self) -> bool {
+        self.counts_runs
+    }
+
+    fn count_runs(&mut self) {
+        self.counts_runs = self.peers.values().any(|peer| peer.direct_for > 0 || !peer.retired.is_empty());
     }
 
     /// Sends the handshakes and keep-alives that are due.
@@ -188,6 +200,7 @@ impl Peers {
             peer.retired.iter_mut().for_each(|old| old.runs_left -= 1);
             peer.retired.retain(|old| old.runs_left > 0);
         }
+        self.count_runs();
         self.by_index.retain(|index, _| self.indexes.in_use(*index));
         self.identity.iter().for_each(|identity| identity.limiter.try_reset_count());
     }
@@ -243,6 +256,7 @@ impl Peers {
 
     fn decrypt(&mut self, from: SocketAddrV4, datagram: &[u8], output: &mut impl Output) {
         let Some(identity) = &self.identity else { return };
+        self.counts_runs = true;
         let packet = match identity.limiter.verify_packet(from.into(), Packet::copy_from(datagram)) {
             Ok(packet) => packet,
             Err(TunnResult::WriteToNetwork(cookie)) => return self.send_to(from, &Packet::from(cookie), output),

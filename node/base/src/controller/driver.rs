@@ -10,7 +10,7 @@ use kernel::sync::locked;
 use std::future::pending;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 /// The longest time for which a pass may hang unnoticed.
 pub(super) const PASS_WITHIN_MAX: Duration = Duration::from_secs(24 * 3_600);
@@ -23,14 +23,15 @@ pub(super) const PASS_WITHIN_MAX: Duration = Duration::from_secs(24 * 3_600);
 pub struct Controller {
     entry: SharedEntry,
     position: watch::Sender<Position>,
+    began: Instant,
     pub(super) wakes: Wakes,
     /// The shortest pause after the last pass, and the wait that follows this pause.
     due: Option<(Duration, Next)>,
 }
 
 impl Controller {
-    pub(super) fn new(entry: SharedEntry, position: watch::Sender<Position>) -> Self {
-        Self { entry, position, wakes: Wakes::default(), due: None }
+    pub(super) fn new(entry: SharedEntry, position: watch::Sender<Position>, began: Instant) -> Self {
+        Self { entry, position, began, wakes: Wakes::default(), due: None }
     }
 
     /// Sets the nodes that run passes.
@@ -100,6 +101,12 @@ impl Controller {
         self.due = Some(locked(&self.entry).finish(result));
     }
 
+    /// Returns the time until the pass that [`Next::Every`] would start.
+    #[must_use]
+    pub fn until_tick(&self, period: Duration) -> Duration {
+        until_tick(self.began, period)
+    }
+
     async fn begin(&mut self) -> Turn {
         self.wakes.keep_pace().await;
         until(&self.position, &self.entry, true).await;
@@ -117,7 +124,7 @@ impl Controller {
                 locked(&self.entry).stand_down();
                 false
             }
-            () = until_due(&mut self.wakes, event, pause, next) => true,
+            () = until_due(&mut self.wakes, event, pause, next, self.began) => true,
         }
     }
 }
@@ -128,7 +135,12 @@ async fn until(position: &watch::Sender<Position>, entry: &SharedEntry, may_run:
     drop(positions.wait_for(|position| locked(entry).may_run(position) == may_run).await);
 }
 
-async fn until_due(wakes: &mut Wakes, event: BoxFuture<'_, ()>, pause: Duration, next: Next) {
+fn until_tick(began: Instant, period: Duration) -> Duration {
+    let passed = began.elapsed().as_nanos().checked_rem(period.as_nanos()).unwrap_or(0);
+    period - Duration::from_nanos(u64::try_from(passed).unwrap_or(0))
+}
+
+async fn until_due(wakes: &mut Wakes, event: BoxFuture<'_, ()>, pause: Duration, next: Next, began: Instant) {
     if !pause.is_zero() {
         sleep(pause).await;
     }
@@ -142,6 +154,7 @@ async fn until_due(wakes: &mut Wakes, event: BoxFuture<'_, ()>, pause: Duration,
     match next {
         Next::OnWake => woken.await,
         Next::Within(limit) => timeout(limit, woken).await.unwrap_or_default(),
+        Next::Every(period) => timeout(until_tick(began, period), woken).await.unwrap_or_default(),
         Next::After(pause) => sleep(pause).await,
     }
 }

@@ -8,7 +8,7 @@ use p2p::supervisor::Supervisor;
 use scheduler::condition::report::Symptom;
 use scheduler::condition::{TEXT_CHARS_MAX, one_line};
 use scheduler::steward::Rank;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -29,6 +29,8 @@ pub(super) type SharedEntry = Arc<Mutex<Entry>>;
 #[derive(Debug, Clone, Default)]
 pub struct Controllers {
     position: watch::Sender<Position>,
+    /// The time at which the first controller was listed.
+    began: Arc<OnceLock<Instant>>,
     pub(super) entries: Arc<Mutex<Vec<SharedEntry>>>,
 }
 
@@ -62,7 +64,7 @@ impl Controllers {
         let entry = Entry { name, pass_within: PASS_WITHIN, retry_max: RETRY_MAX, ..Entry::default() };
         let entry = Arc::new(Mutex::new(entry));
         locked(&self.entries).push(Arc::clone(&entry));
-        Controller::new(entry, self.position.clone())
+        Controller::new(entry, self.position.clone(), *self.began.get_or_init(Instant::now))
     }
 
     /// Publishes this node's stage. An unchanged one wakes no controller.

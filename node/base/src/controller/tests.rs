@@ -97,6 +97,16 @@ async fn a_wake_up_shortens_a_limit_but_not_a_pause() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn polls_keep_their_times_after_a_wake_up() {
+    let (_, scripted) = start(Outcome::Succeed(Next::Every(Duration::from_secs(60))));
+    assert_eq!(scripted.passes_after(30).await, 1);
+    scripted.outcome.send_modify(|_| ());
+    assert_eq!(scripted.passes_after(29).await, 2);
+    assert_eq!(scripted.passes_after(2).await, 3);
+    assert_eq!(scripted.passes_after(600).await, 13);
+}
+
+#[tokio::test(start_paused = true)]
 async fn only_the_first_member_with_current_rows_acts() {
     let (controllers, scripted) = start(Outcome::Report);
     controllers.set_stage(Stage::KnowsLiveness);

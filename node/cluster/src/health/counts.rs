@@ -21,7 +21,7 @@ impl Counts {
         loop {
             let turn = controller.next().await;
             turn.report(self.check(|path| std::fs::read_to_string(format!("/proc/{path}")).ok()));
-            controller.done(Ok(Next::After(CHECK_EVERY)));
+            controller.done(Ok(Next::Every(CHECK_EVERY)));
         }
     }
 

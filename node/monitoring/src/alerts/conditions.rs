@@ -46,10 +46,10 @@ pub(super) async fn run(mut controller: Controller, context: Context) {
     controller.on(context.handle.version.subscribe()).batched(SETTLE);
     loop {
         let turn = controller.next().await;
+        let next_round = Instant::now() + controller.until_tick(ROUND_EVERY);
         let pass = async {
-            let began = Instant::now();
             let is_mine = turn.stage() >= Stage::KnowsLiveness && turn.is_mine(KEY);
-            let is_due = began >= due || is_mine != was_mine;
+            let is_due = Instant::now() >= due || is_mine != was_mine;
             let before = context.alerts.members();
             let query = move |core: &Core, now| {
                 let members = Members::of(core);
@@ -57,7 +57,7 @@ pub(super) async fn run(mut controller: Controller, context: Context) {
             };
             if let Some((members, problems)) = context.handle.query(query).await.ok_or(Error::Stopped)? {
                 round(&context, &mut onsets, members, problems, is_mine).await?;
-                due = began + ROUND_EVERY;
+                due = next_round;
                 was_mine = is_mine;
             }
             Ok(Next::Within(due.saturating_duration_since(Instant::now())))

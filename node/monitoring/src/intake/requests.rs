@@ -55,6 +55,7 @@ pub(super) async fn run(
     let log = folder.join(routes::control::ACCESS_LOG);
     let copier = Copier { host, folder, saved, position, writer: Writer::default(), gap: None };
     let copier = Arc::new(Mutex::new(copier));
+    controller.on(edge.states());
     loop {
         controller.next().await;
         let pass = async {
@@ -68,7 +69,8 @@ pub(super) async fn run(
                 problems.set(Part::Requests, error.map(|error| format!("failed to store the access log: {error}")));
             }
             problems.set(Part::Overload, locked(&copier).overload(Instant::now()));
-            Ok(Next::After(ROUND_EVERY))
+            let is_idle = !has_grown && edge.state().is_none_or(|state| state.pid.is_none());
+            Ok(if is_idle { Next::Within(GAP_REPORTED_FOR) } else { Next::After(ROUND_EVERY) })
         };
         controller.done(pass.await);
     }

@@ -32,10 +32,10 @@ struct Used {
 
 /// Keeps `missing_volumes` in this node's facts up to date.
 pub(super) async fn run(mut controller: Controller, context: Context) {
-    controller.retry_max(CHECK_EVERY);
+    controller.retry_max(CHECK_EVERY).on(context.handle.version.subscribe()).paced(CHECK_EVERY, 1);
     loop {
         controller.next().await;
-        controller.done(check(&context).await.map(|()| Next::After(CHECK_EVERY)));
+        controller.done(check(&context).await);
     }
 }
 
@@ -94,13 +94,14 @@ async fn loss(context: &Context, volume: &str, used: &Used, found: Integrity) ->
     (!matches!(moved, Ok(Some(_)))).then_some(loss)
 }
 
-async fn check(context: &Context) -> Result<(), Failure> {
+async fn check(context: &Context) -> Result<Next, Failure> {
     let me = context.me.clone();
     let query = move |core: &Core, _| {
         (used(core, &me), core.nodes().find(|node| node.id == me).map(|node| node.facts.missing_volumes.clone()))
     };
     let (volumes, published) = context.handle.query(query).await.ok_or(p2p::mesh::Error::Stopped)?;
     let published = published.unwrap_or_default();
+    let is_idle = volumes.is_empty() && published.is_empty();
     let engine = &context.volumes.engine;
     let mut missing: Vec<(String, MissingData)> = Vec::new();
     let mut may_be_empty = BTreeSet::new();
@@ -129,7 +130,7 @@ async fn check(context: &Context) -> Result<(), Failure> {
         // The next check repeats a failed write.
         let _ = change_facts(&context.volumes.mesh, |facts| facts.missing_volumes = missing).await;
     }
-    Ok(())
+    Ok(if is_idle { Next::OnWake } else { Next::Every(CHECK_EVERY) })
 }
 
 #[cfg(test)]

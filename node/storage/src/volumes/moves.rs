@@ -156,7 +156,7 @@ async fn sweep_arrivals(mut controller: Controller, context: Context) {
                     tracing::warn!("failed to rename the unused copy of volume {volume}: {error}");
                 }
             }
-            Ok(Next::After(SWEEP_EVERY))
+            Ok(Next::Every(SWEEP_EVERY))
         };
         controller.done(pass.await);
     }

@@ -51,6 +51,8 @@ const PAUSE_WITHOUT_ROUTES: Duration = Duration::from_millis(100);
 /// The interval of rounds without a cause. They notice a new binary, changed projects and nodes
 /// that turned silent.
 const ROUND_EVERY: Duration = Duration::from_secs(2);
+/// That interval while there is no proxy, no route and no project.
+const IDLE_ROUND_EVERY: Duration = Duration::from_secs(10);
 /// The containers are listed this often without an event, in case one was lost.
 const LIST_EVERY: Duration = Duration::from_secs(10);
 
@@ -269,6 +271,9 @@ impl Task {
             && self.context.engine.set_backends(next.0, &next.1).is_ok()
         {
             self.backends = next;
+        }
+        if pid.is_none() && error.is_none() && plan.routes.is_empty() && self.directory.projects.is_empty() {
+            self.due = Instant::now() + IDLE_ROUND_EVERY;
         }
         let closed = choice.closed;
         self.publish(State { plan, served, pid, error, closed, invalidations });
