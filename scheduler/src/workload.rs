@@ -134,6 +134,8 @@ pub struct Inventory {
     pub addresses: Option<BTreeSet<IpNet>>,
     /// See [`service::NodeFacts::bindable_addresses`].
     pub bindable_addresses: Option<BTreeSet<IpAddr>>,
+    /// True if the WireGuard device is up, and its process runs if it needs one.
+    pub has_tunnel: bool,
     /// The destinations of the host's routes outside the mesh, each with its interface.
     pub routes: Vec<(IpNet, String)>,
     /// A message for each part that could not be listed.

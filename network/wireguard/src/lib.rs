@@ -74,6 +74,15 @@ impl Tunnel {
         Ok(Status { tap: tap.map(|tap| tap.index), endpoints })
     }
 
+    /// Returns true if the device is up, and its process runs if it needs one. This is much cheaper
+    /// than [`Self::apply`].
+    pub fn is_running(&self) -> bool {
+        let name =
+            if self.may_use_driver { container::overlay::WIREGUARD_DEVICE } else { container::overlay::TAP_DEVICE };
+        let device = Socket::open(Family::Route).and_then(|mut socket| link::find(&mut socket, name));
+        device.is_ok_and(|found| found.is_some_and(|it| it.up)) && (self.may_use_driver || self.process.id().is_some())
+    }
+
     /// Removes the device of either kind, with all keys.
     pub fn remove(&mut self) -> Result<(), Error> {
         let mut socket = Socket::open(Family::Route).map_err(failed("open a netlink socket"))?;

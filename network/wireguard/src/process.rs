@@ -59,7 +59,7 @@ impl Process {
         link::remove(socket, TAP_DEVICE).map_err(failed(format!("remove {TAP_DEVICE}")))
     }
 
-    fn id(&self) -> Option<ProcessId> {
+    pub(crate) fn id(&self) -> Option<ProcessId> {
         kernel::file::load::<ProcessId>(&self.folder.join(PID_FILE)).ok().filter(|id| id.alive())
     }
 

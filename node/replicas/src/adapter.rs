@@ -224,6 +224,7 @@ impl traits::Engine for Host {
             lacks_user_namespaces: self.user_namespaces.are_lacking(&self.engine),
             addresses: listed("addresses", host_addresses(), &mut errors),
             bindable_addresses: bindable_addresses().ok().flatten(),
+            has_tunnel: self.tunnel.try_lock().is_ok_and(|tunnel| tunnel.is_running()),
             errors,
         }
     }

@@ -5,7 +5,7 @@
 use super::direct::{Answer, Probes};
 use super::key::Key;
 use super::link::{Link, Situation, VXLAN_BYTES, inside_wireguard, relay_of};
-use super::tunnels::{self, Seen, Tunnels};
+use super::tunnels::{HostRoutes, Seen, Tunnels};
 use base::journal::{self, Subject};
 use client::view::TunnelView;
 use container::overlay::{PORT, Slot, TunnelAddress, slot};
@@ -15,9 +15,10 @@ use ipnet::{IpNet, Ipv4Net};
 use service::random::mix;
 use service::{Ms, NodeId, Path, TunnelFacts};
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
-use wireguard::{Config, Peer, Status};
+use wireguard::{Config, Peer, PublicKey, Status};
 
 /// The way to one peer's containers.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,6 +59,7 @@ pub(super) struct Carriers {
     /// The peers at the last review.
     pub(super) seen: BTreeMap<NodeId, Seen>,
     pub(super) tunnels: Tunnels,
+    pub(super) host_routes: HostRoutes,
     links: BTreeMap<NodeId, Link>,
     /// Absent while there is no WireGuard device, and before the first review.
     status: Option<Status>,
@@ -71,8 +73,8 @@ pub(super) struct Carriers {
 
 impl Carriers {
     pub(super) fn new(key: Key, probes: Probes) -> Self {
-        let (seen, tunnels, links, ways, lan_workers) = Default::default();
-        Self { key, probes, seen, tunnels, links, status: None, has_reviewed: false, ways, lan_workers, error: None }
+        let (seen, tunnels, host_routes, links, ways, lan_workers, status, error) = Default::default();
+        Self { key, probes, seen, tunnels, host_routes, links, status, has_reviewed: false, ways, lan_workers, error }
     }
 
     /// Replaces the key if that is due, and returns true if it did. It waits while a peer's
@@ -84,6 +86,18 @@ impl Carriers {
     /// Returns true while a review should follow within a second.
     pub(super) fn is_searching(&self) -> bool {
         self.seen.values().any(|peer| peer.is_alive && peer.path.trouble().is_some())
+    }
+
+    /// Returns true if the last review has left no work: the tunnel runs if it is needed, and each
+    /// live peer has a direct path with its full MTU.
+    pub(super) fn is_calm(&self, has_tunnel: bool) -> bool {
+        let is_calm = |(node, peer): (&NodeId, &Seen)| {
+            !peer.is_alive
+                || (self.ways.peers.get(node).is_some_and(|way| way.view.via.is_none())
+                    && self.links.get(node).is_some_and(|link| link.larger_probe().is_none())
+                    && (!peer.is_worker || self.lan_workers.contains_key(node)))
+        };
+        self.error.is_none() && (has_tunnel || self.status.is_none()) && self.seen.iter().all(is_calm)
     }
 
     /// Returns the facts that peers need.
@@ -143,15 +157,18 @@ impl Carriers {
         let config = Config { key: self.key.secret.clone(), subnet: own.subnet, vni: own.vni, peers: peers.collect() };
         self.configure(own, config).await;
         let mut ways = Ways { tap: self.status.as_ref().and_then(|status| status.tap), ..Ways::default() };
+        let mut routes = std::mem::take(&mut self.host_routes);
+        let key = self.key.secret.public();
         for (node, peer) in &self.seen {
             let situation = self.situation(peer, own.now, &answers);
             let link = links.entry(node.clone()).or_default();
-            ways.peers.extend(self.way(node, peer, link, &situation).map(|way| (node.clone(), way)));
+            let way = self.way(node, peer, link, &situation, &mut routes, key);
+            ways.peers.extend(way.map(|way| (node.clone(), way)));
             ways.relayed.extend(situation.endpoint.filter(|at| relay_of(*at).is_none()).map(|_| slot(peer.subnet)));
             self.probe(node, peer, link, &situation);
         }
         note_changes(&self.ways, &ways);
-        (self.links, self.ways) = (links, Arc::new(ways));
+        (self.links, self.host_routes, self.ways) = (links, routes, Arc::new(ways));
         self.lan_workers = self.find_lan_workers(own.lans);
     }
 
@@ -191,13 +208,21 @@ impl Carriers {
         }
     }
 
-    fn way(&self, node: &NodeId, peer: &Seen, link: &mut Link, situation: &Situation) -> Option<Way> {
+    fn way(
+        &self,
+        node: &NodeId,
+        peer: &Seen,
+        link: &mut Link,
+        situation: &Situation,
+        routes: &mut HostRoutes,
+        own_key: PublicKey,
+    ) -> Option<Way> {
         let hosts = self.tunnels.get(node).map(|tunnel| (tunnel.remote, tunnel.local));
         let endpoint = if peer.is_plain { self.direct(node) } else { situation.endpoint }?;
         let relay = relay_of(endpoint).and_then(|via| self.seen.values().find(|relay| slot(relay.subnet) == via));
         let outer = match relay.and_then(|relay| self.endpoint(relay)) {
-            Some(first_hop) => inside_wireguard(tunnels::mtu_toward(*first_hop.ip())),
-            None => tunnels::mtu_toward(*endpoint.ip()),
+            Some(first_hop) => inside_wireguard(routes.mtu(*first_hop.ip())),
+            None => routes.mtu(*endpoint.ip()),
         };
         let known = if peer.is_plain { outer } else { inside_wireguard(outer) }.saturating_sub(VXLAN_BYTES);
         let view = TunnelView {
@@ -205,7 +230,8 @@ impl Carriers {
             via: relay.map(|relay| relay.name.clone()),
             mtu: link.mtu(situation, known),
         };
-        let route = mix(&endpoint.to_string(), &format!("{:?}", (peer.is_plain, peer.key, self.key.secret.public())));
+        let route =
+            BuildHasherDefault::<DefaultHasher>::new().hash_one((endpoint, peer.is_plain, peer.key.0, own_key.0));
         Some(Way { subnet: peer.subnet, hosts, view, route })
     }
 

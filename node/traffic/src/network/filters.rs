@@ -35,9 +35,11 @@ pub(super) async fn keep_network(engine: &Arc<dyn Engine>) -> Vec<network::Advic
     let host = Arc::clone(engine);
     let mut repair = host::spawn_blocking(move || host.keep_network());
     loop {
-        tokio::select! {
-            conflicts = &mut repair => return conflicts.unwrap_or_default(),
-            _ = keep_for(engine, PAUSE) => {}
+        if let Ok(conflicts) = timeout_at(Instant::now() + PAUSE, &mut repair).await {
+            return conflicts.unwrap_or_default();
         }
+        let host = Arc::clone(engine);
+        // The next poll reports a failure.
+        let _ = blocking(move || host.keep_filters()).await;
     }
 }

@@ -26,11 +26,17 @@ pub(super) struct HostState {
     pub(super) is_forwarding_off: bool,
 }
 
-/// Sleeps, then reads the parts of the host's state that have no change notifications, such as its
-/// images and addresses. This can take seconds on a busy host, so it runs concurrently with route
-/// updates instead of delaying them.
-pub(super) async fn poll_host(engine: Arc<dyn Engine>, mesh: Mesh, options: Arc<Options>, range: Ipv4Net) -> HostState {
-    let unfiltered = super::filters::keep_for(&engine, POLL_EVERY).await;
+/// Sleeps for `pause`, then reads the parts of the host's state that have no change notifications,
+/// such as its images and addresses. This can take seconds on a busy host, so it runs concurrently
+/// with route updates instead of delaying them.
+pub(super) async fn poll_host(
+    pause: Duration,
+    engine: Arc<dyn Engine>,
+    mesh: Mesh,
+    options: Arc<Options>,
+    range: Ipv4Net,
+) -> HostState {
+    let unfiltered = super::filters::keep_for(&engine, pause).await;
     let conflicts = super::filters::keep_network(&engine).await;
     let unanswered = tend(&engine).await.or(unfiltered);
     HostState {

@@ -17,7 +17,7 @@ use scheduler::workload::{Inventory, LABEL_NODE};
 use service::subnets::{candidates, check_range, range, subnet6};
 use service::{NodeFacts, NodeId, OverlayFacts, ServiceSpec, WorkerRow, image_key, short_digest};
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -36,17 +36,14 @@ pub(super) async fn underlay(mesh: &Mesh, options: &Options, range: Ipv4Net) -> 
         return configured;
     }
     let members = mesh.members().await.ok()?;
-    let of_peers = members.iter().filter(|member| !member.is_self).flat_map(|member| member.addresses.clone());
-    // Convert the peers' addresses to socket addresses, resolving any host names.
-    let of_peers = p2p::mesh::sockets(&of_peers.collect::<Vec<_>>()).await;
-    let of_peers = of_peers.iter().filter_map(|socket| match socket.ip() {
-        IpAddr::V4(address) => good(address),
-        IpAddr::V6(_) => None,
-    });
-    // Use the source address of the route to a peer. Skip peer addresses that also exist on this
-    // host (such as a `docker0` address), because the route to them is local.
-    if let Some(address) = of_peers.filter(|peer| !is_local(*peer)).find_map(|peer| good(toward(peer)?)) {
-        return Some(address);
+    for peer in members.iter().filter(|member| !member.is_self) {
+        let sockets = p2p::mesh::sockets(&peer.addresses).await;
+        let addresses = sockets.iter().filter_map(|socket| good(super::tunnels::dotted(&socket.ip())?));
+        // Use the source address of the route to a peer. Skip peer addresses that also exist on
+        // this host (such as a `docker0` address), because the route to them is local.
+        if let Some(address) = addresses.filter(|peer| !is_local(*peer)).find_map(|peer| good(toward(peer)?)) {
+            return Some(address);
+        }
     }
     let mut of_ours = members.iter().filter(|member| member.is_self).flat_map(|member| &member.addresses);
     if let Some(address) = of_ours.clone().find_map(|text| good(dotted(text)?)) {

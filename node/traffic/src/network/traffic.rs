@@ -61,6 +61,9 @@ const BURST: u32 = 8;
 const RELOAD_EVERY: Duration = Duration::from_secs(30);
 /// Interval of the reviews while the path to a live peer is broken.
 const SEARCH_EVERY: Duration = Duration::from_secs(1);
+/// While all paths work, each peer lengthens the pause between two reviews by this much. Their
+/// cost for each second then does not depend on the size of the mesh.
+const CALM_PER_PEER: Duration = Duration::from_millis(250);
 
 /// The time in which a conflicting address of another node arrives, and the interval of the checks.
 const CONFIRM_AFTER: Duration = Duration::from_millis(300);
@@ -143,17 +146,18 @@ impl Upkeep {
             }
         }
         loop {
-            let turn = controller.next_or(self.event()).await;
+            let pause = controller.until_tick(POLL_EVERY);
+            let turn = controller.next_or(self.event(pause)).await;
             controller.done(self.pass(&turn).await);
         }
     }
 
-    async fn event(&mut self) {
+    async fn event(&mut self, pause: Duration) {
         let Context { engine, mesh, options, .. } = &self.context;
         let range = self.context.range();
-        let polling = self
-            .polling
-            .get_or_insert_with(|| Box::pin(poll_host(Arc::clone(engine), mesh.clone(), Arc::clone(options), range)));
+        let polling = self.polling.get_or_insert_with(|| {
+            Box::pin(poll_host(pause, Arc::clone(engine), mesh.clone(), Arc::clone(options), range))
+        });
         tokio::select! {
             Some(notice) = self.notices.recv() => self.data_path.notice(notice),
             Some(done) = self.refreshes.recv() => self.waiting.push(done),
@@ -166,7 +170,7 @@ impl Upkeep {
 
     async fn pass(&mut self, turn: &Turn) -> Result<Next, Failure> {
         let Self { context, carriers, data_path, published, notices, refreshes, waiting, polling: _ } = self;
-        data_path.take_poll(context).await;
+        data_path.take_poll(context, carriers).await;
         std::iter::from_fn(|| notices.try_recv().ok()).for_each(|notice| data_path.notice(notice));
         waiting.extend(std::iter::from_fn(|| refreshes.try_recv().ok()));
         data_path.read_rows(context).await;
@@ -238,6 +242,10 @@ struct DataPath {
     polled: Option<HostState>,
     /// The time from which an update reviews the path to each peer.
     review_at: Option<Instant>,
+    /// The time of the last review.
+    reviewed: Option<Instant>,
+    /// This host's address at the last poll.
+    underlay: Option<Ipv4Addr>,
     /// The inputs of the last routing, unless it has left work or another input has changed.
     routed_on: Option<Basis>,
 }
@@ -275,10 +283,16 @@ impl DataPath {
         }
     }
 
-    async fn take_poll(&mut self, context: &mut Context) {
+    async fn take_poll(&mut self, context: &mut Context, carriers: &Carriers) {
         let Some(state) = self.polled.take() else { return };
         let HostState { unanswered, inventory, underlay, is_forwarding_off, conflicts } = state;
-        self.review_at = Some(Instant::now());
+        let calm_for = CALM_PER_PEER * u32::try_from(carriers.seen.len()).unwrap_or(0);
+        let is_recent = self.reviewed.is_some_and(|at| at.elapsed() + POLL_EVERY < calm_for);
+        let is_unchanged = self.host_routes == inventory.routes && self.underlay == underlay;
+        if !(is_recent && is_unchanged && carriers.is_calm(inventory.has_tunnel)) {
+            self.review_at = Some(Instant::now());
+        }
+        self.underlay = underlay;
         self.conflicts = conflicts;
         self.is_forwarding_off = is_forwarding_off;
         record_error(context, unanswered, &mut self.resolver_error);
@@ -526,7 +540,10 @@ impl DataPath {
         if self.review_at.take_if(|at| *at <= Instant::now()).is_some() || has_changed || has_rotated {
             let now = context.clock.now();
             let remotes = context.mesh.remotes().await.unwrap_or_default();
-            carriers.tunnels = tunnels::review(&carriers.tunnels, &carriers.seen, &remotes, own.underlay, now);
+            self.reviewed = Some(Instant::now());
+            let Carriers { tunnels: known, seen, host_routes, .. } = carriers;
+            host_routes.begin(own.underlay);
+            *known = tunnels::review(known, seen, &remotes, host_routes, now);
             let Context { engine, me: id, facts, .. } = context;
             carriers.review(&Own { engine, id, subnet: own.subnet, vni, lans: &facts.lans, now }).await;
             context.edge.set_lan_workers(&carriers.lan_workers);

@@ -10,7 +10,7 @@ use scheduler::core::Cluster;
 use service::subnets::{range, virtual_range};
 use service::{Ms, Node, NodeId, NodeLiveness, OverlayFacts, Path};
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use wireguard::PublicKey;
 
 /// The MTU of Ethernet. The overlay sends no larger packets.
@@ -22,6 +22,8 @@ const ADDRESSES_MAX: usize = 16;
 const TRY_MS: Ms = 5_000;
 /// Maximum delay before switching from an unresponsive peer address to the next candidate.
 const TRY_MS_MAX: Ms = 60_000;
+/// The number of known routes that one review looks up again.
+const ROUTES_CHECKED: usize = 8;
 
 /// The information about a peer that is used to choose the way to it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -125,12 +127,12 @@ pub(super) fn dotted(address: &IpAddr) -> Option<Ipv4Addr> {
 }
 
 /// Recomputes the tunnel addresses for all peers. `remotes` holds the remote IP address of the
-/// control connection to each peer. `own` is the address that this node announces.
+/// control connection to each peer.
 pub(super) fn review(
     tunnels: &Tunnels,
     seen: &BTreeMap<NodeId, Seen>,
     remotes: &BTreeMap<p2p::NodeId, IpAddr>,
-    own: Ipv4Addr,
+    host_routes: &mut HostRoutes,
     now: Ms,
 ) -> Tunnels {
     let remote = |node: &NodeId| dotted(remotes.get(&node.parse::<p2p::NodeId>().ok()?)?);
@@ -138,7 +140,10 @@ pub(super) fn review(
         let mut candidates: Vec<Ipv4Addr> =
             remote(node).filter(|at| is_host(*at, range(seen.subnet))).into_iter().collect();
         candidates.extend(Some(seen.announced).filter(|announced| !candidates.contains(announced)));
-        candidates.retain(|address| toward(*address).is_some());
+        if seen.path.trouble().is_some() {
+            candidates.iter().chain(tunnels.get(node).map(|it| &it.remote)).for_each(|at| host_routes.forget(*at));
+        }
+        candidates.retain(|address| host_routes.get(*address).is_some());
         if seen.is_alive && (candidates.is_empty() || seen.path == Path::Silent) {
             let routes = routes();
             let near = seen.addresses.iter().filter(|near| link(&routes, **near).is_some_and(|(mask, _)| mask != 0));
@@ -147,7 +152,8 @@ pub(super) fn review(
             candidates.extend(others);
         }
         let tunnel = choose(tunnels.get(node), seen, &candidates, now)?;
-        Some((node.clone(), Tunnel { local: source(own, tunnel.remote).unwrap_or(tunnel.local), ..tunnel }))
+        let local = host_routes.get(tunnel.remote).map_or(tunnel.local, |route| route.source);
+        Some((node.clone(), Tunnel { local, ..tunnel }))
     });
     chosen.collect()
 }
@@ -173,19 +179,69 @@ fn choose(before: Option<&Tunnel>, seen: &Seen, candidates: &[Ipv4Addr], now: Ms
     }
 }
 
-/// Returns the source address for packets to `remote`.
-///
-/// Uses this node's announced address if it is on the interface that leads to `remote`. Otherwise
-/// uses the kernel's default choice, for example behind NAT, where the announced address is not a
-/// local one.
-fn source(announced: Ipv4Addr, remote: Ipv4Addr) -> Option<Ipv4Addr> {
-    let usual = toward(remote)?;
-    if usual == announced || announced.is_loopback() || !is_local(announced) {
-        return Some(usual);
+/// The kernel's route to a peer's host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct HostRoute {
+    /// This node's announced address if it is on the route's interface. Otherwise it is the
+    /// kernel's choice, for example behind NAT, where the announced address is not a local one.
+    source: Ipv4Addr,
+    /// The largest packet that the kernel sends in one piece.
+    mtu: u32,
+}
+
+impl HostRoute {
+    /// Asks the kernel without sending a packet. Returns `None` without a route.
+    fn look_up(announced: Ipv4Addr, remote: Ipv4Addr) -> Option<Self> {
+        let (socket, usual) = connect(remote)?;
+        let mtu = rustix::net::sockopt::ip_mtu(socket).unwrap_or(ETHERNET_MTU).min(ETHERNET_MTU);
+        if usual == announced || announced.is_loopback() || !is_local(announced) {
+            return Some(Self { source: usual, mtu });
+        }
+        let routes = routes();
+        let link_to = |address| link(&routes, address).map(|(_, link)| link);
+        Some(Self { source: if link_to(announced) == link_to(remote) { announced } else { usual }, mtu })
     }
-    let routes = routes();
-    let link_to = |address| link(&routes, address).map(|(_, link)| link);
-    Some(if link_to(announced) == link_to(remote) { announced } else { usual })
+}
+
+/// A cache of the routes to the peers' hosts, so that a review opens few sockets in any mesh.
+#[derive(Debug, Default)]
+pub(super) struct HostRoutes {
+    /// The address that this node announces.
+    own: Option<Ipv4Addr>,
+    /// Each route, and whether the last review has used it.
+    known: BTreeMap<Ipv4Addr, (Option<HostRoute>, bool)>,
+    /// The number of routes that were checked so far.
+    checked: usize,
+}
+
+impl HostRoutes {
+    /// Begins a review. Checks a few routes in turn, and forgets all if one has changed, because
+    /// most routes share their interface.
+    pub(super) fn begin(&mut self, own: Ipv4Addr) {
+        self.known.retain(|_, (route, is_used)| std::mem::take(is_used) && route.is_some());
+        let count = self.known.len();
+        let mut due = self.known.iter().cycle().skip(self.checked % count.max(1)).take(count.min(ROUTES_CHECKED));
+        if self.own.replace(own) != Some(own) || due.any(|(at, (route, _))| HostRoute::look_up(own, *at) != *route) {
+            self.known.clear();
+        }
+        self.checked = self.checked.wrapping_add(ROUTES_CHECKED);
+    }
+
+    fn forget(&mut self, remote: Ipv4Addr) {
+        self.known.remove(&remote);
+    }
+
+    fn get(&mut self, remote: Ipv4Addr) -> Option<HostRoute> {
+        let own = self.own?;
+        let (route, is_used) = self.known.entry(remote).or_insert_with(|| (HostRoute::look_up(own, remote), true));
+        *is_used = true;
+        *route
+    }
+
+    /// Returns the largest packet that the kernel sends to `remote` in one piece.
+    pub(super) fn mtu(&mut self, remote: Ipv4Addr) -> u32 {
+        self.get(remote).map_or(ETHERNET_MTU, |route| route.mtu)
+    }
 }
 
 fn routes() -> String {
@@ -215,18 +271,14 @@ pub(super) fn is_local(address: Ipv4Addr) -> bool {
 /// Returns the source address that the kernel chooses for packets to `peer`, without sending any;
 /// `None` without a route.
 pub(super) fn toward(peer: Ipv4Addr) -> Option<Ipv4Addr> {
-    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
-    socket.connect((peer, 9)).ok()?;
-    match socket.local_addr().ok()? {
-        SocketAddr::V4(address) => Some(*address.ip()),
-        SocketAddr::V6(_) => None,
-    }
+    connect(peer).map(|(_, source)| source)
 }
 
-/// Returns the largest packet that the kernel sends to `peer` in one piece.
-pub(super) fn mtu_toward(peer: Ipv4Addr) -> u32 {
-    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok().filter(|socket| socket.connect((peer, 9)).is_ok());
-    socket.and_then(|socket| rustix::net::sockopt::ip_mtu(socket).ok()).unwrap_or(ETHERNET_MTU).min(ETHERNET_MTU)
+fn connect(peer: Ipv4Addr) -> Option<(UdpSocket, Ipv4Addr)> {
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
+    socket.connect((peer, 9)).ok()?;
+    let source = dotted(&socket.local_addr().ok()?.ip())?;
+    Some((socket, source))
 }
 
 #[cfg(test)]
@@ -328,6 +380,22 @@ mod tests {
         assert_eq!(link(&routes, ANNOUNCED), Some((0, "eth0")));
         assert_eq!(link("", TALKS), None);
         assert!(is_local(Ipv4Addr::LOCALHOST) && !is_local(Ipv4Addr::new(192, 0, 2, 77)));
+    }
+
+    #[test]
+    fn one_changed_route_among_many_renews_all_of_them() {
+        let mut routes = HostRoutes::default();
+        let all = Vec::from_iter((1..=40).map(|last| Ipv4Addr::new(127, 0, 0, last)));
+        let mut review = |change: &dyn Fn(&mut HostRoutes)| {
+            change(&mut routes);
+            routes.begin(Ipv4Addr::LOCALHOST);
+            all.iter().filter(|at| routes.mtu(**at) != ETHERNET_MTU).count()
+        };
+        assert_eq!(review(&|_| ()), 0);
+        let outdate = |routes: &mut HostRoutes| {
+            routes.known.values_mut().skip(30).for_each(|(route, _)| route.as_mut().unwrap().mtu = 1);
+        };
+        assert_eq!([review(&outdate), review(&|_| ()), review(&|_| ())], [10, 10, 0]);
     }
 
     #[test]
