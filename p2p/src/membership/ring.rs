@@ -230,8 +230,11 @@ impl Rings {
     /// - the nodes that monitor its heartbeats,
     /// - nodes at exponentially growing distances on its site's ring (see [`NARROW_MAX`]),
     /// - one node of each other site.
+    ///
+    /// A peer that `is_linked` keeps its place at up to twice its distance. A join shifts all
+    /// distances, and would otherwise make most nodes of its site dial.
     #[must_use]
-    pub fn links(&self, me: NodeId, my_site: &str) -> Vec<NodeId> {
+    pub fn links(&self, me: NodeId, my_site: &str, is_linked: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
         let mut links: Vec<NodeId> = if self.len() <= FULL_MESH_MAX {
             self.world.iter().map(|(_, node)| *node).collect()
         } else {
@@ -239,7 +242,8 @@ impl Rings {
             let arc = self.arc(my_site, me, me);
             let mut distance = 1;
             while distance <= arc.len() {
-                links.push(arc[distance - 1]);
+                let kept = arc[distance - 1..].iter().take(distance).find(|node| is_linked(**node));
+                links.push(*kept.unwrap_or(&arc[distance - 1]));
                 distance *= self.fan();
             }
             links.extend(self.sites().filter(|site| *site != my_site).filter_map(|site| self.gates(site, me).next()));
@@ -324,6 +328,31 @@ mod tests {
     }
 
     #[test]
+    fn a_growing_site_needs_few_new_links_and_few_hops() {
+        let (_, members) = rings(&[("a", 333)]);
+        let mut rings = Rings::default();
+        let mut links = BTreeSet::new();
+        for (count, (joined, _)) in members.iter().enumerate() {
+            rings.place(*joined, "a", true);
+            for (node, _) in &members[..=count] {
+                let wanted = rings.links(*node, "a", |peer| links.contains(&(*node, peer)));
+                links.extend(wanted.into_iter().flat_map(|peer| [(*node, peer), (peer, *node)]));
+            }
+        }
+        assert!(links.len() < 40 * members.len(), "{} links for each node", links.len() / members.len());
+        let mut queue = vec![(members[0].0, members[0].0, 0)];
+        let mut reached = 0;
+        while let Some((node, until, hops)) = queue.pop() {
+            assert!(hops <= 13, "{hops} hops");
+            reached += 1;
+            let children =
+                split(&rings.arc("a", node, until), until, rings.fan(), |peer| links.contains(&(node, peer)));
+            queue.extend(children.into_iter().map(|(child, until)| (child, until, hops + 1)));
+        }
+        assert_eq!(reached, members.len());
+    }
+
+    #[test]
     fn a_broadcast_reaches_everybody_of_the_site_exactly_once() {
         for count in [1u64, 2, 3, 7, 50, 333] {
             let (rings, members) = rings(&[("a", count)]);
@@ -335,7 +364,7 @@ mod tests {
                 depth = depth.max(hops);
                 let arc = rings.arc("a", node, until);
                 for (child, until) in split(&arc, until, rings.fan(), |_| true) {
-                    assert!(rings.links(node, "a").contains(&child), "every child must be a linked peer");
+                    assert!(rings.links(node, "a", |_| false).contains(&child), "every child must be a linked peer");
                     assert!(seen.insert(child), "a node was reached twice");
                     queue.push((child, until, hops + 1));
                 }

@@ -562,7 +562,7 @@ impl Node {
         let me = self.setup.id;
         let mut near: Vec<NodeId> = self.view.subjects().chain(self.view.observers().iter().copied()).collect();
         near.sort_unstable();
-        let mut wanted = self.view.rings().links(me, &self.setup.facts.site);
+        let mut wanted = self.view.rings().links(me, &self.setup.facts.site, |peer| self.is_linked(peer));
         wanted.extend(&near);
         wanted.sort_unstable();
         wanted.dedup();
