@@ -315,16 +315,16 @@ impl Task {
             }
         }
         self.answer_flushes();
-        let linked: BTreeMap<NodeId, Role> = self.node.linked().map(|node| (node, self.node.role(node))).collect();
+        let linked = || self.node.linked().map(|node| (node, self.node.role(node)));
         let certified = self.node.replica().rows().sum(Class::of(Table::CERTIFICATE, false));
         let clones: BTreeMap<NodeId, u64> = self.node.clones().collect();
         let is_current = {
             let standing = self.admitted.read().expect("the lock is not poisoned");
-            standing.linked == linked && standing.clones == clones
+            standing.linked.iter().map(|(node, role)| (*node, *role)).eq(linked()) && standing.clones == clones
         };
         if !is_current || certified != self.certified {
             let mut standing = self.admitted.write().expect("the lock is not poisoned");
-            standing.linked = linked;
+            standing.linked = linked().collect();
             standing.clones = clones;
             standing.certified = self.node.certified().collect();
             self.certified = certified;
@@ -459,7 +459,12 @@ impl Task {
             Event::LaneClosed(peer, lane, number) => self.lanes.closed(peer, lane, number),
             Event::StoreOpened(opened) => self.store_opened(opened),
             Event::Offer(ask, answer) => {
-                let _ = answer.send(self.offer(&ask));
+                let offer = self.offer(&ask);
+                if offer.is_ok() {
+                    let time_ms = u64::try_from(admit::ADMIT_TIME.as_millis()).unwrap_or(0);
+                    self.node.await_admission(NodeId::of_key(&ask.key), now.ms + time_ms);
+                }
+                let _ = answer.send(offer);
             }
             Event::Grant(ask, answer) => {
                 let granted = self.grant(&ask);

@@ -83,6 +83,8 @@ pub struct Link {
     pub admitted: bool,
     pub same_site: bool,
     pub(super) since_ms: u64,
+    /// The time until which a peer that joins may stay without a certificate.
+    joins_until_ms: u64,
     pub(super) heard_ms: u64,
     pub(super) instance: u64,
     /// The peer's epoch (restart counter) as sent in the handshake. It can be newer than the value
@@ -187,6 +189,14 @@ impl Node {
         let was_unfetched = self.is_replacing() && self.epoch_of(peer) == 0;
         self.links.insert(peer, Link { since_ms: now.ms, heard_ms: now.ms, was_unfetched, ..Link::default() });
         self.say_hello(peer);
+    }
+
+    /// Keeps the connection of a peer that has named a valid join token until `until_ms`. A busy
+    /// host needs longer for an admission than [`HELLO_MS`].
+    pub(crate) fn await_admission(&mut self, peer: NodeId, until_ms: u64) {
+        if let Some(link) = self.links.get_mut(&peer) {
+            link.joins_until_ms = until_ms;
+        }
     }
 
     fn say_hello(&mut self, peer: NodeId) {
@@ -460,7 +470,7 @@ impl Node {
         let silent: Vec<NodeId> = self
             .links
             .iter()
-            .filter(|(_, link)| !link.admitted && now.ms > link.since_ms + HELLO_MS)
+            .filter(|(_, link)| !link.admitted && now.ms > link.joins_until_ms.max(link.since_ms + HELLO_MS))
             .map(|(peer, _)| *peer)
             .collect();
         for peer in silent {

@@ -888,6 +888,20 @@ fn a_member_without_a_certificate_is_neither_listed_nor_trusted_nor_a_worker() {
 }
 
 #[test]
+fn a_host_that_joins_stays_connected_longer_than_a_stranger() {
+    let at = |ms| Now { ms, unix_ms: UNIX_MS };
+    let mut node = node(1, Role::Operator);
+    [2, 3].into_iter().for_each(|peer| node.handle(at(2_000), Input::Connected(id(peer))));
+    node.await_admission(id(2), 17_000);
+    let mut closed_at = |ms| {
+        node.handle(at(ms), Input::Tick);
+        let peer = |output| if let Output::Hangup(peer, _) = output { Some(peer) } else { None };
+        Vec::from_iter(std::iter::from_fn(|| node.poll_output()).filter_map(peer))
+    };
+    assert_eq!([closed_at(10_000), closed_at(18_000)], [[id(3)], [id(2)]]);
+}
+
+#[test]
 fn a_member_is_announced_if_its_handshake_brings_its_role() {
     let now = Now { ms: 2_000, unix_ms: UNIX_MS };
     let facts = node(2, Role::Member).get(&Key::owned(Table::NODE, id(2), "")).unwrap();

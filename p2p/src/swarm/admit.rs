@@ -23,12 +23,14 @@ use crate::table::{Body, Key, Table};
 use crate::wire::{self, ADMIT, ADMIT_MAX, Admission as AdmissionMessage, WireError};
 
 /// Timeout for the whole admission exchange.
-const ADMIT_TIME: Duration = Duration::from_secs(5);
+pub(super) const ADMIT_TIME: Duration = Duration::from_secs(15);
 /// Maximum number of join requests handled concurrently. Each peer is limited to one of them.
 const STRANGERS_MAX: usize = 32;
 /// Timeout for the first message of a join request. Only a limited number of requests are handled
 /// at once, so without this timeout, peers that send nothing could block all joins.
 const ASK_TIME: Duration = Duration::from_secs(1);
+/// The refusal after [`ASK_TIME`]. It can come from a busy host, so the joining node asks again.
+const LATE: &str = "no admission request arrived in time";
 
 /// A request to join the cluster.
 #[derive(Debug, Clone)]
@@ -87,7 +89,7 @@ pub(crate) async fn join(
             .map_err(soft)?;
         let (chain, theirs) = match hear(&mut stream).await? {
             AdmissionMessage::Offer { chain, nonce } => (chain, nonce),
-            AdmissionMessage::Refused(why) => return Err((true, why)),
+            AdmissionMessage::Refused(why) => return Err((why != LATE, why)),
             _ => return Err(soft("an unexpected admission message".into())),
         };
         let (_, admitter) = node_of(&peer).ok_or_else(|| soft("the peer's key is not Ed25519".into()))?;
@@ -169,8 +171,7 @@ impl Drop for Place {
 
 async fn admit(stream: &mut Stream, peer: PeerId, events: &mpsc::Sender<Event>, nonce: [u8; 16]) -> Result<(), String> {
     let (_, key) = node_of(&peer).ok_or("only Ed25519 keys can join")?;
-    let request =
-        tokio::time::timeout(ASK_TIME, hear(stream)).await.map_err(|_| "no admission request arrived in time")?;
+    let request = tokio::time::timeout(ASK_TIME, hear(stream)).await.map_err(|_| LATE)?;
     let AdmissionMessage::Ask { cluster, token, nonce: theirs, name } = request.map_err(|(_, why)| why)? else {
         return Err("an unexpected admission message".into());
     };

@@ -22,6 +22,7 @@ use crate::id::{ClusterId, NodeId};
 use crate::membership::Role;
 use crate::membership::view::Facts;
 use crate::mesh::{COMMANDS_MAX, Config, Error, Intent};
+use crate::node::links::HELLO_MS;
 use crate::node::{Node, Setup};
 use crate::supervisor::{Exit, Supervisor};
 use crate::table::Sum;
@@ -35,6 +36,8 @@ pub const DEFAULT_SITE: &str = "default";
 /// Timeout for setting up the listeners.
 const LISTEN_TIME: Duration = Duration::from_secs(5);
 const JOIN_TIME: Duration = Duration::from_secs(30);
+/// The time for which a join is repeated while a member accepts connections, but answers too late.
+const JOIN_BUSY_TIME: Duration = Duration::from_secs(600);
 /// Minimum delay before retrying a join with members that were busy.
 const JOIN_AGAIN: Duration = Duration::from_millis(300);
 /// Timeout for a TCP connection probe. It allows for two lost packets.
@@ -45,6 +48,9 @@ const NAMED_MAX: usize = 6;
 const RELAYS_LATER: Duration = Duration::from_millis(500);
 /// Time in which the connections of a stopped mesh send their last bytes.
 const CLOSE_TIME: Duration = Duration::from_secs(2);
+/// The nice value of the mesh's threads, which gives each nine times the ordinary share of a core.
+/// On Linux, setpriority(2) affects only the calling thread and those that it starts.
+const MESH_NICE: i32 = -10;
 
 fn wrong(text: impl std::fmt::Display) -> Error {
     Error::Start(text.to_string())
@@ -60,7 +66,11 @@ impl Mesh {
     pub async fn start(config: Config) -> Result<Self, Error> {
         let mut builder = tokio::runtime::Builder::new_multi_thread();
         let runtime = builder.worker_threads(1).thread_name("mesh").enable_all().build().map_err(wrong)?;
-        let start = async { prepare(config).await.map(|(task, inbox, joined)| launch(task, inbox, joined)) };
+        let start = async {
+            // On an overloaded host, heartbeats go before the node's other work. This needs root.
+            let _ = rustix::process::setpriority_process(None, MESH_NICE);
+            prepare(config).await.map(|(task, inbox, joined)| launch(task, inbox, joined))
+        };
         let started = runtime.spawn(start.in_current_span());
         let thread = MeshThread(Some(runtime));
         let mesh = started.await.map_err(wrong)??;
@@ -280,9 +290,25 @@ enum JoinOutcome {
     /// The join was rejected: either the token is invalid, or none of the members that replied can
     /// admit this node.
     Refused(Error),
-    /// No member gave an answer. The `bool` is `true` if at least one address accepted a
-    /// connection. The list holds the error for each address.
-    Nobody(bool, Vec<Tried>),
+    /// No member gave an answer. The list holds the error for each address.
+    Nobody(Contact, Vec<Tried>),
+}
+
+/// The best sign of a member in a round without an answer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Contact {
+    None,
+    /// An address accepted the connection, and the exchange failed at once.
+    Listens,
+    /// An address accepted the connection, and the exchange timed out.
+    Busy,
+}
+
+impl Contact {
+    /// Judges a failed exchange that began at `began`.
+    fn since(began: Instant) -> Self {
+        if began.elapsed() >= Duration::from_millis(HELLO_MS) { Self::Busy } else { Self::Listens }
+    }
 }
 
 /// An address and the reason why joining through it failed.
@@ -300,33 +326,40 @@ fn named(tried: &[Tried]) -> String {
 
 /// Joins a cluster by dialling the token's addresses until a member grants a certificate or rejects
 /// the token. If members accept connections but do not answer, this retries for up to
-/// [`JOIN_TIME`]. If no address is reachable, it fails immediately.
+/// [`JOIN_TIME`], and for up to [`JOIN_BUSY_TIME`] while they are busy. If no address is reachable,
+/// it fails immediately.
 async fn join(swarm: &mut Swarm<Behaviour>, token: &Token, public: [u8; 32], name: &str) -> Result<ClusterFile, Error> {
-    let until = tokio::time::Instant::now() + JOIN_TIME;
+    let began = Instant::now();
+    let mut patience = JOIN_TIME;
     if token.addresses.is_empty() {
         return Err(wrong("join: the token holds no address; append @HOST:PORT"));
     }
     loop {
-        let tried = match ask_round(swarm, token, public, name, until).await {
+        let tried = match ask_round(swarm, token, public, name).await {
             JoinOutcome::Granted(file) => return Ok(file),
             JoinOutcome::Refused(error) => return Err(error),
-            JoinOutcome::Nobody(false, tried) if tried.is_empty() => {
+            JoinOutcome::Nobody(Contact::None, tried) if tried.is_empty() => {
                 let text = token.addresses.join(", ");
                 return Err(wrong(format!("join: no name in the token's addresses could be resolved ({text})")));
             }
-            JoinOutcome::Nobody(false, tried) => {
+            JoinOutcome::Nobody(Contact::None, tried) if patience == JOIN_TIME => {
                 let tried = named(&tried);
                 return Err(wrong(format!(
                     "join: no member could be reached; tried {tried}; is a node up there, and does a firewall let its port in? Another address can be appended to the token: TOKEN@HOST:PORT"
                 )));
             }
-            JoinOutcome::Nobody(true, tried) => tried,
+            JoinOutcome::Nobody(Contact::Busy, tried) => {
+                patience = (began.elapsed() + JOIN_TIME).min(JOIN_BUSY_TIME);
+                tracing::warn!("join: the members are busy, so this node asks again; tried {}", named(&tried));
+                tried
+            }
+            JoinOutcome::Nobody(_, tried) => tried,
         };
         // Add jitter, so that many joining nodes do not retry in lockstep.
         let pause = JOIN_AGAIN + Duration::from_millis(rand::random::<u64>() % 700);
-        if tokio::time::Instant::now() + pause >= until {
+        if began.elapsed() + pause >= patience {
             let tried = named(&tried);
-            return Err(wrong(format!("join: no member answered within {} s; tried {tried}", JOIN_TIME.as_secs())));
+            return Err(wrong(format!("join: no member answered within {} s; tried {tried}", patience.as_secs())));
         }
         let _ = tokio::time::timeout(pause, async {
             loop {
@@ -359,16 +392,10 @@ pub(super) fn probe(addresses: Vec<Multiaddr>) -> impl futures::Stream<Item = (M
     probes.map(Box::pin).collect::<futures::stream::FuturesUnordered<_>>()
 }
 
-async fn ask_round(
-    swarm: &mut Swarm<Behaviour>,
-    token: &Token,
-    public: [u8; 32],
-    name: &str,
-    until: tokio::time::Instant,
-) -> JoinOutcome {
+async fn ask_round(swarm: &mut Swarm<Behaviour>, token: &Token, public: [u8; 32], name: &str) -> JoinOutcome {
     let control = swarm.behaviour().streams.new_control();
     let mut probes = probe(address::resolve(&token.addresses).await);
-    let mut listens = false;
+    let mut contact = Contact::None;
     let mut tried = Vec::new();
     let mut refusals: Vec<String> = Vec::new();
     while let Some((address, why)) = probes.next().await {
@@ -380,6 +407,7 @@ async fn ask_round(
             tried.push((address, causes(&error)));
             continue;
         }
+        let began = Instant::now();
         let peer = loop {
             tokio::select! {
                 event = swarm.select_next_some() => match event {
@@ -388,13 +416,14 @@ async fn ask_round(
                     SwarmEvent::OutgoingConnectionError { error, .. } => break Err(Some(causes(&error))),
                     _ => {}
                 },
-                () = tokio::time::sleep_until(until) => {
-                    tried.push((address, "it accepts connections but does not respond".to_owned()));
-                    return JoinOutcome::Nobody(true, tried);
+                () = tokio::time::sleep_until((began + JOIN_TIME).into()) => {
+                    break Err(Some("it accepts connections but does not respond".to_owned()));
                 }
             }
         };
-        listens |= peer != Err(None);
+        if peer != Err(None) {
+            contact = contact.max(Contact::since(began));
+        }
         let peer = match peer {
             Ok(peer) => peer,
             Err(why) => {
@@ -431,11 +460,14 @@ async fn ask_round(
             Err((true, reason)) if !is_of_one_member(&reason) => return JoinOutcome::Refused(Error::Token { reason }),
             Err((true, reason)) if !refusals.contains(&reason) => refusals.push(reason),
             Err((true, _)) => {}
-            Err((false, reason)) => tried.push((address, reason)),
+            Err((false, reason)) => {
+                contact = contact.max(Contact::since(began));
+                tried.push((address, reason));
+            }
         }
     }
     if refusals.is_empty() {
-        return JoinOutcome::Nobody(listens, tried);
+        return JoinOutcome::Nobody(contact, tried);
     }
     JoinOutcome::Refused(Error::Token { reason: refusals.join("; ") })
 }

@@ -34,6 +34,8 @@ use text::quantity::{QuantityError, parse_bytes, parse_cpus};
 const EXIT_WITHIN: Duration = Duration::from_secs(5);
 /// Pause between two looks at a node that starts or exits.
 const POLL_EVERY: Duration = Duration::from_millis(20);
+/// Interval of the messages about a join that takes long.
+const PROGRESS_EVERY: Duration = Duration::from_secs(10);
 /// Grace period for pending engine operations when the node shuts down.
 const LAST_WORK: Duration = Duration::from_secs(2);
 /// Name of a detached node's log file in the mesh directory.
@@ -391,8 +393,17 @@ fn detach(global: &Global, options: &cluster::Options) -> Result<(), Error> {
         // reports the reason from the child's log.
         let _ = stdin.write_all(token.as_bytes());
     }
-    let deadline = Instant::now() + READY_WITHIN;
+    let began = Instant::now();
+    let mut deadline = began + READY_WITHIN;
+    let mut report_at = began + PROGRESS_EVERY;
     loop {
+        // The node process decides how long a join may take.
+        if token.is_some() && Instant::now() >= report_at && !is_member(folder) {
+            let seconds = began.elapsed().as_secs();
+            eprintln!("waiting for a member to admit this host ({seconds} s); see {}", log_path.display());
+            report_at = Instant::now() + PROGRESS_EVERY;
+            deadline = report_at + READY_WITHIN;
+        }
         if let Some(is_healthy) = health(&client) {
             let status = client.call(&request::Status).map(|view| view.status);
             if let Some(why) = status.as_ref().ok().and_then(|status| status.expelled.clone()) {
