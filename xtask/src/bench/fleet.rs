@@ -10,7 +10,7 @@ use super::mesh::verdict;
 use super::network::lan::{busy_seconds, output};
 use super::observe::rig::{IMAGE, pack_busybox};
 use super::services::cluster::get;
-use super::services::{compare, number};
+use super::services::{compare, number, swarm};
 use crate::shell::{self, Result};
 use nix::sys::signal::Signal;
 use std::collections::BTreeMap;
@@ -42,6 +42,11 @@ const ASK_EVERY: Duration = Duration::from_secs(1);
 /// The published ports of the global service and of the replicated one.
 const AGENT_PORT: u16 = 20_000;
 const WEB_PORT: u16 = 20_001;
+/// The number of Swarm's workers and of Nomad's clients. Each talks only to its one server.
+const PEER_HOSTS: usize = 4;
+/// Starts Nomad's agent in the background, with its files in `$0`, its address `$1` and more flags.
+const NOMAD: &str = r#"root=$0 address=$1; shift
+setsid nomad agent -data-dir "$root/data" -bind "$address" -node "$address" "$@" > "$root/log" 2>&1 &"#;
 
 /// The hosts of one build. The first host of the rig is the client.
 struct Fleet {
@@ -75,9 +80,11 @@ pub(super) fn run(args: &[String]) -> Result<()> {
 fn measure(count: usize, figures: &mut Figures) -> Result<()> {
     let older = super::baseline("shoal").map(|program| Fleet::form(&program, count.min(MEDIUM)));
     let (older_joins, older_rest) = older.transpose()?.map(|fleet| (fleet.joins, fleet.rest)).unwrap_or_default();
+    let peers = [("swarm-worker", rest_of_swarm()), ("nomad-client", rest_of_nomad())];
     let program = std::path::absolute(shell::bin_dir().join("shoal")).map_err(|error| error.to_string())?;
     let mut fleet = Fleet::form(&program, count)?;
     figures.value("nodes", "", fleet.size as f64);
+    figures.bound("nodes-that-failed-to-join", "", (count - fleet.size) as f64, 0.0);
     for (size, seconds) in &fleet.joins {
         let older = ("baseline", older_joins.get(size).copied());
         compare(figures, &format!("join-{size}-cpu"), "s", *seconds, older, (*size == MEDIUM).then_some(0.15));
@@ -89,10 +96,66 @@ fn measure(count: usize, figures: &mut Figures) -> Result<()> {
     }
     for (at, (name, unit, goal)) in [("rest-cpu", "%", 0.25), ("rest-memory", "MB", 1.0)].into_iter().enumerate() {
         let older = ("baseline", older_rest.map(|rest| rest[at]));
-        fleet.rest.iter().for_each(|rest| compare(figures, name, unit, rest[at], older, Some(goal)));
+        let Some(ours) = fleet.rest.map(|rest| rest[at]) else { continue };
+        compare(figures, name, unit, ours, older, Some(goal));
+        for (peer, rest) in &peers {
+            match rest {
+                Ok(rest) => figures.ratio(&format!("{name}-beside-{peer}"), unit, ours, peer, rest[at], None),
+                Err(reason) => figures.unmeasured(&format!("{name}-beside-{peer}"), reason),
+            }
+        }
     }
     fleet.pause(figures)?;
     fleet.cut_power(figures)
+}
+
+/// Returns the CPU use in percent of a core, and the megabytes, of one of these idle hosts. Counts
+/// all their processes, and those that they have started and waited for.
+fn measure_rest(nodes: &[Node]) -> [f64; 2] {
+    sleep(COOLING);
+    let all = Vec::from_iter(nodes.iter().flat_map(|node| pids(&node.netns)));
+    let processes = || all.iter().filter_map(|pid| Process::read(pid.cast_unsigned()));
+    let cpu_ms = || processes().map(|process| process.cpu_ms).sum::<f64>();
+    let before = cpu_ms();
+    sleep(REST);
+    let percent = (cpu_ms() - before) / REST.as_secs_f64() / 10.0;
+    [percent, processes().filter_map(|process| process.memory_mb()).sum()].map(|sum| sum / nodes.len() as f64)
+}
+
+/// Returns a server and its [`PEER_HOSTS`] hosts, which all run `program`.
+fn peer_rig(program: &str) -> Result<Rig> {
+    let program = shell::find(program).ok_or_else(|| format!("{program} is not in PATH"))?;
+    let mut rig = Rig::on_lan(1 + PEER_HOSTS)?;
+    for node in &mut rig.nodes {
+        node.program.clone_from(&program);
+        node.unshare_mounts()?;
+    }
+    Ok(rig)
+}
+
+fn rest_of_swarm() -> Result<[f64; 2]> {
+    let rig = peer_rig("docker")?;
+    swarm::start_as("worker", &rig.nodes, false)?;
+    Ok(measure_rest(&rig.nodes[1..]))
+}
+
+fn rest_of_nomad() -> Result<[f64; 2]> {
+    let rig = peer_rig("nomad")?;
+    let server = &rig.nodes[0];
+    let clients = &rig.nodes[1..];
+    let start = |node: &Node, flags: &[&str]| {
+        output(node.inside("sh").args(["-c", NOMAD]).arg(&node.root).arg(&node.address).args(flags))
+    };
+    start(server, &["-server", "-bootstrap-expect=1"])?;
+    for client in clients {
+        start(client, &["-client", "-network-interface=eth0", "-servers", &server.address])?;
+    }
+    println!("version {}", server.shoal(&["version"])?.lines().next().unwrap_or_default());
+    let status = || server.shoal(&["node", "status", &format!("-address=http://{}:4646", server.address)]);
+    if !until(COOLING, || status().is_ok_and(|text| text.matches(" ready").count() == PEER_HOSTS)) {
+        return Err(format!("timed out after {COOLING:?} until its clients are ready: {:?}", status()));
+    }
+    Ok(measure_rest(clients))
 }
 
 /// Returns the cores that the machine uses during the next `period`.
@@ -139,7 +202,7 @@ impl Fleet {
             println!("note a join up to {size} nodes takes {seconds:.2} CPU seconds");
             fleet.joins.insert(size, seconds);
             if size == RESTING.min(count) {
-                fleet.rest = Some(fleet.measure_rest());
+                fleet.rest = Some(measure_rest(fleet.nodes()));
             }
         }
         Ok(fleet)
@@ -157,18 +220,6 @@ impl Fleet {
 
     fn await_members(&self) -> Result<()> {
         await_each(self.nodes(), "sees all members alive", |node| node.alive() == Some(self.size))
-    }
-
-    /// Counts all processes of the hosts, and those that they have started and waited for.
-    fn measure_rest(&self) -> [f64; 2] {
-        sleep(COOLING);
-        let all = Vec::from_iter(self.nodes().iter().flat_map(|node| pids(&node.netns)));
-        let processes = || all.iter().filter_map(|pid| Process::read(pid.cast_unsigned()));
-        let cpu_ms = || processes().map(|process| process.cpu_ms).sum::<f64>();
-        let before = cpu_ms();
-        sleep(REST);
-        let percent = (cpu_ms() - before) / REST.as_secs_f64() / 10.0;
-        [percent, processes().filter_map(|process| process.memory_mb()).sum()].map(|sum| sum / self.size as f64)
     }
 
     /// Stops the node processes of two in five hosts, and measures the return to the idle cost.
@@ -234,7 +285,7 @@ impl Fleet {
     /// Waits until the hosts with power run `count` replicas of `web`, and serve its port.
     fn await_replicas(&self, count: usize) -> Result<()> {
         let runs_all = |node: &Node| node.json("/v1/services/web").is_some_and(|view| view["running"] == count);
-        await_each(&self.nodes()[..1], "sees all replicas", runs_all)?;
+        await_each(self.nodes(), "sees all replicas", runs_all)?;
         self.await_answers(WEB_PORT)
     }
 

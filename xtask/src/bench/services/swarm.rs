@@ -27,13 +27,18 @@ pub(crate) fn start_daemon(node: &Node, pulls: bool) -> Result<()> {
 
 /// Starts the daemons, and makes all of them managers. The first is the leader.
 pub(crate) fn start(nodes: &[Node], pulls: bool) -> Result<()> {
+    start_as("manager", nodes, pulls)
+}
+
+/// Starts the daemons. The first is the leader, and the others join with `role`.
+pub(crate) fn start_as(role: &str, nodes: &[Node], pulls: bool) -> Result<()> {
     nodes.iter().try_for_each(|node| start_daemon(node, pulls))?;
     let leader = &nodes[0];
     println!("version dockerd {}", leader.shoal(&["version", "--format", "{{.Server.Version}}"])?.trim());
     // The default /24 of an overlay network is too small for 400 replicas.
     let pool = ["--default-addr-pool", "10.128.0.0/9", "--default-addr-pool-mask-length", "20"];
     leader.shoal(&[&["swarm", "init", "--advertise-addr", &leader.address], &pool[..]].concat())?;
-    let token = leader.shoal(&["swarm", "join-token", "--quiet", "manager"])?;
+    let token = leader.shoal(&["swarm", "join-token", "--quiet", role])?;
     for node in &nodes[1..] {
         node.shoal(&["swarm", "join", "--advertise-addr", &node.address, "--token", token.trim(), &leader.address])?;
     }
