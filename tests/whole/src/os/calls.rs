@@ -155,6 +155,8 @@ impl Call {
             // All processes and files seem to be root's.
             SYS_getuid | SYS_geteuid | SYS_getgid | SYS_getegid | SYS_chown | SYS_fchown | SYS_lchown
             | SYS_fchownat => 0,
+            // The simulator chooses the thread that runs, and must not get ahead of other programs.
+            SYS_setpriority => 0,
             // No other program runs, and there are no mounts or namespaces.
             SYS_clone | SYS_clone3 | SYS_fork | SYS_vfork | SYS_execve | SYS_kill | SYS_pidfd_open | SYS_mount
             | SYS_umount2 | SYS_fsopen | SYS_open_tree | SYS_unshare | SYS_setns | SYS_bpf | SYS_sendfile
