@@ -278,6 +278,24 @@ fn an_evicted_node_is_dropped_everywhere_and_stays_out() {
 }
 
 #[test]
+fn a_member_that_stalls_delays_a_join_and_does_not_fail_it() {
+    let mesh = Mesh::new(1);
+    let token = mesh.nodes[0].token(&[]);
+    let late = mesh.host(2, false);
+    mesh.nodes[0].signal(Signal::SIGSTOP);
+    let join = late.up_with(&["--join", &token]).deadline(3 * PATIENCE);
+    let join = std::thread::spawn(move || join.run());
+    // Each attempt takes 10 s. A join without any sign of a member ends after 30 s.
+    eventually("the host asks a fifth time", 2 * PATIENCE, || {
+        let log = std::fs::read_to_string(late.host.root().join("data/mesh/node.log")).unwrap_or_default();
+        (join.is_finished() || log.matches("asks again").count() >= 4).then_some(())
+    });
+    mesh.nodes[0].signal(Signal::SIGCONT);
+    let stderr = join.join().expect("the command ends").expect_success().stderr;
+    assert!(stderr.contains("waiting for a member to admit this host"), "{stderr}");
+}
+
+#[test]
 fn node_rejoins_after_restart_address_change_and_full_outage() {
     let mut mesh = Mesh::new(3);
     let _ = mesh.nodes[0].put("color", "blue");

@@ -459,15 +459,14 @@ impl Task {
             Event::LaneClosed(peer, lane, number) => self.lanes.closed(peer, lane, number),
             Event::StoreOpened(opened) => self.store_opened(opened),
             Event::Offer(ask, answer) => {
-                let offer = self.offer(&ask);
-                if offer.is_ok() {
-                    let time_ms = u64::try_from(admit::ADMIT_TIME.as_millis()).unwrap_or(0);
-                    self.node.await_admission(NodeId::of_key(&ask.key), now.ms + time_ms);
-                }
-                let _ = answer.send(offer);
+                let _ = answer.send(self.offer(&ask));
             }
             Event::Grant(ask, answer) => {
                 let granted = self.grant(&ask);
+                if granted.is_ok() {
+                    let time_ms = u64::try_from(admit::ADMIT_TIME.as_millis()).unwrap_or(0);
+                    self.node.await_admission(NodeId::of_key(&ask.key), now.ms + time_ms);
+                }
                 // Store the use of the token first, or a power cut would make it valid again.
                 let (done, flushed) = oneshot::channel();
                 self.flush(done);

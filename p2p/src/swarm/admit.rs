@@ -30,7 +30,7 @@ const STRANGERS_MAX: usize = 32;
 /// at once, so without this timeout, peers that send nothing could block all joins.
 const ASK_TIME: Duration = Duration::from_secs(1);
 /// The refusal after [`ASK_TIME`]. It can come from a busy host, so the joining node asks again.
-const LATE: &str = "no admission request arrived in time";
+pub(super) const LATE: &str = "no admission request arrived in time";
 
 /// A request to join the cluster.
 #[derive(Debug, Clone)]

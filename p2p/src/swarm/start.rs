@@ -48,8 +48,8 @@ const NAMED_MAX: usize = 6;
 const RELAYS_LATER: Duration = Duration::from_millis(500);
 /// Time in which the connections of a stopped mesh send their last bytes.
 const CLOSE_TIME: Duration = Duration::from_secs(2);
-/// The nice value of the mesh's threads, which gives each nine times the ordinary share of a core.
-/// On Linux, setpriority(2) affects only the calling thread and those that it starts.
+/// Added to the nice value of the mesh's threads, which gives each nine times the share of another.
+/// On Linux, nice(2) affects only the calling thread and those that it starts.
 const MESH_NICE: i32 = -10;
 
 fn wrong(text: impl std::fmt::Display) -> Error {
@@ -68,7 +68,7 @@ impl Mesh {
         let runtime = builder.worker_threads(1).thread_name("mesh").enable_all().build().map_err(wrong)?;
         let start = async {
             // On an overloaded host, heartbeats go before the node's other work. This needs root.
-            let _ = rustix::process::setpriority_process(None, MESH_NICE);
+            let _ = rustix::process::nice(MESH_NICE);
             prepare(config).await.map(|(task, inbox, joined)| launch(task, inbox, joined))
         };
         let started = runtime.spawn(start.in_current_span());
@@ -298,17 +298,10 @@ enum JoinOutcome {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Contact {
     None,
-    /// An address accepted the connection, and the exchange failed at once.
+    /// Some program may have accepted the connection.
     Listens,
     /// An address accepted the connection, and the exchange timed out.
     Busy,
-}
-
-impl Contact {
-    /// Judges a failed exchange that began at `began`.
-    fn since(began: Instant) -> Self {
-        if began.elapsed() >= Duration::from_millis(HELLO_MS) { Self::Busy } else { Self::Listens }
-    }
 }
 
 /// An address and the reason why joining through it failed.
@@ -350,7 +343,10 @@ async fn join(swarm: &mut Swarm<Behaviour>, token: &Token, public: [u8; 32], nam
             }
             JoinOutcome::Nobody(Contact::Busy, tried) => {
                 patience = (began.elapsed() + JOIN_TIME).min(JOIN_BUSY_TIME);
-                tracing::warn!("join: the members are busy, so this node asks again; tried {}", named(&tried));
+                tracing::warn!(
+                    "join: no answer yet, perhaps from a busy member, so this node asks again; tried {}",
+                    named(&tried)
+                );
                 tried
             }
             JoinOutcome::Nobody(_, tried) => tried,
@@ -421,8 +417,12 @@ async fn ask_round(swarm: &mut Swarm<Behaviour>, token: &Token, public: [u8; 32]
                 }
             }
         };
-        if peer != Err(None) {
-            contact = contact.max(Contact::since(began));
+        let is_late = || began.elapsed() >= Duration::from_millis(HELLO_MS);
+        // Nothing has probed the address of a relay, so its timeout is no sign of a member.
+        if matches!(peer, Err(Some(_))) && is_late() && !address::is_circuit(&address) {
+            contact = Contact::Busy;
+        } else if peer != Err(None) {
+            contact = contact.max(Contact::Listens);
         }
         let peer = match peer {
             Ok(peer) => peer,
@@ -461,7 +461,9 @@ async fn ask_round(swarm: &mut Swarm<Behaviour>, token: &Token, public: [u8; 32]
             Err((true, reason)) if !refusals.contains(&reason) => refusals.push(reason),
             Err((true, _)) => {}
             Err((false, reason)) => {
-                contact = contact.max(Contact::since(began));
+                if reason == admit::LATE || is_late() {
+                    contact = Contact::Busy;
+                }
                 tried.push((address, reason));
             }
         }

@@ -511,25 +511,47 @@ async fn leaving_is_announced_and_backups_restore() {
     assert!(audit.iter().any(|row| String::from_utf8_lossy(&row.body.0).contains("delete kv/keep")));
 }
 
-/// A non-member opens several streams of the join protocol without completing a request. Only its
-/// first stream gets a reply.
-#[tokio::test]
-async fn a_stranger_gets_only_one_admission_slot() {
-    use futures::{AsyncReadExt as _, StreamExt as _};
+/// Connects a non-member to `a`. Returns its control, the id of `a`, and the task that drives it.
+async fn stranger_at(a: &Mesh) -> (libp2p_stream::Control, libp2p::PeerId, tokio::task::JoinHandle<()>) {
+    use futures::StreamExt as _;
     use libp2p::swarm::SwarmEvent;
-    let dir = tempfile::tempdir().unwrap();
-    let a = Mesh::start(config(dir.path(), "a", Intent::ResumeOrCreate)).await.unwrap();
     let address: libp2p::Multiaddr = a.status().await.unwrap().listening[0].parse().unwrap();
     let key = libp2p::identity::Keypair::generate_ed25519();
     let mut stranger = super::behaviour::swarm(key, super::stream_limits::Admitted::default()).unwrap();
-    let mut control = stranger.behaviour().streams.new_control();
+    let control = stranger.behaviour().streams.new_control();
     stranger.dial(address).unwrap();
     let peer = loop {
         if let SwarmEvent::ConnectionEstablished { peer_id, .. } = stranger.select_next_some().await {
             break peer_id;
         }
     };
-    let polling = tokio::spawn(async move { while stranger.next().await.is_some() {} });
+    let is_open = |event| !matches!(event, SwarmEvent::ConnectionClosed { .. });
+    (control, peer, tokio::spawn(async move { while is_open(stranger.select_next_some().await) {} }))
+}
+
+#[tokio::test]
+async fn the_id_of_a_token_without_its_secret_keeps_no_stranger_connected() {
+    let dir = tempfile::tempdir().unwrap();
+    let a = Mesh::start(config(dir.path(), "a", Intent::ResumeOrCreate)).await.unwrap();
+    let token = a.token_create(token_options(), actor()).await.unwrap();
+    let token = crate::admission::Token::from_text(&token).unwrap();
+    let (control, peer, polling) = stranger_at(&a).await;
+    until("the stranger is disconnected", || async {
+        // The proof is for another key, so it is wrong.
+        let _ = super::admit::join(control.clone(), peer, [0; 32], &token, "b", [0; 16]).await;
+        polling.is_finished()
+    })
+    .await;
+}
+
+/// A non-member opens several streams of the join protocol without completing a request. Only its
+/// first stream gets a reply.
+#[tokio::test]
+async fn a_stranger_gets_only_one_admission_slot() {
+    use futures::{AsyncReadExt as _, StreamExt as _};
+    let dir = tempfile::tempdir().unwrap();
+    let a = Mesh::start(config(dir.path(), "a", Intent::ResumeOrCreate)).await.unwrap();
+    let (mut control, peer, polling) = stranger_at(&a).await;
     let protocol = || libp2p::StreamProtocol::new(crate::wire::ADMIT);
     let mut streams = Vec::new();
     for _ in 0..3 {
