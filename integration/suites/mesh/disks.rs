@@ -195,8 +195,9 @@ fn a_single_node_without_its_table_keeps_serving_and_asks_for_a_backup() {
     await_facts(node, "shoal backup mesh restore", true);
     await_only_answers(&mesh, "marker0");
     let overwrite = format!("backup mesh create {}", backup.display());
-    let refused = ["service ls", "service ps web", "address ls", "backup key", "mesh token create", &overwrite];
-    for running in refused.map(|line| node.shoal(line.split(' '))).map(|it| std::thread::spawn(move || it.run())) {
+    let refused = format!("service ls,service ps web,address ls,project ls,backup key,mesh token create,{overwrite}");
+    let commands = refused.split(',').map(|line| node.shoal(line.split(' ')));
+    for running in Vec::from_iter(commands.map(|it| std::thread::spawn(move || it.run()))) {
         let refusal = running.join().expect("the command ends").expect_failure().stderr;
         assert!(refusal.contains("table is damaged"), "{refusal}");
     }

@@ -77,6 +77,8 @@ enum Handler {
 /// The operations of a node, or of a host without one. Each feature adds its own.
 pub struct Operations {
     fleet: Fleet,
+    /// The node, unless the host has none.
+    node: Option<Arc<Context>>,
     /// The operations by the name of their endpoint.
     handlers: BTreeMap<&'static str, Handler>,
 }
@@ -102,7 +104,7 @@ macro_rules! add {
 impl Operations {
     /// Returns an empty set of operations.
     pub fn new(fleet: Fleet) -> Self {
-        Self { fleet, handlers: BTreeMap::new() }
+        Self { fleet, node: None, handlers: BTreeMap::new() }
     }
 
     /// Returns the fleet on which the operations that need no node run.
@@ -117,6 +119,7 @@ impl Operations {
             let feature = Arc::clone(&feature);
             Box::pin(async move { call.restrict::<R>(R::run(request.restore(), &feature, &call).await).map(erase) })
         };
+        self.node = Some(Arc::clone(shared));
         self.handlers.insert(R::ENDPOINT.name, Handler::Node(Arc::clone(shared), Box::new(run)));
     }
 
@@ -157,6 +160,9 @@ impl Operations {
             }
             Some(Handler::Fleet(run)) => {
                 let call = principal.authorize_names(endpoint, &names)?;
+                if let Some(context) = &self.node {
+                    context.await_repair(endpoint).await?;
+                }
                 Ok(run(request, self.fleet.for_party(base::party::party(&call.rights)), call))
             }
             None => Err(Problem::failed(format!("{} {} needs a node", endpoint.method, endpoint.path))),

@@ -14,10 +14,11 @@ endpoints! {
     ///
     /// Send the user's name and password as `Authorization: Basic`. The session is a bearer token
     /// that every member accepts for 24 hours.
-    SignIn: SignedIn POST "/v1/account/session" => IssuedToken where creates: true, for_page: false;
+    SignIn: SignedIn POST "/v1/account/session" => IssuedToken where
+        needs_all_rows: false, creates: true, for_page: false;
 
     /// End the caller's session on all nodes
-    SignOut: SignedIn DELETE "/v1/account/session" => Done;
+    SignOut: SignedIn DELETE "/v1/account/session" => Done where needs_all_rows: false;
 
     /// Change the caller's password, and end the caller's sessions
     ///

@@ -78,7 +78,7 @@ endpoints! {
         node: Option<String>,
         /// Send server-sent events: `answer` once, then `lines`
         follow: bool,
-    } where needs_member: false, events: Some(log_events);
+    } where needs_all_rows: false, needs_member: false, events: Some(log_events);
 
     /// Run a process in an instance: a stream of frames after `Upgrade: shoal-exec/1`
     ///
@@ -130,7 +130,7 @@ endpoints! {
     } where needs_member: false, events: Some(journal_events);
 
     /// Get the caller's role and the node that answers
-    Session: SignedIn GET "/v1/session" => SessionView where needs_member: false;
+    Session: SignedIn GET "/v1/session" => SessionView where needs_all_rows: false, needs_member: false;
 
     /// Log a browser in with a one-time key or an API token
     Login: Anyone POST "/v1/session" (crate::view::Login) => SessionView where

@@ -11,10 +11,10 @@ endpoints! {
     list fleet_endpoints;
 
     /// Get all metrics of this host for Prometheus
-    NodeMetrics: Reader GET "/metrics" => Text where needs_member: false;
+    NodeMetrics: Reader GET "/metrics" => Text where needs_all_rows: false, needs_member: false;
 
     /// Get the metrics of all nodes for Prometheus
-    ClusterMetrics: Reader GET "/metrics/cluster" => Text where needs_member: false;
+    ClusterMetrics: Reader GET "/metrics/cluster" => Text where needs_all_rows: false, needs_member: false;
 
     /// Query the stored metrics of all nodes
     ObserveMetrics: Viewer[?] GET "/v1/observe/metrics" => MetricsView, {
@@ -34,7 +34,7 @@ endpoints! {
         by: Option<String>,
         /// Restrict to this node: name, id or id prefix
         node: Option<String>,
-    } where needs_member: false;
+    } where needs_all_rows: false, needs_member: false;
 
     /// Evaluate a PromQL expression over all nodes
     ///
@@ -49,13 +49,13 @@ endpoints! {
         until: Option<String>,
         /// The distance between points, such as `30s`
         step: Option<String>,
-    } where needs_member: false;
+    } where needs_all_rows: false, needs_member: false;
 
     /// List nodes and tasks, now or in the past
     ObserveTasks: Viewer[*] GET "/v1/observe/tasks" => TasksView, {
         /// The time: a duration before now (`15m`), seconds since 1970, or RFC 3339
         at: Option<String>,
-    };
+    } where needs_all_rows: false;
 
     /// List the latest stored events of all nodes
     EventList: Viewer[?] GET "/v1/observe/events" => EventsView, {
@@ -65,7 +65,7 @@ endpoints! {
         since_ms: Option<u64>,
         /// The latest time, in ms since 1970
         until_ms: Option<u64>,
-    } where needs_member: false;
+    } where needs_all_rows: false, needs_member: false;
 
     /// List the containers of all nodes
     ContainerList: Viewer[?] GET "/v1/containers" => ContainersView, {
@@ -75,37 +75,37 @@ endpoints! {
         service: Option<String>,
         /// Include removed containers (default: true)
         removed: Option<bool>,
-    } where needs_member: false;
+    } where needs_all_rows: false, needs_member: false;
 
     /// Get a container with its processes
     ContainerGet(id): Viewer[?] GET "/v1/containers/{id}" => ContainerDetails, {
         /// Restrict to this node: name, id or id prefix
         node: Option<String>,
-    } where needs_member: false;
+    } where needs_all_rows: false, needs_member: false;
 
     /// Start a container
     ContainerStart(id): Developer[?] POST "/v1/containers/{id}/start" => ContainerChange, {
         /// Restrict to this node: name, id or id prefix
         node: Option<String>,
-    };
+    } where needs_all_rows: false;
 
     /// Stop a container
     ContainerStop(id): Developer[?] POST "/v1/containers/{id}/stop" => ContainerChange, {
         /// Restrict to this node: name, id or id prefix
         node: Option<String>,
-    };
+    } where needs_all_rows: false;
 
     /// Restart a container
     ContainerRestart(id): Developer[?] POST "/v1/containers/{id}/restart" => ContainerChange, {
         /// Restrict to this node: name, id or id prefix
         node: Option<String>,
-    };
+    } where needs_all_rows: false;
 
     /// List the images of all nodes
     ImageList: Reader GET "/v1/images" => ImagesView, {
         /// Restrict to this node: name, id or id prefix
         node: Option<String>,
-    } where needs_member: false;
+    } where needs_all_rows: false, needs_member: false;
 
     /// Remove an image
     ImageRemove: Operator DELETE "/v1/images" => ImageRemoval, {
@@ -115,5 +115,5 @@ endpoints! {
         node: Option<String>,
         /// Remove the image's names even if it has several or a container uses it
         force: bool,
-    };
+    } where needs_all_rows: false;
 }

@@ -53,18 +53,20 @@ endpoints! {
     TrustRuleRemove(project, rule): Administrator[project] DELETE "/v1/projects/{project}/trust-rules/{rule}" => Done;
 
     /// Find out whether users can log in at a provider
-    OidcOfferGet: Anyone GET "/v1/oidc/login" => OidcOffer;
+    OidcOfferGet: Anyone GET "/v1/oidc/login" => OidcOffer where needs_all_rows: false;
 
     /// Begin a log-in at the provider
     ///
     /// Send the user's browser to the returned address. The provider sends it back to
     /// `ORIGIN/login/oidc`, with the parameters `code` and `state`.
     OidcBegin: Anyone POST "/v1/oidc/login" (OidcFlow) => OidcAddress where
+        needs_all_rows: false,
         body_bytes_max: LOGIN_BYTES_MAX,
         example: r#"{"origin": "https://n1.example.com:4443", "secret": "at least 32 random characters, kept private"}"#;
 
     /// Exchange the provider's code for a session
     OidcFinish: Anyone POST "/v1/oidc/session" (OidcCode) => IssuedToken where
+        needs_all_rows: false,
         creates: true,
         body_bytes_max: LOGIN_BYTES_MAX,
         example: r#"{"flow": {"origin": "https://n1.example.com:4443",

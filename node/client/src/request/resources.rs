@@ -20,5 +20,6 @@ endpoints! {
     list host_network_endpoints;
 
     /// List the bridge and macvlan networks of all nodes
-    HostNetworkList: Reader GET "/v1/host-networks" => HostNetworksView where needs_member: false;
+    HostNetworkList: Reader GET "/v1/host-networks" => HostNetworksView where
+        needs_all_rows: false, needs_member: false;
 }
