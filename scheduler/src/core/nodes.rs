@@ -154,6 +154,8 @@ impl Core {
         if *node == self.me {
             return self.all_dirty();
         }
+        // A replica leaves a failed disk as soon as any other node can take it.
+        let is_unfit = |id: &NodeId| self.nodes.get(id).is_some_and(|node| node.fitness().has_failed());
         let is_concerned = |(name, known): &(&String, &Arc<Known>)| {
             let mut rows = self.instances_of(&known.row.id);
             !known.is_anywhere()
@@ -161,7 +163,7 @@ impl Core {
                 || self.steward.wakes.contains(name)
                 || known.row.open_trial().is_some()
                 || self.current_rollout(known).is_some_and(|row| row.state.is_running() || row.state.is_paused())
-                || rows.any(|row| row.node == *node || !(row.works() || row.phase.ended()))
+                || rows.any(|row| row.node == *node || is_unfit(&row.node) || !(row.works() || row.phase.ended()))
         };
         let names: Vec<String> =
             self.cluster.services.iter().filter(is_concerned).map(|(name, _)| name.clone()).collect();

@@ -57,6 +57,18 @@ fn nothing_stops_if_all_disks_have_failed() {
 }
 
 #[test]
+fn a_replica_leaves_a_failed_disk_as_soon_as_another_node_is_fit() {
+    let mut sim = Sim::new(2, 1);
+    sim.put_service(spec("a:1", 1), 1, None);
+    sim.run(10_000);
+    let other = usize::from(sim.on_node(0) == 1);
+    [other, 1 - other].into_iter().for_each(|n| set_fitness(&mut sim, n, NodeFitness::Failed));
+    sim.run(120_000);
+    set_fitness(&mut sim, other, NodeFitness::default());
+    assert_eq!(sim.on_node(other), 1);
+}
+
+#[test]
 fn a_replica_whose_exit_a_failed_disk_hides_counts_as_ended() {
     let mut sim = Sim::new(1, 1);
     sim.put_service(spec("a:1", 1), 1, None);
