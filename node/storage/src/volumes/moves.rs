@@ -156,7 +156,7 @@ async fn sweep_arrivals(mut controller: Controller, context: Context) {
                     tracing::warn!("failed to rename the unused copy of volume {volume}: {error}");
                 }
             }
-            Ok(Next::Every(SWEEP_EVERY))
+            Ok(if found.is_empty() { Next::Every(SWEEP_EVERY) } else { Next::After(SWEEP_EVERY) })
         };
         controller.done(pass.await);
     }

@@ -11,7 +11,7 @@ use super::paths::{self, Targets};
 use super::polling::{HostState, POLL_EVERY, poll_host, tend};
 use super::rows::Rows;
 use super::subnet::{apply_inventory, claim, image_uses};
-use super::tunnels;
+use super::tunnels::{self, HostRoutes};
 pub use super::wanted::endpoints;
 use super::wanted::{Inputs, Memory, vni};
 use crate::routes::edge::Edge;
@@ -146,7 +146,9 @@ impl Upkeep {
             }
         }
         loop {
+            // A slow poll that ends just before a tick leaves that one out.
             let pause = controller.until_tick(POLL_EVERY);
+            let pause = if pause < POLL_EVERY / 4 { pause + POLL_EVERY } else { pause };
             let turn = controller.next_or(self.event(pause)).await;
             controller.done(self.pass(&turn).await);
         }
@@ -283,12 +285,15 @@ impl DataPath {
         }
     }
 
-    async fn take_poll(&mut self, context: &mut Context, carriers: &Carriers) {
+    async fn take_poll(&mut self, context: &mut Context, carriers: &mut Carriers) {
         let Some(state) = self.polled.take() else { return };
         let HostState { unanswered, inventory, underlay, is_forwarding_off, conflicts } = state;
         let calm_for = CALM_PER_PEER * u32::try_from(carriers.seen.len()).unwrap_or(0);
         let is_recent = self.reviewed.is_some_and(|at| at.elapsed() + POLL_EVERY < calm_for);
         let is_unchanged = self.host_routes == inventory.routes && self.underlay == underlay;
+        if !is_unchanged {
+            carriers.host_routes = HostRoutes::default();
+        }
         if !(is_recent && is_unchanged && carriers.is_calm(inventory.has_tunnel)) {
             self.review_at = Some(Instant::now());
         }
