@@ -283,13 +283,21 @@ fn a_member_that_stalls_delays_a_join_and_does_not_fail_it() {
     let token = mesh.nodes[0].token(&[]);
     let late = mesh.host(2, false);
     mesh.nodes[0].signal(Signal::SIGSTOP);
-    let join = late.up_with(&["--join", &token]).deadline(3 * PATIENCE);
-    let join = std::thread::spawn(move || join.run());
+    let join_until = |attempts: usize| {
+        let join = late.up_with(&["--join", &token]).deadline(3 * PATIENCE);
+        let join = std::thread::spawn(move || join.run());
+        eventually("the host asks again", 2 * PATIENCE, || {
+            let log = std::fs::read_to_string(late.host.root().join("data/mesh/node.log")).unwrap_or_default();
+            (join.is_finished() || log.matches("asks again").count() >= attempts).then_some(())
+        });
+        join
+    };
+    let join = join_until(1);
+    late.signal(Signal::SIGINT);
+    let stderr = join.join().expect("the command ends").expect_failure().stderr;
+    assert!(stderr.contains("the join was interrupted"), "{stderr}");
     // Each attempt takes 10 s. A join without any sign of a member ends after 30 s.
-    eventually("the host asks a fifth time", 2 * PATIENCE, || {
-        let log = std::fs::read_to_string(late.host.root().join("data/mesh/node.log")).unwrap_or_default();
-        (join.is_finished() || log.matches("asks again").count() >= 4).then_some(())
-    });
+    let join = join_until(4);
     mesh.nodes[0].signal(Signal::SIGCONT);
     let stderr = join.join().expect("the command ends").expect_success().stderr;
     assert!(stderr.contains("waiting for a member to admit this host"), "{stderr}");

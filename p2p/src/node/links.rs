@@ -191,8 +191,8 @@ impl Node {
         self.say_hello(peer);
     }
 
-    /// Keeps the connection of a peer that has proved a join token's secret until `until_ms`. A busy
-    /// host needs longer than [`HELLO_MS`] to store an admission.
+    /// Keeps the connection of a peer that has proved a join token's secret until `until_ms`. A
+    /// busy host needs longer than [`HELLO_MS`] to store an admission.
     pub(crate) fn await_admission(&mut self, peer: NodeId, until_ms: u64) {
         if let Some(link) = self.links.get_mut(&peer) {
             link.joins_until_ms = until_ms;

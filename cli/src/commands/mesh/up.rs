@@ -22,11 +22,13 @@ use network::host::{Networks, foreign_routes, host_addresses, lack_of_ipv4};
 use p2p::mesh::Intent;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
+use std::future::poll_fn;
 use std::io::{Read, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::process::Stdio;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::{Duration, Instant};
 use text::quantity::{QuantityError, parse_bytes, parse_cpus};
 
@@ -122,10 +124,10 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<(), Error> {
         return Err(Error::new("a node already runs here, with other settings")
             .hint("to restart it with these, add --detach; its containers keep running"));
     }
-    if up.detached {
-        // Start a new session, so that closing the terminal does not kill the node.
-        nix::unistd::setsid()?;
-    }
+    let joins = up.join.is_some() && !is_member(&options.mesh.dir);
+    // In a new session, closing the terminal does not kill the node. Ctrl-C must still end a join.
+    let leave_terminal = |is_due: bool| (is_due && up.detached).then(nix::unistd::setsid).transpose();
+    leave_terminal(!joins)?;
     let roots = roots(global)?;
     let listen = tls_listener(&up.settings, &roots);
     let stays = up.join.is_some() && !up.detached && is_member(&options.mesh.dir);
@@ -159,7 +161,7 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<(), Error> {
         .enable_all()
         .build()?;
     let done = runtime.block_on(async {
-        let stop = stop_signal()?;
+        let mut stop = std::pin::pin!(stop_signal()?);
         let socket = options.socket.clone();
         let folder = options.mesh.dir.clone();
         let name = options.mesh.name.clone();
@@ -178,7 +180,15 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<(), Error> {
             }
         };
         let listeners = native::Listeners::bind(&options.socket, &options.mesh.name, listen)?;
-        let mut process = node::Process::start(options, listeners.tls_endpoint(), Arc::new(engine), journal).await?;
+        let state = options.mesh.dir.clone();
+        // A member finishes its start first, and then stops in order.
+        let cancelled =
+            poll_fn(|task| if joins && !is_member(&state) { stop.as_mut().poll(task) } else { Poll::Pending });
+        let mut process = tokio::select! {
+            process = node::Process::start(options, listeners.tls_endpoint(), Arc::new(engine), journal) => process?,
+            () = cancelled => return Err(Error::new("the join was interrupted").hint("run the same command again")),
+        };
+        leave_terminal(joins)?;
         let node::Features { shared, operations, storage, replicas, monitoring, discovery, teams, .. } =
             process.features().clone();
         let node = native::Node { shared, operations, storage, replicas, monitoring, teams };
@@ -397,14 +407,18 @@ fn detach(global: &Global, options: &cluster::Options) -> Result<(), Error> {
     let mut deadline = began + READY_WITHIN;
     let mut report_at = began + PROGRESS_EVERY;
     loop {
-        // The node process decides how long a join may take.
-        if token.is_some() && Instant::now() >= report_at && !is_member(folder) {
+        // The node process decides how long a join may take. Its socket answers only afterwards.
+        let is_joining = token.is_some() && !is_member(folder);
+        if is_joining && Instant::now() >= report_at {
             let seconds = began.elapsed().as_secs();
-            eprintln!("waiting for a member to admit this host ({seconds} s); see {}", log_path.display());
+            eprintln!(
+                "waiting for a member to admit this host ({seconds} s, Ctrl-C gives up); see {}",
+                log_path.display()
+            );
             report_at = Instant::now() + PROGRESS_EVERY;
             deadline = report_at + READY_WITHIN;
         }
-        if let Some(is_healthy) = health(&client) {
+        if !is_joining && let Some(is_healthy) = health(&client) {
             let status = client.call(&request::Status).map(|view| view.status);
             if let Some(why) = status.as_ref().ok().and_then(|status| status.expelled.clone()) {
                 return Err(Error::new(format!("the node is running, but the mesh rejects it: {why}"))
