@@ -38,7 +38,7 @@ jobs:
     name: ${{ matrix.job }}
     strategy:
       fail-fast: false
-      matrix: {job: [run, package, corpus]}
+      matrix: {job: [run, package, upgrade, corpus]}
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:
@@ -48,6 +48,7 @@ jobs:
     steps:
       - run: apt-get update && apt-get install -y git ca-certificates bzip2 && git config --global safe.directory '*'
       - uses: actions/checkout@v4
+        with: {fetch-depth: 0}
       - uses: mamba-org/setup-micromamba@v2
       - run: .ci/${{ matrix.job }}
       - uses: actions/upload-artifact@v4

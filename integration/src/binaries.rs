@@ -17,6 +17,14 @@ pub fn folder() -> PathBuf {
     )
 }
 
+/// Returns the folder of an older version's programs, which `cargo xtask soak upgrade` builds.
+///
+/// # Panics
+/// Panics if `SHOAL_BASELINE` is not set.
+pub fn older() -> PathBuf {
+    std::env::var_os("SHOAL_BASELINE").expect("SHOAL_BASELINE is the folder of the older programs").into()
+}
+
 /// Returns the path of one built binary.
 ///
 /// # Panics

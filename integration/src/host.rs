@@ -48,6 +48,13 @@ impl Host {
         host
     }
 
+    /// Uses the programs in `folder`, for example those of an older version.
+    #[must_use]
+    pub fn with_binaries(mut self, folder: &Path) -> Self {
+        self.shoal = folder.join("shoal");
+        self
+    }
+
     /// Sets an environment variable for all commands on this host.
     #[must_use]
     pub fn with_env(mut self, name: &'static str, value: impl Into<std::ffi::OsString>) -> Self {

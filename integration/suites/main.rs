@@ -35,4 +35,5 @@ mod rootless;
 mod routes;
 mod systemd;
 mod teams;
+mod upgrade;
 mod vm;

@@ -60,6 +60,6 @@ pub(crate) fn value<'a>(args: &'a [String], option: &str) -> Option<&'a str> {
 
 /// Returns the path of `program` in the directory `$SHOAL_BASELINE`, which holds an older build to
 /// compare against. Returns `None` if the variable is unset.
-fn baseline(program: &str) -> Option<std::path::PathBuf> {
+pub(crate) fn baseline(program: &str) -> Option<std::path::PathBuf> {
     std::path::absolute(std::env::var_os("SHOAL_BASELINE")?).ok().map(|folder| folder.join(program))
 }

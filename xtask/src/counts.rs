@@ -216,6 +216,13 @@ pub(crate) const COUNTS: &[Count] = &[
         variable: None,
     },
     Count {
+        name: "upgrade",
+        round: "upgrades of a host and of a mesh under load from an older build (--from COMMIT)",
+        ci: 0,
+        soak: 1,
+        variable: None,
+    },
+    Count {
         name: "wireguard",
         round: "runs of the kernel's WireGuard against shoal-tunnel, in a virtual machine",
         ci: 0,

@@ -6,6 +6,7 @@ mod engine;
 mod runtime;
 mod sim;
 
+use crate::build;
 use crate::counts::{self, COUNTS};
 use crate::shell::{self, Result};
 use crate::suite;
@@ -58,6 +59,7 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         "api" => api(number),
         "neighbours" => (0..number).try_for_each(|_| neighbours()),
         "reboots" => (0..number).try_for_each(|_| reboots()),
+        "upgrade" => upgrade(number, args),
         "wireguard" => wireguard(number),
         "slow" => (0..number.max(1)).try_for_each(|_| crate::ci::slow()),
         "sim" => sim::run(number, args),
@@ -261,6 +263,18 @@ fn wireguard(rounds: u32) -> Result<()> {
         let mut command = Command::new(&own);
         command.args(["vm", "--systemd", "--", "env", "SHOAL_TIME_SCALE=6"]).arg(&suite);
         command.args(["--ignored", "mesh::networks::kernel::"]).env("SHOAL_BIN_DIR", shell::bin_dir());
+        shell::status(command)
+    })
+}
+
+/// Upgrades hosts and meshes from the programs in the folder `SHOAL_BASELINE`. Without it, they are
+/// built from `--from COMMIT`, or from the last commit that changed the recorded state.
+fn upgrade(rounds: u32, args: &[String]) -> Result<()> {
+    let older = crate::bench::baseline("").map_or_else(|| build::older(crate::bench::value(args, "--from")), Ok)?;
+    (0..rounds).try_for_each(|_| {
+        let mut command = Command::new(suite::binary("suites")?);
+        command.args(["an_older_node", "--nocapture", "--ignored", "--test-threads", "1"]);
+        command.env("SHOAL_BASELINE", &older).env("SHOAL_BIN_DIR", shell::bin_dir());
         shell::status(command)
     })
 }

@@ -4,7 +4,7 @@
 //! is a failure, and a response after more than a second counts as late.
 
 use crate::mesh::rig::{Mesh, Node, PATIENCE};
-use integration::{eventually, pace, soon, unchanged};
+use integration::{Cmd, Host, Scratch, binaries, eventually, pace, soon, unchanged};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::collections::{BTreeMap, BTreeSet};
@@ -362,6 +362,39 @@ fn key_rotations_and_the_restart_of_every_node_lose_no_request() {
         await_requests(seen);
     });
     expect_none_failed("restart of every node", request_count, &failed);
+}
+
+/// Upgrades one node after the other. In each mixture of versions, the next node updates the
+/// service, and every node reads a consistent key that another one has written.
+#[test]
+#[ignore = "needs the programs of an older version: run cargo xtask soak upgrade"]
+fn an_older_node_works_beside_newer_ones_and_its_upgrade_loses_no_request() {
+    let links = Scratch::new("programs");
+    let install = |name: &str, folder: std::path::PathBuf| {
+        let _ = Cmd::new("ln").arg("-sfn").arg(folder).arg(links.join(name)).ok();
+        links.join(name)
+    };
+    let host = |name| (Host::new("node").with_binaries(&install(name, binaries::older())), &[][..]);
+    let mesh = Mesh::of(["n1", "n2", "n3"].map(host).into());
+    mesh.serve("web", PORT, 3);
+    let nodes: Vec<&Node> = mesh.nodes.iter().collect();
+    nodes.iter().for_each(|node| drop(mesh.answers(node, PORT)));
+    let run = |at: usize, line: &str| nodes[at % 3].shoal(line.split(' ')).deadline(3 * PATIENCE).ok();
+    let (_, request_count, failed) = under_load(&mesh, &nodes, GIVE_UP, |seen| {
+        for (at, node) in nodes.iter().enumerate() {
+            run(at + 1, &format!("kv put --consistent turn {at}"));
+            run(at, "mesh down");
+            install(&node.name, binaries::folder());
+            node.up(None);
+            mesh.all_alive();
+            (0..3).for_each(|by| assert_eq!(run(by, "kv get --consistent turn").trim(), at.to_string()));
+            let flags = "--update-order start-first --update-monitor 1s --wait";
+            run(at + 1, &format!("service update web --env-add VERSION={at} {flags}"));
+            await_requests(seen);
+            nodes.iter().for_each(|by| assert_eq!(by.json(&["mesh", "status"])["quarantined"], serde_json::json!([])));
+        }
+    });
+    expect_none_failed("upgrade", request_count, &failed);
 }
 
 /// Checks that a client can connect from one source port to a service through several nodes. All of
