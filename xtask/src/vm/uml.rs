@@ -102,6 +102,11 @@ halt -f -p || poweroff -f
         .args(module.map(|module| format!("security={}", module.name())))
         .env("TMPDIR", folder)
         .stdin(Stdio::null());
+    if fs::read_to_string("/proc/cpuinfo").is_ok_and(|text| text.contains("amx_tile")) {
+        let library = folder.join("xsave.so");
+        shell::run("cc", &["-O2", "-shared", "-fPIC", "xtask/src/vm/xsave.c", "-o", &library.to_string_lossy()])?;
+        uml.env("LD_PRELOAD", library);
+    }
     let _ = uml.status().map_err(|error| format!("start {kernel}: {error}"))?;
     outcome(&folder.join("status"))
 }
