@@ -422,6 +422,10 @@ impl Node {
             self.alarm(now, "cloned-key", why);
             return;
         }
+        // The handshake can be that of a clone that has gone. An answer to a later question counts.
+        if beat.echo_ms > 0 && link.former.is_none_or(|(_, since)| beat.echo_ms >= since) {
+            link.epoch = beat.epoch.min(codec::EPOCH_MAX);
+        }
         if beat.sent_ms > 0 {
             link.their_ms = Some((beat.sent_ms, now.ms));
         }
@@ -448,7 +452,7 @@ impl Node {
         let begins_period = beats.is_multiple_of(MEASURE_EVERY);
         let observers = self.view.observers().to_vec();
         if begins_period {
-            self.measure_wrong_clocks(now);
+            self.ask_doubtful(now);
         }
         // Peers accept any message as a heartbeat. If the periodic table sync is due soon, save a
         // message: pick one peer, and send it the sync request in place of its heartbeat. One time
@@ -479,12 +483,13 @@ impl Node {
         }
     }
 
-    /// Asks the peers whose clock was wrong for their time. Only some links carry heartbeats, so
-    /// the others would keep that offset after the clock was corrected.
-    fn measure_wrong_clocks(&mut self, now: Now) {
+    /// Asks for a heartbeat if a peer's clock was wrong, or its epoch is ahead of its row. Only
+    /// some links carry heartbeats, so the others would keep those values for ever.
+    fn ask_doubtful(&mut self, now: Now) {
         let mut peers = Vec::new();
         for (peer, link) in &mut self.links {
-            if link.offset_ms.is_some_and(|offset| offset.abs() > OFFSET_USUAL_MS) {
+            let is_ahead = self.view.peers().get(peer).is_some_and(|known| link.epoch > known.incarnation.0);
+            if is_ahead || link.offset_ms.is_some_and(|offset| offset.abs() > OFFSET_USUAL_MS) {
                 link.their_ms = None;
                 peers.push(*peer);
             }

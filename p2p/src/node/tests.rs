@@ -462,6 +462,21 @@ fn malformed_rows_raise_alarms_and_do_not_stop_replication() {
 }
 
 #[test]
+fn no_peer_keeps_the_epoch_of_a_clone_that_has_gone() {
+    let mut lab = Lab::new(&[1, 2, 3, 4, 5, 6, 7]);
+    let epoch = lab.of(7).replica().epoch();
+    for peer in 1..7 {
+        let Message::Hello(hello) = hello(vec![certificate(7, Role::Operator, 200)]) else { panic!("a hello") };
+        let now = lab.now;
+        lab.of(peer).handle(now, Input::Message(id(7), Message::Hello(Hello { epoch: epoch + 1, ..hello })));
+    }
+    // The first questions go to the clone.
+    lab.pass(100, |_, to, _| to != id(7));
+    (0..400).for_each(|_| lab.pass(100, |_, _, _| true));
+    assert_eq!(Vec::from_iter((1..7).map(|peer| lab.of(peer).epoch_of_member(id(7)))), [epoch; 6]);
+}
+
+#[test]
 fn a_key_in_use_twice_is_refused_on_the_later_machine_and_a_restart_is_not_mistaken_for_it() {
     let mut lab = Lab::new(&[1, 2, 3]);
     // Simulate a restart of node 3: a new process sends a handshake, and the old process no longer
