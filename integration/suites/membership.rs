@@ -293,9 +293,13 @@ fn a_member_that_stalls_delays_a_join_and_does_not_fail_it() {
         join
     };
     let join = join_until(1);
-    late.signal(Signal::SIGINT);
-    let stderr = join.join().expect("the command ends").expect_failure().stderr;
-    assert!(stderr.contains("the join was interrupted"), "{stderr}");
+    let stderr = late.shoal(["mesh", "status"]).run().expect_failure().stderr;
+    assert!(stderr.contains("still waits for a member"), "{stderr}");
+    let status = std::fs::read_to_string(format!("/proc/{}/status", late.agent().expect("it runs"))).expect("it runs");
+    let command = status.lines().find_map(|line| line.strip_prefix("PPid:")?.trim().parse().ok()).expect("a parent");
+    kill(Pid::from_raw(command), Signal::SIGKILL).expect("the process exists");
+    drop(join.join());
+    eventually("the join ends with its command", PATIENCE, || late.agent().is_none().then_some(()));
     // Each attempt takes 10 s. A join without any sign of a member ends after 30 s.
     let join = join_until(4);
     mesh.nodes[0].signal(Signal::SIGCONT);

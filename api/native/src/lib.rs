@@ -61,6 +61,14 @@ impl Listeners {
         self.secure.as_ref().map(|listener| (listener.address, listener.endpoint.clone()))
     }
 
+    /// Answers each request on the unix socket with `problem`, until the future is dropped.
+    pub async fn refuse(&self, problem: client::Problem) {
+        if let Ok(listener) = self.socket.try_clone().and_then(tokio::net::UnixListener::from_std) {
+            let refuse = move |_, _| std::future::ready(reply::problem(problem.clone(), "0"));
+            serve::http1(listener, None, serve::Limits::new(server::CONNECTIONS_MAX), refuse).await;
+        }
+    }
+
     /// Adds the tasks that serve the API on these sockets, to the proxy and to other members. With
     /// `arguments`, this program serves one command of a remote client.
     pub async fn serve(

@@ -21,7 +21,7 @@ use tracing::{debug, info};
 
 /// Maximum number of concurrent API connections, including the long-lived connections of clients
 /// that watch for changes.
-const CONNECTIONS_MAX: usize = 512;
+pub(crate) const CONNECTIONS_MAX: usize = 512;
 /// Maximum number of streams that a node serves at once, including watches.
 const STREAMS_MAX: usize = 64;
 /// Time in which another node must send the headers of its request.

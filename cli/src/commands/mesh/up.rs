@@ -19,6 +19,8 @@ use engine::host::process::{NODE_OOM_SCORE, NODE_OPEN_FILES, protect_from_oom};
 use ipnet::{IpNet, Ipv4Net};
 use native::ApiListen;
 use network::host::{Networks, foreign_routes, host_addresses, lack_of_ipv4};
+use nix::sys::prctl::set_pdeathsig;
+use nix::sys::signal::Signal;
 use p2p::mesh::Intent;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -125,9 +127,13 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<(), Error> {
             .hint("to restart it with these, add --detach; its containers keep running"));
     }
     let joins = up.join.is_some() && !is_member(&options.mesh.dir);
-    // In a new session, closing the terminal does not kill the node. Ctrl-C must still end a join.
-    let leave_terminal = |is_due: bool| (is_due && up.detached).then(nix::unistd::setsid).transpose();
-    leave_terminal(!joins)?;
+    let is_detached = up.detached;
+    if is_detached && joins {
+        // The join ends with the command that waits for it.
+        set_pdeathsig(Signal::SIGTERM)?;
+    } else if is_detached {
+        leave_terminal()?;
+    }
     let roots = roots(global)?;
     let listen = tls_listener(&up.settings, &roots);
     let stays = up.join.is_some() && !up.detached && is_member(&options.mesh.dir);
@@ -186,9 +192,12 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<(), Error> {
             poll_fn(|task| if joins && !is_member(&state) { stop.as_mut().poll(task) } else { Poll::Pending });
         let mut process = tokio::select! {
             process = node::Process::start(options, listeners.tls_endpoint(), Arc::new(engine), journal) => process?,
+            never = refuse_while_joining(&listeners), if joins => match never {},
             () = cancelled => return Err(Error::new("the join was interrupted").hint("run the same command again")),
         };
-        leave_terminal(joins)?;
+        if is_detached && joins {
+            leave_terminal()?;
+        }
         let node::Features { shared, operations, storage, replicas, monitoring, discovery, teams, .. } =
             process.features().clone();
         let node = native::Node { shared, operations, storage, replicas, monitoring, teams };
@@ -203,6 +212,20 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<(), Error> {
     // take minutes. The node cleans up interrupted work the next time it starts.
     runtime.shutdown_timeout(LAST_WORK);
     done
+}
+
+/// Lets this process outlive the command that has started it, and its terminal.
+fn leave_terminal() -> nix::Result<()> {
+    set_pdeathsig(None)?;
+    nix::unistd::setsid().map(drop)
+}
+
+/// Tells other commands about a join that takes long. They would wait for its end otherwise.
+async fn refuse_while_joining(listeners: &native::Listeners) -> std::convert::Infallible {
+    tokio::time::sleep(PROGRESS_EVERY).await;
+    let text = "this host still waits for a member to admit it; to give up, end the command `shoal mesh up --join`";
+    listeners.refuse(client::Problem::new(client::ProblemKind::Unavailable, "joining", text)).await;
+    std::future::pending().await
 }
 
 /// Returns true if this host's node runs, and was started with other settings.
