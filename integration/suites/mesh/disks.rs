@@ -187,8 +187,11 @@ fn a_single_node_without_its_table_keeps_serving_and_asks_for_a_backup() {
     let mesh = Mesh::with(&[&[]]);
     let node = &mesh.nodes[0];
     serve(&mesh);
+    let _ = node.shoal(["project", "create", "team"]).ok();
     let backup = node.host.root().join("backup.json");
     let _ = node.shoal(["backup", "mesh", "create"]).arg(&backup).ok();
+    let protected = || fs::read_to_string(node.host.root().join("data/service-images")).unwrap_or_default();
+    eventually("prune would keep the image", PATIENCE, || protected().contains(IMAGE).then_some(()));
     let _ = node.shoal(["mesh", "down"]).ok();
     fs::remove_file(node.host.root().join("data/mesh/table.redb")).expect("the file exists");
     node.up(None);
@@ -204,13 +207,21 @@ fn a_single_node_without_its_table_keeps_serving_and_asks_for_a_backup() {
     for (line, text) in [("mesh doctor", "was missing"), ("status", "was missing"), ("mesh down --dry-run", "damaged")]
     {
         let outcome = node.shoal(line.split(' ')).run();
-        assert!(outcome.stdout.contains(text), "{line}: {outcome:?}");
+        assert!(outcome.stdout.contains(text) && !outcome.stdout.contains("data/accounts"), "{line}: {outcome:?}");
     }
+    assert!(protected().contains(IMAGE), "prune would delete the image");
     let _ = node.shoal(["backup", "mesh", "create", "--force", "-"]).ok();
     let _ = node.shoal(["network", "ls"]).ok();
     let _ = node.shoal(["backup", "mesh", "restore", "--dry-run"]).arg(&backup).ok();
     let _ = node.shoal(["backup", "mesh", "restore"]).arg(&backup).ok();
     await_facts(node, "repaired_ms", true);
+}
+
+#[test]
+fn prune_keeps_the_subnet_of_a_stopped_node() {
+    let mesh = Mesh::with(&[&[]]);
+    let _ = mesh.nodes[0].shoal(["mesh", "down"]).ok();
+    assert!(!mesh.nodes[0].shoal(["network", "prune", "--force"]).ok().contains("mesh"));
 }
 
 #[test]

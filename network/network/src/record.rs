@@ -111,7 +111,12 @@ impl Network {
 
     /// Returns true for an overlay network, which includes `mesh`.
     pub fn is_of_mesh(&self) -> bool {
-        self.driver == Driver::Overlay || (self.name == container::overlay::NETWORK && self.routed())
+        self.driver == Driver::Overlay || self.is_mesh()
+    }
+
+    /// Returns true for the bridge `mesh`, which a node has created.
+    pub fn is_mesh(&self) -> bool {
+        self.name == container::overlay::NETWORK && self.routed()
     }
 
     /// Returns whether containers of this network may talk to each other.

@@ -38,6 +38,12 @@ impl Cluster {
 }
 
 impl Core {
+    /// Returns true while this node's table is damaged, so that any row may be missing.
+    #[must_use]
+    pub fn awaits_repair(&self) -> bool {
+        self.repair.is_pending
+    }
+
     pub(super) fn repair_changed(&mut self, is_pending: bool) {
         self.cluster.repair.is_pending = is_pending;
         self.cluster.repair.paused_until = Some(self.now + if is_pending { REPAIR_MS_MAX } else { AFTER_REPAIR_MS });

@@ -35,7 +35,8 @@ impl Engine {
         }
         let networks = self.networks();
         let mut unused = networks.list()?;
-        unused.retain(|network| !used.contains(&network.name) && !networks.is_kept(network));
+        // The network `mesh` holds the host's subnet, also while its node starts or is stopped.
+        unused.retain(|network| !used.contains(&network.name) && !network.is_mesh() && !networks.is_kept(network));
         Ok(unused)
     }
 

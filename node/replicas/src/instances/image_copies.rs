@@ -81,7 +81,7 @@ async fn protect_images(mut controller: Controller, handle: Handle, runner: Runn
             let list = |core: &Core, _| -> Option<BTreeSet<String>> {
                 let images: BTreeSet<&String> =
                     core.services().map(|(row, _)| &row.spec.template.container.image).collect();
-                core.ready().then(|| images.into_iter().cloned().collect())
+                (core.ready() && !core.awaits_repair()).then(|| images.into_iter().cloned().collect())
             };
             let Some(images) = handle.query(list).await.flatten() else { return Ok(Next::After(CHECK_EVERY)) };
             if protected.as_ref() != Some(&images) {
