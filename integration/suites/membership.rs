@@ -293,6 +293,11 @@ fn a_member_that_stalls_delays_a_join_and_does_not_fail_it() {
         join
     };
     let join = join_until(1);
+    late.signal(Signal::SIGINT);
+    let stderr = join.join().expect("the command ends").expect_failure().stderr;
+    assert!(stderr.contains("the join was interrupted"), "{stderr}");
+    std::fs::remove_file(late.host.root().join("data/mesh/node.log")).expect("the log exists");
+    let join = join_until(2);
     let stderr = late.shoal(["mesh", "status"]).run().expect_failure().stderr;
     assert!(stderr.contains("still waits for a member"), "{stderr}");
     let status = std::fs::read_to_string(format!("/proc/{}/status", late.agent().expect("it runs"))).expect("it runs");
