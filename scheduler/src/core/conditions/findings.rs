@@ -145,7 +145,9 @@ impl Diagnosis<'_> {
                 )
                 .caused_by(self.planned_solitude(node)),
             // The condition of its table names the cause.
-            Symptom::Unsettled | Symptom::Accounts { error: None } if node.facts.table_repair.as_ref().is_some_and(|it| it.repaired_ms.is_none()) => {
+            Symptom::Unsettled | Symptom::Accounts { error: None }
+                if node.facts.table_repair.as_ref().is_some_and(|it| it.repaired_ms.is_none()) =>
+            {
                 return None;
             }
             Symptom::Unsettled => {
