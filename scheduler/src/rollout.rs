@@ -61,7 +61,7 @@ pub struct Facts<'a> {
     pub delay_over: bool,
     /// True once every updated instance has been healthy for the update's `monitor` period.
     pub monitored: bool,
-    /// True if an earlier revision was healthy.
+    /// True if the kind of the failure allows a rollback.
     pub can_roll_back: bool,
     /// True if the service's last change was a rollback.
     pub rolled_back: bool,

@@ -15,6 +15,12 @@ use std::collections::BTreeSet;
 /// An instance that fails after running this long does not count against its revision.
 const LONG_RUN_MS: Ms = 60_000;
 
+/// Returns true if SIGKILL or SIGTERM has ended the instance. A failed health check and a lack of
+/// memory leave a message, and do not count.
+fn was_killed(row: &InstanceRow) -> bool {
+    matches!(row.exit_code, Some(137 | 143)) && row.message.is_empty()
+}
+
 impl Cluster {
     /// Returns the revision that an operator's rollback restores. Unlike an automatic rollback, it
     /// may repeat a rollback that is paused.
@@ -86,7 +92,10 @@ impl Core {
                 Phase::Running => is_proven(row) || (state.is_some() && row.attempt == 0),
                 Phase::Stopping | Phase::Shutdown => passed,
                 Phase::Complete => self.finished(name).contains(&row.slot),
-                Phase::Failed => passed && (row.ran_ms >= LONG_RUN_MS || (row.has_vanished() && row.attempt == 0)),
+                Phase::Failed if row.has_vanished() || was_killed(row) => {
+                    passed && (row.attempt == 0 || row.ran_ms >= FORGET_AFTER_MS)
+                }
+                Phase::Failed => passed && row.ran_ms >= LONG_RUN_MS,
             }
         };
         match state {

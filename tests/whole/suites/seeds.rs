@@ -197,3 +197,10 @@ fn a_clone_withdraws_and_two_groups_for_locks_become_one() {
     let shown = simulate("--seed 1 --nodes 3 --steps clone@0:0ms:0s,recover-twice@0:0ms:0s");
     assert!(shown.contains("| node-cloned") && shown.contains("| locks-split"), "{shown}");
 }
+
+#[test]
+fn a_revision_whose_replica_was_killed_is_the_target_of_a_rollback() {
+    let features = "single,backup,migration,schedule,classes,address,worker,receiver";
+    let steps = "imageless-db-undone@0+killed-replicas@0:0ms:70s";
+    simulate(&format!("--seed 34 --nodes 3 --features {features} --steps {steps}"));
+}

@@ -146,7 +146,7 @@ impl Core {
             resting: &resting,
             delay_over: now >= delay_at,
             monitored: current.iter().all(Option::is_some) && now >= monitored_at,
-            can_roll_back: failures.kind.is_some() && rollout::automatic_target(&known.row).is_some(),
+            can_roll_back: failures.kind.is_some(),
             rolled_back: known.row.rolled_back,
         };
         let verdict = open_trial
@@ -220,6 +220,9 @@ impl Core {
 
     /// Returns the reason why a failed update must not be rolled back without an operator.
     fn rollback_obstacle(&self, known: &Known) -> Option<String> {
+        if let Err(error) = known.row.rollback_target(None) {
+            return Some(error.to_string());
+        }
         if self.majority(self.now) != Majority::Present {
             return Some("this side of the mesh has no majority".to_owned());
         }

@@ -372,12 +372,29 @@ fn a_node_that_has_just_started_knows_that_a_restarted_replica_is_healthy() {
 }
 
 #[test]
-fn a_reboot_does_not_count_against_a_revision() {
+fn a_reboot_or_a_kill_does_not_count_against_a_revision() {
+    for code in [None, Some(137)] {
+        let mut sim = serving(spec("a:1", 1));
+        let row = observer(&sim).instances().find(|row| row.works()).unwrap().clone();
+        sim.at(sim.now, Due::Ended(index(&row.node), row.id, code));
+        for second in 0..30 {
+            sim.run(1_000);
+            assert_eq!(observer(&sim).outcome("web"), RevisionOutcome::Healthy, "{code:?}, after {second} s");
+        }
+    }
+}
+
+#[test]
+fn a_failed_update_without_a_healthy_revision_says_why_it_is_not_rolled_back() {
     let mut sim = serving(spec("a:1", 1));
-    let row = observer(&sim).instances().find(|row| row.works()).unwrap().clone();
-    sim.at(sim.now, Due::Ended(index(&row.node), row.id, None));
-    sim.run(3_000);
-    assert_eq!(observer(&sim).outcome("web"), RevisionOutcome::Healthy);
+    let mut crashing = spec("crash:2", 1);
+    crashing.update.failure_action = FailureAction::Rollback;
+    let row = observer(&sim).service("web").unwrap().0.updated(crashing, RevisionOutcome::Failed, sim.now);
+    sim.broadcast(|_| Event::Service(Box::new(row.clone())));
+    sim.run(100_000);
+    let RolloutRow { state, message, .. } = rollout(&sim);
+    assert_eq!(*state, RolloutState::Paused);
+    assert!(message.starts_with("not rolled back, because none of its earlier revisions was healthy"), "{message}");
 }
 
 /// Begins the update of a replica that fills the only node.
