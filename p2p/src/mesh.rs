@@ -33,7 +33,7 @@ pub const CALL_MAX: usize = 4 * 1024 * 1024;
 pub const STALL_AFTER: std::time::Duration = std::time::Duration::from_secs(6);
 
 /// The state of this node's copy of the table on disk.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StoreStatus {
     pub fault: Option<StoreFault>,
     /// The damage that the node found when it started.

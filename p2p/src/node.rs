@@ -98,6 +98,8 @@ pub struct Node {
     recent: VecDeque<(u64, Position)>,
     changes: u64,
     roles: BTreeMap<NodeId, Role>,
+    /// The time of issue of each certificate in the table.
+    joined_ms: BTreeMap<NodeId, u64>,
     /// Maps the hash of each node name to the first member seen with that name, to detect duplicate
     /// names.
     names: BTreeMap<u64, NodeId>,
@@ -145,6 +147,8 @@ pub struct Node {
     /// State of the rate limiter for table syncs: the time from which a full burst is allowed
     /// again. See [`COMPARE_MS`].
     compare_at: u64,
+    /// The last sync that the rate limiter has refused: the time to start it, and the peer.
+    postponed: Option<(u64, NodeId)>,
     tombstones_at: u64,
     refute: bool,
     /// The last writes of this process to the tables that describe it.
@@ -205,6 +209,7 @@ impl Node {
             recent: VecDeque::new(),
             changes: 0,
             roles: BTreeMap::new(),
+            joined_ms: BTreeMap::new(),
             descriptions: BTreeMap::new(),
             is_misdescribed: false,
             redescriptions: 0,
@@ -237,6 +242,7 @@ impl Node {
             ripple_at: None,
             ripple_wait: RIPPLE_MS,
             compare_at: 0,
+            postponed: None,
             tombstones_at: now.ms,
             refute: false,
             parting: BTreeMap::new(),
@@ -428,6 +434,7 @@ impl Node {
             write,
             parting,
             self.ripple_at,
+            self.postponed.map(|(at, _)| at),
             Some(self.repair_at),
             Some(self.beat_at),
         ]
@@ -516,6 +523,9 @@ impl Node {
             self.ripple_at = None;
             self.ripple_wait = text::backoff::doubled(self.ripple_wait, 1, REPAIR_MS);
             self.ripple();
+        }
+        if let Some((_, peer)) = self.postponed.take_if(|(at, _)| now.ms >= *at) {
+            self.send_root(peer);
         }
         self.part(now);
         self.check_isolation(now);

@@ -38,7 +38,7 @@ use crate::disk::store::{Found, Store, StoreEvent};
 use crate::disk::{ClusterFile, Folder};
 use crate::id::NodeId;
 use crate::membership::Role;
-use crate::mesh::{Actor, Durability, Error, Written};
+use crate::mesh::{Actor, Durability, Error, StoreStatus, Written};
 use crate::node::{Input, Node, Now, Output};
 use crate::supervisor::{Exit, Supervisor};
 use crate::table::{Class, Row, Sum, Table};
@@ -127,6 +127,7 @@ pub(crate) struct Task {
     pub(crate) store: Option<Store>,
     pub(crate) progress: latest::Sender<Progress>,
     pub(crate) storage: storage::Storage,
+    pub(crate) store_status: latest::Sender<StoreStatus>,
     /// Write batches that did not fit into the database thread's queue, merged into one: (number of
     /// the newest batch, rows).
     pub(crate) backlog: Option<(u64, Backlog)>,
@@ -315,6 +316,10 @@ impl Task {
             }
         }
         self.answer_flushes();
+        if self.epoch_awaited.is_none() {
+            let status = self.store_status();
+            self.store_status.send_if_modified(|known| std::mem::replace(known, status) != *known);
+        }
         let linked = || self.node.linked().map(|node| (node, self.node.role(node)));
         let certified = self.node.replica().rows().sum(Class::of(Table::CERTIFICATE, false));
         let clones: BTreeMap<NodeId, u64> = self.node.clones().collect();

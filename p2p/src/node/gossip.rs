@@ -360,7 +360,8 @@ impl Node {
         };
         let free_at = self.compare_at.saturating_sub((COMPARES - 1) * COMPARE_MS);
         if now.ms < free_at {
-            self.ripple_at.get_or_insert(free_at);
+            // One postponed sync must not become several, or a busy mesh would keep itself busy.
+            self.postponed = Some((free_at, peer));
             return;
         }
         self.compare_at = self.compare_at.max(now.ms) + COMPARE_MS;

@@ -31,6 +31,9 @@ const LINK_BROKEN_MS: u64 = 1_000;
 /// A new connection is closed if the peer does not send its `Hello` handshake message within this
 /// time.
 pub const HELLO_MS: u64 = 3_000;
+/// The number of times that a known member is greeted again in place of that. It is likely to be
+/// busy, and a new connection would add to its work.
+const HELLOS_AGAIN_MAX: u8 = 4;
 /// A process with a link of this age keeps its key when a clone appears.
 const ESTABLISHED_MS: u64 = 10_000;
 /// Number of malformed messages after which a peer is disconnected.
@@ -83,8 +86,10 @@ pub struct Link {
     pub admitted: bool,
     pub same_site: bool,
     pub(super) since_ms: u64,
-    /// The time until which a peer that joins may stay without a certificate.
-    joins_until_ms: u64,
+    /// The time until which the peer may stay without a certificate.
+    hello_until_ms: u64,
+    /// See [`HELLOS_AGAIN_MAX`].
+    hellos_again: u8,
     pub(super) heard_ms: u64,
     pub(super) instance: u64,
     /// The peer's epoch (restart counter) as sent in the handshake. It can be newer than the value
@@ -187,7 +192,9 @@ impl Node {
             return;
         }
         let was_unfetched = self.is_replacing() && self.epoch_of(peer) == 0;
-        self.links.insert(peer, Link { since_ms: now.ms, heard_ms: now.ms, was_unfetched, ..Link::default() });
+        let hello_until_ms = now.ms + HELLO_MS;
+        let link = Link { since_ms: now.ms, heard_ms: now.ms, hello_until_ms, was_unfetched, ..Link::default() };
+        self.links.insert(peer, link);
         self.say_hello(peer);
     }
 
@@ -195,7 +202,7 @@ impl Node {
     /// busy host needs longer than [`HELLO_MS`] to store an admission.
     pub(crate) fn await_admission(&mut self, peer: NodeId, until_ms: u64) {
         if let Some(link) = self.links.get_mut(&peer) {
-            link.joins_until_ms = until_ms;
+            link.hello_until_ms = link.hello_until_ms.max(until_ms);
         }
     }
 
@@ -474,10 +481,19 @@ impl Node {
         let silent: Vec<NodeId> = self
             .links
             .iter()
-            .filter(|(_, link)| !link.admitted && now.ms > link.joins_until_ms.max(link.since_ms + HELLO_MS))
+            .filter(|(_, link)| !link.admitted && now.ms > link.hello_until_ms)
             .map(|(peer, _)| *peer)
             .collect();
         for peer in silent {
+            let is_member = self.roles.contains_key(&peer);
+            if let Some(link) =
+                self.links.get_mut(&peer).filter(|link| is_member && link.hellos_again < HELLOS_AGAIN_MAX)
+            {
+                link.hellos_again += 1;
+                link.hello_until_ms = now.ms + HELLO_MS;
+                self.say_hello(peer);
+                continue;
+            }
             self.links.remove(&peer);
             self.out.push_back(Output::Hangup(peer, "it showed no certificate in time".into()));
         }

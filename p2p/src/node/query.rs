@@ -177,32 +177,38 @@ impl Node {
     /// Returns all members, sorted by id. A member is left out until its certificate has arrived.
     #[must_use]
     pub fn members(&self) -> Vec<Member> {
-        self.view
-            .peers()
-            .iter()
-            .filter_map(|(id, peer)| {
-                let link = self.links.get(id);
-                Some(Member {
-                    id: *id,
-                    name: peer.facts.name.clone(),
-                    name_is_new: peer.facts.name_is_new,
-                    site: peer.facts.site.clone(),
-                    role: *self.roles.get(id)?,
-                    liveness: peer.liveness,
-                    addresses: peer.facts.addresses.clone(),
-                    labels: peer.facts.labels.clone(),
-                    epoch: self.epoch_of_member(*id),
-                    version: peer.facts.version.clone(),
-                    level: peer.facts.level,
-                    joined_ms: self.certificate(*id).map_or(0, |certificate| certificate.issued_ms),
-                    is_self: *id == self.setup.id,
-                    connected: link.is_some_and(|link| link.admitted),
-                    rtt_us: link.and_then(|link| link.rtt_ms).map(|ms| ms * 1000),
-                    clock_offset_ms: link.and_then(|link| link.offset_ms),
-                    since_ms: peer.since_ms,
-                })
-            })
-            .collect()
+        self.view.peers().keys().filter_map(|id| self.member(*id)).collect()
+    }
+
+    /// Returns the number of [`Self::members`] with this liveness.
+    pub(crate) fn count_members(&self, liveness: Liveness) -> usize {
+        self.view.peers().iter().filter(|(id, peer)| peer.liveness == liveness && self.roles.contains_key(id)).count()
+    }
+
+    /// Returns one of [`Self::members`].
+    #[must_use]
+    pub fn member(&self, id: NodeId) -> Option<Member> {
+        let peer = self.view.peers().get(&id)?;
+        let link = self.links.get(&id);
+        Some(Member {
+            id,
+            name: peer.facts.name.clone(),
+            name_is_new: peer.facts.name_is_new,
+            site: peer.facts.site.clone(),
+            role: *self.roles.get(&id)?,
+            liveness: peer.liveness,
+            addresses: peer.facts.addresses.clone(),
+            labels: peer.facts.labels.clone(),
+            epoch: self.epoch_of_member(id),
+            version: peer.facts.version.clone(),
+            level: peer.facts.level,
+            joined_ms: self.joined_ms.get(&id).copied().unwrap_or(0),
+            is_self: id == self.setup.id,
+            connected: link.is_some_and(|link| link.admitted),
+            rtt_us: link.and_then(|link| link.rtt_ms).map(|ms| ms * 1000),
+            clock_offset_ms: link.and_then(|link| link.offset_ms),
+            since_ms: peer.since_ms,
+        })
     }
 
     /// Returns a member's published self-description: name, site, addresses and so on.

@@ -199,6 +199,7 @@ impl Node {
             Table::CERTIFICATE => {
                 if let Ok(certificate) = Certificate::from_bytes(&row.body.0) {
                     let node = certificate.node();
+                    self.joined_ms.insert(node, certificate.issued_ms);
                     self.learn_role(node, certificate.role);
                     let forbidden = self.replica.set_role(node, certificate.role);
                     self.forgotten(forbidden);

@@ -304,8 +304,7 @@ impl Task {
     }
 
     pub(super) fn status(&self) -> Status {
-        let members = self.node.members();
-        let count = |liveness| members.iter().filter(|member| member.liveness == liveness).count();
+        let count = |liveness| self.node.count_members(liveness);
         let rows = self.node.replica().rows();
         let (global, site) = rows.root();
         let mut counters: std::collections::BTreeMap<String, u64> =

@@ -252,6 +252,22 @@ impl Mesh {
         self.query(|task| task.node.members()).await
     }
 
+    /// Returns one of [`Self::members`].
+    ///
+    /// # Errors
+    /// [`Error::Stopped`] if the mesh has stopped.
+    pub async fn member(&self, node: NodeId) -> Result<Option<Member>, Error> {
+        self.query(move |task| task.node.member(node)).await
+    }
+
+    /// Returns the peers whose heartbeats this node observes.
+    ///
+    /// # Errors
+    /// [`Error::Stopped`] if the mesh has stopped.
+    pub async fn subjects(&self) -> Result<Vec<NodeId>, Error> {
+        self.query(|task| task.node.view().subjects().collect()).await
+    }
+
     /// Returns the remote address of the current direct connection to each member. Members without
     /// a direct connection are left out. The address may differ from those that the member
     /// announces.
@@ -418,12 +434,17 @@ impl Mesh {
 
     /// Returns the state of the table on disk.
     pub async fn store_status(&self) -> Result<StoreStatus, Error> {
-        self.query(|task| StoreStatus {
-            fault: task.storage.fault.clone(),
-            damage: task.storage.found_damage,
-            is_incomplete: task.node.damage().is_some(),
-            is_behind: task.node.is_behind(),
-            remembered: task.node.remembered(),
+        self.query(|task| task.store_status()).await
+    }
+
+    /// Follows [`Self::store_status`]. A change arrives after the rows that have caused it.
+    ///
+    /// # Errors
+    /// [`Error::Stopped`] if the mesh has stopped.
+    pub async fn watch_store(&self) -> Result<watch::Receiver<StoreStatus>, Error> {
+        self.query(|task| {
+            task.store_status.send_replace(task.store_status());
+            task.store_status.subscribe()
         })
         .await
     }

@@ -576,6 +576,7 @@ async fn task(
         store: Some(store),
         progress,
         storage: super::storage::Storage::new(found.damage),
+        store_status: Default::default(),
         backlog: None,
         epoch_awaited: None,
         folder,

@@ -12,7 +12,7 @@ use tracing::info;
 
 use super::{BOOTSTRAP_MAX, Event, Progress, Task};
 use crate::disk::store::{Batch, Found, Store, StoreError};
-use crate::mesh::{Error, STALL_AFTER, StoreFault};
+use crate::mesh::{Error, STALL_AFTER, StoreFault, StoreStatus};
 use crate::node::Input;
 use crate::table::Damage;
 
@@ -70,6 +70,16 @@ impl Storage {
 }
 
 impl Task {
+    pub(super) fn store_status(&self) -> StoreStatus {
+        StoreStatus {
+            fault: self.storage.fault.clone(),
+            damage: self.storage.found_damage,
+            is_incomplete: self.node.damage().is_some(),
+            is_behind: self.node.is_behind(),
+            remembered: self.node.remembered(),
+        }
+    }
+
     /// Detects a stalled disk, and starts the writes that are due.
     pub(super) fn check_storage(&mut self) {
         self.reopen_store();

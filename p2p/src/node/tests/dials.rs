@@ -94,3 +94,40 @@ fn a_wrong_clock_is_measured_again_on_a_link_without_regular_measurements() {
     }
     assert!(lab.of(1).links[&id(2)].offset_ms.is_some_and(|offset| offset.abs() < 500));
 }
+
+#[test]
+fn a_busy_member_is_greeted_again_but_a_stranger_is_disconnected() {
+    let mut lab = Lab::new(&[1, 2]);
+    let now = lab.now;
+    let mut node = Node::new(lab.of(1).setup().clone(), lab.nodes[&id(1)].packed_rows().map(<[u8]>::to_vec), now);
+    for peer in [id(2), id(9)] {
+        node.handle(now, Input::Connected(peer));
+    }
+    let mut events = Vec::new();
+    for passed in (0..4_000).step_by(100) {
+        node.view.record_message(id(2), now.ms + passed);
+        node.handle(Now { ms: now.ms + passed, unix_ms: now.unix_ms + passed }, Input::Tick);
+        events.extend(std::iter::from_fn(|| node.poll_output()).filter_map(|output| match output {
+            Output::Send(peer, Message::Hello(_)) if passed > 0 => Some(("hello", peer)),
+            Output::Hangup(peer, _) => Some(("hangup", peer)),
+            _ => None,
+        }));
+    }
+    events.sort_unstable();
+    assert_eq!(events, [("hangup", id(9)), ("hello", id(2))]);
+}
+
+#[test]
+fn a_postponed_sync_goes_only_to_its_peer() {
+    let mut lab = Lab::new(&[1, 2, 3, 4]);
+    let now = lab.now;
+    let node = lab.of(1);
+    (node.repair_at, node.ripple_at) = (u64::MAX, None);
+    for _ in 0..=COMPARES {
+        node.handle(now, Input::Message(id(2), Message::Root(Default::default(), Default::default())));
+    }
+    node.handle(Now { ms: now.ms + COMPARE_MS, ..now }, Input::Tick);
+    let outputs = std::iter::from_fn(|| node.poll_output());
+    let roots = outputs.filter_map(|it| if let Output::Send(peer, Message::Root(..)) = it { Some(peer) } else { None });
+    assert_eq!(Vec::from_iter(roots), [id(2)]);
+}
