@@ -28,6 +28,9 @@ use std::time::{Duration, Instant};
 
 /// The user and group id of the process. Distributions do not assign it.
 const USER: u32 = 65_532;
+/// Added to the nice value. As with the kernel's WireGuard, packets must not wait behind busy
+/// programs, or the peers would take the path for broken.
+const NICE: i32 = -10;
 /// The interval at which WireGuard's timers run.
 const TIMERS_EVERY: Duration = Duration::from_millis(250);
 /// The further wait of a process without packets. The timers have a resolution of seconds.
@@ -60,6 +63,8 @@ fn confine() -> io::Result<()> {
     kernel::process::daemonize()?;
     kernel::file::save_unsynced(&Path::new(".").join(PID_FILE), &ProcessId::own(), Unsynced::UntilReboot)
         .map_err(io::Error::other)?;
+    // A tunnel that works at its old priority is better than none.
+    let _ = rustix::process::nice(NICE);
     kernel::user::drop_privileges(USER, 0)?;
     kernel::seccomp::restrict_to_server(FileAccess::Read)?;
     kernel::descriptor::detach_streams(&null)

@@ -124,11 +124,12 @@ impl Peers {
     /// Applies a configuration, and starts a handshake with each peer that has no session.
     pub(super) fn configure(&mut self, config: &Config, output: &mut impl Output) {
         let secret = x25519::StaticSecret::from(config.key.0);
-        let public = x25519::PublicKey::from(&secret);
-        let kept = self.identity.take().filter(|identity| identity.public == public);
+        let kept = self.identity.take().filter(|identity| identity.secret.as_bytes() == secret.as_bytes());
         let is_same_key = kept.is_some();
-        let limiter = || Arc::new(RateLimiter::new(&public, HANDSHAKES_MAX));
-        let identity = kept.unwrap_or_else(|| Identity { secret, public, limiter: limiter() });
+        let identity = kept.unwrap_or_else(|| {
+            let public = x25519::PublicKey::from(&secret);
+            Identity { secret, public, limiter: Arc::new(RateLimiter::new(&public, HANDSHAKES_MAX)) }
+        });
         let [_, high, middle, low] = config.vni.to_be_bytes();
         (self.own, self.vxlan) = (slot(config.subnet), [VXLAN_FLAG, 0, 0, 0, high, middle, low, 0]);
         let mut before = std::mem::take(&mut self.peers);
