@@ -45,7 +45,8 @@ const WEB_PORT: u16 = 20_001;
 /// The number of Swarm's workers and of Nomad's clients. Each talks only to its one server.
 const PEER_HOSTS: usize = 4;
 /// Starts Nomad's agent in the background, with its files in `$0`, its address `$1` and more flags.
-const NOMAD: &str = r#"root=$0 address=$1; shift
+/// `findings/nomad_client_aws_ca_bundle.sh` explains the `unset`.
+const NOMAD: &str = r#"root=$0 address=$1; shift; unset AWS_CA_BUNDLE
 setsid nomad agent -data-dir "$root/data" -bind "$address" -node "$address" "$@" > "$root/log" 2>&1 &"#;
 
 /// The hosts of one build. The first host of the rig is the client.
