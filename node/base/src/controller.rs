@@ -8,6 +8,7 @@
 //! The driver's only inputs are tokio's clock, the wake-ups and the published [`Stage`] and
 //! [`Ranking`], so it runs unchanged on virtual time.
 
+mod activity;
 mod driver;
 mod list;
 mod subtasks;
@@ -17,6 +18,7 @@ mod tests;
 mod turn;
 mod wakes;
 
+pub use activity::{Activity, IDLE_POLL_EVERY};
 pub use driver::Controller;
 pub use list::{ControllerStatus, Controllers};
 pub use subtasks::Subtasks;
@@ -50,6 +52,9 @@ pub enum Next {
     /// After a wake-up, and at the next multiple of this period since the node's start. All polls
     /// of a node thus fall together, and its threads wake once for them.
     Every(Duration),
+    /// Like `Every`, but only every [`IDLE_POLL_EVERY`] while the node is idle and the controller
+    /// reports no symptom. See [`Activity`].
+    Poll(Duration),
     /// After this time. A wake-up does not shorten it.
     After(Duration),
 }

@@ -20,6 +20,8 @@ pub const POLL_EVERY: Duration = Duration::from_secs(2);
 /// Minimum interval between publishing changes in CPU or memory usage. These values fluctuate
 /// constantly, often on all hosts at once, and would otherwise flood the mesh with updates.
 const SOFT_EVERY: Duration = Duration::from_secs(30);
+/// Each member lengthens that interval by this much, so a node gets at most one such row a second.
+const SOFT_PER_MEMBER: Duration = Duration::from_secs(1);
 /// Threshold for publishing a change in free memory or disk space, in thousandths of the total.
 const STEP: u64 = 50;
 /// Threshold for publishing a change in average CPU utilization, in thousandths.
@@ -145,7 +147,7 @@ pub(crate) async fn run(mut controller: Controller, mesh: Mesh, site: String, fo
     let mut published: Option<(HostCapacity, Instant)> = None;
     let mut last_error = String::new();
     loop {
-        controller.next().await;
+        let members = u32::try_from(controller.next().await.ranking().candidates.len()).unwrap_or(0);
         let pass = async {
             let mut sampler = last.clone();
             let measured = tokio::task::spawn_blocking(move || {
@@ -155,7 +157,8 @@ pub(crate) async fn run(mut controller: Controller, mesh: Mesh, site: String, fo
             });
             let (sampler, means, cost) = measured.await?;
             last = sampler;
-            if published.as_ref().is_none_or(|(before, at)| should_publish(&means, before, at.elapsed())) {
+            let ago = |at: &Instant| at.elapsed().saturating_sub(SOFT_PER_MEMBER * members);
+            if published.as_ref().is_none_or(|(before, at)| should_publish(&means, before, ago(at))) {
                 match CAPACITIES.put(&mesh.id().to_string(), &means).in_site(&site).apply(&mesh).await {
                     Ok(_) => published = Some((means, Instant::now())),
                     Err(p2p::mesh::Error::Stopped) => {}
@@ -169,7 +172,7 @@ pub(crate) async fn run(mut controller: Controller, mesh: Mesh, site: String, fo
                     }
                 }
             }
-            Ok(if cost * COST < POLL_EVERY { Next::Every(POLL_EVERY) } else { Next::After(cost * COST) })
+            Ok(if cost * COST < POLL_EVERY { Next::Poll(POLL_EVERY) } else { Next::After(cost * COST) })
         };
         controller.done(pass.await);
     }

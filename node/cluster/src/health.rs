@@ -26,9 +26,13 @@ use std::cell::LazyCell;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
+use tokio::time::{Instant, timeout};
 
 /// The interval between two rounds of checks.
 const ROUND_EVERY: Duration = Duration::from_secs(2);
+/// Each member lengthens the pause after a report of findings by this much. A fault that all nodes
+/// notice then costs each of them at most ten rows a second.
+const PAUSE_PER_MEMBER: Duration = Duration::from_millis(200);
 /// With a larger difference between clocks, log lines and concurrent edits may be ordered wrongly.
 const CLOCK_SKEW_MS_MAX: u64 = 1_000;
 /// A clone withdraws within seconds, and each of its starts raises the alarm again.
@@ -77,18 +81,28 @@ pub async fn start(node: &mut Startup) -> Result<(), p2p::mesh::Error> {
 /// Checks this host until the node stops.
 async fn follow(mut controller: Controller, context: Context) {
     let mut onsets = Onsets::default();
+    let mut publish_at = Instant::now();
+    let mut versions = context.handle.version.subscribe();
+    let activity = controller.activity().clone();
     loop {
-        controller.next().await;
-        if context.round(&mut onsets).await.is_none() {
+        // An idle node follows the changes of the mesh too.
+        let changed = async {
+            let _ = versions.changed().await;
+            activity.tick(ROUND_EVERY).await;
+        };
+        controller.next_or(changed).await;
+        versions.mark_unchanged();
+        if context.round(&mut onsets, &mut publish_at).await.is_none() {
             return;
         }
-        controller.done(Ok(Next::Every(ROUND_EVERY)));
+        let is_settled = onsets.is_empty() && publish_at <= Instant::now();
+        controller.done(Ok(if is_settled { Next::Poll(ROUND_EVERY) } else { Next::Every(ROUND_EVERY) }));
     }
 }
 
 impl Context {
     /// Runs all checks once. Returns `None` if the node is shutting down.
-    async fn round(&self, onsets: &mut Onsets) -> Option<()> {
+    async fn round(&self, onsets: &mut Onsets, publish_at: &mut Instant) -> Option<()> {
         // A source finds nothing during a shutdown. The queries below then end the round.
         let mut symptoms = self.symptoms.read().await;
         let status = self.mesh.status().await.ok()?;
@@ -97,23 +111,29 @@ impl Context {
         let folder = self.folder.clone();
         symptoms.extend(self.handle.query(|core, _| (!core.settled()).then_some(Symptom::Unsettled)).await?);
         symptoms.extend(membership(&status, &members, self.clock.unix_ms()));
-        symptoms.extend(self.handle.query(move |core, _| paths(core, &me)).await?);
+        let observed: BTreeSet<_> = self.mesh.subjects().await.ok()?.into_iter().map(NodeId::new).collect();
+        symptoms.extend(self.handle.query(move |core, _| paths(core, &me, &observed)).await?);
         symptoms.extend(host::spawn_blocking(move || disk(&folder)).await.ok()?);
 
         let findings = onsets.update(symptoms, self.clock.now());
         let published = findings.iter().filter(|finding| finding.symptom.is_published()).cloned().collect();
         let epochs = members.iter().map(|member| (NodeId::new(member.id), member.epoch)).collect();
         self.handle.event(Event::Observation(Observation { findings, epochs })).await;
-        self.publish(&Report::new(status.epoch, published)).await
-    }
-
-    /// Writes the report if it differs from the stored one. The next round repeats a failed write.
-    async fn publish(&self, report: &Report) -> Option<()> {
-        let id = self.mesh.id().to_string();
-        if REPORTS.get(&self.mesh, &id).await.ok()?.as_ref() != Some(report) {
-            let _ = tokio::time::timeout(ROUND_EVERY, REPORTS.put(&id, report).apply(&self.mesh)).await;
+        let report = Report::new(status.epoch, published);
+        if report.findings.is_empty() {
+            self.publish(&report).await?;
+        } else if Instant::now() >= *publish_at && self.publish(&report).await? {
+            *publish_at = Instant::now() + PAUSE_PER_MEMBER * u32::try_from(members.len()).unwrap_or(0);
         }
         Some(())
+    }
+
+    /// Writes the report if it differs from the stored one, and returns true if it was written. A
+    /// later round repeats a failed write.
+    async fn publish(&self, report: &Report) -> Option<bool> {
+        let id = self.mesh.id().to_string();
+        let differs = REPORTS.get(&self.mesh, &id).await.ok()?.as_ref() != Some(report);
+        Some(differs && matches!(timeout(ROUND_EVERY, REPORTS.put(&id, report).apply(&self.mesh)).await, Ok(Ok(_))))
     }
 }
 
@@ -146,12 +166,14 @@ fn is_of_worker(key: &str, members: &[Member]) -> bool {
     table.is_some_and(Table::is_owned) && members.iter().any(|node| Some(node.id) == owner && !node.role.is_trusted())
 }
 
-/// Returns the silent peers, and the paths to live peers that are not known to work. A peer without
-/// replicas is pinged rarely, so a missing result counts only for the others.
-fn paths(cluster: &Cluster, me: &NodeId) -> Vec<Symptom> {
+/// Returns the silent ones of the `observed` peers, and the paths to live peers that are not known
+/// to work. A peer without replicas is pinged rarely, so only the others must have a result.
+fn paths(cluster: &Cluster, me: &NodeId, observed: &BTreeSet<NodeId>) -> Vec<Symptom> {
     let serving: LazyCell<BTreeSet<&NodeId>, _> =
         LazyCell::new(|| cluster.instances().filter(|row| row.works()).map(|row| &row.node).collect());
-    let silent = cluster.nodes().filter(|node| !matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Left));
+    // The other nodes follow the verdicts of the observers, so their reports would add nothing.
+    let silent = cluster.nodes().filter(|node| observed.contains(&node.id));
+    let silent = silent.filter(|node| !matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Left));
     cluster
         .nodes()
         .filter(|node| node.id != *me && node.liveness == NodeLiveness::Alive)

@@ -11,7 +11,7 @@ use base::tables::shared::{
 };
 use base::tables::{Damage, Feed, Update};
 use p2p::Mesh;
-use p2p::membership::Role;
+use p2p::membership::{Member, Role};
 use p2p::mesh::MemberChange;
 use p2p::supervisor::Supervisor;
 use p2p::table::{Key, Row, Table, Version, codec};
@@ -27,9 +27,6 @@ use tokio::time::Instant;
 const CHANGES_MAX: usize = 1_024;
 /// Interval at which the full member list is re-read, in case a change notification was lost.
 const MEMBERS_EVERY: Duration = Duration::from_secs(5);
-/// Intervals at which the progress of the table is read, while it is behind and otherwise.
-const BEHIND_EVERY: Duration = Duration::from_millis(100);
-const CURRENT_EVERY: Duration = Duration::from_secs(1);
 
 /// The replicated tables that the scheduler reads, in the order in which they are loaded. Volume
 /// locations are loaded before instances, because they restrict where an instance may run.
@@ -129,9 +126,11 @@ async fn follow(mut controller: Controller, mesh: Mesh, handle: Handle, first_pr
                 let node = NodeId::new(change.id);
                 if !known.contains_key(&node) {
                     // This member is new to us, and the change notification does not include
-                    // its role. Re-read the member list first, so that the scheduler never
-                    // trusts a worker.
-                    read_members(&mesh, &handle, &mut known).await;
+                    // its role. Read its entry first, so that the scheduler never trusts a worker.
+                    if let Ok(Some(member)) = mesh.member(change.id).await {
+                        known.insert(node.clone(), member.epoch);
+                        introduce(&handle, member).await;
+                    }
                     // The list lacks a member until its certificate arrives, which is announced
                     // as another change.
                     if !known.contains_key(&node) && change.liveness != p2p::membership::Liveness::Left {
@@ -174,7 +173,7 @@ async fn follow(mut controller: Controller, mesh: Mesh, handle: Handle, first_pr
                 if mesh.is_expelled().await.unwrap_or(false) {
                     handle.event(Event::Retire).await;
                 }
-                members_at = Instant::now() + controller.until_tick(MEMBERS_EVERY);
+                members_at = Instant::now() + controller.activity().until_tick(MEMBERS_EVERY);
             }
         }
     }
@@ -190,16 +189,18 @@ pub fn catch_up(is_behind: bool, remembered: &BTreeSet<p2p::NodeId>) -> Event {
 async fn follow_catch_up(mut controller: Controller, mesh: Mesh, handle: Handle, first: oneshot::Receiver<Event>) {
     // If the table watcher has exited, the node's error must name that task and not this one.
     let Ok(mut sent) = first.await else { return std::future::pending::<()>().await };
+    let Ok(mut store) = mesh.watch_store().await else { return };
+    controller.on(store.clone());
     loop {
         controller.next().await;
-        let Ok(status) = mesh.store_status().await else { return };
+        let status = store.borrow_and_update().clone();
         let progress = catch_up(status.is_behind, &status.remembered);
         if progress != sent {
             handle.barrier.pass().await;
             handle.event(progress.clone()).await;
             sent = progress;
         }
-        controller.done(Ok(Next::Every(if status.is_behind { BEHIND_EVERY } else { CURRENT_EVERY })));
+        controller.done(Ok(Next::OnWake));
     }
 }
 
@@ -236,9 +237,6 @@ async fn pass_on(
 async fn read_members(mesh: &Mesh, handle: &Handle, known: &mut BTreeMap<NodeId, u64>) {
     let Ok(members) = mesh.members().await else { return };
     let mut present = BTreeMap::new();
-    for worker in members.iter().filter(|member| member.role == Role::Worker) {
-        handle.event(Event::Worker(NodeId::new(worker.id))).await;
-    }
     let live = members.iter().filter(|member| member.connected && member.liveness == p2p::membership::Liveness::Alive);
     let peers = live.filter(|member| member.role != Role::Worker).filter_map(|member| member.clock_offset_ms).collect();
     handle.event(Event::Clocks { unix_ms: kernel::time::now_ms(), peers }).await;
@@ -246,15 +244,24 @@ async fn read_members(mesh: &Mesh, handle: &Handle, known: &mut BTreeMap<NodeId,
         let node = NodeId::new(member.id);
         present.insert(node.clone(), member.epoch);
         if known.get(&node).is_some_and(|before| *before < member.epoch) {
-            handle.event(Event::Restarted(node.clone())).await;
+            handle.event(Event::Restarted(node)).await;
         }
-        handle.event(Event::Member { node: node.clone(), liveness: liveness(member.liveness) }).await;
-        handle.event(Event::MemberName { node, name: member.name }).await;
+        introduce(handle, member).await;
     }
     for node in known.keys().filter(|node| !present.contains_key(*node)) {
         handle.event(Event::MemberGone(node.clone())).await;
     }
     *known = present;
+}
+
+/// Tells the scheduler the role, the liveness and the name of a member, in that order.
+async fn introduce(handle: &Handle, member: Member) {
+    let node = NodeId::new(member.id);
+    if member.role == Role::Worker {
+        handle.event(Event::Worker(node.clone())).await;
+    }
+    handle.event(Event::Member { node: node.clone(), liveness: liveness(member.liveness) }).await;
+    handle.event(Event::MemberName { node, name: member.name }).await;
 }
 
 /// Tells the scheduler that a table row was deleted. A node's policy (availability and labels)

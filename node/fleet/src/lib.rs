@@ -481,9 +481,10 @@ impl Node {
     /// which is by rendezvous hashing.
     fn keepers(&self, nodes: &[Self], count: usize) -> Vec<Self> {
         let others = nodes.iter().filter(|node| node.id != self.id);
-        let mut others = Vec::from_iter(others.map(|node| (service::NodeId::from(node.id.as_str()), node)));
-        others.sort_by(|(one, _), (other, _)| sort_key(&self.id, one).cmp(&sort_key(&self.id, other)));
-        others.into_iter().take(count).map(|(_, node)| node.clone()).collect()
+        let others = Vec::from_iter(others.map(|node| (service::NodeId::from(node.id.as_str()), node)));
+        let mut others = Vec::from_iter(&others);
+        others.sort_by_cached_key(|(id, _)| sort_key(&self.id, id));
+        others.into_iter().take(count).map(|(_, node)| (*node).clone()).collect()
     }
 
     /// Returns the node's name, or its id if another of `nodes` has that name too.

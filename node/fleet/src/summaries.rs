@@ -136,8 +136,9 @@ impl Sender {
 
     async fn keepers(&self) -> Result<Vec<Node>, FleetError> {
         let mut nodes = self.fleet.nodes(None).await?;
+        let Some(me) = nodes.iter().find(|node| node.peer.is_none()).cloned() else { return Ok(Vec::new()) };
         nodes.retain(|node| node.peer.as_ref().is_some_and(|member| member.liveness == Liveness::Alive));
-        Ok(self.fleet.me().await?.keepers(&nodes, KEEPERS))
+        Ok(me.keepers(&nodes, KEEPERS))
     }
 }
 

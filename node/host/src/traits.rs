@@ -198,7 +198,8 @@ pub trait Containers: Send + Sync + 'static {
     /// [`LABEL_NODE`](scheduler::workload::LABEL_NODE) label equals `node`.
     fn list(&self, node: &str, ids: Option<&[String]>) -> Result<Listing, HostError>;
     /// Calls `changed` with the ids of containers that [`Self::list`] should read again, or with
-    /// `None` if any container may have changed, until it returns false. Does not block.
+    /// `None` if any container may have changed, until it returns false. An empty list means that
+    /// an image, a volume or a network has changed. Does not block.
     fn watch(&self, changed: ContainersChanged) -> Result<(), HostError>;
     /// Returns a section of a container's log.
     fn logs(&self, container: &str, log_query: &LogQuery) -> Result<LogPart, HostError>;
@@ -448,6 +449,10 @@ pub trait Network: Send + Sync + 'static {
     /// Repairs the other parts of the host's network, if [`Self::keep_filters`] has seen a change.
     /// Returns the repairs that fail or recur, and the probes of the network that fail.
     fn keep_network(&self) -> Vec<Advice>;
+    /// Returns true if the node has seen containers on this host. Does not block.
+    fn has_containers(&self) -> bool;
+    /// Returns true, once, if [`Self::keep_filters`] has seen a change of the host's network.
+    fn take_network_news(&self) -> bool;
     /// Returns a descriptor that is readable when [`Self::keep_filters`] may have work.
     fn filter_changes(&self) -> Option<OwnedFd>;
     /// Allows the network's DNS resolver to exit once the last container has stopped. Called when

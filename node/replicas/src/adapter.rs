@@ -331,7 +331,9 @@ impl Containers for Host {
     }
 
     fn watch(&self, changed: ContainersChanged) -> Result<(), HostError> {
-        self.tracker.watch(&self.roots.run, changed).map_err(HostError::of)
+        // This creates the store with its SELinux label. The inventory reports a failure.
+        let _ = self.engine.images();
+        self.tracker.watch(&self.roots, changed).map_err(HostError::of)
     }
 
     fn logs(&self, container: &str, log_query: &LogQuery) -> Result<LogPart, HostError> {

@@ -36,7 +36,7 @@ pub async fn start(
     requests::serve(&node.mesh, &node.handle, &runner, pushes).await?;
     exec::serve(&node.mesh, exec::Service::instances(&runner), &mut node.tasks).await?;
     exec::serve(&node.mesh, exec::Service::terminals(&runner), &mut node.tasks).await?;
-    node.tasks.spawn("container watcher", runner.clone().watch());
+    node.tasks.spawn("container watcher", runner.clone().watch(node.controllers.activity().clone()));
     image_copies::start(node, &runner);
     Ok(runner)
 }

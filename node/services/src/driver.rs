@@ -11,7 +11,7 @@ use replicas::instances::runner::Runner;
 use scheduler::core::{Action, Config, Core, Event, Note};
 use scheduler::reconcile::NodeEffect;
 use scheduler::workload::Observed;
-use service::{Answer, InstanceRow, Ms, NodeFacts, NodeId, Phase};
+use service::{Answer, InstanceRow, NodeFacts, NodeId, Phase};
 use std::collections::HashMap;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
@@ -25,10 +25,6 @@ const SLEEP_MAX: Duration = Duration::from_secs(1);
 
 /// The exit code of a program that SIGTERM has ended.
 const TERMINATED: i32 = 143;
-
-/// The ranking also depends on the reports of peers, so it is compared this often even if the
-/// scheduler's version stays.
-const RANK_EVERY_MS: Ms = 1_000;
 
 /// Maximum number of inputs that the scheduler takes before it checks its timers and acts. A steady
 /// stream of inputs therefore cannot delay a failover.
@@ -68,7 +64,7 @@ pub async fn start(
         network,
         ready: ready_tx,
         controllers: node.controllers.clone(),
-        ranked_at: 0,
+        is_ranking_stale: true,
     };
     node.tasks.spawn("scheduler", driver.run(inputs));
     // Without the tables and the list of local containers, the API would show incomplete data.
@@ -97,8 +93,8 @@ struct Driver {
     /// containers.
     ready: tokio::sync::watch::Sender<bool>,
     controllers: Controllers,
-    /// The time at which the published ranking was last compared with the members.
-    ranked_at: Ms,
+    /// True after a node's report, which changes the ranking but not the scheduler's version.
+    is_ranking_stale: bool,
 }
 
 impl Driver {
@@ -110,7 +106,8 @@ impl Driver {
             self.notify_progress();
             let now = self.clock.now();
             let sleep = self.core.poll_timeout().map_or(SLEEP_MAX, |at| Duration::from_millis(at.saturating_sub(now)));
-            match tokio::time::timeout(sleep.min(SLEEP_MAX), inputs.recv()).await {
+            let limit = self.controllers.activity().until_tick(SLEEP_MAX);
+            match tokio::time::timeout(sleep.min(limit), inputs.recv()).await {
                 Ok(Some(input)) => {
                     // Take the queued inputs too, so that the scheduler plans once for all of them.
                     let queued = std::iter::from_fn(|| inputs.try_recv().ok());
@@ -129,7 +126,7 @@ impl Driver {
             self.ready.send_replace(true);
         }
         let version = self.core.version();
-        if *self.handle.version.borrow() != version || self.clock.now() >= self.ranked_at + RANK_EVERY_MS {
+        if std::mem::take(&mut self.is_ranking_stale) || *self.handle.version.borrow() != version {
             self.publish_ranking();
         }
         self.controllers.set_stage(Stage::of(&self.core));
@@ -139,7 +136,6 @@ impl Driver {
     }
 
     fn publish_ranking(&mut self) {
-        self.ranked_at = self.clock.now();
         let acting = || self.core.acting().map(|node| (&node.id, node.name()));
         // The members rarely change, so compare them before copying them.
         let published = self.controllers.ranking();
@@ -157,6 +153,7 @@ impl Driver {
                     let is_stopping = self.core.instance(id).is_some_and(|row| row.phase == Phase::Stopping);
                     self.span(id).in_scope(|| log_state(seen, is_stopping));
                 }
+                self.is_ranking_stale |= matches!(event, Event::Report(..));
                 let note = super::events::describe(&self.core, &event, now);
                 self.core.handle(now, event);
                 if let Some(note) = note {

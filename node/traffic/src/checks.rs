@@ -163,7 +163,7 @@ impl Checks {
         loop {
             if compare_at <= Instant::now() {
                 self.compare(&handle, &me, &mut reported).await;
-                compare_at = Instant::now() + controller.until_tick(COMPARE_EVERY);
+                compare_at = Instant::now() + controller.activity().until_poll(COMPARE_EVERY);
             }
             let (due, next) = self.state().begin(Instant::now(), &slots);
             attempts.extend(due.into_iter().map(Attempt::run));

@@ -236,6 +236,12 @@ impl Symptom {
 pub struct Onsets(BTreeMap<Symptom, Ms>);
 
 impl Onsets {
+    /// Returns true if the last round had no symptom, not even one too young to be a finding.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Takes the symptoms of one round, and returns those that have lasted long enough.
     pub fn update(&mut self, symptoms: Vec<Symptom>, now: Ms) -> Vec<Finding> {
         let before = std::mem::take(&mut self.0);

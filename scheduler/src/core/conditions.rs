@@ -27,7 +27,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// This node's own findings count as unknown if its checks have not finished for this long.
-const OBSERVATION_MS_MAX: Ms = 20_000;
+const OBSERVATION_MS_MAX: Ms = 30_000;
 /// A condition becomes an event once it has lasted this long, so that a normal start causes none.
 const EVENT_AFTER_MS: Ms = 3_000;
 /// Maximum number of names that one text lists.

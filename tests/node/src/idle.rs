@@ -342,6 +342,12 @@ impl Network for Idle {
     fn keep_network(&self) -> Vec<host::traits::Advice> {
         Vec::new()
     }
+    fn has_containers(&self) -> bool {
+        false
+    }
+    fn take_network_news(&self) -> bool {
+        false
+    }
     fn filter_changes(&self) -> Option<std::os::fd::OwnedFd> {
         None
     }

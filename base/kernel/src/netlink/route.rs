@@ -503,11 +503,13 @@ pub struct ListedRule {
 
 /// Lists the rules that select a routing table.
 pub fn rules(socket: &mut Socket) -> io::Result<Vec<ListedRule>> {
-    let parse = |payload: &[u8]| {
-        let attributes = payload.get(12..).filter(|_| payload[7] == FR_ACT_TO_TBL)?;
-        let [priority, mark, table] = [FRA_PRIORITY, FRA_FWMARK, FRA_TABLE]
-            .map(|kind| Attributes::find(attributes, kind).map_or(0, |value| ne32(value, 0)));
-        Some(ListedRule { ipv6: payload[0] == AF_INET6, priority, mark, table })
-    };
-    Ok(dump_both(socket, RTM_GETRULE)?.iter().filter_map(|answer| parse(&answer.payload)).collect())
+    Ok(dump_both(socket, RTM_GETRULE)?.iter().filter_map(|answer| parse_rule(&answer.payload)).collect())
+}
+
+/// Parses the payload of `RTM_NEWRULE`, if the rule selects a routing table.
+pub fn parse_rule(payload: &[u8]) -> Option<ListedRule> {
+    let attributes = payload.get(12..).filter(|_| payload[7] == FR_ACT_TO_TBL)?;
+    let [priority, mark, table] = [FRA_PRIORITY, FRA_FWMARK, FRA_TABLE]
+        .map(|kind| Attributes::find(attributes, kind).map_or(0, |value| ne32(value, 0)));
+    Some(ListedRule { ipv6: payload[0] == AF_INET6, priority, mark, table })
 }

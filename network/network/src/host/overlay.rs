@@ -16,6 +16,7 @@ mod tunnel;
 pub use census::{Census, TableHealth};
 pub use ports::forwarded_ports;
 pub(super) use probes::publish_endpoint;
+pub(super) use routes::is_own_rule;
 
 use super::firewall::table::LEASE;
 use super::firewall::{GETRULE, conntrack};

@@ -1,12 +1,13 @@
 //! Tells the node process and one monitor when another program has changed the host's network.
 
 use super::firewall::table::TABLE;
+use super::overlay::is_own_rule;
 use super::sources::{RENEW_EVERY, Sources};
 use super::{Networks, exceptions};
 use crate::plan::{BRIDGE_PREFIX, PORT_GROUP};
 use kernel::netlink::changes::ForeignChanges;
-use kernel::netlink::link;
 use kernel::netlink::message::{Attributes, Message, text};
+use kernel::netlink::{link, route};
 use nix::fcntl::Flock;
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags};
 use std::cell::Cell;
@@ -47,6 +48,7 @@ pub struct HostWatch {
     pub links: PendingCheck,
     /// The check of the exceptions in the host's firewall.
     pub exceptions: PendingCheck,
+    has_news: bool,
     sources: Sources,
     renewal: PendingCheck,
     filters: ForeignChanges,
@@ -69,6 +71,7 @@ impl HostWatch {
         Ok(Self {
             links: soon(),
             exceptions: soon(),
+            has_news: false,
             sources: Sources::default(),
             renewal: soon(),
             filters,
@@ -83,7 +86,13 @@ impl HostWatch {
     /// program may have damaged shoal's tables, which must be restored without delay.
     pub fn saw_damage(&mut self) -> bool {
         let has_new_address = Cell::new(false);
+        let has_news = Cell::new(false);
         let may_be_cut = self.routing.take(|message| {
+            // Each new peer brings routes and rules.
+            if message.kind == libc::RTM_NEWROUTE || is_own_new_rule(message) {
+                return false;
+            }
+            has_news.set(true);
             has_new_address.update(|seen| seen || message.kind == libc::RTM_NEWADDR);
             may_cut_traffic(message)
         });
@@ -110,7 +119,13 @@ impl HostWatch {
         if saw_damage || may_be_cut || has_new_address.get() {
             self.renewal.request();
         }
+        self.has_news |= has_news.get() || may_be_cut || saw_damage || has_firewall_changed.get();
         saw_damage
+    }
+
+    /// Returns true, once, if a link, address, rule or filter has changed, or a route is gone.
+    pub fn take_news(&mut self) -> bool {
+        std::mem::take(&mut self.has_news)
     }
 
     /// Renews the source addresses of outgoing connections, if that is due.
@@ -153,6 +168,10 @@ pub(super) fn is_damage(message: &Message) -> bool {
     // `NFT_MSG_NEWTABLE` reports the flag `dormant`.
     matches!(message.kind & 0xff, 0 | 2 | 5 | 6 | 8 | 11 | 14 | 26..=30)
         && [TABLE, crate::overlay::TABLE].contains(&table_of(message).as_str())
+}
+
+fn is_own_new_rule(message: &Message) -> bool {
+    message.kind == libc::RTM_NEWRULE && route::parse_rule(&message.payload).is_some_and(|rule| is_own_rule(&rule))
 }
 
 fn may_cut_traffic(message: &Message) -> bool {

@@ -3,14 +3,14 @@
 use super::list::SharedEntry;
 use super::turn::Position;
 use super::wakes::Wakes;
-use super::{Failure, Next, RunsOn, Stage, Turn};
+use super::{Activity, Failure, Next, RunsOn, Stage, Turn};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use kernel::sync::locked;
 use std::future::pending;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 /// The longest time for which a pass may hang unnoticed.
 pub(super) const PASS_WITHIN_MAX: Duration = Duration::from_secs(24 * 3_600);
@@ -23,15 +23,16 @@ pub(super) const PASS_WITHIN_MAX: Duration = Duration::from_secs(24 * 3_600);
 pub struct Controller {
     entry: SharedEntry,
     position: watch::Sender<Position>,
-    began: Instant,
+    activity: Activity,
+    had_symptoms: bool,
     pub(super) wakes: Wakes,
     /// The shortest pause after the last pass, and the wait that follows this pause.
     due: Option<(Duration, Next)>,
 }
 
 impl Controller {
-    pub(super) fn new(entry: SharedEntry, position: watch::Sender<Position>, began: Instant) -> Self {
-        Self { entry, position, began, wakes: Wakes::default(), due: None }
+    pub(super) fn new(entry: SharedEntry, position: watch::Sender<Position>, activity: Activity) -> Self {
+        Self { entry, position, activity, had_symptoms: false, wakes: Wakes::default(), due: None }
     }
 
     /// Sets the nodes that run passes.
@@ -98,13 +99,21 @@ impl Controller {
 
     /// Ends a pass. A failed one is repeated with growing pauses.
     pub fn done(&mut self, result: Result<Next, Failure>) {
-        self.due = Some(locked(&self.entry).finish(result));
+        let mut entry = locked(&self.entry);
+        let has_symptoms = entry.has_symptoms();
+        if std::mem::replace(&mut self.had_symptoms, has_symptoms) != has_symptoms {
+            self.activity.note();
+        }
+        self.due = Some(entry.finish(match result {
+            Ok(Next::Poll(period)) if has_symptoms => Ok(Next::Every(period)),
+            result => result,
+        }));
     }
 
-    /// Returns the time until the pass that [`Next::Every`] would start.
+    /// Returns the node's activity, which tells the times of [`Next::Every`] and [`Next::Poll`].
     #[must_use]
-    pub fn until_tick(&self, period: Duration) -> Duration {
-        until_tick(self.began, period)
+    pub fn activity(&self) -> &Activity {
+        &self.activity
     }
 
     async fn begin(&mut self) -> Turn {
@@ -124,7 +133,7 @@ impl Controller {
                 locked(&self.entry).stand_down();
                 false
             }
-            () = until_due(&mut self.wakes, event, pause, next, self.began) => true,
+            () = until_due(&mut self.wakes, event, pause, next, &self.activity) => true,
         }
     }
 }
@@ -135,12 +144,7 @@ async fn until(position: &watch::Sender<Position>, entry: &SharedEntry, may_run:
     drop(positions.wait_for(|position| locked(entry).may_run(position) == may_run).await);
 }
 
-fn until_tick(began: Instant, period: Duration) -> Duration {
-    let passed = began.elapsed().as_nanos().checked_rem(period.as_nanos()).unwrap_or(0);
-    period - Duration::from_nanos(u64::try_from(passed).unwrap_or(0))
-}
-
-async fn until_due(wakes: &mut Wakes, event: BoxFuture<'_, ()>, pause: Duration, next: Next, began: Instant) {
+async fn until_due(wakes: &mut Wakes, event: BoxFuture<'_, ()>, pause: Duration, next: Next, activity: &Activity) {
     if !pause.is_zero() {
         sleep(pause).await;
     }
@@ -154,7 +158,12 @@ async fn until_due(wakes: &mut Wakes, event: BoxFuture<'_, ()>, pause: Duration,
     match next {
         Next::OnWake => woken.await,
         Next::Within(limit) => timeout(limit, woken).await.unwrap_or_default(),
-        Next::Every(period) => timeout(until_tick(began, period), woken).await.unwrap_or_default(),
+        Next::Every(period) => timeout(activity.until_tick(period), woken).await.unwrap_or_default(),
+        Next::Poll(period) => tokio::select! {
+            biased;
+            () = woken => {}
+            () = activity.poll_due(period) => {}
+        },
         Next::After(pause) => sleep(pause).await,
     }
 }

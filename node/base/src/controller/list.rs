@@ -1,14 +1,14 @@
 //! The controllers of a node, and the record of their passes.
 
 use super::turn::Position;
-use super::{Controller, Failure, Next, Ranking, RunsOn, Stage, Turn};
+use super::{Activity, Controller, Failure, Next, Ranking, RunsOn, Stage, Turn};
 use futures::future::BoxFuture;
 use kernel::sync::locked;
 use p2p::supervisor::Supervisor;
 use scheduler::condition::report::Symptom;
 use scheduler::condition::{TEXT_CHARS_MAX, one_line};
 use scheduler::steward::Rank;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -29,8 +29,7 @@ pub(super) type SharedEntry = Arc<Mutex<Entry>>;
 #[derive(Debug, Clone, Default)]
 pub struct Controllers {
     position: watch::Sender<Position>,
-    /// The time at which the first controller was listed.
-    began: Arc<OnceLock<Instant>>,
+    activity: Activity,
     pub(super) entries: Arc<Mutex<Vec<SharedEntry>>>,
 }
 
@@ -64,7 +63,13 @@ impl Controllers {
         let entry = Entry { name, pass_within: PASS_WITHIN, retry_max: RETRY_MAX, ..Entry::default() };
         let entry = Arc::new(Mutex::new(entry));
         locked(&self.entries).push(Arc::clone(&entry));
-        Controller::new(entry, self.position.clone(), *self.began.get_or_init(Instant::now))
+        Controller::new(entry, self.position.clone(), self.activity.clone())
+    }
+
+    /// Returns the activity on this node's host.
+    #[must_use]
+    pub fn activity(&self) -> &Activity {
+        &self.activity
     }
 
     /// Publishes this node's stage. An unchanged one wakes no controller.
@@ -143,6 +148,10 @@ impl Entry {
         let last_progress = Arc::new(Mutex::new(Instant::now()));
         self.last_progress = Some(Arc::clone(&last_progress));
         Turn { position, symptoms: Arc::clone(&self.symptoms), last_progress }
+    }
+
+    pub(super) fn has_symptoms(&self) -> bool {
+        !locked(&self.symptoms).is_empty()
     }
 
     pub(super) fn stand_down(&mut self) {

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 #[derive(Clone, Copy)]
 enum Outcome {
     Succeed(Next),
-    Report,
+    Report(Next),
     Fail,
     Hang,
 }
@@ -41,9 +41,9 @@ impl Scripted {
         let outcome = *self.outcome.borrow();
         match outcome {
             Outcome::Succeed(next) => Ok(next),
-            Outcome::Report => {
+            Outcome::Report(next) => {
                 turn.report(vec![Symptom::RowsUnreadable]);
-                Ok(Next::OnWake)
+                Ok(next)
             }
             Outcome::Fail => Err("refused".into()),
             Outcome::Hang => std::future::pending().await,
@@ -107,8 +107,24 @@ async fn polls_keep_their_times_after_a_wake_up() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn polls_slow_down_until_the_host_changes() {
+    let (controllers, scripted) = start(Outcome::Succeed(Next::Poll(Duration::from_secs(2))));
+    assert_eq!(scripted.passes_after(61).await, 31);
+    assert_eq!(scripted.passes_after(100).await, 41);
+    controllers.activity().note();
+    assert_eq!(scripted.passes_after(2).await, 42);
+    assert_eq!(scripted.passes_after(20).await, 52);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_controller_with_a_symptom_keeps_polling() {
+    let (_, scripted) = start(Outcome::Report(Next::Poll(Duration::from_secs(2))));
+    assert_eq!(scripted.passes_after(201).await, 101);
+}
+
+#[tokio::test(start_paused = true)]
 async fn only_the_first_member_with_current_rows_acts() {
-    let (controllers, scripted) = start(Outcome::Report);
+    let (controllers, scripted) = start(Outcome::Report(Next::OnWake));
     controllers.set_stage(Stage::KnowsLiveness);
     assert_eq!(scripted.passes_after(60).await, 0);
     controllers.set_stage(Stage::Current);

@@ -20,7 +20,7 @@ pub(super) async fn run(mut controller: Controller, engine: Arc<dyn Engine>) {
                 Ok(table) => symptoms(table),
                 Err(error) => vec![Symptom::ConnectionLimits { error: brief(&error.to_string()) }],
             });
-            Ok(Next::Every(last.interval()))
+            Ok(if last.has_projects() { Next::Every(last.interval()) } else { Next::Poll(last.interval()) })
         };
         controller.done(pass.await);
     }

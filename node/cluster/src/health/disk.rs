@@ -9,13 +9,14 @@ use base::controller::{Controller, Failure, Next};
 use base::journal::{self, Subject};
 use base::tables::shared::{NODE_FACTS, change_facts};
 use p2p::Mesh;
-use p2p::mesh::{Error, StoreFault};
+use p2p::mesh::{Error, StoreFault, StoreStatus};
 use p2p::table::Damage;
 use probe::{CHECK_EVERY, Finding, Probe};
 use scheduler::core::Event;
 use service::{DiskFault, DiskFaultKind, TableDamage, TableRepair};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+use tokio::sync::watch;
 use tokio::time::timeout;
 
 /// Interval between the checks that wait for the device. The others only reach the page cache.
@@ -30,10 +31,13 @@ pub(crate) struct Monitor {
     folder: PathBuf,
     /// The engine's data directory.
     data: Option<PathBuf>,
+    store: watch::Receiver<StoreStatus>,
     probes: Vec<Probe>,
     synced: Instant,
     fault: Option<DiskFault>,
     repair: Option<TableRepair>,
+    /// True if this node's facts had `fault` and `repair` at their last comparison.
+    is_published: bool,
 }
 
 impl Monitor {
@@ -65,7 +69,9 @@ impl Monitor {
         folder: &Path,
         roots: Option<engine::Roots>,
     ) -> Result<Self, Error> {
-        let repair = mesh.store_status().await?.damage.map(|damage| {
+        let store = mesh.watch_store().await?;
+        let damage = store.borrow().damage;
+        let repair = damage.map(|damage| {
             let damage = match damage {
                 Damage::Rows => TableDamage::Rows,
                 Damage::File => TableDamage::File,
@@ -89,16 +95,19 @@ impl Monitor {
             clock,
             folder: folder.to_owned(),
             data: roots.map(|roots| roots.data),
+            store,
             probes: Vec::new(),
             synced: Instant::now(),
             fault: None,
             repair,
+            is_published: false,
         })
     }
 
     async fn check(&mut self) -> Result<(), Error> {
+        let must_compare = self.fault.is_some() || self.repair.is_some() || !self.is_published;
         let probed = self.probe().await;
-        let store = self.mesh.store_status().await?;
+        let store = self.store.borrow().clone();
         let of_store = store.fault.map(|fault| match fault {
             StoreFault::Stalled => Finding::new(DiskFaultKind::Stalled, fault.to_string()),
             StoreFault::Failed(cause) => Finding::new(DiskFaultKind::Failing, cause),
@@ -115,7 +124,7 @@ impl Monitor {
             journal::note("table", Subject::Node(&self.mesh.id().to_string()), &repair.message);
             self.handle.event(Event::Repairing(false)).await;
         }
-        self.publish().await
+        if must_compare || self.fault.is_some() { self.publish().await } else { Ok(()) }
     }
 
     fn find_disks(&self) -> host::Blocking<Vec<Probe>> {
@@ -129,6 +138,8 @@ impl Monitor {
         let syncs = self.fault.is_some() || self.synced.elapsed() >= SYNC_EVERY;
         if syncs {
             self.synced = Instant::now();
+            // Facts from before a restart, or from a clone, can arrive at any time.
+            self.is_published = false;
             // A disk may have been mounted or unmounted since.
             if self.fault.is_none()
                 && self.probes.iter().all(Probe::is_idle)
@@ -164,9 +175,10 @@ impl Monitor {
         self.fault = finding.map(|Finding { kind, message, fitness }| DiskFault { kind, message, since_ms, fitness });
     }
 
-    async fn publish(&self) -> Result<(), Error> {
-        let facts = NODE_FACTS.get(&self.mesh, &self.mesh.id().to_string()).await?;
-        if facts.is_some_and(|facts| facts.disk_fault != self.fault || facts.table_repair != self.repair) {
+    async fn publish(&mut self) -> Result<(), Error> {
+        let Some(facts) = NODE_FACTS.get(&self.mesh, &self.mesh.id().to_string()).await? else { return Ok(()) };
+        self.is_published = facts.disk_fault == self.fault && facts.table_repair == self.repair;
+        if !self.is_published {
             let change = change_facts(&self.mesh, |facts| {
                 facts.disk_fault.clone_from(&self.fault);
                 facts.table_repair.clone_from(&self.repair);

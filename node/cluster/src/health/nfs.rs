@@ -19,7 +19,7 @@ pub(super) async fn run(mut controller: Controller, volumes: Volumes) {
             let symptoms =
                 absent.map(|(server, names)| Symptom::VolumeServer { server, volumes: brief(&names.join(", ")) });
             turn.report(symptoms.collect());
-            Ok(Next::Every(CHECK_EVERY))
+            Ok(Next::Poll(CHECK_EVERY))
         };
         controller.done(pass.await);
     }

@@ -8,7 +8,7 @@ use super::{Context, log_lines, rows};
 use alerts::Fingerprint;
 use alerts::alert::annotation;
 use alerts::rule::lifecycle::{Record, Records, Round, plan};
-use base::controller::{Controller, Next, RunsOn, Stage};
+use base::controller::{Controller, IDLE_POLL_EVERY, Next, RunsOn, Stage};
 use fleet::now_ms;
 use futures::future::join_all;
 use observe::logs::Search;
@@ -46,9 +46,11 @@ pub(super) async fn run(mut controller: Controller, context: Context) {
     controller.on(context.handle.version.subscribe()).batched(SETTLE);
     loop {
         let turn = controller.next().await;
-        let next_round = Instant::now() + controller.until_tick(ROUND_EVERY);
+        let is_mine = turn.stage() >= Stage::KnowsLiveness && turn.is_mine(KEY);
+        // The other nodes only note the onsets, in case they take over.
+        let period = if is_mine { ROUND_EVERY } else { IDLE_POLL_EVERY };
+        let next_round = Instant::now() + controller.activity().until_tick(period);
         let pass = async {
-            let is_mine = turn.stage() >= Stage::KnowsLiveness && turn.is_mine(KEY);
             let is_due = Instant::now() >= due || is_mine != was_mine;
             let before = context.alerts.members();
             let query = move |core: &Core, now| {

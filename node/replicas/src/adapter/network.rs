@@ -399,6 +399,14 @@ impl traits::Network for Host {
             .collect()
     }
 
+    fn has_containers(&self) -> bool {
+        self.tracker.has_containers()
+    }
+
+    fn take_network_news(&self) -> bool {
+        self.network_state().watch.as_mut().is_some_and(HostWatch::take_news)
+    }
+
     fn filter_changes(&self) -> Option<OwnedFd> {
         self.network_state().watch.as_ref()?.as_fd().try_clone_to_owned().ok()
     }

@@ -6,10 +6,10 @@
 
 use super::listing::PAUSE_MAX;
 use super::proxy::matters_to_proxy;
-use ::engine::Container;
 use ::engine::container::record::Status;
 use ::engine::event::Event;
 use ::engine::host::events::{self, Follower, Watcher};
+use ::engine::{Container, Roots};
 use host::traits::ContainersChanged;
 use kernel::process::ProcessId;
 use kernel::sync::locked;
@@ -19,13 +19,14 @@ use rustix::process::{Resource, getrlimit};
 use scheduler::workload::LABEL_INSTANCE;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::os::fd::OwnedFd;
-use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
 /// The pause between two reads of the event log, so that a burst of events is read as one.
 const PAUSE: Duration = Duration::from_millis(20);
+/// The interval at which a host without containers looks for a full event log, which wakes nothing.
+const LOOK_EVERY: Duration = Duration::from_secs(2);
 /// The pidfds may take one in this many of the process's descriptors. More containers are polled.
 const DESCRIPTOR_SHARE: u64 = 4;
 /// Maximum number of ended processes that one round handles. The next round gets the others.
@@ -76,16 +77,20 @@ impl Tracker {
     }
 
     /// Starts the thread that calls `changed`.
-    pub(super) fn watch(self: &Arc<Self>, run: &Path, changed: ContainersChanged) -> io::Result<()> {
-        let watcher = Watcher::new(run)?;
-        let mut follower = Follower::new(&events::file(run), false)?;
+    pub(super) fn watch(self: &Arc<Self>, roots: &Roots, changed: ContainersChanged) -> io::Result<()> {
+        let run = roots.run.clone();
+        let watcher = Watcher::new(&run)?;
+        let mut follower = Follower::new(&events::file(&run), false)?;
         self.epoll.add(&watcher, EpollEvent::new(EpollFlags::EPOLLIN, LOG_KEY))?;
         let tracker = Arc::clone(self);
-        let run = run.to_owned();
+        // Without this watcher, the polls of an idle node only notice new images later.
+        let images =
+            Some(roots.data.join("images")).filter(|path| path.is_dir()).and_then(|path| Watcher::new(&path).ok());
         let follow = move || {
             let mut ready = [EpollEvent::empty(); READY_MAX];
-            let timeout = EpollTimeout::try_from(PAUSE_MAX).unwrap_or(EpollTimeout::MAX);
+            let mut pause = PAUSE_MAX;
             loop {
+                let timeout = EpollTimeout::try_from(pause).unwrap_or(EpollTimeout::MAX);
                 let woken = tracker.epoll.wait(&mut ready, timeout);
                 let count = woken.unwrap_or(0);
                 // A container that needs a port of the proxy writes a file in the run directory.
@@ -96,13 +101,22 @@ impl Tracker {
                 let ids = tracker.changed(news.as_deref().unwrap_or_default(), &ready[..count]);
                 // Events get lost while the log's file system is full.
                 let is_full = rustix::fs::statvfs(&run).is_ok_and(|disk| disk.f_blocks > 0 && disk.f_bavail == 0);
-                if !changed(Some(ids)) || ((is_full || news.is_err()) && !changed(None)) {
+                let is_blind = is_full || news.is_err();
+                let has_news = images.as_ref().is_some_and(Watcher::drain)
+                    || news.iter().flatten().any(|event| event.kind != "container")
+                    || !ids.is_empty();
+                if (has_news && !changed(Some(ids))) || (is_blind && !changed(None)) {
                     return;
                 }
+                pause = if is_blind || tracker.has_containers() { PAUSE_MAX } else { LOOK_EVERY };
                 std::thread::sleep(if woken == Ok(0) { Duration::ZERO } else { PAUSE });
             }
         };
         std::thread::Builder::new().name("events".to_owned()).spawn(follow).map(drop)
+    }
+
+    pub(super) fn has_containers(&self) -> bool {
+        !locked(&self.containers).is_empty()
     }
 
     /// Returns the ids of the containers that `news`, an ended process or a lost link concerns.
@@ -267,7 +281,7 @@ mod tests {
         let tracker = Arc::new(Tracker::new().unwrap());
         let (sender, named) = mpsc::channel();
         let changed = move |ids: Option<Vec<String>>| ids.into_iter().flatten().all(|id| sender.send(id).is_ok());
-        tracker.watch(&engine.roots().run, Box::new(changed)).unwrap();
+        tracker.watch(engine.roots(), Box::new(changed)).unwrap();
         let next = || named.recv_timeout(Duration::from_secs(60)).unwrap();
         let (init, init_id) = process();
         let (monitor, monitor_id) = process();

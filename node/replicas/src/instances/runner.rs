@@ -7,6 +7,7 @@ mod prepare;
 mod pulls;
 
 use crate::templates::Templates;
+use base::controller::Activity;
 use base::poll::Attempts;
 use cluster::Handle;
 use host::blocking;
@@ -337,8 +338,8 @@ impl Runner {
     }
 
     /// Reads the containers that change for as long as the node runs, and reports the changes.
-    pub(crate) async fn watch(self) {
-        let watcher = self.watch_engine().await;
+    pub(crate) async fn watch(self, activity: Activity) {
+        let watcher = self.watch_engine(activity).await;
         let mut first = true;
         let mut listed = Instant::now();
         let mut list_every = Duration::ZERO;
@@ -366,7 +367,7 @@ impl Runner {
 
     /// Lets the engine schedule reads of the containers that change. The result lives as long as
     /// the engine's watcher does.
-    async fn watch_engine(&self) -> Weak<()> {
+    async fn watch_engine(&self, activity: Activity) -> Weak<()> {
         let alive = Arc::new(());
         let watcher = Arc::downgrade(&alive);
         let state = Arc::downgrade(&self.state);
@@ -375,6 +376,7 @@ impl Runner {
             // This moves `alive` into the closure, which the watcher drops when it ends.
             let _owned = &alive;
             let Some(state) = state.upgrade() else { return false };
+            activity.note();
             let mut state = state.lock().expect("the lock is not poisoned");
             match containers {
                 Some(containers) if containers.is_empty() => return true,

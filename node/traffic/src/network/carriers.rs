@@ -158,7 +158,7 @@ impl Carriers {
         self.configure(own, config).await;
         let mut ways = Ways { tap: self.status.as_ref().and_then(|status| status.tap), ..Ways::default() };
         let mut routes = std::mem::take(&mut self.host_routes);
-        let key = self.key.secret.public();
+        let key = self.key.public();
         for (node, peer) in &self.seen {
             let situation = self.situation(peer, own.now, &answers);
             let link = links.entry(node.clone()).or_default();

@@ -46,7 +46,7 @@ struct Challenge {
 #[derive(Debug, Default)]
 struct State {
     socket: Option<Arc<UdpSocket>>,
-    key: Option<PublicKey>,
+    key: Option<(SecretKey, PublicKey)>,
     /// The HMAC key for each peer, so that a stranger's datagram costs no key exchange.
     shared: BTreeMap<[u8; 32], hmac::Key>,
     /// The peers that were asked in this round, each with the nonce and its first answer.
@@ -71,8 +71,8 @@ impl Probes {
     ) -> BTreeMap<[u8; 32], Answer> {
         let mut state = self.state();
         let mut known = std::mem::take(&mut state.shared);
-        let public = own.public();
-        if state.key.replace(public) != Some(public) {
+        if state.key.as_ref().is_none_or(|(secret, _)| secret != own) {
+            state.key = Some((own.clone(), own.public()));
             known.clear();
         }
         let mut challenges = std::mem::take(&mut state.challenges);
@@ -130,7 +130,7 @@ impl State {
     /// Builds a datagram of at least `bytes`, unless the peer is unknown.
     fn seal(&self, kind: u8, peer: &[u8; 32], nonce: [u8; 8], bytes: usize) -> Option<Vec<u8>> {
         let bytes = bytes.max(FIELD_BYTES + HMAC_BYTES);
-        let mut datagram = [&[Channel::PROBES.tag, kind][..], &self.key?.0, &nonce].concat();
+        let mut datagram = [&[Channel::PROBES.tag, kind][..], &self.key.as_ref()?.1.0, &nonce].concat();
         let proof = hmac::sign(self.shared.get(peer)?, &signed(&datagram, bytes));
         datagram.extend_from_slice(proof.as_ref());
         datagram.resize(bytes, 0);

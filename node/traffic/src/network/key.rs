@@ -9,7 +9,8 @@ use service::{Ms, TunnelFacts};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
-use wireguard::SecretKey;
+use std::sync::OnceLock;
+use wireguard::{PublicKey, SecretKey};
 
 const FILE: &str = "key.json";
 const VERSION: u32 = 1;
@@ -24,6 +25,9 @@ pub struct Key {
     created_ms: Ms,
     /// The last request for a rotation that this key satisfies. A new key satisfies any.
     rotation: Option<String>,
+    /// Its derivation costs as much as a review of a hundred peers.
+    #[serde(skip)]
+    public: OnceLock<PublicKey>,
     #[serde(skip)]
     folder: Option<PathBuf>,
 }
@@ -33,9 +37,19 @@ impl Key {
     pub(super) fn load(roots: Option<Roots>, now: Ms) -> Self {
         let folder = roots.map(|roots| roots.run.join(TUNNEL_FOLDER));
         let stored = folder.as_ref().and_then(|folder| file::load::<Self>(&folder.join(FILE)).ok());
-        let new =
-            || Self { version: VERSION, secret: SecretKey::generate(), created_ms: now, rotation: None, folder: None };
+        let new = || Self {
+            version: VERSION,
+            secret: SecretKey::generate(),
+            created_ms: now,
+            rotation: None,
+            public: OnceLock::new(),
+            folder: None,
+        };
         Self { folder, ..stored.filter(|key| key.version == VERSION).unwrap_or_else(new) }.saved()
+    }
+
+    pub(super) fn public(&self) -> PublicKey {
+        *self.public.get_or_init(|| self.secret.public())
     }
 
     pub(super) fn forget(roots: &Roots) -> io::Result<()> {
@@ -66,6 +80,7 @@ impl Key {
                 secret,
                 created_ms,
                 rotation: Some(rotation.to_owned()),
+                public: OnceLock::new(),
                 folder: self.folder.take(),
             }
             .saved();
@@ -75,7 +90,7 @@ impl Key {
 
     /// Returns the facts that announce the key.
     pub(super) fn facts(&self, is_lan_trusted: bool) -> TunnelFacts {
-        TunnelFacts { key: self.secret.public().to_string(), is_lan_trusted, ..TunnelFacts::default() }
+        TunnelFacts { key: self.public().to_string(), is_lan_trusted, ..TunnelFacts::default() }
     }
 }
 

@@ -94,12 +94,14 @@ pub(crate) struct Context {
 
 /// Pings the peers over the overlay network and reports the results to the scheduler, until the
 /// node stops.
-pub(crate) async fn follow(mut controller: Controller, context: Context) {
+pub(crate) async fn follow(mut controller: Controller, mut context: Context) {
     let mut prober = Prober::default();
     let mut echo: Option<Echo> = None;
     let mut open_at = 0;
     let mut reported: BTreeMap<NodeId, Path> = BTreeMap::new();
     let mut report_all_at = 0;
+    let mut targets = Targets::default();
+    context.targets.mark_changed();
     controller.on(context.targets.clone()).batched(Duration::ZERO);
     loop {
         match &echo {
@@ -107,7 +109,11 @@ pub(crate) async fn follow(mut controller: Controller, context: Context) {
             None => controller.next().await,
         };
         let now = context.clock.now();
-        let targets = context.targets.borrow().clone();
+        if context.targets.has_changed().unwrap_or(false) {
+            targets.clone_from(&context.targets.borrow_and_update());
+            prober.update(&targets.nodes);
+            reported.retain(|node, _| targets.nodes.contains_key(node));
+        }
         if echo.as_ref().map(|echo| echo.own) != targets.own {
             echo = None;
         }
@@ -128,7 +134,6 @@ pub(crate) async fn follow(mut controller: Controller, context: Context) {
             controller.done(Ok(if targets.own.is_some() { retry } else { Next::OnWake }));
             continue;
         };
-        prober.update(&targets.nodes);
         for packet in socket.read() {
             match packet {
                 EchoPacket::Answer(from, number) => prober.answered(now, from, number),
@@ -142,8 +147,8 @@ pub(crate) async fn follow(mut controller: Controller, context: Context) {
         if tells_all {
             report_all_at = now + REPORT_EVERY_MS;
         }
-        reported.retain(|node, _| targets.nodes.contains_key(node));
-        for (node, path) in prober.paths() {
+        let is_reported = !tells_all && prober.paths().eq(reported.iter().map(|(node, path)| (node, *path)));
+        for (node, path) in prober.paths().filter(|_| !is_reported) {
             let before = reported.get(node).copied();
             if tells_all || before != Some(path) {
                 context.handle.event(Event::Path(node.clone(), path)).await;

@@ -1,6 +1,7 @@
 //! Polls the parts of the host's state that have no change notifications.
 
 use super::subnet::{inventory, underlay};
+use base::controller::Activity;
 use cluster::Options;
 use host::blocking;
 use host::traits::Engine;
@@ -26,17 +27,17 @@ pub(super) struct HostState {
     pub(super) is_forwarding_off: bool,
 }
 
-/// Sleeps for `pause`, then reads the parts of the host's state that have no change notifications,
-/// such as its images and addresses. This can take seconds on a busy host, so it runs concurrently
-/// with route updates instead of delaying them.
+/// Waits for the next poll, then reads the parts of the host's state that have no change
+/// notifications, such as its images and addresses. This can take seconds on a busy host, so it
+/// runs concurrently with route updates instead of delaying them.
 pub(super) async fn poll_host(
-    pause: Duration,
+    activity: Activity,
     engine: Arc<dyn Engine>,
     mesh: Mesh,
     options: Arc<Options>,
     range: Ipv4Net,
 ) -> HostState {
-    let unfiltered = super::filters::keep_for(&engine, pause).await;
+    let unfiltered = super::filters::keep_until_poll(&engine, &activity, POLL_EVERY).await;
     let conflicts = super::filters::keep_network(&engine).await;
     let unanswered = tend(&engine).await.or(unfiltered);
     HostState {

@@ -16,7 +16,7 @@ pub use super::wanted::endpoints;
 use super::wanted::{Inputs, Memory, vni};
 use crate::routes::edge::Edge;
 use base::Clock;
-use base::controller::{Controller, Failure, Next, Turn};
+use base::controller::{Activity, Controller, Failure, Next, Turn};
 use base::journal::{self, Subject};
 use base::poll::Attempts;
 use base::tables::shared::change_facts;
@@ -64,6 +64,10 @@ const SEARCH_EVERY: Duration = Duration::from_secs(1);
 /// While all paths work, each peer lengthens the pause between two reviews by this much. Their
 /// cost for each second then does not depend on the size of the mesh.
 const CALM_PER_PEER: Duration = Duration::from_millis(250);
+/// Each peer beyond the first few lengthens the least pause between two reviews by this much. The
+/// peers that join or fail in that time then cause one change of the tunnels, routes and filters.
+const REVIEW_PER_PEER: Duration = Duration::from_millis(8);
+const FEW_PEERS: usize = 12;
 
 /// The time in which a conflicting address of another node arrives, and the interval of the checks.
 const CONFIRM_AFTER: Duration = Duration::from_millis(300);
@@ -145,20 +149,18 @@ impl Upkeep {
                 controller.on(signal.clone());
             }
         }
+        let activity = controller.activity().clone();
         loop {
-            // A slow poll that ends just before a tick leaves that one out.
-            let pause = controller.until_tick(POLL_EVERY);
-            let pause = if pause < POLL_EVERY / 4 { pause + POLL_EVERY } else { pause };
-            let turn = controller.next_or(self.event(pause)).await;
-            controller.done(self.pass(&turn).await);
+            let turn = controller.next_or(self.event(&activity)).await;
+            controller.done(self.pass(&turn, &activity).await);
         }
     }
 
-    async fn event(&mut self, pause: Duration) {
+    async fn event(&mut self, activity: &Activity) {
         let Context { engine, mesh, options, .. } = &self.context;
         let range = self.context.range();
         let polling = self.polling.get_or_insert_with(|| {
-            Box::pin(poll_host(pause, Arc::clone(engine), mesh.clone(), Arc::clone(options), range))
+            Box::pin(poll_host(activity.clone(), Arc::clone(engine), mesh.clone(), Arc::clone(options), range))
         });
         tokio::select! {
             Some(notice) = self.notices.recv() => self.data_path.notice(notice),
@@ -170,7 +172,7 @@ impl Upkeep {
         }
     }
 
-    async fn pass(&mut self, turn: &Turn) -> Result<Next, Failure> {
+    async fn pass(&mut self, turn: &Turn, activity: &Activity) -> Result<Next, Failure> {
         let Self { context, carriers, data_path, published, notices, refreshes, waiting, polling: _ } = self;
         data_path.take_poll(context, carriers).await;
         std::iter::from_fn(|| notices.try_recv().ok()).for_each(|notice| data_path.notice(notice));
@@ -184,7 +186,12 @@ impl Upkeep {
             context.targets.send_if_modified(|targets| std::mem::take(targets) != Targets::default());
         }
         publish_facts(context, published);
-        turn.report(data_path.symptoms(context, carriers));
+        let symptoms = data_path.symptoms(context, carriers);
+        // The polls find the end of a symptom, and repeat a failed repair.
+        if !symptoms.is_empty() {
+            activity.note();
+        }
+        turn.report(symptoms);
         let tunnels = carriers.ways.peers.iter().map(|(node, way)| (node.clone(), way.view.clone())).collect();
         context.state.send_replace(State {
             tunnels,
@@ -201,7 +208,8 @@ impl Upkeep {
         let now = Instant::now();
         data_path.review_at = data_path.review_at.filter(|at| *at <= now).or_else(|| Some(now + search?));
         let confirm = (!data_path.joins.is_empty()).then_some(CONFIRM_EVERY);
-        Ok(confirm.or(search).map_or(Next::OnWake, Next::Within))
+        let postponed = data_path.postponed_until.take().map(|at| at - now);
+        Ok(confirm.or(postponed).or(search).map_or(Next::OnWake, Next::Within))
     }
 }
 
@@ -246,6 +254,8 @@ struct DataPath {
     review_at: Option<Instant>,
     /// The time of the last review.
     reviewed: Option<Instant>,
+    /// Set if the last update has not looked at the peers, because a review was too recent.
+    postponed_until: Option<Instant>,
     /// This host's address at the last poll.
     underlay: Option<Ipv4Addr>,
     /// The inputs of the last routing, unless it has left work or another input has changed.
@@ -527,9 +537,14 @@ impl DataPath {
 
     /// Reviews the ways to the peers if that is due. Returns false until the scheduler has settled.
     async fn review_paths(&mut self, context: &Context, carriers: &mut Carriers, own: OverlayFacts) -> Option<bool> {
-        let me = context.me.clone();
         let may_be_plain =
             context.options.is_lan_trusted && !self.rows.overlays.iter().any(Overlay::demands_encryption);
+        let pause = review_pause(carriers.seen.values().map(|peer| peer.is_plain), may_be_plain);
+        self.postponed_until = self.reviewed.map(|at| at + pause).filter(|at| *at > Instant::now());
+        if self.postponed_until.is_some() {
+            return Some(true);
+        }
+        let me = context.me.clone();
         let query = move |core: &Core, _| core.settled().then(|| tunnels::seen(core, &me, own, may_be_plain));
         let Some(mut seen) = context.handle.query(query).await? else { return Some(false) };
         // A clone has the tunnel key of its original, so its packets would divert the answers.
@@ -832,4 +847,25 @@ fn publish_facts(context: &Context, published: &watch::Sender<NodeFacts>) {
             }
         }
     });
+}
+
+/// Returns the least pause between two reviews. `are_plain` has an item for each peer. A network
+/// that demands encryption must not be set up over plain tunnels, so it does not wait.
+fn review_pause(mut are_plain: impl ExactSizeIterator<Item = bool>, may_be_plain: bool) -> Duration {
+    let pause = REVIEW_PER_PEER * u32::try_from(are_plain.len().saturating_sub(FEW_PEERS)).unwrap_or(0);
+    if !may_be_plain && are_plain.any(|is_plain| is_plain) { Duration::ZERO } else { pause }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reviews_of_many_peers_are_paced_unless_a_plain_tunnel_must_be_encrypted() {
+        let pause = |peers, is_plain, may_be_plain| review_pause(std::iter::repeat_n(is_plain, peers), may_be_plain);
+        assert_eq!(pause(12, false, false), Duration::ZERO);
+        assert_eq!(pause(112, false, false), Duration::from_millis(800));
+        assert_eq!(pause(112, true, true), Duration::from_millis(800));
+        assert_eq!(pause(112, true, false), Duration::ZERO);
+    }
 }

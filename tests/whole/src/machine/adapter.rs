@@ -402,6 +402,15 @@ impl Network for Adapter {
         self.fail(Kind::NetworkFailing)
     }
 
+    // The model has neither a resolver nor iptables.
+    fn has_containers(&self) -> bool {
+        false
+    }
+
+    fn take_network_news(&self) -> bool {
+        false
+    }
+
     fn keep_network(&self) -> Vec<Advice> {
         let advice = |cause| Advice { cause, remedy: "wait for the repair".to_owned() };
         Vec::from_iter(self.complaint(Kind::HostNetworkConflict).map(advice))

@@ -66,6 +66,11 @@ impl Census {
         self.mesh.extend(wanted.isolation.subnets.iter().copied());
     }
 
+    /// Returns true if a project has a share to enforce.
+    pub fn has_projects(&self) -> bool {
+        !self.projects.is_empty()
+    }
+
     /// Returns the time until the next [`Self::check`].
     pub fn interval(&self) -> Duration {
         if self.projects.is_empty() { IDLE_CHECK_EVERY } else { self.headroom.clamp(CHECK_EVERY, IDLE_CHECK_EVERY) }

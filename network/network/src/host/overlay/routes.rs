@@ -158,7 +158,7 @@ impl Routes {
             }
         }
         let mut wanted = self.rules();
-        for rule in route::rules(socket)?.iter().filter(|rule| is_ours(rule) && !wanted.remove(*rule)) {
+        for rule in route::rules(socket)?.iter().filter(|rule| is_own_rule(rule) && !wanted.remove(*rule)) {
             route::rule_remove(socket, &back_rule(local, rule.mark, rule.ipv6, rule.priority))?;
         }
         Ok(())
@@ -280,14 +280,14 @@ fn next_hop(wanted: &Wanted, address: IpAddr) -> Option<IpAddr> {
     container.addresses.iter().copied().find(|own| subnet.contains(own))
 }
 
-fn is_ours(rule: &ListedRule) -> bool {
+pub(in crate::host) fn is_own_rule(rule: &ListedRule) -> bool {
     rule.mark & 0xff00_0000 == MARK && rule.table == table_of(rule.mark)
 }
 
 /// Returns a priority ahead of the rules of other programs. A VPN's rules would take the replies
 /// that must return through a peer, while shoal's rules match nothing else.
 fn priority(rules: &[ListedRule]) -> u32 {
-    let others = rules.iter().filter(|rule| !is_ours(rule) && rule.priority >= PRIORITY_MIN);
+    let others = rules.iter().filter(|rule| !is_own_rule(rule) && rule.priority >= PRIORITY_MIN);
     others.map(|rule| rule.priority - 1).fold(RULE_PRIORITY, u32::min)
 }
 
