@@ -84,6 +84,9 @@ impl Core {
         let stable: BTreeSet<&Slot> = rows.iter().filter(|row| is_proven(row)).map(|row| &row.slot).collect();
         let slots = self.examined_slots(known);
         let all_serve = !slots.is_empty() && slots.iter().all(|slot| stable.contains(slot));
+        // A program can end with the code of a kill by itself, but then it does so again.
+        let has_repeated = rows.iter().any(|row| row.phase == Phase::Failed && row.attempt > 0 && !row.has_vanished());
+        let is_excused = |row: &InstanceRow| row.has_vanished() || (was_killed(row) && !has_repeated);
         let was_ready = |row: &&InstanceRow| {
             let passed = row.container.is_some() && matches!(row.health, HealthStatus::None | HealthStatus::Healthy);
             match row.phase {
@@ -92,10 +95,7 @@ impl Core {
                 Phase::Running => is_proven(row) || (state.is_some() && row.attempt == 0),
                 Phase::Stopping | Phase::Shutdown => passed,
                 Phase::Complete => self.finished(name).contains(&row.slot),
-                Phase::Failed if row.has_vanished() || was_killed(row) => {
-                    passed && (row.attempt == 0 || row.ran_ms >= FORGET_AFTER_MS)
-                }
-                Phase::Failed => passed && row.ran_ms >= LONG_RUN_MS,
+                Phase::Failed => passed && (row.ran_ms >= LONG_RUN_MS || (row.attempt == 0 && is_excused(row))),
             }
         };
         match state {

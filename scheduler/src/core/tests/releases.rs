@@ -385,6 +385,20 @@ fn a_reboot_or_a_kill_does_not_count_against_a_revision() {
 }
 
 #[test]
+fn repeated_kills_count_against_a_revision() {
+    for run_ms in [8_000, 14_000] {
+        let mut sim = serving(spec("a:1", 1));
+        for _ in 0..2 {
+            sim.run(run_ms);
+            let row = observer(&sim).instances().find(|row| row.works()).unwrap().clone();
+            sim.at(sim.now, Due::Ended(index(&row.node), row.id, Some(137)));
+        }
+        sim.run(1_000);
+        assert_eq!(observer(&sim).outcome("web"), RevisionOutcome::Failed, "{run_ms}");
+    }
+}
+
+#[test]
 fn a_failed_update_without_a_healthy_revision_says_why_it_is_not_rolled_back() {
     let mut sim = serving(spec("a:1", 1));
     let mut crashing = spec("crash:2", 1);
