@@ -18,8 +18,8 @@ use std::time::{Duration, Instant};
 pub(crate) const PASSED: &str = "passed: ";
 pub(crate) const FAILED: &str = "failed: ";
 pub(crate) const KINDS: &str = "conditions: ";
-/// Follows the name of an action that was not taken.
-pub(crate) const LEFT_OUT: &str = " is left out: this mesh lacks what it needs, or it could destroy the only copy";
+/// Follows the name of an action that was not taken. The reason comes next.
+pub(crate) const LEFT_OUT: &str = " is left out of the step: ";
 
 /// Each run has a folder here, whose name has the prefix and the driver's process id.
 const MEMORY: &str = "/dev/shm";
@@ -78,8 +78,11 @@ impl Run {
         for line in BufReader::new(child.stdout.take().expect("it is piped")).lines() {
             let mut line = line?.replace(&format!("{}/", top.display()), "");
             // The user has asked for this very action.
-            if line.starts_with(PASSED) && !arguments.steps.is_empty() && text.contains(LEFT_OUT) {
-                line = format!("{FAILED}incomplete: an action was left out");
+            if line.starts_with(PASSED)
+                && !arguments.steps.is_empty()
+                && let Some((_, reason)) = text.lines().find_map(|line| line.split_once(LEFT_OUT))
+            {
+                line = format!("{FAILED}incomplete: an action was left out, because {reason}");
             }
             if is_shown {
                 writeln!(io::stdout(), "{line}")?;
@@ -163,7 +166,7 @@ struct Totals {
 pub(crate) fn run(arguments: &Arguments) -> io::Result<bool> {
     sweep()?;
     if let Some(feature) = arguments.features.iter().find(|feature| !arguments.setup(0).has(**feature)) {
-        return Err(io::Error::other(format!("the feature {feature:?} needs more nodes, or excludes another")));
+        return Err(io::Error::other(format!("the feature {feature} needs more nodes, or excludes another")));
     }
     let case_of = |seed| {
         let generate = || Step::generate(seed, &arguments.setup(seed), arguments.length);

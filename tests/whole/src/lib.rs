@@ -28,6 +28,9 @@ const FEW_STEPS: usize = 3;
 const POOL_THREADS: usize = 8;
 
 /// Run real nodes on virtual time under faults; print the shortest steps that make a check fail
+///
+/// Exits with 1 if a check fails or a written action is left out. A run that is interrupted leaves
+/// its folder in /dev/shm, and the next run removes it.
 #[derive(Debug, clap::Parser)]
 #[command(name = "cargo xtask sim --whole")]
 struct Arguments {
@@ -38,7 +41,7 @@ struct Arguments {
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     seeds: Option<u64>,
     /// First seed
-    #[arg(long, default_value = "1")]
+    #[arg(long, default_value = "1", value_parser = clap::value_parser!(u64).range(..=u64::MAX / 2))]
     from: u64,
     /// Begin no seed after this time
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
@@ -55,17 +58,18 @@ struct Arguments {
     /// Take these steps in place of generated ones, such as deploy@1+pause@0:200ms:8s
     ///
     /// That deploys on node 1, pauses node 0 after 200 ms, and ends the pause 8 s later. Node 0 is
-    /// the database's, or n1, and the others follow it in a ring. Commas separate the steps. An
-    /// unknown action prints all names, which tests/whole/src/plan.rs describes.
+    /// the database's, or n1, and the others follow it in a ring. The delay is in ms, or `arrival`
+    /// for that of a volume; the hold is in s. Commas separate the steps. `--steps list` prints all
+    /// actions, which plan.rs and plan/objects.rs in tests/whole/src describe.
     #[arg(long, value_delimiter = ',')]
     steps: Vec<Step>,
     /// Print only one line for a failure
     #[arg(long)]
     no_shrink: bool,
-    /// Also print the nodes' logs up to this level
+    /// Also print the nodes' logs up to this level, with --seed or after a failure
     #[arg(long)]
     log: Option<tracing::Level>,
-    /// Print how the model of the engine or of a disk behaves
+    /// Print how the model of the engine or of a disk behaves; needs --seed
     #[arg(long, requires = "seed")]
     contract: Option<contract::Contract>,
     /// Print that for the real ones of the host with this root; needs root

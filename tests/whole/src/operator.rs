@@ -115,8 +115,8 @@ impl Operator {
                 }
             }
             let host = (home + role) % self.setup.nodes;
-            if !self.is_safe(*action, host) {
-                self.mesh.log.say(&format!("{action}{LEFT_OUT}"));
+            if let Some(obstacle) = self.obstacle(*action, host) {
+                self.mesh.log.say(&format!("{action}{LEFT_OUT}{obstacle}"));
                 continue;
             }
             self.actions.push((*action, host));

@@ -229,26 +229,32 @@ impl Action {
         named.chain(objects::OBJECTS.iter().flat_map(of_object)).chain(mistakes)
     }
 
-    /// Returns false if the mesh lacks what the action is about.
-    pub(crate) fn fits(self, setup: &Setup) -> bool {
-        let members = setup.members();
+    /// Returns what the action needs, if the mesh lacks that.
+    pub(crate) fn lacks(self, setup: &Setup) -> Option<String> {
+        let feature = |feature| (!setup.has(feature)).then(|| format!("the feature {feature}"));
+        let nodes = |count| (setup.nodes < count).then(|| format!("{count} nodes"));
+        let members = |count| (setup.members() < count).then(|| format!("{count} nodes that are no workers"));
         match self {
-            Self::Update("db", ..) | Self::MissingVolumes => setup.has(Feature::Database),
-            Self::MoveVolume => setup.has(Feature::Database) && setup.nodes > 1,
-            Self::Backup => setup.has(Feature::Backup),
-            Self::LostCopies => setup.has(Feature::Standby),
-            Self::Deploy("bad-migration") => setup.has(Feature::Migration),
-            Self::DeployImage => setup.has(Feature::Registry) || setup.has(Feature::MeshRegistry),
-            Self::RegistryOutage => setup.has(Feature::Registry),
-            Self::Handover | Self::Class { .. } => setup.has(Feature::Classes),
-            Self::Load(_) => setup.has(Feature::Autoscale),
-            Self::Cut { .. } => setup.nodes > 1,
-            Self::Split => setup.nodes > 2,
-            Self::Replace => members > 2,
+            Self::Update("db", ..) | Self::MissingVolumes => feature(Feature::Database),
+            Self::MoveVolume => feature(Feature::Database).or_else(|| nodes(2)),
+            Self::Backup => feature(Feature::Backup),
+            Self::LostCopies => feature(Feature::Standby),
+            Self::Deploy("bad-migration") => feature(Feature::Migration),
+            Self::DeployImage if setup.has(Feature::MeshRegistry) => None,
+            Self::DeployImage | Self::RegistryOutage => feature(Feature::Registry),
+            Self::Handover | Self::Class { .. } => feature(Feature::Classes),
+            Self::Load(_) => feature(Feature::Autoscale),
+            Self::Cut { .. } => nodes(2),
+            Self::Split => nodes(3),
             // Each of the two groups would grant the lease.
-            Self::RecoverTwice => members > 2 && !setup.has(Feature::Single) && !setup.has(Feature::Classes),
-            Self::Make(mistake) => mistake.hosts(setup, 0).is_some(),
-            _ => members > 1 || !(self.destroys() || self == Self::Clone),
+            Self::RecoverTwice if setup.has(Feature::Single) || setup.has(Feature::Classes) => {
+                Some("a mesh without a `single` service".to_owned())
+            }
+            Self::Replace | Self::RecoverTwice => members(3),
+            Self::Make(mistake) => {
+                mistake.hosts(setup, 0).is_none().then(|| "what `hosts` in plan/objects.rs asks for".to_owned())
+            }
+            _ => members(if self.destroys() || self == Self::Clone { 2 } else { 1 }),
         }
     }
 
@@ -333,10 +339,16 @@ impl Setup {
     }
 }
 
+impl fmt::Display for Feature {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.to_possible_value().expect("no feature is hidden").get_name())
+    }
+}
+
 /// Writes the flags that select the mesh.
 impl fmt::Display for Setup {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let names = self.features.iter().filter_map(Feature::to_possible_value).map(|it| it.get_name().to_owned());
+        let names = self.features.iter().map(Feature::to_string);
         let flag = if self.features.is_empty() { "" } else { " --features " };
         write!(f, "--nodes {}{flag}{}", self.nodes, Vec::from_iter(names).join(","))
     }
@@ -348,7 +360,7 @@ impl Step {
         let mut random = Random::new(!seed);
         let one_in = |action: &Action| if ACTIONS.iter().any(|(_, named)| named == action) { 2 } else { 5 };
         let mut enabled = Vec::from_iter(Action::all().map(|it| it.1).filter(|it| random.below(one_in(it)) == 0));
-        enabled.retain(|action| action.fits(setup));
+        enabled.retain(|action| action.lacks(setup).is_none());
         enabled.push(Action::Deploy("good"));
         let step = |_| {
             let any = random.below(setup.nodes);
@@ -391,21 +403,23 @@ impl FromStr for Step {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let action = |word: &str| {
-            let (name, node) = word.split_once('@').ok_or("expected @ and a node's number after each action")?;
+            let (name, node) = word.split_once('@').unwrap_or((word, ""));
             let (_, action) = Action::all().find(|(known, _)| known == name).ok_or_else(|| {
                 format!("the actions are {}", Vec::from_iter(Action::all().map(|(name, _)| name)).join(", "))
             })?;
-            Ok((action, node.parse::<u8>().map_err(|_| "expected a node's number after @")?.into()))
+            Ok((action, node.parse::<u8>().map_err(|_| "expected @ and a node's number after each action")?.into()))
         };
         let time = |text: &str, unit| {
             let number = text.strip_suffix(unit).and_then(|number| number.parse::<u16>().ok());
             number.map(u64::from).ok_or_else(|| format!("expected a time such as 20{unit} in place of {text}"))
         };
-        let [actions, delay, hold] = Vec::from_iter(text.trim().split(':'))[..] else {
+        let parts = Vec::from_iter(text.trim().split(':'));
+        let actions = parts[0].split('+').map(action).collect::<Result<_, String>>()?;
+        let [_, delay, hold] = parts[..] else {
             return Err("expected ACTIONS:DELAY:HOLD, such as deploy@1+pause@0:200ms:8s".to_owned());
         };
         Ok(Self {
-            actions: actions.split('+').map(action).collect::<Result<_, String>>()?,
+            actions,
             delay_ms: (delay != ARRIVAL).then(|| time(delay, "ms")).transpose()?,
             hold_s: time(hold, "s")?,
         })

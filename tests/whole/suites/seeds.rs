@@ -204,3 +204,13 @@ fn a_revision_whose_replica_was_killed_is_the_target_of_a_rollback() {
     let steps = "imageless-db-undone@0+killed-replicas@0:0ms:70s";
     simulate(&format!("--seed 34 --nodes 3 --features {features} --steps {steps}"));
 }
+
+#[test]
+fn a_written_action_that_is_not_taken_fails_with_its_reason() {
+    for (action, reason) in [("remove-secret", "there is none"), ("backup", "it needs the feature backup")] {
+        let arguments = ["--seed", "1", "--nodes", "1", "--steps", &format!("{action}@0:0ms:0s")];
+        let output = Command::new(env!("CARGO_BIN_EXE_sim_whole")).args(arguments).output().unwrap();
+        let shown = String::from_utf8_lossy(&output.stdout);
+        assert!(!output.status.success() && shown.contains(&format!("left out, because {reason}")), "{shown}");
+    }
+}

@@ -3,6 +3,7 @@
 use super::classes::{LONE, SINGLE};
 use super::robot::{MARKER, OTHER_PROJECT, Robot};
 use super::{APP, Failure, Operator, SCALED, SECRET, VOLUME, WAIT};
+use crate::driver::LEFT_OUT;
 use crate::mesh::{IMAGE, MESH_REGISTRY};
 use crate::plan::{Action, Feature, MISTAKE, Object, ROBOT};
 use kernel::time::since_boot;
@@ -184,6 +185,9 @@ impl Operator {
                 object.removal(number)
             }
             Action::Add(object) | Action::Remove(object) => {
+                if action != Action::Add(object) {
+                    self.mesh.log.say(&format!("{action}{LEFT_OUT}there is none, so one is added"));
+                }
                 action = Action::Add(object);
                 self.fill(&format!("{} {}", object.noun, object.add), &object.name(number), host)
             }

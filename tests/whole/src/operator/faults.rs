@@ -25,9 +25,14 @@ pub(super) const COPIES: &str = "volumes/.mirrors";
 const UNMOUNTED: &str = "unmounted";
 
 impl Operator {
-    /// Returns false if the action needs another mesh, or could destroy the only copy of the mesh
-    /// or of the data.
-    pub(super) fn is_safe(&self, action: Action, host: usize) -> bool {
+    /// Returns the reason why the action must be left out, if there is one.
+    pub(super) fn obstacle(&self, action: Action, host: usize) -> Option<String> {
+        if let Some(lack) = action.lacks(&self.setup) {
+            return Some(format!("it needs {lack}"));
+        }
+        if let Some((other, _)) = self.actions.iter().find(|(own, _)| own.excludes(action)) {
+            return Some(format!("it cannot share a step with {other}"));
+        }
         let nodes = self.setup.members();
         // An earlier action may have brought the data here, or taken the standby away.
         let is_first = self.actions.is_empty();
@@ -35,16 +40,18 @@ impl Operator {
         let has_copy = !self.setup.has(Feature::Database) || is_first && (!is_home || self.setup.has(Feature::Standby));
         // Only the running learner notices the old disk image of an only voter.
         let has_image = action == Action::OldImage || self.actions.iter().any(|(own, _)| *own == Action::OldImage);
-        match action {
+        let is_safe = match action {
             _ if has_image && nodes == 2 && !is_first => false,
-            _ if !action.fits(&self.setup) || self.actions.iter().any(|(own, _)| own.excludes(action)) => false,
             Action::Leave | Action::OldImage => has_copy && (nodes > 2 || !is_home),
             Action::LostCopies => is_first,
-            Action::Clone => host < nodes,
-            Action::Make(mistake) => is_home || !mistake.make.contains("HOST"),
+            Action::Clone if host >= nodes => return Some("its host is a worker".to_owned()),
+            Action::Make(mistake) if !is_home && mistake.make.contains("HOST") => {
+                return Some("it needs the database's host".to_owned());
+            }
             Action::Replace => is_first && !is_home,
             _ => true,
-        }
+        };
+        (!is_safe).then(|| "it could destroy the only copy of something".to_owned())
     }
 
     pub(super) fn inject(&mut self, fault: Action, host: usize) -> Result<(), Failure> {
