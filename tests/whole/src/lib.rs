@@ -16,7 +16,8 @@ mod random;
 
 use clap::Parser as _;
 use operator::Operator;
-use plan::{Feature, Setup, Step};
+use plan::{Action, Feature, Setup, Step};
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -59,10 +60,12 @@ struct Arguments {
     ///
     /// That deploys on node 1, pauses node 0 after 200 ms, and ends the pause 8 s later. Node 0 is
     /// the database's, or n1, and the others follow it in a ring. The delay is in ms, or `arrival`
-    /// for that of a volume; the hold is in s. Commas separate the steps. `--steps list` prints all
-    /// actions, which plan.rs and plan/objects.rs in tests/whole/src describe.
+    /// for that of a volume; the hold is in s. Commas separate the steps.
     #[arg(long, value_delimiter = ',')]
     steps: Vec<Step>,
+    /// Print the names of all actions; plan.rs and plan/objects.rs in tests/whole/src describe them
+    #[arg(long, exclusive = true)]
+    actions: bool,
     /// Print only one line for a failure
     #[arg(long)]
     no_shrink: bool,
@@ -94,6 +97,10 @@ pub fn main() -> ExitCode {
         Some((top, seed)) => simulate(&arguments, top, seed),
         None if let Some((contract, root)) = arguments.contract.zip(arguments.real.as_deref()) => {
             contract.on_host(root).map(|()| true)
+        }
+        None if arguments.actions => {
+            let names = String::from_iter(Action::all().map(|(name, _)| name + "\n"));
+            std::io::stdout().write_all(names.as_bytes()).map(|()| true)
         }
         None => driver::run(&arguments),
     };

@@ -234,7 +234,10 @@ impl Host {
     }
 
     pub(crate) fn shoal(&self, line: &str) -> Command {
-        self.log.say(&format!("{}$ shoal {line}", self.name));
+        // Some mistakes have no command.
+        if !line.is_empty() {
+            self.log.say(&format!("{}$ shoal {line}", self.name));
+        }
         Command::start(None, &self.machine.roots, line)
     }
 

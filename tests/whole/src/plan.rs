@@ -219,7 +219,7 @@ pub(crate) struct Step {
 
 impl Action {
     /// Returns all actions with their names.
-    fn all() -> impl Iterator<Item = (String, Self)> {
+    pub(crate) fn all() -> impl Iterator<Item = (String, Self)> {
         let of_object = |object: &Object| {
             let noun = object.noun.replace(" --", "-").replace(' ', "-");
             [(format!("add-{noun}"), Self::Add(*object)), (format!("remove-{noun}"), Self::Remove(*object))]
@@ -404,9 +404,9 @@ impl FromStr for Step {
     fn from_str(text: &str) -> Result<Self, String> {
         let action = |word: &str| {
             let (name, node) = word.split_once('@').unwrap_or((word, ""));
-            let (_, action) = Action::all().find(|(known, _)| known == name).ok_or_else(|| {
-                format!("the actions are {}", Vec::from_iter(Action::all().map(|(name, _)| name)).join(", "))
-            })?;
+            let (_, action) = Action::all()
+                .find(|(known, _)| known == name)
+                .ok_or_else(|| format!("unknown action `{name}`; --actions lists all"))?;
             Ok((action, node.parse::<u8>().map_err(|_| "expected @ and a node's number after each action")?.into()))
         };
         let time = |text: &str, unit| {
