@@ -288,11 +288,17 @@ fn names_and_aliases_resolve_and_the_resolver_exits_with_the_last_container() {
                 std::fs::read(format!("/proc/{pid}/cmdline"))
                     .is_ok_and(|line| line.windows(9).any(|part| part == b"\0resolver"))
             })
-            .count()
+            .map(str::to_owned)
+            .collect::<Vec<_>>()
     };
-    assert_eq!(resolvers(), 2, "a parent and its unprivileged child");
+    assert_eq!(resolvers().len(), 2, "a parent and its unprivileged child");
+    Cmd::new("kill").arg("-STOP").args(resolvers()).ok();
+    let is_stopped = |pid| std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|it| it.contains(") T "));
+    eventually("both are suspended", PATIENCE, || resolvers().into_iter().all(is_stopped).then_some(()));
+    let _ = host.shoal(["network", "reload"]).ok();
+    assert_eq!(dig(&two, &["+short", "api"]).trim(), two.ip(&host, "web").to_string());
     let _ = host.shoal(["rm", "-f", "two"]).ok();
-    eventually("the resolver ends", PATIENCE, || (resolvers() == 0).then_some(()));
+    eventually("the resolver ends", PATIENCE, || resolvers().is_empty().then_some(()));
 }
 
 #[test]

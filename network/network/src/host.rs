@@ -112,7 +112,7 @@ impl Networks {
         }
     }
 
-    /// Starts the network's DNS resolver unless it is already running.
+    /// Starts the network's DNS resolver, or continues it if a signal has suspended it.
     pub(crate) fn resolve(&self, network: &Network) -> Result<(), Error> {
         let upstream = self.uplink.as_ref().and_then(Uplink::nameserver);
         resolver::ensure(network, &self.run_folder(&network.id), upstream)

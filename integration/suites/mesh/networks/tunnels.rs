@@ -72,10 +72,12 @@ fn the_tunnel_process_outlives_its_node_and_is_replaced_and_an_evicted_node_is_o
     let mesh = Mesh::of(vec![(userspace_host(), &[]), (userspace_host(), &[])]);
     let [first, second] = &mesh.nodes[..] else { panic!("two nodes") };
     let ends = pair(&mesh, "mesh");
-    let killed = first.process("shoal-tunnel").expect("the tunnel runs");
-    Cmd::new("kill").args(["-KILL", &killed.to_string()]).ok();
-    eventually("a new tunnel runs", PATIENCE, || first.process("shoal-tunnel").filter(|pid| *pid != killed));
-    await_transfers(ends.each_ref(), LARGE, |_| true);
+    for signal in ["-STOP", "-KILL"] {
+        let former = first.process("shoal-tunnel").expect("the tunnel runs");
+        Cmd::new("kill").args([signal, &former.to_string()]).ok();
+        eventually("a new tunnel runs", PATIENCE, || first.process("shoal-tunnel").filter(|pid| *pid != former));
+        await_transfers(ends.each_ref(), LARGE, |_| true);
+    }
 
     // Without its node process, the evicted host does not learn of its eviction and keeps sending.
     let survivor = second.process("shoal-tunnel").expect("the tunnel runs");

@@ -449,6 +449,8 @@ impl Networks {
             build(&network, &self.run, &mut host, &[], &mut warnings)?;
             if network.has_names() {
                 self.resolve(&network)?;
+            } else {
+                resolver::resume(&self.run_folder(&network.id));
             }
             resolver::redirect::restore(&self.run_folder(&network.id))?;
             let mut firewall = Firewall::open().step(|| "open nf_tables".to_owned())?;

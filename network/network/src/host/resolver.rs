@@ -30,9 +30,9 @@ use kernel::process::ProcessId;
 use kernel::seccomp::FileAccess;
 use nix::fcntl::{Flock, FlockArg};
 use nix::poll::PollFlags;
-use nix::sys::signal::Signal;
+use nix::sys::signal::{Signal, killpg};
 use nix::sys::wait::{WaitStatus, waitpid};
-use nix::unistd::Pid;
+use nix::unistd::{Pid, getpgid};
 use serde::{Deserialize, Serialize};
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -100,7 +100,10 @@ pub(crate) fn ensure(network: &Network, folder: &Path, upstream: Option<IpAddr>)
     };
     let what = || format!("start the resolver of network {}", network.name);
     match lock(folder).step(what)? {
-        None => return Ok(()),
+        None => {
+            resume(folder);
+            return Ok(());
+        }
         // We got the lock, so no resolver is running. Release the lock again, because the resolver
         // started below must take it. If two processes each start a resolver at the same time, the
         // resolver that fails to get the lock exits.
@@ -145,6 +148,15 @@ pub fn revive(folder: &Path) -> io::Result<Option<OwnedFd>> {
 /// Returns true if the network's resolver is running.
 pub(crate) fn is_running(folder: &Path) -> bool {
     matches!(lock(folder), Ok(None))
+}
+
+/// Continues a network's resolver and its parent, in case a signal has suspended one of them.
+pub(crate) fn resume(folder: &Path) {
+    let process = kernel::file::load::<ProcessId>(&folder.join(PROCESS)).ok().filter(|process| process.alive());
+    if let Some(group) = process.and_then(|process| getpgid(Some(Pid::from_raw(process.pid))).ok()) {
+        // This fails only if both have exited meanwhile.
+        killpg(group, Signal::SIGCONT).ok();
+    }
 }
 
 /// Kills a network's resolver.
