@@ -193,7 +193,11 @@ fn used_expired_foreign_revoked_and_truncated_tokens_are_rejected() {
     let once = first.token(&["--uses", "1"]);
     let joiner = mesh.host(3, false);
     let late = mesh.host(4, false);
-    let _ = joiner.up_with(&["--join", &once]).ok();
+    let id = joiner.up_with(&["--join", &once]).ok();
+    assert_eq!(joiner.up_with(&["--join", &once]).ok(), id, "an interrupted command can be repeated");
+    refused(&joiner.up_with(&["--join", &once, "--site", "other"]), "with other settings");
+    let as_worker = first.token(&["--role", "worker"]);
+    refused(&joiner.up_with(&["--join", &as_worker]), "without the token's role worker");
     refused(&late.up_with(&["--join", &once]), "already used");
     let brief = first.token(&["--ttl", "1ms"]);
     refused(&late.up_with(&["--join", &brief]), "expired");
@@ -203,7 +207,9 @@ fn used_expired_foreign_revoked_and_truncated_tokens_are_rejected() {
     let other = mesh.host(5, false);
     let _ = other.up_with(&[]).ok();
     let foreign = other.token(&[]);
+    refused(&other.up_with(&["--join", &other.token(&["--role", "operator"])]), "reaches no other member");
     let _ = other.shoal(["mesh", "down"]).ok();
+    refused(&joiner.up_with(&["--join", &foreign]), "runs here, in another mesh");
     refused(&late.up_with(&["--join", &format!("{foreign}@{}", first.address)]), "another cluster");
     // Without an `@ADDRESS` suffix, the joining node dials the address stored in the token. The
     // node at that address has been stopped, so the join must fail with an error that names the

@@ -21,6 +21,7 @@ use native::ApiListen;
 use network::host::{Networks, foreign_routes, host_addresses, lack_of_ipv4};
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::Signal;
+use p2p::admission::Token;
 use p2p::mesh::Intent;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -115,7 +116,10 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<(), Error> {
         if up.join.is_none() && changes_running_node(global, &up.settings)? {
             return super::restart::with_settings(global, up.settings, up.yes);
         }
-        if up.join.is_none() && health(&local_client(global)?) == Some(true) {
+        if health(&local_client(global)?) == Some(true) {
+            if let Intent::Join(token) = &options.mesh.intent {
+                check_joined(global, &up.settings, &parse_token(token)?)?;
+            }
             eprintln!("the node already runs with these settings");
             println!("{}", local_client(global)?.call(&request::Status)?.status.id);
             return Ok(());
@@ -233,6 +237,29 @@ fn changes_running_node(global: &Global, settings: &SavedSettings) -> Result<boo
     Ok(health(&local_client(global)?).is_some() && !settings.are_saved(&roots(global)?.data.join("mesh"))?)
 }
 
+/// Fails unless the running node is all that a join with `token` would make it.
+fn check_joined(global: &Global, settings: &SavedSettings, token: &Token) -> Result<(), Error> {
+    let client = local_client(global)?;
+    let status = client.call(&request::Status)?.status;
+    let members = client.call(&request::Members)?;
+    let rejoin = "to join with this token, first run `shoal mesh leave`; a second node needs its own SHOAL_ROOT";
+    let (difference, hint) = if token.cluster() != status.cluster {
+        ("in another mesh".to_owned(), rejoin)
+    } else if let Some(why) = status.expelled {
+        (format!("and the mesh rejects it: {why}"), rejoin)
+    } else if !members.iter().any(|view| view.member.is_self && view.member.role == token.role) {
+        (format!("but without the token's role {}", token.role), rejoin)
+    } else if changes_running_node(global, settings)? {
+        ("with other settings".to_owned(), "to restart it with these, leave out --join and the token")
+    } else if status.connections == 0 {
+        let hint = "to try the token's addresses, run `shoal mesh down`, and repeat the command";
+        ("but it reaches no other member".to_owned(), hint)
+    } else {
+        return Ok(());
+    };
+    Err(Error::new(format!("a node already runs here, {difference}")).hint(hint))
+}
+
 fn tls_listener(settings: &SavedSettings, roots: &engine::Roots) -> Option<ApiListen> {
     settings.api.clone().map(|address| ApiListen {
         address,
@@ -345,7 +372,7 @@ fn options(global: &Global, Up { settings, join, range, .. }: &Up) -> Result<clu
         None => Intent::ResumeOrCreate,
     };
     if let Intent::Join(token) = &intent {
-        whole(token)?;
+        parse_token(token)?;
     }
     let mut capacity = None;
     if settings.cpus.is_some() || settings.memory.is_some() {
@@ -505,10 +532,10 @@ fn token_from(input: impl Read) -> Result<String, Error> {
     }
 }
 
-/// Rejects a malformed or truncated token before any attempt to join.
-fn whole(token: &str) -> Result<(), Error> {
-    if p2p::admission::Token::from_text(token).is_ok() {
-        return Ok(());
+/// Parses a join token, and explains what is wrong with a malformed or truncated one.
+fn parse_token(token: &str) -> Result<Token, Error> {
+    if let Ok(token) = Token::from_text(token) {
+        return Ok(token);
     }
     let text = token.trim().split('@').next().unwrap_or_default();
     let what = match text.strip_prefix("shoal1") {
@@ -557,7 +584,7 @@ mod tests {
 
     #[test]
     fn malformed_tokens_are_rejected_with_a_reason() {
-        let message = |token: &str| format!("{:?}", whole(token).expect_err("refused"));
+        let message = |token: &str| format!("{:?}", parse_token(token).expect_err("refused"));
         assert!(message("abc").contains("begins with shoal1"));
         assert!(message("nosuchhost:4700").contains("begins with shoal1"));
         assert!(message("shoal10123456789abcdef@10.0.0.1:4700").contains("22 characters: its end is missing"));
