@@ -292,11 +292,25 @@ fn names_and_aliases_resolve_and_the_resolver_exits_with_the_last_container() {
             .collect::<Vec<_>>()
     };
     assert_eq!(resolvers().len(), 2, "a parent and its unprivileged child");
-    Cmd::new("kill").arg("-STOP").args(resolvers()).ok();
-    let is_stopped = |pid| std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|it| it.contains(") T "));
-    eventually("both are suspended", PATIENCE, || resolvers().into_iter().all(is_stopped).then_some(()));
-    let _ = host.shoal(["network", "reload"]).ok();
-    assert_eq!(dig(&two, &["+short", "api"]).trim(), two.ip(&host, "web").to_string());
+    let suspend = || {
+        let _ = Cmd::new("kill").arg("-STOP").args(resolvers()).ok();
+        let is_stopped = |pid| std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|it| it.contains(") T "));
+        eventually("both are suspended", PATIENCE, || resolvers().into_iter().all(is_stopped).then_some(()));
+    };
+    let is_child =
+        |pid: &String| std::fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|it| !it.contains("Uid:\t0\t"));
+    for kills_child in [false, true] {
+        suspend();
+        if kills_child {
+            let _ = Cmd::new("kill").arg("-KILL").args(resolvers().into_iter().filter(is_child)).ok();
+        }
+        let _ = host.shoal(["network", "reload"]).ok();
+        let address = two.ip(&host, "web").to_string();
+        let lookup = || host.shoal(["exec", "two", "nslookup", "api"]).run().stdout;
+        eventually("the resolver answers again", PATIENCE, || lookup().contains(&address).then_some(()));
+    }
+    eventually("one resolver is left", PATIENCE, || (resolvers().len() == 2).then_some(()));
+    suspend();
     let _ = host.shoal(["rm", "-f", "two"]).ok();
     eventually("the resolver ends", PATIENCE, || resolvers().is_empty().then_some(()));
 }

@@ -181,7 +181,9 @@ impl Networks {
 
     /// Reverses [`Networks::keep`], so that the resolver exits once no container is attached.
     pub fn release(&self, network: &Network) -> Result<(), Error> {
-        let kept = self.run_folder(&network.id).join(resolver::KEPT);
+        let folder = self.run_folder(&network.id);
+        resolver::resume(&folder);
+        let kept = folder.join(resolver::KEPT);
         absent(fs::remove_file(&kept)).map(|_| ()).step(|| format!("remove {}", kept.display()))
     }
 

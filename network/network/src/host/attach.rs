@@ -295,6 +295,8 @@ impl Networks {
         });
         let withdrawn = absent(fs::remove_file(&member)).map(|_| ()).step(|| format!("remove {}", member.display()));
         drop(paused);
+        // A suspended resolver would not exit with its last container.
+        resolver::resume(&run);
         let leases = self.leases(&attachment.network_id);
         let released = attachment.addresses.iter().try_for_each(|net| {
             leases.give_back(&attachment.container, net.addr()).step(|| format!("release address {}", net.addr()))

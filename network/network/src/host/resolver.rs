@@ -30,9 +30,9 @@ use kernel::process::ProcessId;
 use kernel::seccomp::FileAccess;
 use nix::fcntl::{Flock, FlockArg};
 use nix::poll::PollFlags;
-use nix::sys::signal::{Signal, killpg};
+use nix::sys::signal::Signal;
 use nix::sys::wait::{WaitStatus, waitpid};
-use nix::unistd::{Pid, getpgid};
+use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -82,6 +82,8 @@ pub(crate) const KEPT: &str = "kept";
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// File in `run/networks/ID` that identifies the resolver process.
 const PROCESS: &str = "resolver.pid";
+/// File beside it that identifies the resolver's parent, which holds the lock.
+const PARENT: &str = "resolver-parent.pid";
 /// The version of [`Config`].
 const VERSION: u32 = 1;
 
@@ -152,10 +154,10 @@ pub(crate) fn is_running(folder: &Path) -> bool {
 
 /// Continues a network's resolver and its parent, in case a signal has suspended one of them.
 pub(crate) fn resume(folder: &Path) {
-    let process = kernel::file::load::<ProcessId>(&folder.join(PROCESS)).ok().filter(|process| process.alive());
-    if let Some(group) = process.and_then(|process| getpgid(Some(Pid::from_raw(process.pid))).ok()) {
-        // This fails only if both have exited meanwhile.
-        killpg(group, Signal::SIGCONT).ok();
+    let recorded = [PARENT, PROCESS].into_iter().filter_map(|name| kernel::file::load(&folder.join(name)).ok());
+    for process in recorded.filter(|process: &ProcessId| process.is_stopped()) {
+        // It may have been killed meanwhile.
+        process.signal(Signal::SIGCONT as i32).ok();
     }
 }
 
@@ -301,6 +303,8 @@ fn is_needed(folder: &Path) -> bool {
 /// Serves queries in an unprivileged child until the resolver is no longer needed.
 fn serve_in_child(server: &mut Server, folder: &Path) -> io::Result<()> {
     let parent = Pid::this();
+    // Only `resume` needs this file.
+    kernel::file::save_unsynced(&folder.join(PARENT), &ProcessId::own(), Unsynced::UntilReboot).ok();
     let child = kernel::process::fork(|| match confine(parent) {
         Ok(()) => u8::from(server.serve().is_err()),
         Err(error) => {
