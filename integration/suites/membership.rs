@@ -255,6 +255,7 @@ fn an_evicted_node_is_dropped_everywhere_and_stays_out() {
     // is not asserted, because the measured time includes running the CLI commands.
     println!("evicted on three nodes after {:?}", began.elapsed());
     eventually("the evicted node has no connections", PATIENCE, || (last.status()["connections"] == 0).then_some(()));
+    refused(&last.up_with(&["--join", &first.token(&[])]), "first run `shoal mesh leave`");
     let _ = last.shoal(["mesh", "down"]).ok();
     let _ = last.up_with(&[]).run();
     unchanged("the evicted node does not come back", Duration::from_secs(3), || {

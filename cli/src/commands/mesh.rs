@@ -296,9 +296,15 @@ pub(super) fn remove(
 
 /// Returns whether the node is healthy, or `None` if it does not answer.
 fn health(client: &Client) -> Option<bool> {
+    try_health(client).ok().flatten()
+}
+
+/// Like [`health`], but fails if a node holds the socket and does not answer in time.
+fn try_health(client: &Client) -> Result<Option<bool>, ClientError> {
     match client.call_as::<client::Binary>(&request::Health) {
-        Ok(_) => Some(true),
-        Err(error) => error.status().map(|_| false),
+        Ok(_) => Ok(Some(true)),
+        Err(error @ ClientError::Unanswered { .. }) => Err(error),
+        Err(error) => Ok(error.status().map(|_| false)),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::acme_flags::CLEAR_SETTING;
 use super::saved_settings::{Encryption, SavedSettings, is_member};
-use super::{READY_WITHIN, health};
+use super::{READY_WITHIN, health, try_health};
 use crate::commands::Global;
 use crate::commands::connection::{local_client, roots};
 use crate::commands::image::serve::stop_signal;
@@ -113,13 +113,16 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<(), Error> {
     }
     if up.detach && !up.detached {
         global.log.begin()?;
-        if up.join.is_none() && changes_running_node(global, &up.settings)? {
-            return super::restart::with_settings(global, up.settings, up.yes);
-        }
-        if health(&local_client(global)?) == Some(true) {
-            if let Intent::Join(token) = &options.mesh.intent {
-                check_joined(global, &up.settings, &parse_token(token)?)?;
+        let health = try_health(&local_client(global)?)?;
+        match (&options.mesh.intent, health) {
+            (_, None) => {}
+            (Intent::Join(token), _) => check_joined(global, &up.settings, &parse_token(token)?)?,
+            _ if changes_running_node(global, &up.settings)? => {
+                return super::restart::with_settings(global, up.settings, up.yes);
             }
+            _ => {}
+        }
+        if health == Some(true) {
             eprintln!("the node already runs with these settings");
             println!("{}", local_client(global)?.call(&request::Status)?.status.id);
             return Ok(());
@@ -250,7 +253,7 @@ fn check_joined(global: &Global, settings: &SavedSettings, token: &Token) -> Res
     } else if !members.iter().any(|view| view.member.is_self && view.member.role == token.role) {
         (format!("but without the token's role {}", token.role), rejoin)
     } else if changes_running_node(global, settings)? {
-        ("with other settings".to_owned(), "to restart it with these, leave out --join and the token")
+        ("with other settings".to_owned(), "to restart it with these, run `shoal mesh up --detach` without the token")
     } else if status.connections == 0 {
         let hint = "to try the token's addresses, run `shoal mesh down`, and repeat the command";
         ("but it reaches no other member".to_owned(), hint)
