@@ -338,6 +338,21 @@ fn a_node_does_not_start_below_the_mount_point_of_its_data() {
 }
 
 #[test]
+fn no_volume_is_stored_below_the_mount_point_of_an_absent_disk() {
+    let host = Host::new("volumes");
+    let data = host.root().join("data");
+    fs::create_dir_all(&data).expect("the root is writable");
+    let disk = integration::Disk::new(&data.join("volumes"), 96);
+    let _ = host.shoal(["volume", "create", "first"]).ok();
+    drop(disk);
+    let refused = host.shoal(["volume", "create", "second"]).run().expect_failure().stderr;
+    let record = data.join("volume-identities/.mount");
+    expect_text(&refused, &format!("is not mounted; mount it, or remove {}", record.display()));
+    fs::remove_file(record).expect("the hint names a file");
+    let _ = host.shoal(["volume", "create", "second"]).ok();
+}
+
+#[test]
 fn a_replica_that_has_started_on_both_sides_of_a_partition_leaves_a_loss() {
     let mesh = Mesh::with(&[&[], &[]]);
     let [first, second] = &mesh.nodes[..] else { panic!("two nodes") };

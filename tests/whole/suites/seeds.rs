@@ -205,6 +205,13 @@ fn a_revision_whose_replica_was_killed_is_the_target_of_a_rollback() {
     simulate(&format!("--seed 34 --nodes 3 --features {features} --steps {steps}"));
 }
 
+/// Seed 48 found this.
+#[test]
+fn a_volume_is_not_handed_over_to_a_host_whose_disk_for_volumes_is_not_mounted() {
+    let shown = simulate("--seed 48 --nodes 2 --features standby --steps missing-volumes@1+stop@0:0ms:20s");
+    assert!(shown.contains("is not mounted") && !shown.contains("data-lost"), "{shown}");
+}
+
 #[test]
 fn a_written_action_that_is_not_taken_fails_with_its_reason() {
     for (action, reason) in [("remove-secret", "there is none"), ("backup", "it needs the feature backup")] {

@@ -98,6 +98,8 @@ pub(crate) fn join(global: &Global, join: Join) -> Result<(), Error> {
 pub(crate) fn run(global: &Global, up: Up) -> Result<(), Error> {
     // Without its data, the host would found a new mesh below the mount point.
     roots(global)?.check_data_disk().map_err(|error| Error::new(format!("failed to start the node: {error}")))?;
+    // This records the volumes' disk. Without that disk, the node runs and reports its volumes.
+    engine::host::volume::Volumes::new(&roots(global)?).check_disk().ok();
     super::check_state(global)?;
     let is_docker_api_new = up.settings.docker_api.is_some();
     let is_consul_new = up.settings.consul.is_on();

@@ -15,10 +15,10 @@ const SYSTEM_CONFIG: &str = "/etc/shoal/config.toml";
 /// The file beside the configuration that holds the mount point of the data directory's disk.
 const DATA_MOUNT: &str = "data-mount";
 
-/// The data directory lies on another disk than before, because that one is not mounted.
+/// A folder with data lies on another disk than before, because that one is not mounted.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the disk at {} with the data directory {} is not mounted; mount it, or remove {} if the data has moved or is lost",
+    "the disk at {} with the folder {} is not mounted; mount it, or remove {} if the data has moved or is lost",
     mount.display(), data.display(), record.display()
 )]
 pub struct DataUnmounted {
@@ -30,21 +30,7 @@ pub struct DataUnmounted {
 impl Roots {
     /// Fails if the data directory had a disk of its own at the last call, which is not mounted.
     pub fn check_data_disk(&self) -> Result<(), DataUnmounted> {
-        let record = self.config.with_file_name(DATA_MOUNT);
-        let Some(now) = mount_point(&self.data) else { return Ok(()) };
-        match fs::read(&record).ok().map(|bytes| PathBuf::from(OsString::from_vec(bytes))) {
-            Some(mount) if is_unmounted(&mount, &now) => {
-                return Err(DataUnmounted { mount, data: self.data.clone(), record });
-            }
-            Some(mount) if mount == now => {}
-            None if record.parent().and_then(mount_point).as_ref() == Some(&now) => {}
-            // The configuration may be read-only. The check then never fails.
-            _ => {
-                let created = record.parent().map_or(Ok(()), fs::create_dir_all);
-                created.and_then(|()| kernel::file::replace(&record, now.as_os_str().as_bytes())).ok();
-            }
-        }
-        Ok(())
+        check_mounted(&self.data, self.config.with_file_name(DATA_MOUNT))
     }
 
     /// Returns the default paths: system-wide for root, XDG directories for other users.
@@ -99,6 +85,25 @@ impl Roots {
             closed.ok();
         }
     }
+}
+
+/// Fails if the folder `data` had a disk of its own at the last call, which is not mounted. The
+/// file `record` keeps that disk's mount point between the calls, and must lie outside of `data`.
+pub(crate) fn check_mounted(data: &Path, record: PathBuf) -> Result<(), DataUnmounted> {
+    let Some(now) = mount_point(data) else { return Ok(()) };
+    match fs::read(&record).ok().map(|bytes| PathBuf::from(OsString::from_vec(bytes))) {
+        Some(mount) if is_unmounted(&mount, &now) => {
+            return Err(DataUnmounted { mount, data: data.to_owned(), record });
+        }
+        Some(mount) if mount == now => {}
+        None if record.parent().and_then(mount_point).as_ref() == Some(&now) => {}
+        // The record's folder may be read-only. The check then never fails.
+        _ => {
+            let created = record.parent().map_or(Ok(()), fs::create_dir_all);
+            created.and_then(|()| kernel::file::replace(&record, now.as_os_str().as_bytes())).ok();
+        }
+    }
+    Ok(())
 }
 
 /// Returns the mount point of the file system that has `path`, or its nearest existing parent.

@@ -145,6 +145,7 @@ impl Volumes {
         let tail = kernel::random::new_id();
         let draft = self.data.join(format!(".new-{tail}"));
         let write = || -> io::Result<()> {
+            self.check_disk().map_err(io::Error::other)?;
             fs::create_dir_all(&draft)?;
             // Hold the lock until the rename, because `sweep` removes unlocked temporary
             // directories.

@@ -23,6 +23,7 @@ const TABLE: &str = "mesh/table.redb";
 const VOLUMES: &str = "volumes";
 pub(super) const COPIES: &str = "volumes/.mirrors";
 const UNMOUNTED: &str = "unmounted";
+const MOUNT_RECORD: &str = "volume-identities/.mount";
 
 impl Operator {
     /// Returns the reason why the action must be left out, if there is one.
@@ -75,6 +76,9 @@ impl Operator {
                 "loses power, and gets the disk that it had after the set-up".to_owned()
             }
             Action::MissingVolumes => self.reboot(host, " without its volumes", |data| {
+                // The model has no mounts, so it writes the record that such a host would have.
+                fs::create_dir_all(data.join(MOUNT_RECORD).with_file_name(""))?;
+                fs::write(data.join(MOUNT_RECORD), data.join(VOLUMES).as_os_str().as_encoded_bytes())?;
                 fs::create_dir_all(data.join(VOLUMES))?;
                 if data.join(UNMOUNTED).exists() {
                     Ok(())
@@ -218,6 +222,7 @@ impl Operator {
                 // The mount hides all that was written below it.
                 self.reboot(host, "", |data| {
                     let _ = fs::remove_dir_all(data.join(VOLUMES));
+                    let _ = fs::remove_file(data.join(MOUNT_RECORD));
                     fs::rename(data.join(UNMOUNTED), data.join(VOLUMES))
                 });
             }

@@ -5,7 +5,7 @@
 //! absolute path in place of a volume's name stands for a host folder.
 
 use super::{Volumes, unpack};
-use crate::host::roots::mount_point;
+use crate::host::roots::{DataUnmounted, check_mounted, mount_point};
 use crate::volume::identity::{self, Content, DataLoss, Identity, Integrity, VERSION};
 use crate::volume::{Error, MAY_BE_EMPTY, Step, Volume, is_name};
 use kernel::file::{self, FileError, absent};
@@ -15,7 +15,16 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
+/// The file beside the identities that holds the mount point of the volumes' disk.
+const DISK_MOUNT: &str = ".mount";
+
 impl Volumes {
+    /// Fails if the volumes had a disk of their own at the last call, which is not mounted. Ask
+    /// this before storing new data, which the disk would hide once it is mounted again.
+    pub fn check_disk(&self) -> Result<(), DataUnmounted> {
+        check_mounted(&self.data, self.identities.join(DISK_MOUNT))
+    }
+
     /// Returns whether a volume still has the data that it had at the last check. Ask this before
     /// a copy of the volume replaces an older one.
     pub fn check(&self, name: &str) -> Integrity {

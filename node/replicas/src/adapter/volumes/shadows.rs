@@ -127,6 +127,7 @@ pub(super) fn receive(
     if count == 0 || labels.len() != count || marks.as_ref().is_some_and(|marks| marks.len() != count) {
         return Err("protocol error: the request does not describe each volume".into());
     }
+    volumes.check_disk()?;
     let path = path(volumes, &id);
     if let Some(marks) = &marks
         && missing(volumes, &id, marks)?.is_empty()
