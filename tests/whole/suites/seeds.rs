@@ -205,6 +205,12 @@ fn a_revision_whose_replica_was_killed_is_the_target_of_a_rollback() {
     simulate(&format!("--seed 34 --nodes 3 --features {features} --steps {steps}"));
 }
 
+/// Seed 46 failed here while the model carried a worker's heartbeats without acknowledgements.
+#[test]
+fn replicas_leave_a_worker_that_sends_but_receives_nothing() {
+    simulate("--seed 46 --nodes 4 --features worker --steps exclude@0+exclude@1:0ms:8s,no-receiving@3:0ms:20s");
+}
+
 /// Seed 48 found this.
 #[test]
 fn a_volume_is_not_handed_over_to_a_host_whose_disk_for_volumes_is_not_mounted() {

@@ -16,6 +16,8 @@ const LATENCY: u64 = MS / 5;
 const JITTER: u64 = MS;
 /// The time after which an attempt to connect fails, as with the default `tcp_syn_retries`.
 const CONNECT_WITHIN: u64 = 127_000 * MS;
+/// The time for which a socket goes on sending without acknowledgements, as with Linux's least RTO.
+const UNACKNOWLEDGED_FOR: u64 = 200 * MS;
 const FIRST_FREE_PORT: u64 = 32_768;
 const FREE_PORTS: u64 = 28_000;
 
@@ -45,6 +47,8 @@ struct Socket {
     backlog: Option<VecDeque<(UnixStream, SocketId)>>,
     /// The packets on their way to the partner, each with the time of its arrival.
     sent: VecDeque<(u64, Packet)>,
+    /// The arrival of the first packet whose acknowledgement was lost.
+    unacknowledged_since: Option<u64>,
     /// True while the program may write more.
     is_sending: bool,
     is_closed: bool,
@@ -76,6 +80,7 @@ impl Network {
             partner: None,
             backlog: None,
             sent: VecDeque::new(),
+            unacknowledged_since: None,
             is_sending: false,
             is_closed: false,
             error: 0,
@@ -108,7 +113,8 @@ impl Network {
     fn due(&self, socket: &Socket, hosts: &[Host]) -> Option<u64> {
         let (due, packet) = socket.sent.front()?;
         let is_opening = matches!(packet, Packet::Open);
-        match self.reaches(socket, is_opening, hosts) {
+        let is_stalled = socket.unacknowledged_since.is_some_and(|since| *due > since + UNACKNOWLEDGED_FOR);
+        match self.reaches(socket, is_opening || is_stalled, hosts) {
             true => Some(*due),
             false => is_opening.then_some(due + CONNECT_WITHIN),
         }
@@ -154,6 +160,7 @@ impl Network {
         let is_reached = self.reaches(&self.sockets[&id], true, hosts);
         let socket = self.socket(id);
         let Some((_, packet)) = socket.sent.pop_front() else { return };
+        socket.unacknowledged_since = (!is_reached).then(|| socket.unacknowledged_since.unwrap_or_else(now));
         let partner = socket.partner.and_then(|partner| self.sockets.get_mut(&partner)?.far.as_mut());
         match (packet, partner) {
             (Packet::Open, _) if is_reached => self.establish(id),
