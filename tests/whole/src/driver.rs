@@ -7,8 +7,9 @@ use clap::ValueEnum as _;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use scheduler::condition::Kind;
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Write as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,21 +22,40 @@ pub(crate) const KINDS: &str = "conditions: ";
 /// Follows the name of an action that was not taken. The reason comes next.
 pub(crate) const LEFT_OUT: &str = " is left out of the step: ";
 
-/// Each run has a folder here, whose name has the prefix and the driver's process id.
+/// Each run has a folder here, whose name has the prefix. Its driver holds a lock on it.
 const MEMORY: &str = "/dev/shm";
 const FOLDER_PREFIX: &str = "shoal-sim-";
 
-/// Removes the folders of drivers that were killed.
-fn sweep() -> io::Result<()> {
+/// Removes the folders that no driver holds. Returns a lock that keeps other drivers from doing so.
+fn sweep() -> io::Result<File> {
+    let memory = File::open(MEMORY)?;
+    memory.lock()?;
     for entry in std::fs::read_dir(MEMORY)?.flatten() {
-        let name = entry.file_name();
-        let driver = name.to_str().and_then(|name| name.strip_prefix(FOLDER_PREFIX)?.split('-').next()?.parse().ok());
-        if driver.is_some_and(|pid: u32| pid == std::process::id() || !Path::new(&format!("/proc/{pid}")).exists()) {
+        let is_folder = entry.file_type().is_ok_and(|kind| kind.is_dir());
+        if is_folder
+            && entry.file_name().to_string_lossy().starts_with(FOLDER_PREFIX)
+            && File::open(entry.path()).is_ok_and(|folder| folder.try_lock().is_ok())
+        {
             // It may belong to another user.
             let _ = std::fs::remove_dir_all(entry.path());
         }
     }
-    Ok(())
+    Ok(memory)
+}
+
+/// Creates the folder `top`, and returns its lock. Waits for another run that has this folder.
+fn claim(top: &Path) -> io::Result<File> {
+    loop {
+        let memory = sweep()?;
+        let created = std::fs::create_dir(top);
+        let folder = File::open(top)?;
+        if folder.try_lock().is_ok() {
+            let failed = |error| io::Error::other(format!("failed to create {}: {error}", top.display()));
+            return created.map(|()| folder).map_err(failed);
+        }
+        drop(memory);
+        folder.lock()?;
+    }
 }
 
 /// The mesh and the steps of one run.
@@ -47,6 +67,14 @@ struct Case {
 }
 
 impl Case {
+    /// Returns the folder of the hosts. Its path gets into rows and backups, and so changes the
+    /// run. It is the same for a case without its last steps.
+    fn folder(&self) -> PathBuf {
+        let first = self.steps.first().map(Step::to_string).unwrap_or_default();
+        let hash = text::hash::fnv64(format!("{} {} {first}", self.seed, self.setup).bytes());
+        Path::new(MEMORY).join(format!("{FOLDER_PREFIX}{hash:016x}"))
+    }
+
     fn flags(&self) -> String {
         let steps = Vec::from_iter(self.steps.iter().map(Step::to_string)).join(",");
         let steps = if steps.is_empty() { "--length 0".to_owned() } else { format!("--steps {steps}") };
@@ -59,11 +87,8 @@ struct Run(String);
 
 impl Run {
     fn new(arguments: &Arguments, case: &Case, is_shown: bool) -> io::Result<Self> {
-        static COUNT: AtomicU64 = AtomicU64::new(0);
-        // The length of a path can change a run.
-        let name = format!("{FOLDER_PREFIX}{:07}-{:06}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
-        let top = Path::new(MEMORY).join(name);
-        std::fs::create_dir(&top)?;
+        let top = case.folder();
+        let folder = claim(&top)?;
         let mut command = Command::new(std::env::current_exe()?);
         command.env_clear().env("RUST_BACKTRACE", "1").env("CONTAINERS_REGISTRIES_CONF", top.join(REGISTRIES));
         command.envs(std::env::vars_os().filter(|(name, _)| name == "LLVM_PROFILE_FILE"));
@@ -90,7 +115,9 @@ impl Run {
             text += &(line + "\n");
         }
         let status = child.wait()?;
+        let memory = sweep()?;
         std::fs::remove_dir_all(&top)?;
+        drop((folder, memory));
         let run = Self(text);
         Ok(match run.line(PASSED).or_else(|| run.line(FAILED)) {
             Some(_) => run,
@@ -164,7 +191,6 @@ struct Totals {
 
 /// Runs the seeds that `arguments` select. Returns true if all pass.
 pub(crate) fn run(arguments: &Arguments) -> io::Result<bool> {
-    sweep()?;
     if let Some(feature) = arguments.features.iter().find(|feature| !arguments.setup(0).has(**feature)) {
         return Err(io::Error::other(format!("the feature {feature} needs more nodes, or excludes another")));
     }

@@ -114,7 +114,6 @@ fn simulate(arguments: &Arguments, top: &Path, seed: u64) -> std::io::Result<boo
     kernel::descriptor::raise_limit(u64::MAX);
     // With more arenas, the allocator opens files while it holds its lock.
     kernel::heap::use_one_arena();
-    kernel::boot::id();
     std::panic::set_hook(Box::new(|panic| {
         let backtrace = os::outside(|| std::backtrace::Backtrace::capture().to_string());
         os::exit(&format!("{backtrace}\n{}panic: {}", driver::FAILED, panic.to_string().replace('\n', " ")))

@@ -303,9 +303,9 @@ pub(crate) fn holders(ip: Ipv4Addr) -> (Vec<usize>, Option<usize>) {
     })
 }
 
-/// Returns a hash of the order and the times in which all threads have run so far.
+/// Returns a hash of the order and the times in which all threads have run, and of their traffic.
 pub(crate) fn history() -> u64 {
-    with(|state| state.scheduler.history)
+    with(|state| state.scheduler.history ^ state.network.digest)
 }
 
 impl State {

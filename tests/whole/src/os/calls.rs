@@ -12,6 +12,8 @@ use std::path::Path;
 /// The time after which a thread that has yielded, or found a file locked, runs again.
 const YIELD: u64 = MS / 100;
 const LOCK_AGAIN: u64 = 2 * MS;
+/// The id of each process. The real one would get into the locks of backups, and change the run.
+const PROCESS_ID: pid_t = 4_194_303;
 
 /// A system call. Its result is negative for an error, as that of the kernel is.
 #[derive(Clone, Copy)]
@@ -147,11 +149,14 @@ impl Call {
                 _ if self.number == SYS_accept4 => Self::opened(self.transfer(POLLIN), Kind::Other),
                 _ if self.number == SYS_getsockopt && (self.int(1), self.int(2)) == (SOL_SOCKET, SO_PEERCRED) => {
                     let result = self.pass();
-                    self.pointee::<ucred>(3).into_iter().for_each(|peer| (peer.uid, peer.gid) = (0, 0));
+                    self.pointee::<ucred>(3)
+                        .into_iter()
+                        .for_each(|peer| (peer.pid, peer.uid, peer.gid) = (PROCESS_ID, 0, 0));
                     result
                 }
                 _ => self.pass(),
             },
+            SYS_getpid => PROCESS_ID.into(),
             // All processes and files seem to be root's.
             SYS_getuid | SYS_geteuid | SYS_getgid | SYS_getegid | SYS_chown | SYS_fchown | SYS_lchown
             | SYS_fchownat => 0,

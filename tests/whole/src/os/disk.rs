@@ -284,6 +284,8 @@ fn open(call: &Call, path: PathBuf, flags: c_int) -> i64 {
         return open_text(&format!("0 0 0 0 {writes}\n"));
     } else if path == Path::new("/proc/meminfo") {
         return open_text("MemTotal: 8388608 kB\nMemAvailable: 4194304 kB\n");
+    } else if path == Path::new("/proc/sys/kernel/random/boot_id") {
+        return open_text("00000000-0000-4000-8000-000000000000\n");
     } else if is_hidden(&path) {
         let text = with(|state| state.hosts[state.own_host()?].files.get(&path).cloned());
         return text.map_or_else(|| error(ENOENT), |text| open_text(&text));
@@ -381,13 +383,14 @@ fn space(call: &Call) -> i64 {
 fn status(call: &Call, index: usize) -> i64 {
     let result = call.pass();
     if let Some(found) = call.pointee::<stat>(index).filter(|_| result == 0) {
-        (found.st_uid, found.st_gid) = (0, 0);
+        (found.st_uid, found.st_gid, found.st_dev) = (0, 0, 1);
         with(|State { file_times, .. }| {
             (found.st_mtime, found.st_mtime_nsec) =
                 file_times.translate(found.st_ino, found.st_mtime, found.st_mtime_nsec);
             (found.st_ctime, found.st_ctime_nsec) =
                 file_times.translate(found.st_ino, found.st_ctime, found.st_ctime_nsec);
         });
+        (found.st_atime, found.st_atime_nsec) = (found.st_mtime, found.st_mtime_nsec);
         found.st_ino = with(|state| state.virtual_inode(found.st_ino));
     }
     result
@@ -396,12 +399,14 @@ fn status(call: &Call, index: usize) -> i64 {
 fn extended_status(call: &Call) -> i64 {
     let result = call.pass();
     if let Some(found) = call.pointee::<statx>(4).filter(|_| result == 0) {
-        (found.stx_uid, found.stx_gid) = (0, 0);
+        (found.stx_uid, found.stx_gid, found.stx_dev_major, found.stx_dev_minor) = (0, 0, 0, 1);
+        (found.stx_btime.tv_sec, found.stx_btime.tv_nsec) = (0, 0);
         for time in [&mut found.stx_mtime, &mut found.stx_ctime] {
             let (seconds, nanos) =
                 with(|state| state.file_times.translate(found.stx_ino, time.tv_sec, time.tv_nsec.into()));
             (time.tv_sec, time.tv_nsec) = (seconds, nanos.try_into().expect("it is below a second"));
         }
+        found.stx_atime = found.stx_mtime;
         found.stx_ino = with(|state| state.virtual_inode(found.stx_ino));
     }
     result

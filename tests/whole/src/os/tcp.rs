@@ -59,6 +59,8 @@ struct Socket {
 pub(super) struct Network {
     sockets: BTreeMap<SocketId, Socket>,
     opened: SocketId,
+    /// A hash of all bytes that were sent.
+    pub(super) digest: u64,
     /// The directions that are broken.
     pub(super) cuts: BTreeSet<(usize, usize)>,
     /// The ports that refuse connections, each with its host.
@@ -142,6 +144,7 @@ impl Network {
             let mut bytes = Vec::new();
             let read = socket.far.as_mut().map(|far| far.read_to_end(&mut bytes));
             socket.is_sending = matches!(read, Some(Err(error)) if error.kind() == ErrorKind::WouldBlock);
+            self.digest = self.digest.rotate_left(5) ^ text::hash::fnv64(bytes.iter().copied());
             let due = now() + LATENCY + random.next() % JITTER;
             socket.sent.extend((!bytes.is_empty()).then_some((due, Packet::Data(bytes))));
             socket.sent.extend((!socket.is_sending).then_some((due, Packet::End)));
