@@ -24,7 +24,7 @@ pub(crate) const LEFT_OUT: &str = " is left out of the step: ";
 
 /// Each run has a folder here, whose name has the prefix. Its driver holds a lock on it.
 const MEMORY: &str = "/dev/shm";
-const FOLDER_PREFIX: &str = "shoal-sim-";
+const FOLDER_PREFIX: &str = "shoal-seed-";
 
 /// Removes the folders that no driver holds. Returns a lock that keeps other drivers from doing so.
 fn sweep() -> io::Result<File> {

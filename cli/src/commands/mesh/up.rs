@@ -98,8 +98,6 @@ pub(crate) fn join(global: &Global, join: Join) -> Result<(), Error> {
 pub(crate) fn run(global: &Global, up: Up) -> Result<(), Error> {
     // Without its data, the host would found a new mesh below the mount point.
     roots(global)?.check_data_disk().map_err(|error| Error::new(format!("failed to start the node: {error}")))?;
-    // This records the volumes' disk. Without that disk, the node runs and reports its volumes.
-    engine::host::volume::Volumes::new(&roots(global)?).check_disk().ok();
     super::check_state(global)?;
     let is_docker_api_new = up.settings.docker_api.is_some();
     let is_consul_new = up.settings.consul.is_on();
@@ -175,6 +173,9 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<(), Error> {
         .thread_stack_size(engine::WALK_STACK_BYTES)
         .enable_all()
         .build()?;
+    // This records the disk of the volumes. The node also starts if that disk is absent or hangs.
+    let volumes = engine::host::volume::Volumes::new(&roots);
+    runtime.spawn_blocking(move || volumes.check_disk().ok());
     let done = runtime.block_on(async {
         let mut stop = std::pin::pin!(stop_signal()?);
         let socket = options.socket.clone();
@@ -255,7 +256,7 @@ fn check_joined(global: &Global, settings: &SavedSettings, token: &Token) -> Res
     } else if !members.iter().any(|view| view.member.is_self && view.member.role == token.role) {
         (format!("but without the token's role {}", token.role), rejoin)
     } else if changes_running_node(global, settings)? {
-        ("with other settings".to_owned(), "to restart it with these, run `shoal mesh up --detach` without the token")
+        ("with other settings".to_owned(), "to restart it with these, give them to `shoal mesh up --detach`")
     } else if status.connections == 0 {
         let hint = "to try the token's addresses, run `shoal mesh down`, and repeat the command";
         ("but it reaches no other member".to_owned(), hint)

@@ -18,7 +18,7 @@ const DATA_MOUNT: &str = "data-mount";
 /// A folder with data lies on another disk than before, because that one is not mounted.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the disk at {} with the folder {} is not mounted; mount it, or remove {} if the data has moved or is lost",
+    "the disk at {}, which holds {}, is not mounted; mount it, or remove {} if the data has moved or is lost",
     mount.display(), data.display(), record.display()
 )]
 pub struct DataUnmounted {
@@ -91,17 +91,23 @@ impl Roots {
 /// file `record` keeps that disk's mount point between the calls, and must lie outside of `data`.
 pub(crate) fn check_mounted(data: &Path, record: PathBuf) -> Result<(), DataUnmounted> {
     let Some(now) = mount_point(data) else { return Ok(()) };
-    match fs::read(&record).ok().map(|bytes| PathBuf::from(OsString::from_vec(bytes))) {
-        Some(mount) if is_unmounted(&mount, &now) => {
-            return Err(DataUnmounted { mount, data: data.to_owned(), record });
+    let known = fs::read(&record).ok().map(|bytes| PathBuf::from(OsString::from_vec(bytes)));
+    if let Some(mount) = known.clone().filter(|mount| is_unmounted(mount, &now)) {
+        return Err(DataUnmounted { mount, data: data.to_owned(), record });
+    }
+    let Some(folder) = record.parent() else { return Ok(()) };
+    let own_disk = Some(now).filter(|now| mount_point(folder).as_ref() != Some(now));
+    let store = || match &own_disk {
+        Some(mount) => {
+            fs::create_dir_all(folder)?;
+            folder.parent().map_or(Ok(()), kernel::file::sync_folder)?;
+            kernel::file::replace(&record, mount.as_os_str().as_bytes())
         }
-        Some(mount) if mount == now => {}
-        None if record.parent().and_then(mount_point).as_ref() == Some(&now) => {}
+        None => fs::remove_file(&record),
+    };
+    if known != own_disk {
         // The record's folder may be read-only. The check then never fails.
-        _ => {
-            let created = record.parent().map_or(Ok(()), fs::create_dir_all);
-            created.and_then(|()| kernel::file::replace(&record, now.as_os_str().as_bytes())).ok();
-        }
+        store().ok();
     }
     Ok(())
 }

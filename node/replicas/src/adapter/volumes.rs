@@ -277,6 +277,7 @@ fn answer(
 
 /// Creates a file without a name on the disk of the volumes. It disappears when it is closed.
 fn temporary_file(engine: &Engine) -> Result<File, Failure> {
+    engine.volumes().check_disk()?;
     let folder = engine.roots().data.join("volumes");
     let file = std::fs::create_dir_all(&folder).and_then(|()| tempfile::tempfile_in(&folder));
     file.map_err(|error| format!("failed to create a temporary file in {}: {error}", folder.display()).into())

@@ -293,6 +293,20 @@ mod tests {
     }
 
     #[test]
+    fn only_a_disk_of_their_own_is_remembered_for_the_volumes() {
+        let (root, volumes) = scratch("own-disk");
+        make(&volumes, "data");
+        let record = volumes.identities.join(DISK_MOUNT);
+        fs::create_dir_all(&volumes.identities).unwrap();
+        let remember = |mount: PathBuf| fs::write(&record, mount.as_os_str().as_encoded_bytes()).unwrap();
+        remember(volumes.data.canonicalize().unwrap());
+        assert!(volumes.check_disk().is_err());
+        remember(mount_point(&volumes.data).unwrap());
+        assert!(volumes.check_disk().is_ok() && !record.exists(), "the data folder may move elsewhere");
+        fs::remove_dir_all(root).unwrap();
+    }
+
+    #[test]
     fn a_new_volume_does_not_pass_for_a_vanished_one() {
         let (root, volumes) = scratch("vanished");
         let create = || fs::write(volumes.path(&make(&volumes, "data")).join("rows"), "one").unwrap();
