@@ -340,6 +340,23 @@ fn runc_runs_a_container_with_userns_auto() {
 }
 
 #[test]
+fn the_exit_code_survives_a_helper_of_the_runtime_that_exits_late() {
+    let place = Place::new("helper");
+    // The helper adopts the container, as a subreaper, and outlives the runtime's first process.
+    let program = "import ctypes, os, subprocess, sys, time
+read, write = os.pipe()
+if os.fork(): os._exit(os.read(read, 1)[0])
+ctypes.CDLL(None).prctl(36, 1, 0, 0, 0)
+os.write(write, bytes([subprocess.call(sys.argv[1:])]))
+time.sleep(0.5)
+os._exit(0)";
+    let real = integration::binaries::shoal().with_file_name("shoal-runtime");
+    let runtime =
+        place.script("runtime.sh", &format!("exec /usr/bin/python3 -c '{program}' {} \"$@\"", real.display()));
+    let _ = place.cmd("run --rm --network none BB false").env("SHOAL_RUNTIME", runtime).run().expect_code(1);
+}
+
+#[test]
 fn crun_runs_a_container() {
     let place = Place::new("crun");
     let crun = integration::binaries::tool("crun", "crun");

@@ -12,6 +12,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
 /// A running container.
 #[derive(Debug)]
@@ -217,10 +218,17 @@ struct LogLine {
 
 /// Reaps the container's process; the exit code is 128 + signal when a signal ended it.
 pub(super) fn reap(process: ProcessId) -> i32 {
-    match kernel::process::wait_child(process.pid, 0) {
-        Ok(Some((_, code))) => code,
-        // The container's process is not our child, so its exit code is unavailable. Report 255.
-        _ => 255,
+    /// crun 1.8.1 returns before its helper, which is the process's parent until it exits too.
+    const ADOPTED_WITHIN: Duration = Duration::from_secs(5);
+    let deadline = Instant::now() + ADOPTED_WITHIN;
+    let exists = || Path::new(&format!("/proc/{}", process.pid)).exists();
+    loop {
+        match kernel::process::wait_child(process.pid, 0) {
+            Ok(Some((_, code))) => return code,
+            _ if exists() && Instant::now() < deadline => std::thread::sleep(Duration::from_millis(2)),
+            // The process is not our child, so its exit code is unavailable.
+            _ => return 255,
+        }
     }
 }
 
