@@ -47,7 +47,7 @@ struct State {
     network: tcp::Network,
     lan: lan::Lan,
     file_times: disk::FileTimes,
-    inodes: BTreeMap<u64, u64>,
+    inodes: BTreeMap<disk::Inode, u64>,
 }
 
 #[derive(Default)]

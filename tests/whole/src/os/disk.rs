@@ -125,13 +125,17 @@ impl Undo {
     }
 }
 
+/// The real device and number of an inode. Pipes and the model's texts lie on other devices than
+/// the hosts' files, and may have the same numbers.
+pub(super) type Inode = (u64, u64);
+
 /// For each inode, the virtual time at which a program first saw its last change.
 #[derive(Default)]
-pub(super) struct FileTimes(BTreeMap<u64, u64>);
+pub(super) struct FileTimes(BTreeMap<Inode, u64>);
 
 impl FileTimes {
     /// Returns the virtual time for a real one, as seconds and ns. A program may have set either.
-    fn translate(&mut self, inode: u64, seconds: i64, nanos: i64) -> (i64, i64) {
+    fn translate(&mut self, inode: Inode, seconds: i64, nanos: i64) -> (i64, i64) {
         let second = 1_000 * MS;
         if seconds.cast_unsigned() >= super::EPOCH / second - 86_400 || seconds < 1_000_000_000 {
             return (seconds, nanos);
@@ -143,7 +147,7 @@ impl FileTimes {
 
 impl State {
     /// Numbers the inodes in the order in which programs see them. Snapshots contain the numbers.
-    fn virtual_inode(&mut self, real: u64) -> u64 {
+    fn virtual_inode(&mut self, real: Inode) -> u64 {
         let next = self.inodes.len() as u64 + 1;
         *self.inodes.entry(real).or_insert(next)
     }
@@ -162,7 +166,7 @@ fn is_hidden(path: &Path) -> bool {
 /// Notes that a file or folder has changed.
 fn touch(path: &Path) {
     if let Ok(found) = fs::metadata(path) {
-        with(|state| state.file_times.0.remove(&found.ino()));
+        with(|state| state.file_times.0.remove(&(found.dev(), found.ino())));
     }
 }
 
@@ -383,15 +387,14 @@ fn space(call: &Call) -> i64 {
 fn status(call: &Call, index: usize) -> i64 {
     let result = call.pass();
     if let Some(found) = call.pointee::<stat>(index).filter(|_| result == 0) {
+        let inode = (found.st_dev, found.st_ino);
         (found.st_uid, found.st_gid, found.st_dev) = (0, 0, 1);
         with(|State { file_times, .. }| {
-            (found.st_mtime, found.st_mtime_nsec) =
-                file_times.translate(found.st_ino, found.st_mtime, found.st_mtime_nsec);
-            (found.st_ctime, found.st_ctime_nsec) =
-                file_times.translate(found.st_ino, found.st_ctime, found.st_ctime_nsec);
+            (found.st_mtime, found.st_mtime_nsec) = file_times.translate(inode, found.st_mtime, found.st_mtime_nsec);
+            (found.st_ctime, found.st_ctime_nsec) = file_times.translate(inode, found.st_ctime, found.st_ctime_nsec);
         });
         (found.st_atime, found.st_atime_nsec) = (found.st_mtime, found.st_mtime_nsec);
-        found.st_ino = with(|state| state.virtual_inode(found.st_ino));
+        found.st_ino = with(|state| state.virtual_inode(inode));
     }
     result
 }
@@ -399,15 +402,15 @@ fn status(call: &Call, index: usize) -> i64 {
 fn extended_status(call: &Call) -> i64 {
     let result = call.pass();
     if let Some(found) = call.pointee::<statx>(4).filter(|_| result == 0) {
+        let inode = (makedev(found.stx_dev_major, found.stx_dev_minor), found.stx_ino);
         (found.stx_uid, found.stx_gid, found.stx_dev_major, found.stx_dev_minor) = (0, 0, 0, 1);
         (found.stx_btime.tv_sec, found.stx_btime.tv_nsec) = (0, 0);
         for time in [&mut found.stx_mtime, &mut found.stx_ctime] {
-            let (seconds, nanos) =
-                with(|state| state.file_times.translate(found.stx_ino, time.tv_sec, time.tv_nsec.into()));
+            let (seconds, nanos) = with(|state| state.file_times.translate(inode, time.tv_sec, time.tv_nsec.into()));
             (time.tv_sec, time.tv_nsec) = (seconds, nanos.try_into().expect("it is below a second"));
         }
         found.stx_atime = found.stx_mtime;
-        found.stx_ino = with(|state| state.virtual_inode(found.stx_ino));
+        found.stx_ino = with(|state| state.virtual_inode(inode));
     }
     result
 }
