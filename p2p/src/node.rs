@@ -138,6 +138,10 @@ pub struct Node {
     early_rows: usize,
     certified: Vec<NodeId>,
     closing: Option<(u64, Vec<(u32, rows::Sum)>)>,
+    /// The system time minus the monotonic time at the last input, in ms.
+    boot_unix_ms: i64,
+    /// The system time just after it was last set, or 0.
+    clock_set_unix_ms: u64,
     beat_at: u64,
     repair_at: u64,
     ripple_at: Option<u64>,
@@ -237,6 +241,8 @@ impl Node {
             early_rows: 0,
             certified: Vec::new(),
             closing: None,
+            boot_unix_ms: now.boot_unix_ms(),
+            clock_set_unix_ms: 0,
             beat_at: now.ms,
             repair_at: now.ms,
             ripple_at: None,
@@ -449,6 +455,7 @@ impl Node {
         if self.expelled {
             return;
         }
+        self.follow_clock(now);
         match input {
             Input::Tick => self.tick(now),
             Input::Connected(peer) => self.connected(now, peer),

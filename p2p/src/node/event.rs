@@ -30,6 +30,13 @@ pub struct Now {
     pub unix_ms: u64,
 }
 
+impl Now {
+    /// Returns the system time at the origin of the monotonic time. It jumps when the clock is set.
+    pub(super) fn boot_unix_ms(self) -> i64 {
+        self.unix_ms.wrapping_sub(self.ms).cast_signed()
+    }
+}
+
 /// The parameters for creating a node.
 #[derive(Debug, Clone)]
 pub struct Setup {

@@ -436,7 +436,8 @@ impl Node {
         if beat.sent_ms > 0 {
             link.their_ms = Some((beat.sent_ms, now.ms));
         }
-        if beat.echo_ms > 0 && beat.sent_ms > 0 {
+        // The echo of a time from before a jump forward would count the jump as the round trip.
+        if beat.echo_ms > self.clock_set_unix_ms && beat.sent_ms > 0 {
             let rtt = now.unix_ms.saturating_sub(beat.echo_ms).saturating_sub(beat.held_ms);
             // Estimate the round-trip time as the minimum of recent samples, because queueing can
             // only make a sample too high.
@@ -447,6 +448,19 @@ impl Node {
             if offset.abs() > CLOCK_ALARM_MS {
                 let far = offset.unsigned_abs() / 10_000 * 10;
                 self.alarm(now, "clock", format!("the clock of node {peer} differs by about {far} s; synchronise the clocks, because timestamps decide between concurrent writes"));
+            }
+        }
+    }
+
+    /// Shifts the offsets of the peers' clocks if this host's clock has been set. Links without
+    /// heartbeats would keep the old offsets, by which the scheduler would start jobs early.
+    pub(super) fn follow_clock(&mut self, now: Now) {
+        let before = std::mem::replace(&mut self.boot_unix_ms, now.boot_unix_ms());
+        let step = self.boot_unix_ms.saturating_sub(before);
+        if step.saturating_abs() > OFFSET_USUAL_MS {
+            self.clock_set_unix_ms = now.unix_ms;
+            for offset in self.links.values_mut().filter_map(|link| link.offset_ms.as_mut()) {
+                *offset = offset.saturating_sub(step);
             }
         }
     }

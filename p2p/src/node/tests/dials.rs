@@ -95,6 +95,24 @@ fn a_wrong_clock_is_measured_again_on_a_link_without_regular_measurements() {
     assert!(lab.of(1).links[&id(2)].offset_ms.is_some_and(|offset| offset.abs() < 500));
 }
 
+/// Seed 66 of the simulator of whole nodes found this: a job started early.
+#[test]
+fn the_offsets_of_peers_follow_when_the_own_clock_is_set() {
+    const STEP_MS: u64 = 40_000;
+    let mut lab = Lab::new(&[1, 2]);
+    let before = lab.now;
+    let ahead = Now { unix_ms: before.unix_ms + STEP_MS, ..before };
+    let node = lab.of(1);
+    node.links.get_mut(&id(2)).unwrap().offset_ms = Some(0);
+    node.handle(ahead, Input::Tick);
+    assert_eq!(node.links[&id(2)].offset_ms, Some(-STEP_MS.cast_signed()));
+    let late_echo = crate::wire::Beat { sent_ms: before.unix_ms, echo_ms: before.unix_ms, ..Default::default() };
+    node.beat_arrived(ahead, id(2), late_echo);
+    assert_eq!(node.links[&id(2)].offset_ms, Some(-STEP_MS.cast_signed()));
+    node.handle(before, Input::Tick);
+    assert_eq!(node.links[&id(2)].offset_ms, Some(0));
+}
+
 #[test]
 fn a_busy_member_is_greeted_again_but_a_stranger_is_disconnected() {
     let mut lab = Lab::new(&[1, 2]);
