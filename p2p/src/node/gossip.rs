@@ -177,9 +177,9 @@ impl Node {
             }
             Err(refusal) => {
                 self.count("rows_refused", 1);
-                // Raise no alarm if the row was rejected because of who wrote it. It is normal for
-                // rows of an evicted node to keep arriving for a while.
-                if !matches!(refusal, Refusal::Writer { .. }) {
+                // It is normal for rows to keep arriving for a while after their writer was
+                // evicted, or after a node has changed its site.
+                if !matches!(refusal, Refusal::Writer { .. } | Refusal::WrongSite { .. }) {
                     self.alarm(now, "refused-row", format!("node {peer} sent a row that was refused: {refusal}"));
                 }
                 Err(refusal)
@@ -272,6 +272,10 @@ impl Node {
 
     fn queue_push(&mut self, now: Now, child: NodeId, until: NodeId, packed: Vec<u8>, ack: u64) {
         let Some(link) = self.links.get(&child).filter(|_| self.may_hold(child, packed.as_slice())) else { return };
+        // A member also serves the workers of sites that have no member.
+        if !link.same_site && codec::head(&packed).is_ok_and(|head| head.site.is_some()) {
+            return;
+        }
         let bytes = packed.len() + 8;
         // Send the rows already queued for this peer first, because adding this row could make the
         // message exceed the maximum frame size.

@@ -77,6 +77,24 @@ fn the_deleted_addresses_of_a_worker_leave_space_for_new_ones() {
 }
 
 #[test]
+fn a_row_of_another_site_is_not_sent_to_a_worker_and_raises_no_alarm() {
+    let mut lab = with_a_worker();
+    let now = lab.now;
+    for member in [1, 3] {
+        lab.of(member).links.get_mut(&id(WORKER)).unwrap().same_site = false;
+    }
+    let key = |site| Key::site(site, Table::CAPACITY, id(1).to_string());
+    let (row, _) = lab.of(1).put(now, key("s"), Some(Body(vec![1]))).unwrap();
+    (0..5).for_each(|_| lab.pass(100, |_, _, message| matches!(message, Message::Push { .. })));
+    assert!(lab.of(3).replica().rows().get(&row.key).is_some());
+    assert!(lab.of(WORKER).replica().rows().get(&row.key).is_none());
+    // Such a row can be on its way while its receiver changes the site.
+    let foreign = codec::encode(&Row { key: key("other"), ..row });
+    assert!(lab.of(WORKER).absorb(now, id(1), &foreign).is_err());
+    assert!(lab.of(WORKER).alarms().all(|alarm| alarm.kind != "refused-row"));
+}
+
+#[test]
 fn a_worker_gets_only_the_membership_even_if_it_asks() {
     let mut lab = with_a_worker();
     let now = lab.now;
