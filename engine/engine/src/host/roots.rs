@@ -18,12 +18,11 @@ const DATA_MOUNT: &str = "data-mount";
 /// A folder with data lies on another disk than before, because that one is not mounted.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the disk at {}, which holds {}, is not mounted; mount it, or remove {} if the data has moved or is lost",
-    mount.display(), data.display(), record.display()
+    "shoal's disk at {} is not mounted; mount it, or remove {} if the data has moved or is lost",
+    mount.display(), record.display()
 )]
 pub struct DataUnmounted {
     mount: PathBuf,
-    data: PathBuf,
     record: PathBuf,
 }
 
@@ -92,8 +91,10 @@ impl Roots {
 pub(crate) fn check_mounted(data: &Path, record: PathBuf) -> Result<(), DataUnmounted> {
     let Some(now) = mount_point(data) else { return Ok(()) };
     let known = fs::read(&record).ok().map(|bytes| PathBuf::from(OsString::from_vec(bytes)));
-    if let Some(mount) = known.clone().filter(|mount| is_unmounted(mount, &now)) {
-        return Err(DataUnmounted { mount, data: data.to_owned(), record });
+    // A disk that is still mounted belongs to another data directory with the same configuration.
+    let is_absent = |mount: &PathBuf| is_unmounted(mount, &now) && mount_point(mount).as_ref() != Some(mount);
+    if let Some(mount) = known.clone().filter(is_absent) {
+        return Err(DataUnmounted { mount, record });
     }
     let Some(folder) = record.parent() else { return Ok(()) };
     let own_disk = Some(now).filter(|now| mount_point(folder).as_ref() != Some(now));

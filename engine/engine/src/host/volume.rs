@@ -50,8 +50,7 @@ pub struct Volumes {
     /// The directory for the move markers that a full or read-only data disk cannot store.
     markers: PathBuf,
     identities: PathBuf,
-    /// The directory for the accounts of [`Volumes::memory_share`].
-    run: PathBuf,
+    roots: Roots,
     /// See [`Volumes::keeping_reserve`].
     keeps_reserve: bool,
 }
@@ -64,7 +63,7 @@ impl Volumes {
             containers: roots.data.join("containers"),
             markers: roots.run.join("leaving-volumes"),
             identities: roots.data.join("volume-identities"),
-            run: roots.run.clone(),
+            roots: roots.clone(),
             keeps_reserve: false,
         }
     }

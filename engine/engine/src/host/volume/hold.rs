@@ -44,7 +44,7 @@ impl Volumes {
         labels: impl IntoIterator<Item = &'a BTreeMap<String, String>>,
     ) -> Result<MemoryShare, Error> {
         let project = labels.into_iter().find_map(|own| own.get(container::overlay::PROJECT_ID_LABEL));
-        let share = project.map(|id| crate::host::process::memory_share(&self.run, &format!("volumes of {id}")));
+        let share = project.map(|id| crate::host::process::memory_share(&self.roots.run, &format!("volumes of {id}")));
         share.unwrap_or_else(|| Ok(MemoryShare::default())).step(|| "find the project's share of memory".to_owned())
     }
 

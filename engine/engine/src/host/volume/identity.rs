@@ -19,9 +19,10 @@ use std::time::UNIX_EPOCH;
 const DISK_MOUNT: &str = ".mount";
 
 impl Volumes {
-    /// Fails if the volumes had a disk of their own at the last call, which is not mounted. Ask
-    /// this before storing new data, which the disk would hide once it is mounted again.
+    /// Fails if the volumes or the data directory had their own disk at the last call, which is not
+    /// mounted. Ask this before storing new data, which the disk would hide once it is back.
     pub fn check_disk(&self) -> Result<(), DataUnmounted> {
+        self.roots.check_data_disk()?;
         check_mounted(&self.data, self.identities.join(DISK_MOUNT))
     }
 
@@ -303,6 +304,18 @@ mod tests {
         assert!(volumes.check_disk().is_err());
         remember(mount_point(&volumes.data).unwrap());
         assert!(volumes.check_disk().is_ok() && !record.exists(), "the data folder may move elsewhere");
+        fs::remove_dir_all(root).unwrap();
+    }
+
+    #[test]
+    fn no_volume_is_created_while_the_disk_of_the_data_directory_is_absent() {
+        let (root, volumes) = scratch("data-disk");
+        let create = |name| volumes.create(name, &[].into(), &[].into());
+        let record = root.join("data-mount");
+        fs::write(&record, root.join("data").canonicalize().unwrap().as_os_str().as_encoded_bytes()).unwrap();
+        assert!(create("data").is_err() && !volumes.data.exists());
+        fs::remove_file(&record).unwrap();
+        create("data").unwrap();
         fs::remove_dir_all(root).unwrap();
     }
 
