@@ -101,6 +101,8 @@ pub struct Link {
     /// If the first process still sends heartbeats after that time, the peer has not restarted: its
     /// key is in use on two machines.
     pub(super) former: Option<(u64, u64)>,
+    /// The value of `same_site` for the first process.
+    former_same_site: bool,
     /// The random id of the second process, once the first has proved to be running.
     refused: Option<u64>,
     pub(super) their_ms: Option<(u64, u64)>,
@@ -324,6 +326,7 @@ impl Node {
         link.greeted += u8::from(again);
         if anew {
             link.former = Some((link.instance, now.unix_ms));
+            link.former_same_site = link.same_site;
         }
         link.admitted = true;
         link.has_reported = false;
@@ -424,6 +427,7 @@ impl Node {
         let lives = |(former, since): (u64, u64)| beat.instance == short(former) && beat.echo_ms >= since;
         if let Some((first, _)) = link.former.take_if(|former| beat.echo_ms > 0 && lives(*former)) {
             link.refused = Some(std::mem::replace(&mut link.instance, first));
+            link.same_site = link.former_same_site;
             link.epoch = beat.epoch.min(codec::EPOCH_MAX);
             let why = format!("the key of node {peer} is in use on two machines at once; the later one is refused");
             self.alarm(now, "cloned-key", why);
@@ -437,7 +441,7 @@ impl Node {
             link.their_ms = Some((beat.sent_ms, now.ms));
         }
         // The echo of a time from before a jump forward would count the jump as the round trip.
-        if beat.echo_ms > self.clock_set_unix_ms && beat.sent_ms > 0 {
+        if beat.echo_ms >= self.clock_set_unix_ms.max(1) && beat.sent_ms > 0 {
             let rtt = now.unix_ms.saturating_sub(beat.echo_ms).saturating_sub(beat.held_ms);
             // Estimate the round-trip time as the minimum of recent samples, because queueing can
             // only make a sample too high.
@@ -462,6 +466,8 @@ impl Node {
             for offset in self.links.values_mut().filter_map(|link| link.offset_ms.as_mut()) {
                 *offset = offset.saturating_sub(step);
             }
+            // The peers' clocks may have been set too.
+            self.ask_doubtful(now);
         }
     }
 

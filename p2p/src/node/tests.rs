@@ -491,11 +491,12 @@ fn a_key_in_use_twice_is_refused_on_the_later_machine_and_a_restart_is_not_mista
     // Simulate a copy of node 3's key on a second machine: a new process sends a handshake while
     // the old process keeps replying.
     let now = lab.now;
-    lab.of(1).handle(now, Input::Message(id(3), hello(chain)));
+    let Message::Hello(copy) = hello(chain) else { panic!("a hello") };
+    lab.of(1).handle(now, Input::Message(id(3), Message::Hello(Hello { site: "other".into(), ..copy })));
     lab.pass(100, |_, _, _| true);
     lab.pass(100, |_, _, _| true);
     assert!(lab.of(1).alarms().any(|alarm| alarm.kind == "cloned-key"));
-    assert!(lab.of(1).is_linked(id(3)));
+    assert!(lab.of(1).is_linked(id(3)) && lab.of(1).links[&id(3)].same_site);
     assert_eq!(Vec::from_iter(lab.of(1).clones()), [(id(3), 9)]);
     // Only a member's refusal counts, and only for a new process.
     for (peer, age_ms, is_expelled) in [(7, 0, false), (1, 60_000, false), (1, 0, true)] {

@@ -114,6 +114,16 @@ fn the_offsets_of_peers_follow_when_the_own_clock_is_set() {
 }
 
 #[test]
+fn clocks_that_are_set_together_do_not_differ_afterwards() {
+    let mut lab = Lab::new(&[1, 2]);
+    for step_ms in [40_000, -80_000] {
+        lab.now.unix_ms = lab.now.unix_ms.saturating_add_signed(step_ms);
+        lab.pass(1, |_, _, _| true);
+        assert_eq!(lab.of(1).links[&id(2)].offset_ms, Some(0));
+    }
+}
+
+#[test]
 fn a_busy_member_is_greeted_again_but_a_stranger_is_disconnected() {
     let mut lab = Lab::new(&[1, 2]);
     let now = lab.now;
