@@ -29,7 +29,16 @@ pub struct DataUnmounted {
 impl Roots {
     /// Fails if the data directory had a disk of its own at the last call, which is not mounted.
     pub fn check_data_disk(&self) -> Result<(), DataUnmounted> {
-        check_mounted(&self.data, self.config.with_file_name(DATA_MOUNT))
+        check_mounted(&self.data, self.data_mount_record())
+    }
+
+    fn data_mount_record(&self) -> PathBuf {
+        if self.root().is_some() || self.config == Path::new(SYSTEM_CONFIG) {
+            return self.config.with_file_name(DATA_MOUNT);
+        }
+        // With `XDG_DATA_HOME`, one configuration serves several data directories.
+        let hash = text::hash::fnv64(self.data.as_os_str().as_bytes().iter().copied());
+        self.config.with_file_name(format!("{DATA_MOUNT}-{hash:016x}"))
     }
 
     /// Returns the default paths: system-wide for root, XDG directories for other users.
@@ -91,9 +100,7 @@ impl Roots {
 pub(crate) fn check_mounted(data: &Path, record: PathBuf) -> Result<(), DataUnmounted> {
     let Some(now) = mount_point(data) else { return Ok(()) };
     let known = fs::read(&record).ok().map(|bytes| PathBuf::from(OsString::from_vec(bytes)));
-    // A disk that is still mounted belongs to another data directory with the same configuration.
-    let is_absent = |mount: &PathBuf| is_unmounted(mount, &now) && mount_point(mount).as_ref() != Some(mount);
-    if let Some(mount) = known.clone().filter(is_absent) {
+    if let Some(mount) = known.clone().filter(|mount| is_unmounted(mount, &now)) {
         return Err(DataUnmounted { mount, record });
     }
     let Some(folder) = record.parent() else { return Ok(()) };
@@ -132,4 +139,15 @@ fn user_config() -> PathBuf {
     let var = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let home = || var("HOME").unwrap_or_else(|| PathBuf::from("/")).join(".config");
     var("XDG_CONFIG_HOME").unwrap_or_else(home).join("shoal/config.toml")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_data_directory_of_a_user_has_its_own_record_of_the_disk() {
+        let roots = |data: &str| Roots { data: data.into(), run: "/run".into(), config: "/me/config.toml".into() };
+        assert_ne!(roots("/me/shoal").data_mount_record(), roots("/mnt/shoal").data_mount_record());
+    }
 }
