@@ -20,7 +20,8 @@ const JITTER_MS: u64 = 100;
 pub struct MeshClock {
     /// The time of the mesh minus the monotonic time, once the clocks have been read.
     offset: Option<i64>,
-    jumping_since: Option<Ms>,
+    /// The time of the first reading of a jump, and the least offset of all its readings.
+    jump: Option<(Ms, i64)>,
 }
 
 impl MeshClock {
@@ -31,12 +32,18 @@ impl MeshClock {
         peers.sort_unstable();
         // Of two middle values the earlier one counts, because a late run does less harm.
         let median = Some(peers[(peers.len() - 1) / 2]).filter(|median| median.unsigned_abs() > TRUSTED_MS);
-        let target = unix_ms.cast_signed().saturating_add(median.unwrap_or(0)).saturating_sub(now.cast_signed());
+        let mut target = unix_ms.cast_signed().saturating_add(median.unwrap_or(0)).saturating_sub(now.cast_signed());
         let is_jump = self.offset.is_some_and(|offset| target.saturating_sub(offset) > STEP_MS_MAX);
-        if is_jump && now < *self.jumping_since.get_or_insert(now) + JUMP_LASTS_MS {
-            return false;
+        if is_jump {
+            // A second jump during the wait has not lasted yet, and gets its own wait afterwards.
+            let (since, least) = self.jump.get_or_insert((now, target));
+            *least = target.min(*least);
+            if now < *since + JUMP_LASTS_MS {
+                return false;
+            }
+            target = *least;
         }
-        self.jumping_since = None;
+        self.jump = None;
         let has_changed = self.offset.is_none_or(|offset| offset.abs_diff(target) > JITTER_MS);
         if has_changed {
             self.offset = Some(target);
@@ -73,5 +80,16 @@ mod tests {
         assert!(!clock.read(15_000, 3_625_000, vec![0, 0]));
         assert!(clock.read(30_000, 3_640_000, vec![0, 0]));
         assert_eq!(clock.monotonic(3_641_000), 31_000);
+    }
+
+    /// Seed 57 of the simulator of whole nodes found this: a job started early.
+    #[test]
+    fn a_short_jump_does_not_take_over_the_wait_of_an_earlier_one() {
+        let mut clock = MeshClock::default();
+        let readings = [(0, 0, 0), (5, 40, 0), (20, 80, 40), (25, 40, 40), (30, 80, 40), (45, 80, 80)];
+        for (second, ahead_s, followed_s) in readings {
+            clock.read(second * 1_000, (second + ahead_s) * 1_000, Vec::new());
+            assert_eq!(clock.unix_ms(0), followed_s * 1_000, "at {second} s");
+        }
     }
 }
