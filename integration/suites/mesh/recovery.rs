@@ -345,9 +345,11 @@ fn no_volume_is_stored_below_the_mount_point_of_an_absent_disk() {
     let disk = integration::Disk::new(&data.join("volumes"), 96);
     let _ = host.shoal(["volume", "create", "first"]).ok();
     drop(disk);
-    let refused = host.shoal(["volume", "create", "second"]).run().expect_failure().stderr;
     let record = data.join("volume-identities/.mount");
-    expect_text(&refused, &format!("is not mounted; mount it, or remove {}", record.display()));
+    for command in ["volume create second", "volume ls", "volume rm -f first", "volume adopt first"] {
+        let refused = host.shoal(command.split(' ')).run().expect_failure().stderr;
+        expect_text(&refused, &format!("is not mounted; mount it, or remove {}", record.display()));
+    }
     fs::remove_file(record).expect("the hint names a file");
     let _ = host.shoal(["volume", "create", "second"]).ok();
 }

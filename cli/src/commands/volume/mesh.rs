@@ -450,7 +450,7 @@ pub(crate) fn adopt(global: &Global, adopt: &Adopt) -> Result<(), Error> {
     let may_be_empty = *may_be_empty;
     let (subject, has_changed) = if at.is_here() && place.node.is_none() && !has_joined(&roots(global)?) {
         let volumes = open(global)?.volumes();
-        let name = volumes.find(&place.volume)?.name;
+        let name = volumes.require_disk().and_then(|()| volumes.find(&place.volume))?.name;
         let has_changed = volumes.adopt(&name, may_be_empty)?;
         (name, has_changed)
     } else {

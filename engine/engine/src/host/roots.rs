@@ -32,7 +32,7 @@ impl Roots {
         check_mounted(&self.data, self.data_mount_record())
     }
 
-    fn data_mount_record(&self) -> PathBuf {
+    pub(crate) fn data_mount_record(&self) -> PathBuf {
         if self.root().is_some() || self.config == Path::new(SYSTEM_CONFIG) {
             return self.config.with_file_name(DATA_MOUNT);
         }
@@ -98,12 +98,8 @@ impl Roots {
 /// Fails if the folder `data` had a disk of its own at the last call, which is not mounted. The
 /// file `record` keeps that disk's mount point between the calls, and must lie outside of `data`.
 pub(crate) fn check_mounted(data: &Path, record: PathBuf) -> Result<(), DataUnmounted> {
-    let Some(now) = mount_point(data) else { return Ok(()) };
-    let known = fs::read(&record).ok().map(|bytes| PathBuf::from(OsString::from_vec(bytes)));
-    if let Some(mount) = known.clone().filter(|mount| is_unmounted(mount, &now)) {
-        return Err(DataUnmounted { mount, record });
-    }
-    let Some(folder) = record.parent() else { return Ok(()) };
+    let known = recorded_mount(data, &record)?;
+    let (Some(now), Some(folder)) = (mount_point(data), record.parent()) else { return Ok(()) };
     let own_disk = Some(now).filter(|now| mount_point(folder).as_ref() != Some(now));
     let store = || match &own_disk {
         Some(mount) => {
@@ -118,6 +114,16 @@ pub(crate) fn check_mounted(data: &Path, record: PathBuf) -> Result<(), DataUnmo
         store().ok();
     }
     Ok(())
+}
+
+/// Returns the mount point that [`check_mounted`] has recorded, and fails if its disk is absent.
+/// Writes nothing.
+pub(crate) fn recorded_mount(data: &Path, record: &Path) -> Result<Option<PathBuf>, DataUnmounted> {
+    let Ok(mount) = fs::read(record).map(|bytes| PathBuf::from(OsString::from_vec(bytes))) else { return Ok(None) };
+    match mount_point(data) {
+        Some(now) if is_unmounted(&mount, &now) => Err(DataUnmounted { mount, record: record.to_owned() }),
+        _ => Ok(Some(mount)),
+    }
 }
 
 /// Returns the mount point of the file system that has `path`, or its nearest existing parent.

@@ -272,7 +272,7 @@ impl Volumes {
 
     /// Unregisters `container` as a user, and unmounts the volume if it has no users left.
     pub fn release(&self, name: &str, container: &str) -> Result<(), Error> {
-        let Some(volume) = self.read(name)? else { return Ok(()) };
+        let Some(volume) = self.read_on_any_disk(name)? else { return Ok(()) };
         let _lock = match self.lock(name) {
             Err(Error::NotFound { .. }) => return Ok(()),
             other => other?,
@@ -290,8 +290,8 @@ impl Volumes {
             if !is_name(&name) || !self.data.join(&name).join("users").join(container).exists() {
                 continue;
             }
-            let Some(volume) = self.read(&name)? else { continue };
-            if volume.is_anonymous() && volume.maker == container {
+            let Some(volume) = self.read_on_any_disk(&name)? else { continue };
+            if volume.is_anonymous() && volume.maker == container && self.require_disk().is_ok() {
                 match self.remove_ignoring(&name, container) {
                     Ok(_) | Err(Error::NotFound { .. }) => continue,
                     Err(Error::InUse { .. }) => {}
@@ -408,6 +408,7 @@ impl Volumes {
 
     /// Removes a volume that no container other than `user` uses.
     fn remove_ignoring(&self, name: &str, user: &str) -> Result<Volume, Error> {
+        self.require_disk()?;
         let volume = self.find(name)?;
         let lock = self.lock(name)?;
         let mut users = self.users(name)?;
@@ -495,7 +496,13 @@ impl Volumes {
         }
     }
 
+    /// Reads a volume's record. Fails for an old copy below the mount point of an absent disk.
     fn read(&self, name: &str) -> Result<Option<Volume>, Error> {
+        let Some(volume) = self.read_on_any_disk(name)? else { return Ok(None) };
+        self.require_disk().map(|()| Some(volume))
+    }
+
+    fn read_on_any_disk(&self, name: &str) -> Result<Option<Volume>, Error> {
         let path = self.data.join(name).join("volume.json");
         let Some(file) = absent(File::open(&path)).step(|| format!("open {}", path.display()))? else {
             return Ok(None);

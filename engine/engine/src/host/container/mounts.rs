@@ -170,7 +170,7 @@ impl Engine {
     /// shoal runs no plugins. Creating such a volume on the local disk would put the data elsewhere
     /// than the user asked, so the user must create the volume and choose its storage.
     pub(super) fn lacks_plugin_volume(&self, mount: &Mount) -> bool {
-        names_plugin(mount) && self.volumes().find(&mount.source).is_err()
+        names_plugin(mount) && matches!(self.volumes().find(&mount.source), Err(volume::Error::NotFound { .. }))
     }
 
     /// Returns a handle for managing volumes.
@@ -217,12 +217,12 @@ impl Engine {
     }
 
     /// Releases a removed container's volumes. With `remove`, also deletes its anonymous volumes
-    /// that no other container uses.
+    /// that no other container uses. Those on an absent disk stay for `volume prune`.
     pub(super) fn release_volumes(&self, record: &Record, remove: bool) -> Result<(), EngineError> {
         let volumes = self.volumes();
         for mount in record.config.mounts.iter().filter(|mount| mount.kind == MountKind::Volume) {
             volumes.release(&mount.source, &record.id)?;
-            if remove && mount.anonymous {
+            if remove && mount.anonymous && volumes.require_disk().is_ok() {
                 match volumes.remove(&mount.source) {
                     Ok(_) | Err(crate::volume::Error::InUse { .. } | crate::volume::Error::NotFound { .. }) => {}
                     Err(error) => return Err(error.into()),

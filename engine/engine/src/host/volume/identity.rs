@@ -5,7 +5,7 @@
 //! absolute path in place of a volume's name stands for a host folder.
 
 use super::{Volumes, unpack};
-use crate::host::roots::{DataUnmounted, check_mounted, mount_point};
+use crate::host::roots::{DataUnmounted, check_mounted, mount_point, recorded_mount};
 use crate::volume::identity::{self, Content, DataLoss, Identity, Integrity, VERSION};
 use crate::volume::{Error, MAY_BE_EMPTY, Step, Volume, is_name};
 use kernel::file::{self, FileError, absent};
@@ -26,6 +26,16 @@ impl Volumes {
         check_mounted(&self.data, self.identities.join(DISK_MOUNT))
     }
 
+    /// Like [`Self::check_disk`], but records nothing. Ask this before saying that a volume does
+    /// not exist.
+    pub fn require_disk(&self) -> Result<(), Error> {
+        recorded_mount(&self.roots.data, &self.roots.data_mount_record())
+            .and_then(|_| recorded_mount(&self.data, &self.identities.join(DISK_MOUNT)))
+            .map(drop)
+            .map_err(io::Error::other)
+            .step(|| "open the volumes".to_owned())
+    }
+
     /// Returns whether a volume still has the data that it had at the last check. Ask this before
     /// a copy of the volume replaces an older one.
     pub fn check(&self, name: &str) -> Integrity {
@@ -44,7 +54,7 @@ impl Volumes {
             // A new identity would hide a loss.
             Err(_) => return Integrity::Lost(DataLoss::Unreadable),
         };
-        let volume = self.find(name).ok();
+        let volume = is_name(name).then(|| self.read_on_any_disk(name).ok()?).flatten();
         let may_be_empty = may_be_empty || volume.as_ref().is_some_and(Volume::may_be_empty);
         let (integrity, next) = identity::compare(known.as_ref(), self.identify(name, volume.as_ref()), may_be_empty);
         // The backup of a host folder comes back as new files in it, which must end the loss.
@@ -74,6 +84,9 @@ impl Volumes {
         if may_be_empty && name.starts_with('/') {
             let reason = format!("{name} is a host folder, which has no labels: leave out --may-be-empty");
             return Err(Error::Invalid { reason });
+        }
+        if is_name(name) {
+            self.require_disk()?;
         }
         let is_lost = matches!(self.check(name), Integrity::Lost(_));
         let needs_label = may_be_empty && !self.find(name)?.may_be_empty();
@@ -316,6 +329,33 @@ mod tests {
         assert!(create("data").is_err() && !volumes.data.exists());
         fs::remove_file(&record).unwrap();
         create("data").unwrap();
+        fs::remove_dir_all(root).unwrap();
+    }
+
+    #[test]
+    fn an_old_copy_below_the_mount_point_of_an_absent_disk_is_not_used() {
+        let (root, volumes) = scratch("old-copy");
+        make(&volumes, "data");
+        fs::create_dir_all(&volumes.identities).unwrap();
+        let disks =
+            [(root.join("data-mount"), root.join("data")), (volumes.identities.join(DISK_MOUNT), volumes.data.clone())];
+        for (record, mount) in disks {
+            volumes.obtain("", &[].into(), "killed").unwrap();
+            fs::write(&record, mount.canonicalize().unwrap().as_os_str().as_encoded_bytes()).unwrap();
+            for refused in [
+                volumes.find("data").map(drop),
+                volumes.list().map(drop),
+                volumes.create("data", &[].into(), &[].into()).map(drop),
+                volumes.adopt("data", false).map(drop),
+                volumes.remove("data").map(drop),
+                volumes.remove("only-on-the-disk").map(drop),
+            ] {
+                assert!(refused.unwrap_err().to_string().contains("is not mounted"));
+            }
+            volumes.release("data", "c1").and_then(|()| volumes.forget("killed")).expect("containers can be removed");
+            fs::remove_file(&record).unwrap();
+            volumes.find("data").unwrap();
+        }
         fs::remove_dir_all(root).unwrap();
     }
 
