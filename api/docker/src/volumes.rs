@@ -35,7 +35,7 @@ fn list(context: &Context, request: &mut Request) -> Result<Response, ApiError> 
 
 fn inspect(context: &Context, request: &mut Request) -> Result<Response, ApiError> {
     let volumes = context.engine.volumes();
-    Ok(Response::json(&document(&volumes, &volumes.find(request.name())?)))
+    Ok(Response::json(&document(&volumes, &volumes.require(request.name())?)))
 }
 
 /// The body of `POST /volumes/create`.

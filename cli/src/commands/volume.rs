@@ -231,7 +231,7 @@ pub(crate) fn inspect(global: &Global, args: &Inspect) -> Result<ExitCode, Error
     let engine = open(global)?;
     let volumes = engine.volumes();
     crate::output::inspect(&args.volumes, args.format.as_deref(), &|name| {
-        Ok(document::volume::inspect(&volumes, &volumes.find(name)?))
+        Ok(document::volume::inspect(&volumes, &volumes.require(name)?))
     })
 }
 

@@ -346,7 +346,15 @@ fn no_volume_is_stored_below_the_mount_point_of_an_absent_disk() {
     let _ = host.shoal(["volume", "create", "first"]).ok();
     drop(disk);
     let record = data.join("volume-identities/.mount");
-    for command in ["volume create second", "volume ls", "volume rm -f first", "volume adopt first"] {
+    for command in [
+        "volume create second",
+        "volume ls",
+        "volume export first",
+        "volume inspect first",
+        "volume prune -f",
+        "volume rm -f first",
+        "volume adopt first",
+    ] {
         let refused = host.shoal(command.split(' ')).run().expect_failure().stderr;
         expect_text(&refused, &format!("is not mounted; mount it, or remove {}", record.display()));
     }

@@ -16,7 +16,6 @@ pub const HOST_DATA: &str = "shoal.host-data";
 /// Returns the volumes of this host.
 pub fn seen(engine: &Engine) -> Result<Vec<VolumeSeen>, EngineError> {
     let volumes = engine.volumes();
-    volumes.require_disk()?;
     let end = Instant::now() + INSPECT_WITHIN;
     let mut all = Vec::new();
     for volume in volumes.list()? {

@@ -382,7 +382,8 @@ fn content(global: &Global, node: Option<&str>, volume: &str, out: &mut (impl Wr
     match node {
         None => {
             let out = io::BufWriter::with_capacity(BLOCK_BYTES, out);
-            let written = open(global)?.volumes().export(volume, out);
+            let volumes = open(global)?.volumes();
+            let written = volumes.require(volume).and_then(|_| volumes.export(volume, out));
             drop(written.map_err(|error| missing(global, volume, error))?);
         }
         Some(node) => {
@@ -450,7 +451,7 @@ pub(crate) fn adopt(global: &Global, adopt: &Adopt) -> Result<(), Error> {
     let may_be_empty = *may_be_empty;
     let (subject, has_changed) = if at.is_here() && place.node.is_none() && !has_joined(&roots(global)?) {
         let volumes = open(global)?.volumes();
-        let name = volumes.require_disk().and_then(|()| volumes.find(&place.volume))?.name;
+        let name = volumes.require(&place.volume)?.name;
         let has_changed = volumes.adopt(&name, may_be_empty)?;
         (name, has_changed)
     } else {

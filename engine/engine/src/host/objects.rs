@@ -80,7 +80,6 @@ impl Engine {
     /// Lists the volumes that match `filter`, sorted by name.
     pub fn list_volumes(&self, filter: &ListFilter) -> Result<Vec<Volume>, volume::Error> {
         let volumes = self.volumes();
-        volumes.require_disk()?;
         let mut found = Vec::new();
         for volume in volumes.list()? {
             let Volume { name, driver, labels, .. } = &volume;

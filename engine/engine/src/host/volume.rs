@@ -191,8 +191,14 @@ impl Volumes {
         found.ok_or_else(|| Error::NotFound { name: name.to_owned() })
     }
 
-    /// Lists the volumes, sorted by name.
+    /// Like [`Self::find`], for a user's request: an absent disk is an error of its own.
+    pub fn require(&self, name: &str) -> Result<Volume, Error> {
+        self.require_disk().and_then(|()| self.find(name))
+    }
+
+    /// Lists the volumes, sorted by name. Fails if their disk is not mounted.
     pub fn list(&self) -> Result<Vec<Volume>, Error> {
+        self.require_disk()?;
         let Some(entries) = absent(fs::read_dir(&self.data)).step(|| format!("list {}", self.data.display()))? else {
             return Ok(Vec::new());
         };
@@ -200,11 +206,16 @@ impl Volumes {
         for entry in entries {
             let name = entry.step(|| format!("list {}", self.data.display()))?.file_name();
             if let Some(name) = name.to_str().filter(|name| is_name(name)) {
-                volumes.extend(self.read(name)?);
+                volumes.extend(self.read_on_any_disk(name)?);
             }
         }
         volumes.sort_by(|a: &Volume, b| a.name.cmp(&b.name));
         Ok(volumes)
+    }
+
+    /// Like [`Self::list`], for work that goes on without the disk. There are no volumes then.
+    pub fn list_mounted(&self) -> Result<Vec<Volume>, Error> {
+        if self.require_disk().is_ok() { self.list() } else { Ok(Vec::new()) }
     }
 
     /// Returns the host path of a volume's content.
@@ -408,8 +419,7 @@ impl Volumes {
 
     /// Removes a volume that no container other than `user` uses.
     fn remove_ignoring(&self, name: &str, user: &str) -> Result<Volume, Error> {
-        self.require_disk()?;
-        let volume = self.find(name)?;
+        let volume = self.require(name)?;
         let lock = self.lock(name)?;
         let mut users = self.users(name)?;
         users.retain(|id| id != user);

@@ -95,7 +95,6 @@ fn handlers() -> Handlers<Backups, CallError> {
 fn list_volumes(roots: &engine::Roots) -> Result<BTreeMap<String, Found>, engine::EngineError> {
     let engine = engine::Engine::open(roots)?;
     let volumes = engine.volumes();
-    volumes.require_disk()?;
     let mut all = BTreeMap::new();
     for volume in volumes.list()? {
         let is_empty = || std::fs::read_dir(volumes.path(&volume)).is_ok_and(|mut entries| entries.next().is_none());

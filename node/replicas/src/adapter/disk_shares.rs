@@ -253,7 +253,7 @@ fn places(engine: &Engine) -> Result<BTreeMap<String, Places>, EngineError> {
         }
         own.folders.push(found.data);
     }
-    for volume in volumes.list()?.into_iter().filter(|volume| volume.options.is_empty()) {
+    for volume in volumes.list_mounted()?.into_iter().filter(|volume| volume.options.is_empty()) {
         // An anonymous volume has no label.
         if let Some(id) = volume.labels.get(PROJECT_ID_LABEL).or_else(|| owners.get(&volume.maker)) {
             // Imports and copies from an image are staged beside the content.

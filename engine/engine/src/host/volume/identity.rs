@@ -28,7 +28,7 @@ impl Volumes {
 
     /// Like [`Self::check_disk`], but records nothing. Ask this before saying that a volume does
     /// not exist.
-    pub fn require_disk(&self) -> Result<(), Error> {
+    pub(crate) fn require_disk(&self) -> Result<(), Error> {
         recorded_mount(&self.roots.data, &self.roots.data_mount_record())
             .and_then(|_| recorded_mount(&self.data, &self.identities.join(DISK_MOUNT)))
             .map(drop)
@@ -344,6 +344,7 @@ mod tests {
             fs::write(&record, mount.canonicalize().unwrap().as_os_str().as_encoded_bytes()).unwrap();
             for refused in [
                 volumes.find("data").map(drop),
+                volumes.require("only-on-the-disk").map(drop),
                 volumes.list().map(drop),
                 volumes.create("data", &[].into(), &[].into()).map(drop),
                 volumes.adopt("data", false).map(drop),
@@ -352,6 +353,7 @@ mod tests {
             ] {
                 assert!(refused.unwrap_err().to_string().contains("is not mounted"));
             }
+            assert!(volumes.list_mounted().unwrap().is_empty());
             volumes.release("data", "c1").and_then(|()| volumes.forget("killed")).expect("containers can be removed");
             fs::remove_file(&record).unwrap();
             volumes.find("data").unwrap();

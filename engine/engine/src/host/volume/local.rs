@@ -82,7 +82,8 @@ impl Volumes {
             let is_empty = fs::read_dir(self.path(volume)).is_ok_and(|mut entries| entries.next().is_none());
             !is_empty
         };
-        let named = self.list()?.into_iter().filter(|volume| !volume.is_anonymous() && volume.options.is_empty());
+        let named =
+            self.list_mounted()?.into_iter().filter(|volume| !volume.is_anonymous() && volume.options.is_empty());
         Ok(named.filter(has_data).map(|volume| volume.name).collect())
     }
 

@@ -50,7 +50,10 @@ fn users(engine: &Engine, volumes: &[String]) -> Result<Users, Error> {
     let mut users = Users::default();
     let mut containers = BTreeMap::new();
     for volume in volumes {
-        engine.volumes().find(volume).map_err(|error| other(format!("{error}; `shoal volume ls` lists them")))?;
+        engine.volumes().require(volume).map_err(|error| match error {
+            engine::volume::Error::NotFound { .. } => other(format!("{error}; `shoal volume ls` lists them")),
+            error => other(error),
+        })?;
         // Its snapshot would look newer than those of the real volume.
         engine.volumes().refuse_stand_in(volume).map_err(other)?;
         let found = backup::host::users_of(engine, volume).map_err(other)?;
