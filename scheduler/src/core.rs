@@ -276,6 +276,9 @@ pub enum Action {
     DropInstance(String),
     /// Write the rollout state of the named service.
     PutRollout(String, RolloutRow),
+    /// Delete the rollout state of a removed service, if this node wrote it last. That write may
+    /// have crossed the removal, and replaced its deletion.
+    DropRollout(String),
     /// Write the request to rebalance the mesh, because it has completed.
     PutRebalance(service::RebalanceRow),
     /// Write the voters of the class `majority`.
@@ -693,6 +696,9 @@ impl Core {
     }
 
     fn service_gone(&mut self, name: &str) {
+        if self.cluster.services.contains_key(name) {
+            self.actions.push_back(Action::DropRollout(name.to_owned()));
+        }
         self.cluster.unreadable.remove(name);
         self.cluster.repair.missing.remove(name);
         self.replace_service(name, None);

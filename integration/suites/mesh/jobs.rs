@@ -1,7 +1,7 @@
 //! Tests jobs, and services that reserve CDI devices.
 
 use crate::mesh::rig::{IMAGE, Mesh, Node, PATIENCE};
-use integration::{Cmd, eventually};
+use integration::{Cmd, Scratch, eventually};
 use serde_json::json;
 
 /// Builds `shoal service create`, with a shell script as the command.
@@ -12,6 +12,35 @@ fn create(node: &Node, flags: &str, script: &str) -> Cmd {
 
 fn replicas(node: &Node, name: &str) -> String {
     node.shoal(["service", "ls", "-f", &format!("name={name}"), "--format", "{{.Replicas}}"]).ok().trim().to_owned()
+}
+
+#[test]
+fn a_job_that_returns_from_a_conflict_with_its_removal_does_not_run_again() {
+    let mesh = Mesh::new();
+    let [first, _, third] = &mesh.nodes[..] else { panic!("three nodes") };
+    let folder = Scratch::new("runs");
+    let flags = format!("--name job --mode replicated-job --mount type=bind,src={},dst=/runs", folder.path().display());
+    let script = "echo >> /runs/count; while [ -e /runs/hold ]; do sleep 0.1; done";
+    let _ = create(third, &format!("{flags} --constraint node.hostname==n3"), script).ok();
+    eventually("all know the job", PATIENCE, || replicas(first, "job").contains("1/1 completed").then_some(()));
+    mesh.lan.cable(third.plug, false);
+    eventually("n3 is alone", PATIENCE, || (third.json(&["mesh", "status"])["down"] == 2).then_some(()));
+    // The later write wins. So the removal wins against the update, but not against its results.
+    let hold = folder.path().join("hold");
+    std::fs::write(&hold, "").expect("the folder is writable");
+    let _ = third.shoal(["service", "update", "--detach", "--force", "job"]).deadline(PATIENCE).ok();
+    let _ = first.shoal(["service", "rm", "job"]).deadline(PATIENCE).ok();
+    std::fs::remove_file(hold).expect("the file exists");
+    let _ = third.shoal(["service", "wait", "job"]).deadline(PATIENCE).ok();
+    mesh.lan.cable(third.plug, true);
+    eventually("the removal wins", PATIENCE, || {
+        third.shoal(["service", "ls", "-q"]).ok().trim().is_empty().then_some(())
+    });
+    eventually("its containers are gone", PATIENCE, || third.shoal(["ps", "-aq"]).ok().trim().is_empty().then_some(()));
+    let conflicts = third.json(&["mesh", "conflicts", "ls"]);
+    let _ = third.shoal(["mesh", "conflicts", "resolve", "--take-lost"]).args(conflicts[0]["id"].as_str()).ok();
+    let _ = third.shoal(["service", "wait", "job"]).deadline(PATIENCE).ok();
+    assert_eq!(std::fs::read_to_string(folder.path().join("count")).expect("the job has run"), "\n\n");
 }
 
 #[test]

@@ -7,7 +7,7 @@ use base::tables::{self, Condition, Record, owned_id};
 use p2p::Mesh;
 use p2p::mesh::Error;
 use p2p::supervisor::Spawner;
-use p2p::table::{Body, Key};
+use p2p::table::{Body, Key, Row, Version};
 use scheduler::conflict::Settlement;
 use service::{InstanceRow, NodeId, RolloutRow, ServiceRow};
 use std::collections::BTreeMap;
@@ -49,11 +49,27 @@ enum Write {
     /// A change to a service made by the scheduler. It is written only if the stored service still
     /// has the preceding generation, so it never overwrites an operator's concurrent update.
     Service(tables::Write),
+    /// The name for [`drop_rollout`].
+    DropRollout(String),
 }
 
 /// Returns the condition that the service `name` has this `id`, and is at `generation - 1`.
 fn precedes(name: &str, id: String, generation: u64) -> Condition {
     SERVICES.when(name, move |known| known.is_some_and(|known| known.id == id && known.generation + 1 == generation))
+}
+
+/// Deletes the rollout of the removed service `name`, if this node wrote it last. The collector
+/// deletes it a day later if this fails.
+async fn drop_rollout(mesh: &Mesh, name: &str) -> Result<(), Error> {
+    // The service may come back from a peer's table or from a conflict. A job would then run again.
+    let service = SERVICES.key(name);
+    if !mesh.was_deleted(service.clone()).await? || mesh.conflicts().await?.iter().any(|it| it.key == service) {
+        return Ok(());
+    }
+    let me = mesh.id();
+    let is_own = move |row: Row| matches!(row.version, Version::Shared { writer, .. } if writer == me);
+    let is_own = ROLLOUTS.when_row(name, move |row| row.is_some_and(is_own));
+    ROLLOUTS.delete(name).only_if(is_own).only_if(SERVICES.absent(name)).apply(mesh).await.map(drop)
 }
 
 /// Tracks writes that failed with a disk error. The scheduler assumes that they succeeded, so they
@@ -103,7 +119,7 @@ async fn do_write(
     let keep = match &write {
         Write::Put(key, body) => Some((key.clone(), Write::Put(key.clone(), body.clone()))),
         Write::Delete(key) => Some((key.clone(), Write::Delete(key.clone()))),
-        Write::Mark(_) | Write::Service(..) => None,
+        Write::Mark(_) | Write::Service(..) | Write::DropRollout(_) => None,
     };
     let keep = keep.map(|(key, again)| (refused.begins(&key), key, again));
     let (key, body) = match write {
@@ -117,6 +133,10 @@ async fn do_write(
             // Ignore the result. If an operator changed the service first, this write is skipped
             // and the scheduler receives the operator's version from the table.
             spawner.spawn("service write", async move { drop(write.apply(&mesh).await) });
+            return;
+        }
+        Write::DropRollout(name) => {
+            spawner.spawn("rollout deletion", async move { drop(drop_rollout(&mesh, &name).await) });
             return;
         }
     };
@@ -190,6 +210,11 @@ impl Writer {
     /// Queues the state of a service's rollout.
     pub async fn put_rollout(&self, name: &str, row: &RolloutRow) {
         self.put(&ROLLOUTS, name, row).await;
+    }
+
+    /// Queues the deletion of the rollout of a removed service, if this node wrote it last.
+    pub async fn drop_rollout(&self, name: String) {
+        let _ = self.writes.send(Write::DropRollout(name)).await;
     }
 
     /// Queues the state of rebalancing.

@@ -223,6 +223,7 @@ impl Driver {
                 debug!(service = name, revision = row.revision, generation = row.generation, "rollout written");
                 self.writer.put_rollout(&name, &row).await;
             }
+            Action::DropRollout(name) => self.writer.drop_rollout(name).await,
             Action::PutRebalance(row) => self.writer.put_rebalance(&row).await,
             Action::PutVoters(row) => self.writer.put_voters(&row).await,
             Action::PutWorkerRow(key, row) => self.writer.put_worker_row(&key, row.as_deref()).await,

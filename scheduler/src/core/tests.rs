@@ -251,7 +251,7 @@ impl Sim {
             Action::PutRebalance(row) => self.spread(n, || Event::Rebalance(Some(row))),
             Action::PutVoters(row) => self.spread(n, || Event::Voters(Some(row.clone()))),
             Action::PutWorkerRow(key, row) => self.spread(n, || Event::WorkerRow(key.clone(), row.clone())),
-            Action::HoldLease(_) => {}
+            Action::HoldLease(_) | Action::DropRollout(_) => {}
             Action::EndLease { id, .. } => self.ended_leases.push(id),
             Action::Prepare(..) | Action::Start(..) | Action::Stop { .. } if self.hung == Some(n) => {}
             Action::PutService(row) => self.spread(n, || Event::Service(row.clone())),

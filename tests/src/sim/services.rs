@@ -436,6 +436,8 @@ impl Services {
             }
             Action::PutWorkerRow(..) => unreachable!("this simulation has no workers"),
             Action::PutVoters(row) => self.put(at, Key::global(Table::VOTERS, service::VotersRow::KEY), &row),
+            // Only whole nodes are checked for the rows of removed services.
+            Action::DropRollout(_) => {}
             // The simulation in `classes` has the leases.
             Action::Note(_) | Action::HoldLease(_) | Action::EndLease { .. } => {}
         }

@@ -452,8 +452,11 @@ impl ServiceWrite for request::ServiceRemove {
         if !ports.is_empty() {
             context.traffic.network.ports_released().await;
         }
-        if ROLLOUTS.exists(&context.mesh, &name).await? {
-            context.apply(ROLLOUTS.delete(&name)).await?;
+        // There may be none, or the node that wrote it last may have deleted it just now.
+        if let Err(problem) = context.apply(ROLLOUTS.delete(&name)).await
+            && ROLLOUTS.exists(&context.mesh, &name).await?
+        {
+            return Err(problem);
         }
         let durability = Some(durability_name(written.durability));
         Ok(Done { subject: name, durability, count: None })

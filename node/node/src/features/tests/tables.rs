@@ -115,8 +115,8 @@ async fn an_interrupted_removal_leaves_only_the_rows_that_locate_data() {
         "v": 1, "service_id": bench.shown("web").await.unwrap().id, "revision": "r", "generation": 1,
         "state": service::RolloutState::Completed, "started_ms": 0, "changed_ms": 0, "replicas": 0, "reason": "",
     });
-    for table in [Table::ROLLOUT, Table::SCALE] {
-        mesh.put(Key::global(table, "web"), Body::json(&progress).unwrap()).await.unwrap();
+    for (table, name) in [(Table::ROLLOUT, "web"), (Table::ROLLOUT, "removed"), (Table::SCALE, "web")] {
+        mesh.put(Key::global(table, name), Body::json(&progress).unwrap()).await.unwrap();
     }
     let claim = scheduler::home::claim(None, "data", 0, &service::NodeId::new(mesh.id()), 1);
     let scheduler::home::Claim::Write(home) = claim else { panic!("the volume has no home yet") };
@@ -156,6 +156,22 @@ async fn an_interrupted_removal_leaves_only_the_rows_that_locate_data() {
         left.extend(mesh.rows(table).await.unwrap().into_iter().map(|row| row.key));
     }
     assert_eq!(left, [VOLUME_HOMES.key("data/0")]);
+}
+
+/// Seed 59 of the simulator found this: a job's run began while another node removed the job.
+#[tokio::test]
+async fn a_node_takes_back_its_rollout_when_it_learns_that_the_service_is_gone() {
+    let (bench, _) = start().await;
+    let mesh = &bench.shared.mesh;
+    bench.call(create(spec("a:1", 0))).await.unwrap();
+    let progress = json!({
+        "v": 1, "service_id": bench.shown("web").await.unwrap().id, "revision": "r", "generation": 1,
+        "state": service::RolloutState::Completed, "started_ms": 0, "changed_ms": 0,
+    });
+    let rollout = Key::global(Table::ROLLOUT, "web");
+    mesh.put(rollout.clone(), Body::json(&progress).unwrap()).await.unwrap();
+    mesh.delete(SERVICES.key("web"), None).await.unwrap();
+    bench.eventually(async || mesh.get(rollout.clone()).await.unwrap().is_none()).await;
 }
 
 #[tokio::test]
