@@ -199,10 +199,16 @@ fn services_end_with_the_current_value_after_a_rotation_on_both_sides() {
     let _ = first.shoal(create).args([IMAGE, "sleep", "1000"]).deadline(SLOW).ok();
     let api = format!("{{image: '{IMAGE}', command: [sleep, '1000'], secrets: [key], stop_grace_period: 0s}}");
     deploy(first, &format!("services: {{api: {api}}}\nsecrets: {{key: {{external: true}}}}"), &[]).ok();
+    let generation = |node: &Node| node.json(&["service", "inspect", "shop_api"])[0]["service"]["generation"].as_u64();
+    let deployed = generation(first);
     cut(&mesh);
     // The record with more edits wins, although the other one is later.
     for (node, value) in [(lone, "early"), (lone, "far"), (first, "near")] {
         let _ = node.shoal(["secret", "update", "--detach", "key", "-"]).input(value).ok();
+    }
+    // A release updates the stack's service after the command. Without that, there is no conflict.
+    for node in [first, lone] {
+        eventually("the side has updated the stack's service", SLOW, || (generation(node) > deployed).then_some(()));
     }
     mesh.lan.cable(lone.plug, true);
     mesh.all_alive();
