@@ -46,7 +46,7 @@ pub enum Refusal {
     #[error("write {key}: this node does not know the table")]
     UnknownTable { key: String },
     /// The row does not exist.
-    #[error("delete {key}: no such row")]
+    #[error("write {key}: it does not exist; another command may have just removed it")]
     Missing { key: String },
 }
 
