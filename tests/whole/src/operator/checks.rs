@@ -16,6 +16,7 @@ use kernel::sync::locked;
 use kernel::time::{now_ms, since_boot};
 use p2p::table::Table;
 use scheduler::condition::{Condition, Kind};
+use service::RebalanceConfig;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -378,8 +379,11 @@ impl Operator {
         self.actions.clear();
         let periodic = ["shop_report", FIRST, SECOND, SINGLE_JOB, "standby", "backup", "notification/"];
         match is_thorough.then(|| self.check_quiet(&periodic)).transpose() {
-            // Replicas move back two minutes after the return of a node.
-            Err(failure) if failure.starts_with("not quiet") => drop(self.check_quiet(&periodic)?),
+            Err(failure) if failure.starts_with("not quiet") => {
+                // Replicas move back this long after the return of a node.
+                self.watch(Duration::from_millis(RebalanceConfig::default().after_ms))?;
+                self.check_quiet(&periodic)?;
+            }
             first => drop(first?),
         }
         if self.setup.has(Feature::Database) && locked(&self.mesh.records).acknowledged.is_empty() {
