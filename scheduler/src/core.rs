@@ -424,7 +424,7 @@ struct Watch {
     missing_since: BTreeMap<Slot, Ms>,
     /// Time of the last change to the service or to one of its instances.
     progress_at: Ms,
-    /// Time of the last change to the service's definition.
+    /// Time of the last change to the service's definition, or of a rollout of another revision.
     changed_at: Ms,
     /// Time from which the service may have conditions, if nothing changes.
     examine_at: Option<Ms>,

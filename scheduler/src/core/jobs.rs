@@ -24,6 +24,9 @@ const CATCH_UP_MS: Ms = 5_000;
 /// If a service row arrives more than this long after it was written, the node assumes that it
 /// missed the broadcast because it was stopped or disconnected.
 const LATE_MS: Ms = 2_000;
+/// How long a steward leaves the results of a later version of a job alone. A restore writes them
+/// before that version, and may fail in between.
+const LATER_VERSION_MS: Ms = 3_600_000;
 /// If a global job has more task results than this, the results of nodes that have left the mesh
 /// are dropped. This keeps the job's rollout row below the size limit of rows.
 const NODE_RESULTS_MAX: usize = 4_000;
@@ -205,20 +208,21 @@ impl Core {
         let results = self.steward.results(&self.cluster, known);
         let watch = self.steward.watches.entry(name.clone()).or_default();
         watch.results = results.clone();
-        let turn_at = rank.turn_at(watch.progress_at, PATIENCE_MS);
         let stored = self.cluster.rollouts.get(name).filter(|row| row.service_id == known.row.id);
         let current = stored.filter(|row| row.revision == known.service.revision);
-        // Do not overwrite a rollout record that is newer than our copy of the job. It belongs to
-        // an update of the job that this node has not received yet.
+        // A record that is newer than our copy of the job belongs to an update that this node has
+        // not received yet. Its arrival has set `changed_at`.
         let is_ahead = current.is_none() && stored.is_some_and(|row| row.generation > known.row.generation);
         let is_recorded = match current {
             Some(row) => results.completed.is_subset(&row.done) && results.failed.is_subset(&row.failed),
             None => results.completed.is_empty() && results.failed.is_empty(),
         };
         // The row of a one-off task could arrive after the task's removal, and would stay forever.
-        if is_ahead || is_recorded || known.row.spec.is_one_off() {
+        if is_recorded || known.row.spec.is_one_off() {
             return;
         }
+        let awaited_until = if is_ahead { watch.changed_at.saturating_add(LATER_VERSION_MS) } else { 0 };
+        let turn_at = rank.turn_at(watch.progress_at.max(awaited_until), PATIENCE_MS);
         if self.now < turn_at {
             return wake.at(turn_at);
         }

@@ -218,6 +218,13 @@ fn a_volume_is_not_handed_over_to_a_host_whose_disk_for_volumes_is_not_mounted()
     assert!(shown.contains("is not mounted") && !shown.contains("data-lost"), "{shown}");
 }
 
+/// Seed 86 found this.
+#[test]
+fn a_restored_migration_does_not_run_after_the_nodes_that_saw_it_have_left() {
+    let steps = "deploy@0:0ms:2s,restore@0:0ms:2s,leave@1:0ms:2s,leave@2:0ms:2s,leave@1:0ms:2s,deploy@0:0ms:2s";
+    simulate(&format!("--seed 1 --nodes 3 --features migration,backup --steps {steps}"));
+}
+
 #[test]
 fn a_written_action_that_is_not_taken_fails_with_its_reason() {
     for (action, reason) in [("remove-secret", "there is none"), ("backup", "it needs the feature backup")] {

@@ -28,7 +28,7 @@ use secrets::{LockedKeys, Record};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 use service::stack::{FileVersion, ReleaseState, StackRow};
-use service::{FileKind, Ms, Node, ServiceRow, ServiceSpec};
+use service::{FileKind, Ms, Node, RolloutRow, ServiceRow, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -282,7 +282,7 @@ pub(super) async fn select_rows(
     present.keep_releases(&rows, &mut wanted);
     let staying = present.keep_secrets(&rows, &mut wanted, replace, &mut warnings);
     let mut secrets = SecretVersions::of(&rows);
-    let results = hold_jobs(context, &rows, &mut wanted, &mut warnings).await?;
+    let results = hold_jobs(context, &mut rows, &mut wanted, &mut warnings).await?;
     quotas::check_restore(&context.services, &rows, &wanted).await?;
     rows.retain(|row| wanted.contains(&row.key));
     for row in &mut rows {
@@ -333,15 +333,24 @@ async fn present_rows(context: &Context, saved: &[Row]) -> Result<BTreeMap<Key, 
 }
 
 /// Keeps jobs from running again. Removes one-off tasks from `wanted`, and returns the rows that
-/// replace the saved results of the jobs without a schedule.
+/// replace the saved results of the jobs without a schedule. If such a job exists, its row in
+/// `rows` becomes an update of it.
 async fn hold_jobs(
     context: &Context,
-    rows: &[Row],
+    rows: &mut [Row],
     wanted: &mut BTreeSet<Key>,
     warnings: &mut Vec<String>,
 ) -> Result<Vec<Row>, Problem> {
     let query = |core: &Core, _| -> Vec<Node> { core.nodes().filter(|it| !core.is_gone(&it.id)).cloned().collect() };
     let nodes = context.query(query).await?;
+    let query = |core: &Core, _| -> BTreeMap<String, jobs::Existing> {
+        let jobs = core.services().map(|(row, _)| row).filter(|row| row.spec.runs_once());
+        jobs.map(|row| (row.spec.name.clone(), jobs::Existing::of(core, row))).collect()
+    };
+    let existing = context.query(query).await?;
+    let mut saved_results: BTreeMap<Key, RolloutRow> =
+        rows.iter().filter_map(|row| Some((row.key.clone(), ROLLOUTS.parse(row).ok()?))).collect();
+    let now = context.clock.unix_ms();
     let mut results = Vec::new();
     for row in rows {
         let Ok(saved) = SERVICES.parse(row) else { continue };
@@ -352,15 +361,29 @@ async fn hold_jobs(
             continue;
         }
         let Some(job) = saved.accept().ok().filter(|_| saved.spec.runs_once()) else { continue };
-        if wanted.contains(&row.key) {
-            let before = rows.iter().find(|row| row.key == key).and_then(|row| ROLLOUTS.parse(row).ok());
-            let (held, warning) = jobs::hold(&(saved, job), before, &nodes, context.clock.unix_ms());
+        if !wanted.contains(&row.key) {
+            if ROLLOUTS.exists(&context.mesh, &row.key.id).await? {
+                // The saved results would let the tasks that have ended since run again.
+                wanted.remove(&key);
+            }
+            continue;
+        }
+        wanted.remove(&key);
+        let (held, warning) = jobs::hold(&(saved.clone(), job), saved_results.remove(&key), &nodes, now);
+        let held = match existing.get(&row.key.id) {
+            Some(job) => {
+                let updated = job.update(saved, &held, now);
+                match &updated {
+                    Some(updated) => row.body = SERVICES.body(updated),
+                    None => drop(wanted.remove(&row.key)),
+                }
+                job.merge_results(updated.as_ref(), held)
+            }
+            None => Some(held),
+        };
+        if let Some(held) = held {
             warnings.extend(warning);
-            wanted.remove(&key);
             results.push(Row { key, body: ROLLOUTS.body(&held), ..row.clone() });
-        } else if ROLLOUTS.exists(&context.mesh, &row.key.id).await? {
-            // The saved results would let the tasks that have ended since run again.
-            wanted.remove(&key);
         }
     }
     Ok(results)
@@ -378,7 +401,8 @@ pub(super) async fn write_rows(
 ) -> Result<Restored, Problem> {
     // A service that still exists gets its saved spec as an update. Writing the saved rows
     // would erase its history and lower its generation, so that old failures count against the
-    // rollout. A scheduled job would lose the record of its runs since the backup.
+    // rollout. A scheduled job would lose the record of its runs since the backup. The row of any
+    // other job is such an update already; see `hold_jobs`.
     let query = |core: &Core, _| -> BTreeSet<String> {
         core.services().filter(|(row, _)| !row.spec.runs_once()).map(|(row, _)| row.spec.name.clone()).collect()
     };

@@ -3,7 +3,7 @@
 mod releases;
 
 use super::Context;
-use base::tables::shared::ROLLOUTS;
+use base::tables::shared::{ROLLOUTS, SERVICES};
 use client::{Binary, request};
 use cluster::hosted;
 use cluster::hosted::Entry;
@@ -11,10 +11,10 @@ use oci::Digest;
 use operation::losses;
 use p2p::table::{Body, Table};
 use serde_json::{from_value, json};
-use service::{LossRow, Mode, Schedule, ServiceSpec};
+use service::{LossRow, Mode, Schedule, ServiceRow, ServiceSpec};
 use std::sync::Arc;
 use testnode::Bench;
-use testnode::samples::{create, restore, spec};
+use testnode::samples::{create, restore, spec, update};
 
 /// Starts a bench that also has the operations of this crate.
 async fn start() -> (Bench, Arc<Context>) {
@@ -127,6 +127,56 @@ async fn a_restore_repeats_no_task_and_keeps_the_log_of_a_job() {
     bench.call(restore(body)).await.unwrap();
     assert!(bench.shown(&task.name).await.is_none());
     assert_eq!(log().await, before);
+}
+
+fn migration(image: &str) -> ServiceSpec {
+    ServiceSpec { mode: Mode::ReplicatedJob { completions: 1, max_concurrent: 0 }, ..spec(image, 0) }
+}
+
+async fn stored_job(bench: &Bench) -> ServiceRow {
+    SERVICES.parse(&bench.shared.mesh.get(SERVICES.key("web")).await.unwrap().unwrap()).unwrap()
+}
+
+/// Restores the job `web` twice, checks that its task has a result, and returns its row.
+async fn restore_job(bench: &Bench, backup: Vec<u8>) -> ServiceRow {
+    bench.call(restore(Binary(backup.clone()))).await.unwrap();
+    let job = stored_job(bench).await;
+    let results = ROLLOUTS.parse(&bench.shared.mesh.get(ROLLOUTS.key("web")).await.unwrap().unwrap()).unwrap();
+    assert_eq!((&results.service_id, results.generation), (&job.id, job.generation));
+    assert_eq!((results.revision, results.done.len() + results.failed.len()), (job.spec.revision(), 1));
+    let is_seen = async || bench.shown("web").await.is_some_and(|shown| shown.generation == job.generation);
+    bench.eventually(is_seen).await;
+    assert_eq!(bench.call(restore(Binary(backup))).await.unwrap().done.count, Some(0));
+    job
+}
+
+#[tokio::test]
+async fn a_job_that_has_changed_is_restored_as_a_later_run_that_has_ended() {
+    let (bench, _) = start().await;
+    bench.call(create(migration("a:1"))).await.unwrap();
+    let backup = bench.call(request::Backup).await.unwrap().0;
+    bench.call(update(migration("a:2"))).await.unwrap();
+    let before = stored_job(&bench).await;
+    let after = restore_job(&bench, backup).await;
+    assert_eq!((&after.id, after.spec.template.container.image.as_str()), (&before.id, "a:1"));
+    assert!(after.generation > before.generation + 1 && after.spec.template.force > before.spec.template.force + 1);
+}
+
+#[tokio::test]
+async fn a_job_that_was_created_again_gets_the_saved_results() {
+    for image in ["a:1", "a:2"] {
+        let (bench, _) = start().await;
+        let mut often_run = migration("a:1");
+        often_run.template.force = 9;
+        bench.call(create(often_run)).await.unwrap();
+        let backup = bench.call(request::Backup).await.unwrap().0;
+        bench.call(request::ServiceRemove { name: "web".to_owned() }).await.unwrap();
+        bench.call(create(migration(image))).await.unwrap();
+        let before = stored_job(&bench).await;
+        let after = restore_job(&bench, backup).await;
+        assert_eq!((&after.id, after.spec.template.container.image.as_str()), (&before.id, "a:1"));
+        assert_eq!(after == before, image == "a:1");
+    }
 }
 
 #[tokio::test]

@@ -89,6 +89,21 @@ fn completed_tasks_outlive_their_nodes_and_a_stale_rollout_row() {
 }
 
 #[test]
+fn the_results_of_a_later_version_stay_until_it_is_overdue() {
+    let mut sim = Sim::new(2, 1);
+    sim.put_service(job("job:1", 1, 0), 1, None);
+    sim.run(10_000);
+    let own = sim.core().rollout("web").unwrap().clone();
+    let later = RolloutRow { revision: "later".to_owned(), generation: 2, ..own.clone() };
+    sim.broadcast(|_| Event::Rollout("web".to_owned(), later.clone()));
+    sim.run(3_500_000);
+    assert_eq!(sim.core().rollout("web"), Some(&later));
+    sim.run(200_000);
+    let recorded = sim.core().rollout("web").unwrap();
+    assert_eq!((&recorded.revision, &recorded.done, sim.starts), (&own.revision, &own.done, 1));
+}
+
+#[test]
 fn a_starting_node_waits_for_the_results_before_it_runs_tasks() {
     for n in 0..3 {
         let mut sim = Sim::new(3, 1);

@@ -67,8 +67,7 @@ impl Promises {
         }
         let has_succeeded = code == 0 && !output.contains("after the promotion");
         self.has_updated |= has_succeeded && matches!(action, Some(Action::Update("app", ..)));
-        self.may_migrate |=
-            matches!(action, Some(Action::Deploy(_) | Action::DeployImage | Action::Canary | Action::Restore));
+        self.may_migrate |= matches!(action, Some(Action::Deploy(_) | Action::DeployImage | Action::Canary));
         let mut add =
             |name, number| self.changes.push(Change { name, number, time: began..since_boot(), has_succeeded });
         match action {

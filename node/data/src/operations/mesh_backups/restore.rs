@@ -209,7 +209,14 @@ impl Restore<'_> {
         let mut selected = BTreeSet::new();
         let mut differing = Vec::new();
         let placed: BTreeSet<Key> = self.facts.saved_homes.values().map(home_key).collect();
-        let spec = |row: &Row| SERVICES.parse(row).ok().map(|row| row.spec);
+        let spec = |row: &Row| {
+            let mut spec = SERVICES.parse(row).ok()?.spec;
+            // The number of a job's run only rises, even in a restore.
+            if spec.runs_once() {
+                spec.template.force = 0;
+            }
+            Some(spec)
+        };
         for row @ Row { key, body, .. } in rows {
             let is_withheld = key.table == Table::SERVICE && withheld.contains(&key.id);
             let is_translated = key.table.in_backup() == InBackup::Translated && !placed.contains(key);
@@ -250,8 +257,14 @@ impl Restore<'_> {
         let services = rows.iter().filter(|row| row.key.table == Table::SERVICE).count();
         let subject = format!("services ({services}) and other entries ({})", rows.len() - services);
         if !self.dry_run {
-            let (late, early): (Vec<Row>, Vec<Row>) =
-                rows.into_iter().partition(|row| row.key.table.in_backup() == InBackup::RestoredLast);
+            // The restored results of a job that exists replace its present ones. A failure must
+            // not separate them from the job's update.
+            let query = |core: &Core, _| BTreeSet::from_iter(core.services().map(|(row, _)| row.spec.name.clone()));
+            let existing = context.query(query).await?;
+            let (late, early): (Vec<Row>, Vec<Row>) = rows.into_iter().partition(|Row { key, .. }| {
+                key.table.in_backup() == InBackup::RestoredLast
+                    || (key.table == Table::ROLLOUT && existing.contains(&key.id))
+            });
             let first = early.iter().filter(|row| row.key.table.in_backup() == InBackup::RestoredFirst);
             let first: Vec<Key> = first.map(|row| row.key.clone()).collect();
             self.write(early, saved.consistent_keys, &secrets).await?;
@@ -261,7 +274,6 @@ impl Restore<'_> {
             let homes = VOLUME_HOMES.entries_below(&context.mesh, "").await?;
             let mut needed: Vec<Key> = homes.into_iter().map(|(id, _)| VOLUME_HOMES.key(&id)).collect();
             for key in first {
-                // A service that exists does not get its saved rollout.
                 needed.extend(context.mesh.get(key).await?.map(|row| row.key));
             }
             await_rows(context, &self.facts.found, &needed).await?;
