@@ -288,7 +288,9 @@ fn a_member_backs_up_the_blobs_and_platforms_that_only_others_have() {
     let new = mesh_with_a_name(&files, 2);
     let [first, second] = &new.nodes[..] else { panic!("two nodes") };
     let _ = restore_command(first, files.path()).ok();
-    let _ = shoal(first, "image copy -q --platform linux/arm64 store:localhost/multi:1 oci:/mnt/arm:1").ok();
+    let image = shoal(first, "service inspect -f {{.Spec.TaskTemplate.ContainerSpec.Image}} multi").ok();
+    assert!(image.starts_with("localhost/multi:1@sha256:"), "{image}");
+    let _ = shoal(first, &format!("image copy -q --platform linux/arm64 store:{} oci:/mnt/arm:1", image.trim())).ok();
     await_logs(first, "web", &["serving"]);
     // Each member fetches the manifests by itself. The restore has made the second copy of blobs.
     await_registry(second, &login, "shop/spare/manifests/1");
@@ -393,6 +395,8 @@ fn a_restore_records_its_losses_and_knows_the_last_backup() {
     let mount = "type=volume,source=data,target=/data";
     let _ = shoal(&old.nodes[0], create).args(["--mount", mount, rig::IMAGE, "sh", "-c", REPLICA]).ok();
     await_logs(&old.nodes[0], "db", &["found 1"]);
+    let job = "service create --name migrate --mode replicated-job -e SCHEMA=1";
+    let _ = shoal(&old.nodes[0], job).args([rig::IMAGE, "true"]).ok();
     back_up(&old.nodes[0], files.path());
     old.nodes.iter().for_each(Node::kill);
     drop(old);
@@ -403,13 +407,24 @@ fn a_restore_records_its_losses_and_knows_the_last_backup() {
         let shows = || shoal(node, line).run().stdout.contains(text).then_some(());
         eventually(&format!("`{line}` shows {text}"), PATIENCE, shows);
     };
-    let restore = restore_command(node, files.path());
-    let _ = restore.ok();
+    let _ = restore_command(node, files.path()).ok();
     await_output("mesh doctor", "has taken the volume from snapshot");
     await_output("service inspect --pretty db", "copies: 1");
     await_logs(node, "db", &["found 1"]);
+    let _ = shoal(node, "service update --env-add SCHEMA=2 migrate").ok();
     let _ = shoal(node, "service scale -d db=0").ok();
     eventually("the replica has stopped", PATIENCE, || shoal(node, "ps -q").ok().is_empty().then_some(()));
-    let _ = restore.arg("--replace").ok();
+    // The policy adds newer states to /mnt/repository, so the further restores read the original.
+    let restore = |flags: &str| {
+        let command = shoal(node, &format!("backup mesh restore {flags}--from")).arg(files.join("repository"));
+        command.arg("--key-file").arg(files.join("key")).run().expect_success()
+    };
+    let _ = restore("--replace ");
     await_output("mesh doctor", "its former data is kept as data.replaced-");
+    // The job has its saved definition, counts as completed, and has run only for the update.
+    await_output("service inspect -f {{.Spec.TaskTemplate.ContainerSpec.Env}} migrate", "SCHEMA=1");
+    await_output("service ls", "1/1 completed");
+    assert_eq!(shoal(node, "service ps -q migrate").ok().lines().count(), 1);
+    let warnings = restore("").stderr;
+    assert!(!warnings.contains("differ from the backup"), "{warnings}");
 }
