@@ -13,6 +13,8 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 /// Default timeout of a command, long enough for a busy two-core machine.
 const DEADLINE: Duration = Duration::from_secs(120);
+/// The number of last lines of each output that a timeout shows. CI's summary repeats 12 lines.
+const TIMEOUT_LINES: usize = 5;
 
 /// A command to run, with its arguments, environment, working directory, input and timeout.
 #[derive(Debug, Clone)]
@@ -142,9 +144,15 @@ impl Cmd {
         });
         let stdout = drain(child.stdout.take().expect("stdout is piped"));
         let stderr = drain(child.stderr.take().expect("stderr is piped"));
-        let status = wait(&mut child, &line, testkit::scaled(self.deadline))?;
+        let within = testkit::scaled(self.deadline);
+        let status = wait(&mut child, within);
+        let (stdout, stderr) = (finish(stdout), finish(stderr));
+        let Some(status) = status else {
+            let [stdout, stderr] = [&stdout, &stderr].map(|text| last_lines(text, TIMEOUT_LINES));
+            return Err(format!("{line}: still running after {within:?}\nstdout: {stdout}\nstderr: {stderr}"));
+        };
         feeder.join().expect("the feeder does not panic");
-        Ok(Outcome { status, stdout: finish(stdout), stderr: finish(stderr), line })
+        Ok(Outcome { status, stdout, stderr, line })
     }
 
     /// Runs the command and returns its standard output.
@@ -260,20 +268,38 @@ fn finish(drain: Drain) -> String {
     String::from_utf8_lossy(&drain.reader.join().expect("a reader does not panic")).into_owned()
 }
 
-fn wait(child: &mut Child, line: &str, within: Duration) -> Result<ExitStatus, String> {
+pub(crate) fn last_lines(text: &str, count: usize) -> String {
+    let lines = Vec::from_iter(text.lines());
+    lines[lines.len().saturating_sub(count)..].join("\n")
+}
+
+/// Returns `None` if the child had to be killed.
+fn wait(child: &mut Child, within: Duration) -> Option<ExitStatus> {
     let deadline = Instant::now() + within;
     let mut pause = Duration::from_micros(200);
     loop {
         if let Some(status) = child.try_wait().expect("a child of ours can be waited for") {
-            return Ok(status);
+            return Some(status);
         }
         if Instant::now() >= deadline {
             // Ignore errors, because the process may have exited by itself in the meantime.
             let _ = child.kill();
             let _ = child.wait();
-            return Err(format!("{line}: still running after {within:?}"));
+            return None;
         }
         std::thread::sleep(pause);
         pause = (pause * 2).min(Duration::from_millis(10));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_timeout_shows_how_far_the_command_got() {
+        let command = Cmd::new("sh").args(["-c", "seq 9; seq 2 >&2; exec sleep 100"]);
+        let error = command.deadline(Duration::from_secs(5)).attempt().unwrap_err();
+        assert!(error.ends_with("\nstdout: 5\n6\n7\n8\n9\nstderr: 1\n2"), "{error}");
     }
 }

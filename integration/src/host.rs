@@ -4,6 +4,7 @@ mod power;
 
 pub use power::kill_all;
 
+use crate::command::last_lines;
 use crate::overlay::OverlayRoot;
 use crate::{Cmd, Scratch, binaries};
 use power::Machine;
@@ -12,6 +13,8 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 const NETNS_DIR: &str = "/run/netns";
+/// The number of last lines of a node's log that a failed test prints.
+const LOG_LINES: usize = 30;
 
 static NEXT: AtomicU32 = AtomicU32::new(0);
 
@@ -113,6 +116,11 @@ impl Drop for Host {
     fn drop(&mut self) {
         if let Some(machine) = &self.machine {
             machine.disk.thaw();
+        }
+        if std::thread::panicking()
+            && let Ok(log) = std::fs::read(self.root().join("data/mesh/node.log"))
+        {
+            eprintln!("the log of {} ends:\n{}", self.netns, last_lines(&String::from_utf8_lossy(&log), LOG_LINES));
         }
         // Remove the host's containers and kill its processes before deleting the namespace.
         if self.shoal.exists() && self.root().join("data").exists() {
