@@ -30,11 +30,13 @@ impl Server {
         let host = Host::new("server").with_private_files(&[laptop.files.path()]);
         let address = lan.plug(&host);
         let programs = if has_shoal { format!("{}:", binaries::folder().display()) } else { String::new() };
-        // With `UsePAM`, sshd accepts a key even if root's password is locked.
+        let root = host.root().display();
+        // With `UsePAM`, sshd accepts a key even if root's password is locked. Without another
+        // `HOME`, each command would first run this machine's `.bashrc`.
         let options = [
             format!("-oHostKey={keys}/host"),
             format!("-oAuthorizedKeysFile={keys}/user.pub"),
-            format!("-oSetEnv=PATH={programs}/usr/local/bin:/usr/bin:/bin SHOAL_ROOT={}", host.root().display()),
+            format!("-oSetEnv=PATH={programs}/usr/local/bin:/usr/bin:/bin SHOAL_ROOT={root} HOME={root}"),
         ];
         let _ = host.cmd("mkdir").arg("/run/sshd").ok();
         let sshd = host.cmd("unshare").args(["--uts", "sh", "-c", r#"hostname "$0" && exec "$@""#, name]);
