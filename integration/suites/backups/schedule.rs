@@ -41,14 +41,15 @@ fn a_policy_is_followed_and_its_failures_are_alerts() {
     let wait = |what: &str, holds: &dyn Fn(&Value) -> bool| eventually(what, PATIENCE, || Some(status()).filter(holds));
     let doctor = ["mesh", "doctor"];
 
-    // The other node stores the backups, verifies them, and adds the state of the mesh.
-    let first = wait("a verified backup", &|status| status["verified_ms"].is_u64());
+    // The other node stores the backups, adds the state of the mesh, and then verifies them.
+    let first = wait("the first backup", &|status| status["last_ms"].is_u64());
     assert_eq!(first["volumes"], serde_json::json!(["data", "log"]));
     let repository = Path::new(first["copies"][0].as_str().unwrap().strip_prefix("n2:").unwrap());
     eventually("the state of the mesh is stored", PATIENCE, || {
         let is_stored = |row: &Value| row.to_string().contains("/state/") && row["body"]["success"].is_object();
         get(store, "rows/backup-status").as_array()?.iter().any(is_stored).then_some(())
     });
+    wait("a verified backup", &|status| status["verified_ms"].is_u64());
     shows(store, &["volume", "ls"], "LAST BACKUP");
     shows(store, &["service", "inspect", "--pretty", "db"], "Last backup:  db.1 to mesh");
     shows(store, &["query", "shoal_backup_last_success_timestamp_seconds"], "db.1");

@@ -10,8 +10,9 @@ use std::path::Path;
 use std::process::Child;
 use std::time::Duration;
 
-/// Time limit of a whole script. Each of its steps has a shorter one.
-const SCRIPT_PATIENCE: Duration = Duration::from_secs(900);
+/// Time limit of a whole script. Each of its steps has a shorter one, which finds a hang. The 22
+/// steps of `mesh.mjs` take nine minutes on two busy cores.
+const SCRIPT_PATIENCE: Duration = Duration::from_secs(1_800);
 /// The ports of `shoal ui` and of the API over TLS.
 const UI_PORT: &str = "4780";
 const TLS_PORT: &str = "4443";

@@ -12,8 +12,10 @@ export const { env } = process;
 const { chromium } = createRequire(import.meta.url)(`${env.PACKAGES}/playwright-core`);
 const AXE = readFileSync(`${env.PACKAGES}/axe-core/axe.min.js`, "utf8");
 
-/** Time limit of one step on a busy machine, in ms. */
+/** Time limit of one wait on a busy machine, in ms. */
 const PATIENCE = 90_000;
+/** Time limit of one step, in ms. Some calls of Playwright, such as `evaluate`, have none. */
+const STEP_PATIENCE = 3 * PATIENCE;
 const DESKTOP = { width: 1360, height: 850 };
 
 /** Markup that runs a script if the page ever treats it as HTML. */
@@ -86,7 +88,8 @@ export class Tab {
   async step(name, work) {
     const began = Date.now();
     try {
-      await work();
+      const limit = setTimeout(STEP_PATIENCE, null, { ref: false });
+      await Promise.race([work(), limit.then(() => assert.fail("the step does not end"))]);
       assert.equal(await this.page.locator("#injected").count(), 0, "text was treated as markup");
       assert.deepEqual(this.faults, []);
     } catch (error) {
