@@ -53,13 +53,14 @@ impl Node {
         let description = key.table.has(Rule::DescribesProcess).then(|| (key.clone(), body.clone()));
         let name = self.rng.next_u64();
         let held = self.row(&key);
+        let written = key.clone();
         let signed = body.as_ref().filter(|_| held.is_none()).and_then(|body| signed_version(key.table, &body.0));
         let stand = match (signed, body) {
             (Some(version), Some(body)) => self.replica.write_as(key, body, version)?,
             (_, body) => self.replica.write_over(held, key, body, unix_ms, name)?,
         };
         self.descriptions.extend(description);
-        self.spread(now, &stand)
+        self.spread(now, &written, &stand)
     }
 
     /// Resolves a conflict between concurrent writes; see
@@ -77,17 +78,17 @@ impl Node {
         if !self.role(self.setup.id).is_trusted() {
             return Err(Refusal::Writer { key: key.to_string(), writer: self.setup.id });
         }
-        let stand = self.replica.settle(key, body, lost)?;
-        self.spread(now, &stand)
+        let stand = self.replica.settle(key.clone(), body, lost)?;
+        self.spread(now, &key, &stand)
     }
 
     /// Stores a local write and broadcasts it to the peers.
     ///
     /// `stand` lists the rows that the write changed, starting with the written row itself. All of
     /// them are stored and applied locally, but only the first is broadcast.
-    fn spread(&mut self, now: Now, stand: &[Row]) -> Result<(Row, u64), Refusal> {
+    fn spread(&mut self, now: Now, key: &Key, stand: &[Row]) -> Result<(Row, u64), Refusal> {
         let Some(row) = stand.first().cloned() else {
-            return Err(Refusal::Missing { key: "a row superseded by a newer write of this node".into() });
+            return Err(Refusal::Superseded { key: key.to_string() });
         };
         self.next_write += 1;
         let write = self.next_write;

@@ -48,6 +48,9 @@ pub enum Refusal {
     /// The row does not exist.
     #[error("write {key}: it does not exist; another command may have just removed it")]
     Missing { key: String },
+    /// The table already has this version of the row, or a later one.
+    #[error("write {key}: the table already has this version or a later one")]
+    Superseded { key: String },
 }
 
 /// One node's copy of the replicated table.
