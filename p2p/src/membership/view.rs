@@ -138,7 +138,7 @@ pub fn read_watch(body: &[u8]) -> Option<(Verdict, Incarnation)> {
 pub struct Peer {
     /// The member's published self-description: name, site, addresses and so on.
     pub facts: Arc<Facts>,
-    /// The latest known version of the member's row in the `node` table.
+    /// The version of the member's row in the `node` table.
     pub incarnation: Incarnation,
     pub role: Role,
     pub liveness: Liveness,
@@ -344,7 +344,8 @@ impl View {
                 }
                 peer.facts = Arc::new(facts);
                 peer.role = role;
-                peer.incarnation = peer.incarnation.max(incarnation);
+                // The incarnation falls only after a worker has forgotten a row.
+                peer.incarnation = incarnation;
             }
             None => {
                 self.moved.insert(node);

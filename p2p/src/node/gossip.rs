@@ -90,10 +90,12 @@ impl Node {
             }
             Message::Spans(spans) => {
                 let answers = sync::on_spans(self.replica.rows(), &spans, extent);
+                self.forget_offered(now, peer, &answers);
                 self.answer(peer, answers);
             }
             Message::Want(wants) => {
                 let answers = sync::on_want(self.replica.rows(), &wants, extent);
+                self.forget_offered(now, peer, &answers);
                 self.answer(peer, answers);
             }
             Message::Rows(rows) => {
@@ -357,6 +359,7 @@ impl Node {
             self.marks.insert(peer, changes);
             if let Some(link) = self.links.get_mut(&peer) {
                 link.catch_up = None;
+                link.offered.clear();
             }
             self.ripple_wait = RIPPLE_MS;
             self.caught_up(now, peer);

@@ -128,6 +128,9 @@ pub struct Link {
     was_unfetched: bool,
     /// `true` once this node, a worker, has sent the peer all its rows.
     pub(super) has_reported: bool,
+    /// The checksums of the rows of other nodes that this node, a worker, has offered to the peer
+    /// in syncs, each with the time of the first offer.
+    pub(super) offered: BTreeMap<u64, u64>,
     bad: u32,
     window_ms: u64,
     window: u32,
@@ -330,6 +333,7 @@ impl Node {
         }
         link.admitted = true;
         link.has_reported = false;
+        link.offered.clear();
         link.instance = hello.instance;
         link.epoch = hello.epoch;
         link.same_site = hello.site == self.setup.facts.site;

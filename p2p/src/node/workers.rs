@@ -9,6 +9,7 @@ use crate::id::NodeId;
 use crate::membership::Role;
 use crate::sync;
 use crate::table::{Body, Key, Row, Table, Version, codec};
+use crate::wire::Message;
 
 /// Maximum size of the rows in which a worker describes its host.
 const FACTS_BYTES_MAX: usize = 128 << 10;
@@ -20,6 +21,9 @@ const CONTAINERS_MAX: usize = 4_096;
 const CONTAINER_ROWS_MAX: usize = 16_384;
 /// No valid tombstone has a larger body.
 const TOMBSTONE_BYTES_MAX: usize = 10;
+/// The time between two offers of a row that shows that the member lacks it. Before that, a newer
+/// version may be on its way.
+const OFFERED_MS: std::ops::Range<u64> = 5_000..120_000;
 
 impl Node {
     /// Returns `true` if the worker `peer` may send this row. It must be about the worker itself,
@@ -92,6 +96,39 @@ impl Node {
             None => self.forgotten(gone.into_iter().collect()),
         }
         self.flush_store();
+    }
+
+    /// Notes the rows of other nodes that this worker offers to `peer` in the `answers` of a sync.
+    /// Forgets those that all linked members lack.
+    ///
+    /// A clone has written such a row, or its owner has lost it. No member takes it from a worker,
+    /// so the owner would never replace it, and its version could hide later ones.
+    pub(super) fn forget_offered(&mut self, now: Now, peer: NodeId, answers: &[Message]) {
+        let me = self.setup.id;
+        let is_complete = self.facts(peer).is_some_and(|facts| !facts.is_incomplete);
+        if self.role(me) != Role::Worker || !self.role(peer).is_trusted() || !is_complete {
+            return;
+        }
+        let members = Vec::from_iter(self.linked().filter(|node| self.role(*node).is_trusted()));
+        self.links.values_mut().for_each(|link| link.offered.retain(|_, at| now.ms < *at + OFFERED_MS.end));
+        for packed in answers.iter().flat_map(|it| if let Message::Rows(rows) = it { &rows[..] } else { &[] }) {
+            let Ok(head) = codec::head(packed) else { continue };
+            let is_foreign = head.version.owner().is_some_and(|owner| owner != me);
+            let Some(link) = self.links.get_mut(&peer).filter(|_| is_foreign) else { continue };
+            let checksum = codec::checksum(packed);
+            let is_repeated = now.ms >= *link.offered.entry(checksum).or_insert(now.ms) + OFFERED_MS.start;
+            let mut links =
+                members.iter().map(|node| &self.links[node]).filter(|it| it.same_site || head.site.is_none());
+            if is_repeated && links.all(|link| link.offered.contains_key(&checksum)) {
+                self.links.values_mut().for_each(|link| _ = link.offered.remove(&checksum));
+                let row = head.to_row();
+                let gone = self.replica.forget(&row.key);
+                self.forgotten(gone.into_iter().collect());
+                if row.key.table == Table::WATCH {
+                    self.learn(now, &Row { deleted: true, ..row });
+                }
+            }
+        }
     }
 
     /// Sends all reported rows of this worker at the first sync with a member. A member that has

@@ -1,6 +1,7 @@
 //! A worker that runs a modified program.
 
 use super::*;
+use crate::membership::Liveness;
 use crate::node::gossip::ReceiveOutcome;
 use crate::table::schema::TABLES;
 
@@ -139,4 +140,54 @@ fn an_assigned_instance_reaches_a_restarted_member_and_copies_stay_on_the_worker
     lab.of(1).put(now, assignment, Some(Body(vec![1]))).unwrap();
     connect(&mut lab, 1);
     assert!(lab.of(1).get(&instance).is_some());
+}
+
+/// Gives the worker the rows of a clone of node 1, which reports node 3 as missing.
+fn with_rows_of_a_clone() -> (Lab, Message) {
+    let mut lab = with_a_worker();
+    let now = lab.now;
+    let version = Version::Owned { owner: id(1), epoch: 9, seq: 1 };
+    let facts = lab.of(1).get(&Key::owned(Table::NODE, id(1), "")).unwrap();
+    let report = Row {
+        key: Key::owned(Table::WATCH, id(1), &id(3).to_string()),
+        body: crate::membership::view::watch_body(Verdict::Missing, lab.of(1).view().peers()[&id(3)].incarnation),
+        ..facts.clone()
+    };
+    let rows = [facts, report].map(|row| codec::encode(&Row { version: version.clone(), ..row }));
+    lab.of(WORKER).handle(now, Input::Message(id(1), Message::Rows(rows.to_vec())));
+    (lab, Message::Rows(rows[..1].to_vec()))
+}
+
+/// Seed 106 of the simulator of whole nodes found this.
+#[test]
+fn a_worker_forgets_the_rows_that_only_it_has_got_from_a_clone() {
+    let (mut lab, _) = with_rows_of_a_clone();
+    let view = |lab: &mut Lab| (lab.of(WORKER).epoch_of_member(id(1)), lab.of(WORKER).view().liveness(id(3)));
+    (0..40).for_each(|_| lab.pass(100, |_, _, _| true));
+    assert_eq!(view(&mut lab), (9, Some(Liveness::Down)));
+    (0..160).for_each(|_| lab.pass(100, |_, _, _| true));
+    assert_eq!(view(&mut lab), (1, Some(Liveness::Alive)));
+    let extent = crate::sync::Extent { same_site: true, role: Role::Worker };
+    let [member, worker] = [1, WORKER].map(|n| crate::sync::root(lab.of(n).replica().rows(), extent));
+    assert_eq!(member, worker);
+}
+
+#[test]
+fn a_worker_sees_the_death_of_a_member_whose_clone_it_has_heard() {
+    let (mut lab, _) = with_rows_of_a_clone();
+    let now = lab.now;
+    lab.nodes.remove(&id(1));
+    lab.of(WORKER).handle(now, Input::Disconnected(id(1)));
+    (0..200).for_each(|_| lab.pass(100, |_, _, _| true));
+    assert_eq!([1, 3].map(|n| lab.of(WORKER).view().liveness(id(n))), [Liveness::Down, Liveness::Alive].map(Some));
+}
+
+#[test]
+fn a_worker_keeps_a_row_that_one_of_its_members_has() {
+    let (mut lab, facts) = with_rows_of_a_clone();
+    let now = lab.now;
+    lab.of(3).handle(now, Input::Message(id(1), facts));
+    (0..200).for_each(|_| lab.pass(100, |from, to, _| from == id(WORKER) || to == id(WORKER)));
+    let is_lost = |output: &Output| matches!(output, Output::Gone(key) if key.table == Table::NODE);
+    assert!(!lab.rest.iter().any(|(_, output)| is_lost(output)));
 }
