@@ -225,6 +225,13 @@ fn a_restored_migration_does_not_run_after_the_nodes_that_saw_it_have_left() {
     simulate(&format!("--seed 1 --nodes 3 --features migration,backup --steps {steps}"));
 }
 
+/// Seed 107 failed here while the check knew only the clocks of the present step.
+#[test]
+fn a_run_that_a_wrong_clock_has_planned_may_start_in_the_next_step() {
+    let steps = "add-secret@0:0ms:8s,power-cut@1+clock-ahead@0:3000ms:20s,add-secret@0:0ms:8s";
+    simulate(&format!("--seed 3 --nodes 3 --features worker,schedule --steps {steps}"));
+}
+
 #[test]
 fn a_written_action_that_is_not_taken_fails_with_its_reason() {
     for (action, reason) in [("remove-secret", "there is none"), ("backup", "it needs the feature backup")] {

@@ -11,9 +11,11 @@ use crate::machine::{Container, ROWS};
 use crate::mesh::Host;
 use crate::os::{self, DiskFault};
 use crate::plan::{Action, Feature, SERVICE, Step};
+use client::request;
 use container::HealthStatus;
 use kernel::sync::locked;
 use kernel::time::{now_ms, since_boot};
+use p2p::membership::Liveness;
 use p2p::table::Table;
 use scheduler::condition::{Condition, Kind};
 use service::RebalanceConfig;
@@ -37,6 +39,7 @@ const QUIET_FOR: Duration = Duration::from_secs(70);
 impl Operator {
     /// Checks a mesh that reports no problem.
     pub(super) fn check(&mut self) -> Result<(), Failure> {
+        self.within(FOLLOW_WITHIN, Self::check_workers)?;
         self.within(FOLLOW_WITHIN, Self::check_services)?;
         self.check_successes()?;
         self.within(FOLLOW_WITHIN, Self::check_objects)?;
@@ -265,6 +268,21 @@ impl Operator {
             }
             Ok(())
         })
+    }
+
+    /// Checks that each worker sees the nodes as a member does. A worker reports no conditions.
+    fn check_workers(&self) -> Result<(), Failure> {
+        let nodes = |host: &Host| -> Result<BTreeSet<_>, Failure> {
+            let all = host.call(&request::Members)?.into_iter().map(|view| view.member);
+            Ok(all.filter(|it| it.liveness != Liveness::Left).map(|it| (it.id, it.liveness, it.epoch)).collect())
+        };
+        for host in self.mesh.hosts.iter().filter(|host| host.is_worker) {
+            let (own, expected) = (nodes(host)?, nodes(&self.mesh.hosts[0])?);
+            if own != expected {
+                return Err(format!("hidden problem: the worker {} sees {own:?} instead of {expected:?}", host.name));
+            }
+        }
+        Ok(())
     }
 
     fn check_services(&self) -> Result<(), Failure> {

@@ -208,6 +208,7 @@ impl Operator {
     /// Ends all faults, waits for the commands, and brings all nodes back into service.
     pub(super) fn repair(&mut self) -> Result<(), Failure> {
         self.mesh.log.say("all faults are repaired");
+        self.allow_early_runs();
         for host in 0..self.setup.nodes {
             // A file system that has become read-only needs a reboot.
             if self.actions.contains(&(Action::Disk(DiskFault::ReadOnly), host)) {

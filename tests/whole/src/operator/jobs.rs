@@ -20,6 +20,8 @@ const RETRIES: &str = "--retries 5";
 const EVERY_MS: Ms = 20_000;
 /// The age at which a time must have its runs. One that waits for a silent node repeats after 30 s.
 const DONE_AFTER_MS: Ms = 60_000;
+/// The interval at which a scheduler reads the clock of its host.
+const CLOCK_READ_MS: Ms = 5_000;
 /// The longest restart of a node process that keeps its runs, in seconds.
 const RESTART_S: u64 = 20;
 /// The most containers that a job with a history of five runs may keep.
@@ -52,17 +54,30 @@ impl Operator {
         all.iter().filter(|(is_wanted, _)| *is_wanted).try_for_each(|(_, flags)| create(flags))
     }
 
+    /// Returns true if this step has a wrong clock that no majority corrects.
+    fn follows_wrong_clock(&self) -> bool {
+        let has_majority_clock = self.setup.members() > 2 && self.actions.len() == 1;
+        !has_majority_clock && self.actions.iter().any(|(action, _)| matches!(action, Action::ClockJump(_)))
+    }
+
+    /// Allows the runs that the wrong clock has already planned. They may start in a later step.
+    pub(super) fn allow_early_runs(&mut self) {
+        for (action, _) in &self.actions {
+            if let (Action::ClockJump(ms @ 1..), true) = (action, self.follows_wrong_clock()) {
+                self.promises.reached_ms = now_ms() + ms.unsigned_abs() + CLOCK_READ_MS;
+            }
+        }
+    }
+
     /// Checks a container that has just started, after the `earlier` ones of its service.
     pub(super) fn check_run(&self, new: &Container, earlier: &[(usize, Container)]) -> Result<(), Failure> {
         let Some(planned) = planned_time(new) else { return Ok(()) };
         let started = u128::from(now_ms()) - (since_boot() - new.started).as_millis();
-        let has_wrong_clock = self.actions.iter().any(|(action, _)| matches!(action, Action::ClockJump(_)));
-        let has_majority_clock = self.setup.members() > 2 && self.actions.len() == 1;
         let twin = earlier.iter().map(|(_, other)| other).rfind(|other| other.slot == new.slot);
         let is_before = |other: &Container| other.slot == new.slot && other.started < new.started;
         let has_succeeded = |job| locked(&self.mesh.records).succeeded(job).any(is_before);
         let may_forget = self.actions.iter().any(|(action, _)| action.destroys() || *action == Action::Restore);
-        if started + 1_000 < u128::from(planned) && (!has_wrong_clock || has_majority_clock) {
+        if started + 1_000 < u128::from(planned) && !self.follows_wrong_clock() && planned > self.promises.reached_ms {
             Err(format!("run early: it starts {} ms before its time", u128::from(planned) - started))
         } else if twin.is_some_and(|twin| twin.started > self.promises.calm_since) {
             Err("run repeated: no fault explains its second start".to_owned())

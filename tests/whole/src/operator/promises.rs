@@ -50,6 +50,8 @@ pub(super) struct Promises {
     pub(super) step_began: Duration,
     /// The runs of jobs that have started before this time may repeat.
     pub(super) calm_since: Duration,
+    /// The latest time to which a wrong clock may have led the mesh, in ms since 1970.
+    pub(super) reached_ms: u64,
     /// True after a deploy or a restore in this step.
     pub(super) may_migrate: bool,
     /// True after a successful update of the application in this step.
