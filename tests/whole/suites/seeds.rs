@@ -232,6 +232,12 @@ fn a_run_that_a_wrong_clock_has_planned_may_start_in_the_next_step() {
     simulate(&format!("--seed 3 --nodes 3 --features worker,schedule --steps {steps}"));
 }
 
+/// Seed 119 found this: the report's only copy was at the worker.
+#[test]
+fn a_worker_forgets_a_failure_report_that_its_member_has_lost() {
+    simulate("--seed 1 --nodes 3 --features worker --steps partition@0:0ms:8s,read-only-disk@1+no-receiving@0:20ms:8s");
+}
+
 #[test]
 fn a_written_action_that_is_not_taken_fails_with_its_reason() {
     for (action, reason) in [("remove-secret", "there is none"), ("backup", "it needs the feature backup")] {
