@@ -255,7 +255,7 @@ impl Queues {
             let mut leads = false;
             let mut doubts_until = Instant::now();
             while renewals.next().await {
-                let members = blobs::live_members(&self.mesh, key.reach).await.unwrap_or_default();
+                let mut members = blobs::live_members(&self.mesh, key.reach).await.unwrap_or_default();
                 let rank = |member: &&Member| (member.liveness != Liveness::Alive, blobs::order(&key.image, member.id));
                 let earlier = std::mem::replace(&mut keeper, members.iter().min_by_key(rank).map(|member| member.id));
                 // A new keeper's queue is empty until the members renew their places. A worker has
@@ -280,6 +280,11 @@ impl Queues {
                 leads &= !is_hung;
                 let place = place.or_else(|| (answered.elapsed() > KEEPER_SILENT_MAX).then(Place::default));
                 let place = place.filter(|place| place.leader.is_some() || Instant::now() >= doubts_until);
+                // A leader that is down keeps its place until its lease ends. If it did not count
+                // meanwhile, all would take themselves for the leader.
+                if let Some(leader) = place.as_ref().and_then(|place| place.leader) {
+                    members.extend(self.mesh.member(leader).await.ok().flatten());
+                }
                 neighbours.send_modify(|known| learn(known.get_or_insert_with(alone), place, &members));
             }
         };
