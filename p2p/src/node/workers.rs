@@ -99,14 +99,16 @@ impl Node {
     }
 
     /// Notes the rows of other nodes that this worker offers to `peer` in the `answers` of a sync.
-    /// Forgets those that all linked members lack.
+    /// Forgets those that it has offered to all linked members, and twice to this one.
     ///
     /// A clone has written such a row, or its owner has lost it. No member takes it from a worker,
     /// so the owner would never replace it, and its version could hide later ones.
     pub(super) fn forget_offered(&mut self, now: Now, peer: NodeId, answers: &[Message]) {
         let me = self.setup.id;
-        let is_complete = self.facts(peer).is_some_and(|facts| !facts.is_incomplete);
-        if self.role(me) != Role::Worker || !self.role(peer).is_trusted() || !is_complete {
+        // The facts may be those of a clone.
+        let facts = self.facts(peer).zip(self.links.get(&peer));
+        let is_incomplete = facts.is_none_or(|(facts, link)| facts.is_incomplete && facts.instance == link.instance);
+        if self.role(me) != Role::Worker || !self.role(peer).is_trusted() || is_incomplete {
             return;
         }
         let members = Vec::from_iter(self.linked().filter(|node| self.role(*node).is_trusted()));
@@ -114,11 +116,13 @@ impl Node {
         for packed in answers.iter().flat_map(|it| if let Message::Rows(rows) = it { &rows[..] } else { &[] }) {
             let Ok(head) = codec::head(packed) else { continue };
             let is_foreign = head.version.owner().is_some_and(|owner| owner != me);
-            let Some(link) = self.links.get_mut(&peer).filter(|_| is_foreign) else { continue };
+            // A single member may be outdated, and must not take the addresses of the others away.
+            let is_kept = head.table == Table::NODE && members.len() == 1 && head.version.owner() != Some(peer);
+            let Some(link) = self.links.get_mut(&peer).filter(|_| is_foreign && !is_kept) else { continue };
             let checksum = codec::checksum(packed);
             let is_repeated = now.ms >= *link.offered.entry(checksum).or_insert(now.ms) + OFFERED_MS.start;
-            let mut links =
-                members.iter().map(|node| &self.links[node]).filter(|it| it.same_site || head.site.is_none());
+            let links = members.iter().filter_map(|node| self.links.get(node));
+            let mut links = links.filter(|link| link.same_site || head.site.is_none());
             if is_repeated && links.all(|link| link.offered.contains_key(&checksum)) {
                 self.links.values_mut().for_each(|link| _ = link.offered.remove(&checksum));
                 let row = head.to_row();

@@ -9,10 +9,14 @@ const WORKER: u8 = 2;
 
 /// Returns three connected nodes. Node 2 is a worker.
 pub(super) fn with_a_worker() -> Lab {
-    let mut lab = Lab::new(&[1, 3]);
+    with_a_worker_and(&[1, 3])
+}
+
+fn with_a_worker_and(members: &[u8]) -> Lab {
+    let mut lab = Lab::new(members);
     lab.nodes.insert(id(WORKER), node(WORKER, Role::Worker));
-    for n in [1, 3] {
-        connect(&mut lab, n);
+    for n in members {
+        connect(&mut lab, *n);
     }
     lab
 }
@@ -142,12 +146,13 @@ fn an_assigned_instance_reaches_a_restarted_member_and_copies_stay_on_the_worker
     assert!(lab.of(1).get(&instance).is_some());
 }
 
-/// Gives the worker the rows of a clone of node 1, which reports node 3 as missing.
-fn with_rows_of_a_clone() -> (Lab, Message) {
-    let mut lab = with_a_worker();
+/// Gives the worker the rows of a clone of node 1, which lacks rows and reports node 3 as missing.
+fn with_rows_of_a_clone(members: &[u8]) -> (Lab, Message) {
+    let mut lab = with_a_worker_and(members);
     let now = lab.now;
     let version = Version::Owned { owner: id(1), epoch: 9, seq: 1 };
-    let facts = lab.of(1).get(&Key::owned(Table::NODE, id(1), "")).unwrap();
+    let mut facts = lab.of(1).get(&Key::owned(Table::NODE, id(1), "")).unwrap();
+    facts.body = Body::json(&Facts { instance: 9, is_incomplete: true, ..facts.body.parse().unwrap() }).unwrap();
     let report = Row {
         key: Key::owned(Table::WATCH, id(1), &id(3).to_string()),
         body: crate::membership::view::watch_body(Verdict::Missing, lab.of(1).view().peers()[&id(3)].incarnation),
@@ -161,7 +166,7 @@ fn with_rows_of_a_clone() -> (Lab, Message) {
 /// Seed 106 of the simulator of whole nodes found this.
 #[test]
 fn a_worker_forgets_the_rows_that_only_it_has_got_from_a_clone() {
-    let (mut lab, _) = with_rows_of_a_clone();
+    let (mut lab, _) = with_rows_of_a_clone(&[1, 3]);
     let view = |lab: &mut Lab| (lab.of(WORKER).epoch_of_member(id(1)), lab.of(WORKER).view().liveness(id(3)));
     (0..40).for_each(|_| lab.pass(100, |_, _, _| true));
     assert_eq!(view(&mut lab), (9, Some(Liveness::Down)));
@@ -173,18 +178,21 @@ fn a_worker_forgets_the_rows_that_only_it_has_got_from_a_clone() {
 }
 
 #[test]
-fn a_worker_sees_the_death_of_a_member_whose_clone_it_has_heard() {
-    let (mut lab, _) = with_rows_of_a_clone();
-    let now = lab.now;
-    lab.nodes.remove(&id(1));
-    lab.of(WORKER).handle(now, Input::Disconnected(id(1)));
-    (0..200).for_each(|_| lab.pass(100, |_, _, _| true));
-    assert_eq!([1, 3].map(|n| lab.of(WORKER).view().liveness(id(n))), [Liveness::Down, Liveness::Alive].map(Some));
+fn a_worker_forgets_the_row_of_a_dead_member_only_if_two_others_lack_it() {
+    for (members, expected) in [(&[1, 3, 4][..], (1, Liveness::Down)), (&[1, 3], (9, Liveness::Alive))] {
+        let (mut lab, _) = with_rows_of_a_clone(members);
+        let now = lab.now;
+        lab.nodes.remove(&id(1));
+        lab.of(WORKER).handle(now, Input::Disconnected(id(1)));
+        (0..200).for_each(|_| lab.pass(100, |_, _, _| true));
+        let seen = &lab.of(WORKER).view().peers()[&id(1)];
+        assert_eq!((seen.incarnation.0, seen.liveness), expected);
+    }
 }
 
 #[test]
 fn a_worker_keeps_a_row_that_one_of_its_members_has() {
-    let (mut lab, facts) = with_rows_of_a_clone();
+    let (mut lab, facts) = with_rows_of_a_clone(&[1, 3]);
     let now = lab.now;
     lab.of(3).handle(now, Input::Message(id(1), facts));
     (0..200).for_each(|_| lab.pass(100, |from, to, _| from == id(WORKER) || to == id(WORKER)));
