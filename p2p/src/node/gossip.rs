@@ -362,6 +362,7 @@ impl Node {
                 link.offered.clear();
             }
             self.ripple_wait = RIPPLE_MS;
+            self.forget_unknown_nodes(now, peer);
             self.caught_up(now, peer);
             return;
         };

@@ -114,10 +114,12 @@ impl Node {
         {
             return forged("epoch of this node's own row");
         }
+        // The signature does not cover the key. Under a second key, an old row would count as new.
+        let is_key_of = |node: NodeId| head.site.is_none() && head.id == node.to_string();
         match head.table {
             Table::CERTIFICATE => {
                 let Ok(certificate) = Certificate::from_bytes(head.body) else { return forged("certificate") };
-                let named = head.id.parse() == Ok(certificate.node());
+                let named = is_key_of(certificate.node());
                 let ours = certificate.cluster == self.setup.cluster;
                 if head.deleted || !named || !ours || !certificate.is_signed(self.setup.verify) {
                     return forged("certificate");
@@ -134,7 +136,7 @@ impl Node {
             }
             Table::REVOKED => {
                 let Ok(revocation) = Revocation::from_bytes(head.body) else { return forged("revocation") };
-                let named = head.id.parse() == Ok(revocation.subject);
+                let named = is_key_of(revocation.subject);
                 let ours = revocation.cluster == self.setup.cluster;
                 if head.deleted || !named || !ours || !revocation.is_signed(self.setup.verify) {
                     return forged("revocation");
@@ -317,7 +319,7 @@ impl Node {
 
     /// Removes a renamed or departed node from the index of node names, and clears the
     /// duplicate-name alarms that mention it.
-    fn forget_names(&mut self, node: NodeId) {
+    pub(super) fn forget_names(&mut self, node: NodeId) {
         if let Some(name) = self.facts(node).map(|facts| facts.name.clone())
             && self.names.get(&hash_of(&name)) == Some(&node)
         {

@@ -27,19 +27,23 @@ const OFFERED_MS: std::ops::Range<u64> = 5_000..120_000;
 
 impl Node {
     /// Returns `true` if the worker `peer` may send this row. It must be about the worker itself,
-    /// so that a worker cannot speak in the name of another node.
+    /// or signed by another node, so that a worker cannot speak in the name of that node.
     pub(super) fn may_worker_send(&self, peer: NodeId, head: &codec::Head<'_>) -> bool {
         let row = head.to_row();
+        let is_held = self.row(&row.key).is_some();
         if head.table.is_signed() {
+            let signer = row.version.writer();
             // An evicted node still has its key, and could sign the worker a higher role.
-            let is_late = self.replica.is_evicted(row.version.writer());
+            let is_late = self.replica.is_evicted(signer);
+            let is_leave = head.table == Table::REVOKED && head.id == signer.to_string();
+            // A member that crashes can leave the only copy of a join or an eviction at a worker.
+            let is_lost = !is_held && self.roles.get(&signer).is_some_and(|role| role.is_trusted() || is_leave);
             // Any other version than the derived one would let the worker force endless disk
             // writes, by resending the row with ever higher versions.
             let is_derived = Some(row.version) == signed_version(head.table, head.body);
-            return head.id == peer.to_string() && is_derived && !is_late;
+            return (head.id == peer.to_string() || is_lost) && is_derived && !is_late;
         }
         let is_own = head.version.owner() == Some(peer) && row.key.owner() == Some(peer);
-        let is_held = self.row(&row.key).is_some();
         let is_single = head.id == peer.to_string();
         let is_small = head.body.len() <= ROW_BYTES_MAX;
         let is_allowed = || match head.table {
@@ -115,10 +119,12 @@ impl Node {
         self.links.values_mut().for_each(|link| link.offered.retain(|_, at| now.ms < *at + OFFERED_MS.end));
         for packed in answers.iter().flat_map(|it| if let Message::Rows(rows) = it { &rows[..] } else { &[] }) {
             let Ok(head) = codec::head(packed) else { continue };
-            let is_foreign = head.version.owner().is_some_and(|owner| owner != me);
-            // A single member may be outdated, and must not take the addresses of the others away.
-            let is_kept = head.table == Table::NODE && members.len() == 1 && head.version.owner() != Some(peer);
-            let Some(link) = self.links.get_mut(&peer).filter(|_| is_foreign && !is_kept) else { continue };
+            let Some(owner) = head.version.owner().filter(|owner| *owner != me) else { continue };
+            // A single member may be too outdated to know a node. But if it reports the node, the
+            // worker needs its version of the row, because the report counts only against that.
+            let is_reported = || self.get(&Key::owned(Table::WATCH, peer, &owner.to_string())).is_some();
+            let is_kept = head.table == Table::NODE && members.len() == 1 && owner != peer && !is_reported();
+            let Some(link) = self.links.get_mut(&peer).filter(|_| !is_kept) else { continue };
             let checksum = codec::checksum(packed);
             let is_repeated = now.ms >= *link.offered.entry(checksum).or_insert(now.ms) + OFFERED_MS.start;
             let links = members.iter().filter_map(|node| self.links.get(node));
@@ -131,6 +137,21 @@ impl Node {
                 if row.key.table == Table::WATCH {
                     self.learn(now, &Row { deleted: true, ..row });
                 }
+            }
+        }
+    }
+
+    /// Removes each node from a worker's view whose forgotten row no other version has replaced.
+    /// `peer` must have the same rows as this node.
+    pub(super) fn forget_unknown_nodes(&mut self, now: Now, peer: NodeId) {
+        if self.role(self.setup.id) != Role::Worker || !self.role(peer).is_trusted() {
+            return;
+        }
+        let is_unknown = |node: &NodeId| self.row(&Key::owned(Table::NODE, *node, "")).is_none();
+        for node in Vec::from_iter(self.view.peers().keys().copied().filter(is_unknown)) {
+            self.forget_names(node);
+            if let Some(turned) = self.view.remove(node) {
+                self.turned(now, turned);
             }
         }
     }

@@ -178,15 +178,73 @@ fn a_worker_forgets_the_rows_that_only_it_has_got_from_a_clone() {
 }
 
 #[test]
-fn a_worker_forgets_the_row_of_a_dead_member_only_if_two_others_lack_it() {
-    for (members, expected) in [(&[1, 3, 4][..], (1, Liveness::Down)), (&[1, 3], (9, Liveness::Alive))] {
+fn a_worker_forgets_the_row_of_a_dead_member_that_the_others_lack() {
+    for members in [&[1, 3, 4][..], &[1, 3]] {
         let (mut lab, _) = with_rows_of_a_clone(members);
         let now = lab.now;
         lab.nodes.remove(&id(1));
         lab.of(WORKER).handle(now, Input::Disconnected(id(1)));
         (0..200).for_each(|_| lab.pass(100, |_, _, _| true));
         let seen = &lab.of(WORKER).view().peers()[&id(1)];
-        assert_eq!((seen.incarnation.0, seen.liveness), expected);
+        assert_eq!((seen.incarnation.0, seen.liveness), (1, Liveness::Down), "{members:?}");
+    }
+}
+
+#[test]
+fn a_worker_forgets_a_node_only_if_two_members_do_not_know_it() {
+    for (members, is_kept) in [(&[1][..], true), (&[1, 3], false)] {
+        let mut lab = with_a_worker_and(members);
+        let (now, key) = (lab.now, Key::owned(Table::NODE, id(7), ""));
+        let row = codec::encode(&node(7, Role::Member).get(&key).unwrap());
+        lab.of(WORKER).handle(now, Input::Message(id(1), Message::Rows(vec![row])));
+        (0..300).for_each(|_| lab.pass(100, |_, _, _| true));
+        assert_eq!(lab.of(WORKER).facts(id(7)).is_some(), is_kept, "{members:?}");
+    }
+}
+
+/// Returns a certificate or a revocation in the version that its signer writes.
+fn signed(table: Table, subject: u8, body: Vec<u8>) -> Row {
+    let version = crate::node::rules::signed_version(table, &body).unwrap();
+    Row { key: Key::global(table, id(subject).to_string()), version, deleted: false, body: Body(body) }
+}
+
+fn eviction(subject: u8, signer: u8) -> Row {
+    signed(Table::REVOKED, subject, Revocation::issue(cluster(), id(subject), false, UNIX_MS, &key(signer)).to_bytes())
+}
+
+#[test]
+fn a_worker_passes_on_a_join_or_an_eviction_whose_only_copy_it_has() {
+    for row in [signed(Table::CERTIFICATE, 7, certificate(7, Role::Member, 1)), eviction(4, 1), eviction(4, 4)] {
+        let mut lab = with_a_worker_and(&[1, 3, 4]);
+        let now = lab.now;
+        lab.nodes.retain(|node, _| ![id(1), id(4)].contains(node));
+        lab.of(WORKER).handle(now, Input::Message(id(1), Message::Rows(vec![codec::encode(&row)])));
+        (0..100).for_each(|_| lab.pass(100, |_, _, _| true));
+        assert_eq!(lab.of(3).get(&row.key), Some(row));
+    }
+}
+
+#[test]
+fn a_worker_passes_on_nothing_that_it_or_a_stranger_or_an_evicted_node_has_signed() {
+    let mut lab = with_a_worker_and(&[1, 3, 4]);
+    let now = lab.now;
+    lab.of(1).absorb(now, id(3), &codec::encode(&eviction(4, 3))).unwrap();
+    let joins = [WORKER, 4, 9].map(|signer| signed(Table::CERTIFICATE, 7, certificate(7, Role::Worker, signer)));
+    let evictions = [(3, WORKER), (3, 4), (3, 9), (9, 9)].map(|(subject, signer)| eviction(subject, signer));
+    let replacement = signed(Table::CERTIFICATE, 3, certificate(3, Role::Worker, 1));
+    for row in joins.iter().chain(&evictions).chain([&replacement]) {
+        assert_eq!(lab.of(1).absorb(now, id(WORKER), &codec::encode(row)), Ok(ReceiveOutcome::Ignored), "{row:?}");
+    }
+    let mut forged = Revocation::from_bytes(&eviction(3, 1).body.0).unwrap();
+    forged.signature[0] ^= 1;
+    let forged = signed(Table::REVOKED, 3, forged.to_bytes());
+    assert!(lab.of(1).absorb(now, id(WORKER), &codec::encode(&forged)).is_err());
+    for row in [replacement, eviction(4, 3)] {
+        let (table, name) = (row.key.table, &row.key.id);
+        for key in [Key::global(table, name.to_uppercase()), Key::site("s", table, name.clone())] {
+            let alias = Row { key, ..row.clone() };
+            assert!(lab.of(1).absorb(now, id(WORKER), &codec::encode(&alias)).is_err(), "{}", alias.key);
+        }
     }
 }
 
