@@ -219,7 +219,8 @@ impl Folder {
     /// # Errors
     /// [`Error::Disk`].
     pub fn forget(&self) -> Result<(), Error> {
-        for name in ["cluster.json", "table.redb", "table.redb.damaged", "identity.key"] {
+        // While `cluster.json` exists, `mesh leave` can be repeated.
+        for name in ["table.redb.damaged", "table.redb", "identity.key", "cluster.json"] {
             let path = self.dir.join(name);
             kernel::file::remove(&path).map_err(|error| failed("remove", &path, error))?;
         }
@@ -243,6 +244,15 @@ mod tests {
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o644)).unwrap();
         assert!(folder.identity(ed25519::Keypair::generate).unwrap_err().to_string().contains("chmod 600"));
+    }
+
+    #[test]
+    fn the_membership_is_not_forgotten_while_another_file_remains() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("cluster.json"), "").unwrap();
+        std::fs::create_dir_all(dir.path().join("identity.key/obstacle")).unwrap();
+        assert!(Folder::open(dir.path()).unwrap().forget().is_err());
+        assert!(dir.path().join("cluster.json").exists());
     }
 
     #[test]

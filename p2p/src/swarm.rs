@@ -237,12 +237,8 @@ impl Task {
                         return Ok(());
                     }
                     TaskEvent::Command(Command::Leave(actor, done)) => {
-                        let left = self.leave(&actor, &mut inbox).await;
-                        let stop = left.is_ok();
-                        let _ = done.send(left);
-                        if stop {
-                            return Ok(());
-                        }
+                        let _ = done.send(self.leave(&actor, &mut inbox).await);
+                        return Ok(());
                     }
                     TaskEvent::Command(Command::Run(work)) => work(&mut self),
                     TaskEvent::Alone => {

@@ -416,7 +416,7 @@ impl Mesh {
     /// and key, and stops.
     ///
     /// # Errors
-    /// [`Error::Disk`].
+    /// [`Error::Disk`] if a file remains. The node has left and stopped nevertheless.
     pub async fn leave(&self, actor: Actor) -> Result<(), Error> {
         self.send(|answer| Command::Leave(actor, answer)).await?
     }

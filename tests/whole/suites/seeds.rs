@@ -145,6 +145,14 @@ fn a_leave_deletes_no_file_of_a_node_that_starts() {
     }
 }
 
+/// Seed 141 found this.
+#[test]
+fn a_node_that_has_left_stops_although_it_cannot_delete_its_state() {
+    let shown = simulate("--seed 1 --nodes 3 --steps leave@1+read-only-disk@1:0ms:8s");
+    assert!(shown.contains("the node has left the mesh and stops, but failed to remove"), "{shown}");
+    assert!(shown.contains("the node of n2 has ended: Ok"), "{shown}");
+}
+
 #[test]
 fn a_node_releases_its_leases_before_it_leaves() {
     let shown = simulate("--seed 1 --nodes 3 --features classes --steps leave@0:0ms:8s,leave@1:0ms:8s");

@@ -226,19 +226,25 @@ async fn leave_now(context: &Context, plan: &mut Plan, actor: p2p::mesh::Actor) 
     let emptied = cluster::absence::empty(&context.handle, NodeId::new(context.id()));
     let _ = tokio::time::timeout(RETIRE_WITHIN, emptied).await;
     disruption::await_released_leases(context).await;
-    let leave = async {
+    let prepare = async {
         plan.check_arrivals(context).await?;
-        plan.record_losses(context).await?;
-        context.mesh.leave(actor).await.map_err(Problem::from)
+        plan.record_losses(context).await
     };
-    if let Err(problem) = leave.await {
-        // Leaving failed, so the node is still a member. Tell the scheduler to accept service
-        // instances again.
+    if let Err(problem) = prepare.await {
+        // The node is still a member. Tell the scheduler to accept service instances again.
         context.handle.event(Event::Stay).await;
         return Err(problem);
     }
+    let left = match context.mesh.leave(actor).await {
+        Ok(()) => Ok(()),
+        Err(error @ Error::Disk { .. }) => Err(Problem::failed(format!(
+            "the node has left the mesh and stops, but failed to {error}; repair the disk, and run on that \
+             host: shoal mesh leave"
+        ))),
+        Err(error) => return Err(error.into()),
+    };
     context.end(End::Left);
-    Ok(())
+    left
 }
 
 impl Operation<Context> for request::Down {

@@ -132,8 +132,8 @@ impl Diagnosis<'_> {
         Some(match symptom {
             Symptom::Expelled { reason } => {
                 about(node, Kind::NodeExpelled, reason).severity(Severity::Critical).remedy(
-                    "if a copy of this host runs, switch it off and restart this node; if this node was evicted: \
-                         shoal backup mesh create FILE, shoal mesh leave, then shoal mesh up --join TOKEN",
+                    "if a copy of this host runs, switch it off and restart this node; if this node has left or was \
+                     evicted: shoal backup mesh create FILE, shoal mesh leave, then shoal mesh up --join TOKEN",
                 )
             }
             Symptom::Cloned { text } => Condition::new(Kind::NodeCloned, mesh, text)

@@ -25,6 +25,10 @@ pub(super) const COPIES: &str = "volumes/.mirrors";
 const UNMOUNTED: &str = "unmounted";
 const MOUNT_RECORD: &str = "volume-identities/.mount";
 
+fn shows(host: &Host, kind: Kind) -> bool {
+    host.conditions().is_ok_and(|all| all.iter().any(|condition| condition.kind == kind))
+}
+
 impl Operator {
     /// Returns the reason why the action must be left out, if there is one.
     pub(super) fn obstacle(&self, action: Action, host: usize) -> Option<String> {
@@ -181,7 +185,6 @@ impl Operator {
     fn run_clone(&mut self, host: usize) -> Result<(), Failure> {
         let records = Arc::<Mutex<Records>>::default();
         let clone = self.mesh.boot_clone(host, Arc::clone(&records));
-        let shows = |host: &Host, kind| host.conditions().is_ok_and(|all| all.iter().any(|it| it.kind == kind));
         self.within(FOLLOW_WITHIN, |operator| {
             let has_withdrawn =
                 shows(&clone, Kind::NodeExpelled) && clone.machine.containers().values().all(|it| !it.runs());
@@ -232,6 +235,7 @@ impl Operator {
         self.mesh.outside.set_outage(false);
         self.start_all()?;
         self.end_defects()?;
+        self.finish_leaves()?;
         for host in self.departed() {
             os::power_off(host);
             // The others still list a node that has left while it did not run.
@@ -263,6 +267,20 @@ impl Operator {
                 _ => continue,
             };
             self.launch(None, host % self.setup.members(), 0, &format!("node {verb} {}", self.mesh.hosts[host].name));
+        }
+        Ok(())
+    }
+
+    /// Repeats each leave that the others have heard of, but that has not deleted the host's state.
+    fn finish_leaves(&mut self) -> Result<(), Failure> {
+        for (action, host) in self.actions.clone() {
+            if action == Action::Leave && self.mesh.hosts[host].is_member() {
+                self.watch(SPREAD_WITHIN)?;
+                if shows(&self.mesh.hosts[host], Kind::NodeExpelled) {
+                    self.launch(Some(action), host, 0, "mesh leave --yes");
+                    self.start_all()?;
+                }
+            }
         }
         Ok(())
     }
