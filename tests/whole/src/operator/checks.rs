@@ -217,9 +217,12 @@ impl Operator {
         let notices = self.mesh.outside.take_notices(STEADY);
         // These bring back a table from before the alert.
         let may_forget = self.actions.iter().any(|(action, _)| action.destroys() || *action == Action::Restore);
+        // Nodes that are apart when the alert begins cannot agree on its start.
+        let is_new = self.promises.alert_start.is_none() && self.actions.iter().any(|(action, _)| action.may_harm());
+        let may_differ = may_forget || is_new;
         for notice in notices {
             let start = self.promises.alert_start.replace(notice["startsAt"].clone());
-            if notice["status"] != "firing" || start.is_some_and(|start| start != notice["startsAt"] && !may_forget) {
+            if notice["status"] != "firing" || start.is_some_and(|start| start != notice["startsAt"] && !may_differ) {
                 return Err(format!("alert flaps: the receiver has got {notice}"));
             }
         }
