@@ -539,6 +539,7 @@ impl Core {
                     row.message.clear();
                     self.put(row.clone());
                 }
+                self.succeed_lease_holder(&mut row, &known);
                 if row.succession.is_some() {
                     return self.drive_successor(row, &known);
                 }

@@ -218,6 +218,7 @@ impl Core {
         };
         let cause = match (row.phase, row.succession) {
             (_, Some(Succession::Prepared)) => "the old instance has not stopped",
+            (_, None) if row.lease.as_ref().is_some_and(|lease| lease.waits_for.is_some()) => "it waits for its lease",
             (Phase::Preparing, _) => "the image is still being fetched",
             (Phase::Running, _) if row.unready.is_none() && row.refuses_connections(&known.service.spec) => {
                 "it listens on none of its ports"

@@ -14,7 +14,7 @@ use crate::place::{Used, eligible};
 use crate::presence::Presence;
 use crate::reconcile::{NodeEffect, SlotView};
 use crate::workload::Observed;
-use service::{InstanceRow, Ms, NodeId, Phase, Release, Slot, Succession};
+use service::{Availability, InstanceRow, Ms, NodeId, Phase, Release, Slot, Succession};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -87,7 +87,13 @@ impl Core {
                 .nodes
                 .get(&row.node)
                 .map(|node| self.host_for(node, &known.service, &row.service_id, &row.slot));
-            let can_start = host.is_some_and(|node| eligible(&known.service, &node).is_ok());
+            let can_start = host.is_some_and(|mut node| {
+                // A paused node takes no further instances, but starts those that it has.
+                if node.policy.availability == Availability::Pause {
+                    node.to_mut().policy.availability = Availability::Active;
+                }
+                eligible(&known.service, &node).is_ok()
+            });
             if can_start && !self.is_last_survivor(known, &row.slot) {
                 self.release_predecessors(known, &row.slot, wake);
             }
@@ -129,6 +135,27 @@ impl Core {
             wake.at(self.now + RETRY_MS);
         }
         self.actions.extend(releases);
+    }
+
+    /// Makes a local instance a successor if it waits for the lease of a predecessor that must stop.
+    /// That one has counted as lost, but its node has returned in time to renew the lease.
+    pub(super) fn succeed_lease_holder(&mut self, row: &mut InstanceRow, known: &Known) {
+        let waits = row.succession.is_none() && row.lease.as_ref().is_some_and(|lease| lease.waits_for.is_some());
+        let is_current = || self.services.get(&row.service).is_some_and(|it| it.service.revision == row.revision);
+        if !waits || !is_current() || known.service.spec.mode.is_job() {
+            return;
+        }
+        let must_stop = |other: &&InstanceRow| {
+            other.revision != row.revision || self.standing_of(&known.service, other) == NodeEffect::Leaving
+        };
+        // On a faulty disk, a stop may hang, and only the end of the lease helps.
+        let can_stop = |other: &InstanceRow| self.nodes.get(&other.node).is_some_and(|it| it.disk_fault().is_none());
+        let mut holders = self.predecessors(known, &row.slot).into_iter().filter(must_stop);
+        if holders.any(|other| other.fencing_token().is_some() && other.phase == Phase::Running && can_stop(other)) {
+            row.succession = Some(Succession::Preparing);
+            self.duties.own.entry(row.id.clone()).or_default().prepare_sent = false;
+            self.put_if_changed(row.clone());
+        }
     }
 
     /// Prepares a local successor, and ends its wait once its predecessors have ended.

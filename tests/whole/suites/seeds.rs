@@ -154,6 +154,15 @@ fn a_node_that_has_left_stops_although_it_cannot_delete_its_state() {
 }
 
 #[test]
+fn an_update_goes_on_if_the_holder_of_the_lease_returns() {
+    for host in 0..3 {
+        let step = format!("killed-node@{host}+handover@{}:3000ms:5s", (host + 1) % 3);
+        let shown = simulate(&format!("--seed 1 --nodes 3 --features classes --steps {step}"));
+        assert!(!shown.contains("update-failed"), "{shown}");
+    }
+}
+
+#[test]
 fn a_node_releases_its_leases_before_it_leaves() {
     let shown = simulate("--seed 1 --nodes 3 --features classes --steps leave@0:0ms:8s,leave@1:0ms:8s");
     assert!(shown.contains("extra-lone will be unavailable") && !shown.contains("| lease-awaited"), "{shown}");

@@ -66,7 +66,8 @@ impl Diagnosis<'_> {
         let is_heard = |row: &&InstanceRow| {
             self.core.nodes.get(&row.node).is_some_and(|node| node.liveness == NodeLiveness::Alive)
         };
-        let mut rows = self.core.instances_of(&known.row.id).filter(|row| row.phase < Phase::Stopping).filter(is_heard);
+        let is_due = |row: &&InstanceRow| row.phase < Phase::Stopping && row.succession.is_none();
+        let mut rows = self.core.instances_of(&known.row.id).filter(is_due).filter(is_heard);
         let (row, reason) = rows.find_map(|row| Some((row, row.lease.as_ref()?.waits_for.as_ref()?)))?;
         let is_served = self.core.instances_of(&known.row.id).filter(is_heard).any(InstanceRow::works);
         let cause = format!("{} waits for its lease: {reason}", self.located(row));

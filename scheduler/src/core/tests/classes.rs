@@ -62,6 +62,42 @@ fn a_single_instance_waits_for_an_unreachable_one_without_a_lease() {
 }
 
 #[test]
+fn an_update_or_a_drain_stops_a_holder_of_the_lease_that_has_counted_as_lost() {
+    // No image stands for a drain.
+    for (image, serving) in [(Some("a:2"), 0), (None, 0), (Some("missing"), 1)] {
+        let mut sim = Sim::new(3, 1);
+        let single = of_class(PartitionClass::Single, 1);
+        sim.put_service(single.clone(), 1, None);
+        sim.run(15_000);
+        grant(&mut sim, &Earlier::default());
+        let holder = core(&sim, 0).instances().next().unwrap().node.clone();
+        let member = |liveness| Event::Member { node: holder.clone(), liveness };
+        let absent = sim.cores[index(&holder)].take();
+        sim.broadcast(|_| member(NodeLiveness::Down));
+        sim.run(20_000);
+        sim.cores[index(&holder)] = absent;
+        if let Some(image) = image {
+            sim.put_service(ServiceSpec { template: spec(image, 1).template, ..single.clone() }, 2, Some(single));
+        } else {
+            let policy = NodePolicy { v: 1, availability: Availability::Drain, ..NodePolicy::default() };
+            sim.broadcast(|_| Event::Policy(holder.clone(), Some(policy.clone())));
+        }
+        sim.run(0);
+        let absent = sim.cores[index(&holder)].take();
+        sim.run(10_000);
+        sim.cores[index(&holder)] = absent;
+        let other = core(&sim, (index(&holder) + 1) % 3);
+        let waiting = other.instances().find(|row| row.node != holder && !row.phase.ended()).unwrap().clone();
+        assert_eq!(waiting.succession, None);
+        let news = Event::Lease(waiting.id, News::Waiting("it is held".to_owned()));
+        sim.at(sim.now, Due::Event(index(&waiting.node), Box::new(news)));
+        sim.broadcast(|_| member(NodeLiveness::Alive));
+        sim.run(10_000);
+        assert_eq!(sim.on_node(index(&holder)), serving, "{image:?}");
+    }
+}
+
+#[test]
 fn hold_does_not_keep_the_place_of_a_lost_instance_with_a_lease() {
     let mut sim = Sim::new(3, 1);
     let single = of_class(PartitionClass::Single, 1);

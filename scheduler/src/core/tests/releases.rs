@@ -306,6 +306,16 @@ fn update_until(sim: &mut Sim, replicas: u32, is_reached: fn(&InstanceRow) -> bo
 }
 
 #[test]
+fn a_successor_takes_over_although_its_node_was_paused_meanwhile() {
+    let mut sim = serving(spec("a:1", 1));
+    let successor = update_until(&mut sim, 1, |row| row.succession.is_some());
+    let policy = NodePolicy { v: 1, availability: Availability::Pause, ..NodePolicy::default() };
+    sim.broadcast(|_| Event::Policy(successor.node.clone(), Some(policy.clone())));
+    sim.run(10_000);
+    assert_eq!((sim.count("a:1"), sim.count("a:2")), (0, 1));
+}
+
+#[test]
 fn an_update_keeps_the_last_survivor_of_a_host_failure() {
     let mut sim = serving(spec("a:1", 2));
     let successor = update_until(&mut sim, 2, |_| true);
