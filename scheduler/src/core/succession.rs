@@ -137,7 +137,7 @@ impl Core {
         self.actions.extend(releases);
     }
 
-    /// Makes a local instance a successor if it waits for the lease of a predecessor that must stop.
+    /// Makes a local instance a successor if it awaits the lease of a predecessor that must stop.
     /// That one has counted as lost, but its node has returned in time to renew the lease.
     pub(super) fn succeed_lease_holder(&mut self, row: &mut InstanceRow, known: &Known) {
         let waits = row.succession.is_none() && row.lease.as_ref().is_some_and(|lease| lease.waits_for.is_some());
