@@ -114,7 +114,8 @@ impl Node {
         {
             return forged("epoch of this node's own row");
         }
-        // The signature does not cover the key. Under a second key, an old row would count as new.
+        // The signature does not cover the row's site or id. With another spelling of the id, an
+        // old row would count as new.
         let is_key_of = |node: NodeId| head.site.is_none() && head.id == node.to_string();
         match head.table {
             Table::CERTIFICATE => {

@@ -26,8 +26,8 @@ const TOMBSTONE_BYTES_MAX: usize = 10;
 const OFFERED_MS: std::ops::Range<u64> = 5_000..120_000;
 
 impl Node {
-    /// Returns `true` if the worker `peer` may send this row. It must be about the worker itself,
-    /// or signed by another node, so that a worker cannot speak in the name of that node.
+    /// Returns `true` if the worker `peer` may send this row. A worker must not speak for another
+    /// node, so the row must be about the worker itself or carry another node's signature.
     pub(super) fn may_worker_send(&self, peer: NodeId, head: &codec::Head<'_>) -> bool {
         let row = head.to_row();
         let is_held = self.row(&row.key).is_some();

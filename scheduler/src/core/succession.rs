@@ -138,7 +138,7 @@ impl Core {
     }
 
     /// Makes a local instance a successor if it awaits the lease of a predecessor that must stop.
-    /// That one has counted as lost, but its node has returned in time to renew the lease.
+    /// This happens if the predecessor's node counted as lost, but returned before the lease ended.
     pub(super) fn succeed_lease_holder(&mut self, row: &mut InstanceRow, known: &Known) {
         let waits = row.succession.is_none() && row.lease.as_ref().is_some_and(|lease| lease.waits_for.is_some());
         let is_current = || self.services.get(&row.service).is_some_and(|it| it.service.revision == row.revision);

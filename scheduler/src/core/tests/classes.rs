@@ -63,7 +63,7 @@ fn a_single_instance_waits_for_an_unreachable_one_without_a_lease() {
 
 #[test]
 fn an_update_or_a_drain_stops_a_holder_of_the_lease_that_has_counted_as_lost() {
-    // No image stands for a drain.
+    // Each image is an update, and `None` is a drain.
     for (image, serving) in [(Some("a:2"), 0), (None, 0), (Some("missing"), 1)] {
         let mut sim = Sim::new(3, 1);
         let single = of_class(PartitionClass::Single, 1);
